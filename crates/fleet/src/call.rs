@@ -1,6 +1,8 @@
 //! A client's request, and the record of what happened to it.
 
-use cairn_blocks::BlockKey;
+use std::sync::Arc;
+
+use cairn_blocks::{BlockKey, Token};
 use cairn_index::WorkerId;
 use cairn_numbers::mix;
 use cairn_routing::{Claim, Failure, Fingerprint, Micros, Refusal, RequestFacts, Shown, Terms};
@@ -24,6 +26,17 @@ pub fn keys(text: u64, blocks: u32) -> Vec<BlockKey> {
         .collect()
 }
 
+/// The tokens of a prompt. Only agents need them: they compute the keys from the KV events.
+#[derive(Debug)]
+pub struct Text {
+    /// The whole prompt.
+    pub tokens: Vec<Token>,
+    /// Its cache salt.
+    pub salt: Option<Arc<str>>,
+    /// Tokens for each of its keys. The engines' blocks may be larger.
+    pub block_tokens: u32,
+}
+
 /// What a client sends, and how it behaves afterwards.
 #[derive(Clone, Debug)]
 pub struct Request {
@@ -33,6 +46,8 @@ pub struct Request {
     pub pool: &'static str,
     /// One for each full block of the prompt. Equal keys mean equal prefixes for the same adapter.
     pub keys: Vec<BlockKey>,
+    /// Set only in a world with a control plane.
+    pub text: Option<Arc<Text>>,
     /// The keys of the next blocks, which the response fills, as far as a later prompt contains them. Routers don't know them.
     pub answer_keys: Vec<BlockKey>,
     /// Leading tokens that were cached before the world began. Any engine loads them like those of its host's tier.
@@ -79,6 +94,7 @@ impl Default for Request {
             client: 0,
             pool: POOL,
             keys: Vec::new(),
+            text: None,
             answer_keys: Vec::new(),
             warm_tokens: 0,
             tokens: 0,
@@ -264,7 +280,7 @@ impl Call {
             longest_prompt: if request.prompts > 1 { request.tokens } else { 0 },
             prompts: request.prompts,
             choices: request.choices,
-            block_tokens,
+            block_tokens: request.text.as_ref().map_or(block_tokens, |text| text.block_tokens),
             keys: &request.keys,
             affinity: &request.affinity,
             prefix: &request.prefix,

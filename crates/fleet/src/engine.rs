@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use cairn_index::WorkerId;
 use cairn_numbers::mix;
-use cairn_routing::{Counters, LoadReport, Micros, Reuse, WorkerFacts};
+use cairn_routing::{Counters, LoadReport, Micros, Observed, Reuse, WorkerFacts};
 
 use crate::engine_model::{EngineModel, ModelConfig};
 use crate::view::Mirror;
@@ -29,6 +29,8 @@ pub struct Engine {
     pub omits_usage: bool,
     /// The status with which it fails a share of all requests.
     pub errors: Option<(u16, f64)>,
+    /// What any new request gets at once, such as a refused connection or an empty response.
+    pub fixed_answer: Option<Observed>,
     /// The calls that it has now.
     pub calls: BTreeSet<usize>,
     /// Number of attempts so far.
@@ -90,6 +92,7 @@ impl Engine {
             serves_only_clients: false,
             omits_usage: false,
             errors: None,
+            fixed_answer: None,
             calls: BTreeSet::new(),
             received: 0,
             changed: Micros(0),
@@ -113,19 +116,24 @@ impl Engine {
         self.facts.healthy && self.facts.pool == request.pool && has_adapter
     }
 
-    /// The status with which it fails its next request; `None` if that reaches the scheduler. `of_request` is
+    /// How it fails its next request; `None` if that reaches the scheduler. `of_request` is
     /// [`Request::errors`].
-    pub(crate) fn next_error(&mut self, of_request: Option<(u16, f64)>) -> Option<u16> {
+    pub(crate) fn next_error(&mut self, of_request: Option<(u16, f64)>) -> Option<Observed> {
+        if self.fixed_answer.is_some() {
+            return self.fixed_answer;
+        }
         let (status, share) = self.errors.or(of_request)?;
         self.random = mix(self.random);
-        (((self.random >> 11) as f64) < share * (1u64 << 53) as f64).then_some(status)
+        (((self.random >> 11) as f64) < share * (1u64 << 53) as f64).then(|| Observed::with_status(status))
     }
 
     pub(crate) fn shows_metrics(&self) -> bool {
         !self.is_frozen && !self.serves_only_clients
     }
 
-    pub(crate) fn is_full(&self) -> bool {
+    /// Whether its queue is full.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
         self.model.gauges().waiting >= self.model.config().waiting_max as usize
     }
 
@@ -201,9 +209,5 @@ impl Report {
 }
 
 fn model(config: ModelConfig) -> EngineModel {
-    let config = ModelConfig {
-        tokens_in_events: false,
-        ..config
-    };
     EngineModel::new(config).expect("the caller has validated the engine's configuration")
 }

@@ -7,7 +7,7 @@
 //! | [`Group`] | the engines that step together. No other simulation code steps a model |
 //! | [`Router`] | one routing core with its open requests. No other simulation code sends events to a core |
 //! | [`Timeline`] | the event queue |
-//! | [`World`] | connects these parts by one timeline. Its users bring the clients and change the fleet |
+//! | [`World`] | connects these parts by one timeline. Its users bring the clients, change the fleet, and may add a control plane |
 //!
 //! The crate does no I/O, reads no clock and draws all randomness from a seed, so equal calls give equal results.
 
@@ -25,11 +25,11 @@ mod timeline;
 mod view;
 mod world;
 
-pub use call::{Call, Outcome, POOL, Request, State, keys};
+pub use call::{Call, Outcome, POOL, Request, State, Text, keys};
 pub use engine::{Engine, Report};
 pub use group::Group;
 pub use network::{Link, Network};
 pub use router::{Occasion, Router, Step, Work};
 pub use settings::{Caches, Settings, SplitRule};
 pub use timeline::Timeline;
-pub use world::{Choices, TICK, World};
+pub use world::{Choices, Errand, TICK, World};

@@ -63,6 +63,8 @@ struct Open {
 
 /// One router. Its driver names each request by a number. The router ignores the responses to requests that it doesn't know.
 pub struct Router {
+    /// Whether a gateway carries its requests. It can't repeat or move them then.
+    pub is_picker: bool,
     routing: Routing,
     open: LookupMap<u64, Open>,
     waiting: BTreeMap<QueueId, usize>,
@@ -144,6 +146,7 @@ impl Router {
     #[must_use]
     pub fn new(config: RoutingConfig, settings: &Settings) -> Self {
         let mut router = Self {
+            is_picker: false,
             routing: Routing::new(config).expect("the default policies are valid"),
             open: LookupMap::default(),
             waiting: BTreeMap::new(),
@@ -301,7 +304,9 @@ impl Router {
         let event = ResponseEvent::Watch {
             shown,
             reach,
-            movable: movable.filter(|_| !*is_copy).map(|facts| (facts, &*attempts)),
+            movable: movable
+                .filter(|_| !*is_copy && !self.is_picker)
+                .map(|facts| (facts, &*attempts)),
         };
         self.routing.handle_response(now, ticket, event) != Verdict::Wait
     }
@@ -324,7 +329,10 @@ impl Router {
                 ended
             }
         };
-        let retried = ended.blamed.zip(ended.ending.failure()).filter(|_| repeatable);
+        let retried = ended
+            .blamed
+            .zip(ended.ending.failure())
+            .filter(|_| repeatable && !self.is_picker);
         if let Some(ticket) = open.ticket.take() {
             open.attempts.record_plan(ticket.plan());
             self.routing.handle_end(now, ticket, ended);

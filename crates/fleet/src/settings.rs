@@ -19,6 +19,9 @@ pub struct Settings {
     pub split: SplitRule,
     /// Whether routers end their waiting requests when all engines have aborted theirs.
     pub is_training: bool,
+    /// Whether the caller simulates agents, index, health checks and frames. Routers then learn of engines only from the caller, and
+    /// from responses. See [`crate::Errand`].
+    pub has_control_plane: bool,
     /// Whether agents report the engines' load.
     pub has_agents: bool,
     /// Time between two of those reports.
@@ -40,6 +43,7 @@ impl Default for Settings {
             time_limits: TimeLimits::default(),
             split: SplitRule::Auto,
             is_training: false,
+            has_control_plane: false,
             has_agents: true,
             report_interval: Micros::from_ms(250),
             finds_stalls: true,

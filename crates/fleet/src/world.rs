@@ -6,6 +6,7 @@
 mod attempts;
 mod caches;
 mod changes;
+mod control_plane;
 mod decisions;
 mod hidden_ranks;
 mod monitoring;
@@ -16,10 +17,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use cairn_numbers::SplitMix;
 use cairn_routing::{Micros, RouterName, RoutingConfig, WaitReason};
 
-use crate::engine_model::{EngineModel, StepOutcome};
+use crate::engine_model::{EngineModel, ModelConfig, StepOutcome};
 use crate::{Call, Engine, Group, Network, Occasion, Outcome, Request, Router, Settings, State, Timeline};
 pub(crate) use caches::Fetch;
 use caches::Tiers;
+pub use control_plane::Errand;
 
 /// The time that [`World::tick`] lets pass. Events happen at their own times within it.
 pub const TICK: Micros = Micros::from_ms(10);
@@ -42,6 +44,8 @@ pub struct World {
     pub decided: Vec<usize>,
     /// The calls that have ended, in that order. The caller may empty the list.
     pub ended: Vec<usize>,
+    /// What the caller has to do, if it simulates the control plane.
+    pub errands: VecDeque<Errand>,
     /// When a router first didn't stop examining its waiting requests.
     pub spun: Option<Micros>,
     /// Number of further attempts that threw output away, or went to an engine that hangs.
@@ -105,29 +109,25 @@ enum Event {
     Retry(u64),
     /// The client of a call leaves, if the call at that place still has this number.
     Timeout { id: u32, number: u64 },
+    /// An event of the caller.
+    Remind(u64),
 }
 
 impl World {
     /// A world without engines, at time 0.
     #[must_use]
     pub fn new(settings: &Settings) -> Self {
-        let router = |number: usize| {
-            let config = RoutingConfig {
-                router: RouterName(format!("router-{number}")),
-                boot: 1,
-                seed: settings.seed.wrapping_mul(SplitMix::STEP) ^ number as u64,
-                identity_seed: settings.seed,
-            };
-            Router::new(config, settings)
-        };
         let mut world = Self {
             now: Micros(0),
             engines: Vec::new(),
-            routers: (0..settings.routers).map(router).collect(),
+            routers: (0..settings.routers)
+                .map(|number| new_router(settings, number, 1))
+                .collect(),
             calls: Vec::new(),
             open: BTreeSet::new(),
             decided: Vec::new(),
             ended: Vec::new(),
+            errands: VecDeque::new(),
             spun: None,
             wasted: 0,
             choices: Choices::default(),
@@ -151,7 +151,7 @@ impl World {
         if settings.finds_stalls {
             world.begin_watching();
         }
-        if settings.routers > 1 {
+        if settings.routers > 1 && !settings.has_control_plane {
             world.schedule(FRAME_INTERVAL, Event::Frames);
         }
         world
@@ -259,6 +259,7 @@ impl World {
             Event::Watch => self.watch(),
             Event::Probe { router, engine } => self.answer_probe(router, engine),
             Event::Retry(job) => self.retry_later(job),
+            Event::Remind(number) => self.errands.push_back(Errand::Remind(number)),
             Event::Timeout { id, number } => {
                 let call = &self.calls[id as usize];
                 if call.number == number && call.ended.is_none() {
@@ -315,10 +316,29 @@ impl World {
         }
     }
 
+    /// Only agents need the tokens in KV events.
+    fn without_needless_tokens(&self, config: ModelConfig) -> ModelConfig {
+        ModelConfig {
+            tokens_in_events: self.settings.has_control_plane,
+            ..config
+        }
+    }
+
     /// The block size of all engines.
     fn block_tokens(&self) -> u32 {
         self.engines
             .first()
             .map_or(1, |engine| engine.model.config().block_size)
     }
+}
+
+/// A router after its start number `boot`.
+fn new_router(settings: &Settings, number: usize, boot: u64) -> Router {
+    let config = RoutingConfig {
+        router: RouterName(format!("router-{number}")),
+        boot,
+        seed: settings.seed.wrapping_mul(SplitMix::STEP) ^ number as u64 ^ (boot - 1) << 32,
+        identity_seed: settings.seed,
+    };
+    Router::new(config, settings)
 }

@@ -6,7 +6,7 @@ use cairn_ingest::{EventBatch, ReplayEnd, Served, Source, SourceConfig};
 use crate::engines::block_size;
 use crate::model::{Event, FromAgent, Generation, ReplayResponse, ToNode};
 use crate::plan::Plan;
-use crate::world::{BLOCK, POOL, SEED, World};
+use crate::simulation::{BLOCK, POOL, SEED, Simulation};
 
 /// Time without a reply after which an agent considers its index connection broken, in microseconds.
 const ANSWER_TIMEOUT_US: u64 = 1_500_000;
@@ -145,7 +145,7 @@ impl Agent {
     }
 }
 
-impl World {
+impl Simulation {
     /// Starts the process: restores its checkpoint and schedules its timers and first registration.
     pub(crate) fn start_agent(&mut self, agent: usize) {
         let now = self.ms();
@@ -313,7 +313,11 @@ impl World {
         let (now, engine) = (self.ms(), self.agents[agent].engine);
         let process = &self.engines[engine];
         if process.up {
-            let (start, computed, report) = (process.start, process.computed, cairn_fleet::Report::of(&process.model));
+            let (start, computed, report) = (
+                process.start,
+                process.computed,
+                cairn_fleet::Report::of(&self.fleet.engines[engine].model),
+            );
             if let Some(source) = self.agents[agent].source.as_mut() {
                 source.process_started(now, start);
                 let served = Served {

@@ -1,20 +1,19 @@
 //! The checks of the invariants that `docs/architecture.md` lists.
 
+mod routing;
+
 use std::collections::BTreeMap;
 use std::fmt;
 
-use cairn_blocks::{Chain, Namespace};
 use cairn_index::{
-    BatchOutcome, Command, DegradedReason, Incarnation, LeaseState, Query, Reply, Seq, SourceId, SyncState, WorkerId,
-    WorkerOverlap,
+    BatchOutcome, Command, DegradedReason, Incarnation, LeaseState, Reply, Seq, SourceId, SyncState, WorkerId,
 };
-use cairn_routing::{Decision, DecisionRecord, MAX_FRAME_KEYS, MAX_FRAME_PREFIXES, RouterFrame};
 
 use crate::agents::{engine_url, registered};
-use crate::engines::block_size;
+use crate::decisions::overlaps;
 use crate::model::{Event, RemovedWorker};
-use crate::requests::{Request, Stage};
-use crate::world::{BLOCK, POOL, SEED, World};
+
+use crate::simulation::Simulation;
 
 /// Interval between periodic checks, in microseconds.
 const CHECK_US: u64 = 250_000;
@@ -26,8 +25,6 @@ const UNACKED_MAX: u64 = 16;
 const QUARANTINE_MAX: u64 = 16 << 10;
 /// Maximum number of uncommitted entries on the leader.
 const PENDING_MAX: usize = 4_200;
-/// Longest wait in the queue of a router, in microseconds. Faults last for a few seconds.
-const QUEUED_MAX_US: u64 = 10_000_000;
 
 /// A violated invariant.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -66,7 +63,7 @@ pub(crate) struct CheckState {
     views: BTreeMap<(usize, u64), u64>,
 }
 
-impl World {
+impl Simulation {
     pub(crate) fn violated(&mut self, invariant: &'static str, what: String) {
         if self.violation.is_none() {
             self.violation = Some(Violation {
@@ -166,7 +163,7 @@ impl World {
         }
     }
 
-    /// INV-04: remembers an acknowledged batch for [`World::check_acknowledged`].
+    /// INV-04: remembers an acknowledged batch for [`Simulation::check_acknowledged`].
     pub(crate) fn check_ack(&mut self, source: SourceId, incarnation: Incarnation, seq: Seq, outcome: &BatchOutcome) {
         if !matches!(outcome, BatchOutcome::Applied { .. } | BatchOutcome::Duplicate) {
             return;
@@ -220,87 +217,6 @@ impl World {
         }
     }
 
-    /// INV-07: an overlap consists of whole blocks and is shorter than the prompt.
-    pub(crate) fn check_overlaps(&mut self, request: usize, overlaps: &[WorkerOverlap]) {
-        self.count_check("INV-07");
-        let prompt = self.requests[request].prompt.len() as u32;
-        let unit = block_size(&self.plan);
-        let wrong = overlaps.iter().find(|o| {
-            let all = o.overlap.gpu + o.overlap.cpu + o.overlap.shared;
-            // Only the rule that the last token is never cached may split a block.
-            all >= prompt || (!o.overlap.gpu.is_multiple_of(unit) && all + 1 != prompt)
-        });
-        if let Some(wrong) = wrong.copied() {
-            self.violated(
-                "INV-07",
-                format!("a prompt of {prompt} tokens has the overlap {wrong:?}"),
-            );
-        }
-    }
-
-    /// INV-14: an engine that never got a request of a tenant has no overlap for it.
-    pub(crate) fn check_tenancy(&mut self, engine: usize, salt: &str, predicted: u32) {
-        self.count_check("INV-14");
-        if predicted > 0 && !self.served.contains(&(engine, salt.to_owned())) {
-            self.violated(
-                "INV-14",
-                format!(
-                    "engine {engine} never got a request of this tenant, but {predicted} cached tokens are predicted"
-                ),
-            );
-        }
-    }
-
-    /// INV-10: a router finds no worker only if no worker is eligible.
-    pub(crate) fn check_refusal(&mut self, router: usize) {
-        self.count_check("INV-10");
-        let able = |w: &&cairn_routing::WorkerFacts| w.pool == POOL && w.healthy && !w.draining && !w.asleep;
-        let worker = self.status(router).workers().find(able).map(|w| w.worker);
-        if let Some(worker) = worker {
-            self.violated(
-                "INV-10",
-                format!("router {router} found no worker, but worker {} is eligible", worker.0),
-            );
-        }
-    }
-
-    /// INV-10: the chosen worker is eligible, and the decision can be reproduced from its record. INV-11: more overlap
-    /// never increases the cost.
-    pub(crate) fn check_decision(&mut self, router: usize, choice: &Decision, record: Option<&DecisionRecord>) {
-        self.count_check("INV-10");
-        self.count_check("INV-11");
-        let routing = self.status(router);
-        let worse = choice.candidates().iter().find_map(|c| {
-            let mut more = c.inputs;
-            more.gpu_tokens += 64;
-            let rounding = u64::from(c.inputs.speeds.prefill_ns_per_token) * 2 / 1_000 + 4;
-            (more.terms().cost().0 > c.terms.cost().0 + rounding).then_some(c.worker)
-        });
-        let chosen = choice.prefill_worker();
-        let well = routing
-            .worker(chosen)
-            .is_some_and(|w| w.healthy && !w.draining && w.pool == POOL);
-        if let Some(worker) = worse {
-            self.violated(
-                "INV-11",
-                format!("64 more cached tokens increase the cost of worker {}", worker.0),
-            );
-        } else if !well {
-            self.violated("INV-10", format!("worker {} was chosen, but isn't eligible", chosen.0));
-        } else if let Some(Err(error)) = record.map(DecisionRecord::verify) {
-            self.violated("INV-10", format!("a decision differs from its record: {error}"));
-        }
-    }
-
-    /// INV-12: frames between routers have a limited size.
-    pub(crate) fn check_frame(&mut self, router: usize, frame: &RouterFrame) {
-        self.count_check("INV-12");
-        let keys: usize = frame.prefixes.iter().map(|p| p.keys.len()).sum();
-        if frame.prefixes.len() > MAX_FRAME_PREFIXES || keys > MAX_FRAME_KEYS {
-            self.violated("INV-12", format!("router {router} sent {keys} keys in one frame"));
-        }
-    }
-
     /// INV-08: reports that an audit found a difference between the agent's mirror and the index, with no batch in
     /// flight.
     pub(crate) fn report_mismatch(&mut self, agent: usize) {
@@ -315,50 +231,6 @@ impl World {
         self.check_waiting();
         self.check_acknowledged();
         self.check_claims();
-    }
-
-    /// INV-13: each request in progress has exactly one reservation, and there are no others.
-    fn check_reservations(&mut self) {
-        self.count_check("INV-13");
-        for router in 0..self.routers.len() {
-            let on_their_way = |r: &&Request| r.reserved() && r.router == router;
-            let expected = if self.routers[router].up {
-                self.requests.iter().filter(on_their_way).count()
-            } else {
-                0
-            };
-            let routing = self.status(router);
-            let (reserved, twice) = (routing.reservations(), routing.released_twice());
-            if reserved != expected || twice > 0 {
-                let what = format!(
-                    "router {router}: {expected} requests in progress, {reserved} reservations, {twice} released twice"
-                );
-                return self.violated("INV-13", what);
-            }
-        }
-    }
-
-    /// INV-15: a router's queue holds exactly the requests that wait there, and none of them starves.
-    fn check_waiting(&mut self) {
-        let mut expected = vec![0; self.routers.len()];
-        let mut oldest = self.now;
-        for request in &self.requests {
-            if let Stage::Queued(since) = request.stage {
-                expected[request.router] += 1;
-                oldest = oldest.min(since);
-            }
-        }
-        let found: Vec<usize> = (0..self.routers.len())
-            .map(|router| self.status(router).waiting())
-            .collect();
-        if found != expected {
-            self.violated(
-                "INV-15",
-                format!("{expected:?} requests wait, but the queues have {found:?}"),
-            );
-        } else if self.now - oldest > QUEUED_MAX_US {
-            self.violated("INV-15", format!("a request has waited in a queue since {oldest} us"));
-        }
     }
 
     /// INV-12: queues stay within their limits.
@@ -414,7 +286,7 @@ impl World {
     fn synchronized_source(&self, agent: usize) -> Option<(WorkerId, usize)> {
         let process = &self.agents[agent];
         let engine = &self.engines[process.engine];
-        if !process.subscribed() || self.now < process.paused_until || !engine.up || !engine.idle() {
+        if !process.subscribed() || self.now < process.paused_until || !engine.up || !self.is_idle(process.engine) {
             return None;
         }
         let source = process.source.as_ref()?;
@@ -432,37 +304,16 @@ impl World {
 
     fn probe(&mut self, worker: WorkerId, engine: usize, at: usize) {
         self.count_check("INV-09");
-        let (prompt, salt) = self.prompts[at].clone();
-        let seed = SEED;
-        let root = Namespace {
-            seed,
-            pool: POOL,
-            block_size: BLOCK,
-            adapter: "",
-            salt: salt.as_deref().unwrap_or(""),
-        };
-        let salted = self.plan.bug != Some(crate::plan::Bug::SaltIgnored);
-        let root = if salted {
-            root.root()
-        } else {
-            Namespace { salt: "", ..root }.root()
-        };
-        let chain = Chain::new(root, BLOCK, &prompt, &[]);
-        let mut overlaps = Vec::new();
+        let text = &self.prompts[at];
         // One extra token, because the last token of a prompt is never cached and would exclude the last block.
-        let query = Query {
-            pool: POOL,
-            keys: &chain.keys,
-            prompt_tokens: prompt.len() as u32 + 1,
-            block_size: BLOCK,
-            chunks: &[],
-        };
-        self.cluster.reference.overlap(&query, &mut overlaps);
+        let overlaps = overlaps(&self.cluster.reference, &self.keys(text), text.tokens.len() as u32 + 1);
         let claimed = overlaps
             .iter()
             .find(|o| o.worker == worker)
             .map_or(0, |o| o.overlap.gpu);
-        let held = self.engines[engine].model.gpu_prefix(&prompt, None, salt.as_deref()) as u32;
+        let held = self.fleet.engines[engine]
+            .model
+            .gpu_prefix(&text.tokens, None, text.salt.as_deref()) as u32;
         if claimed > held {
             let what = format!(
                 "worker {} (engine {engine}): the index claims {claimed} cached tokens, the engine has {held}",
@@ -511,21 +362,8 @@ impl World {
                 );
             }
         }
-        let unfinished = self
-            .requests
-            .iter()
-            .filter(|r| r.reserved() || matches!(r.stage, Stage::Queued(..)))
-            .count();
-        if unfinished > 0 {
-            let engines: Vec<_> = self
-                .engines
-                .iter()
-                .map(|e| (e.up, e.jobs.len(), e.model.gauges()))
-                .collect();
-            self.violated(
-                "INV-13",
-                format!("{unfinished} requests never finished; engines: {engines:?}"),
-            );
+        if let Some(call) = self.fleet.open.first().map(|call| &self.fleet.calls[*call]) {
+            self.violated("INV-13", format!("{call} never finished: {}", call.history()));
         }
         self.check_reservations();
         self.check_acknowledged();

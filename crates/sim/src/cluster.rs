@@ -14,7 +14,7 @@ use cairn_ingest::HolderAudit;
 
 use crate::model::{Event, FromAgent, Generation, RemovedWorker, ToAgent, ToNode};
 use crate::plan::Bug;
-use crate::world::{Link, POOL, SEED, World};
+use crate::simulation::{Link, POOL, SEED, Simulation};
 
 /// Time for which the leader collects batches into one entry, in microseconds.
 const FLUSH_US: u64 = 5_000;
@@ -129,7 +129,7 @@ impl Cluster {
     }
 }
 
-impl World {
+impl Simulation {
     pub(crate) fn start_cluster(&mut self) {
         self.propose(
             Command::InitCluster {

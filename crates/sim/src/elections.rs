@@ -5,14 +5,14 @@ use cairn_index::{Command, IndexState, LeaseState, LogIndex, SourceId, WorkerId,
 use crate::cluster::Requester;
 use crate::model::{Event, Generation};
 use crate::plan::Bug;
-use crate::world::World;
+use crate::simulation::Simulation;
 
 /// Time without renewal after which the lease of a source expires, in microseconds.
 const LEASE_US: u64 = 3_000_000;
 /// Time without renewal after which a source is removed, in microseconds.
 const GRACE_US: u64 = 30_000_000;
 
-impl World {
+impl Simulation {
     pub(crate) fn node_snapshot(&mut self, node: usize, generation: Generation) {
         let process = &mut self.cluster.nodes[node];
         if !process.up || process.generation != generation {

@@ -1,39 +1,30 @@
-//! Simulated engines: the engine model of `cairn-fleet` with event publisher, replay socket and request port.
+//! The processes around the fleet's engines: their event publisher and replay socket, their crashes and their restarts.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::rc::Rc;
-use std::sync::Arc;
 
-use cairn_fleet::Group;
 use cairn_fleet::engine_model::{
-    CacheEvent, Completion, CpuTierConfig, EngineModel, Medium as ModelMedium, Micros, ModelConfig,
-    Request as EngineRequest, RequestId, StepOutcome, Timing,
+    CacheEvent, CpuStorePolicy, CpuTierConfig, Medium as ModelMedium, ModelConfig, Timing,
 };
+use cairn_fleet::{State, Step};
 use cairn_ingest::{EngineEvent, EngineHash, EventBatch, Medium, Removed, Stored};
-
 use cairn_numbers::SplitMix;
 use cairn_routing::{End, Observed};
 
-use crate::model::{EngineResponse, Event, Generation, ReplayResponse, SentRequest};
+use crate::model::{Event, Generation, ReplayResponse};
 use crate::plan::{Bug, Plan};
 use crate::requests::Kind;
-use crate::world::{Link, World};
-
-/// Number of requests at which an engine rejects further ones.
-const BUSY: usize = 48;
+use crate::simulation::{Link, Simulation};
 
 /// An engine process, running or stopped.
-pub(crate) struct Engine {
+pub(crate) struct EngineProcess {
     pub(crate) generation: Generation,
     pub(crate) up: bool,
-    pub(crate) model: EngineModel,
     /// Sequence number of the next event batch.
     pub(crate) seq: u64,
     kept: VecDeque<Rc<EventBatch>>,
     /// Start time of the process, as in its metrics.
     pub(crate) start: u64,
-    pub(crate) jobs: BTreeMap<u64, SentRequest>,
-    next_id: u64,
     /// Number of prompt tokens computed since the start.
     pub(crate) computed: u64,
     /// Whether an agent permanently lost events since the start.
@@ -44,68 +35,47 @@ pub(crate) struct Engine {
     pub(crate) faulty_until: u64,
 }
 
-fn model(plan: &Plan, engine: usize, rng: &mut SplitMix) -> EngineModel {
-    let config = ModelConfig {
-        block_size: block_size(plan),
-        gpu_blocks: plan.gpu_blocks,
-        max_model_len: 640,
-        max_batched_tokens: 512,
-        max_num_seqs: 16,
-        waiting_max: 100_000,
-        prefix_caching: true,
-        cpu: (plan.cpu_blocks > 0).then_some(CpuTierConfig {
-            blocks: plan.cpu_blocks,
-            ..CPU
-        }),
-        timing: Timing::llama_8b_h100(),
-        tokens_in_events: true,
-        every_token: true,
-        hash_seed: rng.draw() ^ engine as u64,
-        hold_s: 5.0,
-        ..ModelConfig::default()
-    };
-    EngineModel::new(config).expect("plans have valid model parameters")
-}
-
-const CPU: CpuTierConfig = CpuTierConfig {
-    blocks: 0,
-    store: cairn_fleet::engine_model::CpuStorePolicy::OnStore,
-};
-
-/// Block size of a plan's engines: the canonical block size or twice that.
-pub(crate) fn block_size(plan: &Plan) -> u32 {
-    if plan.seed % 4 == 3 { 32 } else { 16 }
-}
-
-impl Engine {
-    pub(crate) fn new(plan: &Plan, index: usize, rng: &mut SplitMix) -> Self {
+impl Default for EngineProcess {
+    fn default() -> Self {
         Self {
             generation: Generation(1),
             up: true,
-            model: model(plan, index, rng),
             seq: 0,
             kept: VecDeque::new(),
             start: 1,
-            jobs: BTreeMap::new(),
-            next_id: 0,
             computed: 0,
             lost_events: false,
             empty_until: 0,
             faulty_until: 0,
         }
     }
+}
 
-    /// Whether the engine has neither requests nor unpublished events.
-    pub(crate) fn idle(&self) -> bool {
-        let gauges = self.model.gauges();
-        gauges.running + gauges.waiting + gauges.loading + gauges.held == 0 && !self.model.has_unpublished_events()
+/// The model of an engine that starts. Each start has a new hash seed.
+pub(crate) fn model(plan: &Plan, engine: usize, rng: &mut SplitMix) -> ModelConfig {
+    ModelConfig {
+        block_size: block_size(plan),
+        gpu_blocks: plan.gpu_blocks,
+        max_model_len: 640,
+        max_batched_tokens: 512,
+        max_num_seqs: 16,
+        waiting_max: 32,
+        prefix_caching: true,
+        cpu: (plan.cpu_blocks > 0).then_some(CpuTierConfig {
+            blocks: plan.cpu_blocks,
+            store: CpuStorePolicy::OnStore,
+        }),
+        timing: Timing::llama_8b_h100(),
+        every_token: true,
+        hash_seed: rng.draw() ^ engine as u64,
+        hold_s: 5.0,
+        ..ModelConfig::default()
     }
 }
 
-impl AsMut<EngineModel> for Engine {
-    fn as_mut(&mut self) -> &mut EngineModel {
-        &mut self.model
-    }
+/// Block size of a plan's engines: the canonical block size or twice that.
+pub(crate) fn block_size(plan: &Plan) -> u32 {
+    if plan.seed % 4 == 3 { 32 } else { 16 }
 }
 
 fn convert(event: CacheEvent, block_size: u32) -> EngineEvent {
@@ -145,100 +115,16 @@ fn convert(event: CacheEvent, block_size: u32) -> EngineEvent {
     }
 }
 
-/// A response with status 200 and so many tokens.
-fn answer(tokens: u32) -> Observed {
-    Observed {
-        expects_output: true,
-        output_tokens: Some(tokens),
-        ..Observed::with_status(200)
-    }
-}
-
-impl World {
-    /// What any request to an engine gets now, if the engine has a fault.
-    pub(crate) fn fault_of(&self, engine: usize) -> Option<Observed> {
-        match self.engines[engine].up {
-            true => (self.now < self.engines[engine].empty_until).then(|| answer(0)),
-            false if self.plan.has_sidecars => Some(Observed::with_status(503)),
-            false => Some(Observed::without_response(End::Unreachable)),
-        }
+/// KV events.
+impl Simulation {
+    /// Whether the engine has neither requests nor unpublished events.
+    pub(crate) fn is_idle(&self, engine: usize) -> bool {
+        let model = &self.fleet.engines[engine].model;
+        let gauges = model.gauges();
+        gauges.running + gauges.waiting + gauges.loading + gauges.held == 0 && !model.has_unpublished_events()
     }
 
-    fn end_response(&mut self, engine: usize, sent: &SentRequest, mut observed: Observed) {
-        let has_head = self.requests[sent.request].has_head();
-        if observed.end == Some(End::Cut) && self.plan.has_sidecars && !has_head {
-            observed = Observed::with_status(503);
-        }
-        self.send_response(engine, sent, EngineResponse::Ended(observed));
-    }
-
-    pub(crate) fn engine_wake(&mut self, engine: usize, generation: Generation) {
-        if self.engines[engine].generation == generation && self.engines[engine].up {
-            self.groups[engine].wake(Micros(self.now), &mut self.engines, &mut self.outcomes);
-            self.engine_pump(engine);
-        }
-    }
-
-    /// Changes the model. [`World::engine_pump`] has to follow.
-    fn change_model<R>(&mut self, engine: usize, change: impl FnOnce(&mut EngineModel, Micros) -> R) -> R {
-        self.groups[engine].change(
-            Micros(self.now),
-            (&mut self.engines, engine),
-            &mut self.outcomes,
-            change,
-        )
-    }
-
-    /// Sends what the model has done, and schedules its next step.
-    fn engine_pump(&mut self, engine: usize) {
-        while let Some((engine, outcome)) = self.outcomes.pop_front() {
-            self.send_outcome(engine, outcome);
-        }
-        if let Some(at) = self.groups[engine].next_wakeup() {
-            let generation = self.engines[engine].generation;
-            self.after(at.0 - self.now, Event::EngineWake { engine, generation });
-        }
-    }
-
-    fn send_outcome(&mut self, engine: usize, out: StepOutcome) {
-        for batch in out.batches {
-            self.publish(engine, batch.events);
-        }
-        for output in out.outputs {
-            let id = output.id.0;
-            let Some(sent) = self.engines[engine].jobs.get(&id).cloned() else {
-                continue;
-            };
-            if output.token.is_some() {
-                self.send_response(engine, &sent, EngineResponse::Token);
-            }
-            if let Some(finish) = output.finish {
-                self.engines[engine].jobs.remove(&id);
-                self.engines[engine].computed += u64::from(finish.prompt_tokens - finish.cached.total());
-                let observed = Observed {
-                    cached_tokens: Some(finish.cached.total()),
-                    ..answer(self.requests[sent.request].output_tokens)
-                };
-                self.end_response(engine, &sent, observed);
-            }
-        }
-    }
-
-    fn send_response(&mut self, engine: usize, sent: &SentRequest, response: EngineResponse) {
-        let event = Event::RouterResponse {
-            sent: sent.clone(),
-            response,
-        };
-        self.send(
-            Link::FromEngine,
-            engine,
-            sent.router,
-            u64::from(sent.attempt) << 32 | sent.request as u64,
-            event,
-        );
-    }
-
-    fn publish(&mut self, engine: usize, events: Vec<CacheEvent>) {
+    pub(crate) fn publish(&mut self, engine: usize, events: Vec<CacheEvent>) {
         let size = block_size(&self.plan);
         let salted = self.plan.bug != Some(Bug::SaltIgnored);
         let process = &mut self.engines[engine];
@@ -331,95 +217,65 @@ impl World {
         }
         self.send(Link::Replay, engine, agent, conn, response(ReplayResponse::End));
     }
+}
 
-    pub(crate) fn engine_receive(&mut self, engine: usize, generation: Generation, sent: SentRequest) {
-        if let Some(observed) = self.fault_of(engine) {
-            return self.end_response(engine, &sent, observed);
-        }
-        if self.engines[engine].generation != generation {
-            return self.end_response(engine, &sent, Observed::without_response(End::Cut));
-        }
-        if self.engines[engine].jobs.len() >= BUSY {
-            return self.reject(engine, &sent);
-        }
-        match self.requests[sent.request].kind {
-            Kind::Plain => {}
-            Kind::FailsEverywhere => return self.end_response(engine, &sent, Observed::with_status(500)),
-            Kind::Poison { after_us } => {
-                let (request, process) = (sent.request, &mut self.engines[engine]);
-                process.jobs.insert(process.next_id, sent);
-                process.next_id += 1;
-                return self.after(
-                    after_us,
-                    Event::EngineDies {
-                        engine,
-                        generation,
-                        request,
-                    },
-                );
-            }
-        }
-        let request = &self.requests[sent.request];
-        let process = &mut self.engines[engine];
-        let id = process.next_id;
-        process.next_id += 1;
-        let output = Completion::Seeded {
-            seed: id,
-            len: request.output_tokens,
-        };
-        let mut job = EngineRequest::new(RequestId(id), request.prompt.as_ref().clone(), output);
-        job.salt = request.salt.as_deref().map(Arc::from);
-        if self.change_model(engine, |model, now| model.submit(now, job)).is_ok() {
-            self.record(
-                "engine accepts request",
-                &[engine as u64, sent.request as u64, u64::from(sent.attempt)],
-            );
-            self.engines[engine].jobs.insert(id, sent);
-        } else {
-            self.reject(engine, &sent);
-        }
-        self.engine_pump(engine);
-    }
-
-    fn reject(&mut self, engine: usize, sent: &SentRequest) {
-        self.engines[engine].faulty_until = self.now.max(self.engines[engine].faulty_until);
-        self.end_response(engine, sent, Observed::with_status(503));
-    }
-
-    /// Cancels a request on the engine after its connection closed.
-    pub(crate) fn cancel_on_engine(&mut self, engine: usize, request: usize, attempt: u32) {
-        let process = &self.engines[engine];
-        let found = process
-            .jobs
-            .iter()
-            .find(|(_, s)| s.request == request && s.attempt == attempt)
-            .map(|(id, _)| *id);
-        if let Some(id) = found {
-            let (generation, delay) = (process.generation, self.delay());
-            self.after(delay, Event::EngineCancel { engine, generation, id });
-        }
-    }
-
-    pub(crate) fn engine_cancel(&mut self, engine: usize, generation: Generation, id: u64) {
-        if self.engines[engine].generation != generation || !self.engines[engine].up {
+/// Requests and faults.
+impl Simulation {
+    /// A call reaches its engine, unless its client or its router has gone.
+    pub(crate) fn engine_receive(&mut self, call: usize, step: Step) {
+        if !self.in_transit.remove(&call) {
             return;
         }
-        self.engines[engine].jobs.remove(&id);
-        self.change_model(engine, |model, now| model.cancel(now, RequestId(id)));
-        self.engine_pump(engine);
+        self.fleet.carry_out(call, step);
+        let (engine, request) = (
+            self.fleet.calls[call].prefill_engine,
+            self.fleet.calls[call].request.client,
+        );
+        let process = &mut self.engines[engine];
+        if self.fleet.engines[engine].is_full() {
+            process.faulty_until = self.now.max(process.faulty_until);
+        }
+        if let (Kind::Poison { after_us }, State::Running(_)) =
+            (self.requests[request].kind, &self.fleet.calls[call].state)
+        {
+            let generation = process.generation;
+            self.after(
+                after_us,
+                Event::EngineDies {
+                    engine,
+                    generation,
+                    request,
+                },
+            );
+        }
+    }
+
+    /// Sets what any request gets while an engine has a fault.
+    pub(crate) fn update_answer(&mut self, engine: usize) {
+        let empty = Observed {
+            expects_output: true,
+            output_tokens: Some(0),
+            ..Observed::with_status(200)
+        };
+        let process = &self.engines[engine];
+        self.fleet.engines[engine].fixed_answer = match process.up {
+            true => (self.now < process.empty_until).then_some(empty),
+            false if self.plan.has_sidecars => Some(Observed::with_status(503)),
+            false => Some(Observed::without_response(End::Unreachable)),
+        };
     }
 
     /// Crashes the process. Its requests get `end`, or nothing until the next start.
     pub(crate) fn engine_crash(&mut self, engine: usize, end: Option<Observed>) {
-        let process = &mut self.engines[engine];
-        if !process.up {
+        if !self.engines[engine].up {
             return;
         }
-        process.up = false;
-        process.generation.0 += 1;
+        self.set_running(engine, false);
+        self.engines[engine].generation.0 += 1;
         self.record("engine crashes", &[engine as u64]);
-        if let Some(end) = end {
-            self.end_jobs(engine, end);
+        match end {
+            Some(end) => self.end_calls(engine, end),
+            None => self.fleet.engines[engine].facts.healthy = self.plan.bug == Some(Bug::ClosedPortIgnored),
         }
         if self.plan.bug != Some(Bug::RestartUnnoticed) {
             for agent in 0..self.agents.len() {
@@ -430,9 +286,20 @@ impl World {
         }
     }
 
-    fn end_jobs(&mut self, engine: usize, end: Observed) {
-        for sent in std::mem::take(&mut self.engines[engine].jobs).into_values() {
-            self.end_response(engine, &sent, end);
+    fn set_running(&mut self, engine: usize, is_running: bool) {
+        self.engines[engine].up = is_running;
+        self.fleet.engines[engine].hangs = !is_running;
+        self.fleet.engines[engine].facts.healthy = is_running;
+        self.update_answer(engine);
+    }
+
+    /// A sidecar answers with status 503 if the connection breaks before the response has begun.
+    fn end_calls(&mut self, engine: usize, end: Observed) {
+        for call in self.fleet.engines[engine].calls.clone() {
+            let has_begun = self.fleet.calls[call].first_byte.is_some();
+            let is_replaced = end.end == Some(End::Cut) && self.plan.has_sidecars && !has_begun;
+            self.fleet
+                .interrupt(call, if is_replaced { Observed::with_status(503) } else { end });
         }
     }
 
@@ -441,17 +308,14 @@ impl World {
         if self.engines[engine].generation != generation || self.engines[engine].up {
             return;
         }
-        self.end_jobs(engine, Observed::without_response(End::Cut));
-        let fresh = model(&self.plan, engine, &mut self.rng);
-        self.groups[engine] = Group::new(engine..engine + 1);
-        let unnoticed = self.plan.bug == Some(Bug::RestartUnnoticed);
+        self.end_calls(engine, Observed::without_response(End::Cut));
+        self.fleet.reset(engine, model(&self.plan, engine, &mut self.rng));
+        self.set_running(engine, true);
         let process = &mut self.engines[engine];
-        process.model = fresh;
-        process.up = true;
         process.faulty_until = self.now.max(process.faulty_until);
         process.computed = 0;
         process.lost_events = false;
-        if !unnoticed {
+        if self.plan.bug != Some(Bug::RestartUnnoticed) {
             process.seq = 0;
             process.kept.clear();
             process.start = self.now;
@@ -460,12 +324,8 @@ impl World {
     }
 
     pub(crate) fn engine_reset_cache(&mut self, engine: usize) {
-        if !self.engines[engine].up {
-            return;
-        }
-        if self.change_model(engine, |model, _| model.reset_prefix_cache(false)) {
+        if self.engines[engine].up && self.fleet.reset_cache(engine) {
             self.record("engine resets its cache", &[engine as u64]);
         }
-        self.engine_pump(engine);
     }
 }

@@ -5,9 +5,10 @@ use cairn_routing::{End, Observed};
 use crate::agents::Agent;
 use crate::agents::{engine_url, source_name};
 use crate::model::{Event, Generation};
-use crate::world::World;
+use crate::requests::Stage;
+use crate::simulation::Simulation;
 
-impl World {
+impl Simulation {
     /// Injects a random fault and schedules the next one.
     pub(crate) fn fault(&mut self) {
         if self.faults_ended {
@@ -64,6 +65,8 @@ impl World {
         self.record("engine answers without tokens", &[engine as u64, until]);
         let process = &mut self.engines[engine];
         (process.empty_until, process.faulty_until) = (until, until.max(process.faulty_until));
+        self.update_answer(engine);
+        self.after(until - self.now, Event::EngineRecover { engine });
     }
 
     /// An engine dies of a request. vLLM answers all its requests with status 500 first, unless it is killed.
@@ -74,7 +77,8 @@ impl World {
         let ends = [Observed::with_status(500), Observed::without_response(End::Cut)];
         let end = ends[self.rng.index(2)];
         // A router that has crashed since it sent the request can't learn of this death.
-        let is_seen = self.requests[request].reserved() && self.requests[request].engine == engine;
+        let mut calls = self.fleet.engines[engine].calls.iter();
+        let is_seen = calls.any(|call| self.requests[request].stage == Stage::Open(*call));
         self.engine_crash(engine, Some(end));
         let generation = self.engines[engine].generation;
         self.after(2_500_000, Event::EngineRevive { engine, generation });

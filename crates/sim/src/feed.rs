@@ -6,12 +6,12 @@ use cairn_index::codec;
 
 use crate::cluster::SNAPSHOT_BEHIND;
 use crate::model::{Event, FeedFrame, Generation};
-use crate::world::{Link, World};
+use crate::simulation::{Link, Simulation};
 
 /// Interval between heartbeats, in microseconds.
 const IDLE_US: u64 = 250_000;
 
-impl World {
+impl Simulation {
     /// Sends newly applied entries to all subscribers of a node.
     pub(crate) fn feed_entries(&mut self, node: usize) {
         for router in 0..self.routers.len() {

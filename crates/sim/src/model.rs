@@ -59,23 +59,6 @@ pub(crate) enum FeedFrame {
     Idle,
 }
 
-/// A request that a router sent to an engine.
-#[derive(Clone, Debug)]
-pub(crate) struct SentRequest {
-    pub(crate) request: usize,
-    /// Number of the attempt. Responses to earlier attempts are dropped.
-    pub(crate) attempt: u32,
-    pub(crate) router: usize,
-    pub(crate) router_generation: Generation,
-}
-
-/// An engine's response to a request.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum EngineResponse {
-    Token,
-    Ended(cairn_routing::Observed),
-}
-
 /// A reply of an engine's replay socket.
 #[derive(Clone, Debug)]
 pub(crate) enum ReplayResponse {
@@ -84,21 +67,21 @@ pub(crate) enum ReplayResponse {
     Failed,
 }
 
-/// An event on the timeline.
-#[derive(Clone, Debug)]
+/// An event of the control plane, or of a client.
+#[derive(Debug)]
 pub(crate) enum Event {
-    EngineWake {
-        engine: usize,
-        generation: Generation,
-    },
     EngineRevive {
         engine: usize,
         generation: Generation,
     },
+    /// A call reaches the engine that its router has chosen.
     EngineReceive {
+        call: usize,
+        step: Box<cairn_fleet::Step>,
+    },
+    /// An engine may have stopped answering without tokens.
+    EngineRecover {
         engine: usize,
-        generation: Generation,
-        sent: SentRequest,
     },
     /// A poison request takes effect.
     EngineDies {
@@ -106,20 +89,7 @@ pub(crate) enum Event {
         generation: Generation,
         request: usize,
     },
-    Examined {
-        router: usize,
-        generation: Generation,
-        worker: WorkerId,
-        examination: cairn_routing::Examination,
-    },
-    Retry {
-        request: usize,
-    },
-    EngineCancel {
-        engine: usize,
-        generation: Generation,
-        id: u64,
-    },
+
     LiveBatch {
         agent: usize,
         generation: Generation,
@@ -240,10 +210,7 @@ pub(crate) enum Event {
     Abort {
         request: usize,
     },
-    RouterResponse {
-        sent: SentRequest,
-        response: EngineResponse,
-    },
+
     Undrain {
         worker: WorkerId,
     },

@@ -4,14 +4,14 @@ use cairn_index::RegisterOutcome;
 use cairn_ingest::{Effect, Registration, Source};
 
 use crate::model::{Event, FromAgent, Generation, ToAgent, ToNode};
-use crate::world::{Link, World};
+use crate::simulation::{Link, Simulation};
 
 /// Interval between lease renewals, in microseconds.
 const RENEW_US: u64 = 500_000;
 /// Maximum number of batches per message.
 const PUSH_BATCHES: usize = 8;
 
-impl World {
+impl Simulation {
     pub(crate) fn agent_register(&mut self, agent: usize, generation: Generation) {
         if !self.agent_is_responsive(agent, generation) {
             if self.agents[agent].up && self.agents[agent].generation == generation {

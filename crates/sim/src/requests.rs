@@ -1,20 +1,24 @@
 //! Simulated clients: prompts with shared prefixes, cache salts of two tenants, aborts and retries.
 
-use std::rc::Rc;
+use std::sync::Arc;
 
-use cairn_fleet::Occasion;
-use cairn_index::WorkerId;
-use cairn_routing::{Ending, Fingerprint, RequestFacts, Shown};
+use cairn_fleet::{Outcome, State, Text};
+use cairn_routing::{Claim, Ending, Refusal};
 
-use crate::model::{Event, Generation};
+use crate::model::Event;
 use crate::plan::Bug;
-use crate::world::{BLOCK, POOL, World};
+use crate::simulation::{BLOCK, Simulation};
 
 /// Number of prompt families. The prompts of a family share a prefix.
 const FAMILIES: u64 = 12;
 
 /// A client sends a request so often before it gives up, as OpenAI's SDKs do.
 const TRIES: u32 = 3;
+/// While there is no router or no worker, a client tries again at this interval, in microseconds, up to this limit.
+const WAIT_US: u64 = 200_000;
+const WAITS_MAX: u32 = 60;
+/// A poison request still runs when its engine dies, because it has this number of output tokens.
+const POISON_OUTPUT: u32 = 60;
 
 /// What a request does to an engine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -28,19 +32,13 @@ pub(crate) enum Kind {
     },
 }
 
-/// State of a request.
+/// A request as its client sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Stage {
-    /// Waits for a router or worker.
+    /// The client is about to send it, for the first time or again.
     Waiting,
-    /// Has waited in its router's queue since this time.
-    Queued(u64),
-    /// Sent to an engine, without output so far.
-    Sent,
-    /// Has at least one output token.
-    Streaming,
-    /// Its attempt has failed, and this run of its router decides about another one.
-    Failing(Generation),
+    /// It is this call of the fleet.
+    Open(usize),
     /// Completed.
     Completed,
     /// Failed.
@@ -52,70 +50,22 @@ pub(crate) enum Stage {
 /// A client request.
 #[derive(Clone, Debug)]
 pub(crate) struct Request {
-    pub(crate) prompt: Rc<Vec<u32>>,
-    pub(crate) salt: Option<Rc<str>>,
-    pub(crate) output_tokens: u32,
-    pub(crate) router: usize,
-    pub(crate) stage: Stage,
-    /// Number of attempts over all routers.
-    pub(crate) attempt: u32,
-    pub(crate) engine: usize,
-    pub(crate) worker: Option<WorkerId>,
-    pub(crate) predicted: u32,
-    pub(crate) waits: u32,
+    pub(crate) text: Arc<Text>,
+    output_tokens: u32,
+    is_streamed: bool,
     pub(crate) kind: Kind,
-    pub(crate) fingerprint: Fingerprint,
-    pub(crate) is_streamed: bool,
-    /// Events with output that its router has seen of the current attempt.
-    pub(crate) events: u32,
-    /// Start of its current attempt.
+    pub(crate) stage: Stage,
+    /// The start of its latest attempt, and the cached tokens that the router has predicted for that.
     pub(crate) sent_at: u64,
-    /// The router's estimate of the time of its response.
-    pub(crate) expected_us: u64,
-    /// How often its client has sent it.
-    tries: u32,
+    pub(crate) predicted: u32,
+    /// How often its client has got an error, and how often it has found no router or no worker.
+    errors: u32,
+    waits: u32,
     /// Engines that have died of it, as far as routers can know.
     pub(crate) deaths: u32,
 }
 
-impl Request {
-    pub(crate) fn completed(&self) -> bool {
-        self.stage == Stage::Completed
-    }
-
-    pub(crate) fn failed(&self) -> bool {
-        self.stage == Stage::Failed
-    }
-
-    pub(crate) fn aborted(&self) -> bool {
-        self.stage == Stage::Aborted
-    }
-
-    pub(crate) fn has_head(&self) -> bool {
-        self.stage == Stage::Streaming
-    }
-
-    /// What its router knows of it, apart from its keys.
-    pub(crate) fn facts(&self) -> RequestFacts<'static> {
-        RequestFacts {
-            pool: POOL,
-            prompt_tokens: self.prompt.len() as u32,
-            block_tokens: BLOCK.tokens(),
-            expected_output: self.output_tokens,
-            max_output: self.output_tokens,
-            streamed: self.is_streamed,
-            fingerprint: self.fingerprint,
-            ..RequestFacts::default()
-        }
-    }
-
-    /// Whether its router holds a reservation for it.
-    pub(crate) fn reserved(&self) -> bool {
-        matches!(self.stage, Stage::Sent | Stage::Streaming)
-    }
-}
-
-impl World {
+impl Simulation {
     /// Creates the next request, or retries a waiting one.
     pub(crate) fn arrive(&mut self, request: usize) {
         if request < self.requests.len() {
@@ -138,7 +88,7 @@ impl World {
         }
         self.record(
             "request arrives",
-            &[request as u64, self.requests[request].prompt.len() as u64],
+            &[request as u64, self.requests[request].text.tokens.len() as u64],
         );
         self.hand_to_router(request);
         if self.rng.happens(6) {
@@ -154,16 +104,20 @@ impl World {
         let tail = self.rng.range(1, 120);
         // Few different suffixes, so that complete prompts repeat.
         let token = |family: u64, own: u64, at: u64| (family * 100_000 + own * 1_000 + at) as u32;
-        let mut prompt: Vec<u32> = (0..shared).map(|at| token(family, 0, at)).collect();
-        prompt.extend((0..tail).map(|at| token(family, own + 1, at)));
+        let mut tokens: Vec<u32> = (0..shared).map(|at| token(family, 0, at)).collect();
+        tokens.extend((0..tail).map(|at| token(family, own + 1, at)));
         let salt = match self.rng.range(0, 4) {
-            0 => Some(Rc::from("tenant-a")),
-            1 => Some(Rc::from("tenant-b")),
+            0 => Some(Arc::from("tenant-a")),
+            1 => Some(Arc::from("tenant-b")),
             _ => None,
         };
-        let prompt = Rc::new(prompt);
+        let text = Arc::new(Text {
+            tokens,
+            salt,
+            block_tokens: BLOCK.tokens(),
+        });
         if self.prompts.len() < 400 {
-            self.prompts.push((Rc::clone(&prompt), salt.clone()));
+            self.prompts.push(Arc::clone(&text));
         }
         // All faults end together, and engines that restart at once would hide a death.
         let may_be_poison = self.plan.has_poison && self.now + 1_500_000 < self.plan.faults_end_ms * 1_000;
@@ -181,102 +135,134 @@ impl World {
         } else {
             Kind::Plain
         };
+        let is_poison = matches!(kind, Kind::Poison { .. });
         Request {
-            kind,
-            fingerprint: Fingerprint(self.requests.len() as u64 + 1),
-            is_streamed: self.rng.happens(75),
-            events: 0,
-            sent_at: 0,
-            expected_us: 0,
-            tries: 1,
-            deaths: 0,
-            prompt,
-            salt,
-            output_tokens: self.rng.range(1, 12) as u32,
-            router: self.rng.index(self.plan.routers),
-            stage: Stage::Waiting,
-            attempt: 0,
-            engine: 0,
-            worker: None,
-            predicted: 0,
-            waits: 0,
-        }
-    }
-
-    /// Sends a request to the first running router.
-    fn hand_to_router(&mut self, request: usize) {
-        let routers = self.plan.routers;
-        let first = self.requests[request].router;
-        let Some(router) = (0..routers)
-            .map(|i| (first + i) % routers)
-            .find(|r| self.routers[*r].up)
-        else {
-            let entry = &mut self.requests[request];
-            entry.waits += 1;
-            if entry.waits > 60 {
-                entry.stage = Stage::Failed;
+            text,
+            output_tokens: if is_poison {
+                POISON_OUTPUT
             } else {
-                self.after(200_000, Event::Arrive { request });
-            }
-            return;
-        };
-        self.requests[request].router = router;
-        self.route(request, Occasion::Arrival);
-        self.poll_router(router);
+                self.rng.range(1, 12) as u32
+            },
+            is_streamed: self.rng.happens(75),
+            kind,
+            stage: Stage::Waiting,
+            sent_at: 0,
+            predicted: 0,
+            errors: 0,
+            waits: 0,
+            deaths: 0,
+        }
     }
 
-    /// The client gets an error. It sends the request again, to any router.
-    pub(crate) fn fail(&mut self, request: usize) {
-        self.record("request fails", &[request as u64]);
+    /// Sends a request to any running router.
+    fn hand_to_router(&mut self, request: usize) {
+        let (routers, first) = (self.plan.routers, self.rng.index(self.plan.routers));
+        let mut in_turn = (0..routers).map(|step| (first + step) % routers);
+        let Some(router) = in_turn.find(|router| self.routers[*router].up) else {
+            return self.wait(request);
+        };
+        let entry = &self.requests[request];
+        let disguise = if self.plan.bug == Some(Bug::RepetitionUnnoticed) {
+            entry.errors
+        } else {
+            0
+        };
+        let sent = cairn_fleet::Request {
+            client: request,
+            keys: self.keys(&entry.text),
+            text: Some(Arc::clone(&entry.text)),
+            tokens: entry.text.tokens.len() as u32,
+            output: entry.output_tokens,
+            max_tokens: Some(entry.output_tokens),
+            streamed: entry.is_streamed,
+            claim: Claim {
+                tenant: (entry.text.salt.as_ref()).map_or(0, |salt| salt.bytes().map(u64::from).sum()),
+                ..Claim::default()
+            },
+            body: Some(u64::from(disguise) << 32 | request as u64),
+            errors: (entry.kind == Kind::FailsEverywhere).then_some((500, 1.0)),
+            ..cairn_fleet::Request::default()
+        };
+        self.requests[request].stage = Stage::Open(self.fleet.send(router, sent));
+    }
+
+    /// The client of a call gets its response, or an error.
+    pub(crate) fn on_call_ended(&mut self, call: usize) {
+        self.in_transit.remove(&call);
+        let ended = &self.fleet.calls[call];
+        let (request, engine) = (ended.request.client, ended.prefill_engine);
         let entry = &mut self.requests[request];
-        if entry.tries == TRIES {
-            entry.stage = Stage::Failed;
-            return;
+        match ended.outcome().filter(|_| entry.stage == Stage::Open(call)) {
+            None | Some(Outcome::Left) => {}
+            Some(&Outcome::Served { cached_tokens }) => {
+                entry.stage = Stage::Completed;
+                self.engines[engine].computed += u64::from(ended.request.tokens - cached_tokens);
+                self.check_state.predicted_tokens += u64::from(entry.predicted);
+                self.check_state.cached_tokens += u64::from(cached_tokens);
+                self.record("request completes", &[request as u64, cached_tokens.into()]);
+            }
+            Some(Outcome::Refused(Refusal::Quarantined(_))) => entry.stage = Stage::Failed,
+            Some(Outcome::Refused(_)) => self.wait(request),
+            Some(Outcome::Failed | Outcome::Aborted) => self.fail(request),
         }
-        if self.plan.bug == Some(Bug::RepetitionUnnoticed) {
-            entry.fingerprint.0 += 1 << 32;
+    }
+
+    fn wait(&mut self, request: usize) {
+        self.requests[request].waits += 1;
+        self.send_again(request, (self.requests[request].waits <= WAITS_MAX).then_some(WAIT_US));
+    }
+
+    fn fail(&mut self, request: usize) {
+        self.record("request fails", &[request as u64]);
+        self.requests[request].errors += 1;
+        let errors = self.requests[request].errors;
+        self.send_again(request, (errors < TRIES).then_some(250_000 << errors));
+    }
+
+    /// Without a pause, the client gives up.
+    fn send_again(&mut self, request: usize, pause_us: Option<u64>) {
+        self.requests[request].stage = pause_us.map_or(Stage::Failed, |_| Stage::Waiting);
+        if let Some(pause_us) = pause_us {
+            self.after(pause_us, Event::Arrive { request });
         }
-        entry.attempt += 1;
-        entry.stage = Stage::Waiting;
-        entry.router = self.rng.index(self.plan.routers);
-        entry.tries += 1;
-        let pause = 125_000 << entry.tries;
-        self.after(pause, Event::Arrive { request });
     }
 
     pub(crate) fn abort(&mut self, request: usize) {
-        if let Stage::Queued(_) = self.requests[request].stage {
-            if self.plan.bug != Some(Bug::AbortStaysQueued) {
-                let now = self.us();
-                self.routers[self.requests[request].router]
-                    .core
-                    .cancel(now, request, Shown::default());
-            }
-            self.requests[request].stage = Stage::Aborted;
-        }
-        if !self.requests[request].reserved() {
+        let Stage::Open(call) = self.requests[request].stage else {
             return;
-        }
+        };
         self.record("client aborts", &[request as u64]);
-        self.release_reservation(request, Ending::Cancelled.into(), false);
-        let entry = &mut self.requests[request];
-        entry.stage = Stage::Aborted;
-        let (engine, attempt) = (entry.engine, entry.attempt);
-        // Discards further responses of the engine.
-        entry.attempt += 1;
-        self.cancel_on_engine(engine, request, attempt);
+        self.requests[request].stage = Stage::Aborted;
+        let (router, is_queued) = (
+            self.fleet.calls[call].router,
+            self.fleet.calls[call].state == State::Waiting,
+        );
+        let unnoticed_by = if is_queued {
+            Bug::AbortStaysQueued
+        } else {
+            Bug::AbortLeaks
+        };
+        if self.plan.bug != Some(unnoticed_by) {
+            self.fleet.leave(call);
+        }
+        if self.plan.bug == Some(Bug::DoubleRelease) {
+            let (now, twin) = (self.us(), self.reserving_calls(router).next());
+            twin.map(|twin| self.fleet.routers[router].end_attempt(now, twin, Ending::Cancelled.into(), false));
+        }
     }
 
-    /// Handles a crash of the request's router. The client retries on another router unless it got output already.
-    pub(crate) fn handle_router_crash(&mut self, request: usize) {
-        let entry = &mut self.requests[request];
-        let (engine, attempt) = (entry.engine, entry.attempt);
-        let streaming = entry.stage == Stage::Streaming;
-        entry.stage = if streaming { Stage::Failed } else { Stage::Waiting };
-        entry.attempt += 1;
-        self.cancel_on_engine(engine, request, attempt);
-        if !streaming {
-            self.after(50_000, Event::Arrive { request });
-        }
+    /// The calls for whose response a client waits at a router.
+    pub(crate) fn open_calls(&self, router: usize) -> impl Iterator<Item = &cairn_fleet::Call> {
+        let calls = self.fleet.open.iter().map(|call| &self.fleet.calls[*call]);
+        calls.filter(move |call| {
+            call.router == router && self.requests[call.request.client].stage == Stage::Open(call.id)
+        })
+    }
+
+    /// Those of them for which the router must have a reservation.
+    pub(crate) fn reserving_calls(&self, router: usize) -> impl Iterator<Item = usize> {
+        let is_sent =
+            |call: &&cairn_fleet::Call| matches!(call.state, State::Running(_)) || self.in_transit.contains(&call.id);
+        self.open_calls(router).filter(is_sent).map(|call| call.id)
     }
 }

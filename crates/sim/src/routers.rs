@@ -1,21 +1,19 @@
-//! Simulated routers: a view of the index that the feed updates, and the router of `cairn-fleet` for decisions.
+//! The processes around the fleet's routers: their view of the index, their health checks, and their frames.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use cairn_blocks::Chain;
-use cairn_fleet::{Report, Settings};
-use cairn_index::{IndexState, LogIndex, WorkerId, WorkerOverlap, codec};
-use cairn_routing::{
-    Micros, RouterFrame, RouterName, RoutingConfig, Setting, Status, TimeLimits, ViewState, WATCH_INTERVAL,
-    WorkerEvent, WorkerFacts,
-};
+use cairn_fleet::Report;
+use cairn_index::{IndexState, LogIndex, WorkerId, codec};
+use cairn_routing::{Micros, RouterFrame, Setting, Status, ViewState, WATCH_INTERVAL, WorkerEvent, WorkerFacts};
 
-use crate::agents::{engine_url, source_name};
-use crate::attempts::SILENCE_US;
+use crate::agents::engine_url;
 use crate::model::{Event, FeedFrame, Generation};
 use crate::plan::{Bug, Plan};
-use crate::requests::Stage;
-use crate::world::{SEED, World};
+use crate::simulation::Simulation;
+
+/// Time for which an engine that has closed its port may be silent, in microseconds.
+pub(crate) const SILENCE_US: u64 = 1_000_000;
 
 /// Interval of frames to other routers, in microseconds.
 const TICK_US: u64 = 50_000;
@@ -23,79 +21,57 @@ const TICK_US: u64 = 50_000;
 const STALE_US: u64 = 1_000_000;
 
 /// A router process, running or stopped.
-pub(crate) struct Router {
+pub(crate) struct RouterProcess {
     pub(crate) generation: Generation,
     pub(crate) up: bool,
     pub(crate) view: IndexState,
-    /// Registry version that `core` has.
+    /// The registry version that its routing core has, and the fleet's id for each worker of that.
     registry_version: u64,
-    pub(crate) core: cairn_fleet::Router,
+    pub(crate) workers: BTreeMap<WorkerId, WorkerId>,
     pub(crate) subscribed_to: Option<usize>,
     pub(crate) feed_conn: u64,
     /// Last log entry that its node sent.
     pub(crate) sent_index: u64,
     pub(crate) last_frame_at: u64,
     pub(crate) quorum_age_us: u64,
-    /// Whether a gateway carries its requests, so that it can't repeat them.
-    pub(crate) is_picker: bool,
+
     /// For each engine, since when its health checks fail.
     pub(crate) closed_since: Vec<Option<u64>>,
     /// For each engine, whether it was avoided at the last tick.
     pub(crate) avoids: Vec<bool>,
     watched: Micros,
-    pub(crate) overlaps: Vec<WorkerOverlap>,
-    pub(crate) chain: Chain,
 }
 
-fn core(seed: u64, router: usize, boot: u64) -> cairn_fleet::Router {
-    let config = RoutingConfig {
-        router: RouterName(format!("router-{router}")),
-        boot,
-        seed: seed ^ (router as u64) << 40 ^ boot,
-        identity_seed: SEED.0,
-    };
-    let settings = Settings {
-        time_limits: TimeLimits {
-            silence: Some(Micros(SILENCE_US)),
-            ..TimeLimits::default()
-        },
-        ..Settings::default()
-    };
-    cairn_fleet::Router::new(config, &settings)
-}
-
-impl Router {
-    pub(crate) fn new(plan: &Plan, router: usize, boot: u64) -> Self {
+impl RouterProcess {
+    pub(crate) fn new(plan: &Plan, boot: u64) -> Self {
         Self {
             generation: Generation(boot),
             up: true,
             view: IndexState::new(),
             registry_version: u64::MAX,
-            core: core(plan.seed, router, boot),
+            workers: BTreeMap::new(),
             subscribed_to: None,
             feed_conn: boot << 32,
             sent_index: 0,
             last_frame_at: 0,
             quorum_age_us: 0,
-            is_picker: plan.pickers >> router & 1 == 1,
+
             closed_since: vec![None; plan.engines],
             avoids: vec![false; plan.engines],
             watched: Micros(0),
-            overlaps: Vec::new(),
-            chain: Chain::default(),
         }
     }
 }
 
-impl World {
+impl Simulation {
     /// What the routing core of a router knows now.
     pub(crate) fn status(&self, router: usize) -> Status<'_> {
-        self.routers[router].core.status(self.us())
+        self.fleet.routers[router].status(self.us())
     }
 
-    pub(crate) fn tell_router(&mut self, router: usize, worker: WorkerId, event: WorkerEvent<'_>) {
+    fn tell_router(&mut self, router: usize, worker: WorkerId, event: WorkerEvent<'_>) {
         let now = self.us();
-        self.routers[router].core.on_worker(now, worker, event);
+        self.fleet.routers[router].on_worker(now, worker, event);
     }
 
     pub(crate) fn start_router(&mut self, router: usize) {
@@ -110,20 +86,14 @@ impl World {
             return;
         }
         let boot = self.routers[router].generation.0 + 1;
-        let is_interrupted = |request: &usize| {
-            let entry = &self.requests[*request];
-            entry.router == router && (entry.reserved() || matches!(entry.stage, Stage::Queued(_)))
+        self.routers[router] = RouterProcess {
+            up: false,
+            ..RouterProcess::new(&self.plan, boot)
         };
-        let interrupted: Vec<usize> = (0..self.requests.len()).filter(is_interrupted).collect();
-        let mut fresh = Router::new(&self.plan, router, boot);
-        fresh.up = false;
-        self.routers[router] = fresh;
-        self.record("router crashes", &[router as u64, interrupted.len() as u64]);
+        self.fleet.restart_router(router, boot);
+        self.record("router crashes", &[router as u64]);
         // The router has forgotten which requests kill engines.
         self.requests.iter_mut().for_each(|request| request.deaths = 0);
-        for request in interrupted {
-            self.handle_router_crash(request);
-        }
     }
 
     pub(crate) fn router_revive(&mut self, router: usize, generation: Generation) {
@@ -234,26 +204,26 @@ impl World {
 
     /// Updates the workers in the core from the view.
     fn update_routing(&mut self, router: usize) {
-        let now = self.us();
-        let process = &mut self.routers[router];
+        let (now, process, core) = (self.us(), &mut self.routers[router], &mut self.fleet.routers[router]);
         let registry = process.view.registry();
         if registry.version == process.registry_version {
             return;
         }
         process.registry_version = registry.version;
-        let known: Vec<WorkerId> = process.core.status(now).workers().map(|w| w.worker).collect();
-        for worker in known {
-            if !registry.workers.contains_key(&worker) {
-                process.core.on_worker(now, worker, WorkerEvent::Removed);
-            }
+        for (_, id) in process
+            .workers
+            .extract_if(.., |id, _| !registry.workers.contains_key(id))
+        {
+            core.on_worker(now, id, WorkerEvent::Removed);
         }
-        for (&id, worker) in &registry.workers {
+        for (&registered, worker) in &registry.workers {
+            let engine = (0..self.engines.len()).find(|engine| engine_url(*engine) == worker.spec.engine_url);
+            let id = WorkerId(engine.expect("only the fleet's engines have agents") as u32);
+            process.workers.insert(registered, id);
             let mut facts = WorkerFacts::new(id, &worker.pool);
-            if let Some(known) = process.core.status(now).worker(id) {
+            if let Some(known) = core.status(now).worker(id) {
                 (facts.healthy, facts.fails_checks) = (known.healthy, known.fails_checks);
             }
-            let engine = (0..self.engines.len()).find(|engine| engine_url(*engine) == worker.spec.engine_url);
-            facts.engine = engine.unwrap_or(0) as u64;
             facts.draining = worker.draining;
             facts.sync_state = registry
                 .sources
@@ -262,7 +232,7 @@ impl World {
             facts.max_num_seqs = worker.spec.max_num_seqs;
             facts.capacity_tokens = worker.spec.capacity_blocks * u64::from(worker.spec.engine_block_size);
             facts.max_model_len = 640;
-            process.core.on_worker(now, id, WorkerEvent::Facts(facts));
+            core.on_worker(now, id, WorkerEvent::Facts(facts));
         }
     }
 
@@ -275,20 +245,18 @@ impl World {
         let process = &mut self.routers[router];
         if now.since(process.watched) >= WATCH_INTERVAL {
             process.watched = now;
-            self.watch(router);
+            self.check_health(router);
+            self.check_gone_engines(router);
         }
-        self.poll_router(router);
         self.check_avoidance(router);
         let process = &mut self.routers[router];
         let quiet = self.now - process.last_frame_at > STALE_US;
-        process
-            .core
-            .configure(Setting::View(if quiet || process.quorum_age_us > STALE_US {
-                ViewState::Last
-            } else {
-                ViewState::Current
-            }));
-        let frame = Rc::new(process.core.frame(now));
+        self.fleet.routers[router].configure(Setting::View(if quiet || process.quorum_age_us > STALE_US {
+            ViewState::Last
+        } else {
+            ViewState::Current
+        }));
+        let frame = Rc::new(self.fleet.routers[router].frame(now));
         if quiet && process.subscribed_to.is_some() {
             self.router_unsubscribe(router);
         }
@@ -310,9 +278,9 @@ impl World {
 
     pub(crate) fn router_receive_frame(&mut self, router: usize, generation: Generation, frame: &RouterFrame) {
         let now = self.us();
-        let process = &mut self.routers[router];
+        let process = &self.routers[router];
         if process.up && process.generation == generation {
-            process.core.on_frame(now, frame);
+            self.fleet.routers[router].on_frame(now, frame);
         }
     }
 
@@ -346,25 +314,22 @@ impl World {
             return;
         }
         let now = self.us();
-        if let Some(worker) = self.view_worker(router, engine) {
-            self.routers[router].core.on_report(now, worker, report);
+        self.fleet.routers[router].on_report(now, WorkerId(engine as u32), report);
+    }
+
+    /// A sidecar accepts connections also while its engine is down.
+    fn check_health(&mut self, router: usize) {
+        for engine in 0..self.engines.len() {
+            let (is_up, worker) = (self.engines[engine].up, WorkerId(engine as u32));
+            let process = &mut self.routers[router];
+            let was_closed = process.closed_since[engine];
+            process.closed_since[engine] = (!is_up).then(|| was_closed.unwrap_or(self.now));
+            let (accepts, fails_checks) = (is_up || self.plan.has_sidecars, !is_up);
+            let change = |facts: &mut WorkerFacts| (facts.healthy, facts.fails_checks) = (accepts, fails_checks);
+            self.tell_router(router, worker, WorkerEvent::Changed(&change));
+            if was_closed.is_none() && !is_up {
+                self.tell_router(router, worker, WorkerEvent::CacheLost);
+            }
         }
-    }
-
-    pub(crate) fn view_worker(&self, router: usize, engine: usize) -> Option<WorkerId> {
-        let registry = self.routers[router].view.registry();
-        let name = source_name(engine);
-        registry.sources.values().find(|s| s.name == name).map(|s| s.worker)
-    }
-
-    pub(crate) fn engine_of(&self, router: usize, worker: WorkerId) -> Option<usize> {
-        let url = &self.routers[router]
-            .view
-            .registry()
-            .workers
-            .get(&worker)?
-            .spec
-            .engine_url;
-        (0..self.engines.len()).find(|e| engine_url(*e) == *url)
     }
 }

@@ -1,28 +1,28 @@
-//! The simulated cluster: its processes, and the handler of each event.
+//! The simulated cluster: a fleet, the processes of its control plane, and the handler of each of their events.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::rc::Rc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use cairn_blocks::{BlockSize, ClusterSeed};
-use cairn_fleet::engine_model::StepOutcome;
-use cairn_fleet::{Group, Timeline};
+use cairn_fleet::{Errand, Settings, Text};
 use cairn_numbers::SplitMix;
-use cairn_routing::Micros;
+use cairn_routing::{Micros, TimeLimits};
 
 use crate::agents::Agent;
 use crate::checks::{CheckState, Violation};
 use crate::cluster::Cluster;
-use crate::engines::Engine;
+use crate::engines::{self, EngineProcess};
 use crate::model::Event;
 use crate::plan::Plan;
-use crate::requests::{Kind, Request};
-use crate::routers::Router;
+use crate::requests::{Kind, Request, Stage};
+use crate::routers::{RouterProcess, SILENCE_US};
 use crate::trace::Trace;
+
+pub(crate) use cairn_fleet::POOL;
 
 /// Seed of the cluster's block keys.
 pub(crate) const SEED: ClusterSeed = ClusterSeed(0x00c4_1412);
-/// Name of the only pool.
-pub(crate) const POOL: &str = "pool";
+
 /// Canonical block size in tokens.
 pub(crate) const BLOCK: BlockSize = BlockSize::DEFAULT;
 /// Maximum number of events per run. More indicate an endless loop.
@@ -59,28 +59,28 @@ pub struct Report {
     pub checks: BTreeMap<&'static str, u64>,
 }
 
-/// A prompt and its cache salt.
-pub(crate) type PromptAndSalt = (Rc<Vec<u32>>, Option<Rc<str>>);
-
 /// The simulated cluster.
-pub(crate) struct World {
+pub(crate) struct Simulation {
     pub(crate) plan: Plan,
     pub(crate) rng: SplitMix,
+    /// The engines, the routers, their calls, and the timeline.
+    pub(crate) fleet: cairn_fleet::World,
+    /// The fleet's time, in microseconds.
     pub(crate) now: u64,
-    timeline: Timeline<Event>,
+    /// The events on that timeline, by the number of their reminder.
+    scheduled: BTreeMap<u64, Event>,
+    reminders: u64,
     pub(crate) events: u64,
     pub(crate) trace: Trace,
-    pub(crate) engines: Vec<Engine>,
-    /// Each engine steps by itself.
-    pub(crate) groups: Vec<Group>,
-    /// What engines have done and not yet sent.
-    pub(crate) outcomes: VecDeque<(usize, StepOutcome)>,
+    pub(crate) engines: Vec<EngineProcess>,
     pub(crate) agents: Vec<Agent>,
     pub(crate) cluster: Cluster,
-    pub(crate) routers: Vec<Router>,
+    pub(crate) routers: Vec<RouterProcess>,
     pub(crate) requests: Vec<Request>,
+    /// The calls that are on their way to an engine.
+    pub(crate) in_transit: BTreeSet<usize>,
     /// The first prompts of the run, for comparisons between index and engines.
-    pub(crate) prompts: Vec<PromptAndSalt>,
+    pub(crate) prompts: Vec<Arc<Text>>,
     /// Pairs of engine and cache salt for which a request was sent.
     pub(crate) served: BTreeSet<(usize, String)>,
     /// Time of the last delivery on each ordered connection: link, sender, receiver, connection number.
@@ -99,31 +99,30 @@ pub(crate) enum Link {
     ToNode = 2,
     ToAgent = 3,
     Feed = 4,
-    ToEngine = 5,
-    FromEngine = 6,
 }
 
-impl World {
+impl Simulation {
     fn new(plan: Plan) -> Self {
         let mut rng = SplitMix(plan.seed);
-        let engines = (0..plan.engines).map(|i| Engine::new(&plan, i, &mut rng)).collect();
+        let fleet = fleet(&plan, &mut rng);
         let agents = (0..plan.engines).map(|i| Agent::new(&plan, i, 0)).collect();
         let cluster = Cluster::new(plan.nodes);
-        let routers = (0..plan.routers).map(|i| Router::new(&plan, i, 1)).collect();
+        let routers = (0..plan.routers).map(|_| RouterProcess::new(&plan, 1)).collect();
         let trace = Trace::new(plan.keep_trace);
-        let mut world = Self {
+        let mut simulation = Self {
             rng,
-            now: 1_000_000,
-            timeline: Timeline::default(),
+            now: fleet.now.0,
+            fleet,
+            scheduled: BTreeMap::new(),
+            reminders: 0,
             events: 0,
             trace,
-            engines,
-            groups: (0..plan.engines).map(|i| Group::new(i..i + 1)).collect(),
-            outcomes: VecDeque::new(),
+            engines: (0..plan.engines).map(|_| EngineProcess::default()).collect(),
             agents,
             cluster,
             routers,
             requests: Vec::new(),
+            in_transit: BTreeSet::new(),
             prompts: Vec::new(),
             served: BTreeSet::new(),
             fifo: BTreeMap::new(),
@@ -133,8 +132,8 @@ impl World {
             violation: None,
             plan,
         };
-        world.start();
-        world
+        simulation.start();
+        simulation
     }
 
     fn start(&mut self) {
@@ -155,7 +154,9 @@ impl World {
 
     /// Schedules an event in `span` microseconds.
     pub(crate) fn after(&mut self, span: u64, event: Event) {
-        self.timeline.add(Micros(self.now + span), event);
+        self.reminders += 1;
+        self.scheduled.insert(self.reminders, event);
+        self.fleet.remind(Micros(self.now + span), self.reminders);
     }
 
     /// Draws a network delay in microseconds.
@@ -169,7 +170,7 @@ impl World {
         let last = self.fifo.entry((link as u8, from, to, conn)).or_insert(0);
         let due = due.max(*last + 1);
         *last = due;
-        self.timeline.add(Micros(due), event);
+        self.after(due - self.now, event);
     }
 
     /// Records an event in the trace.
@@ -187,47 +188,48 @@ impl World {
         Micros(self.now)
     }
 
-    fn process_events(&mut self) {
-        let end = 1_000_000 + self.plan.end_ms * 1_000;
-        while self.violation.is_none() {
-            let Some((Micros(due), event)) = self.timeline.take_due(Micros(end)) else {
-                break;
-            };
+    fn run_to_the_end(&mut self) {
+        let end = Micros(self.now + self.plan.end_ms * 1_000);
+        while self.violation.is_none() && self.fleet.step(end) {
+            (self.now, self.events) = (self.fleet.now.0, self.events + 1);
+            self.do_errands();
             if self.events >= MAX_EVENTS {
                 self.violated("INV-12", format!("the run doesn't end after {MAX_EVENTS} events"));
-                break;
             }
-            self.events += 1;
-            self.now = due;
-            self.dispatch(event);
         }
         if self.violation.is_none() {
             self.check_at_the_end();
         }
     }
 
+    /// Does what the fleet asks for, and then tells clients about their calls that have ended.
+    fn do_errands(&mut self) {
+        while let Some(errand) = self.fleet.errands.pop_front() {
+            match errand {
+                Errand::Publish(engine, events) => self.publish(engine, events),
+                Errand::Route(call, occasion) => self.route(call, occasion),
+                Errand::Remind(number) => {
+                    let event = self.scheduled.remove(&number).expect("each reminder comes once");
+                    self.dispatch(event);
+                }
+            }
+        }
+        for call in std::mem::take(&mut self.fleet.ended) {
+            self.on_call_ended(call);
+        }
+    }
+
     fn dispatch(&mut self, event: Event) {
         match event {
-            Event::EngineWake { engine, generation } => self.engine_wake(engine, generation),
             Event::EngineRevive { engine, generation } => self.engine_revive(engine, generation),
-            Event::EngineReceive {
-                engine,
-                generation,
-                sent,
-            } => self.engine_receive(engine, generation, sent),
+            Event::EngineReceive { call, step } => self.engine_receive(call, *step),
+            Event::EngineRecover { engine } => self.update_answer(engine),
             Event::EngineDies {
                 engine,
                 generation,
                 request,
             } => self.die_of(engine, generation, request),
-            Event::Examined {
-                router,
-                generation,
-                worker,
-                examination,
-            } => self.examined(router, generation, worker, examination),
-            Event::Retry { request } => self.retry(request),
-            Event::EngineCancel { engine, generation, id } => self.engine_cancel(engine, generation, id),
+
             Event::LiveBatch {
                 agent,
                 generation,
@@ -293,7 +295,7 @@ impl World {
             } => self.router_receive_load(router, generation, source, &report),
             Event::Arrive { request } => self.arrive(request),
             Event::Abort { request } => self.abort(request),
-            Event::RouterResponse { sent, response } => self.router_response(&sent, response),
+
             Event::Undrain { worker } => self.set_draining(worker, false),
             Event::Fault => self.fault(),
             Event::EndFaults => self.end_faults(),
@@ -302,15 +304,15 @@ impl World {
     }
 
     fn report(self) -> Report {
-        let count = |want: fn(&Request) -> bool| self.requests.iter().filter(|r| want(r)).count() as u64;
+        let count = |want: &dyn Fn(&Request) -> bool| self.requests.iter().filter(|r| want(r)).count() as u64;
         Report {
             seed: self.plan.seed,
             violation: self.violation.clone(),
             events: self.events,
-            requests: count(|request| request.kind == Kind::Plain),
-            completed: count(Request::completed),
-            failed: count(Request::failed),
-            aborted: count(Request::aborted),
+            requests: count(&|request| request.kind == Kind::Plain),
+            completed: count(&|request| request.stage == Stage::Completed),
+            failed: count(&|request| request.stage == Stage::Failed),
+            aborted: count(&|request| request.stage == Stage::Aborted),
             log: self.cluster.len(),
             faults: self.faults,
             predicted_tokens: self.check_state.predicted_tokens,
@@ -321,10 +323,33 @@ impl World {
     }
 }
 
+/// The engines and routers of a plan, one second after their start.
+fn fleet(plan: &Plan, rng: &mut SplitMix) -> cairn_fleet::World {
+    let mut fleet = cairn_fleet::World::new(&Settings {
+        seed: plan.seed,
+        routers: plan.routers,
+        time_limits: TimeLimits {
+            silence: Some(Micros(SILENCE_US)),
+            ..TimeLimits::default()
+        },
+        has_control_plane: true,
+        has_agents: false,
+        ..Settings::default()
+    });
+    for engine in 0..plan.engines {
+        fleet.add_engine(engines::model(plan, engine, rng), |_| {});
+    }
+    for (number, router) in fleet.routers.iter_mut().enumerate() {
+        router.is_picker = plan.pickers >> number & 1 == 1;
+    }
+    fleet.run(Micros::from_ms(1_000));
+    fleet
+}
+
 /// Simulates a plan until its end or the first violated invariant.
 #[must_use]
 pub fn run(plan: Plan) -> Report {
-    let mut world = World::new(plan);
-    world.process_events();
-    world.report()
+    let mut simulation = Simulation::new(plan);
+    simulation.run_to_the_end();
+    simulation.report()
 }

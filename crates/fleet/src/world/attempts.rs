@@ -3,7 +3,7 @@
 //! In a split attempt, a prefill engine computes the prompt and holds its blocks. A decode engine then pulls them and generates the
 //! output.
 
-use cairn_routing::{Cause, Ended, Ending, Micros, Observed, ResponseEvent};
+use cairn_routing::{Cause, End, Ended, Ending, Failure, Micros, Observed, ResponseEvent, WorkerEvent};
 
 use super::sequences::Siblings;
 use super::{Event, Fetch, World};
@@ -38,8 +38,8 @@ impl World {
         self.calls[id].state = State::Running(engine);
         self.engines[engine].calls.insert(id);
         self.engines[engine].received += 1;
-        if let Some(status) = self.engines[engine].next_error(self.calls[id].request.errors) {
-            return self.fail(id, Observed::with_status(status));
+        if let Some(observed) = self.engines[engine].next_error(self.calls[id].request.errors) {
+            return self.fail(id, observed);
         }
         let request = self.engine_request(id, engine, fetch);
         let submitted = self.operate(engine, |model, now| model.submit(now, request));
@@ -76,11 +76,19 @@ impl World {
             seed: call.number,
             len: if hold { 1 } else { request.output },
         };
+        let job = RequestId(call.job);
+        let plain = match &request.text {
+            Some(text) => engine_model::Request {
+                salt: text.salt.clone(),
+                ..engine_model::Request::new(job, text.tokens.clone(), completion)
+            },
+            None => engine_model::Request::from_hashes(job, prompt, completion),
+        };
         engine_model::Request {
             adapter: (!request.adapter.is_empty()).then(|| request.adapter.as_str().into()),
             remote_tokens,
             hold,
-            ..engine_model::Request::from_hashes(RequestId(call.job), prompt, completion)
+            ..plain
         }
     }
 
@@ -207,12 +215,19 @@ impl World {
         if observed.is_aborted {
             router.on_response(self.now, id, ResponseEvent::Aborted);
         }
+        // A gateway doesn't tell its picker why a stream ends early.
+        let is_unexplained = router.is_picker && call.first_byte.is_some() && observed.end == Some(End::Cut);
+        let ending = if is_unexplained { Ending::Interrupted } else { ending };
         let ended = Ended {
             blamed,
             shown,
             ..ending.into()
         };
-        if router.end_attempt(self.now, id, ended, call.first_byte.is_none()) {
+        let is_retried = router.end_attempt(self.now, id, ended, call.first_byte.is_none());
+        if let (Some(worker), Ending::Failed(Failure::Unreachable)) = (blamed, ending) {
+            router.on_worker(self.now, worker, WorkerEvent::Changed(&|facts| facts.healthy = false));
+        }
+        if is_retried {
             self.route(id, Occasion::Retry);
         } else if observed.is_aborted {
             self.end(id, Outcome::Aborted);

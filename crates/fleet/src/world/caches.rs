@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use cairn_index::WorkerId;
 use cairn_routing::{Decision, Micros, Reuse, WorkerEvent};
 
-use super::{Event, World};
+use super::{Errand, Event, World};
 use crate::engine_model::{CacheEvent, EngineHash, Medium, Timing};
 use crate::store::{SharedStore, StoreChange};
 use crate::view::CacheView;
@@ -173,6 +173,9 @@ impl Tiers {
 impl World {
     /// Writes the blocks that an engine has stored to the shared tiers, and sends all changes to the view.
     pub(super) fn publish(&mut self, engine: usize, events: Vec<CacheEvent>) {
+        if self.settings.has_control_plane {
+            return self.errands.push_back(Errand::Publish(engine, events));
+        }
         let tiers = &mut self.tiers;
         let (seen, host) = (
             self.now.plus(tiers.settings.index_lag),

@@ -5,7 +5,7 @@ use std::ops::Range;
 use cairn_index::Role;
 use cairn_routing::{End, Observed, Setting, WorkerEvent, WorkerFacts};
 
-use super::{Fetch, World};
+use super::{Fetch, World, new_router};
 use crate::engine_model::ModelConfig;
 use crate::{Engine, Group, Outcome, POOL};
 
@@ -16,7 +16,7 @@ impl World {
     /// # Panics
     /// If the configuration or the world's policy is invalid, or if the block size differs from that of the other engines.
     pub fn add_engine(&mut self, config: ModelConfig, describe: impl Fn(&mut WorkerFacts)) -> usize {
-        let count = config.timing.ranks as usize;
+        let (count, config) = (config.timing.ranks as usize, self.without_needless_tokens(config));
         let free = self
             .free_engines
             .iter()
@@ -132,24 +132,58 @@ impl World {
         self.fail_all(self.engines[engine].calls.clone(), observed);
     }
 
+    /// Ends the attempt of one running call, as if its engine had answered so.
+    pub fn interrupt(&mut self, id: usize, observed: Observed) {
+        self.fail_all([id], observed);
+    }
+
+    /// The client of an open call leaves.
+    pub fn leave(&mut self, id: usize) {
+        self.cancel(id, Outcome::Left);
+        self.deliver();
+    }
+
+    /// Empties an engine's prefix cache. Returns `false` if running requests prevent that.
+    pub fn reset_cache(&mut self, engine: usize) -> bool {
+        let is_reset = self.operate(engine, |model, _| model.reset_prefix_cache(false));
+        self.deliver();
+        is_reset
+    }
+
     /// Kills the last router. Its calls fail, and the other routers hear no more of it.
     pub fn kill_router(&mut self) {
+        self.fail_calls_of(self.routers.len() - 1);
+        self.routers.pop();
+    }
+
+    /// Kills a router, and starts it for the `boot`th time. The caller's control plane has to tell it about the workers.
+    pub fn restart_router(&mut self, router: usize, boot: u64) {
+        self.fail_calls_of(router);
+        let is_picker = self.routers[router].is_picker;
+        self.routers[router] = new_router(&self.settings, router, boot);
+        self.routers[router].is_picker = is_picker;
+    }
+
+    fn fail_calls_of(&mut self, router: usize) {
         for id in self.open.clone() {
-            if self.calls[id].router == self.routers.len() - 1 {
+            if self.calls[id].router == router {
                 self.cancel(id, Outcome::Failed);
             }
         }
-        self.routers.pop();
         self.deliver();
     }
 
     pub(super) fn tell_routers<'a>(&mut self, engine: usize, event: impl Fn() -> WorkerEvent<'a>) {
+        if self.settings.has_control_plane {
+            return;
+        }
         for router in &mut self.routers {
             router.on_worker(self.now, self.engines[engine].facts.worker, event());
         }
     }
 
     fn replace_model(&mut self, engine: usize, config: ModelConfig) {
+        let config = self.without_needless_tokens(config);
         self.engines[engine].reset(config);
         self.tiers.view.clear(engine, &mut self.engines[engine].mirror);
         self.tell_routers(engine, || WorkerEvent::CacheLost);

@@ -2,7 +2,7 @@
 
 use cairn_routing::{Decision, Plan, Ticket};
 
-use super::{Event, Fetch, TICK, World};
+use super::{Errand, Event, Fetch, TICK, World};
 use crate::engine_model::RequestId;
 use crate::{Call, Occasion, Outcome, Request, State, Step, Work};
 
@@ -27,16 +27,26 @@ impl World {
                 Work::Abort(ids) => ids.into_iter().for_each(|id| self.end(id, Outcome::Aborted)),
             }
             self.deliver();
+            if !self.errands.is_empty() {
+                return;
+            }
         }
         self.spun.get_or_insert(now);
         self.rests_until = now.plus(TICK);
     }
 
     pub(super) fn route(&mut self, id: usize, occasion: Occasion) {
+        if self.settings.has_control_plane {
+            return self.errands.push_back(Errand::Route(id, occasion));
+        }
         let (call, block) = (&self.calls[id], self.block_tokens());
         self.tiers.look_up(&call.request, block);
         let request = (&call.facts(block, self.may_split), call.request.claim);
         let step = self.routers[call.router].route(self.now, (id, occasion), request, self.tiers.reuse());
+        self.act(id, step);
+    }
+
+    pub(super) fn act(&mut self, id: usize, step: Step) {
         let call = &mut self.calls[id];
         if call.sent.is_none() && !matches!(step, Step::Wait) {
             self.decided.push(id);
@@ -101,7 +111,13 @@ impl World {
         };
         let engines = workers.map(|worker| worker.0 as usize);
         for (call, engine) in engines.map(|at| (&self.calls[id], &self.engines[at])) {
-            assert!(engine.can_serve(&call.request), "{call} is sent to {:?}", engine.facts);
+            // With a control plane, routers learn of faults late.
+            let may_be_unaware = self.settings.has_control_plane;
+            assert!(
+                may_be_unaware || engine.can_serve(&call.request),
+                "{call} is sent to {:?}",
+                engine.facts
+            );
         }
         engines.map(|front| self.balance(front)).into()
     }

@@ -90,7 +90,7 @@ impl World {
                         self.routers[router].on_worker(self.now, worker, WorkerEvent::Counters { counters, age });
                     }
                 }
-                Inquiry::Probe if engine.serves_only_clients => {
+                Inquiry::Probe if engine.serves_only_clients || engine.fixed_answer.is_some() => {
                     self.routers[router].on_worker(self.now, worker, WorkerEvent::Probed(Probed::Refused));
                 }
                 Inquiry::Probe => self.answer_probe(router as u32, worker.0),
@@ -115,10 +115,10 @@ impl World {
             let event = match examination {
                 Examination::Check if engine.facts.healthy => WorkerEvent::Checked(Liveness::Alive),
                 Examination::Check => WorkerEvent::Checked(Liveness::Dead),
-                Examination::Test if hangs => WorkerEvent::Tested(Ending::Cancelled),
+                Examination::Test if hangs && engine.fixed_answer.is_none() => WorkerEvent::Tested(Ending::Cancelled),
                 Examination::Test => {
-                    let error = engine.next_error(None).or(engine.is_full().then_some(QUEUE_FULL));
-                    let observed = Observed::with_status(error.unwrap_or(200));
+                    let status = if engine.is_full() { QUEUE_FULL } else { 200 };
+                    let observed = engine.next_error(None).unwrap_or(Observed::with_status(status));
                     WorkerEvent::Tested(observed.ending().expect("the test has ended"))
                 }
             };
