@@ -144,7 +144,13 @@ impl Entry {
         let previous = previous.filter(|previous| !begins && !previous.is_continued && previous.ended.is_some());
         // In crowded caches, a later turn would lose its prefix while others overtake it.
         let is_overtaken = previous.is_none() || !choice.is_crowded;
-        let (weighted, most) = (WORK_WEIGHT * size.prefill_us as f64, OVERTAKEN_MAX.0 as f64);
+        // The fixed time is the same for all prompts. A new estimate of it must not change their order.
+        let computing = choice.candidate(choice.prefill_worker());
+        let fixed_us = computing.map_or(0, |c| c.inputs.speeds.prefill_start_us.into());
+        let (weighted, most) = (
+            WORK_WEIGHT * size.prefill_us.saturating_sub(fixed_us) as f64,
+            OVERTAKEN_MAX.0 as f64,
+        );
         let delay = Micros(if is_overtaken {
             (most * weighted / (most + weighted)) as u64
         } else {
