@@ -16,6 +16,8 @@ const BETTER_THAN_NOTHING: u32 = 64;
 const CLOCK_NOISE_US: f64 = 2_000.0;
 /// Short prompts of other routers can pause a group for this long, and be over before a router hears of them.
 const UNSEEN_PAUSE_US: f64 = 300_000.0;
+/// A group's meter only estimates in which step a prefill ran. Streams with fewer steps would make prefills seem several times cheaper.
+const GROUP_STEPS_MIN: f64 = 8.0;
 /// A request that has taken this multiple of its estimate says that its worker is slow, even before it ends.
 pub(crate) const OVERDUE_FACTOR: f64 = 3.0;
 
@@ -51,7 +53,7 @@ fn sample_of(span: &Span, trips: f64, steps: f64, doubtful_work: f64, speeds: &S
     }
 }
 
-/// The observation of a response that has generated `output` tokens; `None` if it has had no step.
+/// The observation of a response that has generated `output` tokens; `None` if it has had too few steps.
 fn response_sample(progressed: &Progressed, output: u32, speeds: &Speeds) -> Option<Sample> {
     let Progressed {
         span,
@@ -60,6 +62,9 @@ fn response_sample(progressed: &Progressed, output: u32, speeds: &Speeds) -> Opt
         head,
     } = *progressed;
     let later_steps = f64::from(output.saturating_sub(1));
+    if ahead_work.is_none() && span.expert_tokens > 0.0 && later_steps < GROUP_STEPS_MIN {
+        return None;
+    }
     let (trips, own_work, first_work) = match ahead_work {
         Some(ahead) => (
             1.0,

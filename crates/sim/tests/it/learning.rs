@@ -227,6 +227,18 @@ fn speeds_of_groups_are_learned() {
     );
 }
 
+#[test]
+fn speeds_of_busy_groups_are_learned_from_short_streams() {
+    let change = |scenario: &mut Scenario| {
+        in_groups(scenario);
+        (scenario.engines[0].model.max_num_seqs, scenario.duration) = (2, seconds(60));
+        let client = &mut scenario.clients[0];
+        (client.prompt, client.output, client.arrivals) = ([200, 1_500], [2, 4], Arrivals::users(48));
+        client.streamed = true;
+    };
+    learns([1.5, 1.45, 1.5], change, |_| 1.0);
+}
+
 /// Slows the first engines down. The limits, with and without streams, are for the mean number of requests that those
 /// get from then on, and for the mean seconds until the first one counts as slow.
 fn reaction(slow: usize, factor: f64, from_s: u64, limits: [[f64; 2]; 2]) {
