@@ -32,16 +32,19 @@ use shares::Shares;
 use waits::Waits;
 
 const SEEDS: u64 = 100;
-/// Further seeds of a short run, with what is rare in them. These seeds have faults that aren't fixed yet: 212 (`IdleEngine`),
-/// 1000043 (`Order`), 1000054 and 1000068 (`FairShare`), 1000160 (`FairShare`).
-const RARE: [u64; 8] = [
+/// Further seeds of a short run, with what is rare in them.
+const RARE: [u64; 12] = [
+    212,       // A later turn has lost its prefix, and the idle engine's cache is full of conversations.
     377,       // A higher class avoids a worker with a trial, and can't reserve another one.
     538,       // A light client's adapter is on few workers, and one of them has a trial.
     749,       // A light client's router has a short queue, and the others have long ones.
     789,       // A prefix is in flight.
     904,       // Equal prompts come before and after a change of the speeds.
+    1_000_043, // The estimate of the fixed time falls between two arrivals.
+    1_000_054, // A tenant floods a group with short streams.
     1_000_055, // One adapter fills the working set, and another engine is idle.
     1_000_058, // Short prompts wait until other ranks have computed long ones.
+    1_000_160, // A group with few slots mostly gets requests without a stream.
     1_000_182, // Another router floods a group with short prompts.
 ];
 

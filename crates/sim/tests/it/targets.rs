@@ -22,8 +22,8 @@ use crate::scenario::shapes::with_shapes;
 use crate::scenario::{Run, seeds};
 
 const SEEDS: u64 = 60;
-/// A further seed of a short run, with a pipeline whose first probe is close.
-const RARE: [u64; 1] = [1_000_073];
+/// Further seeds of a short run: a long prompt that waits for the slack of its own class, and a pipeline whose first probe is close.
+const RARE: [u64; 2] = [152, 1_000_073];
 
 #[test]
 fn same_plan_gives_the_same_run() {

@@ -16,6 +16,8 @@ use crate::world::{Call, World, seconds};
 const WINDOW: Micros = seconds(80);
 /// One tenant may get this multiple of another's engine time, because routers only estimate it.
 const UNFAIRNESS_MAX: f64 = 1.5;
+/// Estimates are less exact in a DP group, whose ranks share their steps.
+const UNFAIRNESS_MAX_IN_GROUP: f64 = 1.75;
 
 /// Overlapping parts of a run.
 pub fn windows() -> impl Iterator<Item = Range<Micros>> {
@@ -98,7 +100,12 @@ impl Shares {
             let overdue: Vec<_> = contested().filter(|call| may_be_overdue(plan, call)).collect();
             let share_s = overdue_max_s(plan, &Usage::of(all(), window), &overdue, window);
             let overdue_s = Usage::of(overdue.into_iter(), window).total_s.min(share_s);
-            let most_s = UNFAIRNESS_MAX * fair_s + overdue_s;
+            let unfairness = if plan.fleet.shape.ranks > 1 {
+                UNFAIRNESS_MAX_IN_GROUP
+            } else {
+                UNFAIRNESS_MAX
+            };
+            let most_s = unfairness * fair_s + overdue_s;
             findings.bound(Rule::FairShare, window.start, theirs.total_s, most_s, || {
                 format!(
                     "router {} gives client {other} {:.1} s, and the tenant of client {at} {:.1} s after a lead of {lead_s:.1} s",

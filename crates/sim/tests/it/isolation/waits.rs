@@ -91,7 +91,9 @@ impl Waits {
             .iter()
             .copied()
             .filter(|engine| ranks_with(world, engine).all(|rank| rank.calls.is_empty()));
-        if let Some(idle) = idle.find(|engine| is_as_good_as_any(world, engine, call)) {
+        // In full caches, a long prompt would evict the conversations of an idle engine.
+        let would_evict = !is_short && self.is_limited(world.now);
+        if let Some(idle) = idle.find(|engine| !would_evict && is_as_good_as_any(world, engine, call)) {
             return Some((Rule::IdleEngine, idle));
         }
         if !is_short {
