@@ -17,7 +17,7 @@ const CLOCK_NOISE_US: f64 = 2_000.0;
 /// Short prompts of other routers can pause a group for this long, and be over before a router hears of them.
 const UNSEEN_PAUSE_US: f64 = 300_000.0;
 /// A group's meter only estimates in which step a prefill ran. Streams with fewer steps would make prefills seem several times cheaper.
-const GROUP_STEPS_MIN: f64 = 8.0;
+const GROUP_STEPS_MIN: f64 = 4.0;
 /// A request that has taken this multiple of its estimate says that its worker is slow, even before it ends.
 pub(crate) const OVERDUE_FACTOR: f64 = 3.0;
 

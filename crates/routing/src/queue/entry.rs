@@ -13,11 +13,15 @@ use crate::{Claim, DEFAULT_SPEEDS, Decision, Micros, QueueId, Speeds};
 /// request is overtaken for longer by those of its tenant and class.
 const WORK_WEIGHT: f64 = 10.0;
 const OVERTAKEN_MAX: Micros = Micros::from_ms(90_000);
-/// At most this much of a prefill's fixed time counts towards a long prompt. A router learns a larger one if its requests wait for the
-/// steps of others, and would then take every prompt for a long one.
+/// At most this much of a prefill's fixed time counts for its rank and its length. A router learns a larger one if its requests wait for
+/// the steps of others. It would then take every prompt for a long one, and each new estimate would reorder the queue.
 const START_MAX_US: u64 = 100_000;
 /// Limits estimates to far more than any request takes, so that no sum can overflow.
 pub(super) const TIME_MAX_US: u64 = 1 << 40;
+
+fn excess_start_us(speeds: &Speeds) -> u64 {
+    u64::from(speeds.prefill_start_us).saturating_sub(START_MAX_US)
+}
 
 /// Whether a request needs room in the working set.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -102,9 +106,8 @@ impl Footprint {
 
     /// Its size on a worker with these speeds. By those of its last decision, it could be longer than an equal prompt that came later.
     pub(super) fn at(self, speeds: &Speeds) -> Self {
-        let excess_start_us = u64::from(speeds.prefill_start_us).saturating_sub(START_MAX_US);
         let prefill_us = speeds.prefill_us(self.work).saturating_add(self.other_us);
-        let is_long = prefill_us > LOOKAHEAD.0 + excess_start_us;
+        let is_long = prefill_us > LOOKAHEAD.0 + excess_start_us(speeds);
         Self {
             is_long,
             is_bulky: is_long || self.is_large,
@@ -144,13 +147,11 @@ impl Entry {
         let previous = previous.filter(|previous| !begins && !previous.is_continued && previous.ended.is_some());
         // In crowded caches, a later turn would lose its prefix while others overtake it.
         let is_overtaken = previous.is_none() || !choice.is_crowded;
-        // The fixed time is the same for all prompts. A new estimate of it must not change their order.
         let computing = choice.candidate(choice.prefill_worker());
-        let fixed_us = computing.map_or(0, |c| c.inputs.speeds.prefill_start_us.into());
-        let (weighted, most) = (
-            WORK_WEIGHT * size.prefill_us.saturating_sub(fixed_us) as f64,
-            OVERTAKEN_MAX.0 as f64,
-        );
+        let own_us = size
+            .prefill_us
+            .saturating_sub(computing.map_or(0, |c| excess_start_us(&c.inputs.speeds)));
+        let (weighted, most) = (WORK_WEIGHT * own_us as f64, OVERTAKEN_MAX.0 as f64);
         let delay = Micros(if is_overtaken {
             (most * weighted / (most + weighted)) as u64
         } else {
