@@ -110,8 +110,10 @@ pub struct DecisionRecord {
     pub reason: Reason,
 }
 
-/// Version of the records with slow pairs.
+/// The newest version that this release reads and writes.
 pub const RECORD_VERSION: u32 = 11;
+/// Version of the records with slow pairs.
+pub(crate) const RECORD_VERSION_SLOW_PAIRS: u32 = 11;
 /// Version of all other records that this release writes, so that earlier releases can read them.
 pub(crate) const RECORD_VERSION_PLAIN: u32 = 10;
 /// Oldest version that this release reads.

@@ -6,7 +6,7 @@ use cairn_index::WorkerId;
 
 use super::Routing;
 
-use crate::choice::decision_record::{AvoidedPair, RECORD_VERSION, RECORD_VERSION_PLAIN, SlowPair};
+use crate::choice::decision_record::{AvoidedPair, RECORD_VERSION_PLAIN, RECORD_VERSION_SLOW_PAIRS, SlowPair};
 use crate::choice::rating::{Rated, RatingInput, rate};
 use crate::choice::revisions::{may_be_equal, within_revisions};
 use crate::choice::risk::RequestSlos;
@@ -215,7 +215,7 @@ impl Routing {
             version: if slow.is_empty() {
                 RECORD_VERSION_PLAIN
             } else {
-                RECORD_VERSION
+                RECORD_VERSION_SLOW_PAIRS
             },
             at_us: now,
             pool: request.pool.to_owned(),
