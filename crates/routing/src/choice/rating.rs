@@ -137,9 +137,8 @@ impl<'a> Rater<'a> {
             ..
         } = input;
         let model = fleet.model(request.pool);
-        let output_tokens = model
-            .and_then(|model| model.lengths.expected(request.max_output))
-            .unwrap_or(request.expected_output);
+        let guess = request.expected_output;
+        let output_tokens = model.map_or(guess, |model| model.lengths.expected(request.max_output, guess));
         let is_cold_burst = cached.is_cold_burst(slots);
         let has_tpot_slos = slos.tpot_slo.is_some() || fleet.has_targets(slots, slos.class, ledger);
         let mut paths = request.pools().filter_map(|pool| fleet.paths(pool));

@@ -19,6 +19,8 @@ pub struct Length {
 #[derive(Clone, Debug)]
 pub(crate) struct Lengths {
     ended: MovingMean<32>,
+    /// The share of the responses with a limit that have reached it.
+    at_limit: MovingMean<32>,
     /// What was expected of the latest requests.
     sent: MovingMean<32>,
     /// For each bin, the number of responses that have reached it.
@@ -30,6 +32,7 @@ impl Default for Lengths {
     fn default() -> Self {
         Self {
             ended: MovingMean::default(),
+            at_limit: MovingMean::default(),
             sent: MovingMean::default(),
             reached: std::array::from_fn(|bin| ((48.0 - bin as f32) / 8.0).clamp(0.0, 4.0)),
         }
@@ -42,9 +45,12 @@ fn bin_of(tokens: f64) -> f32 {
 }
 
 impl Lengths {
-    /// A response has ended. These are the `mean` and the `longest` length of its choices.
-    pub(crate) fn on_ended(&mut self, mean: u32, longest: u32) {
+    /// A response has ended. These are the `mean` and the `longest` length of its choices. `limit` is 0 if it had none.
+    pub(crate) fn on_ended(&mut self, mean: u32, longest: u32, limit: u32) {
         self.ended.add(mean.into());
+        if limit > 0 {
+            self.at_limit.add((longest >= limit).into());
+        }
         let own = bin_of(longest.into()) as usize;
         for (bin, reached) in self.reached.iter_mut().enumerate() {
             *reached += f32::from(bin <= own) - *reached / REMEMBERED;
@@ -65,10 +71,15 @@ impl Lengths {
         Some(self.usual()?.max(self.sent.get().unwrap_or(0.0)))
     }
 
-    /// The expected length of a response with this `limit`, which is 0 if there is none.
-    pub(crate) fn expected(&self, limit: u32) -> Option<u32> {
-        let usual = self.usual()? as u32;
-        Some(if limit > 0 { usual.min(limit) } else { usual })
+    /// The expected length of a response with this `limit`, which is 0 if there is none. While responses run to their limits, a higher
+    /// limit means a longer response, up to the caller's `guess`. That counts before any such response has ended.
+    pub(crate) fn expected(&self, limit: u32, guess: u32) -> u32 {
+        let Some(usual) = self.usual() else { return guess };
+        if limit == 0 {
+            return usual as u32;
+        }
+        let further = (f64::from(guess) - usual).max(0.0) * self.at_limit.get().unwrap_or(1.0);
+        limit.min((usual + further) as u32)
     }
 
     /// The length that all but this `share` of the responses reach.

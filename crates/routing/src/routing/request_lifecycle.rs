@@ -185,7 +185,9 @@ impl Routing {
         let is_left = outcome.by != EndedBy::Engine;
         let (progress, total) = (ticket.progress, outcome.length.total);
         if (is_done || is_left) && (ticket.usage.is_some() || progress.shown.events > 0) {
-            model.lengths.on_ended(total / progress.sequences.get(), output);
+            model
+                .lengths
+                .on_ended(total / progress.sequences.get(), output, ticket.max_output);
             // Sizing counts requests, so the choices of one take a slot as long as one long answer would.
             self.sizer(now).count_response(worker, total);
         }

@@ -65,6 +65,29 @@ fn long_responses_leave_the_engine_with_their_prefix() {
     assert!(largest < 0.25, "{largest}");
 }
 
+/// Responses have been short so far. Then 28 users with one system prompt ask for long ones, and 32 slots can serve all at once.
+#[test]
+fn higher_limits_spread_requests_before_a_long_response_has_ended() {
+    let mut world = World::new(&Settings::default());
+    let config = ModelConfig {
+        block_size: BLOCK,
+        max_num_seqs: 8,
+        timing: Timing {
+            step_base_s: 0.04,
+            prefill_token_s: 1e-4,
+            ..Timing::default()
+        },
+        ..ModelConfig::default()
+    };
+    for _ in 0..4 {
+        world.add_engine(config, |facts| facts.max_num_seqs = 8);
+    }
+    serve(&mut world, 8, 170, |world| request(world, 0, 448, 8));
+    serve(&mut world, 28, 150, |world| request(world, 12_032, 64, 90));
+    let waited_s = mean(&world.calls[8..], ttft_s);
+    assert!(waited_s < 1.5, "{waited_s}");
+}
+
 /// Each conversation has its cache on one engine, and its responses take much longer than computing that cache again.
 #[test]
 fn conversations_leave_an_engine_that_becomes_slow() {
