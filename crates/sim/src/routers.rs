@@ -210,11 +210,10 @@ impl Simulation {
             return;
         }
         process.registry_version = registry.version;
-        for (_, id) in process
-            .workers
-            .extract_if(.., |id, _| !registry.workers.contains_key(id))
-        {
-            core.on_worker(now, id, WorkerEvent::Removed);
+        for (registered, id) in std::mem::take(&mut process.workers) {
+            if !registry.workers.contains_key(&registered) {
+                core.on_worker(now, id, WorkerEvent::Removed);
+            }
         }
         for (&registered, worker) in &registry.workers {
             let engine = (0..self.engines.len()).find(|engine| engine_url(*engine) == worker.spec.engine_url);

@@ -227,8 +227,16 @@ fn ordinary_engine_rarely_has_a_prompt_more() {
             load: 1.2,
             ..CASE
         };
-        let deeper = Bench::new(case, true).play(100).seconds_deeper(600);
-        ((1..60).contains(&deeper), format!("{case:?}: {deeper} of 600 seconds"))
+        let runs = [1, 2, 3, 4, 5].map(|seed| {
+            let bench = Bench {
+                dice: Dice::new(seed),
+                ..Bench::new(case, true)
+            };
+            bench.play(100).seconds_deeper(600)
+        });
+        // A lucky order of lengths can make one probe look like a gain.
+        let mean = runs.iter().sum::<u32>() / runs.len() as u32;
+        ((1..60).contains(&mean), format!("{case:?}: {runs:?} of 600 seconds"))
     }));
 }
 
