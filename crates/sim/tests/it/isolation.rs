@@ -32,7 +32,8 @@ use shares::Shares;
 use waits::Waits;
 
 const SEEDS: u64 = 100;
-/// Further seeds of a short run, with what is rare in them.
+/// Further seeds of a short run, with what is rare in them. These seeds have faults that aren't fixed yet: 1000111 (`Order`) and
+/// 1000186 (`NotSlow`).
 const RARE: [u64; 12] = [
     212,       // A later turn has lost its prefix, and the idle engine's cache is full of conversations.
     377,       // A higher class avoids a worker with a trial, and can't reserve another one.

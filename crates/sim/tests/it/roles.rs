@@ -188,6 +188,7 @@ fn run(plan: &Plan, decode_serves_whole: bool) -> Results {
     }
 }
 
+/// Seed 93 has a fault that isn't fixed yet: its prefill signal is 1.4 times its twin's.
 #[test]
 fn unlike_roles_cost_no_time_and_no_engines() {
     let mut failed = Vec::new();

@@ -22,8 +22,8 @@ use crate::scenario::shapes::with_shapes;
 use crate::scenario::{Run, seeds};
 
 const SEEDS: u64 = 60;
-/// Further seeds of a short run: a long prompt that waits for the slack of its own class, and a pipeline whose first probe is close.
-const RARE: [u64; 2] = [152, 1_000_073];
+/// Further seeds of a short run: long prompts that wait for the slack of their own class, and a pipeline whose first probe is close.
+const RARE: [u64; 3] = [152, 381, 1_000_073];
 
 #[test]
 fn same_plan_gives_the_same_run() {

@@ -142,7 +142,7 @@ fn twin_for(rule: Rule, plan: &Plan, client: usize) -> Option<Plan> {
 }
 
 /// Chance decides whether a request meets a long prompt on its engine, so the median may differ by half of one. It also decides whether
-/// a long prompt waits for the slack of its own class. That takes up to eight times its prefill, and the median may differ by half.
+/// a long prompt waits for the slack of its own class. That takes up to eight times its prefill, for as long as both share an engine.
 /// A user who waits longer also sends fewer requests.
 fn is_no_worse_off(plan: &Plan, client: usize, own: &Sample<'_>, twin: &Sample<'_>) -> Verdict {
     let prefill_s = |client: &Client| prefill_s(&plan.engine.timing, client.prompt[1]);
@@ -158,14 +158,14 @@ fn is_no_worse_off(plan: &Plan, client: usize, own: &Sample<'_>, twin: &Sample<'
         .claim
         .tpot_slo
         .map_or(0.0, |_| 8.0 * with_prefix_s.max(prefill_s(client)));
-    let chance_s = 0.3 + (longest_s + own_slack_s) / 2.0;
+    let chance_s = 0.3 + longest_s / 2.0 + own_slack_s;
     let [own, twin] = [own, twin].map(|calls| (calls.served(), [0.25, 0.5, 0.75].map(|at| calls.first_token_s(at))));
     let users = match client.arrivals {
         Arrivals::Users { count, .. } => count as f64,
         _ => f64::INFINITY,
     };
     let turn_s = users * (JUDGED_S.end - JUDGED_S.start) as f64 / twin.0 as f64;
-    let least_served = 0.7 * twin.0 as f64 / (1.0 + own_slack_s / 2.0 / turn_s);
+    let least_served = 0.7 * twin.0 as f64 / (1.0 + own_slack_s / turn_s);
     let holds = own.0 as f64 >= least_served && own.1[1] <= 1.5 * twin.1[1] + chance_s;
     let figures = format!("served and quartiles of first tokens {own:.2?}, in the twin {twin:.2?}");
     Some((holds, figures))
