@@ -237,7 +237,12 @@ fn lost_events_are_replayed_or_reported_as_degraded() {
     }
     (0..OWN_PROMPTS).for_each(|n| send_long_prompt(&engine, 3_000 + n));
     wait_until_exact(&cluster);
-    lose_batches(&engine, if soak() { 50_000 } else { 2_000 }, true);
+    if soak() {
+        // This loss evicts those prompts. Their next events would verify them before any response can, so they are cached again first.
+        lose_batches(&engine, 50_000, true);
+        (0..OWN_PROMPTS).for_each(|n| send_long_prompt(&engine, 3_000 + n));
+    }
+    lose_batches(&engine, 2_000, true);
     std::thread::sleep(load_phase());
     let summary = load.stop();
     assert!(summary.failures.is_empty(), "{:?}", summary.failures);
