@@ -93,6 +93,10 @@ impl Findings {
         self.0.keys().copied()
     }
 
+    pub fn broken(&self) -> impl Iterator<Item = Rule> {
+        self.applied().filter(|rule| self.0[rule].broken > 0)
+    }
+
     pub fn violations(&self) -> impl Iterator<Item = String> {
         let broken = self.0.iter().filter(|(_, finding)| finding.broken > 0);
         broken.map(|(rule, Finding { broken, first, .. })| format!("{rule:?} broken {broken} times, first at {first}"))

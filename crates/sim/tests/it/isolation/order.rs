@@ -61,6 +61,7 @@ impl Order {
                 && !may_prefer_another(other)
                 && !may_avoid_group(world, &world.engines[engine], other)
                 && !waits.is_held(world, other)
+                && !waits.had_more_elsewhere(world, &world.engines[engine], other)
                 && is_as_good_as_any(world, &world.engines[engine], other)
         };
         let mut before = world

@@ -18,6 +18,8 @@ pub struct Waits {
     next_look: Micros,
     /// When each call was last held for the working set.
     held: BTreeMap<usize, Micros>,
+    /// When an engine last had a part of each call's prompt, and how many tokens.
+    cached: BTreeMap<usize, (Micros, u32)>,
     /// When a router last had a limit for the working set.
     limited: Option<Micros>,
     /// Since when calls have waited without a reason.
@@ -53,6 +55,10 @@ impl Waits {
             }
         }
         for call in (0..world.routers.len()).flat_map(|router| world.waiting(router)) {
+            let cached = world.engines.iter().map(|engine| engine.reuse(&call.request).tokens());
+            if let Some(tokens) = cached.max().filter(|tokens| *tokens > 0) {
+                self.cached.insert(call.id, (now, tokens));
+            }
             if may_be_held(world, call) {
                 self.held.insert(call.id, now);
                 self.limited = Some(now);
@@ -130,6 +136,13 @@ impl Waits {
                 .held
                 .get(&call.id)
                 .is_some_and(|at| world.now.since(*at) <= LOOK_INTERVAL)
+    }
+
+    /// Whether another engine had more of a call's prompt a moment ago. Routers hear of an eviction only after the engine's step.
+    pub fn had_more_elsewhere(&self, world: &World, engine: &Engine, call: &Call) -> bool {
+        self.cached.get(&call.id).is_some_and(|(at, tokens)| {
+            world.now.since(*at) <= AT_ONCE && *tokens > engine.reuse(&call.request).tokens()
+        })
     }
 
     /// From when a call has waited only for engines.
