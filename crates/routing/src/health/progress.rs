@@ -138,6 +138,11 @@ impl Progress {
         }
     }
 
+    /// Another rank's prefill explains this much of the silence. It proves nothing more, because one rank of a group can hang alone.
+    pub(crate) fn excuse(&mut self, now: Micros, time: Micros) {
+        self.silent_since = self.silent_since.map(|since| since.plus(time).min(now));
+    }
+
     /// The worker is paused. If it says so itself, its silence is expected.
     pub(crate) fn on_pause(&mut self, now: Micros, is_reported: bool) {
         (self.paused, self.resumed) = (Some(now), Some(now));
@@ -226,6 +231,11 @@ impl Progress {
     /// Time for which the worker has had requests and shown no progress.
     pub(crate) fn silence(&self, now: Micros) -> Micros {
         self.silent_since.map_or(Micros(0), |since| now.since(since))
+    }
+
+    /// The longest time for which the worker may have worked towards progress that it shows now, also for other routers.
+    pub(crate) fn working_time(&self, now: Micros) -> Micros {
+        now.since(self.silent_since.or(self.last).unwrap_or_default())
     }
 
     fn limit(&self) -> Micros {

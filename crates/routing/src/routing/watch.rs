@@ -71,9 +71,11 @@ impl Routing {
     fn on_progress_since(&mut self, now: Micros, worker: WorkerId, since: Micros) {
         let load = self.load(now, worker);
         let has_prefills = load.own.waiting + load.group.own_waiting > 0;
-        if let Some(progress) = self.fleet.progress(worker) {
-            progress.on_progress(now, since, has_prefills);
-        }
+        let Some(progress) = self.fleet.progress(worker) else {
+            return;
+        };
+        let worked = progress.working_time(now);
+        progress.on_progress(now, since, has_prefills);
         // With speculation, SGLang's other ranks generate nothing while one computes a prompt.
         if let Some(slot) = self
             .fleet
@@ -82,7 +84,7 @@ impl Routing {
         {
             for rank in self.ledger.ranks(&slot) {
                 if let Some(state) = self.fleet.get_mut(*rank) {
-                    state.progress.on_progress(now, since, has_prefills);
+                    state.progress.excuse(now, worked);
                 }
             }
         }

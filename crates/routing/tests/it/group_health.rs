@@ -144,6 +144,30 @@ fn wait_for_the_prefill_of_a_sibling_is_no_stall() {
 }
 
 #[test]
+fn rank_that_hangs_alone_is_stalled_although_its_sibling_gets_prompts() {
+    let mut routing = engines(&[2], true);
+    keep(send_to(&mut routing, 0, 0, 100));
+    let mut prompt = None;
+    for n in 1..=40 {
+        for (worker, tokens) in [(0, 1), (1, 10 * n)] {
+            let counters = Counters { tokens, kv_usage: 0.0 };
+            let event = WorkerEvent::Counters { counters, age: ms(0) };
+            routing.handle_worker(ms(250 * n), WorkerId(worker), event);
+        }
+        // The sibling computes a prompt for a quarter of each second.
+        if let Some(mut ticket) = prompt.take() {
+            routing.handle_response(ms(250 * n), &mut ticket, ResponseEvent::FirstToken);
+            keep(ticket);
+        } else if n % 4 == 1 {
+            prompt = Some(send_to(&mut routing, 250 * n, 1, 100));
+        }
+        look(&mut routing, 250 * n);
+    }
+    let is_stalled = |worker| routing.status(ms(10_000)).condition(WorkerId(worker)).stalled.is_some();
+    assert_eq!([0, 1].map(is_stalled), [true, false]);
+}
+
+#[test]
 fn large_group_is_ejected_as_one_engine() {
     let ejected = |sizes: &[u32], lockstep| {
         let mut routing = engines(sizes, lockstep);

@@ -149,7 +149,8 @@ fn rank_that_waits_for_a_siblings_prompt_has_not_stalled() {
         let _prompt = send(&mut other, 0, 1, 200_000, RequestEvent::Light);
         for at_ms in (250..10_000).step_by(250) {
             tell(&mut other, &mut routing, at_ms);
-            for (worker, tokens) in [(0, 0), (1, u64::from(sibling_gets_on) * at_ms)] {
+            // Each chunk takes a second.
+            for (worker, tokens) in [(0, 0), (1, u64::from(sibling_gets_on) * (at_ms / 1_000))] {
                 let (counters, age) = (Counters { tokens, kv_usage: 0.1 }, Micros(0));
                 routing.handle_worker(ms(at_ms), WorkerId(worker), WorkerEvent::Counters { counters, age });
             }
