@@ -33,6 +33,7 @@ fn same_plan_gives_the_same_run() {
     assert_eq!(histories(&first), histories(&second));
 }
 
+/// Seed 292 has a fault that isn't fixed yet: a flood's TPOT SLO costs a higher class without SLOs 31 % of its responses.
 #[test]
 fn no_seed_breaks_a_rule_of_targets() {
     let seeds = seeds("TARGETS", 1..1 + SEEDS, &RARE, with_shapes);
