@@ -245,9 +245,14 @@ def test_only_an_equal_engine_continues(today: Testbed, other: str) -> None:
         pool.engines[1].routes["/tokenize"] = lambda _: Reply(200, {"tokens": [2]})
     pool.start()
     today.eventually("two variants", 0, lambda: other == "sglang" or "mixed_tokens" in str(pool.router.status()["findings"]))
-    while "no_engine" not in pool.counted():
+
+    def finds_no_engine() -> bool:
         pool.deaths = [(5, "error")]
-        assert summary(pool.ask(user=str(len(pool.requests)))) == (ANSWER[:4], [500, "[DONE]"]) and len(pool.requests) < 50
+        assert summary(pool.ask(user=str(len(pool.requests)))) == (ANSWER[:4], [500, "[DONE]"])
+        return "no_engine" in pool.counted()
+
+    # The router loads its tokenizer again if the engines have other ids. Meanwhile, the reason is `no_tokenizer`.
+    wait_until("a stream finds no equal engine", finds_no_engine)
     assert all("return_token_ids" not in asked for engine, asked in pool.requests if engine.owner == "sglang")
 
 
