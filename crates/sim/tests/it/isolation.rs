@@ -20,7 +20,7 @@ mod waits;
 use cairn_testkit::env_or;
 
 use crate::scenario::shapes::with_shapes;
-use crate::scenario::{Operator, seeds};
+use crate::scenario::{Operator, are_known_faults, seeds};
 use crate::world::{World, seconds};
 
 use findings::{Findings, Rule};
@@ -32,7 +32,7 @@ use shares::Shares;
 use waits::Waits;
 
 const SEEDS: u64 = 100;
-/// Seeds that are expected to break one rule, by a limit that `docs/groups.md` names.
+/// Seeds that have to break one rule, by a limit that `docs/groups.md` names.
 const KNOWN_FAULTS: [(u64, Rule); 2] = [(1_000_186, Rule::NotSlow), (1_000_202, Rule::NotSlow)];
 /// Further seeds of a short run, with what is rare in them.
 const RARE: [u64; 13] = [
@@ -143,7 +143,7 @@ fn no_seed_breaks_a_rule_of_the_queue() {
         for finding in findings.violations().chain(findings.near_misses()) {
             println!("seed {seed}: {finding}");
         }
-        if findings.broken().any(|rule| !KNOWN_FAULTS.contains(&(seed, rule))) {
+        if !are_known_faults(findings.broken(), seed, &KNOWN_FAULTS) {
             println!("{}", plan.scenario);
             failed.push(seed);
         }

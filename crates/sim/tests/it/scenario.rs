@@ -15,7 +15,7 @@ use cairn_routing::Micros;
 use crate::world::{Settings, World};
 use clients::Senders;
 pub use clients::{Arrivals, Client, Limit, Texts};
-pub use dice::{Dice, seeds};
+pub use dice::{Dice, are_known_faults, seeds};
 pub use operator::{Change, Fault, Operator, Stop};
 pub use run::{Run, Sample, judge};
 

@@ -1,5 +1,6 @@
 //! The seeds of a simulation, and the choices that follow from one.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use cairn_testkit::env_or;
@@ -23,6 +24,12 @@ pub fn seeds<I: IntoIterator<Item = u64>>(
         "" => expand(range).into_iter().collect(),
         list => list.split(',').map(|seed| seed.trim().parse().unwrap()).collect(),
     }
+}
+
+/// Whether a seed has broken exactly the rules that `known` lists for it. So a fault that is fixed has to leave that list.
+pub fn are_known_faults<R: Ord + Copy>(broken: impl Iterator<Item = R>, seed: u64, known: &[(u64, R)]) -> bool {
+    let known = known.iter().filter(|fault| fault.0 == seed).map(|fault| fault.1);
+    broken.collect::<BTreeSet<_>>() == known.collect()
 }
 
 pub struct Dice(SmallRng);
