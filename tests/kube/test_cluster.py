@@ -19,6 +19,7 @@ from testkit import ROOT, wait_until
 
 STREAMS = 50
 COST = "controller.kubernetes.io/pod-deletion-cost"
+OPEN_REQUEST_COST = 2_000
 # Values that create optional objects.
 OPTIONAL = [
     ["credentials.certManager.enabled=true"],
@@ -181,7 +182,8 @@ class TestChart(Release):
                 assert plain.post(f"{url_of(pod)}/v1/completions", body, {"authorization": f"Bearer {self.key}"}).status == 200
             now = {pod["metadata"]["name"]: pod["metadata"].get("annotations", {}) for pod in self.cluster.items("pods", "app=vllm")}
             cost, *others = (int(now[pod["metadata"]["name"]].get(COST, 0)) for pod in (idle, *busy))
-            return min(others) > 2 * cost
+            # The cost of an open request may be gone before Kubernetes chooses. That of cache hits lasts for minutes.
+            return min(others) - OPEN_REQUEST_COST > 2 * cost + OPEN_REQUEST_COST
 
         wait_until("the deletion costs", is_cheapest, pause=0.2)
         self.cluster.kubectl("scale", "deployment/engine", "--replicas=3")
