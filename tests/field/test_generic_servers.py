@@ -62,6 +62,8 @@ def test_llama_cpp_keeps_conversations_and_passes_doctor(today, servers, has_ind
             chats[number] += [{"role": "assistant", "content": "aaaa"}, {"role": "user", "content": "Go on."}]
     assert len({worker for worker, _ in earlier.values()}) == len(servers)
 
+    # With an age of ten seconds, doctor would say that the router has lost its index.
+    assert has_index or router.status()["view"]["age_ms"] == 0
     doctor = json.loads(today.run("doctor", "--json", "--probe", "--router", router.url, *places))
     assert [(found["severity"], found["check"]) for found in doctor["findings"]] == [("note", "generic_server")]
     assert doctor["checked"]["engines"] == len(servers)

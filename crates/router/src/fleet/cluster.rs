@@ -55,7 +55,7 @@ impl Cluster {
     pub(crate) fn new(config: &Config, keys: EngineKeys) -> Self {
         let changed = Arc::new(Notify::new());
         Self {
-            view: Arc::new(View::new(Arc::clone(&changed))),
+            view: Arc::new(View::new(!config.index.is_empty(), Arc::clone(&changed))),
             engines: Arc::new(Engines::new(keys)),
             fleet: ArcSwap::from_pointee(Fleet::default()),
             store_check: StoreCheck::default(),

@@ -44,6 +44,8 @@ const SNAPSHOT_BYTES_MAX: usize = 8 << 30;
 /// The view, shared by the feed subscriber and all requests.
 pub(crate) struct View {
     index: RwLock<IndexState>,
+    /// Whether the configuration names index nodes.
+    has_index: bool,
     started: Instant,
     /// Log index that was applied last.
     applied: AtomicU64,
@@ -71,9 +73,10 @@ pub(crate) trait LoadSink: Send + Sync {
 
 impl View {
     /// An empty view. It notifies `registry_changed` after each change of the registry.
-    pub(crate) fn new(registry_changed: Arc<Notify>) -> Self {
+    pub(crate) fn new(has_index: bool, registry_changed: Arc<Notify>) -> Self {
         Self {
             index: RwLock::new(IndexState::new()),
+            has_index,
             started: Instant::now(),
             applied: AtomicU64::new(0),
             snapshots: AtomicU64::new(0),
@@ -102,8 +105,11 @@ impl View {
     }
 
     /// Age of the view's data in ms: the time since the last frame plus the age of the node's last contact with a
-    /// quorum.
+    /// quorum. It is 0 for a router without an index, which awaits no frames.
     pub(crate) fn age_ms(&self) -> u64 {
+        if !self.has_index {
+            return 0;
+        }
         let last_frame = self.last_frame_ms.load(Ordering::Acquire);
         let now = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         now.saturating_sub(last_frame)
@@ -449,7 +455,7 @@ mod tests {
             "/../index/tests/golden/snapshot_v1.bin"
         ));
         let backup = codec::decode_snapshot(&bytes[..]).unwrap();
-        let view = View::new(Arc::default());
+        let view = View::new(true, Arc::default());
         view.install(backup.clone());
         view.skip_to(view.applied() + 100);
         (backup, view)
