@@ -31,7 +31,11 @@ class Trial:
         self.process = bed.start(self.file.stem, ["trial", "--router", urls, "--against", against, "-o", str(self.file), *SLOS, *options])
 
     def report(self):
-        return json.loads(self.file.read_text()) if self.file.exists() else {}
+        # The command first creates an empty file and removes it, to see whether it can write there.
+        try:
+            return json.loads(self.file.read_text() or "{}")
+        except FileNotFoundError:
+            return {}
 
     def wait_for_slices(self):
         wait_until("the slices have begun", lambda: self.report().get("elapsed_ms"))
