@@ -31,6 +31,8 @@ const MEMORY_ROUNDS: f64 = 8.0;
 const PROBE_ROUNDS: f64 = 3.0;
 /// Rounds between two probes of a greater depth, and between two checks of a smaller one. They double up to the second number.
 const PAUSE_ROUNDS: [f64; 2] = [8.0, 64.0];
+/// If the first probe takes at most this share of the time, the second one follows after one round, as in BBR's startup.
+const CLEAR_GAIN: f64 = 0.75;
 /// The first probe is never deeper, and it ends after one round up to the second number.
 const FIRST_PROBE_MAX: u32 = 8;
 const SHORT_PROBE_MAX: u32 = 3;
@@ -333,7 +335,11 @@ impl PrefillConcurrency {
         let wait = if self.below.is_empty() { LONG_WAIT } else { Micros(1) };
         // A request that finds a worker without prompts has waited for something else.
         let is_wanted = sending.waited >= wait && (sending.load.waiting() > 0 || !self.below.is_empty());
-        let rounds = if self.below.is_empty() { 1.0 } else { PROBE_ROUNDS };
+        let rounds = match &self.below[..] {
+            [] => 1.0,
+            [(_, first)] if self.tally.time_share(first, self.speeds.attention_tokens) <= CLEAR_GAIN => 1.0,
+            _ => PROBE_ROUNDS,
+        };
         let is_wanted = is_wanted && (sending.may_begin_probe || !self.below.is_empty());
         match self.phase {
             _ if self.has_failed || self.prompts == DEPTH_MAX => false,

@@ -113,8 +113,12 @@ impl Bench {
 
     /// The p90 of the TTFT in seconds, of the later half of the calls.
     fn p90(&self) -> f64 {
+        self.p90_from(self.world.calls.len() / 2)
+    }
+
+    fn p90_from(&self, first_call: usize) -> f64 {
         let World { calls, now, .. } = &self.world;
-        let ttfts = calls[calls.len() / 2..]
+        let ttfts = calls[first_call..]
             .iter()
             .map(|call| call.first_token.unwrap_or(*now).since(call.arrived).as_seconds());
         quantile(ttfts, 0.9).unwrap()
@@ -165,6 +169,22 @@ fn deep_workers_answer_as_soon_as_without_a_queue() {
     let cases = lengths.into_iter().flat_map(|prompts| deep(Case { prompts, ..CASE }));
     // With eight stages and mixed lengths, the first probes often show no gain. ADR 33 has this limit.
     assert_queue_costs_little(cases.filter(|case| case.stages < 8 || case.prompts.len() == 1));
+}
+
+/// The queue grows until the depth is found, so the first requests count too.
+#[test]
+fn depth_is_found_soon() {
+    let ratios = [0.54, 0.57, 0.6, 0.63, 0.66].map(|load| {
+        let case = Case {
+            stages: 8,
+            load,
+            ..CASE
+        };
+        let [queued, direct] = [true, false].map(|has_queue| Bench::new(case, has_queue).play(30).p90_from(0));
+        queued / direct
+    });
+    let mean = ratios.iter().sum::<f64>() / ratios.len() as f64;
+    assert!(mean < 2.2, "{ratios:.2?}");
 }
 
 #[test]
@@ -240,7 +260,7 @@ fn ordinary_engine_rarely_has_a_prompt_more() {
     }));
 }
 
-/// Its first probe looks like a gain, because the engine has compiled its kernels just before.
+/// Its first probe looks like a gain, because the engine has compiled its kernels just before. So can the second one.
 #[test]
 fn engine_that_was_slow_at_first_does_not_stay_deep() {
     judge([6, 8, 10, 12].map(|slow_s| {
@@ -248,7 +268,7 @@ fn engine_that_was_slow_at_first_does_not_stay_deep() {
         bench.world.engines[0].model.set_slowdown(2.0);
         bench = bench.play(slow_s);
         bench.world.engines[0].model.set_slowdown(1.0);
-        let deeper = bench.play(100).seconds_deeper(300);
+        let deeper = bench.play(400).seconds_deeper(300);
         (deeper < 60, format!("slow for {slow_s} s: {deeper} of 300 seconds"))
     }));
 }
