@@ -18,10 +18,10 @@ LOG_BYTES_PER_HOUR = 200 * 500 * 3_600 * 8
 MOCKS = 8
 CHAIN_BLOCKS = 256
 # Messages of a mock between two samples. It stays two such turns ahead of the agent at most, or ZeroMQ would drop messages.
-TURN = 50
+TURN = 150
 PARTS = 12
 # What docs/scale.md and the chart plan for an index node with few blocks.
-INDEX_MIB_PLANNED = 160
+INDEX_MIB_PLANNED = 192
 
 
 class ChurningEngine:

@@ -16,9 +16,9 @@ CHART = ROOT / "deploy" / "helm" / "cairn"
 PICKER = ["picker.enabled=true", "networkPolicy.gateways[0].podSelector.matchLabels.app=gateway"]
 # Values, and what the rendered objects must contain.
 GOOD = [
-    ([], ["kind: StatefulSet", "kind: DaemonSet", "replicas: 3", "kind: NetworkPolicy", "memory: 370Mi", "resources: [pods], verbs: [list, watch]}"]),
+    ([], ["kind: StatefulSet", "kind: DaemonSet", "replicas: 3", "kind: NetworkPolicy", "memory: 402Mi", "resources: [pods], verbs: [list, watch]}"]),
     (["index.replicas=1"], ["replicas: 1"]),
-    (["fleet.workers=1000", "fleet.blocksPerWorker=100000"], ["cpu: 1000m\n              memory: 2782Mi"]),
+    (["fleet.workers=1000", "fleet.blocksPerWorker=100000"], ["cpu: 1000m\n              memory: 2814Mi"]),
     (["index.priorityClass.create=true"], ["priorityClassName: cairn-index.serving", "kind: PriorityClass", "value: 1000000\n"]),
     (["fullnameOverride=kv"], ["name: kv-router", 'cluster = "kv"', "kv-index-0.kv-index.serving.svc"]),
     ([f"image.digest=sha256:{'a' * 64}", "image.tag=v1"], [f"image: cairn:v1@sha256:{'a' * 64}"]),

@@ -122,7 +122,7 @@ requests:
 {{- if eq .role "index" }}
   cpu: {{ add 500 (div $workers 2) }}m
   {{- /* The feed's history grows with the index, by 48 MiB at most. */}}
-  memory: {{ add 160 (mul 3 $locationsMi) (min 48 $locationsMi) }}Mi
+  memory: {{ add 192 (mul 3 $locationsMi) (min 48 $locationsMi) }}Mi
 {{- else if eq .role "router" }}
   cpu: 500m
   memory: {{ add 512 $locationsMi }}Mi
