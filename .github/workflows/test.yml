@@ -58,7 +58,20 @@ jobs:
         run: |
           python -m venv target/peers-venv/sglang-router
           target/peers-venv/sglang-router/bin/pip install --only-binary :all: sglang-router==0.3.2 aiohttp
-          cargo xtask soak
+          CAIRN_CHURN_HOURS=0.5 cargo xtask soak
+
+  # With the whole day of the memory test, the soak would exceed the time limit of a job.
+  memory:
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 330
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo xtask verify field -- --soak -k levels_off_in_a_day
 
   newest-vllm:
     if: github.event_name == 'schedule'
