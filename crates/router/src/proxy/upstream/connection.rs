@@ -5,8 +5,8 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use http::{Request, Response};
-use hyper::body::Incoming;
+use http::{Request, Response, header};
+use hyper::body::{Body, Incoming};
 use hyper::client::conn::http1;
 use hyper_rustls::MaybeHttpsStream;
 use hyper_util::rt::TokioIo;
@@ -26,6 +26,8 @@ pub(super) struct Connection {
     /// Signaled when the connection has something to do since it was last driven.
     pub(super) ready: Arc<ReadyFlag>,
     waker: Waker,
+    /// Whether the engine will close the connection after its response, without saying so.
+    is_closing: bool,
 }
 
 /// Why a request got no response over this connection.
@@ -46,6 +48,7 @@ impl Connection {
             driver: Some(Box::new(driver)),
             waker: ready.waker(),
             ready,
+            is_closing: false,
         })
     }
 
@@ -65,6 +68,9 @@ impl Connection {
     /// Whether the connection is open and can take the next request: the last response was read to its end, and the
     /// engine hasn't closed the connection.
     pub(super) fn is_idle(&mut self) -> bool {
+        if self.is_closing {
+            return false;
+        }
         let unchanged = self.ready.is_unchanged() && self.driver.is_some() && self.sender.is_ready();
         unchanged || (self.drive().is_pending() && self.sender.is_ready())
     }
@@ -93,7 +99,10 @@ impl Connection {
         })
         .await;
         match result {
-            Some(Ok(response)) => Ok((response, self)),
+            Some(Ok(response)) => {
+                self.is_closing = closes_unannounced(&response);
+                Ok((response, self))
+            }
             Some(Err(mut failed)) => Err(match failed.take_message() {
                 Some(request) => ExchangeError::Unsent(Box::new(request)),
                 None => ExchangeError::Broken(error_chain(failed.error())),
@@ -103,4 +112,11 @@ impl Connection {
             )),
         }
     }
+}
+
+/// llama.cpp closes the connection just after each stream, although it announces keep-alive. A request sent in between would fail.
+/// Sending it again isn't safe, because a request that has crashed its engine fails in the same way.
+fn closes_unannounced(response: &Response<Incoming>) -> bool {
+    let is_stream = response.body().size_hint().exact().is_none();
+    is_stream && (response.headers().get(header::SERVER)).is_some_and(|server| server == "llama.cpp")
 }

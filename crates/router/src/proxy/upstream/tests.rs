@@ -168,6 +168,19 @@ async fn connection_closed_by_the_engine_is_replaced() {
     }
 }
 
+/// The scripted engine keeps the connection open, as llama.cpp does for a moment.
+#[tokio::test]
+async fn connection_is_not_reused_after_a_stream_of_llama_cpp() {
+    let whole = "HTTP/1.1 200 OK\r\nServer: llama.cpp\r\nContent-Length: 5\r\n\r\nhello";
+    let stream = "HTTP/1.1 200 OK\r\nServer: llama.cpp\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n";
+    let engine = Engine::start([whole, stream, whole, whole].map(keep_alive).into()).await;
+    let upstream = upstream();
+    for connections in [1, 1, 2, 2] {
+        assert_eq!(text(&upstream, engine.addr).await, "hello");
+        assert_eq!(engine.count(), connections);
+    }
+}
+
 #[tokio::test]
 async fn dropping_a_partial_response_closes_its_connection() {
     let mut engine = Engine::start(vec![keep_alive(HALF), keep_alive(WHOLE)]).await;
