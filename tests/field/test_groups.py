@@ -121,8 +121,12 @@ def test_status_and_fleet_page_show_groups(today):
     index, router = named(today, engines, ["wide", "wide", False])
     found = wait_until("the index knows the group", lambda: status(today, index)["groups"])
     assert [(each["group"], each["engine_urls"]) for each in found] == [("wide", [engines[1].url, engines[0].url])]
-    for workers in status(today, index)["workers"], client.get(f"{router.url}/cairn/fleet").json()["workers"]:
-        assert sorted(str(worker["group"]) for worker in workers) == ["None", "wide", "wide"]
+
+    def shows_groups(page):
+        return sorted(str(worker["group"]) for worker in page["workers"]) == ["None", "wide", "wide"]
+
+    assert shows_groups(status(today, index))
+    wait_until("the fleet page shows the group", lambda: shows_groups(client.get(f"{router.url}/cairn/fleet").json()))
     row = f"wide m 2 in use {engines[1].url}, {engines[0].url}"
     assert row in " ".join(today.run("status", "--index", index).split())
 

@@ -76,6 +76,12 @@ class Router:
         fit = {worker["engine_url"] for worker in self.status()["workers"] if worker["eligible"] and worker["pool"]}
         return all(engine.url in fit for engine in engines)
 
+    def knows_loads(self, engines: Sequence[Engine]) -> bool:
+        """Whether it has a fresh load report from each rank of these engines."""
+        ranks = tuple(f"{engine.url}#" for engine in engines)
+        workers = client.get(f"{self.url}/cairn/fleet").json()["workers"]
+        return all(worker["kv_usage"] is not None for worker in workers if worker["worker"].startswith(ranks))
+
     def wait_for(self, engines: Sequence[Engine]) -> None:
         """Ends the scenario as not started unless the router reaches these engines soon."""
         wait_until("the router reaches all engines", lambda: self.reaches(engines))
@@ -184,7 +190,11 @@ class Testbed:
 
     def router_of(self, index: str, engines: Sequence[Engine], **settings: object) -> Router:
         """Starts a router that learns of its engines from an index."""
-        return self._router({"index": [f"http://{index}"], **settings}, engines)
+        router = self._router({"index": [f"http://{index}"], **settings}, engines)
+        if engines and self.program == self.today:
+            # A worker's first report can take a second. Until then, the router prefers the workers that have reported.
+            wait_until("the router knows the load of all engines", lambda: router.knows_loads(engines))
+        return router
 
     def workers(self, index: str) -> Any:
         """The workers that `cairn status` lists."""
