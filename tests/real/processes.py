@@ -14,6 +14,7 @@ import pytest
 import testkit
 from fork_server import die_with_parent
 from forked import ForkServer
+from launcher import reserve_ports
 from testkit import cairn_binary
 
 HERE = pathlib.Path(__file__).resolve().parent
@@ -50,9 +51,7 @@ HELD_PORTS = []
 
 def free_ports(count):
     """TCP ports that no other process gets until the tests end. A server may take minutes before it listens."""
-    ports = [testkit.Port() for _ in range(count)]
-    HELD_PORTS.extend(ports)
-    return [port.number for port in ports]
+    return [reserve_ports(1, HELD_PORTS) for _ in range(count)]
 
 
 def call(url, body=None, headers=None, timeout=120, method=None):
@@ -143,10 +142,13 @@ class Engine(Process):
     `env` has variables that the running engine reads, and `start_env` those that Python or a library reads when it is loaded.
     """
 
-    def __init__(self, name, directory, *, kv_mib=64, seqs=4, buffer_steps=10_000, arguments=(), one_layer=False, env=None, start_env=None):
+    def __init__(
+        self, name, directory, *, kv_mib=64, seqs=4, ranks=1, buffer_steps=10_000, arguments=(), one_layer=False, env=None, start_env=None
+    ):
         need_vllm()
         self.server = fork_server(**start_env or {})
-        self.port, self.events, self.replay = free_ports(3)
+        # Each rank adds its number to the ports for events and their replay.
+        self.port, self.events, self.replay = (reserve_ports(count, HELD_PORTS) for count in (1, ranks, ranks))
         self.url = f"http://127.0.0.1:{self.port}"
         events = {
             "enable_kv_cache_events": True, "publisher": "zmq", "topic": "", "buffer_steps": buffer_steps,
@@ -156,7 +158,7 @@ class Engine(Process):
             kv_bytes //= LAYERS
             arguments = ["--load-format", "dummy", "--hf-overrides", '{"num_hidden_layers": 1}', *arguments]
         command = [
-            "--model", VLLM_DIR / "model",
+            "--model", VLLM_DIR / "model", "--data-parallel-size", ranks,
             "--served-model-name", MODEL, "--host", "127.0.0.1", "--port", self.port, "--dtype", DTYPE, "--max-model-len", 8192,
             "--max-num-seqs", seqs, "--block-size", BLOCK, "--kv-cache-memory-bytes", kv_bytes, "--enable-prefix-caching",
             "--enforce-eager", "--enable-prompt-tokens-details", "--kv-events-config", json.dumps(events), *arguments]

@@ -14,10 +14,10 @@ RANKS = {"0", "1"}
 
 
 def test_requests_move_to_the_other_rank_and_return(start, tmp_path):
-    arguments = ["--data-parallel-size", 2, "--api-server-count", 1, "--distributed-executor-backend", "uni"]
+    arguments = ["--api-server-count", 1, "--distributed-executor-backend", "uni"]
     # Otherwise each rank needs a NUMA node of its own.
     env = {"VLLM_CPU_SIM_MULTI_NUMA": "1"}
-    engine = start(Engine("engine", tmp_path, one_layer=True, arguments=arguments, env=env)).wait()
+    engine = start(Engine("engine", tmp_path, ranks=len(RANKS), one_layer=True, arguments=arguments, env=env)).wait()
     router = start(Cluster([engine], index=1, routers=1)).wait().router_urls[0]
 
     def eligible_ranks():
