@@ -38,6 +38,9 @@ class Reply:
 Route = Callable[[Request], Reply]
 # The connection is closed without a response.
 CUT = Reply(0)
+# An unhandled exception. uvicorn logs it after the response, and then closes the connection without reading another request.
+# Without a body, the response arrives in one piece, so the connection seems reusable.
+EXCEPTION = Reply(500)
 
 
 def events(*data: object) -> Reply:
@@ -84,6 +87,7 @@ class MockEngine:
             **(routes or {}),
         }
         self.seen: list[Request] = []
+        self.lost_requests = 0
         self._server = _Server(("127.0.0.1", 0), _Handler)
         self._server.engine = self
         self.url = f"http://127.0.0.1:{self._server.server_address[1]}"
@@ -184,6 +188,10 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         self._send_head(reply.status, head)
         if self.command != "HEAD":
             self.wfile.write(body)
+        if reply is EXCEPTION:
+            if self.rfile.read(1):
+                self.server.engine.lost_requests += 1
+            self.close_connection = True
 
     def _send_head(self, status: int, headers: Headers) -> None:
         self.send_response(status)

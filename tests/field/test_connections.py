@@ -1,10 +1,10 @@
-"""Client connections, and what clients are told when no engine can take a request."""
+"""Connections of clients and to engines, and what clients are told when no engine can take a request."""
 
 import http.client
 import time
 
 from client import connect, exchange
-from mock_engine import MockEngine, Reply
+from mock_engine import EXCEPTION, MockEngine, Reply, vllm_metrics
 from testbed import Testbed
 
 REQUEST = {"model": "m", "prompt": "hi"}
@@ -34,6 +34,15 @@ def test_rejected_request_leaves_its_connection_usable(bed: Testbed) -> None:
         except (http.client.HTTPException, OSError) as error:
             raise AssertionError(f"the connection was closed without notice: {error!r}") from error
         assert response.status == 200, response
+
+
+def test_engine_serves_although_an_optional_route_raises_an_exception(today: Testbed) -> None:
+    """vLLM's `/server_info` does so if it can't list the installed packages."""
+    engine = MockEngine(routes={"/server_info": lambda _: EXCEPTION, "/metrics": vllm_metrics()})
+    for router in today.cluster([engine]), today.router([engine]):
+        assert router.complete(REQUEST).status == 200
+    assert {"/server_info", "/weight_info"} <= {request.path for request in engine.seen}
+    assert engine.lost_requests == 0
 
 
 def test_clients_are_told_to_wait_if_all_engines_are_overloaded(bed: Testbed) -> None:

@@ -8,9 +8,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, StatusCode, header, request};
 use http_body_util::{BodyExt, Full};
-use hyper::body::Incoming;
+use hyper::body::{Body, Incoming};
 use hyper_rustls::HttpsConnector;
-use hyper_util::client::legacy::{self, connect::HttpConnector};
+use hyper_util::client::legacy;
+use hyper_util::client::legacy::connect::{HttpConnector, capture_connection};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::time::{Instant, timeout_at};
@@ -113,12 +114,19 @@ impl Client {
                 .insert(header::PROXY_AUTHORIZATION, authorization.clone());
         }
         let deadline = Instant::now() + limits.time;
-        let (head, body) = match timeout_at(deadline, self.client.request(request)).await {
-            Ok(Ok(response)) => response.into_parts(),
+        let connection = capture_connection(&mut request);
+        let response = match timeout_at(deadline, self.client.request(request)).await {
+            Ok(Ok(response)) => response,
             Ok(Err(error)) if error.is_connect() => return Err(Error::Connect(cause_text(&error))),
             Ok(Err(error)) => return Err(Error::Broken(cause_text(&error))),
             Err(_) => return Err(Error::Timeout(limits.time)),
         };
+        if closes_unannounced(&response)
+            && let Some(connection) = &*connection.connection_metadata()
+        {
+            connection.poison();
+        }
+        let (head, body) = response.into_parts();
         Ok(Response {
             status: head.status,
             headers: head.headers,
@@ -174,6 +182,17 @@ impl Response {
         }
         Ok(bytes)
     }
+}
+
+/// Whether the server may close the connection just after this response, without `connection: close`. uvicorn does so after an
+/// unhandled exception, and llama.cpp after each stream.
+///
+/// Clients must not reuse such a connection. Repeating the next request isn't safe, because one that crashes its engine fails in the same way.
+#[must_use]
+pub fn closes_unannounced(response: &http::Response<Incoming>) -> bool {
+    let is_stream = response.body().size_hint().exact().is_none();
+    let is_llama_cpp = || (response.headers().get(header::SERVER)).is_some_and(|server| server == "llama.cpp");
+    response.status() == StatusCode::INTERNAL_SERVER_ERROR || (is_stream && is_llama_cpp())
 }
 
 /// The `authorization` header for a token, or what is wrong with the token.

@@ -5,8 +5,9 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use http::{Request, Response, header};
-use hyper::body::{Body, Incoming};
+use cairn_net::http::closes_unannounced;
+use http::{Request, Response};
+use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_rustls::MaybeHttpsStream;
 use hyper_util::rt::TokioIo;
@@ -26,7 +27,7 @@ pub(super) struct Connection {
     /// Signaled when the connection has something to do since it was last driven.
     pub(super) ready: Arc<ReadyFlag>,
     waker: Waker,
-    /// Whether the engine will close the connection after its response, without saying so.
+    /// Whether the engine may close the connection after its response, without saying so.
     is_closing: bool,
 }
 
@@ -112,11 +113,4 @@ impl Connection {
             )),
         }
     }
-}
-
-/// llama.cpp closes the connection just after each stream, although it announces keep-alive. A request sent in between would fail.
-/// Sending it again isn't safe, because a request that has crashed its engine fails in the same way.
-fn closes_unannounced(response: &Response<Incoming>) -> bool {
-    let is_stream = response.body().size_hint().exact().is_none();
-    is_stream && (response.headers().get(header::SERVER)).is_some_and(|server| server == "llama.cpp")
 }

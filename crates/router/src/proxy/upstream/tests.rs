@@ -168,14 +168,15 @@ async fn connection_closed_by_the_engine_is_replaced() {
     }
 }
 
-/// The scripted engine keeps the connection open, as llama.cpp does for a moment.
+/// The scripted engine keeps the connection open, as llama.cpp and uvicorn do for a moment.
 #[tokio::test]
-async fn connection_is_not_reused_after_a_stream_of_llama_cpp() {
+async fn connection_that_may_close_unannounced_is_not_reused() {
     let whole = "HTTP/1.1 200 OK\r\nServer: llama.cpp\r\nContent-Length: 5\r\n\r\nhello";
     let stream = "HTTP/1.1 200 OK\r\nServer: llama.cpp\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n";
-    let engine = Engine::start([whole, stream, whole, whole].map(keep_alive).into()).await;
+    let exception = "HTTP/1.1 500 Internal Server Error\r\ncontent-length: 5\r\n\r\nhello";
+    let engine = Engine::start([whole, stream, WHOLE, exception, WHOLE].map(keep_alive).into()).await;
     let upstream = upstream();
-    for connections in [1, 1, 2, 2] {
+    for connections in [1, 1, 2, 2, 3] {
         assert_eq!(text(&upstream, engine.addr).await, "hello");
         assert_eq!(engine.count(), connections);
     }
