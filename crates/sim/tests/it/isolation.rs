@@ -33,7 +33,7 @@ use waits::Waits;
 
 const SEEDS: u64 = 100;
 /// Seeds that have to break one rule, by a limit that `docs/groups.md` names.
-const KNOWN_FAULTS: [(u64, Rule); 2] = [(1_000_186, Rule::NotSlow), (1_000_202, Rule::NotSlow)];
+const KNOWN_FAULTS: [(u64, Rule); 1] = [(1_000_202, Rule::NotSlow)];
 /// Further seeds of a short run, with what is rare in them.
 const RARE: [u64; 13] = [
     212,       // A later turn has lost its prefix, and the idle engine's cache is full of conversations.
