@@ -87,7 +87,10 @@ def send(router: Router, body: Settings) -> tuple[bool, list[int]]:
     connection, times, tokens = client.connect(router.url), [], []
     sent = time.monotonic()
     connection.request("POST", "/v1/completions", json.dumps(body), {"content-type": "application/json"})
-    for line in connection.getresponse():
+    response = connection.getresponse()
+    assert response.status == 200, response.read()
+    for line in response:
+        assert not line.startswith(b'data: {"error"'), line
         for choice in json.loads(line[6:]).get("choices", []) if line.startswith(b"data: {") else []:
             times.append(time.monotonic())
             tokens += choice["token_ids"]
