@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from email.message import Message
+from ssl import SSLContext
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -76,7 +77,7 @@ def vllm_metrics(running: int = 0, waiting: int = 0, usage: float = 0.0, blocks:
 class MockEngine:
     """Serves `models` like vLLM or SGLang, and everything in `routes` as given there."""
 
-    def __init__(self, *models: str, owner: str = "vllm", routes: dict[str, Route] | None = None) -> None:
+    def __init__(self, *models: str, owner: str = "vllm", routes: dict[str, Route] | None = None, tls: SSLContext | None = None) -> None:
         self.models: dict[str, str | None] = dict.fromkeys(models or ("m",))
         self.owner = owner
         self.routes: dict[str, Route] = {
@@ -90,7 +91,10 @@ class MockEngine:
         self.lost_requests = 0
         self._server = _Server(("127.0.0.1", 0), _Handler)
         self._server.engine = self
-        self.url = f"http://127.0.0.1:{self._server.server_address[1]}"
+        self.options: Route = lambda _: Reply(405)
+        if tls:
+            self._server.socket = tls.wrap_socket(self._server.socket, server_side=True)
+        self.url = f"{'https' if tls else 'http'}://127.0.0.1:{self._server.server_address[1]}"
         threading.Thread(target=self._server.serve_forever, kwargs={"poll_interval": 60}, daemon=True).start()
 
     def add_adapter(self, name: str, base: str) -> None:
@@ -160,6 +164,8 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         request = Request(urlsplit(self.path).path, self.headers, self._body())
         engine = self.server.engine
         route = engine.routes.get(request.path)
+        if self.command == "OPTIONS":
+            return self._send(engine.options(request))
         if own := engine.intercept(request):
             return self._send(own)
         if request.body.endswith((b'"prompt":"1","max_tokens":1}', b'"content":"1"}],"max_tokens":1}')):
@@ -199,7 +205,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             self.send_header(name, value)
         self.end_headers()
 
-    do_HEAD = do_GET = do_POST = do_PUT = do_DELETE = _respond
+    do_HEAD = do_GET = do_POST = do_PUT = do_DELETE = do_OPTIONS = _respond
 
     def log_message(self, format: str, *args: object) -> None:
         """Nothing is printed."""

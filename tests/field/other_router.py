@@ -4,6 +4,7 @@ import contextlib
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
+from ssl import SSLContext
 from typing import Any
 
 import client
@@ -14,8 +15,8 @@ from testbed import Router
 class OtherRouter(MockEngine):
     """Gives every request to `respond`."""
 
-    def __init__(self, respond: Route | None = None) -> None:
-        super().__init__()
+    def __init__(self, respond: Route | None = None, tls: SSLContext | None = None) -> None:
+        super().__init__(tls=tls)
         self.respond = respond or self.complete
 
     def intercept(self, request: Request) -> Reply:

@@ -123,7 +123,8 @@ def test_cairn_routes_what_the_other_router_cannot_take(today, fault):
     # It accepts connections, and reads nothing.
     frozen = socket.create_server(("127.0.0.1", 0))
     url = {"broken": other.url, "frozen": f"http://127.0.0.1:{frozen.getsockname()[1]}"}.get(fault, f"http://{port}")
-    router = today.router([engine], policy=PASS, pass_through_url=url, listen=str(port) if fault == "loop" else "127.0.0.1:0")
+    listen = str(port) if fault == "loop" else "127.0.0.1:0"
+    router = today.router([engine], policy=PASS, pass_through_url=url, pass_through_checks_keys=fault == "loop", listen=listen)
     assert router.complete({"model": "m", "prompt": "a"}).status == 200 and len(engine.completions()) == 1
     assert series(router, "cairn_router_passed_through_total")[f'cairn_router_passed_through_total{{reason="{fault}"}}'] == 1
     assert "pass_through_failed" in checks(router)

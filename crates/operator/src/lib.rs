@@ -8,6 +8,7 @@
 //! - `survey` reads the KV events of engines that Cairn doesn't serve yet.
 //! - `trial` lets Cairn and another router take turns on one fleet.
 
+mod client_changes;
 mod config;
 mod doctor;
 mod index;

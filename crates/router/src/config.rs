@@ -40,8 +40,8 @@ pub struct Config {
     pub index: Vec<String>,
     /// Engines that get requests even if they aren't registered in the index.
     pub engine: Vec<EngineConfig>,
-    /// File with the API key of engines without one under `engine`; empty for none. The router uses it for its own requests and
-    /// those of tenants. Other clients send the engines' key themselves.
+    /// File with the API key of engines without one under `engine`; empty for none. The router uses it for its own requests, for
+    /// tenants, and for clients that another router has approved. Other clients send the engines' key themselves.
     pub engine_api_key_file: String,
     /// File with SGLang's `--admin-api-key`, which it requires for loading and unloading adapters; empty for none.
     pub engine_admin_key_file: String,
@@ -64,6 +64,14 @@ pub struct Config {
     /// Base URL of another router. The policy `pass-through` and `cairn trial` can send requests there, and nowhere else. Empty for
     /// none.
     pub pass_through_url: String,
+    /// Whether that router decides which clients Cairn serves. `true`: also under other policies, and that router gets the keys of
+    /// tenants. `false`: Cairn serves everybody, or its tenants. Unset: true with `pass-through` and without tenants.
+    #[schemars(example = true)]
+    pub pass_through_checks_keys: Option<bool>,
+    /// The `host` header for that router. Empty: the URL's, or the client's if only that finds a route.
+    pub pass_through_host: String,
+    /// Starts of further paths that pass through, such as `/key/`.
+    pub pass_through_paths: Vec<String>,
     /// A policy that is evaluated and recorded for each request, but never used to route; empty for none. Options follow its
     /// name, as in `prefix:prefix_length=8192`.
     #[serde(alias = "shadow")]
@@ -257,6 +265,9 @@ impl Default for Config {
             session_header: String::new(),
             policy: "kv".into(),
             pass_through_url: String::new(),
+            pass_through_checks_keys: None,
+            pass_through_host: String::new(),
+            pass_through_paths: Vec::new(),
             shadow_policy: String::new(),
             allow_policy_header: false,
             data_dir: String::new(),
@@ -316,6 +327,15 @@ impl Config {
 
     pub(crate) fn targets_of(&self, pool: &str) -> cairn_routing::Targets {
         self.own_targets(pool).over(self.queue.targets())
+    }
+
+    pub(crate) fn has_tenants(&self) -> bool {
+        !self.tenant.is_empty() || !self.tenants_file.is_empty()
+    }
+
+    /// Whether the router at `pass_through_url` gets the clients' keys, and decides by them.
+    pub(crate) fn other_router_checks_keys(&self) -> bool {
+        self.pass_through_checks_keys.unwrap_or(!self.has_tenants())
     }
 
     /// The number of I/O threads on this machine.
@@ -407,6 +427,9 @@ mod tests {
             check(&format!("pass_through_url = \"{url}\""), "pass_through_url");
         }
         check("[[pool]]\nname = \"p\"\npolicy = \"bogus\"", "pool[0].policy");
+        check("pass_through_host = \"http://a\"", "pass_through_host");
+        check("pass_through_paths = [\"/a\", \"\"]", "pass_through_paths[1]");
+        check("pass_through_checks_keys = true", "pass_through_checks_keys");
         check("max_body_bytes = 3", "max_body_bytes");
         check(
             "cors_origins = [\"https://a.example\", \"a.example\"]",

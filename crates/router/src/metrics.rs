@@ -151,6 +151,7 @@ pub(crate) struct Metrics {
     pub splits: Family<Reason, Counter>,
     /// Requests for another router, by what became of them.
     pub passed_through: Family<Reason, Counter>,
+    pub key_checks: Counter,
     pub view_applied_index: Gauge,
     pub view_age_ms: Gauge,
     pub view_switches: Family<Reason, Counter>,
@@ -302,8 +303,9 @@ impl Metrics {
                 passed_through: add(
                     r,
                     "passed_through",
-                    "Requests for another router: passed, or routed by Cairn because of unreachable, broken, frozen or loop",
+                    "Requests for another router: passed, failed, or routed by Cairn because of unreachable, broken, frozen or loop",
                 ),
+key_checks: add(r, "key_checks", "Requests for one token that asked another router whether it serves a client"),
                 splits: add(
                     r,
                     "splits",

@@ -81,6 +81,9 @@ pub struct Page {
     pub needed_by_role: Option<[f64; 2]>,
     /// The cluster's other routers; `None` if the router has no index that would name them.
     pub routers: Option<Vec<Router>>,
+    /// What Cairn's turns change for clients; `None` from release 0.6.0, which bypasses the other router's keys.
+    #[serde(default)]
+    pub changes: Option<Vec<ClientChange>>,
 }
 
 /// One request of the pool.
@@ -98,6 +101,9 @@ pub struct Request {
     pub turn_gap_ms: Option<f64>,
     /// Whether the other router has it.
     pub is_passed: bool,
+    /// `None` unless the request was rejected.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rejection: Option<Rejection>,
     /// How it has ended.
     pub outcome: Outcome,
     /// `None` if its response doesn't show the first token.
@@ -116,6 +122,51 @@ pub struct Request {
     pub class: Option<String>,
     /// TTFT and TPOT SLO in ms of its class or its headers. 0: it has none.
     pub slos_ms: [Option<u64>; 2],
+}
+
+/// What a status such as 401 or 400 has rejected. Overload and server errors are no rejections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Rejection {
+    /// The other router has denied the caller: for a key, a right or a quota.
+    Caller,
+    /// The request is invalid, or against a rule of the other router.
+    Request,
+}
+
+impl Rejection {
+    pub(crate) fn is_denial(self) -> bool {
+        self == Self::Caller
+    }
+}
+
+/// Start of the names of the findings that say what a switch from the other router changes for clients.
+const SWITCH_FINDINGS: &str = "switch_";
+
+/// A finding about a switch.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientChange {
+    /// The finding's name.
+    pub check: String,
+    /// Whether clients notice the change as soon as Cairn routes.
+    pub is_immediate: bool,
+    /// What changes.
+    pub problem: String,
+    /// The setting that prevents the change.
+    pub remedy: String,
+}
+
+impl ClientChange {
+    /// `None` for other findings.
+    #[must_use]
+    pub fn of(finding: cairn_proto::v1::Finding) -> Option<Self> {
+        finding.check.starts_with(SWITCH_FINDINGS).then(|| Self {
+            is_immediate: finding.severity != "note",
+            check: finding.check,
+            problem: finding.problem,
+            remedy: finding.change,
+        })
+    }
 }
 
 /// How a request has ended.

@@ -181,6 +181,15 @@ impl Credentials {
     pub fn engine_tls(&self) -> Arc<ClientConfig> {
         self.loaded().tls.engines.clone()
     }
+
+    /// Like [`Credentials::engine_tls`], for a server whose certificate may also come from `further` authorities.
+    #[must_use]
+    pub fn engine_tls_trusting(&self, further: &rustls::RootCertStore) -> Arc<ClientConfig> {
+        let (loaded, mut all) = (self.loaded(), further.clone());
+        all.extend(loaded.tls.authorities.roots.iter().cloned());
+        let own_cert = loaded.tls.engines.client_auth_cert_resolver.clone();
+        Arc::new(crate::tls::trusting(all).with_client_cert_resolver(own_cert))
+    }
 }
 
 impl Shared {

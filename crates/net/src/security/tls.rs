@@ -25,6 +25,8 @@ pub(super) struct Tls {
     pub(super) client: Option<ClientTls>,
     /// For `https` engines. Without authorities, all their certificates are rejected.
     pub(super) engines: Arc<ClientConfig>,
+    /// The content of `tls_ca_file`.
+    pub(super) authorities: Arc<RootCertStore>,
     /// The Unix time in seconds at which the certificates of a setting end.
     pub(super) ends: Vec<(&'static str, u64)>,
 }
@@ -107,15 +109,13 @@ impl Tls {
             config: client_config(roots, &own_cert, &[b"h2"]),
             own_cert: own_cert.clone(),
         });
-        let engines = client_config(
-            &fleet.unwrap_or_else(|| Arc::new(RootCertStore::empty())),
-            &own_cert,
-            &[],
-        );
+        let authorities = fleet.unwrap_or_else(|| Arc::new(RootCertStore::empty()));
+        let engines = client_config(&authorities, &own_cert, &[]);
         Ok(Self {
             server,
             client,
             engines,
+            authorities,
             ends: ends
                 .into_iter()
                 .filter_map(|(setting, end)| Some((setting, end?)))

@@ -2,13 +2,15 @@
 
 use anyhow::anyhow;
 use cairn_cli::{block_on, output};
-use cairn_proto::v1::SetPolicyRequest;
+use cairn_proto::v1::{SetPolicyRequest, StatusRequest};
 use cairn_router::PASS_THROUGH;
+use cairn_router::trial::ClientChange;
 use cairn_routing::PolicyConfig;
 use clap::Args;
 use serde_json::json;
 
 use super::IndexAccess;
+use crate::client_changes;
 
 /// Arguments of `cairn policy`.
 #[derive(Args, Debug)]
@@ -20,6 +22,9 @@ pub struct PolicyArgs {
     policy: String,
     #[command(flatten)]
     access: IndexAccess,
+    /// Switch from `pass-through` although clients would notice a change.
+    #[arg(long)]
+    accept_changes: bool,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -48,6 +53,15 @@ pub fn run(args: PolicyArgs) -> anyhow::Result<()> {
             .name()
             .to_owned()
     };
+    if policy != PASS_THROUGH {
+        let status = block_on(
+            args.access
+                .call(|mut admin| async move { admin.status(StatusRequest {}).await }),
+        )?;
+        let of_pool = status.findings.into_iter().filter(|finding| finding.pool == args.pool);
+        let changes = Vec::from_iter(of_pool.filter_map(ClientChange::of));
+        client_changes::confirm(&changes, args.accept_changes)?;
+    }
     let request = SetPolicyRequest {
         pool: args.pool.clone(),
         policy,

@@ -154,11 +154,12 @@ fn warn_of_roles(plan: &Plan, port: u16, status: &Value) {
 
 /// The first model name that the first router serves.
 pub async fn served_model(plan: &Plan) -> String {
-    let url = format!("http://127.0.0.1:{}/v1/models", plan.routers[0]);
-    let list = http::get_json(&url).await;
-    let first = list
+    // `/v1/models` may pass through to a router that requires a key.
+    let url = format!("http://127.0.0.1:{}/cairn/status", plan.routers[0]);
+    let status = http::get_json(&url).await;
+    let first = status
         .ok()
-        .and_then(|list| Some(list.pointer("/data/0/id")?.as_str()?.to_owned()));
+        .and_then(|status| Some(status.pointer("/pools/0/models/0")?.as_str()?.to_owned()));
     // A placeholder if the engine has just become unavailable.
     first.unwrap_or_else(|| "MODEL".to_owned())
 }

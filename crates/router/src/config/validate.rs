@@ -30,6 +30,25 @@ impl Config {
     }
 
     fn validate_pass_through(&self) -> Result<(), ConfigError> {
+        let host = &self.pass_through_host;
+        if !host.is_empty() && (host.contains('@') || host.parse::<http::uri::Authority>().is_err()) {
+            let problem = "is not a host name; write one such as \"llm.example.com\", without a scheme or path";
+            return Err(ConfigError::new("pass_through_host", problem.into()));
+        }
+        if let Some(i) = self
+            .pass_through_paths
+            .iter()
+            .position(|path| !path.starts_with('/') || path.contains('*'))
+        {
+            let problem = "is not the start of a path; write one such as \"/key/\", or \"/\" for all";
+            return Err(ConfigError::new(&format!("pass_through_paths[{i}]"), problem.into()));
+        }
+        let has_url =
+            !self.pass_through_url.is_empty() || self.pool.iter().any(|pool| !pool.pass_through_url.is_empty());
+        if self.pass_through_checks_keys == Some(true) && !has_url && !self.has_tenants() {
+            let problem = "is true, but nobody would check keys; set pass_through_url or add tenants, or remove it to serve everybody";
+            return Err(ConfigError::new("pass_through_checks_keys", problem.into()));
+        }
         let own = ("pass_through_url".to_owned(), &self.pass_through_url, &self.policy);
         let of_pools = self.pool.iter().enumerate();
         let of_pools = of_pools.map(|(i, pool)| {

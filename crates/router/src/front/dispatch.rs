@@ -11,6 +11,7 @@ use tracing::Instrument;
 
 use crate::body::{Endpoint, form, may_be_object};
 use crate::error::ApiError;
+use crate::fleet::other_routers::duties::Duty;
 use crate::front::Front;
 use crate::front::cors;
 use crate::front::long_wait::{self, Begun};
@@ -18,13 +19,15 @@ use crate::front::models;
 use crate::front::origin_form::to_origin_form;
 use crate::front::read_body::discard;
 use crate::front::response::{self, ResponseBody};
-use crate::front::routes::{Route, route};
+use crate::front::routes::{CHECKS, Route, route, with_v1};
 use crate::operator::readiness::{ready, ready_without_engines};
 use crate::operator::{adapters, endpoints};
 use crate::pipeline::prepare::RequestHead;
 use crate::pipeline::send::headers::{REQUEST_ID, add_forwarded_for, forwarded_for, request_id};
 use crate::pipeline::track::Exchange;
+use crate::pipeline::track::journal::Ended;
 use crate::pipeline::waiting_room::Entered;
+use crate::proxy::pass_through::Server;
 use crate::proxy::upload::Upload;
 
 /// What the requests of one connection share.
@@ -53,6 +56,15 @@ pub(crate) async fn serve(client: Arc<Client>, request: Request<Incoming>) -> Re
     let for_clients = !parts.uri.path().starts_with("/cairn/") && parts.uri.path() != "/metrics";
     let allowed = for_clients.then_some(&front.config.cors_origins[..]);
     let origin = cors::allowed_origin(allowed.unwrap_or_default(), &parts.headers);
+    if let Some(page) = parts
+        .headers
+        .get(header::ORIGIN)
+        .filter(|_| for_clients && origin.is_none())
+    {
+        front
+            .proxy
+            .note_turned_down(Duty::MayAllowOrigin, page.to_str().unwrap_or_default());
+    }
     let expects_continue = parts.headers.contains_key(header::EXPECT);
     let mut response = if parts.method == Method::OPTIONS {
         cors::options(&parts.headers, origin.as_ref())
@@ -83,14 +95,23 @@ async fn dispatch(
     {
         return answer;
     }
+    let uri = parts.uri.clone();
+    if let Some(of_engines) = with_v1(&uri) {
+        parts.uri = of_engines;
+    }
     let route = route(&parts.method, parts.uri.path());
-    let Some(endpoint) = forwarded_to(front, route) else {
+    let passed = || {
+        front
+            .proxy
+            .passes_path(route, uri.path())
+            .then_some(Some(Endpoint::Other))
+    };
+    let Some(endpoint) = forwarded_to(front, route).or_else(passed) else {
         return serve_other(front, route, &parts, body, peer).await;
     };
     let request_id = request_id(&mut parts.headers);
     let debug = endpoints::wants_debug_headers(&front.operator, &parts.headers, peer);
     add_forwarded_for(&mut parts.headers, &client.forwarded_for);
-    let uri = parts.uri.clone();
     let head = RequestHead {
         received,
         endpoint,
@@ -98,10 +119,11 @@ async fn dispatch(
         uri: parts.uri,
         headers: parts.headers,
         gateway: None,
+        clearance: Default::default(),
     };
     let (mut exchange, span) = front.proxy.tracker.begin(&head, request_id, debug);
     // Pinned before it is instrumented. Instrumented by value, the large future would be copied.
-    let served = pin!(forward(front, head, body, &mut exchange))
+    let served = pin!(forward(front, (route, &uri), head, body, &mut exchange))
         .instrument(span.clone())
         .await;
     let request_id = exchange.request_id.clone();
@@ -145,10 +167,11 @@ enum Forwarded {
     Stream(Box<Entered>),
 }
 
-/// Admits, reads and prepares a request, and gives it to the proxy.
+/// Admits, reads and prepares a request, and gives it to the proxy. `target` is the path and query as the client sent them.
 async fn forward(
     front: &Front,
-    head: RequestHead,
+    (route, target): (Route, &http::Uri),
+    mut head: RequestHead,
     body: &mut Incoming,
     exchange: &mut Exchange,
 ) -> Result<Forwarded, ApiError> {
@@ -165,8 +188,23 @@ async fn forward(
     let mut upload = (!held.is_whole).then(|| Upload::new(held.bytes.clone(), body, front.bodies.limits()));
     if !front.cluster.other_routers.is_empty() {
         // Boxed, because few routers need it and every request's future would have to hold it.
-        if let Some(response) = Box::pin(front.proxy.pass_through(&head, &held, upload.as_mut(), exchange)).await? {
-            return Ok(Forwarded::Response(response.map(ResponseBody::Passed)));
+        match Box::pin(
+            front
+                .proxy
+                .pass_through((&head, target), &held, upload.as_mut(), exchange),
+        )
+        .await?
+        {
+            Server::OtherRouter(response) => return Ok(Forwarded::Response(response.map(ResponseBody::Passed))),
+            Server::Cairn(clearance) if route.reaches_an_engine() => head.clearance = clearance,
+            Server::Cairn(_) => {
+                let response = answer(front, route, &head.method, &head.uri);
+                exchange.journal.end(Ended {
+                    status: response.status().as_u16(),
+                    ..Ended::default()
+                });
+                return Ok(Forwarded::Response(response));
+            }
         }
     }
     let room = &front.waiting_room;
@@ -198,6 +236,9 @@ async fn serve_other(
         endpoints::metrics(&front.operator, parts, peer)
     } else {
         let first = answer(front, route, method, &parts.uri);
+        if route == Route::Unknown && first.status() == StatusCode::NOT_FOUND && !matches!(path, "/" | "/favicon.ico") {
+            front.proxy.note_turned_down(Duty::MayServePath, path);
+        }
         if route != Route::Own || first.status() != StatusCode::NOT_FOUND {
             return first;
         }
@@ -236,11 +277,7 @@ pub(crate) fn answer(front: &Front, route: Route, method: &Method, uri: &http::U
     if route == Route::AllEngines {
         return forbidden("operators load and unload adapters at the router's own port");
     }
-    let own = route == Route::Own
-        || matches!(
-            path,
-            "/livez" | "/live" | "/readyz" | "/ready" | "/ping" | "/health" | "/health_generate" | "/metrics"
-        );
+    let own = route == Route::Own || CHECKS.contains(&path);
     let reads = method == Method::GET || method == Method::HEAD;
     // SageMaker's health check uses either method.
     if own && !reads && path != "/ping" {

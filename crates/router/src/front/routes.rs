@@ -1,6 +1,6 @@
 //! How requests are routed by their path. `docs/api.md` has the same table.
 
-use http::Method;
+use http::{Method, Uri};
 
 use crate::body::Endpoint;
 
@@ -22,6 +22,34 @@ pub(crate) enum Route {
     /// There is no such path.
     Unknown,
 }
+
+impl Route {
+    pub(crate) fn reaches_an_engine(self) -> bool {
+        matches!(self, Self::Engine(_) | Self::Invocations | Self::Administration)
+    }
+}
+
+/// Paths that also work without `/v1`, as at LiteLLM, with all paths below them.
+const WITHOUT_V1: [&str; 6] = [
+    "/chat/completions",
+    "/completions",
+    "/embeddings",
+    "/responses",
+    "/models",
+    "/audio",
+];
+
+/// The router's own checks and metrics.
+pub(crate) const CHECKS: [&str; 8] = [
+    "/livez",
+    "/live",
+    "/readyz",
+    "/ready",
+    "/ping",
+    "/health",
+    "/health_generate",
+    "/metrics",
+];
 
 /// Paths outside of `/v1/` that engines serve by load, all with `POST`.
 const BY_LOAD: [&str; 13] = [
@@ -67,13 +95,7 @@ pub(crate) fn route(method: &Method, path: &str) -> Route {
     }
     let path = &*percent_encoding::percent_decode_str(path).decode_utf8_lossy();
     let route = match path {
-        // A proxy before the engine might resolve these.
-        _ if path.contains("/..")
-            || path.contains("/./")
-            || path.contains("//") && !path.starts_with("/v1/models/") =>
-        {
-            return Route::Unknown;
-        }
+        _ if is_ambiguous(path) => return Route::Unknown,
         _ if ADMINISTRATION.iter().any(|start| path.starts_with(start)) => return Route::Administration,
         "/invocations" => Route::Invocations,
         "/v1/models" => return Route::Own,
@@ -95,9 +117,59 @@ pub(crate) fn route(method: &Method, path: &str) -> Route {
     }
 }
 
+/// Whether a proxy might resolve a decoded path to another one.
+fn is_ambiguous(path: &str) -> bool {
+    path.contains("/..") || path.contains("/./") || path.contains("//") && !path.starts_with("/v1/models/")
+}
+
+/// The engines' form of a target that lacks `/v1`; `None` for all others.
+pub(crate) fn with_v1(target: &Uri) -> Option<Uri> {
+    let is_below = |start: &&str| {
+        target
+            .path()
+            .strip_prefix(*start)
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+    };
+    WITHOUT_V1
+        .iter()
+        .any(is_below)
+        .then(|| format!("/v1{target}").parse().ok())?
+}
+
+/// Whether an unknown path passes through: an inference API under a prefix, as at Azure, or a path that the operator has `allowed`.
+/// Any other path may administer the other router or its engines.
+pub(crate) fn is_other_routers_path(path: &str, allowed: &[String]) -> bool {
+    let path = &*percent_encoding::percent_decode_str(path).decode_utf8_lossy();
+    let is_api = ["/completions", "/embeddings", "/responses", "/messages"]
+        .iter()
+        .any(|end| path.ends_with(end));
+    let is_own = CHECKS.contains(&path) || path.starts_with("/cairn/");
+    let is_plain = !is_ambiguous(path) && !path.contains(['?', '#', ';', '\\']);
+    is_plain && !is_own && (is_api || allowed.iter().any(|start| path.starts_with(start)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_inference_and_allowed_paths_pass_through() {
+        let passes = |path| is_other_routers_path(path, &["/key/".into(), "/c".into(), "/health".into()]);
+        let passing = [
+            "/openai/deployments/m/chat/completions",
+            "/key/info",
+            "/health/liveliness",
+        ];
+        assert!(passing.into_iter().all(passes));
+        let kept = [
+            "/sleep",
+            "/key/%2e%2e/sleep",
+            "/sleep%3F/completions",
+            "/cairn/status",
+            "/health",
+        ];
+        assert!(!kept.into_iter().any(passes));
+    }
 
     #[test]
     fn paths_have_the_documented_routes() {

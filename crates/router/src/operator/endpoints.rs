@@ -198,6 +198,7 @@ async fn explain_request(
         uri: parts.uri.clone(),
         headers: parts.headers.clone(),
         gateway: None,
+        clearance: Default::default(),
     };
     let preparing = operator.preparer.prepare(Received::new(head, held)?, &options, None);
     let prepared = preparing.await.map_err(|failed| failed.1)?;

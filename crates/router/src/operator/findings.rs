@@ -8,6 +8,7 @@ mod list;
 mod other_traffic;
 mod pass_through;
 mod revisions;
+pub(crate) mod switch;
 mod transfers;
 
 use std::collections::BTreeSet;
@@ -137,6 +138,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
         adapters::check(pool, &mut findings);
         revisions::check(pool, &mut findings);
         pass_through::check(operator, pool, &mut findings);
+        switch::check(operator, pool, &mut findings);
         groups::check(&fleet, pool, operator.cluster.experts.of(&pool.name), &mut findings);
         let demand = crate::operator::demand::of(operator, &pool.name);
         // A trainer sends all rollouts of a step at once.

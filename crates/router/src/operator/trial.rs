@@ -14,7 +14,7 @@ use crate::error::ApiError;
 use crate::fleet::Fleet;
 use crate::fleet::other_routers::base_url;
 use crate::fleet::pool::Pool;
-use crate::operator::{Operator, demand};
+use crate::operator::{Operator, demand, findings};
 use crate::pipeline::trials::lease::{Lease, Rival};
 use crate::trial::{Engine, Page, Poll};
 
@@ -80,6 +80,7 @@ pub(crate) async fn serve(operator: &Operator, body: &mut Incoming) -> Result<St
         engines,
         needed_by_role: demand::of(operator, &pool.name).engines_by_role(),
         routers: (operator.cluster.view().state() == ViewState::Current).then_some(routers),
+        changes: Some(findings::switch::changes(operator, &pool)),
     };
     // A full buffer takes too long for a thread that also carries requests.
     let writing = tokio::task::spawn_blocking(move || serde_json::to_string(&page).expect("a page has no maps"));

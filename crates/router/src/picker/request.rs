@@ -130,6 +130,7 @@ impl Picker {
             uri,
             headers,
             gateway: None,
+            clearance: Default::default(),
         };
         let (mut exchange, span) = front.proxy.tracker.begin(&head, id, debug);
         // A gateway can't send a rejected request to another picker. So a router that stops takes all that still reach it.

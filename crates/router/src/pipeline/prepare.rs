@@ -83,6 +83,18 @@ pub(crate) struct RequestHead {
     pub headers: HeaderMap,
     /// The gateway that carries it; `None` if the router does.
     pub gateway: Option<Arc<Gateway>>,
+    pub clearance: Clearance,
+}
+
+/// Why Cairn may route a request for a pool whose keys another router checks.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) enum Clearance {
+    #[default]
+    None,
+    /// The other router has sent the request back.
+    Looped,
+    /// The caller reaches the engines through the other router, so Cairn adds the engines' key too.
+    Approved,
 }
 
 impl RequestHead {
@@ -214,6 +226,13 @@ impl Preparer {
         parsed.set_targets(&self.config, pool);
     }
 
+    /// Whether Cairn serves a pool only to callers that another router has approved.
+    pub(crate) fn needs_approval(&self, pool: &Pool) -> bool {
+        self.cluster.other_routers.of(Some(&pool.name)).is_some()
+            && self.config.other_router_checks_keys()
+            && policies::is_behind_other_router(&self.config, Some(pool))
+    }
+
     /// Prepares a request, or gives it back. One without a journal is only explained.
     pub(crate) async fn prepare(
         &self,
@@ -222,7 +241,21 @@ impl Preparer {
         journal: Option<&mut Journal>,
     ) -> Result<Prepared, Box<(Received, ApiError)>> {
         let fleet = self.cluster.fleet();
+        let is_unchecked =
+            journal.is_some() && request.head.gateway.is_none() && request.head.clearance == Clearance::None;
         match self.read(&fleet, &request.head, &request.body, options, journal).await {
+            // The model has become known since the request arrived. A request for a stored response names no pool.
+            Ok((parsed, routing))
+                if is_unchecked
+                    && self.needs_approval(&routing.pool)
+                    && (parsed.model.is_some() || parsed.stored.is_none()) =>
+            {
+                let error = ApiError::unavailable(
+                    "key_unchecked",
+                    "this model has just become available; retry the request",
+                );
+                Err(Box::new((request, error)))
+            }
             Ok((parsed, routing)) => Ok(Prepared {
                 head: request.head,
                 body: request.body,

@@ -15,7 +15,7 @@ use crate::fleet::edits::Edit;
 use crate::fleet::pool::Worker;
 use crate::fleet::trial::Trial;
 use crate::fleet::{Fleet, edit_tests};
-use crate::pipeline::prepare::{Prepared, stored_responses};
+use crate::pipeline::prepare::{Clearance, Prepared, stored_responses};
 use crate::pipeline::track::Exchange;
 use crate::pipeline::track::reader::Expected;
 use crate::pipeline::track::sse::StreamFormat;
@@ -202,6 +202,8 @@ impl Attempt<'_> {
         if self.request.parsed.tenant.is_some() {
             // The client's key identified the tenant; it isn't the engine's.
             remove.extend([header::AUTHORIZATION, API_KEY, OVERRIDE_ID]);
+        }
+        if self.request.parsed.tenant.is_some() || head.clearance == Clearance::Approved {
             set.extend(worker.engine.key.header().map(|key| (header::AUTHORIZATION, key)));
         }
         if self.request.parsed.priority.is_some() {

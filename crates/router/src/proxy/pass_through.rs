@@ -1,175 +1,256 @@
 //! Passes requests through to another router: during a migration, and in that router's slices of a trial.
 //!
-//! Cairn reads such a request only to measure it, and never rejects it for what it finds. If the other router doesn't respond,
-//! Cairn routes the request itself, and a finding says so.
+//! Cairn reads such a request only to measure it. Cairn routes a request itself in its own turns, and if the other router doesn't
+//! respond. In both cases, the caller needs the other router's approval (ADR 39).
 
+mod key_check;
+mod recipient;
 mod request;
 pub(crate) mod response;
+mod send;
+mod sighting;
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use cairn_telemetry::{KeyValue, propagation};
-use http::{Response, StatusCode, header};
+use http::{Method, Response, StatusCode, Uri, header};
 use tracing::Instrument;
 
 use super::Proxy;
-use super::forward::send_head;
 use super::upload::Upload;
-use super::upstream::{EngineBody, RequestBody, UpstreamError};
+use super::upstream::{EngineBody, UpstreamError};
+use crate::body::{Endpoint, ScannedBody};
 use crate::error::ApiError;
 use crate::fleet::Fleet;
 use crate::fleet::other_routers::OtherRouter;
-use crate::fleet::pool::Pool;
-use crate::front::routes::{Route, route};
+use crate::fleet::other_routers::caller::Caller;
+use crate::fleet::other_routers::duties::Duty;
+use crate::front::routes::{Route, is_other_routers_path, route};
 use crate::metrics::Reason;
 use crate::pipeline::admit::body_memory::HeldBody;
-use crate::pipeline::choose::policies;
-use crate::pipeline::prepare::{Parsed, RequestHead, scan};
-use crate::pipeline::send::engine_request::EngineRequest;
+use crate::pipeline::prepare::{Clearance, RequestHead, scan};
 use crate::pipeline::track::Exchange;
+use crate::pipeline::trials::participant::Participant;
+use crate::trial::Rejection;
+use key_check::KeyCheck;
+use request::Known;
 use response::{Passed, PassedResponse};
+use send::Sender;
+
+/// Who serves a request.
+pub(crate) enum Server {
+    OtherRouter(Response<Box<PassedResponse>>),
+    Cairn(Clearance),
+}
+
+/// A request that the other router may get.
+struct Passing<'a> {
+    router: &'a Arc<OtherRouter>,
+    fleet: &'a Fleet,
+    head: &'a RequestHead,
+    /// The path and query as the client sent them.
+    target: &'a Uri,
+    route: Route,
+    held: &'a HeldBody,
+    /// `None` if the body is invalid, or the path isn't an engine's.
+    body: Option<&'a ScannedBody>,
+    model: Option<&'a str>,
+    known: Option<Known<'a>>,
+    /// `None` if Cairn needs no approval.
+    check: Option<KeyCheck<'a>>,
+}
 
 impl Proxy {
-    /// The other router's response; `None` if Cairn routes the request. `upload` is the whole body, if `held` is only its start.
+    /// Whether the other router gets the requests for a path that no engine gets.
+    pub(crate) fn passes_path(&self, route: Route, path: &str) -> bool {
+        let fleet = self.preparer.cluster.fleet();
+        recipient::of_the_rest(&self.preparer, &fleet).is_some()
+            && (route == Route::Own && recipient::has_all_pools(&self.preparer, &fleet)
+                || route == Route::Unknown && is_other_routers_path(path, &self.preparer.config.pass_through_paths))
+    }
+
+    /// Notes that Cairn has turned down a path or an origin that the other router may have accepted.
+    pub(crate) fn note_turned_down(&self, duty: Duty, example: &str) {
+        let example = if duty == Duty::MayServePath {
+            sighting::first_segment(example)
+        } else {
+            example
+        };
+        if let Some(router) = recipient::of_the_rest(&self.preparer, &self.preparer.cluster.fleet()) {
+            router.duties.note(duty, example, Instant::now());
+        }
+    }
+
+    /// Gives a request to the other router, unless Cairn should and may route it. `target` is the path and query as the client sent
+    /// them. `upload` is the whole body, if `held` is only its start.
     pub(crate) async fn pass_through(
         &self,
-        head: &RequestHead,
+        (head, target): (&RequestHead, &Uri),
         held: &HeldBody,
-        mut upload: Option<&mut Upload<'_>>,
+        upload: Option<&mut Upload<'_>>,
         exchange: &mut Exchange,
-    ) -> Result<Option<Response<Box<PassedResponse>>>, ApiError> {
+    ) -> Result<Server, ApiError> {
         let (preparer, fleet) = (&self.preparer, self.preparer.cluster.fleet());
-        let body = scan(head, &held.bytes).ok();
+        let route = route(&head.method, head.uri.path());
+        let body = route
+            .reaches_an_engine()
+            .then(|| scan(head, &held.bytes).ok())
+            .flatten();
         let mut parsed = body.as_ref().and_then(|body| Some(preparer.parse(head, body).ok()?.0));
-        let pool = parsed.as_ref().and_then(|parsed| pool_of(parsed, &fleet));
+        let pool = parsed.as_ref().and_then(|parsed| recipient::pool_of(parsed, &fleet));
         if let Some((parsed, pool)) = parsed.as_mut().zip(pool) {
             preparer.join_pool(parsed, &pool.name, head, Some(&mut exchange.journal));
         }
-        let Some(router) = self.recipient(&fleet, pool, parsed.as_ref()) else {
-            return Ok(None);
+        let known = body.as_ref().zip(parsed.as_ref()).zip(pool);
+        let known = known.map(|((body, parsed), pool)| Known { body, parsed, pool });
+        let router = match pool {
+            Some(pool) => preparer.cluster.other_routers.of(Some(&pool.name)),
+            None => {
+                recipient::of_the_rest(preparer, &fleet).filter(|_| preparer.tenants.salt(&head.headers, None).is_ok())
+            }
         };
-        if self.preparer.cluster.other_routers.has_looped(&head.headers) {
+        let Some(router) = router else {
+            return Ok(Server::Cairn(Clearance::None));
+        };
+        if preparer.cluster.other_routers.loops.has_looped(&head.headers) {
             self.take_back(router, "loop", "it sends requests back to this router", exchange);
-            return Ok(None);
+            return Ok(Server::Cairn(Clearance::Looped));
         }
-        if let Some((parsed, pool)) = parsed.as_ref().zip(pool) {
-            self.waiting_room.time(exchange, &pool.name, head, parsed);
+        let guarded = known.filter(|known| preparer.needs_approval(known.pool));
+        let passing = Passing {
+            router,
+            fleet: &fleet,
+            head,
+            target,
+            route,
+            held,
+            body: body.as_ref(),
+            model: parsed.as_ref().and_then(|parsed| parsed.model.as_deref()),
+            known,
+            check: guarded.map(|known| key_check_of(router, head, target, known)),
+        };
+        if known.is_some_and(|known| !recipient::is_other_routers_turn(preparer, known.pool, known.parsed)) {
+            if let Some(clearance) = self.clear(&passing).await {
+                return Ok(Server::Cairn(clearance));
+            }
+            exchange.journal.trial.iter().for_each(Participant::cross_over);
+        }
+        self.pass(&passing, upload, exchange).await
+    }
+
+    /// `None` if the other router doesn't approve the caller.
+    async fn clear(&self, passing: &Passing<'_>) -> Option<Clearance> {
+        match &passing.check {
+            Some(check) => check.passes(&self.sender()).await.then_some(Clearance::Approved),
+            None => Some(Clearance::None),
+        }
+    }
+
+    async fn pass(
+        &self,
+        passing: &Passing<'_>,
+        mut upload: Option<&mut Upload<'_>>,
+        exchange: &mut Exchange,
+    ) -> Result<Server, ApiError> {
+        let (
+            &Passing {
+                router, head, known, ..
+            },
+            sender,
+        ) = (passing, self.sender());
+        if let Some(known) = known {
+            self.waiting_room.time(exchange, &known.pool.name, head, known.parsed);
         }
         exchange.journal.passed_through();
         let span = tracing::info_span!("forward", otel.kind = "client");
-        let known = body.as_ref().zip(parsed.as_ref()).zip(pool);
-        let known = known.map(|((body, parsed), pool)| request::Known { body, parsed, pool });
-        let (mut request, strip_usage) = request::build(head, held, known, exchange, router, &span)?;
-        let earlier = head.headers.get_all(header::VIA).iter();
-        for via in earlier.chain([&preparer.cluster.other_routers.via]) {
-            request.set.append(header::VIA, via.clone());
-        }
-        let sending = async {
-            tokio::select! {
-                biased;
-                () = router.frozen(&self.upstream), if preparer.config.frozen_after_ms > 0 => Ok(Err(UpstreamError::Stalled)),
-                sent = self.send_to_router(request, head, upload.as_deref_mut()) => sent,
-            }
-        };
+        let (mut request, strip_usage) =
+            request::build(&sender.config, head, passing.held, known, exchange, router, &span)?;
+        request.path = passing.target.clone();
+        let sending = sender.send(router, &request, &head.headers, upload.as_deref_mut());
         // The prompt is tokenized meanwhile, so the other router's times don't include that.
         let reading = async {
-            preparer
-                .measure(&fleet, head, body.as_ref()?, &mut exchange.journal)
+            self.preparer
+                .measure(passing.fleet, head, passing.body?, &mut exchange.journal)
                 .await
         };
         let (sent, read) = tokio::join!(biased; sending.instrument(span.clone()), reading);
         let sent = sent?;
         annotate(&span, head, router, sent.as_ref().ok().map(Response::status));
         let can_repeat = !upload.is_some_and(|upload| upload.has_begun());
-        let names_stored = parsed.as_ref().is_some_and(|parsed| parsed.stored.is_some());
-        match sent {
-            // The other router may not know which engine has the response.
-            Ok(response) if names_stored && response.status() == StatusCode::NOT_FOUND && can_repeat => {
-                exchange.journal.taken_back(false);
-                Ok(None)
-            }
-            Ok(response) => {
-                self.count_passed("passed");
-                let passed = Passed {
-                    head,
-                    parsed: parsed.as_ref(),
-                    read,
-                    router,
-                    strip_usage,
-                };
-                Ok(Some(PassedResponse::start(&self.tracker, exchange, passed, response)))
-            }
-            Err(error @ UpstreamError::Connect(_)) if can_repeat => {
-                self.take_back(router, "unreachable", error.reason(), exchange);
-                Ok(None)
-            }
-            Err(error) if can_repeat && route(&head.method, head.uri.path()) != Route::Administration => {
-                let (label, reason) = match &error {
-                    UpstreamError::Stalled => ("frozen", "it responds to nothing"),
-                    UpstreamError::Connect(reason) | UpstreamError::Broken(reason) => ("broken", reason.as_str()),
-                };
-                self.take_back(router, label, reason, exchange);
-                Ok(None)
-            }
-            Err(error) => {
-                router.fail(error.reason());
-                let message = "the router behind this one failed before it sent a response; retry the request";
-                Err(ApiError::bad_gateway("pass_through_failed", message))
-            }
-        }
-    }
-
-    /// The router that gets a request; `None` if that is Cairn.
-    fn recipient(&self, fleet: &Fleet, pool: Option<&Arc<Pool>>, parsed: Option<&Parsed>) -> Option<&Arc<OtherRouter>> {
-        let config = &self.preparer.config;
-        let Some((pool, parsed)) = pool.zip(parsed) else {
-            // The other router may accept a body or a model that Cairn doesn't know. But only Cairn can check a tenant.
-            let only = fleet.only_pool();
-            let passes = only.map_or(config.policy == crate::PASS_THROUGH, |pool| {
-                policies::passes_through(config, pool)
-            });
-            let router = self
-                .preparer
-                .cluster
-                .other_routers
-                .of(only.map(|pool| pool.name.as_str()));
-            return router.filter(|_| passes && !self.preparer.tenants.are_required());
+        let response = match sent {
+            Ok(response) => response,
+            Err(error) => return self.take_over(passing, &error, can_repeat, exchange).map(Server::Cairn),
         };
-        let router = self.preparer.cluster.other_routers.of(Some(&pool.name))?;
-        let in_trial = parsed.trial.as_ref().and_then(|trial| trial.passes_through());
-        let by_policy = in_trial.unwrap_or_else(|| policies::passes_through(config, pool));
-        // A stored response stays with the router that made it, and only Cairn's ids name an engine.
-        let passes = parsed.stored.map_or(by_policy, |stored| stored.engine.is_none());
-        if let Some(trial) = parsed.trial.as_ref().filter(|_| passes != by_policy) {
-            trial.cross_over();
+        // The other router may have no list of models, or not know which engine has a stored response.
+        let may_lack = head.uri.path() == "/v1/models" || known.is_some_and(|known| known.parsed.stored.is_some());
+        if may_lack
+            && response.status() == StatusCode::NOT_FOUND
+            && can_repeat
+            && let Some(clearance) = self.clear(passing).await
+        {
+            exchange.journal.taken_back(false);
+            return Ok(Server::Cairn(clearance));
         }
-        passes.then_some(router)
+        self.count_passed("passed");
+        let caller = Caller::of(passing.target, passing.model, &head.headers);
+        if let Some((rejection, trial)) = passing
+            .observe(caller, &response, read.is_some())
+            .zip(exchange.journal.trial.as_ref())
+        {
+            trial.rejected(rejection);
+        }
+        let passed = Passed {
+            head,
+            parsed: known.map(|known| known.parsed),
+            read,
+            router,
+            caller: (passing.check.is_some() && head.method == Method::POST).then_some(caller),
+            strip_usage,
+        };
+        Ok(Server::OtherRouter(PassedResponse::start(
+            &self.tracker,
+            exchange,
+            passed,
+            response,
+        )))
     }
 
-    /// The outer error is the client's.
-    async fn send_to_router(
+    /// Lets Cairn route a request that got no response, if the other router has served its caller before.
+    fn take_over(
         &self,
-        mut request: EngineRequest,
-        head: &RequestHead,
-        upload: Option<&mut Upload<'_>>,
-    ) -> Result<Result<Response<EngineBody>, UpstreamError>, ApiError> {
-        let Some(upload) = upload else {
-            let body = RequestBody::Whole(http_body_util::Full::new(std::mem::take(&mut request.body)));
-            return Ok(send_head(&self.upstream, request, &head.headers, body).await);
+        passing: &Passing<'_>,
+        error: &UpstreamError,
+        can_repeat: bool,
+        exchange: &mut Exchange,
+    ) -> Result<Clearance, ApiError> {
+        let (label, reason) = match error {
+            UpstreamError::Connect(reason) => ("unreachable", reason.as_str()),
+            UpstreamError::Broken(reason) => ("broken", reason.as_str()),
+            UpstreamError::Stalled => ("frozen", "it responds to nothing"),
         };
-        let (body, feed) = upload.body();
-        let sending = send_head(&self.upstream, request, &head.headers, RequestBody::Upload(body));
-        Ok(upload.pass_on(feed, sending).await?)
+        let is_approved = |check: &KeyCheck<'_>| passing.router.approvals.is_approved(check.caller(), Instant::now());
+        let clearance = match &passing.check {
+            Some(check) => is_approved(check).then_some(Clearance::Approved),
+            // Cairn's status 404 for an alias would keep clients from retrying.
+            None if passing.known.is_none() && passing.route != Route::Own => (passing.route.reaches_an_engine()
+                && !self.preparer.config.other_router_checks_keys())
+            .then_some(Clearance::None),
+            None => Some(Clearance::None),
+        };
+        let may_have_acted = passing.route == Route::Administration && label != "unreachable";
+        let clearance = clearance.filter(|_| can_repeat && !may_have_acted);
+        self.take_back(passing.router, clearance.map_or("failed", |_| label), reason, exchange);
+        clearance.ok_or_else(|| {
+            let message = "the router behind this one failed before it sent a response; retry the request";
+            ApiError::bad_gateway("pass_through_failed", message)
+        })
     }
 
-    /// Lets Cairn route a request that the other router couldn't take.
+    /// Records that the other router couldn't take a request.
     fn take_back(&self, router: &OtherRouter, label: &'static str, reason: &str, exchange: &mut Exchange) {
         if router.fail(reason) {
-            tracing::warn!(
-                url = router.url,
-                reason,
-                "passing through failed, so Cairn routes the requests"
-            );
+            tracing::warn!(url = router.url, reason, "passing through failed");
         }
         self.count_passed(label);
         exchange.journal.taken_back(true);
@@ -178,13 +259,71 @@ impl Proxy {
     fn count_passed(&self, reason: &'static str) {
         self.metrics.passed_through.get_or_create(&Reason { reason }).inc();
     }
+
+    fn sender(&self) -> Sender {
+        Sender {
+            config: Arc::clone(&self.preparer.config),
+            cluster: Arc::clone(&self.preparer.cluster),
+            upstream: self.upstream.clone(),
+            metrics: self.metrics.clone(),
+        }
+    }
 }
 
-/// A request's pool, also while that has no engine.
-fn pool_of<'a>(parsed: &Parsed, fleet: &'a Fleet) -> Option<&'a Arc<Pool>> {
-    match parsed.target(fleet) {
-        Ok(target) => Some(target.pool),
-        Err(error) => fleet.pool(&error.pool?),
+impl Passing<'_> {
+    /// Records what the head of a response shows. `is_valid`: Cairn would have routed the request.
+    fn observe(&self, caller: Caller, response: &Response<EngineBody>, is_valid: bool) -> Option<Rejection> {
+        let (status, now) = (response.status(), Instant::now());
+        let note = |duty, example| self.router.duties.note(duty, example, now);
+        match (self.known, self.model) {
+            _ if !status.is_success() => {}
+            (Some(known), _) => {
+                let key = known.pool.workers.iter().find_map(|worker| worker.engine.key.header());
+                if key.is_some_and(|key| self.head.headers.get(header::AUTHORIZATION) != Some(&key)) {
+                    note(Duty::AddsEngineKey, "");
+                }
+            }
+            (None, Some(model)) => note(Duty::ServesModel, model),
+            (None, None) if self.route == Route::Unknown => {
+                note(Duty::ServesPath, sighting::first_segment(self.target.path()))
+            }
+            (None, None) => {}
+        }
+        let rejection = sighting::rejection(self.router, caller, status, response.headers())?;
+        if rejection == Rejection::Request && is_valid {
+            note(Duty::RejectsRequests, status.as_str());
+        }
+        // Any status may mean a revoked key: LiteLLM uses 400. The caller's next success or key check renews the approval.
+        if self.check.is_some() && (is_valid || rejection.is_denial()) {
+            self.router.approvals.rejected(caller, rejection.is_denial(), now);
+        }
+        Some(rejection)
+    }
+}
+
+/// Reading or cancelling one of Cairn's stored responses needs the right to create one.
+fn key_check_of<'a>(
+    router: &'a Arc<OtherRouter>,
+    head: &'a RequestHead,
+    target: &Uri,
+    known: Known<'a>,
+) -> KeyCheck<'a> {
+    let Known { parsed, pool, .. } = known;
+    let is_own = parsed.stored.is_some_and(|stored| stored.engine.is_some());
+    let (endpoint, target, model) = match parsed.endpoint {
+        Endpoint::Other if is_own => (
+            Endpoint::Responses,
+            Uri::from_static("/v1/responses"),
+            pool.models.first(),
+        ),
+        endpoint => (endpoint, target.clone(), parsed.model.as_ref()),
+    };
+    KeyCheck {
+        router,
+        endpoint,
+        target,
+        model: model.map(String::as_str),
+        headers: &head.headers,
     }
 }
 

@@ -63,7 +63,10 @@ impl Upstream {
         origin: &Origin,
         mut request: Request<RequestBody>,
     ) -> Result<Response<EngineBody>, UpstreamError> {
-        request.headers_mut().insert(header::HOST, origin.host().clone());
+        request
+            .headers_mut()
+            .entry(header::HOST)
+            .or_insert_with(|| origin.host().clone());
         origin.add_path(request.uri_mut());
         let idle = &self.idle[io_threads::current()];
         while let Some(connection) = idle.take(origin) {
@@ -92,7 +95,11 @@ impl Upstream {
             .path_and_query(PathAndQuery::from_static("/"))
             .build()
             .map_err(|error| UpstreamError::Connect(error.to_string()))?;
-        let connector = Connector::from((self.tcp.clone(), self.credentials.engine_tls()));
+        let tls = match origin.further_authorities() {
+            Some(further) => self.credentials.engine_tls_trusting(further),
+            None => self.credentials.engine_tls(),
+        };
+        let connector = Connector::from((self.tcp.clone(), tls));
         let io = TowerToHyperService::new(connector).call(uri).await;
         let io = io.map_err(|error| UpstreamError::Connect(error_chain(&*error)))?;
         let opened = Connection::open(io).await;

@@ -22,11 +22,20 @@ pub(super) fn check(operator: &Operator, pool: &Pool, findings: &mut Findings) {
         return;
     };
     if let Some(reason) = other.failure() {
+        let routed = match operator.preparer.needs_approval(pool) {
+            true => "only those of clients that it had served before",
+            false => "them",
+        };
         let problem = format!(
-            "{} couldn't take requests ({reason}), so Cairn has routed them",
+            "{} couldn't take requests ({reason}), so Cairn has routed {routed}",
             other.url
         );
-        let change = "start that router, or correct pass_through_url. If it is retired, use the policy kv and remove the setting";
+        let change = match reason.contains("certificate") {
+            true => {
+                "use a name of its certificate in pass_through_url, and put its authority into SSL_CERT_FILE or tls_ca_file"
+            }
+            false => "start that router, or correct pass_through_url. To retire it, follow docs/switching.md",
+        };
         findings.add(WARNING, "pass_through_failed", problem, change);
     }
 }

@@ -15,6 +15,21 @@ pub(crate) fn passes_through(config: &Config, pool: &Pool) -> bool {
     setting(config, pool) == PASS_THROUGH
 }
 
+/// Whether the other router keeps its other duties for a pool, whoever routes: checking keys, and serving names that Cairn lacks.
+/// Neither a trial nor `cairn policy` ends that, if the configuration says `pass-through`.
+pub(crate) fn is_behind_other_router(config: &Config, pool: Option<&Pool>) -> bool {
+    stays_behind_other_router(config, pool) || pool.is_some_and(|pool| passes_through(config, pool))
+}
+
+/// Whether [`is_behind_other_router`] holds under any policy of the cluster.
+pub(crate) fn stays_behind_other_router(config: &Config, pool: Option<&Pool>) -> bool {
+    let own = pool.and_then(|pool| config.pool.iter().find(|own| own.name == pool.name));
+    match own.filter(|own| !own.policy.is_empty()) {
+        Some(own) => own.policy == PASS_THROUGH,
+        None => config.policy == PASS_THROUGH || config.pass_through_checks_keys == Some(true),
+    }
+}
+
 /// The policy under `[[pool]]`, else the cluster's, else the router's default.
 fn setting<'a>(config: &'a Config, pool: &'a Pool) -> &'a str {
     let own = config.pool.iter().find(|own| own.name == pool.name);

@@ -2,7 +2,7 @@
 
 use http::header;
 
-use super::{Parsed, Prepared, Preparer, Received, RequestHead};
+use super::{Clearance, Parsed, Prepared, Preparer, Received, RequestHead};
 use crate::error::ApiError;
 use crate::fleet::on_demand::{Demand, Found, Key};
 
@@ -42,6 +42,7 @@ fn demand(name: &str, head: &RequestHead, parsed: &Parsed) -> Demand {
         endpoint: parsed.endpoint,
         key: match parsed.tenant {
             Some(_) => Key::OfRouter,
+            None if head.clearance == Clearance::Approved => Key::OfRouter,
             None => Key::OfClient(head.headers.get(header::AUTHORIZATION).cloned()),
         },
     }

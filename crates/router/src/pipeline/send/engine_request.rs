@@ -7,6 +7,7 @@ use crate::fleet::engines::Engine;
 use crate::proxy::upstream::Origin;
 
 /// A request to one engine.
+#[derive(Clone)]
 pub(crate) struct EngineRequest {
     /// The engine's address.
     pub origin: Origin,

@@ -19,7 +19,7 @@ use crate::pipeline::track::targets::TargetedRequest;
 use crate::pipeline::track::timeliness::Timeliness;
 use crate::pipeline::trials::participant::Participant;
 use crate::record::{Fate, Outcome, Sender};
-use crate::trial::Outcome as TrialOutcome;
+use crate::trial::{Outcome as TrialOutcome, Rejection};
 
 /// A prediction is wrong if it differs from the engine's number of cached tokens by this share of the prompt ...
 const MISPREDICTED_SHARE: f64 = 0.1;
@@ -265,6 +265,9 @@ impl Journal {
             followed.end(ended.outcome(), ended.fate(), ended.prefilled, ended.cached_tokens);
         }
         if let Some(trial) = self.trial.take() {
+            if matches!(ended.status, 400 | 404 | 413 | 422) {
+                trial.rejected(Rejection::Request);
+            }
             trial.end(ended.in_trial(), ended.cached_tokens);
         }
         let targeted = self.timeliness.end(ended.status, ended.error);

@@ -245,6 +245,16 @@ impl ResponseReader {
         }
     }
 
+    /// Whether the body has shown a model's output so far.
+    pub(crate) fn has_choices_or_usage(&self) -> bool {
+        let has_choices = |frame: &Bytes| memchr::memmem::find(frame, b"\"choices\"").is_some();
+        self.usage().is_some()
+            || match &self.content {
+                Content::Events(events) => events.stage == Stage::Output,
+                Content::Whole(tail) => tail.frames.iter().any(has_choices),
+            }
+    }
+
     pub(crate) fn usage(&self) -> Option<Usage> {
         match &self.content {
             Content::Events(events) => events.usage,

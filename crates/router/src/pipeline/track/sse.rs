@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use memchr::memmem;
 use serde::Deserialize;
+use serde_json::Value;
 
 use super::choices::{Choices, Output};
 use super::event::{Event, Kind};
@@ -109,6 +110,22 @@ struct Chunk<'a> {
     choices: Option<&'a serde_json::value::RawValue>,
     #[serde(default)]
     usage: Option<Usage>,
+}
+
+impl Chunk<'_> {
+    fn has_only_blank_choices(&self) -> bool {
+        fn is_blank(value: &Value) -> bool {
+            match value {
+                Value::Null => true,
+                Value::String(text) => text.is_empty(),
+                Value::Array(items) => items.iter().all(is_blank),
+                Value::Object(members) => members.iter().all(|(key, value)| key == "index" || is_blank(value)),
+                Value::Bool(_) | Value::Number(_) => false,
+            }
+        }
+        let choices = self.choices.and_then(|raw| serde_json::from_str(raw.get()).ok());
+        choices.is_some_and(|choices| is_blank(&choices))
+    }
 }
 
 impl SseReader {
@@ -233,7 +250,14 @@ impl SseReader {
                     .find(data)
                     .and_then(|_| chunk())
                     .filter(|chunk| chunk.usage.is_some());
-                chunk.map_or((None, false), |chunk| (chunk.usage, has_no_choice(&chunk)))
+                chunk.map_or((None, false), |chunk| {
+                    // LiteLLM's usage event has a blank choice. So have the hidden tokens of an engine that reports usage in each event.
+                    let may_be_blank = self.strip_usage && self.events > 1 && !self.usage_in_chunks;
+                    (
+                        chunk.usage,
+                        has_no_choice(&chunk) || (may_be_blank && chunk.has_only_blank_choices()),
+                    )
+                })
             }
             StreamFormat::Responses | StreamFormat::Messages | StreamFormat::Unknown => {
                 let usage = usage_in_tail(data);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use cairn_blocks::BlockKey;
 
 use super::lease::{Lease, Rival, ms};
-use crate::trial::{Outcome, Request, Side};
+use crate::trial::{Outcome, Rejection, Request, Side};
 
 /// The policy of Cairn's side, whatever the pool uses outside of the trial.
 const CAIRN_POLICY: &str = "kv";
@@ -65,6 +65,11 @@ impl Participant {
     /// The other router gets it.
     pub(crate) fn pass(&self) {
         self.lease.update(self.number, |request| request.is_passed = true);
+    }
+
+    pub(crate) fn rejected(&self, rejection: Rejection) {
+        self.lease
+            .update(self.number, |request| _ = request.rejection.get_or_insert(rejection));
     }
 
     /// Cairn routes it after all. `has_failed`: the other router didn't respond.

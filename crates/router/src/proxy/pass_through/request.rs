@@ -1,6 +1,6 @@
-//! Builds the request to the other router. Its body is the client's, byte for byte, with two exceptions.
+//! Builds the request to the other router. The body is the client's, byte for byte, with two exceptions.
 //!
-//! - A tenant's request gets the tenant's salt and the engines' key, or tenants would share a cache.
+//! - A tenant's request gets the tenant's salt, or tenants would share a cache.
 //! - In a trial or a recording, a stream also requests its usage, which the client doesn't get. Engines join tokens into one event,
 //!   so counting events would make the other router's TPOT look worse than Cairn's.
 
@@ -8,6 +8,7 @@ use cairn_index::EngineType;
 use http::{HeaderMap, header};
 
 use crate::body::{EditPlan, Endpoint, ScannedBody, edit};
+use crate::config::Config;
 use crate::error::ApiError;
 use crate::fleet::edits::Edit;
 use crate::fleet::other_routers::OtherRouter;
@@ -27,8 +28,9 @@ pub(super) struct Known<'a> {
     pub pool: &'a Pool,
 }
 
-/// The request, and whether its usage event must be removed from the response. Its trace context is a child of `span`.
+/// The request, and whether its usage event must be removed from the response. The trace context is a child of `span`.
 pub(super) fn build(
+    config: &Config,
     head: &RequestHead,
     held: &HeldBody,
     known: Option<Known<'_>>,
@@ -53,8 +55,9 @@ pub(super) fn build(
     };
     let engines = || pool.workers.iter().map(|worker| &worker.engine);
     let is_tenant = parsed.tenant.is_some();
-    if is_tenant {
-        request.remove.extend([header::AUTHORIZATION, API_KEY, OVERRIDE_ID]);
+    request.remove.extend(is_tenant.then_some(OVERRIDE_ID));
+    if is_tenant && !config.other_router_checks_keys() {
+        request.remove.extend([header::AUTHORIZATION, API_KEY]);
         let key = engines().find_map(|engine| engine.key.header());
         request.set.extend(key.map(|key| (header::AUTHORIZATION, key)));
     }

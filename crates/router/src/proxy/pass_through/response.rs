@@ -11,7 +11,9 @@ use cairn_routing::{End, Ending};
 use http::{Response, header};
 use hyper::body::{Body, Frame, SizeHint};
 
+use super::sighting::is_of_a_model;
 use crate::body::Endpoint;
+use crate::fleet::other_routers::caller::Caller;
 use crate::fleet::other_routers::{InFlight, OtherRouter};
 use crate::metrics::Reason;
 use crate::metrics::savings::{Account, CacheUse};
@@ -37,6 +39,8 @@ pub(super) struct Passed<'a> {
     /// `None` if Cairn would have rejected it.
     pub read: Option<(Parsed, RoutingRequest, Vec<WorkerOverlap>)>,
     pub router: &'a Arc<OtherRouter>,
+    /// The caller whom a model's output approves.
+    pub caller: Option<Caller>,
     pub strip_usage: bool,
 }
 
@@ -58,6 +62,8 @@ pub(crate) struct PassedResponse {
     account: Option<Arc<Account>>,
     /// `None` unless a recording waits for its worker.
     recorded: Option<Recorded>,
+    /// `None` once the caller is approved.
+    unapproved: Option<(Arc<OtherRouter>, Caller)>,
     /// `None` after the end.
     counted: Option<(Option<Admitted>, Option<InFlight>)>,
 }
@@ -120,6 +126,7 @@ impl PassedResponse {
                     before,
                     next_look: Duration::ZERO,
                 }),
+            unapproved: passed.caller.map(|caller| (Arc::clone(passed.router), caller)),
             journal: std::mem::take(&mut exchange.journal),
             counted: Some((exchange.admitted.take(), in_flight)),
         });
@@ -134,6 +141,7 @@ impl PassedResponse {
         let filtered = self.reader.push(data.clone());
         if self.reader.stage() == Stage::Output {
             self.note_first_token();
+            self.approve();
             self.find_worker(false);
         }
         self.length = self.length.map(|left| left.saturating_sub(data.len() as u64));
@@ -158,6 +166,12 @@ impl PassedResponse {
         }
     }
 
+    fn approve(&mut self) {
+        if let Some((router, caller)) = self.unapproved.take_if(|_| is_of_a_model(&self.reader)) {
+            router.approvals.served(caller, self.received);
+        }
+    }
+
     fn note_first_token(&mut self) {
         if let (None, Some(at)) = (self.first_token, self.reader.first_token()) {
             self.first_token = Some(at);
@@ -171,6 +185,7 @@ impl PassedResponse {
         self.upstream = None;
         let last = self.reader.end(end);
         if self.counted.take().is_some() {
+            self.approve();
             self.record();
         }
         if self.is_filtered { last } else { Bytes::new() }

@@ -7,12 +7,13 @@ use std::sync::Arc;
 
 use http::HeaderValue;
 use http::uri::{Authority, Scheme};
+use tokio_rustls::rustls::RootCertStore;
 
 /// Scheme, host and port of an engine, and the `host` header of requests to it. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Origin(Arc<Parts>);
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Parts {
     scheme: Scheme,
     authority: Authority,
@@ -22,6 +23,8 @@ struct Parts {
     address: Option<SocketAddr>,
     /// Hash of host and port, computed once: every request looks up its engine's connections twice.
     hash: u64,
+    /// Authorities that are trusted in addition to `tls_ca_file`.
+    further_authorities: Option<RootCertStore>,
 }
 
 impl Origin {
@@ -58,12 +61,29 @@ impl Origin {
             host,
             path: path.trim_end_matches('/').to_owned(),
             hash: hasher.finish(),
+            further_authorities: None,
         })))
+    }
+
+    /// The same origin, whose certificate may also come from the system's authorities. Reads their files.
+    pub(crate) fn trusting_the_system(mut self) -> Self {
+        if self.0.scheme == Scheme::HTTPS {
+            let roots = Arc::make_mut(&mut self.0)
+                .further_authorities
+                .insert(RootCertStore::empty());
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        }
+        self
+    }
+
+    pub(super) fn further_authorities(&self) -> Option<&RootCertStore> {
+        self.0.further_authorities.as_ref()
     }
 
     /// Puts the path of the engine's URL before that of a request.
     pub(super) fn add_path(&self, target: &mut http::Uri) {
         if !self.0.path.is_empty()
+            && target.path() != "*"
             && let Ok(whole) = format!("{}{target}", self.0.path).parse()
         {
             *target = whole;

@@ -1,0 +1,54 @@
+//! Whose turn a request is: the other router's or Cairn's.
+
+use std::sync::Arc;
+
+use crate::fleet::Fleet;
+use crate::fleet::other_routers::OtherRouter;
+use crate::fleet::pool::Pool;
+use crate::pipeline::choose::policies::{is_behind_other_router, passes_through};
+use crate::pipeline::prepare::{Parsed, Preparer};
+
+/// A request's pool, also while the pool has no engine.
+pub(super) fn pool_of<'a>(parsed: &Parsed, fleet: &'a Fleet) -> Option<&'a Arc<Pool>> {
+    let tag = parsed
+        .stored
+        .and_then(|stored| stored.engine)
+        .filter(|_| parsed.model.is_none());
+    let holder = tag.and_then(|tag| fleet.workers().find(|(_, worker)| worker.engine.tag == tag));
+    match (holder, parsed.target(fleet)) {
+        (Some((pool, _)), _) => Some(pool),
+        (None, Ok(target)) => Some(target.pool),
+        (None, Err(error)) => fleet.pool(&error.pool?),
+    }
+}
+
+/// Whether the trial, the policy or a stored response gives a request to the other router.
+pub(super) fn is_other_routers_turn(preparer: &Preparer, pool: &Pool, parsed: &Parsed) -> bool {
+    let in_trial = parsed.trial.as_ref().and_then(|trial| trial.passes_through());
+    let by_policy = in_trial.unwrap_or_else(|| passes_through(&preparer.config, pool));
+    // A stored response stays with the router that made it, and only Cairn's ids name an engine.
+    let passes = parsed.stored.map_or(by_policy, |stored| stored.engine.is_none());
+    if let Some(trial) = parsed.trial.as_ref().filter(|_| passes != by_policy) {
+        trial.cross_over();
+    }
+    passes
+}
+
+/// Whether the other router is in charge of all pools, so that its list of models is complete.
+pub(super) fn has_all_pools(preparer: &Preparer, fleet: &Fleet) -> bool {
+    fleet
+        .pools
+        .iter()
+        .all(|pool| is_behind_other_router(&preparer.config, Some(pool)))
+}
+
+/// The router for requests without a pool. That router may know a model, a path or a body that Cairn doesn't.
+pub(super) fn of_the_rest<'a>(preparer: &'a Preparer, fleet: &Fleet) -> Option<&'a Arc<OtherRouter>> {
+    let (config, only) = (&preparer.config, fleet.only_pool());
+    let is_behind = is_behind_other_router(config, only.map(AsRef::as_ref))
+        || (!fleet.pools.is_empty() && has_all_pools(preparer, fleet));
+    // Otherwise nobody would check a tenant's key.
+    let is_checked = !config.has_tenants() || config.other_router_checks_keys();
+    let router = preparer.cluster.other_routers.of(only.map(|pool| pool.name.as_str()));
+    router.filter(|_| is_behind && is_checked)
+}
