@@ -22,13 +22,13 @@ def refuse(_, request):
 def test_error_of_the_engine_after_a_long_wait(tmp_path):
     engine = FaultyEngine(refuse)
     with Testbed(cairn_binary(), cairn_binary(), tmp_path) as bed, ThreadPoolExecutor(4) as clients:
-        router = bed.router([engine], queue={"wait_for_engine_ms": 300_000})
+        router = bed.router([engine], queue={"wait_for_engine_ms": 300_000, "keep_alive_after_ms": 100})
         engine.corpse = lambda _: CUT
         wait_until("the engine is down", lambda: not router.reaches([engine]))
         sdk = openai.OpenAI(base_url=f"{router.url}/v1", api_key="none", max_retries=0)
         claude = anthropic.Anthropic(base_url=router.url, api_key="none", max_retries=0)
         calls = [(sdk.chat.completions, CHAT), (sdk.responses, RESPONSES), (sdk.responses, RESPONSES), (claude.messages, MESSAGES)]
-        # Each call returns with status 200, after 20 s.
+        # Each call returns with status 200, when the keep-alive begins.
         chat, responses, raw, messages = clients.map(lambda call: call[0].create(**body(call[1], "a"), stream=True), calls)
         engine.corpse = None
         for stream in (chat, responses):

@@ -56,7 +56,7 @@ def outcome(connection):
     response = connection.getresponse()
     text = response.read().decode()
     if found := re.search(r'"code": ?"(\w+)"', text):
-        assert response.status == 429 or text.startswith(":"), text
+        assert response.status == 429 or text.startswith(" \n"), text
         return found[1]
     return "served" if response.status == 200 else text
 
@@ -158,11 +158,11 @@ def test_higher_class_displaces_the_newest_request_of_the_lowest(queue_bed, send
     assert exits(router)["queue_full"] == 2
 
 
-def test_stream_with_a_short_longest_wait_gets_no_comments(today, send):
-    engine, router = full_engine(today, send, max_wait_ms=19_000)
+def test_stream_with_a_short_longest_wait_gets_no_keep_alive(today, send):
+    engine, router = full_engine(today, send, max_wait_ms=19_000, keep_alive_after_ms=100)
     connection = send(router, request())
     wait_for_arrival(router, engine, 1)
-    assert not has_bytes(connection, within=22)
+    assert not has_bytes(connection, within=1)
     assert waiting(router) == 1
     engine.release()
     assert {line[:5] for line in connection.getresponse().read().splitlines() if line} == {b"data:"}

@@ -88,11 +88,11 @@ def test_wait_ends_with_the_timeout_that_the_sdk_names(today):
     today.eventually("the pool is known", 0, lambda: needed(router) == 0)
     response = router.complete(request(1, 100), {"x-stainless-read-timeout": "0.5"})
     assert (response.status, response.json()["error"]["code"]) == (504, "client_timeout")
-    # After comments, it is an event.
-    router, _ = at_zero(today, max_silent_wait_ms=1_000)
+    # After a keep-alive, the error is an event.
+    router, _ = at_zero(today, max_silent_wait_ms=1_000, keep_alive_after_ms=100)
     today.eventually("the pool is known", 0, lambda: needed(router) == 0)
-    response = router.complete(request(1, 100), {"x-stainless-timeout": "21"})
-    assert (response.status, response.body[:1], b"client_timeout" in response.body) == (200, b":", True)
+    response = router.complete(request(1, 100), {"x-stainless-timeout": "3"})
+    assert (response.status, response.body[:2], b"client_timeout" in response.body) == (200, b" \n", True)
 
 
 def test_stopping_router_loses_no_waiting_request(today):
@@ -107,11 +107,11 @@ def test_stopping_router_loses_no_waiting_request(today):
 
 def test_long_wait_is_not_silent(today):
     engine = today.engine(timing={"speed": 0.002})
-    router = today.router([engine])
+    router = today.router([engine], queue={"keep_alive_after_ms": 500})
     connections = [*flood(today, router, 6), connect(router.url)]
     connections[-1].request("POST", "/v1/completions", json.dumps(request(100)))
     response = connections[-1].getresponse()
-    assert (response.status, response.readline()[:1]) == (200, b":")
+    assert (response.status, response.readline()) == (200, b" \n")
 
 
 def test_request_waits_for_the_first_engine(today):

@@ -1,10 +1,18 @@
 //! The settings of the queue.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use cairn_routing::{Micros, TargetShare, Targets};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+
+/// Default of `max_silent_wait_ms`.
+const SILENT_WAIT_MS: u64 = 45_000;
+/// Default of `keep_alive_after_ms`: the usual idle timeout of load balancers, 60 s, less a margin.
+const KEEP_ALIVE_AFTER_MS: u64 = 55_000;
+/// A limit on waits below this time, in ms, is meant for latency and says nothing about a load balancer.
+const SHORT_WAIT_MS: u64 = 20_000;
 
 /// The queue, in which requests of pools with the policy `kv` wait while the engines have no room.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -32,11 +40,14 @@ pub struct QueueConfig {
     pub class_targets: BTreeMap<String, TargetsConfig>,
     /// Time in ms within which a request needs its first token. One that can't have it gets status 429. 0: no deadline.
     pub deadline_ms: u64,
-    /// Longest wait in ms of a streamed request for room in the working set. After that, it waits only for its turn. Comments keep its
-    /// connection open, unless this is below 20000.
+    /// Longest wait in ms of a streamed request for room in the working set. After that, it waits only for its turn. A value
+    /// below 20000 also turns the keep-alive off.
     pub max_wait_ms: u64,
     /// The same for a request that isn't streamed. Keep it below the idle time of a load balancer before the router.
     pub max_silent_wait_ms: u64,
+    /// Time in ms after which a silent stream gets status 200 and keep-alive lines. Later errors arrive as events, which SDKs don't
+    /// retry. A lowered `max_silent_wait_ms` replaces the default, down to 20000. 0: no keep-alive.
+    pub keep_alive_after_ms: u64,
     /// Time in ms for which a request waits while its pool has no engine, before it gets status 503. The two limits above apply.
     pub wait_for_engine_ms: u64,
     /// Time in ms for which requests wait after all engines of their pool were paused. Later ones get status 503.
@@ -75,6 +86,18 @@ impl TargetsConfig {
 }
 
 impl QueueConfig {
+    /// The silence after which a stream gets its first keep-alive. `None`: the keep-alive is off.
+    pub(crate) fn keep_alive_after(&self) -> Option<Duration> {
+        let ms = match self.keep_alive_after_ms {
+            // Operators lower that limit for a load balancer with a shorter idle timeout.
+            KEEP_ALIVE_AFTER_MS if self.max_silent_wait_ms < SILENT_WAIT_MS => {
+                self.max_silent_wait_ms.max(SHORT_WAIT_MS)
+            }
+            ms => ms,
+        };
+        (ms > 0 && self.max_wait_ms >= SHORT_WAIT_MS).then(|| Duration::from_millis(ms))
+    }
+
     pub(crate) fn targets(&self) -> Targets {
         let (target_ttft_ms, target_tpot_ms) = (Some(self.target_ttft_ms), Some(self.target_tpot_ms));
         TargetsConfig {
@@ -100,12 +123,34 @@ impl Default for QueueConfig {
             class_targets: BTreeMap::new(),
             deadline_ms: 0,
             max_wait_ms: 3_600_000,
-            max_silent_wait_ms: 45_000,
+            max_silent_wait_ms: SILENT_WAIT_MS,
+            keep_alive_after_ms: KEEP_ALIVE_AFTER_MS,
             wait_for_engine_ms: 0,
             wait_for_pause_ms: 120_000,
             classes: BTreeMap::new(),
             engine_priorities: false,
             trust_headers: false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keep_alive_begins_just_before_the_idle_timeout() {
+        for (settings, seconds) in [
+            ("", Some(55)),
+            ("max_silent_wait_ms = 3600000", Some(55)),
+            ("max_silent_wait_ms = 25000", Some(25)),
+            ("max_silent_wait_ms = 100", Some(20)),
+            ("max_silent_wait_ms = 100\nkeep_alive_after_ms = 290000", Some(290)),
+            ("keep_alive_after_ms = 0", None),
+            ("max_wait_ms = 19000", None),
+        ] {
+            let queue: QueueConfig = toml::from_str(settings).unwrap();
+            assert_eq!(queue.keep_alive_after(), seconds.map(Duration::from_secs), "{settings}");
         }
     }
 }

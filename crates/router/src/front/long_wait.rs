@@ -1,6 +1,6 @@
 //! Keeps the connection of a streamed request open from its arrival to its first output: in the queue, during a long prefill, and
-//! between attempts. Load balancers end silent connections, most after 60 s. So the client gets status 200 and comments, and then
-//! the engine's events or an error event.
+//! between attempts. Load balancers end silent connections, most after 60 s. So the client gets status 200 and keep-alive lines,
+//! and then the engine's events or an error event. SDKs retry only by status, so the keep-alive begins as late as possible.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -28,14 +28,24 @@ use crate::proxy::Proxy;
 use crate::proxy::relay::Relay;
 use crate::runtime::timers::CoarseTimers;
 
-/// Time after which the response begins, and between two comments. Until then, errors have their own status.
-const SILENCE_MAX: Duration = Duration::from_secs(20);
-const COMMENT: Bytes = Bytes::from_static(b": waiting\n\n");
-/// Most bytes of an engine's error that are passed on. Its message may quote the whole request.
+/// Longest time between two keep-alive lines.
+const INTERVAL_MAX: Duration = Duration::from_secs(20);
+/// A line with one space. The SSE standard ignores it as an unknown field, and simpler readers strip it as whitespace.
+///
+/// An SSE comment breaks common readers. With a blank line after it, OpenAI's Go SDK up to 3.42 parses an empty event as JSON.
+/// Without one, vLLM's benchmark drops the next event. SGLang's benchmark parses either form as JSON.
+const KEEP_ALIVE: Bytes = Bytes::from_static(b" \n");
+/// Most bytes of an engine's error that are passed on. The message may quote the whole request.
 const ERROR_BYTES_MAX: usize = 1 << 20;
 
 type Served = Result<Response<Box<Relay>>, ApiError>;
 type Serving = Pin<Box<dyn Future<Output = Served> + Send>>;
+
+/// Times the keep-alive lines of one stream.
+struct Pace {
+    timers: Arc<CoarseTimers>,
+    interval: Duration,
+}
 
 /// How the response to a streamed request begins.
 pub(crate) enum Begun {
@@ -55,9 +65,7 @@ pub(crate) fn needs_comments(entered: &Entered, config: &Config) -> bool {
         Entered::Chosen(..) | Entered::Waiting(_) => return false,
     };
     let silence = Duration::from_millis(config.queue.max_silent_wait_ms);
-    // A shorter wait is the setting for clients that can't read comments.
-    let is_long = Duration::from_millis(config.queue.max_wait_ms) >= SILENCE_MAX;
-    is_long && timeout.is_none_or(|timeout| timeout > silence)
+    config.queue.keep_alive_after().is_some() && timeout.is_none_or(|timeout| timeout > silence)
 }
 
 /// Serves a request that was `received` at the endpoint `at`, until its response has to begin.
@@ -68,23 +76,28 @@ pub(crate) async fn begin(
     exchange: Exchange,
     span: tracing::Span,
 ) -> Begun {
-    let timers = &proxy.tracker.timers;
+    let after = proxy.tracker.config.queue.keep_alive_after();
+    let after = after.expect("only requests with a keep-alive come here");
+    let pace = Pace {
+        timers: proxy.tracker.timers.clone(),
+        interval: after.min(INTERVAL_MAX),
+    };
     let format = StreamFormat::of(match &*entered {
         Entered::Chosen(request, _) => request.parsed.endpoint,
         Entered::Waiting(waiting) => waiting.endpoint,
     });
     let mut serving: Serving = Box::pin(serve(proxy.clone(), entered, at, exchange).instrument(span));
-    match within(&mut serving, timers, SILENCE_MAX.saturating_sub(received.elapsed())).await {
+    match within(&mut serving, &pace.timers, after.saturating_sub(received.elapsed())).await {
         Some(Ok(response)) => {
             Begun::Response(response.map(
                 |relay| match relay.tracked.has_events() && !relay.tracked.has_output() {
-                    true => ResponseBody::Waiting(until_output(relay, timers.clone())),
+                    true => ResponseBody::Waiting(until_output(relay, after, pace)),
                     false => ResponseBody::Relay(relay),
                 },
             ))
         }
         Some(Err(error)) => Begun::Failed(error),
-        None => Begun::Comments(until_response(serving, format, timers.clone())),
+        None => Begun::Comments(until_response(serving, format, pace)),
     }
 }
 
@@ -110,22 +123,24 @@ async fn within(serving: &mut Serving, timers: &CoarseTimers, time: Duration) ->
     .await
 }
 
-/// Comments until an engine responds, and then its events.
-fn until_response(serving: Serving, format: StreamFormat, timers: Arc<CoarseTimers>) -> Events {
-    let parts = stream::unfold(Some((serving, timers)), move |state| async move {
-        let (mut serving, timers) = state?;
-        Some(match within(&mut serving, &timers, SILENCE_MAX).await {
-            Some(served) => (events_of(served, format, timers).await, None),
-            None => (once(COMMENT), Some((serving, timers))),
+/// Keep-alive lines until an engine responds, and then its events.
+fn until_response(serving: Serving, format: StreamFormat, pace: Pace) -> Events {
+    let parts = stream::unfold(Some((serving, pace)), move |state| async move {
+        let (mut serving, pace) = state?;
+        Some(match within(&mut serving, &pace.timers, pace.interval).await {
+            Some(served) => (events_of(served, format, pace).await, None),
+            None => (once(KEEP_ALIVE), Some((serving, pace))),
         })
     });
-    Box::pin(once(COMMENT).chain(parts.flatten()))
+    Box::pin(once(KEEP_ALIVE).chain(parts.flatten()))
 }
 
 /// A result for a client that has status 200 already.
-async fn events_of(served: Served, format: StreamFormat, timers: Arc<CoarseTimers>) -> Events {
+async fn events_of(served: Served, format: StreamFormat, pace: Pace) -> Events {
     let (status, body) = match served {
-        Ok(response) if response.body().tracked.has_events() => return until_output(response.into_body(), timers),
+        Ok(response) if response.body().tracked.has_events() => {
+            return until_output(response.into_body(), pace.interval, pace);
+        }
         Ok(response) => (response.status(), start_of(*response.into_body()).await),
         Err(error) if error.status.is_success() => return once(error.message.into()),
         Err(error) => (error.status, error.json().into()),
@@ -133,9 +148,10 @@ async fn events_of(served: Served, format: StreamFormat, timers: Arc<CoarseTimer
     once(error_event(format, 0, status, &body))
 }
 
-/// An engine's events, with comments between them until the first output. Engines announce some responses before the prefill.
-fn until_output(mut relay: Box<Relay>, timers: Arc<CoarseTimers>) -> Events {
-    let (mut timer, mut is_between_events) = (timers.start(SILENCE_MAX), true);
+/// An engine's events, with keep-alive lines between them from `after` until the first output. Engines announce some responses
+/// before the prefill.
+fn until_output(mut relay: Box<Relay>, after: Duration, pace: Pace) -> Events {
+    let (mut timer, mut is_between_events) = (pace.timers.start(after), true);
     Box::pin(stream::poll_fn(move |cx| {
         if let Poll::Ready(frame) = Pin::new(&mut *relay).poll_frame(cx) {
             let next = frame.map(|frame| frame.map(|frame| frame.into_data().unwrap_or_default()));
@@ -149,8 +165,8 @@ fn until_output(mut relay: Box<Relay>, timers: Arc<CoarseTimers>) -> Events {
             return Poll::Pending;
         }
         ready!(timer.poll(cx));
-        timer = timers.start(SILENCE_MAX);
-        Poll::Ready(Some(Ok(COMMENT)))
+        timer = pace.timers.start(pace.interval);
+        Poll::Ready(Some(Ok(KEEP_ALIVE)))
     }))
 }
 
