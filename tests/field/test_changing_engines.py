@@ -136,6 +136,14 @@ def test_tenants_can_neither_administer_engines_nor_name_addresses(today):
     assert [request.path for request in seen] == ["/v1/completions"] and not any(name in seen[0].headers for name in addresses)
 
 
+def test_only_harmless_headers_of_llm_d_reach_engines(today):
+    engine = MockEngine("m")
+    harmless = {"x-llm-d-inference-objective": "chat", "x-llm-d-slo-ttft-ms": "500"}
+    others = ["X-LLM-D-Prefiller-Host-Port", "x-llm-d-kv-cache-source-host-port", "x-llm-d-slo-not-invented-yet"]
+    assert today.router([engine]).complete({"prompt": "hi"}, harmless | dict.fromkeys(others, engine.url)).status == 200
+    assert {name: value for name, value in engine.completions()[-1].headers.items() if "llm-d" in name.lower()} == harmless
+
+
 def test_sglang_gets_its_admin_key_for_adapters(today):
     engine = MockEngine("m", owner="sglang")
     engine.routes["/load_lora_adapter"] = lambda request: Reply(200 if request.headers["authorization"] == "Bearer admin" else 403, {})

@@ -53,6 +53,7 @@ def at(engine):
 def test_engine_gets_the_whole_body_and_no_header_that_only_the_picker_may_set(fleet, style):
     other = MockEngine()
     names = [DESTINATION, "x-prefiller-host-port", "x-encoder-hosts-ports", "x-kv-cache-source-host-port", "x-data-parallel-host-port"]
+    names += ["x-llm-d-prefiller-host-port", "x-llm-d-encoder-hosts-ports", "x-llm-d-not-invented-yet", "x-prefiller-url"]
     forged = dict.fromkeys(names, at(other)) | {"x-data-parallel-rank": "1", "x-cairn-class": "a", "accept-encoding": "gzip"}
     body = BODY | {"stream": True, "padding": "x" * 300_000}
     assert complete(fleet, style, body, mine="kept", traceparent=f"00-{'a' * 32}-{'b' * 16}-01", **forged).status == 200
@@ -186,8 +187,9 @@ def test_split_goes_to_the_sidecar_without_tls(shared_site):
     url = shared_site.envoy([router], [prefill, decode], tls=False).urls["metadata"]
     for streamed in (True, False):
         body = BODY | {"stream": streamed}
-        assert client.post(f"{url}/v1/completions", body, {"x-prefiller-host-port": at(decode)}).status == 200
-        assert decode.completions()[-1].headers.get_all("x-prefiller-host-port") == [at(prefill)]
+        names = ["x-llm-d-prefiller-host-port", "x-prefiller-host-port"]
+        assert client.post(f"{url}/v1/completions", body, dict.fromkeys(names, at(decode))).status == 200
+        assert [decode.completions()[-1].headers.get_all(name) for name in names] == [[at(prefill)]] * 2
         await_idle(router)
     assert not prefill.completions()
     wait_until("the count", lambda: metric(router, 'splits_total{reason="sidecar"}') == 2)

@@ -285,10 +285,10 @@ impl Picker {
                 edits.set.remove(DATA_PARALLEL_RANK);
             }
             let prefiller = address(&request, prefill)?.to_string();
-            edits.set.insert(
-                PREFILLER,
-                prefiller.parse().expect("an address is a valid header value"),
-            );
+            let prefiller = HeaderValue::try_from(prefiller).expect("an address is a valid header value");
+            for name in PREFILLER {
+                edits.set.insert(name, prefiller.clone());
+            }
             let splits = &self.front.proxy.metrics.splits;
             splits.get_or_create(&Reason { reason: "sidecar" }).inc();
         }

@@ -49,11 +49,28 @@ const NOT_OVERRIDDEN: [&str; 5] = [
     "disagg-prefill-dp-rank",
     "routed-dp-rank",
 ];
-/// Names the prefill engine to llm-d's sidecar.
-pub(crate) const PREFILLER: &str = "x-prefiller-host-port";
-/// Headers that name an address to which llm-d's sidecar or SGLang connects, or hide the body from the router.
-const NOT_FROM_CLIENTS: [&str; 6] = [
-    PREFILLER,
+/// Names the prefill engine to llm-d's sidecar: the current header, and the one that older sidecars read.
+pub(crate) const PREFILLER: [&str; 2] = ["x-llm-d-prefiller-host-port", "x-prefiller-host-port"];
+/// Prefix of llm-d's headers. Several make its sidecar connect to an address, and releases add more, so unknown ones are dropped.
+const LLM_D_PREFIX: &str = "x-llm-d-";
+/// The headers with that prefix that only describe the request. An llm-d gateway behind this router needs them in pass-through.
+const LLM_D_HARMLESS: [&str; 11] = [
+    "inference-objective",
+    "inference-fairness-id",
+    "inference-ttl",
+    "slo-ttft-ms",
+    "slo-tpot-ms",
+    "model-name-rewrite",
+    "video-fps",
+    "video-duration-seconds",
+    "video-resolution",
+    "audio-duration-seconds",
+    "audio-bytes-per-second",
+];
+/// Other headers that name an address to which llm-d's sidecar or SGLang connects, or hide the body from the router.
+const NOT_FROM_CLIENTS: [&str; 7] = [
+    PREFILLER[1],
+    "x-prefiller-url",
     "x-encoder-hosts-ports",
     "x-kv-cache-source-host-port",
     "x-data-parallel-host-port",
@@ -97,7 +114,7 @@ pub(crate) fn request_id(headers: &mut HeaderMap) -> HeaderValue {
 pub(crate) fn forwarded(headers: &HeaderMap) -> HeaderMap {
     let named = named_by_connection(headers);
     let is_forwarded = |name: &HeaderName| {
-        !is_local(name) && !REPLACED.contains(name) && !named.contains(name) && !replaces_router_member(name)
+        !is_local(name) && !REPLACED.contains(name) && !named.contains(name) && !is_router_only(name)
     };
     let mut forwarded = HeaderMap::with_capacity(headers.len() + ADDED);
     for (name, value) in headers.iter().filter(|(name, _)| is_forwarded(name)) {
@@ -106,12 +123,12 @@ pub(crate) fn forwarded(headers: &HeaderMap) -> HeaderMap {
     forwarded
 }
 
-/// The client's headers that a gateway must not forward. It takes care of those of its connections itself.
+/// The client's headers that a gateway must not forward. The gateway removes hop-by-hop headers itself.
 pub(crate) fn withheld(headers: &HeaderMap) -> impl Iterator<Item = &HeaderName> {
     headers.keys().filter(|name| {
         name.as_str().starts_with(INTERNAL_PREFIX)
             || [header::ACCEPT_ENCODING, DATA_PARALLEL_RANK].contains(name)
-            || replaces_router_member(name)
+            || is_router_only(name)
     })
 }
 
@@ -158,10 +175,14 @@ fn named_by_connection(headers: &HeaderMap) -> Vec<HeaderName> {
         .collect()
 }
 
-/// Whether a header says something that only the router may say.
-fn replaces_router_member(name: &HeaderName) -> bool {
-    let member = name.as_str().strip_prefix(OVERRIDE_PREFIX);
-    member.is_some_and(|member| NOT_OVERRIDDEN.contains(&member)) || NOT_FROM_CLIENTS.contains(&name.as_str())
+/// Whether only the router may send a header to an engine's Pod.
+fn is_router_only(name: &HeaderName) -> bool {
+    let name = name.as_str();
+    if let Some(rest) = name.strip_prefix(LLM_D_PREFIX) {
+        return !LLM_D_HARMLESS.contains(&rest);
+    }
+    let member = name.strip_prefix(OVERRIDE_PREFIX);
+    member.is_some_and(|member| NOT_OVERRIDDEN.contains(&member)) || NOT_FROM_CLIENTS.contains(&name)
 }
 
 /// Whether a header is never forwarded, in either direction.
