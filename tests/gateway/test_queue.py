@@ -12,6 +12,8 @@ from pickers import PICKER, await_idle, await_metric, begin, metric
 from testkit import wait_until
 
 OBJECTIVES = "/apis/llm-d.ai/v1alpha2/namespaces/ml/inferenceobjectives"
+OBJECTIVES_V1 = OBJECTIVES.replace("v1alpha2", "v1")
+POOL = "/apis/inference.networking.k8s.io/v1/namespaces/ml/inferencepools/qwen"
 
 
 def request(seed, **more):
@@ -103,6 +105,17 @@ def test_target_refuses_only_low_classes_and_only_instead_of_a_wait(site):
     busy.leave()
 
 
+def test_ttl_ends_a_wait_and_responses_name_their_wait(site):
+    busy = Busy(site)
+    with busy.send_until("queue_requests", "header") as waiting:
+        late = client.post(f"{busy.urls['header']}/v1/completions", request("late"), {"x-llm-d-inference-ttl": "300ms"})
+        assert (late.status, late.headers["x-llm-d-request-dropped-reason"]) == (429, "rejected-ttl-expired")
+        busy.leave()
+        with http.client.HTTPResponse(waiting) as response:
+            response.begin()
+            assert int(response.headers["x-llm-d-flow-queue-duration-ms"]) >= 300
+
+
 def test_lower_classes_leave_streams_for_the_highest(site):
     busy = Busy(site, PICKER | {"max_streams": 8}, classes={"interactive": 10})
     while not metric(busy.router, "refused_total"):
@@ -133,3 +146,60 @@ def test_objectives_are_priorities(site):
         body = {"model": "m", "prompt": "Hello", "priority": -50}
         assert client.post(f"{url}/v1/completions", body, {"x-llm-d-inference-objective": name}).status == 200
         assert engine.completions()[-1].json()["priority"] == priority
+
+
+class Objectives:
+    """A picker in a cluster that serves only llm-d.ai/v1. All objectives have priority 10."""
+
+    def __init__(self, site, specs, pool):
+        items = [{"metadata": {"name": name}, "spec": {"priority": 10, **spec}} for name, spec in specs.items()]
+        self.kubernetes = MockEngine(routes={OBJECTIVES_V1: lambda _: Reply(200, {"items": items}), POOL: lambda _: pool})
+        self.engine = MockEngine()
+        picker = PICKER | {"inference_pools": ["ml/qwen"], "api_server": self.kubernetes.url}
+        self.router = site.router([self.engine], picker=picker, queue={"engine_priorities": True})
+        self.url = site.envoy([self.router], [self.engine]).urls["header"]
+        wait_until("the first read", lambda: "InferenceObjectives" in self.router.role.text())
+
+    def applies(self, name):
+        assert client.post(f"{self.url}/v1/completions", {"model": "m", "prompt": "a"}, {"x-llm-d-inference-objective": name}).status == 200
+        return self.engine.completions()[-1].json()["priority"] == -10
+
+    def problems(self, check):
+        return " ".join(finding["problem"] for finding in self.router.status()["findings"] if finding["check"] == check)
+
+
+def selector(key, operator, *values, **labels):
+    return {"poolSelector": {"matchLabels": labels, "matchExpressions": [{"key": key, "operator": operator, "values": values or None}]}}
+
+
+def test_v1_objectives_list_or_select_their_pools(site):
+    ours = {
+        "listed": {"poolRefs": [{"name": "other"}, {"name": "qwen", "group": "inference.networking.k8s.io"}]},
+        "either": {"poolRefs": [{"name": "other"}], "poolSelector": {"matchLabels": {"tier": "a"}}},
+        "in": selector("tier", "In", "b", "a"),
+        "not-in": selector("zone", "NotIn", "a"),
+        "exists": selector("tier", "Exists"),
+        "absent": selector("zone", "DoesNotExist"),
+    }
+    foreign = {
+        "other-group": {"poolRefs": [{"name": "qwen", "group": "example.com"}]},
+        "other-label": selector("tier", "Exists", tier="b"),
+        "excluded": selector("tier", "NotIn", "a", tier="a"),
+        "invalid": selector("tier", "Like", "a"),
+        "other-pool": {"poolRefs": [{"name": "other"}]},
+    }
+    picker = Objectives(site, ours | foreign, Reply(200, {"metadata": {"labels": {"tier": "a"}}}))
+    assert [name for name in ours if not picker.applies(name)] == []
+    assert not picker.problems("objective_unknown") and not picker.problems("objectives_unreadable")
+    assert [name for name in foreign if picker.applies(name)] == []
+    assert "other-pool" in picker.problems("objective_unknown")
+
+
+def test_unreadable_objectives_are_findings_and_others_stay(site):
+    specs = {"listed": {"poolRefs": [{"name": "qwen"}]}, "selected": selector("zone", "DoesNotExist"), "future": {"pools": ["qwen"]}}
+    picker = Objectives(site, specs, Reply(403))
+    assert [name for name in specs if picker.applies(name)] == ["listed"]
+    assert all(part in picker.problems("objectives_unreadable") for part in ("ml/qwen", "403", "ml/future"))
+    picker.kubernetes.routes[OBJECTIVES_V1] = lambda _: Reply(503)
+    wait_until("the next read fails", lambda: "503" in picker.problems("objectives_unreadable"), pause=0.5)
+    assert picker.applies("listed")

@@ -27,6 +27,10 @@ GOOD = [
     (["networkPolicy.clients[0].ipBlock.cidr=10.0.0.0/8"], ['- ports:\n        - {port: 8444}\n    - from: [{"ipBlock":{"cidr":"10.0.0.0/8"}}]']),
     (PICKER, ["name: cairn-picker", 'picker.tls = "self-signed"', '{"app":"gateway"}}}]\n      ports:\n        - {port: 9002}']),
     ([*PICKER, "engines.inferencePools={ml/a,ml/b}"], ['picker.inference_pools = ["ml/a","ml/b"]', "name: serving-cairn-router\n  namespace: ml"]),
+    (
+        [*PICKER, "engines.inferencePools={a,ml/b,ml/c}"],
+        ['verbs: [list]}\n  - {apiGroups: [inference.networking.k8s.io], resources: [inferencepools], resourceNames: ["b","c"]'],
+    ),
     ([*PICKER, "picker.pool.create=true", "picker.pool.matchLabels.app=vllm"], ["kind: InferencePool", 'kubernetes.inference_pools = ["serving/cairn"]']),
     (["router.autoscaling.enabled=true"], ["kind: HorizontalPodAutoscaler"]),
     (["agent.kind=Deployment"], ['id = "cairn-agent"', "type: Recreate"]),

@@ -5,6 +5,7 @@ mod caches;
 mod features;
 mod groups;
 mod list;
+pub(crate) mod objectives;
 mod other_traffic;
 mod pass_through;
 mod revisions;
@@ -28,7 +29,7 @@ use list::{ERROR, Findings, NOTE, WARNING};
 
 /// Time between two notes to the index.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// Responses are judged over so many intervals: a minute.
+/// Number of intervals over which responses are judged: a minute.
 const INTERVALS_JUDGED: usize = 30;
 /// Maximum number of findings in notes and pages, the worst first.
 const FINDINGS_MAX: usize = 200;
@@ -125,6 +126,9 @@ fn find(operator: &Operator) -> Vec<Finding> {
         .all
         .extend(credentials::findings(&operator.name, operator.auth.credentials()));
     findings.all.extend_from_slice(&operator.recent.other_traffic.lock());
+    if let Some(objectives) = operator.recent.objectives.get() {
+        objectives.check(Instant::now(), &mut findings);
+    }
     of_absent_pools(&fleet, &operator.config, &mut findings);
     for pool in &fleet.pools {
         findings.pool.clone_from(&pool.name);

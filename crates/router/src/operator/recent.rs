@@ -2,11 +2,13 @@
 
 mod events;
 
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use bytes::Bytes;
 use serde_json::Value;
 
+use crate::operator::findings::objectives::ObjectiveFaults;
 pub(crate) use crate::runtime::now_ms;
 pub(crate) use events::Events;
 
@@ -21,6 +23,8 @@ pub(crate) struct Recent {
     pub adapter_failures: parking_lot::Mutex<std::collections::BTreeMap<(String, String), (Instant, String)>>,
     /// The latest findings about requests that bypass the routers.
     pub other_traffic: parking_lot::Mutex<Vec<cairn_proto::v1::Finding>>,
+    /// Faults of `InferenceObjective`s. Set only if the router is an endpoint picker.
+    pub objectives: OnceLock<Arc<ObjectiveFaults>>,
     /// The queue at the end of each step.
     pub queue: crate::metrics::queue_history::Samples,
     /// The page of workers, and when it was made.

@@ -1,27 +1,30 @@
-//! Reads the `InferenceObjective`s of pools from Kubernetes, and makes priority classes of them.
+//! Makes priority classes of the `InferenceObjective`s of pools, and notes which objectives have no effect.
+
+mod api;
+mod resource;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use bytes::Bytes;
-use cairn_net::http::{Client, Limits, bearer};
-use cairn_net::{kubernetes, tls};
-use http::{Request, StatusCode, header};
-use serde::Deserialize;
+use cairn_net::kubernetes;
+use futures::future::join_all;
+use http::HeaderMap;
 
 use crate::config::{Config, PickerConfig, QueueConfig};
+use crate::operator::findings::objectives::{ObjectiveFaults, ReadFaults};
+use crate::pipeline::queue::claim::objective_of;
+use api::Api;
 
-/// The API groups that have had the kind. Of two objectives with one name, that of the later group counts.
-const GROUPS: [&str; 2] = ["inference.networking.x-k8s.io/v1alpha2", "llm-d.ai/v1alpha2"];
-/// Time between two reads. Objectives change seldom.
+/// The API versions that have had the kind. Of two objectives with one name, that of the later version counts.
+const VERSIONS: [&str; 3] = [
+    "inference.networking.x-k8s.io/v1alpha2",
+    "llm-d.ai/v1alpha2",
+    "llm-d.ai/v1",
+];
+/// Time between two reads. Objectives seldom change.
 const INTERVAL: Duration = Duration::from_secs(10);
-/// Room for some thousand objectives.
-const LIMITS: Limits = Limits {
-    time: Duration::from_secs(30),
-    bytes: 16 << 20,
-};
 
 type Priorities = BTreeMap<String, i32>;
 
@@ -29,6 +32,14 @@ type Priorities = BTreeMap<String, i32>;
 pub(crate) struct Classes {
     config: Arc<Config>,
     queue: ArcSwap<QueueConfig>,
+    pub(super) faults: Arc<ObjectiveFaults>,
+}
+
+/// The result of one round of reads.
+#[derive(Default, PartialEq)]
+struct Snapshot {
+    priorities: Priorities,
+    faults: ReadFaults,
 }
 
 impl Classes {
@@ -36,6 +47,7 @@ impl Classes {
         Self {
             queue: ArcSwap::from_pointee(with_objectives(&config, Priorities::new())),
             config,
+            faults: Arc::default(),
         }
     }
 
@@ -44,22 +56,32 @@ impl Classes {
         self.queue.load_full()
     }
 
-    /// Follows the objectives for as long as the router runs. While they can't be read, the last ones stay.
+    /// Reports a request whose objective is no priority class.
+    pub(super) fn check_objective(&self, headers: &HeaderMap, now: Instant) {
+        if let Some(name) = objective_of(headers).filter(|name| !self.queue.load().classes.contains_key(*name)) {
+            self.faults.note_unknown(name, now);
+        }
+    }
+
+    /// Polls the objectives for as long as the router runs. While any read fails, no class is removed.
     pub(crate) async fn follow(self: Arc<Self>) {
-        let mut last = None;
+        let mut last: Option<Snapshot> = None;
         loop {
-            let read = read(&self.config.picker).await;
-            match &read {
-                _ if last.as_ref() == Some(&read) => {}
-                Ok(priorities) => {
-                    self.queue
-                        .store(with_objectives(&self.config, priorities.clone()).into());
+            let mut read = Snapshot::read(&self.config.picker).await;
+            if let Some(last) = last.as_ref().filter(|_| read.faults.error.is_some()) {
+                read.priorities = last.priorities.clone().into_iter().chain(read.priorities).collect();
+            }
+            if last.as_ref() != Some(&read) {
+                let priorities = &read.priorities;
+                self.queue
+                    .store(with_objectives(&self.config, priorities.clone()).into());
+                self.faults
+                    .note_read(read.faults.clone(), |name| priorities.contains_key(name));
+                if let Some(problem) = &read.faults.error {
+                    tracing::warn!(problem, ?priorities, "can't read all InferenceObjectives");
+                } else {
                     tracing::info!(?priorities, "read the InferenceObjectives");
                 }
-                Err(problem) => tracing::warn!(
-                    problem,
-                    "can't read the InferenceObjectives; priorities stay as they are"
-                ),
             }
             last = Some(read);
             tokio::time::sleep(INTERVAL).await;
@@ -67,13 +89,13 @@ impl Classes {
     }
 }
 
-/// Configured classes go before objectives of the same name.
+/// Configured classes override objectives of the same name.
 fn with_objectives(config: &Config, mut classes: Priorities) -> QueueConfig {
     let (queue, max_wait_ms) = (&config.queue, config.picker.max_wait_ms);
     classes.extend(queue.classes.clone());
     QueueConfig {
         classes,
-        // The gateway controls them.
+        // The gateway controls the headers.
         trust_headers: true,
         max_wait_ms: queue.max_wait_ms.min(max_wait_ms),
         max_silent_wait_ms: queue.max_silent_wait_ms.min(max_wait_ms),
@@ -81,96 +103,56 @@ fn with_objectives(config: &Config, mut classes: Priorities) -> QueueConfig {
     }
 }
 
-async fn read(config: &PickerConfig) -> Result<Priorities, String> {
-    let server = config
-        .server_url()
-        .ok_or("the API server is unknown; set picker.api_server")?;
-    // Read each time, because Kubernetes replaces both.
-    let file = |setting, path: &std::path::Path| {
-        std::fs::read(path).map_err(|error| format!("can't read {}: {error}; set picker.{setting}", path.display()))
-    };
-    let (client, token) = if server.starts_with("https://") {
-        let roots =
-            tls::authorities(&file("ca_file", &config.ca_file)?).map_err(|fault| format!("picker.ca_file {fault}"))?;
-        let token =
-            bearer(&file("token_file", &config.token_file)?).map_err(|fault| format!("picker.token_file: {fault}"))?;
-        (
-            Client::new(tls::trusting(roots).with_no_client_auth().into(), None),
-            Some(token),
-        )
-    } else {
-        (Client::plain(), None)
-    };
-    let pools = config
-        .inference_pools
-        .iter()
-        .filter_map(|pool| kubernetes::namespaced(pool));
-    let pools: BTreeSet<(&str, &str)> = pools.collect();
-    let namespaces: BTreeSet<&str> = pools.iter().map(|(namespace, _)| *namespace).collect();
-    let mut priorities = Priorities::new();
-    let lists = GROUPS
-        .into_iter()
-        .flat_map(|group| namespaces.iter().map(move |namespace| (group, *namespace)));
-    for (group, namespace) in Vec::from_iter(lists) {
-        // With version 0, the server answers from its cache.
-        let url = format!("{server}/apis/{group}/namespaces/{namespace}/inferenceobjectives?resourceVersion=0");
-        let mut request = Request::get(url).header(header::ACCEPT, "application/json");
-        if let Some(token) = &token {
-            request = request.header(header::AUTHORIZATION, token);
-        }
-        for objective in list(&client, request)
-            .await
-            .map_err(|problem| format!("{group} in namespace {namespace}: {problem}"))?
+impl Snapshot {
+    async fn read(config: &PickerConfig) -> Self {
+        let mut by_namespace: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        for (namespace, pool) in config
+            .inference_pools
+            .iter()
+            .filter_map(|pool| kubernetes::namespaced(pool))
         {
-            if pools.contains(&(namespace, &objective.spec.pool_ref.name)) {
-                priorities.insert(objective.metadata.name, objective.spec.priority.unwrap_or(0));
+            by_namespace.entry(namespace).or_default().push(pool);
+        }
+        let mut snapshot = Self::default();
+        if let Some(api) = snapshot.note_error(Api::new(config)) {
+            for (namespace, pools) in by_namespace {
+                snapshot.read_namespace(&api, namespace, &pools).await;
             }
         }
+        snapshot
     }
-    Ok(priorities)
-}
 
-async fn list(client: &Client, request: http::request::Builder) -> Result<Vec<Objective>, String> {
-    let mut response = client
-        .send(request, Bytes::new(), LIMITS)
-        .await
-        .map_err(|error| error.to_string())?;
-    let body = response.bytes().await.map_err(|error| error.to_string())?;
-    match response.status {
-        StatusCode::OK => match serde_json::from_slice::<List>(&body) {
-            Ok(list) => Ok(list.items.unwrap_or_default()),
-            Err(error) => Err(format!("the response can't be used: {error}")),
-        },
-        // The cluster doesn't have the kind in this group.
-        StatusCode::NOT_FOUND => Ok(Vec::new()),
-        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
-            Err("allow the router's service account to list inferenceobjectives".into())
+    async fn read_namespace(&mut self, api: &Api, namespace: &str, pools: &[&str]) {
+        let mut objectives = Vec::new();
+        let lists = VERSIONS.map(|version| api.objectives(version, namespace));
+        for list in join_all(lists).await {
+            objectives.extend(self.note_error(list).unwrap_or_default());
         }
-        status => Err(format!("the Kubernetes API returned status {status}")),
+        objectives.retain(|objective| objective.metadata.deletion_timestamp.is_none());
+        // Only selectors need the permission to get pools.
+        let mut labels = BTreeMap::new();
+        if objectives.iter().any(|objective| objective.spec.has_selector()) {
+            for pool in pools {
+                let read = api.pool_labels(namespace, pool).await;
+                labels.extend(self.note_error(read).map(|read| (pool, read)));
+            }
+        }
+        // The API server may hide the fields of one version in another, so one version with a target is enough.
+        let mut with_target = BTreeSet::new();
+        for objective in objectives.iter().filter(|objective| objective.spec.has_target()) {
+            let (name, spec) = (&objective.metadata.name, &objective.spec);
+            with_target.insert(name);
+            if pools.iter().any(|pool| spec.targets(pool, labels.get(pool))) {
+                self.priorities.insert(name.clone(), spec.priority.unwrap_or(0));
+            }
+        }
+        let mut names = objectives.iter().map(|objective| &objective.metadata.name);
+        if let Some(name) = names.find(|name| !with_target.contains(name)) {
+            self.faults.without_pool = Some(format!("{namespace}/{name}"));
+        }
     }
-}
 
-#[derive(Deserialize)]
-struct List {
-    items: Option<Vec<Objective>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Objective {
-    metadata: Named,
-    spec: Spec,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Spec {
-    priority: Option<i32>,
-    pool_ref: Named,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Named {
-    name: String,
+    fn note_error<T>(&mut self, result: Result<T, String>) -> Option<T> {
+        result.map_err(|error| self.faults.error = Some(error)).ok()
+    }
 }

@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use cairn_routing::{Micros, Plan, Refusal};
 use futures::future::BoxFuture;
@@ -165,6 +165,7 @@ impl Picker {
         exchange: &mut Exchange,
     ) -> Result<Sent, Stop> {
         stream.modes = sent.modes()?;
+        self.classes.check_objective(&head.headers, head.received);
         head.gateway = Some(Arc::new(Gateway {
             queue: self.classes.queue(),
             subset: sent.subset(),
@@ -174,19 +175,21 @@ impl Picker {
         let (room, most) = (&self.front.waiting_room, self.front.config.picker.max_streams);
         let choosing = async {
             match room.enter(head, held, exchange).await? {
-                Entered::Chosen(request, chosen) => Ok((request, chosen)),
+                Entered::Chosen(request, chosen) => Ok((request, chosen, Duration::ZERO)),
                 Entered::Waiting(waiting) if self.streams.may_wait(most, waiting.class, &self.classes.queue()) => {
-                    Box::pin(room.wait(waiting, exchange)).await
+                    let since = Instant::now();
+                    let (request, chosen) = Box::pin(room.wait(waiting, exchange)).await?;
+                    Ok((request, chosen, since.elapsed()))
                 }
                 Entered::Waiting(waiting) => Err(waiting.refuse(Refusal::Full(RETRY_AFTER))),
             }
         };
-        let (request, chosen) = tokio::select! {
+        let (request, chosen, waited) = tokio::select! {
             biased;
             chosen = choosing => chosen?,
             part = stream.next() => return Err(Stop::at(part?)),
         };
-        self.send(stream, framing, request, chosen, exchange).await
+        self.send(stream, framing, request, chosen, waited, exchange).await
     }
 
     async fn read_body(
@@ -249,6 +252,7 @@ impl Picker {
         framing: Framing,
         request: Prepared,
         mut chosen: Chosen,
+        waited: Duration,
         exchange: &Exchange,
     ) -> Result<Sent, Stop> {
         self.front.proxy.send_copy(&request, &mut chosen, exchange);
@@ -310,11 +314,12 @@ impl Picker {
             chosen,
             span,
             expected,
+            waited,
         })
     }
 }
 
-/// The address of a chosen worker. One that joined while the request waited may be out of the gateway's reach.
+/// The address of a chosen worker. A worker that joined while the request waited may be out of the gateway's reach.
 fn address(request: &Prepared, worker: &Worker) -> Result<SocketAddr, ApiError> {
     let is_reached = request
         .head
@@ -332,6 +337,8 @@ fn rejection(path: &str, error: &ApiError, id: HeaderValue) -> Response<Response
     let reason = match error.code {
         "queue_full" => "rejected-saturated",
         "deadline" => "rejected-ttl-expired",
+        "no_engine" | "no_endpoint" => "rejected-no-endpoints",
+        "draining" => "rejected-shutting-down",
         _ => return response,
     };
     headers.insert(DROPPED_REASON, HeaderValue::from_static(reason));

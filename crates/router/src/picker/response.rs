@@ -26,6 +26,9 @@ use crate::pipeline::track::sse::Pieces;
 use crate::pipeline::track::watch::Watch;
 use crate::proxy::no_response;
 
+/// llm-d's response header with a request's time in the queue, in ms. Batch clients pace themselves by it.
+const QUEUE_DURATION: &str = "x-llm-d-flow-queue-duration-ms";
+
 /// A request that the gateway is sending to its engine.
 pub(super) struct Sent {
     pub request: Prepared,
@@ -33,6 +36,8 @@ pub(super) struct Sent {
     /// The span of the request to the engine.
     pub span: tracing::Span,
     pub expected: Expected,
+    /// The request's time in the queue.
+    pub waited: std::time::Duration,
 }
 
 /// Follows the response to its end. The inner error is for a client that has no response yet.
@@ -47,6 +52,7 @@ pub(super) async fn follow(
         mut chosen,
         span,
         expected,
+        waited,
     } = sent;
     let timers = &front.proxy.tracker.timers;
     let mut watch = Watch::new(timers, &chosen);
@@ -66,6 +72,7 @@ pub(super) async fn follow(
         watch = Watch::new(timers, &chosen);
     }
     let before = headers.clone();
+    headers.insert(QUEUE_DURATION, (waited.as_millis() as u64).into());
     let response = ResponseHead {
         worker,
         is_of_sidecar: matches!(chosen.choice.plan, Plan::Split { .. }) && !status.is_success(),

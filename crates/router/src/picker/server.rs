@@ -28,7 +28,7 @@ use crate::runtime::io_threads::IoThreads;
 
 /// Maximum time for a TLS handshake, or for the first byte without TLS.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time between two pings. They find gateways that have vanished, whose requests would stay reserved.
+/// Time between two pings. Pings detect gateways that have vanished, whose requests would stay reserved.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of requests on one connection. A gateway opens another one for more.
 const STREAMS_MAX: u32 = 1_024;
@@ -75,6 +75,7 @@ impl Server {
             front: front.clone(),
             close: close.clone(),
         };
+        front.operator.recent.objectives.get_or_init(|| classes.faults.clone());
         let picker = Picker {
             front: front.clone(),
             classes,
@@ -95,7 +96,7 @@ impl Server {
         })
     }
 
-    /// Accepts connections. It never returns: the end of one of its tasks would mean that the router has failed.
+    /// Accepts connections. Never returns, because the router treats the end of a task as a failure.
     pub(crate) async fn accept(self: Arc<Self>, listener: TcpListener, port: Port) {
         let permits = Arc::new(Semaphore::new(self.front.config.max_connections));
         let (close, connections) = match port {

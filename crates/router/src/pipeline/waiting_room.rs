@@ -1,7 +1,8 @@
 //! Leads a request from its body to its first workers. On the way it may wait: for an engine of its model, and for its turn in the
-//! queue. It changes between the two as engines come and go.
+//! queue. A request changes between the two as engines come and go.
 
 pub(crate) mod register;
+mod ttl;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,6 +29,8 @@ use register::{Register, Seat};
 
 /// Time between two looks for an engine.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Pause for a client whose request has outlived its TTL.
+const RETRY_AFTER_TTL: Micros = Micros::from_ms(1_000);
 
 /// Errors that follow from what the router remembers of its engines.
 const MAY_BE_OUTDATED: [&str; 4] = ["model_not_found", "model_missing", "no_engine", "starting"];
@@ -61,6 +64,8 @@ pub(crate) struct Waiting {
     pub class: i32,
     /// The time after which its client gives up, if it names that.
     pub timeout: Option<Duration>,
+    /// The wait after which the queue rejects the request. As in llm-d, a wait for the pool's first engine may take longer.
+    ttl: Option<Duration>,
     seat: Seat,
     stage: Stage,
 }
@@ -74,7 +79,7 @@ impl Waiting {
 
 #[expect(clippy::large_enum_variant, reason = "it is part of a box")]
 enum Stage {
-    /// Only engines have the tokenizer, so the routing core can't queue such a request. It waits until this time.
+    /// Only engines have the tokenizer, so the routing core can't queue such a request. The request waits until this time.
     NoEngine(Received, Instant),
     Queued(Prepared, Place),
 }
@@ -118,7 +123,8 @@ impl WaitingRoom {
         exchange: &mut Exchange,
     ) -> Result<Entered, ApiError> {
         let waiting = |head: &RequestHead, parsed: &Parsed, pool: &str| {
-            let about = (parsed.endpoint, parsed.streamed, parsed.claim.class);
+            let ttl = ttl::of(&head.headers).filter(|_| head.queue(&self.chooser.config).trust_headers);
+            let about = (parsed.endpoint, parsed.streamed, parsed.claim.class, ttl);
             (
                 about,
                 claim::timeout_of(&head.headers),
@@ -140,7 +146,7 @@ impl WaitingRoom {
         if let Offered::Chosen(request, _) | Offered::Queued(request, _) = &offered {
             self.preparer.share_adapter(request);
         }
-        let (((endpoint, is_streamed, class), timeout, seat), stage) = match offered {
+        let (((endpoint, is_streamed, class, ttl), timeout, seat), stage) = match offered {
             Offered::Chosen(request, chosen) => return Ok(Entered::Chosen(request, chosen)),
             Offered::Queued(request, place) => {
                 let about = waiting(&request.head, &request.parsed, &request.routing.pool.name);
@@ -164,6 +170,7 @@ impl WaitingRoom {
             is_streamed,
             class,
             timeout,
+            ttl,
             seat,
             stage,
         })))
@@ -190,7 +197,19 @@ impl WaitingRoom {
         exchange: &mut Exchange,
     ) -> Result<(Prepared, Chosen), ApiError> {
         loop {
-            match self.wait_for(Duration::from_secs(3_600), waiting, exchange).await? {
+            let rest = waiting
+                .ttl
+                .unwrap_or(Duration::MAX)
+                .saturating_sub(waiting.seat.waited());
+            let time = match waiting.stage {
+                Stage::Queued(..) if rest.is_zero() => return Err(waiting.refuse(Refusal::Deadline(RETRY_AFTER_TTL))),
+                Stage::Queued(..) => rest,
+                Stage::NoEngine(..) => rest.max(POLL_INTERVAL),
+            };
+            match self
+                .wait_for(time.min(Duration::from_secs(3_600)), waiting, exchange)
+                .await?
+            {
                 Entered::Chosen(request, chosen) => return Ok((request, chosen)),
                 Entered::Waiting(still) => waiting = still,
             }
@@ -272,7 +291,7 @@ impl WaitingRoom {
     /// Lets a request wait whose attempt has found the last engine of its pool gone. Returns whether there is one again.
     pub(crate) async fn await_engine(&self, request: &Prepared, exchange: &Exchange) -> bool {
         let (pool, silent) = (&request.routing.pool.name, self.chooser.config.queue.max_silent_wait_ms);
-        // Its client may get no comments meanwhile.
+        // The client may get no keep-alive meanwhile.
         let claim = Claim {
             max_wait: request.parsed.claim.max_wait.min(Micros::from_ms(silent)),
             ..request.parsed.claim

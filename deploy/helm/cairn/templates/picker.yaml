@@ -32,11 +32,11 @@ spec:
   endpointPickerRef: {name: {{ $name }}-picker, port: {number: 9002}, failureMode: {{ $picker.pool.failureMode }}}
 {{- end }}
 {{- if include "cairn.readsObjectives" . }}
-{{- $namespaces := list }}
+{{- $pools := dict }}
 {{- range include "cairn.engines.pools" . | fromJsonArray }}
-{{- $namespaces = append $namespaces (dir .) }}
+{{- $_ := set $pools (dir .) (append (get $pools (dir .) | default list) (base .)) }}
 {{- end }}
-{{- range $namespace := uniq $namespaces }}
+{{- range $namespace, $names := $pools }}
 {{- /* Outside the release's namespace, releases of the same name would have the same role. */}}
 {{- $role := ternary (printf "%s-router" $name) (printf "%s-%s-router" $.Release.Namespace $name) (eq $namespace $.Release.Namespace) }}
 ---
@@ -48,6 +48,8 @@ metadata:
   labels: {{ include "cairn.labels" $router | nindent 4 }}
 rules:
   - {apiGroups: [llm-d.ai, inference.networking.x-k8s.io], resources: [inferenceobjectives], verbs: [list]}
+  {{- /* An objective's poolSelector matches the labels of pools. */}}
+  - {apiGroups: [inference.networking.k8s.io], resources: [inferencepools], resourceNames: {{ toJson $names }}, verbs: [get]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

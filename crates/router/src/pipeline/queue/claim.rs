@@ -41,14 +41,24 @@ pub(crate) fn timeout_of(headers: &HeaderMap) -> Option<Duration> {
     Duration::try_from_secs_f64(seconds).ok()
 }
 
+/// The `InferenceObjective` that a request names.
+pub(crate) fn objective_of(headers: &HeaderMap) -> Option<&str> {
+    first_value(headers, OBJECTIVE)
+}
+
+/// The value under a header's current or earlier name. As in llm-d, an empty value doesn't hide the other one.
+fn first_value<'a>(headers: &'a HeaderMap, names: [&str; 2]) -> Option<&'a str> {
+    let values = names.into_iter().filter_map(|name| headers.get(name)?.to_str().ok());
+    values.map(str::trim).find(|value| !value.is_empty())
+}
+
 /// The name of the `class` that a request has got. `None` if it has named another one, or none that exists.
 pub(crate) fn class_name<'a>(config: &'a QueueConfig, headers: &HeaderMap, class: i32) -> Option<&'a str> {
-    let objectives = OBJECTIVE.into_iter().filter(|_| config.trust_headers);
-    let named = [CLASS]
-        .into_iter()
-        .chain(objectives)
-        .find_map(|name| headers.get(name))?;
-    let (name, priority) = config.classes.get_key_value(named.to_str().ok()?.trim())?;
+    let named = match headers.get(CLASS) {
+        Some(named) => named.to_str().ok()?.trim(),
+        None => objective_of(headers).filter(|_| config.trust_headers)?,
+    };
+    let (name, priority) = config.classes.get_key_value(named)?;
     (*priority == class).then_some(name)
 }
 
@@ -62,7 +72,7 @@ pub(crate) fn claim_of(
     bytes: usize,
 ) -> Result<(Claim, TargetsConfig), ApiError> {
     let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default().trim());
-    let trusted = |names: [&str; 2]| names.into_iter().filter(|_| config.trust_headers).find_map(text);
+    let trusted = |names: [&str; 2]| config.trust_headers.then(|| first_value(headers, names)).flatten();
     let named = (!config.classes.is_empty()).then(|| text(CLASS)).flatten();
     let class = match named.map(|name| config.classes.get(name)) {
         Some(Some(class)) => *class,
@@ -152,7 +162,7 @@ mod tests {
                 .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
             claim_of(config, &headers.collect(), TargetsConfig::default(), tenant, true, 0).map(|(claim, _)| claim)
         };
-        let of_gateway = [(OBJECTIVE[1], "high"), (FAIRNESS_ID[0], "a")];
+        let of_gateway = [(OBJECTIVE[0], ""), (OBJECTIVE[1], "high"), (FAIRNESS_ID[0], "a")];
         let plain = claim(&config, None, &[]).unwrap();
         assert_eq!(claim(&config, None, &of_gateway).unwrap(), plain);
         let class = |tenant, name| claim(&config, tenant, &[(CLASS, name)]).map(|claim| claim.class).ok();
