@@ -133,7 +133,7 @@ async fn dispatch(
             match long_wait::begin(&front.proxy, entered, (received, endpoint), exchange, span).await {
                 Begun::Response(response) => return response,
                 Begun::Failed(error) => response::error_at(uri.path(), &error),
-                Begun::Comments(events) => response::events(events),
+                Begun::KeepAlive(events) => response::events(events),
             }
         }
         Err(error) => {
@@ -209,7 +209,7 @@ async fn forward(
     }
     let room = &front.waiting_room;
     let (mut request, chosen) = match room.enter(head, held, exchange).await? {
-        entered if upload.is_none() && long_wait::needs_comments(&entered, &front.config) => {
+        entered if upload.is_none() && long_wait::needs_keep_alive(&entered, &front.config) => {
             return Ok(Forwarded::Stream(Box::new(entered)));
         }
         Entered::Chosen(request, chosen) => (request, chosen),

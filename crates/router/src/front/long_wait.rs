@@ -54,11 +54,11 @@ pub(crate) enum Begun {
     /// The request has failed in time. The error is counted already.
     Failed(ApiError),
     /// The client needs a sign of life: status 200 with this body.
-    Comments(Events),
+    KeepAlive(Events),
 }
 
 /// Whether a request's connection could be ended for its silence. Other requests keep the status of their errors.
-pub(crate) fn needs_comments(entered: &Entered, config: &Config) -> bool {
+pub(crate) fn needs_keep_alive(entered: &Entered, config: &Config) -> bool {
     let timeout = match entered {
         Entered::Chosen(request, _) if request.parsed.streamed => timeout_of(&request.head.headers),
         Entered::Waiting(waiting) if waiting.is_streamed => waiting.timeout,
@@ -97,7 +97,7 @@ pub(crate) async fn begin(
             ))
         }
         Some(Err(error)) => Begun::Failed(error),
-        None => Begun::Comments(until_response(serving, format, pace)),
+        None => Begun::KeepAlive(until_response(serving, format, pace)),
     }
 }
 

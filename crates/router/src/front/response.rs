@@ -13,7 +13,7 @@ use crate::error::ApiError;
 use crate::proxy::pass_through::response::PassedResponse;
 use crate::proxy::relay::{Relay, RelayError};
 
-/// Server-sent events, among which the router writes comments.
+/// Server-sent events, among which the router writes keep-alive lines.
 pub(crate) type Events = Pin<Box<dyn futures::Stream<Item = Result<Bytes, RelayError>> + Send>>;
 
 /// The body of a response to a client.
@@ -24,7 +24,7 @@ pub(crate) enum ResponseBody {
     Relay(Box<Relay>),
     /// The response of the router to which the request was passed through.
     Passed(Box<PassedResponse>),
-    /// Comments while the request waits, and then an engine's response.
+    /// Keep-alive lines while the request waits, and then an engine's response.
     Waiting(Events),
 }
 
