@@ -12,7 +12,7 @@ use mimalloc::MiMalloc;
 #[global_allocator]
 static ALLOCATOR: Switch = Switch;
 
-/// Never reset. A thread that was given memory of mimalloc thus sees it.
+/// Never reset. A thread that was given memory of mimalloc thus sees the flag set.
 static USES_MIMALLOC: AtomicBool = AtomicBool::new(false);
 
 /// With mimalloc, each busy thread holds about 2.5 MB more.
@@ -26,13 +26,13 @@ pub fn choose_for_router(io_threads: usize) {
 }
 
 fn is_of_mimalloc(memory: *mut u8) -> bool {
-    // SAFETY: the function accepts any address, and doesn't read it.
+    // SAFETY: the function accepts any address, and doesn't read the memory.
     USES_MIMALLOC.load(Ordering::Relaxed) && unsafe { mimalloc::sys::mi_any_heap_contains(memory.cast()) }
 }
 
 struct Switch;
 
-// SAFETY: both allocators keep the contract, and memory only returns to the one that it came from.
+// SAFETY: both allocators keep the contract, and memory only returns to the originating allocator.
 unsafe impl GlobalAlloc for Switch {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         match USES_MIMALLOC.load(Ordering::Relaxed) {

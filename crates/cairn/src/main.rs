@@ -23,7 +23,8 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Read the KV events of running engines, and say how much of their prefill Cairn would save. It sends no inference request.
+    /// Read the KV events of running engines, and say how much of their prefill Cairn would save. The command sends no
+    /// inference request.
     Survey(Box<operator::SurveyArgs>),
     /// Run a whole cluster on this machine: index nodes, agents, routers and, by default, simulated engines.
     Up(roles::UpArgs),
@@ -76,7 +77,7 @@ enum Command {
 
 fn main() -> ExitCode {
     let outcome = run(Cli::parse().command);
-    // A role has logged its warnings.
+    // A role has logged the warnings.
     if !tracing::dispatcher::has_been_set() {
         for warning in cairn_telemetry::ConfigWarning::all() {
             cairn_cli::output::note(format!("warning: {warning}"));

@@ -1,4 +1,4 @@
-//! Reads configuration files as people write them, and explains what is wrong with one.
+//! Reads hand-written configuration files, and explains errors.
 
 use std::io::Read;
 use std::path::Path;
@@ -20,7 +20,7 @@ pub fn text(path: &Path) -> anyhow::Result<String> {
     decode(&bytes).map_err(anyhow::Error::msg).with_context(failed)
 }
 
-/// Parses a configuration. `default` is the commented default configuration of the role, which has all of its keys.
+/// Parses a configuration. `default` is the commented default configuration of the role, which has all keys.
 pub fn parse<T: DeserializeOwned>(text: &str, default: &str) -> anyhow::Result<T> {
     toml::from_str(text).map_err(|error| {
         let message = error.message();

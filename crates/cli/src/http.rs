@@ -29,14 +29,14 @@ pub struct Access<'a> {
     /// PEM file with the CA certificate of an `https` server; required for `https`, because the system's root
     /// certificates are not trusted.
     pub tls_ca_file: Option<&'a Path>,
-    /// PEM files with a client certificate and its key, for a server that requires one.
+    /// PEM files with a client certificate and its key, for a server that requires client certificates.
     pub tls_cert_and_key_file: Option<(&'a Path, &'a Path)>,
 }
 
-/// The base URL in `text`, as [`without_path`] returns it. `option` is named in the error.
+/// The base URL in `text`, as returned by [`without_path`]. `option` is named in the error.
 ///
 /// # Errors
-/// It isn't an http or https URL.
+/// `text` isn't an http or https URL.
 pub fn base_url(option: &str, text: &str) -> anyhow::Result<String> {
     let url: Option<http::Uri> = text.parse().ok();
     let is_url = url.is_some_and(|url| matches!(url.scheme_str(), Some("http" | "https")));
@@ -51,7 +51,8 @@ pub fn base_url(option: &str, text: &str) -> anyhow::Result<String> {
     Ok(without_path(text).to_owned())
 }
 
-/// The URL without a slash, `/v1` or `/cairn/console` at the end: people copy it from a client's settings or from the browser.
+/// The URL without a slash, `/v1` or `/cairn/console` at the end: people copy the URL from a client's settings or from
+/// the browser.
 #[must_use]
 pub fn without_path(url: &str) -> &str {
     let base = url.trim_end_matches('/');
@@ -140,7 +141,7 @@ pub async fn get_json(url: &str) -> anyhow::Result<Value> {
     request_json(Method::GET, url, access, Bytes::new()).await
 }
 
-/// What to check after a failed request.
+/// Says what to check after a failed request.
 fn hint(url: &str, connecting: bool) -> String {
     let path = url.splitn(4, '/').nth(3).unwrap_or_default();
     let server = match path.split(['?', '/']).next() {
@@ -162,7 +163,8 @@ fn hint(url: &str, connecting: bool) -> String {
     }
 }
 
-/// A client for `url` that trusts the CA of `access`, and presents its certificate. The token is for the caller to send.
+/// A client for `url` that trusts the CA of `access`, and presents the client certificate. The token is for the caller
+/// to send.
 ///
 /// # Errors
 /// A certificate or key can't be read.

@@ -1,4 +1,4 @@
-//! Ctrl-C during a long command: the first one ends it with a partial result, the second one ends the process.
+//! Ctrl-C during a long command: the first ends the command with a partial result, the second ends the process.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 
 use crate::output;
 
-/// Exit status of a process that SIGINT ended, as shells report it.
+/// Exit status of a process that SIGINT ended, as reported by shells.
 const EXIT_STATUS: i32 = 130;
 
 /// Whether the user wants the command to end.
@@ -62,7 +62,7 @@ impl Interrupt {
                     tokio::select! {
                         _ = interrupts.recv() => {}
                         _ = terminations.recv() => {}
-                        // Both the shell and the kernel send one, so the second doesn't end the process.
+                        // Both the shell and the kernel send SIGHUP, so the second doesn't end the process.
                         Some(()) = async { hangups.as_mut()?.recv().await }, if is_first => {}
                     }
                     if is_first {
@@ -83,7 +83,7 @@ impl Interrupt {
         self.0.is_requested.load(Ordering::Relaxed)
     }
 
-    /// Runs `work` until it ends, or until the command should end: then it is dropped, and the result is `None`.
+    /// Runs `work` to completion, or until the command should end: then `work` is dropped, and the result is `None`.
     pub async fn or<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let requested = async {
             let waiting = self.0.requested.notified();
@@ -101,7 +101,7 @@ impl Interrupt {
         }
     }
 
-    /// An error if the command was interrupted, so that scripts don't take a partial result for a complete one.
+    /// An error if the command was interrupted, so that scripts don't take a partial result for a complete result.
     ///
     /// # Errors
     /// The command was interrupted.

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::io::{ErrorKind, Write};
 use std::sync::Mutex;
 
-/// Why a result couldn't be written, if one couldn't.
+/// The error from writing a result, if any.
 static FAILURE: Mutex<Option<std::io::Error>> = Mutex::new(None);
 
 /// Prints one line of a result. [`check`] reports a failure.
@@ -53,7 +53,7 @@ fn printable(text: &str) -> Cow<'_, str> {
     text.chars().map(escaped).collect()
 }
 
-/// Prints an error and its chain of causes. A cause whose text is already in the line above it is left out.
+/// Prints an error and its chain of causes. A cause whose text is already in the line above is left out.
 pub fn error(error: &anyhow::Error) {
     let mut text = format!("error: {error}");
     let mut shown = error.to_string();

@@ -7,7 +7,7 @@ use anyhow::Context;
 
 use crate::output;
 
-/// Fails if `file` can't be written. An existing file keeps its content, and no new one is left behind.
+/// Fails if `file` can't be written. An existing file is unchanged, and no new file is left behind.
 pub fn check(option: &str, file: &Path) -> anyhow::Result<()> {
     if file.as_os_str() == "-" {
         output::note(format!(

@@ -6,12 +6,12 @@ const PRICE_MAX: f64 = 1e9;
 /// No sign or code of a currency has more characters.
 const CURRENCY_CHARS_MAX: usize = 8;
 
-/// An amount of money, with the text that the user wrote around it.
+/// An amount of money, with the user's surrounding text.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Price {
     /// The number.
     pub amount: f64,
-    /// All of it, as the user wrote it.
+    /// The whole price, as written by the user.
     pub text: String,
     /// The currency before the number.
     pub before: String,

@@ -13,7 +13,7 @@ const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
 /// Width of the bar in characters.
 const WIDTH: u64 = 40;
-/// Moves to the start of the line, and erases it.
+/// Moves to the start of the line, and erases the line.
 const CLEAR_LINE: &str = "\r\x1b[K";
 /// A narrow terminal cuts the text off instead of adding a line with each update.
 const WITHOUT_WRAPPING: &str = "\x1b[?7l";

@@ -1,4 +1,4 @@
-//! Prompts of random token ids, which no engine has in its cache.
+//! Prompts of random token ids, which no engine has cached.
 
 use std::cell::Cell;
 use std::ops::Range;
@@ -17,7 +17,7 @@ impl RandomPrompts {
         Self(Cell::new(seed))
     }
 
-    /// A seed from the clock, so that no prompt shares a prefix with one of an earlier run.
+    /// A seed from the clock, so that no prompt shares a prefix with a prompt of an earlier run.
     #[must_use]
     pub fn seed() -> u64 {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
@@ -29,7 +29,7 @@ impl RandomPrompts {
     pub fn next(&self, tokens: u32) -> Vec<u32> {
         let width = TOKEN_IDS.end - TOKEN_IDS.start;
         let token = |_| {
-            // Knuth's constants for MMIX. The upper bits are the most random ones.
+            // Knuth's constants for MMIX. The upper bits are the most random.
             let state = self.0.get();
             let state = state
                 .wrapping_mul(6_364_136_223_846_793_005)

@@ -46,20 +46,20 @@ impl RoleSpec {
 
 /// A running role. The process is killed when this is dropped.
 pub struct RoleProcess {
-    /// How it was started.
+    /// How the role was started.
     pub spec: RoleSpec,
-    /// The JSON line that it printed once it was ready.
+    /// The JSON line that the role printed once ready.
     pub ready: Value,
     process: Child,
-    // The role exits when this pipe closes, so it can't outlive this process.
+    // The role exits when this pipe closes, and so can't outlive this process.
     stdin: Option<ChildStdin>,
 }
 
 impl RoleProcess {
-    /// Starts a role and waits until it is ready.
+    /// Starts a role and waits for the ready line.
     ///
     /// # Errors
-    /// If the role exits or isn't ready in time; the error contains the end of its log.
+    /// If the role exits or isn't ready in time; the error contains the end of the log.
     pub async fn start(spec: RoleSpec) -> anyhow::Result<Self> {
         let binary = std::env::current_exe().context("cannot find this program's own file")?;
         Self::start_from(&binary, spec).await
@@ -110,13 +110,13 @@ impl RoleProcess {
         })
     }
 
-    /// Process id, while it runs.
+    /// Process id, while the role runs.
     #[must_use]
     pub fn pid(&self) -> Option<u32> {
         self.process.id()
     }
 
-    /// Waits until the process exits by itself; returns its exit status as text.
+    /// Waits until the process exits by itself; returns the exit status as text.
     pub async fn exited(&mut self) -> String {
         match self.process.wait().await {
             Ok(status) => status.to_string(),
@@ -124,7 +124,7 @@ impl RoleProcess {
         }
     }
 
-    /// Requests a graceful exit, and kills the process after `grace`. Returns whether it exited by itself.
+    /// Requests a graceful exit, and kills the process after `grace`. Returns whether the exit was graceful.
     pub async fn stop(mut self, grace: Duration) -> bool {
         drop(self.stdin.take());
         if tokio::time::timeout(grace, self.process.wait()).await.is_ok() {
@@ -136,7 +136,7 @@ impl RoleProcess {
     }
 }
 
-/// The last lines of a log file, indented, and its path.
+/// The last lines of a log file, indented, and the file's path.
 #[must_use]
 pub fn log_tail(log: &Path) -> String {
     let text = std::fs::read_to_string(log).unwrap_or_default();

@@ -1,6 +1,6 @@
 //! Lists the settings of a role, for `--print-config` and `docs/configuration.md`.
 //!
-//! The only source is the type that the role parses: its fields with their doc comments and defaults. A field without a
+//! The only source is the type that the role parses: the fields with doc comments and defaults. A field without a
 //! useful default has `#[schemars(example = ...)]`.
 
 use schemars::JsonSchema;
@@ -15,21 +15,21 @@ const WIDTH: usize = 120;
 pub struct Section {
     /// `[name]` or `[[name]]`; empty for the top of the file.
     pub header: String,
-    /// What it is for.
+    /// The section's description.
     pub help: String,
-    /// Its keys.
+    /// The section's keys.
     pub settings: Vec<Setting>,
-    /// Whether the default configuration lacks it.
+    /// Whether the default configuration lacks the section.
     is_optional: bool,
 }
 
 /// A key of a configuration file.
 pub struct Setting {
-    /// Its name.
+    /// The key's name.
     pub key: String,
-    /// What it does.
+    /// The setting's description.
     pub help: String,
-    /// Its default or an example, as TOML.
+    /// The default or an example, as TOML.
     pub value: String,
     /// Whether `value` is only an example.
     pub is_example: bool,
@@ -93,7 +93,7 @@ fn with_subsections(mut section: Section, path: &str, schema: &Value) -> Vec<Sec
     below
 }
 
-/// Two `#` tell it from a setting that is commented out.
+/// Two `#` tell a help text from a setting that is commented out.
 fn comment(help: &str) -> String {
     let (mut text, mut line) = (String::new(), "##".to_owned());
     for word in help.split_whitespace() {

@@ -1,4 +1,4 @@
-//! Tokenizes the prompts of request logs, with the model's tokenizer or the embedded one.
+//! Tokenizes the prompts of request logs, with the model's tokenizer or the embedded tokenizer.
 
 use std::cell::OnceCell;
 use std::path::Path;
@@ -10,14 +10,14 @@ use serde_json::Value;
 /// Tokens of the embedded tokenizer for each token of a model with a large vocabulary, measured with cl100k_base on prompts of agents.
 const EMBEDDED_TOKENS: f64 = 1.85;
 
-/// The tokenizer of a trace. The embedded one is loaded when the first prompt needs it.
+/// The tokenizer of a trace. The embedded tokenizer is loaded on first use.
 pub(crate) struct TraceTokenizer {
     tokens: OnceCell<ModelTokens>,
     is_embedded: bool,
 }
 
 impl TraceTokenizer {
-    /// Loads the tokenizer in `directory`; `None` selects the embedded one.
+    /// Loads the tokenizer in `directory`; `None` selects the embedded tokenizer.
     pub(crate) fn new(directory: Option<&Path>) -> Result<Self, LoadError> {
         let tokens = directory
             .map(|directory| ModelTokens::load(directory, LoadOptions::default()))

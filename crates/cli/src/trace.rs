@@ -15,11 +15,11 @@ use crate::tokenizer::TraceTokenizer;
 pub struct TraceOptions<'a> {
     /// Tokens per block; detected if absent.
     pub block_size: Option<u32>,
-    /// Unit of times that are numbers; needed if the file doesn't show it.
+    /// Unit of times that are numbers; needed if the file doesn't show the unit.
     pub time_unit: Option<TimeUnit>,
     /// The user's own names of columns or JSON fields.
     pub fields: &'a [NamedField],
-    /// Directory of the model's tokenizer, for logs that contain prompts. The embedded one is used if absent.
+    /// Directory of the model's tokenizer, for logs that contain prompts. The embedded tokenizer is used if absent.
     pub tokenizer: Option<&'a Path>,
     /// Keep only the requests of this model.
     pub model: Option<&'a str>,
@@ -29,8 +29,8 @@ pub struct TraceOptions<'a> {
     pub on_read: Option<&'a dyn Fn(u64, u64)>,
 }
 
-/// Opens the trace that a `--trace` option names: a file, `-` for standard input, or `synthetic:NAME`. Its requests arrive `speed` times as fast as
-/// recorded.
+/// Opens the trace that a `--trace` option names: a file, `-` for standard input, or `synthetic:NAME`. The requests
+/// arrive `speed` times as fast as recorded.
 pub fn open_trace(source: &str, speed: f64, options: &TraceOptions<'_>) -> anyhow::Result<Trace> {
     let mut trace = match source.strip_prefix("synthetic:") {
         Some(_) if options.model.is_some() => bail!("{source} names no models; leave out --trace-model"),
@@ -105,7 +105,7 @@ fn open_file(source: &str, options: &TraceOptions<'_>) -> anyhow::Result<Trace> 
     Ok(trace)
 }
 
-/// A file that reports how much of it was read.
+/// A file that reports the read progress.
 struct Counted<'a> {
     file: Box<dyn Read>,
     size: u64,

@@ -4,7 +4,7 @@ use anyhow::ensure;
 use cairn_cli::output;
 use cairn_router::trial::ClientChange;
 
-/// Prints the changes. Fails if clients would notice one at once, unless the operator has accepted that.
+/// Prints the changes. Fails if clients would notice a change at once, unless the operator has accepted that.
 pub fn confirm(changes: &[ClientChange], are_accepted: bool) -> anyhow::Result<()> {
     for change in changes {
         let severity = if change.is_immediate { "warning" } else { "note" };

@@ -1,8 +1,8 @@
 //! `cairn config`: writes the configuration, tokens and certificates of a cluster on several hosts.
 //!
-//! - `cluster` lists the hosts with their roles, and `address` reads the address of a host.
+//! - `cluster` lists the hosts with roles, and `address` reads the address of a host.
 //! - `role_files` and `authority` make the content of the files.
-//! - `directory` reads and writes them.
+//! - `directory` reads and writes the files.
 
 mod address;
 mod authority;
@@ -39,9 +39,9 @@ enum ConfigCommand {
     Generate(GenerateArgs),
     /// Write the files of one more host, with the cluster's tokens and certificate authority. Other hosts' files don't change.
     AddHost {
-        /// IP address or DNS name at which the other hosts reach it.
+        /// IP address or DNS name at which the other hosts reach the new host.
         host: Address,
-        /// Its roles, separated by commas.
+        /// The host's roles, separated by commas.
         #[arg(long, value_name = "ROLE", value_delimiter = ',', default_value = "agent")]
         roles: Vec<Role>,
         /// URL of an engine on this host; repeat for more [default: those of `generate`].

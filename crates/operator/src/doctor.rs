@@ -1,7 +1,7 @@
 //! `cairn doctor`: checks a running fleet, and says what to change.
 //!
-//! `fleet` reads the state of everything that it can reach. The other modules each check one group of faults in it, without any
-//! I/O.
+//! `fleet` reads the state of everything reachable. The other modules each check one group of faults in that state,
+//! without any I/O.
 
 mod caches;
 mod certificates;

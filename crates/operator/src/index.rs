@@ -52,8 +52,8 @@ enum SnapshotCommand {
         #[arg(long)]
         json: bool,
     },
-    /// Write a saved index into the empty data directory of a stopped node. Start it, and it is a new cluster with the same
-    /// block keys; nodes with empty data directories join it.
+    /// Write a saved index into the empty data directory of a stopped node. Once started, the node is a new cluster
+    /// with the same block keys; nodes with empty data directories join that cluster.
     Restore {
         /// The file; `-` for standard input.
         file: PathBuf,
@@ -88,7 +88,7 @@ pub fn run(args: IndexArgs) -> anyhow::Result<()> {
                 true if json => output::note(summary(&file, &state, bytes).to_string()),
                 true => output::note(format!("saved {bytes} bytes at log position {}", state.applied().0)),
                 false => {
-                    // Reading the file checks it.
+                    // Reading the file checks the content.
                     drop(state);
                     show("saved", &file, json)?;
                 }
@@ -120,7 +120,7 @@ fn is_stream(path: &Path) -> bool {
 /// Where an index is saved. Nothing else is written: a container may have no other writable directory.
 enum Target<'a> {
     Stdout,
-    /// A file beside the path, which gets its name once it is complete.
+    /// A temporary file next to the path, renamed once complete.
     File(NamedTempFile, &'a Path),
 }
 
@@ -202,7 +202,7 @@ async fn receive(access: &IndexAccess) -> anyhow::Result<IndexState> {
     Ok(state)
 }
 
-/// Decodes the snapshot while it arrives, so that a large index isn't in memory twice.
+/// Decodes the snapshot as a stream, so that a large index isn't in memory twice.
 async fn receive_snapshot(frames: &mut Streaming<FeedFrame>) -> anyhow::Result<IndexState> {
     let (reader, mut writer) = std::io::pipe().context("cannot create a pipe")?;
     let decoding = tokio::task::spawn_blocking(move || decode_snapshot(BufReader::with_capacity(1 << 20, reader)));
@@ -225,7 +225,7 @@ async fn next_frame(frames: &mut Streaming<FeedFrame>) -> anyhow::Result<FeedFra
     frame.context("the index node ended the transfer before it was complete; try again")
 }
 
-/// Reads a saved index; also returns its size in bytes.
+/// Reads a saved index; also returns the size in bytes.
 fn read(path: &Path) -> anyhow::Result<(IndexState, u64)> {
     let decode = |from: &mut dyn Read, name: &str, progress| {
         let mut counted = Counted::new(from, progress);
@@ -251,7 +251,7 @@ fn read(path: &Path) -> anyhow::Result<(IndexState, u64)> {
     decode(&mut file, &name, Progress::new(format!("reading {name}"), size))
 }
 
-/// A reader or writer that counts its bytes and shows them.
+/// A reader or writer that counts bytes and shows the progress.
 struct Counted<T> {
     inner: T,
     bytes: u64,
@@ -305,7 +305,7 @@ fn summary(path: &Path, state: &IndexState, bytes: u64) -> Value {
     })
 }
 
-/// Reads a saved index and prints what it contains.
+/// Reads a saved index and prints a summary.
 fn show(label: &str, path: &Path, json: bool) -> anyhow::Result<()> {
     let (state, bytes) = read(path)?;
     let summary = summary(path, &state, bytes);

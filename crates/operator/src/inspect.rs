@@ -1,4 +1,4 @@
-//! Operator commands: they query a running cluster over gRPC or HTTP and print the result.
+//! Operator commands that query a running cluster over gRPC or HTTP and print the result.
 
 pub mod access;
 pub mod drain;
@@ -25,7 +25,8 @@ use self::access::{AccessArgs, explained, with_option_names};
 
 /// Longest wait for one index node.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Where an index node may listen on this host: the first one of `cairn up`, and one with the default configuration.
+/// Where an index node may listen on this host: the first node of `cairn up`, and a node with the default
+/// configuration.
 const LOCAL_INDEX: [&str; 2] = ["127.0.0.1:8100", "127.0.0.1:7400"];
 /// Longest wait for a connection on this host.
 const LOCAL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -44,13 +45,13 @@ pub struct IndexAccess {
     index: Vec<String>,
     #[command(flatten)]
     pub access: AccessArgs,
-    /// The addresses to use, once they are known.
+    /// The addresses to use, once known.
     #[arg(skip)]
     found: Arc<OnceCell<Vec<String>>>,
 }
 
 impl IndexAccess {
-    /// Sends a request to the nodes in order until one replies.
+    /// Sends a request to the nodes in order until a node replies.
     pub async fn call<T, F>(&self, request: impl Fn(AdminClient<AuthChannel>) -> F) -> anyhow::Result<T>
     where
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
@@ -70,7 +71,7 @@ impl IndexAccess {
             let channel = credentials.client_channel(address).map_err(|error| explained(&error))?;
             match tokio::time::timeout(REPLY_TIMEOUT, request(channel)).await {
                 Ok(Ok(reply)) => return Ok(reply.into_inner()),
-                // Only a status that tonic made for a failed connection has a source; one sent by a node has none.
+                // Only a status that tonic made for a failed connection has a source; a status sent by a node has none.
                 Ok(Err(status)) if std::error::Error::source(&status).is_some() => {
                     last = unreachable(address, &status, has_ca);
                 }
@@ -102,7 +103,8 @@ impl IndexAccess {
         security.load_for(Caller::Operator).map_err(|error| explained(&error))
     }
 
-    /// The nodes that options, the environment or the configuration file name. Without any, the one that listens on this host.
+    /// The nodes that options, the environment or the configuration file name. Without any, the node that listens on
+    /// this host.
     pub async fn addresses(&self) -> anyhow::Result<&[String]> {
         let find = || async {
             if !self.index.is_empty() {
@@ -134,7 +136,7 @@ async fn local_node() -> anyhow::Result<Vec<String>> {
     )
 }
 
-/// An error for a failed connection, with its innermost cause and what to check.
+/// An error for a failed connection, with the innermost cause and what to check.
 fn unreachable(address: &str, status: &tonic::Status, has_ca: bool) -> anyhow::Error {
     let cause = with_option_names(&cause_of(status));
     let check = if has_ca {

@@ -1,4 +1,4 @@
-//! The commands with which operators look at a running fleet and change it.
+//! The commands with which operators inspect and change a running fleet.
 //!
 //! - `inspect` has the short commands, and the addresses and credentials that all commands use.
 //! - `config` writes the files of a cluster on several hosts.

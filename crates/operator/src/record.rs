@@ -1,4 +1,4 @@
-//! `cairn record`: polls routers for their requests, and writes a trace and its fleet file.
+//! `cairn record`: polls routers for requests, and writes a trace and a fleet file.
 
 mod census;
 mod costs;
@@ -34,15 +34,15 @@ use self::recording::Recording;
 use self::trace::TraceWriter;
 use crate::inspect::access::AccessArgs;
 
-/// A router's buffer lasts so long at 60 million prompt tokens per second.
+/// Time between two polls: the time in which 60 million prompt tokens per second fill a router's buffer.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Longest wait for the output lengths of requests that run at the end.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(30);
-/// One poll in so many asks for a description of each worker.
+/// Number of polls per request for the roster, which describes each worker.
 const POLLS_PER_ROSTER: u64 = 8;
-/// The fleet file is saved at this interval, so that a command that is killed leaves one.
+/// The fleet file is saved at this interval, so that a killed command still leaves a file.
 const SAVE_INTERVAL: Duration = Duration::from_secs(5);
-/// After a save, the next one waits for this multiple of its time, if that is longer.
+/// The pause after a save is at least this multiple of the time that the save took.
 const SAVE_PAUSE_FACTOR: u32 = 100;
 
 /// Arguments of `cairn record`.
@@ -141,7 +141,7 @@ pub fn run(args: &RecordArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Replaces the fleet file in one step, and returns its name.
+/// Replaces the fleet file atomically, and returns the file's name.
 fn save(args: &RecordArgs, fleet: &RecordedFleet) -> anyhow::Result<String> {
     let file = format!("{}{}", args.output.display(), RecordedFleet::SUFFIX);
     let draft = format!("{file}.part");
@@ -161,7 +161,7 @@ struct Poller<'a> {
 }
 
 impl Poller<'_> {
-    /// Returns the number of rows, and their fleet.
+    /// Returns the number of rows, and the recorded fleet.
     async fn record(&self, urls: &[String], file: File) -> anyhow::Result<(u64, RecordedFleet)> {
         let following = async {
             let recording = RefCell::new(self.start(urls, file).await?);
@@ -259,7 +259,7 @@ impl Poller<'_> {
         }
     }
 
-    /// Returns a page, and when it came.
+    /// Returns a page, and the arrival time.
     async fn poll(&self, url: &str, then: Then, wants_workers: bool) -> anyhow::Result<(Page, Duration)> {
         let poll = Poll {
             key: self.key,

@@ -1,4 +1,4 @@
-//! `cairn survey`: reads the KV events and metrics of running engines, and says how much of their prefill was avoidable.
+//! `cairn survey`: reads the KV events and metrics of running engines, and says how much prefill was avoidable.
 
 mod args;
 
@@ -21,7 +21,7 @@ pub use self::args::SurveyArgs;
 /// Times between two lines of progress.
 const PROGRESS_MIN: Duration = Duration::from_secs(10);
 const PROGRESS_MAX: Duration = Duration::from_secs(60);
-/// A survey ends once it could read nothing for this long. It tries each engine again after 5 s.
+/// Time without any successful read after which a survey ends. Each engine is retried after 5 s.
 const PATIENCE: Duration = Duration::from_secs(7);
 /// Time between two checks of that.
 const CHECK: Duration = Duration::from_secs(1);
@@ -30,7 +30,7 @@ const ENDING: Duration = Duration::from_secs(3);
 /// Different problems that are printed at once. The report has all.
 const WARNINGS_MAX: usize = 20;
 
-/// Runs the command. Its HTML report names the program's `version`.
+/// Runs the command. The HTML report names the program's `version`.
 pub fn run(args: &SurveyArgs, version: &str) -> anyhow::Result<()> {
     if let Some(file) = &args.html {
         output_file::check("--html", file)?;
@@ -103,7 +103,7 @@ async fn collect(args: &SurveyArgs, interrupt: &Interrupt) -> anyhow::Result<Rep
     stop.cancel();
     let (duration_s, end) = (start.elapsed().as_secs_f64(), Instant::now() + ENDING);
     while let Ok(Some(observation)) = timeout_at(end, observations.recv()).await {
-        // The report is about the caches as they are now.
+        // The report is about the current caches.
         if !matches!(observation, Observation::Gone(_)) {
             survey.add(duration_s, observation);
         }

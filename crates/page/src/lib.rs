@@ -1,6 +1,6 @@
 //! Reports as HTML pages that need no other file, for light and dark screens of any width.
 //!
-//! Callers pass only text. The crate escapes all of it, so a name from a user's file never becomes markup.
+//! Callers pass only text. The crate escapes all text, so a name from a user's file never becomes markup.
 
 mod axis;
 mod chart;

@@ -5,12 +5,12 @@ use crate::text::element;
 
 const STYLE: &str = include_str!("style.css");
 
-/// An HTML page. Each method adds a part at its end.
+/// An HTML page. Each method adds a part at the end.
 #[derive(Debug)]
 pub struct Page(String);
 
 impl Page {
-    /// A page that has only its title.
+    /// A page that has only a title.
     #[must_use]
     pub fn new(title: &str) -> Self {
         Self(format!(
@@ -36,7 +36,7 @@ impl Page {
         self.0 += &format!("<p class=\"verdict\">{}</p>", element("strong", text));
     }
 
-    /// Adds a list of what was guessed or not seen, unless it is empty.
+    /// Adds a list of what was guessed or not seen, unless empty.
     pub fn doubts(&mut self, doubts: &[String]) {
         if !doubts.is_empty() {
             let items: String = doubts.iter().map(|doubt| element("li", doubt)).collect();
@@ -49,7 +49,7 @@ impl Page {
         self.0 += &element("code", text);
     }
 
-    /// Adds names, each with its explanation or value.
+    /// Adds names, each with an explanation or value.
     pub fn terms(&mut self, terms: &[(&str, impl AsRef<str>)]) {
         let items = terms
             .iter()
@@ -74,7 +74,7 @@ impl Page {
         self.0 += "</table></div>";
     }
 
-    /// Adds a chart, unless it has no points.
+    /// Adds a chart, unless there are no points.
     pub fn chart(&mut self, chart: &Chart) {
         self.0.extend(chart.html());
     }

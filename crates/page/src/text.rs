@@ -1,4 +1,4 @@
-//! Text and numbers as they stand in a page.
+//! Formats text and numbers for a page.
 
 /// A count with commas between the thousands.
 #[must_use]
@@ -15,7 +15,7 @@ pub fn percent(share: f64) -> String {
     format!("{:.1} %", share * 100.0)
 }
 
-/// A time that is given in milliseconds, with a unit that suits it.
+/// A time that is given in milliseconds, with a suitable unit.
 #[must_use]
 pub fn milliseconds(ms: f64) -> String {
     match ms {

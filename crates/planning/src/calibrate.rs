@@ -1,4 +1,4 @@
-//! `cairn calibrate`: measures a running engine and fits the replay's default engine model to it.
+//! `cairn calibrate`: measures a running engine and fits the replay's default engine model to the measurements.
 
 mod engine;
 mod measure;
@@ -20,7 +20,7 @@ use self::measure::{LONGEST_MIN, Measurements};
 /// Arguments of `cairn calibrate`.
 #[derive(Args, Debug)]
 pub struct CalibrateArgs {
-    /// Base URL of the engine. It should serve no other requests meanwhile.
+    /// Base URL of the engine, which should serve no other requests meanwhile.
     #[arg(long, value_name = "URL")]
     engine: String,
     /// File with the engine's API key (its --api-key).

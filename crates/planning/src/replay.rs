@@ -282,7 +282,7 @@ impl Replay<'_> {
             interrupt,
             ..
         } = self.simulator;
-        // A new one doesn't count the time of the report in its estimate.
+        // A new simulator doesn't count the time of the report in the estimate.
         let simulator = Simulator::new(trace, threads, interrupt);
         let peak = Peak::find(trace, self.options);
         let runs = sizing::RUNS * report.runs.iter().filter(|run| run.seed == 1).count() as u64;
@@ -325,7 +325,7 @@ impl Replay<'_> {
     }
 }
 
-/// The table of `--compare`. It names the metrics as JSON does, or `in_words`.
+/// The table of `--compare`. Metrics are named as in JSON, or `in_words`.
 fn comparison(report: &Report, policies: &[PolicyArg], in_words: bool) -> Vec<Vec<String>> {
     let name = |at: usize| policies.get(at).map_or_else(String::new, |policy| policy.label.clone());
     let mut rows = vec![vec!["metric".into(), name(0), name(1), "change".into()]];

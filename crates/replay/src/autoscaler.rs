@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use cairn_fleet::engine_model::Micros;
 
-/// One decision may double the replicas, or add this many.
+/// One decision may double the replicas, or add this number of replicas.
 const ADDED_AT_ONCE: u32 = 4;
 
 /// The settings of an autoscaler whose metric is the number of engines that are needed.
@@ -16,7 +16,7 @@ pub struct Autoscaler {
     pub engines_max: u32,
     /// Time between two decisions.
     pub period: Micros,
-    /// Nothing changes while the metric differs from the replicas by at most this share of them.
+    /// Nothing changes while the metric differs from the replicas by at most this share.
     pub tolerance: f64,
     /// A scale-in goes to the highest recommendation of this time.
     pub stabilization: Micros,
@@ -40,12 +40,12 @@ impl Autoscaler {
 pub(crate) struct Recommendations(VecDeque<(Micros, u32)>);
 
 impl Recommendations {
-    /// The first one is the number of replicas at the start.
+    /// The first recommendation is the number of replicas at the start.
     pub(crate) fn new(replicas: u32) -> Self {
         Self([(Micros(0), replicas)].into())
     }
 
-    /// The next number of replicas. The present ones include those that are still starting.
+    /// The next number of replicas. `replicas` includes engines that are still starting.
     pub(crate) fn decide(&mut self, rule: &Autoscaler, now: Micros, needed: f64, replicas: u32) -> u32 {
         let is_tolerated = (needed / f64::from(replicas) - 1.0).abs() <= rule.tolerance;
         let wanted = if is_tolerated { replicas } else { needed.ceil() as u32 };

@@ -1,16 +1,16 @@
-//! Finds the smallest cache that brings most of what a very large one would.
+//! Finds the smallest cache that gives most of the benefit of a very large cache.
 
 use crate::report::Run;
 
 /// Share of the largest cache's gain that is enough.
 const ENOUGH: f64 = 0.8;
 
-/// The smallest of `sizes` (in ascending order) that raises the hit rate by most of what the last one does, with its
-/// result. If the last one raises it by less than `relevant`, it is returned itself. `None` if there are no sizes, or if a
+/// Returns the smallest of the ascending `sizes` that achieves most of the largest size's gain in hit rate, with the
+/// run. If the largest size gains less than `relevant`, the largest is returned. `None` if there are no sizes, or if a
 /// simulation was interrupted.
 ///
 /// # Errors
-/// Those of `simulate`.
+/// The errors of `simulate`.
 pub fn smallest_useful<E>(
     sizes: &[u64],
     current_hit: f64,

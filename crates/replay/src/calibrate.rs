@@ -20,7 +20,7 @@ pub enum Sample {
     Prefill {
         /// Prompt tokens.
         tokens: u32,
-        /// Seconds from sending the request to its first token.
+        /// Seconds from sending the request to the first token.
         seconds: f64,
     },
     /// A step that only decoded.
@@ -34,7 +34,7 @@ pub enum Sample {
     },
 }
 
-/// The samples of one prompt length or batch, and what the fit makes of them.
+/// The samples of one prompt length or batch, and the fitted time.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Point {
     /// The sample with the median time.
@@ -47,7 +47,7 @@ pub struct Point {
 }
 
 impl Point {
-    /// Relative deviation of the fitted time from the measured one.
+    /// Relative deviation of the fitted time from the measured time.
     #[must_use]
     pub fn error(&self) -> f64 {
         self.fitted_s / self.median.seconds() - 1.0
@@ -59,7 +59,7 @@ impl Point {
 pub struct Coverage {
     /// Longest prompt whose prefill was measured.
     pub prompt_tokens: u32,
-    /// Most context tokens in a measured decoding step, summed over its sequences.
+    /// Most context tokens in a measured decoding step, summed over all sequences.
     pub context_tokens: u64,
     /// Most sequences in a measured decoding step.
     pub sequences: u32,
@@ -84,8 +84,7 @@ impl Coverage {
 /// Result of a calibration.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Calibration {
-    /// Calibration step costs. The costs of host-memory loads and transfers are not fitted; they are the ones that were
-    /// passed in.
+    /// Calibration step costs. The costs of host-memory loads and transfers are not fitted, but copied from the input.
     pub timing: Timing,
     /// Seconds that a request takes outside the engine's step: HTTP, tokenization and the network.
     #[serde(rename = "door_s")]
@@ -93,8 +92,8 @@ pub struct Calibration {
     /// Median relative error of the fit over all samples.
     #[serde(rename = "off_median")]
     pub median_error: f64,
-    /// Share of the measured times that the costs in `timing` explain: 1 if they predict every sample. Time outside the
-    /// engine's steps counts as not explained, because the engine model doesn't have it.
+    /// Share of the measured times that the costs in `timing` explain: 1 if the costs predict every sample. Time
+    /// outside the engine's steps counts as not explained, because the engine model has no such time.
     #[serde(default)]
     pub explained: f64,
     /// Number of samples.
@@ -113,7 +112,7 @@ pub enum CalibrateError {
     /// Too few distinct amounts of work.
     #[error("only {found} distinct {what} were measured; measure at least {needed} so that the costs can be separated")]
     TooFew {
-        /// What was varied.
+        /// The quantity that was varied.
         what: &'static str,
         /// Number of distinct values.
         found: usize,
@@ -151,12 +150,12 @@ impl Sample {
     }
 }
 
-/// Fits the costs of computation; `rest` provides those of host-memory loads and transfers.
+/// Fits the costs of computation; `rest` provides the costs of host-memory loads and transfers.
 pub fn fit(samples: &[Sample], rest: Timing) -> Result<Calibration, CalibrateError> {
     if let Some(odd) = samples.iter().find(|s| !s.seconds().is_finite() || s.seconds() <= 0.0) {
         return Err(CalibrateError::Time((odd.seconds() * 1e6) as i64));
     }
-    // A disturbed measurement doesn't move the median of its repetitions.
+    // A disturbed measurement doesn't move the median of the repetitions.
     let (medians, counts): (Vec<Sample>, Vec<usize>) = medians(samples).into_iter().unzip();
     let lengths = medians.iter().filter(|s| matches!(s, Sample::Prefill { .. })).count();
     let batches = medians.len() - lengths;
@@ -165,7 +164,7 @@ pub fn fit(samples: &[Sample], rest: Timing) -> Result<Calibration, CalibrateErr
             return Err(CalibrateError::TooFew { what, found, needed: 3 });
         }
     }
-    // A negative cost is set to 0, and the others are fitted again without it.
+    // A negative cost is set to 0, and the others are fitted again.
     let mut used = [true; COSTS];
     let costs = loop {
         let costs = solve(&medians, &used);
@@ -220,7 +219,7 @@ pub fn fit(samples: &[Sample], rest: Timing) -> Result<Calibration, CalibrateErr
     })
 }
 
-/// Groups samples of equal work. Returns the median one of each group, with the size of the group.
+/// Groups samples of equal work. Returns the median sample of each group, with the size of the group.
 fn medians(samples: &[Sample]) -> Vec<(Sample, usize)> {
     let mut groups: BTreeMap<(u32, u64), Vec<Sample>> = BTreeMap::new();
     for sample in samples {
@@ -273,7 +272,7 @@ fn solve(samples: &[Sample], used: &[bool; COSTS]) -> [f64; COSTS] {
             continue;
         };
         rows.swap(column, pivot);
-        // No sample contains this cost, or it can't be separated from another.
+        // No sample contains this cost, or the cost can't be separated from another.
         if rows[column][column].abs() < 1e-12 {
             continue;
         }

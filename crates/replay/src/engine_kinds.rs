@@ -1,4 +1,4 @@
-//! The kinds of engines that a recording has found, and the fleet of any size that is made of them.
+//! The kinds of engines that a recording has found, and fleets of any size made of these kinds.
 
 use cairn_fleet::engine_model::{ModelConfig, Timing};
 use cairn_index::Role;
@@ -7,22 +7,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::options::Options;
 
-/// Engines that are alike. Sizes are those of one rank. What the routers didn't know is `None`.
+/// Engines that are alike. Sizes are per rank. Unknown values are `None`.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct EngineKind {
-    /// Their number.
+    /// The number of engines of this kind.
     pub engines: u32,
-    /// The part of a request that they serve.
+    /// The part of a request that the engines serve.
     pub role: EngineRole,
     /// Number of ranks that each has in lockstep.
     pub ranks: u32,
-    /// Their costs.
+    /// The engines' step costs.
     pub timing: Option<Timing>,
     /// Size of the GPU cache in KV tokens.
     pub capacity_tokens: Option<u64>,
     /// Number of requests that run at a time.
     pub slots: Option<u32>,
-    /// The most KV tokens that the CPU tier has held; 0 without one.
+    /// The most KV tokens that the CPU tier has held; 0 without a tier.
     #[serde(default)]
     pub cpu_tokens: u64,
     /// Number of adapters that run at a time.
@@ -35,16 +35,16 @@ pub struct EngineKind {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EngineRole {
-    /// Its prompt.
+    /// Only the prompt.
     Prefill,
-    /// Its output.
+    /// Only the output.
     Decode,
-    /// All of it.
+    /// The whole request.
     Both,
 }
 
 impl EngineKind {
-    /// Their costs together with their ranks; `None` if that says nothing.
+    /// The step costs with the number of ranks; `None` for single-rank engines with unknown costs.
     #[must_use]
     pub fn shaped_timing(&self) -> Option<Timing> {
         let timing = self.timing.or((self.ranks > 1).then(Timing::llama_70b_8gpu))?;
@@ -85,8 +85,8 @@ impl std::fmt::Display for EngineKind {
 
 /// The kinds of a recorded fleet; none if all engines are as the other options say.
 ///
-/// Those options describe the usual engine. A kind has a value of its own only while the option has the usual one. So an
-/// option that is changed applies to all engines.
+/// The replay's options describe the usual engine. A kind's own value applies only while the option has the usual
+/// value. So a changed option applies to all engines.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Kinds(pub Vec<EngineKind>);
 
@@ -116,7 +116,7 @@ impl Kinds {
         self.mean(|kind| kind.capacity_tokens)
     }
 
-    /// The mean slots, if each kind that decodes has shown its own.
+    /// The mean number of slots, if known for each kind that decodes.
     #[must_use]
     pub fn usual_slots(&self) -> Option<u32> {
         let decodes = |kind: &EngineKind| kind.role != EngineRole::Prefill;
@@ -143,8 +143,9 @@ impl Kinds {
             .map(|mean| mean as u64)
     }
 
-    /// The kinds of further and further prefill engines, or of other ones. By D'Hondt's rule, the recorded number has the recorded
-    /// mix, and the next engine is of the most common kind. Among equals, the earlier kind comes first.
+    /// An endless sequence of kinds for prefill engines, or for the other engines. By D'Hondt's rule, the recorded
+    /// number has the recorded mix, and the next engine is of the most common kind. Among equals, the earlier kind
+    /// comes first.
     fn mix(&self, for_prefill: bool) -> impl Iterator<Item = Option<&EngineKind>> {
         let fits = |kind: &&EngineKind| !self.is_split() || (kind.role == EngineRole::Prefill) == for_prefill;
         let mut places: Vec<(&EngineKind, u64)> = self.0.iter().filter(fits).map(|kind| (kind, 1)).collect();
@@ -161,9 +162,9 @@ impl Kinds {
 /// One engine of a simulated fleet.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Member {
-    /// Its role.
+    /// The engine's role.
     pub role: Role,
-    /// Number of its ranks.
+    /// Number of the engine's ranks.
     pub ranks: u32,
     kind: Option<EngineKind>,
 }
@@ -179,15 +180,15 @@ impl Options {
         kinds.map(|(at, kind)| self.member(self.role(at), kind)).collect()
     }
 
-    /// An engine that starts later. It is of the most common kind for its role.
+    /// An engine that starts later, of the most common kind for the role.
     pub(crate) fn further_member(&self, role: Role) -> Member {
         self.member(role, self.kinds.mix(role == Role::Prefill).next().flatten())
     }
 
-    /// The same fleet with so many engines, and about the same share of prefill engines.
+    /// The same fleet with the given number of `engines`, and about the same share of prefill engines.
     #[must_use]
     pub fn resized(&self, engines: u32) -> Self {
-        // Among two equally near numbers, the role with more engines gets the further one.
+        // Among two equally near numbers, the role with more engines gets the extra engine.
         let (all, is_minority) = (u64::from(self.engines.max(1)), self.prefill <= self.engines / 2);
         let prefill = (u64::from(self.prefill) * u64::from(engines) + (all - u64::from(is_minority)) / 2) / all;
         Self {

@@ -1,4 +1,5 @@
-//! Loads that are drawn from a seed, to compare Cairn's defaults with simple alternatives on traffic that nobody has tuned them for.
+//! Loads that are drawn from a seed, to compare Cairn's defaults with simple alternatives on traffic that was never
+//! used for tuning.
 
 use cairn_routing::PolicyConfig;
 use serde::Serialize;
@@ -22,10 +23,11 @@ const LOWER_DEMANDS: [f64; 2] = [0.7, 0.9];
 /// The defaults must serve this share of the best alternative, and of the peak. Runs of ten minutes vary by 5 %.
 const SHARE_OF_BEST_MIN: f64 = 0.94;
 const SHARE_OF_PEAK_MIN: f64 = 0.85;
-/// An alternative that serves this share of what the defaults do must not have less than half of their p90, less the margin.
+/// An alternative that serves this share of the defaults' throughput must not have less than half of the defaults' p90,
+/// less the margin.
 const COMPARABLE_SHARE: f64 = 0.9;
 const P90_MARGIN_MS: f64 = 500.0;
-/// Requests of the first trace that is tried, and of the longest one.
+/// Requests of the first trace that is tried, and of the longest trace.
 const REQUESTS: [usize; 2] = [20_000, 640_000];
 
 /// A deployment, a fleet, and users who wait for each answer.
@@ -41,7 +43,7 @@ pub struct GeneratedLoad {
     pub engines: u32,
     /// Number of routers.
     pub routers: u32,
-    /// Size of each engine's CPU tier, as a multiple of its GPU cache.
+    /// Size of each engine's CPU tier, as a multiple of the GPU cache.
     pub tier: u64,
     /// Size of the users' conversations, as a multiple of the GPU caches.
     pub demand: f64,
@@ -49,7 +51,7 @@ pub struct GeneratedLoad {
     pub scale: f64,
 }
 
-/// What one policy has achieved.
+/// The results of a policy.
 #[derive(Clone, Debug, Serialize)]
 pub struct Served {
     /// The policy.
@@ -66,13 +68,13 @@ pub struct Comparison {
     /// The load.
     #[serde(flatten)]
     pub load: GeneratedLoad,
-    /// Number of its users.
+    /// Number of the load's users.
     pub users: u32,
-    /// `kv` with its queue.
+    /// `kv` with the queue.
     pub defaults: Served,
     /// Policies without a queue.
     pub alternatives: Vec<Served>,
-    /// What the defaults serve, as a share of the best alternative.
+    /// The throughput of the defaults, as a share of the best alternative.
     pub share_of_best: f64,
     /// The same as a share of the most that the fleet serves, also to fewer users.
     pub share_of_peak: f64,

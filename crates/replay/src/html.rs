@@ -40,7 +40,7 @@ impl Report {
 struct Details<'a> {
     page: &'a mut Page,
     report: &'a Report,
-    /// Each has at least one run.
+    /// Each policy has at least one run.
     policies: Vec<(&'a str, Vec<&'a Run>)>,
 }
 
@@ -53,7 +53,7 @@ fn decimal(value: f64) -> String {
 }
 
 impl Details<'_> {
-    /// A figure for each policy; `None` if no run has it.
+    /// A figure for each policy; `None` if no run has the figure.
     fn row(&self, name: &str, show: fn(f64) -> String, of: impl Fn(&Run) -> Option<f64>) -> Option<Vec<String>> {
         self.report.runs.iter().find_map(&of)?;
         let cells = self.policies.iter().map(|(_, runs)| {
@@ -126,7 +126,7 @@ impl Details<'_> {
         });
     }
 
-    /// The axis for the time of the trace, and the seconds of its unit.
+    /// The axis for the time of the trace, and the seconds per unit.
     fn clock(&self) -> (Axis, f64) {
         let (unit, unit_s) = if self.report.summary.duration_s < 10_800.0 {
             ("minutes", 60.0)

@@ -63,12 +63,13 @@ pub(crate) fn quantile(sorted: &[f64], share: f64) -> f64 {
     cairn_numbers::quantile_of_sorted(sorted, share).unwrap_or(0.0)
 }
 
-/// The distribution of sorted values: their [`CURVE_QUANTILES`].
+/// The distribution of sorted values: the [`CURVE_QUANTILES`].
 pub(crate) fn curve(sorted: &[f64]) -> Vec<f64> {
     CURVE_QUANTILES.iter().map(|share| quantile(sorted, *share)).collect()
 }
 
-/// Time per output token (TPOT) of a response that took `decode_ms` from its first token to its last. `None` if it has only one.
+/// Time per output token (TPOT) of a response that took `decode_ms` from the first token to the last. `None` for a
+/// single token.
 #[must_use]
 pub fn time_per_output_token(decode_ms: f64, output_tokens: u64) -> Option<f64> {
     (output_tokens > 1).then(|| decode_ms / (output_tokens - 1) as f64)

@@ -1,4 +1,4 @@
-//! The load of a trace over time, calculated without a simulation. It tells which times are worth simulating.
+//! The load of a trace over time, calculated without a simulation. The load shows which periods are worth simulating.
 
 use std::ops::Range;
 
@@ -7,29 +7,32 @@ use cairn_fleet::engine_model::Micros;
 use crate::options::Options;
 use crate::trace::Trace;
 
-/// The busiest time is a 24th of the trace, within these minutes. A fleet can put off the work of a shorter one, and a longer one hides peaks.
+/// Limits in minutes of the busiest window, which is otherwise a 24th of the trace. A fleet can defer the work of a
+/// shorter window, and a longer window hides peaks.
 const WINDOW_MINUTES: (u64, u64) = (5, 15);
-/// It is as much longer or shorter as it takes to have about so many requests. Fewer give no reliable share, and more take long.
+/// The window is stretched or shortened until the number of requests is about within these limits. Fewer requests give
+/// no reliable SLO attainment, and more take long to simulate.
 const WINDOW_REQUESTS: (usize, usize) = (200, 8_000);
-/// A peak exceeds the mean load by this share, and by so many standard deviations of random arrivals.
+/// A peak exceeds the mean load by the share `PEAK_EXCESS`, and by `PEAK_DEVIATIONS` standard deviations of random
+/// arrivals.
 const PEAK_EXCESS: f64 = 0.1;
 const PEAK_DEVIATIONS: f64 = 3.0;
-/// Another time is simulated too if it has this share more of some kind of load.
+/// Another period is simulated too if some kind of load is higher there by this share.
 const OTHER_EXCESS: f64 = 0.1;
 const MINUTE_US: u64 = 60_000_000;
 
-/// A kind of load. Which one limits a fleet depends on its engines, its policy and its targets.
+/// A kind of load. The limiting kind depends on a fleet's engines, policy and SLOs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Measure {
     /// The engines' time for prompt tokens that are new, and for the output.
     Work,
-    /// Their time for prompt tokens that are new.
+    /// Engine time for prompt tokens that are new.
     NewPrompts,
-    /// Their time for all prompt tokens, as without caches.
+    /// Engine time for all prompt tokens, as without caches.
     Prompts,
-    /// Their time for the output, which also grows with the memory that it occupies.
+    /// Engine time for the output, which also grows with the occupied memory.
     Decoding,
-    /// Output tokens, for which a request keeps its slot.
+    /// Output tokens, for which a request keeps a slot.
     Slots,
 }
 
@@ -41,18 +44,18 @@ const MEASURES: [Measure; 5] = [
     Measure::Slots,
 ];
 
-/// A time of a trace with its load.
+/// A period of a trace, with the load.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Period {
-    /// Its start in seconds since that of the trace.
+    /// The period's start in seconds since the start of the trace.
     pub from_s: f64,
-    /// Its end.
+    /// The period's end in seconds since the start of the trace.
     pub to_s: f64,
-    /// The requests that arrive in it.
+    /// The requests that arrive in the period.
     pub rows: Range<usize>,
-    /// Its load as a multiple of the trace's mean.
+    /// The period's load as a multiple of the trace's mean.
     pub load: f64,
-    /// The engines that its work would keep busy with perfect caches and batches.
+    /// The engines that the period's work would keep busy with perfect caches and batches.
     pub busy_engines: f64,
     measure: Measure,
 }
@@ -60,7 +63,7 @@ pub struct Period {
 /// The load of each request of a trace.
 pub struct Load<'a> {
     trace: &'a Trace,
-    /// For each measure, the sum of all rows before each one, and then of all.
+    /// For each measure, the prefix sums over the rows, ending with the total.
     sums: [Vec<f64>; MEASURES.len()],
     window: Micros,
 }
@@ -79,7 +82,7 @@ impl<'a> Load<'a> {
         let (repeated, usual_hit) = (trace.oracle_tokens(), trace.oracle_hit());
         let mut sums = MEASURES.map(|_| vec![0.0]);
         for (row, repeated) in trace.rows.iter().zip(repeated) {
-            // The first requests look new only because the trace lacks their past.
+            // The first requests look new only because the trace lacks the earlier requests.
             let usual = (f64::from(row.input) * usual_hit) as u32;
             let new_s = prefill_s(if row.at < window { usual } else { repeated }, row.input);
             let output = f64::from(options.output_tokens(row));
@@ -99,7 +102,7 @@ impl<'a> Load<'a> {
         Some(Self { trace, sums, window })
     }
 
-    /// The time with the most work, and then each other one that has clearly more of some kind of load.
+    /// The period with the most work, and then each other period that has clearly more of some kind of load.
     #[must_use]
     pub fn busiest(&self) -> Vec<Period> {
         let mut periods = vec![self.most(Measure::Work)];
@@ -109,7 +112,7 @@ impl<'a> Load<'a> {
                 self.sum(one.measure, &one.rows) > self.sum(one.measure, &other.rows) * (1.0 + OTHER_EXCESS)
             };
             if !self.is_peak(&periods[0]) && !exceeds(&periods[0], &period) {
-                // It has about as much work, and stands out in another way.
+                // The period has about as much work, and stands out in another way.
                 periods[0] = period;
             } else if periods.iter().all(|other| exceeds(&period, other)) {
                 periods.push(period);
@@ -118,7 +121,7 @@ impl<'a> Load<'a> {
         periods
     }
 
-    /// Whether a time is busier than chance and an even load would make it.
+    /// Whether a period is busier than chance and an even load would explain.
     #[must_use]
     pub fn is_peak(&self, period: &Period) -> bool {
         let each = period.rows.clone().map(|row| self.sum(period.measure, &(row..row + 1)));
@@ -127,7 +130,8 @@ impl<'a> Load<'a> {
         period.load > 1.0 + PEAK_EXCESS && excess > PEAK_DEVIATIONS * deviation
     }
 
-    /// The whole trace in times of the same length and measure as `period`, which is one of them. Shorter rests at its ends are left out.
+    /// Divides the trace into periods with the length, measure and alignment of `period`. Shorter remainders at both
+    /// ends are left out.
     #[must_use]
     pub fn course(&self, period: &Period) -> Vec<Period> {
         let first = self.trace.rows[period.rows.start].at.0.min(self.last_start()) % self.window.0;

@@ -34,7 +34,7 @@ pub enum Model {
     Reference,
 }
 
-/// What happens to the fleet or the load during a replay.
+/// A change of the fleet or the load during a replay.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Scenario {
@@ -46,9 +46,11 @@ pub enum Scenario {
     Cold,
     /// A third more engines (at least one) start halfway through: 6 become 8.
     ScaleOut,
-    /// A quarter of the engines (at least one) are drained halfway through: 8 become 6. Each stops when a real one would.
+    /// A quarter of the engines (at least one) are drained halfway through: 8 become 6. Each stops when a real engine
+    /// would.
     ScaleIn,
-    /// One engine restarts halfway through. It is unavailable until it has started, and its cache is empty.
+    /// One engine restarts halfway through. The engine is unavailable during the start, and returns with an empty
+    /// cache.
     Restart,
     /// 40 % of all requests begin with the same prefix of 4,096 tokens.
     HotPrefix,
@@ -78,7 +80,7 @@ impl Scenario {
         Self::deserialize(name).ok()
     }
 
-    /// Whether engines start, stop, restart or lose their cache halfway through the trace.
+    /// Whether engines start, stop, restart or lose a cache halfway through the trace.
     #[must_use]
     pub fn changes_fleet(self) -> bool {
         match self {
@@ -87,7 +89,7 @@ impl Scenario {
         }
     }
 
-    /// Returns the trace with the changes that the scenario makes to it.
+    /// Returns the trace with the scenario's changes.
     #[must_use]
     pub fn shape(self, trace: Trace) -> Trace {
         match self {
@@ -104,8 +106,7 @@ const HOT_PERCENT: u64 = 40;
 const HOT_TOKENS: u32 = 4_096;
 /// Factor on the request rate of an overload.
 const OVERLOAD_SPEED: f64 = 4.0;
-/// Waiting requests at which an engine of an overloaded fleet rejects further ones; this many are a few seconds of
-/// work.
+/// Waiting requests at which an engine of an overloaded fleet rejects further requests: a few seconds of work.
 const OVERLOAD_WAITING: u32 = 32;
 
 /// The fleet to simulate.
@@ -113,7 +114,7 @@ const OVERLOAD_WAITING: u32 = 32;
 pub struct Options {
     /// Number of engines at the start. The ranks that [`Options::timing`] has in lockstep are one engine.
     pub engines: u32,
-    /// How those engines differ from each other.
+    /// How the engines differ from each other.
     pub kinds: Kinds,
     /// Capacity of each rank's GPU KV cache, in tokens.
     pub capacity_tokens: u64,
@@ -121,84 +122,84 @@ pub struct Options {
     pub block_size: u32,
     /// Most requests that a rank of the default model runs at the same time.
     pub max_num_seqs: u32,
-    /// Whether routers know that limit. SGLang reports it, and vLLM doesn't.
+    /// Whether routers know that limit. SGLang reports the limit, and vLLM doesn't.
     pub slots_known: bool,
     /// Whether routers know which ranks step together.
     pub lockstep_known: bool,
-    /// Whether those ranks gather their prefills, like vLLM with `--enable-prefill-hold`.
+    /// Whether ranks in lockstep batch prefills, like vLLM with `--enable-prefill-hold`.
     pub prefill_hold: bool,
-    /// Whether responses are streamed. If not, routers see only their end.
+    /// Whether responses are streamed. If not, routers see only the end.
     pub streamed: bool,
     /// Engine model.
     pub model: Model,
-    /// Step costs of the default model. `None`: those that the trace describes, or else those of a 70B model on eight
-    /// GPUs.
+    /// Step costs of the default model. `None`: the costs that the trace describes, or else the costs of a 70B model on
+    /// eight GPUs.
     pub timing: Option<Timing>,
-    /// Time that every response takes outside the steps of its engine.
+    /// Time that every response takes outside the engine's steps.
     pub request_overhead: Micros,
     /// Capacity of each rank's host-memory tier, in KV tokens; 0 for none.
     pub cpu_tokens: u64,
-    /// Number of engines on each host. If it is above 1, they share one host-memory tier, which is as large as theirs would be
-    /// together.
+    /// Number of engines on each host. Several engines share one host-memory tier, with the sum of the engines' tier
+    /// sizes.
     pub engines_per_host: u32,
     /// Number of routers. Each has its own reservations; requests are spread over them round-robin.
     pub routers: u32,
-    /// Delay from an engine's cache event until the routers' view includes it.
+    /// Delay from an engine's cache event until the routers' view includes the event.
     pub index_lag: Micros,
     /// Interval between two load reports of an engine.
     pub load_period: Micros,
-    /// Time from an engine's start to its first request. `None`: [`constants::ENGINE_START_S`] for the default model,
+    /// Time from an engine's start to the first request. `None`: [`constants::ENGINE_START_S`] for the default model,
     /// and 0 for the reference model, because published work with that model has no start time.
     pub engine_start: Option<Micros>,
-    /// What happens during the replay.
+    /// The change of the fleet or the load during the replay.
     pub scenario: Scenario,
     /// Length of a reporting window.
     pub window: Micros,
     /// Whether engines can fetch blocks from each other.
     pub peer_fetch: bool,
-    /// Capacity of a shared KV store, in tokens; 0 for none. Every engine can read it, and every block that an engine
-    /// stores is written to it.
+    /// Capacity of a shared KV store, in tokens; 0 for none. Every engine can read the store, and every block that an
+    /// engine stores is written there.
     pub shared_tokens: u64,
-    /// Number of prefill engines, which are the first ones of the fleet. If it is above 0, all other engines only
-    /// decode.
+    /// Number of prefill engines, which come first in the fleet. If above 0, all other engines only decode.
     pub prefill: u32,
-    /// Most requests that a rank of a prefill engine runs at the same time; `None` if it is like the others.
+    /// Most requests that a rank of a prefill engine runs at the same time; `None` for the other engines' limit.
     pub prefill_max_num_seqs: Option<u32>,
-    /// Most tokens in a step of a decode engine; `None` if it is like the others. Each running request takes one, so it also limits those.
+    /// Most tokens in a step of a decode engine; `None` for the other engines' limit. Each running request takes a
+    /// token, so the value also limits running requests.
     pub decode_step_tokens: Option<u32>,
     /// Which requests are split if there are prefill engines.
     pub split: SplitRule,
-    /// Whether decode engines can also serve whole requests. Those of vLLM can, and those of SGLang can't.
+    /// Whether decode engines can also serve whole requests. vLLM's can, and SGLang's can't.
     pub decoders_serve_whole: bool,
     /// The paths between prefill and decode engines.
     pub network: Network,
     /// Whether routers know the engines' networks, and pair engines only inside each.
     pub networks_known: bool,
-    /// Whether requests carry their session's name, for policies that use it.
+    /// Whether requests carry the session's name, for policies that use sessions.
     pub session_ids: bool,
     /// Whether the policy `kv` lets requests wait in the routers.
     pub queue: bool,
     /// Time to the first token by which the queue orders requests, and for which routers count the engines that are needed.
     pub target: Option<Micros>,
-    /// Time for each output token for which they count them.
+    /// The TPOT SLO for which routers count the needed engines.
     pub target_tpot: Option<Micros>,
     /// Share of the requests that has to be in time, for that count and for the search of a fixed fleet.
     pub target_share: TargetShare,
     /// Sets the number of engines by that count.
     pub autoscaler: Option<Autoscaler>,
-    /// Time within which a request needs its first token, or is refused by the queue.
+    /// Time within which a request needs the first token, or is rejected by the queue.
     pub deadline: Option<Micros>,
     /// Time to the first token within which a request counts as served well.
     pub slo_ttft: Option<Micros>,
     /// The same for each output token. A request has to meet both.
     pub slo_tpot: Option<Micros>,
-    /// Number of users who wait for each answer. 0: requests arrive at their recorded times.
+    /// Number of users who wait for each answer. 0: requests arrive at the recorded times.
     pub users: u32,
-    /// Time for which those users send requests.
+    /// Time for which the users send requests.
     pub duration: Micros,
     /// Whether the result has the times of each request.
     pub keeps_requests: bool,
-    /// The part of the trace to simulate; `None` for all. It needs requests that arrive at their recorded times.
+    /// The part of the trace to simulate; `None` for all. A stretch needs requests that arrive at the recorded times.
     pub stretch: Option<Arc<Stretch>>,
     /// Whether the run may end early once the fleet can't reach `target_share`.
     pub gives_up: bool,
@@ -254,7 +255,7 @@ impl Default for Options {
     }
 }
 
-/// An option that is outside its range.
+/// An option that is out of range.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("--{} is {value}; give {range}", field.replace('_', "-"))]
 pub struct InvalidOptions {
@@ -267,7 +268,7 @@ pub struct InvalidOptions {
 }
 
 impl Options {
-    /// Checks that all options are within their ranges.
+    /// Checks that all options are in range.
     pub fn validate(&self) -> Result<(), InvalidOptions> {
         let check = |field, value: u64, low: u64, high: u64, range| {
             if (low..=high).contains(&value) {
@@ -348,7 +349,7 @@ impl Options {
         )
     }
 
-    /// Fills in what the trace determines: the block size, and the costs of the engines that it describes.
+    /// Fills in what the trace determines: the block size, and the costs of the trace's engines.
     #[must_use]
     pub fn for_trace(&self, trace: &Trace) -> Self {
         let block_size = match (self.block_size, self.model) {
@@ -400,7 +401,7 @@ impl Options {
         (tokens > 0 && self.engines_per_host > 1).then_some(tokens)
     }
 
-    /// Time from an engine's start to its first request.
+    /// Time from an engine's start to the first request.
     #[must_use]
     pub fn engine_start(&self) -> Micros {
         self.engine_start.unwrap_or(match self.model {

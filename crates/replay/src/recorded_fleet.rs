@@ -1,4 +1,4 @@
-//! The file that `cairn record` writes next to a trace: what the routers knew about the engines that served it.
+//! The file that `cairn record` writes next to a trace: what the routers knew about the engines that served the trace.
 
 use cairn_routing::{PolicyConfig, TargetShare};
 use serde::{Deserialize, Serialize};
@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 use crate::engine_kinds::EngineKind;
 use cairn_fleet::engine_model::Timing;
 
-/// The fleet of a recorded trace. What the routers didn't know is `None`.
+/// The fleet of a recorded trace. Unknown values are `None`.
 ///
-/// Release 0.4.0 knows no `kinds`. It reads the fields that describe one mean worker instead.
+/// Release 0.4.0 knows no `kinds`, and reads the fields that describe one mean worker instead.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct RecordedFleet {
     /// Version of the format.
@@ -44,9 +44,9 @@ pub struct RecordedFleet {
     /// The estimated share of the engines' load that no recording router saw.
     #[serde(default)]
     pub unseen_share: f64,
-    /// What was guessed or not seen, as sentences that reports print next to their verdict.
+    /// Guesses and gaps, as sentences that reports print next to the verdict.
     pub doubts: Vec<String>,
-    /// The topic of each. Replay leaves out those that its options settle.
+    /// The topic of each doubt. Replay leaves out the doubts that the options settle.
     #[serde(default)]
     pub doubt_codes: Vec<DoubtCode>,
     /// Each kind of engine, the slowest first; none if all routers were of release 0.4.0.
@@ -66,28 +66,28 @@ pub struct RecordedFleet {
 /// The settings and facts by which the routers of a recording have routed.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct RecordedRouting {
-    /// Whether requests could wait in them.
+    /// Whether requests could wait in the routers.
     pub queue: bool,
     /// The target for the first token.
     pub target_ttft_ms: Option<u64>,
     /// The target for each later token.
     pub target_tpot_ms: Option<u64>,
-    /// The share of requests that should meet them.
+    /// The share of requests that should meet the SLOs.
     pub target_share: TargetShare,
-    /// Time within which a request needed its first token, or was refused.
+    /// Time in ms within which a request needed the first token, or was rejected.
     pub deadline_ms: Option<u64>,
-    /// Whether they could split requests.
+    /// Whether the routers could disaggregate requests.
     pub disaggregation: bool,
     /// Whether decode engines could serve whole requests.
     pub decoders_serve_whole: bool,
-    /// Whether the engines have named their slots.
+    /// Whether the engines have reported a slot count.
     pub slots_known: bool,
 }
 
-/// What a recording has guessed or not seen.
+/// A guess or gap in a recording.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Doubt {
-    /// Its topic.
+    /// The doubt's topic.
     pub code: DoubtCode,
     /// The doubt in words.
     pub sentence: String,
@@ -103,19 +103,19 @@ pub enum DoubtCode {
     LoadTimes,
     /// The size of the GPU caches is unknown.
     CacheSize,
-    /// A tier or store may be larger than what it has held.
+    /// A tier or store may be larger than the observed content.
     TierSize,
     /// Engines differ in speed, and the file has no kinds.
     UnequalSpeeds,
-    /// Their caches differ, and the file has no kinds.
+    /// The engines' caches differ, and the file has no kinds.
     UnequalCaches,
     /// The fleet is split, and the file has no kinds.
     Roles,
-    /// It has a tier or store, and the file has no kinds.
+    /// The fleet has a tier or store, and the file has no kinds.
     Tier,
     /// Each data-parallel rank counts as an engine.
     Ranks,
-    /// Requests are missing, or some of their facts are guessed.
+    /// Requests are missing, or some facts are guessed.
     Requests,
     /// The engines may have had load that the recording lacks.
     Load,
@@ -131,7 +131,7 @@ impl Doubt {
         Self { code, sentence }
     }
 
-    /// Pairs sentences with their codes. Release 0.4.0 has written no codes, but its sentences are known.
+    /// Pairs sentences with codes. Release 0.4.0 has written no codes, but that release's sentences are known.
     #[must_use]
     pub fn list(sentences: &[String], codes: &[DoubtCode]) -> Vec<Self> {
         const OF_0_4: [(&str, DoubtCode); 8] = [
@@ -169,7 +169,7 @@ impl RecordedFleet {
     /// The file's name is that of the trace with this ending added.
     pub const SUFFIX: &str = ".fleet.json";
 
-    /// Number of engines, if ranks in lockstep are one.
+    /// Number of engines, counting ranks in lockstep as one engine.
     #[must_use]
     pub fn engine_count(&self) -> u32 {
         let counts = self.kinds.iter().map(|kind| kind.engines);

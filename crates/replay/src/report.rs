@@ -9,27 +9,27 @@ use crate::latency::Latency;
 use crate::scaling_report::Scaling;
 use crate::trace::{Trace, TraceSummary};
 
-/// Results of one time window. Requests belong to the window in which they arrived.
+/// Results of one time window. Requests belong to the window of arrival.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Window {
     /// Start of the window in seconds since the start of the trace.
     pub at_s: f64,
     /// Served requests that arrived in the window.
     pub requests: u64,
-    /// Share of their prompt tokens that were cached.
+    /// Share of the window's prompt tokens that were cached.
     pub hit: f64,
-    /// 90th percentile of their time to first token in milliseconds.
+    /// 90th percentile of the time to first token in milliseconds.
     pub ttft_p90_ms: f64,
-    /// 99th percentile of their time to first token in milliseconds.
+    /// 99th percentile of the time to first token in milliseconds.
     pub ttft_p99_ms: f64,
-    /// Prompt tokens that each engine computed for them.
+    /// Prompt tokens that each engine computed for the window's requests.
     pub work: Vec<u64>,
 }
 
-/// What was served within the targets for the first token and for each output token.
+/// The traffic that was served within the TTFT and TPOT SLOs.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Goodput {
-    /// Share of all requests, including refused ones.
+    /// Share of all requests, including rejected requests.
     pub request_share: f64,
     /// Share of all prompt tokens.
     pub token_share: f64,
@@ -61,19 +61,19 @@ pub struct Run {
     pub predicted_hit: f64,
     /// Time to first token.
     pub ttft_ms: Latency,
-    /// The distribution of the time to first token in milliseconds: its 1, 5, 10, 15, ... 95, 98, 99 and 100 %
+    /// The distribution of the time to first token in milliseconds: the 1, 5, 10, 15, ... 95, 98, 99 and 100 %
     /// quantiles.
     pub ttft_curve_ms: Vec<f64>,
     /// Time per output token (TPOT): a response's mean time between two tokens. `None` if none has two.
     #[serde(default)]
     pub tpot_ms: Option<Latency>,
-    /// Its distribution, like `ttft_curve_ms`; all 0 without it.
+    /// The distribution of TPOT, like `ttft_curve_ms`; all 0 without a TPOT.
     #[serde(default)]
     pub tpot_curve_ms: Vec<f64>,
-    /// Time from sending a request to the end of its response (end to end).
+    /// Time from sending a request to the end of the response (end to end).
     #[serde(default)]
     pub e2e_ms: Latency,
-    /// Its distribution, like `ttft_curve_ms`.
+    /// The distribution of the end-to-end latency, like `ttft_curve_ms`.
     #[serde(default)]
     pub e2e_curve_ms: Vec<f64>,
     /// Share of the time in which engines were busy.
@@ -83,7 +83,7 @@ pub struct Run {
     /// Seconds from the last request to the last first token.
     #[serde(default)]
     pub backlog_s: f64,
-    /// Decisions that didn't use the preferred worker because of its load.
+    /// Decisions that didn't use the preferred worker because of load.
     pub overflow: u64,
     /// Number of decisions by reason.
     pub reasons: BTreeMap<String, u64>,
@@ -92,7 +92,7 @@ pub struct Run {
     /// How much was served within the targets, if there are any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub goodput: Option<Goodput>,
-    /// Requests rejected with a 429, because of their deadline or because every engine that was tried was full.
+    /// Requests rejected with a 429, because of a deadline or because every engine that was tried was full.
     pub refused: u64,
     /// Number of times that a full engine rejected a request.
     pub retries: u64,
@@ -106,22 +106,22 @@ pub struct Run {
     pub preemptions: u64,
     /// Times at which the fleet changed, in seconds since the start of the trace.
     pub changes_s: Vec<f64>,
-    /// What the autoscaler did, if there is one.
+    /// The autoscaler's decisions; `None` without an autoscaler.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scaling: Option<Scaling>,
     /// Results per time window.
     pub windows: Vec<Window>,
-    /// With [`crate::Options::keeps_requests`], the response to each row; `None` if it got none.
+    /// With [`crate::Options::keeps_requests`], the response to each row; `None` for an unserved row.
     #[serde(skip)]
     pub requests: Vec<Option<Response>>,
 }
 
-/// What a request got.
+/// The measurements of a served request.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Response {
-    /// Time from its arrival to its first token.
+    /// TTFT in ms, counted from the arrival.
     pub ttft_ms: f64,
-    /// Time from its arrival to its last token.
+    /// Time in ms from the arrival to the last token.
     pub e2e_ms: f64,
     /// Prompt tokens that no engine had to compute.
     pub cached_tokens: u32,
@@ -141,7 +141,7 @@ pub struct Report {
     pub requests: u64,
     /// Share of prompt tokens that a cache of unlimited size would serve.
     pub oracle_hit: f64,
-    /// What the trace contains.
+    /// A summary of the trace.
     #[serde(default)]
     pub summary: TraceSummary,
     /// One run for each policy and seed.
@@ -151,7 +151,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// Builds a report; its verdict compares the first policy with each other one.
+    /// Builds a report whose verdict compares the first policy with each other policy.
     #[must_use]
     pub fn new(trace: &Trace, runs: Vec<Run>) -> Self {
         let mut report = Self {
@@ -260,7 +260,7 @@ impl Report {
     }
 
     /// Describes load collapse, if any: an affinity policy sent most requests to one engine, or most requests
-    /// overflowed from their preferred engine.
+    /// overflowed from the preferred engine.
     fn collapse(&self, policy: &str, runs: &[&Run]) -> Option<String> {
         let run = runs.first()?;
         if !matches!(
@@ -284,10 +284,11 @@ impl Report {
         })
     }
 
-    /// Compares the first policy with each other one by SLO attainment. Without SLOs, it compares the TTFT p90, paired by seed.
+    /// Compares the first policy with each other policy by SLO attainment. Without SLOs, compares the TTFT p90, paired
+    /// by seed.
     fn compare_with_first(&self) -> String {
         let mut policies = self.by_policy();
-        // Interrupted runs saw fewer requests, so they can't be compared.
+        // Interrupted runs saw fewer requests, and so can't be compared.
         policies.retain(|(_, runs)| runs.iter().all(|run| run.simulated >= 1.0));
         let Some((first, firsts)) = policies.first() else {
             return "no policy was replayed completely".into();
@@ -329,7 +330,7 @@ impl Report {
     }
 }
 
-/// Name of a metric, and how to read it from a run that has it.
+/// Name of a metric, and the function that reads the metric from a run.
 type Figure = (&'static str, fn(&Run) -> Option<f64>);
 
 /// Difference between two policies in one metric, over all seeds.
@@ -337,7 +338,7 @@ type Figure = (&'static str, fn(&Run) -> Option<f64>);
 pub struct Difference {
     /// Name of the metric.
     pub figure: String,
-    /// The same in words, with its unit.
+    /// The metric's name in words, with the unit.
     #[serde(skip)]
     pub title: String,
     /// Mean for the first policy.
@@ -419,7 +420,7 @@ fn change(after: f64, before: f64) -> f64 {
     (after / before - 1.0) * 100.0
 }
 
-/// Returns the mean, and half the width of its 95 % confidence interval.
+/// Returns the mean, and half the width of the 95 % confidence interval.
 fn interval(values: &[f64]) -> (f64, Option<f64>) {
     let n = values.len();
     let mean = values.iter().sum::<f64>() / n.max(1) as f64;

@@ -1,11 +1,11 @@
-//! What an autoscaler did in a replay.
+//! The report of an autoscaler's decisions in a replay.
 
 use serde::{Deserialize, Serialize};
 
 /// The fleet of one run over time.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Scaling {
-    /// Time of all engines from their order until they stop, so with their start and their drain.
+    /// Engine hours from order to stop, including start and drain.
     pub engine_hours: f64,
     /// The same, divided by the time of the run.
     pub mean_engines: f64,
@@ -20,7 +20,7 @@ pub struct Scaling {
 pub struct RoleScaling {
     /// `both`, `prefill` or `decode`.
     pub role: String,
-    /// One for each period.
+    /// A decision for each period.
     pub steps: Vec<ScalingStep>,
 }
 

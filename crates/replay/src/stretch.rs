@@ -1,4 +1,4 @@
-//! A part of a trace that a replay simulates instead of all of it, with the caches and the load that it would find.
+//! A part of a trace that a replay simulates instead of the whole trace, with the caches and the load of that moment.
 
 use std::ops::Range;
 
@@ -7,19 +7,21 @@ use cairn_fleet::engine_model::Micros;
 use crate::options::Options;
 use crate::trace::Trace;
 
-/// The time before the judged requests is at least this part of theirs. Queues and batches fill in it.
+/// The minimum lead time before the judged requests, as a share of the judged period. Queues and batches fill during
+/// the lead.
 const LEAD_SHARE: f64 = 0.4;
-/// The time after them is this part of theirs, so that the last responses have company.
+/// The time after the judged requests, as a share of the judged period. The last judged responses thus still run under
+/// load.
 const TAIL_SHARE: f64 = 0.1;
-/// Long responses make the lead longer, up to so many seconds.
+/// Longest lead in seconds. Long responses extend the lead up to this limit.
 const LEAD_S_MAX: f64 = 1_800.0;
 
-/// Some consecutive requests of a trace, and those that have to be simulated for their sake.
+/// Some consecutive requests of a trace, and the other requests that set up caches and load.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Stretch {
     /// The rows that count in the results.
     pub judged: Range<usize>,
-    /// The rows that are sent: those, and some before and after them.
+    /// The rows that are sent: the judged rows, the lead and the tail.
     pub sent: Range<usize>,
     /// In the order of the trace.
     primers: Vec<Primer>,
@@ -34,7 +36,7 @@ struct Primer {
 }
 
 impl Stretch {
-    /// The stretch that judges these rows, of which there is at least one.
+    /// The stretch for the `judged` rows, which must not be empty.
     #[must_use]
     pub fn new(trace: &Trace, judged: Range<usize>, options: &Options) -> Self {
         let rows = &trace.rows;
@@ -46,7 +48,7 @@ impl Stretch {
             .map(|row| options.output_tokens(row))
             .collect();
         outputs.sort_unstable();
-        // A step of a busy engine takes about twice that of an idle one.
+        // A step of a busy engine takes about twice that of an idle engine.
         let long = cairn_numbers::quantile_of_sorted(&outputs, 0.95).unwrap_or(1);
         let response_s = f64::from(long) * 2.0 * timing.step_base_s / timing.accepted;
         let lead = Micros::from_seconds((LEAD_SHARE * length_s).max(response_s.min(LEAD_S_MAX)));
@@ -59,7 +61,7 @@ impl Stretch {
         }
     }
 
-    /// The earlier rows that a fleet with so much cache still has when the stretch needs them, the oldest first.
+    /// The earlier rows that a cache of `capacity_tokens` still holds when needed by the stretch, oldest first.
     pub(crate) fn primers(&self, capacity_tokens: u64) -> impl DoubleEndedIterator<Item = usize> {
         let kept = self
             .primers
@@ -72,7 +74,7 @@ impl Stretch {
 fn primers(trace: &Trace, sent: &Range<usize>) -> Vec<Primer> {
     const UNUSED: u32 = u32::MAX;
     let (rows, mut path) = (&trace.rows, Vec::new());
-    // For each block the last earlier row that used it, and for each such row the blocks that later ones used.
+    // For each block the last earlier row that used the block, and for each such row the blocks that later rows used.
     let (mut last_use, mut later_blocks) = (vec![UNUSED; trace.chains.len() + 1], vec![0u32; sent.start]);
     let mut blocks = 0;
     for row in (0..sent.start).rev() {
@@ -90,7 +92,7 @@ fn primers(trace: &Trace, sent: &Range<usize>) -> Vec<Primer> {
     for row in &rows[sent.clone()] {
         trace.chains.path(row.last, &mut path);
         path.retain(|block| !std::mem::replace(&mut is_used[*block as usize], true));
-        // The row that has the longest prefix also has the shorter ones.
+        // The row that has the longest prefix also has the shorter prefixes.
         let mut earlier = path.iter().rev().map(|block| last_use[*block as usize]);
         primers.extend(earlier.find(|row| *row != UNUSED).map(|row| Primer {
             row: row as usize,

@@ -68,8 +68,8 @@ pub struct Row {
     pub recorded: u32,
 }
 
-/// The blocks of a trace as a tree. A block is identified by its parent and its id, so equal numbers mean equal content
-/// and equal prefix.
+/// The blocks of a trace as a tree. A block is identified by parent and id, so equal numbers mean equal content and
+/// equal prefix.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Chains {
     /// (parent, depth) of each block; number 0 is the root, at depth 0.
@@ -112,14 +112,14 @@ impl Chains {
     }
 }
 
-/// What a trace was read from, and what had to be assumed.
+/// A trace's source format, and the assumptions made while reading.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Origin {
     /// Name of the format.
     pub format: String,
     /// Whether the file shows which prompts begin with the same tokens. If not, no prompt shares anything.
     pub prefixes_known: bool,
-    /// Unit of the times, if they are numbers and neither the user nor the file named it.
+    /// The assumed unit of numeric times, if neither the user nor the file named a unit.
     pub assumed_time_unit: Option<TimeUnit>,
     /// Whether that unit follows neither from the format nor from the size of the numbers.
     pub time_unit_is_guessed: bool,
@@ -127,20 +127,20 @@ pub struct Origin {
     pub times_are_invented: bool,
     /// Requests that engines may have served, but that couldn't be read.
     pub unread_requests: u64,
-    /// Whether most requests have no output length, or one of 0.
+    /// Whether most requests have no output length, or a length of 0.
     pub lacks_most_outputs: bool,
     /// Whether the lengths of prompts lack tokens that the file counts as cached.
     pub lacks_cached_tokens: bool,
     /// The models that are replayed, largest first; empty if the file names none.
     pub models: Vec<TraceModel>,
-    /// Which fields were taken for what, if the format has names for them.
+    /// The meaning given to each field, if the format has named fields.
     pub fields: Option<UsedFields>,
     /// Assumptions, and requests that were left out.
     pub notes: Vec<String>,
 }
 
 impl Origin {
-    /// Sets the format's name, unless an earlier file of an archive has set it.
+    /// Sets the format's name, unless an earlier file of an archive has done so.
     pub(crate) fn set_format(&mut self, name: &str) {
         if self.format.is_empty() {
             name.clone_into(&mut self.format);
@@ -163,14 +163,14 @@ pub struct Trace {
     pub chains: Chains,
     /// Session names; session number `n` is at index `n - 1`.
     pub sessions: Vec<String>,
-    /// What a recording has seen.
+    /// The observations of `cairn record` for the rows.
     pub recorded: RecordedRows,
-    /// Step costs of the engines that the trace describes, if it describes any. The default model then uses them.
+    /// Step costs of the engines that the trace describes, if any. The default model then uses these costs.
     pub timing: Option<Timing>,
 }
 
 impl Trace {
-    /// Name of a row's session; empty if it has none.
+    /// Name of a row's session; empty without a session.
     #[must_use]
     pub fn session(&self, row: &Row) -> &str {
         match row.session {
@@ -179,7 +179,7 @@ impl Trace {
         }
     }
 
-    /// Rejects a trace that is longer than any log, because a replay simulates the time between its requests too.
+    /// Rejects a trace that is longer than any log, because a replay simulates the time between requests too.
     ///
     /// # Errors
     /// [`TraceError::Duration`] names the longest time without a request.
@@ -200,8 +200,8 @@ impl Trace {
         hits as f64 / self.prompt_tokens().max(1) as f64
     }
 
-    /// Leading tokens of each row that an earlier row had too, or that a recording has found cached. The last token of a prompt never counts, because an
-    /// engine always computes it.
+    /// Leading tokens of each row that an earlier row had too, or that a recording has found cached. The last token of
+    /// a prompt never counts, because an engine always computes that token.
     #[must_use]
     pub fn oracle_tokens(&self) -> Vec<u32> {
         let mut seen = vec![false; self.chains.blocks.len()];
@@ -235,7 +235,7 @@ impl Trace {
         self
     }
 
-    /// Prepends one shared prefix of `tokens` tokens to `percent` of the prompts; the original prompt follows it.
+    /// Prepends one shared prefix of `tokens` tokens to `percent` of the prompts; the original prompt follows.
     #[must_use]
     pub fn with_hot_prefix(mut self, percent: u64, tokens: u32) -> Self {
         let mut builder = Builder::new();
@@ -261,7 +261,7 @@ impl Trace {
         out.clear();
         let row = &self.rows[index];
         for block in 0..row.input / size {
-            // A block is identified by the trace block that contains its last token, which stands for the whole prefix.
+            // A block is identified by the trace block that contains the last token, which stands for the whole prefix.
             let within = ((block + 1) * size - 1) / self.block;
             let end = path
                 .get(within as usize)
@@ -276,5 +276,5 @@ pub(crate) fn block_hash(end: u64, position: u32) -> EngineHash {
     EngineHash(mix(mix(end) ^ u64::from(position)))
 }
 
-/// Set in ids that belong to one row only, to keep them apart from block numbers.
+/// Set in ids that belong to one row only, to avoid collisions with block numbers.
 const OWN: u64 = 1 << 63;

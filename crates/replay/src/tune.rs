@@ -11,12 +11,12 @@ const PREFIX_LENGTHS: [u32; 7] = [1_024, 2_048, 4_096, 8_192, 16_384, 32_768, 65
 const THRESHOLDS: [u32; 10] = [1, 2, 3, 4, 8, 16, 32, 64, 256, 1_024];
 /// Load limits of `chwbl`, in percent of the mean load.
 const LOADS: [u32; 6] = [105, 110, 125, 150, 200, 300];
-/// Percentages of a prompt that have to be cached for `sticky` to keep its worker.
+/// Percentages of a prompt that have to be cached for `sticky` to keep a worker.
 const CACHED: [u32; 3] = [50, 80, 95];
-/// Differences in load, in tokens, above which `sticky` leaves its worker.
+/// Differences in load, in tokens, above which `sticky` leaves a worker.
 const TAUS: [u32; 7] = [2_048, 4_096, 8_192, 16_384, 32_768, 65_536, 131_072];
 
-/// Returns the parameter sets to try; just `policy` itself if it has no parameters.
+/// Returns the parameter sets to try; just `policy` if there are no parameters.
 #[must_use]
 pub fn grid(policy: &PolicyConfig) -> Vec<PolicyConfig> {
     match policy {

@@ -1,6 +1,6 @@
 //! The commands that run Cairn's services as processes.
 //!
-//! - `role` runs one service in this process: its configuration, its ready line and its shutdown.
+//! - `role` runs one service in this process: configuration, ready line and shutdown.
 //! - `up` runs a whole cluster on this machine, with a child process for each role.
 //! - `signals` turns signals into shutdown requests for both.
 

@@ -1,4 +1,4 @@
-//! Runs one role in this process: reads its configuration, prints a ready line and handles shutdown.
+//! Runs one role in this process: reads the configuration, prints a ready line and handles shutdown.
 
 pub mod lenient;
 mod roles;
@@ -51,7 +51,7 @@ pub trait Role {
     const NAME: &'static str;
     /// Worker threads of the runtime; 0: one per core.
     const THREADS: usize;
-    /// Its configuration.
+    /// The role's configuration.
     type Config: DeserializeOwned + schemars::JsonSchema;
     /// The role once started.
     type Running: RunningRole;
@@ -69,7 +69,8 @@ pub trait Role {
     }
     /// The security section of a configuration.
     fn security(config: &mut Self::Config) -> &mut Security;
-    /// Reports a [`ConfigWarning`] for each wrong setting that must not end the role, and corrects it if necessary.
+    /// Reports a [`ConfigWarning`] for each wrong setting that must not end the role, and corrects the setting if
+    /// necessary.
     fn tolerate(_config: &mut Self::Config) {}
     /// Finds the errors of a start that need no port, connection or data directory.
     fn check(config: Self::Config) -> anyhow::Result<()>;
@@ -79,7 +80,7 @@ pub trait Role {
 
 /// A started role.
 pub trait RunningRole {
-    /// Its addresses, for the ready line.
+    /// The role's addresses, for the ready line.
     fn ready(&self) -> Value;
     /// Resolves only on a fatal error.
     fn failed(&mut self) -> impl Future<Output = anyhow::Error>;
@@ -87,9 +88,9 @@ pub trait RunningRole {
     fn stop(self, grace: Duration) -> impl Future<Output = ()>;
 }
 
-/// Operators name this target in `telemetry.log`, so it doesn't follow the name of the crate.
+/// Operators name this target in `telemetry.log`, so the target doesn't follow the name of the crate.
 const LOG_TARGET: &str = "cairn::role";
-/// Time for a graceful shutdown after the first signal; a second signal skips the rest of it.
+/// Time for a graceful shutdown after the first signal; a second signal skips the rest.
 const STOP_GRACE: Duration = Duration::from_secs(30);
 
 /// Runs an index node until a shutdown request or a fatal error.
@@ -119,7 +120,7 @@ pub fn read_index_config(path: &Path) -> anyhow::Result<cairn_index_node::Config
     Ok(config)
 }
 
-/// Runs a role whose arguments change its configuration. With a `default`, it needs no file.
+/// Runs a role whose arguments change the configuration. With a `default`, the role needs no file.
 fn run_with<R: Role>(
     args: RoleArgs,
     default: Option<R::Config>,

@@ -9,8 +9,8 @@ use tokio::sync::mpsc;
 /// Name of a shutdown request by the parent process.
 const STDIN_CLOSED: &str = "end of standard input";
 
-/// Keeps SIGHUP from ending this process, even before it has read its credentials. They are read again at each SIGHUP by
-/// [`cairn_net::security::Credentials::watch`].
+/// Keeps SIGHUP from ending this process, even before the credentials are loaded. Credentials are read again at each
+/// SIGHUP by [`cairn_net::security::Credentials::watch`].
 pub fn survive_hangup() -> std::io::Result<()> {
     // The handler stays installed after this receiver is dropped.
     signal(SignalKind::hangup()).map(drop)
@@ -43,7 +43,7 @@ impl ShutdownSignals {
         })
     }
 
-    /// Waits for the next shutdown request and returns its name.
+    /// Waits for the next shutdown request and returns the signal's name.
     pub async fn next(&mut self) -> &'static str {
         let stdin_closed = async {
             match &mut self.stdin_closed {

@@ -72,7 +72,8 @@ pub struct UpArgs {
     #[arg(long, value_name = "URL", requires = "engine", conflicts_with = "policy")]
     #[arg(value_parser = |url: &str| cairn_cli::http::base_url("--pass-through", url))]
     pass_through: Option<String>,
-    /// File with further settings of the routers, such as their SLOs. It overrides the options. Paths in it must be absolute.
+    /// File with further settings of the routers, such as their SLOs. The file overrides the options. Paths in it must
+    /// be absolute.
     #[arg(long, value_name = "FILE")]
     router_config: Option<PathBuf>,
     /// OTLP endpoint for traces, such as http://127.0.0.1:4317 (Jaeger); empty: that of OTEL_EXPORTER_OTLP_ENDPOINT, if set.
@@ -134,7 +135,7 @@ fn parse_index_nodes(text: &str) -> Result<u32, String> {
     }
 }
 
-/// Starts the cluster, supervises it until a shutdown request, and stops it.
+/// Starts the cluster, supervises the processes until a shutdown request, and stops the cluster.
 pub fn run(args: UpArgs) -> anyhow::Result<()> {
     ensure!(
         !args.load || args.engine.is_empty(),

@@ -1,4 +1,4 @@
-//! Who may do what: tenants, operators, and the keys of engines.
+//! Access control: tenants, operators, and the keys of engines.
 
 pub(crate) mod engine_keys;
 pub(crate) mod key_file;

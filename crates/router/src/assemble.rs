@@ -1,4 +1,4 @@
-//! Makes the parts of a router, and gives each what it needs.
+//! Creates and connects the parts of a router.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +28,8 @@ use crate::tokenize::Budget;
 use crate::tokenize::from_engine::EngineTokenizer;
 use crate::tokenize::pools::Tokenizers;
 
-/// The front end of a router that knows no engine yet, with all parts behind it. `name` is its name in the cluster.
+/// Builds the front end and all other parts of a router that knows no engine yet. `name` is the router's name in the
+/// cluster.
 pub(crate) fn assemble(
     config: Config,
     name: String,

@@ -1,4 +1,4 @@
-//! Polls the routing core, and does the tasks that it gives.
+//! Polls the routing core, and runs the resulting tasks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,7 +48,7 @@ impl Driver {
                 continue;
             };
             if !self.waiting_room.queue.is_empty() {
-                // The other routers take turns with this one, and count its waiting requests.
+                // The other routers share dispatch with this router, and count the requests that wait here.
                 self.routing.want_frame();
             }
             self.routing.sleep(pause).await;
@@ -58,7 +58,7 @@ impl Driver {
     /// Does one task. If there is none to do, returns the time until the next.
     fn step(&mut self) -> Option<Duration> {
         let mut routing = self.routing.lock();
-        // The fleet changes under this lock, so it has every worker that the task names.
+        // The fleet changes under this lock, and so has every worker that the task names.
         let (task, fleet) = match routing.next_task() {
             Ok(task) => (task, self.cluster.fleet()),
             Err(pause) => return Some(pause),
@@ -66,7 +66,7 @@ impl Driver {
         drop(routing);
         match task {
             Task::Turn(waiting) => {
-                // A request that is just joining wakes the driver when it has.
+                // A request that is still joining the queue wakes the driver afterwards.
                 let has_joined = self.waiting_room.queue.give_turn(&waiting, &fleet).is_some();
                 return (!has_joined).then_some(Duration::from_micros(DISPATCH_INTERVAL.0));
             }
@@ -75,7 +75,7 @@ impl Driver {
                 self.inquirer.inquire(&fleet, inquiries);
             }
             Task::Examine(due) => self.examiner.examine(&fleet, due),
-            // Each waiting request ends itself, also one that is outside of the queue.
+            // Each waiting request ends itself, even outside of the queue.
             Task::Abort { pool, arrived_by, .. } => {
                 if let Some(aborts) = &self.waiting_room.aborts {
                     aborts.abort_pool(pool, arrived_by);

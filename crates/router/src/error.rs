@@ -17,7 +17,7 @@ pub(crate) struct ApiError {
     pub code: &'static str,
     /// OpenAI's `param`: the field at fault.
     pub param: Option<&'static str>,
-    /// What is wrong and what to do. With status 200, it is the whole body of an aborted response.
+    /// The fault and the remedy. With status 200, the whole body of an aborted response.
     pub message: String,
     /// Value of the `retry-after` header in seconds.
     pub retry_after: Option<u32>,
@@ -107,7 +107,7 @@ impl ApiError {
     }
 }
 
-/// The type of an error in Anthropic's API, which has a fixed list: `own` if that is in it.
+/// The type of an error in Anthropic's API, which has a fixed list of types. A listed `own` type is kept.
 pub(crate) fn anthropic_type(status: StatusCode, own: &str) -> &'static str {
     const TYPES: [(u16, &str); 11] = [
         (400, "invalid_request_error"),

@@ -1,8 +1,8 @@
 //! The fleet: all pools and workers that requests can be sent to, from the replicated registry and the configured
 //! engines.
 //!
-//! A fleet is immutable, so that requests read it without a lock. It is rebuilt when the registry, an engine's health
-//! or an engine's models change.
+//! A fleet is immutable, so that requests need no lock. The fleet is rebuilt when the registry, an engine's health or
+//! an engine's models change.
 
 pub(crate) mod adapter_versions;
 pub(crate) mod cluster;
@@ -53,23 +53,23 @@ pub(crate) struct Fleet {
     pub seed: ClusterSeed,
     /// Pools, sorted by name.
     pub pools: Vec<Arc<Pool>>,
-    /// Names that engines have served or that are configured, each with its pool. They may have no engine now.
+    /// Names that engines have served or that are configured, each with its pool. A name may have no engine now.
     pub known: HashMap<String, String>,
-    /// It has all that was known at this time.
+    /// The fleet reflects everything that was known at this time.
     built: Option<std::time::Instant>,
     pub is_training: bool,
     by_model: HashMap<String, ModelRef>,
     by_source: HashMap<String, WorkerId>,
     by_worker: ByWorker<(usize, usize)>,
-    /// The ranks of each API server that has several, by its tag.
+    /// The ranks of each API server that has several, by the server's tag.
     by_server: HashMap<u64, Vec<WorkerId>>,
 }
 
-/// What a model name refers to.
+/// The pools and the adapter that a model name refers to.
 pub(crate) struct ModelRef {
     /// Position of the pool in [`Fleet::pools`].
     pub pool: usize,
-    /// The adapter, if the name is that of one.
+    /// The adapter, if the name refers to an adapter.
     pub adapter: Option<String>,
     /// Further pools whose engines serve the name.
     others: Vec<Arc<Pool>>,
@@ -94,7 +94,7 @@ impl Default for Fleet {
 }
 
 impl Fleet {
-    /// What a model name refers to. `base:adapter` is SGLang's name of an adapter.
+    /// Resolves a model name. `base:adapter` is SGLang's name of an adapter.
     pub(crate) fn model(&self, name: &str) -> Option<Target<'_>> {
         if let Some(found) = self.by_model.get(name) {
             let pool = &self.pools[found.pool];
@@ -106,7 +106,7 @@ impl Fleet {
                 is_pool_name: found.adapter.is_none() && !pool.models.iter().any(|model| model == name),
             });
         }
-        // Names of models may contain colons themselves.
+        // Model names may also contain colons.
         name.match_indices(':').rev().find_map(|(at, _)| {
             let base = self.by_model.get(&name[..at]).filter(|base| base.adapter.is_none())?;
             let pool = &self.pools[base.pool];
@@ -153,7 +153,7 @@ impl Fleet {
     pub(crate) fn only_pool(&self) -> Option<&Arc<Pool>> {
         match self.pools.as_slice() {
             [pool] => Some(pool),
-            // A trainer's requests name no model, also while one of its engines starts.
+            // A trainer's requests name no model, also while an engine starts.
             [unknown, pool] if self.is_training && !unknown.is_known() => Some(pool),
             _ => None,
         }
@@ -173,8 +173,8 @@ impl Fleet {
             .flat_map(|pool| pool.workers.iter().map(move |worker| (pool, worker)))
     }
 
-    /// Builds a fleet from the registry, the listed engines and what the engines serve. Adds new engines to
-    /// `engines`, and returns them too.
+    /// Builds a fleet from the registry, the listed engines and what the engines serve. Adds new engines to `engines`,
+    /// and also returns the new engines.
     pub(crate) fn build(
         registry: &Registry,
         listed: &[Listed],
@@ -204,7 +204,7 @@ impl Fleet {
                 id,
                 adapters: adapters_of(&worker.spec.adapters, &engine),
                 revision: worker.spec.revision().map(|text| Revision::present(text, &engine)),
-                // Agents of earlier releases don't say it.
+                // Agents of earlier releases don't report lockstep.
                 lockstep: Some(worker.spec.lockstep())
                     .filter(|registered| *registered != Lockstep::default())
                     .unwrap_or_else(|| engine.lockstep(worker.spec.rank, worker.spec.ranks)),
@@ -265,8 +265,8 @@ impl Fleet {
         }
     }
 
-    /// All pools whose engines list a name of a model serve it. Such a name takes precedence over that of a pool, and that
-    /// over the name of an adapter.
+    /// Maps each model name to all pools whose engines list the name. Model names take precedence over pool names, and
+    /// pool names over adapter names.
     fn index_models(&mut self) {
         let mut pools: Vec<(usize, &Arc<Pool>)> = self.pools.iter().enumerate().collect();
         pools.sort_by_key(|(_, pool)| pool.workers.is_empty());
@@ -323,7 +323,8 @@ fn registered_pools(registry: &Registry) -> Vec<Pool> {
     registry.pools.iter().map(pool).collect()
 }
 
-/// The adapters that the engine lists. The registration may be that of an earlier run, so it counts only without that list.
+/// The adapters that the engine lists. The registration may come from an earlier run, and so counts only without that
+/// list.
 fn adapters_of(registered: &[String], engine: &Engine) -> Vec<String> {
     let mut all = engine.served().map_or_else(
         || registered.to_vec(),

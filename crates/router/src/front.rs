@@ -1,4 +1,4 @@
-//! The HTTP front end: accepts connections, and passes each request to the part that answers it.
+//! The HTTP front end: accepts connections, and passes each request to the right handler.
 
 pub(crate) mod connection;
 pub(crate) mod cors;
@@ -22,13 +22,13 @@ use crate::pipeline::waiting_room::WaitingRoom;
 use crate::proxy::Proxy;
 use read_body::BodyReader;
 
-/// What the connections of clients share.
+/// State shared by all client connections.
 pub(crate) struct Front {
     pub config: Arc<Config>,
     pub cluster: Arc<Cluster>,
     pub admission: Arc<Admission>,
     pub bodies: BodyReader,
-    /// Leads requests to their first workers.
+    /// Holds each request until a first worker is chosen.
     pub waiting_room: Arc<WaitingRoom>,
     pub proxy: Arc<Proxy>,
     pub operator: Arc<Operator>,

@@ -38,7 +38,7 @@ pub(crate) struct TierLabel {
 pub(crate) struct RequestLabels {
     /// `chat`, `completions`, `responses`, `messages`, `generate`, `embeddings`, `invocations`, `other`.
     pub endpoint: &'static str,
-    /// Status code or its class: `2xx`, `4xx`, `429`, `5xx`, `503`, `other`.
+    /// Status code or status class: `2xx`, `4xx`, `429`, `5xx`, `503`, `other`.
     pub status: &'static str,
 }
 
@@ -65,11 +65,11 @@ pub(crate) struct FindingLabels {
 pub(crate) struct PolicyLabel {
     /// Name of the policy.
     pub policy: &'static str,
-    /// What was known of the prompt: `tokens`, `partial_tokens` or `text`.
+    /// The known form of the prompt: `tokens`, `partial_tokens` or `text`.
     pub basis: &'static str,
 }
 
-/// Number of label sets whose counters are cached. The first label sets to appear are those of most requests.
+/// Number of label sets whose counters are cached. The first label sets to appear cover most requests.
 const CACHED_LABEL_SETS: usize = 8;
 
 /// A family of counters for metrics that every request increments. A lookup in the family itself hashes the labels and
@@ -110,7 +110,7 @@ impl<L> Clone for CachedFamily<L> {
     }
 }
 
-/// All metrics. Clones share their values.
+/// All metrics. Clones share the values.
 #[derive(Clone)]
 pub(crate) struct Metrics {
     pub registry: SharedRegistry,
@@ -118,8 +118,8 @@ pub(crate) struct Metrics {
     pub rejected: Family<Reason, Counter>,
     pub no_engine: Family<PoolLabel, Counter>,
     pub findings: Family<FindingLabels, Gauge>,
-    /// All responses, and the failed ones: status 429 or 5xx, or broken off later. Findings and the history use them. Dashboard and
-    /// alerts add up the same from `requests` and `responses_ended`.
+    /// All responses, and the failed responses: status 429 or 5xx, or broken off later. Findings and the history use
+    /// both counters. Dashboard and alerts add up the same from `requests` and `responses_ended`.
     pub answered: Counter,
     pub failed: Counter,
     pub responses_ended: CachedFamily<Reason>,
@@ -149,7 +149,7 @@ pub(crate) struct Metrics {
     pub audited_prompt_tokens: Counter,
     pub prediction_error_ratio: Gauge<f64, AtomicU64>,
     pub splits: Family<Reason, Counter>,
-    /// Requests for another router, by what became of them.
+    /// Requests for another router, by outcome.
     pub passed_through: Family<Reason, Counter>,
     pub key_checks: Counter,
     pub view_applied_index: Gauge,
@@ -348,7 +348,7 @@ key_checks: add(r, "key_checks", "Requests for one token that asked another rout
                 savings: Arc::new(Savings::new(r)),
             }
         });
-        // A counter that appears with its first event has no rate at that time, so the counters of faults start at 0.
+        // A counter that appears with the first event has no rate at that time, so the counters of faults start at 0.
         for reason in ["cut", "error", "empty", "back_pressure", "stalled", "no_budget"] {
             metrics.retries.get_or_create(&Reason { reason }).inc_by(0);
         }
@@ -366,14 +366,14 @@ key_checks: add(r, "key_checks", "Requests for one token that asked another rout
     }
 }
 
-/// Registers a metric and returns it.
+/// Registers and returns a metric.
 fn add<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &str) -> M {
     let metric = M::default();
     registry.register(name, help, metric.clone());
     metric
 }
 
-/// Registers a histogram of latencies and returns it.
+/// Registers and returns a histogram of latencies.
 fn add_seconds(registry: &mut Registry, name: &str, help: &str) -> Histogram {
     add_histogram(registry, name, help, LATENCY_SECONDS)
 }

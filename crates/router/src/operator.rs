@@ -1,4 +1,4 @@
-//! What operators see and do: status, metrics, explanations, the console and adapters.
+//! The operator interface: status, metrics, explanations, the console and adapters.
 
 pub(crate) mod adapters;
 pub(crate) mod console;
@@ -35,7 +35,7 @@ use crate::proxy::upstream::Upstream;
 pub(crate) struct Operator {
     /// The router's name in the cluster.
     pub name: String,
-    /// Its base URL, once that is known.
+    /// The router's base URL, once known.
     pub url: std::sync::OnceLock<String>,
     pub config: Arc<Config>,
     pub auth: OperatorAuth,

@@ -1,7 +1,8 @@
-//! The stages of a request: [`admit`], [`prepare`], then for each attempt [`choose`] and [`send`], and [`track`] throughout.
-//! The [`waiting_room`] leads it to its first choice, and holds it while the [`queue`] or the lack of an engine lets it wait.
+//! The stages of a request: [`admit`], [`prepare`], then for each attempt [`choose`] and [`send`], and [`track`]
+//! throughout. The [`waiting_room`] holds a request until the first choice, during a wait in the [`queue`] or for an
+//! engine.
 //!
-//! They take and return values, and know nothing of hyper. A front end moves the bytes.
+//! The stages take and return values, and know nothing of hyper. A front end moves the bytes.
 
 pub(crate) mod aborts;
 pub(crate) mod admit;

@@ -1,4 +1,4 @@
-//! The proxy: carries requests to engines, and their responses back.
+//! The proxy: carries requests to engines, and the responses back.
 
 pub(crate) mod continuation;
 mod copy;
@@ -49,15 +49,15 @@ struct Unserved<'a> {
     outcome: &'a Outcome,
     /// `None` if the engine says that the request is invalid.
     failure: Option<Failure>,
-    /// When it began.
+    /// When the attempt began.
     since: Instant,
     /// Whether the router still has the whole body.
     can_repeat: bool,
 }
 
 impl Proxy {
-    /// Serves a request up to the first bytes of its response, with retries. `upload` is the whole body, if the request has only
-    /// its start.
+    /// Serves a request up to the first bytes of the response, with retries. `upload` is the whole body, if the request
+    /// has only the start.
     pub(crate) async fn serve(
         self: &Arc<Self>,
         request: &mut Prepared,
@@ -67,7 +67,7 @@ impl Proxy {
     ) -> Result<Response<Box<Relay>>, ApiError> {
         let mut attempts = Attempts::default();
         let continues = self.tracker.config.continue_streams && request.parsed.streamed;
-        // Boxed, because every request's future would have to hold it.
+        // Boxed, to keep every request's future small.
         let eligible = continues.then(|| Eligible::check(self, request).map(Box::new));
         exchange.wants_ids = matches!(eligible, Some(Ok(_)));
         loop {
@@ -96,7 +96,7 @@ impl Proxy {
                     since: watch.since,
                     can_repeat,
                 };
-                // Boxed, because few requests need it and every request's future would have to hold it.
+                // Boxed, so that this rare path doesn't enlarge every request's future.
                 if let Some(next) = Box::pin(self.next(request, &chosen, unserved, &mut attempts, exchange)).await? {
                     chosen = next;
                     continue;
@@ -105,7 +105,8 @@ impl Proxy {
             let no_response = |_| no_response(failure.unwrap_or(Failure::Broken), can_repeat);
             let mut response = outcome.sent.map_err(no_response)?;
             if let Some(Failure::Overloaded { after }) = failure {
-                // A status of 429 with `retry-after` makes clients wait; after 503 without it, many repeat the request at once.
+                // A status of 429 with `retry-after` makes clients wait; after 503 without the header, many repeat the
+                // request at once.
                 if response.head.status != StatusCode::TOO_MANY_REQUESTS {
                     return Err(ApiError::overloaded(after.map(|after| after.0 / 1_000_000)));
                 }
@@ -146,7 +147,8 @@ impl Proxy {
         }
     }
 
-    /// `None` if a worker has aborted a request because somebody wanted that. The client then gets the response as it is.
+    /// `None` if a worker has aborted a request because somebody wanted that. The client then gets the response
+    /// unchanged.
     async fn cause_of_abort(&self, fleet: &Fleet, worker: WorkerId) -> Option<Failure> {
         let Some((_, worker)) = fleet.worker(worker) else {
             return Some(Failure::Broken);
@@ -155,13 +157,13 @@ impl Proxy {
             return Some(Failure::Broken);
         }
         if self.chooser.config.training.enabled {
-            // A pause often comes with the abort, and the trainer's next requests must not get into it.
+            // A pause often comes with the abort, and the trainer's next requests must not reach a paused engine.
             self.preparer.cluster.read_again().await;
         }
         None
     }
 
-    /// The workers of the next attempt after one that didn't serve the request; `None` if the client gets that one's result.
+    /// The workers for a retry of an unserved attempt; `None` if the client gets the unserved attempt's result.
     async fn next(
         &self,
         request: &mut Prepared,
@@ -185,17 +187,18 @@ impl Proxy {
         } else {
             return Ok(None);
         };
-        // It may have changed the engine's state.
+        // The request may have changed the engine's state.
         let administers = route(&request.head.method, request.head.uri.path()) == Route::Administration;
         if !unserved.can_repeat || (administers && failure == Some(Failure::Errored)) {
             return Ok(None);
         }
         if failure == Some(Failure::Paused) {
-            // The other engines are probably paused too. From here on, their states say where the request can go.
+            // The other engines are probably paused too. From here on, the engines' states say where the request can
+            // go.
             self.preparer.cluster.read_again().await;
             attempts.excluded.retain(|other| *other != worker);
         }
-        // No engine has begun it, so it waits for one like a new request.
+        // No engine has begun the request, which therefore waits for an engine like a new request.
         if matches!(failure, Some(Failure::Unreachable | Failure::Paused))
             && self.waiting_room.await_engine(request, exchange).await
         {
@@ -223,7 +226,7 @@ impl Proxy {
         }
     }
 
-    /// Whether an engine has refused a request because it lacks the model or adapter, which another engine has by now.
+    /// Whether an engine has rejected a request for lack of the model or adapter, which another engine has by now.
     async fn has_model_elsewhere(&self, request: &Prepared, outcome: &Outcome) -> bool {
         let (parsed, cluster) = (&request.parsed, &self.preparer.cluster);
         let adapter = Some(&request.routing.adapter)
@@ -232,7 +235,7 @@ impl Proxy {
         let (Ok(response), Some(name)) = (&outcome.sent, adapter.or(parsed.model.as_ref())) else {
             return false;
         };
-        // vLLM answers 404, and SGLang 400. Both name what they lack.
+        // vLLM answers 404, and SGLang 400. Both name the missing model.
         let status = response.head.status;
         let may_lack = status == StatusCode::NOT_FOUND || (status == StatusCode::BAD_REQUEST && adapter.is_some());
         if !may_lack || memchr::memmem::find(&response.first, name.as_bytes()).is_none() {
@@ -248,7 +251,7 @@ impl Proxy {
         holders().next().is_some() && holders().all(|(_, worker)| worker.id != outcome.worker)
     }
 
-    /// Whether the engine has refused something that the router added, and no longer gets it.
+    /// Whether the engine has rejected an edit of the router, which is now left out.
     async fn has_corrected_edits(
         &self,
         request: &Prepared,
@@ -271,8 +274,8 @@ impl Proxy {
         worker.engine.edits.has_changed_since(unserved.since)
     }
 
-    /// Sends an attempt to the chosen workers. Splits and uploads are boxed, because few requests need them and every request's
-    /// future would have to hold them.
+    /// Sends an attempt to the chosen workers. Splits and uploads are boxed, so that these rare paths don't enlarge
+    /// every request's future.
     async fn send(
         &self,
         request: &Prepared,
@@ -317,7 +320,8 @@ impl Proxy {
         Ok(outcome(worker, sent))
     }
 
-    /// Waits for the outcome of an attempt, unless its worker stalls. `attempts` is `None` if the request can't be sent again.
+    /// Waits for the outcome of an attempt, unless the worker stalls. `attempts` is `None` if the request can't be sent
+    /// again.
     async fn wait_for_outcome(
         &self,
         mut sending: Pin<&mut impl Future<Output = Result<Outcome, ApiError>>>,

@@ -9,7 +9,7 @@ pub const BLOCK_SIZES: [u32; 4] = [16, 64, 128, 512];
 /// Asks for the events since the last poll. The first poll with a key starts a recording.
 #[derive(Serialize, Deserialize)]
 pub struct Poll {
-    /// The random key of the ids. It also identifies the recording.
+    /// The random key of the ids. The key also identifies the recording.
     pub key: [u8; 16],
     /// `None` for the router's only model.
     pub model: Option<String>,
@@ -22,7 +22,7 @@ pub struct Poll {
     pub wants_workers: bool,
 }
 
-/// What a router records after a poll.
+/// The events that a router records after a poll.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Then {
@@ -30,14 +30,14 @@ pub enum Then {
     Record,
     /// Only the ends of requests that have arrived.
     Finish,
-    /// Nothing. It forgets the key.
+    /// Nothing. The router forgets the key.
     Stop,
 }
 
 /// The response to a poll.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Page {
-    /// Identifies this router's part of the recording. It changes if the router has had to start again.
+    /// Identifies this router's part of the recording. The value changes if the router has had to start again.
     pub part: u64,
     /// Time since the start of that part.
     pub now_us: u64,
@@ -47,7 +47,7 @@ pub struct Page {
     pub arrivals: Vec<Arrival>,
     /// The requests of this or an earlier page that have ended.
     pub ends: Vec<(Stamp, Outcome)>,
-    /// What has happened to those. Routers up to 0.4.0 send none.
+    /// The course of each ended request. Routers up to 0.4.0 send none.
     #[serde(default)]
     pub courses: Vec<(Stamp, Course)>,
     /// `None` while no engine takes requests.
@@ -57,11 +57,11 @@ pub struct Page {
 /// Numbers of requests.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Counts {
-    /// Arrivals, also those that were dropped.
+    /// Arrivals, including dropped requests.
     pub arrived: u64,
-    /// Those that have ended.
+    /// Requests that have ended.
     pub ended: u64,
-    /// Requests of any model that were refused before their prompts were read.
+    /// Requests of any model that were rejected before the prompts were read.
     pub unread: u64,
     /// Requests whose input routers never read, such as embeddings.
     pub without_prompt: u64,
@@ -70,28 +70,28 @@ pub struct Counts {
 /// Identifies a request within a part.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Stamp {
-    /// Time of its arrival since the start of the part.
+    /// Arrival time in microseconds since the start of the part.
     pub at_us: u64,
-    /// Its serial number.
+    /// The request's serial number.
     pub number: u64,
 }
 
 /// A request.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Arrival {
-    /// Its time and number.
+    /// The request's arrival time and serial number.
     pub stamp: Stamp,
-    /// Usually one.
+    /// The request's prompts; usually a single prompt.
     pub prompts: Vec<Prompt>,
     /// Keyed hash of the client's affinity id.
     pub session: Option<u64>,
     /// The client's limit of the output.
     pub max_tokens: Option<u32>,
-    /// Whether the router knew all its token ids.
+    /// Whether the router knew all token ids.
     pub is_exact: bool,
-    /// Whether it asks for several answers to one prompt.
+    /// Whether the request asks for several choices per prompt.
     pub has_several_answers: bool,
-    /// Their number; 0 from routers up to 0.4.0.
+    /// The number of choices; 0 from routers up to 0.4.0.
     #[serde(default)]
     pub choices: u32,
     /// `None` from routers up to 0.4.0.
@@ -99,71 +99,72 @@ pub struct Arrival {
     pub sender: Option<Sender>,
 }
 
-/// Who has sent a request, and what it may expect.
+/// A request's tenant, priority class and SLOs.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Sender {
-    /// Whether it has asked for a stream.
+    /// Whether the client has asked for a stream.
     pub is_streamed: bool,
-    /// The place of its class among the configured ones: 1 for the next above the default, -1 for the next below it.
+    /// The position of the request's priority class among the configured classes: 1 for the next above the default, -1
+    /// for the next below.
     pub class: i32,
-    /// Keyed hash of its tenant and its fairness id.
+    /// Keyed hash of the tenant and the fairness id.
     pub tenant: u64,
     /// The tenant's weight.
     pub weight: u32,
-    /// Keyed hash of its adapter's name.
+    /// Keyed hash of the adapter's name.
     pub adapter: Option<u64>,
-    /// The targets for the first token and for each later one that replace those of its pool. 0: no target.
+    /// The TTFT and TPOT SLO in ms that override the pool's. 0: no SLO.
     pub targets_ms: [Option<u64>; 2],
-    /// Whether it is refused instead of waiting beyond its target.
+    /// Whether the request is rejected instead of waiting beyond the SLO.
     pub is_sheddable: bool,
 }
 
-/// What has happened to a request. Times count from its arrival.
+/// The course of a request. Times are in microseconds since the arrival.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Course {
-    /// How it has ended for its client.
+    /// The outcome for the client.
     pub fate: Fate,
-    /// When the router had read its prompts.
+    /// When the router had read the prompts.
     pub read_us: u64,
-    /// Its last attempt; `None` if it got no worker.
+    /// The last attempt; `None` if the request got no worker.
     pub attempt: Option<Attempt>,
     /// When the prefill engine of a split was done.
     pub prefilled_us: Option<u64>,
     /// When the first token of a stream came.
     pub first_token_us: Option<u64>,
-    /// When it has ended.
+    /// When the request ended.
     pub end_us: u64,
-    /// Cached prompt tokens, as the engine reported them.
+    /// Cached prompt tokens, as reported by the engine.
     pub cached_tokens: Option<u64>,
 }
 
-/// How a request has ended for its client.
+/// How a request has ended for the client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Fate {
-    /// It got all the output that it has waited for.
+    /// The client got all the output that it waited for.
     Served,
-    /// Its status was 429.
+    /// The status was 429.
     Refused,
-    /// It left before any output.
+    /// The client left before any output.
     Left,
-    /// It got another error.
+    /// The client got another error.
     #[default]
     Failed,
 }
 
-/// Where a request was sent, and what the index said about it.
+/// Where a request was sent, and the index's prediction.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Attempt {
-    /// When it was sent.
+    /// When the attempt was sent.
     pub sent_us: u64,
     /// The worker that computes the prompt.
     pub prefill: Place,
-    /// The worker that generates the output, if that is another one.
+    /// The worker that generates the output, if different from the prefill worker.
     pub decode: Option<Place>,
-    /// Prompt tokens in the caches of the first; `None` unless the index knows them exactly.
+    /// Prompt tokens in the caches of the prefill worker; `None` unless the index knows the caches exactly.
     pub predicted_tokens: Option<u32>,
-    /// The part of them that is outside its GPUs.
+    /// The predicted tokens that are outside of that worker's GPUs.
     pub loaded_tokens: u32,
     /// Prompt tokens that the second worker lacks.
     pub transferred_tokens: u32,
@@ -172,16 +173,16 @@ pub struct Attempt {
 /// Identifies a worker on all routers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Place {
-    /// Keyed hash of its engine. Only ranks in lockstep have the same.
+    /// Keyed hash of the worker's engine. Only ranks in lockstep share a hash.
     pub engine: u64,
-    /// Its number among the ranks of that engine.
+    /// The worker's number among the ranks of that engine.
     pub rank: u32,
 }
 
 /// A prompt without its content.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Prompt {
-    /// Its length.
+    /// The prompt's length in tokens.
     pub tokens: u32,
     /// One id for each full block.
     pub ids: Vec<u64>,
@@ -191,20 +192,20 @@ pub struct Prompt {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
-    /// The engine reported so many output tokens, for all prompts and choices together.
+    /// The number of output tokens that the engine reported, for all prompts and choices together.
     Tokens(u64),
-    /// Its stream had no usage, and about so many tokens.
+    /// The estimated number of output tokens of a stream without usage.
     Events(u64),
-    /// It was refused or has failed, or its response doesn't show its length.
+    /// The request was rejected or has failed, or the response doesn't show the output length.
     Unknown,
-    /// No fleet would have served it.
+    /// No fleet would have served the request.
     Invalid,
 }
 
-/// What a router knows of the workers that take the model's requests.
+/// A router's summary of the workers that take the model's requests.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Engines {
-    /// The name of their model.
+    /// The name of the model.
     pub model: String,
     /// Equal on routers that give a prompt the same ids.
     pub namespace: u64,
@@ -213,38 +214,38 @@ pub struct Engines {
     /// Whether another router chooses the workers instead. Routers up to 0.5.0 don't say.
     #[serde(default)]
     pub passes_through: bool,
-    /// Whether the router has latency targets for them.
+    /// Whether the router has SLOs for the model.
     pub has_targets: bool,
-    /// Their number.
+    /// The number of workers.
     pub workers: u32,
     /// The learned speeds of the median worker.
     pub speeds: Speeds,
-    /// Number of times that those were learned from.
+    /// Number of timing observations from which the speeds were learned.
     pub observations: u32,
-    /// Whether those speeds fail to describe the workers.
+    /// Whether the speeds fail to describe the workers.
     pub is_timing_unfit: bool,
-    /// Their mean cache size.
+    /// The workers' mean cache size in tokens.
     pub capacity_tokens: Option<u64>,
-    /// The fewest sequence slots of those that decode.
+    /// The fewest sequence slots of any worker that decodes.
     pub slots: Option<u32>,
-    /// This router's requests on them, or on a sample of them.
+    /// This router's requests on all workers, or on a sample.
     pub own_requests: u64,
     /// All known requests on the same workers.
     pub all_requests: u64,
-    /// What these numbers leave out, as sentences.
+    /// Caveats about the summary, as sentences.
     pub doubts: Vec<String>,
     /// The topic of each, as in the fleet file. Routers up to 0.4.0 send none.
     #[serde(default)]
     pub doubt_codes: Vec<String>,
-    /// Only if the poll has asked for it. Routers up to 0.4.0 send none.
+    /// The roster, if requested by the poll. Routers up to 0.4.0 send none.
     #[serde(default)]
     pub roster: Option<Roster>,
 }
 
-/// Each worker, what they share, and how the router treats them.
+/// Each worker, the shared resources, and the router's settings.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Roster {
-    /// Those that take requests.
+    /// The workers that take requests.
     pub workers: Vec<Worker>,
     /// The most engines that share the CPU tier of a host; 0 if none do.
     pub engines_per_host: u32,
@@ -252,13 +253,13 @@ pub struct Roster {
     pub shared_tokens: u64,
     /// Whether requests can wait in the router.
     pub has_queue: bool,
-    /// Its targets for the first token and for each later one.
+    /// The router's TTFT and TPOT SLO in ms.
     pub targets_ms: [Option<u64>; 2],
-    /// The share of requests that should meet them.
+    /// The share of requests that should meet the SLOs.
     pub target_share: TargetShare,
-    /// Time within which a request needs its first token, or is refused.
+    /// Time in ms within which a request needs the first token, or is rejected.
     pub deadline_ms: Option<u64>,
-    /// Whether it may split requests.
+    /// Whether the router may disaggregate requests.
     pub disaggregation: bool,
     /// Whether decode engines can serve whole requests.
     pub decoders_serve_whole: bool,
@@ -266,27 +267,27 @@ pub struct Roster {
     pub adapters_differ: bool,
 }
 
-/// One worker. What the router doesn't know is `None`.
+/// A worker's properties. Unknown values are `None`.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Worker {
-    /// Its identity.
+    /// The worker's engine and rank.
     pub place: Place,
-    /// Whether its role includes prefills.
+    /// Whether the worker's role includes prefills.
     pub prefills: bool,
-    /// Whether its role includes decoding.
+    /// Whether the worker's role includes decoding.
     pub decodes: bool,
-    /// Its learned speeds.
+    /// The worker's learned speeds.
     pub speeds: Speeds,
-    /// The size of its GPU cache.
+    /// The size of the GPU cache in tokens.
     pub capacity_tokens: Option<u64>,
-    /// The tokens in its CPU tier at the moment, with its part of its host's.
+    /// The tokens now in the worker's CPU tier, plus the worker's share of the host's tier.
     pub cpu_tokens: u64,
-    /// Its sequence slots, if it or its agent has named them.
+    /// The sequence slots, if reported by the engine or the agent.
     pub named_slots: Option<u32>,
-    /// The slots that the router assumes. It may have learned them from another worker.
+    /// The slots that the router assumes, possibly learned from another worker.
     pub assumed_slots: Option<u32>,
-    /// The most adapters that it runs at once.
+    /// The most adapters that the worker runs at once.
     pub adapter_slots: Option<u32>,
-    /// The most tokens in one of its steps.
+    /// The most tokens in a step.
     pub step_tokens: Option<u32>,
 }

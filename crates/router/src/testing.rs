@@ -1,4 +1,4 @@
-//! Parsers of this crate, for its property tests and the fuzz targets.
+//! Parsers of this crate, for the property tests and the fuzz targets.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::proxy::continuation::cut::Cut;
 use crate::proxy::continuation::joiner::{Flow, Joiner};
 use crate::proxy::continuation::options::Options;
 
-/// What routing reads from a request body.
+/// The fields that routing reads from a request body.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RequestFields {
     /// The model.
@@ -28,7 +28,7 @@ pub struct RequestFields {
     pub max_tokens: Option<u32>,
     /// Roles and texts, if the body is a chat of nothing else.
     pub turns: Option<Vec<(String, String)>>,
-    /// The prompts of a text completion, or why they can't be used.
+    /// The prompts of a text completion, or why the prompts can't be used.
     pub prompts: Option<Result<Prompts, String>>,
 }
 
@@ -80,7 +80,7 @@ pub fn strict_body(body: &Bytes) -> Result<Bytes, String> {
     Ok(scanned.strict().clone())
 }
 
-/// Replaces the model of a body, and either requests the usage event or makes it a prefill request.
+/// Replaces the model of a body, and either requests the usage event or makes the body a prefill request.
 ///
 /// # Errors
 /// The message that the client gets.
@@ -99,7 +99,7 @@ pub fn edited_body(body: &Bytes, model: &str, prefill_only: bool) -> Result<Byte
 /// A relayed stream of server-sent events.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RelayedStream {
-    /// What the client gets.
+    /// The bytes that the client gets.
     pub bytes: Vec<u8>,
     /// Whether the stream's last event was relayed.
     pub is_complete: bool,
@@ -138,7 +138,7 @@ pub fn saved_engines(file: &[u8]) -> (IndexState, Result<(), String>) {
     (state, read)
 }
 
-/// What the client gets of a chat whose first engine sends `first` and fails, and whose next engine sends `next`.
+/// The client's bytes for a chat whose first engine sends `first` and fails, and whose next engine sends `next`.
 pub fn continue_stream(tokens: &Arc<ModelTokens>, stop: &str, first: &[&[u8]], next: &[&[u8]]) -> Vec<u8> {
     let options = Options {
         is_chat: true,

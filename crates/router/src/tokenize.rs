@@ -1,4 +1,4 @@
-//! A pool's tokenizer: encodes prompts within a time budget, long ones on a blocking thread.
+//! A pool's tokenizer: encodes prompts within a time budget, long prompts on a blocking thread.
 
 mod audit;
 pub(crate) mod engine_check;
@@ -44,7 +44,7 @@ pub(crate) use verification::{Verification, Verifications};
 const INLINE_BYTES_FAST: usize = 48 * 1024;
 /// The same limit for the reference encoder, which reaches 1 MB/s.
 const INLINE_BYTES_REFERENCE: usize = 2 * 1024;
-/// Maximum number of encodes on blocking threads at once, per pool. Further ones wait within their budget.
+/// Maximum number of encodes on blocking threads at once, per pool. Further encodes wait within the time budget.
 const BLOCKING_MAX: usize = 4;
 /// Time before a comparison with the engines that gave no result is repeated.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(5);
@@ -56,9 +56,9 @@ pub(crate) struct PoolTokenizer {
     loaded: ArcSwapOption<ModelTokens>,
     /// Held while the tokenizer is downloaded and loaded.
     loading: tokio::sync::Mutex<()>,
-    /// What responses say about its token ids.
+    /// The comparison of the tokenizer's ids with responses.
     audit: Arc<Audit>,
-    /// Whether its token ids equal those of the engines.
+    /// Whether the tokenizer's ids equal the engines'.
     verifications: Verifications,
     search: Mutex<Search>,
     /// Running mean of the encoding time in ns per KiB.
@@ -107,7 +107,7 @@ impl Default for PoolTokenizer {
 }
 
 impl PoolTokenizer {
-    /// Its state, as text for operators.
+    /// The tokenizer's state, as text for operators.
     pub(crate) fn status(&self, engines: &[EngineType]) -> String {
         let mut text = self.search.lock().result.clone();
         let (own, asked) = (self.audit.doubted(Source::Router), self.audit.doubted(Source::Engine));
@@ -124,7 +124,7 @@ impl PoolTokenizer {
         text
     }
 
-    /// The same tokenizer for engines that it wasn't compared with; `None` if it isn't loaded.
+    /// A copy of the tokenizer for engines that haven't been compared yet; `None` if not loaded.
     pub(crate) fn inherited(&self) -> Option<Self> {
         let search = Search {
             result: self.search.lock().result.clone(),
@@ -138,8 +138,9 @@ impl PoolTokenizer {
         })
     }
 
-    /// Drops a tokenizer that differs from the engines if another one may not. After an update, engines may have other files
-    /// than an inherited one; and not all engines follow the tokenizer's class. Returns whether it did.
+    /// Drops a tokenizer that differs from the engines if another tokenizer might match. After an update, engines may
+    /// have other files than an inherited tokenizer; and not all engines follow the tokenizer's class. Returns whether
+    /// the tokenizer was dropped.
     pub(crate) fn drop_if_replaceable(&self, engines: &[EngineType]) -> bool {
         let differing = self.differing(engines);
         let follows_class = self.get().is_some_and(|tokens| tokens.follows_class());
@@ -160,12 +161,11 @@ impl PoolTokenizer {
         is_wrong
     }
 
-    /// Whether it is loaded.
     pub(crate) fn is_loaded(&self) -> bool {
         self.loaded.load().is_some()
     }
 
-    /// The kinds of prompts for which these types of engines have other token ids.
+    /// The kinds of prompts for which the given engine types have other token ids.
     pub(crate) fn differing(&self, engines: &[EngineType]) -> Vec<&'static str> {
         let all = Kind::ALL
             .into_iter()
@@ -179,7 +179,7 @@ impl PoolTokenizer {
         Kind::ALL.into_iter().filter(differs).map(Kind::as_str).collect()
     }
 
-    /// The results of comparing its token ids with those of the engines.
+    /// The results of comparing the tokenizer's ids with the engines'.
     pub(crate) fn verifications(&self) -> &Verifications {
         &self.verifications
     }
@@ -208,7 +208,7 @@ impl PoolTokenizer {
     }
 
     /// Whether to search the tokenizer at `sources` now. Returns `true` once per [`LOAD_RETRY_INTERVAL`] and after each
-    /// change of the sources until it is loaded.
+    /// change of the sources until the tokenizer is loaded.
     pub(crate) fn load_is_due(&self, sources: &Sources) -> bool {
         if self.loaded.load().is_some() || self.loading.try_lock().is_err() {
             return false;
@@ -222,7 +222,7 @@ impl PoolTokenizer {
         due
     }
 
-    /// Finds the tokenizer, downloads it if necessary, and loads it with the options of the pool's engines, which `pool` contains.
+    /// Finds, downloads if necessary, and loads the tokenizer, with the engine options in `pool`.
     pub(crate) async fn load(self: Arc<Self>, sources: Sources, pool: PoolConfig, hub: Arc<Hub>) {
         let _loading = self.loading.lock().await;
         if self.loaded.load().is_some() {
@@ -284,7 +284,7 @@ impl PoolTokenizer {
         self.search.lock().result = result;
     }
 
-    /// The tokenizer, if it is loaded.
+    /// The tokenizer, if loaded.
     pub(crate) fn get(&self) -> Option<Arc<ModelTokens>> {
         self.loaded.load_full()
     }
@@ -300,14 +300,14 @@ impl PoolTokenizer {
         if bytes >= 4096 {
             let now = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX) / (bytes as u64 / 1024).max(1);
             let mean = self.ns_per_kib.load(Ordering::Relaxed);
-            // Not an atomic update: losing one barely changes a running mean.
+            // Not an atomic update: losing an update barely changes a running mean.
             self.ns_per_kib
                 .store(if mean == 0 { now } else { (mean * 7 + now) / 8 }, Ordering::Relaxed);
         }
     }
 
     /// Encodes `input` within `budget`, by a plan of [`Self::plan`]. Rejects a prompt that must be longer than
-    /// `tokens_max`, whatever its tokens are.
+    /// `tokens_max`, however tokenized.
     pub(crate) async fn encode(
         &self,
         input: &Arc<EncodeInput>,
@@ -378,7 +378,7 @@ impl PoolTokenizer {
     }
 }
 
-/// The error for a prompt that is longer than its model allows. `length` is the prompt's length in tokens, as text.
+/// The error for a prompt that is longer than the model allows. `length` is the prompt's length in tokens, as text.
 pub(crate) fn too_long(max: u32, length: &str) -> ApiError {
     ApiError::invalid(
         "context_length_exceeded",

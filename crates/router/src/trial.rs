@@ -1,40 +1,40 @@
-//! The messages of `POST /cairn/trial`, with which `cairn trial` steers a router and collects its requests.
+//! The messages of `POST /cairn/trial`, with which `cairn trial` steers a router and collects the requests.
 //!
-//! Each poll renews a lease. A router without a lease follows its configuration, so a trial ends with its command. All times are in
-//! ms since the command began, so the hosts' clocks needn't agree.
+//! Each poll renews a lease. A router without a lease follows the configuration, so a trial ends with the command. All
+//! times are in ms since the command began, so the hosts' clocks needn't agree.
 
 use serde::{Deserialize, Serialize};
 
 /// Time in ms for which a poll holds.
 pub const LEASE_MS: u64 = 5_000;
 
-/// What the command wants of a router.
+/// The command's request to a router.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Poll {
     /// Random, and equal in all polls of one trial.
     pub id: u64,
-    /// Name of the pool or its model; `None` for the only one.
+    /// Name of the pool or its model; `None` for the only pool.
     pub pool: Option<String>,
     /// A policy, `pass-through`, or the URL that the router's configuration has for passing requests through.
     pub against: String,
-    /// TTFT and TPOT SLO in ms. In the trial's slices, they stand in for those that the pool lacks.
+    /// TTFT and TPOT SLO in ms. In the trial's slices, these SLOs apply where the pool has none.
     pub slos_ms: [Option<u64>; 2],
     /// The present time.
     pub now_ms: u64,
-    /// The turns around that time, in their order.
+    /// The turns around that time, in order.
     pub turns: Vec<Turn>,
     /// Ids of the engines that Cairn's side leaves unused.
     pub spare: Vec<u64>,
-    /// The command has all requests of [`Page::part`] before this position, so the router can forget them.
+    /// The command has all requests of [`Page::part`] before this position, so the router can forget these requests.
     pub received: Option<(u64, u64)>,
     /// Ends the lease at once.
     pub is_last: bool,
 }
 
-/// Who routes the requests that arrive from a time on.
+/// The side that routes the requests that arrive from a time on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Turn {
-    /// Its start.
+    /// The turn's start in ms.
     pub from_ms: u64,
     /// `None`: the router's configuration.
     pub side: Option<Side>,
@@ -55,7 +55,7 @@ pub enum Side {
 pub struct Page {
     /// The router's name.
     pub router: String,
-    /// Random. It changes if the router has restarted or its lease has lapsed.
+    /// A random id, which changes if the router has restarted or the lease has lapsed.
     pub part: u64,
     /// The pool's name.
     pub pool: String,
@@ -65,7 +65,7 @@ pub struct Page {
     pub slos_ms: [Option<u64>; 2],
     /// Requests that have ended.
     pub ended: Vec<Request>,
-    /// The position of the first of them among all of this part.
+    /// The position of the first ended request among all requests of this part.
     pub first: u64,
     /// Requests that haven't ended.
     pub open: Vec<Request>,
@@ -79,9 +79,10 @@ pub struct Page {
     pub engines: Vec<Engine>,
     /// Prefill and decode engines that the traffic needs; `None` without P/D disaggregation.
     pub needed_by_role: Option<[f64; 2]>,
-    /// The cluster's other routers; `None` if the router has no index that would name them.
+    /// The cluster's other routers; `None` if the router has no index that would name other routers.
     pub routers: Option<Vec<Router>>,
-    /// What Cairn's turns change for clients; `None` from release 0.6.0, which bypasses the other router's keys.
+    /// The changes that clients see in Cairn's turns; `None` from release 0.6.0, which bypasses the other router's
+    /// keys.
     #[serde(default)]
     pub changes: Option<Vec<ClientChange>>,
 }
@@ -89,42 +90,42 @@ pub struct Page {
 /// One request of the pool.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Request {
-    /// When it arrived.
+    /// The arrival time in ms.
     pub arrival_ms: u64,
     /// The side of that time.
     pub side: Option<Side>,
-    /// Whether that side couldn't route it, or needed a spare engine for it.
+    /// Whether that side couldn't route the request, or needed a spare engine.
     pub is_crossover: bool,
-    /// Whether its client asked for a stream.
+    /// Whether the client asked for a stream.
     pub is_streamed: bool,
-    /// Time since the previous turn of its conversation arrived. It is only measured before the first slice.
+    /// Time since the previous turn of the conversation arrived. The gap is only measured before the first slice.
     pub turn_gap_ms: Option<f64>,
-    /// Whether the other router has it.
+    /// Whether the other router has the request.
     pub is_passed: bool,
     /// `None` unless the request was rejected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rejection: Option<Rejection>,
-    /// How it has ended.
+    /// How the request has ended.
     pub outcome: Outcome,
-    /// `None` if its response doesn't show the first token.
+    /// TTFT in ms; `None` if the response doesn't show the first token.
     pub ttft_ms: Option<f64>,
-    /// Time from its arrival to its end, or until now.
+    /// Time in ms from the arrival to the end, or until now.
     pub age_ms: f64,
-    /// Length of its prompts.
+    /// Length of the prompts in tokens.
     pub prompt_tokens: u64,
-    /// Those that the engine has reused, if it reports them.
+    /// Prompt tokens that the engine has reused, if reported.
     pub cached_tokens: Option<u64>,
-    /// Length of its longest choice; 0 unless it is complete.
+    /// Length of the longest choice in tokens; 0 unless the response is complete.
     pub output_tokens: u64,
-    /// Number of its choices, for all prompts together.
+    /// Number of choices, for all prompts together.
     pub sequences: u32,
-    /// Name of its priority class.
+    /// Name of the request's priority class.
     pub class: Option<String>,
-    /// TTFT and TPOT SLO in ms of its class or its headers. 0: it has none.
+    /// TTFT and TPOT SLO in ms from the request's priority class or headers. 0: no SLO.
     pub slos_ms: [Option<u64>; 2],
 }
 
-/// What a status such as 401 or 400 has rejected. Overload and server errors are no rejections.
+/// The subject of a rejection with a status such as 401 or 400. Overload and server errors are no rejections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Rejection {
@@ -150,7 +151,7 @@ pub struct ClientChange {
     pub check: String,
     /// Whether clients notice the change as soon as Cairn routes.
     pub is_immediate: bool,
-    /// What changes.
+    /// A description of the change.
     pub problem: String,
     /// The setting that prevents the change.
     pub remedy: String,
@@ -173,14 +174,14 @@ impl ClientChange {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
-    /// It hasn't.
+    /// The request is still open.
     #[default]
     Open,
-    /// Its response is complete.
+    /// The response is complete.
     Done,
-    /// It got an error, or its response broke off.
+    /// The request got an error, or the response broke off.
     Failed,
-    /// Its client has left.
+    /// The client has left.
     Abandoned,
 }
 
@@ -189,21 +190,21 @@ pub enum Outcome {
 pub struct Engine {
     /// Equal on all routers.
     pub id: u64,
-    /// Its URL, or the name of its group.
+    /// The engine's URL, or the group's name.
     pub name: String,
-    /// Whether it only prefills.
+    /// Whether the engine only prefills.
     pub is_prefill: bool,
-    /// Its ranks that take requests.
+    /// The number of ranks that take requests.
     pub ranks: u32,
-    /// Changes when it restarts, if an agent follows it.
+    /// Changes when an engine with an agent restarts.
     pub incarnation: u64,
 }
 
 /// Another router of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Router {
-    /// Its name.
+    /// The router's name in the cluster.
     pub name: String,
-    /// Its base URL; empty if it or an index node has an earlier release.
+    /// The router's base URL; empty if the router or an index node has an earlier release.
     pub url: String,
 }

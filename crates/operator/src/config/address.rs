@@ -8,7 +8,7 @@ use cairn_net::security::is_link_local;
 use rustls::pki_types::DnsName;
 use serde::{Deserialize, Serialize};
 
-/// An IP address or DNS name that other hosts can use. Its text is safe as a file name, in TOML and in a shell.
+/// An IP address or DNS name that other hosts can use. The text is safe as a file name, in TOML and in a shell.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Address {
@@ -25,7 +25,7 @@ impl Address {
         }
     }
 
-    /// Where the host listens. With an IP address, the port stays closed on its other networks.
+    /// Where the host listens. With an IP address, the port stays closed on the host's other networks.
     pub fn listen(&self, port: u16) -> SocketAddr {
         match self {
             Self::Ip(ip) => SocketAddr::new(*ip, port),

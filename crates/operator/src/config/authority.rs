@@ -38,7 +38,7 @@ impl Authority {
         })
     }
 
-    /// The CA that [`Authority::generate`] made, from its certificate and key in PEM.
+    /// The CA that [`Authority::generate`] made, from the certificate and key in PEM.
     pub fn load(certificate: String, key: &str) -> anyhow::Result<Self> {
         let key = KeyPair::from_pem(key).context("ca.key has no private key; restore it from your backup")?;
         let issuer = Issuer::new(authority_params(&key)?, key);
@@ -50,13 +50,13 @@ impl Authority {
         self.issuer.key().serialize_pem()
     }
 
-    /// A certificate in PEM, for a server and for a client. The first name is its subject.
+    /// A certificate in PEM, for a server and for a client. The first name is the subject.
     pub fn certify(&self, names: &[String], key: &KeyPair) -> anyhow::Result<String> {
         let mut params = params(names, names.first().map_or("", String::as_str), HOST_DAYS)?;
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        // Python's `ssl` requires it since 3.13.
+        // Python's `ssl` requires this extension since 3.13.
         params.use_authority_key_identifier_extension = true;
         let certificate = params.signed_by(key, &self.issuer)?;
         self.verify(certificate.der()).context(
@@ -84,8 +84,8 @@ pub fn new_token() -> anyhow::Result<String> {
     Ok(hex(&random::<32>()?) + "\n")
 }
 
-/// The subject follows from the key, so a later run needn't parse `ca.pem`, and two clusters never have the same one.
-/// Existing directories depend on this rule.
+/// The subject follows from the key, so a later run needn't parse `ca.pem`, and two clusters never have the same
+/// subject. Existing directories depend on this rule.
 fn authority_params(key: &KeyPair) -> anyhow::Result<CertificateParams> {
     let public = key.public_key_raw();
     let subject = format!("Cairn CA {}", hex(&public[public.len().saturating_sub(8)..]));
@@ -98,7 +98,8 @@ fn authority_params(key: &KeyPair) -> anyhow::Result<CertificateParams> {
 fn params(names: &[String], subject: &str, days: u32) -> anyhow::Result<CertificateParams> {
     let mut params = CertificateParams::new(names)?;
     params.distinguished_name.push(DnType::CommonName, subject);
-    // The default follows from the key. Browsers reject a renewed certificate with the serial number of the old one.
+    // The default follows from the key. Browsers reject a renewed certificate with the serial number of the old
+    // certificate.
     params.serial_number = Some(SerialNumber::from_slice(&random::<16>()?));
     // The clock of a host may be behind.
     params.not_before = (SystemTime::now() - DAY).into();

@@ -15,7 +15,7 @@ pub enum Role {
 }
 
 impl Role {
-    /// The name of its subcommand and of its configuration file.
+    /// The name of the role's subcommand and configuration file.
     pub fn name(self) -> &'static str {
         match self {
             Self::Index => "index",
@@ -25,20 +25,20 @@ impl Role {
     }
 }
 
-/// One host.
+/// A host's address and roles.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Host {
     pub address: Address,
-    /// Id of its index node, if it has one.
+    /// Id of the host's index node, if any.
     pub node_id: Option<u64>,
-    /// URLs of its engines. A host without engines has no agent.
+    /// URLs of the host's engines. A host without engines has no agent.
     pub engines: Vec<String>,
     pub router: bool,
 }
 
 impl Host {
-    /// Its roles, in the order in which they start.
+    /// The host's roles, in start order.
     pub fn roles(&self) -> impl Iterator<Item = Role> {
         let roles = [
             self.node_id.map(|_| Role::Index),
@@ -53,7 +53,7 @@ impl Host {
     }
 }
 
-/// What the files of all hosts are made from.
+/// The cluster description from which all hosts' files are generated.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Cluster {
@@ -111,7 +111,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Adds a host. If `engines` is empty, its agent gets the cluster's.
+    /// Adds a host. If `engines` is empty, the host's agent gets the cluster's.
     pub fn add(&mut self, address: Address, roles: &[Role], mut engines: Vec<String>) -> anyhow::Result<Host> {
         ensure!(
             !self.has(&address),
@@ -143,7 +143,7 @@ impl Cluster {
         hosts.filter_map(|host| Some((host.node_id?, &host.address)))
     }
 
-    /// The names in a host's certificate, its address first. Commands on the host may use loopback.
+    /// The names in a host's certificate, the address first. Commands on the host may use loopback.
     pub fn certificate_names(&self, host: &Host) -> Vec<String> {
         let shared = self.router_names.iter().filter(|_| host.router);
         let names = std::iter::once(&host.address).chain(shared).map(Address::to_string);

@@ -1,6 +1,6 @@
-//! The directory of a cluster: its CA, tokens and list of hosts, and the files of each host under `hosts`.
+//! The directory of a cluster: the CA, tokens and list of hosts, and the files of each host under `hosts`.
 //!
-//! Only the owner can read any of it. A new directory appears with all its files or not at all.
+//! Only the owner can read the files. A new directory appears with all files or not at all.
 
 use std::collections::BTreeMap;
 use std::fs::{DirBuilder, File, OpenOptions, Permissions};
@@ -88,7 +88,7 @@ impl Directory {
         })
     }
 
-    /// Writes the files of a new host, and adds it to the list.
+    /// Writes the files of a new host, and adds the host to the list.
     pub fn add_host(mut self, address: Address, roles: &[Role], engines: Vec<String>) -> anyhow::Result<Host> {
         let host = self.cluster.add(address, roles, engines)?;
         let place = of_host(&self.path, &host.address);
@@ -110,7 +110,7 @@ impl Directory {
         Ok(host)
     }
 
-    /// Replaces the certificate of each host. Its key stays, so a running role never reads a pair that doesn't match.
+    /// Replaces the certificate of each host. The key stays, so a running role never reads a pair that doesn't match.
     pub fn renew(self) -> anyhow::Result<Vec<Host>> {
         let mut certificates = Vec::new();
         for host in &self.cluster.hosts {

@@ -97,7 +97,8 @@ fn index(cluster: &Cluster, host: &Host) -> String {
 
 fn agent(cluster: &Cluster, host: &Host) -> String {
     let advertise = match &host.address {
-        // On many hosts their own name is a loopback address, from which the agent can't tell where routers find its engines.
+        // On many hosts the host's own name is a loopback address, from which the agent can't tell where routers find
+        // the engines.
         Address::Name(name) => format!("\n[agent]\nadvertise = \"{name}\"\n"),
         Address::Ip(_) => String::new(),
     };

@@ -13,7 +13,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
     let mut pools: BTreeMap<&str, Vec<&Engine>> = BTreeMap::new();
     for engine in fleet.engines.iter().filter(|engine| !engine.inspection.is_generic) {
         pools.entry(&engine.pool).or_default().push(engine);
-        // A decode engine gets its prompts from a prefill engine. Its cache would only shorten the transfers.
+        // A decode engine gets prompts from a prefill engine. A prefix cache would only shorten the transfers.
         let decodes = |worker: &WorkerStatus| worker.engine_url == engine.name && worker.role() == Role::Decode;
         if engine.inspection.prefix_caching == Some(false) && !fleet.workers().any(decodes) {
             findings.add(
@@ -35,7 +35,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
     }
 }
 
-/// The most frequent value; among equally frequent ones the smallest.
+/// The most frequent value. The smallest value wins a tie.
 pub fn most_common<T: Ord>(values: impl Iterator<Item = T>) -> Option<T> {
     let mut counts: BTreeMap<T, usize> = BTreeMap::new();
     for value in values {
@@ -91,7 +91,7 @@ fn check_block_sizes(fleet: &Fleet, pool: &str, engines: &[&Engine], findings: &
     }
 }
 
-/// Whether engines of the pool use a shared store. Only then it matters that they hash blocks equally.
+/// Whether engines of the pool use a shared store. Only then do the engines need equal block hashes.
 fn severity_of_hashes(fleet: &Fleet, pool: &str) -> Severity {
     match fleet
         .workers()
@@ -105,7 +105,7 @@ fn severity_of_hashes(fleet: &Fleet, pool: &str) -> Severity {
 /// Engine type, block size and hash algorithm: hashes of equal kinds can be compared.
 type HashKind<'a> = (EngineType, u32, Option<&'a str>);
 
-/// Compares the hashes of the probe's first block. They depend on the seed, which no engine reports.
+/// Compares the hashes of the probe's first block. The hashes depend on the seed, which no engine reports.
 fn check_seeds(fleet: &Fleet, pool: &str, engines: &[&Engine], findings: &mut Findings) {
     let mut hashes: BTreeMap<HashKind<'_>, Vec<(&Engine, u64)>> = BTreeMap::new();
     for engine in engines {
@@ -139,7 +139,7 @@ fn check_seeds(fleet: &Fleet, pool: &str, engines: &[&Engine], findings: &mut Fi
     }
 }
 
-/// Engines find each other's blocks in a shared store only if they hash them equally.
+/// Engines find each other's blocks in a shared store only if the block hashes are equal.
 fn check_hashes(fleet: &Fleet, pool: &str, engines: &[&Engine], findings: &mut Findings) {
     let algorithm = |engine: &Engine| engine.inspection.hash_algorithm.clone();
     let Some(common) = most_common(engines.iter().filter_map(|engine| algorithm(engine))) else {
@@ -160,7 +160,7 @@ fn check_hashes(fleet: &Fleet, pool: &str, engines: &[&Engine], findings: &mut F
             format!("start the engine with --prefix-caching-hash-algo {common}"),
         );
     }
-    // vLLM seeds these at random for each process, and doesn't report PYTHONHASHSEED.
+    // vLLM seeds the xxhash algorithms at random for each process, and doesn't report PYTHONHASHSEED.
     let is_known = engines.iter().any(|engine| !engine.probes.is_empty());
     if is_equal && !is_known && severity.is_costly() && engines.len() > 1 && common.starts_with("xxhash") {
         for engine in engines {

@@ -6,14 +6,14 @@ use super::finding::{Findings, Severity};
 use super::fleet::Fleet;
 
 const DAY_S: i64 = 86_400;
-/// Time before its end from which a certificate is reported. Tools that renew certificates do so earlier.
+/// Seconds before expiry from which a certificate is reported. Tools that renew certificates do so earlier.
 const LEFT_MIN_S: i64 = 14 * DAY_S;
 
 /// The certificate of a server.
 pub struct Certificate {
     /// Address or URL of the server.
     pub place: String,
-    /// Seconds until it ends; negative if it has ended.
+    /// Seconds until the certificate expires; negative once expired.
     left_s: i64,
 }
 

@@ -10,9 +10,9 @@ const SKEW_MIN: f64 = 10.0;
 
 /// The clock of one host.
 pub struct Clock {
-    /// Whose clock it is.
+    /// The server that the clock belongs to.
     pub place: String,
-    /// Seconds by which it is ahead of this host's clock.
+    /// Seconds by which the clock is ahead of this host's clock.
     pub ahead_s: f64,
 }
 

@@ -38,7 +38,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
             add(place, warning);
         }
     }
-    // Those of this process, which would otherwise be printed a second time when it exits.
+    // The warnings of this process, which would otherwise be printed a second time at exit.
     for warning in ConfigWarning::all() {
         ConfigWarning::withdraw(&warning.setting);
         add("the file of --config", warning);

@@ -42,7 +42,8 @@ fn place(engine: &str, rank: u32) -> String {
     format!("{engine}#{rank}")
 }
 
-/// Compares what the engine publishes with what its agent reads. Returns whether there is a finding that explains missing events.
+/// Compares what the engine publishes with what the agent reads. Returns whether there is a finding that explains
+/// missing events.
 fn check_engine(
     engine: &Engine,
     rank: u32,
@@ -51,7 +52,7 @@ fn check_engine(
     source: Option<&Value>,
     findings: &mut Findings,
 ) -> bool {
-    // The note `generic_server` explains why it has no events.
+    // The note `generic_server` explains why the server has no events.
     if engine.inspection.is_generic {
         return worker.is_none_or(|worker| worker.reason == "no_events");
     }
@@ -143,7 +144,7 @@ fn check_sockets(
     false
 }
 
-/// The port of an endpoint, or all of it if it has none.
+/// The port of an endpoint, or the whole endpoint if there is no port.
 fn port(endpoint: &str) -> &str {
     match endpoint
         .strip_prefix("tcp://")

@@ -1,11 +1,11 @@
-//! What is wrong, where, and what to change.
+//! Findings: a fault, the affected places, and the remedy.
 
 /// How bad a finding is. The worst is first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Severity {
     /// Requests fail, or will fail with the next fault.
     Error,
-    /// Requests are slower than they could be, because cached prefixes aren't found or not used.
+    /// Requests are slower than necessary, because cached prefixes aren't found or not used.
     Warning,
     /// Costs nothing at the moment.
     Note,
@@ -21,7 +21,7 @@ impl Severity {
         }
     }
 
-    /// Whether it costs requests or cache hits.
+    /// Whether the fault costs requests or cache hits.
     pub fn is_costly(self) -> bool {
         match self {
             Self::Error | Self::Warning => true,
@@ -36,11 +36,11 @@ pub struct Finding {
     pub severity: Severity,
     /// Stable name of the fault, for scripts.
     pub check: String,
-    /// What is wrong.
+    /// A description of the fault.
     pub problem: String,
-    /// Engines, nodes and routers that have it.
+    /// The affected engines, nodes and routers.
     pub places: Vec<String>,
-    /// The flag, key or command that corrects it.
+    /// The flag, key or command that corrects the fault.
     pub change: String,
 }
 
@@ -79,7 +79,7 @@ impl Findings {
         }
     }
 
-    /// The worst first; among equals the one at most places.
+    /// Sorts by severity, worst first, and then by the number of places.
     pub fn sorted(mut self) -> Vec<Finding> {
         self.0
             .sort_by_key(|finding| (finding.severity, std::cmp::Reverse(finding.places.len())));

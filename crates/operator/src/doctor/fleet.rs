@@ -40,23 +40,23 @@ const REPLAY_TIME: Duration = Duration::from_secs(2);
 pub struct Service {
     /// Base URL.
     pub url: String,
-    /// Its status page.
+    /// The service's status page.
     pub status: Value,
 }
 
 /// An engine that was read.
 pub struct Engine {
-    /// URL under which the index knows it.
+    /// URL under which the index knows the engine.
     pub name: String,
-    /// Settings with which it was read.
+    /// Settings with which the engine was read.
     pub config: EngineConfig,
-    /// Pool that it serves.
+    /// Pool that the engine serves.
     pub pool: String,
-    /// The settings that it reports.
+    /// The settings that the engine reports.
     pub inspection: Inspection,
-    /// Its token ids for sample prompts.
+    /// The engine's token ids for sample prompts.
     pub tokens: Samples,
-    /// Results of the probe by data-parallel rank, if one was requested.
+    /// Results of the probe by data-parallel rank, if requested.
     pub probes: BTreeMap<u32, Probe>,
 }
 
@@ -64,16 +64,16 @@ pub struct Engine {
 pub struct Skipped {
     pub places: Vec<String>,
     pub reason: String,
-    /// How to check it.
+    /// How to check the part.
     pub remedy: String,
-    /// Whether the result is incomplete without it.
+    /// Whether the result is incomplete without the part.
     pub was_expected: bool,
 }
 
 /// The state of everything that can be reached.
 #[derive(Default)]
 pub struct Fleet {
-    /// Whether it is a training job, which has no index, no KV events and no prompts of text.
+    /// Whether the fleet is a training job, which has no index, no KV events and no prompts of text.
     pub is_training: bool,
     pub index: Option<StatusReply>,
     pub routers: Vec<Service>,
@@ -82,12 +82,12 @@ pub struct Fleet {
     pub agents: Vec<Service>,
     pub tiers: Vec<Service>,
     pub engines: Vec<Engine>,
-    /// Engines that don't respond, although the user named them or the index has no live worker for them, with the error.
+    /// Unresponsive engines that the user named or that have no live worker in the index, each with the error.
     pub dead: Vec<(String, String)>,
-    /// Those of the tiers that this host can read, by URL.
+    /// The unsafe clients of the tiers that this host can read, by URL.
     pub unsafe_clients: Vec<(String, UnsafeClients)>,
     pub clocks: Vec<Clock>,
-    /// Those of index nodes, routers and agents.
+    /// The certificates of index nodes, routers and agents.
     pub certificates: Vec<Certificate>,
     pub skipped: Vec<Skipped>,
 }
@@ -170,7 +170,7 @@ impl Fleet {
         self.index.iter().flat_map(|index| &index.workers)
     }
 
-    /// The state of a worker's events, as its agent sees it.
+    /// The state of a worker's events, as seen by the agent.
     pub fn source(&self, engine: &str, rank: u32) -> Option<&Value> {
         let name = format!("{engine}#{rank}");
         self.agents.iter().find_map(|agent| agent.status["sources"].get(&name))
@@ -263,7 +263,7 @@ impl Fleet {
             match read {
                 Ok(clients) => self.unsafe_clients.extend(clients.map(|clients| (url, clients))),
                 Err(error) => {
-                    // Without the address at its start, equal errors of many stores are one entry.
+                    // Without the leading address, equal errors of many stores are one entry.
                     let cause = error.split_once(": ").map_or(&*error, |(_, cause)| cause);
                     let reason = format!("this host can't read the store's clients ({cause})");
                     let remedy =
@@ -295,7 +295,7 @@ impl Fleet {
 
 /// Why an engine wasn't read.
 enum Unread {
-    /// It rejects the API key.
+    /// The engine rejects the API key.
     Key,
     Other(String),
 }
@@ -312,7 +312,7 @@ impl From<InspectError> for Unread {
     }
 }
 
-/// Reads an engine. With a `seed`, it also gets a prompt.
+/// Reads an engine. With a `seed`, also sends a probe.
 async fn read_engine(target: &Target, seed: Option<u64>) -> Result<(Engine, Option<Clock>), Unread> {
     let client = EngineClient::new(&target.config)?;
     let reading = async {
@@ -342,7 +342,8 @@ async fn read_engine(target: &Target, seed: Option<u64>) -> Result<(Engine, Opti
     Ok((engine, clock))
 }
 
-/// The index's status. If events are being replayed, it is read again, so that only those that don't end are reported.
+/// The index's status. If events are being replayed, the status is read again, so that only replays that don't end are
+/// reported.
 async fn read_index(access: &IndexAccess) -> anyhow::Result<StatusReply> {
     let read = || access.call(|mut admin| async move { admin.status(StatusRequest {}).await });
     let status: StatusReply = read().await?;
@@ -372,7 +373,8 @@ async fn read_index_clocks(access: &IndexAccess, members: &[Member]) -> Vec<Cloc
     join_all(clocks).await.into_iter().flatten().collect()
 }
 
-/// The certificates of the index nodes, and of the `services` with TLS. Those that this host doesn't reach are left out.
+/// The certificates of the index nodes, and of the `services` with TLS. Servers that this host doesn't reach are left
+/// out.
 async fn read_certificates<'a>(
     access: &'a IndexAccess,
     members: &'a [Member],
@@ -381,10 +383,10 @@ async fn read_certificates<'a>(
     let Ok(credentials) = access.credentials() else {
         return Vec::new();
     };
-    // Also those that don't reply: their certificates may have ended.
+    // Includes nodes that don't reply, whose certificates may have expired.
     let configured = access.addresses().await.unwrap_or_default().iter();
     let nodes = configured.chain(members.iter().map(|member| &member.address));
-    // TLS settings decide whether they have TLS, not the scheme.
+    // TLS settings decide whether the nodes use TLS, not the scheme.
     let nodes = nodes.map(|address| address.split_once("://").map_or(&**address, |(_, address)| address));
     let services = services.filter(|url| url.starts_with("https://"));
     let servers: BTreeSet<&str> = nodes.chain(services).collect();
@@ -398,7 +400,7 @@ async fn read_certificates<'a>(
     join_all(certificates).await.into_iter().flatten().collect()
 }
 
-/// A status page and the clock of its server.
+/// A status page and the server's clock.
 type Read = anyhow::Result<(Value, Option<Clock>)>;
 
 fn metrics_urls<'a>(addresses: impl Iterator<Item = &'a String>) -> Vec<String> {

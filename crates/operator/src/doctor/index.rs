@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::finding::{Findings, Severity};
 use super::fleet::Fleet;
 
-/// Log entries by which a healthy follower may be behind when it is queried. A busy cluster writes some hundreds per second.
+/// Log entries by which a healthy follower may be behind when queried. A busy cluster writes some hundreds per second.
 const ENTRIES_BEHIND_MAX: u64 = 2_000;
 /// Elections after stalls from which a node counts as starved. One or two can follow from a paused virtual machine.
 const STARVED_ELECTIONS_MIN: u32 = 3;
@@ -62,7 +62,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
                 "start it at the same address with its latest `data_dir`, or with an empty one: it joins again"
                     .to_owned(),
             ),
-            // With a disk alarm, it continues once there is space.
+            // With a disk alarm, the node continues once there is space.
             "stopped" if member.disk_alarm.is_empty() => (
                 "Raft has stopped there".to_owned(),
                 "see its log, and restart it".to_owned(),

@@ -1,4 +1,4 @@
-//! What the routers have learned from requests: stalled, slow and failing engines, wrong predictions, pools without engines.
+//! The routers' findings from requests: stalled, slow and failing engines, wrong predictions, pools without engines.
 
 use std::collections::HashSet;
 
@@ -7,7 +7,7 @@ use cairn_proto::v1::Finding;
 use super::finding::{Findings, Severity};
 use super::fleet::Fleet;
 
-/// Adds the findings of the routers that were read, and those that the index has from others.
+/// Adds the findings of the routers that were read, and the findings that the index has from other routers.
 pub fn check(fleet: &Fleet, findings: &mut Findings) {
     let own = fleet
         .routers

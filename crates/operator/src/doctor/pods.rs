@@ -3,7 +3,7 @@
 use super::finding::{Findings, Severity};
 use super::fleet::Fleet;
 
-/// Repeats what agents say about their Pods.
+/// Repeats the agents' reports about Pods.
 pub fn check(fleet: &Fleet, findings: &mut Findings) {
     // An agent on a node without engines is normal while other nodes have some.
     let is_empty = fleet.index.iter().all(|index| index.workers.is_empty());

@@ -1,4 +1,4 @@
-//! `--probe`: sends a short prompt twice to each engine rank. The second one must be served from the cache.
+//! `--probe`: sends a short prompt twice to each engine rank. The second prompt must be served from the cache.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,12 +18,12 @@ const BLOCKS: u32 = 3;
 /// Longest wait for the event about the prompt's first block.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What the probe of one rank showed.
+/// The result of probing a rank.
 pub struct Probe {
     /// How much of the second prompt was cached.
     pub cached: Cached,
-    /// The engine's hash of the prompt's first block, if its event socket can be reached from here. All engines get the same
-    /// prompt.
+    /// The engine's hash of the prompt's first block, if the event socket can be reached from here. All engines get the
+    /// same prompt.
     pub first_hash: Option<u64>,
 }
 
@@ -82,7 +82,7 @@ async fn send_twice(client: &EngineClient, path: &str, body: &Value, rank: Optio
         .map_or(Cached::Unreported, Cached::Tokens)
 }
 
-/// Reports ranks that failed, or didn't use their cache.
+/// Reports ranks that failed, or didn't use the cache.
 pub fn check(fleet: &Fleet, findings: &mut Findings) {
     for engine in &fleet.engines {
         for (rank, probe) in &engine.probes {

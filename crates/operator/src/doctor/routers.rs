@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::finding::{Findings, Severity};
 use super::fleet::Fleet;
 
-/// Age of a view in ms from which its router has lost the index. Frames arrive every second at least.
+/// Age of a view in ms from which the router has lost the index. Frames arrive every second at least.
 const VIEW_AGE_MAX: u64 = 10_000;
 
 /// Checks all routers.
@@ -36,7 +36,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
     }
 }
 
-/// Whether a pool only has generic servers. They publish no blocks, so routers need no token ids to match them.
+/// Whether a pool only has generic servers. Such servers publish no blocks, so routers need no token ids.
 fn is_generic(fleet: &Fleet, pool: &Value) -> bool {
     let engines = || fleet.engines.iter().filter(|engine| pool["pool"] == engine.pool);
     engines().next().is_some() && engines().all(|engine| engine.inspection.is_generic)

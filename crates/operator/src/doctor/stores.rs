@@ -1,4 +1,5 @@
-//! Stores of KV chunks: those that the index doesn't know exactly, unsafe clients of a tier, and tenants that share chunks.
+//! Stores of KV chunks: stores that the index doesn't know exactly, unsafe clients of a tier, and tenants that share
+//! chunks.
 
 use cairn_agent::UnsafeClients;
 use cairn_proto::v1::StoreStatus;
@@ -113,7 +114,7 @@ fn check_tenants(store: &StoreStatus, of_routers: &[&Value], findings: &mut Find
     findings.add(severity, "store_tenants", &*store.url, problem, ISOLATE);
 }
 
-/// The index knows nothing of a store that its agent has never followed.
+/// The index knows nothing of a store that the agent has never followed.
 fn check_agent(agent: &Service, findings: &mut Findings) {
     for (url, store) in agent.status["stores"].as_object().into_iter().flatten() {
         let place = format!("{url} of the agent {}", agent.url);

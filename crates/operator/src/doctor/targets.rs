@@ -16,9 +16,9 @@ use crate::inspect::access::reachable;
 /// An engine to check.
 #[derive(Clone, Debug)]
 pub struct Target {
-    /// URL under which routers and the index know it.
+    /// URL under which routers and the index know the engine.
     pub name: String,
-    /// Settings for requests to it.
+    /// Settings for requests to the engine.
     pub config: EngineConfig,
 }
 
@@ -61,7 +61,7 @@ impl RoleFile {
     }
 }
 
-/// All engines to check: those that the user or an agent's configuration names, and those at `known` URLs.
+/// All engines to check: the engines that the user or an agent's configuration names, and the engines at `known` URLs.
 pub fn targets(args: &DoctorArgs, file: &RoleFile, agents: &[Service], known: Vec<String>) -> Vec<Target> {
     let key = args.engine_api_key_file.as_ref().or(file.api_key_file.as_ref());
     let with_key = |config: EngineConfig| EngineConfig {
@@ -98,7 +98,8 @@ pub fn targets(args: &DoctorArgs, file: &RoleFile, agents: &[Service], known: Ve
     targets.into_values().collect()
 }
 
-/// The stores to query: those that the user or an agent's configuration names, and the `known` ones whose agent wasn't read.
+/// The stores to query: the stores that the user or an agent's configuration names, and the `known` stores whose agent
+/// wasn't read.
 pub fn stores(args: &DoctorArgs, file: &RoleFile, agents: &[Service], known: &[StoreStatus]) -> Vec<StoreConfig> {
     let is_read = |store: &StoreStatus| agents.iter().any(|agent| agent.status["agent"] == *store.agent);
     let known = known

@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// A text whose token ids differ between most tokenizers.
 const TEXT: &str = "Check: na\u{ef}ve \u{6f22}\u{5b57}, 12345.678; def f(x):\n\treturn x**2";
 
-/// What a sample prompt depends on. A difference in one makes all later ones differ, too.
+/// The setting that a sample prompt tests. A difference in one sample makes all later samples differ too.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Sample {
     /// The tokenizer.
@@ -28,7 +28,7 @@ pub enum Sample {
     Parts,
     /// How the template gets tools.
     Tools,
-    /// Whether the model sees tools that it must not call.
+    /// Whether the model sees tools that must not be called.
     HiddenTools,
 }
 
@@ -42,7 +42,7 @@ pub async fn read(client: &EngineClient, inspection: &Inspection) -> Samples {
     let parts = json!([{"role": "user", "content": [{"type": "text", "text": "a"}, {"type": "text", "text": "b"}]}]);
     let tools = json!([{"type": "function", "function": {"name": "time", "description": "The time",
         "parameters": {"type": "object", "properties": {}}}}]);
-    // Only this path of vLLM takes `tool_choice` into account. It needs --enable-scale-out.
+    // Only this path of vLLM takes `tool_choice` into account. The path needs --enable-scale-out.
     let hidden_tools_path = match inspection.engine_type {
         EngineType::Vllm => "/v1/chat/completions/render",
         EngineType::Sglang => "/tokenize",
@@ -61,7 +61,7 @@ pub async fn read(client: &EngineClient, inspection: &Inspection) -> Samples {
     let mut digests = Samples::new();
     for (sample, path, mut body) in samples {
         body["model"] = json!(model);
-        // A template that rejects a sample has no ids for it.
+        // A template that rejects a sample gives no ids.
         let Ok(reply) = client.post(TIMEOUT, path, &body, None).await else {
             continue;
         };

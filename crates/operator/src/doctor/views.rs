@@ -16,7 +16,7 @@ use super::fleet::Service;
 use crate::inspect::IndexAccess;
 use crate::inspect::access::Server;
 
-/// Time for all index nodes to apply a router's last entry. Those of earlier releases don't wait for it.
+/// Time for all index nodes to apply a router's last entry. Nodes of earlier releases don't wait for the entry.
 const SETTLE_TIME: Duration = Duration::from_millis(300);
 /// Longest wait for the first frame of the feed, before which a node may have to write a snapshot.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(20);

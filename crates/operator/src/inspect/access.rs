@@ -14,8 +14,8 @@ use serde_json::Value;
 /// Options with tokens and certificates.
 #[derive(Args, Clone, Debug)]
 pub struct AccessArgs {
-    /// Configuration file of an index node, agent or router on this host. Its index nodes, router, tokens and certificates are
-    /// used unless an option or environment variable names others.
+    /// Configuration file of an index node, agent or router on this host. The file's index nodes, router, tokens and
+    /// certificates are used unless an option or environment variable names others.
     #[arg(long, global = true, value_name = "FILE", env = "CAIRN_CONFIG")]
     config: Option<PathBuf>,
     /// File with the cluster token.
@@ -53,12 +53,12 @@ pub struct AccessArgs {
     tls_key_file: Option<PathBuf>,
 }
 
-/// The cluster as a role's configuration file describes it.
+/// The cluster as described by a role's configuration file.
 #[derive(Debug, Default)]
 pub struct RoleConfig {
     /// Addresses of index nodes.
     pub index: Vec<String>,
-    /// Base URL of the router, if it is a router's file.
+    /// Base URL of the router, if the file is a router's.
     pub router: Option<String>,
     security: Security,
 }
@@ -109,7 +109,7 @@ impl RoleConfig {
     }
 }
 
-/// An address to connect to, from one to listen on.
+/// Converts a listen address into an address to connect to.
 pub fn reachable(listen: &str) -> String {
     match listen.rsplit_once(':') {
         Some(("0.0.0.0" | "[::]", port)) => format!("127.0.0.1:{port}"),
@@ -117,12 +117,12 @@ pub fn reachable(listen: &str) -> String {
     }
 }
 
-/// Who gets a request.
+/// The kind of server that gets a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Server {
-    /// A router. It accepts the operators' token only.
+    /// A router, which accepts the operators' token only.
     Router,
-    /// The metrics port of an agent. It also accepts the cluster token.
+    /// The metrics port of an agent, which also accepts the cluster token.
     Agent,
 }
 
@@ -155,8 +155,8 @@ impl AccessArgs {
         named.iter().map(|url| base_url("--router", url)).collect()
     }
 
-    /// The files to use. An option or environment variable for a token replaces all tokens of the configuration file, and so do
-    /// those for a certificate.
+    /// The files to use. An option or environment variable for a token replaces all tokens of the configuration file.
+    /// The same rule applies to certificates.
     pub fn security(&self) -> anyhow::Result<Security> {
         let file = self.role_config()?.security;
         let (cluster_token_file, operator_token_file) = match (&self.cluster_token_file, &self.operator_token_file) {
@@ -184,7 +184,7 @@ impl AccessArgs {
         Ok(self.request_dated(Server::Router, method, url, body).await?.0)
     }
 
-    /// Sends a request, and returns the JSON response and its `date` header.
+    /// Sends a request, and returns the JSON response and the `date` header.
     pub async fn request_dated(
         &self,
         server: Server,
@@ -204,7 +204,7 @@ impl AccessArgs {
         };
         let token = token_file.map(read).transpose()?;
         let access = http::Access {
-            // During a rotation the file has several tokens, one a line. The first one is sent.
+            // During a rotation the file has several tokens, one a line. The first token is sent.
             token: token
                 .as_deref()
                 .and_then(|text| text.trim().lines().next())
@@ -227,18 +227,18 @@ impl AccessArgs {
     }
 }
 
-/// The same error with the names of the command's options instead of those of a role's settings.
+/// The same error, naming the command's options instead of a role's settings.
 pub fn explained(error: &SecurityError) -> anyhow::Error {
     anyhow::anyhow!(with_option_names(&error.to_string()))
 }
 
-/// Replaces the names of settings under `[security]` with those of the command's options.
+/// Replaces the names of settings under `[security]` with the names of the command's options.
 pub fn with_option_names(text: &str) -> String {
     const OPTIONS: [(&str, &str); 10] = [
         ("; set them under [security], or ", "; use these options, or "),
         ("[security] has ", "there is "),
         ("[security] ", ""),
-        // The remedy for roles, which have a token file of their own.
+        // The remedy for roles, which have a separate token file.
         (
             "set cluster_token_file, or the token file of this role",
             "use --operator-token-file or --cluster-token-file",
@@ -268,7 +268,7 @@ pub struct RouterAccess {
 impl RouterAccess {
     /// The router's base URL without a trailing slash.
     pub fn url(&self) -> anyhow::Result<String> {
-        // `CAIRN_ROUTER` has several if `report` and `doctor` are to read them all.
+        // `CAIRN_ROUTER` has several URLs if `report` and `doctor` are to read all routers.
         let first = self.router.as_deref().and_then(|urls| urls.split(',').next());
         let first = first.map(str::to_owned);
         Ok(self.access.routers(first.as_slice())?.swap_remove(0))

@@ -1,4 +1,4 @@
-//! `cairn drain`: takes an engine out of service, and waits until it may stop.
+//! `cairn drain`: takes an engine out of service, and waits until the engine may stop.
 
 use std::time::{Duration, Instant};
 
@@ -14,11 +14,11 @@ use serde_json::{Value, json};
 use super::IndexAccess;
 use super::status::unreachable_servers;
 
-/// Time between two questions to the router. The hand-over goes on only while they come.
+/// Time between two polls of the router. The hand-over continues only while polls arrive.
 const POLL: Duration = Duration::from_secs(1);
 /// All routers hear within this time that somebody waits.
 const HEARD_WITHIN: Duration = Duration::from_secs(2);
-/// A router may be away for this long, as during its restart.
+/// Longest time for which a router may be unavailable, as during a restart.
 const ROUTER_AWAY_MAX: Duration = Duration::from_secs(30);
 
 /// Arguments of `cairn drain`.
@@ -148,12 +148,12 @@ impl<'a> Waiter<'a> {
         })
     }
 
-    /// Tells all routers of the wait. One that heard of the drain first would send turns away from their cache.
+    /// Tells all routers of the wait. A router that heard of the drain first would send turns away from the warm cache.
     async fn announce(&mut self) -> anyhow::Result<()> {
         if self.ask(0).await?["phase"] == "serving" {
             tokio::time::sleep(HEARD_WITHIN).await;
             self.started = Instant::now();
-            // The router dates the drain from the last question before it.
+            // The router dates the drain from the last preceding poll.
             self.ask(0).await?;
         }
         Ok(())
@@ -200,7 +200,7 @@ impl<'a> Waiter<'a> {
     }
 }
 
-/// The engine's URL, and the rank if only one is meant.
+/// The engine's URL, and the rank if a single rank is meant.
 fn worker(name: &str, rank: Option<u32>) -> anyhow::Result<(String, Option<u32>)> {
     let (url, named) = match name.rsplit_once('#') {
         Some((url, named)) => {

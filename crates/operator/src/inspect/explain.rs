@@ -1,4 +1,5 @@
-//! `cairn explain`: which worker a router chooses or chose, what each candidate costs, and why one has no cache hit.
+//! `cairn explain`: which worker a router chooses or chose, what each candidate costs, and why a candidate has no cache
+//! hit.
 
 use std::path::PathBuf;
 
@@ -165,7 +166,8 @@ const SHOWN_MAX: usize = 16;
 /// Width of the output in columns.
 const WIDTH: usize = 120;
 
-/// The JSON key and the two lines of the head of each column, and whether it is shown even if it is 0 for all candidates.
+/// The JSON key and the two lines of the head of each column, and whether the column is shown even if 0 for all
+/// candidates.
 const COLUMNS: [(&str, &str, &str, bool); 21] = [
     ("worker", "WORKER", "", true),
     ("gpu_tokens", "GPU", "TOKENS", true),

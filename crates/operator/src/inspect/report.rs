@@ -20,11 +20,11 @@ use super::access::AccessArgs;
 /// Arguments of `cairn report`.
 #[derive(Args, Debug)]
 pub struct ReportArgs {
-    /// Base URL of a router [default: http://127.0.0.1:8080]; repeat for more. Their numbers are added.
+    /// Base URL of a router [default: http://127.0.0.1:8080]; repeat for more. The routers' numbers are added.
     #[arg(long, value_name = "URL", env = "CAIRN_ROUTER", value_delimiter = ',')]
     router: Vec<String>,
-    /// Base URL of a Prometheus server that scrapes the routers, such as http://127.0.0.1:9090. It is queried instead of
-    /// the routers.
+    /// Base URL of a Prometheus server that scrapes the routers, such as http://127.0.0.1:9090. Prometheus is then
+    /// queried instead of the routers.
     #[arg(long, value_name = "URL")]
     prometheus: Option<String>,
     /// Period of the report, such as 30m or 7d [default: since the start of each router; with --prometheus 24h]. Routers know
@@ -62,7 +62,7 @@ impl FromStr for Period {
     }
 }
 
-/// What caches saved for one tenant's requests to one pool.
+/// The cache savings of one tenant's requests to one pool.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Account {
@@ -135,8 +135,8 @@ pub fn run(args: ReportArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Adds the numbers of all routers. Each router knows the counters of all engines, and the one that runs for longest has
-/// seen most of them.
+/// Adds the numbers of all routers. Each router knows the counters of all engines, and the longest-running router has
+/// seen the most.
 async fn from_routers(routers: &[String], since: Option<Period>, access: &AccessArgs) -> anyhow::Result<Savings> {
     let query = since.map_or_else(String::new, |since| format!("?since_s={}", since.0));
     let mut total = Savings::default();
@@ -253,13 +253,13 @@ async fn increase(
     Ok(rows.collect())
 }
 
-/// Cached tokens of one pool, as routers and engines count them.
+/// Cached tokens of one pool, as counted by routers and by engines.
 #[derive(Debug, Serialize)]
 struct Comparison {
     pool: String,
     by_routers: f64,
     by_engines: f64,
-    /// What the engines count in addition.
+    /// The engines' count minus the routers' count.
     difference: f64,
 }
 

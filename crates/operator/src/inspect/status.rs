@@ -1,4 +1,4 @@
-//! `cairn status`: the index nodes, the workers with the state and size of their caches, and the stores.
+//! `cairn status`: the index nodes, the workers with the state and size of the caches, and the stores.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,7 +36,8 @@ pub fn run(args: StatusArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The index knows only that it has all events of a worker. Routers see whether the engine's cache hits agree with them.
+/// The index knows only that no event of a worker is missing. Routers see whether the engine's cache hits agree with
+/// the events.
 fn mark_mispredicted(status: &mut StatusReply) {
     let found = status.findings.iter().filter(|found| found.check == "prediction");
     let mispredicted: BTreeSet<&str> = found.map(|found| found.worker.as_str()).collect();
@@ -78,7 +79,7 @@ fn worker_json(worker: &WorkerStatus, groups: &[LockstepGroup]) -> Value {
     })
 }
 
-/// The API servers of a group that routers or their agents can't reach.
+/// The API servers of a group that routers or agents can't reach.
 pub(super) fn unreachable_servers<'a>(group: &'a LockstepGroup, workers: &[WorkerStatus]) -> Vec<&'a str> {
     let is_down = |url: &&String| {
         let says_so = |worker: &WorkerStatus| worker.reason == "unreachable" && worker.engine_url == **url;
@@ -131,7 +132,7 @@ fn finding_json(found: &Finding) -> Value {
         "problem": found.problem, "change": found.change})
 }
 
-/// What a router's finding is about.
+/// The subject of a router's finding.
 pub fn place_of(found: &Finding) -> String {
     match (&*found.worker, &*found.pool) {
         ("", "") => "routers".to_owned(),
@@ -161,7 +162,8 @@ fn reason(reason: &str) -> Option<&str> {
     (!reason.is_empty()).then_some(reason)
 }
 
-/// Milliseconds since the last heartbeat of the agent that the replying node knows of; `None` before the first one.
+/// Milliseconds since the last heartbeat of the agent that the replying node knows of; `None` before the first
+/// heartbeat.
 fn last_heartbeat_ms(lag_ms: u64) -> Option<u64> {
     (lag_ms > 0).then_some(lag_ms)
 }

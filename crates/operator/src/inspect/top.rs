@@ -1,4 +1,4 @@
-//! `cairn top`: the workers with their state, load and caches, and the queue, live in the terminal.
+//! `cairn top`: the workers' state, load and caches, and the queue, live in the terminal.
 
 mod columns;
 mod fleet;
@@ -53,7 +53,7 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
         .ok_or_else(|| format!("`{text}` is not a number of seconds from 0.5 to 3600"))
 }
 
-/// What one update reads.
+/// The data of one screen update.
 struct Update {
     fleet: Fleet,
     last_minute: LastMinute,
@@ -103,7 +103,7 @@ pub fn run(args: TopArgs) -> anyhow::Result<()> {
     screen::run(first, &updates, args.sort, args.queue).context("cannot draw on the terminal")
 }
 
-/// Reads in a thread of its own, so that keys work while the router is slow. The thread ends with the process.
+/// Reads in a separate thread, so that keys work while the router is slow. The thread ends with the process.
 fn read_repeatedly(args: TopArgs) -> mpsc::Receiver<Result<Update, String>> {
     let (updates, receiver) = mpsc::sync_channel(1);
     std::thread::spawn(move || {

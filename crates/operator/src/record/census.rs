@@ -1,4 +1,4 @@
-//! Follows each engine through a recording: what the routers said about it, and the requests that it has served.
+//! Follows each engine through a recording: the routers' descriptions, and the served requests.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,22 +15,22 @@ use super::trace::Request;
 
 /// The latest visits that are kept of each engine, in 0.5 MiB.
 const VISITS_MAX: usize = 8_192;
-/// An engine has shown its slots if so many requests found them all taken.
+/// Number of requests that must find all slots taken before an engine's slot count is confirmed.
 const SLOT_WAITS_MIN: usize = 5;
 /// A tier that holds fewer tokens is as good as none.
 const TIER_TOKENS_MIN: u64 = 4_096;
-/// The times of an engine show its costs if the recording has this share of the requests with their courses.
+/// The share of requests that need a recorded course before an engine's costs are fitted.
 const KNOWN_SHARE_MIN: f64 = 0.95;
 
 /// The engines of a recording.
 #[derive(Default)]
 pub struct Census {
     engines: BTreeMap<u64, Engine>,
-    /// The latest one, without its workers, and with the largest sizes of tiers.
+    /// The latest roster, without the workers, and with the largest sizes of tiers.
     pub roster: Option<Roster>,
     /// The weight of all rosters.
     weight: f64,
-    /// Requests that have ended, and those among them whose work is unknown.
+    /// Ended requests, and the subset whose work is unknown.
     requests: u64,
     unknown_requests: u64,
     /// The time that routers took to read the prompts of the others.
@@ -39,17 +39,17 @@ pub struct Census {
 
 #[derive(Default)]
 struct Engine {
-    /// Its first rank in the latest roster that had it, with the largest size of a tier.
+    /// The engine's first rank as last listed in a roster, with the largest size of a tier.
     worker: Option<Worker>,
     ranks: u32,
-    /// The weight of the rosters that had it.
+    /// The weight of the rosters that had the engine.
     weight: f64,
     learned: Mean,
     visits: VecDeque<Visit>,
 }
 
 impl Census {
-    /// Adds a roster. It stands for so many `requests`, and its speeds have the weight `trust` for each.
+    /// Adds a roster that stands for `requests` requests. The roster's speeds have the weight `trust` per request.
     pub fn add_roster(&mut self, mut roster: Roster, requests: usize, trust: f64) {
         // A roster without requests counts only if there are no others.
         let weight = requests as f64 + 1e-6;
@@ -101,12 +101,12 @@ impl Census {
         (self.read_s / (self.requests - self.unknown_requests).max(1) as f64).min(COST_S_MAX)
     }
 
-    /// Whether all engines have named their slots.
+    /// Whether all engines have reported a slot count.
     pub fn are_slots_named(&self) -> bool {
         self.workers().all(|(_, worker)| worker.named_slots.is_some())
     }
 
-    /// Each engine. The recording lacks the share `missing` of their requests.
+    /// Measures each engine. The recording lacks the share `missing` of the requests.
     pub fn measure(&self, missing: f64, passes_through: bool) -> Vec<Measured> {
         let known = (1.0 - missing) * (1.0 - self.unknown_requests as f64 / self.requests.max(1) as f64);
         let is_complete = known >= KNOWN_SHARE_MIN;
@@ -117,7 +117,7 @@ impl Census {
             (engine.slot_waits(slots) >= SLOT_WAITS_MIN || !(is_complete || is_split)).then_some(slots)
         };
         let shown: Vec<u32> = self.workers().filter_map(has_shown).collect();
-        // Without agents, routers have read these of some engines only.
+        // Without agents, routers have read these limits of some engines only.
         let adapter_slots = self.workers().find_map(|(_, worker)| worker.adapter_slots);
         let capacity_tokens = self.workers().find_map(|(_, worker)| worker.capacity_tokens);
         let measure = |(engine, worker): (&Engine, &Worker)| {
@@ -146,7 +146,7 @@ impl Census {
             let mut visits = Vec::from_iter(engine.visits.iter().copied().filter(|_| is_complete));
             visits.sort_by(|a, b| a.sent.total_cmp(&b.sent));
             let learned = engine.learned.get();
-            // Routers learn nothing from requests that they pass through, so the fit then begins with their defaults.
+            // Routers learn nothing from passed-through requests, so the fit then begins with the routers' defaults.
             let start = learned.or(passes_through.then(|| costs::learned(&worker.speeds)));
             Measured {
                 kind,
@@ -166,7 +166,7 @@ impl Census {
 }
 
 impl Engine {
-    /// The number of requests that found so many others running on their rank.
+    /// The number of requests that found `slots` other requests running on the same rank.
     fn slot_waits(&self, slots: u32) -> usize {
         let changes = self.visits.iter().flat_map(|visit| {
             let (begins, sequences) = (visit.first.unwrap_or(visit.sent), visit.sequences as i64);
@@ -187,7 +187,7 @@ fn as_tier(tokens: u64) -> u64 {
     if tokens < TIER_TOKENS_MIN { 0 } else { tokens }
 }
 
-/// The visits of a request that was served; `None` if its work is unknown.
+/// The visits of a request that was served; `None` if the work is unknown.
 fn visits_of(request: &Request) -> Option<Vec<(Place, Visit)>> {
     let (course, cached, output) = (request.course?, request.cached_tokens()?, request.output_tokens()?);
     let (attempt, arrival) = (course.attempt?, &request.arrival);
@@ -234,7 +234,8 @@ mod tests {
 
     use super::*;
 
-    /// A router assumes two slots. Each second, the engine gets one more request, which runs until so many later ones have come.
+    /// A router assumes two slots. Each second, the engine gets one more request, which runs until `overlap` later
+    /// requests have arrived.
     fn engine(decodes: bool, overlap: f64) -> Engine {
         let visit = |second: u32| Visit {
             sent: second.into(),

@@ -1,4 +1,4 @@
-//! What the parts of an engine's work cost, as a vector.
+//! The costs of the parts of an engine's work, as a vector.
 
 use std::array::from_fn;
 
@@ -16,12 +16,12 @@ pub const CONTEXT: usize = 5;
 pub const EXPERT: usize = 6;
 /// A token that is loaded from a tier.
 pub const LOAD: usize = 7;
-/// The fixed time of a transfer from a prefill engine, and each of its tokens.
+/// The fixed time of a transfer from a prefill engine, and the time per transferred token.
 pub const HANDOVER: usize = 8;
 pub const TRANSFER: usize = 9;
 pub const PARTS: usize = 10;
 
-/// An amount of each part, or its cost in seconds.
+/// An amount of each part, or each part's cost in seconds.
 pub type Parts = [f64; PARTS];
 
 /// The time that these amounts take.
@@ -46,7 +46,7 @@ pub fn learned(speeds: &Speeds) -> Parts {
     ]
 }
 
-/// The steps of one rank alone. Loads and transfers are those of a 70B model.
+/// The steps of one rank alone. Loads and transfers have the costs of a 70B model.
 pub fn timing(costs: &Parts) -> Timing {
     Timing {
         step_base_s: costs[STEP],

@@ -1,7 +1,8 @@
-//! Fits the costs of one engine to the times of all its requests.
+//! Fits an engine's costs to the latencies of all served requests.
 //!
-//! Each time is a sum of amounts, each times its cost. A router solves such equations as they come, with one model for its pool.
-//! A recording has the requests of all routers, and knows afterwards what each engine did. So its costs are more exact.
+//! Each latency is a sum of amounts multiplied by costs. A router solves such equations online, with one model per
+//! pool. A recording has the requests of all routers, and knows afterwards what each engine did. So the recording's
+//! costs are more exact.
 
 use std::array::from_fn;
 
@@ -14,21 +15,23 @@ use super::timeline::{Timeline, Visit};
 const EQUATIONS_MIN: usize = 32;
 /// Each round places the prefills anew, and weighs the equations anew.
 const ROUNDS: usize = 8;
-/// Sweeps of coordinate descent in a round. Sequences and their contexts are nearly proportional, so it needs many.
+/// Sweeps of coordinate descent in a round. Sequences and contexts are nearly proportional, so convergence is slow.
 const SWEEPS: usize = 1_000;
-/// A round may change a cost by this factor. That keeps costs positive.
+/// A round may change a cost by this factor. The limit keeps costs positive.
 const CHANGE_MAX: f64 = 4.0;
-/// No engine takes so many seconds for any part. Replay refuses a file with twice as much.
+/// Upper limit of any cost in seconds, far above real engines. Replay rejects a file with twice this value.
 pub const COST_S_MAX: f64 = 30.0;
-/// The weight with which a cost holds on to its last value, as if that were known to 50 %. It decides where the times don't.
+/// The weight of the prior that keeps a cost near the last value, as if that value were known to 50 %. The prior
+/// decides where the latencies don't.
 const INERTIA: f64 = 4.0;
-/// The error of any time: a fixed part, and a share of it.
+/// The noise of a measured time: a fixed part in seconds, and a share of the time.
 const NOISE_S: f64 = 0.002;
 const NOISE_SHARE: f64 = 0.02;
-/// An equation has half its weight at this multiple of the median error. Stalled clients and preemptions cause larger ones.
+/// An equation has half weight at this multiple of the median error. Stalled clients and preemptions cause larger
+/// errors.
 const OUTLIER_FROM: f64 = 3.0;
 
-/// What is known of an engine's scheduler.
+/// The known limits of an engine's scheduler.
 #[derive(Clone, Copy)]
 pub struct Limits {
     pub slots: Option<u32>,
@@ -41,7 +44,7 @@ pub struct Fit {
     pub costs: Parts,
     /// The amounts of all equations together. A cost without any wasn't measured.
     pub work: Parts,
-    /// The median error of their times, as a share.
+    /// The median error of the fitted times, as a share.
     pub error: f64,
 }
 
@@ -51,7 +54,7 @@ struct Equation {
     noise_s: f64,
 }
 
-/// Begins with the `learned` costs. `visits` are in the order in which they were sent. `None` if they are too few.
+/// Begins with the `learned` costs. `visits` are in send order. `None` if there are too few.
 pub fn fit(visits: &[Visit], learned: Parts, limits: Limits) -> Option<Fit> {
     let moments = visits
         .iter()
@@ -76,7 +79,8 @@ pub fn fit(visits: &[Visit], learned: Parts, limits: Limits) -> Option<Fit> {
     })
 }
 
-/// The equations for the time until a visit's first token, and for the time after it. `moments` has all first tokens and ends.
+/// The equations for the time until a visit's first token, and for the time afterwards. `moments` has all first tokens
+/// and ends.
 fn equations_of(
     visit: &Visit,
     timeline: &Timeline,
@@ -94,7 +98,7 @@ fn equations_of(
         f64::from(visit.output.saturating_sub(1)),
     );
     let from_sending = |to: f64, further_steps: f64| {
-        // It waits for half of a running step, and again after a load.
+        // The request waits for half of a running step, and again after a load.
         let waits = 1 + u8::from(visit.loaded > 0.0 || visit.transferred.is_some());
         let waited_steps = if running > 0.5 { f64::from(waits) / 2.0 } else { 0.0 };
         let own_steps = (f64::from(visit.tokens) / f64::from(limits.step_tokens))
@@ -109,7 +113,7 @@ fn equations_of(
     };
     let equations = match visit.first {
         Some(first) => {
-            // If nothing has ended meanwhile, it hasn't waited for a prompt, a slot, an adapter or memory.
+            // If nothing has ended meanwhile, the request hasn't waited for a prompt, a slot, an adapter or memory.
             let until = |time: f64| moments.partition_point(|moment| *moment <= time);
             let was_alone = until(first - step_s / 2.0) <= until(visit.sent);
             [

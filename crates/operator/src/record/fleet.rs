@@ -1,4 +1,4 @@
-//! Sums up what the routers said about their engines during a recording.
+//! Summarizes the routers' descriptions of the engines during a recording.
 
 use std::collections::BTreeMap;
 
@@ -11,16 +11,16 @@ use super::kinds::{Measured, kinds};
 
 /// Speeds from fewer measured times are still close to a router's defaults.
 const OBSERVATIONS_MIN: u32 = 16;
-/// Speeds from so many measured times count fully.
+/// Number of timing observations from which speeds get full weight.
 const OBSERVATIONS_ENOUGH: u32 = 256;
-/// A router's doubt is kept if it held for this share of the requests.
+/// The share of requests during which a router's doubt must hold to be kept.
 const DOUBT_SHARE_MIN: f64 = 0.25;
-/// Costs don't describe an engine if half of its times differ from them by this share.
+/// Costs don't describe an engine if the median relative error of the fitted times exceeds this share.
 const ERROR_MAX: f64 = 0.15;
 
-/// What a recording lacks.
+/// The requests that are missing from a recording.
 pub struct Gaps {
-    /// Requests that routers have counted, and their share of all.
+    /// Requests that routers have counted but the trace lacks, as a number and as a share of all requests.
     pub dropped: u64,
     pub dropped_share: f64,
     pub unseen_share: f64,
@@ -35,9 +35,9 @@ pub struct FleetSummary {
     learned: Mean,
     observations: u32,
     requests: usize,
-    /// Those that had ended at the latest roster.
+    /// Requests that had ended at the latest roster.
     requests_at_roster: usize,
-    /// Those that ended while the timings were unfit.
+    /// Requests that ended while the timings were unfit.
     unfit_requests: usize,
     /// The requests for each number of workers, and for each doubt.
     by_workers: BTreeMap<u32, usize>,
@@ -63,7 +63,7 @@ impl FleetSummary {
         }
     }
 
-    /// Adds a router's knowledge after so many more `requests` have ended.
+    /// Adds a router's description. `requests` is the number of newly ended requests.
     pub fn add(&mut self, mut engines: Engines, requests: usize) {
         let trust = match engines.observations {
             ..OBSERVATIONS_MIN => 0.0,
@@ -154,7 +154,7 @@ impl FleetSummary {
         })
     }
 
-    /// Its own doubts, and those of the routers that the kinds of engines don't settle.
+    /// The summary's own doubts, and the routers' doubts that the kinds of engines don't settle.
     fn doubts(&self, fleet: &RecordedFleet, engines: &[Measured]) -> Vec<Doubt> {
         let mut lasting = engines.iter().filter(|engine| engine.presence >= DOUBT_SHARE_MIN);
         let is_fitted = !engines.is_empty() && lasting.all(|engine| engine.fit.is_some());

@@ -8,20 +8,20 @@ use cairn_replay::EngineKind;
 use super::costs::{self, CONTEXT, EXPERT, HANDOVER, LOAD, Mean, PAIR, PARTS, Parts, SEQUENCE, STEP, TOKEN, TRANSFER};
 use super::fit::Fit;
 
-/// Engines are of one kind if their speeds and their caches differ by less than this factor.
+/// Engines are of one kind if speeds and cache sizes differ by less than this factor.
 const ALIKE_BELOW: f64 = 1.1;
-/// The same for their tiers, which needn't be full.
+/// The corresponding factor for tiers, which needn't be full.
 const TIERS_ALIKE_BELOW: f64 = 2.0;
-/// The work by which engines without a fit are compared: a prompt of 2,000 tokens, and its share of 100 steps.
+/// The work by which engines without a fit are compared: a prompt of 2,000 tokens, and a share of 100 steps.
 const USUAL_WORK: Parts = [0.0, 10.0, 2e3, 2e6, 100.0, 2e5, 2e3, 0.0, 0.0, 0.0];
 
-/// One engine.
+/// The measurements of an engine.
 pub struct Measured {
-    /// Its facts, without costs.
+    /// The engine's facts, without costs.
     pub kind: EngineKind,
-    /// The share of the requests during which it has served.
+    /// The share of the requests during which the engine has served.
     pub presence: f64,
-    /// The mean of the costs that routers have learned; `None` if they saw too few responses.
+    /// The mean of the costs that routers have learned; `None` if routers saw too few responses.
     pub learned: Option<Parts>,
     pub fit: Option<Fit>,
 }
@@ -35,7 +35,7 @@ impl Measured {
         let are_near = |a: f64, b: f64, factor: f64| a.max(b) <= factor * a.min(b);
         let facts = |kind: &EngineKind| (kind.role, kind.ranks, kind.slots, kind.adapter_slots, kind.step_tokens);
         let capacity = |engine: &Self| engine.kind.capacity_tokens.unwrap_or(0) as f64;
-        // Each cost alone may be far off where the load hardly depends on it.
+        // Each cost alone may be far off where the load hardly depends on that cost.
         let work = self.fit.map_or(USUAL_WORK, |fit| fit.work);
         let is_as_fast = |parts: &[usize; 3]| {
             let time_s = |costs: Parts| parts.iter().map(|at| work[*at] * costs[*at]).sum::<f64>();
@@ -57,7 +57,7 @@ impl Measured {
 
 /// The kinds by role, and then the slowest and smallest first. An engine that came or went counts in part.
 pub fn kinds(engines: &[Measured], has_store: bool) -> Vec<EngineKind> {
-    // The engines that have done the most are measured best, so the others are compared with them.
+    // The engines that have done the most are measured best, and so serve as the references.
     let mut engines: Vec<&Measured> = engines.iter().collect();
     let steps = |engine: &Measured| engine.fit.map_or(0.0, |fit| fit.work[STEP]);
     engines.sort_by(|a, b| steps(b).total_cmp(&steps(a)));

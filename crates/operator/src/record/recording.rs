@@ -13,7 +13,7 @@ use super::trace::TraceWriter;
 
 /// A smaller share of the engines' requests shows other clients. Load reports lag, so the share is never exactly 1.
 const SEEN_SHARE_MIN: f64 = 0.85;
-/// With fewer requests in its samples, a router counts as equally busy as the others.
+/// With fewer sampled requests than this, a router counts as equally busy as the others.
 const SAMPLES_MIN: f64 = 20.0;
 
 /// All that the routers have sent.
@@ -31,12 +31,12 @@ pub struct Recording {
     end_us: u64,
 }
 
-/// What one router has recorded without a break.
+/// An uninterrupted part of a router's recording.
 #[derive(Default)]
 struct Part {
-    /// Its start by this command's clock. The routers' times of day are never used.
+    /// The part's start in microseconds by this command's clock. The routers' times of day are never used.
     start_us: u64,
-    /// When its last page came.
+    /// When the last page arrived.
     heard_us: u64,
     counts: Counts,
     received: u64,
@@ -94,13 +94,13 @@ impl Recording {
         self.trace.write_due(now_us, &mut self.fleet.census)
     }
 
-    /// A poll has failed. Returns whether the one before it hadn't.
+    /// Records a failed poll. Returns whether the previous poll had succeeded.
     pub fn lose(&mut self, url: &str, at: Duration) -> bool {
         self.end_us = self.end_us.max(at.as_micros() as u64);
         self.lost.insert(url.to_owned())
     }
 
-    /// Completes the trace. Returns the number of its rows, and their fleet.
+    /// Completes the trace. Returns the number of rows, and the recorded fleet.
     pub fn finish(mut self) -> anyhow::Result<(u64, RecordedFleet)> {
         self.trace.write_all(&mut self.fleet.census)?;
         ensure!(
@@ -166,7 +166,7 @@ impl Recording {
         self.routers.values().collect::<BTreeSet<_>>().len() as u32
     }
 
-    /// Each part has seen its share of the load, for its share of the time.
+    /// The share of the load that no part has seen. Each part covers a share of the load for a share of the time.
     fn unseen_share(&self) -> f64 {
         let lasts = |id: &u64| {
             self.routers

@@ -1,4 +1,4 @@
-//! What one engine did at each moment, as far as the times of its requests show it.
+//! An engine's work at each moment, reconstructed from the times of requests.
 
 use std::array::from_fn;
 
@@ -12,24 +12,24 @@ const PREFILL_S_MIN: f64 = 1e-5;
 pub struct Visit {
     pub rank: u32,
     pub sent: f64,
-    /// When its first token came; `None` without a stream.
+    /// When the first token came; `None` without a stream.
     pub first: Option<f64>,
     pub end: f64,
-    /// The prompt tokens that the rank has computed, and their pairs with earlier ones.
+    /// The prompt tokens that the rank has computed, and the attention pairs with earlier tokens.
     pub tokens: f32,
     pub pairs: f32,
-    /// The tokens that it has loaded from a tier.
+    /// The tokens that the rank has loaded from a tier.
     pub loaded: f32,
-    /// The tokens that it has pulled; `None` unless another engine has computed the prompt.
+    /// The tokens that the rank has pulled; `None` unless another engine has computed the prompt.
     pub transferred: Option<f32>,
-    /// Its sequences, their mean context together, and the output tokens of each.
+    /// The number of sequences, the sum of the mean context lengths, and the output tokens per sequence.
     pub sequences: f32,
     pub context: f32,
     pub output: u32,
 }
 
 impl Visit {
-    /// The time that its prompt adds to steps.
+    /// The seconds that the visit's prompt adds to steps.
     fn prefill_s(&self, costs: &Parts) -> f64 {
         f64::from(self.tokens) * (costs[TOKEN] + costs[EXPERT]) + f64::from(self.pairs) * costs[PAIR]
     }
@@ -40,7 +40,7 @@ impl Visit {
 struct Sums {
     /// The amounts of prefills.
     prefills: Parts,
-    /// The amounts of steps without these. Their number is an estimate, which only weighs the batches.
+    /// The amounts of steps without the prefills. The number of steps is an estimate, which only weighs the batches.
     steps: Parts,
 }
 
@@ -65,18 +65,18 @@ enum Change {
 struct Rank {
     sequences: f64,
     context: f64,
-    /// The visit whose prompt it computes.
+    /// The visit whose prompt the rank computes.
     prefill: Option<usize>,
 }
 
 /// The work of an engine between any two moments.
 pub struct Timeline {
-    /// Each moment at which something changes, the sums until then, and how they grow each second from then on.
+    /// Each moment at which something changes, the sums until then, and the growth per second from then on.
     marks: Vec<(f64, Sums, Sums)>,
 }
 
 impl Timeline {
-    /// `visits` are in the order in which they were sent. `costs` only say how long before its first token a prefill has begun.
+    /// `visits` are in send order. `costs` only say how long before the first token a prefill has begun.
     pub fn new(visits: &[Visit], costs: &Parts) -> Self {
         let count = visits.iter().map(|visit| visit.rank as usize + 1).max().unwrap_or(0);
         let firsts = first_tokens(visits, costs, count);
@@ -118,7 +118,7 @@ impl Timeline {
         Self { marks }
     }
 
-    /// The amounts between two moments, if the engine has made so many `steps`.
+    /// The amounts between two moments, given the engine's number of `steps`.
     pub fn between(&self, from: f64, to: f64, steps: f64) -> Parts {
         let sums = self.until(to).plus(&self.until(from), -1.0);
         let times = steps / sums.steps[STEP].max(f64::MIN_POSITIVE);
@@ -147,7 +147,8 @@ fn sums_at((since, sums, rates): &(f64, Sums, Sums), time: f64) -> Sums {
     sums.plus(rates, time - since)
 }
 
-/// The times of all first tokens. One that no stream has shown comes when the prompts before it and its own are computed.
+/// The times of all first tokens. An unobserved first token is assumed once the request's prompt and all earlier
+/// prompts are computed.
 fn first_tokens(visits: &[Visit], costs: &Parts, ranks: usize) -> Vec<f64> {
     let mut latest = vec![0f64; ranks];
     let first = |visit: &Visit| {

@@ -1,4 +1,4 @@
-//! Writes recorded requests as the JSON lines of a Mooncake trace, in the order of their arrival.
+//! Writes recorded requests as the JSON lines of a Mooncake trace, in arrival order.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
@@ -11,23 +11,23 @@ use serde::Serialize;
 
 use super::census::Census;
 
-/// Time that a row waits for earlier ones of other routers.
+/// Time in microseconds that a row waits for earlier rows of other routers.
 const REORDER_US: u64 = 5_000_000;
-/// Memory of the rows that wait. Above it, the oldest request is written without its end.
+/// Memory limit of the waiting rows in bytes. Above the limit, the oldest request is written without an end.
 const PENDING_BYTES_MAX: usize = 256 << 20;
-/// Memory of a row without its ids.
+/// Memory of a row in bytes, without the ids.
 const ROW_BYTES: usize = 512;
-/// Number of recent output lengths from which unknown ones are taken.
+/// Number of recent output lengths from which unknown lengths are taken.
 const OUTPUTS_KEPT: usize = 1_024;
 /// Output length if none is known, as in `vllm bench serve`.
 const OUTPUT_UNKNOWN: u64 = 256;
-/// Most rows for the choices of one prompt. A request that was refused can name any number.
+/// Most rows for the choices of one prompt. A rejected request can name any number.
 const CHOICES_MAX: u32 = 1_024;
 
-/// A request's arrival in microseconds, its part, and its number there.
+/// A request's arrival in microseconds, part id, and number within the part.
 type Place = (u64, u64, u64);
 
-/// A request, as far as its router has reported it.
+/// A request, as far as reported by the router.
 pub struct Request {
     pub at_us: u64,
     pub arrival: Arrival,
@@ -36,7 +36,7 @@ pub struct Request {
 }
 
 impl Request {
-    /// The output tokens for each choice of each prompt. Engines report only their sum.
+    /// The output tokens for each choice of each prompt. Engines report only the sum.
     pub fn output_tokens(&self) -> Option<u64> {
         match self.outcome? {
             Outcome::Tokens(count) | Outcome::Events(count) => {
@@ -46,14 +46,14 @@ impl Request {
         }
     }
 
-    /// The cached tokens of all prompts of a served request: as its engine has reported them, or else by the index.
+    /// The cached tokens of all prompts of a served request: as reported by the engine, or else by the index.
     pub fn cached_tokens(&self) -> Option<u64> {
         let course = self.course.filter(|course| course.fate == Fate::Served)?;
         course.cached_tokens.or(course.attempt?.predicted_tokens.map(u64::from))
     }
 }
 
-/// A trace file, and the requests that aren't in it yet.
+/// A trace file, and the requests that aren't written yet.
 pub struct TraceWriter {
     file: File,
     model: String,
@@ -149,7 +149,7 @@ impl TraceWriter {
         self.rows
     }
 
-    /// What was guessed in them, as sentences.
+    /// The guesses in the written rows, as sentences.
     pub fn guesses(&self) -> Vec<String> {
         let sentence = |(guess, count)| format!("{count} of {} requests {guess}.", self.rows);
         self.guesses.iter().map(sentence).collect()
@@ -225,7 +225,7 @@ impl TraceWriter {
         Ok(())
     }
 
-    /// `None` if its router is of release 0.4.0.
+    /// `None` if the request's router is of release 0.4.0.
     fn recorded(&mut self, request: &Request) -> Option<Recorded> {
         let (sender, course) = (request.arrival.sender?, request.course);
         let number = |known: &mut BTreeMap<u64, u32>, hash: u64| {

@@ -1,4 +1,4 @@
-//! The options of `cairn survey`, and the engines that they name.
+//! The options of `cairn survey`, and the engines to survey.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -26,7 +26,7 @@ pub struct Engine {
     response_time_max: Duration,
 }
 
-/// The engine doesn't accept a request, for example because of its length.
+/// The engine doesn't accept a request, for example because of the length.
 #[derive(Debug)]
 pub struct Rejection(String);
 
@@ -39,7 +39,7 @@ impl std::fmt::Display for Rejection {
 impl std::error::Error for Rejection {}
 
 impl Engine {
-    /// Reads the engine's model and its limit.
+    /// Reads the engine's model and context length.
     pub async fn connect(args: &CalibrateArgs, response_time_max: Duration) -> anyhow::Result<Self> {
         let url = http::base_url("--engine", &args.engine)?;
         let key = match &args.engine_api_key_file {
@@ -126,13 +126,13 @@ impl Engine {
             }
             bail!(message);
         }
-        // Some engines send the finish reason as a chunk of its own.
+        // Some engines send the finish reason as a separate chunk.
         times.truncate(output_tokens as usize);
         Ok(times)
     }
 }
 
-/// The limit of a model in the response of `/v1/models`. An adapter has that of its base model.
+/// The limit of a model in the response of `/v1/models`. An adapter has the base model's limit.
 fn max_model_len(list: &Value, model: &str) -> Option<u32> {
     let entry = |id: &str| list["data"].as_array()?.iter().find(|entry| entry["id"] == id);
     let own = entry(model)?;

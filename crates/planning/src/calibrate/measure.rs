@@ -1,4 +1,4 @@
-//! Sends the requests of a calibration within its time limit, and turns their responses into samples.
+//! Sends the requests of a calibration within the time limit, and turns the responses into samples.
 
 use std::time::Duration;
 
@@ -12,21 +12,22 @@ use tokio::time::{Instant, timeout_at};
 use super::CalibrateArgs;
 use super::engine::{Engine, Rejection};
 
-/// Range of the longest prompt in tokens. Shorter ones don't show the costs; the upper end limits the size of a request.
+/// Range of the longest prompt in tokens. Shorter prompts don't show the costs; the upper end limits the size of a
+/// request.
 pub const LONGEST_MIN: u32 = 1_024;
 const LONGEST_MAX: u32 = 1 << 21;
-/// Longest prompt for an engine that doesn't list its limit.
+/// Longest prompt for an engine that doesn't list a context length.
 const LONGEST_UNLISTED: u32 = 4_096;
 /// Output tokens of each request.
 const OUTPUT_TOKENS: u32 = 48;
-/// Tokens of `max_model_len` that prompts leave free: the output, and a few that engines keep for themselves.
+/// Tokens of `max_model_len` that prompts leave free: the output, and a few that engines reserve.
 const RESERVED_TOKENS: u32 = OUTPUT_TOKENS + 16;
 
-/// What has been measured so far.
+/// The measurements so far.
 #[derive(Default)]
 pub struct Measurements {
     pub samples: Vec<Sample>,
-    /// The engine's limit, if it lists one.
+    /// The engine's context length in tokens, if listed.
     pub max_model_len: Option<u32>,
     /// Longest prompt that was planned and not rejected.
     pub planned_tokens: u32,
@@ -35,7 +36,7 @@ pub struct Measurements {
 }
 
 impl Measurements {
-    /// Measures the engine. Samples are added as soon as they are complete, so that an interruption keeps them.
+    /// Measures the engine. Each complete sample is added at once, and so survives an interruption.
     pub async fn take(&mut self, args: &CalibrateArgs) -> anyhow::Result<()> {
         let limit = Duration::from_micros(args.time_limit.0);
         let deadline = Instant::now() + limit;
@@ -65,7 +66,7 @@ impl Measurements {
                     plan.took(probe, started.elapsed().as_secs_f64());
                     self.add(probe, &responses)?;
                 }
-                // The cache of an engine, or a proxy before it, may allow less than its max_model_len.
+                // The cache of an engine, or a proxy in front, may allow less than its max_model_len.
                 Err(error) if error.is::<Rejection>() && probe.tokens > LONGEST_MIN => {
                     progress.clear();
                     output::note(format!(

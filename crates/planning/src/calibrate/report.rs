@@ -1,4 +1,4 @@
-//! Prints the fitted costs, the measurements behind them, and warnings where those don't back them.
+//! Prints the fitted costs, the measurements, and warnings where the measurements don't support the costs.
 
 use cairn_cli::output;
 use cairn_replay::calibrate::{Calibration, Point, Sample};

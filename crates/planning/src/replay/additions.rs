@@ -1,4 +1,4 @@
-//! What `--advise` can add to a fleet: caches of several sizes, and prefill engines.
+//! The additions that `--advise` can make to a fleet: caches of several sizes, and prefill engines.
 
 use cairn_fleet::engine_model::ModelConfig;
 use cairn_replay::trace::Trace;
@@ -9,7 +9,7 @@ const CPU_TIER_GIB: [u64; 7] = [64, 128, 256, 512, 1_024, 2_048, 4_096];
 /// Sizes of a store that all engines share, in GiB.
 const SHARED_STORE_GIB: [u64; 7] = [256, 512, 1_024, 2_048, 4_096, 8_192, 16_384];
 
-/// A cache behind those of the GPUs.
+/// A cache behind the GPU caches.
 #[derive(Clone, Copy)]
 pub enum Cache {
     CpuTier,

@@ -19,7 +19,8 @@ const CHANGE_RUNS: u64 = 14;
 const PREFIX_RUNS: u64 = 28;
 pub const RUNS: u64 = CHANGE_RUNS + PREFIX_RUNS / 2;
 
-/// With more requests, the search for `prefix` begins with every third parameter set. These still have each length and each threshold.
+/// With more requests, the search for `prefix` begins with every third parameter set. These sets still have each length
+/// and each threshold.
 const WHOLE_GRID_REQUESTS_MAX: usize = 5_000;
 /// Smallest relevant improvement: share of the P90 time to first token.
 const RELEVANT: f64 = 0.03;
@@ -32,15 +33,15 @@ struct Change {
     name: &'static str,
     /// In words.
     change: String,
-    /// Fields that describe it in the JSON output.
+    /// Fields that describe the change in the JSON output.
     parameters: Value,
     run: Run,
 }
 
-/// What has been found so far.
+/// The findings so far.
 #[derive(Default)]
 pub struct Advice {
-    /// What limits the workload.
+    /// The workload's bottlenecks, in words.
     limits: Option<String>,
     /// Whether the trace tells which prompts share a prefix. Without that, hit rates mean nothing.
     knows_prefixes: bool,
@@ -52,7 +53,7 @@ pub struct Advice {
     metrics: Map<String, Value>,
 }
 
-/// Simulates the fleet as it is and with one change at a time. After an interruption, the advice has what was ready.
+/// Simulates the fleet unchanged and with one change at a time. After an interruption, the advice has what was ready.
 pub fn find(
     simulator: &Simulator,
     present: Option<&PolicyArg>,
@@ -67,7 +68,7 @@ pub fn find(
     advice.metrics.insert("oracle_hit".into(), json!(trace.oracle_hit()));
     advice.metrics.insert("summary".into(), json!(trace.summary()));
     let tries_prefix = advice.knows_prefixes || as_json;
-    // Its simulations are faster than those of `kv`.
+    // Simulations of `prefix` are faster than simulations of `kv`.
     let runs = [CHANGE_RUNS, if tries_prefix { PREFIX_RUNS / 2 } else { 0 }];
     let [of_changes, of_prefix] = simulator.stages(runs.map(|runs| Effort { runs, requests: 1 }));
     let mut collect = || {
@@ -116,7 +117,7 @@ fn try_caches(
     kv_bytes_per_token: u64,
     advice: &mut Advice,
 ) -> anyhow::Result<()> {
-    // The JSON output always has this object. It describes the present tier unless a larger one is simulated below.
+    // The JSON output always has this object, which describes the present tier unless a larger tier is simulated below.
     let mut present = figures(current);
     let host_tokens = options.cpu_tokens.saturating_mul(options.ranks_per_host());
     present["gib_per_host"] = json!(host_tokens.saturating_mul(kv_bytes_per_token) >> 30);
@@ -214,7 +215,7 @@ fn try_prefix(simulator: &Simulator, options: &Options, current: &Run, advice: &
     Ok(())
 }
 
-/// The runs of all parameter sets of `prefix`; for a larger trace, of a third and of those next to their best.
+/// The runs of all parameter sets of `prefix`; for a larger trace, of a third and of the neighbours of the best set.
 fn prefix_runs(simulator: &Simulator, options: &Options) -> anyhow::Result<Vec<Run>> {
     let all = grid(&PolicyConfig::by_name("prefix")?);
     let every = if simulator.trace.rows.len() > WHOLE_GRID_REQUESTS_MAX {

@@ -1,4 +1,4 @@
-//! The result of a search for engines: for the busiest time if the trace has one, and for the whole trace.
+//! The result of a search for engines: for the busiest time if the trace has a peak, and for the whole trace.
 
 use serde_json::{Value, json};
 
@@ -12,7 +12,7 @@ use super::simulator::{Effort, Simulator};
 
 /// The needs of several choices.
 pub trait Needs: Sized {
-    /// The one that a report leads with; `None` if no fleet was enough.
+    /// The need that a report leads with; `None` if no fleet was enough.
     fn best(&self) -> Option<&Need>;
 }
 
@@ -24,7 +24,8 @@ pub struct Answer<T> {
 }
 
 impl<T: Needs> Answer<T> {
-    /// `search` takes about `runs` simulations. It gets the whole trace only without a peak, if that is out of reach, or if `wants_whole`.
+    /// `search` takes about `runs` simulations, and gets the whole trace only without a peak, if the peak is out of
+    /// reach, or if `wants_whole`.
     pub fn find(
         simulator: &Simulator,
         peak: Option<&Peak>,
@@ -74,7 +75,7 @@ impl<T: Needs> Answer<T> {
         self.course.as_ref().zip(best).map(parts).unwrap_or_default()
     }
 
-    /// The JSON object for the busiest time, with the `fields` of its needs; `null` without a peak.
+    /// The JSON object for the busiest time, with the `fields` of the needs; `null` without a peak.
     pub fn peak_json(&self, costs: &Costs, fields: impl FnOnce(&T) -> Value) -> Value {
         let mut value = self.busiest.as_ref().map_or(Value::Null, fields);
         if value.is_object() {
@@ -84,7 +85,7 @@ impl<T: Needs> Answer<T> {
     }
 }
 
-/// What the searches for the busiest time, for the other times and for the whole trace take.
+/// The expected effort of the searches for the busiest time, for the other times and for the whole trace.
 pub fn efforts(simulator: &Simulator, peak: Option<&Peak>, runs: u64, wants_whole: bool) -> [Effort; 3] {
     let requests = peak.map_or(0, |peak| peak.samples[0].requests(simulator.trace));
     let whole = if peak.is_none() || wants_whole {

@@ -21,8 +21,8 @@ use super::trial::TrialArgs;
 
 /// Maximum number of seeds: more would hardly narrow the confidence intervals.
 const SEEDS_MAX: u64 = 100;
-/// Default number of seeds, and the number of requests above which one is enough: results of long traces vary little between
-/// seeds.
+/// Default number of seeds, and the number of requests above which one seed is enough: results of long traces vary
+/// little between seeds.
 const SEEDS: u64 = 5;
 const ONE_SEED_ABOVE: usize = 200_000;
 
@@ -94,7 +94,8 @@ pub struct ReplayArgs {
     /// Sequence slots of each prefill engine, or of each of its ranks. Default: as for other engines.
     #[arg(long, value_name = "N")]
     prefill_max_num_seqs: Option<u32>,
-    /// The most tokens in a step of a decode engine, like its --max-num-batched-tokens. It also limits the engine's slots. Default: the recorded number, or else 8192.
+    /// The most tokens in a step of a decode engine, like its --max-num-batched-tokens. The value also limits the
+    /// engine's slots. Default: the recorded number, or else 8192.
     #[arg(long, value_name = "TOKENS")]
     decode_step_tokens: Option<u32>,
     /// Which requests use a prefill and a decode engine: `auto` (those for which the router expects a gain), `never` (decode
@@ -138,8 +139,8 @@ pub struct ReplayArgs {
     /// CPU cache size of each engine, or of each of its ranks, in KV tokens; 0: none. Default: the recorded size, or else 0.
     #[arg(long, value_name = "TOKENS")]
     pub cpu_tokens: Option<u64>,
-    /// Number of engines that share one CPU cache, because they run on one host. It is as large as theirs would be together.
-    /// Default: the recorded number, or else 1.
+    /// Number of engines that share one CPU cache, because they run on one host. The shared cache has the sum of the
+    /// engines' sizes. Default: the recorded number, or else 1.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     engines_per_host: Option<u32>,
     /// Bytes of KV cache per token, for sizes in GiB. Default: that of the profile in --timing, or else 327680 (Llama-70B in 16 bits).
@@ -237,7 +238,7 @@ enum ModelName {
 /// A policy of the command line.
 #[derive(Clone)]
 pub struct PolicyArg {
-    /// As written, with its parameters.
+    /// The policy as written, with parameters.
     pub label: String,
     /// The policy with these parameters.
     pub config: PolicyConfig,
@@ -278,7 +279,7 @@ impl ReplayArgs {
         self.slo_ttft.or(self.slo_tpot).is_some() && !self.no_sizing
     }
 
-    /// The policy of today's routers, if it is known.
+    /// The policy of today's routers, if known.
     pub fn present_policy(&self, fleet: &Fleet) -> anyhow::Result<Option<PolicyArg>> {
         let Some(label) = self.present_policy.clone().or_else(|| fleet.policy_label()) else {
             return Ok(None);
@@ -371,7 +372,7 @@ impl ReplayArgs {
         Ok(options)
     }
 
-    /// The engines, as the options or else the files describe them.
+    /// The engines, as described by the options or else the files.
     fn given_fleet(&self, fleet: &Fleet) -> anyhow::Result<Options> {
         let mut options = self.described_engines(fleet.options());
         if matches!(self.model, ModelName::Reference) {
@@ -414,7 +415,7 @@ impl ReplayArgs {
         }
     }
 
-    /// The policies to simulate; naming one twice is an error.
+    /// The policies to simulate; naming a policy twice is an error.
     pub fn policies(&self, present: Option<&PolicyArg>) -> anyhow::Result<Vec<PolicyArg>> {
         let mut policies: Vec<PolicyArg> = Vec::new();
         let usual = match present.filter(|present| present.label != "kv") {

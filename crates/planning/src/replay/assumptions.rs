@@ -1,4 +1,4 @@
-//! What a replay simulated and what it had to guess. Every report has both.
+//! A replay's simulated setup and guesses. Every report has both.
 
 mod forecast;
 mod terms;
@@ -25,16 +25,16 @@ const DURATION_S_MIN: f64 = 300.0;
 const REQUESTS_MIN: u64 = 200;
 /// A longer pause adds no more to that time, so one stray timestamp doesn't make a trace long.
 const PAUSE_S_MAX: f64 = 60.0;
-/// A trace that lacks more than it has doesn't stand for the traffic.
+/// Largest ratio of arrived to recorded requests. A trace that lacks most requests doesn't represent the traffic.
 const FULL_LOAD_MAX: f64 = 2.0;
 
 /// The basis of a report.
 pub struct Assumptions {
-    /// What was guessed or not seen, as sentences.
+    /// Guesses and gaps, as sentences.
     pub doubts: Vec<String>,
     /// For sizes in GiB.
     pub kv_bytes_per_token: u64,
-    /// The requests that arrived, as a multiple of those in the trace.
+    /// The requests that arrived, as a multiple of the requests in the trace.
     pub full_load: f64,
     /// Whether today's routers have latency targets.
     pub routers_have_targets: bool,
@@ -42,9 +42,9 @@ pub struct Assumptions {
     pub knows_prefixes: bool,
     /// Guesses that no range can cover. With any, a number of engines is only an example.
     pub unknowns: Vec<&'static str>,
-    /// The name of the model, if a recording or the trace has it.
+    /// The name of the model, if known from a recording or the trace.
     pub model: Option<String>,
-    /// `None` until a search has found a smaller fleet than the live one.
+    /// `None` until a search has found a smaller fleet than the live fleet.
     pub forecast: Option<Forecast>,
     live_fleet: Option<LiveFleet>,
     /// `None` unless the trace is a recording with outcomes.
@@ -144,7 +144,7 @@ impl Assumptions {
         this
     }
 
-    /// One check covers all that a replay may lack. Without it, only the known gaps can withhold a number.
+    /// One check covers all that a replay may lack. Without the check, only the known gaps can withhold a number.
     fn check_past(&mut self, fleet: &Fleet, options: &Options) {
         let has_targets = slos(options).is_some();
         if self.differs_from_past() {
@@ -240,7 +240,7 @@ impl Assumptions {
         }
     }
 
-    /// Adds a sentence about a guess, unless the report has it already.
+    /// Adds a sentence about a guess, unless already present.
     pub fn doubt(&mut self, sentence: impl Into<String>) {
         let sentence = sentence.into();
         if !self.doubts.contains(&sentence) {
@@ -250,7 +250,8 @@ impl Assumptions {
 
     /// Takes note of the fleet that the report advises.
     pub fn advise(&mut self, need: &Need) {
-        // Another router's policy is unknown, so its recording often fails the check. Only a trial can then settle the number.
+        // Another router's policy is unknown, so that router's recording often fails the check. Only a trial can then
+        // settle the number.
         let live = self
             .live_fleet
             .as_ref()
@@ -264,7 +265,7 @@ impl Assumptions {
         self.past.as_ref().is_some_and(|past| !past.has_passed())
     }
 
-    /// The sentence that goes before numbers of engines if they can't be trusted.
+    /// The sentence that goes before numbers of engines that can't be trusted.
     pub fn caveat(&self) -> Option<String> {
         let unknowns = self.unknowns.join(" or ");
         let sentence = format!("These numbers are only an example, because the replay doesn't know {unknowns}.");
@@ -272,7 +273,7 @@ impl Assumptions {
         (!unknowns.is_empty()).then(|| sentences.into_iter().flatten().collect::<Vec<_>>().join(" "))
     }
 
-    /// What follows a verdict: the doubts, the trial, and the basis.
+    /// The parts after a verdict: the doubts, the trial, and the basis.
     pub fn parts(&self) -> Vec<Part> {
         let mut parts = vec![Part::Doubts(self.doubts.clone())];
         parts.extend(self.forecast.iter().flat_map(Forecast::parts));

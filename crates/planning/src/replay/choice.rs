@@ -14,22 +14,22 @@ pub struct Choice {
     pub policy: PolicyArg,
     /// The given fleet, with the changes of this choice.
     pub options: Options,
-    /// The size of the tier of each host, or of the store, that it adds.
+    /// The size in GiB of the added tier of each host, or of the added store.
     pub gib: Option<u64>,
-    /// Whether a fleet of any size has the given number of prefill engines, instead of their share.
+    /// Whether a fleet of any size has the given number of prefill engines, instead of a fixed share.
     pub fixes_prefill: bool,
 }
 
-/// What a choice changes, the simplest first.
+/// The change that a choice makes, the simplest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Kind {
-    /// Nothing: the policy is one that the user or the recording named.
+    /// No change: the user or the recording named the policy.
     Policy,
     /// `kv`, with the targets in the routers' settings.
     Kv,
     KvWithoutTargets,
-    /// A split fleet gives up its roles.
+    /// A disaggregated fleet becomes aggregated.
     Unsplit,
     CpuTier,
     SharedStore,
@@ -49,7 +49,7 @@ impl Choice {
         }
     }
 
-    /// Its fleet with another number of engines.
+    /// The choice's fleet with another number of engines.
     pub fn fleet(&self, engines: u32) -> Options {
         let mut fleet = self.options.resized(engines);
         if self.fixes_prefill {

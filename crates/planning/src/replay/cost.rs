@@ -1,4 +1,4 @@
-//! The GPUs of a fleet, and what they cost in a month.
+//! The GPUs of a fleet, and the monthly cost.
 
 use cairn_cli::Price;
 use cairn_cli::output::counted;
@@ -33,7 +33,7 @@ impl Costs {
         }
     }
 
-    /// The GPUs of a fleet; the fewest that it can have, if nobody has named those of an engine.
+    /// The GPUs of a fleet; the minimum if the GPUs per engine are unknown.
     pub fn gpus(&self, fleet: &Options) -> u64 {
         let ranks: u64 = fleet.fleet().iter().map(|engine| u64::from(engine.ranks)).sum();
         let per_engine = self
@@ -46,12 +46,12 @@ impl Costs {
         self.gpus_per_engine.is_some()
     }
 
-    /// What so many GPUs cost in a month.
+    /// The monthly cost of `gpus` GPUs.
     pub fn monthly(&self, gpus: f64) -> Option<f64> {
         Some(self.price.as_ref()?.amount * MONTH_HOURS * gpus)
     }
 
-    /// The same with its currency.
+    /// The monthly cost as text, with the currency.
     pub fn money(&self, gpus: f64) -> Option<String> {
         let (price, amount) = (self.price.as_ref()?, self.monthly(gpus)?.round() as u64);
         Some(format!("{}{}{}", price.before, grouped(amount), price.after))
@@ -78,7 +78,7 @@ impl Costs {
         format!("{least}{gpus}{}", cost.unwrap_or_default())
     }
 
-    /// What the amounts include.
+    /// The sentence that explains what the amounts include.
     pub fn basis(&self) -> Option<String> {
         let price = &self.price.as_ref()?.text;
         Some(format!(
@@ -93,7 +93,7 @@ impl Costs {
     }
 }
 
-/// A profile's name ends with its GPUs, as in `4xh100`, `8gpu` or `h100`.
+/// A profile's name ends with the GPUs, as in `4xh100`, `8gpu` or `h100`.
 fn gpus_in_name(name: &str) -> Option<u32> {
     let gpus = name.rsplit('-').next()?;
     match gpus.find(|c: char| !c.is_ascii_digit())? {

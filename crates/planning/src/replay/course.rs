@@ -19,14 +19,15 @@ pub const RUNS: u64 = 8;
 const COLUMNS_MAX: usize = 12;
 /// A time with fewer requests says nothing about a share.
 const REQUESTS_MIN: usize = 20;
-/// A time stands for its load if no neighbour has more than this multiple of it.
+/// A period is representative of a load level if no neighbour has more than this multiple of the period's load.
 const NEIGHBOUR_LOAD_MAX: f64 = 1.25;
-/// A shorter trace is mostly the autoscaler's start: so many of its stabilization windows.
+/// Shortest trace for an autoscaler estimate, in stabilization windows. A shorter trace is mostly the autoscaler's
+/// start.
 const WINDOWS_MIN: f64 = 2.0;
 
 /// The need over time.
 pub struct Course {
-    /// Each time with its engines.
+    /// Each period with the number of needed engines.
     steps: Vec<(Period, u32)>,
     /// The fleet of the busiest time.
     peak: Options,
@@ -37,14 +38,15 @@ pub struct Course {
 struct Scaled {
     rule: Autoscaler,
     mean_engines: f64,
-    /// Its engines in each step.
+    /// The number of engines in each step.
     engines: Vec<u32>,
-    /// The result, if it was simulated.
+    /// The result, if simulated.
     point: Option<Point>,
 }
 
 impl Course {
-    /// Sizes a quiet and a middling time, and interpolates the others by their load. `None` if no fleet was enough, or after an interruption.
+    /// Sizes a quiet and a middling time, and interpolates the others by load. `None` if no fleet was enough, or after
+    /// an interruption.
     pub fn find(simulator: &Simulator, peak: &Peak, need: &Need) -> anyhow::Result<Option<Self>> {
         let (Some(found), Some(busiest)) = (need.found(), &need.period) else {
             return Ok(None);
@@ -53,7 +55,7 @@ impl Course {
         let mut choice = need.choice.clone();
         choice.options = need.fleet(found.engines);
         let fleet = choice.options.clone();
-        // Each time has the split of the busiest one.
+        // Each period uses the P/D split of the busiest period.
         choice.kind = Kind::Kv;
         let size = |simulator: &Simulator, period: &&Period| {
             let samples = [Sample::of((*period).clone(), simulator.trace, &fleet)];
@@ -82,12 +84,13 @@ impl Course {
         }
     }
 
-    /// Simulates the autoscaler of the manual. If the trace is too large, or hosts share a tier, it applies only its rule to the need.
+    /// Simulates the autoscaler of the manual. If the trace is too large, or hosts share a tier, only applies the
+    /// autoscaler's rule to the need.
     fn scale(&self, simulator: &Simulator, need: &Need, is_too_large: bool) -> anyhow::Result<Option<Scaled>> {
         let rule = Autoscaler::between(1, self.peak.engines);
         let (first, at_start) = &self.steps[0];
         let (step_s, window_s) = (first.to_s - first.from_s, rule.stabilization.as_seconds());
-        // A replay with an autoscaler reports that one.
+        // A replay with an autoscaler reports that autoscaler instead.
         if step_s * (self.steps.len() as f64) < WINDOWS_MIN * window_s || self.peak.autoscaler.is_some() {
             return Ok(None);
         }
@@ -108,7 +111,7 @@ impl Course {
         let options = Options {
             autoscaler: Some(rule),
             gives_up: true,
-            // Routers count the needed engines by their targets.
+            // Routers count the needed engines by the SLOs.
             target: self.peak.target.or(self.peak.slo_ttft).filter(|_| self.peak.queue),
             target_tpot: self.peak.target_tpot.or(self.peak.slo_tpot).filter(|_| self.peak.queue),
             ..self.peak.resized(*at_start)
@@ -224,7 +227,7 @@ impl Course {
     }
 }
 
-/// The quietest time, and one near the middle between it and the busiest.
+/// The quietest period, and a period about halfway between the quietest and the busiest.
 fn levels<'a>(periods: &'a [Period], busiest: &Period) -> Vec<&'a Period> {
     // A simulation includes a part of the neighbours, whose queue mustn't count as the need of a quieter time.
     let is_usable = |(at, period): &(usize, &Period)| {

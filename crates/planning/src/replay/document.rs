@@ -12,12 +12,12 @@ pub enum Part {
     Verdict(String),
     Doubts(Vec<String>),
     Text(String),
-    /// Names with their values.
+    /// Pairs of name and value.
     Terms(Vec<(&'static str, String)>),
     /// The first row is the header.
     Table(Vec<Vec<String>>),
     Code(String),
-    /// Only the page shows it.
+    /// A chart, shown only on the HTML page.
     Chart(Chart),
 }
 
@@ -60,7 +60,7 @@ impl Part {
     }
 }
 
-/// A page with `parts`, then the `details`, and then the words that its readers may not know.
+/// A page with `parts`, then the `details`, and then the words that readers may not know.
 pub fn page(title: &str, parts: &[Part], details: impl FnOnce(&mut Page)) -> String {
     let mut page = Page::new(title);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

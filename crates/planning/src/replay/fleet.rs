@@ -1,4 +1,5 @@
-//! What is known of the engines without options: from `--timing`, and from the file that `cairn record` wrote next to the trace.
+//! The description of the engines before options apply: from `--timing`, and from the file that `cairn record` wrote
+//! next to the trace.
 
 use std::path::{Path, PathBuf};
 
@@ -10,11 +11,11 @@ use cairn_replay::{ENGINES_MAX, EngineKind, EngineRole, InvalidOptions, Kinds, O
 use cairn_routing::PolicyConfig;
 use serde_json::{Value, json};
 
-/// What most load balancers do. It is assumed where the present policy is unknown.
+/// The policy of most load balancers, assumed where the present policy is unknown.
 pub const USUAL_POLICY: &str = "round-robin";
-/// The policy name of a pool that passes its requests through to another router.
+/// The policy name of a pool that passes requests through to another router.
 pub const PASS_THROUGH: &str = "pass-through";
-/// No engine takes so many seconds for a step or a token.
+/// Upper limit in seconds for the cost of a step or a token, far above real engines.
 const COST_S_MAX: f64 = 60.0;
 
 /// The files and the profile that describe the fleet.
@@ -29,7 +30,7 @@ pub struct Fleet {
 pub enum Hardware {
     Unknown,
     Profile(Profile),
-    /// A file of `cairn calibrate` or of a user, with its name.
+    /// A file of `cairn calibrate` or of a user, with the file's name.
     Calibrated(String, TimingFile),
     Recorded(Recording),
 }
@@ -38,7 +39,7 @@ pub enum Hardware {
 #[derive(Clone)]
 pub struct Recording {
     pub file: String,
-    /// If it passes through, its policy is [`USUAL_POLICY`].
+    /// The recorded fleet. With pass-through, the policy is [`USUAL_POLICY`].
     pub fleet: RecordedFleet,
 }
 
@@ -73,7 +74,7 @@ impl Fleet {
         self.recordings().last()
     }
 
-    /// The recording of the hardware, and then that of the trace. They can be the same.
+    /// The recording of the hardware, and then that of the trace. Both can be the same.
     pub fn recordings(&self) -> impl Iterator<Item = &Recording> {
         let of_hardware = if let Hardware::Recorded(recording) = &self.hardware {
             Some(recording)
@@ -92,7 +93,7 @@ impl Fleet {
         }
     }
 
-    /// The size of a rank's cache, if a source has it.
+    /// The size of a rank's cache in tokens, if known.
     pub fn capacity_tokens(&self) -> Option<u64> {
         let of_timing = match &self.hardware {
             Hardware::Profile(profile) => profile.capacity_tokens,
@@ -139,7 +140,7 @@ impl Fleet {
         }
     }
 
-    /// The slots of a rank, if a recording has them.
+    /// The slots of a rank, if recorded.
     pub fn slots(&self) -> Option<u32> {
         self.recordings().find_map(|recording| match recording.kinds() {
             kinds if kinds.is_recorded() => kinds.usual_slots(),
@@ -163,7 +164,8 @@ impl Fleet {
         }
     }
 
-    /// The numbers of all engines and of prefill engines, if other costs than the recorded ones have so many `ranks`.
+    /// The numbers of all engines and of prefill engines, if costs from outside the recording set `ranks` ranks per
+    /// engine.
     pub fn regrouped(&self, ranks: u32) -> Option<anyhow::Result<(u32, u32)>> {
         let recording = self.recording()?;
         let has_own_kinds = matches!(&self.hardware, Hardware::Recorded(source)
@@ -173,7 +175,7 @@ impl Fleet {
         (!has_own_kinds).then(|| recording.engines_of(ranks).map(with_prefill))
     }
 
-    /// The recorded policy as `--policies` would name it; `None` if that of another router applied.
+    /// The recorded policy in the syntax of `--policies`; `None` if that of another router applied.
     pub fn policy_label(&self) -> Option<String> {
         let policy = &self.recording().filter(|it| !it.fleet.passes_through)?.fleet.policy;
         let (fields, usual) = (json!(policy), json!(PolicyConfig::by_name(policy.name()).ok()));
@@ -242,7 +244,7 @@ impl Recording {
         }
     }
 
-    /// The number of its engines if each has so many `ranks`. The field `engines` counts every rank.
+    /// The number of recorded engines with `ranks` ranks each. The field `engines` counts every rank.
     fn engines_of(&self, ranks: u32) -> anyhow::Result<u32> {
         let (file, workers) = (&self.file, self.fleet.engines);
         ensure!(

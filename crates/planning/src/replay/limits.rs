@@ -1,4 +1,4 @@
-//! Says what limits a fleet, by comparing it with larger and smaller ones.
+//! Says what limits a fleet, by comparison with larger and smaller fleets.
 //!
 //! The time in which engines are busy can't tell: an engine that decodes one response is always busy, and has room for many more.
 
@@ -12,16 +12,17 @@ use super::point::Point;
 use super::search::{Precision, next_size};
 use super::simulator::Simulator;
 
-/// Smallest relevant gain of cached tokens, as a share of those that repeat.
+/// Smallest relevant gain of cached tokens, as a share of the tokens that repeat.
 const RELEVANT_HITS: f64 = 0.03;
 /// Load is uneven if an engine has this multiple of the mean work.
 const UNEVEN: f64 = 1.06;
-/// Without targets, a fleet is slower than another if a time is longer by this factor, and by so much that people notice it.
+/// Without SLOs, a fleet is slower than another if a latency is longer by the factor `SLOWER`, and by a noticeable
+/// `NOTICED_MS` milliseconds.
 const SLOWER: f64 = 1.25;
 const NOTICED_MS: f64 = 100.0;
 
-/// What limits the hit rate and the latency: tokens that no earlier prompt had, too little memory, too much load, or uneven
-/// load. `doubled` is the run with twice the KV capacity.
+/// Says what limits the hit rate and the latency: tokens that no earlier prompt had, too little memory, too much load,
+/// or uneven load. `doubled` is the run with twice the KV capacity.
 pub fn find(simulator: &Simulator, options: &Options, current: &Run, doubled: &Run) -> anyhow::Result<String> {
     let repeated = simulator.trace.summary().repeated;
     let mut found = vec![match repeated {
@@ -40,7 +41,7 @@ pub fn find(simulator: &Simulator, options: &Options, current: &Run, doubled: &R
     }
     let on = |engines| simulator.one("kv", &current.parameters, &options.resized(engines));
     let wider = on((2 * options.engines).min(ENGINES_MAX))?;
-    // `doubled` has as much memory as `wider`, so what is left between them is load.
+    // `doubled` has as much memory as `wider`, so the remaining difference comes from load.
     if !Point::of(current, simulator.trace, options).is_enough
         && is_slower(current, &wider)
         && is_slower(doubled, &wider)
@@ -61,7 +62,7 @@ pub fn find(simulator: &Simulator, options: &Options, current: &Run, doubled: &R
     Ok(found.join("; "))
 }
 
-/// The smallest fleet that is about as fast, in words; `None` if that is the given one.
+/// The smallest fleet that is about as fast, in words; `None` if that is the given fleet.
 fn spare_engines(
     options: &Options,
     current: &Run,

@@ -1,4 +1,4 @@
-//! `--show-model`: the constants of both engine models, with their units and sources.
+//! `--show-model`: the constants of both engine models, with units and sources.
 
 use cairn_cli::output;
 use cairn_fleet::engine_model::{Timing, constants as c};

@@ -15,7 +15,7 @@ use super::document::Part;
 use super::point::Point;
 use super::scope;
 
-/// A result is narrow if it leaves less than this part of the late requests that are allowed.
+/// A result is narrow if the margin is less than this part of the late requests that are allowed.
 const MARGIN: f64 = 0.15;
 /// Late requests wait long from this multiple of the target on.
 const LONG_WAIT: f64 = 5.0;
@@ -47,13 +47,13 @@ impl Need {
         self.points.iter().find(|point| point.engines == engines)
     }
 
-    /// Orders needs by their engines, and the simplest choice first among equals.
+    /// Orders needs by the number of engines, and the simplest choice first among equals.
     pub fn size(&self) -> impl Ord + use<> {
         let engines = [self.engines_high, self.engines()].map(|engines| engines.unwrap_or(u32::MAX));
         (engines, self.choice.kind)
     }
 
-    /// The fleet of so many engines, with the split that was found for it.
+    /// The fleet with the given number of `engines`, and the P/D split that was found for that size.
     pub fn fleet(&self, engines: u32) -> Options {
         let fleet = self.choice.fleet(engines);
         let prefill = self.at(engines).map_or(fleet.prefill, |point| point.prefill);
@@ -64,12 +64,12 @@ impl Need {
         Some(costs.gpus(&self.fleet(engines?)))
     }
 
-    /// Its GPUs and their cost in words.
+    /// The needed GPUs and the cost, in words.
     pub fn cost(&self, costs: &Costs) -> Option<String> {
         Some(costs.words(self.gpus(self.engines(), costs)?, self.gpus(self.engines_high, costs)))
     }
 
-    /// The choice in words, with its split.
+    /// The choice in words, with the P/D split.
     pub fn name(&self) -> String {
         match self.found().filter(|_| self.choice.kind == Kind::Split) {
             Some(point) => format!(
@@ -119,7 +119,7 @@ impl Need {
         format!("{name} doesn't reach {goal}{}{condition}", most.unwrap_or_default())
     }
 
-    /// Says why a smaller fleet that reaches the share doesn't count, if there is one.
+    /// Says why a smaller fleet that reaches the share doesn't count, if any.
     pub fn smaller_fleet(&self) -> Option<String> {
         let smaller = self.points.iter().take_while(|point| !point.is_enough);
         let point = smaller
@@ -174,7 +174,7 @@ pub fn parts(needs: &[Need], options: &Options, assumptions: &Assumptions, costs
     parts_with_savings(needs, None, options, assumptions, costs)
 }
 
-/// The same, with what each need saves against the `present` one.
+/// The report's parts, with what each need saves against the `present` need.
 pub fn parts_with_savings(
     needs: &[Need],
     present: Option<&Need>,

@@ -1,4 +1,4 @@
-//! Replays the recorded fleet, and compares the result with what happened to its requests.
+//! Replays the recorded fleet, and compares the result with the recorded outcomes.
 
 mod figures;
 mod times;
@@ -19,9 +19,9 @@ use super::document::Part;
 use super::fleet::{Fleet, USUAL_POLICY};
 use super::simulator::Simulator;
 
-/// A replay explains the past if its shares are off by at most this much.
+/// Largest difference between replayed and live shares at which a replay explains the past.
 const DIFFERENCE_MAX: f64 = 0.05;
-/// Of a longer recording, the check replays only so many requests. That takes about half a minute.
+/// Maximum number of requests that the check replays, which takes about half a minute.
 const ROWS_MAX: usize = 50_000;
 /// The most differences that a failure names. The table has all.
 const DIFFERENCES_NAMED: usize = 3;
@@ -37,21 +37,21 @@ const FASTER: &str = "Your engines were faster than the simulated ones. Their nu
 const SLOWER: &str = "Your engines were slower than the simulated ones. They may have had other clients, pauses, or limits that the routers don't see. \
     Record all routers of a steady fleet, or set --timing or --max-num-seqs.";
 
-/// What happened, and what the replay makes of it.
+/// The live results and the replayed results.
 #[derive(Serialize)]
 pub struct Past {
     live: Figures,
     replayed: Figures,
-    /// Whether the replayed engines are those of the options, because the recorded ones didn't explain the past.
+    /// Whether the replayed engines come from the options, because the recorded engines didn't explain the past.
     uses_options: bool,
-    /// The policy that stands in for another router, if the recorded requests were passed through to one.
+    /// The policy that stands in for another router, if the recorded requests were passed through.
     stand_in_policy: Option<String>,
     /// The latencies that the replay doesn't explain.
     #[serde(skip)]
     wrong_times: Vec<(Percentile, Direction)>,
 }
 
-/// A figure that is too far off, with its live and its replayed value.
+/// A figure that is too far off, with the live and the replayed value.
 struct Difference {
     name: &'static str,
     title: &'static str,
@@ -59,7 +59,7 @@ struct Difference {
     show: fn(f64) -> String,
 }
 
-/// What all replays of one check have in common.
+/// The inputs that all replays of a check share.
 struct Check<'a> {
     simulator: &'a Simulator<'a>,
     trace: Trace,
@@ -110,7 +110,7 @@ impl Past {
         (described.engines, described.prefill) = counts.unwrap_or((described.engines, described.prefill));
         let described = Some(described).filter(|it| *it != plain && it.validate().is_ok());
         if let Some(described) = described.as_ref().filter(|_| plain.timing.is_none()) {
-            // The recording has no costs, so only those of the options can be checked.
+            // The recording has no costs, so only the options' costs can be checked.
             return check.of(described, true).map(Some);
         }
         let past = check.of(&plain, false)?;
@@ -159,7 +159,7 @@ impl Past {
         }))
     }
 
-    /// What differs, as sentences; `None` if the check has passed.
+    /// The differences, as sentences; `None` if the check has passed.
     pub fn failure(&self) -> Option<String> {
         let words = self.differences().take(DIFFERENCES_NAMED).map(|difference| {
             let [live, replayed] = difference.values.map(difference.show);
@@ -198,7 +198,7 @@ impl Past {
         stand_in.into_iter().chain(all).collect()
     }
 
-    /// Each possible cause of a difference, and whether it is likely.
+    /// Each possible cause of a difference, and whether the cause is likely.
     fn causes(&self) -> [(bool, &'static str); 5] {
         let excess = |name| {
             let difference = self.differences().find(|one| one.name == name);
@@ -286,7 +286,7 @@ impl Check<'_> {
     }
 }
 
-/// The same fleet with engines of `speed` times their speed.
+/// The same fleet with engines that are `speed` times as fast.
 fn faster(options: &Options, speed: f64) -> Options {
     let kind = |kind: &EngineKind| EngineKind {
         timing: kind.shaped_timing().map(|timing| timing.faster(speed)),

@@ -35,7 +35,7 @@ pub struct Plan {
     is_complete: bool,
     /// Whether the user or a recording gave the number of engines.
     knows_fleet: bool,
-    /// What wasn't tried, or had to be assumed.
+    /// The choices that weren't tried, and the assumptions.
     gaps: Vec<String>,
 }
 
@@ -59,7 +59,7 @@ impl Plan {
         }));
         let mut policies = policies(present.cloned().map_or_else(|| named(USUAL_POLICY), Ok)?, options)?;
         if assumptions.routers_have_targets {
-            // If the present policy is `kv`, its form with targets comes first.
+            // If the present policy is `kv`, the variant with SLOs comes first.
             policies.sort_by_key(|choice| choice.kind);
         }
         let additions = additions(simulator, options, assumptions, &mut gaps);
@@ -121,7 +121,7 @@ impl Plan {
         self.needs.first().filter(|_| self.is_complete)
     }
 
-    /// The answer, without its caveat.
+    /// The answer, without the caveat.
     fn sentences(&self, assumptions: &Assumptions, costs: &Costs) -> String {
         let Some(present) = self.present() else {
             return "The search was interrupted, so it names no best choice.".into();

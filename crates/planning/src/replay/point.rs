@@ -1,22 +1,22 @@
-//! Judges one simulation: whether its fleet is enough.
+//! Judges one simulation: whether the fleet is enough.
 
 use cairn_page::percent;
 use cairn_replay::trace::Trace;
 use cairn_replay::{Latency, Options, Run};
 use serde::Serialize;
 
-/// A fleet keeps up if the work that is left at the end of the trace takes at most this share of the trace's time, or so many
-/// seconds. Bursts leave that much.
+/// A fleet keeps up if the work that is left at the end of the trace takes at most this share of the trace's time, or
+/// `BACKLOG_S_MAX` seconds. Bursts leave such a backlog.
 const BACKLOG_SHARE_MAX: f64 = 0.05;
 const BACKLOG_S_MAX: f64 = 20.0;
-/// The share for a stretch. It is smaller, because the load goes on afterwards.
+/// The share for a stretch, which is smaller, because the load goes on afterwards.
 const STRETCH_BACKLOG_SHARE_MAX: f64 = 0.02;
 
 /// The result of a choice on one number of engines.
 #[derive(Clone, Copy, Serialize)]
 pub struct Point {
     pub engines: u32,
-    /// Those among them that only prefill.
+    /// The number of engines that only prefill.
     pub prefill: u32,
     /// Share of the requests in time.
     pub share: f64,
@@ -31,7 +31,7 @@ pub struct Point {
     pub is_given_up: bool,
     #[serde(skip)]
     simulated: f64,
-    /// The position of its sample among those of the search.
+    /// The position of the point's sample among the search's samples.
     #[serde(skip)]
     pub sample: usize,
 }
@@ -59,7 +59,8 @@ impl Point {
         Self { sample, ..self }
     }
 
-    /// Higher is better, and 1 is the most. Fleets that fall behind have less than 0, and those that were given up less than -1.
+    /// Higher is better, and 1 is the most. Fleets that fall behind have less than 0, and fleets that were given up
+    /// less than -1.
     pub fn score(&self) -> f64 {
         match self.behind_s {
             _ if self.is_given_up => self.simulated - 2.0,
@@ -68,7 +69,7 @@ impl Point {
         }
     }
 
-    /// The share in percent. It is rounded down, so that a miss never looks like the goal.
+    /// The share in percent, rounded down, so that a miss never looks like the goal.
     pub fn percent(&self) -> String {
         match self.is_given_up {
             true => "too few".into(),

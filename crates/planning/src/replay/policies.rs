@@ -24,7 +24,7 @@ impl Needs for Policies {
 }
 
 impl Policies {
-    /// Sizes each policy with the parameters of its runs, which `--tune` may have chosen.
+    /// Sizes each policy with the parameters of that policy's runs, which `--tune` may have chosen.
     pub fn search(
         simulator: &Simulator,
         samples: &[Sample],

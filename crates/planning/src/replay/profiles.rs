@@ -1,4 +1,4 @@
-//! `--list-profiles`: the profiles of `--timing` and of `cairn engine`, with their source and error.
+//! `--list-profiles`: the profiles of `--timing` and of `cairn engine`, with source and error.
 
 use cairn_cli::output;
 use cairn_fleet::engine_model::Profile;

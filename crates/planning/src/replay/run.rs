@@ -35,8 +35,8 @@ impl Job {
     }
 }
 
-/// Runs all policies with all seeds; with `--tune` each with its best parameters. After an interruption, a policy without a
-/// complete run is represented by its longest incomplete one.
+/// Runs all policies with all seeds; with `--tune` each with the best parameters. After an interruption, a policy
+/// without a complete run is represented by the longest incomplete run.
 pub fn all(
     trace: &Trace,
     policies: &[PolicyArg],
@@ -61,7 +61,7 @@ pub fn all(
         }));
     }
     let mut runs = run_all(trace, "simulating", &jobs, options, threads, interrupt)?;
-    // Those of a policy that an interruption left without any other.
+    // Keeps the tuning run of each policy that an interruption left without any other run.
     best_of_tuning.retain(|best: &Run| runs.iter().all(|run| run.policy != best.policy));
     runs.append(&mut best_of_tuning);
     let mut kept: Vec<Run> = Vec::new();
@@ -107,8 +107,8 @@ pub fn until_interrupted(
     })?)
 }
 
-/// The parameters with the lowest P90 time to first token, and their run. A policy without parameters is returned as it is. After an
-/// interruption, they are the best so far.
+/// The parameters with the lowest P90 time to first token, and the resulting run. A policy without parameters is
+/// returned unchanged. After an interruption, the parameters are the best so far.
 fn tune(
     trace: &Trace,
     label: &str,
@@ -149,8 +149,8 @@ fn tune(
     Ok((best.parameters.clone(), Some(best.clone())))
 }
 
-/// Runs the jobs on `threads` threads; the results are in the order of the jobs. After an interruption, jobs that haven't
-/// started have no result, and those that have are incomplete.
+/// Runs the jobs on `threads` threads; the results are in the order of the jobs. After an interruption, jobs that
+/// haven't started have no result, and running jobs are incomplete.
 fn run_all(
     trace: &Trace,
     task: &str,
@@ -165,7 +165,7 @@ fn run_all(
     })
 }
 
-/// The results of `work` in the order of the `items`. After an interruption, only those that are ready.
+/// The results of `work` in the order of the `items`. After an interruption, only the finished results.
 pub fn in_parallel<T: Sync, R: Send + Sync>(
     items: &[T],
     threads: usize,

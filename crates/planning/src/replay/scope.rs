@@ -1,4 +1,4 @@
-//! The requests for which a fleet is sized: the whole trace, or its busiest times.
+//! The requests for which a fleet is sized: the whole trace, or the busiest times.
 
 use std::sync::Arc;
 
@@ -40,12 +40,13 @@ pub struct Peak<'a> {
     pub load: Load<'a>,
     /// A fleet has to serve each. The first has the most work. The last is the whole trace, unless that is too large.
     pub samples: Vec<Sample>,
-    /// Whether the trace is too large for a search on all of it.
+    /// Whether the trace is too large for a full search.
     pub replaces_trace: bool,
 }
 
 impl<'a> Peak<'a> {
-    /// `None` if the whole trace is the better sample: it is short or even, or its times aren't those of the simulation.
+    /// `None` if the whole trace is the better sample: the trace is short or even, or the simulation doesn't follow the
+    /// trace's times.
     pub fn find(trace: &'a Trace, options: &Options) -> Option<Self> {
         if options.users > 0 || options.scenario.changes_fleet() {
             return None;

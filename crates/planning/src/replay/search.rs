@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-/// From this size on, a fleet's steps are a share of it.
+/// Number of engines from which the search steps are a share of the fleet.
 pub const LARGE: u32 = 32;
-/// The first step of a large fleet is one of so many parts, and so is the finest step of its prefill engines.
+/// Divisors of a large fleet's size: for the first step of the size search, and for the finest step of the prefill
+/// engines.
 const SIZE_PARTS: u32 = 16;
 const SPLIT_PARTS: u32 = 24;
 
@@ -18,7 +19,7 @@ pub enum Precision {
 }
 
 impl Precision {
-    /// The largest gap between a fleet that is enough and the next one that isn't.
+    /// The largest gap between a fleet that is enough and the next fleet that isn't.
     fn gap(self, engines: u32) -> u32 {
         match self {
             Self::Exact => 1,
@@ -27,8 +28,9 @@ impl Precision {
     }
 }
 
-/// The next number of engines to try; `None` once the smallest that is enough is known, or that none is. `tried` says for
-/// each number so far whether it was enough. Steps grow with the distance from `start`, and a bisection ends the search.
+/// The next number of engines to try; `None` once the smallest that is enough is known, or that none is. `tried` says
+/// for each number so far whether the fleet was enough. Steps grow with the distance from `start`, and a bisection ends
+/// the search.
 pub fn next_size(
     tried: &BTreeMap<u32, bool>,
     start: u32,
@@ -52,12 +54,13 @@ pub fn next_size(
     Some(next.clamp(*limits.start(), *limits.end())).filter(|next| !tried.contains_key(next))
 }
 
-/// The next number of prefill engines to try among two or more `engines`; `None` once the best is known. `tried` has a score of
-/// at most 1 for each number so far. The search begins at the `guess`, or else at the quarters. It then narrows the gaps next to the best.
+/// The next number of prefill engines to try among two or more `engines`; `None` once the best is known. `tried` has a
+/// score of at most 1 for each number so far. The search begins at the `guess`, or else at the quarters, and then
+/// narrows the gaps next to the best.
 pub fn next_split(tried: &BTreeMap<u32, f64>, engines: u32, guess: Option<u32>) -> Option<u32> {
     let best = tried.iter().rev().max_by(|a, b| a.1.total_cmp(b.1));
     let mut candidates = Vec::from_iter(guess.map(|guess| guess.clamp(1, engines - 1)));
-    // In a small fleet, one engine changes so much that the best split can jump.
+    // In a small fleet, a single engine can make the best split jump.
     let climbs = guess.is_some() && engines >= LARGE / 2;
     if !climbs {
         candidates.extend([engines / 4, engines / 2, engines * 3 / 4]);

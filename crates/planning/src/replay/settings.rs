@@ -1,4 +1,4 @@
-//! The settings that make a choice real, and the command that replays it.
+//! The settings that deploy a choice, and the command that replays the choice.
 
 use cairn_cli::output::counted;
 use cairn_fleet::engine_model::Micros;
@@ -21,7 +21,7 @@ const UP_ROUTERS_MAX: u32 = 16;
 #[derive(Serialize)]
 pub struct Settings {
     engines: u32,
-    /// The same in words, with its range.
+    /// The number of engines in words, with the range.
     #[serde(skip)]
     amount: String,
     /// Whether the choice counts on a tier or store of the given fleet.
@@ -205,7 +205,7 @@ fn router(
         let own: Vec<String> = own.map(|(name, value)| format!("{name} = {value}")).collect();
         text = format!(
             "[[pool]]\nname = {}\n{text}\noptions = {{ {} }}",
-            // A string of JSON is one of TOML too.
+            // A JSON string is a valid TOML string.
             json!(model.unwrap_or("YOUR-MODEL")),
             own.join(", ")
         );
@@ -214,7 +214,7 @@ fn router(
         return text + "\n[queue]\nenabled = false";
     }
     let times = if *kind == Kind::Policy {
-        // Other policies than `kv` don't route by targets, but routers count the needed engines by them.
+        // Other policies than `kv` don't route by SLOs, but routers count the needed engines by the SLOs.
         [options.slo_ttft, options.slo_tpot, None]
     } else {
         [options.target, options.target_tpot, options.deadline]

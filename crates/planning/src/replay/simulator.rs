@@ -1,7 +1,7 @@
 //! Runs the single simulations of a search, and shows how much of the search is left.
 //!
-//! Nobody knows how many simulations a search takes. So each part of it gets a share of the progress by the number that it expects. A part that
-//! needs more slows down, and one that needs fewer adds its rest when it ends.
+//! The number of simulations in a search is unknown in advance. So each part gets a share of the progress by the
+//! expected number. A part that needs more slows down, and a part that needs fewer adds the remainder at the end.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +17,7 @@ use super::run::{in_parallel, until_interrupted};
 
 /// Steps of the whole progress.
 const STEPS: u64 = 1 << 32;
-/// A simulation takes at most one of so many parts of the steps that are left.
+/// A simulation takes at most the remaining progress steps divided by this number.
 const RUNS_LEFT_MIN: u64 = 3;
 /// Expected simulations before a search has been divided.
 const RUNS: u64 = 50;
@@ -34,7 +34,7 @@ pub struct Simulator<'a> {
     runs_left: AtomicU64,
 }
 
-/// What a part of a search is expected to take.
+/// The expected effort of a part of a search.
 #[derive(Clone, Copy)]
 pub struct Effort {
     pub runs: u64,
@@ -65,7 +65,8 @@ impl<'a> Simulator<'a> {
         efforts.map(|effort| self.part(share(steps, weight(&effort), all), effort.runs))
     }
 
-    /// Does all that is left of this part: the `work` for each item, in parallel. `runs` gives the expected simulations of one.
+    /// Does all that is left of this part: the `work` for each item, in parallel. `runs` gives the expected simulations
+    /// of an item.
     pub fn each<T: Sync, R: Send + Sync>(
         &self,
         items: &[T],

@@ -14,23 +14,24 @@ use super::scope::Sample;
 use super::search::{LARGE, Precision, next_size, next_split};
 use super::simulator::Simulator;
 
-/// Expected simulations of a search, and of one that also looks for the best split.
+/// Expected simulations of a search, and of a search that also looks for the best split.
 pub const RUNS: u64 = 8;
 pub const SPLIT_RUNS: u64 = 30;
 
-/// The search ends at this multiple of the given fleet, or of the default one if that is larger. Some prompts take longer than
-/// the target on any engine.
+/// The search ends at this multiple of the given fleet, or of the default fleet if that is larger. Some prompts take
+/// longer than the target on any engine.
 const GROWTH_MAX: u32 = 16;
 /// The same for a stretch whose work is known, as a multiple of the given fleet or of the engines that this work would fill.
 const STRETCH_GROWTH_MAX: u32 = 8;
 
-/// The search for one choice. It simulates the first sample, and the others only on a fleet that is enough for that.
+/// The search for one choice. The search simulates the first sample, and the others only on a fleet that is enough for
+/// the first.
 pub struct Search<'a> {
     simulator: &'a Simulator<'a>,
     trace: &'a Trace,
     pub choice: Choice,
     samples: &'a [Sample],
-    /// The samples that every fleet is simulated on, the one that decided last first.
+    /// The samples that every fleet is simulated on, beginning with the sample that decided last.
     deciding: Vec<usize>,
     /// By sample, engines and prefill engines.
     simulated: BTreeMap<(usize, u32, u32), Point>,
@@ -70,7 +71,7 @@ impl<'a> Search<'a> {
             for engines in self.further(needed) {
                 if self.limits().contains(&engines) && !points.contains_key(&engines) {
                     let point = self.point(engines, true)?;
-                    // A smaller fleet was simulated on fewer samples than the one that was found.
+                    // A smaller fleet was simulated on fewer samples than the fleet that was found.
                     if engines > needed || !point.is_enough || self.samples.len() == 1 {
                         points.insert(engines, point);
                     }
@@ -95,7 +96,8 @@ impl<'a> Search<'a> {
         })
     }
 
-    /// The fleets that a report shows next to the one that is `needed`. The search for a large one has passed enough neighbours.
+    /// The fleets that a report shows next to the `needed` fleet. The search for a large fleet has passed enough
+    /// neighbours.
     fn further(&self, needed: u32) -> Vec<u32> {
         let given = self.choice.options.engines;
         let mut further = vec![given];
@@ -111,7 +113,7 @@ impl<'a> Search<'a> {
         Ok(smallest(&self.curve(start)?))
     }
 
-    /// Whether so many engines are enough for all samples.
+    /// Whether the given number of `engines` is enough for all samples.
     pub fn is_enough(&mut self, engines: u32) -> anyhow::Result<bool> {
         let point = self.point(engines, false)?;
         Ok(point.is_enough && self.confirm(point)?.is_enough)
@@ -130,7 +132,7 @@ impl<'a> Search<'a> {
 
     fn curve(&mut self, mut start: u32) -> anyhow::Result<BTreeMap<u32, Point>> {
         let (limits, precision, mut points) = (self.limits(), self.precision(), BTreeMap::<u32, Point>::new());
-        // Fewer engines than its work fills can't serve a stretch.
+        // A stretch needs at least the engines that the work keeps busy.
         start = start.max(self.busy_engines());
         loop {
             let tried = points
@@ -150,13 +152,14 @@ impl<'a> Search<'a> {
                 points.insert(engines, point);
                 return Ok(points);
             }
-            // Another sample decides from now on. What was too small stays so, and the others are open again.
+            // Another sample decides from now on. Fleets that were too small stay excluded, and the others are open
+            // again.
             points = BTreeMap::from([(engines, self.point(engines, false)?)]);
             start = engines;
         }
     }
 
-    /// The worst result of a fleet on all samples. One that it fails decides from now on.
+    /// The worst result of a fleet on all samples. A sample on which the fleet fails decides from now on.
     fn confirm(&mut self, point: Point) -> anyhow::Result<Point> {
         let worst = self.worst((0..self.samples.len()).collect(), point.engines, point.prefill)?;
         if !worst.is_enough && !self.deciding.contains(&worst.sample) {
@@ -165,7 +168,8 @@ impl<'a> Search<'a> {
         Ok(worst)
     }
 
-    /// The result on so many engines. A split has the first number of prefill engines that is enough, or else the best one.
+    /// The result for the given number of `engines`. A split has the first number of prefill engines that is enough, or
+    /// else the best number.
     fn point(&mut self, engines: u32, wants_best: bool) -> anyhow::Result<Point> {
         if self.choice.kind != Kind::Split {
             return self.worst(self.deciding.clone(), engines, self.choice.fleet(engines).prefill);
@@ -180,7 +184,7 @@ impl<'a> Search<'a> {
             let point = self.worst(self.deciding.clone(), engines, prefill)?;
             tried.insert(prefill, point.score());
             best = best.filter(|best| best.score() >= point.score()).or(Some(point));
-            // Larger fleets than the smallest that is enough get no better split than they need.
+            // Larger fleets than the smallest that is enough get no better split than needed.
             let is_larger = || {
                 self.simulated
                     .values()

@@ -1,4 +1,4 @@
-//! `--verify`: repeats recorded routing decisions and reports those with another result.
+//! `--verify`: repeats recorded routing decisions and reports the decisions with another result.
 
 use std::fs::File;
 use std::io::BufRead;
@@ -45,7 +45,7 @@ pub fn run(file: &Path, as_json: bool) -> anyhow::Result<()> {
     bail!("{} of {number} decisions differ from their records", wrong.len())
 }
 
-/// Counts the decisions of a text, and describes those with another result.
+/// Counts the decisions of a text, and describes the decisions with another result.
 fn check(file: &Path, text: impl BufRead, number: &mut usize, wrong: &mut Vec<String>) -> anyhow::Result<()> {
     for value in Deserializer::from_reader(text).into_iter::<Value>() {
         let value = value.with_context(|| format!("{} has invalid JSON after decision {number}", file.display()))?;
@@ -67,7 +67,7 @@ fn check(file: &Path, text: impl BufRead, number: &mut usize, wrong: &mut Vec<St
     Ok(())
 }
 
-/// The decision records in a JSON value: the value itself, its `record` field, or those of a list.
+/// The decision records in a JSON value: the value itself, its `record` field, or the records of a list.
 fn records(value: Value) -> Vec<Value> {
     match value {
         Value::Array(list) => list.into_iter().flat_map(records).collect(),

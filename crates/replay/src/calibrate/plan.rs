@@ -4,7 +4,7 @@
 const SHORTEST_TOKENS: u32 = 100;
 /// Batches that separate the cost of a sequence from that of a step: concurrent requests, and prompt tokens of each.
 const BATCHES: [(u32, u32); 3] = [(4, 64), (8, 64), (8, 1_024)];
-/// A prompt of twice the length takes at most so many times as long, since attention is quadratic.
+/// The largest factor by which the time grows when the prompt length doubles, since attention is quadratic.
 const GROWTH_MAX: f64 = 4.0;
 
 /// Requests that are sent at the same time.
@@ -19,7 +19,7 @@ pub struct Probe {
 /// The measurements that are still to be made.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// In the order of their work, each with the seconds that it took last time.
+    /// The probes in order of work, each with the last duration in seconds.
     probes: Vec<(Probe, Option<f64>)>,
     rounds: usize,
     /// Probes that were handed out or passed over, in all rounds.
@@ -92,7 +92,7 @@ impl Plan {
         }
     }
 
-    /// Leaves out prompts of this length or more, because the engine rejected one.
+    /// Leaves out prompts of this length or more, because the engine rejected such a prompt.
     pub fn rejected(&mut self, tokens: u32) {
         self.rejected_tokens = self.rejected_tokens.min(tokens);
     }

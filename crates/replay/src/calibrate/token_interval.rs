@@ -7,8 +7,9 @@ const SPAN_TOKENS: usize = 8;
 /// Fewest tokens of a response from which [`token_interval`] can tell anything.
 pub const INTERVAL_TOKENS_MIN: usize = 2 * EDGE_TOKENS + 1;
 
-/// Median seconds between two output tokens, over the time in which all requests were decoding. `responses` has the arrival
-/// times of each request's tokens. `None` if the requests didn't decode together, or their tokens arrived all at once.
+/// Median seconds between two output tokens, over the time in which all requests were decoding. `responses` has the
+/// arrival times of each request's tokens. `None` if the requests didn't decode together, or the tokens arrived all at
+/// once.
 #[must_use]
 pub fn token_interval(responses: &[Vec<f64>]) -> Option<f64> {
     let (mut start, mut end) = (0.0, f64::INFINITY);

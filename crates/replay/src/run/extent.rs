@@ -1,4 +1,4 @@
-//! How much of a trace a run simulates: it may cover only a stretch, and may give up a fleet that can't be enough.
+//! How much of a trace a run simulates. A run may cover only a stretch, and may give up a fleet that can't be enough.
 
 use std::ops::Range;
 
@@ -10,17 +10,19 @@ use crate::options::Options;
 use crate::report::Run;
 use crate::trace::Trace;
 
-/// A fleet that can't be enough is given up once so many late requests wait. Each event costs time for each of them.
+/// Number of waiting overdue requests from which an insufficient fleet is given up. Each event costs time for each such
+/// request.
 const OVERDUE_MAX: usize = 256;
-/// In a stretch, it is also given up when it misses the share by so much, and by so many requests. Near misses tell a search more.
+/// In a stretch, a fleet is also given up after missing the required SLO attainment by this share and this number of
+/// requests. Near misses tell a search more.
 const CLEAR_MISS: (f64, usize) = (0.1, 500);
 
-/// The rows of a run, and how they have fared.
+/// The rows of a run, and the results so far.
 pub(super) struct Extent {
     /// The rows that clients send.
     pub(super) sent: Range<usize>,
     judged: Range<usize>,
-    /// Earlier rows that have yet to fill the caches, the next one last, and the number of those under way.
+    /// Earlier rows that have yet to fill the caches, in reverse order, and the number under way.
     primers: Vec<usize>,
     priming: usize,
     /// When the first row is sent.
@@ -78,7 +80,7 @@ impl Simulation<'_> {
         is_primer
     }
 
-    /// Lets a row arrive at its time, if the run has it.
+    /// Schedules a row's arrival, if the run includes the row.
     pub(super) fn schedule_arrival(&mut self, index: usize) {
         let (rows, extent) = (&self.trace.rows, &self.extent);
         if extent.sent.contains(&index) {
@@ -123,7 +125,7 @@ impl Simulation<'_> {
         (overdue >= OVERDUE_MAX && late + overdue_in_lead > allowed) || (options.stretch.is_some() && late > clear_miss)
     }
 
-    /// Whether an open request has already taken longer than its targets allow.
+    /// Whether an open request has already taken longer than the SLOs allow.
     fn is_overdue(&self, call: &Call) -> bool {
         let (now, options) = (self.world.now, self.options);
         let Some(sent) = self.results[call.request.client].sent.filter(|_| !call.is_copy) else {

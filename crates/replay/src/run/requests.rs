@@ -21,7 +21,7 @@ pub(super) struct Requests<'a> {
     pub(super) adapters: Vec<String>,
     /// Number of leading prompt bytes that the policy reads.
     prefix_bytes: usize,
-    /// Whether requests carry their session's name.
+    /// Whether requests carry the session's name.
     has_sessions: bool,
     /// The numbers in the trace of the latest prompt's blocks.
     path: Vec<u32>,
@@ -45,7 +45,7 @@ impl<'a> Requests<'a> {
         }
     }
 
-    /// The request of a row. Its `client` is the row's index.
+    /// The request of a row. The field `client` is the row's index.
     pub(super) fn of_row(&mut self, index: usize) -> Request {
         let (row, block_size) = (&self.trace.rows[index], self.options.block_size);
         self.trace.chains.path(row.last, &mut self.path);
@@ -92,7 +92,7 @@ impl<'a> Requests<'a> {
         }
     }
 
-    /// The keys of the engine's blocks after the `first` ones, up to the trace's block with the number `last`.
+    /// The keys of the engine's blocks after the `first` blocks, up to the trace's block with the number `last`.
     fn answer_keys(&self, first: u32, mut last: u32) -> Vec<BlockKey> {
         let (chains, block, size) = (&self.trace.chains, self.trace.block, self.options.block_size);
         let mut keys = Vec::new();

@@ -1,4 +1,4 @@
-//! Collects the result of each request, and summarises them as a [`Run`].
+//! Collects the result of each request, and summarises the results as a [`Run`].
 
 use cairn_routing::{PolicyConfig, Reason};
 
@@ -17,13 +17,13 @@ pub(super) struct RequestResult {
     pub(super) rejected: bool,
     pub(super) retries: u8,
     pub(super) was_queued: bool,
-    /// When its client sent it; `None` if no user got to it.
+    /// When the client sent the request; `None` if no user reached the row.
     pub(super) sent: Option<Micros>,
     /// Engine that computed the prompt.
     engine: u16,
     /// Engine that generated the output.
     decode_engine: u16,
-    /// Whether these are two engines.
+    /// Whether prefill and decode ran on different engines.
     pub(super) disaggregated: bool,
     prompt: u32,
     cached: u32,
@@ -35,7 +35,7 @@ pub(super) struct RequestResult {
 }
 
 impl RequestResult {
-    /// Records that a call was served just now. Its client gets every token later by the request overhead.
+    /// Records that a call was served just now. The client gets every token later by the request overhead.
     pub(super) fn set_served(&mut self, call: &Call, world: &World, options: &Options) {
         let (overhead, end) = (options.request_overhead, world.now);
         let (first, cached) = (call.first_token.unwrap_or(end), call.cached.unwrap_or_default());
@@ -58,7 +58,7 @@ impl RequestResult {
         })
     }
 
-    /// Whether it was served within the targets.
+    /// Whether the request was served within the SLOs.
     pub(super) fn is_in_time(&self, row: &Row, options: &Options) -> bool {
         let later_tokens = u64::from(options.output_tokens(row).saturating_sub(1));
         let keeps_pace = |slo: Micros| later_tokens == 0 || self.decode_us <= slo.0.saturating_mul(later_tokens);
@@ -114,7 +114,7 @@ impl Simulation<'_> {
             .map(|index| u64::from(self.trace.rows[index].input))
             .sum::<u64>()
             .max(1) as f64;
-        // Users send nothing after their time, and the answers that come later don't count towards the rates.
+        // Users send nothing after the set duration, and the responses that come later don't count towards the rates.
         let rated_us = if self.options.users > 0 {
             end.min(self.options.duration.0.max(1))
         } else {
@@ -192,7 +192,7 @@ impl Simulation<'_> {
         }
     }
 
-    /// The time in which engines were busy, summed over them.
+    /// The time in which engines were busy, summed over all engines.
     pub(super) fn busy(&self) -> Micros {
         let part = |(at, rank): (usize, &Engine)| rank.busy().0 / self.world.ranks_of(at).len() as u64;
         Micros(self.world.engines.iter().enumerate().map(part).sum())
@@ -213,7 +213,7 @@ impl Simulation<'_> {
         self.world.engine_of(self.world.engines.len() - 1) + 1
     }
 
-    /// Summary and curve of a time of the finished requests. `ms` gets a request with its number of output tokens.
+    /// Summary and curve of a time of the finished requests. `ms` gets a request with the number of output tokens.
     fn distribution(&self, ms: impl Fn(&RequestResult, u64) -> Option<f64>) -> (Option<Latency>, Vec<f64>) {
         let finished = self.results.iter().zip(&self.trace.rows).filter(|(one, _)| one.done);
         let mut times: Vec<f64> = finished

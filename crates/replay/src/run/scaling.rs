@@ -1,4 +1,4 @@
-//! Engines that come and go: an autoscaler orders them, they start, are drained, and stop.
+//! The life cycle of autoscaled engines: ordered, started, drained and stopped.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
@@ -12,7 +12,8 @@ use crate::options::Options;
 use crate::scaling_report::{RoleScaling, Scaling, ScalingStep};
 use cairn_fleet::engine_model::Micros;
 
-/// As in the Pods of the examples: the time that a drained engine's conversations get to move, and that until it is killed.
+/// As in the Pods of the examples: the time that a drained engine's conversations get to move, and the time until the
+/// engine is killed.
 const HAND_OVER_TIME: Micros = Micros(300_000_000);
 const DRAIN_DEADLINE: Micros = Micros(600_000_000);
 
@@ -36,9 +37,9 @@ impl Deployment {
 /// The state of all engines.
 pub(super) struct Deployments {
     all: Vec<Deployment>,
-    /// Engines with the start of their drain.
+    /// Draining engines, each with the drain's start time.
     draining: Vec<(usize, Micros)>,
-    /// Seconds of all engines from their order to their stop, and of those that had started, as of `counted`.
+    /// Engine-seconds from order to stop, and from the completed start to stop, as of `counted`.
     paid_s: f64,
     pub(super) started_s: f64,
     counted: Micros,
@@ -124,7 +125,8 @@ impl Simulation<'_> {
         self.schedule(self.world.now.plus(rule.period), Event::Autoscale);
     }
 
-    /// Sets the replicas of a deployment. Engines that are still starting go first, then those whose caches are used the least.
+    /// Sets the replicas of a deployment. Engines that are still starting go first, then the engines whose caches are
+    /// used the least.
     pub(super) fn scale(&mut self, at: usize, replicas: u32) {
         self.deployments.count_time(self.world.now);
         let ready = self.world.now.plus(self.options.engine_start());
@@ -147,11 +149,11 @@ impl Simulation<'_> {
                 self.deployments.draining.push((least, self.world.now));
             }
         }
-        // The first question about a drain begins its hand-over.
+        // The first query about a drain begins the hand-over.
         self.stop_drained();
     }
 
-    /// An engine of a deployment has started, unless it was removed meanwhile.
+    /// Completes the start of a deployment's engine, unless the engine was removed meanwhile.
     pub(super) fn finish_start(&mut self, at: usize) {
         self.deployments.count_time(self.world.now);
         let deployment = &mut self.deployments.all[at];
@@ -167,7 +169,7 @@ impl Simulation<'_> {
         }
     }
 
-    /// Stops the drained engines that may stop. Their caches are gone, and so are requests that outlast the deadline.
+    /// Stops the drained engines that may stop. The caches are gone, and so are requests that outlast the deadline.
     pub(super) fn stop_drained(&mut self) {
         for (engine, since) in self.deployments.draining.clone() {
             if self.may_stop(engine, since) || self.world.now.since(since) >= DRAIN_DEADLINE {
@@ -184,7 +186,7 @@ impl Simulation<'_> {
         // A prefill engine also holds blocks that a decode engine has yet to pull.
         let mut running = self.world.engines.iter().flat_map(|engine| &engine.calls);
         let is_part_of_split = running.any(|id| calls[*id].is_split() && ranks.contains(&calls[*id].prefill_engine));
-        // Each router has to be asked about each rank, or it ends the hand-over.
+        // Each router has to be asked about each rank, or the hand-over ends.
         let mut is_drained = true;
         for router in &mut self.world.routers {
             for rank in ranks.clone() {

@@ -1,4 +1,4 @@
-//! What the routers tell an autoscaler.
+//! The routers' signal to an autoscaler.
 
 use cairn_fleet::World;
 use cairn_index::Role;

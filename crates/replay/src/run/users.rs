@@ -1,4 +1,5 @@
-//! Users who wait for each answer before their next turn, and begin the trace's next conversation when one ends.
+//! Users who wait for each response before the next turn, and begin the trace's next conversation when a conversation
+//! ends.
 
 use crate::trace::{Row, Trace};
 use cairn_fleet::engine_model::Micros;
@@ -11,15 +12,15 @@ const RECORDED_TOKEN_US: u64 = 20_000;
 /// The conversations of a trace.
 #[derive(Clone)]
 pub struct Conversations {
-    /// First turns that no user has begun, the next one last.
+    /// First turns that no user has begun, in reverse order.
     unused: Vec<usize>,
-    /// For each row the next turn of its conversation.
+    /// For each row the next turn of the same conversation.
     next: Vec<Option<usize>>,
 }
 
 impl Conversations {
-    /// A turn follows the previous one of its session. Without a session, it follows the earlier request of which it repeats
-    /// nearly all.
+    /// A turn follows the previous turn of the same session. Without a session, a turn follows the earlier request
+    /// whose prompt is nearly all repeated.
     #[must_use]
     pub fn of(trace: &Trace) -> Self {
         let (mut unused, mut next) = (Vec::new(), vec![None; trace.rows.len()]);
@@ -31,7 +32,7 @@ impl Conversations {
             } else {
                 trace.chains.path(row.last, &mut path);
                 let found = path.iter().rev().find_map(|block| by_block[*block as usize].take());
-                // The last block may be incomplete, and the first one is common to many.
+                // The last block may be incomplete, and the first block is common to many.
                 if let [_, .., block, _] = path[..] {
                     by_block[block as usize] = Some(index);
                 }
@@ -59,13 +60,13 @@ impl Conversations {
         self.unused.pop()
     }
 
-    /// What the user of a request sends after its answer, and after which pause.
+    /// The row that a user sends after the response to a request, and the pause in between.
     pub(super) fn after(&mut self, trace: &Trace, index: usize) -> Option<(usize, Micros)> {
         self.next_turn(trace, index)
             .or_else(|| self.begin().map(|first| (first, Micros(0))))
     }
 
-    /// The turn that follows a request in its conversation, and the pause before it.
+    /// The turn that follows a request in the conversation, and the pause in between.
     #[must_use]
     pub fn next_turn(&self, trace: &Trace, index: usize) -> Option<(usize, Micros)> {
         let next = self.next[index]?;

@@ -1,4 +1,5 @@
-//! The block ids of a file's requests, and the size of those blocks. A trace can do without them, so ids that are unusable are only a note.
+//! The block ids of a file's requests, and the block size. A trace can do without ids, so ids that are unusable are
+//! only a note.
 
 use serde_json::Value;
 
@@ -6,7 +7,7 @@ use super::Builder;
 use super::builder::hash_text;
 use super::reading::Reading;
 
-/// Block sizes to try if the file doesn't give one, most common first.
+/// Block sizes to try if the file gives no size, most common first.
 const BLOCKS: [u32; 4] = [512, 64, 16, 128];
 /// Block size of a trace without blocks.
 pub(super) const BLOCK_DEFAULT: u32 = BLOCKS[0];
@@ -38,7 +39,7 @@ impl Reading<'_> {
 
     /// The size of the blocks that the ids stand for. Drops all ids if no size fits.
     pub(super) fn infer_block(&mut self) -> u32 {
-        // Requests without ids help to tell sizes apart, unless they have lost theirs.
+        // Requests without ids help to tell sizes apart, unless the ids were lost.
         let block = infer(&self.builder, true).or_else(|_| infer(&self.builder, false));
         block.unwrap_or_else(|at| {
             let row = self.builder.rows[at];

@@ -1,4 +1,4 @@
-//! Collects the requests of a trace, and their blocks as a tree.
+//! Collects the requests of a trace, and the blocks as a tree.
 
 use std::collections::HashMap;
 
@@ -8,10 +8,10 @@ use super::{Chains, Origin, Recorded, RecordedRows, Row, Trace};
 use cairn_fleet::engine_model::hash::LookupMap;
 use cairn_numbers::mix;
 
-/// Default for the maximum number of distinct blocks; they take about 6 GB.
+/// Default for the maximum number of distinct blocks, which take about 6 GB.
 pub(super) const DISTINCT_BLOCKS_MAX: usize = 1 << 27;
 
-/// Collects rows and their blocks.
+/// Collects rows and blocks.
 pub(crate) struct Builder {
     pub(super) rows: Vec<Row>,
     pub(super) chains: Chains,
@@ -49,15 +49,15 @@ impl Builder {
         }
     }
 
-    /// Begins a request of a file. It shares blocks only with requests of the same model and `salt`, which stands for
-    /// its adapter and cache salt. Returns `false` if the user chose another model.
+    /// Begins a request of a file. The request shares blocks only with requests of the same model and `salt`, which
+    /// stands for the adapter and cache salt. Returns `false` if the user chose another model.
     pub(super) fn begin(&mut self, model: &str, salt: &str) -> bool {
         let model = model.trim();
         self.namespace = hash_text(mix(hash_text(0, model)), salt);
         self.models.select(model)
     }
 
-    /// Adds a chain of block ids and returns the number of its last block. Stops at the maximum number of blocks, which
+    /// Adds a chain of block ids and returns the number of the last block. Stops at the maximum number of blocks, which
     /// [`Builder::check_size`] reports.
     pub(crate) fn chain(&mut self, ids: impl IntoIterator<Item = u64>) -> u32 {
         let mut at = 0;
@@ -87,8 +87,8 @@ impl Builder {
         Err(invalid(line, "the request", problem))
     }
 
-    /// Adds `count` blocks with the same id below `from` and returns the number of the last one. Don't use it in one
-    /// trace together with [`Builder::chain`]: the two don't recognise each other's blocks.
+    /// Adds `count` blocks with the same id below `from` and returns the number of the last block. Don't use this
+    /// method in the same trace together with [`Builder::chain`]: the two don't recognise each other's blocks.
     pub(crate) fn repeat(&mut self, from: u32, id: u64, count: u32) -> u32 {
         if count == 0 {
             return from;
@@ -103,7 +103,7 @@ impl Builder {
         run[count as usize - 1]
     }
 
-    /// Returns the number of the session with this name, adding it if it is new.
+    /// Returns the number of the session with this name, adding the session if new.
     pub(crate) fn session(&mut self, name: &str) -> u32 {
         if let Some(number) = self.session_numbers.get(name) {
             return *number;
@@ -129,7 +129,7 @@ impl Builder {
         &self.chains
     }
 
-    /// Sorts rows by arrival, makes the first arrive at 0, and truncates chains that are longer than their prompts.
+    /// Sorts rows by arrival, makes the first arrive at 0, and truncates chains that are longer than the prompts.
     pub(crate) fn build(mut self, name: &str, block: u32) -> Trace {
         self.rows.sort_by_key(|row| row.at);
         let first = self.rows.first().map_or(0, |row| row.at.0);

@@ -3,7 +3,8 @@
 use super::names::plain;
 use super::reading::Reading;
 
-/// The names in Anthropic's API and in Amazon Bedrock for tokens that were read from the cache, and for those written to it.
+/// The names in Anthropic's API and in Amazon Bedrock for tokens that were read from the cache, and for tokens written
+/// to the cache.
 const APART: [&[&str]; 2] = [
     &["cachereadinputtokens", "cachereadinputtokencount"],
     &[
@@ -13,8 +14,8 @@ const APART: [&[&str]; 2] = [
     ],
 ];
 
-/// The positions of the `names` that have to be added to the field `input` next to them. OpenAI's `prompt_tokens` includes them, and so does
-/// `input_tokens` next to other names.
+/// The positions of the `names` that have to be added to the sibling field `input`. OpenAI's `prompt_tokens` includes
+/// the cached tokens, and so does `input_tokens` next to other names.
 pub(super) fn added<'a>(input: &str, names: impl Iterator<Item = &'a str> + Clone) -> Vec<usize> {
     if plain(input) != "inputtokens" {
         return Vec::new();
@@ -41,7 +42,8 @@ impl Reading<'_> {
         );
     }
 
-    /// Notes that the unused field `name` has more tokens than the whole prompt. The prompt's field can't include them then.
+    /// Notes that the unused field `name` has more tokens than the whole prompt. The prompt's field can't include the
+    /// cached tokens then.
     pub(super) fn note_missing_tokens(&mut self, line: usize, name: &str) {
         self.origin.lacks_cached_tokens = true;
         self.note(

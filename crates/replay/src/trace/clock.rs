@@ -79,7 +79,7 @@ pub(super) enum Arrival {
     Number(f64),
     /// The file has no times.
     Unknown,
-    /// The file has no times, and the request continues the conversation of the one before it.
+    /// The file has no times, and the request continues the conversation of the previous request.
     NextTurn,
 }
 
@@ -100,18 +100,19 @@ const SHORT_LOG_MS: f64 = 10_000.0;
 const UNIX_TIME_USUAL_MAX_US: f64 = 2.524_608e15;
 /// Fewer requests say nothing about the rate or the precision of a trace.
 pub(super) const REQUESTS_MIN: usize = 20;
-/// Longest trace whose times are guessed to be seconds: eight days. As milliseconds, it would last under 12 minutes.
+/// Longest trace whose times are guessed to be seconds: eight days. As milliseconds, such a trace would last under 12
+/// minutes.
 const GUESSED_SECONDS_MAX: f64 = 8.0 * 86_400.0;
-/// Latest start of a trace in microseconds. Half of the range is left for its duration.
+/// Latest start of a trace in microseconds. Half of the range is left for the duration.
 const START_MAX: u64 = u64::MAX / 2;
 
 /// Converts the arrival times of a trace to microseconds.
 pub(super) struct Clock {
     /// The unit that the user gave, or else the name of a column or field.
     given: Option<TimeUnit>,
-    /// The unit of the format, if it has one.
+    /// The unit of the format, if any.
     format: Option<TimeUnit>,
-    /// The times that are numbers, each with the index of its request.
+    /// The times that are numbers, each with the index of the request.
     numbers: Vec<(usize, f64)>,
     /// Kind of the first request's time; all others have to be of the same kind.
     kind: Option<&'static str>,
@@ -182,7 +183,7 @@ impl Clock {
         }
     }
 
-    /// Sets the times that are numbers. Records their unit in `origin` if it is an assumption.
+    /// Sets the numeric times. Records an assumed unit in `origin`.
     pub(super) fn finish(self, rows: &mut [Row], origin: &mut Origin) {
         let numbers = || self.numbers.iter().map(|(_, number)| *number);
         let Some(first) = numbers().reduce(f64::min) else {
@@ -204,14 +205,14 @@ impl Clock {
         };
         let micros = |number: f64| (number * unit.micros()).round() as u64;
         for (index, number) in self.numbers {
-            // In two parts, so that large numbers keep their last digits.
+            // In two parts, so that large numbers keep the last digits.
             rows[index].at = Micros(micros(first).min(START_MAX).saturating_add(micros(number - first)));
         }
         origin.assumed_time_unit = self.given.is_none().then_some(unit);
         origin.time_unit_is_guessed = is_guessed;
     }
 
-    /// Milliseconds, unless they would make the trace both short and improbably busy.
+    /// Milliseconds, unless that unit would make the trace both short and improbably busy.
     fn guess(&self, span: f64, has_fractions: bool) -> TimeUnit {
         let per_second_max = match has_fractions && self.format.is_none() && span < SHORT_LOG_MS {
             true => RATE_OF_SHORT_LOG_MAX,

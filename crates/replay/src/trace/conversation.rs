@@ -1,5 +1,5 @@
-//! Reads recorded conversations, such as ShareGPT: every answer of the assistant becomes a request with all messages
-//! before it. The files have no times, so they are made up.
+//! Reads recorded conversations, such as ShareGPT: every answer of the assistant becomes a request with all preceding
+//! messages. The files have no times, so times are made up.
 
 use serde_json::{Value, json};
 
@@ -27,7 +27,7 @@ pub(super) fn read(
         .get("id")
         .and_then(Value::as_str)
         .map_or_else(|| format!("line {line}"), str::to_owned);
-    // All requests read their messages from one body, because copying them for each would take quadratic time.
+    // All requests read the messages from one body, because a copy per request would take quadratic time.
     let (mut body, mut is_first) = (json!({ "messages": [] }), true);
     for turn in list {
         let role = turn

@@ -3,7 +3,7 @@
 use chrono::format::{Parsed, StrftimeItems};
 use chrono::{Datelike, NaiveDate, NaiveTime};
 
-/// Longer forms come first, because the shorter ones match their beginning.
+/// Longer forms come first, because the shorter forms also match as prefixes.
 const TIMES: [&str; 6] = [
     "%I:%M:%S%.f %p",
     "%H:%M:%S%.f %p",
@@ -38,12 +38,12 @@ pub(super) fn parse_date_time(text: &str) -> Option<Result<i64, String>> {
     Some(parse_time(time).map(|time| day + time).ok_or_else(wrong))
 }
 
-/// Whether a date has the form `24-05-10`. It is read with the year first.
+/// Whether a date has the form `24-05-10`, which is read with the year first.
 pub(super) fn has_short_year(text: &str) -> bool {
     matches!(text.as_bytes(), [_, _, b'-', _, _, b'-', _, _, b' ' | b'T', ..])
 }
 
-/// The start of a day in microseconds. A day that its month doesn't have, as in generated files, is in the next month.
+/// The start of a day in microseconds. A day that the month doesn't have, as in generated files, is in the next month.
 fn parse_day(text: &str, format: &str) -> Option<i64> {
     let date = fields(text, format)?;
     let month = NaiveDate::from_ymd_opt(date.year()?, date.month()?, 1)?;

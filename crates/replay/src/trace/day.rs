@@ -10,7 +10,8 @@ const BLOCK: u32 = 512;
 const PEAK_PER_S: f64 = 1.25;
 const NIGHT_SHARE: f64 = 0.2;
 
-/// Conversations of 2 to 6 turns about a document. Their rate follows a cosine from midnight to midnight, which takes `length`.
+/// Conversations of 2 to 6 turns about a document. The arrival rate follows a cosine from midnight to midnight, which
+/// takes `length`.
 #[must_use]
 pub fn day(seed: u64, length: Micros) -> Trace {
     let (mut draw, mut builder, end) = (SeededRandom::new(seed), Builder::new(), length.as_seconds());

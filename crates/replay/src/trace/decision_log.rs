@@ -1,5 +1,5 @@
-//! Reads the decisions of Cairn's routers: the page `/cairn/decisions`, its entries, or plain records. They have
-//! arrival times and lengths, but not which prefixes requests share.
+//! Reads the decisions of Cairn's routers: the page `/cairn/decisions`, the page's entries, or plain records. Decisions
+//! have arrival times and lengths, but not which prefixes requests share.
 
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -8,7 +8,7 @@ use super::clock::Arrival;
 use super::error::{TraceError, invalid, json};
 use super::reading::{Facts, Reading};
 
-/// The page, or one entry of it.
+/// The page, or a single entry.
 #[derive(Deserialize)]
 struct Entry<'a> {
     #[serde(borrow)]
@@ -19,7 +19,7 @@ struct Entry<'a> {
     at_ms: Option<u64>,
 }
 
-/// The fields of a decision record that a trace needs. They are the same in all versions.
+/// The fields of a decision record that a trace needs. These fields are the same in all versions.
 #[derive(Deserialize)]
 struct Record {
     /// Time on the router's own clock.

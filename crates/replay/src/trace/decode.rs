@@ -7,10 +7,10 @@ use super::unpack::Content;
 /// Size of the buffer behind a decoder.
 const BUFFER: usize = 1 << 16;
 
-/// Reads a UTF-16 code unit from its two bytes.
+/// Reads a UTF-16 code unit from two bytes.
 type CodeUnit = fn([u8; 2]) -> u16;
 
-/// Returns the text as UTF-8. UTF-16 is recognised by its byte order mark, or by the zero bytes of Latin letters.
+/// Returns the text as UTF-8. UTF-16 is recognised by the byte order mark, or by the zero bytes of Latin letters.
 pub(super) fn utf8(mut input: Content<'_>) -> std::io::Result<Content<'_>> {
     let (skip, unit): (usize, Option<CodeUnit>) = match input.fill_buf()? {
         [0xef, 0xbb, 0xbf, ..] => (3, None),
@@ -38,7 +38,7 @@ struct Utf16<'a> {
     unit: fn([u8; 2]) -> u16,
     /// First half of a surrogate pair.
     high: Option<u16>,
-    /// Decoded text, and how much of it was returned.
+    /// Decoded text, and the number of bytes already returned.
     text: Vec<u8>,
     read: usize,
 }

@@ -1,4 +1,4 @@
-//! Reads NVIDIA Dynamo's request trace (`dynamo.request.trace.v1`). Only its `request_end` events describe requests.
+//! Reads NVIDIA Dynamo's request trace (`dynamo.request.trace.v1`). Only the `request_end` events describe requests.
 
 use serde_json::Value;
 
@@ -6,7 +6,7 @@ use super::error::{TraceError, invalid, json, length};
 use super::{Builder, Row};
 use cairn_fleet::engine_model::Micros;
 
-/// Adds the request that an event describes, if any; returns the block size if the event gives one.
+/// Adds the request that an event describes, if any; returns the block size if given.
 pub(super) fn event(line: usize, text: &str, builder: &mut Builder) -> Result<Option<u32>, TraceError> {
     let value: Value = json(line, text)?;
     let event = value.get("event").ok_or_else(|| invalid(line, "event", "is missing"))?;

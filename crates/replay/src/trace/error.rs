@@ -1,4 +1,4 @@
-//! Errors of reading a trace, the limits on its size, and parsing of single values.
+//! Errors of reading a trace, the size limits, and parsing of single values.
 
 use serde::Deserialize;
 use serde_json::Value;
@@ -8,7 +8,8 @@ use cairn_fleet::engine_model::Micros;
 
 /// Largest trace that is read, in uncompressed bytes; this is enough for a few million requests.
 pub const READ_BYTES_MAX: u64 = 8 << 30;
-/// Longest line, row or JSON object. Longer ones are damaged files, such as a quote that isn't closed.
+/// Longest line, row or JSON object in bytes. Longer records come from damaged files, such as a quote that isn't
+/// closed.
 pub(super) const RECORD_BYTES_MAX: usize = 256 << 20;
 /// Longest accepted prompt or output in tokens.
 pub(super) const LENGTH_MAX: u64 = 1 << 24;
@@ -24,7 +25,7 @@ pub enum TraceError {
     /// Reading failed.
     #[error("{}reading failed: {source}", place(*line))]
     Read {
-        /// Number of the line from 1; 0 if it isn't known.
+        /// Number of the line from 1; 0 if unknown.
         line: usize,
         /// Why.
         source: std::io::Error,
@@ -36,7 +37,7 @@ pub enum TraceError {
         line: usize,
         /// Name of the field.
         field: &'static str,
-        /// What is wrong, and which values are valid.
+        /// The fault, and the valid values.
         problem: String,
     },
     /// A file in the archive can't be read.
@@ -59,7 +60,7 @@ pub enum TraceError {
         days: f64,
         /// The longest time without a request.
         gap: f64,
-        /// Number of the request before it, in order of time.
+        /// Number of the preceding request, in order of time.
         before: usize,
         /// Longest accepted duration in days.
         limit: u64,

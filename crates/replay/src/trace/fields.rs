@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 use super::names::{Field, plain, plain_letters, unit_in};
 
-/// What a field can be taken for, as `--field` names it.
+/// The possible meanings of a field, with the names for `--field`.
 pub(super) const MEANINGS: [(&str, Field); 9] = [
     ("time", Field::Time(None)),
     ("prompt-tokens", Field::Input),
@@ -73,11 +73,11 @@ impl NamedField {
 /// Which fields of a file were used.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct UsedFields {
-    /// What was taken from where, as `--field` would say it.
+    /// The source of each value, in the syntax of `--field`.
     pub used: Vec<String>,
     /// Other fields whose names suggest a time or a number of tokens.
     pub unused: Vec<String>,
-    /// A field whose name suggests the model, if none was taken for it.
+    /// A field whose name suggests the model, if no field was used as the model.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unused_model: Option<String>,
 }
@@ -136,7 +136,7 @@ pub(super) fn shortened<'a>(names: impl Iterator<Item = &'a str>) -> Vec<String>
         .collect()
 }
 
-/// The names of a record's members, for a message. A long list begins with the likely ones.
+/// The names of a record's members, for a message. A long list begins with the likely names.
 pub(super) fn names_in(record: &Value) -> String {
     let mut all = members(record);
     if all.len() > NAMES_MAX {
@@ -153,7 +153,7 @@ pub(super) fn hint(meaning: &str, record: &Value) -> String {
     )
 }
 
-/// All members of a record, each with its path, such as `usage.prompt_tokens`. Outer ones come first.
+/// All members of a record, each with the path, such as `usage.prompt_tokens`. Outer members come first.
 pub(super) fn members(record: &Value) -> Vec<(String, &Value)> {
     let (mut all, mut outer) = (Vec::new(), vec![(String::new(), record)]);
     for _ in 0..DEPTH_MAX {

@@ -1,25 +1,27 @@
-//! Blocks that engines had cached although no earlier prompt of a recording has them. Only its cached tokens show these.
+//! Blocks that engines had cached although no earlier prompt of a recording has the blocks. Only the recorded numbers
+//! of cached tokens reveal such blocks.
 //!
-//! They are answers that the next turn repeats, and prefixes from before the recording.
+//! Hidden blocks are outputs that the next turn repeats, and prefixes from before the recording.
 
 use cairn_fleet::engine_model::Micros;
 use cairn_fleet::engine_model::hash::LookupMap;
 
 use super::Trace;
 
-/// So long after the start, a surplus of cached tokens is from before the recording. Conversations hardly pause for longer.
+/// Time after the start during which a surplus of cached tokens is from before the recording. Conversations hardly
+/// pause for longer.
 const WARM_FOR: Micros = Micros(300_000_000);
 
 /// The hidden blocks of one row.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub(crate) struct Hidden {
-    /// The number in the trace of the last block that its answer fills; 0 if no later prompt has one.
+    /// The number in the trace of the last block that the row's output fills; 0 if no later prompt has such a block.
     pub(crate) answer_last: u32,
     /// Leading tokens that were cached before the recording.
     pub(crate) warm_tokens: u32,
 }
 
-/// One entry for each of the trace's objects `recorded`, by its number. Entry 0 means nothing.
+/// One entry for each of the trace's objects `recorded`, by number. Entry 0 means nothing.
 pub(super) fn find(trace: &Trace) -> Vec<Hidden> {
     let Some(first) = trace.rows.first().filter(|_| !trace.recorded.all().is_empty()) else {
         return Vec::new();
@@ -40,7 +42,7 @@ pub(super) fn find(trace: &Trace) -> Vec<Hidden> {
         new.reverse();
         let depth = chains.depth(shared);
         let cached = trace.recorded(row).and_then(|recorded| recorded.cached_tokens);
-        // The new blocks that its engine had; `None` if that engine lacked even the old ones.
+        // The new blocks that the row's engine had; `None` if that engine lacked even the old blocks.
         let surplus = cached.and_then(|tokens| (tokens / block).checked_sub(depth));
         let mut explained = 0;
         if let Some(earlier) = ending.remove(&shared).filter(|_| shared != 0) {
@@ -60,7 +62,7 @@ pub(super) fn find(trace: &Trace) -> Vec<Hidden> {
         }
         ending.insert(row.last, index);
     }
-    // The turns that have missed their cache are like most others.
+    // The turns that have missed the cache are like most others.
     for (earlier, last) in unshown.into_iter().filter(|_| balance > 0) {
         hidden[earlier].answer_last = last;
     }

@@ -9,7 +9,7 @@ use super::reading::Reading;
 use super::request_log;
 use super::unpack::Content;
 
-/// Whether a text is such a log: one of its lines has the length of a prompt, or comes from a router of Cairn.
+/// Whether a text is such a log: some line has the length of a prompt, or comes from a router of Cairn.
 pub(super) fn is_log(start: &[u8]) -> bool {
     ["prompt_tokens=", " cairn_router::"]
         .iter()
@@ -30,7 +30,7 @@ pub(super) fn read(input: Content<'_>, reading: &mut Reading<'_>) -> Result<(), 
     Ok(())
 }
 
-/// The `name=value` pairs of a line, and the date at its start as `timestamp`.
+/// The `name=value` pairs of a line, and the leading date as `timestamp`.
 fn pairs(text: &str) -> Map<String, Value> {
     let mut record = Map::new();
     let mut rest = text.trim();

@@ -9,7 +9,7 @@ use super::unpack::Content;
 /// The lines of a text.
 pub(super) struct Lines<'a> {
     input: Content<'a>,
-    /// The last byte of a line: a line feed, or a carriage return if the file has only these.
+    /// The last byte of a line: a line feed, or a carriage return if the file has no line feeds.
     end: u8,
     line: usize,
     bytes: Vec<u8>,
@@ -28,7 +28,7 @@ impl<'a> Lines<'a> {
         }
     }
 
-    /// Returns the next line with its number.
+    /// Returns the next line with the line number.
     pub(super) fn next(&mut self) -> Result<Option<(usize, Cow<'_, str>)>, TraceError> {
         self.bytes.clear();
         self.line += 1;

@@ -6,7 +6,7 @@ use cairn_fleet::engine_model::Micros;
 
 /// Tokens per block.
 pub(crate) const BLOCK: u32 = 256;
-/// A conversation ends before its prompt has more tokens.
+/// Longest prompt in tokens. A conversation ends before exceeding this length.
 const PROMPT_TOKENS_MAX: u32 = 120_000;
 
 /// The mixes, each as names of kinds that are joined by `+`.
@@ -27,11 +27,11 @@ pub(crate) const MIXES: [&str; 11] = [
 /// A kind of conversations.
 struct Kind {
     name: &'static str,
-    /// Median tokens: of the first prompt without its prefix, that a turn adds, and of a response.
+    /// Median tokens: of the first prompt without the prefix, that a turn adds, and of a response.
     tokens: [f64; 3],
     /// Median number of turns.
     turns: f64,
-    /// Median pause in seconds, and the standard deviation of its logarithm.
+    /// Median pause in seconds, and the standard deviation of the logarithm.
     pause: (f64, f64),
     /// Number and length of the prefixes that conversations begin with.
     prefixes: (u32, u32),
@@ -57,7 +57,8 @@ static KINDS: [Kind; 7] = [
     kind("customers", [1.2e3, 0.0, 800.0], 1.0, (0.0, 0.0), (150, 6_000)),
 ];
 
-/// A trace of at least so many `requests`, and the mean size of its conversations over time. `scale` is a factor on first prompts.
+/// A trace of at least `requests` requests, and the mean size of the conversations over time. `scale` is a factor on
+/// first prompts.
 pub(crate) fn generate(mix: &str, scale: f64, seed: u64, requests: usize) -> (Trace, f64) {
     let kinds = (0u64..)
         .zip(&KINDS)

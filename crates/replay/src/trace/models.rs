@@ -1,4 +1,4 @@
-//! The models that a trace names, and the user's choice among them.
+//! The models that a trace names, and the user's choice of model.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -14,9 +14,9 @@ const LETTERS_MAX: usize = 120;
 /// A model of a trace.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TraceModel {
-    /// Its name; empty for requests that name none.
+    /// The model's name; empty for requests that name none.
     pub name: String,
-    /// Number of its requests in the file.
+    /// Number of the model's requests in the file.
     pub requests: u64,
 }
 

@@ -17,7 +17,7 @@ use cairn_fleet::engine_model::Micros;
 /// Name of Alibaba's format.
 pub(super) const BAILIAN: &str = "Bailian trace";
 
-/// Fields as raw JSON, so that an error can name the invalid one.
+/// Fields as raw JSON, so that an error can name the invalid field.
 #[derive(Deserialize)]
 struct Fields<'a> {
     #[serde(borrow)]
@@ -123,7 +123,7 @@ fn unquoted(value: &RawValue) -> &str {
     value.get().trim_matches('"')
 }
 
-/// Parses a number; some programs write it as a string.
+/// Parses a number; some programs write numbers as strings.
 fn number(line: usize, field: &'static str, value: Option<&RawValue>) -> Result<f64, TraceError> {
     let value = value.ok_or_else(|| invalid(line, field, "is missing"))?;
     let number: Option<f64> = unquoted(value).parse().ok();

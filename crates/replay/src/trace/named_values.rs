@@ -15,12 +15,13 @@ use super::request_log::text_of;
 #[derive(Default)]
 pub(super) struct NamedValues {
     found: BTreeSet<String>,
-    /// The line and the fields of a record that lacked a name, and whether it was an ordinary request.
+    /// The line and the fields of a record that lacked a name, and whether the record was an ordinary request.
     example: Option<(usize, String, bool)>,
 }
 
 impl NamedValues {
-    /// The values of each field; none where the record lacks an optional one. `None` if it lacks a time or a length.
+    /// The values of each field; none where the record lacks an optional field. `None` if the record lacks a time or a
+    /// length.
     pub(super) fn of<'v>(
         &mut self,
         line: usize,
@@ -69,7 +70,7 @@ impl NamedValues {
     }
 }
 
-/// The sum of several numbers of tokens, or the body of a chat; `None` if the value can be used as it is.
+/// The sum of several numbers of tokens, or the body of a chat; `None` if the value can be used unchanged.
 pub(super) fn combined(line: usize, field: Field, values: &[&Value]) -> Result<Option<Value>, TraceError> {
     match (field, values) {
         (_, []) => Ok(Some(Value::Null)),

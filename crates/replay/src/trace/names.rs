@@ -2,10 +2,10 @@
 
 use super::clock::TimeUnit;
 
-/// What a column or field holds.
+/// The meaning of a column or field.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Field {
-    /// Arrival time, with the unit if the name has it.
+    /// Arrival time, with the unit if given in the name.
     Time(Option<TimeUnit>),
     /// Number of prompt tokens, or the prompt itself.
     Input,
@@ -21,7 +21,7 @@ pub(super) enum Field {
     Prompt,
     /// Whether the request succeeded.
     Status,
-    /// Why the request failed; empty if it didn't.
+    /// Why the request failed; empty on success.
     Error,
     /// Name of the model.
     Model,
@@ -130,7 +130,7 @@ const UNITS: [(&str, TimeUnit); 13] = [
     ("s", TimeUnit::Seconds),
 ];
 
-/// Returns what a name stands for, and its rank among the names for the same thing; 0 is the best.
+/// Returns what a name stands for, and the name's rank among the names for the same thing; 0 is the best.
 pub(super) fn field(name: &str) -> Option<(Field, usize)> {
     let name = plain(name);
     let rank = |names: &[&str]| names.iter().position(|known| *known == name);

@@ -1,4 +1,4 @@
-//! Parses numbers as programs and spreadsheets write them. A number with two possible readings is an error.
+//! Parses numbers in the formats of programs and spreadsheets. A number with two possible readings is an error.
 
 use super::error::LENGTH_MAX;
 
@@ -30,8 +30,8 @@ pub(super) fn count(text: &str) -> Result<u32, String> {
     Ok(value as u32)
 }
 
-/// Parses a time that is a number. `comma_separates` is whether commas separate the file's fields; a comma with
-/// three digits after it may then group thousands.
+/// Parses a time that is a number. `comma_separates` is whether commas separate the file's fields; a comma followed by
+/// three digits may then group thousands.
 pub(super) fn time(text: &str, comma_separates: bool) -> Result<f64, String> {
     let text = text.trim();
     let value = decimal(text)?;
@@ -75,7 +75,7 @@ fn decimal(text: &str) -> Result<f64, String> {
     parsed.ok_or_else(|| format!("is {text:?}; write a number without separators between its digits"))
 }
 
-/// Whether the number's only separator has exactly three digits behind it, like `1.234`.
+/// Whether the number's only separator is followed by exactly three digits, like `1.234`.
 fn has_three_decimals(text: &str) -> bool {
     let mut parts = text.split([',', '.']);
     let _whole = parts.next();

@@ -1,11 +1,11 @@
-//! Brings the requests of a file into an order that doesn't depend on the order of its lines.
+//! Brings the requests of a file into an order that doesn't depend on the order of the lines.
 
 use super::{Builder, Chains};
 use cairn_numbers::mix;
 
 impl Builder {
-    /// Sorts the requests by arrival, and those with equal times by `ranks`, which follow from their content. Then
-    /// renumbers blocks and sessions by their first use. `ranks` has one entry for each request.
+    /// Sorts the requests by arrival, and ties by `ranks`, which follow from the content. Then renumbers blocks and
+    /// sessions by first use. `ranks` has one entry for each request.
     pub(super) fn arrange(&mut self, ranks: &[u64]) {
         let key = |index: &u32| {
             let row = &self.rows[*index as usize];
@@ -23,7 +23,7 @@ impl Builder {
         self.renumber_sessions();
     }
 
-    /// Makes one session of each that `links` connect. A link has the numbers of a later and an earlier turn's session.
+    /// Merges the sessions that `links` connect. A link has the numbers of a later and an earlier turn's session.
     pub(super) fn join_sessions(&mut self, links: &[(u32, u32)]) {
         fn root(parents: &mut [u32], mut at: u32) -> u32 {
             while parents[at as usize] != at {

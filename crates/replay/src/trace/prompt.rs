@@ -1,10 +1,10 @@
-//! Prompts that a log contains as text: their tokens show which prefixes requests share.
+//! Prompts that a log contains as text. The tokens show which prefixes requests share.
 
 use serde_json::Value;
 
 use cairn_numbers::mix;
 
-/// Converts prompts to tokens. Readers get it from their caller, because tokenizers are files.
+/// Converts prompts to tokens. Readers get the tokenizer from the caller, because tokenizers are files.
 pub trait PromptTokenizer {
     /// Tokens of a `/v1/chat/completions` body; `messages` is set.
     fn chat(&self, body: &Value) -> Result<Vec<u32>, String>;
@@ -12,11 +12,11 @@ pub trait PromptTokenizer {
     /// Tokens of a text.
     fn text(&self, text: &str) -> Result<Vec<u32>, String>;
 
-    /// How many of its tokens stand for one token of the model: 1 for the model's own tokenizer.
+    /// How many of this tokenizer's tokens stand for one token of the model: 1 for the model's own tokenizer.
     fn tokens_per_model_token(&self) -> f64;
 }
 
-/// A prompt as a log contains it.
+/// A prompt as found in a log.
 #[derive(Clone, Debug)]
 pub(super) enum Prompt<'a> {
     /// Body of a chat request, or an object with the same `messages`.

@@ -14,24 +14,24 @@ use super::values::Values;
 use super::{Trace, conversation, decision_log, decode, dynamo, key_values, mooncake, request_log, sessions};
 use super::{table, unpack, vllm_log};
 
-/// What a reader needs to know beyond the file.
+/// The options of a trace reader.
 #[derive(Clone, Copy, Default)]
 pub struct ReadOptions<'a> {
     /// Tokens per block. `None`: from the file, or inferred from the number of ids.
     pub block: Option<u32>,
-    /// Unit of times that are numbers. `None`: from the file if it shows it, or else a guess.
+    /// Unit of times that are numbers. `None`: from the file if given there, or else a guess.
     pub time_unit: Option<TimeUnit>,
     /// The user's own names of columns or JSON fields.
     pub fields: &'a [NamedField],
     /// The only model whose requests are read. `None`: all.
     pub model: Option<&'a str>,
-    /// Tokenizer for prompts that are texts. `None`: only their lengths are used.
+    /// Tokenizer for prompts that are texts. `None`: only the lengths are used.
     pub tokenizer: Option<&'a dyn PromptTokenizer>,
     /// Maximum number of distinct blocks, which bounds the memory. `None`: 134 million, which take about 6 GB.
     pub blocks_max: Option<usize>,
 }
 
-/// Reads a trace. Compression, archives, encoding and format are recognised by their content.
+/// Reads a trace. Compression, archives, encoding and format are recognised by content.
 pub fn read(name: &str, input: impl Read, options: &ReadOptions<'_>) -> Result<Trace, TraceError> {
     let mut reading = Reading::new(options);
     let mut unknown = None;
@@ -63,7 +63,7 @@ pub fn read(name: &str, input: impl Read, options: &ReadOptions<'_>) -> Result<T
     }
 }
 
-/// Calls `take` with the text of each file in `input`: unpacked, and in UTF-8, as [`read`] sees it.
+/// Calls `take` with the text of each file in `input`: unpacked, and in UTF-8, as for [`read`].
 pub fn each_text(input: impl Read, mut take: impl FnMut(Box<dyn BufRead + '_>)) -> Result<(), TraceError> {
     unpack::each_file(input, &mut |_, content| {
         take(decode::utf8(content).map_err(|source| TraceError::Read { line: 0, source })?);
@@ -163,7 +163,7 @@ impl Reading<'_> {
         if is_json {
             self.json(text)
         } else if table::starts_with_header(start, self.options.fields) {
-            // Its cells may have the words by which logs are recognised.
+            // A table's cells may have the words by which logs are recognised.
             table::read(text, self)
         } else if vllm_log::is_log(start) {
             vllm_log::read(text, self)

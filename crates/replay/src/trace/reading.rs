@@ -1,4 +1,4 @@
-//! Collects the requests of a trace, and what isn't known about them.
+//! Collects the requests of a trace, and notes about missing data.
 
 use super::block_ids::BLOCK_DEFAULT;
 use super::builder::{DISTINCT_BLOCKS_MAX, hash_text};
@@ -14,17 +14,17 @@ use cairn_numbers::mix;
 
 /// Tokens per block of prompts that are texts: vLLM's default.
 const TEXT_BLOCK: u32 = 16;
-/// Output tokens of a request whose log doesn't have them, as in `vllm bench serve`.
+/// Output tokens of a request whose log has no output length, as in `vllm bench serve`.
 const OUTPUT_UNKNOWN: u32 = 256;
 
-/// What a record contains about a request.
+/// A record's data about a request.
 pub(super) struct Facts<'a> {
     pub(super) arrival: Arrival,
     /// Prompt tokens.
     pub(super) input: Option<u32>,
     /// Output tokens.
     pub(super) output: Option<u32>,
-    /// The output, if its tokens aren't known.
+    /// The output, if the tokens aren't known.
     pub(super) output_text: Option<&'a str>,
     /// Ids of the prompt's blocks.
     pub(super) ids: Vec<u64>,
@@ -45,7 +45,7 @@ pub(super) struct Reading<'a> {
     /// Orders requests with equal times; one entry for each request.
     ranks: Vec<u64>,
     pub(super) sessions: sessions::SessionStarts,
-    /// Block size in tokens, if the file gives it.
+    /// Block size in tokens, if given in the file.
     pub(super) block: Option<u32>,
     /// Whether the block size has to be inferred from the number of ids per request.
     infer: bool,
@@ -60,17 +60,17 @@ pub(super) struct Reading<'a> {
     left_out: Vec<(&'static str, usize)>,
     /// Whether there were log messages about something else than a request.
     has_messages: bool,
-    /// Tokens of a general tokenizer for each token of the model, once a prompt needed it.
+    /// Tokens of a general tokenizer for each token of the model, set on first use.
     ratio: Option<f64>,
     /// Prompts that couldn't be tokenized, and the first error.
     not_tokenized: (usize, String),
     tokenized: bool,
-    /// Doubts about the file, each with its first example.
+    /// Doubts about the file, each with the first example.
     pub(super) notes: Vec<(&'static str, String)>,
-    /// Sessions that continue another one.
+    /// Sessions that continue another session.
     links: Vec<(u32, u32)>,
     pub(super) named: NamedValues,
-    /// What the first request without lengths lacks. That is an error if no other request has them.
+    /// The error for the first request without lengths. The error is reported if no other request has lengths.
     incomplete: Option<TraceError>,
     /// The requests of tables without times. In an archive with other requests, such tables are only statistics.
     pub(super) untimed: Option<Box<Self>>,
@@ -113,7 +113,7 @@ impl<'a> Reading<'a> {
         }
     }
 
-    /// Ranks the requests added last by their position in the file.
+    /// Ranks the requests added last by position in the file.
     pub(super) fn keep_order(&mut self) {
         self.origin.prefixes_known = true;
         self.ranks.resize(self.builder.rows.len(), 0);
@@ -137,7 +137,7 @@ impl<'a> Reading<'a> {
     ) -> Result<(), TraceError> {
         self.infer = true;
         self.origin.prefixes_known |= !ids.is_empty();
-        // Traces number their blocks in order of arrival, so the last id restores the order of requests.
+        // Traces number blocks in order of arrival, so the last id restores the order of requests.
         let rank = ids.last().copied().unwrap_or(0);
         let last = self.builder.chain(ids.iter().copied());
         self.add(line, arrival, Row { last, ..row }, rank)
@@ -207,8 +207,8 @@ impl<'a> Reading<'a> {
         self.add(line, facts.arrival, Row { last, ..row }, rank)
     }
 
-    /// Tokens of the tokenizer for each token of the model. For a general tokenizer, it follows from the first
-    /// prompt with a known length. All prompts use the same ratio, because their blocks are compared.
+    /// Tokens of the tokenizer for each token of the model. For a general tokenizer, the ratio follows from the first
+    /// prompt with a known length. All prompts use the same ratio, because the blocks are compared.
     fn tokens_per_model_token(
         &mut self,
         tokenizer: &dyn PromptTokenizer,
@@ -228,7 +228,7 @@ impl<'a> Reading<'a> {
         })
     }
 
-    /// The prompt's tokens, if the log contains the prompt and it can be tokenized.
+    /// The prompt's tokens, if the log contains a prompt that can be tokenized.
     fn prompt_tokens(&mut self, line: usize, facts: &Facts<'_>) -> Result<Option<Vec<u32>>, TraceError> {
         let tokens = match (&facts.prompt, self.options.tokenizer) {
             (None, _) => return Ok(None),
@@ -253,14 +253,14 @@ impl<'a> Reading<'a> {
         }
     }
 
-    /// Number of model tokens of a text; `None` if it can't be tokenized.
+    /// Number of model tokens of a text; `None` if the text can't be tokenized.
     pub(super) fn count_tokens(&self, text: &str) -> Option<usize> {
         let tokenizer = self.options.tokenizer?;
         let tokens = tokenizer.text(text).ok()?.len() as f64;
         Some((tokens / tokenizer.tokens_per_model_token()).round() as usize)
     }
 
-    /// Sets the output length of a request that was added without one.
+    /// Sets the output length of a request that was added without a length.
     pub(super) fn set_output(&mut self, index: usize, tokens: usize) {
         if let Some(row) = self.builder.rows.get_mut(index) {
             row.output = tokens.clamp(1, LENGTH_MAX as usize) as u32;
@@ -268,13 +268,13 @@ impl<'a> Reading<'a> {
         }
     }
 
-    /// Counts a request that isn't replayed, although an engine may have served it.
+    /// Counts a request that isn't replayed, although possibly served by an engine.
     pub(super) fn leave_unread(&mut self, reason: &'static str) {
         self.origin.unread_requests += 1;
         self.leave_out(reason);
     }
 
-    /// Counts a request whose record lacks its lengths. `error` explains that if the file has no others.
+    /// Counts a request whose record lacks the lengths. `error` explains that if the file has no others.
     pub(super) fn leave_incomplete(&mut self, error: impl FnOnce() -> TraceError) {
         self.incomplete.get_or_insert_with(error);
         self.leave_unread("without numbers of tokens");
@@ -288,14 +288,14 @@ impl<'a> Reading<'a> {
         }
     }
 
-    /// Adds a note to the report, with its first example.
+    /// Adds a note to the report, with the first example.
     pub(super) fn note(&mut self, note: &'static str, example: impl FnOnce() -> String) {
         if self.notes.iter().all(|(known, _)| *known != note) {
             self.notes.push((note, example()));
         }
     }
 
-    /// Puts a request of a Bailian trace into the session of its parent. First turns have the parent -1, or none.
+    /// Puts a request of a Bailian trace into the parent's session. First turns have the parent -1, or none.
     pub(super) fn continue_chat(&mut self, chat: &str, parent: &str) {
         if !parent.is_empty() && !parent.starts_with('-') {
             self.links
@@ -337,7 +337,7 @@ impl<'a> Reading<'a> {
         origin.times_are_invented = self.clock.is_made_up() || origin.format == SESSIONS;
         self.clock.finish(&mut self.builder.rows, &mut origin);
         self.builder.join_sessions(&self.links);
-        // The times of sessions follow from their order in the file.
+        // The times of sessions follow from the order in the file.
         if !origin.times_are_invented {
             self.builder.arrange(&self.ranks);
         }

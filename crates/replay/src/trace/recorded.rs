@@ -1,4 +1,4 @@
-//! What `cairn record` adds to a row: who has sent the request, and what has happened to it.
+//! The data that `cairn record` adds to a row: the request's sender and outcome.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -9,17 +9,17 @@ use super::hidden_blocks::{self, Hidden};
 use super::reading::Reading;
 use super::{Builder, Row, Trace};
 
-/// The object `recorded` of a row. Tenants and adapters are numbered in the order of their first request.
+/// The object `recorded` of a row. Tenants and adapters are numbered in order of first appearance.
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Recorded {
-    /// How it has ended.
+    /// How the request has ended.
     pub outcome: RecordedOutcome,
-    /// Whether it has asked for a stream.
+    /// Whether the client has asked for a stream.
     pub stream: bool,
-    /// Time from its arrival to its first token; only streams show that.
+    /// TTFT in ms; known only for streams.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttft_ms: Option<f32>,
-    /// Time from its arrival to its end.
+    /// End-to-end latency in ms.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub e2e_ms: Option<f32>,
     /// Prompt tokens that no engine had to compute.
@@ -28,48 +28,48 @@ pub struct Recorded {
     /// The client's limit of the output.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_tokens: Option<u32>,
-    /// The place of its class: 1 for the next above the default, -1 for the next below it.
+    /// The position of the request's priority class: 1 for the next above the default, -1 for the next below.
     #[serde(default)]
     pub class: i32,
-    /// Its tenant.
+    /// The tenant's number.
     #[serde(default)]
     pub tenant: u32,
     /// The tenant's weight, unless that is 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub weight: Option<u32>,
-    /// Its adapter; `None` for the base model.
+    /// The adapter's number; `None` for the base model.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub adapter: Option<u32>,
-    /// The target for its first token, if it or its class has replaced that of the routers. 0: no target.
+    /// The TTFT SLO in ms, if the request or the priority class overrides the routers' SLO. 0: no SLO.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub target_ttft_ms: Option<u32>,
     /// The same for each later token.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub target_tpot_ms: Option<u32>,
-    /// Whether it is refused instead of waiting beyond its target.
+    /// Whether the request is rejected instead of waiting beyond the SLO.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub sheddable: bool,
 }
 
-/// How a recorded request has ended for its client.
+/// How a recorded request has ended for the client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RecordedOutcome {
-    /// It got all the output that it has waited for.
+    /// The client got all the output that it waited for.
     Served,
-    /// Its status was 429.
+    /// The status was 429.
     Refused,
-    /// It got another error.
+    /// The client got another error.
     Failed,
-    /// It left before any output.
+    /// The client left before any output.
     Left,
-    /// The recording hasn't seen its end.
+    /// The recording hasn't seen the request's end.
     #[default]
     #[serde(other)]
     Unknown,
 }
 
-/// Those objects of a trace, and the values derived from them. Copies of the trace share them.
+/// The `recorded` objects of a trace and the derived values, shared by all copies of the trace.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct RecordedRows {
     /// Number `n` is at index `n - 1`.
@@ -91,13 +91,13 @@ impl RecordedRows {
 }
 
 impl Trace {
-    /// What was recorded about a row.
+    /// The recorded data of a row.
     #[must_use]
     pub fn recorded(&self, row: &Row) -> Option<&Recorded> {
         self.recorded.all.get((row.recorded as usize).checked_sub(1)?)
     }
 
-    /// These rows, as if nothing else had been recorded.
+    /// A trace of only `rows`, as if nothing else had been recorded.
     #[must_use]
     pub fn part(&self, rows: Range<usize>) -> Self {
         let (mut builder, mut path) = (Builder::new(), Vec::new());
@@ -137,7 +137,7 @@ impl Trace {
 }
 
 impl Builder {
-    /// Returns its number.
+    /// Adds a `recorded` object, and returns the object's number.
     fn add_recorded(&mut self, recorded: Recorded) -> u32 {
         self.recorded.push(recorded);
         self.recorded.len() as u32

@@ -1,5 +1,5 @@
-//! Reads request logs in JSON: OpenAI-style requests with their responses, LiteLLM's logs, and similar ones. Fields are
-//! found by name, also inside objects such as `request`, `response` and `usage`.
+//! Reads request logs in JSON: OpenAI-style requests with responses, LiteLLM's logs, and similar logs. Fields are found
+//! by name, also inside objects such as `request`, `response` and `usage`.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -36,7 +36,7 @@ const NAMES_MAX: usize = 10_000;
 /// Meaning of each field name that was seen.
 pub(super) type KnownNames = HashMap<String, Option<(Field, usize)>>;
 
-/// The fields of a record, each with its rank among fields of the same meaning.
+/// The fields of a record, each with a rank among fields of the same meaning.
 #[derive(Default)]
 struct Found<'v> {
     time: Option<(usize, &'v Value, Option<TimeUnit>)>,
@@ -58,7 +58,7 @@ struct Found<'v> {
     has_level: bool,
 }
 
-/// Adds the request that a record describes, or those of a list in it.
+/// Adds the request that a record describes, or the requests of a nested list.
 pub(super) fn read(line: usize, mut record: Value, reading: &mut Reading<'_>) -> Result<(), TraceError> {
     if let Some(fields) = record.as_object_mut() {
         let is_log = |name: &&&str| {
@@ -69,7 +69,7 @@ pub(super) fn read(line: usize, mut record: Value, reading: &mut Reading<'_>) ->
         if let Some(Value::Array(list)) = list {
             return list.into_iter().try_for_each(|record| read(line, record, reading));
         }
-        // Requests that arrive together, with their time outside the list.
+        // Requests that arrive together, with the time outside the list.
         if let Some(time) = fields.get("timestamp").filter(|time| time.is_number()).cloned()
             && let Some(Value::Array(list)) = fields.get_mut("requests")
         {
@@ -128,7 +128,7 @@ fn read_one(line: usize, record: &Value, reading: &mut Reading<'_>) -> Result<()
     request(line, record, &found, reading)
 }
 
-/// Whether a record says that its request failed.
+/// Whether a record says that the request failed.
 pub(super) fn has_failed(record: &Value, reading: &mut Reading<'_>) -> bool {
     Found::of(record, reading).failed
 }
@@ -153,7 +153,7 @@ impl<'v> Found<'v> {
         self.has_level && !self.has_prompt()
     }
 
-    /// The prompt tokens, and the cached ones next to them that they lack.
+    /// The prompt tokens, and the sibling fields with cached tokens that the prompt count excludes.
     fn input_parts(&self, record: &'v Value, reading: &mut Reading<'_>) -> Vec<&'v Value> {
         let mut parts: Vec<_> = self.input.iter().map(|input| input.1).collect();
         if let Some((object, key)) = self.input.and_then(|input| owner(record, input.1)) {
@@ -166,7 +166,7 @@ impl<'v> Found<'v> {
         parts
     }
 
-    /// Notes a field next to the `inputs` that has more cached tokens than their sum.
+    /// Notes a field next to the `inputs` that has more cached tokens than the inputs' sum.
     fn check_cached(&self, line: usize, record: &Value, inputs: &[&Value], reading: &mut Reading<'_>) {
         let count = |value: &Value| value.as_f64().or_else(|| value.as_str()?.trim().parse().ok());
         let Some(tokens) = self.input.and_then(|input| count(input.1)) else {
@@ -241,7 +241,7 @@ fn parse_embedded(fields: &mut Map<String, Value>, depth: u32) {
     }
 }
 
-/// Collects the known fields of an object and of the objects in it.
+/// Collects the known fields of an object and of nested objects.
 fn search<'v>(object: &'v Value, depth: u32, names: &mut KnownNames, found: &mut Found<'v>) {
     for (name, value) in object.as_object().into_iter().flatten() {
         if value.is_null() {
@@ -261,13 +261,13 @@ fn search<'v>(object: &'v Value, depth: u32, names: &mut KnownNames, found: &mut
         found.has_level |= name == "level";
         let Some((field, rank)) = known else { continue };
         if value == "" {
-            // An empty prompt is a request without tokens; other empty fields are missing ones.
+            // An empty prompt is a request without tokens; other empty fields count as missing.
             if matches!(field, Field::Input | Field::Prompt) {
                 found.prompt.get_or_insert(value);
             }
             continue;
         }
-        // Outer fields come before inner ones with the same name.
+        // Outer fields come before inner fields with the same name.
         let rank = rank * DEPTH_MAX as usize + depth as usize;
         let is_count = value.is_number() || value.as_str().is_some_and(|text| number::count(text).is_ok());
         match field {
@@ -315,7 +315,7 @@ fn search<'v>(object: &'v Value, depth: u32, names: &mut KnownNames, found: &mut
     }
 }
 
-/// Whether a request failed, by its HTTP status or a word such as `failure`.
+/// Whether a request failed, by the HTTP status or a word such as `failure`.
 pub(super) fn is_failure(status: &str) -> bool {
     match status.trim().parse::<f64>() {
         Ok(code) => code >= FAILED_FROM,
@@ -325,7 +325,7 @@ pub(super) fn is_failure(status: &str) -> bool {
     }
 }
 
-/// Whether a field for errors has one. Logs have many ways to say that there is none.
+/// Whether a field for errors names an error. Logs have many ways to say that there is none.
 pub(super) fn names_error(text: &str) -> bool {
     ![
         "", "null", "none", "nil", "false", "no", "0", "na", "nan", "ok", "200", "success",

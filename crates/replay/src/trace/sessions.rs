@@ -1,7 +1,7 @@
 //! Reads coding-agent sessions, one JSON object per line.
 //!
-//! A session lists its requests with times relative to its start; sub-agents are nested lists. Block ids are local to
-//! the session, and are either listed (`hash_ids`) or given as ranges (`hr`: `[[first, count], ...]`).
+//! A session lists requests with times relative to the session's start; sub-agents are nested lists. Block ids are
+//! local to the session, and are either listed (`hash_ids`) or given as ranges (`hr`: `[[first, count], ...]`).
 //!
 //! The format lacks two facts, which are filled in here. Session start times: sessions start in a Poisson process with
 //! a mean interval of [`START_MEAN_S`]. Content that sessions share: tools and system prompt are taken as equal if the
@@ -44,14 +44,14 @@ struct Scope {
     session: u64,
     name: String,
     model: String,
-    /// Number of blocks covered by tools and system prompt, and an id of their content.
+    /// Number of blocks covered by tools and system prompt, and an id of that content.
     shared: (usize, u64),
     block: u32,
     start_s: f64,
     depth: u32,
 }
 
-/// Adds one session; returns its block size.
+/// Adds one session; returns the block size.
 pub(super) fn session(
     line: usize,
     text: &str,

@@ -1,6 +1,6 @@
-//! Tells model calls from the other spans of a tracing export: the steps of a framework, its tools and its retrievals.
+//! Tells model calls from the other spans of a tracing export: a framework's steps, tools and retrievals.
 //!
-//! Those have inputs too, and some repeat the token counts of the calls within them.
+//! The other spans have inputs too, and some repeat the token counts of nested calls.
 
 use serde_json::Value;
 
@@ -10,7 +10,7 @@ use super::names::{plain, plain_letters};
 /// Why such a record is left out.
 pub(super) const REASON: &str = "that are other spans than model calls";
 
-/// Ends of the names that only tracing gives to a span's kind: those of LangSmith, OpenInference and OpenTelemetry.
+/// Ends of the names that only tracing gives to a span's kind, in LangSmith, OpenInference and OpenTelemetry.
 const KIND_NAMES: [&str; 3] = ["runtype", "spankind", "genaioperationname"];
 /// The kinds of these conventions and of Langfuse that generate no text.
 const OTHER_KINDS: [&str; 17] = [
@@ -38,7 +38,7 @@ const DEPTH_MAX: u32 = 4;
 /// A field that may say what a span is.
 #[derive(Clone, Copy)]
 pub(super) enum KindField {
-    /// Only tracing has its name.
+    /// Only tracing uses the field's name.
     Certain,
     /// Langfuse's `type`. Other logs use that for the purpose of a request, so a record that names a model is a call.
     Plain,
@@ -76,7 +76,7 @@ pub(super) fn is_other(record: &Value, names_model: bool) -> bool {
         let field = KindField::named(name, has_trace_id).zip(value.as_str());
         field.is_some_and(|(field, kind)| field.excludes(kind, names_model))
     };
-    // Most records have no such value, and need no names of their members.
+    // Most records have no such value, and need no member names.
     has_other_kind(record, DEPTH_MAX)
         && members(record)
             .iter()

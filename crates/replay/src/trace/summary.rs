@@ -1,4 +1,4 @@
-//! What a trace contains, in numbers and in words.
+//! A summary of a trace, in numbers and in words.
 
 use std::fmt;
 
@@ -6,12 +6,12 @@ use serde::{Deserialize, Serialize};
 
 use super::{Trace, TraceModel, UsedFields};
 
-/// The content of a trace. Reports start with it, so that users see whether their file was understood.
+/// The content of a trace. Reports start with this summary, so that users see whether the file was understood.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct TraceSummary {
     /// Name of the trace.
     pub name: String,
-    /// Name of its format.
+    /// Name of the trace's format.
     pub format: String,
     /// Number of requests.
     pub requests: u64,
@@ -21,11 +21,11 @@ pub struct TraceSummary {
     pub rate_rps: f64,
     /// Sum of all prompt tokens.
     pub prompt_tokens: u64,
-    /// Share of prompt tokens that repeat the start of an earlier prompt. `None` if the trace doesn't show it.
+    /// Share of prompt tokens that repeat the start of an earlier prompt. `None` if the trace doesn't show prefixes.
     pub repeated: Option<f64>,
-    /// Unit of the times in words, if they are numbers and neither the user nor the file named it.
+    /// The assumed unit of numeric times in words, if neither the user nor the file named a unit.
     pub assumed_time_unit: Option<String>,
-    /// Which fields were taken for what, if the format has names for them.
+    /// The meaning given to each field, if the format has named fields.
     #[serde(default)]
     pub fields: Option<UsedFields>,
     /// Assumptions, and requests that were left out.
@@ -33,7 +33,8 @@ pub struct TraceSummary {
     /// The models that are replayed, largest first; empty if the file names none.
     #[serde(default)]
     pub models: Vec<TraceModel>,
-    /// Everything that was guessed or left out, as sentences that belong next to each verdict. They include `notes`.
+    /// Everything that was guessed or left out, as sentences that belong next to each verdict. The list includes
+    /// `notes`.
     #[serde(default)]
     pub doubts: Vec<String>,
 }
@@ -133,7 +134,7 @@ impl fmt::Display for TraceSummary {
     }
 }
 
-/// A number with separators between its thousands.
+/// A number with thousands separators.
 fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut out = String::with_capacity(digits.len() * 4 / 3);

@@ -60,7 +60,7 @@ impl SeededRandom {
         low + (self.unit() * f64::from(high - low + 1)) as u32
     }
 
-    /// One of `all`, which isn't empty.
+    /// A random element of `all`, which isn't empty.
     pub(crate) fn choose<T: Copy>(&mut self, all: &[T]) -> T {
         all[(self.unit() * all.len() as f64) as usize]
     }
@@ -111,9 +111,9 @@ pub fn synthetic(name: &str, seed: u64) -> Option<Trace> {
     Some(trace)
 }
 
-/// Step costs derived from the published times. A prompt of 8,000 cached tokens and a question of 92 takes 63 ms, one
-/// of 8,092 uncached tokens takes 280 ms. That is 27 µs per token plus 60.5 ms per request. No decode times were
-/// published, and outputs here are one token long.
+/// Step costs derived from the published times. A prompt of 8,000 cached tokens and a question of 92 takes 63 ms, and a
+/// prompt of 8,092 uncached tokens takes 280 ms. These times give 27 µs per token plus 60.5 ms per request. No decode
+/// times were published, and outputs here are one token long.
 fn published_timing() -> Timing {
     Timing {
         step_base_s: 0.0605,
@@ -127,7 +127,7 @@ fn published_timing() -> Timing {
 struct LongContext {
     /// Number of prefixes in use at one time.
     prefixes: usize,
-    /// Requests per prefix before a new prefix replaces it; every second prefix gets one fewer. 0: prefixes are never
+    /// Requests per prefix before the prefix is replaced; every second prefix gets one fewer. 0: prefixes are never
     /// replaced.
     uses: u32,
     prefix_tokens: u32,
@@ -168,7 +168,7 @@ const PUBLISHED: LongContext = LongContext {
 fn long_context(seed: u64, shape: &LongContext) -> Builder {
     let (mut draw, mut builder, mut questions) = (SeededRandom::new(seed), Builder::new(), 0);
     let popularity = zipf_table(shape.prefixes, 0.0);
-    // The current prefix of each slot, and the number of requests left for it.
+    // The current prefix of each slot, and the number of requests left for that prefix.
     let mut slots: Vec<(usize, u32)> = (0..shape.prefixes).map(|at| (at, shape.uses_of(at))).collect();
     let mut fresh = shape.prefixes;
     let mut at = draw.exponential(1.0 / shape.per_s);
@@ -274,7 +274,8 @@ fn agent(seed: u64) -> Builder {
     builder
 }
 
-/// Conversations of 3 to 9 turns that begin with one of 20 system prompts; a few of these are in most conversations.
+/// Conversations of 3 to 9 turns that begin with one of 20 system prompts; a few system prompts are in most
+/// conversations.
 fn system_prompts(seed: u64) -> Builder {
     let (mut draw, mut builder) = (SeededRandom::new(seed), Builder::new());
     let popularity = zipf_table(20, 1.0);
@@ -323,8 +324,8 @@ fn unique(seed: u64) -> Builder {
 }
 
 /// Short chats, and documents of 32,000 tokens to summarise. No two prompts share a prefix, so that only the choice of
-/// engines matters. One request in nine is a document, but they are most of the work: eight engines with a 70B model are busy
-/// with prefills two thirds of the time.
+/// engines matters. One request in nine is a document, but documents are most of the work: eight engines with a 70B
+/// model are busy with prefills two thirds of the time.
 fn mixed(seed: u64) -> Builder {
     let (mut draw, mut builder, mut number) = (SeededRandom::new(seed), Builder::new(), 0);
     for (seconds_between, input, output) in [(0.07, (50, 1_000), (50, 400)), (0.56, (32_000, 32_768), (200, 600))] {
@@ -340,7 +341,7 @@ fn mixed(seed: u64) -> Builder {
     builder
 }
 
-/// Agents with short pauses. Their conversations have 20 turns, share nothing, and grow to about 7,000 tokens.
+/// Agents with short pauses. The conversations have 20 turns, share nothing, and grow to about 7,000 tokens.
 fn overload(seed: u64) -> Builder {
     let (mut draw, mut builder, mut start) = (SeededRandom::new(seed), Builder::new(), 0.0);
     for session in 1..=1_000 {
@@ -357,7 +358,8 @@ fn overload(seed: u64) -> Builder {
     builder
 }
 
-/// The session `chat` sends a short prompt every half second. After 10 s, the session `batch` sends 200 long ones at once.
+/// The session `chat` sends a short prompt every half second. After 10 s, the session `batch` sends 200 long prompts at
+/// once.
 fn flood(seed: u64) -> Builder {
     let (mut draw, mut builder) = (SeededRandom::new(seed), Builder::new());
     let chat = (0..100).map(|number| ("chat", f64::from(number) / 2.0, 250));
@@ -369,8 +371,8 @@ fn flood(seed: u64) -> Builder {
     builder
 }
 
-/// Adds a request whose prompt consists of (content id, tokens) segments. Only full blocks get an id, that of the
-/// segment they end in.
+/// Adds a request whose prompt consists of (content id, tokens) segments. Only full blocks get an id, taken from the
+/// segment with the block's last token.
 fn push_request(builder: &mut Builder, at: f64, output: u32, segments: &[(u64, u32)], session: &str) {
     let input: u32 = segments.iter().map(|(_, tokens)| tokens).sum();
     let (mut last, mut end, mut blocks) = (0, 0, 0);

@@ -51,7 +51,7 @@ struct Columns {
     missing: Option<String>,
     unit: Option<TimeUnit>,
     format: &'static str,
-    /// The header as it is in the file.
+    /// The header as written in the file.
     names: Vec<String>,
 }
 
@@ -162,7 +162,7 @@ impl Columns {
         UsedFields::new(used, self.names.iter().map(String::as_str))
     }
 
-    /// A problem with a cell, with the name of its column.
+    /// A problem with a cell, with the column's name.
     fn explain(&self, column: Option<(usize, usize)>, problem: &str) -> String {
         match column.and_then(|(_, at)| self.names.get(at)) {
             Some(name) => format!("(column {name}) {problem}"),
@@ -183,7 +183,7 @@ impl Columns {
 struct Header {
     columns: Columns,
     separator: u8,
-    /// Number of the header's line, and the position of the next one.
+    /// Number of the header's line, and the position of the next line.
     line: usize,
     end: usize,
 }
@@ -357,7 +357,7 @@ fn find_header(head: &[u8], named: &[NamedField]) -> Result<Header, TraceError> 
     Err(invalid(line, field, problem))
 }
 
-/// What was read since the last row.
+/// The amount of input read since the last row.
 #[derive(Default)]
 struct Watched {
     since: Cell<usize>,

@@ -6,7 +6,8 @@ use std::rc::Rc;
 
 use super::error::{READ_BYTES_MAX, TraceError, invalid};
 
-/// Largest zip archive that is read, in compressed bytes. The list of its files is at its end, so it is read into memory.
+/// Largest zip archive that is read, in compressed bytes. The file list is at the end, so the archive is read into
+/// memory.
 const ZIP_BYTES_MAX: u64 = 1 << 30;
 /// Most bytes between two files of a tar archive. Long names and attributes are there, which are read into memory.
 const TAR_HEADER_BYTES_MAX: u64 = 1 << 20;
@@ -19,10 +20,10 @@ const EXTENSIONS: [&str; 11] = [
     "json", "jsonl", "ndjson", "csv", "tsv", "tab", "log", "txt", "gz", "zst", "zip",
 ];
 
-/// A file's content, or a part of it.
+/// All or part of a file's content.
 pub(super) type Content<'a> = Box<dyn BufRead + 'a>;
 
-/// Receives the name of a file in an archive (`None` outside of archives) and its content.
+/// Receives the name of a file in an archive (`None` outside of archives) and the content.
 pub(super) type TakeFile<'a> = dyn FnMut(Option<&str>, Content<'_>) -> Result<(), TraceError> + 'a;
 
 /// Calls `take` for each file in `input`.
@@ -128,7 +129,7 @@ fn unzip(input: Content<'_>, nesting: u32, take: &mut TakeFile<'_>) -> Result<()
     Ok(())
 }
 
-/// Whether a file of an archive is a trace, judged by its name.
+/// Whether a file of an archive is a trace, judged by name.
 fn is_trace(path: &str) -> bool {
     let name = path.rsplit(['/', '\\']).next().unwrap_or(path).to_ascii_lowercase();
     let is_description = ["readme", "license", "."].iter().any(|start| name.starts_with(start));
@@ -184,7 +185,7 @@ impl<R: Read> Read for Compressed<R> {
     }
 }
 
-/// Whether the error, or a cause of it, is that data ended too early.
+/// Whether the error, or any cause, is that data ended too early.
 fn is_cut_off(error: &std::io::Error) -> bool {
     let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(error);
     while let Some(error) = cause {
@@ -192,7 +193,7 @@ fn is_cut_off(error: &std::io::Error) -> bool {
         if io.is_some_and(|error| error.kind() == ErrorKind::UnexpectedEof) {
             return true;
         }
-        // The source of an I/O error is that of the error inside it, which would be left out.
+        // The source of an I/O error is the inner error's source, so the inner error would be left out.
         cause = match io.and_then(std::io::Error::get_ref) {
             Some(inner) => Some(inner),
             None => error.source(),

@@ -1,4 +1,4 @@
-//! Splits a stream of JSON into its records: one object a line, objects over several lines, or the elements of an array.
+//! Splits a stream of JSON into records: one object a line, objects over several lines, or the elements of an array.
 
 use std::io::BufRead;
 
@@ -21,7 +21,7 @@ impl<R: BufRead> Values<R> {
         }
     }
 
-    /// Returns the next object with the number of its first line.
+    /// Returns the next object with the number of the first line.
     pub(super) fn next(&mut self) -> Result<Option<(usize, &str)>, TraceError> {
         self.record.clear();
         if !self.skip_to_object()? {

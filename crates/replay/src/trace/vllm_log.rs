@@ -1,5 +1,5 @@
-//! Reads vLLM's server log. With `--enable-log-requests` it contains each prompt; newer versions write them only at log
-//! level DEBUG.
+//! Reads vLLM's server log. With `--enable-log-requests` the log contains each prompt; newer versions write prompts
+//! only at log level DEBUG.
 
 use std::collections::HashMap;
 
@@ -11,7 +11,7 @@ use super::prompt::Prompt;
 use super::reading::{Facts, Reading};
 use super::unpack::Content;
 
-/// What the start of a log contains: requests, lines of the HTTP server, or messages of the server's start.
+/// Strings that identify the start of a log: requests, lines of the HTTP server, or messages of the server's start.
 const MARKS: [&str; 4] = [
     "Received request ",
     "\"POST /v1/",
@@ -28,7 +28,7 @@ pub(super) fn is_log(start: &[u8]) -> bool {
         .any(|mark| memchr::memmem::find(start, mark.as_bytes()).is_some())
 }
 
-/// A prompt as a log line contains it.
+/// A prompt as found in a log line.
 enum Logged {
     Tokens(Vec<u32>),
     Text(String),
@@ -103,12 +103,12 @@ pub(super) fn read(input: Content<'_>, reading: &mut Reading<'_>) -> Result<(), 
     Ok(())
 }
 
-/// The name of a request's adapter, which is at the end of its line.
+/// The name of a request's adapter, which is at the end of the line.
 fn adapter(text: &str) -> Option<String> {
     unquote(text.rsplit_once("lora_request: ")?.1.split_once("lora_name=")?.1)
 }
 
-/// Finds the prompt in a line: its token ids if they are there, else its text.
+/// Finds the prompt in a line: the token ids if present, else the text.
 fn logged_prompt(text: &str) -> Option<Logged> {
     if let Some(tokens) = list_after(text, "prompt_token_ids: ") {
         return Some(Logged::Tokens(tokens));
@@ -116,7 +116,7 @@ fn logged_prompt(text: &str) -> Option<Logged> {
     unquote(text.strip_prefix("prompt: ")?).map(Logged::Text)
 }
 
-/// Parses the list of numbers after the last `name`. What comes before can be text of a prompt.
+/// Parses the list of numbers after the last `name`. Earlier text can belong to a prompt.
 fn list_after(text: &str, name: &str) -> Option<Vec<u32>> {
     let (_, list) = text.rsplit_once(name)?;
     let (list, _) = list.strip_prefix('[')?.split_once(']')?;
@@ -124,7 +124,7 @@ fn list_after(text: &str, name: &str) -> Option<Vec<u32>> {
     numbers.collect()
 }
 
-/// Decodes the string literal at the start of a text, as Python's `repr` writes it.
+/// Decodes the string literal at the start of a text, in the format of Python's `repr`.
 fn unquote(text: &str) -> Option<String> {
     let mut letters = text.chars();
     let quote = letters.next().filter(|letter| matches!(letter, '\'' | '"'))?;
@@ -164,7 +164,7 @@ fn unquote(text: &str) -> Option<String> {
 }
 
 impl LogTime {
-    /// Finds the time in the start of a line. Lines of the same second keep their order by microseconds.
+    /// Finds the time in the start of a line. Lines of the same second are kept in order by added microseconds.
     fn parse(&mut self, head: &str) -> Option<i64> {
         let words: Vec<&str> = head.split_whitespace().collect();
         let full = words.iter().find_map(|word| parse_date_time(word)?.ok());

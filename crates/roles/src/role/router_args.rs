@@ -31,7 +31,8 @@ pub struct RouterArgs {
     engine_network: Vec<String>,
 }
 
-/// Runs a router until a shutdown request or a fatal error. `choose_allocator` gets its number of I/O threads before it starts.
+/// Runs a router until a shutdown request or a fatal error. `choose_allocator` gets the number of I/O threads before
+/// the router starts.
 pub fn run_router(args: RouterArgs, choose_allocator: fn(usize)) -> anyhow::Result<()> {
     run_with::<RouterRole>(args.role, args.training.then(Config::default), |config| {
         config.access_log |= args.access_log;

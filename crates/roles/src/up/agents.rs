@@ -7,10 +7,10 @@ use toml::{Table, Value};
 
 use super::UpArgs;
 
-/// The keys that routers take from the index if it knows the engine. So the agent has to get them.
+/// The keys that routers take from the index for a registered engine. So the agent has to get these keys.
 const REGISTERED_KEYS: [&str; 5] = ["role", "lockstep", "bootstrap", "pool", "ranks"];
 
-/// The `[[engine]]` table of each URL. Those in the `routers`' settings override the options.
+/// The `[[engine]]` table of each URL. Tables in the `routers`' settings override the options.
 pub fn engines(args: &UpArgs, urls: &[String], routers: Option<&Table>) -> anyhow::Result<Vec<Table>> {
     let mut engines = Vec::new();
     for (at, url) in urls.iter().enumerate() {

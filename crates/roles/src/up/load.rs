@@ -1,7 +1,7 @@
 //! `cairn up --load`: engines, SLOs and traffic with which a trial has something to show within minutes.
 //!
-//! The numbers belong together, and to the conversations of `cairn bench chat`. Round-robin then misses some SLOs, and `kv` meets them
-//! with a third fewer engines. `crates/cairn/tests/it/built_in_load.rs` checks that in a replay.
+//! The numbers belong together, and to the conversations of `cairn bench chat`. Round-robin then misses some SLOs, and
+//! `kv` meets the SLOs with a third fewer engines. `crates/cairn/tests/it/built_in_load.rs` checks that in a replay.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -31,14 +31,14 @@ pub struct Load {
     log: PathBuf,
 }
 
-/// The process that sends the traffic. Dropping this kills it.
+/// The process that sends the traffic, killed on drop.
 pub struct Running {
     process: Child,
     log: PathBuf,
 }
 
 impl Load {
-    /// Adds the SLOs to the routers' `settings`, unless those name their own.
+    /// Adds the SLOs to the routers' `settings`, unless already set there.
     pub fn new(engines: usize, settings: &mut toml::Table, data: &Path) -> anyhow::Result<Self> {
         let queue = settings.entry("queue").or_insert_with(|| toml::Table::new().into());
         let queue = queue.as_table_mut().context("--router-config: `queue` is no table")?;
@@ -70,7 +70,7 @@ impl Load {
         text + " --html trial.html"
     }
 
-    /// Its part of the ready line.
+    /// The load's part of the ready line.
     pub fn to_json(&self, routers: &[String]) -> Value {
         json!({"rate": self.rate(), "trial": self.trial(routers)})
     }

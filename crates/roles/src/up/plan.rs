@@ -17,8 +17,8 @@ use cairn_net::security::read_text_file;
 use super::load::{self, Load};
 use super::{EngineSource, UpArgs, agents};
 
-/// First ports of the other roles, as offsets from the first router's port. They are fixed, so that the next `cairn up` on the
-/// same data directory has the same addresses.
+/// First ports of the other roles, as offsets from the first router's port. The offsets are fixed, so that the next
+/// `cairn up` on the same data directory has the same addresses.
 const INDEX_PORTS_FROM: u16 = 20;
 const METRICS_PORTS_FROM: u16 = 40;
 const ENGINE_PORTS_FROM: u16 = 100;
@@ -26,10 +26,10 @@ const ENGINE_PORTS_FROM: u16 = 100;
 /// Longest wait for a port that the processes of an earlier cluster still use.
 const LEFTOVER_TIME: Duration = Duration::from_millis(1_500);
 
-/// Maximum number of agents that simulated engines are divided among, as if they ran on several hosts.
+/// Maximum number of agents that simulated engines are divided among, as if on several hosts.
 const AGENTS_MAX: usize = 2;
 
-/// All processes of the cluster and the resources that they need.
+/// All processes of the cluster and the required resources.
 pub struct Plan {
     /// Ports of the routers.
     pub routers: Vec<u16>,
@@ -37,13 +37,13 @@ pub struct Plan {
     pub index: Vec<u16>,
     /// Base URLs of all engines.
     pub engines: Vec<String>,
-    /// The agents' settings for each of them.
+    /// The agents' settings for each engine.
     pub engine_settings: Vec<toml::Table>,
     /// Whether the engines are simulated.
     pub simulated: bool,
-    /// The built-in load, if it is wanted.
+    /// The built-in load, if requested.
     pub load: Option<Load>,
-    /// API key of the engines, if they have one.
+    /// API key of the engines, if any.
     pub engine_key: Option<String>,
     engine_key_file: Option<PathBuf>,
     /// Directory with state, configurations and logs.
@@ -136,12 +136,12 @@ impl Plan {
         self.routers.iter().map(url).collect()
     }
 
-    /// Processes in start order; those of one stage start in parallel.
+    /// Processes in start order; processes of one stage start in parallel.
     pub fn stages(&self) -> Vec<Vec<RoleSpec>> {
         self.stages.clone()
     }
 
-    /// Deletes the data directory if it is temporary.
+    /// Deletes the data directory if temporary.
     pub fn clean_up(mut self) {
         if let Some(folder) = self.temporary.take()
             && let Err(error) = folder.close()
@@ -150,7 +150,7 @@ impl Plan {
         }
     }
 
-    /// Keeps a temporary data directory for its logs after a failure, and prints its path.
+    /// Keeps a temporary data directory for the logs after a failure, and prints the path.
     pub fn keep(mut self) {
         if let Some(folder) = self.temporary.take() {
             output::note(format!("state and logs are kept in {}", folder.keep().display()));
@@ -334,7 +334,7 @@ fn data_dir(wanted: Option<&Path>) -> anyhow::Result<(PathBuf, Option<tempfile::
     Ok((path, temporary))
 }
 
-/// Locks the data directory, so that only one `cairn up` uses it.
+/// Locks the data directory against other runs of `cairn up`.
 fn lock(data: &Path) -> anyhow::Result<File> {
     let path = data.join("up.lock");
     let file = File::create(&path).with_context(|| format!("cannot open {}", path.display()))?;
@@ -362,14 +362,14 @@ fn telemetry(otlp: &str) -> String {
 
 fn engine_config(port: u16, args: &UpArgs, telemetry: &str) -> String {
     let (speed, hardware) = (args.sim_speed, if args.load { load::ENGINE_SETTINGS } else { "" });
-    // All engines hash blocks equally, as those of vLLM 0.32 do by default.
+    // All engines hash blocks equally, as vLLM 0.32 does by default.
     format!(
         "listen = \"127.0.0.1:{port}\"\nmodel = \"cairn-demo\"\nmax_model_len = 32768\nseed = 1\n\n\
          [timing]\nspeed = {speed:?}\n{hardware}\n[events]\nendpoint = \"tcp://127.0.0.1:0\"\nreplay_endpoint = \"tcp://127.0.0.1:0\"\n{telemetry}"
     )
 }
 
-/// Reserves a port. The processes of a `cairn up` that has just ended may still have it for a moment.
+/// Reserves a port. The processes of a `cairn up` that has just ended may still hold the port for a moment.
 fn hold(port: u16) -> std::io::Result<HeldPort> {
     let begun = Instant::now();
     loop {
@@ -382,7 +382,7 @@ fn hold(port: u16) -> std::io::Result<HeldPort> {
     }
 }
 
-/// Reserves ports: consecutive ones after a base port, or any free ones if the base is 0.
+/// Reserves ports: consecutive ports after a base port, or any free ports if the base is 0.
 struct Ports {
     base: u16,
     held: Vec<HeldPort>,

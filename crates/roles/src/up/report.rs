@@ -15,7 +15,7 @@ use super::plan::Plan;
 
 /// Longest wait until every router can reach every simulated engine, counted from the last ready line.
 const SIMULATED_TIMEOUT: Duration = Duration::from_secs(60);
-/// The same for running engines. Most load their model for one to three minutes, and large ones for much longer.
+/// The timeout for running engines. Most models load in one to three minutes, and large models take much longer.
 const LOADING_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// Time after which a message explains what the cluster still waits for, and between two such messages.
 const NOTE_INTERVAL: Duration = Duration::from_secs(8);
@@ -75,7 +75,7 @@ pub async fn wait_until_serving(plan: &Plan, processes: &[RoleProcess]) -> anyho
     Ok(())
 }
 
-/// What the first engine that doesn't list its models says, from this process's own request.
+/// The problem of the first engine that doesn't list models, from this process's own request.
 ///
 /// # Errors
 /// The engine rejects the API key: waiting longer doesn't help.
@@ -108,7 +108,7 @@ async fn engine_problem(plan: &Plan) -> anyhow::Result<Option<String>> {
     Ok(None)
 }
 
-/// The first engine that a router can't use yet, and why; none if it can use all.
+/// The first engine that a router can't use yet, and why; none if all are usable.
 fn missing(plan: &Plan, status: &Value) -> Option<String> {
     let workers = status
         .get("workers")
@@ -134,7 +134,7 @@ fn missing(plan: &Plan, status: &Value) -> Option<String> {
     None
 }
 
-/// An engine that reports its own role can overrule the given one.
+/// An engine that reports its own role can overrule the given role.
 fn warn_of_roles(plan: &Plan, port: u16, status: &Value) {
     let workers = status["workers"].as_array().filter(|_| port == plan.routers[0]);
     for (url, settings) in plan.engines.iter().zip(&plan.engine_settings) {
@@ -164,7 +164,7 @@ pub async fn served_model(plan: &Plan) -> String {
     first.unwrap_or_else(|| "MODEL".to_owned())
 }
 
-/// This program's path, as short as a shell in the current directory accepts it.
+/// This program's path, as short as a shell in the current directory accepts.
 fn program() -> String {
     let Ok(path) = std::env::current_exe() else {
         return "cairn".to_owned();

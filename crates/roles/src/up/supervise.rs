@@ -1,4 +1,4 @@
-//! Starts all processes in order, restarts those that exit, and stops them in reverse order.
+//! Starts all processes in order, restarts processes that exit, and stops all in reverse order.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -13,8 +13,8 @@ use super::plan::Plan;
 use super::{load, report};
 use crate::signals::ShutdownSignals;
 
-/// Time that each process has for a graceful shutdown: the 30 s that a role gives its open streams, and 5 s for
-/// everything else. A second signal skips the wait.
+/// Time that each process has for a graceful shutdown: the 30 s that a role gives open streams, and 5 s for everything
+/// else. A second signal skips the wait.
 const STOP_GRACE: Duration = Duration::from_secs(35);
 /// Pause before a process that exited is started again.
 const RESTART_DELAY: Duration = Duration::from_millis(500);
@@ -85,7 +85,7 @@ async fn start_all(plan: &Plan) -> anyhow::Result<Vec<RoleProcess>> {
     Ok(running)
 }
 
-/// Restarts processes that exit, until a shutdown request or until one exits too often.
+/// Restarts processes that exit, until a shutdown request or until a process exits too often.
 async fn keep_alive(
     processes: Vec<RoleProcess>,
     load: Option<load::Running>,
@@ -127,7 +127,7 @@ async fn keep_alive(
             }
         }
     };
-    // Routers wait for their open streams, so the load ends first.
+    // Routers wait for open streams, so the load ends first.
     if let Some(task) = load {
         task.abort();
     }
@@ -146,7 +146,7 @@ async fn keep_alive(
     outcome
 }
 
-/// Waits until the process exits and returns its replacement, or returns the process itself once `stopping` is set.
+/// Waits until the process exits and returns the replacement, or returns the process itself once `stopping` is set.
 async fn watch(
     slot: usize,
     mut process: RoleProcess,

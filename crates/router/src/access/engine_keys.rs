@@ -1,4 +1,4 @@
-//! API keys of engines, for requests that the router sends on its own account or for its tenants.
+//! API keys of engines, for requests that the router sends on its own behalf or for tenants.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -13,18 +13,18 @@ use crate::config::Config;
 #[derive(Default)]
 pub(crate) struct EngineKeys {
     by_url: HashMap<String, EngineKey>,
-    /// For engines without a key of their own.
+    /// The key for engines that have no separate key.
     default: EngineKey,
     admin: EngineKey,
 }
 
-/// The key of one engine, as the `authorization` header of a request. It follows changes of its file.
+/// The key of one engine, as the `authorization` header of a request. The key is reloaded when the file changes.
 #[derive(Clone, Default)]
 pub(crate) struct EngineKey(Option<Reloaded<KeyFile>>);
 
 /// A file with the key of one or all engines.
 struct KeyFile {
-    /// The field that names it.
+    /// The configuration field that names the file.
     field: String,
     path: PathBuf,
 }
@@ -35,12 +35,12 @@ struct KeyFile {
 pub(crate) struct EngineKeyError {
     /// The field that names the file.
     pub field: String,
-    /// The file, what is wrong with it, and what to do.
+    /// The file, the fault, and the remedy.
     pub problem: String,
 }
 
 impl EngineKeys {
-    /// Reads the configured files, and again when they change, as long as `credentials` are watched.
+    /// Reads the configured files, and again after each change, as long as `credentials` are watched.
     ///
     /// # Errors
     /// A file can't be used.

@@ -7,7 +7,7 @@ use cairn_net::security::read_text_file;
 /// Largest key file in bytes.
 const KEY_BYTES_MAX: u64 = 4_096;
 
-/// Reads a file with keys, without the white space around them.
+/// Reads a file with keys, without surrounding white space.
 ///
 /// # Errors
 /// What is wrong with the file and what to do.

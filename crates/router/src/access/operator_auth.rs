@@ -1,8 +1,8 @@
-//! Who may use the operator endpoints: clients with the operator token. If none is configured, loopback clients and those with
-//! the cluster token.
+//! Authorizes the operator endpoints. Clients need the operator token. If no such token is configured, loopback clients
+//! and clients with the cluster token are allowed.
 //!
-//! A proxy on the router's host is a loopback client too, and anybody may be behind it. Its requests are recognised by
-//! the headers that proxies add, and by a `host` that isn't a loopback address.
+//! A proxy on the router's host is a loopback client too, and anybody may be behind the proxy. Proxied requests are
+//! recognised by the headers that proxies add, and by a `host` that isn't a loopback address.
 
 use std::net::SocketAddr;
 
@@ -51,17 +51,18 @@ impl OperatorAuth {
             return sent.any(|sent| self.credentials.is_operator_token(sent));
         }
         let is_local = peer.ip().to_canonical().is_loopback() && !is_proxied(headers) && names_loopback(headers);
-        // The cluster token admits everything at the index nodes, so it gives no new right here.
+        // The cluster token admits everything at the index nodes, so accepting the token gives no new right here.
         is_local || sent.any(|sent| self.credentials.is_cluster_token(sent))
     }
 }
 
-/// Whether a request has passed a proxy, so that the address of its connection isn't that of its client.
+/// Whether a request has passed a proxy, so that the connection's address isn't the client's.
 pub(crate) fn is_proxied(headers: &HeaderMap) -> bool {
     PROXY_HEADERS.iter().any(|name| headers.contains_key(name))
 }
 
-/// Whether a request was sent to a loopback address. Also `false` for a web page whose name was made to resolve to one.
+/// Whether a request was sent to a loopback address. Also `false` for a web page whose name was made to resolve to
+/// loopback.
 fn names_loopback(headers: &HeaderMap) -> bool {
     let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
     let authority = host.and_then(|host| host.parse::<http::uri::Authority>().ok());

@@ -20,8 +20,8 @@ use roster::{KeyHash, hash, hmac};
 pub(crate) struct Tenants(Option<Reloaded<TenantFiles>>);
 
 impl Tenants {
-    /// Reads the files of the `configured` tenants and of those in `list_file`, and again when they change, as long as
-    /// `credentials` are watched. With a `list_file`, clients need a key even while it lists none.
+    /// Reads the files of the `configured` tenants and of the tenants in `list_file`, and again after each change, as
+    /// long as `credentials` are watched. With a `list_file`, clients need a key even while the list is empty.
     ///
     /// # Errors
     /// The first file that can't be used, and what to do.
@@ -47,8 +47,8 @@ impl Tenants {
         self.0.is_some()
     }
 
-    /// The salt of a request's block keys: the client's own if there are no tenants, else one that only this tenant can
-    /// get. Also returns the tenant, whose salt replaces the one in the request body.
+    /// The salt of a request's block keys: the client's own if there are no tenants, else a salt that only this tenant
+    /// can get. Also returns the tenant, whose salt replaces the salt in the request body.
     pub(crate) fn salt(
         &self,
         headers: &http::HeaderMap,
@@ -57,7 +57,7 @@ impl Tenants {
         let Some(roster) = self.0.as_ref().map(Reloaded::current) else {
             return Ok((client_salt.unwrap_or_default().to_string(), None));
         };
-        // Some clients of Anthropic's API send both, and only one is meant.
+        // Some clients of Anthropic's API send both headers, and only one is meant.
         let sent = [bearer_token(headers), headers.get(API_KEY).map(|key| key.as_bytes())];
         let sent = sent.map(|key| hash(key.unwrap_or_default()));
         let mut found = None;
@@ -236,7 +236,7 @@ mod tests {
         read_again(&tenants);
         assert_eq!(salt(&tenants, "key-of-a", None).unwrap().1, "a");
         assert!(salt(&tenants, "key-of-b", None).is_err());
-        // The key is free once the first tenant has another one.
+        // The key is free once the first tenant has another key.
         std::fs::write(dir.path().join("a"), "new-key").unwrap();
         read_again(&tenants);
         assert_eq!(salt(&tenants, "key-of-a", None).unwrap().1, "b");

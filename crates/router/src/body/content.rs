@@ -1,4 +1,4 @@
-//! Hashes of a request's content. They stand in for block keys where its token ids aren't known.
+//! Hashes of a request's content. The hashes stand in for block keys where the token ids aren't known.
 //!
 //! The content is written as one stream of bytes, which every turn of a conversation extends. The stream leaves out what clients
 //! change between turns without changing the prompt: the order of keys, `cache_control`, and whether a text is a string or a part.
@@ -19,7 +19,7 @@ const MEDIA_TOKENS: usize = 512;
 /// Least and greatest assumed length of an item of an unknown type, which may be text or data.
 const UNKNOWN_TOKENS: (usize, usize) = (256, 4_096);
 
-/// Members that change a prompt before its conversation.
+/// Members that change the part of a prompt before the conversation.
 const SETTINGS: [&str; 5] = [
     "previous_response_id",
     "chat_template",
@@ -49,11 +49,11 @@ const TEXTUAL: [&str; 12] = [
 /// Words in the types of media items.
 const MEDIA: [&str; 6] = ["image", "audio", "video", "file", "document", "screenshot"];
 
-/// The content of a request. An item is a part of it that isn't text: media, or something of an unknown type.
+/// The content of a request. An item is a part that isn't text: media, or something of an unknown type.
 #[derive(Default)]
 pub(crate) struct Content {
     stream: Vec<u8>,
-    /// Length of the stream without its limit.
+    /// Length of the stream in bytes, before the size limit is applied.
     bytes: usize,
     /// Position of the first item in the stream.
     pub first_item: Option<usize>,
@@ -77,7 +77,8 @@ impl Content {
         u32::try_from(self.bytes.saturating_sub(skipped) / BYTES_PER_TOKEN).unwrap_or(u32::MAX)
     }
 
-    /// A hash for every `block_tokens` estimated tokens after the first `skipped` bytes. Each covers all content before it.
+    /// A hash for every `block_tokens` estimated tokens after the first `skipped` bytes. Each hash covers all preceding
+    /// content.
     pub(crate) fn hashes(&self, skipped: usize, block_tokens: u32) -> Vec<u64> {
         let (known, rest) = self.stream.split_at(skipped.min(self.stream.len()));
         let blocks = rest.chunks_exact(block_tokens.max(1) as usize * BYTES_PER_TOKEN);
@@ -153,7 +154,7 @@ fn is_media(kind: &str) -> bool {
     MEDIA.iter().any(|word| kind.contains(word))
 }
 
-/// Writes any value. Its depth is limited by the parser.
+/// Writes any value. The parser limits the recursion depth.
 fn data(value: &Value, write: &mut impl FnMut(&[u8])) {
     match value {
         Value::Null => {}

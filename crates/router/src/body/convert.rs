@@ -1,11 +1,11 @@
-//! Converts bodies of `/v1/messages` to those of a chat completion, as vLLM 0.32 does before it renders the prompt.
+//! Converts bodies of `/v1/messages` to chat completion bodies, as vLLM 0.32 does before rendering the prompt.
 //!
-//! A body with anything else than texts, reasoning, tools and tool calls gives `None`. Its prompt isn't known then.
+//! A body with anything else than texts, reasoning, tools and tool calls gives `None`. The prompt isn't known then.
 
 use serde_json::{Map, Value, json};
 
-/// Start of a text that an Anthropic client adds to system prompts. It changes with every request, and engines remove
-/// it.
+/// Start of a text that an Anthropic client adds to system prompts. The text changes with every request, and engines
+/// remove it.
 pub(super) const BILLING_HEADER: &str = "x-anthropic-billing-header";
 
 /// The chat of a body of `/v1/messages`.
@@ -95,7 +95,7 @@ fn system_text(content: &Value) -> Option<String> {
     )
 }
 
-/// Whether a chat has system messages after its first message.
+/// Whether a chat has system messages after the first message.
 pub(crate) fn has_later_system(chat: &Value) -> bool {
     let messages = chat["messages"].as_array().into_iter().flatten();
     messages.skip(1).any(|message| message["role"] == "system")
@@ -208,7 +208,7 @@ pub(super) fn function(tool: &Value, fields: &[(&str, &str)]) -> Option<Value> {
     Some(json!({"type": "function", "function": function}))
 }
 
-/// Adds the tools to a chat, and whether the model may call one.
+/// Adds the tools to a chat, and whether the model may call a tool.
 pub(super) fn add_tools(chat: &mut Value, tools: Vec<Value>, choice_is_none: bool) {
     if !tools.is_empty() {
         chat["tools"] = json!(tools);
@@ -300,7 +300,7 @@ mod tests {
         }
     }
 
-    /// Replaces a random value in `value` by one of another type, or by a copy of `other`.
+    /// Replaces a random value in `value` by a value of another type, or by a copy of `other`.
     fn damage(value: &mut Value, other: &Value, random: &mut SmallRng) {
         let count = children(value).len();
         if count > 0 && random.random_range(0..5) > 0 {

@@ -1,4 +1,4 @@
-//! Shortens a conversation to its last turn whose prompt the router can render.
+//! Shortens a conversation to the last turn whose prompt the router can render.
 
 use serde_json::{Map, Value};
 
@@ -7,10 +7,11 @@ use super::endpoint::Endpoint;
 use super::fields::CHAT_OPTIONS;
 use super::{convert, responses};
 
-/// Ends a body's conversation before its first message that only engines can render, and before the answer that precedes this
-/// message. What remains is what the client sent in an earlier turn, so it has the keys of that turn.
+/// Ends a body's conversation before the first message that only engines can render, and before the answer that
+/// precedes this message. The remainder equals the client's request of an earlier turn, and so has that turn's block
+/// keys.
 ///
-/// Returns the remaining chat as vLLM makes it; `None` if there is no such message, or no turn before it.
+/// Returns the remaining chat in vLLM's form; `None` if there is no such message, or no earlier turn.
 pub(crate) fn earlier_turn(endpoint: Endpoint, body: &mut Map<String, Value>) -> Option<Value> {
     let name = if endpoint == Endpoint::Responses {
         "input"

@@ -1,5 +1,4 @@
-//! Edits of a request body. They replace, remove or add top-level members; all other bytes stay as the client sent
-//! them.
+//! Edits of a request body. Edits replace, remove or add top-level members; all other bytes stay unchanged.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -17,13 +16,13 @@ pub(crate) struct EditPlan {
     pub model: Option<String>,
     /// Requests the usage event of a streamed response.
     pub request_usage: bool,
-    /// The engine sends the usage event unless the client declines it.
+    /// The engine sends the usage event unless the client opts out.
     pub has_default_usage: bool,
     /// Removes the client's ids of the request. An id can name, abort or replace the request of another client.
     pub removes_ids: bool,
     /// Removes the client's `priority`.
     pub removes_priority: bool,
-    /// Keeps the members that only a router may set, because another router judges them.
+    /// Keeps the members that only a router may set, because another router validates the request.
     pub keeps_reserved: bool,
     /// New value of `kv_transfer_params`, as JSON text.
     pub kv_transfer_params: Option<String>,
@@ -37,7 +36,7 @@ pub(crate) struct EditPlan {
 }
 
 impl EditPlan {
-    /// Makes a request compute its prompt and one token, and store no response.
+    /// Makes a request compute only the prompt and one token, and store no response.
     pub(crate) fn end_after_prefill(&mut self, endpoint: Endpoint) {
         let members: &[_] = match endpoint {
             Endpoint::Responses => &[("max_output_tokens", "1"), ("store", "false"), ("background", "false")],
@@ -55,20 +54,20 @@ impl EditPlan {
 pub(crate) struct Edited {
     /// The bytes to send.
     pub body: Bytes,
-    /// Whether only the router requested the usage event, so that it must be removed from the response.
+    /// Whether only the router requested the usage event, which must then be removed from the response.
     pub strip_usage: bool,
 }
 
 /// Members that clients can't set.
 const REMOVED: [&str; 16] = [
-    // SGLang's processes pass these to each other.
+    // SGLang's processes pass these members to each other.
     "lora_id",
     "http_worker_ipc",
     "encoder_handoff",
     // Makes the engine report stored blocks again, which would count as further copies.
     "kv_cache_report_mode",
-    // These name another engine and what it has, or select the engine's data-parallel rank. An engine connects to the address
-    // that they give, so only the router may set them.
+    // These members name another engine and its blocks, or select the engine's data-parallel rank. An engine connects
+    // to the given address, so only the router may set the members.
     "kv_transfer_params",
     "ec_transfer_params",
     "encoder_urls",
@@ -82,8 +81,8 @@ const REMOVED: [&str; 16] = [
     "routed_dp_rank",
     "data_parallel_rank",
 ];
-/// Objects in which vLLM finds the same members: that of its OpenAI API, and that of `/inference/v1/generate` with the
-/// object inside.
+/// Objects in which vLLM finds the same members: the object of the OpenAI API, and the object of
+/// `/inference/v1/generate` with a nested object.
 const EXTRA_ARGUMENTS: &str = "vllm_xargs";
 const SAMPLING: (&str, &str) = ("sampling_params", "extra_args");
 
@@ -222,7 +221,7 @@ impl<'a> Splice<'a> {
     }
 }
 
-/// `stream_options` with `include_usage` set; `None` if the client or the engine's default has already set it.
+/// `stream_options` with `include_usage` set; `None` if the client or the engine's default has already set the flag.
 fn with_usage(value: &[u8], is_default: bool) -> Result<Option<Bytes>, JsonError> {
     let found = if value.starts_with(b"{") {
         members(value)?
@@ -247,8 +246,8 @@ fn with_usage(value: &[u8], is_default: bool) -> Result<Option<Bytes>, JsonError
     Ok(Some(out.finish(&Bytes::new())))
 }
 
-/// An object without the members that clients can't set; `None` if it has none. `is_sampling`: they can also be in the
-/// object inside. Deeper ones aren't searched, since each level reads the rest again.
+/// An object without the members that clients can't set; `None` if there are none. `is_sampling`: such members can also
+/// be in the nested object. Deeper objects aren't searched, since each level reads the rest again.
 fn without_removed(value: &[u8], is_sampling: bool) -> Result<Option<Bytes>, JsonError> {
     if !value.starts_with(b"{") {
         return Ok(None);

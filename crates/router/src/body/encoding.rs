@@ -1,6 +1,7 @@
-//! The encodings of a JSON body, detected and decoded as Python's `json.loads` does it.
+//! The encodings of a JSON body, detected and decoded like Python's `json.loads`.
 //!
-//! Python decodes with `surrogatepass`, so half of a surrogate pair is a character in every encoding. In UTF-8 it has three bytes.
+//! Python decodes with `surrogatepass`, so half of a surrogate pair is a character in every encoding. In UTF-8 such a
+//! half has three bytes.
 
 use bytes::Bytes;
 

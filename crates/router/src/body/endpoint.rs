@@ -1,4 +1,4 @@
-//! The endpoints of engines, and which of them a body is for.
+//! The endpoints of engines, and which endpoint a body is for.
 
 use std::sync::LazyLock;
 
@@ -21,14 +21,14 @@ pub(crate) enum Endpoint {
     Generate,
     /// `/v1/embeddings`.
     Embeddings,
-    /// `/inference/v1/generate`, vLLM's format for token ids, and SkyRL's variant of it.
+    /// `/inference/v1/generate`, vLLM's format for token ids, and SkyRL's variant.
     Tokens,
-    /// Any other path. Its body stays unread, except for the model's name.
+    /// Any other path. The body stays unread, except for the model's name.
     Other,
 }
 
 impl Endpoint {
-    /// Endpoints with a path of their own.
+    /// Endpoints with a fixed path.
     const NAMED: [Self; 7] = [
         Self::Chat,
         Self::Completions,
@@ -39,7 +39,7 @@ impl Endpoint {
         Self::Tokens,
     ];
 
-    /// Its path, the same on the router and on engines.
+    /// The endpoint's path, the same on the router and on engines.
     fn path(self) -> &'static str {
         match self {
             Self::Chat => "/v1/chat/completions",
@@ -66,7 +66,7 @@ impl Endpoint {
         Self::NAMED.into_iter().find(|endpoint| endpoint.label() == label)
     }
 
-    /// Its path as a URI; `None` if it has several.
+    /// The endpoint's path as a URI; `None` for an endpoint with several paths.
     pub(crate) fn uri(self) -> Option<Uri> {
         static URIS: LazyLock<[Uri; 7]> = LazyLock::new(|| Endpoint::NAMED.map(|of| Uri::from_static(of.path())));
         URIS.get(self as usize).cloned()

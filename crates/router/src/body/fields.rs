@@ -50,24 +50,24 @@ pub(crate) struct Fields<'a> {
     pub truncate: Option<Truncate>,
     /// The chat; `None` for other endpoints.
     pub chat: Option<Chat>,
-    /// The prompts of a text completion as JSON text; `None` if it has embeddings instead.
+    /// The prompts of a text completion as JSON text; `None` if the body has embeddings instead.
     pub prompt: Option<&'a str>,
-    /// Whether the engine generates several sequences from one prompt.
+    /// Whether the engine generates several sequences per prompt.
     pub several_sequences: bool,
     /// Number of choices for each prompt; 0 counts as 1.
     pub choices: u32,
-    /// Whether its stream is silent until the model has finished its reasoning (vLLM's `/v1/responses`).
+    /// Whether the stream is silent until the model has finished reasoning (vLLM's `/v1/responses`).
     pub hides_first_token: bool,
-    /// Whether the engine computes the whole prompt, even if it is cached: the client wants the log probabilities of its
-    /// tokens.
+    /// Whether the engine computes the whole prompt, even if cached: the client wants the log probabilities of the
+    /// prompt's tokens.
     pub computes_whole_prompt: bool,
-    /// The adapter in a field of its own (SGLang).
+    /// The adapter in a separate field (SGLang).
     pub adapter: Option<String>,
     /// The token ids that take the place of a chat's messages, as JSON text (SGLang).
     pub chat_ids: Option<&'a str>,
     /// `extra_key`, which separates caches like a salt (SGLang).
     pub extra_key: Option<String>,
-    /// The engine computes the prompt from this token on, for its log probabilities (SGLang).
+    /// The engine computes the prompt from this token on, to return log probabilities (SGLang).
     pub computes_from: Option<usize>,
 }
 
@@ -77,9 +77,9 @@ pub(crate) struct Fields<'a> {
 pub(crate) struct FieldsError {
     /// The field.
     pub param: &'static str,
-    /// What it must be.
+    /// A description of the expected value.
     pub expected: &'static str,
-    /// Offset of its value in the body; `None` if the field is missing or the offset isn't known.
+    /// Byte offset of the value in the body; `None` if the field is missing or the offset isn't known.
     pub at: Option<usize>,
 }
 
@@ -91,7 +91,7 @@ impl<'a> Fields<'a> {
             members,
         };
         if endpoint == Endpoint::Other {
-            // Its fields have any type. The engine checks them.
+            // The fields of other endpoints may have any type, and are validated by the engine.
             let text = |key| get.raw(key).and_then(|raw| serde_json::from_slice(raw).ok());
             return Ok(Self {
                 model: text("model"),
@@ -126,7 +126,7 @@ impl<'a> Fields<'a> {
             prompt_cache_key: get.text("prompt_cache_key")?,
             add_special_tokens: get.flag("add_special_tokens")?,
             truncates,
-            // A wrong type is ignored: the engine reports it, and the rules differ between engine versions.
+            // A wrong type is ignored: the engine reports the error, and the rules differ between engine versions.
             truncate: match truncates.then(|| get.object(&["truncate_prompt_tokens", "truncation_side"])) {
                 Some(Value::Object(object)) => Truncate::from_body(&object).ok().flatten(),
                 _ => None,
@@ -146,7 +146,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Fields that determine a chat's prompt in addition to its messages.
+/// Fields that determine a chat's prompt in addition to the messages.
 pub(super) const CHAT_OPTIONS: [&str; 12] = [
     "tools",
     "tool_choice",
@@ -206,7 +206,7 @@ impl<'a> Getter<'a, '_> {
         self.members.iter().rev().find(|m| m.key == key)
     }
 
-    /// The JSON text of a member; `None` if it is missing or null.
+    /// The JSON text of a member; `None` if the member is missing or null.
     fn raw(&self, key: &str) -> Option<&'a [u8]> {
         let value = self.body.get(self.member(key)?.value.clone())?;
         (value != b"null").then_some(value)
@@ -291,7 +291,7 @@ impl<'a> Getter<'a, '_> {
         number.and_then(|n| u32::try_from(n).ok()).unwrap_or(1)
     }
 
-    /// Wrong types count as set: the engine reports them.
+    /// Wrong types count as set: the engine reports the error.
     fn several_sequences(&self, sampling: Option<&Value>) -> bool {
         let several = |key| self.raw(key).is_some_and(|raw| lax::integer(raw) != Some(1));
         let sampled = sampling.map(|object| &object["sampling_params"]);
@@ -323,7 +323,7 @@ impl<'a> Getter<'a, '_> {
         }
     }
 
-    /// An object with those of the named members that are set.
+    /// An object with the named members that are set.
     fn object(&self, keys: &[&str]) -> Value {
         let mut object = Map::new();
         for &key in keys {

@@ -17,7 +17,8 @@ pub(crate) fn field(headers: &HeaderMap, body: &[u8], name: &str) -> Option<Stri
     if content_type.mimetype != "multipart/form-data" {
         return None;
     }
-    // Libraries for whole forms copy the body, outside of the memory budget. Here only the heads of its parts are copied.
+    // Libraries for whole forms copy the body, outside of the memory budget. Here only the heads of the parts are
+    // copied.
     let delimiter = format!("--{}", content_type.params.get("boundary")?);
     let starts = memmem::find_iter(body, delimiter.as_bytes()).take(PARTS_MAX);
     let mut parts = starts.map(|at| &body[at + delimiter.len()..]);
@@ -60,7 +61,7 @@ mod tests {
 
     #[test]
     fn field_is_found_in_the_start_of_every_clients_form() {
-        // Java's clients don't quote such a boundary, and those of .NET don't quote names.
+        // Java's clients don't quote such a boundary, and .NET's clients don't quote names.
         let start = "--=_1\r\nContent-Disposition: form-data; name=a; filename=\"a; name=model; b\"\r\n\r\nRIFF\r\n\
                      --=_1\r\nContent-Type: text/plain\r\nContent-Disposition: form-data; name=model\r\n\r\nm1\r\n";
         for end in 0..=start.len() {

@@ -1,8 +1,9 @@
-//! A validating JSON cursor: it skips over values without building them, and names the byte of an error.
+//! A validating JSON cursor that skips over values without building them, and names the byte of an error.
 //!
-//! It accepts what Python's `json` accepts, which is the parser of vLLM. That is more than `serde_json` does, with which the router
-//! reads single members afterwards. So for such a text the cursor makes a strict copy, in which a stand-in of the same length replaces
-//! each of these values. All positions hold for both texts, and engines never get the copy as a client's request.
+//! The cursor accepts what Python's `json` accepts, which is the parser of vLLM. The router later reads single members
+//! with `serde_json`, which is stricter. So where needed, the cursor makes a strict copy, in which a stand-in of the
+//! same length replaces each value that `serde_json` would reject. All positions hold for both texts, and engines never
+//! get the copy as a client's request.
 //!
 //! | value | stand-in |
 //! |---|---|
@@ -16,12 +17,12 @@ use std::ops::Range;
 
 /// Deepest accepted nesting. Python 3.11 reads 1,000 levels, 3.13 reads 10,000, and 3.14 about 52,000 with a stack of 8 MiB.
 const DEPTH_MAX: usize = 65_536;
-/// Deepest nesting of the strict copy. It is the limit of `serde_json`, and bounds all recursion over parsed values.
+/// Deepest nesting of the strict copy. The limit comes from `serde_json`, and bounds all recursion over parsed values.
 const STRICT_DEPTH_MAX: usize = 127;
-/// Maximum number of top-level members of a body, so that their positions take at most 10 MiB. OpenAI's and vLLM's schemas together
-/// have fewer than 120.
+/// Maximum number of top-level members of a body, so that the positions take at most 10 MiB. OpenAI's and vLLM's
+/// schemas together have fewer than 120.
 pub(super) const MEMBERS_MAX: usize = 131_072;
-/// A number without an exponent is in the range of floats if it is shorter than this.
+/// A number with fewer bytes than this and no exponent is in the range of floats.
 const LONG_NUMBER_BYTES: usize = 300;
 
 /// Why a text isn't a valid JSON object. Offsets are in bytes.
@@ -32,7 +33,7 @@ pub(crate) enum JsonError {
     Malformed {
         /// Offset of the byte.
         at: usize,
-        /// What JSON allows at this position.
+        /// The syntax that JSON allows at this position.
         expected: &'static str,
     },
     /// The text ends inside a value.
@@ -68,7 +69,7 @@ pub(crate) enum JsonError {
 pub(super) struct JsonString {
     /// Bytes between the quotes.
     pub inside: Range<usize>,
-    /// Whether it contains escapes.
+    /// Whether the string contains escapes.
     pub escaped: bool,
 }
 
@@ -78,7 +79,7 @@ impl JsonString {
         text[self.inside.clone()] == *word
     }
 
-    /// The string's value in a strict text. Borrowed if it has no escapes.
+    /// The string's value in a strict text. Borrowed if there are no escapes.
     pub fn decode<'t>(&self, text: &'t [u8]) -> Result<Cow<'t, str>, JsonError> {
         if self.escaped {
             // Can't fail, because the string was validated. An empty key would match no name.
@@ -97,29 +98,29 @@ impl JsonString {
 /// The open lists and objects of a value.
 #[derive(Default)]
 struct Stack {
-    /// Their closing brackets.
+    /// The expected closing brackets.
     closers: Vec<u8>,
-    /// Start of the outermost one that is too deep for the strict copy.
+    /// Start of the outermost list or object that is too deep for the strict copy.
     too_deep: usize,
 }
 
 impl Stack {
-    /// The level of the innermost one. The body's own object is the first.
+    /// The nesting depth of the innermost open value. The body's own object has depth 1.
     fn depth(&self) -> usize {
         self.closers.len() + 1
     }
 }
 
-/// A position in a text that is being validated. All methods move it behind what they accept.
+/// A position in a text that is being validated. All methods advance past the accepted text.
 pub(super) struct Cursor<'a> {
     pub text: &'a [u8],
     pub at: usize,
-    /// The text with stand-ins; `None` as long as it needs none.
+    /// The text with stand-ins; `None` as long as none is needed.
     pub strict: Option<Vec<u8>>,
 }
 
 impl<'a> Cursor<'a> {
-    /// The start of a text. Checks that it is UTF-8, in which Python also allows surrogates.
+    /// A cursor at the start of a text. Checks that the text is UTF-8, in which Python also allows surrogates.
     pub fn new(text: &'a [u8]) -> Result<Self, JsonError> {
         let mut cursor = Self {
             text,
@@ -147,7 +148,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Replaces some bytes in the strict copy, and fills their rest with spaces.
+    /// Replaces some bytes in the strict copy, and pads the range with spaces.
     #[cold]
     fn stand_in(&mut self, bytes: Range<usize>, with: &str) {
         let strict = self.strict.get_or_insert_with(|| self.text.to_vec());

@@ -1,9 +1,9 @@
-//! Values that engines convert: their parser (Pydantic in its lax mode) accepts `"100"` and `100.0` for an integer, and
-//! `"true"` and `1` for a flag.
+//! Values that engines convert: the engines' parser (Pydantic in lax mode) accepts `"100"` and `100.0` for an integer,
+//! and `"true"` and `1` for a flag.
 
 use serde_json::Value;
 
-/// A flag as JSON text; `None` if an engine wouldn't accept it.
+/// A flag as JSON text; `None` if an engine wouldn't accept the value.
 pub(crate) fn flag(raw: &[u8]) -> Option<bool> {
     match raw {
         b"true" => return Some(true),
@@ -26,7 +26,7 @@ pub(crate) fn flag(raw: &[u8]) -> Option<bool> {
     }
 }
 
-/// An integer as JSON text; `None` if an engine wouldn't accept it. Values beyond 64 bits become the nearest one.
+/// An integer as JSON text; `None` if an engine wouldn't accept the value. Values beyond 64 bits saturate.
 pub(crate) fn integer(raw: &[u8]) -> Option<i64> {
     match serde_json::from_slice(raw).ok()? {
         Value::Bool(value) => Some(i64::from(value)),

@@ -1,10 +1,11 @@
-//! Converts bodies of `/v1/responses` to those of a chat completion, like [`super::convert`] those of `/v1/messages`.
+//! Converts bodies of `/v1/responses` to chat completion bodies, as [`super::convert`] does for `/v1/messages`.
 
 use serde_json::{Map, Value, json};
 
 use super::convert::{add_tools, function, text_of};
 
-/// The chat of a body of `/v1/responses`. `None` if it continues an earlier response, which only the engine knows.
+/// The chat of a body of `/v1/responses`. `None` if the request continues an earlier response, which only the engine
+/// knows.
 pub(super) fn from_responses(body: &Map<String, Value>) -> Option<Value> {
     let is_set = |key: &str| body.get(key).is_some_and(|value| !value.is_null());
     if ["previous_response_id", "previous_input_messages", "prompt"]
@@ -64,7 +65,7 @@ pub(super) fn messages_of(
     Some(messages)
 }
 
-/// Adds the message for an input item. Tool calls belong to the assistant's message before them.
+/// Adds the message for an input item. Tool calls belong to the preceding assistant message.
 pub(super) fn push_item(messages: &mut Vec<Value>, item: &Value) -> Option<()> {
     let kind = item.get("type").map_or(Some("message"), Value::as_str)?;
     let assistant = messages.last_mut().filter(|last| last["role"] == "assistant");

@@ -1,4 +1,4 @@
-//! Scans a request body in one pass: validates all of it and records the positions of its top-level members.
+//! Scans a request body in one pass: validates the whole body and records the positions of the top-level members.
 //!
 //! Bodies are forwarded unchanged, so the router needs the positions of members and no tree. The scanner rejects what
 //! Python's parser would reject later (malformed JSON, control characters in strings) and names the byte.
@@ -24,7 +24,7 @@ pub(crate) struct Member<'a> {
     pub value: Range<usize>,
 }
 
-/// Validates `text` as one JSON object. Returns its top-level members in order, including duplicates.
+/// Validates `text` as one JSON object. Returns the top-level members in order, including duplicates.
 pub(crate) fn members(text: &[u8]) -> Result<Vec<Member<'_>>, JsonError> {
     object(&mut Cursor::new(text)?).map(|(found, _)| found)
 }
@@ -97,14 +97,14 @@ struct MessagesMember {
 /// A validated body and the positions of its members.
 pub(crate) struct ScannedBody {
     bytes: Bytes,
-    /// The same with stand-ins, if it needs any.
+    /// The body with stand-ins; `None` if none are needed.
     strict: Option<Bytes>,
     spans: Vec<Span>,
     messages: Option<MessagesMember>,
 }
 
 struct Span {
-    /// The decoded key, unless the body's bytes are known to be it.
+    /// The decoded key; `None` if the key's raw bytes are known to need no decoding.
     decoded: Option<String>,
     whole: Range<usize>,
     key: Range<usize>,
@@ -142,7 +142,7 @@ impl ScannedBody {
         })
     }
 
-    /// A body that isn't read, because it may have any format.
+    /// A body of any format, which isn't parsed.
     pub(crate) fn opaque(bytes: Bytes) -> Self {
         Self {
             bytes,
@@ -152,12 +152,13 @@ impl ScannedBody {
         }
     }
 
-    /// What engines get: the client's text in UTF-8, without a byte order mark.
+    /// The body for engines: the client's text in UTF-8, without a byte order mark.
     pub(crate) fn bytes(&self) -> &Bytes {
         &self.bytes
     }
 
-    /// What the router reads: the same at the same positions, with stand-ins for the values that only Python's parser accepts.
+    /// The body that the router reads: the client's text at the same positions, with stand-ins for the values that only
+    /// Python's parser accepts.
     pub(crate) fn strict(&self) -> &Bytes {
         self.strict.as_ref().unwrap_or(&self.bytes)
     }
@@ -167,12 +168,12 @@ impl ScannedBody {
         self.strict.is_some()
     }
 
-    /// The memory of its texts in bytes.
+    /// The size of the body and the strict copy in bytes.
     pub(crate) fn byte_len(&self) -> usize {
         self.bytes.len() + self.strict.as_ref().map_or(0, Bytes::len)
     }
 
-    /// The conversation in the member at position `member`, if its messages consist of roles and texts only.
+    /// The conversation in the member at position `member`, if the messages consist of roles and texts only.
     pub(crate) fn turns(&self, member: usize) -> Option<Turns> {
         let messages = self.messages.as_ref().filter(|messages| messages.member == member)?;
         Some(Turns::new(self.strict().clone(), Arc::clone(&messages.turns)))

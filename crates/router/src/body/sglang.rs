@@ -1,8 +1,8 @@
-//! Converts bodies of `/v1/messages` and `/v1/responses` to those of a chat completion, as SGLang 0.5.23 does before it
-//! renders the prompt. [`super::convert`] and [`super::responses`] do so for vLLM.
+//! Converts bodies of `/v1/messages` and `/v1/responses` to chat completion bodies, as SGLang 0.5.23 does before
+//! rendering the prompt. [`super::convert`] and [`super::responses`] do so for vLLM.
 //!
-//! A body with anything else than texts, tools and tool calls gives `None`. Its prompt isn't known then. The same goes for
-//! reasoning in `/v1/messages`.
+//! A body with anything else than texts, tools and tool calls gives `None`. The prompt isn't known then. The same goes
+//! for reasoning in `/v1/messages`.
 
 use serde_json::{Map, Value, json};
 
@@ -12,8 +12,8 @@ use super::responses::messages_of;
 /// Marks the instructions of a developer, which SGLang gives to the model as a system message.
 const DEVELOPER_LABEL: &str = "Developer instructions:\n";
 
-/// The chat of a body of one of the two endpoints. `keeps_later_system` tells whether system messages in the middle of the
-/// conversation stay there. Otherwise their texts are moved to the start.
+/// The chat of a body of either endpoint. `keeps_later_system` tells whether system messages in the middle of the
+/// conversation stay there. Otherwise the texts are moved to the start.
 pub(crate) fn chat_of(
     endpoint: Endpoint,
     body: &Map<String, Value>,
@@ -56,7 +56,7 @@ fn from_messages(body: &Map<String, Value>, keeps_later_system: Option<bool>) ->
     let mut chat = json!({"messages": messages});
     let mut arguments = Map::new();
     if let Some(thinking) = body.get("thinking").filter(|thinking| !thinking.is_null()) {
-        // Only the one that the template reads is set, but the other one has no effect.
+        // SGLang sets only the variable that the template reads. Setting both has the same effect.
         for name in ["thinking", "enable_thinking"] {
             arguments.insert(name.into(), json!(thinking["type"] != "disabled"));
         }
@@ -102,7 +102,7 @@ fn from_messages(body: &Map<String, Value>, keeps_later_system: Option<bool>) ->
     Some(chat)
 }
 
-/// Adds the messages for a list of content blocks. A tool's result ends the user message before it.
+/// Adds the messages for a list of content blocks. A tool's result ends the preceding user message.
 fn push_blocks(messages: &mut Vec<Value>, role: &str, blocks: &[Value]) -> Option<()> {
     let (mut parts, mut calls) = (Vec::new(), Vec::new());
     for block in blocks {
@@ -231,7 +231,7 @@ fn push_item(messages: &mut Vec<Value>, item: &Value) -> Option<()> {
             };
             match text_in("summary").or_else(|| text_in("content")) {
                 Some(text) => json!({"role": "assistant", "reasoning_content": text}),
-                // It is in a form that only the engine reads.
+                // The reasoning is in a form that only the engine reads.
                 None if item["encrypted_content"].is_string() => return None,
                 None => return Some(()),
             }
@@ -281,7 +281,7 @@ fn add_tools(chat: &mut Value, tools: Vec<Value>, choice: Value) {
     }
 }
 
-/// The texts of a message's content. `None` if it has anything else.
+/// The texts of a message's content. `None` for any other content.
 fn texts_of(content: &Value) -> Option<Vec<&str>> {
     match content {
         Value::String(text) => Some(vec![text]),

@@ -1,5 +1,5 @@
-//! Plain conversations: messages that consist of a role and a text only, as most do. They are kept as positions in the
-//! body, so nothing is copied before the chat template is rendered.
+//! Plain conversations: messages that consist of a role and a text only, as most do. The messages are kept as positions
+//! in the body, so nothing is copied before the chat template is rendered.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ pub(super) struct Turn {
     content: JsonString,
 }
 
-/// A plain conversation and the body that contains it.
+/// A plain conversation and the enclosing body.
 #[derive(Clone, Debug)]
 pub(crate) struct Turns {
     body: Bytes,
@@ -24,12 +24,12 @@ pub(crate) struct Turns {
 }
 
 impl Cursor<'_> {
-    /// Skips the value of `messages`. Returns the turns if it is a list of plain messages.
+    /// Skips the value of `messages`. Returns the turns if the value is a list of plain messages.
     pub(super) fn turns_or_value(&mut self) -> Result<Option<Vec<Turn>>, JsonError> {
         let start = self.at;
         let turns = self.turns();
         if turns.is_none() {
-            // Validates any other value from its start.
+            // Validates any other value from the start.
             self.at = start;
             self.value()?;
         }

@@ -1,4 +1,4 @@
-//! What a training job changes in the other settings, and what it excludes.
+//! The defaults that a training job changes, and the settings that conflict with training.
 
 use std::net::SocketAddr;
 
@@ -12,7 +12,7 @@ const WAIT_MS: u64 = 3_600_000;
 const ROLLOUTS_MAX: usize = 100_000;
 
 impl Config {
-    /// Raises the limits that have their default values, if the router is for a training job.
+    /// Raises the limits that have default values, if the router is for a training job.
     pub(crate) fn with_training_defaults(mut self) -> Self {
         fn raise<T: PartialEq>(value: &mut T, default: T, raised: T) {
             if *value == default {

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 /// Stands in place of a policy for a pool whose requests go to another router.
 pub const PASS_THROUGH: &str = "pass-through";
 
-/// The policy that routes where `name` is set. A pool that passes through still routes the requests of gateways, and those that the
-/// other router can't take.
+/// The policy that routes where `name` is set. A pool that passes through still routes the requests of gateways, and
+/// the requests that the other router can't take.
 pub(crate) fn routing_policy(name: &str) -> &str {
     if name == PASS_THROUGH { "kv" } else { name }
 }
@@ -34,17 +34,17 @@ pub struct PoolConfig {
     /// Replaces `queue.target_tpot_ms` for this pool. 0: no SLO.
     #[schemars(example = 50)]
     pub target_tpot_ms: Option<u64>,
-    /// File with the chat template of its engines (vLLM's `--chat-template`); empty for the model's own.
+    /// File with the chat template of the pool's engines (vLLM's `--chat-template`); empty for the model's own.
     pub chat_template: String,
-    /// In which form its engines pass message content to the template (vLLM's `--chat-template-content-format`). `auto`,
-    /// `string` or `openai`.
+    /// In which form the pool's engines pass message content to the template (vLLM's `--chat-template-content-format`).
+    /// `auto`, `string` or `openai`.
     #[schemars(with = "String")]
     pub chat_template_content_format: ContentFormatOption,
-    /// Whether its engines accept a chat template in a request (vLLM's `--trust-request-chat-template`).
+    /// Whether the pool's engines accept a chat template in a request (vLLM's `--trust-request-chat-template`).
     pub trust_request_chat_template: bool,
-    /// Template variables that its engines use for every request (vLLM's `--default-chat-template-kwargs`).
+    /// Template variables that the pool's engines use for every request (vLLM's `--default-chat-template-kwargs`).
     pub default_chat_template_kwargs: serde_json::Map<String, serde_json::Value>,
-    /// Whether its engines hide tools from the model if `tool_choice` is `none` (vLLM's
+    /// Whether the pool's engines hide tools from the model if `tool_choice` is `none` (vLLM's
     /// `--exclude-tools-when-tool-choice-none`).
     pub exclude_tools_when_tool_choice_none: bool,
     /// Parameters of the policy, such as `{ prefix_length = 8192 }` for `prefix`.
@@ -53,8 +53,8 @@ pub struct PoolConfig {
 }
 
 impl PoolConfig {
-    /// The policy called `name` with the options of this pool. A policy without options ignores them, so that they don't
-    /// prevent the cluster from changing to it.
+    /// The policy called `name` with the options of this pool. A policy without options ignores the pool's options, so
+    /// that the cluster can always switch to that policy.
     ///
     /// # Errors
     /// The name or an option is unknown or invalid.
@@ -69,7 +69,7 @@ impl PoolConfig {
         Ok(policy)
     }
 
-    /// Why `options` have no effect, if they have none. `default` is the router's policy.
+    /// Why `options` have no effect; `None` if the options are used. `default` is the router's policy.
     pub(super) fn options_problem(&self, default: &str) -> Option<String> {
         let uses_all = |name: &str| {
             let parameters = self
@@ -78,7 +78,7 @@ impl PoolConfig {
                 .and_then(|policy| toml::Table::try_from(policy).ok());
             parameters.is_some_and(|parameters| self.options.keys().all(|key| parameters.contains_key(key)))
         };
-        // Without a policy of its own, the pool has that of the cluster, which may be any.
+        // A pool that sets no policy uses the cluster's, which may be any policy.
         let (name, are_used) = match self.policy.as_str() {
             "" => (routing_policy(default), PolicyConfig::NAMES.into_iter().any(uses_all)),
             own => (own, uses_all(own)),

@@ -6,11 +6,12 @@ use ipnet::IpNet;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// A router for a training job. Trainers send no credentials, so networks take their place.
+/// A router for a training job. Trainers send no credentials, so access is limited by network.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct TrainingConfig {
-    /// Whether trainers may register engines and abort requests. It also raises the default limits for waits and connections.
+    /// Whether trainers may register engines and abort requests. The setting also raises the default limits for waits
+    /// and connections.
     pub enabled: bool,
     /// Networks of the trainer's processes, such as `10.0.0.0/24`. Other remote hosts get status 403. Empty: loopback.
     pub caller_networks: Vec<String>,

@@ -1,4 +1,4 @@
-//! Compares the adapters of engines with those that operators have loaded through a router. The later load holds.
+//! Compares the adapters of engines with the adapters that operators have loaded through a router. The later load wins.
 
 use std::collections::HashMap;
 
@@ -7,13 +7,13 @@ use cairn_proto::v1::KeptAdapter;
 use super::engines::Engine;
 use super::pool::Pool;
 
-/// What an engine has in place of a kept adapter.
+/// An engine's version of a kept adapter.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Version {
     Missing,
     Older,
     Same,
-    /// Somebody has replaced it on the engine itself.
+    /// Somebody has replaced the adapter directly on the engine.
     Newer,
 }
 

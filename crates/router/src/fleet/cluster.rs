@@ -1,5 +1,4 @@
-//! What this router knows of the cluster: its view of the index, the health of the engines, and the fleet built from
-//! both.
+//! This router's state of the cluster: the view of the index, the health of the engines, and the fleet built from both.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -85,8 +84,8 @@ impl Cluster {
         self.fleet.load_full()
     }
 
-    /// Builds a new fleet, and forgets engines that aren't part of it. Returns the fleet and the engines that are new
-    /// in it. Requests use the fleet after [`Cluster::set_fleet`].
+    /// Builds a new fleet, and forgets engines that have left. Returns the fleet and the added engines. Requests use
+    /// the fleet after [`Cluster::set_fleet`].
     pub(crate) fn build_fleet(&self, registry: &Registry, config: &Config) -> (Fleet, Vec<Arc<Engine>>) {
         let (began, kept) = (Instant::now(), Kept::of(&self.memory.adapters()));
         let has_experts = |pool: &str| self.experts.of(pool);
@@ -133,7 +132,7 @@ impl Cluster {
         wait_until(|| self.fleet.load().built >= asked).await;
     }
 
-    /// Checks all engines, and waits until the fleet has their present state. Any number of callers cause a bounded load.
+    /// Checks all engines, and waits until the fleet has the current state. Any number of callers cause a bounded load.
     pub(crate) async fn read_again(&self) {
         let interval = READ_INTERVAL.max(READ_INTERVAL_PER_ENGINE * self.engines.count() as u32);
         let reading = async {

@@ -1,16 +1,16 @@
 //! Finds out from the load reports whether the ranks of one API server wait for each other's prefills.
 //!
-//! Each interval between two reports of a rank that only generates is one sample: it was slow or not, and a sibling computed a long
-//! prompt or none did. Ranks in lockstep are slow in the first case and not in the second. Other causes, such as a busy host or
-//! counters that move in bursts, don't tell the two cases apart.
+//! Each interval between two reports of a rank that only generates is one sample: the interval was slow or not, and a
+//! sibling computed a long prompt or none did. Ranks in lockstep are slow in the first case and not in the second.
+//! Other causes, such as a busy host or counters that move in bursts, don't tell the two cases apart.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use cairn_routing::Micros;
 
-/// Prompts with so many uncached tokens make a step several times as long.
+/// The number of uncached prompt tokens from which a step takes several times as long.
 pub(crate) const LONG_PREFILL_TOKENS: u64 = 1_024;
-/// An interval is slow if its responses had less than this share of the rank's usual pace.
+/// An interval is slow if the responses had less than this share of the rank's usual pace.
 const SLOW_BELOW: f64 = 0.5;
 /// Weight of an interval in the usual pace.
 const NEW_WEIGHT: f64 = 0.25;
@@ -28,12 +28,12 @@ const CONTRAST_MIN: f64 = 0.6;
 pub(crate) struct Reading {
     pub at: Micros,
     pub running: u32,
-    /// Counters of its tokens.
+    /// The rank's counters of generated and prompt tokens.
     pub generated: u64,
     pub prompted: u64,
-    /// Whether it has prompts to compute.
+    /// Whether the rank has prompts to compute.
     pub has_prefill: bool,
-    /// Whether another rank has a long one.
+    /// Whether another rank has a long prefill.
     pub has_busy_sibling: bool,
 }
 
@@ -61,7 +61,7 @@ struct Usual {
 }
 
 impl Usual {
-    /// A much larger batch is slower by itself.
+    /// Whether the pace is recent and from a comparable batch. A much larger batch is slower even without interference.
     fn applies_to(self, now: Micros, running: u32) -> bool {
         now.since(self.at) <= USUAL_FOR && running.saturating_sub(self.running) <= self.running / 2 + 2
     }
@@ -113,7 +113,8 @@ impl CommonPauses {
 mod tests {
     use super::*;
 
-    /// A sibling is busy in every other period of 2 s. `tokens` gives those of an interval, from its number and that state.
+    /// A sibling is busy in every other period of 2 s. `tokens` gives an interval's tokens, from the interval's number
+    /// and that state.
     fn finds(has_prefill: fn(bool) -> bool, tokens: fn(u64, bool) -> u64) -> bool {
         let (mut pauses, mut generated, mut was_found) = (CommonPauses::default(), 0, false);
         for n in 0..400 {

@@ -1,7 +1,7 @@
 //! Finds out whether an engine has refused a request for something that the router added.
 //!
-//! The engine's message can't decide that, because it may quote the client. So the router sends a request of its own with the
-//! edit, and one without. `Edits` says for how long the result holds.
+//! The engine's error message is no proof, because the message may quote the client. So the router sends a probe with
+//! the edit, and a probe without. `Edits` says for how long the result holds.
 
 use std::time::{Duration, Instant};
 
@@ -17,12 +17,12 @@ use crate::fleet::engines::Engine;
 use crate::fleet::trial::{Trial, USAGE};
 use crate::proxy::upstream::Upstream;
 
-/// Engines refuse a request before it waits for their scheduler. One that isn't refused within this time is accepted.
+/// Engines validate a request before scheduling. A probe that isn't rejected within this time counts as accepted.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest part of an engine's message that is kept.
 const MESSAGE_CHARS: usize = 200;
 
-/// Whether an edit may have caused a response with this status, whatever its body.
+/// Whether an edit may have caused a response with this status, whatever the body.
 pub(crate) fn may_be_refusal(status: u16) -> bool {
     matches!(status, 400 | 422 | 503)
 }
@@ -33,14 +33,14 @@ pub(crate) fn is_refusal(status: u16, body: &[u8]) -> bool {
     may_be_refusal(status) && (status != 503 || memmem::find(body, b"priority is disabled").is_some())
 }
 
-/// Whether an engine's message speaks of ranks. That only hastens a test.
+/// Whether an engine's error message mentions ranks. A mention only brings the next test forward.
 pub(crate) fn names_rank(message: &[u8]) -> bool {
     memmem::find(message, b"_rank").is_some()
 }
 
-/// Tests those of `edits` that have no recent test. `like` is a trial for the worker that has refused a request.
+/// Tests the `edits` that have no recent test. `like` is a probe for the worker that has rejected a request.
 pub(crate) async fn test(engine: &Engine, upstream: &Upstream, like: Trial, edits: &[Edit], names_rank: bool) {
-    // A test that ends while this call waits for its turn is recent enough.
+    // A test that ends while this call waits for the lock is recent enough.
     let asked = Instant::now();
     let needs_test = |edit: &&Edit| engine.edits.needs_test(asked, **edit, names_rank);
     if !edits.iter().any(|edit| needs_test(&edit)) {
@@ -51,7 +51,7 @@ pub(crate) async fn test(engine: &Engine, upstream: &Upstream, like: Trial, edit
     futures::future::join_all(untested.map(|edit| test_one(engine, upstream, like, *edit))).await;
 }
 
-/// Finds out whether the engine accepts edits by now that it has refused.
+/// Tests whether the engine now accepts previously rejected edits.
 pub(crate) async fn test_refused(engine: &Engine, upstream: &Upstream) {
     let test = |(edit, endpoint)| async move {
         let (observed, _) = with_edit(engine, endpoint, edit).send(engine, upstream, TIMEOUT).await;
@@ -68,7 +68,7 @@ pub(crate) async fn test_refused(engine: &Engine, upstream: &Upstream) {
     futures::future::join_all(engine.edits.take_due(Instant::now()).into_iter().map(test)).await;
 }
 
-/// A trial with one edit.
+/// A probe with one edit.
 fn with_edit(engine: &Engine, endpoint: Option<Endpoint>, edit: Edit) -> Trial {
     let (rank, member) = match edit {
         Edit::Rank(rank) => (Some(engine.edits.own_number(rank)), None),
@@ -84,8 +84,8 @@ fn with_edit(engine: &Engine, endpoint: Option<Endpoint>, edit: Edit) -> Trial {
     }
 }
 
-/// Finds out how an engine with several ranks numbers them, before a client's request does. With a hybrid load balancer, vLLM's
-/// Python frontend counts from 0 on each host, and its Rust frontend over all hosts.
+/// Finds out how an engine numbers several ranks, before a client's request does. With a hybrid load balancer, vLLM's
+/// Python frontend counts from 0 on each host, and the Rust frontend over all hosts.
 pub(crate) async fn find_first_rank(engine: &Engine, upstream: &Upstream) {
     if engine.engine_type() != EngineType::Vllm || lowest_rank(engine, upstream).await.is_none() {
         return;

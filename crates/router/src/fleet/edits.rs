@@ -1,4 +1,4 @@
-//! What the router adds to requests, and which of that an engine refuses.
+//! The router's edits of requests, and which edits an engine rejects.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -8,11 +8,12 @@ use parking_lot::Mutex;
 
 use crate::body::Endpoint;
 
-/// Time after which a refused edit is tested again, if a request has wanted it meanwhile.
+/// Time after which a rejected edit is tested again, if a request has needed the edit meanwhile.
 const REFUSED_FOR: Duration = Duration::from_secs(10);
 /// Time for which invalid requests cause no further test of an accepted edit.
 const ACCEPTED_FOR: Duration = Duration::from_secs(30);
-/// The same for a rank, if the engine's message speaks of ranks. Engines take longer than this to remove one.
+/// Time for which a rank counts as accepted if the engine's error message mentions ranks. Engines take longer than this
+/// to remove a rank.
 const DOUBTED_RANK_ACCEPTED_FOR: Duration = Duration::from_secs(1);
 
 /// Something that the router adds to a request.
@@ -24,29 +25,29 @@ pub(crate) enum Edit {
     Usage,
     /// `priority`.
     Priority,
-    /// A tenant's `cache_salt`. It separates tenants, so it is never left out.
+    /// A tenant's `cache_salt`. The salt separates tenants, and so is never left out.
     Salt,
 }
 
 /// The last test of an edit.
 struct Tested {
     at: Instant,
-    /// The API in which it was tested.
+    /// The API in which the edit was tested.
     endpoint: Option<Endpoint>,
-    /// The engine's message if it refuses the edit.
+    /// The engine's error message, if the edit was rejected.
     refusal: Option<String>,
     /// Whether a request has wanted the edit since the last health check.
     is_wanted: bool,
 }
 
-/// What is known of the current run of one engine. No result holds for good: an engine can gain and lose ranks, and a restart can
-/// go unnoticed.
+/// The test results for the current run of one engine. No result is permanent: an engine can gain and lose ranks, and a
+/// restart can go unnoticed.
 #[derive(Default)]
 pub(crate) struct Edits {
     tested: Mutex<BTreeMap<Edit, Tested>>,
     /// Spares requests the lock.
     has_refusals: AtomicBool,
-    /// The number by which the engine knows its first rank.
+    /// The engine's own number for the first rank.
     first_rank: AtomicU32,
     /// When requests last began to be edited in another way.
     changed: Mutex<Option<Instant>>,
@@ -71,7 +72,8 @@ impl Edits {
         rank.saturating_add(self.first_rank.load(Ordering::Acquire))
     }
 
-    /// Whether an edit needs a test after the engine has refused a request with it. `names_rank`: the message speaks of ranks.
+    /// Whether an edit needs a test after the engine has rejected a request with that edit. `names_rank`: the message
+    /// mentions ranks.
     pub(crate) fn needs_test(&self, now: Instant, edit: Edit, names_rank: bool) -> bool {
         let holds_for = match edit {
             Edit::Rank(_) if names_rank => DOUBTED_RANK_ACCEPTED_FOR,
@@ -91,8 +93,8 @@ impl Edits {
         }
     }
 
-    /// The refusals to test again now, each with its API. Only recent requests cause that: a trainer may have released the memory
-    /// of an idle engine, which then must not generate.
+    /// The rejected edits to test again now, each with its API. Only recent requests cause a test: a trainer may have
+    /// released the memory of an idle engine, which then must not generate.
     pub(crate) fn take_due(&self, now: Instant) -> Vec<(Edit, Option<Endpoint>)> {
         let mut due = Vec::new();
         for (edit, tested) in self.tested.lock().iter_mut() {
@@ -105,7 +107,7 @@ impl Edits {
         due
     }
 
-    /// Lets requests have a refused edit again. If the engine refuses one of them, that causes a new test.
+    /// Re-enables a rejected edit. Another rejection causes a new test.
     pub(crate) fn lift(&self, edit: Edit) {
         let mut tested = self.tested.lock();
         tested.remove(&edit);
@@ -129,7 +131,7 @@ impl Edits {
         }
     }
 
-    /// The engine numbers its ranks from `first`.
+    /// Records that the engine numbers ranks from `first`.
     pub(crate) fn set_first_rank(&self, first: u32) {
         self.first_rank.store(first, Ordering::Release);
         *self.changed.lock() = Some(Instant::now());

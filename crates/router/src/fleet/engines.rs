@@ -1,4 +1,4 @@
-//! The known engines: their health, whether they are paused, and the models that they serve.
+//! The known engines: health, pause state and served models.
 //!
 //! A worker's eligibility depends on the router's own checks and not on the index: an engine may be healthy while its
 //! agent is down, and the reverse. Circuit breakers and back-pressure belong to `cairn-routing`. A refused connection
@@ -30,28 +30,29 @@ use crate::runtime::fresh::Fresh;
 /// An adapter on one engine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Loaded {
-    /// `None` if the engine doesn't name it.
+    /// The adapter's path; `None` if the engine reports none.
     pub path: Option<String>,
-    /// When it appeared, in ms since the Unix epoch; 0 if the engine may have started with it.
+    /// When the adapter appeared, in ms since the Unix epoch; 0 if the engine may have started with the adapter.
     pub since_ms: u64,
 }
 
 /// Number of consecutive failed checks that make an engine unhealthy.
 const FAILED_CHECKS_MAX: u32 = 2;
 
-/// A removed engine is checked for this long after its removal, and after a request last waited for it.
+/// Time for which checks of a removed engine continue, counted from the removal or from a request's last wait for the
+/// engine.
 const AWAITED_FOR: Duration = Duration::from_secs(3);
 
 /// Why a check failed, in words.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum CheckFailure {
-    /// The engine answered with an error. It may serve all the same.
+    /// The engine responded with an error, but may still serve requests.
     Status(String),
-    /// The engine didn't answer in time. It may serve all the same.
+    /// The engine didn't respond in time, but may still serve requests.
     Late(String),
     /// The engine accepts no connections.
     Down(String),
-    /// The engine has answered nothing for so long that its open requests are given up.
+    /// The engine has been silent past the time limit, so open requests are given up.
     Frozen(String),
 }
 
@@ -59,11 +60,11 @@ pub(crate) enum CheckFailure {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub(crate) enum Health {
-    /// Not checked yet; it gets requests.
+    /// Not checked yet; the engine gets requests.
     Unknown = 0,
-    /// Its health checks pass.
+    /// The engine's health checks pass.
     Healthy = 1,
-    /// It failed several consecutive checks or refused a connection.
+    /// The engine failed several consecutive checks or refused a connection.
     Unhealthy = 2,
 }
 
@@ -73,49 +74,49 @@ pub(crate) struct Engine {
     pub url: String,
     /// Scheme, host and port of the URL.
     pub origin: Origin,
-    /// The key of requests that the router sends with a key of its own.
+    /// The API key that the router uses for this engine.
     pub key: EngineKey,
     /// The key of requests that load and unload adapters.
     pub admin_key: EngineKey,
     /// A hash of the URL, which is part of the ids of responses that the engine stores.
     pub tag: u64,
-    /// Which edits of requests it refuses.
+    /// Which edits of requests the engine rejects.
     pub edits: Edits,
-    /// Whether it has several data-parallel ranks.
+    /// Whether the engine has several data-parallel ranks.
     pub has_ranks: AtomicBool,
-    /// The most adapters that each of its ranks runs at once, for recordings; 0 if that is unknown.
+    /// The most adapters that each rank runs at once, for recordings; 0 if that is unknown.
     pub adapter_slots: AtomicU32,
-    /// Whether these ranks wait for each other, if they aren't known as a group.
+    /// Evidence of whether the ranks wait for each other, for ranks that aren't known as a group.
     pub pauses: Mutex<CommonPauses>,
-    /// The endpoint of the last request that failed, and whether it was streamed.
+    /// The endpoint of the last request that failed, and whether that request was streamed.
     last_failed: Mutex<(Endpoint, bool)>,
     health: AtomicU8,
-    /// Why it is unhealthy.
+    /// Why the engine is unhealthy.
     failure: Mutex<Option<CheckFailure>>,
-    /// It makes progress, although it is unhealthy.
+    /// Whether the engine makes progress despite being unhealthy.
     serves: AtomicBool,
-    /// When a request last waited for it after its removal.
+    /// When a request last waited for the removed engine.
     awaited: Mutex<Option<Instant>>,
     /// See [`Engine::fingerprint`].
     fingerprint: AtomicU64,
     run_outdated: AtomicBool,
     settings: Mutex<Option<Arc<Settings>>>,
-    /// Its limit by its agent's load reports; 0 if it is unknown.
+    /// The context length in tokens from the agent's load reports; 0 if unknown.
     reported_max_len: AtomicU32,
     agent_counts_tokens: AtomicBool,
     failed_checks: AtomicU32,
     pub pause: Pause,
-    /// Whether KV blocks move between it and other engines. Its weights are then read with each check.
+    /// Whether KV blocks move between this engine and others. The weights are then read with each check.
     pub exchanges_kv: AtomicBool,
-    /// How it hands over the blocks of a prefill.
+    /// How the engine hands over the blocks of a prefill.
     pub transfers: Transfers,
-    /// Whether it was alive after its latest abort.
+    /// Whether the engine was alive after the latest abort.
     pub survival: Fresh<bool>,
     /// When the last complete check began that has read everything.
     pub(super) read: Mutex<Option<Instant>>,
     /// The scheduler doesn't respond, although the HTTP server does.
     stuck: AtomicBool,
-    /// Position of its type in [`EngineType::ALL`].
+    /// Position of the engine's type in [`EngineType::ALL`].
     engine_type: AtomicUsize,
     refuses_key: AtomicBool,
     /// Wakes the check loop after a failed request.
@@ -125,20 +126,20 @@ pub(crate) struct Engine {
     models: Mutex<Option<Arc<Served>>>,
 }
 
-/// What an engine serves. All of it can change while the engine runs.
+/// An engine's models, adapters and limits. Every field can change while the engine runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Served {
     /// Names of the base model; the first is the engine's own.
     pub models: Vec<String>,
     /// The loaded adapters by name.
     pub adapters: BTreeMap<String, Loaded>,
-    /// Its weights and its role, if it reports them.
+    /// The engine's weights and role, if reported.
     pub present: Present,
     /// Directory or repository of the model.
     pub root: Option<String>,
     /// Longest prompt plus output in tokens.
     pub max_model_len: Option<u32>,
-    /// Whether it calls itself neither vLLM nor SGLang.
+    /// Whether the engine identifies as neither vLLM nor SGLang.
     pub is_generic: bool,
 }
 
@@ -199,7 +200,7 @@ impl Engine {
         }
     }
 
-    /// Marks the engine unhealthy until a check passes, because it refused a request's connection.
+    /// Marks the engine unhealthy until a check passes, because a request's connection was refused.
     pub(crate) fn mark_unreachable(&self) {
         if !self.is_frozen() {
             *self.failure.lock() = Some(CheckFailure::Down("it refused a request's connection".into()));
@@ -222,12 +223,12 @@ impl Engine {
         self.check_now();
     }
 
-    /// Whether the properties of its run have to be read again. The caller does that.
+    /// Whether the properties of the engine's run have to be read again. The caller must do the read.
     pub(crate) fn take_run_outdated(&self) -> bool {
         self.run_outdated.swap(false, Ordering::AcqRel)
     }
 
-    /// Why it is unhealthy.
+    /// Why the engine is unhealthy.
     pub(crate) fn check_failure(&self) -> Option<String> {
         let stuck = || "/health says that its scheduler doesn't answer".to_owned();
         match self.failure.lock().clone() {
@@ -241,7 +242,7 @@ impl Engine {
         }
     }
 
-    /// Whether a request to it would get no response.
+    /// Whether a request to the engine would get no response.
     pub(crate) fn is_down(&self) -> bool {
         matches!(
             *self.failure.lock(),
@@ -249,7 +250,7 @@ impl Engine {
         )
     }
 
-    /// Whether its checks take long.
+    /// Whether the engine's health checks time out.
     pub(crate) fn is_late(&self) -> bool {
         matches!(
             *self.failure.lock(),
@@ -257,12 +258,12 @@ impl Engine {
         )
     }
 
-    /// Whether its open requests are given up.
+    /// Whether the engine's open requests are given up.
     pub(crate) fn is_frozen(&self) -> bool {
         matches!(*self.failure.lock(), Some(CheckFailure::Frozen(_)))
     }
 
-    /// What its checks mean for its open requests.
+    /// The engine's reachability for open requests, by the health checks.
     pub(crate) fn reach(&self) -> Reach {
         match *self.failure.lock() {
             Some(CheckFailure::Frozen(_)) => Reach::Frozen,
@@ -281,7 +282,7 @@ impl Engine {
         *self.last_failed.lock()
     }
 
-    /// Whether it passes its checks, or makes progress all the same.
+    /// Whether the engine passes health checks, or makes progress all the same.
     pub(crate) fn serves(&self) -> bool {
         match self.health() {
             Health::Healthy => true,
@@ -295,27 +296,27 @@ impl Engine {
         self.serves.store(serves, Ordering::Relaxed);
     }
 
-    /// Keeps its checks running for a while after its removal.
+    /// Keeps a removed engine's checks running for a while.
     pub(crate) fn set_awaited(&self) {
         *self.awaited.lock() = Some(Instant::now());
     }
 
-    /// Whether a request may still wait for it.
+    /// Whether a request may still wait for the engine.
     pub(crate) fn is_awaited(&self) -> bool {
         self.awaited.lock().is_some_and(|at| at.elapsed() < AWAITED_FOR)
     }
 
-    /// Equal for engines that make the same tokens of prompts; `None` if it is unknown.
+    /// A hash that is equal for engines that tokenize prompts alike; `None` if unknown.
     pub(crate) fn fingerprint(&self) -> Option<u64> {
         Some(self.fingerprint.load(Ordering::Acquire)).filter(|fingerprint| *fingerprint != 0)
     }
 
-    /// Records the fingerprint, 0 for an unknown one. Returns whether it changed.
+    /// Records the fingerprint, 0 if unknown. Returns whether the value changed.
     pub(crate) fn set_fingerprint(&self, fingerprint: u64) -> bool {
         self.fingerprint.swap(fingerprint, Ordering::AcqRel) != fingerprint
     }
 
-    /// Whether its streams have a usage event unless the client declines it.
+    /// Whether the engine's streams have a usage event unless the client opts out.
     pub(crate) fn has_default_usage(&self) -> bool {
         self.settings
             .lock()
@@ -323,12 +324,12 @@ impl Engine {
             .is_some_and(|settings| settings.has_default_usage)
     }
 
-    /// `None` until they were read.
+    /// The engine's settings; `None` before the first read.
     pub(crate) fn settings(&self) -> Option<Arc<Settings>> {
         self.settings.lock().clone()
     }
 
-    /// What its settings say about the lockstep of one of its `ranks`.
+    /// The lockstep of `rank` out of `ranks`, according to the engine's settings.
     pub(crate) fn lockstep(&self, rank: u32, ranks: u32) -> Lockstep {
         let Some(settings) = self.settings() else {
             return Lockstep::default();
@@ -344,7 +345,8 @@ impl Engine {
         settings.stepping.lockstep(place, rank)
     }
 
-    /// One of its workers with the role that it has now. Its registration follows a switch seconds later, or never.
+    /// Updates a worker's spec with the engine's current role. The registration follows a role switch seconds later, or
+    /// never.
     pub(crate) fn with_present_role(&self, mut spec: WorkerSpec) -> WorkerSpec {
         if let Some(served) = self.served() {
             spec.role = served.present.role_instead_of(spec.role);
@@ -354,30 +356,30 @@ impl Engine {
         spec
     }
 
-    /// Returns whether they changed.
+    /// Returns whether the settings changed.
     pub(crate) fn set_settings(&self, settings: Settings) -> bool {
         let settings = Arc::new(settings);
         self.settings.lock().replace(settings.clone()) != Some(settings)
     }
 
-    /// Longest prompt plus output in tokens. A router without the engine's key knows it from the agent.
+    /// Longest prompt plus output in tokens. A router without the engine's key gets the limit from the agent.
     pub(crate) fn max_model_len(&self) -> Option<u32> {
         let reported = Some(self.reported_max_len.load(Ordering::Relaxed)).filter(|max| *max > 0);
         self.served().and_then(|served| served.max_model_len).or(reported)
     }
 
-    /// Records what its agent reports. Returns whether the limit changed.
+    /// Records what the engine's agent reports. Returns whether the limit changed.
     pub(crate) fn report_run(&self, max_model_len: u32, counts_tokens: bool) -> bool {
         self.agent_counts_tokens.store(counts_tokens, Ordering::Relaxed);
         self.reported_max_len.swap(max_model_len, Ordering::Relaxed) != max_model_len
     }
 
-    /// Whether the load reports of its agent have its token counters.
+    /// Whether the agent's load reports have the engine's token counters.
     pub(crate) fn agent_counts_tokens(&self) -> bool {
         self.agent_counts_tokens.load(Ordering::Relaxed)
     }
 
-    /// Its own name of its model.
+    /// The engine's own name for the model.
     pub(crate) fn model(&self) -> Option<String> {
         self.served()?.models.first().cloned()
     }
@@ -387,7 +389,7 @@ impl Engine {
         self.recheck.notified().await;
     }
 
-    /// Whether the engine is paused or asleep. It accepts requests then, and doesn't respond before it is woken.
+    /// Whether the engine is paused or asleep. Such an engine accepts requests, but doesn't respond until woken.
     pub(crate) fn is_asleep(&self) -> bool {
         self.pause.is_on()
     }
@@ -419,7 +421,7 @@ impl Engine {
         !self.refuses_key.swap(refuses, Ordering::Relaxed) && refuses
     }
 
-    /// What the engine serves; `None` before its first `/v1/models`.
+    /// The engine's models and adapters; `None` before the first read of `/v1/models`.
     pub(crate) fn served(&self) -> Option<Arc<Served>> {
         self.models.lock().clone()
     }
@@ -474,11 +476,11 @@ impl Engine {
     }
 }
 
-/// All known engines by URL. Their state survives a rebuild of the fleet.
+/// All known engines by URL. An engine's state survives a rebuild of the fleet.
 #[derive(Default)]
 pub(crate) struct Engines {
     by_url: DashMap<String, Arc<Engine>>,
-    /// Those that were removed, while anything still uses them.
+    /// Removed engines that are still in use.
     removed: Mutex<Vec<Weak<Engine>>>,
     keys: EngineKeys,
 }
@@ -493,7 +495,7 @@ impl Engines {
         }
     }
 
-    /// The engine at `url`, and whether it was added by this call. `None` if `url` isn't a base URL.
+    /// The engine at `url`, and whether this call added the engine. `None` if `url` isn't a base URL.
     pub(crate) fn get_or_add(&self, url: &str) -> Option<(Arc<Engine>, bool)> {
         let url = url.trim_end_matches('/');
         if let Some(found) = self.by_url.get(url) {
@@ -506,7 +508,7 @@ impl Engines {
         Some((added, true))
     }
 
-    /// Removes the engines for which `keep` returns `false`. Their check loops end.
+    /// Removes the engines for which `keep` returns `false`, and so ends their check loops.
     pub(crate) fn retain(&self, keep: impl Fn(&str) -> bool) {
         let mut removed = self.removed.lock();
         removed.retain(|engine| engine.strong_count() > 0);

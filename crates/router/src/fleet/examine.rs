@@ -17,14 +17,14 @@ use crate::fleet::trial::{Trial, USAGE};
 use crate::pipeline::choose::routing_core::RoutingCore;
 use crate::proxy::upstream::Upstream;
 
-/// Time for which aborted requests share the finding that their engine lives on.
+/// Time for which aborted requests share the finding that the engine is still alive.
 const SURVIVAL_KNOWN_FOR: Duration = Duration::from_millis(50);
-/// Time for a check. An engine that takes longer is busy or frozen, which its health checks find out.
+/// Time for a check. An engine that takes longer is busy or frozen, which the health checks find out.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Time for a test, which waits in the engine's queue.
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time after its aborts within which an engine that shuts down stops its scheduler.
+/// Longest time between the aborts of an engine that shuts down and the stop of the scheduler.
 const SHUTDOWN_SHOWS_WITHIN: Duration = Duration::from_millis(250);
 
 /// Makes the examinations that the routing core wants.
@@ -43,7 +43,7 @@ impl Examiner {
         }
     }
 
-    /// Begins those that are `due`.
+    /// Begins the examinations that are `due`.
     pub(crate) fn examine(&mut self, fleet: &Fleet, due: Vec<(WorkerId, Examination)>) {
         while self.tasks.try_join_next().is_some() {}
         for (id, examination) in due {
@@ -67,13 +67,14 @@ impl Examiner {
     }
 }
 
-/// Whether an engine that has just aborted a request lives on. vLLM's response is the same when it shuts down.
+/// Whether an engine that has just aborted a request is still alive. vLLM's response is the same during a shutdown.
 pub(crate) async fn survives(fleet: &Fleet, engine: &Engine, upstream: &Upstream) -> bool {
     tokio::time::sleep(SHUTDOWN_SHOWS_WITHIN).await;
-    // A trainer may have paused the scheduler, and waits for the response before it resumes.
+    // A trainer may have paused the scheduler, and waits for the response before resuming.
     let timeout = if fleet.is_training { CHECK_TIMEOUT } else { TEST_TIMEOUT };
     let is_alive = async {
-        // vLLM passes its health checks until its scheduler's process has exited. A call to that process waits for this.
+        // vLLM passes health checks until the scheduler's process has exited. A call to that process waits for the
+        // exit.
         if engine.engine_type() == EngineType::Vllm
             && let Ok((StatusCode::NOT_FOUND, _)) = get(engine, upstream, "/is_paused", TEST_TIMEOUT).await
         {
@@ -90,7 +91,7 @@ pub(crate) async fn survives(fleet: &Fleet, engine: &Engine, upstream: &Upstream
     engine.survival.get(SURVIVAL_KNOWN_FOR, is_alive).await
 }
 
-/// Two paths, because llm-d's sidecar answers the health check itself, and a dead vLLM still lists its models.
+/// Requests two paths, because llm-d's sidecar answers the health check itself, and a dead vLLM still lists models.
 async fn check(engine: &Engine, upstream: &Upstream) -> Liveness {
     let of = async |path| match get(engine, upstream, path, CHECK_TIMEOUT).await {
         Ok((status, _)) if status.is_server_error() => Liveness::Dead,

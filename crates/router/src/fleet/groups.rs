@@ -1,7 +1,8 @@
 //! Forms the groups of a pool: ranks that make each step together, and fail and stop together.
 //!
-//! Each worker brings what its setting, its engine and its Pod say ([`Lockstep`]). vLLM usually says nothing. Its ranks are in
-//! lockstep exactly if the model has experts, and the numbers of its ranks show which API servers may belong together.
+//! Each worker has evidence from the configuration, the engine and the Pod ([`Lockstep`]). vLLM usually says nothing.
+//! vLLM's ranks are in lockstep exactly if the model has experts, and the rank numbers show which API servers may
+//! belong together.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,10 +12,10 @@ use sha2::{Digest, Sha256};
 
 use super::pool::{Group, Pool, Worker};
 
-/// Positions of workers in their pool, by the name of their engine.
+/// Positions of workers in the pool, by engine name.
 type ByName = BTreeMap<String, Vec<usize>>;
 
-/// Gives the workers of a pool their groups. `has_experts` is `None` if the model's configuration is unknown.
+/// Assigns the workers of a pool to groups. `has_experts` is `None` if the model's configuration is unknown.
 pub(super) fn form(pool: &mut Pool, has_experts: Option<bool>) {
     let is_alone = |worker: &Worker| worker.spec.ranks < 2 && worker.lockstep == Lockstep::default();
     if pool.workers.iter().all(is_alone) {
@@ -37,7 +38,7 @@ pub(super) fn form(pool: &mut Pool, has_experts: Option<bool>) {
     }
 }
 
-/// Whether the groups of a pool depend on whether its model has experts.
+/// Whether the groups of a pool depend on whether the model has experts.
 pub(super) fn depend_on_model(pool: &Pool) -> bool {
     pool.workers.iter().any(|worker| {
         let has_siblings = worker.spec.ranks > 1 || worker.lockstep.first_rank > 0;
@@ -61,7 +62,7 @@ impl Group {
     }
 }
 
-/// The ranks of each engine, except those that are known to be independent.
+/// The ranks of each engine, except ranks that are known to be independent.
 fn engines(pool: &Pool) -> ByName {
     let workers = &pool.workers;
     let mut named = ByName::new();
@@ -78,7 +79,8 @@ fn engines(pool: &Pool) -> ByName {
         rest.extend(members.iter().filter(|_| !is_one));
         is_one
     });
-    // No number occurs twice in an engine. So servers without a name belong together if they continue each other's numbers.
+    // No rank number occurs twice in an engine. So servers without a name belong together if their rank numbers are
+    // consecutive.
     let scopes: [&dyn Fn(&Worker) -> String; 2] = [&|_| String::new(), &|worker| {
         format!(" on {}", worker.engine.origin.hostname())
     }];
@@ -133,8 +135,8 @@ fn are_in_lockstep(ranks: &[&Worker], has_experts: Option<bool>) -> bool {
     ranks.iter().any(is_on)
 }
 
-/// Whether a whole API server drains. Its end would stop the group, so all ranks drain. One that has ended already doesn't count:
-/// it may be left over from the group's previous run.
+/// Whether a whole API server drains. The server's exit would stop the group, so all ranks drain. A server that is
+/// already down doesn't count, as it may be left over from the group's previous run.
 fn has_drained_server(ranks: &[&Worker]) -> bool {
     let mut drains: BTreeMap<&str, bool> = BTreeMap::new();
     for rank in ranks.iter().filter(|rank| !rank.engine.is_down()) {
@@ -151,7 +153,7 @@ mod tests {
     use crate::access::engine_keys::EngineKey;
     use crate::fleet::engines::Engine;
 
-    /// An API server of vLLM: its host, its first rank, its number of ranks, and the group of its Pod.
+    /// An API server of vLLM: host, first rank, number of ranks, and the Pod's group.
     type Server = (&'static str, u32, u32, &'static str);
 
     fn pool_of(servers: &[Server]) -> Pool {

@@ -1,4 +1,4 @@
-//! Checks engines periodically: whether they respond, and whether they are paused.
+//! Periodically checks whether each engine responds, and whether the engine is paused.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::fleet::own_requests::{NoResponse, get};
 use crate::fleet::properties::{read_fingerprint, read_models, read_settings};
 use crate::proxy::upstream::Upstream;
 
-/// A check that takes longer has failed. An engine's server answers late while it reads long prompts.
+/// A check that takes longer has failed. An engine's server answers late while reading long prompts.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
 /// Shortest pause between two checks.
 const RECHECK_PAUSE: Duration = Duration::from_millis(100);
@@ -32,7 +32,7 @@ const GENERATION_TIMEOUT: Duration = Duration::from_secs(25);
 /// Pause between two such checks.
 const GENERATION_INTERVAL: Duration = Duration::from_secs(10);
 
-/// An engine is checked so many times as often while requests may wait for the end of its pause.
+/// The factor by which checks are more frequent while requests may wait for the end of an engine's pause.
 const PAUSE_SPEEDUP: u32 = 5;
 const SHORT_PAUSE: Duration = Duration::from_secs(600);
 
@@ -56,7 +56,7 @@ impl CheckTimes {
     }
 }
 
-/// Checks one engine until it is removed and its last request has ended. Notifies `changed` when its health or its
+/// Checks an engine until the engine is removed and the last request has ended. Notifies `changed` when health or
 /// properties change.
 pub(crate) async fn check_loop(
     engines: Arc<Engines>,
@@ -84,7 +84,7 @@ async fn check_server(
 ) {
     let (interval, mut round) = (times.interval, 0u64);
     let mut is_reported = false;
-    // Whether the engine has endpoints that show whether it is paused. vLLM has them in its development mode only.
+    // Whether the engine has endpoints that show a pause. vLLM has such endpoints in development mode only.
     let mut shows_pause = true;
     let (mut silent_since, mut knows_ranks) = (None, false);
     while engines.contains(engine) || engine.is_awaited() {
@@ -101,7 +101,8 @@ async fn check_server(
         }
         let seen = seen.unwrap_or_default();
         let has_resumed = engine.is_asleep() && seen == Activity::Running;
-        // Read before the engine gets requests again: it may have restarted, or have got new weights in its pause.
+        // Read before the engine gets requests again: the engine may have restarted, or have got new weights during the
+        // pause.
         if passed && !has_changed && (models_due || has_resumed || pairs_may_change(engine)) {
             has_changed |= read_models(engine, upstream).await;
         }
@@ -132,7 +133,7 @@ async fn check_server(
         if passed && !engine.is_asleep() {
             test_refused(engine, upstream).await;
         }
-        // Failed requests cause further checks, but not one each.
+        // Failed requests cause further checks, but not a check per request.
         tokio::time::sleep(RECHECK_PAUSE.min(interval / 10)).await;
         // Jitter, so that the checks of several routers don't synchronise.
         let mut pause = interval.mul_f64(rand::rng().random_range(0.75..1.05));
@@ -143,7 +144,7 @@ async fn check_server(
     }
 }
 
-/// Logs changes of an engine's health. `is_reported`: the log says that it fails its checks.
+/// Logs changes of an engine's health. `is_reported`: the log says that the engine fails checks.
 fn report_health(engine: &Engine, is_reported: &mut bool) {
     match engine.health() {
         Health::Unhealthy if !*is_reported => {
@@ -162,7 +163,7 @@ fn report_health(engine: &Engine, is_reported: &mut bool) {
     }
 }
 
-/// Whether new weights or a new role could change the engines with which this one exchanges KV blocks.
+/// Whether new weights or a new role could change the engines with which this engine exchanges KV blocks.
 fn pairs_may_change(engine: &Engine) -> bool {
     engine.served().is_some_and(|served| {
         let has_weights = served.present.weights.is_some() && engine.exchanges_kv.load(Ordering::Relaxed);
@@ -170,13 +171,13 @@ fn pairs_may_change(engine: &Engine) -> bool {
     })
 }
 
-/// Finds engines whose scheduler hangs though their server responds. The check lasts as long as the current scheduler step,
-/// which can take many seconds under load, so it decides nothing before its end.
+/// Finds engines whose scheduler hangs though the server responds. The check lasts as long as the current scheduler
+/// step, which can take many seconds under load, so a pending check decides nothing.
 async fn check_scheduler(engines: &Engines, engine: &Arc<Engine>, upstream: &Upstream, changed: &Notify) {
     while engines.contains(engine) {
         tokio::time::sleep(GENERATION_INTERVAL).await;
         let generates = match engine.engine_type() {
-            // Its scheduler is watched while it has requests.
+            // vLLM's scheduler is watched while the engine has requests.
             EngineType::Vllm => false,
             EngineType::Sglang => true,
         };
@@ -198,8 +199,9 @@ async fn check_scheduler(engines: &Engines, engine: &Arc<Engine>, upstream: &Ups
     }
 }
 
-/// Checks whether the engine's server is up and its model loaded. A check that is late has failed, but is awaited further:
-/// an engine that answers at all isn't frozen. `silent_since` is the start of the first check without an answer.
+/// Checks whether the engine's server is up and the model loaded. A check that is late has failed, but is awaited
+/// further: an engine that answers at all isn't frozen. `silent_since` is the start of the first check without an
+/// answer.
 async fn check(
     engine: &Engine,
     upstream: &Upstream,

@@ -1,4 +1,4 @@
-//! The engines that a router knows without the index: those of its configuration, and those that a trainer has registered.
+//! The engines that a router knows without the index: configured engines, and engines that a trainer has registered.
 
 use std::sync::{Arc, OnceLock};
 
@@ -10,30 +10,31 @@ use super::engines::Engine;
 use super::pool::{Pool, UNKNOWN_POOL, Worker};
 use crate::config::{Config, EngineConfig};
 
-/// Their first worker id. The registry's own ids count up from 0.
+/// The first worker id of listed engines. The registry's own ids count up from 0.
 const IDS_FROM: u32 = 1 << 31;
 
 /// Number of ids for the ranks of each engine.
 const IDS_PER_ENGINE: u32 = 1_024;
 
-/// Number of engines from which no further one is registered.
+/// Registration is rejected once the list has this number of engines.
 pub(crate) const ENGINES_MAX: usize = 8_192;
 
-/// One such engine.
+/// A configured or registered engine.
 #[derive(Clone)]
 pub(crate) struct Listed {
-    /// No other engine gets it while the router runs.
+    /// The engine's number, which is never reused while the router runs.
     pub number: u32,
     pub config: EngineConfig,
     /// Host and port of a prefill engine's bootstrap server.
     bootstrap: Option<String>,
-    /// Whether its own settings give its ranks and sizes. A training job has no agent for that.
+    /// Whether ranks and sizes are read from the engine's own settings. A training job has no agent for that.
     describes_itself: bool,
-    /// The pool of such an engine. It stays, although SGLang renames its model when it loads weights from another path.
+    /// The pool of a self-describing engine. The pool stays fixed, although SGLang renames the model after loading
+    /// weights from another path.
     pool: Arc<OnceLock<String>>,
 }
 
-/// All of them, and the next number.
+/// All listed engines, and the next engine number.
 pub(crate) struct List(Mutex<(Vec<Listed>, u32)>);
 
 impl List {
@@ -55,7 +56,7 @@ impl List {
         self.0.lock().0.clone()
     }
 
-    /// Adds an engine, or changes the role of a known one. Returns `false` if there are too many.
+    /// Adds an engine, or changes the role of a known engine. Returns `false` if there are too many.
     pub(crate) fn register(&self, config: EngineConfig, bootstrap: Option<String>) -> bool {
         let (all, next) = &mut *self.0.lock();
         if let Some(known) = all.iter_mut().find(|known| known.is_at(&config.url)) {
@@ -86,7 +87,7 @@ impl Listed {
         self.config.url.trim_end_matches('/') == url
     }
 
-    /// Adds its ranks to the pool of its model.
+    /// Adds the engine's ranks to the model's pool.
     pub(super) fn add_to(&self, pools: &mut Vec<Pool>, engine: &Arc<Engine>) {
         let (configured, served) = (&self.config, engine.served().unwrap_or_default());
         let name = match (

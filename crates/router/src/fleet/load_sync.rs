@@ -1,7 +1,7 @@
 //! Exchanges load with the rest of the cluster, outside the replicated log.
 //!
 //! Load reports of agents and reservations of other routers arrive through the feed. This router's own reservations are
-//! sent to one index node, which relays them.
+//! sent to one index node as the relay.
 
 pub(crate) mod readings;
 mod slack;
@@ -34,14 +34,14 @@ use crate::pipeline::choose::routing_core::RoutingCore;
 
 /// Shortest time between two frames.
 const FRAME_INTERVAL: Duration = Duration::from_millis(50);
-/// Time after which an unchanged frame is repeated while there are reservations. Other routers drop them a second after
-/// the last frame.
+/// Time after which an unchanged frame is repeated while there are reservations. Other routers drop the reservations a
+/// second after the last frame.
 const FRAME_REPEAT: Duration = Duration::from_millis(300);
 /// Longest wait for a change while there are no reservations.
 const IDLE_WAIT: Duration = Duration::from_secs(3_600);
-/// Maximum number of frames that wait for a slow index node. More would be outdated when they arrive.
+/// Maximum number of frames that wait for a slow index node. More would be outdated on arrival.
 const FRAMES_QUEUED_MAX: usize = 4;
-/// Maximum number of reuse reports between two frames; further ones are dropped.
+/// Maximum number of reuse reports between two frames; further reports are dropped.
 const REUSE_REPORTS_MAX: usize = 256;
 /// Maximum number of block keys in these reports: 2 MiB, a quarter of a message.
 const REUSE_KEYS_MAX: usize = 256 << 10;
@@ -75,7 +75,7 @@ impl LoadSync {
         }
     }
 
-    /// Reports which blocks an engine reused, so that its agent can verify blocks after lost events.
+    /// Reports which blocks an engine reused, so that the agent can verify blocks after lost events.
     pub(crate) fn report_reuse(&self, report: v1::Reused) {
         let mut reports = self.reuse_reports.lock();
         if reports.contains(&report) {
@@ -264,7 +264,7 @@ fn watch_pauses(routing: &Routing, fleet: &Fleet, rank: &Worker, report: &v1::Lo
     rank.engine.pauses.lock().on_reading(rank.spec.rank, reading);
 }
 
-/// Routers of earlier releases name the API server that has died, and not its group.
+/// Routers of earlier releases name the API server that has died, and not the server's group.
 fn name_groups(fleet: &Fleet, deaths: &mut [v1::Death]) {
     if deaths.is_empty() {
         return;

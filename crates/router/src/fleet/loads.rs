@@ -1,6 +1,7 @@
 //! Reads the load of engines that have no agent for that: for a trainer's router, and for recordings.
 //!
-//! Rollouts aren't streamed, so only a report shows that they wait for an engine's memory. Without it, the queue would hold none back.
+//! Rollouts aren't streamed, so only a report shows that rollouts wait for an engine's memory. Without reports, the
+//! queue would hold none back.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use crate::proxy::upstream::Upstream;
 const INTERVAL: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Reads them for as long as the router runs.
+/// Reads the loads for as long as the router runs.
 pub(crate) async fn run(cluster: Arc<Cluster>, routing: Arc<RoutingCore>, upstream: Upstream) {
     let (mut tasks, mut reading) = (JoinSet::new(), HashSet::new());
     loop {
@@ -54,7 +55,7 @@ pub(crate) async fn run(cluster: Arc<Cluster>, routing: Arc<RoutingCore>, upstre
     }
 }
 
-/// Reads an engine once. The result gives the load of each of its workers.
+/// Reads an engine once. The result gives the load of each worker.
 pub(crate) async fn read(
     engine: &Engine,
     upstream: &Upstream,
@@ -69,7 +70,7 @@ pub(crate) async fn read(
             running: load.running,
             waiting: load.waiting,
             kv_usage: load.kv_usage,
-            // Routing learns an engine's slots and its speed from this count.
+            // Routing learns an engine's slots and speed from this count.
             generated_tokens: load.generated_tokens,
             ..LoadReport::default()
         })

@@ -1,6 +1,7 @@
-//! What a router remembers while engines are gone: the names of their models, and the adapters that operators have loaded.
+//! State that a router keeps while engines are unavailable: the model names, and the adapters that operators have
+//! loaded.
 //!
-//! Routers tell each other their adapters, and each writes everything to its data directory.
+//! Routers exchange the adapters, and each router writes everything to its data directory.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
@@ -21,13 +22,13 @@ const RENEWED_MS: u64 = 3_600_000;
 const MODELS_MAX: usize = 4_096;
 /// Maximum size of all adapters' names and requests together: a few thousand adapters, and half of a router's notes.
 const ADAPTER_BYTES_MAX: usize = cairn_proto::limits::NOTES_BYTES_MAX / 2;
-/// What an adapter takes in a message beyond its texts.
+/// An adapter's size in a message in bytes, without the strings.
 const ADAPTER_OVERHEAD_BYTES: usize = 32;
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Stored {
     version: u32,
-    /// For each name its pool, and when that last had engines in ms since the Unix epoch.
+    /// For each model name, the pool and the last time with engines, in ms since the Unix epoch.
     models: BTreeMap<String, (String, u64)>,
     /// By pool and name: the request that loads the adapter, or nothing after an unload; and the time of the operator's call.
     adapters: BTreeMap<String, BTreeMap<String, (String, u64)>>,
@@ -37,12 +38,12 @@ struct Stored {
 #[derive(Default)]
 pub(crate) struct Memory {
     stored: Mutex<Stored>,
-    /// The file, and what it contains.
+    /// The file's path and contents.
     file: Mutex<Option<(PathBuf, Stored)>>,
 }
 
 impl Memory {
-    /// Reads the file in `data_dir`, and writes to it from now on. A file that can't be read is left as it is.
+    /// Reads the file in `data_dir`, and writes there from now on. A file that can't be read is left unchanged.
     pub(crate) fn open(&self, data_dir: &str) {
         if data_dir.is_empty() {
             return;
@@ -114,7 +115,7 @@ impl Memory {
         names
     }
 
-    /// All adapters, also those that were unloaded.
+    /// All adapters, including unloaded adapters.
     pub(crate) fn adapters(&self) -> Vec<KeptAdapter> {
         let stored = self.stored.lock();
         let mut all = Vec::new();
@@ -129,14 +130,15 @@ impl Memory {
         all
     }
 
-    /// Records an operator's call. It holds even if the clock of another router is ahead. Returns `false` if there is no room.
+    /// Records an operator's call. The call takes effect even if the clock of another router is ahead. Returns `false`
+    /// if there is no room.
     pub(crate) fn set_adapter(&self, mut adapter: KeptAdapter) -> bool {
         let known = self.stored.lock().time_of(&adapter);
         adapter.at_ms = adapter.at_ms.max(known.map_or(0, |at| at.saturating_add(1)));
         self.merge(vec![adapter])
     }
 
-    /// Takes over the entries that are later than the known ones. Returns whether there were any.
+    /// Takes over the entries that are later than the known entries. Returns whether there were any.
     pub(crate) fn merge(&self, adapters: Vec<KeptAdapter>) -> bool {
         let mut stored = self.stored.lock();
         let size =

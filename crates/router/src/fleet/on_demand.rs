@@ -1,7 +1,9 @@
-//! Has vLLM load an adapter that no engine lists yet. With a LoRA resolver, it does so at the adapter's first request.
+//! Has vLLM load an adapter that no engine lists yet. With a LoRA resolver, vLLM does so at the adapter's first
+//! request.
 //!
-//! No route says whether an engine has a resolver, or which names it finds. So the router sends a few engines a request for one
-//! token with the name. The other engines get such a request once the adapter is in use. A refusal isn't remembered.
+//! No route says whether an engine has a resolver, or which names the resolver finds. So the router sends a few engines
+//! a one-token probe with the name. The other engines get a probe once the adapter is in use. A rejection isn't
+//! remembered.
 
 use std::collections::{HashMap, HashSet};
 use std::pin::pin;
@@ -26,7 +28,8 @@ use crate::fleet::pool::{Pool, Worker};
 use crate::fleet::trial::Trial;
 use crate::proxy::upstream::Upstream;
 
-/// The router queries so many engines of each pool and role for an unknown name. During a rollout, not all have a resolver.
+/// Number of engines per pool and role that the router queries for an unknown name. During a rollout, not all have a
+/// resolver.
 const ENGINES_ASKED: usize = 4;
 /// Open requests to all engines together, for unknown names and for adapters in use. Neither kind holds up the other.
 const SEARCHING_MAX: usize = 64;
@@ -56,7 +59,8 @@ pub(crate) struct Demand {
     pub key: Key,
 }
 
-/// The API key for these queries. It is that of the client's request, so that a client without a valid one loads nothing.
+/// The API key for the probes. The key comes from the client's request, so that a client without a valid key loads
+/// nothing.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Key {
     /// The router's own, for a tenant.
@@ -65,16 +69,16 @@ pub(crate) enum Key {
     OfClient(Option<HeaderValue>),
 }
 
-/// What came of a demand. Of several engines, the last in this order counts.
+/// The result of a search for an adapter. With several engines, the last variant in this order wins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Found {
     /// No engine knows the name.
     Nowhere,
     /// An engine has found the adapter, and failed to load it.
     Broken,
-    /// An engine may still load it.
+    /// An engine may still load the adapter.
     Pending,
-    /// The fleet has it.
+    /// The fleet has the adapter.
     Loaded,
 }
 
@@ -102,7 +106,7 @@ impl OnDemand {
         }
     }
 
-    /// Asks engines for a name that none of them lists.
+    /// Probes engines for a name that no engine lists.
     pub(crate) async fn find(self: &Arc<Self>, demand: Demand) -> Found {
         if !may_be_adapter(&demand.name) {
             return Found::Nowhere;
@@ -114,7 +118,8 @@ impl OnDemand {
         *result.borrow()
     }
 
-    /// Notes a request for a listed adapter. If that was loaded on demand, the router requests it from the other engines too.
+    /// Notes a request for a listed adapter. An adapter that was loaded on demand is requested from the other engines
+    /// too.
     pub(crate) fn offer(self: &Arc<Self>, name: &str, demand: impl FnOnce() -> Demand) {
         let now = Instant::now();
         match self.loaded.lock().get_mut(name) {
@@ -129,7 +134,8 @@ impl OnDemand {
         });
     }
 
-    /// Joins or starts a search. It goes on if its clients leave, so that no engine is interrupted. `None` if too many run.
+    /// Joins or starts a search. The search continues if the clients leave, so that no engine is interrupted. `None` if
+    /// too many run.
     fn search_for(self: &Arc<Self>, demand: Demand) -> Option<watch::Receiver<Found>> {
         let (id, mut searches) = ((demand.name.clone(), demand.key.clone()), self.searches.lock());
         if let Some(running) = searches.get(&id) {
@@ -171,10 +177,10 @@ impl OnDemand {
         Some(receiver)
     }
 
-    /// Remembers an adapter that an engine has loaded, and waits until the fleet has it.
+    /// Remembers an adapter that an engine has loaded, and waits until the fleet lists the adapter.
     async fn adopt(&self, name: &str) -> Found {
         let began = Instant::now();
-        // A router without the engine's key learns it from the agent.
+        // A router without the engine's key learns of the adapter from the agent.
         while self.cluster.fleet().model(name).is_none() {
             if began.elapsed() > WAIT_MAX {
                 return Found::Nowhere;
@@ -191,7 +197,7 @@ impl OnDemand {
         Found::Loaded
     }
 
-    /// Sends a worker's engine a request with the adapter's name, until the engine answers or lists it.
+    /// Sends a worker's engine a probe with the adapter's name, until the engine responds or lists the adapter.
     async fn ask(&self, worker: &Worker, demand: &Demand, permits: &Semaphore) -> Found {
         let Ok(permit) = timeout(OFFER_INTERVAL, permits.acquire()).await else {
             return Found::Pending;
@@ -233,7 +239,7 @@ impl OnDemand {
     }
 }
 
-/// vLLM's resolvers append the name to their directory, so a client must not lead them out of it.
+/// vLLM's resolvers append the name to a directory, so this check prevents path traversal.
 fn may_be_adapter(name: &str) -> bool {
     let is_plain = |part: &str| !matches!(part, "" | "..") && !part.contains(char::is_control);
     name.len() <= NAME_BYTES_MAX && name.split('/').all(is_plain)
@@ -249,7 +255,7 @@ fn loaders(pool: &Pool) -> impl Iterator<Item = &Worker> {
     })
 }
 
-/// Some of them for each role. Those that have adapters come first.
+/// A sample of loaders for each role. Workers that have adapters come first.
 fn sample(pool: &Pool) -> Vec<Worker> {
     let mut all: Vec<&Worker> = loaders(pool).collect();
     all.shuffle(&mut rand::rng());
@@ -259,7 +265,7 @@ fn sample(pool: &Pool) -> Vec<Worker> {
     some.map(|worker| (*worker).clone()).collect()
 }
 
-/// Those that lack an adapter of their model.
+/// The loaders that serve an adapter's base model but lack the adapter.
 fn lacking(fleet: &Fleet, name: &str) -> Vec<Worker> {
     let Some(target) = fleet.model(name) else {
         return Vec::new();

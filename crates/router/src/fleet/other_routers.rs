@@ -1,4 +1,4 @@
-//! The routers of other makers to which pools can pass their requests through. Only the configuration names them.
+//! Other vendors' routers, to which pools can pass requests through. The addresses come only from the configuration.
 
 pub(crate) mod approvals;
 pub(crate) mod caller;
@@ -25,12 +25,12 @@ const FAILURE_SHOWN_FOR: Duration = Duration::from_secs(60);
 /// The other router of each pool.
 pub(crate) struct OtherRouters {
     by_pool: HashMap<String, Arc<OtherRouter>>,
-    /// For pools without a `pass_through_url` of their own.
+    /// The router for pools that set no `pass_through_url`.
     default: Option<Arc<OtherRouter>>,
     pub loops: Loops,
 }
 
-/// Another router, and what this process has seen of it.
+/// Another router, and this process's observations of that router.
 pub(crate) struct OtherRouter {
     /// See [`base_url`].
     pub url: String,

@@ -1,4 +1,4 @@
-//! Requests that the router sends to an engine on its own account, with their whole responses.
+//! The router's own requests to engines, with fully buffered responses.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ const SILENT_CONNECTIONS: [&str; 4] = ["timed out", "deadline", "No route", "unr
 pub(crate) enum NoResponse {
     /// Nothing answered.
     Silence(String),
-    /// The connection was refused or closed. An engine that shuts down does that while it finishes its requests.
+    /// The connection was refused or closed. An engine that shuts down does that while finishing open requests.
     Refusal(String),
 }
 
@@ -37,7 +37,7 @@ pub(crate) async fn get(
     send(upstream, request, timeout).await
 }
 
-/// Sends a request. Returns the status and the body of its response.
+/// Sends a request. Returns the status and the body of the response.
 pub(crate) async fn send(
     upstream: &Upstream,
     from: EngineRequest,

@@ -1,4 +1,5 @@
-//! Whether an engine is paused or asleep. It generates nothing then. A pause lasts seconds, and a sleep may last hours.
+//! Whether an engine is paused or asleep. Such an engine generates nothing. A pause lasts seconds, and a sleep may last
+//! hours.
 
 use std::time::{Duration, Instant};
 
@@ -23,7 +24,7 @@ impl Pause {
         state.seen != Activity::Running || state.is_reported_asleep
     }
 
-    /// For how long the engine has been paused; `None` if it runs or sleeps.
+    /// For how long the engine has been paused; `None` if the engine runs or sleeps.
     pub(crate) fn age(&self) -> Option<Duration> {
         let state = self.0.lock();
         let since = state

@@ -18,78 +18,79 @@ pub(crate) const UNKNOWN_POOL: &str = "";
 /// Workers that serve one model.
 #[derive(Clone)]
 pub(crate) struct Pool {
-    /// Its name, which is part of every block key.
+    /// The pool's name, which is part of every block key.
     pub name: String,
     /// Model names that requests may use; the first is the engine's own.
     pub models: Vec<String>,
     /// Canonical block size.
     pub block_size: BlockSize,
-    /// Longest prompt plus output that any of its engines accepts, in tokens.
+    /// Longest prompt plus output that any engine of the pool accepts, in tokens.
     pub max_model_len: Option<u32>,
     /// Directory or repository of the model, from the engines.
     pub model_root: Option<String>,
     /// Routing policy set for the whole cluster; empty if there is none.
     pub policy: String,
-    /// Its workers, sorted by id.
+    /// The pool's workers, sorted by id.
     pub workers: Vec<Worker>,
-    /// Types of its engines, each once.
+    /// The distinct types of the pool's engines.
     pub engine_types: Vec<EngineType>,
-    /// Type of its prefill engines; `None` if it has none.
+    /// Type of the pool's prefill engines; `None` if there are none.
     pub prefill_type: Option<EngineType>,
-    /// How the stores that its workers can read name their chunks. Empty without stores.
+    /// The chunk naming rules of the stores that the workers can read. Empty without stores.
     pub chunk_rules: Vec<ChunkRule>,
-    /// Whether some of its engines can read cached blocks of others.
+    /// Whether some engines can read cached blocks of others.
     pub shares_blocks: bool,
-    /// Whether one of its engines shortens every prompt that is too long.
+    /// Whether any engine truncates every prompt that is too long.
     pub truncates: bool,
-    /// Names its tokenizer: equal for all engines of a pool that make the same tokens of prompts.
+    /// Identifies the tokenizer: equal for all engines of a pool that tokenize prompts alike.
     pub variant: u64,
-    /// If its engines differ in that, a pool for each group of equal ones, the largest first. See [`variants_of`].
+    /// If the engines tokenize differently, a pool for each group of equal engines, the largest first. See
+    /// [`variants_of`].
     pub variants: Vec<Arc<Pool>>,
 }
 
 /// One rank of an engine.
 #[derive(Clone)]
 pub(crate) struct Worker {
-    /// Its id.
+    /// The worker's id in the routing core.
     pub id: WorkerId,
-    /// The engine process that it belongs to.
+    /// The engine process that the rank belongs to.
     pub engine: Arc<Engine>,
-    /// Its registration, or the same data from the configuration.
+    /// The worker's registration, or the same data from the configuration.
     pub spec: Arc<WorkerSpec>,
-    /// `None` without an agent, or with one of an earlier release.
+    /// `None` without an agent, or with an agent of an earlier release.
     pub revision: Option<Revision>,
-    /// What its setting, its engine and its Pod say about lockstep.
+    /// Evidence of lockstep from the configuration, the engine and the Pod.
     pub lockstep: Lockstep,
-    /// The ranks that it steps with; see [`Worker::group`].
+    /// The ranks in lockstep with this worker; see [`Worker::group`].
     pub(super) group: Option<Arc<Group>>,
-    /// Whether it or its group is being drained, so that it takes no new requests.
+    /// Whether the worker or its group is being drained, and so takes no new requests.
     pub draining: bool,
-    /// Whether the index knows its blocks exactly.
+    /// Whether the index knows the worker's blocks exactly.
     pub sync_state: SyncState,
-    /// Name of its event source; empty if there is none.
+    /// Name of the worker's event source; empty if there is none.
     pub source: String,
-    /// Incarnation of its event source; 0 if there is none.
+    /// Incarnation of the worker's event source; 0 if there is none.
     pub incarnation: u64,
-    /// Its adapters from the registration and from its engine, sorted.
+    /// The worker's adapters from the registration and from the engine, sorted.
     pub adapters: Vec<String>,
 }
 
 /// Ranks in lockstep.
 #[derive(Debug)]
 pub(crate) struct Group {
-    /// Unique in its pool. Without another name, the URL of its API server.
+    /// A name that is unique in the pool. The default is the URL of the group's API server.
     pub name: String,
     /// See [`Worker::engine_id`].
     pub id: u64,
-    /// Its ranks. There may be only one while the others start or stop.
+    /// The group's ranks. There may be a single rank while the others start or stop.
     pub workers: Vec<WorkerId>,
-    /// URLs of its API servers, that of the first rank first.
+    /// URLs of the group's API servers, beginning with the first rank's.
     pub servers: Vec<String>,
 }
 
 impl Worker {
-    /// Its group in lockstep. A group of one rank is none.
+    /// The worker's lockstep group; `None` for a group with a single rank.
     pub(crate) fn group(&self) -> Option<&Arc<Group>> {
         self.group.as_ref().filter(|group| group.workers.len() > 1)
     }
@@ -99,7 +100,8 @@ impl Worker {
         self.group.as_ref().map_or(self.engine.tag, |group| group.id)
     }
 
-    /// `exact`, or why its cache hits aren't known exactly. Only routers know if the engine's reports contradict the index.
+    /// `exact`, or why the worker's cache hits aren't known exactly. Only routers know if the engine's reports
+    /// contradict the index.
     pub(crate) fn sync_state_name(&self, condition: Condition) -> &'static str {
         match self.sync_state {
             SyncState::Exact if condition.hits.is_mispredicted() => "mispredicted",
@@ -107,17 +109,17 @@ impl Worker {
         }
     }
 
-    /// Whether it runs, is awake and isn't being drained.
+    /// Whether the worker runs, is awake and isn't being drained.
     pub(crate) fn takes_requests(&self) -> bool {
         !self.engine.is_down() && !self.engine.is_asleep() && !self.draining
     }
 
-    /// Its number among the ranks of all API servers of its engine.
+    /// The rank's number among the ranks of all API servers of the engine.
     pub(crate) fn number(&self) -> u32 {
         self.lockstep.first_rank.saturating_add(self.spec.rank)
     }
 
-    /// `None` if its revision is unknown.
+    /// `None` if the worker's revision is unknown.
     pub(crate) fn revision_id(&self) -> Option<std::num::NonZeroU32> {
         self.revision.as_ref().map(|revision| revision.id)
     }
@@ -133,8 +135,8 @@ impl Worker {
         format!("{}#{}", self.engine.url, self.spec.rank)
     }
 
-    /// Whether requests to an endpoint reach this rank. vLLM before 0.33 ignores the rank's header at `/v1/responses`, so
-    /// any rank of the engine may serve them.
+    /// Whether requests to an endpoint reach this rank. vLLM before 0.33 ignores the rank's header at `/v1/responses`,
+    /// so any rank of the engine may serve such requests.
     pub(crate) fn is_addressed_at(&self, endpoint: Endpoint) -> bool {
         let version = || {
             let settings = self.engine.settings()?;
@@ -152,7 +154,7 @@ impl Worker {
         (self.spec.ranks > 1).then(|| self.engine.edits.number_of(self.spec.rank))?
     }
 
-    /// Whether other engines can read its cached blocks.
+    /// Whether other engines can read the worker's cached blocks.
     pub(crate) fn is_readable(&self) -> bool {
         match self.spec.engine_type() {
             // `bootstrap` is the address for that.
@@ -209,7 +211,7 @@ impl Pool {
         if groups.len() < 2 {
             return;
         }
-        // Engines that don't say how they make tokens are assumed to be like most others.
+        // Engines with unknown tokenization are assumed to be like most others.
         groups[0].1.extend(unknown);
         let variant = |(fingerprint, mut workers): (Option<u64>, Vec<Worker>)| {
             workers.sort_unstable_by_key(|worker| worker.id);
@@ -224,7 +226,7 @@ impl Pool {
         self.variants = groups.into_iter().map(variant).collect();
     }
 
-    /// Without any agent, the versions of the weights are the revisions, once one of them is set.
+    /// Without any agent, the versions of the weights are the revisions, once any version is set.
     pub(crate) fn name_revisions(&mut self) {
         let weights = |worker: &Worker| worker.engine.served()?.present.weights.clone();
         if self.workers.iter().all(|worker| worker.revision.is_none())
@@ -244,7 +246,7 @@ impl Pool {
         }
     }
 
-    /// The ranks that fail with a worker, if another engine can do their work.
+    /// The ranks that fail with a worker, if another engine can do the work.
     pub(crate) fn replaceable_siblings<'a>(&self, worker: &'a Worker) -> &'a [WorkerId] {
         let replaces = |other: &Worker| {
             let is_alike = other.spec.role == worker.spec.role && other.adapters == worker.adapters;
@@ -254,18 +256,18 @@ impl Pool {
         group.map_or(&[], |group| &group.workers)
     }
 
-    /// Its groups in lockstep.
+    /// The pool's lockstep groups.
     pub(crate) fn groups(&self) -> impl Iterator<Item = &Arc<Group>> {
         let workers = self.workers.iter();
         workers.filter_map(|worker| worker.group().filter(|group| group.workers[0] == worker.id))
     }
 
-    /// Whether KV blocks move between its engines.
+    /// Whether KV blocks move between the pool's engines.
     pub(crate) fn exchanges_kv(&self) -> bool {
         self.prefill_type.is_some() || self.shares_blocks
     }
 
-    /// The age of the latest pause among its engines.
+    /// The age of the latest pause among the pool's engines.
     pub(crate) fn paused_for(&self) -> Option<std::time::Duration> {
         let present = self
             .workers
@@ -274,12 +276,12 @@ impl Pool {
         present.filter_map(|worker| worker.engine.pause.age()).min()
     }
 
-    /// Whether a worker belongs to it.
+    /// Whether a worker belongs to the pool.
     pub(crate) fn has(&self, worker: WorkerId) -> bool {
         self.workers.binary_search_by_key(&worker, |own| own.id).is_ok()
     }
 
-    /// What the engines say now replaces what the index has collected from their earlier runs.
+    /// Describes the pool from the engines' current reports, which replace the index's data from earlier runs.
     fn describe_workers(&mut self, fingerprint: Option<u64>) {
         let mut hasher = DefaultHasher::new();
         (&self.name, fingerprint).hash(&mut hasher);
@@ -321,7 +323,7 @@ impl Pool {
         self.shares_blocks = self.workers.iter().filter(|worker| worker.is_readable()).count() > 1;
     }
 
-    /// Whether the model of its engines is known.
+    /// Whether the model of the pool's engines is known.
     pub(crate) fn is_known(&self) -> bool {
         self.name != UNKNOWN_POOL
     }
@@ -332,7 +334,8 @@ impl Pool {
         adapters.find(|adapter| *adapter == name).map(String::as_str)
     }
 
-    /// Workers whose engines don't list a name of the model. Empty if none lists it: the engines may not be checked yet.
+    /// Workers whose engines don't list a name of the model. Empty if no engine lists the name: the engines may not be
+    /// checked yet.
     pub(crate) fn without_name(&self, name: &str) -> Vec<WorkerId> {
         let lists = |worker: &Worker| worker.engine.served().map(|served| served.has(name));
         if !self.workers.iter().any(|worker| lists(worker) == Some(true)) {

@@ -1,4 +1,4 @@
-//! Reads the properties of an engine's current run: names, adapters, limits, and how it makes tokens of prompts.
+//! Reads the properties of an engine's current run: names, adapters, limits, and tokenization.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -22,7 +22,8 @@ const TIMEOUT: Duration = Duration::from_secs(4);
 pub(crate) const SAMPLE_TEXT: &str =
     "Check: naïve façade \u{1f642} 漢字, 12345.678; def f(x):\n\treturn x**2  # it's  spaced\r\n";
 
-/// Reads names, adapters, weights and role. Returns whether they have changed. What is known stays until the engine responds again.
+/// Reads names, adapters, weights and role. Returns whether anything has changed. The known values stay until the
+/// engine responds again.
 pub(crate) async fn read_models(engine: &Engine, upstream: &Upstream) -> bool {
     let Some(served) = served(engine, upstream).await else {
         engine.set_models_outdated();
@@ -72,7 +73,8 @@ async fn served(engine: &Engine, upstream: &Upstream) -> Option<Served> {
     })
 }
 
-/// Reads how the engine makes tokens. Returns whether that has changed. It stays as it is if the engine doesn't answer.
+/// Reads the engine's tokenization fingerprint. Returns whether the fingerprint has changed. Without a response, the
+/// old value stays.
 pub(crate) async fn read_fingerprint(engine: &Engine, upstream: &Upstream) -> bool {
     let fingerprint = fingerprint(engine, upstream).await;
     fingerprint.is_some_and(|fingerprint| engine.set_fingerprint(fingerprint))
@@ -98,7 +100,8 @@ pub(crate) async fn settings(engine: &Engine, upstream: &Upstream, needs_sizes: 
         .ok()
 }
 
-/// A hash of the token ids that the engine makes of a text, a chat and a chat with tools. 0 if it tokenizes none of them.
+/// A hash of the token ids that the engine makes of a text, a chat and a chat with tools. 0 if the engine tokenizes
+/// none of the three.
 async fn fingerprint(engine: &Engine, upstream: &Upstream) -> Option<u64> {
     let user = |content| json!({"role": "user", "content": content});
     let turns = json!([user("Hello"), {"role": "assistant", "content": "Hi."}, user("Weather?")]);

@@ -97,7 +97,7 @@ fn rebuild(parts: &Followers, registry: &Registry, incarnations: &mut Incarnatio
     }
 }
 
-/// The pools that have blocks outside of their GPUs.
+/// The pools that have blocks outside of the GPUs.
 fn pools_with_tiers(index: &IndexState) -> BTreeSet<String> {
     let registry = index.registry();
     let holders = registry.holders.iter();
@@ -132,7 +132,8 @@ fn update_routing(
         incarnations.remove(&id);
     }
     for (pool, worker) in fleet.workers() {
-        // Sleep clears an engine's cache, and a pause may. Without events, nothing would show that it hasn't.
+        // Sleep clears an engine's cache, and a pause may. Without events, nothing would show that the cache has
+        // survived.
         if worker.engine.is_asleep() && (worker.engine.pause.age().is_none() || !worker.source.is_empty()) {
             routing.handle_worker(now, worker.id, WorkerEvent::CacheLost);
         }
@@ -245,13 +246,13 @@ fn load_tokenizers(parts: &Followers, hub: &Arc<Hub>, tasks: &mut JoinSet<()>) {
         let loading = tokenizer.load(sources, pool_config, Arc::clone(hub));
         tasks.spawn(async move {
             loading.await;
-            // It is compared with the engines next.
+            // The tokenizer is compared with the engines next.
             cluster.rebuild();
         });
     }
 }
 
-/// Starts comparing tokenizers with their engines, once for each tokenizer.
+/// Starts comparing tokenizers with the engines, once for each tokenizer.
 fn verify_tokenizers(parts: &Arc<Followers>, tasks: &mut JoinSet<()>) {
     let fleet = parts.cluster.fleet();
     for pool in fleet.pools.iter().filter(|pool| pool.is_known()).flat_map(variants_of) {
@@ -292,8 +293,8 @@ fn save(parts: &Followers, registry: &Registry) {
     }
 }
 
-/// The commands that create a registry with the same pools and engines. The workers get new ids. Stores are left out: without
-/// the index, nobody knows what they have.
+/// The commands that create a registry with the same pools and engines. The workers get new ids. Stores are left out:
+/// without the index, nobody knows what the stores hold.
 fn commands(registry: &Registry) -> Vec<Command> {
     let mut all = Vec::new();
     if let Some(seed) = registry.seed {
@@ -365,7 +366,7 @@ pub(crate) fn load(data_dir: &str) -> Result<Registry, String> {
     Ok(state.registry().clone())
 }
 
-/// Applies the commands of a registry file to `state`, up to the first one that is damaged.
+/// Applies the commands of a registry file to `state`, up to the first damaged command.
 pub(crate) fn replay(mut bytes: &[u8], state: &mut IndexState) -> Result<(), String> {
     let mut at = 0;
     while let Some((length, rest)) = bytes.split_first_chunk::<4>() {

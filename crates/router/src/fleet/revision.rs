@@ -1,4 +1,4 @@
-//! The revision of a worker, as its agent has registered it, with the weights that its engine has now.
+//! A worker's revision as registered by the agent, with the engine's current weights.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::num::NonZeroU32;

@@ -1,4 +1,4 @@
-//! The cluster's other routers, as their frames show them.
+//! The cluster's other routers, as seen in load frames.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
@@ -8,17 +8,17 @@ use parking_lot::Mutex;
 
 use crate::trial::Router;
 
-/// A router is forgotten after this time without a frame. It sends notes every two seconds.
+/// A router is forgotten after this time without a frame. Routers send notes every two seconds.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(5);
 /// More than an index relays the frames of.
 const ROUTERS_MAX: usize = 4_096;
 
-/// By their names, each with its latest frame and its URL.
+/// The time of the latest frame and the URL, by router name.
 #[derive(Default)]
 pub(crate) struct Routers(Mutex<BTreeMap<String, (Instant, String)>>);
 
 impl Routers {
-    /// A frame has come. It has the router's `url` if it has notes.
+    /// Records a frame's arrival. Only frames with notes have the router's `url`.
     pub(crate) fn heard(&self, name: &str, url: Option<&str>, now: Instant) {
         let mut all = self.0.lock();
         if !all.contains_key(name) {
@@ -44,8 +44,8 @@ impl Routers {
     }
 }
 
-/// The base URL of a router that listens at `bound`. For all addresses, it has the one from which this host reaches an index node.
-/// Blocks while that node's name is resolved.
+/// The base URL of a router that listens at `bound`. For a wildcard address, the URL has the address from which this
+/// host reaches an index node. Blocks while that node's name is resolved.
 pub(crate) fn own_url(bound: SocketAddr, has_tls: bool, index: &[String]) -> Option<String> {
     let towards = |node: &String| {
         let authority = node.rsplit("://").next()?.trim_end_matches('/');

@@ -1,8 +1,8 @@
-//! Checks that stores name their chunks by the rule that they registered.
+//! Checks that each store names chunks by the registered rule.
 //!
-//! An agent sees only the hashes, and a router only the tokens. So the router keeps the start of a few prompts until engines have
-//! stored them, and looks for their first chunk: under the store's rule, and under other usual ones. It reports the result to the
-//! store's agent, which marks the store as degraded or exact.
+//! An agent sees only the hashes, and a router only the tokens. So the router keeps the start of a few prompts until
+//! engines have stored the prompts, and looks for the first chunk: under the store's rule, and under other usual rules.
+//! The router reports the result to the store's agent, which marks the store as degraded or exact.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,17 +15,17 @@ use parking_lot::Mutex;
 
 use crate::fleet::view::View;
 
-/// Length of a round. A prompt is checked at the end of the round after its own.
+/// Length of a round. A prompt is checked at the end of the following round.
 const ROUND: Duration = Duration::from_secs(2);
 /// Prompts per round. For each, up to 100,000 tokens are hashed.
 const SAMPLES_MAX: usize = 4;
-/// Chunk sizes that are tried in addition to those of the pool's stores.
+/// Chunk sizes that are tried in addition to the sizes of the pool's stores.
 const SIZES: [u32; 9] = [16, 32, 64, 128, 256, 512, 1_024, 2_048, 4_096];
-/// Values of `PYTHONHASHSEED` that are tried in addition to those of the pool's stores.
+/// Values of `PYTHONHASHSEED` that are tried in addition to the seeds of the pool's stores.
 const SEEDS: [u32; 5] = [0, 1, 42, 123, 1_234];
 /// Tokens that are kept of a prompt.
 const TOKENS_MAX: usize = 16 << 10;
-/// Consecutive prompts that a store must lack before its rule counts as wrong.
+/// Consecutive prompts that a store must lack before the store's rule counts as wrong.
 const MISSES_MAX: u32 = 8;
 /// The same once the rule has found a prompt, since a full tier may drop many new chunks in a row.
 const MISSES_MAX_CONFIRMED: u32 = 64;
@@ -37,16 +37,16 @@ struct Sample {
     tokens: Vec<u32>,
 }
 
-/// What the prompts have shown about a store.
+/// The evidence about a store from sampled prompts.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Evidence {
-    /// The rule under which it has a prompt that its own rule doesn't find.
+    /// The rule that finds a prompt in the store where the registered rule doesn't.
     pub detected: Option<ChunkRule>,
-    /// It has the chunk of a request with a cache salt under a key without one.
+    /// Whether the store has the chunk of a salted request under an unsalted key.
     pub ignores_salt: bool,
     is_confirmed: bool,
     misses: u32,
-    /// Its content at the end of the last three rounds, the latest first.
+    /// Digests of the store's content at the end of the last three rounds, the latest first.
     digests: [Option<HolderDigest>; 3],
 }
 
@@ -92,7 +92,7 @@ impl StoreCheck {
         }
     }
 
-    /// What is known of a store.
+    /// The evidence about an incarnation of a store.
     pub(crate) fn evidence(&self, store: WorkerId, incarnation: Incarnation) -> Evidence {
         self.evidence
             .lock()
@@ -132,7 +132,8 @@ impl StoreCheck {
 }
 
 impl Sample {
-    /// The stores about whose rule this prompt says something. Those with a wrong rule come with the key that showed it.
+    /// The stores for whose rule this prompt is evidence. A store with a wrong rule comes with the key that proved the
+    /// rule wrong.
     fn judge<'a>(
         &self,
         index: &IndexState,
@@ -159,7 +160,7 @@ impl Sample {
                 verdicts.push((store, None));
                 continue;
             }
-            // Engines may write to one of their stores only. A store that doesn't change isn't written to at all.
+            // Engines may write to only one of several stores. A store that doesn't change isn't written to at all.
             let can_read = |host: &str| !matches!(store.reach, Reach::Host(own) if own != host);
             let is_expected = evidence.digests[0] != evidence.digests[2]
                 && index.residency().holder_blocks(store.holder) > 0
@@ -183,19 +184,19 @@ impl Sample {
         verdicts
     }
 
-    /// The keys that the first chunk may have under each rule: with the request's salt, and without it.
+    /// The keys that the first chunk may have under each rule: with and without the request's salt.
     fn keys(&self, seed: ClusterSeed, rules: &BTreeSet<ChunkRule>) -> BTreeMap<ChunkRule, [BlockKey; 2]> {
         let keys = |rule: &ChunkRule| {
             let hash = *rule.hashes(self.tokens.get(..rule.tokens as usize)?).first()?;
             let salt = Some(self.salt.as_str());
-            // LMCache's server always uses the salt, so a key without it is that of another request.
+            // LMCache's server always uses the salt, so an unsalted key belongs to another request.
             let salts = [salt, salt.filter(|_| rule.hash == ChunkHash::Blake3)];
             Some((*rule, salts.map(|salt| chunk_key(seed, &self.pool, salt, hash))))
         };
         rules.iter().filter_map(keys).collect()
     }
 
-    /// The hosts whose engines have the prompt on their GPU, with the number of tokens.
+    /// The hosts whose engines have the prompt on a GPU, with the number of tokens.
     fn computed<'a>(&self, index: &'a IndexState, seed: ClusterSeed) -> Vec<(&'a str, u32)> {
         let registry = index.registry();
         let Some(pool) = registry.pools.get(&self.pool) else {
@@ -243,7 +244,7 @@ fn stores(index: &IndexState) -> Vec<Store<'_>> {
     stores.collect()
 }
 
-/// All combinations of the usual sizes and hash functions, and of those in `known`.
+/// All combinations of the usual sizes and hash functions, and of the values in `known`.
 fn usual_rules(known: &BTreeSet<ChunkRule>) -> BTreeSet<ChunkRule> {
     let mut hashes = vec![ChunkHash::Blake3, ChunkHash::Sha256Cbor { seed: None }];
     hashes.extend(SEEDS.map(|seed| ChunkHash::Builtin { seed }));

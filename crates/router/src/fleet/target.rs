@@ -1,4 +1,4 @@
-//! What a request's model name refers to, and the name by which each engine knows it.
+//! The pools and adapter that a request's model name refers to, and the name to send to each engine.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ pub(crate) struct Target<'a> {
     pub adapter: Option<&'a str>,
     /// Workers of the pool whose engines don't know the name.
     pub unsuitable: &'a [WorkerId],
-    /// Whether no engine knows the name: it is that of the pool, or stands for any model.
+    /// Whether no engine knows the name, which is the pool's name or stands for any model.
     pub is_pool_name: bool,
 }
 
@@ -42,24 +42,24 @@ impl<'a> Target<'a> {
         }
     }
 
-    /// All its pools.
+    /// All pools that serve the name.
     pub(crate) fn pools(&self) -> impl Iterator<Item = &'a Arc<Pool>> + use<'a> {
         std::iter::once(self.pool).chain(self.others)
     }
 
-    /// The groups of its engines that make the same tokens of prompts. Each costs the time of tokenizing, so further ones get
-    /// requests by their load alone.
+    /// The groups of engines that tokenize prompts alike. Each group costs a tokenization, so groups above the limit
+    /// get requests by load alone.
     pub(crate) fn variants(&self) -> impl Iterator<Item = &'a Arc<Pool>> + use<'a> {
         const VARIANTS_MAX: usize = 4;
         self.pools().flat_map(variants_of).take(VARIANTS_MAX)
     }
 
-    /// Longest prompt plus output that any of its engines accepts, in tokens.
+    /// Longest prompt plus output that any engine of the target accepts, in tokens.
     pub(crate) fn max_model_len(&self) -> Option<u32> {
         self.pools().try_fold(0, |max, pool| Some(pool.max_model_len?.max(max)))
     }
 
-    /// The name for the engine of `worker`. `None`: the one in the request.
+    /// The name for the engine of `worker`. `None`: the name in the request.
     pub(crate) fn name_at(&self, worker: &Worker) -> Option<Cow<'a, str>> {
         match (self.adapter, worker.engine.engine_type()) {
             (Some(adapter), EngineType::Vllm) => Some(Cow::Borrowed(adapter)),

@@ -1,4 +1,4 @@
-//! What split requests have shown of how an engine hands its KV blocks over.
+//! An engine's KV transfer behaviour, as observed in disaggregated requests.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,18 +16,18 @@ const IDS_FRESH_FOR: Duration = Duration::from_secs(1);
 /// A decode engine pins blocks for this long: the default of NIXL's `decoder_kv_blocks_ttl`.
 const PINNED_FOR: Duration = Duration::from_secs(480);
 
-/// The ids by which `MooncakeConnector` knows the ranks of an engine, or why they are unknown.
+/// The ids by which `MooncakeConnector` knows the ranks of an engine, or why the ids are unknown.
 pub(crate) type RankIds = Result<BTreeMap<u32, String>, String>;
 
-/// What is known of one engine.
+/// The KV transfer state of an engine.
 #[derive(Default)]
 pub(crate) struct Transfers {
     /// When a prefill at each endpoint has last returned no blocks.
     missed: Mutex<HashMap<Endpoint, Instant>>,
-    /// The last response of its bootstrap server, and when it came.
+    /// The last response of the engine's bootstrap server, with the arrival time.
     ids: tokio::sync::Mutex<Option<(Instant, RankIds)>>,
     lacks_ids: AtomicBool,
-    /// When it has last kept the blocks of a response as a decode engine.
+    /// When the engine last pinned the blocks of a response in the decode role.
     pinned: Mutex<Option<Instant>>,
 }
 
@@ -48,7 +48,7 @@ impl Transfers {
         *self.pinned.lock() = Some(Instant::now());
     }
 
-    /// Whether it may still have such blocks.
+    /// Whether the engine may still have pinned blocks.
     pub(crate) fn pins_blocks(&self) -> bool {
         self.pinned.lock().is_some_and(|at| at.elapsed() < PINNED_FOR)
     }

@@ -1,4 +1,4 @@
-//! Requests for one token, with which the router tests a worker.
+//! Probes: one-token requests with which the router tests a worker.
 
 use std::time::Duration;
 
@@ -17,16 +17,16 @@ use crate::pipeline::send::headers::DATA_PARALLEL_RANK;
 use crate::pipeline::track::reader::{Expected, ResponseReader};
 use crate::proxy::upstream::Upstream;
 
-/// A request for one token. Its prompt is one token too, so it evicts nothing.
+/// A probe: a request for one output token. The prompt is a single token too, so a probe evicts nothing.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Trial {
-    /// The API that it stands for. `None`: SGLang's own check, which also works on engines that only compute prompts or only
+    /// The API to probe. `None`: SGLang's own check, which also works on engines that only compute prompts or only
     /// decode.
     pub endpoint: Option<Endpoint>,
     pub is_streamed: bool,
     /// The value of the rank's header.
     pub rank: Option<u32>,
-    /// A further member of the body, with its JSON.
+    /// An additional member of the body: key and JSON value.
     pub member: Option<(&'static str, &'static str)>,
 }
 
@@ -42,7 +42,7 @@ impl Trial {
         }
     }
 
-    /// Sends it. Returns what was seen, and the body of the response.
+    /// Sends the probe. Returns the observation, and the body of the response.
     pub(crate) async fn send(self, engine: &Engine, upstream: &Upstream, timeout: Duration) -> (Observed, Bytes) {
         let (request, expected) = self.request(engine, engine.model().as_deref());
         match exchange(upstream, request, timeout).await {
@@ -60,7 +60,7 @@ impl Trial {
         }
     }
 
-    /// Its request for a model or adapter, and what the response has to be.
+    /// The probe's request for a model or adapter, and the expected response.
     pub(crate) fn request(self, engine: &Engine, model: Option<&str>) -> (EngineRequest, Expected) {
         let (endpoint, path, rest) = match self.endpoint {
             None => (Endpoint::Other, "/health_generate", ""),
@@ -94,7 +94,7 @@ impl Trial {
             .extend(self.rank.map(|rank| (DATA_PARALLEL_RANK, rank.into())));
         let expected = Expected {
             endpoint,
-            // A parser may swallow the token, so a stream shows it only by its usage.
+            // A parser may swallow the token, so only a stream's usage event proves the output.
             has_output: generates && (stream.is_empty() || self.member == Some(USAGE)),
             choices: 1,
             strip_usage: false,

@@ -1,9 +1,9 @@
 //! The view: the router's copy of the index, built from the feed of any index node.
 //!
-//! If its node fails, falls silent or loses the quorum, the view subscribes to the next node. That node continues after
-//! the view's log index if it had the same digest there, and sends a snapshot otherwise. The view installs the snapshot
-//! or leaves the node, so it never applies entries of one history to the state of another (ADR 11). If no node is
-//! reachable, it keeps its last state and reports that.
+//! If the node fails, falls silent or loses the quorum, the view subscribes to the next node. That node continues after
+//! the view's log index if the digests at that index match, and sends a snapshot otherwise. The view installs the
+//! snapshot or leaves the node, and so never applies entries of one history to the state of another (ADR 11). If no
+//! node is reachable, the view keeps the last state and reports the outage.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -65,14 +65,14 @@ pub(crate) struct View {
 
 /// Receives the part of the feed that isn't replicated.
 pub(crate) trait LoadSink: Send + Sync {
-    /// Load reports and reservations, in the order of their arrival.
+    /// Load reports and reservations, in arrival order.
     fn on_frames(&self, frames: v1::SoftFrames);
     /// The view's state changed.
     fn on_view_state(&self, state: ViewState);
 }
 
 impl View {
-    /// An empty view. It notifies `registry_changed` after each change of the registry.
+    /// An empty view. The view notifies `registry_changed` after each change of the registry.
     pub(crate) fn new(has_index: bool, registry_changed: Arc<Notify>) -> Self {
         Self {
             index: RwLock::new(IndexState::new()),
@@ -105,7 +105,7 @@ impl View {
     }
 
     /// Age of the view's data in ms: the time since the last frame plus the age of the node's last contact with a
-    /// quorum. It is 0 for a router without an index, which awaits no frames.
+    /// quorum. The age is 0 for a router without an index, which awaits no frames.
     pub(crate) fn age_ms(&self) -> u64 {
         if !self.has_index {
             return 0;
@@ -164,7 +164,7 @@ impl View {
         }
     }
 
-    /// Applies those committed commands that aren't applied yet.
+    /// Applies the committed commands that aren't applied yet.
     fn apply(&self, entries: &v1::Entries) -> Result<(), FeedError> {
         for entry in &entries.entries {
             if entry.index <= self.applied() {
@@ -179,7 +179,7 @@ impl View {
                 let mut index = self.index.write();
                 let before = index.registry().version;
                 index.apply(at, &command);
-                // Before the lock is released, because `status` reports it with the index's digest.
+                // Before the lock is released, because `status` reports the log index with the index's digest.
                 self.applied.store(entry.index, Ordering::Release);
                 if index.registry().version != before {
                     self.registry_changed.notify_one();
@@ -337,7 +337,7 @@ impl FeedSubscriber {
         }
     }
 
-    /// Reads the feed of one node until it fails, or until the node is stale and `may_leave_stale` is set.
+    /// Reads the feed of one node until the feed fails, or until the node is stale and `may_leave_stale` is set.
     async fn subscribe(&self, node: &str, may_leave_stale: bool) -> FeedError {
         let channel = match self.credentials.client_channel(node) {
             Ok(channel) => channel,
@@ -448,7 +448,7 @@ mod tests {
 
     use super::*;
 
-    /// An index with engines, and a view that has followed it for 100 more entries.
+    /// An index with engines, and a view that has followed the index for 100 more entries.
     fn backup_and_view() -> (IndexState, View) {
         let bytes = include_bytes!(concat!(
             env!("CARGO_MANIFEST_DIR"),

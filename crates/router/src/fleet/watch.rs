@@ -1,4 +1,4 @@
-//! Finds out whether silent workers make progress: by their KV events, their counters, or a request for one token.
+//! Finds out whether silent workers make progress: by KV events, counters, or a probe.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::fleet::trial::Trial;
 use crate::pipeline::choose::routing_core::RoutingCore;
 use crate::proxy::upstream::Upstream;
 
-/// Time after which a probe is given up, and the next one is sent.
+/// Time after which a probe is given up, and the next probe is sent.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(25);
 /// Time for a page of metrics.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -29,7 +29,7 @@ pub(crate) struct Inquirer {
     cluster: Arc<Cluster>,
     routing: Arc<RoutingCore>,
     upstream: Upstream,
-    /// Each task returns the worker whose counters it has read.
+    /// Each task returns the worker whose counters were read.
     tasks: JoinSet<Option<WorkerId>>,
     reading: HashSet<WorkerId>,
     /// The results of [`event_seq`] in the last round.
@@ -112,7 +112,8 @@ async fn read_counters(worker: &Worker, upstream: &Upstream) -> Option<Counters>
 /// Lets a worker generate one token.
 async fn probe(worker: &Worker, upstream: &Upstream) -> Probed {
     let mut trial = Trial::like(worker, Endpoint::Completions, false);
-    // SGLang's own check doesn't wait in the queue, but passes on the output of any rank. A busy rank shows progress by its counters.
+    // SGLang's own check doesn't wait in the queue, but passes on the output of any rank. A busy rank shows progress by
+    // counters.
     if worker.engine.engine_type() == EngineType::Sglang
         && (trial.rank.is_none() || read_counters(worker, upstream).await.is_none())
     {
@@ -124,7 +125,8 @@ async fn probe(worker: &Worker, upstream: &Upstream) -> Probed {
             Some(Ending::Failed(Failure::Stalled)) => {}
             Some(_) | None => return Probed::Refused,
         }
-        // After its own check has failed, SGLang looks paused until one passes. A paused engine gets no new probe.
+        // After SGLang's own check has failed, the engine looks paused until a check passes. A paused engine gets no
+        // new probe.
         let api = EngineApi::new(&worker.engine, upstream, METRICS_TIMEOUT);
         let is_unready = async || Activity::read(&api, EngineType::Sglang).await == Some(Activity::Paused);
         if trial.endpoint.is_some() || !is_unready().await {

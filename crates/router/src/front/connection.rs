@@ -24,11 +24,11 @@ use crate::runtime::ready_flag::ReadyFlag;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time for the response to a client without TLS.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
-/// First bytes of an HTTP/2 connection (RFC 9113, section 3.4). No HTTP/1 method starts with them.
+/// First bytes of an HTTP/2 connection (RFC 9113, section 3.4). No HTTP/1 method starts with these bytes.
 const HTTP2_PREFACE: &[u8; 4] = b"PRI ";
 /// Pause before an incomplete preface is read again.
 const PREFACE_PAUSE: Duration = Duration::from_millis(10);
-/// Time between two pings on an HTTP/2 connection. They find clients that have vanished.
+/// Time between two pings on an HTTP/2 connection. Pings detect clients that have vanished.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum number of requests at once on one HTTP/2 connection.
 const STREAMS_MAX: u32 = 1_024;
@@ -96,7 +96,7 @@ fn idle_timeout(front: &Front) -> Duration {
     Duration::from_millis(front.config.idle_timeout_ms)
 }
 
-/// Waits for the first bytes, and leaves them in the socket.
+/// Peeks at the first bytes in the socket.
 async fn starts_with_http2(stream: &TcpStream) -> bool {
     let mut start = [0; HTTP2_PREFACE.len()];
     loop {
@@ -125,11 +125,12 @@ where
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        // Also limits the time between two requests. A client that sends a head slowly holds no more than an idle one.
+        // Also limits the time between two requests. A client that sends a head slowly holds no more than an idle
+        // client.
         .header_read_timeout(idle_timeout)
         .serve_connection(TokioIo::new(stream), service);
     let mut connection = pin!(connection);
-    // All connections share the token, and polling it takes its lock. So it is polled only after it was signaled.
+    // All connections share the token, and polling takes the token's lock. So the token is polled only after a signal.
     let mut closed = pin!(close.cancelled());
     let ready = ReadyFlag::new();
     let waker = ready.waker();

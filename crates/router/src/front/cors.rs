@@ -9,7 +9,7 @@ const MAX_AGE_S: u32 = 7_200;
 /// Methods that the router's paths accept.
 const METHODS: HeaderValue = HeaderValue::from_static("GET, HEAD, POST, OPTIONS");
 
-/// The allowed origin for a request, if it comes from a web page that `allowed` lists.
+/// The allowed origin for a request from a web page that `allowed` lists.
 pub(crate) fn allowed_origin(allowed: &[String], headers: &HeaderMap) -> Option<HeaderValue> {
     if allowed.is_empty() {
         return None;

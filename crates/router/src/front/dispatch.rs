@@ -30,7 +30,7 @@ use crate::pipeline::waiting_room::Entered;
 use crate::proxy::pass_through::Server;
 use crate::proxy::upload::Upload;
 
-/// What the requests of one connection share.
+/// State shared by the requests of a connection.
 pub(crate) struct Client {
     front: Arc<Front>,
     peer: SocketAddr,
@@ -71,7 +71,7 @@ pub(crate) async fn serve(client: Arc<Client>, request: Request<Incoming>) -> Re
     } else {
         dispatch(&client, parts, &mut body, received).await
     };
-    // The client may send its next request on this connection only if the whole body was read.
+    // The client may send the next request on this connection only if the whole body was read.
     let waits = expects_continue || response.status() == StatusCode::REQUEST_TIMEOUT;
     if !body.is_end_stream() && (waits || !discard(&mut body).await) {
         let close = http::HeaderValue::from_static("close");
@@ -122,7 +122,7 @@ async fn dispatch(
         clearance: Default::default(),
     };
     let (mut exchange, span) = front.proxy.tracker.begin(&head, request_id, debug);
-    // Pinned before it is instrumented. Instrumented by value, the large future would be copied.
+    // The future is pinned first. Instrumented by value, the large future would be copied.
     let served = pin!(forward(front, (route, &uri), head, body, &mut exchange))
         .instrument(span.clone())
         .await;
@@ -163,11 +163,11 @@ pub(crate) fn forwarded_to(front: &Front, route: Route) -> Option<Option<Endpoin
 /// How far a request has come.
 enum Forwarded {
     Response(Response<ResponseBody>),
-    /// It is streamed, so its client may need signs of life before an engine responds.
+    /// The request is streamed, so the client may need keep-alives before an engine responds.
     Stream(Box<Entered>),
 }
 
-/// Admits, reads and prepares a request, and gives it to the proxy. `target` is the path and query as the client sent them.
+/// Admits, reads and prepares a request, and calls the proxy. `target` is the client's original path and query.
 async fn forward(
     front: &Front,
     (route, target): (Route, &http::Uri),
@@ -177,8 +177,8 @@ async fn forward(
 ) -> Result<Forwarded, ApiError> {
     exchange.admitted = Some(front.admission.admit()?);
     let expects_continue = head.headers.contains_key(header::EXPECT);
-    // The model has to be known to choose an engine. The rest of a large form is passed on while it arrives, and
-    // thus without edits. So it must not also be JSON.
+    // The model has to be known to choose an engine. The rest of a large form is streamed to the engine, and thus
+    // without edits. So the form must not also be JSON.
     let has_model = |start: &[u8]| {
         head.endpoint == Some(Endpoint::Other)
             && !may_be_object(start)
@@ -187,7 +187,7 @@ async fn forward(
     let held = front.bodies.read_until(body, expects_continue, has_model).await?;
     let mut upload = (!held.is_whole).then(|| Upload::new(held.bytes.clone(), body, front.bodies.limits()));
     if !front.cluster.other_routers.is_empty() {
-        // Boxed, because few routers need it and every request's future would have to hold it.
+        // Boxed, so that this rare path doesn't enlarge every request's future.
         match Box::pin(
             front
                 .proxy
@@ -219,7 +219,7 @@ async fn forward(
     Ok(Forwarded::Response(response.map(ResponseBody::Relay)))
 }
 
-/// Serves all paths except those that are forwarded to one engine.
+/// Serves all paths except the paths that are forwarded to one engine.
 async fn serve_other(
     front: &Front,
     route: Route,

@@ -1,4 +1,4 @@
-//! The HTTP server: accepts client connections and assigns them to I/O threads.
+//! The HTTP server: accepts client connections and assigns each connection to I/O threads.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// The two steps of a shutdown.
 #[derive(Clone, Default)]
 pub(crate) struct Shutdown {
-    /// Closes idle connections, and the others after their current request.
+    /// Closes idle connections, and the others after the current request.
     pub drain: CancellationToken,
     /// Stops accepting, and closes connections that were accepted during the drain.
     pub stop: CancellationToken,

@@ -1,12 +1,12 @@
-//! The form of a request's target: the path alone, and the host as a header, as HTTP/1 clients send it.
+//! The form of a request's target: the path alone, and the host as a header, as in HTTP/1.
 
 use http::header::{self, HeaderValue};
 use http::{Uri, request};
 
 /// Changes a request to this form. HTTP/2 and some proxies send the whole URL instead, which engines don't expect.
 ///
-/// Also removes a slash at the end of the path. Engines would redirect the client to the path without it, on their own
-/// address.
+/// Also removes a slash at the end of the path. Engines would redirect the client to the path without the slash, on the
+/// engine's own address.
 pub(crate) fn to_origin_form(parts: &mut request::Parts) {
     if let Some(authority) = parts.uri.authority()
         && !parts.headers.contains_key(header::HOST)

@@ -1,4 +1,4 @@
-//! Reads request bodies within limits on their size, their time and the memory of all incomplete bodies.
+//! Reads request bodies within limits on size, time and the memory of all incomplete bodies.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,11 +26,11 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct BodyLimits {
     /// Largest accepted body in bytes.
     pub bytes_max: usize,
-    /// Maximum time for the whole body to arrive, without the time in which it waits for memory.
+    /// Maximum time for the whole body to arrive, without the time spent waiting for memory.
     pub timeout: Duration,
 }
 
-/// Reads bodies, and bounds the memory of all bodies that are being read or wait for their engine.
+/// Reads bodies, and bounds the memory of all bodies that are being read or wait for an engine.
 #[derive(Clone)]
 pub(crate) struct BodyReader {
     limits: BodyLimits,
@@ -82,8 +82,8 @@ impl BodyReader {
         self.limits
     }
 
-    /// Reads a whole body. `expects_continue`: the client sent `expect: 100-continue`, so it sends the body only
-    /// after the router starts to read it, so that nothing of a rejected body has to be discarded.
+    /// Reads a whole body. `expects_continue`: the client sent `expect: 100-continue`, and sends the body only after
+    /// the router starts to read. Nothing of a rejected body then has to be discarded.
     pub(crate) async fn read(&self, body: &mut Incoming, expects_continue: bool) -> Result<HeldBody, ReadError> {
         self.read_until(body, expects_continue, |_| false).await
     }
@@ -163,7 +163,7 @@ impl BodyReader {
     }
 }
 
-/// Reads and discards the rest of a body, up to [`DISCARDED_MAX`] bytes. Returns whether it was complete.
+/// Reads and discards the rest of a body, up to [`DISCARDED_MAX`] bytes. Returns whether the end was reached.
 pub(crate) async fn discard(body: &mut Incoming) -> bool {
     let rest = async {
         let mut left = DISCARDED_MAX;

@@ -1,4 +1,4 @@
-//! Responses to clients: their body is either a few bytes of our own or an engine's body, relayed frame by frame.
+//! Responses to clients: the body is either a few bytes of our own or an engine's body, relayed frame by frame.
 
 use std::convert::Infallible;
 use std::pin::Pin;

@@ -1,21 +1,22 @@
-//! How requests are routed by their path. `docs/api.md` has the same table.
+//! How requests are routed by path. `docs/api.md` has the same table.
 
 use http::{Method, Uri};
 
 use crate::body::Endpoint;
 
-/// What happens with a request.
+/// How a request is handled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Route {
-    /// It is sent to the engine with the best cache hit and load, or by load if the endpoint doesn't use the cache.
+    /// The request is sent to the engine with the best cache hit and load, or by load if the endpoint doesn't use the
+    /// cache.
     Engine(Endpoint),
     /// The same, and the body's fields determine the endpoint.
     Invocations,
-    /// It is sent to all engines of a pool.
+    /// The request is sent to all engines of a pool.
     AllEngines,
-    /// It changes or shows the state of one engine. Tenants can't send it.
+    /// The request changes or shows the state of a single engine. Tenants aren't allowed.
     Administration,
-    /// The router answers it.
+    /// The router responds directly.
     Own,
     /// The path accepts `POST` only.
     WrongMethod,
@@ -29,7 +30,7 @@ impl Route {
     }
 }
 
-/// Paths that also work without `/v1`, as at LiteLLM, with all paths below them.
+/// Paths that also work without `/v1`, as at LiteLLM, including all subpaths.
 const WITHOUT_V1: [&str; 6] = [
     "/chat/completions",
     "/completions",
@@ -88,7 +89,7 @@ const ADMINISTRATION: [&str; 5] = [
     "/v1/unmerge_lora_weights",
 ];
 
-/// The route of a request. Engines decode its path, so the router does too.
+/// The route of a request. Engines decode the path, so the router does too.
 pub(crate) fn route(method: &Method, path: &str) -> Route {
     if let Some(endpoint) = Endpoint::of_path(path).filter(|_| method == Method::POST) {
         return Route::Engine(endpoint);
@@ -105,7 +106,7 @@ pub(crate) fn route(method: &Method, path: &str) -> Route {
         _ if BY_LOAD.contains(&path) => Route::Engine(Endpoint::Other),
         _ => match Endpoint::of_path(path) {
             Some(endpoint) => Route::Engine(endpoint),
-            // Engines have further paths there, some with other methods, and new ones with each version.
+            // Engines have further paths there, some with other methods, and new paths with each version.
             None if path.starts_with("/v1/") => return Route::Engine(Endpoint::Other),
             None => return Route::Unknown,
         },
@@ -117,7 +118,7 @@ pub(crate) fn route(method: &Method, path: &str) -> Route {
     }
 }
 
-/// Whether a proxy might resolve a decoded path to another one.
+/// Whether a proxy might resolve a decoded path to another path.
 fn is_ambiguous(path: &str) -> bool {
     path.contains("/..") || path.contains("/./") || path.contains("//") && !path.starts_with("/v1/models/")
 }

@@ -1,4 +1,4 @@
-//! The routes that trainers call: those of sglang-router for workers and aborts, and that of vllm-router for sessions.
+//! The routes that trainers call: sglang-router's for workers and aborts, and vllm-router's for sessions.
 
 mod workers;
 
@@ -24,14 +24,14 @@ use workers::forbidden;
 /// Time for an engine to accept an abort.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Largest body of these routes.
+/// Largest body of a trainer route, in bytes.
 const BODY_BYTES_MAX: usize = 64 << 10;
 
 pub(super) fn has_path(path: &str) -> bool {
     matches!(path, "/workers" | "/abort_request" | "/finish_session") || path.starts_with("/workers/")
 }
 
-/// Answers these routes, and rejects hosts that aren't the trainer's. `None` for all other requests.
+/// Serves the trainer routes, and rejects hosts that aren't the trainer's. `None` for all other requests.
 pub(super) async fn serve(
     front: &Front,
     aborts: &Aborts,
@@ -75,7 +75,7 @@ async fn answer(front: &Front, aborts: &Aborts, parts: &Parts, body: &mut Incomi
         (&Method::GET, _, Some(id)) => workers::get(front, id),
         (&Method::DELETE, _, Some(id)) => workers::remove(front, id).await,
         (&Method::POST, "/abort_request", _) => abort(front, aborts, &body()?).await,
-        // Conversations are followed by their tokens, so a session holds nothing that could be freed.
+        // Conversations are tracked by token prefix, so a session holds nothing that could be freed.
         (&Method::POST, "/finish_session", _) => Ok(json!({"status": "ok"})),
         (method, ..) => Err(ApiError::new(
             StatusCode::METHOD_NOT_ALLOWED,
@@ -104,12 +104,12 @@ async fn abort(front: &Front, aborts: &Aborts, body: &ScannedBody) -> Result<Val
         .map(|worker| &worker.engine)
         .filter(|engine| !engine.is_down());
     let sent: Vec<_> = engines.map(|engine| abort_at(front, engine, id)).collect();
-    // The trainer may have stopped a removed engine, so its failure is no problem.
+    // The trainer may have stopped a removed engine, so a failure there is no problem.
     let leaving = front.cluster.leaving_engines();
     let also: Vec<_> = leaving.iter().map(|engine| abort_at(front, engine, id)).collect();
     let (results, _) = tokio::join!(join_all(sent), join_all(also));
     let problems: Vec<_> = results.into_iter().filter_map(Result::err).collect();
-    // Only one engine has a single request, so the failure of another one doesn't matter.
+    // A given request runs on only one engine, so another engine's failure doesn't matter.
     match problems.first().filter(|_| id.is_none()) {
         Some(first) => Err(ApiError::bad_gateway(
             "engine_failed",
@@ -129,7 +129,7 @@ async fn abort_at(front: &Front, engine: &Engine, id: Option<&str>) -> Result<()
             json!({"rid": id.unwrap_or_default(), "abort_all": id.is_none()}),
             &engine.admin_key,
         ),
-        // Its requests have no `rid`.
+        // vLLM's requests have no `rid`.
         cairn_index::EngineType::Vllm if id.is_some() => return Ok(()),
         cairn_index::EngineType::Vllm => ("/abort_requests", json!({}), &engine.key),
     };

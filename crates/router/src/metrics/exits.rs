@@ -2,7 +2,7 @@
 
 use cairn_routing::{Exit, Refusal};
 
-/// Why a request has left the queue, or was refused by it.
+/// Why a request has left the queue, or was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Left {
     Sent(Exit),
@@ -11,10 +11,10 @@ pub(crate) enum Left {
     Full,
     NoWorker,
     Quarantined,
-    /// The timeout that its client names has ended.
+    /// The client's own timeout has expired.
     TimedOut,
     ClientGone,
-    /// A trainer has aborted it.
+    /// A trainer has aborted the request.
     Aborted,
 }
 

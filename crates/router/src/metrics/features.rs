@@ -1,4 +1,4 @@
-//! Notices a feature that is on and always fails. Clients don't, because their requests go on without it.
+//! Detects an enabled feature that always fails. Clients don't notice, because requests continue without the feature.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// So many failures in a row are no chance.
+/// Number of consecutive failures from which a feature counts as failing.
 const FAILURES_MIN: u64 = 3;
 
 /// The cause may have been corrected if a feature wasn't needed for this long.
@@ -19,7 +19,7 @@ pub(crate) enum Feature {
     Transfer,
 }
 
-/// The failures of each feature since its last success, and the time of the last one.
+/// The failures of each feature since the last success, and the time of the last failure.
 #[derive(Clone, Default)]
 pub(crate) struct Features(Arc<Mutex<BTreeMap<Feature, (u64, Instant)>>>);
 
@@ -30,7 +30,7 @@ impl Features {
         all.extend((!has_worked).then(|| (feature, (before + 1, Instant::now()))));
     }
 
-    /// The features that always fail, with their numbers of failures.
+    /// The features that always fail, with failure counts.
     pub(crate) fn failing(&self) -> Vec<(Feature, u64)> {
         let all = self.0.lock();
         let failing = all

@@ -15,7 +15,7 @@ pub(crate) const STEP: Duration = Duration::from_secs(5);
 /// Number of samples kept: an hour, in 80 kB.
 pub(crate) const SAMPLES_MAX: usize = 720;
 
-/// The samples, and what happened since the last one.
+/// The samples, and what happened since the last sample.
 #[derive(Default)]
 pub(crate) struct History {
     ttft: Latencies,
@@ -32,23 +32,23 @@ struct Kept {
 /// Counters of prompt tokens and requests.
 #[derive(Clone, Copy, Default, Serialize)]
 struct Counts {
-    /// Responses, and those that count as [`Metrics::failed`].
+    /// All responses, and the responses that count as [`Metrics::failed`].
     requests: u64,
     failures: u64,
     /// Prompt tokens of all decisions.
     prompt_tokens: u64,
-    /// Those of them that the chosen worker had cached, by the router's view.
+    /// Prompt tokens that the chosen worker had cached, by the router's view.
     predicted_tokens: u64,
     /// Prompt tokens of responses whose engine reported how many were cached.
     reported_prompt_tokens: u64,
-    /// Those of them that were cached.
+    /// Prompt tokens that engines reported as cached.
     reported_cached_tokens: u64,
-    /// Requests with a latency target, and those that have met all of theirs.
+    /// Requests with an SLO, and requests that have met every SLO.
     target_requests: u64,
     requests_in_time: u64,
 }
 
-/// What happened in one [`STEP`].
+/// The measurements of one [`STEP`].
 #[derive(Clone, Copy, Serialize)]
 struct Sample {
     /// End of the step in ms since the Unix epoch.

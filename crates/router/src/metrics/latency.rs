@@ -10,7 +10,7 @@ const FIRST_US: f64 = 100.0;
 /// Number of buckets: up to 100 µs · 2^25, an hour.
 const BUCKETS: usize = 101;
 
-/// The histogram. Requests add to it without a lock.
+/// A lock-free histogram of latencies.
 pub(super) struct Latencies {
     counts: [AtomicU32; BUCKETS],
 }
@@ -24,7 +24,6 @@ impl Default for Latencies {
 }
 
 impl Latencies {
-    /// Adds one latency.
     pub(super) fn add(&self, latency: Duration) {
         let doublings = (latency.as_secs_f64() * 1e6 / FIRST_US).log2();
         // A negative number becomes 0.
@@ -32,7 +31,7 @@ impl Latencies {
         self.counts[bucket].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Removes all latencies, and returns these percentiles of them in ms; `None` if there were none.
+    /// Removes all latencies, and returns the given percentiles in ms; `None` if there were none.
     pub(super) fn take<const N: usize>(&self, percentiles: [f64; N]) -> Option<[f64; N]> {
         let counts: Vec<u64> = self
             .counts
@@ -51,7 +50,7 @@ fn percentile_ms(counts: &[u64], all: u64, percentile: f64) -> f64 {
         seen += count;
         seen >= rank
     });
-    // The middle of the bucket on its logarithmic scale.
+    // The middle of the bucket on the logarithmic scale.
     let middle = bucket.unwrap_or_default() as f64 - 0.5;
     FIRST_US * (middle / PER_DOUBLING).exp2() / 1e3
 }

@@ -50,7 +50,7 @@ pub(crate) struct PoolTime {
     pub pool: PoolLabel,
 }
 
-/// Clones share their values.
+/// The metrics by pool. Clones share the values.
 #[derive(Clone)]
 pub(crate) struct QueueMetrics {
     pub requests: Family<PoolReason, Gauge>,

@@ -22,7 +22,7 @@ pub(crate) struct WorkingSet {
     pub limit: Option<u64>,
 }
 
-/// The end of one step. Its longest waits include those that ended during the step.
+/// The queue at the end of a step. The longest waits include waits that ended during the step.
 #[derive(Serialize)]
 pub(crate) struct Sample {
     pub at_ms: u64,

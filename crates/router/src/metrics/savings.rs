@@ -41,7 +41,7 @@ struct PoolLabel {
     pool: String,
 }
 
-/// What the caches saved for one tenant's requests to one pool.
+/// The cache savings of one tenant's requests to one pool.
 pub(crate) struct Account {
     labels: AccountLabels,
     requests: Counter,
@@ -55,13 +55,13 @@ pub(crate) struct Account {
 /// How a finished request used the cache.
 #[derive(Clone, Copy)]
 pub(crate) struct CacheUse {
-    /// Length of its prompts in tokens.
+    /// Length of the request's prompts in tokens.
     pub prompt_tokens: u32,
-    /// The cached ones among them, as the engine reported them; `None` if it doesn't report them.
+    /// Cached prompt tokens according to the engine; `None` if not reported.
     pub reported: Option<u64>,
-    /// The cached ones according to the view.
+    /// Cached prompt tokens according to the view.
     pub predicted: u32,
-    /// The learned speeds of the worker that computed the prompt; `None` if it was removed.
+    /// The learned speeds of the worker that computed the prompt; `None` if the worker was removed.
     pub speeds: Option<Speeds>,
 }
 
@@ -71,7 +71,7 @@ impl Account {
         &self.labels.pool
     }
 
-    /// The tenant's name; empty without one.
+    /// The tenant's name; empty without a tenant.
     pub(crate) fn tenant(&self) -> &str {
         &self.labels.tenant
     }
@@ -107,7 +107,7 @@ impl Account {
         }
     }
 
-    /// What was counted since `before`.
+    /// The increase of the counters since `before`.
     fn json(&self, before: Totals) -> Value {
         let counted = self.totals().since(before);
         json!({
@@ -142,7 +142,7 @@ pub(crate) struct Savings {
 
 /// The counters in a load report.
 struct Reported {
-    /// Name of the source. A restored index may give the worker's id to another one.
+    /// Name of the source. A restored index may give the worker's id to another source.
     source: String,
     /// Start time of the agent, and number of the report.
     version: (u64, u64),
@@ -154,7 +154,7 @@ struct Reported {
 struct Engines {
     /// The last counters of each worker.
     last: HashMap<WorkerId, Reported>,
-    /// Their increase since this router's start, by pool.
+    /// The increase of queried and cached tokens since this router's start, by pool.
     pools: HashMap<String, [u64; 2]>,
 }
 
@@ -265,7 +265,7 @@ impl Savings {
         new
     }
 
-    /// Takes over a worker's counters of queried and cached tokens, which count from the start of its engine.
+    /// Takes over a worker's counters of queried and cached tokens, which count from the start of the engine.
     pub(crate) fn on_load_report(&self, worker: WorkerId, pool: &str, load: &v1::LoadReport) {
         // The report about an engine that doesn't respond has no counters.
         if !load.healthy {
@@ -283,7 +283,7 @@ impl Savings {
                 engines.last.clear();
             }
             engines.last.insert(worker, reported);
-            // Those that stay 0 belong to an engine that has no such counters.
+            // Counters that stay 0 mean that the engine doesn't report cache queries.
             if load.prefix_queries > 0 {
                 engines.pools.entry(pool.to_owned()).or_default();
             }
@@ -297,7 +297,7 @@ impl Savings {
         if before == counters {
             return;
         }
-        // Lower counters are those of a restarted engine.
+        // Lower counters come from a restarted engine.
         let restarted = counters.iter().zip(before).any(|(now, before)| *now < before);
         let since = |at: usize| {
             if restarted {
@@ -329,7 +329,7 @@ impl Savings {
         });
     }
 
-    /// Everything since the router's start, or in the last `period` as exactly as it is known.
+    /// Everything since the router's start, or in the last `period` as exactly as the kept snapshots allow.
     pub(crate) fn json(&self, now: Instant, period: Option<Duration>) -> Value {
         let past = self.past.lock();
         let from = period.and_then(|period| past.closest(now, period));
@@ -451,8 +451,8 @@ mod tests {
         assert_eq!(counted(&repeated), (210, 155));
     }
 
-    /// The queried and cached tokens after load reports of one engine: their numbers, whether the engine responded, and its
-    /// counters. Another engine has no counters.
+    /// The queried and cached tokens after load reports of one engine: each report's number, whether the engine
+    /// responded, and the counters. Another engine has no counters.
     fn counted(reports: &[(u64, bool, u64, u64)]) -> (u64, u64) {
         let savings = Savings::new(&mut Registry::default());
         for &(n, healthy, prefix_queries, prefix_hits) in reports {

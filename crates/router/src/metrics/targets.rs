@@ -35,7 +35,7 @@ struct Labels {
     pool: PoolLabel,
 }
 
-/// Clones share their values.
+/// The SLO counters. Clones share the values.
 #[derive(Clone, Default)]
 pub(crate) struct TargetMetrics {
     by_pool: Family<Labels, Counter>,
@@ -52,7 +52,7 @@ impl TargetMetrics {
         metrics
     }
 
-    /// The requests of a pool that had a target, and those that missed one.
+    /// The number of a pool's requests that had an SLO, and the number that missed an SLO.
     pub(crate) fn judged_and_missed(&self, pool: &str) -> (u64, u64) {
         let [in_time, missed @ ..] = Outcome::ALL.map(|outcome| {
             let (outcome, pool) = (outcome.as_str(), PoolLabel::of(pool));

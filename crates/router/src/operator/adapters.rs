@@ -1,5 +1,4 @@
-//! Loads and unloads adapters on all engines of a pool, and loads them again on engines that lack them. Only operators may
-//! do so.
+//! Loads and unloads adapters on all engines of a pool, and reloads missing adapters. Only operators may do so.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -96,7 +95,7 @@ async fn serve_operator(
         is_kept
     };
     if unload {
-        // First, so that no router loads it again.
+        // Record the unload first, so that no router loads the adapter again.
         keep(b"");
     }
     let engines = engines_of(pool);
@@ -126,7 +125,7 @@ async fn serve_operator(
     Ok(response::json(StatusCode::BAD_GATEWAY, error.to_string()))
 }
 
-/// The engines of a pool by URL, each once for all its ranks.
+/// The distinct engines of a pool by URL.
 fn engines_of(pool: &Pool) -> BTreeMap<&str, &Arc<Engine>> {
     let workers = pool.workers.iter();
     workers
@@ -134,7 +133,7 @@ fn engines_of(pool: &Pool) -> BTreeMap<&str, &Arc<Engine>> {
         .collect()
 }
 
-/// Loads the operators' adapters on engines that lack them or have an older version, for as long as the router runs.
+/// Loads the operators' adapters wherever missing or outdated, for as long as the router runs.
 pub(crate) async fn keep_loaded(operator: Arc<Operator>) {
     let failures = &operator.recent.adapter_failures;
     loop {
@@ -148,7 +147,7 @@ pub(crate) async fn keep_loaded(operator: Arc<Operator>) {
         if due().is_empty() {
             continue;
         }
-        // Another router may have corrected them.
+        // Another router may have corrected the differences.
         operator.cluster.read_again().await;
         let operator = &operator;
         let correct = |(key, difference)| async move {
@@ -162,7 +161,7 @@ pub(crate) async fn keep_loaded(operator: Arc<Operator>) {
     }
 }
 
-/// What an engine has in place of a kept adapter.
+/// An engine, the engine's version of a kept adapter, and that adapter.
 type Difference = (Arc<Engine>, Version, KeptAdapter);
 
 /// By the engine's URL and the adapter's name.
@@ -195,7 +194,7 @@ async fn correct(operator: &Operator, (engine, version, mut adapter): Difference
             adapter = adapter.name,
             "an adapter was replaced on an engine; routers no longer keep it loaded"
         );
-        // With the old time, so that it can't undo an operator's later call.
+        // The entry keeps nearly the old time, and so can't undo an operator's later call.
         adapter.at_ms = adapter.at_ms.saturating_add(1);
         operator.cluster.memory.merge(vec![adapter]);
         return Ok(());
@@ -207,7 +206,7 @@ async fn correct(operator: &Operator, (engine, version, mut adapter): Difference
     send(&operator.upstream, &engine, false, request.into()).await
 }
 
-/// The pool in the query, the only one, or the one that has the adapter to unload.
+/// The pool in the query, the only pool, or the pool that has the adapter to unload.
 fn pool_of<'a>(fleet: &'a Fleet, query: &str, unloaded: Option<&String>) -> Result<&'a Arc<Pool>, ApiError> {
     if let Some((_, name)) = url::form_urlencoded::parse(query.as_bytes()).find(|(key, _)| key == "pool") {
         return fleet.pool(&name).ok_or_else(|| {
@@ -234,7 +233,7 @@ async fn send(upstream: &Upstream, engine: &Engine, unload: bool, body: Bytes) -
         request.set.insert(header::AUTHORIZATION, key);
     }
     let sent = own_requests::send(upstream, request, TIMEOUT).await;
-    // The next check reads the engine's adapters, so that requests can use them.
+    // The next check reads the engine's adapters, so that requests can use the change.
     engine.check_now();
     match sent {
         Ok((status, _)) if status.is_success() => Ok(()),

@@ -1,4 +1,4 @@
-//! The console in the browser, and the operator routes that it and `cairn top` read.
+//! The console in the browser, and the operator routes that the console and `cairn top` read.
 //!
 //! The routes cost little however many consoles are open: the page of workers is made at most once per [`FLEET_MAX_AGE`], and
 //! the index's members are requested at most once per [`members::MAX_AGE`].
@@ -96,7 +96,7 @@ pub(crate) async fn serve(operator: &Operator, path: &str, query: &str) -> Resul
 }
 
 fn fleet(operator: &Operator) -> Bytes {
-    // The lock is held while the page is made, so that simultaneous requests don't make it several times.
+    // The lock is held while the page is made, so that simultaneous requests don't build the page several times.
     let mut page = operator.recent.fleet_page.lock();
     match &*page {
         Some((made, bytes)) if made.elapsed() < FLEET_MAX_AGE => bytes.clone(),

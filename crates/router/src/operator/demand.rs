@@ -25,7 +25,7 @@ fn engines_by_role(demand: &Demand) -> Option<[f64; 2]> {
     )
 }
 
-/// The engines of a pool that take requests, and how many more its demand needs.
+/// The engines of a pool that take requests, and how many more the demand needs.
 pub(crate) fn engines(demand: &Demand) -> (usize, usize) {
     let by_role = engines_by_role(demand).map_or(0.0, |[prefill, decode]| prefill.ceil() + decode.ceil());
     let (engines, needed) = (
@@ -81,7 +81,7 @@ pub(crate) fn to_json(operator: &Operator, pool: &Pool) -> Value {
     })
 }
 
-/// Sets the gauges of all known pools, also of those without engines.
+/// Sets the gauges of all known pools, including pools without engines.
 pub(crate) fn update_gauges(operator: &Operator) {
     let (fleet, metrics) = (operator.cluster.fleet(), &operator.metrics.queue);
     metrics.requests.clear();
@@ -90,8 +90,8 @@ pub(crate) fn update_gauges(operator: &Operator) {
     metrics.engines_needed.clear();
     metrics.engines_needed_by_role.clear();
     metrics.model_error_ratio.clear();
-    // Without its index, a router sees neither the engines' load nor the other routers' requests. An autoscaler would take the rest
-    // for the whole demand.
+    // Without the index, a router sees neither the engines' load nor the other routers' requests. An autoscaler would
+    // take the rest for the whole demand.
     let sees_demand = operator.config.index.is_empty() || operator.cluster.view().state() == ViewState::Current;
     for name in fleet.known.values().collect::<BTreeSet<_>>() {
         let (demand, pool) = (of(operator, name), PoolLabel::of(name));
@@ -129,7 +129,7 @@ pub(crate) fn update_gauges(operator: &Operator) {
         if !sees_demand || fleet.pool(name).is_some_and(|pool| operator.passes_through(pool)) {
             continue;
         }
-        // A trial must not shrink its pool. The rival's slices hide demand, and Cairn's need fewer engines.
+        // A trial must not shrink the pool. The rival's slices hide demand, and Cairn's need fewer engines.
         let trial = operator.preparer.trials.recent(name, std::time::Instant::now());
         let held = trial.map_or([0.0; 2], |trial| trial.engines.map(f64::from));
         let [compute, working_set] = demand.engines_needed();
@@ -153,13 +153,14 @@ pub(crate) fn update_gauges(operator: &Operator) {
     }
 }
 
-/// For each pool that is in use, the engine whose removal loses the least cache. It serves, and so does another one in its role.
+/// For each pool that is in use, the engine whose removal loses the least cache. The engine must be serving, as must
+/// another engine with the same role.
 pub(crate) fn least_used(operator: &Operator) -> Vec<PoolEngine> {
     let least = |pool: &Pool| {
         let (locked, mut engines) = (operator.routing.lock(), BTreeMap::new());
         let routing = locked.status();
         for worker in &pool.workers {
-            // A group is removed as a whole, and has the name of its first API server.
+            // A group is removed as a whole, and has the name of the first API server.
             let url = worker.group().map_or(&worker.engine.url, |group| &group.servers[0]);
             let (tokens, _, serves) = engines.entry(url).or_insert((0, worker.spec.role, true));
             let condition = routing.condition(worker.id);

@@ -1,4 +1,5 @@
-//! `POST /cairn/drain`: says whether a draining engine may stop, and hands its conversations over while it is called.
+//! `POST /cairn/drain`: says whether a draining engine may stop, and hands the engine's conversations over while the
+//! calls continue.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -20,7 +21,7 @@ const SECONDS_MAX: i64 = 86_400;
 enum Subject {
     /// An engine's URL, or a worker's name.
     Named(String),
-    /// The engines at the client's own address, and those that have a Pod there.
+    /// The engines at the client's own address, and the engines that have a Pod there.
     At(IpAddr),
 }
 
@@ -42,7 +43,8 @@ impl Subject {
     }
 }
 
-/// Whether a client needs no token, because it asks about the engines at its own address. That starts no drain.
+/// Whether a client needs no token, because the query is about the engines at the client's own address. Such a query
+/// starts no drain.
 pub(crate) fn is_about_itself(operator: &Operator, query: &str, headers: &HeaderMap, peer: SocketAddr) -> bool {
     let fleet = operator.cluster.fleet();
     let has_engine = |subject: &Subject| fleet.workers().any(|(_, worker)| subject.includes(worker));
@@ -82,7 +84,8 @@ pub(crate) fn progress(operator: &Operator, query: &str, peer: SocketAddr) -> Re
     Ok(json!({"phase": phase.as_str(), "conversations": conversations, "requests": requests}))
 }
 
-/// The workers, and the groups of the API servers that are among them as a whole. A group stops with each of its servers.
+/// The workers, plus the group of each API server whose ranks are all in `workers`. A group stops when any server of
+/// the group stops.
 fn with_groups(workers: &[&Worker]) -> BTreeSet<WorkerId> {
     let mut all = BTreeSet::new();
     for worker in workers {

@@ -27,8 +27,8 @@ use crate::tokenize::{Degraded, PoolTokenizer};
 
 /// Requests debug headers in the response.
 const DEBUG_HEADER: HeaderName = HeaderName::from_static("x-cairn-debug");
-/// Endpoint of the request to explain (`chat`, `completions`, `responses`, `messages` or `generate`). Without it, the
-/// body's fields determine the endpoint.
+/// Endpoint of the request to explain (`chat`, `completions`, `responses`, `messages` or `generate`). Without the
+/// header, the body's fields determine the endpoint.
 const ENDPOINT_HEADER: &str = "x-cairn-endpoint";
 /// Default number of decisions in a response.
 const LIMIT_DEFAULT: usize = 20;
@@ -181,7 +181,7 @@ fn decisions(operator: &Operator, query: &str) -> Result<Value, ApiError> {
     Ok(json!({ "decisions": found, "unsent": decisions.find_unsent(&filter, limit) }))
 }
 
-/// Decides a request without reserving a worker or sending it.
+/// Decides a request without reserving a worker or sending anything.
 async fn explain_request(
     operator: &Operator,
     parts: &http::request::Parts,
@@ -245,10 +245,10 @@ fn explain_options(query: &str) -> Result<ExplainOptions, ApiError> {
     Ok(options)
 }
 
-/// The state of the router, its view, its pools and its workers.
+/// The state of the router, the view, the pools and the workers.
 pub(crate) fn status(operator: &Operator) -> Value {
     let (fleet, view) = (operator.cluster.fleet(), operator.cluster.view());
-    // Read together, because `cairn doctor` compares the digest with those of index nodes at the same log entry.
+    // Read together, because `cairn doctor` compares the digest with the digests of index nodes at the same log entry.
     let (applied_seqs, applied, digest) = {
         let index = view.index();
         let sources = index.registry().sources.values();

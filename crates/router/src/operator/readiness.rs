@@ -32,10 +32,11 @@ pub(crate) fn ready(admission: &Admission, cluster: &Cluster) -> Result<(), Stri
     Ok(())
 }
 
-/// Whether the router should get requests, even if it can only tell clients that there is no engine.
+/// Whether the router should get requests, even if only to tell clients that there is no engine.
 ///
-/// A new router first has to be able to use an engine, or to know from the index that there is none. Otherwise a rolling
-/// upgrade would replace working routers with ones that haven't loaded the index yet, or that have a wrong key.
+/// A new router first has to be able to use an engine, or to know from the index that there is none. Otherwise a
+/// rolling upgrade would replace working routers with routers that haven't loaded the index yet, or that have a wrong
+/// key.
 pub(crate) fn ready_without_engines(admission: &Admission, cluster: &Cluster) -> Result<(), String> {
     if admission.is_draining() {
         return Err("draining".into());

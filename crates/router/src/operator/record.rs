@@ -1,4 +1,4 @@
-//! Serves `POST /cairn/record`: the recorded requests with keyed ids, and what the router knows of their engines.
+//! Serves `POST /cairn/record`: the recorded requests with keyed ids, and what the router knows of the engines.
 
 mod keys;
 mod roster;
@@ -23,11 +23,11 @@ use crate::pipeline::prepare::target_of;
 use crate::pipeline::track::recordings::{RECORDINGS_MAX, Recording};
 use crate::record::{Arrival, BLOCK_SIZES, Engines, Page, Poll};
 
-/// Without agents, the router reads the cache size of so many engines.
+/// Maximum number of engines whose cache size the router reads without agents.
 const ENGINES_READ_MAX: usize = 16;
-/// Workers differ if one has this multiple of another's cache size or prefill time.
+/// The ratio of cache sizes or prefill times from which workers count as unequal.
 const UNEQUAL_FROM: f64 = 1.2;
-/// One worker can't stand for all if the others differ from it by more than this share on average.
+/// One worker can't stand for all if the others differ by more than this share on average.
 const DEVIATION_MAX: f64 = 0.15;
 
 /// Answers a poll with the JSON of a [`Page`].
@@ -142,7 +142,8 @@ fn apply_key(arrival: &mut Arrival, key: &SipHasher24, block_size: u32) {
     }
 }
 
-/// This router's requests in flight, and those of all clients. Without agents, each call samples one worker. Routing never sees that sample.
+/// This router's requests in flight, and the requests of all clients. Without agents, each call samples one worker.
+/// Routing never sees that sample.
 async fn in_flight(operator: &Operator, recording: &Recording) -> Option<(u64, u64)> {
     let fleet = operator.cluster.fleet();
     let names = BTreeSet::from_iter(&recording.pools);
@@ -297,7 +298,7 @@ fn engines(
     })
 }
 
-/// The mean difference of a cost from that of the middle one of these sorted `speeds`, as a share of that.
+/// The mean absolute deviation of a cost from the median of the sorted `speeds`, as a share of the median.
 fn deviation(speeds: &[Speeds], cost: fn(&Speeds) -> u32) -> f64 {
     speeds.get(speeds.len() / 2).map_or(0.0, |median| {
         let differences = speeds

@@ -1,4 +1,4 @@
-//! Serves `POST /cairn/trial`: starts or renews a trial, and returns its requests and the pool's engines.
+//! Serves `POST /cairn/trial`: starts or renews a trial, and returns the trial's requests and the pool's engines.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,7 +40,7 @@ pub(crate) async fn serve(operator: &Operator, body: &mut Incoming) -> Result<St
         Some(name) => name,
         None => find_pool(&fleet, poll.pool.as_deref())?.name.clone(),
     };
-    // A pool may lose all its engines during a trial.
+    // A pool may lose all engines during a trial.
     let pool = fleet.pool(&name).cloned();
     let pool = pool.unwrap_or_else(|| Arc::new(Pool::new(name)));
     let (rival, engines) = (rival(operator, &pool.name, &poll.against)?, engines(&pool));
@@ -108,7 +108,7 @@ fn find_pool<'a>(fleet: &'a Fleet, name: Option<&str>) -> Result<&'a Arc<Pool>, 
     })
 }
 
-/// A poll can't name an address of its own, or an operator's token would be enough to send all prompts there.
+/// A poll can't name an arbitrary address, or an operator's token would be enough to send all prompts there.
 fn rival(operator: &Operator, pool: &str, against: &str) -> Result<Rival, ApiError> {
     if against != PASS_THROUGH && !against.contains("://") {
         let policy = PolicyConfig::by_name(against).map(|policy| Rival::Policy(policy.name()));
@@ -133,7 +133,7 @@ fn rival(operator: &Operator, pool: &str, against: &str) -> Result<Rival, ApiErr
     ))
 }
 
-/// The engines and groups that take requests, by their names.
+/// The engines and groups that take requests, by name.
 fn engines(pool: &Pool) -> Vec<Engine> {
     let mut by_id = BTreeMap::<u64, Engine>::new();
     for worker in pool.workers.iter().filter(|worker| worker.takes_requests()) {

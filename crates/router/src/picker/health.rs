@@ -20,7 +20,7 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Clone)]
 pub(super) struct Health {
     pub front: Arc<Front>,
-    /// Ends watches, which would keep their connections open.
+    /// Ends watches, which would keep the connections open.
     pub close: CancellationToken,
 }
 

@@ -31,7 +31,7 @@ pub(super) enum Side {
     Response,
 }
 
-/// What a gateway sends.
+/// A part of a request or response, as sent by a gateway.
 pub(super) enum Part {
     Head(Box<Head>),
     Body { data: Bytes, is_last: bool },
@@ -43,14 +43,14 @@ pub(super) struct Head {
     fields: Vec<core::HeaderValue>,
     metadata: core::Metadata,
     protocol: Option<pb::ProtocolConfiguration>,
-    /// Whether it has no body.
+    /// Whether no body follows.
     pub is_last: bool,
 }
 
 /// How a gateway sends a body.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Mode {
-    /// In chunks. It forwards only what it gets back, in any number of chunks.
+    /// In chunks. The gateway forwards only the returned bytes, in any number of chunks.
     Duplex,
     /// In chunks, each of which gets one reply.
     Streamed,
@@ -67,7 +67,7 @@ pub(super) struct Edits {
     pub destination: Option<SocketAddr>,
 }
 
-/// What the picker sends.
+/// The picker's reply to the gateway.
 pub(super) enum Reply {
     Head(Edits),
     /// Replaces the body of the last message.
@@ -82,7 +82,7 @@ pub(super) enum Reply {
     Own(http::Response<Bytes>),
 }
 
-/// Converts a message of the gateway. `None` for one that only controls the flow.
+/// Converts a message of the gateway. `None` for a flow control message.
 pub(super) fn read(message: pb::ProcessingRequest) -> Result<Option<(Side, Part)>, Status> {
     if message.observability_mode {
         return Err(Status::failed_precondition(
@@ -112,7 +112,8 @@ pub(super) fn read(message: pb::ProcessingRequest) -> Result<Option<(Side, Part)
 }
 
 impl Head {
-    /// The modes of the request's and the response's body. Gateways that don't name them use those of the picker protocol.
+    /// The modes of the request's and the response's body. Gateways that name no modes use the defaults of the picker
+    /// protocol.
     pub(super) fn modes(&self) -> Result<(Mode, Mode), ApiError> {
         let Some(protocol) = &self.protocol else {
             return Ok((Mode::Duplex, Mode::Duplex));
@@ -291,7 +292,7 @@ fn mutation(edits: &Edits) -> Option<pb::HeaderMutation> {
         .destination
         .map(|to| field(DESTINATION, to.to_string().as_bytes()));
     let set_headers: Vec<_> = set.chain(path).chain(address).collect();
-    // Gateways differ in whether they remove or set first.
+    // Gateways differ in whether headers are removed or set first.
     let removed = edits.remove.iter().filter(|name| !edits.set.contains_key(*name));
     let remove_headers: Vec<_> = removed.map(ToString::to_string).collect();
     (!set_headers.is_empty() || !remove_headers.is_empty()).then_some(pb::HeaderMutation {

@@ -1,7 +1,7 @@
 //! Keeps some of a gateway's streams free for the higher classes.
 //!
-//! Every request is a stream to the picker until its response ends. Envoy fails all further ones once it has its limit, whatever their
-//! class, and the picker never sees them. So the lower classes can't wait in the last quarter of the streams.
+//! Every request is a stream to the picker until the response ends. At the stream limit, Envoy fails further requests
+//! of any class without calling the picker. So the lower classes can't wait in the last quarter of the streams.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,7 +12,7 @@ use crate::config::QueueConfig;
 #[derive(Default)]
 pub(super) struct Streams(AtomicUsize);
 
-/// One of them.
+/// Counts a stream as open until dropped.
 pub(super) struct Open<'a>(&'a Streams);
 
 impl Streams {

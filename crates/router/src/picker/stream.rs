@@ -1,7 +1,7 @@
 //! The gRPC stream of one request.
 //!
-//! It must never end with status OK before the response is complete: the gateway would carry on without the chunks that are on
-//! their way, and the client wouldn't notice. So every early end is an error.
+//! The stream must never end with status OK before the response is complete: the gateway would carry on without the
+//! chunks in flight, and the client wouldn't notice. So every early end is an error.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -23,9 +23,9 @@ use super::messages::{self, Edits, Mode, Part, Reply, Side};
 pub(super) const SERVICE: &str = "envoy.service.ext_proc.v3.ExternalProcessor";
 /// Largest chunk for a gateway. Some accept messages of only 64 KiB.
 const CHUNK_BYTES_MAX: usize = 62_000;
-/// Number of replies that wait for the connection. Then the stream isn't read, and the gateway slows its sender down.
+/// Number of replies that wait for the connection. Then the stream isn't read, and the gateway slows the sender down.
 const REPLIES_MAX: usize = 4;
-/// Room for the fields of a message beside its body.
+/// Bytes allowed for a message's fields other than the body.
 const MESSAGE_OVERHEAD_BYTES: usize = 1 << 20;
 /// Time that the gateway has to close a stream that is complete.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,7 +36,7 @@ pub(super) trait Handler: Send + Sync + 'static {
     fn serve<'a>(&'a self, stream: &'a mut Stream) -> BoxFuture<'a, Result<(), Status>>;
 }
 
-/// One stream.
+/// The `ext_proc` stream of a request.
 pub(super) struct Stream {
     incoming: Streaming<ProcessingRequest>,
     replies: mpsc::Sender<Result<ProcessingResponse, Status>>,
@@ -60,7 +60,7 @@ impl Stream {
         sent.map_err(|_| closed())
     }
 
-    /// Sends a body or a part of it, as the gateway's mode needs it.
+    /// Sends a whole or partial body in the gateway's mode.
     pub(super) async fn send_body(&self, side: Side, mut data: Bytes, is_last: bool) -> Result<(), Status> {
         let mode = match side {
             Side::Request => self.modes.0,
@@ -134,7 +134,8 @@ impl<H: Handler> ExternalProcessor for Processor<H> {
             let served = handler.serve(&mut stream).await;
             stream.finish(served).await;
         };
-        // The work is part of the response and no task: a reset of the stream drops it, with all that its request holds.
+        // The work is part of the response and no task: a reset of the stream drops the work, with all that the request
+        // holds.
         let work = work.into_stream().filter_map(|()| std::future::ready(None));
         let replies = futures::stream::select(work, ReceiverStream::new(sent));
         Ok(tonic::Response::new(Box::pin(replies)))

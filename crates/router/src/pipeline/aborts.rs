@@ -1,6 +1,6 @@
 //! Ends the waiting requests that a trainer has aborted (ADR 27).
 //!
-//! The routing core notices an abort on all engines. A trainer can also send its abort to the router.
+//! The routing core notices an abort on all engines. A trainer can also send an abort to the router.
 
 pub(crate) mod answer;
 mod prefixes;
@@ -43,7 +43,7 @@ struct State {
 /// A request that can be aborted.
 pub(crate) struct Rollout {
     aborts: Arc<Aborts>,
-    /// Empty if it has none.
+    /// The request's id; empty if there is none.
     id: Vec<u8>,
     received: Micros,
     is_counted: AtomicBool,
@@ -100,7 +100,7 @@ impl Aborts {
 }
 
 impl Rollout {
-    /// A worker has aborted it. Call this before its `reservation` ends.
+    /// Records that a worker has aborted the request. Call this before the `reservation` ends.
     pub(crate) fn on_aborted(&self, worker: WorkerId, reservation: &Reservation) {
         let fleet = self.aborts.cluster.fleet();
         let Some((pool, _)) = fleet.worker(worker) else { return };
@@ -110,8 +110,8 @@ impl Rollout {
         }
     }
 
-    /// Whether an abort ends it between two attempts. Waits for the end of a wave. If an engine has aborted this very request and
-    /// it still gets another attempt, that engine has shut down.
+    /// Whether an abort ends the request between two attempts. Waits for the end of a wave. If an engine has aborted
+    /// this very request and the request still gets another attempt, that engine has shut down.
     pub(crate) async fn has_missed_abort(&self, pool: &str) -> bool {
         let may_abort = || self.aborts.routing.lock().status().may_abort(pool, self.received);
         while !self.is_counted.load(Ordering::Relaxed) && (self.is_aborted(pool) || may_abort()) {
@@ -122,7 +122,7 @@ impl Rollout {
         false
     }
 
-    /// Waits until it is aborted.
+    /// Waits until the request is aborted.
     pub(crate) async fn aborted(&self, pool: &str) {
         loop {
             let changed = self.aborts.changed.notified();

@@ -1,4 +1,4 @@
-//! Admits a request unless the router is stopping, and counts it, so that the router can wait for the last one.
+//! Admits and counts requests unless the router is stopping, so that a shutdown can wait for the last request.
 
 pub(crate) mod body_memory;
 
@@ -18,7 +18,7 @@ pub(crate) struct Admission {
     gauge: Gauge,
 }
 
-/// Counts one request until it is dropped.
+/// Counts a request as in flight until dropped.
 pub(crate) struct Admitted(Arc<Admission>);
 
 impl Admission {
@@ -46,7 +46,7 @@ impl Admission {
 
     /// Admits one more request.
     pub(crate) fn admit(self: &Arc<Self>) -> Result<Admitted, ApiError> {
-        // Counted first, so that a router that begins to stop now waits for it.
+        // Counted first, so that a router that begins to stop now waits for the request.
         let admitted = self.count();
         if self.is_draining() {
             let message = "this router is shutting down; send the request to another one";

@@ -54,15 +54,15 @@ pub(crate) struct Chooser {
 
 /// The workers of one attempt.
 pub(crate) struct Chosen {
-    /// The fleet that they are part of.
+    /// The fleet that the workers are part of.
     pub fleet: Arc<Fleet>,
     /// The workers and the reason.
     pub choice: Choice,
-    /// The attempt's load on them.
+    /// The attempt's load on the workers.
     pub reservation: Reservation,
     /// The load of a copy, if the request stays on a draining worker.
     pub copy: Option<Box<Reservation>>,
-    /// `kv_transfer_params` for an engine that serves the whole request and fetches blocks from another one.
+    /// `kv_transfer_params` for an engine that serves the whole request and fetches blocks from another engine.
     pub kv_transfer_params: Option<String>,
 }
 
@@ -82,11 +82,11 @@ impl Waited {
 /// Why a request needs a further attempt.
 #[derive(Clone, Copy)]
 pub(crate) enum Cause {
-    /// The last one has failed before the response began.
+    /// The last attempt has failed before the response began.
     Failure(Failure),
-    /// The engine has refused it, and the router has removed the reason.
+    /// The engine has rejected the request, and the router has removed the reason.
     Correction,
-    /// Its stream goes on at another engine.
+    /// The stream continues at another engine.
     BrokenStream,
 }
 
@@ -110,7 +110,8 @@ pub(crate) fn decision_span() -> tracing::Span {
 }
 
 impl Chooser {
-    /// Chooses and reserves the workers for a request's next attempt, or lets it wait. `span` is that of the lookup in the view.
+    /// Chooses and reserves the workers for a request's next attempt, or lets the request wait. `span` covers the
+    /// lookup in the view.
     pub(crate) fn decide(
         &self,
         routing: &RoutingRequest,
@@ -136,8 +137,8 @@ impl Chooser {
         Ok(decided)
     }
 
-    /// Chooses the workers for a further attempt. After [`Chooser::failed`], that may take a check of the request's engines.
-    /// `fleet` is the one that the request is up to date with.
+    /// Chooses the workers for a further attempt. After [`Chooser::failed`], that may take a check of the request's
+    /// engines. `fleet` is the fleet that the request is up to date with.
     pub(crate) async fn retry(
         &self,
         fleet: Arc<Fleet>,
@@ -174,7 +175,7 @@ impl Chooser {
         }
     }
 
-    /// Reserves the `worker` to which a gateway has sent a request, instead of the chosen one.
+    /// Reserves the `worker` to which a gateway has sent a request, instead of the chosen worker.
     pub(crate) fn follow_gateway(
         &self,
         fleet: Arc<Fleet>,
@@ -266,7 +267,8 @@ impl Chooser {
         })
     }
 
-    /// Ends an attempt that failed at `worker`. Excludes that worker, or all ranks of its engine if they would fail too.
+    /// Ends an attempt that failed at `worker`. Excludes that worker, or all ranks of the engine if the other ranks
+    /// would fail too.
     pub(crate) fn failed(&self, chosen: &Chosen, worker: WorkerId, failure: Failure, attempts: &mut Attempts) {
         chosen.reservation.finish(Ending::Failed(failure), Some(worker));
         attempts.record_plan(chosen.choice.plan);
@@ -279,7 +281,7 @@ impl Chooser {
         let Some((pool, worker)) = fleet.worker(worker) else {
             return;
         };
-        // If the worker has died, its siblings hang.
+        // If the worker has died, the sibling ranks hang.
         if matches!(
             failure,
             Failure::Unreachable | Failure::Broken | Failure::Errored | Failure::Empty
@@ -309,7 +311,7 @@ impl Chooser {
         }
     }
 
-    /// Records a decision: in its span, in metrics, and for operators.
+    /// Records a decision: in the span, in metrics, and for operators.
     fn record(
         &self,
         fleet: &Fleet,
@@ -392,7 +394,7 @@ fn kv_source<'a>(routing: &'a RoutingRequest, endpoint: Endpoint, overlaps: &[Wo
     KvSource::find(&routing.pool, endpoint, &readable).filter(|_| routing.variants.is_empty())
 }
 
-/// Name of the worker that will send the response; empty if it was just removed.
+/// Name of the worker that will send the response; empty if the worker was just removed.
 fn chosen_worker(fleet: &Fleet, choice: &Choice) -> String {
     let worker = fleet.worker(choice.answering_worker());
     worker.map(|(_, worker)| worker.name()).unwrap_or_default()

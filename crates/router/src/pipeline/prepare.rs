@@ -1,5 +1,4 @@
-//! Prepares a request for routing: parses its body, finds its pool, tokenizes its prompts and computes their block
-//! keys.
+//! Prepares a request for routing: parses the body, finds the pool, tokenizes the prompts and computes the block keys.
 
 pub(crate) mod adapters;
 pub(crate) mod gateway;
@@ -51,37 +50,37 @@ use crate::trial;
 /// SageMaker's header for prefix-aware routing: an id of 1 to 64 printable ASCII characters.
 static AFFINITY_HEADER: HeaderName = HeaderName::from_static("x-amzn-sagemaker-prefix-aware-id");
 const AFFINITY_BYTES_MAX: usize = 64;
-/// Headers in which agents name their session.
+/// Headers in which agents name a session.
 const SESSION_HEADERS: [&str; 4] = [
     "x-session-id",
     "x-claude-code-session-id",
     "x-dynamo-session-id",
     "x-smg-routing-key",
 ];
-/// SageMaker's header with the name of an adapter. On `/invocations`, engines use it as the model's name.
+/// SageMaker's header with the name of an adapter. On `/invocations`, engines use the value as the model's name.
 static ADAPTER_HEADER: HeaderName = HeaderName::from_static("x-amzn-sagemaker-adapter-identifier");
-/// Selects the policy of a request, if the configuration allows it.
+/// Selects the policy of a request, if the configuration allows that.
 static POLICY_HEADER: HeaderName = HeaderName::from_static("x-cairn-policy");
 /// First bytes of a gzip stream (RFC 1952, section 2.3.1).
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
-/// The model that clients of SGLang name if they mean the only one. Its engines accept any name.
+/// The model name that SGLang's clients send for the only model. SGLang accepts any name.
 const ANY_MODEL: &str = "default";
 /// Maximum number of characters of an unknown model's name that the error message repeats.
 const MODEL_NAME_SHOWN: usize = 128;
 
 /// A request without its body.
 pub(crate) struct RequestHead {
-    /// When it arrived.
+    /// The arrival time.
     pub received: Instant,
-    /// Its endpoint; `None` if the body's fields determine it.
+    /// The endpoint; `None` if determined by the body's fields.
     pub endpoint: Option<Endpoint>,
-    /// Its method.
+    /// The HTTP method.
     pub method: Method,
-    /// Its path and query.
+    /// The path and query.
     pub uri: Uri,
-    /// Its headers.
+    /// The client's headers.
     pub headers: HeaderMap,
-    /// The gateway that carries it; `None` if the router does.
+    /// The gateway that carries the request; `None` if the router does.
     pub gateway: Option<Arc<Gateway>>,
     pub clearance: Clearance,
 }
@@ -98,18 +97,18 @@ pub(crate) enum Clearance {
 }
 
 impl RequestHead {
-    /// The settings for its class and its waits.
+    /// The settings for the request's priority class and waits.
     pub(crate) fn queue<'a>(&'a self, config: &'a Config) -> &'a QueueConfig {
         self.gateway.as_ref().map_or(&config.queue, |gateway| &gateway.queue)
     }
 }
 
-/// Options of `/cairn/explain`, which evaluates a request without sending it to an engine.
+/// Options of `/cairn/explain`, which evaluates a request without sending anything to an engine.
 #[derive(Default)]
 pub(crate) struct ExplainOptions {
-    /// The endpoint that the body is for; `None` to detect it from the body.
+    /// The endpoint that the body is for; `None` to detect the endpoint from the body.
     pub endpoint: Option<Endpoint>,
-    /// Evaluates this policy instead of the one that routes the request.
+    /// Evaluates this policy instead of the policy that routes the request.
     pub policy: Option<&'static str>,
     /// Whether to return the token ids.
     pub token_ids: bool,
@@ -125,7 +124,7 @@ pub(crate) struct Received {
 impl Received {
     pub(crate) fn new(head: RequestHead, mut held: HeldBody) -> Result<Self, ApiError> {
         let body = scan(&head, &held.bytes)?;
-        // Frees the client's bytes if they had another encoding.
+        // Frees the client's bytes if the body had another encoding.
         held.bytes = body.bytes().clone();
         Ok(Self { head, body, held })
     }
@@ -137,22 +136,22 @@ impl From<Prepared> for Received {
     }
 }
 
-/// A request that is ready for the choice of an engine. It owns all its parts, so it can wait.
+/// A request that is ready for the choice of an engine. The value borrows nothing, and so can wait.
 pub(crate) struct Prepared {
-    /// What the client sent.
+    /// The head that the client sent.
     pub head: RequestHead,
     /// The body.
     pub body: ScannedBody,
-    /// What the router has read of both.
+    /// The values parsed from the head and the body.
     pub parsed: Parsed,
-    /// What routing needs.
+    /// The input for the routing core.
     pub routing: RoutingRequest,
     held: HeldBody,
 }
 
-/// What a request says.
+/// The values parsed from a request's head and body.
 pub(crate) struct Parsed {
-    /// Its endpoint.
+    /// The endpoint, from the path or the body's fields.
     pub endpoint: Endpoint,
     /// The name of the requested model; `None` if the client named none.
     pub model: Option<String>,
@@ -160,25 +159,26 @@ pub(crate) struct Parsed {
     pub model_in_body: Option<String>,
     /// `lora_path` in the body.
     pub adapter_in_body: Option<String>,
-    /// The stored response that it names.
+    /// The stored response that the request names.
     pub stored: Option<StoredResponse>,
     /// Whether the client requested a stream.
     pub streamed: bool,
-    /// Whether the engine reuses cached blocks for it.
+    /// Whether the engine reuses cached blocks for the request.
     pub uses_cache: bool,
-    /// Salt of its block keys.
+    /// Salt of the request's block keys.
     pub salt: String,
-    /// The tenant that sent it. `salt` then replaces the body's `cache_salt`, and the key in the headers isn't the engine's.
+    /// The tenant that sent the request. `salt` then replaces the body's `cache_salt`, and the key in the headers isn't
+    /// the engine's.
     pub tenant: Option<Arc<TenantConfig>>,
-    /// What it may wait for in the queue.
+    /// The terms on which the request waits in the queue.
     pub claim: cairn_routing::Claim,
-    /// The targets that replace those of its pool.
+    /// The request's own SLOs, which override the pool's.
     pub own_targets: TargetsConfig,
     /// Whether the router owns the engines' priority, and the class that engines get as that.
     pub priority: Option<Option<i32>>,
     /// Counts what the cache saves; `None` if the request is only explained.
     pub account: Option<Arc<Account>>,
-    /// `None` unless its pool has a trial.
+    /// `None` unless the request's pool has a trial.
     pub trial: Option<Participant>,
 }
 
@@ -195,10 +195,10 @@ pub(crate) struct Preparer {
 }
 
 impl Parsed {
-    /// The policy for this request alone: the one that it has `selected`, else that of its side in a trial.
+    /// The policy for this request alone: `selected` if set, else the policy of the request's side in a trial.
     fn policy(&self, selected: Option<&'static str>, head: &RequestHead) -> Option<&'static str> {
         let Some(trial) = &self.trial else { return selected };
-        // A gateway sends its requests to engines itself, so they can't be passed through.
+        // A gateway sends requests directly to engines, so pass-through is impossible.
         let stays = head.gateway.is_some() && trial.passes_through() == Some(true);
         if stays || selected.is_some_and(|selected| Some(selected) != trial.policy()) {
             trial.cross_over();
@@ -208,7 +208,8 @@ impl Parsed {
 }
 
 impl Preparer {
-    /// Gives a request the SLOs of its pool, and a side if the pool has a trial. It keeps that side if it is read again.
+    /// Gives a request the SLOs of the pool, and a side if the pool has a trial. The side stays if the request is
+    /// parsed again.
     pub(crate) fn join_pool(&self, parsed: &mut Parsed, pool: &str, head: &RequestHead, journal: Option<&mut Journal>) {
         if let Some(journal) = journal.filter(|_| parsed.endpoint != Endpoint::Other) {
             journal.trial = journal.trial.take().or_else(|| {
@@ -233,7 +234,7 @@ impl Preparer {
             && policies::is_behind_other_router(&self.config, Some(pool))
     }
 
-    /// Prepares a request, or gives it back. One without a journal is only explained.
+    /// Prepares a request, or returns the request with the error. A request without a journal is only explained.
     pub(crate) async fn prepare(
         &self,
         request: Received,
@@ -278,15 +279,15 @@ impl Preparer {
                 .restrict(&mut request.routing, &target, request.head.gateway.as_deref())?;
         } else {
             let options = ExplainOptions::default();
-            // Boxed, because few requests need it and every request's future would have to hold it.
+            // Boxed, so that this rare path doesn't enlarge every request's future.
             let reading = Box::pin(self.read(&fleet, &request.head, &request.body, &options, Some(journal)));
             (request.parsed, request.routing) = reading.await?;
         }
         Ok(fleet)
     }
 
-    /// Reads a request that another router gets, for its journal; `None` if Cairn would reject it. For a recording, it also returns
-    /// what each worker has cached.
+    /// Reads a request that another router gets, for the journal; `None` if Cairn would reject the request. For a
+    /// recording, also returns what each worker has cached.
     pub(crate) async fn measure(
         &self,
         fleet: &Fleet,
@@ -472,7 +473,7 @@ impl Preparer {
     }
 }
 
-/// What the keys of a request depend on, for all variants of its engines.
+/// The inputs of a request's block keys, shared by all tokenizer variants.
 #[derive(Clone, Copy)]
 struct Reading<'a> {
     fleet: &'a Fleet,
@@ -484,10 +485,11 @@ struct Reading<'a> {
     token_ids: bool,
 }
 
-/// Validates a body. A compressed one gets an error that says so.
+/// Validates a body. A compressed body gets an error that says so.
 pub(crate) fn scan(head: &RequestHead, bytes: &Bytes) -> Result<ScannedBody, ApiError> {
     let headers = &head.headers;
-    // It may have any format, and the engine checks it. But the router must be able to remove members of an object.
+    // The body may have any format, and is validated by the engine. But the router must be able to remove members of an
+    // object.
     if head.endpoint == Some(Endpoint::Other) && !may_be_object(bytes) {
         return Ok(ScannedBody::opaque(bytes.clone()));
     }
@@ -508,7 +510,7 @@ pub(crate) fn scan(head: &RequestHead, bytes: &Bytes) -> Result<ScannedBody, Api
     })
 }
 
-/// A request's endpoint, the fields that routing needs, and the name of its model.
+/// A request's endpoint, the fields that routing needs, and the model name.
 fn parse<'a>(head: &RequestHead, scanned: &'a ScannedBody) -> Result<(Endpoint, Fields<'a>, Option<String>), ApiError> {
     let members = scanned.members();
     let endpoint = match head.endpoint {
@@ -601,7 +603,7 @@ pub(crate) fn policy_by_name(name: &str) -> Result<&'static str, ApiError> {
         .map_err(|error| ApiError::invalid("unknown_policy", error.to_string()))
 }
 
-/// The session id in the configured header, or in one of the usual ones.
+/// The session id in the configured header, or in a well-known session header.
 fn session<'h>(config: &Config, headers: &'h HeaderMap) -> Option<&'h [u8]> {
     let names = std::iter::once(config.session_header.as_str()).chain(SESSION_HEADERS);
     let mut values = names.filter_map(|name| Some(headers.get(name)?.as_bytes()));

@@ -1,4 +1,4 @@
-//! Keeps the requests that the routing core lets wait, and has it decide about them when it is their turn.
+//! Holds the waiting requests, and calls the routing core for a decision when a request is due for dispatch.
 
 pub(crate) mod claim;
 pub(crate) mod settings;
@@ -36,7 +36,7 @@ struct Waiter {
     reply: oneshot::Sender<(Result<Decision, ApiError>, WaitReason)>,
 }
 
-/// A request's place in the queue. Dropping it frees the place.
+/// A request's place in the queue, freed on drop.
 pub(crate) struct Place {
     queue: Arc<Queue>,
     id: QueueId,
@@ -83,7 +83,8 @@ impl Queue {
         self.waiters.lock().is_empty()
     }
 
-    /// Has the routing core decide about a request that has its turn. `None` if it hasn't joined yet, or has just left.
+    /// Has the routing core decide about a request that is due for dispatch. `None` if the request hasn't joined yet,
+    /// or has just left.
     pub(crate) fn give_turn(&self, waiting: &Waiting, fleet: &Fleet) -> Option<()> {
         let (id, routing) = (waiting.id, &self.chooser.routing);
         let (request, endpoint, rollout) = self.waiters.lock().get_mut(&id).map(|waiter| {
@@ -91,7 +92,7 @@ impl Queue {
             (waiter.request.clone(), waiter.endpoint, waiter.rollout.clone())
         })?;
         if rollout.is_some_and(|rollout| rollout.is_aborted(&request.pool.name)) {
-            // Its own task is about to answer it.
+            // The request's own task is about to respond.
             routing.lock().withdraw(routing.now(), id);
             return Some(());
         }
@@ -106,7 +107,7 @@ impl Queue {
             Err(unsent) => Err(unsent.error(&request.pool.name)),
         };
         if let Some(waiter) = waiters.remove(&id) {
-            // If the client has just left, the decision is dropped with its reservation.
+            // If the client has just left, the decision is dropped with the reservation.
             let _ = waiter.reply.send((result, waiter.reason));
         }
         Some(())

@@ -27,7 +27,7 @@ use headers::{API_KEY, DATA_PARALLEL_RANK, OVERRIDE_ID};
 pub(crate) struct Attempt<'a> {
     /// The request.
     pub request: &'a Prepared,
-    /// Its id and its trace.
+    /// The request's id and trace.
     pub exchange: &'a Exchange,
     /// The fleet that the workers were chosen from.
     pub fleet: &'a Fleet,
@@ -36,7 +36,7 @@ pub(crate) struct Attempt<'a> {
 }
 
 impl Attempt<'_> {
-    /// A chosen worker, or an error if it was removed since the decision.
+    /// A chosen worker, or an error if the worker was removed since the decision.
     pub(crate) fn worker(&self, id: WorkerId) -> Result<&Worker, ApiError> {
         let removed = || ApiError::unavailable("no_engine", "the chosen engine was just removed; retry the request");
         self.fleet.worker(id).map(|(_, worker)| worker).ok_or_else(removed)
@@ -89,11 +89,11 @@ impl Attempt<'_> {
         parsed.priority.flatten().filter(|_| parsed.endpoint != Endpoint::Other)
     }
 
-    /// The class as a worker's engine reads it.
+    /// The priority class as the `priority` value for a worker's engine.
     fn priority_at(&self, worker: &Worker) -> Option<i32> {
         let class = self.class().filter(|_| worker.engine.edits.allows(Edit::Priority))?;
         Some(match worker.engine.engine_type() {
-            // It takes lower numbers first.
+            // vLLM schedules lower numbers first.
             EngineType::Vllm => class.saturating_neg(),
             EngineType::Sglang => class,
         })
@@ -103,7 +103,7 @@ impl Attempt<'_> {
         StreamFormat::of(self.request.parsed.endpoint) == StreamFormat::Chunks && self.request.parsed.streamed
     }
 
-    /// What the router adds for a worker whose engine refuses nothing.
+    /// The edits that the router adds for a worker whose engine rejects nothing.
     fn wanted_edits(&self, worker: &Worker) -> Vec<Edit> {
         let parsed = &self.request.parsed;
         let made = [
@@ -115,7 +115,8 @@ impl Attempt<'_> {
         made.into_iter().flatten().collect()
     }
 
-    /// Tests whether a worker has refused the request for something that the router added. `message` is the engine's, if it is known.
+    /// Tests whether a worker has rejected the request for something that the router added. `message` is the engine's,
+    /// if known.
     pub(crate) fn test_edits(
         &self,
         worker: &Worker,
@@ -128,7 +129,7 @@ impl Attempt<'_> {
         async move { edit_tests::test(&engine, &upstream, like, &made, names_rank).await }
     }
 
-    /// What a body with these edits requests from the engine.
+    /// The response that a body with these edits requests from the engine.
     pub(crate) fn expected(&self, edited: &Edited) -> Expected {
         let (endpoint, routing) = (self.request.parsed.endpoint, &self.request.routing);
         let generates = !matches!(endpoint, Endpoint::Embeddings | Endpoint::Other);
@@ -140,7 +141,7 @@ impl Attempt<'_> {
         }
     }
 
-    /// The members that select a worker's data-parallel rank at SGLang's `/generate`, which ignores the header for it.
+    /// The members that select a worker's data-parallel rank at SGLang's `/generate`, which ignores the rank header.
     fn rank_at(&self, worker: &Worker) -> Vec<(&'static str, String)> {
         if self.request.parsed.endpoint != Endpoint::Generate || worker.rank_header().is_none() {
             return Vec::new();
@@ -150,10 +151,10 @@ impl Attempt<'_> {
         names.map(|name| (name, worker.spec.rank.to_string())).into()
     }
 
-    /// The name of the model for a worker's engine, if it isn't the one in the body.
+    /// The name of the model for a worker's engine, if different from the name in the body.
     fn model_at(&self, worker: &Worker) -> Option<String> {
         if self.request.parsed.endpoint == Endpoint::Generate {
-            // It has no `model`, and names adapters in a field of their own.
+            // `/generate` has no `model`, and names adapters in a separate field.
             return None;
         }
         let in_body = self.request.parsed.model_in_body.as_deref();
@@ -168,7 +169,7 @@ impl Attempt<'_> {
         name.filter(|name| Some(*name) != in_body).map(str::to_owned)
     }
 
-    /// The edited body. A body of unknown format stays as it is.
+    /// The edited body. A body of unknown format stays unchanged.
     pub(crate) fn edit(&self, edits: &EditPlan) -> Result<Edited, ApiError> {
         let (body, members) = (self.request.body.bytes(), &self.request.body.members());
         if members.is_empty() {
@@ -187,7 +188,7 @@ impl Attempt<'_> {
         detected.flatten().unwrap_or_else(|| head.uri.clone())
     }
 
-    /// The request to one worker. Its trace context is a child of `span`.
+    /// The request to one worker. The trace context is a child of `span`.
     pub(crate) fn engine_request(&self, worker: &Worker, span: &tracing::Span, body: Bytes) -> EngineRequest {
         let (head, trace) = (&self.request.head, self.exchange.trace);
         let (mut remove, mut set) = (Vec::new(), HeaderMap::new());
@@ -196,11 +197,11 @@ impl Attempt<'_> {
         } else if self.exchange.is_recorded {
             propagation::inject(&mut set, propagation::outgoing(span, trace));
         } else if head.headers.contains_key(propagation::TRACEPARENT) {
-            // It is malformed. An engine starts its own trace without it.
+            // The header is malformed. Without the header, an engine starts a new trace.
             remove.push(propagation::TRACEPARENT);
         }
         if self.request.parsed.tenant.is_some() {
-            // The client's key identified the tenant; it isn't the engine's.
+            // The client's key identified the tenant, and isn't the engine's.
             remove.extend([header::AUTHORIZATION, API_KEY, OVERRIDE_ID]);
         }
         if self.request.parsed.tenant.is_some() || head.clearance == Clearance::Approved {

@@ -1,4 +1,4 @@
-//! Tracks a request from its arrival to the end of its response: trace, access log, metrics, and what routing learns.
+//! Tracks a request from arrival to the end of the response: trace, access log, metrics, and what routing learns.
 
 pub(crate) mod cache_feedback;
 mod choices;
@@ -53,24 +53,24 @@ pub(crate) struct Tracker {
     pub load_sync: Arc<LoadSync>,
 }
 
-/// What all stages know of a request from its arrival on.
+/// The state of a request that all stages share.
 pub(crate) struct Exchange {
-    /// Its id.
+    /// The request's id.
     pub request_id: HeaderValue,
-    /// Its trace.
+    /// The request's trace context.
     pub trace: TraceContext,
     /// Whether the client or the router records the trace. Engines would otherwise take the context for a decision of the
     /// client not to record the request.
     pub is_recorded: bool,
     /// Whether an operator requested debug headers.
     pub debug: bool,
-    /// Its journal, until the response takes it.
+    /// The request's journal, which later moves to the response.
     pub journal: Journal,
-    /// Its targets and their outcome, for its decisions; `None` if it has no targets.
+    /// The request's SLOs and outcome, for the recorded decisions; `None` without SLOs.
     pub targets: Option<Arc<TargetedRequest>>,
-    /// Counts it as in flight, until the response takes it.
+    /// Counts the request as in flight. The guard later moves to the response.
     pub admitted: Option<Admitted>,
-    /// Whether the router requests token ids, so that another one can continue the stream.
+    /// Whether the router requests token ids, so that another engine can continue the stream.
     pub wants_ids: bool,
     /// `None` unless the router is a trainer's.
     pub rollout: Option<Arc<Rollout>>,
@@ -91,7 +91,7 @@ impl Exchange {
 }
 
 impl Tracker {
-    /// Begins to track a request. Also returns its root span.
+    /// Begins to track a request. Also returns the root span.
     pub(crate) fn begin(&self, head: &RequestHead, request_id: HeaderValue, debug: bool) -> (Exchange, tracing::Span) {
         let caller = propagation::extract(&head.headers);
         let span = tracing::info_span!("router.request", otel.kind = "server");
@@ -133,7 +133,7 @@ impl Tracker {
         (exchange, span)
     }
 
-    /// Ends a request that the router answers with an error of its own.
+    /// Ends a request with an error from the router.
     pub(crate) fn reject(&self, exchange: &mut Exchange, endpoint: Option<Endpoint>, error: &ApiError) {
         exchange.journal.timeliness.failed(error.status);
         exchange.journal.end(Ended {
@@ -149,15 +149,15 @@ impl Tracker {
         self.count_response(endpoint.map_or("invocations", Endpoint::label), error.status);
     }
 
-    /// The first token of a stream has come, `after` its request.
+    /// Records the first token of a stream. `after` is the TTFT.
     pub(crate) fn first_token(&self, journal: &mut Journal, after: Duration) {
         self.metrics.ttft_seconds.observe(after.as_secs_f64());
         self.history.add_ttft(after);
         journal.first_token(after);
     }
 
-    /// Judges the times of a complete response, by the `tokens` of its longest choice. `shows_tpot`: their number is good enough
-    /// for the histogram of TPOT.
+    /// Judges the times of a complete response, by the `tokens` of the longest choice. `shows_tpot`: the token count is
+    /// exact enough for the histogram of TPOT.
     pub(crate) fn served(
         &self,
         journal: &Journal,

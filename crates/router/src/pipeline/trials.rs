@@ -1,4 +1,4 @@
-//! The router's part in `cairn trial`: whose turn it is, and what became of each request.
+//! The router's part in `cairn trial`: which side routes, and the outcome of each request.
 //!
 //! Without a trial, a request reads one flag. The protocol is in [`crate::trial`].
 
@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 
 use lease::Lease;
 
-/// A trial is remembered for this time after its end. The estimates of demand have forgotten its slices by then.
+/// A trial is remembered for this time after ending. The estimates of demand have forgotten the trial's slices by then.
 const AFTERMATH: Duration = Duration::from_secs(120);
 
 /// The trials of a router, at most one for each pool.
@@ -30,7 +30,7 @@ impl Trials {
         self.recent(pool, now).filter(|lease| lease.holds(now))
     }
 
-    /// The same, or one that has ended lately.
+    /// The pool's running or recently ended trial.
     pub(crate) fn recent(&self, pool: &str, now: Instant) -> Option<Arc<Lease>> {
         if !self.has_any.load(Ordering::Relaxed) {
             return None;
@@ -48,7 +48,7 @@ impl Trials {
         found.map(|(pool, _)| pool.clone())
     }
 
-    /// The pool's running trial, which is `new` unless there is one.
+    /// The pool's running trial. Starts `new` if no trial runs.
     pub(crate) fn running_or(&self, pool: &str, now: Instant, new: Lease) -> Arc<Lease> {
         let mut all = self.by_pool.lock();
         if let Some(running) = all.get(pool).filter(|lease| lease.holds(now)) {

@@ -1,4 +1,4 @@
-//! Continues a stream on another engine if its own fails (ADR 20).
+//! Continues a stream on another engine if the first engine fails (ADR 20).
 //!
 //! | module | duty |
 //! |---|---|
@@ -33,11 +33,11 @@ use standby::{Moved, Standby};
 
 /// How far a stream that can be continued has come.
 pub(crate) enum Continuation {
-    /// The first engine sends it.
+    /// The first engine sends the stream.
     Recorded(Box<Standby>),
-    /// That engine has failed. The client gets the bytes if no other one takes over.
+    /// The first engine has failed. The client gets the bytes if no other engine takes over.
     Moving(BoxFuture<'static, Result<Moved, Interruption>>, Bytes),
-    /// The next engine sends it.
+    /// The next engine sends the stream.
     Joined(Box<Joiner>),
 }
 
@@ -51,7 +51,7 @@ pub(crate) struct Stream<'a> {
 }
 
 impl Stream<'_> {
-    /// The client's bytes for those that `tracked` has read.
+    /// The client's bytes for the engine's bytes that `tracked` has read.
     pub(crate) fn pass(&mut self, data: Bytes) -> Bytes {
         match self.continuation {
             Some(Continuation::Recorded(standby)) => {
@@ -93,7 +93,7 @@ impl Stream<'_> {
             },
             joined => {
                 *self.continuation = joined;
-                // The last event may lack its blank line.
+                // The last event may lack the closing blank line.
                 last = self.pass(
                     [&last[..], &b"\n\n"[..2 * usize::from(!last.is_empty())]]
                         .concat()

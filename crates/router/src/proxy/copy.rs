@@ -1,4 +1,4 @@
-//! Sends a copy of a turn that stays on a draining worker to another worker, which computes its prompt and one token.
+//! Sends a copy of a turn that stays on a draining worker to another worker, which computes the prompt and one token.
 
 use std::time::Duration;
 
@@ -18,11 +18,12 @@ use crate::pipeline::track::Exchange;
 
 /// Longest time for a copy: more than any prefill of an idle worker.
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// Most bytes of its response that are read. One token needs few, unless the client wants the prompt echoed.
+/// Most bytes of the copy's response that are read. One token needs few, unless the client wants the prompt echoed.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 impl Proxy {
-    /// Sends the copy that `chosen` has reserved, if any. The client's request doesn't wait for it, and doesn't depend on it.
+    /// Sends the copy that `chosen` has reserved, if any. The client's request neither waits for nor depends on the
+    /// copy.
     pub(crate) fn send_copy(&self, request: &Prepared, chosen: &mut Chosen, exchange: &Exchange) {
         let Some(reservation) = chosen.copy.take() else { return };
         let attempt = Attempt {
@@ -42,7 +43,7 @@ impl Proxy {
         let mut edits = attempt.edits(worker);
         edits.end_after_prefill(endpoint);
         edits.removes_ids = true;
-        // vLLM refuses a budget that isn't below `max_tokens`. There, it doesn't change the prompt.
+        // vLLM rejects a budget that isn't below `max_tokens`. In vLLM, the budget doesn't change the prompt.
         if (endpoint, worker.engine.engine_type()) == (Endpoint::Messages, EngineType::Vllm)
             && request.body.value("thinking")["type"] == "enabled"
         {
@@ -51,7 +52,7 @@ impl Proxy {
         let Ok(edited) = attempt.edit(&edits) else { return };
         let span = tracing::info_span!("copy", otel.kind = "client", worker = worker.name());
         let mut copy = attempt.engine_request(worker, &span, edited.body);
-        // Engines refuse two requests with one id, and a retry of the turn may go there too.
+        // Engines reject two requests with the same id, and a retry of the turn may go there too.
         copy.remove.push(REQUEST_ID);
         let (upstream, headers) = (self.upstream.clone(), request.head.headers.clone());
         let (copies, features) = (self.metrics.hand_over_copies.clone(), self.metrics.features.clone());
@@ -61,7 +62,7 @@ impl Proxy {
                 let response = response.filter(|response| response.head.status.is_success())?;
                 response.read_all(RESPONSE_BYTES_MAX).await.ok()
             };
-            // A failure blames no engine: clients' own requests show soon enough whether it has a fault.
+            // A failure blames no engine: clients' own requests show soon enough whether the engine has a fault.
             let (ending, reason) = match tokio::time::timeout(TIMEOUT, computed).await {
                 Ok(Some(_)) => (Ending::Done { cached_tokens: None }, "done"),
                 Ok(None) | Err(_) => (Ending::Refused, "failed"),

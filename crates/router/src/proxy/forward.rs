@@ -20,20 +20,21 @@ use crate::pipeline::track::sse::{Pieces, Stage, TOKEN_FOLLOWS_WITHIN};
 use crate::proxy::upload::Upload;
 use crate::proxy::upstream::{EngineBody, FrameFilter, RequestBody, Upstream, UpstreamError, error_chain};
 
-/// Announcements and comments are held back for this time. Later, the client needs them as a sign of life.
+/// Announcements and comments are held back for this time. Later, the client needs the events as a keep-alive.
 const HELD_FOR: Duration = Duration::from_secs(5);
-/// While the worker shows no progress, they are held for up to this multiple, so that the request can still move.
+/// While the worker shows no progress, the events are held for up to this multiple of `HELD_FOR`, so that the request
+/// can still move.
 const HELD_ROUNDS_MAX: u32 = 4;
 const HELD_BYTES_MAX: usize = 1 << 20;
 
-/// What came of a request to an engine.
+/// The result of a request to an engine.
 pub(crate) type Sent = Result<StartedResponse, UpstreamError>;
 
 /// The result of an attempt.
 pub(crate) struct Outcome {
     /// The worker that responded or failed.
     pub worker: WorkerId,
-    /// Its response, or how it failed.
+    /// The engine's response, or the error.
     pub sent: Sent,
 }
 
@@ -45,7 +46,7 @@ pub(crate) fn outcome(worker: &Worker, sent: Sent) -> Outcome {
     }
 }
 
-/// What an attempt was, if that is known by its start.
+/// How an attempt ends, if the start of the response shows that.
 pub(crate) fn ending_of(sent: &Sent) -> Option<Ending> {
     match sent {
         Ok(response) => response.reader.observed().ending(),
@@ -61,7 +62,7 @@ pub(crate) fn status_of(sent: &Sent) -> Result<u16, Failure> {
     }
 }
 
-/// Whether an engine took a request on and then failed, as opposed to rejecting it or not being reached.
+/// Whether an engine took a request on and then failed, as opposed to rejecting the request or not being reached.
 pub(crate) fn has_broken(sent: &Sent) -> bool {
     let failure = ending_of(sent).and_then(Ending::failure);
     matches!(failure, Some(Failure::Broken | Failure::Errored | Failure::Empty))
@@ -98,14 +99,14 @@ pub(crate) struct StartedResponse {
     pub reader: ResponseReader,
     /// The first bytes for the client.
     pub first: Bytes,
-    /// The rest of the body; `None` after its end.
+    /// The rest of the body; `None` after the end.
     pub rest: Option<EngineBody>,
-    /// Length of the whole body, if the engine sent it and it is no stream of events.
+    /// Length of the whole body, if announced by the engine and the body is no stream of events.
     pub length: Option<u64>,
 }
 
 impl StartedResponse {
-    /// The whole body. Fails if more than `max` bytes follow the first ones.
+    /// The whole body. Fails if more than `max` bytes follow the first bytes.
     pub(crate) async fn read_all(self, max: usize) -> Result<Bytes, UpstreamError> {
         let mut all = Pieces::default();
         all.add(self.first);
@@ -119,13 +120,13 @@ impl StartedResponse {
         Ok(all.into())
     }
 
-    /// Reads the first bytes. Holds a stream back until its first output, so that the request can still be retried.
+    /// Reads the first bytes. Holds a stream back until the first output, so that the request can still be retried.
     async fn read_opening(&mut self, reservation: Option<&Reservation>) -> Result<(), UpstreamError> {
         let (mut held, mut deadline, mut rounds) = (Pieces::default(), None, 1);
         while let Some(rest) = &mut self.rest {
             let next = match deadline {
                 None => Ok(next_bytes(rest).await),
-                // Boxed, because few requests need it and every request's future would have to hold it.
+                // Boxed, so that this rare path doesn't enlarge every request's future.
                 Some(deadline) => Box::pin(tokio::time::timeout_at(deadline, next_bytes(rest))).await,
             };
             let stage = self.reader.stage();

@@ -1,7 +1,7 @@
 //! Passes requests through to another router: during a migration, and in that router's slices of a trial.
 //!
-//! Cairn reads such a request only to measure it. Cairn routes a request itself in its own turns, and if the other router doesn't
-//! respond. In both cases, the caller needs the other router's approval (ADR 39).
+//! Cairn reads such a request only for measurement. Cairn routes a request itself in its own turns, and if the other
+//! router doesn't respond. In both cases, the caller needs the other router's approval (ADR 39).
 
 mod key_check;
 mod recipient;
@@ -38,7 +38,7 @@ use request::Known;
 use response::{Passed, PassedResponse};
 use send::Sender;
 
-/// Who serves a request.
+/// The router that serves a request.
 pub(crate) enum Server {
     OtherRouter(Response<Box<PassedResponse>>),
     Cairn(Clearance),
@@ -49,7 +49,7 @@ struct Passing<'a> {
     router: &'a Arc<OtherRouter>,
     fleet: &'a Fleet,
     head: &'a RequestHead,
-    /// The path and query as the client sent them.
+    /// The client's original path and query.
     target: &'a Uri,
     route: Route,
     held: &'a HeldBody,
@@ -82,8 +82,8 @@ impl Proxy {
         }
     }
 
-    /// Gives a request to the other router, unless Cairn should and may route it. `target` is the path and query as the client sent
-    /// them. `upload` is the whole body, if `held` is only its start.
+    /// Gives a request to the other router, unless Cairn should and may route the request. `target` is the client's
+    /// original path and query. `upload` is the whole body, if `held` is only the start.
     pub(crate) async fn pass_through(
         &self,
         (head, target): (&RequestHead, &Uri),
@@ -216,7 +216,7 @@ impl Proxy {
         )))
     }
 
-    /// Lets Cairn route a request that got no response, if the other router has served its caller before.
+    /// Lets Cairn route a request that got no response, if the other router has served the caller before.
     fn take_over(
         &self,
         passing: &Passing<'_>,
@@ -301,7 +301,7 @@ impl Passing<'_> {
     }
 }
 
-/// Reading or cancelling one of Cairn's stored responses needs the right to create one.
+/// Reading or cancelling one of Cairn's stored responses needs the right to create a response.
 fn key_check_of<'a>(
     router: &'a Arc<OtherRouter>,
     head: &'a RequestHead,

@@ -90,7 +90,7 @@ impl Body for Relay {
         while let Some(data) = ready!(this.poll_bytes(cx)).transpose()? {
             if !data.is_empty() {
                 this.length = this.length.map(|left| left.saturating_sub(data.len() as u64));
-                // A response with a known length ends with its last byte: the server doesn't poll the body again.
+                // A response with a known length ends with the last byte: the server doesn't poll the body again.
                 if this.length == Some(0) {
                     this.end(End::Complete);
                 }

@@ -1,4 +1,4 @@
-//! Disaggregated requests: a prefill engine computes the prompt, and a decode engine fetches its KV blocks and
+//! Disaggregated requests: a prefill engine computes the prompt, and a decode engine fetches the KV blocks and
 //! generates the output.
 //!
 //! How the blocks get from one engine to the other depends on the engine type: see [`vllm`] and [`sglang`]. Both

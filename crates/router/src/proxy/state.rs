@@ -1,4 +1,4 @@
-//! What the attempts of all requests share.
+//! State shared by the attempts of all requests.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Uploads: large forms that are passed on to an engine while the client still sends them.
+//! Uploads: large forms that are passed on to an engine while the client is still sending.
 
 use std::future::{Future, pending};
 use std::pin::pin;
@@ -35,12 +35,13 @@ impl<'a> Upload<'a> {
         }
     }
 
-    /// Whether an engine got a part of it. It can't be sent to another engine then, because nobody has the part any more.
+    /// Whether an engine got a part of the upload. The upload can't be sent to another engine then, because nobody has
+    /// the part any more.
     pub(crate) fn has_begun(&self) -> bool {
         self.begun
     }
 
-    /// The body for one attempt. Its feed is for [`Upload::pass_on`].
+    /// The body for one attempt. The feed is for [`Upload::pass_on`].
     pub(crate) fn body(&self) -> (UploadBody, UploadFeed) {
         UploadBody::new(self.start.clone(), self.length)
     }
@@ -48,7 +49,7 @@ impl<'a> Upload<'a> {
     /// Waits for `sending`, and passes the upload on meanwhile.
     ///
     /// # Errors
-    /// If the client's part of the upload fails: it is too large, too slow or incomplete. `sending` is dropped then.
+    /// If the client's part of the upload is too large, too slow or incomplete. `sending` is dropped then.
     pub(crate) async fn pass_on<T>(
         &mut self,
         feed: UploadFeed,
@@ -68,7 +69,7 @@ impl<'a> Upload<'a> {
 
     async fn read(&mut self, feed: UploadFeed) -> Result<(), ReadError> {
         if feed.begun.await.is_err() {
-            // The request wasn't sent; its result says why.
+            // The request wasn't sent; the result says why.
             return pending().await;
         }
         self.begun = true;

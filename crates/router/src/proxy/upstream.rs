@@ -1,7 +1,7 @@
 //! HTTP client to engines: one connection pool per I/O thread.
 //!
-//! An engine's connection has no task of its own. The client's connection polls the response body, and the body polls
-//! the engine's connection. A stream of many small chunks therefore costs one wake-up per chunk.
+//! An engine's connection has no separate task. The client's connection polls the response body, and the body polls the
+//! engine's connection. A stream of many small chunks therefore costs one wake-up per chunk.
 
 mod connection;
 mod engine_body;
@@ -34,7 +34,7 @@ pub(crate) use request_body::{RequestBody, UploadBody, UploadFeed};
 
 type Connector = hyper_rustls::HttpsConnector<HttpConnector>;
 
-/// The client. Every I/O thread has an idle pool of its own; pool 0 serves all other threads.
+/// The client. Every I/O thread has a separate idle pool; pool 0 serves all other threads.
 #[derive(Clone)]
 pub(crate) struct Upstream {
     tcp: HttpConnector,
@@ -56,7 +56,7 @@ impl Upstream {
         }
     }
 
-    /// Sends one request, whose URI is a path only, to an engine. Dropping the future, or the response body before its
+    /// Sends one request, whose URI is a path only, to an engine. Dropping the future, or the response body before the
     /// end, cancels the request.
     pub(crate) async fn send(
         &self,
@@ -72,12 +72,13 @@ impl Upstream {
         while let Some(connection) = idle.take(origin) {
             match pin!(connection.exchange(request)).await {
                 Ok((response, connection)) => return Ok(with_body(response, connection, idle, origin.clone())),
-                // The engine closed the idle connection, as it may at any time. Nothing of the request was written.
+                // The engine closed the idle connection, which is allowed at any time. Nothing of the request was
+                // written.
                 Err(ExchangeError::Unsent(unsent)) => request = *unsent,
                 Err(ExchangeError::Broken(reason)) => return Err(UpstreamError::Broken(reason)),
             }
         }
-        // Boxed, because few requests need a new connection and every request's future would have to hold this one.
+        // Boxed, so that the rare new connection doesn't enlarge every request's future.
         let connection = Box::pin(self.connect(origin)).await?;
         match connection.exchange(request).await {
             Ok((response, connection)) => Ok(with_body(response, connection, idle, origin.clone())),

@@ -1,4 +1,4 @@
-//! Shares one query among all who need an answer that is newer than their question.
+//! Shares a query among all callers, each of which needs a result that is newer than the call.
 
 use std::time::{Duration, Instant};
 

@@ -1,7 +1,7 @@
-//! I/O threads: one single-threaded runtime per core, each with its own connections to clients and to engines.
+//! I/O threads: one single-threaded runtime per core, each with separate connections to clients and to engines.
 //!
-//! A request stays on the I/O thread of its client's connection from the first byte to the last. On its way it waits
-//! for no lock, wakes no other thread and moves no cache line to another core.
+//! A request stays on the I/O thread of the client's connection from the first byte to the last. Meanwhile, the request
+//! waits for no lock, wakes no other thread and moves no cache line to another core.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ pub(crate) fn current() -> usize {
     NUMBER.get()
 }
 
-/// The running I/O threads. Dropping this stops them.
+/// The running I/O threads, which stop on drop.
 pub(crate) struct IoThreads {
     threads: Vec<IoThread>,
     shutdown: CancellationToken,
@@ -49,7 +49,7 @@ struct IoThread {
     thread: Option<JoinHandle<()>>,
 }
 
-/// Counts one client connection on its I/O thread until it is dropped.
+/// Counts one client connection on an I/O thread until dropped.
 pub(crate) struct ConnectionSlot {
     connections: Arc<AtomicUsize>,
 }

@@ -1,8 +1,8 @@
 //! A waker that records whether a connection became ready since the last poll.
 //!
-//! A connection wakes its waker when its socket is ready. It also does so while it is being polled, because each frame
-//! that is taken from its channel frees space there. If these wake-ups reached the task, it would run twice for every
-//! chunk of a stream. The flag also saves polling the connection when the task runs for another reason.
+//! A connection calls the waker when the socket is ready, but also during a poll, because each frame that is taken from
+//! the channel frees space there. If these wake-ups reached the task, the task would run twice for every chunk of a
+//! stream. The flag also saves polling the connection when the task runs for another reason.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -10,14 +10,14 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use futures::task::AtomicWaker;
 
-/// A poll is under way, and nothing became ready since it began.
+/// A poll is under way, and nothing became ready since the poll began.
 const POLLING: u8 = 0;
 /// Something became ready that no poll has seen yet.
 const SIGNALED: u8 = 1;
 /// The task is suspended and has to be woken by the next signal.
 const WAITING: u8 = 2;
 
-/// The flag. Its [`Waker`] replaces the task's own one.
+/// A flag whose [`Waker`] replaces the task's waker.
 pub(crate) struct ReadyFlag {
     state: AtomicU8,
     task: AtomicWaker,

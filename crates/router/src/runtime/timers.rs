@@ -1,8 +1,8 @@
 //! Coarse timers for waiting requests, which rarely need a system call.
 //!
-//! Arming a runtime timer that is due before all others wakes the thread that sleeps until them: one system call for
-//! every request whose response is expected soon. Here all requests of a router share one runtime timer. It is re-armed
-//! only if the next deadline is clearly earlier.
+//! Arming a runtime timer that is due before all others wakes the sleeping thread: one system call for every request
+//! whose response is expected soon. Here all requests of a router share one runtime timer, which is re-armed only if
+//! the next deadline is clearly earlier.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -28,7 +28,6 @@ pub(crate) struct CoarseTimers {
     earlier: Notify,
 }
 
-/// One timer.
 #[derive(Default)]
 pub(crate) struct Timer {
     has_fired: AtomicBool,
@@ -36,7 +35,7 @@ pub(crate) struct Timer {
 }
 
 impl Timer {
-    /// Ready once its time has passed.
+    /// Ready once the deadline has passed.
     pub(crate) fn poll(&self, cx: &Context<'_>) -> Poll<()> {
         self.waker.register(cx.waker());
         match self.has_fired.load(Ordering::Acquire) {
@@ -53,12 +52,12 @@ impl Timer {
 
 #[derive(Default)]
 struct Queue {
-    /// Cancelled timers stay until they are due or outnumber the others. So the heap holds at most
+    /// Cancelled timers stay until due, or until they outnumber the others. So the heap holds at most
     /// [`PURGE_ENTRIES_MIN`] entries, or twice the number of requests that were in flight if that is more.
     timers: BinaryHeap<Reverse<Entry>>,
     /// Number of timers left by the last purge.
     left_by_purge: usize,
-    /// Deadline of the shared runtime timer; `None` while it isn't armed.
+    /// Deadline of the shared runtime timer; `None` while not armed.
     armed: Option<Instant>,
 }
 
@@ -89,7 +88,7 @@ impl Ord for Entry {
 }
 
 impl CoarseTimers {
-    /// Starts a timer. It is ready after `delay`; dropping it cancels it.
+    /// Starts a timer that is ready after `delay`. A dropped timer is cancelled.
     pub(crate) fn start(&self, delay: Duration) -> Arc<Timer> {
         let fired = Arc::new(Timer::default());
         let Some(due) = Instant::now().checked_add(delay) else {

@@ -1,4 +1,4 @@
-//! Compares the token ids of requests with what the engines' responses say about their prompts.
+//! Compares the token ids of requests with what the engines' responses say about the prompts.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -14,12 +14,12 @@ const EQUAL_TO_TRUST: u32 = 1_000;
 /// Shortest time between two spot checks.
 const SPOT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Who has computed token ids.
+/// The source of token ids.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Source {
     /// The router's tokenizer.
     Router = 0,
-    /// An engine's endpoint for token ids. It may use other code than the endpoint that the client calls.
+    /// An engine's endpoint for token ids, which may use other code than the endpoint that the client calls.
     Engine = 1,
 }
 
@@ -28,12 +28,12 @@ pub(crate) enum Source {
 pub(crate) struct Audit {
     /// By source and kind: how many equal prompts are missing until the ids are trusted.
     doubts: [[AtomicU32; Kind::ALL.len()]; 2],
-    /// By kind: whether a cache hit was far from its prediction since the last spot check.
+    /// By kind: whether a cache hit was far from the prediction since the last spot check.
     surprises: [AtomicBool; Kind::ALL.len()],
     spot_checked: Mutex<Option<Instant>>,
 }
 
-/// What a request's response is compared with.
+/// The values that a request's response is compared with.
 #[derive(Clone, Debug)]
 pub(crate) struct Check {
     pub audit: Arc<Audit>,
@@ -44,8 +44,8 @@ pub(crate) struct Check {
 }
 
 impl Check {
-    /// `prompt_tokens` is the engine's number, or 0 if it gave none. `is_surprise` says that it had cached much more than
-    /// predicted, which wrong ids of the right length would explain.
+    /// `prompt_tokens` is the engine's number, or 0 if not reported. `is_surprise` says that the engine had cached much
+    /// more than predicted, which wrong ids of the right length would explain.
     pub(crate) fn finish(&self, prompt_tokens: u64, is_surprise: bool) {
         if prompt_tokens > 0 {
             self.audit
@@ -78,7 +78,7 @@ impl Audit {
         self.doubts[source as usize][kind as usize].load(Ordering::Relaxed) > 0
     }
 
-    /// The names of the kinds that it doubts.
+    /// The names of the kinds for which `source` is doubted.
     pub(crate) fn doubted(&self, source: Source) -> Vec<&'static str> {
         let kinds = Kind::ALL.into_iter().filter(|kind| self.doubts(source, *kind));
         kinds.map(Kind::as_str).collect()

@@ -1,4 +1,4 @@
-//! Compares a pool's tokenizer and chat template with its engines, on samples of each kind of prompt.
+//! Compares a pool's tokenizer and chat template with the engines, on samples of each kind of prompt.
 
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ use crate::tokenize::{self, EncodeInput, Kind, PoolTokenizer, Verification, rule
 /// Timeout of one request.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Tokenizer classes and `tokenizer.json` split these in different ways: spaces before digits, combining marks, and text after a
-/// special token.
+/// Tokenizer classes and `tokenizer.json` split the following in different ways: spaces before digits, combining marks,
+/// and text after a special token.
 const CLASS_SAMPLE: &str = " a  1\n\n2. \u{928}\u{92e}\u{938}\u{94d}\u{924}\u{947} e\u{301}</s>b";
 
-/// Samples of each kind of prompt. Their token ids differ between most chat templates, and between engines that render
-/// the same template in different ways.
+/// Samples of each kind of prompt. The samples' token ids differ between most chat templates, and between engines that
+/// render the same template in different ways.
 fn samples() -> Vec<(Kind, EncodeInput)> {
     let turns = json!([
         {"role": "user", "content": "What is 2 + 2?"},
@@ -78,7 +78,7 @@ pub(crate) async fn verify(engine_tokenizer: &EngineTokenizer, pool: &Pool, toke
         let Some(engine) = any_healthy(pool, Some(*engine_type)) else {
             continue;
         };
-        // Without an answer, it is tried again later.
+        // Without a response, the comparison is tried again later.
         let Some(results) = compare(engine_tokenizer, pool, tokenizer, engine, *engine_type).await else {
             continue;
         };

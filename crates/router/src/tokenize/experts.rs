@@ -1,4 +1,5 @@
-//! Finds out whether a pool's model has experts, from its `config.json`. That file is searched where tokenizers are.
+//! Finds out whether a pool's model has experts, from the model's `config.json`. That file is searched where tokenizers
+//! are.
 
 use std::collections::HashMap;
 use std::io::Read;
@@ -12,7 +13,7 @@ use super::Sources;
 use super::hub::{Hub, Repository, SCHEME};
 
 const FILE: &str = "config.json";
-/// Those of quantized models list every layer, and have up to a few MB.
+/// Largest `config.json` in bytes. The files of quantized models list every layer, and have up to a few MB.
 const FILE_BYTES_MAX: u64 = 32 << 20;
 /// Time between two searches for a file that wasn't found.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
@@ -73,7 +74,7 @@ impl Experts {
     }
 }
 
-/// The engines' own model comes first, because a configured tokenizer may be that of another one.
+/// The engines' own model comes first, because a configured tokenizer may belong to another model.
 async fn find((configured, root, models): &Sources, hub: &Hub) -> Option<bool> {
     let (root, model) = (root.as_deref(), models.first().map(String::as_str));
     let configured = configured.strip_prefix(SCHEME).unwrap_or(configured);

@@ -41,7 +41,7 @@ impl Place {
     }
 }
 
-/// Finds a tokenizer on this host. Otherwise returns the repositories that may have it.
+/// Finds a tokenizer on this host. Otherwise returns the repositories to try.
 pub(super) fn locate(
     configured: &str,
     root: Option<&str>,
@@ -67,7 +67,7 @@ pub(super) fn locate(
     if let Some(dir) = repositories.iter().find_map(|repository| hub.cached(repository)) {
         return Ok(Place::at("local model cache", &dir));
     }
-    // A name without an owner is rarely one of the hub.
+    // A name without an owner is rarely a repository on the hub.
     repositories.retain(|repository| {
         repository.has_owner() || !configured.is_empty() || hub.snapshots(repository).next().is_some()
     });
@@ -75,7 +75,7 @@ pub(super) fn locate(
     Err(repositories)
 }
 
-/// Downloads the tokenizer of the first repository that has one. An error says what to do about its absence.
+/// Downloads the first tokenizer found in `repositories`. An error says how to supply a missing tokenizer.
 pub(super) async fn download(repositories: &[Repository], hub: &Hub) -> Result<Place, String> {
     let mut problem = String::new();
     for repository in repositories {

@@ -1,4 +1,4 @@
-//! Token ids from an engine: they replace a missing tokenizer and verify a loaded one.
+//! Token ids from an engine, which replace a missing tokenizer and verify a loaded tokenizer.
 
 mod pace;
 mod requests;
@@ -39,7 +39,7 @@ const TRIED_MAX: usize = 32;
 /// Start of each chat in the Harmony format: `<|start|>system<|message|>`.
 const HARMONY_START: [u32; 3] = [200_006, 17_360, 200_008];
 
-/// Queries engines for token ids, and caches these.
+/// Queries engines for token ids, and caches the results.
 pub(crate) struct EngineTokenizer {
     upstream: Upstream,
     metrics: Metrics,
@@ -57,10 +57,10 @@ struct Cache {
     ids: usize,
 }
 
-/// What queries have shown of one engine.
+/// The results of earlier queries to an engine.
 #[derive(Default)]
 struct Known {
-    /// The paths that it lacks, and when that was noticed.
+    /// The paths that the engine lacks, and when that was noticed.
     missing: HashMap<&'static str, Instant>,
     pace: Pace,
 }
@@ -99,8 +99,8 @@ impl EngineTokenizer {
         }
     }
 
-    /// Token ids of each prompt of a request, from the cache or from an engine of the pool. `None` if the engine doesn't return
-    /// them in time. `original` is preferred to the `input` that was converted from it.
+    /// Token ids of each prompt of a request, from the cache or from an engine of the pool. `None` if the engine
+    /// doesn't respond in time. `original` is preferred to the converted `input`.
     pub(crate) async fn encode(
         &self,
         pool: &Pool,
@@ -108,8 +108,8 @@ impl EngineTokenizer {
         original: Option<&Original>,
         budget: Budget,
     ) -> Option<Vec<Vec<u32>>> {
-        // Engines of different types may return different ids, so none of them speaks for the pool. The ids of an image don't say
-        // which one it is, and the engine would load it twice.
+        // Engines of different types may return different ids, so no engine speaks for the pool. The ids of an image
+        // don't identify the image, and the engine would load the image twice.
         if pool.engine_types.len() > 1 || input.is_some_and(EncodeInput::has_items) {
             return None;
         }
@@ -187,7 +187,7 @@ impl EngineTokenizer {
         cache.by_input.insert(key, Arc::new(prompts.to_vec()));
     }
 
-    /// The token ids of one prompt, from the first endpoint that returns them.
+    /// The token ids of one prompt, from the first endpoint that returns ids.
     pub(crate) async fn token_ids(&self, engine: &Engine, question: &Question) -> Result<Vec<u32>, TokenizeError> {
         let mut failure = TokenizeError::Unsupported;
         for (path, body) in question {
@@ -195,7 +195,7 @@ impl EngineTokenizer {
                 continue;
             }
             match self.query(engine, path, body).await {
-                // vLLM answers here with the chat template, which it doesn't use for chats in the Harmony format.
+                // vLLM answers here with the chat template, which isn't used for chats in the Harmony format.
                 Ok(ids) if *path == TOKENIZE_PATH && question.len() > 1 && ids.starts_with(&HARMONY_START) => {
                     return Err(TokenizeError::Unsupported);
                 }
@@ -230,7 +230,7 @@ impl EngineTokenizer {
             .await
             .map_err(|_| TokenizeError::Failed)?;
         let response: TokenizeResponse = serde_json::from_slice(&bytes).map_err(|_| self.lacks(engine, path))?;
-        // llama.cpp's route has the same path, but other fields. It returns no ids, whatever the prompt is.
+        // llama.cpp's route has the same path, but other fields. The route returns no ids, whatever the prompt is.
         if response.tokens.is_empty() && engine.served().is_some_and(|served| served.is_generic) {
             return Err(self.lacks(engine, path));
         }
@@ -243,7 +243,7 @@ impl EngineTokenizer {
     }
 }
 
-/// A healthy engine of the pool, if `engine_type` is set one of that type.
+/// A healthy engine of the pool, limited to `engine_type` if set.
 pub(crate) fn any_healthy(pool: &Pool, engine_type: Option<EngineType>) -> Option<&Engine> {
     let mut engines = pool.workers.iter().map(|worker| &*worker.engine);
     engines.find(|engine| {

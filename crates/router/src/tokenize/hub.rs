@@ -1,4 +1,5 @@
-//! Downloads the files of tokenizers from Hugging Face's hub, with the variables and the cache layout of its own clients.
+//! Downloads the files of tokenizers from Hugging Face's hub, with the variables and the cache layout of the hub's own
+//! clients.
 //!
 //! The hub's crate, `hf-hub`, would add a second HTTP and TLS stack and a client for chunked weights, for a few small files.
 
@@ -20,7 +21,7 @@ use crate::config::Config;
 /// Start of a `tokenizer` setting that names a repository.
 pub(crate) const SCHEME: &str = "hf://";
 const ENDPOINT: &str = "https://huggingface.co";
-/// The file that every tokenizer has.  It is stored last.
+/// The file that every tokenizer has, which is stored last.
 const TOKENIZER: &str = "tokenizer.json";
 const OPTIONAL: [&str; 5] = [
     "tokenizer_config.json",
@@ -29,7 +30,7 @@ const OPTIONAL: [&str; 5] = [
     "chat_template.json",
     "config.json",
 ];
-/// The folder of named chat templates, and how many of them are downloaded.
+/// The folder of named chat templates, and the maximum number to download.
 const TEMPLATES: &str = "additional_chat_templates";
 const TEMPLATES_MAX: usize = 16;
 /// Limits of one file. The largest tokenizers in use have 35 MB.
@@ -39,7 +40,7 @@ const LIMITS: Limits = Limits {
 };
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const REDIRECTS_MAX: usize = 20;
-/// Time before a repository is requested again after the hub refused it or didn't know it.
+/// Time before a repository is requested again after the hub denied access or found nothing.
 const REFUSED_FOR: Duration = Duration::from_secs(600);
 
 /// A model's repository at a revision.
@@ -110,11 +111,12 @@ pub(crate) struct Hub {
     token_file: Option<PathBuf>,
     /// The setting that forbids downloads, if any.
     turned_off_by: Option<&'static str>,
-    /// Files are stored in the first of these that can be written.
+    /// Files are stored in the first writable cache.
     caches: Vec<PathBuf>,
     /// When and why the hub refused repositories.
     refused: Mutex<HashMap<Repository, (Instant, String)>>,
-    /// Held during a download. It bounds their memory, and pools with the same model need only one.
+    /// Held during a download. The lock bounds the memory of downloads, and pools with the same model need only one
+    /// download.
     downloading: tokio::sync::Mutex<()>,
 }
 
@@ -163,7 +165,7 @@ impl Hub {
         })
     }
 
-    /// Downloads one file, without storing it.
+    /// Downloads a file into memory.
     pub(crate) async fn file(&self, repository: &Repository, name: &str) -> Result<Vec<u8>, String> {
         if let Some(setting) = self.turned_off_by {
             return Err(format!("{setting} turns downloads off"));
@@ -180,7 +182,7 @@ impl Hub {
         }
     }
 
-    /// Downloads the files of a tokenizer, all of one commit. Returns their directory.
+    /// Downloads the files of a tokenizer, all of one commit. Returns the directory.
     pub(crate) async fn download(&self, repository: &Repository) -> Result<PathBuf, String> {
         if let Some(setting) = self.turned_off_by {
             return Err(format!("{setting} turns downloads off"));
@@ -196,7 +198,7 @@ impl Hub {
         let client = tokio::task::spawn_blocking(client)
             .await
             .map_err(|error| error.to_string())??;
-        // An engine that shares the cache may have its weights there, so the revision keeps its commit.
+        // An engine that shares the cache may have weights there, so the revision keeps the cached commit.
         let known = self.caches.iter().find_map(|cache| repository.commit_in(cache));
         let revision = known.as_ref().unwrap_or(&repository.revision);
         // Some mirrors name the commit only in answers to HEAD.
@@ -307,8 +309,8 @@ impl Hub {
     }
 }
 
-/// Whether a snapshot has the tokenizer's settings and a chat template, or the repository is known to lack them. Other programs
-/// download only the files that they need.
+/// Whether a snapshot has the tokenizer's settings and a chat template, or the repository is known to lack these files.
+/// Other programs download only the needed files.
 fn is_complete(dir: &Path) -> bool {
     let is_known = |name| dir.join(name).is_file() || mark_of_absence(dir, name).is_file();
     let has_template = || {
@@ -325,7 +327,7 @@ fn mark_of_absence(dir: &Path, name: &str) -> PathBuf {
         .join(name)
 }
 
-/// The target of a redirect, unless it drops TLS or is a link-local or metadata address.
+/// The target of a redirect, unless the target drops TLS or is a link-local or metadata address.
 fn redirected(from: &Url, location: &str) -> Option<Url> {
     let to = from.join(location).ok()?;
     let keeps_tls = to.scheme() == "https" || to.scheme() == from.scheme();

@@ -16,17 +16,17 @@ pub(crate) enum EncodeInput {
     Texts {
         /// The prompts.
         texts: Vec<String>,
-        /// Whether the tokenizer adds its special tokens.
+        /// Whether the tokenizer adds special tokens.
         add_special: bool,
     },
     /// A chat whose messages consist of roles and texts only.
     PlainChat(Turns),
-    /// Any other chat: an object with all fields that determine its prompt.
+    /// Any other chat: an object with all fields that determine the prompt.
     Chat(Value),
 }
 
 impl EncodeInput {
-    /// What the prompt contains that engines may render in their own way.
+    /// The features of the prompt that engines may render differently.
     pub(crate) fn kinds(&self) -> Kinds {
         match self {
             Self::Texts { .. } => Kinds::default().with(Kind::Text, true),
@@ -35,7 +35,7 @@ impl EncodeInput {
         }
     }
 
-    /// Whether it has media, or parts of an unknown type.
+    /// Whether the input has media, or parts of an unknown type.
     pub(crate) fn has_items(&self) -> bool {
         match self {
             Self::Texts { .. } | Self::PlainChat(_) => false,
@@ -52,8 +52,8 @@ impl EncodeInput {
         }
     }
 
-    /// The prompt's text, at most [`TEXT_BYTES_MAX`] bytes from its start. Equal conversations give equal texts,
-    /// whatever the order of their JSON keys.
+    /// The prompt's text, at most [`TEXT_BYTES_MAX`] bytes from the start. Equal conversations give equal texts,
+    /// whatever the order of the JSON keys.
     pub(crate) fn text(&self) -> String {
         let mut out = String::new();
         match self {

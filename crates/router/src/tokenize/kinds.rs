@@ -1,4 +1,4 @@
-//! The kinds of prompts that engines may render in their own way.
+//! The kinds of prompts that engines may render differently.
 
 use cairn_tokens::{ChatRequest, ChatRules};
 use serde_json::Value;
@@ -98,8 +98,8 @@ impl Kinds {
     }
 }
 
-/// The request by the rules of each engine type, and without what is doubtful. All these have the part of the prompt in
-/// common that is certain.
+/// The request by the rules of each engine type, and without what is doubtful. The common prefix of all variants is the
+/// certain part of the prompt.
 pub(super) fn variants<'a>(request: ChatRequest<'a>, rules: &[ChatRules], doubtful: Kinds) -> Vec<ChatRequest<'a>> {
     let mut out = vec![request];
     for kind in doubtful.iter() {

@@ -37,7 +37,8 @@ impl Tokenizers {
         found.map(|found| Arc::clone(&found.1)).unwrap_or_default()
     }
 
-    /// Keeps a tokenizer for each of these variants, and no other. A new variant starts with a tokenizer that its pool has.
+    /// Keeps a tokenizer for each of these variants, and no other. A new variant starts with a tokenizer of the same
+    /// pool.
     pub(crate) fn follow<'a>(&self, variants: impl Iterator<Item = &'a Arc<Pool>>) {
         let mut kept = HashSet::new();
         for pool in variants {
@@ -52,7 +53,7 @@ impl Tokenizers {
         self.by_pool.retain(|variant, _| kept.contains(variant));
     }
 
-    /// All loaded tokenizers with the names of their pools.
+    /// All loaded tokenizers with pool names.
     pub(crate) fn loaded(&self) -> Vec<(String, Arc<ModelTokens>)> {
         let loaded = self.by_pool.iter();
         loaded
@@ -72,7 +73,7 @@ impl Tokenizers {
         let tokenizer = self.of(pool);
         let (audit, plan) = (&tokenizer.audit, tokenizer.plan(input, &pool.engine_types));
         let kind = original.map_or_else(|| input.kinds().iter().last().unwrap_or(Kind::Text), |body| body.kind);
-        // Boxed, because few requests need it and every request's future would have to hold it.
+        // Boxed, so that this rare path doesn't enlarge every request's future.
         let ask = || Box::pin(self.engine.encode(pool, Some(input), original, self.budget));
         if plan.is_none_or(|plan| !plan.doubtful.is_empty())
             && let Some(prompts) = ask().await
@@ -111,13 +112,13 @@ impl Tokenizers {
         Ok(checked(audit, Source::Router, kind, tokens.prompts))
     }
 
-    /// The tokens of a body that the router can't convert to a chat, if an engine returns them.
+    /// The tokens of a body that the router can't convert to a chat, if an engine can render the body.
     pub(crate) async fn render(&self, pool: &Pool, original: &Original) -> Option<Tokens> {
         let prompts = self.engine.encode(pool, None, Some(original), self.budget).await?;
         Some(checked(&self.of(pool).audit, Source::Engine, original.kind, prompts))
     }
 
-    /// Compares the pool's tokenizer with one of its engines of each type. Returns whether it has to be loaded again.
+    /// Compares the pool's tokenizer with an engine of each type. Returns whether the tokenizer has to be loaded again.
     pub(crate) async fn verify(&self, pool: &Pool) -> bool {
         let tokenizer = self.of(pool);
         engine_check::verify(&self.engine, pool, &tokenizer).await;
@@ -125,7 +126,7 @@ impl Tokenizers {
     }
 }
 
-/// The result for whole prompts, with what their response is compared with.
+/// The result for whole prompts, with the values to check the response against.
 fn checked(audit: &Arc<Audit>, source: Source, kind: Kind, prompts: Vec<Vec<u32>>) -> Tokens {
     Tokens {
         degraded: audit.doubts(source, kind).then_some(Degraded::Doubtful),

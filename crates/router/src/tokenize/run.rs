@@ -8,19 +8,19 @@ use super::input::EncodeInput;
 use super::kinds::{Kinds, variants};
 use super::tokens::{Degraded, Tokens};
 
-/// Largest time budget of one request, however long its text is.
+/// Largest time budget of one request, however long the text is.
 pub(super) const BUDGET_MAX: Duration = Duration::from_secs(2);
 
-/// The template or the tokenizer failed. Their messages are dropped, because they may quote the prompt; the engine's
-/// response names the error.
+/// The template or the tokenizer failed. The message may quote the prompt, and so is dropped; the engine's response
+/// names the error.
 pub(super) struct EncodeFailed;
 
 /// How to encode an input for the engines of a pool.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Plan {
-    /// The rules of the pool's engine types. If there are several, the ids that they have in common are used.
+    /// The rules of the pool's engine types. If there are several, the common ids are used.
     pub rules: &'static [ChatRules],
-    /// What the engines render differently. The ids before it are used.
+    /// The kinds that the engines render differently. Only the ids before such content are used.
     pub doubtful: Kinds,
 }
 

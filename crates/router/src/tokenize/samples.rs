@@ -1,4 +1,4 @@
-//! Periodically compares sampled prompts' token ids with those of the reference encoder, in the background.
+//! Periodically compares sampled prompts' token ids with the reference encoder's, in the background.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use cairn_tokens::SampleReport;
 use crate::metrics::{Metrics, Reason};
 use crate::tokenize::pools::Tokenizers;
 
-/// Pause between two comparisons. One takes at most a tenth of a second for each of a few samples.
+/// Pause between two comparisons. A comparison takes at most a tenth of a second for each of a few samples.
 const INTERVAL: Duration = Duration::from_secs(10);
 
 /// Compares for as long as the router runs.

@@ -1,4 +1,4 @@
-//! The tokens of a request's prompts, as far as they are known.
+//! The tokens of a request's prompts, as far as known.
 
 use super::audit::Check;
 use crate::body::{BYTES_PER_TOKEN, Content};
@@ -12,11 +12,13 @@ pub(crate) enum Degraded {
     NoTokenizer,
     /// The chat template or the tokenizer failed. The engine's response will name the error.
     Failed,
-    /// The router's token ids differ from those of the engines. The tokens before the difference are known, if any.
+    /// The router's token ids differ from the engines'. The tokens before the difference are known, if any.
     Mismatch,
-    /// Responses to prompts of this kind have shown other ids. There are ids for the whole prompt, but they may be wrong.
+    /// Responses to prompts of this kind have shown other ids. There are ids for the whole prompt, but the ids may be
+    /// wrong.
     Doubtful,
-    /// The prompt contains an image, audio or video without a stable identity. Only the tokens before it are known.
+    /// The prompt contains an image, audio or video without a stable identity. Only the tokens before the media are
+    /// known.
     Media,
     /// The engine makes the prompt from something that the router can't render, such as an earlier response.
     Unsupported,
@@ -36,12 +38,12 @@ impl Degraded {
     }
 }
 
-/// The tokens of a request's prompts, as far as they are known.
+/// The tokens of a request's prompts, as far as known.
 #[derive(Debug, Default)]
 pub(crate) struct Tokens {
-    /// Token ids of each prompt, or of its first part.
+    /// Token ids of each prompt, or of the prompt's first part.
     pub prompts: Vec<Vec<u32>>,
-    /// Why they are missing or incomplete.
+    /// Why the ids are missing or incomplete.
     pub degraded: Option<Degraded>,
     /// Hashes of the content after the token ids, one for each block.
     pub content: Vec<u64>,
@@ -67,7 +69,7 @@ impl Tokens {
             .saturating_add(self.estimated_rest)
     }
 
-    /// Continues the ids with the content. `known_bytes` is the length of the content that they are for, if that is known.
+    /// Continues the ids with the content. `known_bytes` is the length of the content that the ids cover, if known.
     pub(crate) fn continue_with(&mut self, content: &Content, known_bytes: Option<usize>, block_tokens: u32) {
         let known_bytes = match (known_bytes, content.first_item) {
             (Some(bytes), _) => bytes,

@@ -1,4 +1,4 @@
-//! The results of comparing the router's token ids with those of the engines.
+//! The results of comparing the router's token ids with the engines'.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -6,7 +6,7 @@ use cairn_index::EngineType;
 
 use super::kinds::{Kind, Kinds};
 
-/// Whether the ids of one kind of prompt equal those of an engine type.
+/// Whether the ids of one kind of prompt equal the ids of an engine type.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub(crate) enum Verification {

@@ -1,4 +1,4 @@
-//! The columns of the table: their texts and their order.
+//! The columns of the table: texts and sort order.
 
 use std::cmp::Ordering;
 
@@ -11,11 +11,11 @@ use super::fleet::{Worker, percent};
 pub enum Column {
     /// The engine's URL and the rank.
     Worker,
-    /// Whether it takes requests.
+    /// Whether the worker takes requests.
     State,
-    /// Its pool.
+    /// The worker's pool.
     Pool,
-    /// Its role.
+    /// The worker's role.
     Role,
     /// Requests from all routers.
     InFlight,
@@ -49,7 +49,7 @@ impl Column {
         Self::CacheData,
     ];
 
-    /// All columns, the most important first. A narrow terminal has no space for the last ones.
+    /// All columns, the most important first. A narrow terminal has no space for the last columns.
     pub const BY_IMPORTANCE: [Self; 11] = [
         Self::Worker,
         Self::State,
@@ -64,7 +64,7 @@ impl Column {
         Self::Role,
     ];
 
-    /// Its title.
+    /// The column's heading.
     pub fn title(self) -> &'static str {
         match self {
             Self::Worker => "WORKER",
@@ -81,7 +81,7 @@ impl Column {
         }
     }
 
-    /// Whether it has numbers. They are aligned to the right, and the largest comes first.
+    /// Whether the column is numeric. Numbers are right-aligned and sorted in descending order.
     pub fn is_number(self) -> bool {
         match self {
             Self::Worker | Self::State | Self::Pool | Self::Role | Self::CacheData => false,
@@ -89,7 +89,7 @@ impl Column {
         }
     }
 
-    /// The text of its cell.
+    /// The text of a worker's cell.
     pub fn text(self, worker: &Worker) -> String {
         match self {
             Self::Worker => worker.worker.clone(),
@@ -115,7 +115,7 @@ impl Column {
             Self::Waiting => Some(worker.waiting as f64),
             Self::KvInUse => worker.kv_usage,
             Self::GpuCache => worker.gpu_tokens.map(|tokens| {
-                // By share where the capacity is known, as the table shows it.
+                // By share where the capacity is known, as in the table.
                 let capacity = worker.gpu_capacity_tokens.unwrap_or_default().max(1);
                 tokens as f64 / capacity as f64
             }),
@@ -137,7 +137,7 @@ impl Column {
     }
 }
 
-/// A number of tokens, such as `48K`; `-` if it is 0 or unknown.
+/// A number of tokens, such as `48K`; `-` if 0 or unknown.
 fn short(tokens: Option<u64>) -> String {
     match tokens {
         None | Some(0) => "-".to_owned(),

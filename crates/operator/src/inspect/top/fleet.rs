@@ -32,17 +32,17 @@ pub struct View {
 pub struct Worker {
     /// The engine's URL and the rank.
     pub worker: String,
-    /// Name of its pool.
+    /// Name of the worker's pool.
     pub pool: String,
     /// `both`, `prefill` or `decode`.
     pub role: String,
-    /// `ready`, or why it gets no requests.
+    /// `ready`, or why the worker gets no requests.
     pub state: String,
-    /// `exact`, or why the index doesn't know its caches exactly.
+    /// `exact`, or why the index doesn't know the worker's caches exactly.
     pub sync_state: String,
     /// Requests from all routers.
     pub in_flight: u64,
-    /// Requests among them without a first token.
+    /// Requests in flight without a first token.
     pub waiting: u64,
     /// Share of the KV cache that running requests use.
     pub kv_usage: Option<f64>,
@@ -78,7 +78,7 @@ impl Fleet {
         )
     }
 
-    /// What is wrong with the router's copy of the index; empty if nothing is.
+    /// The problem with the router's copy of the index; empty if there is none.
     pub fn view_problem(&self) -> &'static str {
         match self.view.state.as_str() {
             "current" => "",
@@ -101,7 +101,8 @@ pub struct LastMinute {
     pub requests_per_s: f64,
     /// Responses with status 429 or a server error.
     pub failures: f64,
-    /// Share of prompt tokens that engines reused by their own reports, or by the router's prediction if none reported.
+    /// Share of prompt tokens that engines reused by the engines' reports, or by the router's prediction if none
+    /// reported.
     pub reused_share: Option<f64>,
     /// The highest 95th percentile of the time to first token of all samples.
     pub ttft_p95_ms: Option<f64>,

@@ -53,7 +53,7 @@ impl Queue {
             .context("the router's page of the queue has another format; use its release of cairn")
     }
 
-    /// The pools, and then the requests that wait or have lately waited. Each table begins with its titles.
+    /// The pools, and then the requests that wait or have lately waited. Each table begins with a header row.
     pub fn tables(&self) -> [Vec<Vec<String>>; 2] {
         let titles = |titles: &[&str]| std::iter::once(titles.iter().map(|title| (*title).to_owned()).collect());
         let pools = self.pools.iter().map(|pool| {

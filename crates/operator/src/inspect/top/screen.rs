@@ -214,7 +214,7 @@ impl Screen {
         frame.render_stateful_widget(text_table(waiting), below, &mut self.rows);
     }
 
-    /// The columns that fit, among them the one that sorts the table.
+    /// The columns that fit, including the sort column.
     fn columns(&self, mut free: u16, width: impl Fn(Column) -> u16) -> Vec<Column> {
         let mut columns = vec![Column::Worker];
         free = free.saturating_sub(width(Column::Worker));

@@ -12,7 +12,7 @@ use crate::replay::fleet::{Fleet, Hardware};
 /// The profile whose costs apply if nothing names others.
 const DEFAULT_PROFILE: &str = "llama-70b-8gpu";
 
-/// The source of the engines' costs in words, and whether they were measured.
+/// The source of the engines' costs in words, and whether the costs were measured.
 pub fn hardware(fleet: &Fleet, trace: &Trace, options: &Options) -> (String, bool) {
     if options.model == Model::Reference {
         return (
@@ -37,7 +37,7 @@ pub fn hardware(fleet: &Fleet, trace: &Trace, options: &Options) -> (String, boo
     }
 }
 
-/// What has a cache of its own.
+/// The word for the unit that has a separate cache: rank or engine.
 pub fn cache_owner(options: &Options) -> &'static str {
     if options.ranks() > 1 { "rank" } else { "engine" }
 }

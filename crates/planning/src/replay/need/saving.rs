@@ -6,7 +6,7 @@ use serde::Serialize;
 use super::Need;
 use crate::replay::cost::Costs;
 
-/// At least one engine.
+/// A saving of at least one engine.
 #[derive(Clone, Copy, PartialEq, Serialize)]
 pub struct Saving {
     pub engines: u32,
@@ -15,7 +15,7 @@ pub struct Saving {
 }
 
 impl Saving {
-    /// Against the need of another choice. Of a range, it is the end that saves less.
+    /// The saving against the need of another choice. For a range, the smaller saving counts.
     pub fn against_need(need: &Need, other: &Need, costs: &Costs) -> Option<Self> {
         let between = |own: Option<u32>, others: Option<u32>| {
             Self::between(
@@ -41,7 +41,7 @@ impl Saving {
         Self::between(own, (given.engines, costs.gpus(given)), costs)
     }
 
-    /// Each fleet has its engines and its GPUs.
+    /// Each fleet is given as the numbers of engines and GPUs.
     fn between(smaller: (u32, u64), larger: (u32, u64), costs: &Costs) -> Option<Self> {
         let gpus = larger.1.saturating_sub(smaller.1);
         (smaller.0 < larger.0).then(|| Self {

@@ -1,4 +1,4 @@
-//! What the check measures on each side: the recording, and a replay of it.
+//! The figures that the check measures in both the recording and the replay.
 
 use cairn_page::{milliseconds, percent};
 use cairn_replay::trace::{RecordedOutcome, Trace};
@@ -10,7 +10,7 @@ use super::times::{Percentile, Times};
 /// Cached shares are compared if this share of the served requests has a number. Some engines report only hits.
 const CACHED_KNOWN_MIN: f64 = 0.9;
 
-/// Both sides count the same requests. A figure is `None` if the recording doesn't show it.
+/// Both sides count the same requests. A figure is `None` if missing from the recording.
 #[derive(Serialize)]
 pub struct Figures {
     pub requests: usize,
@@ -37,7 +37,7 @@ enum Judgement {
 }
 
 impl Figures {
-    /// What happened to the requests of a recording.
+    /// The live figures of a recording.
     pub fn recorded(trace: &Trace, targets_ms: [Option<f64>; 2]) -> Self {
         let responses = trace.rows.iter().map(|row| {
             let seen = trace
@@ -52,7 +52,7 @@ impl Figures {
         Self::of(trace, responses, targets_ms)
     }
 
-    /// `responses` has one entry for each row. The recording decides which rows count, and which of their times.
+    /// `responses` has one entry for each row. The recording decides which rows count, and which latencies.
     pub fn of(trace: &Trace, responses: impl Iterator<Item = Option<Response>>, targets_ms: [Option<f64>; 2]) -> Self {
         let (mut judgements, mut ttfts, mut tpots, mut e2es) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         let (mut requests, mut served, mut counted, mut prompt, mut cached) = (0, 0usize, 0usize, 0u64, 0u64);

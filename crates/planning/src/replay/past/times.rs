@@ -2,12 +2,13 @@
 
 /// A replay explains a latency that is off by at most this factor. Such an error moves the need for engines by about as much.
 pub const LATENCY_FACTOR_MAX: f64 = 1.25;
-/// Near saturation, queues multiply small errors. So it also explains one that engines have which are faster or slower by this factor.
-/// That is the median error of measured costs.
+/// Near saturation, queues multiply small errors. So a latency also counts as explained if engines that are faster or
+/// slower by this factor reproduce the value. The factor is the median error of measured costs.
 pub const SPEED_FACTOR_MAX: f64 = 1.1;
 /// Fewer requests say little about a percentile.
 const REQUESTS_MIN: usize = 100;
-/// The divisor that gives the number of long prompts, and their least number. A few of them can be most of the work.
+/// The divisor that gives the number of long prompts, and also the minimum number. A few long prompts can be most of
+/// the work.
 const LONG_PROMPTS: usize = 20;
 /// Standard errors by which chance may move the rank of a percentile. Seven percentiles are compared, so this is more than 2.
 const STANDARD_ERRORS: f64 = 2.5;
@@ -58,7 +59,7 @@ impl Percentile {
     }
 }
 
-/// How a live latency differs from a replayed one.
+/// How a live latency differs from a replayed latency.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Direction {
     LiveIsSlower,
@@ -69,7 +70,7 @@ pub enum Direction {
 pub struct Times([Vec<f64>; 4]);
 
 impl Times {
-    /// Each TTFT comes with the tokens of its prompt.
+    /// Each TTFT comes with the prompt length in tokens.
     pub fn new(ttfts: &[(u32, f64)], tpots: Vec<f64>, end_to_end: Vec<f64>) -> Self {
         let mut lengths: Vec<u32> = ttfts.iter().map(|(tokens, _)| *tokens).collect();
         lengths.sort_unstable();
@@ -81,7 +82,7 @@ impl Times {
         Self(all)
     }
 
-    /// Whether enough responses have shown their first token.
+    /// Whether enough responses have shown a first token.
     pub fn has_ttft(&self) -> bool {
         self.is_enough(Metric::Ttft)
     }
@@ -106,11 +107,12 @@ impl Times {
         sorted.get(rank.saturating_sub(1)).copied()
     }
 
-    /// How these live times differ from `replayed` ones by more than a `factor` and chance; `None` if they don't, or are too few.
+    /// How these live times differ from `replayed` times by more than a `factor` and chance; `None` if the times agree,
+    /// or are too few.
     pub fn difference(&self, replayed: &Self, percentile: Percentile, factor: f64) -> Option<Direction> {
         let Percentile { metric, share, .. } = percentile;
         let live = self.ms(percentile).filter(|_| self.is_enough(metric))?;
-        // Both sides are samples, so their variances add up.
+        // Both sides are samples, so the variances add up.
         let variance = 2.0 * share * (1.0 - share) / self.0[metric as usize].len() as f64;
         let chance = STANDARD_ERRORS * variance.sqrt();
         let (low, high) = (

@@ -11,7 +11,7 @@ use crate::replay::choice::{Choice, Kind};
 use crate::replay::simulator::Simulator;
 use crate::replay::sizing::{self, Search};
 
-/// Expected simulations for a cache with its size.
+/// Expected simulations for a cache including the search for the size.
 pub const CACHE_RUNS: u64 = sizing::RUNS + 3;
 /// The largest CPU tier in a plan. Usual GPU hosts have 2 TiB of memory in all.
 const HOST_GIB_MAX: u64 = 1_024;
@@ -23,7 +23,7 @@ pub fn named(label: &str) -> anyhow::Result<PolicyArg> {
     })
 }
 
-/// The present policy, `kv` as the options have it, and `kv` with the targets; each of them once.
+/// The present policy, `kv` as set by the options, and `kv` with the SLOs, without duplicates.
 pub fn policies(present: PolicyArg, options: &Options) -> anyhow::Result<Vec<Choice>> {
     let mut kv = Choice {
         kind: Kind::Kv,
@@ -64,7 +64,7 @@ impl Addition {
         }
     }
 
-    /// Its sizes in ascending order, or its only form.
+    /// A choice for each cache size in ascending order, or the addition's only choice.
     pub fn choices(&self, kv: &Choice, kv_bytes_per_token: u64) -> Vec<Choice> {
         let mut choice = kv.clone();
         match self {

@@ -10,21 +10,22 @@ use crate::replay::sizing::Search;
 /// The SLO attainment of one fleet varies by about this much between samples of the same traffic, if this share misses the SLOs.
 const CHANCE: f64 = 0.02;
 const CHANCE_AT_MISSES: f64 = 0.1;
-/// A tie may cost one engine, or the fleet divided by this number. Where more engines hardly raise the SLO attainment, it could cost any number.
+/// A tie may cost one engine, or the fleet divided by this number. Where more engines hardly raise the SLO attainment,
+/// a tie could cost any number.
 const CHANCE_FLEET_PARTS: u32 = 20;
 
 /// The best of several needs.
 pub struct Ranking {
-    /// Its position.
+    /// The position of the best need.
     pub best: usize,
     /// Says why a choice that looks better hasn't won.
     pub tie: Option<String>,
 }
 
-/// What the ranking knows of a choice that meets the goal.
+/// The ranking's data about a choice that meets the goal.
 #[derive(Clone, Copy)]
 struct Entry {
-    /// Its position among the needs.
+    /// The choice's position among the needs.
     at: usize,
     engines: u32,
     /// With the requests that the trace lacks.
@@ -33,7 +34,7 @@ struct Entry {
 }
 
 impl Ranking {
-    /// The first need is that of the present policy. `None` if no choice among those that `competes` meets the goal.
+    /// The first need is that of the present policy. `None` if no choice that `competes` meets the goal.
     pub fn of(
         simulator: &Simulator,
         samples: &[Sample],
@@ -56,7 +57,7 @@ impl Ranking {
         let mut searches: Vec<Search> = needs.iter().map(search).collect();
         let mut keeps_up = |simple: Entry, rival: Entry| {
             let need = &needs[simple.at];
-            // Rare misses vary less, and one point of them can be worth an engine.
+            // Rare misses vary less, and one percentage point can be worth an engine.
             let chance = CHANCE
                 * (need.choice.options.target_share.late() / CHANCE_AT_MISSES)
                     .sqrt()
@@ -108,8 +109,8 @@ fn tie(best: &Need, rival: &Need, has_fewer_engines: bool) -> String {
 
 /// `entries` has the simplest first. `keeps_up` says whether a choice comes within chance of a rival, on the rival's fleet.
 ///
-/// Ties aren't transitive, so this has two rounds. First, a choice drops out if another clearly saves engines. Of the rest, a choice
-/// wins only if it clearly beats every simpler one.
+/// Ties aren't transitive, so the ranking has two rounds. First, a choice drops out if another clearly saves engines.
+/// Of the rest, a choice wins only if it clearly beats every simpler choice.
 fn best(
     entries: &[Entry],
     mut keeps_up: impl FnMut(Entry, Entry) -> anyhow::Result<bool>,
@@ -139,7 +140,8 @@ fn best(
 mod tests {
     use super::*;
 
-    /// Each choice has its engines, its SLO attainment in percent on these, and that on fewer. The simplest comes first.
+    /// Each choice has a number of engines, the SLO attainment in percent with that number, and the attainment with
+    /// fewer engines. The simplest comes first.
     fn winner(choices: &[(u32, f64, f64)]) -> usize {
         let entry = |(at, (engines, percent, _)): (usize, &(u32, f64, f64))| Entry {
             at,

@@ -26,8 +26,8 @@ pub(super) fn add_row(
     };
     for column in [columns.session, columns.messages, columns.prompt] {
         let cell = column.and_then(|(_, at)| row.get(at)).unwrap_or_default();
-        // All letters of another encoding would be equal, and so would be their prompts. A text that was cut off can end within a
-        // letter.
+        // All letters of another encoding would be equal, and so would be the prompts. A text that was cut off can end
+        // within a letter.
         if std::str::from_utf8(cell).is_err_and(|error| error.error_len().is_some()) {
             let problem = columns.explain(column, "isn't UTF-8 text; save the file as UTF-8");
             return Err(invalid(line, "the row", problem));

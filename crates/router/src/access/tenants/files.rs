@@ -1,4 +1,4 @@
-//! All files of the tenants. They are read together, and each one is used or refused by itself.
+//! All files of the tenants. The files are read together, but accepted or rejected separately.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use super::roster::{Roster, Section};
 use crate::access::key_file;
 use crate::config::TenantConfig;
 
-/// The key files of the configured tenants, and `tenants_file` with those that it names.
+/// The key files of the configured tenants, and `tenants_file` with the key files named there.
 pub(super) struct TenantFiles {
     configured: Vec<TenantConfig>,
     list_file: Option<PathBuf>,
@@ -21,10 +21,10 @@ pub(super) struct TenantFiles {
     in_force: Mutex<(List, Arc<Roster>)>,
 }
 
-/// What the files contain.
+/// The contents of the files.
 #[derive(Clone, PartialEq)]
 pub(super) struct Contents {
-    /// While `tenants_file` is refused, what is left of its last valid content.
+    /// The listed tenants. While `tenants_file` is rejected, the remainder of the last valid list.
     list: List,
     list_problem: Option<String>,
     sections: Vec<Section>,
@@ -40,7 +40,7 @@ impl TenantFiles {
         }
     }
 
-    /// Brings `list` up to date as far as its file allows.
+    /// Brings `list` up to date as far as the file allows.
     fn read_list(reader: &mut Reader, path: &Path, list: &mut List) -> Result<(), String> {
         let read = |path: &Path| std::fs::read(path).map_err(|error| format!("can't be read: {error}"));
         let content = reader.read(path, read)?;

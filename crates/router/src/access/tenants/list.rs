@@ -8,7 +8,7 @@ use serde::Deserialize;
 
 use crate::config::TenantConfig;
 
-/// The keys of the file, so that an error can say where one belongs.
+/// The TOML keys of the file, so that an error can say where a misplaced key belongs.
 const KEYS: &str = "[[tenant]]\nname = \napi_key_file = \nsecret_file = \nweight = \nhighest_class = ";
 
 #[derive(Deserialize)]
@@ -29,7 +29,7 @@ impl List {
     /// Reads the file's content by the rules of the router's own file.
     ///
     /// # Errors
-    /// The line, what is wrong with it and what to write instead.
+    /// Names the line, the fault and the correction.
     pub(super) fn parse(content: &[u8]) -> Result<Self, String> {
         let text = config_text::decode(content)?;
         // The library's own text quotes the line, which may hold a key by mistake.
@@ -50,8 +50,8 @@ impl List {
         })
     }
 
-    /// Removes the tenants whose key files an invalid `content` no longer names, so that a mistake in one section doesn't keep
-    /// the key of another one valid. A text without any key file is no list, and removes nobody.
+    /// Removes the tenants whose key files an invalid `content` no longer names, so that a mistake in one section
+    /// doesn't keep the key of another section valid. A text without any key file is no list, and removes nobody.
     pub(super) fn keep_named_in(&mut self, content: &[u8]) {
         let text = config_text::decode(content).unwrap_or_else(|_| String::from_utf8_lossy(content).into_owned());
         let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
@@ -62,7 +62,7 @@ impl List {
     }
 }
 
-/// The text that a line sets. If it isn't that simple, everything between its quotes, up to a comment.
+/// The string value that a line sets. For any other line, all quoted text before a comment.
 fn words(line: &str) -> Vec<String> {
     let table = toml::from_str::<toml::Table>(line).unwrap_or_default();
     if let Some(text) = table.values().find_map(toml::Value::as_str) {

@@ -5,14 +5,14 @@ use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// The content of a file, or what is wrong with it.
+/// The content of a file, or the error message.
 pub(super) type Content = Result<Vec<u8>, String>;
 
-/// One look at the files. A file that can't be read has its earlier content only if it provably hasn't changed: a router without free
-/// file descriptors must not lock out its tenants, and a pipe can be read only once.
+/// Reads the files in passes. The earlier content of an unreadable file is used only if the file provably hasn't
+/// changed: a router without free file descriptors must not lock out tenants, and a pipe can be read only once.
 #[derive(Default)]
 pub(super) struct Reader {
-    /// What the look before has found; `None` at the router's start.
+    /// The results of the previous pass; `None` at the router's start.
     earlier: Option<HashMap<PathBuf, (Version, Vec<u8>)>>,
     found: HashMap<PathBuf, (Version, Vec<u8>)>,
 }
@@ -35,12 +35,12 @@ impl Version {
 }
 
 impl Reader {
-    /// Ends this look, and forgets the files that it didn't need.
+    /// Ends this pass, and forgets the files that the pass didn't need.
     pub(super) fn finish(&mut self) {
         self.earlier = Some(std::mem::take(&mut self.found));
     }
 
-    /// The content of a file, as `read` returns it.
+    /// The content of a file, obtained with `read`.
     pub(super) fn read(&mut self, path: &Path, read: impl FnOnce(&Path) -> Content) -> Content {
         if let Some((_, content)) = self.found.get(path) {
             return Ok(content.clone());
@@ -50,7 +50,7 @@ impl Reader {
         let content = match &self.earlier {
             None => read(path),
             Some(earlier) => {
-                // Opening a pipe could block for ever, and with it all later changes.
+                // Opening a pipe could block for ever, and so hold up all later changes.
                 let content = match file.is_file() {
                     true => read(path),
                     false => Err("isn't a regular file; replace it by one".into()),

@@ -1,6 +1,7 @@
 //! Decides which keys are valid, from what the tenants' files contain. Has no I/O.
 //!
-//! A key is valid only while its tenant's file lists it. A fault can therefore withhold a key, but never keep one.
+//! A key is valid only while listed in the tenant's file. A fault can therefore withhold a key, but never keep a
+//! revoked key valid.
 
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
@@ -18,7 +19,7 @@ pub(super) const KEYS_MAX: usize = 8;
 /// SHA-256 of an API key.
 pub(super) type KeyHash = [u8; 32];
 
-/// A tenant's section, and the content of the files that it names.
+/// A tenant's section, and the content of the files named there.
 #[derive(Clone, PartialEq)]
 pub(super) struct Section {
     pub config: TenantConfig,
@@ -55,7 +56,7 @@ impl Section {
 }
 
 impl Roster {
-    /// The roster that follows this one.
+    /// Builds the next roster from `sections`.
     pub(super) fn next(&self, sections: &[Section]) -> Self {
         let (mut next, mut names) = (Self::default(), HashSet::new());
         let (sections, repeated): (Vec<&Section>, Vec<&Section>) =
@@ -81,7 +82,7 @@ impl Roster {
         next
     }
 
-    /// The tenant of a section, if it has a valid key. Records the problems of its files.
+    /// The tenant of a section; `None` without a valid key. Records the problems of the tenant's files.
     fn admit(
         &mut self,
         section: &Section,
@@ -107,7 +108,7 @@ impl Roster {
             Some((_, Ok(secret))) => secret.clone(),
             Some((path, Err(problem))) => {
                 self.problems.push(section.problem(path, problem));
-                // It admits nobody, so the previous one does no harm.
+                // A secret grants no access, so keeping the previous secret does no harm.
                 before?.secret.clone()
             }
         };

@@ -1,10 +1,10 @@
-//! The latest load report of each worker, next to the requests that all routers had there when it arrived.
+//! The latest load report of each worker, next to the requests that all routers had there when the report arrived.
 
 use cairn_index::{ByWorker, WorkerId};
 use cairn_routing::{Load, LoadReport};
 use parking_lot::Mutex;
 
-/// One report.
+/// A load report with the reservations at that time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reading {
     pub report: LoadReport,
@@ -12,7 +12,7 @@ pub(crate) struct Reading {
     pub reserved: u32,
 }
 
-/// The readings since they were last taken.
+/// The readings that haven't been taken yet.
 #[derive(Default)]
 pub(crate) struct Readings(Mutex<ByWorker<Reading>>);
 

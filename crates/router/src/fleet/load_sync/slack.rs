@@ -1,4 +1,4 @@
-//! The slack of responses in frames. Routers and index nodes of 0.4.0 know only its sum over all classes.
+//! The slack of responses in frames. Routers and index nodes of 0.4.0 know only the sum over all classes.
 
 use cairn_proto::v1;
 use cairn_routing::{Harm, Micros, Slack};

@@ -10,13 +10,13 @@ use super::caller::Caller;
 
 /// A caller needs no key check for this time after sending a request that the other router served.
 const FRESH_FOR: Duration = Duration::from_secs(5);
-/// From this age on, a request renews its caller's approval in the background.
+/// From this age on, a request renews the caller's approval in the background.
 const RENEWED_AFTER: Duration = Duration::from_secs(2);
 /// Longest wait for a key check. Rejections are quick, while a success waits for an engine.
 const CHECK_WAIT: Duration = Duration::from_secs(2);
 /// An approval outlasts checks without a result for this time. The time stands still while the other router serves nobody.
 const KEPT_FOR: Duration = Duration::from_secs(3_600);
-/// All requests of a caller stay with the other router for this time after a denial, so that quotas count them.
+/// All requests of a caller stay with the other router for this time after a denial, so that quotas count the requests.
 const DENIED_FOR: Duration = Duration::from_secs(600);
 /// Callers in each of the two generations of the table, in about 8 MiB.
 const GENERATION_MAX: usize = 50_000;
@@ -40,14 +40,14 @@ struct Record {
     /// When the latest rejection arrived.
     rejected: Option<Instant>,
     denied_until: Option<Instant>,
-    /// The start of the latest key check, and a token that is cancelled at its end.
+    /// The start of the latest key check, and a token that is cancelled when the check ends.
     check: Option<(Instant, CancellationToken)>,
 }
 
-/// What a request has to do before [`Approvals::is_approved`] is up to date.
+/// The steps that a request has to take before [`Approvals::is_approved`] is up to date.
 #[derive(Default)]
 pub(crate) struct Renewal {
-    /// The request starts a key check, which drops this guard at its end.
+    /// The request starts a key check, which drops this guard when finished.
     pub start: Option<DropGuard>,
     /// The request waits for a key check, at most until this time.
     pub wait: Option<(Instant, CancellationToken)>,

@@ -1,6 +1,8 @@
-//! Who calls which model: everything outside of the prompt by which another router may accept or reject a request.
+//! The identity of a caller and model: everything outside of the prompt by which another router may accept or reject a
+//! request.
 //!
-//! A key can be in any header, or in the query. So every header counts, except those that are known to identify nobody.
+//! A key can be in any header, or in the query. So every header counts, except headers that are known to identify
+//! nobody.
 
 use http::{HeaderMap, Uri};
 use sha2::{Digest, Sha256};

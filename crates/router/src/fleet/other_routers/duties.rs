@@ -1,4 +1,4 @@
-//! What the other router was seen to do in addition to routing. Findings say what a switch would change for clients.
+//! The other router's observed duties in addition to routing. Findings say what a switch would change for clients.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -7,11 +7,11 @@ use parking_lot::Mutex;
 
 /// A sighting is kept for a day, so that nightly jobs count.
 const KEPT_FOR: Duration = Duration::from_secs(24 * 3_600);
-/// Clients choose the examples, so their number for each duty and their characters are limited.
+/// Clients choose the examples, so the number per duty and the length are limited.
 const EXAMPLES_MAX: usize = 32;
 const EXAMPLE_CHARS_MAX: usize = 96;
 
-/// One kind of sighting.
+/// A kind of observed duty.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Duty {
     /// The other router served a request with a key, and may have checked that key.

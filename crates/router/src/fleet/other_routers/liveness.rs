@@ -1,4 +1,4 @@
-//! Tells a frozen router from a slow one. A router is frozen if it responds to nothing: neither to probes nor to requests.
+//! Tells a frozen router from a slow router. A frozen router responds neither to probes nor to requests.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -8,7 +8,8 @@ use parking_lot::Mutex;
 
 use crate::proxy::upstream::{Origin, RequestBody, Upstream, UpstreamError};
 
-/// Time between two probes while a request waits. Probes overlap, because a load balancer may give one to a hung engine.
+/// Time between two probes while a request waits. Probes overlap, because a load balancer may send a probe to a hung
+/// engine.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(4_500);
 
@@ -32,7 +33,7 @@ impl Liveness {
         }
     }
 
-    /// Call for each response, whatever its status.
+    /// Call for each response, whatever the status.
     pub(crate) fn responded(&self) {
         let mut state = self.state.lock();
         (state.last_response, state.is_frozen) = (Some(Instant::now()), false);
@@ -47,7 +48,8 @@ impl Liveness {
         self.probe(upstream);
     }
 
-    /// Starts a probe if one is due. `OPTIONS *` addresses the server itself (RFC 9110, section 9.3.7), and matches no gateway's route.
+    /// Starts a probe when due. `OPTIONS *` addresses the server itself (RFC 9110, section 9.3.7), and matches no
+    /// gateway's route.
     fn probe(self: &Arc<Self>, upstream: &Upstream) {
         let (mut state, began) = (self.state.lock(), Instant::now());
         let latest = state.last_probe.max(state.last_response);

@@ -1,4 +1,4 @@
-//! Recognises requests that the other router sends back to this process, by their `via` header (RFC 9110, section 7.6.3).
+//! Recognises requests that the other router sends back to this process, by the `via` header (RFC 9110, section 7.6.3).
 //!
 //! Such a request needs no approval. So each mark is random, and is valid only until the response begins.
 

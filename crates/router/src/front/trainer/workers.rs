@@ -1,4 +1,4 @@
-//! Registers, lists and removes a trainer's engines. Trainers call an engine a worker, with all its ranks.
+//! Registers, lists and removes a trainer's engines. Trainers call a whole engine with all ranks a worker.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -28,7 +28,7 @@ pub(super) fn list(front: &Front) -> Value {
     json!({"total": all.len(), "workers": all})
 }
 
-/// Older trainers name an engine by its URL.
+/// Older trainers name an engine by URL.
 pub(super) fn get(front: &Front, id: &str) -> Result<Value, ApiError> {
     let (id, fleet) = (
         percent_encoding::percent_decode_str(id).decode_utf8_lossy(),
@@ -47,7 +47,7 @@ pub(super) fn get(front: &Front, id: &str) -> Result<Value, ApiError> {
     })
 }
 
-/// Its open requests go on.
+/// Removes an engine. Open requests continue.
 pub(super) async fn remove(front: &Front, id: &str) -> Result<Value, ApiError> {
     let found = get(front, id)?;
     if !front.cluster.listed.remove(found["url"].as_str().unwrap_or_default()) {
@@ -60,7 +60,7 @@ pub(super) async fn remove(front: &Front, id: &str) -> Result<Value, ApiError> {
     Ok(found)
 }
 
-/// Returns when the engine has been read, so that the trainer's next request can use it.
+/// Returns when the engine has been read, so that the trainer's next request can use the engine.
 pub(super) async fn register(front: &Front, headers: &HeaderMap, body: &ScannedBody) -> Result<Value, ApiError> {
     let wrong = |field, expected| ApiError::invalid("invalid_value", format!("`{field}` must be {expected}")).at(field);
     let place = body.value("url").as_str().and_then(place_of);
@@ -115,7 +115,8 @@ pub(super) async fn register(front: &Front, headers: &HeaderMap, body: &ScannedB
     get(front, &url)
 }
 
-/// The URL as the router will use it, and its address. A host's name could later resolve to another one.
+/// The normalized URL and the socket address. The only accepted host name is `localhost`, because other names could
+/// later resolve to another address.
 fn place_of(text: &str) -> Option<(String, SocketAddr)> {
     let url = Url::parse(text.trim_end_matches('/').trim_end_matches("/v1"))
         .ok()

@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 /// Time between two moments that are kept.
 const STEP: Duration = Duration::from_secs(600);
-/// Longest time for which they are kept.
+/// Longest time for which earlier counters are kept.
 const AGE_MAX: Duration = Duration::from_secs(7 * 86_400);
 /// Maximum number of accounts and pools in all moments together, about 50 to 150 bytes each.
 const ENTRIES_MAX: usize = 200_000;
 
-/// What an account has counted.
+/// The counter values of an account.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Totals {
     pub requests: u64,
@@ -38,7 +38,7 @@ impl Totals {
 /// All counters at one time.
 pub(super) struct Moment {
     pub at: Instant,
-    /// In the order in which the accounts were made. Later ones are missing.
+    /// In the order in which the accounts were made. Later accounts are missing.
     pub accounts: Vec<Totals>,
     /// Queried and cached tokens of engines by pool.
     pub engines: HashMap<String, [u64; 2]>,
@@ -53,7 +53,7 @@ impl Moment {
 /// The kept moments, oldest first.
 pub(super) struct Past {
     moments: VecDeque<Moment>,
-    /// Number of accounts and pools in them.
+    /// Number of accounts and pools in all kept moments.
     entries: usize,
 }
 
@@ -71,13 +71,13 @@ impl Past {
         }
     }
 
-    /// Whether it is time for the next moment.
+    /// Whether the next snapshot of the counters is due.
     pub(super) fn is_due(&self, now: Instant) -> bool {
         let last = self.moments.back();
         last.is_none_or(|last| now.duration_since(last.at) >= STEP)
     }
 
-    /// Adds a moment, and drops the oldest ones above the limits.
+    /// Adds a moment, and drops the oldest moments above the limits.
     pub(super) fn add(&mut self, moment: Moment) {
         let now = moment.at;
         self.entries += moment.entries();

@@ -1,4 +1,4 @@
-//! The files of the console. They are part of the binary.
+//! The files of the console, embedded in the binary.
 
 use std::net::SocketAddr;
 
@@ -56,8 +56,8 @@ static FILES: [(&str, &str, &[u8]); 17] = [
 
 /// Serves a file of the console; `None` if the request is for something else.
 ///
-/// The files are the same for everyone and say nothing about the cluster. So a browser gets them without a token, and sends
-/// the token with its requests for data. Without a token in the configuration, the rule for operators applies.
+/// The files are the same for everyone and say nothing about the cluster. So a browser gets the files without a token,
+/// and sends the token with requests for data. Without a token in the configuration, the rule for operators applies.
 pub(crate) fn serve(
     auth: &OperatorAuth,
     method: &Method,

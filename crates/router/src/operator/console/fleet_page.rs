@@ -1,4 +1,4 @@
-//! The page of workers: state, load, and what their caches hold by tier.
+//! The page of workers: state, load, and cached tokens by tier.
 
 use bytes::Bytes;
 use cairn_index::{IndexState, Role, Tier};
@@ -51,12 +51,12 @@ struct WorkerRow<'a> {
     id: u32,
     pool: &'a str,
     host: &'a str,
-    /// Name of its group in lockstep.
+    /// Name of the worker's lockstep group.
     group: Option<&'a str>,
     engine: &'static str,
     role: &'static str,
     state: &'static str,
-    /// Whether an operator drains it, whatever its state.
+    /// Whether an operator drains the worker, whatever the state.
     draining: bool,
     /// `exact`, or why the index doesn't know the caches exactly.
     sync_state: &'static str,
@@ -82,7 +82,7 @@ struct Cached {
 pub(super) fn make(operator: &Operator, at_ms: u64) -> Bytes {
     let (fleet, view) = (operator.cluster.fleet(), operator.cluster.view());
     let listed: Vec<_> = fleet.workers().take(WORKERS_MAX).collect();
-    // Each lock is held as briefly as possible, because every request needs them.
+    // Each lock is held as briefly as possible, because every request needs the locks.
     let loads: Vec<(Load, Option<BreakerState>, Condition)> = {
         let locked = operator.routing.lock();
         let routing = locked.status();
@@ -174,7 +174,7 @@ fn state(worker: &Worker, breaker: Option<BreakerState>, condition: Condition) -
     }
 }
 
-/// What the index knows of a worker's caches; `None` if the worker isn't in the index.
+/// A worker's cached tokens according to the index; `None` if the worker isn't in the index.
 fn cached(index: &IndexState, pool: &Pool, worker: &Worker) -> Option<Cached> {
     let registry = index.registry();
     let source = registry.sources.get(&registry.workers.get(&worker.id)?.source)?;

@@ -1,4 +1,4 @@
-//! The members of the index, from one of its nodes.
+//! The members of the index, as reported by an index node.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of nodes to query.
 const NODES_MAX: usize = 3;
 
-/// All members with their lag, or why they aren't known. Simultaneous requests wait for the same answer.
+/// All members with their lag, or why the members aren't known. Simultaneous requests wait for the same answer.
 pub(super) async fn to_json(operator: &Operator) -> Value {
     let mut last = operator.recent.members.lock().await;
     if let Some((read, value)) = &*last

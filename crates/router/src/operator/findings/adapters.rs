@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::list::{Findings, WARNING};
 use crate::fleet::pool::Pool;
 
-/// Time in ms within which a new version reaches all engines, and the router has read them.
+/// Time in ms within which a new version reaches all engines, and the router has read the engines.
 const UPDATE_MS: u64 = 15_000;
 
 pub(super) fn check(pool: &Pool, findings: &mut Findings) {

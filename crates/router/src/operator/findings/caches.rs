@@ -27,7 +27,7 @@ pub(super) fn check(worker: &Worker, findings: &mut Findings) {
             "its cache hits can end inside of the pool's blocks, where routers don't see them".to_owned(),
             "set the agents' block_size to a divisor of the engine's block size and of its --prefix-match-unit",
         ),
-        // The worker's state names the others. They belong to the model or the engine.
+        // The worker's state names the other causes, which belong to the model or the engine.
         Some(
             Inexact::UndescribedGroup
             | Inexact::NoFullAttention
@@ -41,7 +41,7 @@ pub(super) fn check(worker: &Worker, findings: &mut Findings) {
     findings.add(NOTE, "cache_groups", problem, change);
 }
 
-/// Finds a worker that the index calls exact, although its reports contradict that.
+/// Finds a worker that the index calls exact, although the worker's reports contradict that.
 pub(super) fn check_hits(worker: &Worker, hits: Contradictions, findings: &mut Findings) {
     if worker.sync_state != SyncState::Exact || !hits.is_mispredicted() {
         return;

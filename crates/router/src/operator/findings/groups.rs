@@ -75,7 +75,7 @@ fn is_named(fleet: &Fleet, group: &Group) -> bool {
     fleet.ranks_of(group).any(|rank| !rank.lockstep.group.is_empty())
 }
 
-/// What can't be true of one engine, and the remedy.
+/// The reason why a group can't be a single engine, and the remedy.
 fn contradiction(fleet: &Fleet, pool: &Pool, group: &Group) -> Option<(String, &'static str)> {
     // An API server that is down may be left over from the group's previous run.
     let ranks: Vec<&Worker> = fleet.ranks_of(group).filter(|rank| !rank.engine.is_down()).collect();
@@ -83,7 +83,7 @@ fn contradiction(fleet: &Fleet, pool: &Pool, group: &Group) -> Option<(String, &
     if ranks.iter().any(|rank| rank.spec.role != first.spec.role) {
         return Some(("has ranks with different roles".to_owned(), NAME_THEM));
     }
-    // Without metrics or an agent, each API server of vLLM seems to begin with rank 0. One of SGLang always does.
+    // Without metrics or an agent, each API server of vLLM seems to begin with rank 0. A server of SGLang always does.
     let is_numbered = |rank: &&Worker| rank.lockstep.is_numbered || rank.spec.engine_type() == EngineType::Sglang;
     let numbered: Vec<&Worker> = ranks.iter().copied().filter(is_numbered).collect();
     if let Some(pair) = numbered.windows(2).find(|pair| pair[0].number() == pair[1].number()) {

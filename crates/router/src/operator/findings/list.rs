@@ -21,7 +21,7 @@ impl Findings {
             severity: severity.into(),
             pool: self.pool.clone(),
             worker: self.worker.clone(),
-            // It may quote an engine.
+            // The text may quote an engine.
             problem: problem.into().chars().filter(|c| !c.is_control()).take(400).collect(),
             change: change.into(),
         });

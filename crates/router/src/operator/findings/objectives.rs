@@ -1,4 +1,4 @@
-//! Findings about `InferenceObjective`s whose priority doesn't reach their requests.
+//! Findings about `InferenceObjective`s whose priority doesn't reach the requests.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ const UNKNOWN_FOR: Duration = Duration::from_secs(60);
 /// Number of characters that are kept of an objective's name. Clients choose the name.
 const NAME_CHARS_MAX: usize = 64;
 
-/// What the endpoint picker has noticed.
+/// The faults that the endpoint picker has noticed.
 #[derive(Default)]
 pub(crate) struct ObjectiveFaults {
     read: Mutex<ReadFaults>,
@@ -24,7 +24,7 @@ pub(crate) struct ObjectiveFaults {
 pub(crate) struct ReadFaults {
     /// Why a read failed.
     pub error: Option<String>,
-    /// An objective, as `NAMESPACE/NAME`, that names its pools in no known field.
+    /// An objective, as `NAMESPACE/NAME`, that names pools in no known field.
     pub without_pool: Option<String>,
 }
 

@@ -1,8 +1,8 @@
-//! Finds pools that miss their SLOs while their engines also serve requests that no router of Cairn has sent.
+//! Finds pools that miss SLOs while the engines also serve requests that no router of Cairn has sent.
 //!
-//! The ledger's unexplained requests are no evidence of that. Reports and other routers' reservations describe slightly different
-//! moments, and the ledger keeps only the differences above zero. Here they keep their sign, so that chance cancels out. So do requests
-//! that run on another rank than the reserved one.
+//! The ledger's unexplained requests are no evidence of that. Reports and other routers' reservations describe slightly
+//! different moments, and the ledger keeps only the differences above zero. Here the differences are signed, so that
+//! noise cancels out. So do requests that run on another rank than the reserved rank.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -17,7 +17,8 @@ use crate::operator::Operator;
 
 /// Samples that are judged: a minute.
 const SAMPLES_MAX: usize = 30;
-/// Other traffic must show in this many samples, and in four of five. Requests that outlive their router's restart end sooner.
+/// Minimum number of samples that show other traffic, which must also be four of five. Requests that outlive a router's
+/// restart end sooner.
 const SAMPLES_MIN: usize = 10;
 /// The least share of other traffic that counts, in percent of the engines' requests.
 const PERCENT_MIN: i64 = 15;
@@ -38,7 +39,7 @@ struct Window(VecDeque<Sample>);
 struct Sample {
     /// By URL. Engines without a current report are left out.
     engines: BTreeMap<String, Requests>,
-    /// This router's requests with an SLO since its start, and those that missed it.
+    /// This router's requests with an SLO since startup, and the requests that missed the SLO.
     judged: u64,
     missed: u64,
 }

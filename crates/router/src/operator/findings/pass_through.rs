@@ -1,4 +1,4 @@
-//! Finds pools that should pass their requests through, but don't.
+//! Finds pools that should pass requests through, but don't.
 
 use super::list::{Findings, WARNING};
 use crate::fleet::pool::Pool;

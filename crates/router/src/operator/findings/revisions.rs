@@ -5,7 +5,7 @@ use cairn_index::{Revision, Role};
 use super::list::{Findings, NOTE, WARNING};
 use crate::fleet::pool::{Pool, Worker};
 
-/// Finds nothing in a pool whose engines keep their blocks to themselves.
+/// Finds nothing in a pool whose engines exchange no KV blocks.
 pub(super) fn check(pool: &Pool, findings: &mut Findings) {
     if !pool.exchanges_kv() {
         return;
@@ -15,7 +15,7 @@ pub(super) fn check(pool: &Pool, findings: &mut Findings) {
             .workers
             .iter()
             .filter(move |worker| !worker.draining && worker.spec.role == role);
-        // One for each revision.
+        // One worker for each revision.
         let mut all: Vec<&Worker> = serving.collect();
         all.sort_by_key(|worker| worker.revision_id());
         all.dedup_by_key(|worker| worker.revision_id());

@@ -1,4 +1,4 @@
-//! What a switch from the other router would change for clients, with the setting that prevents each change.
+//! The changes that clients would see after a switch from the other router, with the setting that prevents each change.
 //!
 //! A warning stops `cairn trial` and `cairn policy`, because clients would notice as soon as Cairn routes. Anything else is a note.
 

@@ -11,7 +11,7 @@ use crate::proxy::split::decode_serves_whole;
 /// Maximum number of pairs that a finding names.
 const PAIRS_MAX: usize = 4;
 
-/// A worker has a finding of its own if all its paths are bad. The other pairs share one for each fault.
+/// A worker whose paths are all bad gets a separate finding. The other pairs share a finding per fault.
 pub(super) fn check_paths(fleet: &Fleet, paths: &[BadPath], findings: &mut Findings) {
     const NETWORK: &str = "check the network cards, the firewall, and the addresses of the KV connectors";
     const RECOMPUTE: &str = "look for failed KV loads in the decode engines' logs; check the network cards, the firewall, and that transfers use RDMA";
@@ -40,7 +40,7 @@ pub(super) fn check_paths(fleet: &Fleet, paths: &[BadPath], findings: &mut Findi
                 }
                 (Some(Some(prefill)), None) => (prefill, "from"),
                 (None, Some(Some(decode))) => (decode, "to"),
-                // An engine that is down has its own finding.
+                // An engine that is down has a separate finding.
                 _ => continue,
             };
             findings.worker = worker;

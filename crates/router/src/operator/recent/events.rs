@@ -13,10 +13,10 @@ use crate::fleet::engines::Health;
 
 /// Number of events kept.
 const EVENTS_MAX: usize = 500;
-/// An event names this many of its workers.
+/// Maximum number of workers that an event names.
 const NAMES_MAX: usize = 5;
 
-/// What happened to workers.
+/// The kind of change to workers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum Kind {
@@ -39,11 +39,11 @@ struct Event {
     pool: String,
     /// Number of workers.
     count: usize,
-    /// The first of them.
+    /// The names of the first workers.
     workers: Vec<String>,
 }
 
-/// What was last seen of a worker.
+/// The last observed state of a worker.
 struct Seen {
     name: String,
     pool: String,
@@ -67,7 +67,7 @@ pub(crate) struct Events {
 }
 
 impl Events {
-    /// Compares the fleet with the one of the last call. Equal changes become one event.
+    /// Compares the fleet with the fleet of the last call. Equal changes become one event.
     pub(crate) fn observe(&self, at_ms: u64, fleet: &Fleet, condition: impl Fn(WorkerId) -> Condition) {
         let now = fleet.workers().map(|(pool, worker)| {
             let condition = condition(worker.id);

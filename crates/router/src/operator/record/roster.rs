@@ -1,4 +1,4 @@
-//! Describes each worker of a recording, and the tiers that they read.
+//! Describes each worker of a recording, and the tiers that the workers read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -18,7 +18,7 @@ use crate::operator::Operator;
 use crate::pipeline::track::recordings::{Recording, place_of};
 use crate::record::{self, Place, Roster};
 
-/// A poll waits so long for an engine's load.
+/// A poll's longest wait for an engine's load.
 pub(super) const LOAD_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Whether a worker takes the requests of these pools.
@@ -90,7 +90,7 @@ fn known<T: Default + PartialEq>(value: T) -> Option<T> {
     (value != T::default()).then_some(value)
 }
 
-/// Agents report an engine's adapter slots. Without them, each call reads those of one engine that has adapters.
+/// Agents report an engine's adapter slots. Without agents, each call reads the slots of one engine that has adapters.
 async fn sample_adapter_slots(operator: &Operator, workers: &[&Worker]) {
     let is_unknown = |worker: &&&Worker| {
         let engine = &worker.engine;
@@ -109,7 +109,7 @@ async fn sample_adapter_slots(operator: &Operator, workers: &[&Worker]) {
     }
 }
 
-/// The tokens outside of the GPUs, by who can read them. No engine reports the size of such a cache.
+/// The tokens outside of the GPUs, by scope: worker, host or shared. No engine reports the size of such a cache.
 #[derive(Default)]
 struct Tiers {
     of_workers: BTreeMap<WorkerId, u64>,

@@ -83,7 +83,7 @@ impl Api {
 
     /// Status 404 gives the default value.
     async fn get<T: DeserializeOwned + Default>(&self, path: &str) -> Result<T, String> {
-        // With version 0, the server responds from its cache.
+        // With version 0, the server responds from a cache.
         let url = format!("{}/apis/{path}?resourceVersion=0", self.server);
         let mut request = Request::get(url).header(header::ACCEPT, "application/json");
         if let Some(token) = &self.token {

@@ -1,4 +1,5 @@
-//! What the picker reads of an `InferenceObjective`, in any API version: its priority, and which pools it targets.
+//! The fields that the picker reads of an `InferenceObjective`, in any API version: the priority and the targeted
+//! pools.
 
 use std::collections::BTreeMap;
 
@@ -41,7 +42,7 @@ struct PoolRef {
     name: String,
 }
 
-/// A label selector of Kubernetes. All its terms must match.
+/// A label selector of Kubernetes. All terms must match.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Selector {
@@ -67,7 +68,8 @@ impl Spec {
         self.pool_selector.is_some()
     }
 
-    /// Whether the objective applies to a pool of its namespace. No selector matches while the pool's `labels` are unknown.
+    /// Whether the objective applies to a pool in the same namespace. No selector matches while the pool's `labels` are
+    /// unknown.
     pub(super) fn targets(&self, pool: &str, labels: Option<&Labels>) -> bool {
         let listed = self.pool_refs.iter().flatten();
         let listed = listed.filter(|named| matches!(named.group.as_str(), "" | POOL_GROUP));

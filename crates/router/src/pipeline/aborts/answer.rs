@@ -1,4 +1,4 @@
-//! The response to a request that was aborted before any output, as an engine would write it.
+//! The response to a request that was aborted before any output, in an engine's format.
 
 use http::StatusCode;
 use serde_json::{Value, json};
@@ -12,7 +12,7 @@ const MESSAGE: &str = "the request was aborted before it began";
 /// Most answers in one response.
 const ANSWERS_MAX: u64 = 4_096;
 
-/// Trainers repeat a request after an error, so it has status 200 in the APIs that can express an abort.
+/// Trainers repeat a request after an error, so the response has status 200 in the APIs that can express an abort.
 pub(crate) fn aborted(endpoint: Endpoint, body: &ScannedBody) -> ApiError {
     let is_streamed = lax::flag(body.value("stream").to_string().as_bytes()) == Some(true);
     let (status, text) = match answer(endpoint, body, is_streamed) {

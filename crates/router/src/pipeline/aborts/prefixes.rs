@@ -1,4 +1,4 @@
-//! The ids that trainers have aborted. As in SGLang, each stands for all ids that begin with it.
+//! The ids that trainers have aborted. As in SGLang, each id matches as a prefix.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
@@ -6,7 +6,7 @@ use cairn_routing::Micros;
 use serde_json::Value;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Number of aborted ids that are remembered. Their requests notice within moments.
+/// Number of aborted ids that are remembered. The matching requests notice within moments.
 const IDS_MAX: usize = 16_384;
 
 /// The length and the hash of an id.
@@ -46,7 +46,8 @@ impl Prefixes {
     }
 }
 
-/// The prefix that all ids of a request share. A batch waits as one request, so only an abort of all its parts ends it.
+/// The prefix that all ids of a request share. A batch waits as one request, so only an abort of all parts ends the
+/// batch.
 pub(super) fn common_prefix(ids: &Value) -> Vec<u8> {
     let ids = ids.as_array().map_or(std::slice::from_ref(ids), Vec::as_slice);
     let shared = ids

@@ -1,7 +1,8 @@
-//! Bounds the memory of all bodies that are being read or wait for their engine.
+//! Bounds the memory of all bodies that are being read or wait for an engine.
 //!
-//! A body may grow only while all its remaining bytes would fit. So one body can always be completed, and bodies never wait for
-//! each other in a circle. Only bytes that have arrived count: a client can't block others by announcing a large body.
+//! A body may grow only while all remaining bytes would fit. So one body can always be completed, and bodies never wait
+//! for each other in a circle. Only bytes that have arrived count: a client can't block others by announcing a large
+//! body.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,7 +16,7 @@ pub(crate) struct BodyMemory {
     released: Notify,
 }
 
-/// The memory that one body holds, until it is dropped.
+/// The memory that one body holds, until dropped.
 pub(crate) struct Share {
     memory: Arc<BodyMemory>,
     bytes: usize,
@@ -23,9 +24,9 @@ pub(crate) struct Share {
 
 /// A body and its share of the memory.
 pub(crate) struct HeldBody {
-    /// The body as the client sent it, or its start.
+    /// The client's body, or the start of that body.
     pub bytes: Bytes,
-    /// Whether these are all bytes of the body.
+    /// Whether `bytes` is the whole body.
     pub is_whole: bool,
     /// `None` for a small body.
     pub _share: Option<Share>,
@@ -50,7 +51,7 @@ impl BodyMemory {
 }
 
 impl Share {
-    /// Waits until the share may grow to `bytes`. It will never grow beyond `final_bytes`.
+    /// Waits until the share may grow to `bytes`. The share will never grow beyond `final_bytes`.
     pub(crate) async fn grow(&mut self, bytes: usize, final_bytes: usize) {
         let (more, rest) = (bytes - self.bytes, final_bytes.max(bytes) - self.bytes);
         let take = |free: usize| (free >= rest).then(|| free - more);

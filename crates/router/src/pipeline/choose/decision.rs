@@ -1,4 +1,4 @@
-//! Has the routing core decide about a request, and keeps what the router needs of its answer.
+//! Calls the routing core for a decision, and keeps the parts of the result that the router needs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +24,8 @@ const BEST_CANDIDATES: usize = 8;
 const LARGE_RECORD_INTERVAL: Micros = Micros::from_ms(1_000);
 
 impl RoutingCore {
-    /// Chooses a worker and reserves it, or lets the request wait. `started` is when the decision began, for its measured duration.
+    /// Chooses and reserves a worker, or lets the request wait. `started` is when the decision began, for the measured
+    /// duration.
     pub(crate) fn decide(
         self: &Arc<Self>,
         started: Instant,
@@ -79,7 +80,7 @@ impl RoutingCore {
         is_due
     }
 
-    /// Chooses a worker without reserving it.
+    /// Chooses a worker without making a reservation.
     pub(crate) fn explain(
         &self,
         request: &RequestFacts<'_>,
@@ -135,9 +136,9 @@ pub(crate) enum Unsent {
     Refused(Refusal),
     /// The router has too many requests in flight.
     AtLimit,
-    /// Its retry depends on a check, and has to be asked for again after this time.
+    /// The retry depends on an engine check, and has to be requested again after this time.
     Later(Duration),
-    /// It gets no retry.
+    /// The request gets no retry.
     GivenUp(Retry),
 }
 
@@ -158,7 +159,7 @@ impl Unsent {
     }
 }
 
-/// What happens with a request now.
+/// Whether a request is dispatched now or waits.
 #[expect(
     clippy::large_enum_variant,
     reason = "nearly all requests go at once, and a box would cost each an allocation"
@@ -170,34 +171,34 @@ pub(crate) enum Decided {
 
 /// A decision and its reservation.
 pub(crate) struct Decision {
-    /// `kv_transfer_params` for an engine that serves the whole request and fetches blocks from another one.
+    /// `kv_transfer_params` for an engine that serves the whole request and fetches blocks from another engine.
     pub kv_transfer_params: Option<String>,
     /// The chosen workers and the reason.
     pub choice: Choice,
-    /// Why the queue has let it go.
+    /// Why the queue has dispatched the request.
     pub exit: Option<Exit>,
     /// The reservation.
     pub reservation: Reservation,
-    /// That of a copy, if the request stays on a draining worker.
+    /// The reservation of a copy, if the request stays on a draining worker.
     pub copy: Option<Box<Reservation>>,
-    /// Why it has got another attempt after a failure.
+    /// Why the request gets another attempt after a failure.
     pub retry: Option<Retry>,
-    /// The inputs of the decision, until they are recorded. Most decisions in large pools keep only the best candidates.
+    /// The inputs of the decision, until recorded. Most decisions in large pools keep only the best candidates.
     pub record: Option<DecisionRecord>,
     /// Number of all candidates.
     pub workers: usize,
-    /// What the shadow policy would have chosen.
+    /// The shadow policy's choice.
     pub shadow: Option<ShadowChoice>,
     /// Duration of the decision, including the lookup in the view.
     pub took: Duration,
 }
 
-/// What the shadow policy would have chosen.
+/// The choice that the shadow policy would have made.
 #[derive(Clone, Copy)]
 pub(crate) struct ShadowChoice {
     /// The worker that would have computed the prompt.
     pub worker: WorkerId,
-    /// Prompt tokens that it would have computed.
+    /// Prompt tokens that the worker would have computed.
     pub new_tokens: u32,
 }
 

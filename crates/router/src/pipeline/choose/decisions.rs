@@ -14,7 +14,7 @@ use crate::fleet::Fleet;
 use crate::pipeline::choose::explain::{Misses, explain, times_to_json, worker_name};
 use crate::pipeline::track::targets::{TargetedRequest, UnsentRequests};
 
-/// Maximum number of decisions kept: a few seconds of a busy router, minutes of a quiet one.
+/// Maximum number of decisions kept: a few seconds of a busy router, minutes of a quiet router.
 const DECISIONS_MAX: usize = 1_024;
 /// Maximum number of candidates of all decisions together, about 300 bytes each. Bounds the memory for large pools.
 const CANDIDATES_MAX: usize = 65_536;
@@ -41,11 +41,11 @@ pub(crate) struct PastDecision {
     pub shadow: Option<WorkerId>,
     /// The real times, once the response is complete.
     pub times: Arc<OnceLock<Times>>,
-    /// The request's targets and their outcome.
+    /// The request's SLOs and the outcome.
     pub targets: Option<Arc<TargetedRequest>>,
     /// Why candidates had no cache hit.
     pub misses: Misses,
-    /// The inputs of the decision; in a large pool mostly only those of the best candidates.
+    /// The inputs of the decision; in a large pool mostly only for the best candidates.
     pub record: DecisionRecord,
     /// Number of all candidates.
     pub workers: usize,
@@ -113,7 +113,8 @@ fn summary(fleet: &Fleet, decision: &PastDecision) -> Value {
 /// A ring buffer of past decisions.
 #[derive(Default)]
 pub(crate) struct RecentDecisions {
-    /// Those with only the best candidates, and the complete ones. The first would soon displace the second in a large pool.
+    /// Separate rings for decisions with only the best candidates, and for complete decisions. In a large pool, the
+    /// first kind would soon displace the second.
     rings: Mutex<[Ring; 2]>,
     pub unsent: Arc<UnsentRequests>,
 }
@@ -141,7 +142,7 @@ struct Ring {
 }
 
 impl RecentDecisions {
-    /// Adds a decision and drops the oldest ones above the limits.
+    /// Adds a decision and drops the oldest decisions above the limits.
     pub(crate) fn push(&self, decision: PastDecision) {
         let ring = &mut self.rings.lock()[usize::from(decision.is_complete())];
         ring.candidates += decision.record.candidates.len();
@@ -153,7 +154,7 @@ impl RecentDecisions {
         }
     }
 
-    /// Up to `limit` decisions that match, newest first, without their candidates.
+    /// Up to `limit` decisions that match, newest first, without the candidates.
     pub(crate) fn summaries(&self, fleet: &Fleet, filter: &DecisionFilter, limit: usize) -> Vec<Value> {
         let rings = self.rings.lock();
         let found = newest(&*rings, filter, limit).into_iter();
@@ -166,7 +167,8 @@ impl RecentDecisions {
             .find(|one| filter.matches(&one.request_id, one.trace), limit)
     }
 
-    /// Explains up to `limit` decisions that match, newest first. Without an id, these are complete ones, which can be repeated.
+    /// Explains up to `limit` decisions that match, newest first. Without an id, only complete decisions match, which
+    /// can be replayed.
     pub(crate) fn find(&self, fleet: &Fleet, filter: &DecisionFilter, limit: usize) -> Vec<Value> {
         let rings = self.rings.lock();
         newest(&rings[usize::from(!filter.has_id())..], filter, limit)

@@ -1,4 +1,4 @@
-//! Explains a routing decision as JSON: all candidates with their costs, and why a candidate had no cache hit.
+//! Explains a routing decision as JSON: all candidates with costs, and why a candidate had no cache hit.
 
 use cairn_index::WorkerId;
 use cairn_routing::{CandidateTerms, DecisionRecord, NoHitFacts, Times, no_hit_reasons};
@@ -8,7 +8,8 @@ use crate::fleet::Fleet;
 use crate::fleet::view::View;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
 
-/// What the view said at a decision about the candidates without a cache hit. The request itself changes that soon after.
+/// The view's state of the candidates without a cache hit, captured at the decision. Serving the request soon changes
+/// that state.
 #[derive(Clone, Debug)]
 pub(crate) struct Misses {
     /// Log index of the view.
@@ -59,7 +60,7 @@ impl Misses {
     }
 }
 
-/// A decision with the names of its workers, and the reasons of candidates without a cache hit.
+/// A decision with worker names, and the reasons of candidates without a cache hit.
 pub(crate) fn explain(fleet: &Fleet, misses: &Misses, record: &DecisionRecord) -> Value {
     let name = |id: u32| worker_name(fleet, WorkerId(id));
     let mut candidates: Vec<Value> = record

@@ -1,7 +1,8 @@
-//! Blocks that an engine fetches from another engine's CPU memory instead of computing them.
+//! Blocks that an engine fetches from another engine's CPU memory to avoid recomputation.
 //!
-//! vLLM's offloading connector does this if it has a `p2p` tier and the request names the engine to read from. That engine
-//! sends what it has of the prompt, and the rest is computed. So an outdated choice only costs a lookup.
+//! vLLM's offloading connector fetches blocks if there is a `p2p` tier and the request names the engine to read from.
+//! That engine sends the cached part of the prompt, and the rest is computed. So an outdated choice only costs a
+//! lookup.
 
 use cairn_index::{Role, WorkerId, WorkerOverlap};
 use cairn_routing::{Choice, Plan, Reuse, ReuseByWorker};
@@ -11,11 +12,11 @@ use crate::body::Endpoint;
 use crate::fleet::engines::Health;
 use crate::fleet::pool::{Pool, Worker};
 
-/// The workers that others of their pool can fetch a prompt's blocks from.
+/// The workers that other workers of the pool can fetch a prompt's blocks from.
 pub(crate) struct KvSource<'a> {
     pool: &'a Pool,
-    /// For each revision, the worker with the longest cached prefix, and its tokens. Engines copy the blocks of each prompt to CPU
-    /// memory at once, so those that the index lists for the GPU count.
+    /// For each revision, the worker with the longest cached prefix, and the prefix length in tokens. Engines copy the
+    /// blocks of each prompt to CPU memory at once, so blocks that the index lists for the GPU count.
     longest: Vec<(&'a Worker, u32)>,
 }
 
@@ -32,7 +33,7 @@ impl<'a> KvSource<'a> {
         let cached = overlaps.iter().filter_map(|found| {
             let worker = worker_of(pool, found.worker)?;
             let tokens = found.overlap.gpu.saturating_add(found.overlap.cpu);
-            // An engine waits up to 30 s for one that doesn't respond.
+            // An engine waits up to 30 s for a peer that doesn't respond.
             let usable = tokens > 0 && worker.is_readable() && worker.engine.health() == Health::Healthy;
             usable.then_some((worker, tokens))
         });
@@ -50,7 +51,7 @@ impl<'a> KvSource<'a> {
         (!longest.is_empty()).then_some(Self { pool, longest })
     }
 
-    /// The worker from which `reader` would fetch, and its tokens.
+    /// The worker from which `reader` would fetch, and that worker's cached tokens.
     fn of(&self, reader: WorkerId) -> Option<(&'a Worker, u32)> {
         let reader = worker_of(self.pool, reader)?;
         if !reader.is_readable() || reader.spec.role == Role::Prefill {
@@ -60,7 +61,7 @@ impl<'a> KvSource<'a> {
         equal.max_by_key(|(_, tokens)| *tokens).copied()
     }
 
-    /// The cached tokens of each worker, with those that it can fetch.
+    /// The cached tokens of each worker, including tokens that the worker can fetch.
     pub(crate) fn reuse(&self, overlaps: &[WorkerOverlap]) -> Vec<(WorkerId, Reuse)> {
         let with_fetched = |found: &WorkerOverlap| {
             let mut reuse = overlaps.reuse(found.worker);
@@ -73,7 +74,7 @@ impl<'a> KvSource<'a> {
         overlaps.iter().map(with_fetched).collect()
     }
 
-    /// `kv_transfer_params` that name the engine to read from, if the choice includes a fetch from it.
+    /// `kv_transfer_params` that name the engine to read from, if the choice includes a fetch.
     pub(crate) fn params(&self, choice: &Choice) -> Option<String> {
         if choice.predicted.peer == 0 || matches!(choice.plan, Plan::Split { .. }) {
             return None;

@@ -1,4 +1,4 @@
-//! What is kept of a request in case it fails.
+//! The details of a request that are kept in case of a failure.
 
 use std::sync::Arc;
 
@@ -8,14 +8,14 @@ use crate::body::Endpoint;
 use crate::config::TenantConfig;
 use crate::fleet::engines::Engine;
 
-/// Who sent a request, of which kind it is, and which engines it went to.
+/// A request's sender, kind and engines.
 #[derive(Clone)]
 pub(crate) struct Origin {
     pub request_id: HeaderValue,
     pub tenant: Option<Arc<TenantConfig>>,
     pub endpoint: Endpoint,
     pub is_streamed: bool,
-    /// Whether a gateway carries it, which hides who ends it early.
+    /// Whether a gateway carries the request, which hides the cause of an early end.
     pub has_gateway: bool,
     /// The engines of the prefill and of the response.
     pub engines: [Option<Arc<Engine>>; 2],

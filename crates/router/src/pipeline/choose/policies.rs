@@ -1,4 +1,4 @@
-//! Which policy routes a pool's requests, and what the policies that evaluate a request read of it.
+//! Selects the policy for a pool's requests, and says which inputs the policies need.
 
 use cairn_routing::PolicyConfig;
 
@@ -39,7 +39,7 @@ fn setting<'a>(config: &'a Config, pool: &'a Pool) -> &'a str {
         .unwrap_or(&config.policy)
 }
 
-/// The policy that routes a pool's requests, with its configured parameters.
+/// The policy that routes a pool's requests, with the configured parameters.
 ///
 /// # Errors
 /// The cluster's policy is unknown to this router, or a parameter is invalid.
@@ -51,11 +51,12 @@ pub(crate) fn pool_policy(config: &Config, pool: &Pool) -> Result<PolicyConfig, 
     }
 }
 
-/// Whether a policy that evaluates a request reads its prompt's text. A request is evaluated by `selected`, the policy
-/// that was selected for it alone, or else by the pool's policy; and by the shadow policy.
+/// Whether a policy that evaluates a request reads the prompt's text. A request is evaluated by `selected`, the policy
+/// that was selected for this request alone, or else by the pool's policy; and by the shadow policy.
 pub(crate) fn read_text(config: &Config, pool: &Pool, selected: Option<&str>) -> bool {
     let live = selected.unwrap_or_else(|| pool_policy_name(config, pool));
-    // If the cluster's policy is unknown to this router, the pool's previous one stays in use, which may read the text.
+    // If the cluster's policy is unknown to this router, the pool's previous policy stays in use, which may read the
+    // text.
     let reads_text = |name: &str| PolicyConfig::by_name(name).map_or(true, |policy| policy.reads_text());
     let shadow = config.shadow_policy.split(':').next().unwrap_or_default();
     reads_text(live) || reads_text(shadow)

@@ -1,4 +1,4 @@
-//! A request's load on its workers, and the events of its response.
+//! The load that a request puts on workers, and the events of the response.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -13,13 +13,13 @@ use crate::pipeline::choose::origin::Origin;
 use crate::pipeline::choose::routing_core::RoutingCore;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
 
-/// A request that can still be sent to another worker, and its attempts.
+/// A request that can still be sent to another worker, and the attempts so far.
 pub(crate) type Movable<'a> = (&'a RoutingRequest, &'a Attempts);
 
-/// A request's load on its workers, as the routing core counts it. Dropping it releases it as cancelled.
+/// The load that the routing core counts for a request. A dropped reservation is released as cancelled.
 pub(crate) struct Reservation {
     core: Arc<RoutingCore>,
-    /// `None` once it is released.
+    /// `None` once released.
     ticket: Mutex<Option<Ticket>>,
     usage: Mutex<Usage>,
     /// `None` until the request has adopted the decision.
@@ -53,7 +53,7 @@ impl Reservation {
         self.change(ResponseEvent::FirstToken);
     }
 
-    /// The first token came so long ago, and a parser of the engine holds it back.
+    /// Records that the first token was generated `age` ago, and is held back by a parser of the engine.
     pub(crate) fn first_token_held(&self, age: Duration) {
         let age = Micros(u64::try_from(age.as_micros()).unwrap_or(u64::MAX));
         self.change(ResponseEvent::FirstTokenHeld(age));
@@ -87,7 +87,8 @@ impl Reservation {
         self.handle(ResponseEvent::Aborted);
     }
 
-    /// The response has ended with this output, and with so many `tokens` by its usage. Returns its length, unless it is released.
+    /// Records the output of an ended response. `tokens` is the count from the usage. Returns the output length; `None`
+    /// if the reservation is released.
     pub(crate) fn set_output(&self, shown: Shown, tokens: Option<u32>) -> Option<Length> {
         let length = self.ticket.lock().as_ref().map(|ticket| ticket.length(shown, tokens));
         let mut usage = self.usage.lock();
@@ -95,7 +96,7 @@ impl Reservation {
         length
     }
 
-    /// The worker that the request shouldn't wait for any longer. The engine has `shown` so much of the response.
+    /// The worker that the request shouldn't wait for any longer. `shown` is the output received so far.
     pub(crate) fn watch(
         &self,
         shown: Shown,
@@ -116,7 +117,7 @@ impl Reservation {
         self.ticket.lock().as_ref().is_some_and(is_silent)
     }
 
-    /// `None` if it is released.
+    /// `None` if the reservation is released.
     fn handle(&self, event: ResponseEvent<'_>) -> Option<Verdict> {
         let mut ticket = self.ticket.lock();
         let ticket = ticket.as_mut()?;
@@ -139,7 +140,7 @@ impl Reservation {
         }
     }
 
-    /// Its workers; `None` once it is released.
+    /// The reserved workers; `None` once released.
     pub(crate) fn plan(&self) -> Option<Plan> {
         self.ticket.lock().as_ref().map(Ticket::plan)
     }

@@ -1,4 +1,4 @@
-//! The routing core of `cairn-routing` behind a lock, with the clock that it needs.
+//! The routing core of `cairn-routing` behind a lock, with a clock.
 
 use std::collections::HashMap;
 use std::ops::{Deref, DerefMut};
@@ -22,7 +22,7 @@ pub(crate) struct RoutingCore {
     pub(super) shadow_policy: Option<PolicyConfig>,
     /// Notified when this router's reservations changed.
     reservations_changed: Notify,
-    /// Notified when the driver has to poll sooner than it has planned.
+    /// Notified when the driver has to poll sooner than planned.
     task_due: Notify,
     /// Where the requests came from that the routing core suspects of killing engines.
     pub(super) suspects: Mutex<HashMap<Fingerprint, Arc<Origin>>>,
@@ -106,7 +106,7 @@ impl RoutingCore {
         }
     }
 
-    /// The requests of this router that are refused because engines died with them, and for how much longer.
+    /// This router's quarantined requests, with which engines have died, and the remaining time of each quarantine.
     pub(crate) fn quarantined(&self) -> Vec<(Arc<Origin>, Micros)> {
         let routing = self.lock();
         let (status, suspects) = (routing.status(), self.suspects.lock());
@@ -120,7 +120,7 @@ impl RoutingCore {
         self.lock().status().reservations()
     }
 
-    /// Excludes workers until a health check of their engine passes.
+    /// Excludes workers until a health check of the engine passes.
     pub(crate) fn mark_unhealthy(&self, workers: impl Iterator<Item = WorkerId>) {
         let (mut routing, now) = (self.lock(), self.now());
         for worker in workers {
@@ -129,14 +129,14 @@ impl RoutingCore {
     }
 }
 
-/// What the lock protects.
+/// The state behind the lock.
 struct State {
     routing: Routing,
-    /// When the driver polls again by itself; 0 while it is awake.
+    /// The time of the driver's next scheduled poll; 0 while the driver is awake.
     next_poll: Micros,
 }
 
-/// The locked routing core. Its release wakes the driver if a task is due sooner, so no caller can forget that.
+/// The locked routing core. Releasing the lock wakes the driver if a task is due sooner, so no caller can forget that.
 pub(crate) struct Locked<'a> {
     core: &'a RoutingCore,
     state: MutexGuard<'a, State>,
@@ -148,7 +148,7 @@ impl Locked<'_> {
         self.state.routing.status(self.core.now())
     }
 
-    /// The driver's next task, or the time for which it may sleep.
+    /// The driver's next task, or the time to sleep.
     pub(crate) fn next_task(&mut self) -> Result<Task, Duration> {
         let now = self.core.now();
         let task = self.poll(now);

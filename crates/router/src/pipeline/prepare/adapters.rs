@@ -7,7 +7,8 @@ use crate::error::ApiError;
 use crate::fleet::on_demand::{Demand, Found, Key};
 
 impl Preparer {
-    /// Has engines load the model of a request that failed with `error`. Fails with the client's error unless one has.
+    /// Has engines load the model of a request that failed with `error`. Fails with the client's error unless an engine
+    /// succeeds.
     pub(crate) async fn load_adapter(&self, request: &Received, error: ApiError) -> Result<(), ApiError> {
         let (parsed, _) = self.parse(&request.head, &request.body)?;
         let Some(name) = &parsed.model else { return Err(error) };
@@ -26,7 +27,7 @@ impl Preparer {
         }
     }
 
-    /// Lets further engines load the adapter of a request, if it was loaded on demand.
+    /// Lets further engines load the adapter of a request, if the adapter was loaded on demand.
     pub(crate) fn share_adapter(&self, request: &Prepared) {
         let name = &request.routing.adapter;
         if !name.is_empty() {

@@ -1,4 +1,4 @@
-//! What is different for a request that a gateway carries to its engine.
+//! The constraints on a request that a gateway carries to the engine.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -12,9 +12,9 @@ use crate::fleet::target::Target;
 pub(crate) struct Gateway {
     /// Replaces the router's settings for classes and waiting.
     pub queue: Arc<QueueConfig>,
-    /// The only endpoints that it allows.
+    /// The only endpoints that the gateway allows.
     pub subset: Option<Subset>,
-    /// Whether it passes a response on only when it is complete, so that the first token can't be seen.
+    /// Whether the gateway buffers the whole response, so that the first token can't be seen.
     pub buffers_response: bool,
 }
 

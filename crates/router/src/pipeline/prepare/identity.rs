@@ -1,4 +1,5 @@
-//! What routing has to know of a request in case it fails: how to recognise it again, and whether it depends on other hosts.
+//! The facts that routing needs after a request fails: a fingerprint to recognise repeats, and whether the request
+//! depends on other hosts.
 
 use std::sync::LazyLock;
 
@@ -10,10 +11,10 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 /// The end of the keys `url`, `image_url`, `file_url` and the like.
 static URL_KEY: LazyLock<memmem::Finder<'static>> = LazyLock::new(|| memmem::Finder::new(b"url\""));
 
-/// Equal for requests with one path and body. `root` stands for the cluster, the model and the tenant.
+/// Equal for requests with the same path and body. `root` stands for the cluster, the model and the tenant.
 pub(super) fn fingerprint(root: BlockKey, path: &str, body: &[u8]) -> Fingerprint {
     match body.is_empty() {
-        // It can't be what an engine dies of.
+        // An empty body can't be the cause of an engine's crash.
         true => Fingerprint::default(),
         false => Fingerprint(xxh3_64_with_seed(body, xxh3_64_with_seed(path.as_bytes(), root.0))),
     }

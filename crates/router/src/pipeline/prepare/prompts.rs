@@ -1,4 +1,4 @@
-//! The tokens of a request's prompts, as the engines of its pool will compute them.
+//! Tokenizes a request's prompts exactly as the pool's engines will.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -24,9 +24,9 @@ const ANSWER_START_TOKENS: usize = 8;
 #[derive(Default)]
 pub(super) struct Prompts {
     pub tokens: Tokens,
-    /// The start of their text, if a policy reads it.
+    /// The start of the prompts' text, if needed by a policy.
     pub text: Option<String>,
-    /// Their number, including those without tokens; 0 if it isn't known.
+    /// The number of prompts, including prompts without tokens; 0 if unknown.
     pub count: usize,
 }
 
@@ -40,8 +40,8 @@ pub(super) struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Tokenizes the prompts. Also returns their text if `needs_text` is set. Token ids from the client are used unchanged,
-    /// and the input of embeddings isn't read.
+    /// Tokenizes the prompts. Also returns the text if `needs_text` is set. Token ids from the client are used
+    /// unchanged, and the input of embeddings isn't read.
     pub(super) async fn tokenize(
         &self,
         fields: &mut Fields<'_>,
@@ -94,7 +94,7 @@ impl Reader<'_> {
             tokens = encoding.instrument(span.clone()).await?;
         }
         if tokens.degraded.is_some_and(|reason| reason != Degraded::Doubtful) {
-            // Boxed, because few requests need it and every request's future would have to hold it.
+            // Boxed, so that this rare path doesn't enlarge every request's future.
             let completing = Box::pin(self.complete(tokens, original.filter(|_| !is_converted)));
             tokens = completing.instrument(span.clone()).await;
         } else if fields.prompt.is_some() {
@@ -135,7 +135,7 @@ impl Reader<'_> {
         tokens
     }
 
-    /// The ids of the conversation's last turn that can be rendered, and the length of its content in bytes.
+    /// The ids of the conversation's last turn that can be rendered, and the length of that turn's content in bytes.
     async fn earlier_ids(&self, mut body: Map<String, Value>) -> Option<(Vec<u32>, usize)> {
         let chat = earlier_turn(self.endpoint, &mut body)?;
         let Chat::Full(chat) = self.convert(Chat::Full(chat), || Some(body)) else {
@@ -157,8 +157,8 @@ impl Reader<'_> {
     }
 }
 
-/// The chat of a request as the pool's engines make it of the body. Their types convert `/v1/messages` and `/v1/responses`
-/// in different ways.
+/// The chat that the pool's engines derive from a request's body. Engine types convert `/v1/messages` and
+/// `/v1/responses` in different ways.
 fn chat_for(
     tokenizers: &Tokenizers,
     pool: &Pool,
@@ -210,7 +210,7 @@ fn chat_for(
     converted.map_or_else(|| Chat::Unknown(EncodeInput::Chat(full).text()), Chat::Full)
 }
 
-/// Whether engines leave system messages in the middle of a conversation where they are. `None` without the chat template.
+/// Whether engines leave system messages in the middle of a conversation in place. `None` without the chat template.
 fn keeps_later_system(tokens: Option<&ModelTokens>, rules: ChatRules) -> Option<bool> {
     tokens?.keeps_later_system(rules).ok()
 }

@@ -1,4 +1,4 @@
-//! A request as routing sees it: its pool, the block keys of its prompts, and what policies read of it.
+//! Routing's form of a request: the pool, the prompts' block keys, and the inputs of policies.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::fleet::target::Target;
 use crate::fleet::view::View;
 use crate::tokenize::{Check, Degraded, Tokens};
 
-/// Expected output length in tokens. A request with a lower `max_tokens` is expected to use all of them.
+/// Expected output length in tokens. A request with a lower `max_tokens` is expected to reach that limit.
 const EXPECTED_OUTPUT: u32 = 256;
 
 /// A request for the routing core. Owns what [`RequestFacts`] borrows.
@@ -21,11 +21,11 @@ const EXPECTED_OUTPUT: u32 = 256;
 pub(crate) struct RoutingRequest {
     /// The engines of the requested model that the keys are for.
     pub pool: Arc<Pool>,
-    /// The same request for engines that make other tokens of it, or belong to another pool.
+    /// The same request for engines that tokenize differently, or belong to another pool.
     pub variants: Vec<RoutingRequest>,
     /// Names of further pools that serve the model.
     pub other_pools: Vec<String>,
-    /// Whether the response is streamed, so that its first token can be seen.
+    /// Whether the response is streamed, so that the first token can be seen.
     pub streamed: bool,
     /// Number of prompts, and of the choices for each.
     pub prompts: u32,
@@ -36,15 +36,15 @@ pub(crate) struct RoutingRequest {
     seed: ClusterSeed,
     /// Key above the first block of each prompt.
     pub root: BlockKey,
-    /// Block keys of the first prompt, followed by keys of its content where its token ids end.
+    /// Block keys of the first prompt, followed by content keys where the token ids end.
     pub keys: Vec<BlockKey>,
-    /// How many of them are block keys.
+    /// The number of leading `keys` that are block keys.
     blocks: usize,
     /// Compares the token ids with the engine's response.
     pub check: Option<Check>,
     /// Block keys and length in tokens of each further prompt. All prompts of a request are sent to one worker.
     pub more_prompts: Vec<(Vec<BlockKey>, u32)>,
-    /// Keys of the chunks of each prompt, for each rule of the pool's stores. Empty if no store can have them.
+    /// Keys of the chunks of each prompt, for each rule of the pool's stores. Empty if no store can have the chunks.
     pub chunks: Vec<Vec<Vec<BlockKey>>>,
     /// Length of the first prompt in tokens.
     pub first_prompt_tokens: u32,
@@ -52,15 +52,15 @@ pub(crate) struct RoutingRequest {
     pub prompt_tokens: u32,
     /// Length of the longest prompt in tokens, if there are several; else 0.
     longest_prompt: u32,
-    /// What the keys were made from.
+    /// The input from which the keys were computed.
     pub key_source: KeySource,
     /// Why token ids are missing or incomplete.
     pub degraded: Option<Degraded>,
-    /// Token ids of each prompt; only set for operators who request them.
+    /// Token ids of each prompt; only set at an operator's request.
     pub token_ids: Option<Vec<Vec<u32>>>,
     /// The client's affinity id; empty if there is none.
     pub affinity: Vec<u8>,
-    /// Start of the prompt's text, for policies that read it; empty if none does.
+    /// Start of the prompt's text; empty if no policy reads text.
     pub text: Vec<u8>,
     /// The client's limit of the output length in tokens.
     pub max_tokens: Option<u32>,
@@ -72,18 +72,18 @@ pub(crate) struct RoutingRequest {
     pub fingerprint: Fingerprint,
     /// Whether the engine downloads a part of the prompt.
     pub fetches: bool,
-    /// Whether a paused engine answers it too, like a request to detokenize.
+    /// Whether a paused engine also serves the request, like a request to detokenize.
     pub ignores_pause: bool,
-    /// Whether another policy than Cairn's routes it in a trial.
+    /// Whether another policy than Cairn's routes the request in a trial.
     pub is_rival: bool,
-    /// Workers that can't be chosen, because their engines don't know the model's name.
+    /// Workers that can't be chosen, because the engines don't know the model's name.
     pub unsuitable: Vec<WorkerId>,
-    /// Those among them that a trial leaves unused. Their caches aren't read either.
+    /// The unsuitable workers that a trial leaves unused. The caches of these workers aren't read either.
     pub spare: Vec<WorkerId>,
 }
 
 impl RoutingRequest {
-    /// Computes the block keys of a request's tokens, and continues them with keys of its content.
+    /// Computes the block keys of a request's tokens, and appends content keys.
     pub(crate) fn new(fleet: &Fleet, pool: &Arc<Pool>, adapter: &str, salt: &str, tokens: Tokens) -> Self {
         let namespace = Namespace {
             seed: fleet.seed,
@@ -124,7 +124,7 @@ impl RoutingRequest {
         let content_key = |hash: &u64| BlockKey(xxh3_64_with_seed(&hash.to_le_bytes(), parent.0));
         keys.extend(tokens.content.iter().map(content_key));
         let mut chunks = Vec::new();
-        // Connectors store the blocks of adapters under the same names as those of the base model.
+        // Connectors store the blocks of adapters under the same names as the base model's blocks.
         if !pool.chunk_rules.is_empty() && adapter.is_empty() {
             let salt = Some(salt).filter(|salt| !salt.is_empty());
             let of_prompt = |prompt: &Vec<u32>| {
@@ -174,7 +174,7 @@ impl RoutingRequest {
         }
     }
 
-    /// No worker reuses more than so many `tokens`.
+    /// Limits every worker's reuse to the first `tokens` tokens.
     pub(super) fn reuse_at_most(&mut self, tokens: usize) {
         self.keys.truncate(tokens / self.pool.block_size.tokens() as usize);
         self.blocks = self.blocks.min(self.keys.len());
@@ -182,7 +182,7 @@ impl RoutingRequest {
         self.chunks.clear();
     }
 
-    /// The engine shortens longer prompts. Only it knows by how much.
+    /// Records that the engine truncates prompts that are longer than `tokens`. Only the engine knows by how much.
     pub(super) fn shorten_to(&mut self, tokens: u32) {
         if self.first_prompt_tokens.max(self.longest_prompt) > tokens {
             let prompts = 1 + self.more_prompts.len() as u32;
@@ -194,7 +194,8 @@ impl RoutingRequest {
         }
     }
 
-    /// Only requests with the same `key` share blocks. KV events don't name it, so only earlier requests show where those are.
+    /// Only requests with the same `key` share blocks. KV events don't have the key, so only earlier requests show
+    /// where the blocks are.
     pub(super) fn separate_by(&mut self, key: &str) {
         let hash = xxh3_64_with_seed(key.as_bytes(), self.root.0);
         self.keys.iter_mut().for_each(|block| block.0 ^= hash);
@@ -211,7 +212,8 @@ impl RoutingRequest {
         self.keys.get(..self.blocks).unwrap_or_default()
     }
 
-    /// Takes the pools of another fleet. Returns `false` if the request would be prepared in another way for them.
+    /// Takes the pools of another fleet. Returns `false` if the request would be prepared in another way for the new
+    /// pools.
     pub(crate) fn follow(&mut self, fleet: &Fleet, target: &Target<'_>) -> bool {
         let mut pools = target.variants();
         let mut others = std::mem::take(&mut self.variants);

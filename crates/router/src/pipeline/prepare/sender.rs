@@ -1,4 +1,4 @@
-//! What a recording says about the client of a request.
+//! Describes the client of a request for a recording.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use crate::config::QueueConfig;
 use crate::record::Sender;
 
 impl Parsed {
-    /// Its hashes aren't keyed yet. `adapter` is empty for the base model.
+    /// The sender's hashes aren't keyed yet. `adapter` is empty for the base model.
     pub(super) fn sender(&self, adapter: &str, queue: &QueueConfig) -> Sender {
         let (claim, own) = (self.claim, self.own_targets);
         let between = claim.class.min(1)..=claim.class.max(-1);

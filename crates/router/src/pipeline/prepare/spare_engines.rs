@@ -7,7 +7,7 @@ use crate::fleet::pool::Worker;
 use crate::fleet::target::Target;
 use crate::pipeline::trials::participant::Participant;
 
-/// Keeps a request of Cairn's side off the spare engines, unless no other engine can serve it.
+/// Keeps a request of Cairn's side off the spare engines, unless no other engine can serve the request.
 pub(super) fn leave_spare_engines(request: &mut RoutingRequest, target: &Target<'_>, trial: Option<&Participant>) {
     request.spare.clear();
     let Some((trial, spare)) = trial.and_then(|trial| Some((trial, trial.spare()?))) else {
@@ -23,7 +23,7 @@ pub(super) fn leave_spare_engines(request: &mut RoutingRequest, target: &Target<
             && (request.adapter.is_empty() || worker.adapters.contains(&request.adapter))
             && worker.engine.max_model_len().is_none_or(|most| most >= needed)
     };
-    // Each role that has an engine for the request must keep one.
+    // Each role that has an engine for the request must keep such an engine.
     let keeps_role = |is_prefill: bool| {
         let able = || workers().filter(|worker| (worker.spec.role == Role::Prefill) == is_prefill && can_serve(worker));
         able().any(|worker| !is_spare(&worker)) || able().next().is_none()

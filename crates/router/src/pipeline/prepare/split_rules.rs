@@ -5,7 +5,8 @@ use cairn_index::{EngineType, Role};
 use crate::body::{Endpoint, Fields, ScannedBody};
 use crate::fleet::pool::{Pool, Worker};
 
-/// Tools that vLLM calls itself. It then generates again, with a longer prompt and the same parameters of the transfer.
+/// Tools that vLLM calls itself. vLLM then generates again, with a longer prompt and the same parameters of the
+/// transfer.
 const ENGINE_TOOLS: [&str; 4] = ["web_search_preview", "code_interpreter", "container", "mcp"];
 
 /// Whether the prefill engines of a pool can serve a request together with a decode engine.
@@ -34,13 +35,14 @@ pub(crate) fn can_split(
                     Endpoint::Generate | Endpoint::Embeddings | Endpoint::Other => false,
                 }
         }
-        // A request that a pair may reject goes to an aggregated engine if there is one. Otherwise the pair's error names the cause.
+        // A request that a pair may reject goes to an aggregated engine if possible. Otherwise the pair's error names
+        // the cause.
         Some(EngineType::Sglang) => match endpoint {
             // The choices of a prompt would share one room, which SGLang 1.0 rejects.
             Endpoint::Chat | Endpoint::Completions | Endpoint::Responses | Endpoint::Generate => {
                 fields.choices < 2 || with_role(Role::Both).next().is_none()
             }
-            // Its room is in headers, and no route says whether engines read them.
+            // The bootstrap room is in headers, and no route says whether engines read these headers.
             Endpoint::Messages => with_role(Role::Both).next().is_none(),
             Endpoint::Tokens | Endpoint::Embeddings | Endpoint::Other => false,
         },

@@ -1,5 +1,5 @@
-//! Finds the engine that has a stored response. Engines use a request's `request_id` as the id of its response, so the router
-//! puts the engine's tag into it, and no router has to remember anything.
+//! Finds the engine that has a stored response. Engines use a request's `request_id` as the id of the response, so the
+//! router puts the engine's tag into the id, and no router has to remember anything.
 
 use crate::body::{Endpoint, ScannedBody};
 use crate::fleet::engines::Engine;
@@ -12,16 +12,16 @@ const TAG_DIGITS: usize = 16;
 /// A stored response that a request names.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct StoredResponse {
-    /// The tag of its engine; `None` if no router made its id.
+    /// The tag of the response's engine; `None` if no router made the id.
     pub engine: Option<u64>,
 }
 
-/// A new id for a response of `engine`, as JSON. Nobody can guess it.
+/// A new, unguessable id for a response of `engine`, as JSON.
 pub(crate) fn new_id(engine: &Engine) -> String {
     format!("\"{PREFIX}{:016x}{:032x}\"", engine.tag, rand::random::<u128>())
 }
 
-/// The stored response in a request's path, or the one that it continues.
+/// The stored response in a request's path, or the response that the request continues.
 pub(crate) fn named(endpoint: Endpoint, path: &str, body: &ScannedBody) -> Option<StoredResponse> {
     let id = match endpoint {
         Endpoint::Other => path.strip_prefix("/v1/responses/")?.to_owned(),

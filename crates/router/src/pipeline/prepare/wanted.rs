@@ -14,7 +14,7 @@ use crate::fleet::Fleet;
 use crate::fleet::target::Target;
 use crate::pipeline::trials::participant::Participant;
 
-/// What a waiting request says about its workers.
+/// A waiting request's constraints on the choice of workers.
 pub(crate) struct Wanted {
     model: Option<String>,
     stored: Option<StoredResponse>,
@@ -32,7 +32,8 @@ impl Wanted {
         }
     }
 
-    /// Brings a waiting request up to date. If its model has lost all engines or moved to another pool, its decision names that.
+    /// Brings a waiting request up to date. If the model has lost all engines or moved to another pool, the decision
+    /// reports that.
     pub(crate) fn refresh(&self, request: &mut RoutingRequest, fleet: &Fleet) {
         let target = target(fleet, self.model.as_deref(), self.stored).ok();
         if let Some(target) = target.filter(|target| target.pools().any(|pool| pool.name == request.pool.name)) {
@@ -43,7 +44,7 @@ impl Wanted {
 }
 
 impl Parsed {
-    /// Call once its pool is known.
+    /// Sets the request's SLOs. Call once the pool is known.
     pub(crate) fn set_targets(&mut self, config: &crate::config::Config, pool: &str) {
         let mut of_pool = config.targets_of(pool);
         if let Some([ttft_ms, tpot_ms]) = self.trial.as_ref().map(Participant::slos_ms) {
@@ -54,12 +55,12 @@ impl Parsed {
         (self.claim.ttft_slo, self.claim.tpot_slo) = (targets.first_token, targets.output_token);
     }
 
-    /// The pools and the adapter that it is for.
+    /// The pools and the adapter that the request is for.
     pub(crate) fn target<'a>(&self, fleet: &'a Fleet) -> Result<Target<'a>, ApiError> {
         target(fleet, self.model.as_deref(), self.stored)
     }
 
-    /// Its adapter, if an engine lists that. Engines judge any other `lora_path` themselves.
+    /// The request's adapter, if listed by an engine. Any other `lora_path` is left for the engine to validate.
     pub(super) fn adapter<'a>(&self, target: &Target<'a>) -> Option<&'a str> {
         let in_body = || {
             target

@@ -1,4 +1,4 @@
-//! What the queue's settings mean together with the others.
+//! Checks the queue's settings against the rest of the configuration.
 
 use cairn_routing::QueueLimits;
 use cairn_telemetry::ConfigWarning;
@@ -16,7 +16,7 @@ pub(crate) fn limits(config: &Config) -> QueueLimits {
     }
 }
 
-/// Settings of the queue that don't do what they say.
+/// Warnings about queue settings that won't have the stated effect.
 pub(crate) fn warnings(config: &Config) -> impl Iterator<Item = ConfigWarning> {
     let queue = &config.queue;
     let is_kv = |policy: &str| routing_policy(policy) == "kv";

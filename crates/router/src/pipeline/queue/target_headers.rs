@@ -1,4 +1,4 @@
-//! Reads the latency targets in a gateway's headers. A value that is no target counts as none, so it costs no request.
+//! Reads the SLOs in a gateway's headers. An invalid value is ignored, so that the request doesn't fail.
 
 use std::time::{Duration, Instant};
 
@@ -7,12 +7,12 @@ use parking_lot::Mutex;
 
 use crate::config::TargetsConfig;
 
-/// llm-d's headers, each with its earlier name.
+/// llm-d's headers, each with the earlier name.
 const FIRST_TOKEN: [&str; 2] = ["x-llm-d-slo-ttft-ms", "x-slo-ttft-ms"];
 const LATER_TOKENS: [&str; 2] = ["x-llm-d-slo-tpot-ms", "x-slo-tpot-ms"];
 /// A day, the time of OpenAI's batch jobs. Larger numbers are placeholders, such as the largest integer.
 const TARGET_MS_MAX: f64 = 86_400_000.0;
-/// Shortest time between two warnings about one target. A gateway repeats its mistake in every request.
+/// Shortest time between two warnings about one target. A gateway repeats a mistake in every request.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The reader of one router.

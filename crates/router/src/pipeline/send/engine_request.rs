@@ -15,7 +15,7 @@ pub(crate) struct EngineRequest {
     pub method: Method,
     /// The path on the engine.
     pub path: Uri,
-    /// Headers of the client to remove, in addition to those that are never forwarded.
+    /// Headers of the client to remove, in addition to the headers that are never forwarded.
     pub remove: Vec<HeaderName>,
     /// Headers to set.
     pub set: HeaderMap,
@@ -24,7 +24,7 @@ pub(crate) struct EngineRequest {
 }
 
 impl EngineRequest {
-    /// A request with a JSON body that the router sends on its own account.
+    /// The router's own request with a JSON body.
     pub(crate) fn own(engine: &Engine, path: &'static str, body: Bytes) -> Self {
         let mut set = HeaderMap::new();
         set.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));

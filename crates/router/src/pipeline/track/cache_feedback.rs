@@ -12,16 +12,17 @@ use crate::fleet::view::View;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
 use crate::tokenize::Degraded;
 
-/// What to report once the engine has said how many tokens it had cached.
+/// The reports to send once the engine's number of cached tokens is known.
 #[derive(Default)]
 pub(crate) struct CacheFeedback {
-    /// Report of what a worker reuses of the request, without the number of tokens. Only needed after events of the worker were
-    /// lost: its agent learns from the report which blocks exist.
+    /// Report of what a worker reuses of the request, without the number of tokens. Only needed after events of the
+    /// worker were lost: the agent learns from the report which blocks exist.
     reuse: Option<v1::Reused>,
-    /// Report of the prompt's end, without the numbers of tokens. Only for a worker whose events lack its states.
+    /// Report of the prompt's end, without the numbers of tokens. Only for a worker whose events lack the cached
+    /// states.
     end: Option<v1::Reused>,
-    /// Keys of the prompt's blocks, if the worker should have loaded some of them from a cache outside of its GPU. Not every
-    /// such cache reports what it removes.
+    /// Keys of the prompt's blocks, if the worker should have loaded some blocks from a cache outside of the GPU. Not
+    /// every such cache reports evictions.
     outer: Vec<BlockKey>,
     block_tokens: u32,
 }
@@ -83,14 +84,15 @@ fn can_report(request: &RoutingRequest, worker: &Worker) -> bool {
     is_certain && request.more_prompts.is_empty() && !worker.source.is_empty()
 }
 
-/// Sends the last keys of a prompt to a worker's agent, if that needs them to place the prompt's tail.
+/// Sends the last keys of a prompt to a worker's agent, if the agent needs the keys to place the prompt's tail.
 pub(crate) fn announce_prompt(request: &RoutingRequest, worker: &Worker, load_sync: &LoadSync) {
     if let Some(report) = prompt_end(request, worker, false).filter(|_| can_report(request, worker)) {
         load_sync.report_reuse(report);
     }
 }
 
-/// The report of a prompt's end, if the worker's agent needs it `after_response` or else before.
+/// The report of a prompt's end, if the worker's agent needs the report at this point: `after_response`, or else before
+/// the response.
 fn prompt_end(request: &RoutingRequest, worker: &Worker, after_response: bool) -> Option<v1::Reused> {
     let rule = worker.spec.reuse_rule();
     if rule.end_tokens == 0 || rule.checks_hits != after_response || request.key_source != KeySource::Exact {

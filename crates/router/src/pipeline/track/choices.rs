@@ -1,7 +1,8 @@
-//! Measures the output of each choice of a response, in the formats of all APIs. `cairn-routing` makes a count of tokens of it.
+//! Measures the output of each choice of a response, in the formats of all APIs. `cairn-routing` derives a token count
+//! from the measurement.
 //!
-//! Every event passes here, so events are searched and not parsed. No key is found inside a string, where its last quote would
-//! follow a backslash.
+//! Every event passes here, so events are searched and not parsed. No key is found inside a string, where the key's
+//! closing quote would follow a backslash.
 
 use std::sync::LazyLock;
 
@@ -12,7 +13,7 @@ use serde_json::value::RawValue;
 
 use super::usage::usage_in_tail;
 
-/// Only so many choices are measured apart.
+/// Maximum number of choices that are measured separately.
 const CHOICES_MAX: usize = 1_024;
 
 /// The members that hold a choice's output: of chats, `/v1/responses` and `/v1/messages`; of completions; of whole chats.
@@ -26,16 +27,16 @@ static TOKEN_IDS: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new("\"to
 pub(super) struct Choices {
     /// The greatest numbers of any choice.
     pub shown: Shown,
-    /// Empty if there is only one.
+    /// The output of each choice; empty for a single choice.
     each: Vec<Shown>,
 }
 
-/// What one event has of a choice.
+/// The output of a choice in one event.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Output {
-    /// So many bytes of text.
+    /// The length of the text in bytes.
     Text(usize),
-    /// So many token ids.
+    /// The number of token ids.
     Ids(usize),
     /// The engine's count of the choice's tokens so far.
     Count(u64),
@@ -83,7 +84,7 @@ impl Choices {
         self.add(index, 1, output);
     }
 
-    /// Adds the choices of a response that isn't streamed. SGLang's `/generate` answers with a list of them.
+    /// Adds the choices of a response that isn't streamed. SGLang's `/generate` responds with a list of choices.
     pub(super) fn add_whole(&mut self, json: &[u8]) {
         let all = match json.trim_ascii_start().starts_with(b"[") {
             true => serde_json::from_slice(json),
@@ -101,7 +102,7 @@ impl Choices {
         }
     }
 
-    /// The mean of the engine's counts for several choices; `None` if it has given none.
+    /// The mean of the engine's counts for several choices; `None` if none was reported.
     pub(super) fn mean_tokens(&self) -> Option<f64> {
         let counts = self.each.iter().filter_map(|choice| choice.tokens);
         let (number, sum) = counts.fold((0.0, 0.0), |(number, sum), tokens| {
@@ -139,7 +140,7 @@ fn value_of<'a>(key: &memmem::Finder<'_>, json: &'a [u8]) -> Option<&'a [u8]> {
     Some(json[key.find(json)? + key.needle().len()..].trim_ascii_start())
 }
 
-/// A choice's index comes before those of its tool calls.
+/// A choice's index comes before the indexes of tool calls.
 fn index_in(json: &[u8]) -> usize {
     let digits = value_of(&INDEX, json)
         .into_iter()
@@ -150,7 +151,7 @@ fn index_in(json: &[u8]) -> usize {
         .fold(0, |index, digit| 10 * index + usize::from(digit - b'0'))
 }
 
-/// The bytes of the model's text in the JSON value at the start. Escapes count as they are written.
+/// The bytes of the model's text in the JSON value at the start. Escapes count as written.
 fn text_bytes(json: &[u8]) -> usize {
     let (mut at, mut depth, mut bytes, mut is_text) = (0, 0usize, 0, true);
     while let Some(&byte) = json.get(at) {

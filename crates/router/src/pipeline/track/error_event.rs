@@ -8,8 +8,8 @@ use super::fault::error_in;
 use super::sse::StreamFormat;
 use crate::error::anthropic_type;
 
-/// The event for an error with this status and body. It keeps the type, the message and the parameter. `number` is the event's
-/// place in a stream of `/v1/responses`.
+/// The event for an error with this status and body. The event keeps the type, the message and the parameter. `number`
+/// is the event's place in a stream of `/v1/responses`.
 pub(crate) fn error_event(format: StreamFormat, number: u64, status: StatusCode, body: &[u8]) -> Bytes {
     let whole: Value = serde_json::from_slice(body).unwrap_or_default();
     let found = error_in(&whole).unwrap_or(&whole["detail"]);

@@ -1,4 +1,4 @@
-//! What one server-sent event means for the progress of a response, in the formats of all APIs.
+//! The meaning of a server-sent event for the progress of a response, in the formats of all APIs.
 
 use memchr::memmem;
 use serde_json::Value;
@@ -6,23 +6,23 @@ use serde_json::Value;
 /// The data of the last event of a chat or a text completion.
 pub(crate) const DONE: &[u8] = b"[DONE]";
 
-/// One event.
+/// A parsed server-sent event.
 pub(crate) struct Event<'a> {
     pub name: Option<&'a [u8]>,
-    /// Its last line of data. Engines write one.
+    /// The event's last data line. Engines write a single line.
     pub data: &'a [u8],
 }
 
 /// The place of an event in a response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Kind {
-    /// Engines send it while the request still waits.
+    /// Engines send the event while the request still waits.
     Announcement,
-    /// It opens the output, and has none.
+    /// The event opens the output, but has no content.
     Opening,
-    /// It has output of the model.
+    /// The event has output of the model.
     Output,
-    /// It has no output: it ends a part of the response, or has the usage or an error.
+    /// The event has no output, and ends a part of the response, or has the usage or an error.
     Closing,
     /// No event follows.
     Last,
@@ -42,7 +42,7 @@ impl<'a> Event<'a> {
         Some(Self { name, data: data? })
     }
 
-    /// Its `sequence_number`.
+    /// The event's `sequence_number`.
     pub(super) fn number(&self) -> Option<u64> {
         const KEY: &[u8] = b"\"sequence_number\":";
         let rest = self.data[memmem::rfind(self.data, KEY)? + KEY.len()..].trim_ascii_start();

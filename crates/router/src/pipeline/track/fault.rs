@@ -1,5 +1,5 @@
-//! Finds errors and aborts in responses with status 200. Engines send that status before they know whether they can serve a
-//! request.
+//! Finds errors and aborts in responses with status 200. Engines send that status before knowing whether a request can
+//! be served.
 
 use std::sync::LazyLock;
 
@@ -8,23 +8,24 @@ use cairn_routing::Cause;
 use memchr::memmem;
 use serde_json::{Value, json};
 
-/// Parts of the messages with which engines reject a request that is too long for them.
+/// Parts of the messages with which engines reject a request that is too long.
 const TOO_LONG: [&str; 4] = ["context length", "model length", "max_model_len", "too long"];
-/// Parts of the messages with which SGLang ends requests that it has no room for. At `/v1/responses`, nothing else says so.
+/// Parts of the messages with which SGLang ends requests for lack of capacity. At `/v1/responses`, nothing else says
+/// so.
 const OVERLOADED: [&str; 3] = ["queue is full", "higher priority request", "waiting timeout"];
-/// Parts of Envoy's own responses if it has sent nothing to the engine.
+/// Parts of Envoy's own responses if nothing was sent to the engine.
 const NOT_CONNECTED: [&str; 3] = ["connection failure", "connection timeout", "no healthy upstream"];
 
-/// Only JSON with one of these strings is parsed. Inside a string, the last quote would follow a backslash.
+/// Only JSON with one of these strings is parsed. Inside a string, the closing quote would follow a backslash.
 static MARKS: LazyLock<[memmem::Finder<'static>; 3]> =
     LazyLock::new(|| ["\"error\"", "\"abort\"", "\"cancelled\""].map(memmem::Finder::new));
 
 /// An error or an abort.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Fault {
-    /// The status that it would have had before the head was sent.
+    /// The status that the error would have had before the head was sent.
     pub status: u16,
-    /// The body that it would have had; `None` if only the reason for its end shows it.
+    /// The body that the error would have had; `None` if only the finish reason shows the fault.
     pub body: Option<Bytes>,
 }
 
@@ -67,7 +68,7 @@ impl Fault {
     }
 }
 
-/// The error in a body or an event of any API: an object, or its message alone.
+/// The error in a body or an event of any API: an object, or the message alone.
 pub(super) fn error_in(value: &Value) -> Option<&Value> {
     let abort = &value["meta_info"]["finish_reason"];
     let mut errors = [&value["error"], &value["response"]["error"]].into_iter();
@@ -100,7 +101,7 @@ fn early_end(value: &Value) -> Option<Fault> {
     })
 }
 
-/// What the body of an error says beyond its status.
+/// The cause that an error's body gives in addition to the status.
 pub(super) fn cause_in(body: &[u8]) -> Option<Cause> {
     let says = |part: &&str| memmem::find(body, part.as_bytes()).is_some();
     // An engine's own message may quote any host that a client has named.

@@ -1,6 +1,6 @@
-//! What becomes of a stream whose engine fails after the response has begun.
+//! The outcome of a stream whose engine fails after the response has begun.
 
-/// The stream goes on, or why it ends with an error.
+/// The stream is continued, or the reason for ending with an error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Interruption {
     /// The client got the rest.
@@ -9,7 +9,7 @@ pub(crate) enum Interruption {
     Api,
     /// The request asks for several answers.
     Several,
-    /// A grammar constrains the answer. It would begin again.
+    /// A grammar constrains the output, and would restart on the next engine.
     Structured,
     /// Sampling depends on a state that the next engine lacks.
     Sampling,
@@ -25,13 +25,13 @@ pub(crate) enum Interruption {
     NoIds,
     /// The client has a part of a tool call.
     ToolCall,
-    /// An engine's text isn't that of its ids.
+    /// An engine's text doesn't match the token ids.
     TextDiffers,
     /// No equal engine is left.
     NoEngine,
-    /// The request has had all its attempts, or may be what kills engines.
+    /// The request has used all attempts, or may be what kills engines.
     Attempts,
-    /// The next engine didn't take the ids as its prompt.
+    /// The next engine didn't take the ids as the prompt.
     IdsIgnored,
     /// The next engine failed too.
     FailedAgain,
@@ -40,7 +40,7 @@ pub(crate) enum Interruption {
 }
 
 impl Interruption {
-    /// All of them, with their label values.
+    /// All variants, each with the metric's label value.
     pub(crate) const ALL: [(Self, &'static str); 17] = [
         (Self::Continued, "continued"),
         (Self::Api, "api"),

@@ -1,4 +1,5 @@
-//! Collects what happens to a request, for its root span, its access log line, its targets and recordings. Costs nothing if none is wanted.
+//! Collects the events of a request for the root span, the access log line, SLOs and recordings. Costs nothing if none
+//! is wanted.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -29,14 +30,14 @@ const MISPREDICTED_TOKENS: u64 = 64;
 /// Status in traces and logs of a request whose client disconnected before the response.
 const CLIENT_GONE: u16 = 499;
 
-/// The journal of one request. Dropping it records that the client disconnected.
+/// The journal of one request. Dropping the journal records that the client disconnected.
 #[derive(Default)]
 pub(crate) struct Journal {
     entries: Option<Box<Entries>>,
     /// `None` unless somebody records.
     pub followed: Option<Box<Followed>>,
     pub timeliness: Timeliness,
-    /// `None` unless its pool has a trial.
+    /// `None` unless the request's pool has a trial.
     pub trial: Option<Participant>,
 }
 
@@ -72,17 +73,17 @@ struct Entries {
 
 /// The head of a request.
 pub(crate) struct Arrival<'a> {
-    /// When it arrived.
+    /// The arrival time.
     pub received: Instant,
-    /// Its method.
+    /// The HTTP method.
     pub method: &'a Method,
-    /// Its path and query.
+    /// The path and query.
     pub uri: &'a Uri,
     /// `http` or `https`.
     pub scheme: &'static str,
-    /// Its headers.
+    /// The client's headers.
     pub headers: &'a HeaderMap,
-    /// Its id.
+    /// The request's id.
     pub request_id: &'a HeaderValue,
 }
 
@@ -95,13 +96,13 @@ pub(crate) struct Ended {
     pub error: Option<&'static str>,
     /// Whether the router or an engine is at fault.
     pub failed: bool,
-    /// Output length in tokens, as the engine reported it.
+    /// Output length in tokens, as reported by the engine.
     pub output_tokens: Option<u64>,
-    /// The same by what its stream has shown; 0 if that is nothing.
+    /// Output length in tokens, estimated from the stream; 0 if the stream showed no output.
     pub estimated_tokens: u64,
-    /// Cached prompt tokens, as the engine reported them.
+    /// Cached prompt tokens, as reported by the engine.
     pub cached_tokens: Option<u64>,
-    /// Whether the prediction can be compared with them.
+    /// Whether the prediction can be compared with `cached_tokens`.
     pub comparable: bool,
     /// When the prefill engine of a split was done.
     pub prefilled: Option<Instant>,
@@ -207,7 +208,7 @@ impl Journal {
         }
     }
 
-    /// Cairn routes the request instead of that router. `has_failed`: that one didn't respond.
+    /// Cairn routes the request instead of the other router. `has_failed`: the other router didn't respond.
     pub(crate) fn taken_back(&mut self, has_failed: bool) {
         self.trial.iter().for_each(|trial| trial.take_back(has_failed));
         self.retry("pass_through");
@@ -216,7 +217,7 @@ impl Journal {
         }
     }
 
-    /// A worker was chosen. `name` returns its name.
+    /// A worker was chosen. `name` returns the worker's name.
     pub(crate) fn chosen(&mut self, choice: &Choice, name: impl FnOnce() -> String) {
         self.timeliness.chosen();
         if let Some(entries) = &mut self.entries {
@@ -227,7 +228,7 @@ impl Journal {
         }
     }
 
-    /// A gateway has used another worker than the chosen one. `name` returns its name.
+    /// A gateway has overridden the choice of worker. `name` returns the name of the worker that was used.
     pub(crate) fn served_by(&mut self, name: impl FnOnce() -> String) {
         if let Some(entries) = &mut self.entries {
             (entries.worker, entries.predicted) = (Some(name()), 0);
@@ -253,7 +254,7 @@ impl Journal {
         }
     }
 
-    /// The response is complete. `tokens` are those of its longest choice; `None` if they are unknown.
+    /// The response is complete. `tokens` is the length of the longest choice; `None` if unknown.
     pub(crate) fn served(&self, tokens: Option<u32>) {
         self.timeliness.served(tokens);
         self.trial.iter().for_each(|trial| trial.served(tokens));
@@ -276,7 +277,7 @@ impl Journal {
         let duration = entries.received.elapsed();
         if entries.is_recorded {
             let notable = entries.notable(duration, ended, targeted.and_then(TargetedRequest::outcome));
-            // A span ends when it was last entered.
+            // A span's end time is the time of the last entry.
             let _entered = entries.span.enter();
             propagation::annotate(&entries.span, ended.has_failed(), || {
                 let mut attributes = entries.attributes(ended, notable);
@@ -329,7 +330,7 @@ impl Ended {
         }
     }
 
-    /// Any error is a failure, because one side may reject what the other one serves.
+    /// Any error is a failure, because one side may reject what the other side serves.
     fn in_trial(&self) -> TrialOutcome {
         match self.error {
             Some("client_gone") => TrialOutcome::Abandoned,
@@ -343,7 +344,7 @@ impl Ended {
     }
 }
 
-/// Who reads a journal.
+/// The consumers of a journal.
 #[derive(Clone, Copy)]
 pub(crate) struct Wanted {
     /// The root span is recorded.
@@ -352,7 +353,7 @@ pub(crate) struct Wanted {
     pub log_line: bool,
 }
 
-/// Recognizes slow requests by their duration, and by their time to first token.
+/// Recognizes slow requests by duration and by TTFT.
 #[derive(Default)]
 pub(crate) struct Slow {
     duration: SlowRequests,
@@ -374,7 +375,7 @@ fn integer(value: u64) -> i64 {
 impl Entries {
     /// Why the trace is exported in any case.
     fn notable(&self, duration: Duration, ended: Ended, outcome: Option<TargetOutcome>) -> Option<&'static str> {
-        // Both windows get every request, whatever its other reasons.
+        // Both windows get every request, even a request that is notable for another reason.
         let takes_long = self.slow.duration.add(micros(duration));
         let starts_late = self
             .first_token
@@ -398,8 +399,8 @@ impl Entries {
         reasons.into_iter().find_map(|(holds, reason)| holds.then_some(reason))
     }
 
-    /// The root span's attributes: those of Cairn, and those of OpenTelemetry's conventions for HTTP servers and for
-    /// generative AI.
+    /// The root span's attributes: Cairn's own, and the attributes from OpenTelemetry's conventions for HTTP servers
+    /// and for generative AI.
     fn attributes(&self, ended: Ended, notable: Option<&'static str>) -> Vec<KeyValue> {
         let text = |key: &'static str, value: Option<&str>| value.map(|value| KeyValue::new(key, value.to_owned()));
         let label = |key: &'static str, value: Option<&'static str>| value.map(|value| KeyValue::new(key, value));
@@ -460,7 +461,7 @@ impl Entries {
         all.into_iter().flatten().collect()
     }
 
-    /// Writes the access log line. `cairn replay` reads its times and token counts.
+    /// Writes the access log line. `cairn replay` reads the line's times and token counts.
     fn log(&self, duration: Duration, ended: Ended, targeted: Option<&TargetedRequest>) {
         let [target_ttft_ms, target_tpot_ms] = targeted.map(TargetedRequest::targets_ms).unwrap_or_default();
         let arrived_at = DateTime::<Utc>::from(self.arrived_at).to_rfc3339_opts(SecondsFormat::Micros, true);

@@ -1,4 +1,4 @@
-//! Reads a response from its head to its end, and says what was seen. `cairn-routing` judges that.
+//! Reads a whole response and reports the observations, which `cairn-routing` then classifies.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -17,21 +17,22 @@ use super::usage::{Usage, usage_in_tail};
 use crate::body::Endpoint;
 use crate::error::ApiError;
 
-/// Number of bytes at the end of a complete response that are searched for its usage. Engines write it after the
+/// Number of bytes at the end of a complete response that are searched for the usage. Engines write the usage after the
 /// choices.
 const TAIL_BYTES: usize = 64 * 1024;
-/// The tail is as long for each of so many choices. Their lengths are read if it has the whole response.
+/// The tail grows by `TAIL_BYTES` per choice, up to this number of choices. The choices' lengths are read if the tail
+/// holds the whole response.
 const TAIL_CHOICES_MAX: u32 = 32;
 
-/// What a request has asked an engine for.
+/// The response that a request expects from an engine.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Expected {
     pub endpoint: Endpoint,
     /// Number of choices, for all prompts together.
     pub choices: u32,
-    /// Whether it asks for at least one token.
+    /// Whether the request asks for at least one token.
     pub has_output: bool,
-    /// Whether to remove the usage event, because the client didn't request it.
+    /// Whether to remove the usage event, which the client didn't request.
     pub strip_usage: bool,
 }
 
@@ -41,7 +42,7 @@ pub(crate) struct ResponseReader {
     status: StatusCode,
     retry_after: Option<Micros>,
     content: Content,
-    /// Reads the events first, if the router has asked for their token ids.
+    /// Reads the events first, if the router has asked for token ids.
     pub recorder: Option<Box<Recorder>>,
     end: Option<End>,
 }
@@ -51,7 +52,7 @@ enum Content {
     Whole(Tail),
 }
 
-/// The last frames of a response, kept without copying, and what they say once it has ended.
+/// The last frames of a response, kept without copying, and the values parsed at the end.
 #[derive(Default)]
 struct Tail {
     frames: VecDeque<Bytes>,
@@ -151,13 +152,13 @@ impl ResponseReader {
         last.into()
     }
 
-    /// What was seen so far.
+    /// The observations so far.
     pub(crate) fn observed(&self) -> Observed {
         let count = |tokens: u64| u32::try_from(tokens).unwrap_or(u32::MAX);
         let (usage, fault) = (self.usage(), self.fault());
         let mut output_tokens = usage.and_then(|usage| usage.completion_tokens).map(count);
         if self.expected.endpoint == Endpoint::Generate {
-            // It counts each choice, and never their sum.
+            // `/generate` reports a count for each choice, and never the sum.
             let mean = self.choices().mean_tokens().or(output_tokens.map(f64::from));
             output_tokens = mean.map(|mean| (mean * f64::from(self.expected.choices)).round() as u32);
         }
@@ -205,7 +206,7 @@ impl ResponseReader {
         self.status
     }
 
-    /// Whether it is a stream of events. The client may then get other bytes than the engine sent.
+    /// Whether the response is a stream of events. The client may then get other bytes than the engine sent.
     pub(crate) fn has_events(&self) -> bool {
         matches!(self.content, Content::Events(_))
     }
@@ -226,7 +227,7 @@ impl ResponseReader {
         }
     }
 
-    /// What the engine has sent of the output.
+    /// The output that the engine has sent so far.
     pub(crate) fn shown(&self) -> Shown {
         let parts = match &self.content {
             Content::Events(events) => events.events,

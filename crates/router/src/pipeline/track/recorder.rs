@@ -1,7 +1,7 @@
-//! Records the ids and the text of a stream, so that another engine can continue it.
+//! Records the ids and the text of a stream, so that another engine can continue the stream.
 //!
-//! The client gets the bytes that vLLM would have sent without `return_token_ids`. An error is held back until the stream ends,
-//! because the client only gets it if no engine continues.
+//! The client gets the bytes that vLLM would have sent without `return_token_ids`. An error is held back until the
+//! stream ends, because the client only gets the error if no engine continues.
 
 use std::borrow::Cow;
 
@@ -26,12 +26,12 @@ pub(crate) enum Field {
     Reasoning,
 }
 
-/// What an engine has generated, and what the client has of it.
+/// The ids that an engine has generated, and the text that the client has received.
 #[derive(Debug, Default)]
 pub(crate) struct Recording {
     /// `id`, `object`, `created` and `model` of the first chunk.
     pub envelope: serde_json::Map<String, serde_json::Value>,
-    /// Empty until the engine has sent it.
+    /// The prompt's token ids; empty until sent by the engine.
     pub prompt: Vec<Token>,
     pub output: Vec<Token>,
     /// The client's text, in runs of one field.
@@ -46,12 +46,13 @@ pub(crate) struct Recording {
 /// The recorder of one stream.
 pub(crate) struct Recorder {
     events: WholeEvents,
-    /// What was recorded, or why that has stopped.
+    /// The recording, or the reason why recording has stopped.
     recording: Result<Recording, Interruption>,
     /// Memory of the recorded text, in bytes.
     text_bytes: usize,
     withheld: Pieces,
-    /// An event may have had ids that can't be removed. Nothing passes after it, so the stream ends with an error.
+    /// An event may have had ids that can't be removed. Nothing passes after such an event, so the stream ends with an
+    /// error.
     is_broken: bool,
 }
 
@@ -97,7 +98,7 @@ struct Delta<'a> {
     tool_calls: Option<Vec<&'a RawValue>>,
 }
 
-/// Serde borrows a `Cow` only as a field of its own.
+/// Serde borrows a `Cow` only as a direct field.
 #[derive(Deserialize)]
 struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
 
@@ -114,14 +115,14 @@ impl Default for Recorder {
 }
 
 impl Recorder {
-    /// Passes a frame on to `reader`, without its ids. Returns the bytes for the client.
+    /// Passes a frame on to `reader`, without the token ids. Returns the bytes for the client.
     pub(crate) fn push(&mut self, mut data: Bytes, reader: &mut SseReader) -> Bytes {
         let mut out = Pieces::default();
         while !self.is_broken
             && let Some(event) = self.events.next(&mut data)
         {
             let json = Event::parse(&event).map_or(&[][..], |event| event.data);
-            // vLLM writes one line. Ids in further ones wouldn't be removed.
+            // vLLM writes one line. Ids in further lines wouldn't be removed.
             let is_one_line = event.trim_ascii().len() <= b"data: ".len() + json.len();
             let chunk = serde_json::from_slice::<Chunk<'_>>(json).ok().filter(|_| is_one_line);
             let (shown, ids): (_, &[u8]) = match &chunk {
@@ -230,7 +231,7 @@ impl Recording {
 }
 
 impl Chunk<'_> {
-    /// Whether the engine has sent it only for its ids, while a parser holds their text back.
+    /// Whether the engine has sent the chunk only for the ids, while a parser holds the text back.
     fn has_only_ids(&self, json: &[u8]) -> bool {
         let is_empty = |delta: &Delta<'_>| delta.content.is_none() && delta.reasoning.is_none();
         matches!(self.choices.as_deref(), Some([choice])
@@ -238,7 +239,7 @@ impl Chunk<'_> {
             && memmem::find(json, b"\"delta\":{}").is_some()
     }
 
-    /// The event that it was read from, with `null` for all ids.
+    /// The event that the chunk was read from, with `null` for all ids.
     fn without_ids(&self, event: &Bytes) -> Bytes {
         let choices = self.choices.iter().flatten();
         let of_choices = choices.flat_map(|choice| [choice.prompt_token_ids, choice.token_ids]);

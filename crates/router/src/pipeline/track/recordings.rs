@@ -1,4 +1,4 @@
-//! Keeps the arrivals and ends of requests until `cairn record` collects them.
+//! Buffers the arrivals and ends of requests for `cairn record`.
 //!
 //! A request only appends to a bounded buffer, and a reader only swaps that buffer. Without a recording, a request reads one flag.
 
@@ -20,11 +20,11 @@ use crate::record::{Arrival, Attempt, Counts, Course, Fate, Outcome, Place, Prom
 
 /// Each recording costs a buffer, and a copy of each request's keys.
 pub(crate) const RECORDINGS_MAX: usize = 4;
-/// Size of a buffer in ids of 8 bytes. Its JSON stays far below the 64 MiB that commands read.
+/// Size of a buffer in ids of 8 bytes. A buffer's JSON stays far below the 64 MiB that commands read.
 const BUFFER_IDS_MAX: usize = 1 << 20;
-/// The other fields of a prompt and its end count like so many ids.
+/// The size, in ids, that is counted for a prompt's other fields and end event.
 const PROMPT_IDS: usize = 32;
-/// A recording ends if nobody polls it for so long: four timeouts of a poll.
+/// Time without a poll after which a recording ends: four timeouts of a poll.
 const READER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The recordings of a router.
@@ -40,7 +40,7 @@ pub(crate) struct Recording {
     pub part: u64,
     pub started: Instant,
     pub pools: Vec<String>,
-    /// The settings of some engines whose cache size routing doesn't know, each with its engine's tag.
+    /// The settings of some engines whose cache size routing doesn't know, each with the engine's tag.
     pub settings: Vec<(u64, Settings)>,
     pub block_size: u32,
     state: Mutex<State>,
@@ -53,7 +53,7 @@ struct State {
     buffer: Buffer,
 }
 
-/// The events since the last poll. Their ids aren't keyed yet, and end where the router's block keys end.
+/// The events since the last poll. The ids aren't keyed yet, and end where the router's block keys end.
 #[derive(Default)]
 pub(crate) struct Buffer {
     pub arrivals: Vec<Arrival>,
@@ -145,18 +145,18 @@ impl Recordings {
     }
 }
 
-/// A request in its recordings.
+/// A request's state in the running recordings.
 pub(crate) struct Followed {
     received: Instant,
-    /// The recordings that wait for its prompts.
+    /// The recordings that wait for the request's prompts.
     unread: Vec<Weak<Recording>>,
-    /// Those that have counted it. It has no stamp where it was dropped.
+    /// The recordings that have counted the request. The stamp is `None` where a recording dropped the request.
     arrived: Vec<(Weak<Recording>, Option<Stamp>)>,
     course: Course,
 }
 
 impl Followed {
-    /// Its prompts were read. Only the first call counts.
+    /// Records the request's parsed prompts. Only the first call counts.
     pub(crate) fn arrive(&mut self, request: &RoutingRequest, sender: Sender, has_several_answers: bool) {
         if !self.unread.is_empty() {
             self.course.read_us = self.received.elapsed().as_micros() as u64;
@@ -197,7 +197,7 @@ impl Followed {
         }
     }
 
-    /// It is sent to the workers of `choice`.
+    /// Records that the request is sent to the workers of `choice`.
     pub(crate) fn send(&mut self, request: &RoutingRequest, choice: &Choice, fleet: &Fleet, view: &View) {
         let (prefill, decode) = (choice.prefill_worker(), choice.answering_worker());
         let decode = (decode != prefill).then_some(decode);
@@ -214,8 +214,9 @@ impl Followed {
         });
     }
 
-    /// Another router has chosen its worker. `before` is what the workers had at its arrival. The worker is the only one whose GPU
-    /// has got the whole prompt since then, or else the only one that has it. Returns whether that is certain.
+    /// Infers the worker that another router has chosen. `before` is what the workers had cached at the request's
+    /// arrival. The result is the only worker whose GPU has gained the whole prompt since then, or else the only worker
+    /// that has the prompt. Returns whether the result is certain.
     pub(crate) fn find_worker(&mut self, request: &RoutingRequest, before: &[WorkerOverlap], view: &View) -> bool {
         let now = request.overlap(view);
         let whole = now.iter().filter_map(|found| {
@@ -276,7 +277,7 @@ impl Followed {
     }
 }
 
-/// The place of a worker. Its hash isn't keyed yet.
+/// The place of a worker. The hash isn't keyed yet.
 pub(crate) fn place_of(worker: &Worker) -> Place {
     match worker.group() {
         Some(group) => Place {
@@ -290,7 +291,7 @@ pub(crate) fn place_of(worker: &Worker) -> Place {
     }
 }
 
-/// Gives each block of `block_size` tokens the key of the pool's block in which it ends.
+/// Gives each block of `block_size` tokens the key of the pool's block that contains the last token.
 fn prompts_of(request: &RoutingRequest, block_size: u32) -> Vec<Prompt> {
     let more = request.more_prompts.iter().map(|(keys, tokens)| (keys, *tokens));
     std::iter::once((&request.keys, request.first_prompt_tokens))

@@ -1,4 +1,4 @@
-//! Follows an engine's response from its head through its chunks to its end, and draws one outcome from it.
+//! Follows an engine's response from the head to the end, and derives a single outcome.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -34,24 +34,24 @@ const PREDICTION_ERROR_WEIGHT: f64 = 0.05;
 
 /// The start of an engine's response.
 pub(crate) struct ResponseHead<'a> {
-    /// The worker that sent it; `None` if a gateway chose one for which nothing is reserved.
+    /// The worker that sent the response; `None` if a gateway chose a worker for which nothing is reserved.
     pub worker: Option<WorkerId>,
-    /// Whether an error in it may come from the other worker of a split, by way of a sidecar.
+    /// Whether an error in the response may come from the other worker of a split, by way of a sidecar.
     pub is_of_sidecar: bool,
-    /// Its headers. The router's own are added to them.
+    /// The response's headers, to which the router's headers are added.
     pub headers: &'a mut HeaderMap,
     /// Has read what has arrived.
     pub reader: ResponseReader,
     pub watch: Watch,
 }
 
-/// A response on its way to the client. Dropping it before its end means that the client is gone.
+/// A response in transit to the client. A drop before the end means that the client has disconnected.
 pub(crate) struct TrackedResponse {
     tracker: Arc<Tracker>,
     admitted: Option<Admitted>,
     journal: Journal,
     received: Instant,
-    /// When the first token of a stream came, also if its text was held back.
+    /// When the first token of a stream came, also if the text was held back.
     first_token: Option<Instant>,
     worker: Option<WorkerId>,
     is_of_sidecar: bool,
@@ -62,7 +62,7 @@ pub(crate) struct TrackedResponse {
     /// `None` after the end.
     reservation: Option<Reservation>,
     account: Option<Arc<Account>>,
-    /// Sent once the engine reports its cached tokens.
+    /// Sent once the engine reports the cached tokens.
     feedback: Option<CacheFeedback>,
     /// Whether the predicted cache hit can be compared with the engine's number, because all token ids are known.
     comparable: bool,
@@ -71,9 +71,9 @@ pub(crate) struct TrackedResponse {
     prompt_tokens: u32,
     block_tokens: u32,
     check: Option<Check>,
-    /// What is counted if the stream's engine fails; `None` if streams aren't continued.
+    /// The outcome that is counted if the stream's engine fails; `None` if streams aren't continued.
     interruption: Option<Interruption>,
-    /// Number of tokens that an earlier engine has generated; `None` unless there was one.
+    /// Number of tokens that an earlier engine has generated; `None` without an earlier engine.
     carried: Option<u32>,
     rollout: Option<Arc<Rollout>>,
 }
@@ -96,7 +96,7 @@ impl TrackedResponse {
             .worker
             .and_then(|id| chosen.fleet.worker(id))
             .map(|(_, worker)| worker);
-        // Another rank's number of cached tokens says nothing about this one's cache.
+        // Another rank's number of cached tokens says nothing about this rank's cache.
         let addressed = worker.filter(|worker| worker.is_addressed_at(parsed.endpoint));
         head.headers.entry(REQUEST_ID).or_insert(exchange.request_id.clone());
         if exchange.debug {
@@ -134,7 +134,7 @@ impl TrackedResponse {
         tracked
     }
 
-    /// Whether it is a stream of events. The client may then get other bytes than the engine sent.
+    /// Whether the response is a stream of events. The client may then get other bytes than the engine sent.
     pub(crate) fn has_events(&self) -> bool {
         self.reader.has_events()
     }
@@ -195,7 +195,7 @@ impl TrackedResponse {
         last
     }
 
-    /// Says what becomes of the stream if its engine fails.
+    /// Sets the outcome that is counted if the stream's engine fails.
     pub(crate) fn set_interruption(&mut self, interruption: Interruption) {
         self.interruption = Some(interruption);
     }
@@ -245,13 +245,14 @@ impl TrackedResponse {
         (self.worker, self.reservation, self.reader, self.watch) =
             (Some(worker), Some(chosen.reservation), reader, watch);
         (self.interruption, self.carried) = (Some(Interruption::Continued), Some(carried));
-        // They are about the client's prompt, and this engine has a longer one.
+        // These checks apply to the client's prompt, and this engine has a longer prompt.
         (self.feedback, self.check, self.comparable) = (None, None, false);
         self.stage = Stage::Waiting;
         self.follow_stage();
     }
 
-    /// The response is complete, although the engine would go on. `last_event` is the one that ends its streams.
+    /// The response is complete, although the engine would go on. `last_event` is the event that ends the engine's
+    /// streams.
     pub(crate) fn end_early(&mut self, last_event: &'static [u8]) {
         self.chunk([b"\n\n", last_event].concat().into());
         self.end(End::Complete);
@@ -312,7 +313,7 @@ impl TrackedResponse {
             let reason = interruption.as_str();
             metrics.interrupted.get_or_create(&Reason { reason }).inc();
         }
-        // A stream that breaks off may have had the usage of its start, or of one choice.
+        // A stream that breaks off may have had the usage of the start, or of one choice.
         let (shown, counted) = (
             self.reader.shown(),
             observed.output_tokens.filter(|_| observed.end == Some(End::Complete)),
@@ -390,7 +391,7 @@ fn record_prediction(metrics: &Metrics, predicted: u32, cached: u64, prompt_toke
     metrics.audited_prompt_tokens.inc_by(u64::from(prompt_tokens));
     let error = (f64::from(predicted) - cached as f64).abs() / f64::from(prompt_tokens.max(1));
     let mean = metrics.prediction_error_ratio.get();
-    // Not an atomic update: losing one barely changes a running mean.
+    // Not an atomic update: losing an update barely changes a running mean.
     metrics
         .prediction_error_ratio
         .set(mean + (error - mean) * PREDICTION_ERROR_WEIGHT);

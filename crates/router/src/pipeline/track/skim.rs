@@ -1,5 +1,5 @@
-//! Finds the usage and an abort in JSON that is too long to keep. Log probabilities or routed experts can come before, between and
-//! after them, with many megabytes.
+//! Finds the usage and an abort in JSON that is too long to keep. Log probabilities or routed experts can come before,
+//! between and after these members, with many megabytes.
 
 use memchr::memmem;
 
@@ -8,7 +8,7 @@ use super::usage::Usage;
 /// More than any of the wanted members takes.
 const MEMBER_BYTES_MAX: usize = 256;
 
-/// What was found so far. The last of several members with one name counts.
+/// The values found so far. The last of several members with the same name counts.
 #[derive(Debug, Default)]
 pub(super) struct Skim {
     /// The last bytes, in which a member may have begun.
@@ -18,7 +18,7 @@ pub(super) struct Skim {
 }
 
 impl Skim {
-    /// Reads the next bytes. No key is found inside a string, where its last quote would follow a backslash.
+    /// Reads the next bytes. No key is found inside a string, where the key's closing quote would follow a backslash.
     pub(super) fn push(&mut self, bytes: &[u8]) {
         self.rest.extend_from_slice(bytes);
         let text = &self.rest;
@@ -44,7 +44,7 @@ impl Skim {
     }
 }
 
-/// The number at the start, if it ends within the text.
+/// The number at the start, if the number ends within the text.
 fn number(text: &[u8]) -> Option<u64> {
     let end = text.iter().position(|byte| !byte.is_ascii_digit())?;
     std::str::from_utf8(&text[..end]).ok()?.parse().ok()

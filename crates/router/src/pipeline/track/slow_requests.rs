@@ -4,7 +4,7 @@ use parking_lot::Mutex;
 
 /// Number of latest requests that a request is compared with.
 const WINDOW: usize = 1_000;
-/// A request is slow if fewer of them took longer: 1 %.
+/// A request is slow if fewer requests of the window than this number (1 %) took longer.
 const SLOWEST: usize = WINDOW / 100;
 
 /// The durations of the latest requests. Of the first [`WINDOW`] requests, the slowest 1 % are all recognized, and also
@@ -19,7 +19,7 @@ struct Latest {
 }
 
 impl SlowRequests {
-    /// Adds a request, and returns whether it is slow.
+    /// Adds a request, and returns whether the request is slow.
     pub(crate) fn add(&self, duration_us: u64) -> bool {
         let mut latest = self.0.lock();
         // Stops after a few steps for a typical request.

@@ -1,7 +1,7 @@
-//! Reads a stream of server-sent events while it is relayed: its output, its errors, its usage and its end.
+//! Reads the output, errors, usage and end of a relayed stream of server-sent events.
 //!
-//! The start of an incomplete event is held back until the rest arrives. This delays nothing for the client, which can't use a
-//! partial event, and an error event can follow at any time.
+//! The start of an incomplete event is held back until the rest arrives. The wait delays nothing for the client, which
+//! can't use a partial event, and an error event can follow at any time.
 
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ use super::skim::Skim;
 use super::usage::{USAGE_KEY, Usage, usage_in_tail};
 use crate::body::Endpoint;
 
-/// Longest event that is held back, in bytes. Of a longer one, only the name, the usage and an abort are read.
+/// Longest event that is held back, in bytes. Of a longer event, only the name, the usage and an abort are read.
 const EVENT_BYTES_MAX: usize = 256 * 1024;
 
 /// Longest event that is rewritten, in bytes: the ids of a prompt of two million tokens.
@@ -59,13 +59,15 @@ pub(crate) enum Stage {
     /// There were only comments and announcements, which engines send while the request still waits.
     #[default]
     Waiting,
-    /// An event without content has opened the output. Engines send it with the first token, or in its place if they fail.
+    /// An event without content has opened the output. Engines send the event with the first token, or instead of the
+    /// token on a failure.
     Opened,
     /// There was output.
     Output,
 }
 
-/// Time within which the first token follows the event that opens the output, unless a parser of the engine holds it back.
+/// Time within which the first token follows the event that opens the output, unless a parser of the engine holds the
+/// token back.
 pub(crate) const TOKEN_FOLLOWS_WITHIN: Duration = Duration::from_millis(100);
 
 /// More text than engines join by an interval. A first event with that much was held back.
@@ -91,10 +93,12 @@ pub(crate) struct SseReader {
     has_names: bool,
     has_last_event: bool,
     pub stage: Stage,
-    /// When the first token came: with the first event that was no announcement. `None` before that, and if the stream hides it.
+    /// When the first token came: with the first event that was no announcement. `None` before that, and if the stream
+    /// hides the token.
     pub first_token: Option<Instant>,
     pub(super) choices: Choices,
-    /// Number of events from the opening of the output on. The engine's server sends comments also while its scheduler hangs.
+    /// Number of events from the opening of the output on. The engine's server sends comments also while the scheduler
+    /// hangs.
     pub events: u64,
     /// The `sequence_number` of the next event of `/v1/responses`.
     pub next_number: u64,
@@ -146,7 +150,7 @@ impl SseReader {
     /// Reads the next frame. Returns the bytes to relay, which may be empty.
     pub(crate) fn push(&mut self, data: Bytes) -> Bytes {
         let mut out = Pieces::default();
-        // The start of the current event, and of the bytes that are relayed as they are.
+        // The start of the current event, and of the bytes that are relayed unchanged.
         let (mut start, mut kept) = (0, 0);
         while let Some(end) = event_end(&mut self.before, &data[start..]).map(|length| start + length) {
             if std::mem::take(&mut self.in_long_event) {
@@ -196,7 +200,7 @@ impl SseReader {
         if self.read(&event) { event } else { Bytes::new() }
     }
 
-    /// Reads one event. Returns whether the client gets it.
+    /// Reads one event. Returns whether the client gets the event.
     fn read(&mut self, bytes: &[u8]) -> bool {
         let Some(event) = Event::parse(bytes) else {
             self.read_usage(bytes);
@@ -240,7 +244,7 @@ impl SseReader {
         !(self.strip_usage && is_usage_event && !self.usage_in_chunks)
     }
 
-    /// The usage in an event, and whether it has nothing else.
+    /// The usage in an event, and whether the event has nothing else.
     fn usage_in(&self, data: &[u8]) -> (Option<Usage>, bool) {
         let chunk = || serde_json::from_slice::<Chunk<'_>>(data).ok();
         let has_no_choice = |chunk: &Chunk<'_>| chunk.choices.is_some_and(|raw| raw.get().trim() == "[]");
@@ -261,7 +265,7 @@ impl SseReader {
             }
             StreamFormat::Responses | StreamFormat::Messages | StreamFormat::Unknown => {
                 let usage = usage_in_tail(data);
-                // SGLang's `/generate` has its counts in each event, under another key.
+                // SGLang's `/generate` has the counts in each event, under another key.
                 let has_key = usage.is_some() && USAGE.find(data).is_some();
                 (usage, has_key && chunk().as_ref().is_some_and(has_no_choice))
             }
@@ -271,7 +275,7 @@ impl SseReader {
     /// Call when the stage has risen.
     fn note_first_token(&mut self) {
         let first = *self.first_token.get_or_insert_with(Instant::now);
-        // `/v1/responses` opens an item only when the parser releases it.
+        // `/v1/responses` opens an item only when the parser releases the text.
         let is_released = self.format == StreamFormat::Responses && self.choices.shown.text_bytes > HELD_TEXT_BYTES;
         self.first_token
             .take_if(|_| is_released && first.elapsed() < TOKEN_FOLLOWS_WITHIN);
@@ -309,7 +313,7 @@ fn event_end(last: &mut [u8; 2], data: &[u8]) -> Option<usize> {
     end.map(|at| at + 1)
 }
 
-/// Divides a stream into whole events, for readers that rewrite them.
+/// Divides a stream into whole events, for readers that rewrite events.
 #[derive(Debug, Default)]
 pub(crate) struct WholeEvents {
     partial: BytesMut,
@@ -317,7 +321,7 @@ pub(crate) struct WholeEvents {
 }
 
 impl WholeEvents {
-    /// Takes the next event from `data`, or else all its bytes.
+    /// Takes the next event from `data`, or else all remaining bytes.
     pub(crate) fn next(&mut self, data: &mut Bytes) -> Option<Bytes> {
         let end = event_end(&mut self.before, data);
         let taken = data.split_to(end.unwrap_or(data.len()));

@@ -1,4 +1,4 @@
-//! A request's latency targets and their outcome, as its trace, its access log line and the console show them.
+//! A request's SLOs and outcome, as shown in the trace, the access log line and the console.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock};
@@ -14,7 +14,7 @@ use crate::metrics::targets::Outcome;
 /// Maximum number of unsent requests kept: as many as decisions.
 const UNSENT_MAX: usize = 1_024;
 
-/// A request with at least one target.
+/// A request with at least one SLO.
 pub(crate) struct TargetedRequest {
     pub request_id: HeaderValue,
     pub trace: TraceContext,
@@ -22,9 +22,9 @@ pub(crate) struct TargetedRequest {
     pub class: i32,
     /// Only configured names are kept, since others are content.
     pub class_name: Option<String>,
-    /// For the first token, and for each later one.
+    /// The TTFT SLO and the TPOT SLO.
     pub targets: [Option<Duration>; 2],
-    /// Set when the request ends; to `None` if it can't be judged.
+    /// Set when the request ends; to `None` if the request can't be judged.
     pub outcome: OnceLock<Option<Outcome>>,
 }
 
@@ -51,20 +51,20 @@ impl TargetedRequest {
     }
 }
 
-/// The latest requests with targets that ended before they got a worker. No decision shows them.
+/// The latest requests with SLOs that ended before getting a worker. No decision shows such requests.
 #[derive(Default)]
 pub(crate) struct UnsentRequests(Mutex<VecDeque<Unsent>>);
 
 struct Unsent {
     request: Arc<TargetedRequest>,
-    /// Time of its end in ms since the Unix epoch.
+    /// Time of the request's end in ms since the Unix epoch.
     at_ms: u64,
     status: u16,
     code: Option<&'static str>,
 }
 
 impl UnsentRequests {
-    /// Adds a request that has just ended, and drops the oldest one above the limit.
+    /// Adds a request that has just ended, and drops the oldest request above the limit.
     pub(crate) fn push(&self, request: Arc<TargetedRequest>, status: u16, code: Option<&'static str>) {
         let (at_ms, mut latest) = (crate::runtime::now_ms(), self.0.lock());
         if latest.len() == UNSENT_MAX {

@@ -1,4 +1,4 @@
-//! Judges and counts whether a request has met its latency targets. Its time begins with its arrival, and includes all waits and
+//! Judges and counts whether a request has met the SLOs. Latency counts from the arrival, and includes all waits and
 //! attempts.
 
 use std::sync::Arc;
@@ -9,14 +9,14 @@ use http::StatusCode;
 use crate::metrics::targets::{Outcome, TargetMetrics};
 use crate::pipeline::track::targets::{TargetedRequest, UnsentRequests};
 
-/// A request that may have targets. Its journal ends it. Only the first outcome counts.
+/// The SLO state of a request, ended by the journal. Only the first outcome counts.
 #[derive(Default)]
 pub(crate) struct Timeliness(Option<Box<Timed>>);
 
 struct Timed {
     request: Arc<TargetedRequest>,
     metrics: TargetMetrics,
-    /// Gets the request at its end; `None` once it has a worker.
+    /// The list that gets the request at the end; `None` once a worker is chosen.
     unsent: Option<Arc<UnsentRequests>>,
     received: Instant,
     is_streamed: bool,
@@ -54,7 +54,7 @@ impl Timeliness {
         }
     }
 
-    /// The response is complete. `tokens` are those of its longest choice; `None` if they are unknown.
+    /// The response is complete. `tokens` is the length of the longest choice; `None` if unknown.
     pub(crate) fn served(&self, tokens: Option<u32>) {
         self.conclude(|timed| {
             judge(
@@ -73,14 +73,14 @@ impl Timeliness {
         });
     }
 
-    /// The client has left a stream that has hidden its first token. Whether that was late is unknown.
+    /// The client has left a stream that has hidden the first token. Whether the token was late is unknown.
     pub(crate) fn left_after_unseen_token(&self) {
         self.conclude(|_| None);
     }
 
-    /// Ends the request. If it was neither served nor has failed, its client has left.
+    /// Ends the request. If the request was neither served nor has failed, the client has left.
     pub(crate) fn end(&mut self, status: u16, code: Option<&'static str>) -> Option<Arc<TargetedRequest>> {
-        // A client that gives up after its target mustn't make the share look better.
+        // A client that gives up after the SLO has passed must not raise SLO attainment.
         self.conclude(|timed| {
             let waited = timed.first_token.unwrap_or_else(|| timed.received.elapsed());
             let outcome = if timed.is_streamed {
@@ -102,7 +102,7 @@ impl Timeliness {
         let (request, outcome) = (&timed.request, outcome(timed));
         if request.outcome.set(outcome).is_ok()
             && let Some(outcome) = outcome
-            // If it couldn't have counted as in time, its failure doesn't count either.
+            // If the request couldn't have counted as meeting the SLO, a failure doesn't count either.
             && (outcome != Outcome::Unserved || timed.is_streamed || !request.targets.contains(&None))
         {
             timed.metrics.count(&request.pool, outcome);

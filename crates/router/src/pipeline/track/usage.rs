@@ -24,10 +24,10 @@ pub(crate) struct Usage {
     /// The cached tokens in SGLang's own format.
     #[serde(default)]
     pub cached_tokens: Option<u64>,
-    /// The cached tokens in Anthropic's format. They aren't part of `prompt_tokens`.
+    /// The cached tokens in Anthropic's format, which aren't part of `prompt_tokens`.
     #[serde(default)]
     pub cache_read_input_tokens: Option<u64>,
-    /// The newly cached tokens in Anthropic's format. They aren't either.
+    /// The newly cached tokens in Anthropic's format, which aren't part of `prompt_tokens` either.
     #[serde(default)]
     pub cache_creation_input_tokens: Option<u64>,
 }
@@ -35,13 +35,13 @@ pub(crate) struct Usage {
 /// Details of the prompt's tokens in [`Usage`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 pub(crate) struct PromptDetails {
-    /// Prompt tokens that the engine reused from its caches.
+    /// Prompt tokens that the engine reused from caches.
     #[serde(default)]
     pub cached_tokens: Option<u64>,
 }
 
 impl Usage {
-    /// Prompt tokens that the engine reused from its caches, if it reports them.
+    /// Prompt tokens that the engine reused from caches, if reported.
     pub(crate) fn cached(&self) -> Option<u64> {
         self.prompt_tokens_details
             .and_then(|d| d.cached_tokens)
@@ -49,7 +49,7 @@ impl Usage {
             .or(self.cache_read_input_tokens)
     }
 
-    /// Length of the prompt in tokens, cached or not; 0 if the engine doesn't report it.
+    /// Length of the prompt in tokens, cached or not; 0 if not reported.
     pub(crate) fn whole_prompt(&self) -> u64 {
         let apart = [self.cache_read_input_tokens, self.cache_creation_input_tokens];
         apart
@@ -58,7 +58,7 @@ impl Usage {
             .fold(self.prompt_tokens, u64::saturating_add)
     }
 
-    /// This usage, completed by the `first` one of its stream. The last event may have only the output's length.
+    /// This usage, completed by the `first` usage of the stream. The last event may have only the output's length.
     pub(super) fn after(self, first: Option<Self>) -> Self {
         match first {
             Some(first) if self.cached().is_none() && (first.whole_prompt() > 0 || first.cached().is_some()) => Self {

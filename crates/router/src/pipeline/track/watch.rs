@@ -1,4 +1,4 @@
-//! Watches an open request from its decision to its end, in the proxy and in the picker.
+//! Watches an open request from the decision to the end, in the proxy and in the picker.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -22,11 +22,11 @@ pub(crate) struct Watch {
     timer: Option<Arc<Timer>>,
     /// When the attempt began.
     pub since: Instant,
-    /// When the first token is assumed to exist, because it can't be seen.
+    /// When a hidden first token is assumed to exist.
     first_token: Option<Instant>,
-    /// When a stream has opened its output.
+    /// When a stream has opened the output.
     opened: Option<Instant>,
-    /// The engines of the prefill and of the response. They may have left the fleet.
+    /// The engines of the prefill and of the response. Either engine may have left the fleet.
     engines: [Option<(WorkerId, Arc<Engine>)>; 2],
 }
 
@@ -44,18 +44,19 @@ impl Watch {
         }
     }
 
-    /// Assumes the first token after this time, unless it is seen before.
+    /// Assumes the first token after this time, unless the token is seen before.
     pub(crate) fn expect_first_token(&mut self, within: Duration) {
         (self.first_token, self.timer) = (Instant::now().checked_add(within), None);
     }
 
-    /// A stream has `opened` its output. That was its first token, unless an error follows. `None` ends the wait for its text.
+    /// Records when a stream `opened` the output. That event counts as the first token, unless an error follows. `None`
+    /// ends the wait for the text.
     pub(crate) fn expect_text(&mut self, opened: Option<Instant>) {
         (self.opened, self.first_token) = (opened, opened.map(|at| at + TOKEN_FOLLOWS_WITHIN));
         self.timer.take_if(|_| opened.is_some());
     }
 
-    /// Ready with the worker that the request shouldn't wait for any longer. The engine has `shown` so much of the response.
+    /// Ready with the worker that the request shouldn't wait for any longer. `shown` is the output received so far.
     pub(crate) fn poll(
         &mut self,
         cx: &mut Context<'_>,

@@ -1,4 +1,4 @@
-//! One router's share of a trial. It lapses unless the command renews it.
+//! One router's share of a trial. The lease lapses unless renewed by the command.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -9,18 +9,19 @@ use parking_lot::Mutex;
 
 use crate::trial::{LEASE_MS, Poll, Request, Side, Turn};
 
-/// Ended requests that wait for the command: a lease's worth at 20,000 requests a second. Their JSON stays below the 64 MiB that
-/// commands read.
+/// Ended requests that wait for the command: a lease's worth at 20,000 requests a second. The JSON stays below the 64
+/// MiB that commands read.
 const ENDED_MAX: usize = 100_000;
-/// Prompts that are kept to recognise the next turns of their conversations, in 3 MiB.
+/// Prompts that are kept to recognise the next turns of conversations, in 3 MiB.
 const PROMPTS_MAX: usize = 50_000;
-/// A poll may move the trial's clock back by this much, in ms. That follows any drift between two hosts.
+/// The largest step in ms by which a poll may move the trial's clock back. The step is enough to follow any drift
+/// between two hosts.
 const DRIFT_MS: f64 = 1.0;
 
-/// Who routes in the slices that aren't Cairn's.
+/// The router or policy that routes in the slices that aren't Cairn's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rival {
-    /// The router to which the pool can pass its requests through.
+    /// The router to which the pool can pass requests through.
     Router,
     Policy(&'static str),
 }
@@ -44,10 +45,11 @@ struct State {
     end: Instant,
     turns: Vec<Turn>,
     spare: Arc<[u64]>,
-    /// By their numbers, each with its arrival.
+    /// The open requests by number, each with the arrival time.
     open: HashMap<u64, (Instant, Request)>,
     next_number: u64,
-    /// The arrivals of prompts, by the keys of their last blocks but one. The last one may differ in the next turn.
+    /// The arrival times of prompts, by the key of the second-to-last block. The last block may differ in the next
+    /// turn.
     prompts: HashMap<BlockKey, Instant>,
     ended: VecDeque<Request>,
     /// See [`crate::trial::Page`].
@@ -133,7 +135,7 @@ impl Lease {
         (now < state.end).then(|| Arc::clone(&state.spare))
     }
 
-    /// Adds a request. Returns its number, and the side whose turn it was at its arrival.
+    /// Adds a request. Returns the request's number, and the side that was active at the arrival.
     pub(super) fn open(&self, received: Instant, request: Request) -> (u64, Option<Side>) {
         let mut state = self.state.lock();
         let arrival_ms = (state.offset_ms + ms(received.saturating_duration_since(self.started))) as u64;
@@ -156,7 +158,8 @@ impl Lease {
         }
     }
 
-    /// Time from the prompt that an open request continues to the request. `keys` are those of its own prompt.
+    /// Time between an open request and the earlier prompt that the request continues. `keys` are the request's own
+    /// block keys.
     pub(super) fn turn_gap(&self, number: u64, keys: &[BlockKey]) -> Option<Duration> {
         let (mark, earlier) = keys.split_last()?.1.split_last()?;
         let mut state = self.state.lock();

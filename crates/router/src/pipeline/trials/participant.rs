@@ -11,23 +11,23 @@ use crate::trial::{Outcome, Rejection, Request, Side};
 /// The policy of Cairn's side, whatever the pool uses outside of the trial.
 const CAIRN_POLICY: &str = "kv";
 
-/// Says how the request is routed, and reports what happens to it. The request's journal ends it.
+/// Says how a request is routed, and reports the request's events. The journal ends the participation.
 #[derive(Clone)]
 pub(crate) struct Participant {
     lease: Arc<Lease>,
     number: u64,
-    /// `None` before the first slice and after the last one.
+    /// `None` before the first slice and after the last slice.
     pub side: Option<Side>,
 }
 
 impl Participant {
-    /// `request` has what is known at its arrival.
+    /// `request` has the fields that are known at arrival.
     pub(crate) fn new(lease: Arc<Lease>, received: Instant, request: Request) -> Self {
         let (number, side) = lease.open(received, request);
         Self { lease, number, side }
     }
 
-    /// The policy of its side; `None` if that is the other router, or it has no side.
+    /// The policy of the request's side; `None` for the other router, or without a side.
     pub(crate) fn policy(&self) -> Option<&'static str> {
         match (self.side?, self.lease.rival) {
             (Side::Cairn, _) => Some(CAIRN_POLICY),
@@ -36,33 +36,33 @@ impl Participant {
         }
     }
 
-    /// Whether its side has another policy than Cairn's.
+    /// Whether the request's side has another policy than Cairn's.
     pub(crate) fn has_rival_policy(&self) -> bool {
         self.policy().is_some_and(|policy| policy != CAIRN_POLICY)
     }
 
-    /// Whether its side passes requests through; `None` if it has no side.
+    /// Whether the request's side passes requests through; `None` without a side.
     pub(crate) fn passes_through(&self) -> Option<bool> {
         self.side.map(|_| self.policy().is_none())
     }
 
-    /// The TTFT and TPOT SLO in ms that stand in for those that its pool lacks.
+    /// The TTFT and TPOT SLO in ms that apply where the pool has none.
     pub(crate) fn slos_ms(&self) -> [Option<u64>; 2] {
         self.side.map_or([None; 2], |_| self.lease.slos_ms)
     }
 
-    /// Ids of the engines that it shouldn't use now.
+    /// Ids of the engines that the request shouldn't use now.
     pub(crate) fn spare(&self) -> Option<Arc<[u64]>> {
         let is_cairn = self.side == Some(Side::Cairn);
         is_cairn.then(|| self.lease.spare(Instant::now()))?
     }
 
-    /// It isn't routed as its side would.
+    /// Records a crossover: the request isn't routed by the assigned side's rules.
     pub(crate) fn cross_over(&self) {
         self.lease.update(self.number, |request| request.is_crossover = true);
     }
 
-    /// The other router gets it.
+    /// Records that the other router gets the request.
     pub(crate) fn pass(&self) {
         self.lease.update(self.number, |request| request.is_passed = true);
     }
@@ -72,7 +72,7 @@ impl Participant {
             .update(self.number, |request| _ = request.rejection.get_or_insert(rejection));
     }
 
-    /// Cairn routes it after all. `has_failed`: the other router didn't respond.
+    /// Cairn routes the request after all. `has_failed`: the other router didn't respond.
     pub(crate) fn take_back(&self, has_failed: bool) {
         self.lease.update(self.number, |request| request.is_passed = false);
         if has_failed && self.passes_through() == Some(true) {
@@ -98,7 +98,7 @@ impl Participant {
             .update(self.number, |request| request.ttft_ms = Some(ms(after)));
     }
 
-    /// Its response is complete, and its longest choice has these `tokens`.
+    /// Records a complete response. `tokens` is the length of the longest choice.
     pub(crate) fn served(&self, tokens: Option<u32>) {
         self.lease.update(self.number, |request| {
             request.output_tokens = tokens.unwrap_or(0).into()

@@ -1,4 +1,4 @@
-//! Who waits in this router, for what, and since when.
+//! The requests that wait in this router, with the reason and the start of each wait.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -23,7 +23,8 @@ pub(crate) struct Register {
     state: Mutex<State>,
 }
 
-/// Whose requests they are. All parts come from the configuration or the fleet, so their number is bounded.
+/// The key by which waiting requests are grouped. All parts come from the configuration or the fleet, so the number of
+/// groups is bounded.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Group {
     pub pool: String,
@@ -74,7 +75,7 @@ pub(crate) struct Seat {
     since: Instant,
     reason: Option<WaitReason>,
     span: tracing::Span,
-    /// Why the wait ends if it does so now.
+    /// The exit reason that is recorded if the wait ends now.
     pub(super) left: Left,
 }
 
@@ -117,7 +118,8 @@ impl Register {
         self.state.lock().asked.insert(pool.to_owned(), Instant::now());
     }
 
-    /// The number of requests that wait for an engine of a pool, and whether one does or has lately found none there.
+    /// The number of requests that wait for an engine of a pool, and whether any request waits or has lately found no
+    /// engine there.
     pub(crate) fn without_engine(&self, pool: &str) -> (usize, bool) {
         let state = self.state.lock();
         let entries = state.seats.values();
@@ -127,7 +129,7 @@ impl Register {
         (waiting, waiting > 0 || state.asked.get(pool).is_some_and(is_recent))
     }
 
-    /// The requests that wait now. `reason_of` knows those in the queue, by pool and place.
+    /// The requests that wait now. `reason_of` gives the wait reason of queued requests, by pool and place.
     pub(crate) fn tallies(&self, reason_of: impl Fn(&str, QueueId) -> Option<WaitReason>) -> Tallies {
         let state = self.state.lock();
         let mut by_group: BTreeMap<(&Group, WaitReason), Tally> = BTreeMap::new();
@@ -189,7 +191,8 @@ impl Seat {
             .set(self.number, &self.claim, Where::Queued(id));
     }
 
-    /// The request waits for an engine, within the limits of the queue. Otherwise it fails, by default with `error`.
+    /// The request waits for an engine, within the limits of the queue. Otherwise the request fails, by default with
+    /// `error`.
     pub(super) fn without_engine(&mut self, error: ApiError) -> Result<(), ApiError> {
         let (limits, mut state) = (self.register.limits, self.register.state.lock());
         state.set(self.number, &self.claim, Where::NoEngine);
@@ -229,7 +232,7 @@ impl Drop for Seat {
             self.span.record("reason", reason.as_str());
         }
         drop(state);
-        // A span ends when it was last entered.
+        // A span's end time is the time of the last entry.
         self.span.in_scope(|| ());
         self.register.metrics.count_exit(&self.pool, self.left);
         self.register.metrics.wait_seconds.observe(waited.as_secs_f64());

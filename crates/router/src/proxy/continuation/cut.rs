@@ -1,7 +1,7 @@
 //! Finds where the next engine begins: after the token with the last character that the client has.
 //!
-//! Later tokens are generated again. They hold what the first engine had not sent: half a character, a possible stop string, or
-//! the start of a tool call.
+//! Later tokens are generated again. These tokens hold what the first engine had not sent: half a character, a possible
+//! stop string, or the start of a tool call.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use super::transcript::Transcript;
 use crate::pipeline::track::interruption::Interruption;
 use crate::pipeline::track::recorder::{Field, Recording};
 
-/// Characters with which the markers of parsers begin, if they are no tokens of their own.
+/// Characters with which the markers of parsers begin, if the markers aren't separate tokens.
 const MARKER_STARTS: [char; 3] = ['<', '[', '{'];
 
 /// The place at which an answer goes on.
@@ -20,9 +20,9 @@ const MARKER_STARTS: [char; 3] = ['<', '[', '{'];
 pub(crate) struct Cut {
     /// The members that all chunks of the response have.
     pub envelope: serde_json::Map<String, serde_json::Value>,
-    /// The prompt of the next engine: the first one's, and then the carried ids.
+    /// The prompt of the next engine: the first engine's prompt, and then the carried ids.
     pub ids: Vec<Token>,
-    /// Number of generated ids that are carried over, and of those that are reasoning.
+    /// Number of generated ids that are carried over, and of the reasoning ids among them.
     pub carried: usize,
     pub reasoning: usize,
     /// The field of the client's last text, and that text.

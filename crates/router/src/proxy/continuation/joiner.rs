@@ -1,7 +1,7 @@
 //! Makes the stream of the next engine the rest of the client's stream.
 //!
-//! No event of that engine is relayed as it is. Its text passes only if the [`Transcript`] finds it in the ids that the engine has
-//! generated, so text of the prompt doesn't.
+//! No event of that engine is relayed unchanged. Text passes only if the [`Transcript`] finds a match in the ids that
+//! the engine has generated, so text of the prompt doesn't.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ const KEPT: [&str; 2] = ["system_fingerprint", "metrics"];
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Flow {
     Open,
-    /// The client has the last event. The engine would go on, because it hasn't seen the stop string.
+    /// The client has the last event. The engine hasn't seen the stop string, and would continue.
     Stopped,
 }
 
@@ -40,7 +40,7 @@ pub(crate) struct Joiner {
     events: WholeEvents,
     transcript: Transcript,
     seam: Seam,
-    /// Whether the engine has shown that its prompt is the one that it got.
+    /// Whether the engine has confirmed using the prompt that the router sent.
     is_confirmed: bool,
     has_output: bool,
     has_reasoning: bool,
@@ -61,13 +61,13 @@ impl Joiner {
         })
     }
 
-    /// Reads a frame, and adds the client's events to `out`. After an error, the response must end with one.
+    /// Reads a frame, and adds the client's events to `out`. After an error, the response must end with an error event.
     pub(crate) fn push(&mut self, mut data: Bytes, out: &mut Vec<u8>) -> Result<Flow, Interruption> {
         while let Some(event) = self.events.next(&mut data) {
             match Event::parse(&event).map(|event| event.data) {
                 None => out.extend_from_slice(b":\n\n"),
                 Some(DONE) if self.is_confirmed => out.extend_from_slice(DONE_EVENT),
-                // Its message may quote the request.
+                // The error's message may quote the request.
                 Some(json) if Fault::find(json).is_some() => return Err(Interruption::FailedAgain),
                 Some(json) => {
                     let chunk = serde_json::from_slice(json).map_err(|_| Interruption::FailedAgain)?;
@@ -115,7 +115,8 @@ impl Joiner {
         Ok(Flow::Open)
     }
 
-    /// The client's choice for one of the engine; `None` if it has nothing new. Writes the text that is owed before it.
+    /// Converts a choice of the engine for the client; `None` if there is nothing new. First writes the text that the
+    /// client is still owed.
     fn checked(&mut self, choice: &Value, out: &mut Vec<u8>) -> Result<Option<Value>, Interruption> {
         let content = match self.options.is_chat {
             true => &choice["delta"]["content"],
@@ -130,7 +131,7 @@ impl Joiner {
                 continue;
             };
             let left_out = self.transcript.send(field, text)?;
-            // Some parsers remove the white space at the start of what they take for a new answer.
+            // Some parsers remove the white space at the start of a seemingly new output.
             if !self.has_output && delta.is_empty() && self.cut.field == Some(field) {
                 self.cut.owed.push_str(&left_out);
             }
@@ -212,14 +213,14 @@ impl Joiner {
         change("/prompt_tokens_details/created_cache_tokens", &|own| {
             own.min(prompt - cached.unwrap_or(0))
         });
-        // If the reasoning has ended in its prompt, vLLM counts all its output as reasoning.
+        // If the reasoning has ended in the prompt, vLLM counts all output as reasoning.
         let reasoning = |own| u64::saturating_add(own * u64::from(self.has_reasoning), self.cut.reasoning as u64);
         change("/completion_tokens_details/reasoning_tokens", &reasoning);
         usage
     }
 }
 
-/// Writes the last events of a response. `usage` has the lengths of prompt and output, if the client gets them.
+/// Writes the last events of a response. `usage` has the lengths of prompt and output, if the client gets the usage.
 pub(super) fn write_end(out: &mut Vec<u8>, envelope: &Map<String, Value>, usage: Option<(usize, usize)>) {
     if let Some((prompt, output)) = usage {
         let usage = json!({"prompt_tokens": prompt, "total_tokens": prompt + output, "completion_tokens": output});

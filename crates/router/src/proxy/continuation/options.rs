@@ -1,16 +1,16 @@
-//! The options of a request that decide whether, and how, another engine can continue its answer.
+//! The options of a request that decide whether, and how, another engine can continue the output.
 
 use serde_json::Value;
 
 use crate::body::{Endpoint, ScannedBody, has_item, lax, parse_object};
 use crate::pipeline::track::interruption::Interruption;
 
-/// `max_tokens` of a text completion without one.
+/// The default `max_tokens` of a text completion.
 const COMPLETION_TOKENS: usize = 16;
 /// Most bytes of all stop strings. Each is searched after each token near the cut.
 const STOP_BYTES_MAX: usize = 4_096;
 
-/// What is needed of a request to continue its answer.
+/// The request options that are needed to continue the output.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Options {
     pub is_chat: bool,
@@ -25,7 +25,7 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    /// Reads a body, or says why its answer can't be continued.
+    /// Reads a body, or says why the output can't be continued.
     pub(crate) fn read(body: &ScannedBody, endpoint: Endpoint) -> Result<Self, Interruption> {
         if !matches!(endpoint, Endpoint::Chat | Endpoint::Completions) {
             return Err(Interruption::Api);
@@ -97,7 +97,7 @@ impl Options {
     }
 }
 
-/// Whether a chat has an image or another part that isn't text. It parses the whole body.
+/// Whether a chat has an image or another part that isn't text. Parses the whole body.
 pub(super) fn has_media(body: &[u8]) -> bool {
     let object = parse_object(body).unwrap_or_default();
     let messages = object.get("messages").and_then(Value::as_array);

@@ -1,4 +1,4 @@
-//! Finds stop strings that begin before a cut and end after it. The next engine searches only its own output.
+//! Finds stop strings that span a cut. The next engine searches only its own output.
 
 use super::options::Options;
 
@@ -6,7 +6,7 @@ use super::options::Options;
 pub(super) struct Seam {
     /// Ends when no stop string can reach across the cut any more.
     text: String,
-    /// Bytes of it that the client has.
+    /// Bytes of the text that the client has.
     sent: usize,
     /// Where the next engine's text begins.
     cut: usize,

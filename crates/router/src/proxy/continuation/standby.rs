@@ -1,4 +1,4 @@
-//! A request that is kept while its stream runs, and the attempts to continue that stream.
+//! A request that is kept while the stream runs, and the attempts to continue that stream.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ use crate::proxy::state::Proxy;
 /// Memory is counted in steps of this many bytes, so that most chunks change no shared number.
 const STEP_BYTES: usize = 4 << 10;
 
-/// One request's part of the memory for kept requests, until it is dropped.
+/// One request's part of the memory for kept requests, until dropped.
 pub(crate) struct Share {
     /// The bytes of all shares.
     all: Gauge,
@@ -45,7 +45,7 @@ pub(crate) struct Eligible {
     share: Share,
 }
 
-/// All that it takes to continue a stream, apart from its recording.
+/// Everything needed to continue a stream, apart from the recording.
 pub(crate) struct Standby {
     proxy: Arc<Proxy>,
     pub options: Options,
@@ -55,7 +55,7 @@ pub(crate) struct Standby {
     exchange: Exchange,
     attempts: Attempts,
     tokens: Arc<ModelTokens>,
-    /// The worker of the stream, and its variant when the stream began.
+    /// The worker of the stream, and the worker's variant when the stream began.
     worker: WorkerId,
     variant: u64,
 }
@@ -66,12 +66,12 @@ pub(crate) struct Moved {
     pub watch: Watch,
     pub response: StartedResponse,
     pub joiner: Joiner,
-    /// Number of generated tokens in its prompt.
+    /// Number of generated tokens in the next engine's prompt.
     pub carried: u32,
 }
 
 impl Share {
-    /// Whether it has `bytes` now.
+    /// Grows the share to `bytes`. Returns whether the memory was available.
     fn grow(&mut self, bytes: usize) -> bool {
         if bytes <= self.bytes {
             return true;
@@ -93,7 +93,7 @@ impl Drop for Share {
 }
 
 impl Eligible {
-    /// Decides before the first attempt, so that engines send ids only for streams that can use them.
+    /// Decides before the first attempt, so that engines send ids only for streams that can be continued.
     pub(crate) fn check(proxy: &Proxy, request: &Prepared) -> Result<Self, Interruption> {
         let options = Options::read(&request.body, request.parsed.endpoint)?;
         let pool = &request.routing.pool;
@@ -158,7 +158,8 @@ impl Standby {
         self.share.grow(self.body.len() + recording)
     }
 
-    /// Continues the stream on another engine, after its own has failed. Without a `failure`, that one has aborted it.
+    /// Continues the stream on another engine, after the first engine has failed. Without a `failure`, the first engine
+    /// has aborted the stream.
     pub(crate) async fn resume(
         self: Box<Self>,
         recording: Recording,
@@ -185,7 +186,7 @@ impl Standby {
                 .ok_or(Interruption::Aborted)?,
         };
         proxy.chooser.exclude(&fleet, worker, failure, &mut attempts);
-        // All streams of an engine end at once, and a long one takes many milliseconds.
+        // All streams of an engine end at once, and finding the cut of a long stream takes many milliseconds.
         let finding = (body.clone(), options.clone(), Arc::clone(&tokens));
         let finding = tokio::task::spawn_blocking(move || match has_media(&finding.0) {
             true => Err(Interruption::Prompt),
@@ -249,7 +250,7 @@ fn variant_of(proxy: &Proxy, worker: WorkerId) -> Option<u64> {
     routing.status().worker(worker).map(|facts| facts.variant)
 }
 
-/// Prepares the request again. Its keys and tokens aren't kept, because few streams need them.
+/// Prepares the request again. The keys and tokens aren't kept, because few streams are continued.
 async fn prepare(
     proxy: &Proxy,
     head: RequestHead,

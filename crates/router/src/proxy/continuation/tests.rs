@@ -1,4 +1,4 @@
-//! Cuts and joins the streams of a model of vLLM, which follows its detokenizer and its stream generators.
+//! Cuts and joins the streams of a model of vLLM, which follows vLLM's detokenizer and stream generators.
 
 use std::sync::{Arc, LazyLock};
 
@@ -48,7 +48,7 @@ struct Engine {
     /// Tokens in each step; several with speculative decoding.
     step: usize,
     returns_ids: bool,
-    /// Whether it streams the prompt's text first, as vLLM does if that ends in U+FFFD.
+    /// Whether the engine streams the prompt's text first, as vLLM does if that ends in U+FFFD.
     leaks: bool,
 }
 
@@ -138,7 +138,7 @@ impl Engine {
     }
 }
 
-/// A random engine, and the output of its model.
+/// A random engine, and the model's output.
 fn random_case(random: &mut SmallRng) -> (Engine, Vec<Token>) {
     let mut words = |most| -> String {
         (0..random.random_range(1..most))
@@ -174,7 +174,7 @@ fn random_case(random: &mut SmallRng) -> (Engine, Vec<Token>) {
     (engine, encode(&text))
 }
 
-/// What the client gets of a first engine's bytes, in frames of `size` bytes, and their recording.
+/// The client's output for a first engine's bytes, in frames of `size` bytes, and the recording.
 fn record(bytes: &[u8], size: usize) -> (Vec<u8>, Result<Recording, Interruption>) {
     let (mut recorder, mut reader) = (Recorder::default(), SseReader::new(StreamFormat::Chunks, false));
     let frames = bytes.chunks(size).map(Bytes::copy_from_slice);

@@ -1,6 +1,7 @@
-//! Matches the text that an engine sends with the text of the ids that it has generated.
+//! Matches the text that an engine sends with the text of the generated ids.
 //!
-//! An engine's text lags behind its ids, and lacks the markers and some white space that its parsers remove. Nothing else may differ.
+//! An engine's text lags behind the ids, and lacks the markers and some white space that parsers remove. Nothing else
+//! may differ.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,24 +11,24 @@ use cairn_tokens::{Detokenizer, ModelTokens, Piece, Token};
 use crate::pipeline::track::interruption::Interruption;
 use crate::pipeline::track::recorder::Field;
 
-/// Most ids of one answer. No engine generates more.
+/// Maximum number of ids in an output. No engine generates more.
 const IDS_MAX: usize = 1 << 20;
 const DIFFERS: Interruption = Interruption::TextDiffers;
 
-/// The decoded output of one engine, and how much of it was sent. It never gets an id of the prompt.
+/// The decoded output of one engine, and the part that was sent. A transcript never gets an id of the prompt.
 pub(super) struct Transcript {
     detokenizer: Detokenizer,
     /// The pieces that aren't sent completely.
     unsent: VecDeque<Piece>,
-    /// Bytes of the first one that are sent.
+    /// Bytes of the first unsent piece that are sent.
     offset: usize,
-    /// All text from the first tool call on. Parsers rewrite calls, so the position in it is unknown.
+    /// All text from the first tool call on. Parsers rewrite calls, so the position in this text is unknown.
     calls: Option<String>,
     /// The field of the last text.
     pub field: Option<Field>,
     /// Number of all ids.
     pub ids: usize,
-    /// Number of ids up to the last sent character, and of those that are reasoning.
+    /// Number of ids up to the last sent character, and of the reasoning ids among them.
     pub sent_ids: usize,
     pub reasoning_ids: usize,
 }
@@ -47,7 +48,7 @@ impl Transcript {
         })
     }
 
-    /// Adds a generated id. Returns the text that it completes.
+    /// Adds a generated id. Returns the text that the id completes.
     pub(super) fn push(&mut self, id: Token) -> Result<String, Interruption> {
         if self.ids == IDS_MAX {
             return Err(Interruption::Memory);
@@ -58,7 +59,8 @@ impl Transcript {
         Ok(self.unsent.range(before..).map(|piece| &*piece.text).collect())
     }
 
-    /// Marks `text` as sent. Fails unless it comes next. Returns the white space that the engine has left out before it.
+    /// Marks `text` as sent. Fails unless `text` comes next. Returns the white space that the engine has left out
+    /// before `text`.
     pub(super) fn send(&mut self, field: Field, mut text: &str) -> Result<String, Interruption> {
         if self.calls.is_some() {
             return self.find_in_calls(text).map(|()| String::new());
@@ -112,7 +114,7 @@ impl Transcript {
         self.calls.is_some()
     }
 
-    /// What isn't sent of the piece with the last sent character.
+    /// The unsent rest of the piece with the last sent character.
     pub(super) fn rest_of_piece(&self) -> &str {
         let begun = self.unsent.front().filter(|_| self.offset > 0);
         begun.map_or("", |piece| &piece.text[self.offset..])

@@ -1,4 +1,5 @@
-//! Asks the other router whether it serves a caller: with the caller's path, model and headers, and a prompt of one token.
+//! Probes whether the other router serves a caller, using the caller's path, model and headers, and a prompt of one
+//! token.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

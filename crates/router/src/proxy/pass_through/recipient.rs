@@ -26,7 +26,7 @@ pub(super) fn pool_of<'a>(parsed: &Parsed, fleet: &'a Fleet) -> Option<&'a Arc<P
 pub(super) fn is_other_routers_turn(preparer: &Preparer, pool: &Pool, parsed: &Parsed) -> bool {
     let in_trial = parsed.trial.as_ref().and_then(|trial| trial.passes_through());
     let by_policy = in_trial.unwrap_or_else(|| passes_through(&preparer.config, pool));
-    // A stored response stays with the router that made it, and only Cairn's ids name an engine.
+    // A stored response stays with the originating router, and only Cairn's ids name an engine.
     let passes = parsed.stored.map_or(by_policy, |stored| stored.engine.is_none());
     if let Some(trial) = parsed.trial.as_ref().filter(|_| passes != by_policy) {
         trial.cross_over();
@@ -34,7 +34,7 @@ pub(super) fn is_other_routers_turn(preparer: &Preparer, pool: &Pool, parsed: &P
     passes
 }
 
-/// Whether the other router is in charge of all pools, so that its list of models is complete.
+/// Whether the other router is in charge of all pools, so that that router's list of models is complete.
 pub(super) fn has_all_pools(preparer: &Preparer, fleet: &Fleet) -> bool {
     fleet
         .pools

@@ -1,8 +1,8 @@
 //! Builds the request to the other router. The body is the client's, byte for byte, with two exceptions.
 //!
 //! - A tenant's request gets the tenant's salt, or tenants would share a cache.
-//! - In a trial or a recording, a stream also requests its usage, which the client doesn't get. Engines join tokens into one event,
-//!   so counting events would make the other router's TPOT look worse than Cairn's.
+//! - In a trial or a recording, a stream also requests the usage, which the client doesn't get. Engines join tokens
+//!   into one event, so counting events would make the other router's TPOT look worse than Cairn's.
 
 use cairn_index::EngineType;
 use http::{HeaderMap, header};
@@ -28,7 +28,7 @@ pub(super) struct Known<'a> {
     pub pool: &'a Pool,
 }
 
-/// The request, and whether its usage event must be removed from the response. The trace context is a child of `span`.
+/// The request, and whether the usage event must be removed from the response. The trace context is a child of `span`.
 pub(super) fn build(
     config: &Config,
     head: &RequestHead,

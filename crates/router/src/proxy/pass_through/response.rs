@@ -1,4 +1,4 @@
-//! Relays the other router's response as it comes, and measures it like an engine's.
+//! Relays the other router's response without buffering, and takes the same measurements as for an engine.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -34,9 +34,9 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 /// A request that the other router has responded to.
 pub(super) struct Passed<'a> {
     pub head: &'a RequestHead,
-    /// `None` if Cairn can't read its body.
+    /// `None` if Cairn can't read the request's body.
     pub parsed: Option<&'a Parsed>,
-    /// `None` if Cairn would have rejected it.
+    /// `None` if Cairn would have rejected the request.
     pub read: Option<(Parsed, RoutingRequest, Vec<WorkerOverlap>)>,
     pub router: &'a Arc<OtherRouter>,
     /// The caller whom a model's output approves.
@@ -44,7 +44,7 @@ pub(super) struct Passed<'a> {
     pub strip_usage: bool,
 }
 
-/// The body of its response. Dropping it before its end means that the client is gone.
+/// The body of the other router's response. A drop before the end means that the client has disconnected.
 pub(crate) struct PassedResponse {
     /// `None` after the end.
     upstream: Option<EngineBody>,
@@ -60,7 +60,7 @@ pub(crate) struct PassedResponse {
     sequences: u32,
     prompt_tokens: u32,
     account: Option<Arc<Account>>,
-    /// `None` unless a recording waits for its worker.
+    /// `None` unless a recording waits for the request's worker.
     recorded: Option<Recorded>,
     /// `None` once the caller is approved.
     unapproved: Option<(Arc<OtherRouter>, Caller)>,
@@ -70,7 +70,7 @@ pub(crate) struct PassedResponse {
 
 struct Recorded {
     request: RoutingRequest,
-    /// What each worker had cached of it at its arrival.
+    /// Each worker's cached prefix of the request at arrival.
     before: Vec<WorkerOverlap>,
     /// The age of the request from which the view is searched again.
     next_look: Duration,
@@ -145,14 +145,15 @@ impl PassedResponse {
             self.find_worker(false);
         }
         self.length = self.length.map(|left| left.saturating_sub(data.len() as u64));
-        // The server doesn't poll a body again after the last byte of its length.
+        // The server doesn't poll a body again after the last byte of the announced length.
         if self.length == Some(0) {
             self.end(End::Complete);
         }
         if self.is_filtered { filtered } else { data }
     }
 
-    /// Looks for the worker until its events have come. At the end, the conversation's next turn may already be on another one.
+    /// Looks for the worker until the KV events have arrived. At the end, the conversation's next turn may already be
+    /// on another worker.
     fn find_worker(&mut self, is_last: bool) {
         let Some((recorded, followed)) = self.recorded.as_mut().zip(self.journal.followed.as_mut()) else {
             return;

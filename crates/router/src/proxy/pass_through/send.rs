@@ -1,4 +1,4 @@
-//! Sends a request to the other router, with the `host` header that its routes need.
+//! Sends a request to the other router, with the `host` header that the other router's routes need.
 //!
 //! A gateway's route may be bound to the name that clients use, which now leads to Cairn. So a request that finds no route is repeated
 //! with the other candidate. Once the configured name has worked, clients can't choose another host.
@@ -20,7 +20,7 @@ use crate::proxy::upstream::{EngineBody, RequestBody, Upstream, UpstreamError};
 /// The outer error is the client's.
 type Sent = Result<Result<Response<EngineBody>, UpstreamError>, ApiError>;
 
-/// What a request to the other router needs. A key check takes a copy into its task.
+/// The state that a request to the other router needs. A key check takes a copy into a separate task.
 #[derive(Clone)]
 pub(super) struct Sender {
     pub config: Arc<Config>,
@@ -30,7 +30,7 @@ pub(super) struct Sender {
 }
 
 impl Sender {
-    /// `headers` are the client's. `upload` is the whole body, if `request` has only its start.
+    /// `headers` are the client's. `upload` is the whole body, if `request` has only the start.
     pub(super) async fn send(
         &self,
         router: &OtherRouter,

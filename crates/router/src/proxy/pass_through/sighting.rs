@@ -1,4 +1,4 @@
-//! Reads what a response says about the other router: whom it serves, and what it does in addition to routing.
+//! Infers from a response which callers the other router serves, and that router's duties in addition to routing.
 
 use std::time::Instant;
 
@@ -29,7 +29,7 @@ pub(super) fn rejection(
         note(Duty::TakesKeys, "");
     }
     match status.as_u16() {
-        // Gateways redirect to their login page.
+        // Gateways redirect to a login page.
         302 | 303 | 401..=403 | 407 => {
             note(Duty::DeniesCallers, status.as_str());
             Some(Rejection::Caller)

@@ -1,4 +1,4 @@
-//! vLLM's `MooncakeConnector` returns no `kv_transfer_params`, so the router makes them.
+//! vLLM's `MooncakeConnector` returns no `kv_transfer_params`, so the router makes the parameters.
 //!
 //! Both requests get the same `transfer_id`. The decode request also names the prefill engine's bootstrap server, and the id under
 //! which that server lists the prefill's rank. Other connectors ignore the `transfer_id` and return parameters of their own.
@@ -59,7 +59,7 @@ impl<'a> Transfer<'a> {
     pub(super) async fn decode_params(&self, upstream: &Upstream, cached: Option<u64>) -> Result<String, String> {
         let failed = |why: &str| format!("its bootstrap server at {} can't be used: {why}", self.address);
         let Some(id) = &self.id else {
-            // Later requests benefit, so this one doesn't wait.
+            // Later requests benefit, so this request doesn't wait.
             let (worker, address, upstream) = (self.prefill.clone(), self.address.to_owned(), upstream.clone());
             tokio::spawn(async move { id_of(&worker, &address, &upstream).await });
             return Err(failed("the last query has failed"));
@@ -71,7 +71,8 @@ impl<'a> Transfer<'a> {
             "transfer_id": id,
             "remote_bootstrap_addr": format!("http://{}", self.address),
             "remote_engine_id": engine_id.map_err(|why| failed(&why))?,
-            // The decode engine reports this number to the client. Without it, every transferred token counts as cached.
+            // The decode engine reports this number to the client. Without the number, every transferred token counts
+            // as cached.
             "remote_prefill_cached_tokens": cached.unwrap_or(0),
         });
         Ok(params.to_string())
@@ -97,7 +98,7 @@ async fn id_of(worker: &Worker, address: &str, upstream: &Upstream) -> Result<St
     worker.engine.transfers.id_of(worker.spec.rank, query).await
 }
 
-/// A link-local address is only accepted as the engine's own, for which an operator has allowed it.
+/// A link-local address is only accepted as the engine's own, which an operator has allowed.
 fn origin_of(address: &str, engine_host: &str) -> Result<Origin, String> {
     let authority = address.parse::<Authority>().ok();
     let authority = authority.filter(|parsed| parsed.port().is_some() && !address.contains('@'));
@@ -109,7 +110,7 @@ fn origin_of(address: &str, engine_host: &str) -> Result<Origin, String> {
     Ok(origin)
 }
 
-/// Reads the response of `GET /query`. Its ranks are those of one API server.
+/// Reads the response of `GET /query`. The listed ranks belong to one API server.
 fn parse_ids(body: &[u8]) -> RankIds {
     #[derive(Deserialize)]
     struct Rank {

@@ -1,4 +1,4 @@
-//! What the protocols of all engine types have in common.
+//! The common interface of all engine types' disaggregation protocols.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::proxy::upstream::{Upstream, UpstreamError};
 
 /// Largest accepted response of a prefill engine: the block ids of a long prompt and one token.
 const PREFILL_BYTES_MAX: usize = 8 << 20;
-/// Maximum time for a prefill, including its time in the engine's queue.
+/// Maximum time for a prefill, including the time in the engine's queue.
 pub(super) const PREFILL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The workers of a disaggregated request.

@@ -1,7 +1,7 @@
 //! Keeps the `kv_transfer_params` in a decode engine's response from the client.
 //!
-//! With NIXL's `bidirectional_kv_xfer`, they name the engine's address and the blocks that it keeps for the next turn. Spaces replace
-//! the object's members, so the response keeps its length, and no frame waits for the next one.
+//! With NIXL's `bidirectional_kv_xfer`, the parameters name the engine's address and the blocks kept for the next turn.
+//! Spaces replace the object's members, so the length doesn't change, and no frame waits for the next frame.
 
 use bytes::Bytes;
 
@@ -9,17 +9,17 @@ const KEY: &[u8] = b"kv_transfer_params";
 /// A member of the parameters that shows that the engine keeps blocks.
 const BLOCKS_KEY: &[u8] = b"remote_block_ids";
 
-/// Reads one response: a JSON object, or events with one each.
+/// Reads one response: a JSON object, or events with an object each.
 pub(super) struct Redaction {
-    /// The deepest object that is the engine's own. Deeper ones may repeat what the client has sent.
+    /// The deepest object that is the engine's own. Deeper objects may repeat what the client has sent.
     depth_max: u32,
     /// Number of open objects.
     depth: u32,
     in_string: bool,
     is_escaped: bool,
-    /// The start of the last string, until something follows that isn't its value.
+    /// The start of the last string, until something follows that isn't that key's value.
     name: Vec<u8>,
-    /// The depth of the parameters, while they are open.
+    /// The depth of the parameters, while that object is open.
     hidden_from: Option<u32>,
     /// Whether the parameters have named blocks.
     pub has_blocks: bool,
@@ -39,7 +39,7 @@ impl Redaction {
         }
     }
 
-    /// The next frame for the client. It is copied only if it changes.
+    /// The next frame for the client, copied only if changed.
     pub(super) fn apply(&mut self, frame: Bytes) -> Bytes {
         let mut changed: Option<Vec<u8>> = None;
         for (at, &byte) in frame.iter().enumerate() {
@@ -57,7 +57,7 @@ impl Redaction {
             let was_escaped = std::mem::take(&mut self.is_escaped);
             match byte {
                 b'"' if !was_escaped => self.in_string = false,
-                // No JSON string has one, so the quote was in a comment.
+                // No JSON string has a raw newline, so the quote was in a comment.
                 b'\n' => self.in_string = false,
                 _ => {
                     self.is_escaped = byte == b'\\' && !was_escaped;

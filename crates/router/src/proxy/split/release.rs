@@ -1,7 +1,7 @@
 //! Frees the blocks that a vLLM prefill engine keeps for a decode request that never took place.
 //!
-//! Only a decode engine can release them, over the connector. vLLM does that for each request with transfer
-//! parameters that it rejects after parsing it. It doesn't if the body has an invalid value: the router then sends a
+//! Only a decode engine can release the blocks, over the connector. vLLM does so for each request with transfer
+//! parameters that is rejected after parsing. A body with an invalid value releases nothing: the router then sends a
 //! request that is valid, but for a model that doesn't exist.
 
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::proxy::upstream::Upstream;
 
 /// Name of a model that no engine has.
 const NO_MODEL: &str = "cairn:release-kv-blocks";
-/// Part of vLLM's message for a body that its parser rejects.
+/// Part of vLLM's message for a body that the parser rejects.
 const PARSER_ERROR: &[u8] = b" validation error";
 /// Maximum time for the request.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -29,7 +29,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) enum Blocks {
     /// The engine has returned the parameters. A second release does no harm.
     Reported(String),
-    /// The router has made them. A second release would wait for the blocks for minutes, in one of the few tasks that send blocks.
+    /// The router has made the parameters. A second release would wait for the blocks for minutes, in one of the few
+    /// tasks that send blocks.
     Mooncake(String),
 }
 
@@ -40,7 +41,7 @@ impl Blocks {
         }
     }
 
-    /// Whether to release them after the decode engine has rejected the request with `outcome`.
+    /// Whether to release the blocks after the decode engine has rejected the request with `outcome`.
     fn outlive(&self, outcome: &Outcome) -> bool {
         let is_unparsed = |body: &[u8]| memchr::memmem::find(body, PARSER_ERROR).is_some();
         match self {
@@ -50,7 +51,7 @@ impl Blocks {
     }
 }
 
-/// Frees the blocks of a prefill if the decode engine didn't fetch them.
+/// Frees the blocks of a prefill that the decode engine didn't fetch.
 pub(super) fn release_if_unused(
     upstream: &Upstream,
     decode: &Worker,
@@ -68,7 +69,7 @@ pub(super) fn release_if_unused(
                 // The blocks stay until the prefill engine's timeout.
                 None => return,
             },
-            // The engine may have fetched or released them, and then they belong to other requests.
+            // The engine may have fetched or released the blocks, which then belong to other requests.
             Some(_) | None => return,
         };
     let params = blocks.params();

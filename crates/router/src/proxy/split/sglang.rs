@@ -1,5 +1,5 @@
-//! SGLang's protocol: both engines get the same request at the same time. They find each other through the prefill
-//! engine's bootstrap server, by a number that the router gives to both (`bootstrap_room`).
+//! SGLang's protocol: both engines get the same request at the same time. The engines find each other through the
+//! prefill engine's bootstrap server, by a number that the router gives to both (`bootstrap_room`).
 
 use cairn_routing::{Ending, Failure};
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -38,7 +38,8 @@ impl SplitProtocol for Sglang {
     }
 }
 
-/// Rejects a request that would hang: the Rust front end gives all choices of a completion one room, and transfers only one of them.
+/// Rejects a request that would hang: the Rust front end gives all choices of a completion one room, and transfers only
+/// one choice.
 fn check_choices(pair: [&Worker; 2], attempt: &Attempt<'_>) -> Result<(), ApiError> {
     let is_rust = |worker: &&Worker| worker.engine.settings().is_some_and(|settings| settings.is_sglang_rust);
     let request = attempt.request;
@@ -50,7 +51,7 @@ fn check_choices(pair: [&Worker; 2], attempt: &Attempt<'_>) -> Result<(), ApiErr
     Ok(())
 }
 
-/// Host and port of a prefill engine's bootstrap server. By default it runs on the engine's host.
+/// Host and port of a prefill engine's bootstrap server. By default the server runs on the engine's host.
 fn bootstrap_address(prefill: &Worker) -> (&str, u16) {
     match &prefill.spec.bootstrap {
         Some(address) => match address.rsplit_once(':') {
@@ -62,7 +63,7 @@ fn bootstrap_address(prefill: &Worker) -> (&str, u16) {
 }
 
 /// A random room for a prefill on `rank` of `ranks`. Both engines expect the prefill on the rank that is the room's
-/// remainder. At most 62 bits: engines parse it as a signed number, and add the position of each sequence.
+/// remainder. At most 62 bits: engines parse the room as a signed number, and add the position of each sequence.
 fn room(random: u64, rank: u32, ranks: u32) -> u64 {
     let ranks = u64::from(ranks.max(1));
     let random = random >> 2;
@@ -86,7 +87,8 @@ async fn run_both(
     reservation: &Reservation,
 ) -> Result<Outcome, ApiError> {
     let (host, port) = bootstrap_address(prefill);
-    // With the Rust front end, each rank has a port of its own. The decode engine needs its number among all of them.
+    // With the Rust front end, each rank has a separate port. The decode engine needs the rank's number among all
+    // ranks.
     let of_engine = prefill.engine.settings().and_then(|settings| settings.ranks_of_engine);
     let rank = prefill.number();
     let ranks = of_engine.unwrap_or(prefill.spec.ranks).max(rank.saturating_add(1));
@@ -124,7 +126,7 @@ async fn run_both(
     let mut prefill_done = false;
     loop {
         tokio::select! {
-            // Each return drops the other engine's future, which cancels its request.
+            // Each return drops the other engine's future, which cancels that request.
             sent = &mut prefilling, if !prefill_done => {
                 attempt.record(&prefill_span, prefill, status_of(&sent));
                 match sent {
@@ -134,7 +136,7 @@ async fn run_both(
                         tokio::spawn(tokio::time::timeout(PREFILL_TIMEOUT, read_body(response)));
                     }
                     sent => {
-                        // The prefill engine sends the blocks, so it may be the first to report a failed transfer.
+                        // The prefill engine sends the blocks, and so may be the first to report a failed transfer.
                         if ending_of(&sent) == Some(Ending::Failed(Failure::Errored)) {
                             reservation.transfer_failed();
                         }

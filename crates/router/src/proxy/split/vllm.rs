@@ -1,5 +1,5 @@
-//! vLLM's protocol: the prefill engine's response contains `kv_transfer_params`, which the decode engine gets with its
-//! request. For one connector, the router makes them: see [`super::mooncake`].
+//! vLLM's protocol: the prefill engine's response contains `kv_transfer_params`, which the decode engine gets with the
+//! request. For one connector, the router makes the parameters: see [`super::mooncake`].
 
 use cairn_telemetry::{KeyValue, propagation};
 use serde::Deserialize;
@@ -50,11 +50,11 @@ enum Prefill {
 
 /// A prefill that has succeeded.
 struct Computed {
-    /// The `kv_transfer_params` in its response.
+    /// The `kv_transfer_params` in the prefill's response.
     params: Option<String>,
     /// Cached tokens that the engine reported.
     cached: Option<u64>,
-    /// Whether the model has ended its turn with the first token.
+    /// Whether the model has ended the turn with the first token.
     has_ended_turn: bool,
 }
 
@@ -222,7 +222,7 @@ async fn run_decode(
     Ok(outcome(worker, sent))
 }
 
-/// Removes the `kv_transfer_params` from a decode engine's response, and notes if the engine keeps blocks for them.
+/// Removes the `kv_transfer_params` from a decode engine's response, and notes if the engine pins the named blocks.
 fn without_params(worker: &Worker, attempt: &Attempt<'_>) -> FrameFilter {
     let (parsed, engine) = (&attempt.request.parsed, worker.engine.clone());
     let mut redaction = Redaction::new(parsed.streamed && parsed.endpoint == Endpoint::Responses);

@@ -1,4 +1,4 @@
-//! One HTTP/1 connection to an engine. It has no task of its own: it reads and writes while its user polls it.
+//! One HTTP/1 connection to an engine. The connection has no separate task, and reads and writes only when polled.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -24,10 +24,10 @@ pub(super) struct Connection {
     sender: http1::SendRequest<RequestBody>,
     /// hyper's connection future; `None` once the connection is closed.
     driver: Option<Box<http1::Connection<Io, RequestBody>>>,
-    /// Signaled when the connection has something to do since it was last driven.
+    /// Signaled when the connection has something to do since the last poll.
     pub(super) ready: Arc<ReadyFlag>,
     waker: Waker,
-    /// Whether the engine may close the connection after its response, without saying so.
+    /// Whether the engine may close the connection after the response, without saying so.
     is_closing: bool,
 }
 
@@ -66,7 +66,7 @@ impl Connection {
         Poll::Ready(())
     }
 
-    /// Whether the connection is open and can take the next request: the last response was read to its end, and the
+    /// Whether the connection is open and can take the next request: the last response was read to the end, and the
     /// engine hasn't closed the connection.
     pub(super) fn is_idle(&mut self) -> bool {
         if self.is_closing {
@@ -76,7 +76,7 @@ impl Connection {
         unchanged || (self.drive().is_pending() && self.sender.is_ready())
     }
 
-    /// Sends a request and waits for the head of its response. Dropping the future closes the connection.
+    /// Sends a request and waits for the head of the response. Dropping the future closes the connection.
     pub(super) async fn exchange(
         mut self,
         request: Request<RequestBody>,

@@ -1,5 +1,5 @@
-//! The body of an engine's response: it drives the connection that it arrives on, and returns it to the idle pool at
-//! its end.
+//! The body of an engine's response. The body drives the connection, and returns the connection to the idle pool at the
+//! end.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -23,13 +23,13 @@ pub(crate) enum EngineBodyError {
     Closed,
 }
 
-/// What polling a body gives; `None` at its end.
+/// The result of polling a body; `None` at the end.
 type NextFrame = Option<Result<Frame<Bytes>, hyper::Error>>;
 
-/// Changes each frame of a body, but not its length.
+/// Changes each frame of a body, but not the length.
 pub(crate) type FrameFilter = Box<dyn FnMut(Bytes) -> Bytes + Send + Sync>;
 
-/// The body. Dropping it before its end closes the connection, which cancels the request.
+/// A response body. A drop before the end closes the connection, which cancels the request.
 pub(crate) struct EngineBody {
     body: Incoming,
     /// `None` once the connection is closed or returned to the pool. Boxed, because response bodies are moved often.
@@ -38,12 +38,12 @@ pub(crate) struct EngineBody {
     pub filter: Option<FrameFilter>,
 }
 
-/// The connection that a body arrives on, and the pool that takes it afterwards.
+/// The connection that a body arrives on, and the pool that takes the connection afterwards.
 struct Transport {
     connection: Connection,
     pool: Arc<IdleConnections>,
     origin: Origin,
-    /// The body wasn't polled yet. Its first frame may have arrived with the head.
+    /// The body wasn't polled yet. The first frame may have arrived with the head.
     unpolled: bool,
 }
 
@@ -90,7 +90,7 @@ impl EngineBody {
         }
     }
 
-    /// Returns the connection to the pool after the last frame, unless the engine closes it.
+    /// Returns the connection to the pool after the last frame, unless the engine closes the connection.
     fn release_connection(&mut self) {
         let Some(transport) = self.transport.take() else {
             return;

@@ -14,7 +14,7 @@ pub(crate) enum UpstreamError {
 }
 
 impl UpstreamError {
-    /// What happened, for logs.
+    /// The cause, for logs.
     pub(crate) fn reason(&self) -> &str {
         match self {
             Self::Connect(reason) | Self::Broken(reason) => reason,
@@ -22,7 +22,7 @@ impl UpstreamError {
         }
     }
 
-    /// What was seen of the attempt.
+    /// The observations of the attempt.
     pub(crate) fn observed(&self) -> Observed {
         Observed::without_response(match self {
             Self::Connect(_) => End::Unreachable,

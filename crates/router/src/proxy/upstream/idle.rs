@@ -1,4 +1,4 @@
-//! Idle connections, kept for the next request to their engine.
+//! Idle connections, kept for the next request to the same engine.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use super::connection::Connection;
 use super::origin::{ByOrigin, Origin};
 
-/// Idle connections are closed before uvicorn, the engines' server, closes them itself after 5 s.
+/// Idle connections are closed before uvicorn, the engines' server, does so after 5 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time between two searches for expired connections.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -19,14 +19,14 @@ struct Idle {
     since: Instant,
 }
 
-/// The idle connections of one I/O thread by engine. The most recently used one is the last of its list.
+/// The idle connections of one I/O thread by engine. The most recently used connection is the last of each list.
 #[derive(Default)]
 pub(super) struct IdleConnections {
     by_origin: Mutex<ByOrigin<Vec<Idle>>>,
 }
 
 impl IdleConnections {
-    /// Takes an open connection to `origin`, if there is one.
+    /// Takes an open connection to `origin`, if available.
     pub(super) fn take(&self, origin: &Origin) -> Option<Connection> {
         loop {
             let mut idle = self.by_origin.lock().get_mut(origin)?.pop()?;

@@ -9,7 +9,7 @@ use http::HeaderValue;
 use http::uri::{Authority, Scheme};
 use tokio_rustls::rustls::RootCertStore;
 
-/// Scheme, host and port of an engine, and the `host` header of requests to it. Cheap to clone.
+/// Scheme, host and port of an engine, and the `host` header for requests. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Origin(Arc<Parts>);
 
@@ -18,17 +18,17 @@ struct Parts {
     scheme: Scheme,
     authority: Authority,
     host: HeaderValue,
-    /// The path of the engine's URL, which precedes that of each request; empty if it has none.
+    /// The path of the engine's URL, which precedes each request's path; may be empty.
     path: String,
     address: Option<SocketAddr>,
-    /// Hash of host and port, computed once: every request looks up its engine's connections twice.
+    /// Hash of host and port, computed once: every request looks up the engine's connections twice.
     hash: u64,
     /// Authorities that are trusted in addition to `tls_ca_file`.
     further_authorities: Option<RootCertStore>,
 }
 
 impl Origin {
-    /// `None` unless it is a base URL.
+    /// `None` unless `url` is a base URL.
     pub(crate) fn of_url(url: &str) -> Option<Self> {
         let parts = url.parse::<http::Uri>().ok()?.into_parts();
         let path = parts.path_and_query.as_ref().map_or("", |path| path.path());
@@ -65,7 +65,8 @@ impl Origin {
         })))
     }
 
-    /// The same origin, whose certificate may also come from the system's authorities. Reads their files.
+    /// The same origin, whose certificate may also come from the system's authorities. Reads the system's certificate
+    /// files.
     pub(crate) fn trusting_the_system(mut self) -> Self {
         if self.0.scheme == Scheme::HTTPS {
             let roots = Arc::make_mut(&mut self.0)
@@ -105,12 +106,12 @@ impl Origin {
         self.0.authority.host()
     }
 
-    /// The address by which gateways know it; `None` if the URL has a host name or a path.
+    /// The address by which gateways know the engine; `None` if the URL has a host name or a path.
     pub(crate) fn address(&self) -> Option<SocketAddr> {
         self.0.address
     }
 
-    /// The port, if the URL names one.
+    /// The URL's explicit port, if any.
     pub(crate) fn port(&self) -> Option<u16> {
         self.0.authority.port_u16()
     }
@@ -139,7 +140,7 @@ impl Hash for Origin {
 /// A map by origin that uses the origins' precomputed hashes.
 pub(super) type ByOrigin<T> = HashMap<Origin, T, BuildHasherDefault<PrecomputedHash>>;
 
-/// A hasher that returns the `u64` written to it.
+/// A hasher that returns the written `u64` unchanged.
 #[derive(Default)]
 pub(super) struct PrecomputedHash(u64);
 

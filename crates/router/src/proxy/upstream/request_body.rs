@@ -1,4 +1,4 @@
-//! The body of a request to an engine: complete, or an upload that is passed on while the client still sends it.
+//! The body of a request to an engine: complete, or an upload that is passed on while the client is still sending.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -30,7 +30,7 @@ pub(crate) struct UploadBody {
     ended: bool,
 }
 
-/// Gives an [`UploadBody`] its parts.
+/// Supplies the parts of an [`UploadBody`].
 pub(crate) struct UploadFeed {
     /// Signals that the engine's connection begins to send the body. Closed if the body was dropped before.
     pub begun: oneshot::Receiver<()>,
@@ -39,7 +39,7 @@ pub(crate) struct UploadFeed {
 }
 
 impl UploadBody {
-    /// A body that begins with `start`. `length` is that of the whole body, if the client sent it.
+    /// A body that begins with `start`. `length` is the whole body's length in bytes, if the client announced that.
     pub(crate) fn new(start: Bytes, length: Option<u64>) -> (Self, UploadFeed) {
         let (on_begin, begun) = oneshot::channel();
         let (feed, parts) = mpsc::channel(PARTS_MAX);
@@ -69,8 +69,8 @@ impl UploadBody {
                 self.ended = part.is_none();
                 Poll::Ready(part)
             }
-            // The engine responded before the end of the upload. Its response is still read, and an error here would break it off.
-            // The connection isn't used again.
+            // The engine responded before the end of the upload. The response is still read, and an error here would
+            // cut the response off. The connection isn't used again.
             Poll::Ready(None) | Poll::Pending => Poll::Pending,
         }
     }

@@ -29,7 +29,7 @@ struct Reply {
     close: bool,
 }
 
-/// An engine with one script for all its connections.
+/// An engine with one script for all connections.
 struct Engine {
     addr: SocketAddr,
     /// Number of accepted connections.
@@ -68,7 +68,7 @@ impl Engine {
 
     async fn one_closed(&mut self) {
         tokio::time::timeout(BOUND, self.closed.recv()).await.unwrap();
-        // Lets the runtime poll its sockets.
+        // Lets the runtime poll the sockets.
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -9,13 +9,13 @@ use crate::tokenize::run::BUDGET_MAX;
 const PER_KIB_MIN: Duration = Duration::from_micros(3_400);
 /// The limit is this multiple of the time that the engine has needed.
 const MARGIN: f64 = 3.0;
-/// Largest multiple of the usual time. It bounds the wait for an engine that never answers.
+/// Largest multiple of the usual time. The limit bounds the wait for an engine that never answers.
 const FACTOR_MAX: f64 = 16.0;
 /// Weight of one answer in the running mean.
 const WEIGHT: f64 = 0.125;
-/// Timeouts in a row after which other engines are asked. The last ones had the longest limit.
+/// Timeouts in a row after which other engines are queried. The last attempts had the longest limit.
 const TIMEOUTS_MAX: u32 = 6;
-/// For how long they are.
+/// Time for which other engines are queried instead.
 const REST: Duration = Duration::from_secs(5);
 
 /// The time in which an idle engine surely answers a question of this size.

@@ -10,7 +10,7 @@ use crate::fleet::engines::Engine;
 use crate::fleet::pool::Pool;
 use crate::tokenize::{EncodeInput, Kind};
 
-/// vLLM's endpoint that renders a chat exactly as it does for a completion (`--enable-scale-out`).
+/// vLLM's endpoint that renders a chat exactly as for a completion (`--enable-scale-out`).
 const RENDER_PATH: &str = "/v1/chat/completions/render";
 /// The endpoint that all engines have.
 pub(super) const TOKENIZE_PATH: &str = "/tokenize";
@@ -59,7 +59,7 @@ impl Original {
         Some(Self { kind, body })
     }
 
-    /// vLLM's endpoint that renders it (`--enable-scale-out`).
+    /// vLLM's endpoint that renders the body (`--enable-scale-out`).
     pub(super) fn path(&self) -> &'static str {
         if self.kind == Kind::Messages {
             "/v1/messages/render"
@@ -148,8 +148,8 @@ pub(crate) fn questions(
     vec![question]
 }
 
-/// The body for vLLM's `/tokenize`, which has fewer fields than a completion. What a completion passes to the template
-/// from other fields is passed as the template's arguments instead. `None` if a field has no counterpart.
+/// The body for vLLM's `/tokenize`, which has fewer fields than a completion. The other fields that a completion passes
+/// to the template are passed as the template's arguments instead. `None` if a field has no counterpart.
 fn vllm_tokenize(chat: &Map<String, Value>) -> Option<Map<String, Value>> {
     const SAME: [&str; 6] = [
         "messages",
@@ -197,8 +197,8 @@ fn vllm_tokenize(chat: &Map<String, Value>) -> Option<Map<String, Value>> {
     Some(body)
 }
 
-/// The body for SGLang's `/tokenize`. It renders a chat as a completion does, unless it gets options that a completion
-/// ignores.
+/// The body for SGLang's `/tokenize`. The endpoint renders a chat as a completion does, unless given options that a
+/// completion ignores.
 fn sglang_tokenize(mut chat: Map<String, Value>) -> Map<String, Value> {
     for ignored in ["add_generation_prompt", "add_special_tokens"] {
         chat.remove(ignored);
