@@ -23,7 +23,7 @@ const KV_BYTES_PER_TOKEN: u64 = 327_680;
 /// A smaller trace can end before the caches are full, or before the queue of a small fleet has grown.
 const DURATION_S_MIN: f64 = 300.0;
 const REQUESTS_MIN: u64 = 200;
-/// A longer pause adds no more to that time, so one stray timestamp doesn't make a trace long.
+/// Most seconds that a pause adds to a trace's duration, so that a stray timestamp doesn't make a trace long.
 const PAUSE_S_MAX: f64 = 60.0;
 /// Largest ratio of arrived to recorded requests. A trace that lacks most requests doesn't represent the traffic.
 const FULL_LOAD_MAX: f64 = 2.0;

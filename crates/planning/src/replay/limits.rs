@@ -1,4 +1,4 @@
-//! Says what limits a fleet, by comparison with larger and smaller fleets.
+//! Finds a fleet's bottleneck by comparison with larger and smaller fleets.
 //!
 //! The time in which engines are busy can't tell: an engine that decodes one response is always busy, and has room for many more.
 

@@ -18,24 +18,23 @@ pub struct PickerConfig {
     pub listen: String,
     /// Address that serves only gRPC health, without TLS; empty for none.
     pub health_listen: String,
-    /// Whether these addresses may be outside loopback. Gateways send no token, so let only gateways reach the port.
+    /// Whether these addresses may be outside loopback. Gateways send no token, so let only them reach the port.
     pub allow_remote: bool,
     /// `self-signed`: a certificate that is made at the start. `security`: the certificate in `[security]`, and client
     /// certificates if `tls_client_ca_file` is set. `off`: no TLS.
     #[schemars(with = "String")]
     pub tls: PickerTls,
-    /// Longest wait in ms for room in the working set. The client gets no byte meanwhile, so keep the wait below the
-    /// gateway's timeouts.
+    /// Longest wait in ms for room in the working set. The client gets no byte meanwhile, so keep it below the gateway's timeouts.
     pub max_wait_ms: u64,
     /// Requests that gateways send to this router at a time, such as Envoy's `max_requests`. In the last quarter of
     /// this limit, a request gets status 429 instead of waiting if there are higher classes. 0: gateways have no limit.
     pub max_streams: usize,
-    /// Time in ms for which a stopping router fails its health checks and still takes new requests. Keep the delay
-    /// above the interval of the gateway's checks.
+    /// Time in ms for which a stopping router fails its health checks and still takes new requests. Keep it above the interval of
+    /// the gateway's checks.
     pub shutdown_delay_ms: u64,
     /// `InferencePool`s as `NAMESPACE/NAME`. The pools' `InferenceObjective`s become priority classes.
     pub inference_pools: Vec<String>,
-    /// URL of the Kubernetes API server. Empty: the server that Kubernetes names to each Pod.
+    /// URL of the Kubernetes API server. Empty: the one that Kubernetes names to each Pod.
     pub api_server: String,
     /// File with the token of the service account.
     pub token_file: PathBuf,

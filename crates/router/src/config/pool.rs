@@ -34,17 +34,17 @@ pub struct PoolConfig {
     /// Replaces `queue.target_tpot_ms` for this pool. 0: no SLO.
     #[schemars(example = 50)]
     pub target_tpot_ms: Option<u64>,
-    /// File with the chat template of the pool's engines (vLLM's `--chat-template`); empty for the model's own.
+    /// File with the chat template of its engines (vLLM's `--chat-template`); empty for the model's own.
     pub chat_template: String,
-    /// In which form the pool's engines pass message content to the template (vLLM's `--chat-template-content-format`).
-    /// `auto`, `string` or `openai`.
+    /// In which form its engines pass message content to the template (vLLM's `--chat-template-content-format`). `auto`,
+    /// `string` or `openai`.
     #[schemars(with = "String")]
     pub chat_template_content_format: ContentFormatOption,
-    /// Whether the pool's engines accept a chat template in a request (vLLM's `--trust-request-chat-template`).
+    /// Whether its engines accept a chat template in a request (vLLM's `--trust-request-chat-template`).
     pub trust_request_chat_template: bool,
-    /// Template variables that the pool's engines use for every request (vLLM's `--default-chat-template-kwargs`).
+    /// Template variables that its engines use for every request (vLLM's `--default-chat-template-kwargs`).
     pub default_chat_template_kwargs: serde_json::Map<String, serde_json::Value>,
-    /// Whether the pool's engines hide tools from the model if `tool_choice` is `none` (vLLM's
+    /// Whether its engines hide tools from the model if `tool_choice` is `none` (vLLM's
     /// `--exclude-tools-when-tool-choice-none`).
     pub exclude_tools_when_tool_choice_none: bool,
     /// Parameters of the policy, such as `{ prefix_length = 8192 }` for `prefix`.

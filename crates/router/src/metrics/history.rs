@@ -41,7 +41,7 @@ struct Counts {
     predicted_tokens: u64,
     /// Prompt tokens of responses whose engine reported how many were cached.
     reported_prompt_tokens: u64,
-    /// Prompt tokens that engines reported as cached.
+    /// The part of `reported_prompt_tokens` that was cached.
     reported_cached_tokens: u64,
     /// Requests with an SLO, and requests that have met every SLO.
     target_requests: u64,

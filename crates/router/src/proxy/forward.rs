@@ -101,7 +101,7 @@ pub(crate) struct StartedResponse {
     pub first: Bytes,
     /// The rest of the body; `None` after the end.
     pub rest: Option<EngineBody>,
-    /// Length of the whole body, if announced by the engine and the body is no stream of events.
+    /// Length of the whole body in bytes, if announced by the engine; `None` for a stream of events.
     pub length: Option<u64>,
 }
 

@@ -34,7 +34,7 @@ pub(super) fn is_other_routers_turn(preparer: &Preparer, pool: &Pool, parsed: &P
     passes
 }
 
-/// Whether the other router is in charge of all pools, so that that router's list of models is complete.
+/// Whether the other router is in charge of all pools, and so has a complete list of models.
 pub(super) fn has_all_pools(preparer: &Preparer, fleet: &Fleet) -> bool {
     fleet
         .pools

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use super::connection::Connection;
 use super::origin::{ByOrigin, Origin};
 
-/// Idle connections are closed before uvicorn, the engines' server, does so after 5 s.
+/// The router closes idle connections before uvicorn, the engines' server, does so after 5 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time between two searches for expired connections.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(2);
