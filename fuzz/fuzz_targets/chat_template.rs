@@ -1,4 +1,4 @@
-//! Chat templates that clients send, if a pool permits them.
+//! Chat templates that clients send, if permitted by a pool.
 #![no_main]
 
 use std::sync::LazyLock;

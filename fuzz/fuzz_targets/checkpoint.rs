@@ -1,4 +1,5 @@
-//! Checkpoints of an agent's sources. Their length and checksum are corrected, so that everything after them is tested.
+//! Checkpoints of an agent's sources. The length and checksum are corrected, so that everything after these fields is
+//! tested.
 #![no_main]
 
 use cairn_fuzz::{memory_for, within};
@@ -15,7 +16,7 @@ fuzz_target!(|data: &[u8]| {
         return;
     };
     Source::restore(config(), now, &source.checkpoint()).expect("a written checkpoint is valid");
-    // The source reports all its blocks to an index that doesn't know it.
+    // The source reports all blocks to an index that doesn't know the source.
     source.connected(now);
     source.registered(now, sources::registration(2));
     sources::acknowledge_all(&mut source, now);

@@ -1,4 +1,4 @@
-//! The streams of an engine that fails and of the one that continues, divided by a zero byte.
+//! The streams of an engine that fails and of the engine that continues, divided by a zero byte.
 #![no_main]
 
 use std::sync::{Arc, LazyLock};

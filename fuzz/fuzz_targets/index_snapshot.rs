@@ -1,4 +1,4 @@
-//! Snapshots of the index. Their digest and checksum are corrected, so that everything before them is tested.
+//! Snapshots of the index. The digest and checksum are corrected, so that everything before these fields is tested.
 #![no_main]
 
 use cairn_fuzz::{memory_for, within};
@@ -8,7 +8,7 @@ use libfuzzer_sys::fuzz_target;
 
 fn decode(data: &[u8]) -> Option<IndexState> {
     let mut bytes = data.to_vec();
-    // The digest comes first, and the checksum covers it.
+    // The digest comes first, and is covered by the checksum.
     for _ in 0..3 {
         let mut rest = &bytes[..];
         let (Err(DecodeError::Digest { found, .. }) | Err(DecodeError::Checksum { found, .. })) =

@@ -1,4 +1,4 @@
-//! A key of a store, as LMCache writes it.
+//! A key of a store, in LMCache's format.
 #![no_main]
 
 use cairn_agent::testing::parse_store_key;

@@ -1,4 +1,4 @@
-//! What the fuzz targets share: a limit on memory, and the division of an input into parts.
+//! Code that the fuzz targets share: a limit on memory, and the division of an input into parts.
 
 pub use cairn_testkit::heap::{memory_for, within};
 

@@ -48,7 +48,7 @@ impl Backoff {
         delay
     }
 
-    /// Call after a success: the next delay is the first one again.
+    /// Call after a success: resets the delay to `first`.
     pub fn reset(&mut self) {
         self.next = self.first;
     }

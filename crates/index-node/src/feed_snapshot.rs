@@ -1,4 +1,4 @@
-//! Snapshots of the state for feed subscribers. Subscribers that connect at about the same time share one.
+//! Snapshots of the state for feed subscribers. Subscribers that connect at about the same time share a snapshot.
 //!
 //! A snapshot is an unlinked file, so that a large state isn't in memory twice.
 
@@ -35,14 +35,14 @@ impl FeedSnapshot {
     }
 }
 
-/// Creates snapshots, and keeps the latest one for reuse.
+/// Creates snapshots, and keeps the latest snapshot for reuse.
 #[derive(Default)]
 pub(crate) struct FeedSnapshots {
     latest: tokio::sync::Mutex<Option<Arc<FeedSnapshot>>>,
 }
 
 impl FeedSnapshots {
-    /// Returns a snapshot. `is_usable` says whether one at that log position may be reused.
+    /// Returns a snapshot. `is_usable` says whether a snapshot at that log position may be reused.
     pub(crate) async fn get(
         &self,
         consensus: &Consensus,
@@ -66,7 +66,7 @@ impl FeedSnapshots {
         Ok(snapshot)
     }
 
-    /// Drops the latest snapshot if it is too old to be reused.
+    /// Drops the latest snapshot if too old to be reused.
     pub(crate) async fn expire(&self) {
         let mut latest = self.latest.lock().await;
         if latest

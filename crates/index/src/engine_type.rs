@@ -1,6 +1,6 @@
-//! The types of inference engine that Cairn supports. `docs/contributing.md` has the steps to add one.
+//! The types of inference engine that Cairn supports. `docs/contributing.md` has the steps to add a type.
 
-/// Defines [`EngineType`] from a list of variants with their names.
+/// Defines [`EngineType`] from a list of variants with names.
 macro_rules! engine_types {
     ($($(#[$doc:meta])* $variant:ident = $name:literal,)+) => {
         /// Type of an inference engine. Each crate that treats engines differently has a trait for this purpose, with

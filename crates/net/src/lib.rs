@@ -1,4 +1,4 @@
-//! What the connections of all roles share.
+//! Networking code that all roles share.
 //!
 //! [`security`] has tokens and TLS for all ports. [`http`] and [`redis`] are the clients for these protocols.
 //! [`HeldPort`] reserves a port for a process that isn't running.

@@ -1,4 +1,4 @@
-//! Prints the trace of a run: `print_trace SEED [WORD ...]`. With words, only lines that contain one of them.
+//! Prints the trace of a run: `print_trace SEED [WORD ...]`. With words, only lines that contain any of the words.
 #![allow(clippy::print_stdout)]
 
 use cairn_sim::{Plan, run};

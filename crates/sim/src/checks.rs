@@ -93,7 +93,7 @@ impl Simulation {
         }
     }
 
-    /// INV-03: the state restored from a snapshot equals the state after applying the log up to it.
+    /// INV-03: the state restored from a snapshot equals the state after applying the log up to the snapshot.
     pub(crate) fn check_restored(&mut self, node: usize) {
         self.count_check("INV-03");
         let state = &self.cluster.nodes[node].state;
@@ -106,7 +106,7 @@ impl Simulation {
         }
     }
 
-    /// INV-02: a view equals the index at its applied index, which never decreases.
+    /// INV-02: a view equals the index at the view's applied index, which never decreases.
     pub(crate) fn check_view(&mut self, router: usize) {
         self.count_check("INV-02");
         let process = &self.routers[router];
@@ -125,7 +125,7 @@ impl Simulation {
         }
     }
 
-    /// INV-05: batches of a source apply in sequence, and only those of its current incarnation.
+    /// INV-05: batches of a source apply in sequence, and only for the current incarnation.
     pub(crate) fn check_entry(
         &mut self,
         command: &Command,
@@ -196,7 +196,7 @@ impl Simulation {
         let state = &self.cluster.reference;
         let registry = state.registry();
         let left = registry.sources.contains_key(&removed.source) || registry.workers.contains_key(&removed.worker);
-        // Holder ids are reused, but never by the entry that removed them.
+        // Holder ids are reused, but never by the entry that removed the holders.
         let blocks: u64 = removed
             .holders
             .iter()
@@ -233,7 +233,7 @@ impl Simulation {
         self.check_claims();
     }
 
-    /// INV-12: queues stay within their limits.
+    /// INV-12: queues stay within the limits.
     fn check_queues(&mut self) {
         self.count_check("INV-12");
         let pending = self.cluster.pending();

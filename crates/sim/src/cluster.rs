@@ -1,6 +1,7 @@
-//! The simulated index cluster: an ordered log with leader changes, and replicas that apply it at different speeds.
+//! The simulated index cluster: an ordered log with leader changes, and replicas that apply the log at different
+//! speeds.
 //!
-//! Raft itself isn't simulated, only its possible outcomes. Entries commit while the leader reaches a quorum. At a
+//! Raft itself isn't simulated, only the possible outcomes. Entries commit while the leader reaches a quorum. At a
 //! leader change, a random prefix of the uncommitted entries commits without replies, and the rest is lost.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -18,7 +19,7 @@ use crate::simulation::{Link, POOL, SEED, Simulation};
 
 /// Time for which the leader collects batches into one entry, in microseconds.
 const FLUSH_US: u64 = 5_000;
-/// Maximum number of uncommitted entries. The leader drops messages beyond it.
+/// Maximum number of uncommitted entries. The leader drops messages beyond the limit.
 const PENDING_MAX: usize = 4_096;
 /// A subscriber that lacks more entries than this gets a snapshot.
 pub(crate) const SNAPSHOT_BEHIND: u64 = 400;
@@ -158,7 +159,7 @@ impl Simulation {
         }
     }
 
-    /// Handles a message from an agent. Nodes forward it to the leader.
+    /// Handles a message from an agent. Nodes forward messages to the leader.
     pub(crate) fn node_receive(&mut self, node: usize, message: Box<ToNode>) {
         if !self.cluster.nodes[node].up {
             return;
@@ -304,7 +305,7 @@ impl Simulation {
         self.after(span, Event::Commit { term, entry: id });
     }
 
-    /// Commits an entry and all earlier ones.
+    /// Commits an entry and all earlier entries.
     pub(crate) fn commit(&mut self, term: u64, entry: u64) {
         if term != self.cluster.term || !self.cluster.pending.iter().any(|p| p.id == entry) {
             return;
@@ -322,7 +323,7 @@ impl Simulation {
         }
     }
 
-    /// Appends a committed command to the log and applies it to the reference state.
+    /// Appends a committed command to the log and applies the command to the reference state.
     pub(crate) fn append(&mut self, command: &Command) -> Reply {
         let unfenced = (self.plan.bug == Some(Bug::NoFencing))
             .then(|| self.without_fencing(command))
@@ -357,7 +358,7 @@ impl Simulation {
         reply
     }
 
-    /// Implements [`Bug::NoFencing`]: batches of earlier incarnations are rewritten to the current one.
+    /// Implements [`Bug::NoFencing`]: batches of earlier incarnations are rewritten to the current incarnation.
     fn without_fencing(&self, command: &Command) -> Option<Command> {
         let Command::Batches(batches) = command else {
             return None;
@@ -448,7 +449,7 @@ impl Simulation {
         }
     }
 
-    /// Applies all new log entries on a replica, unless it is partitioned.
+    /// Applies all new log entries on a replica, unless partitioned.
     pub(crate) fn node_apply(&mut self, node: usize, generation: Generation) {
         let process = &mut self.cluster.nodes[node];
         if !process.up || process.generation != generation {

@@ -1,4 +1,4 @@
-//! Looks up each request in its router's view, and checks what the router decides.
+//! Looks up each request in the router's view, and checks what the router decides.
 
 use cairn_blocks::{BlockKey, Chain, Namespace};
 use cairn_fleet::{Occasion, Step, Text};
@@ -10,7 +10,7 @@ use crate::plan::Bug;
 use crate::requests::{Kind, Stage};
 use crate::simulation::{BLOCK, POOL, SEED, Simulation};
 
-/// What an index has cached of a prompt with these keys and this length.
+/// The overlaps in an index of a prompt with the given keys and length.
 pub(crate) fn overlaps(index: &IndexState, keys: &[BlockKey], prompt_tokens: u32) -> Vec<WorkerOverlap> {
     let query = Query {
         pool: POOL,
@@ -38,7 +38,7 @@ impl Simulation {
         Chain::new(namespace.root(), BLOCK, &text.tokens, &[]).keys
     }
 
-    /// Routes a new call, one that has its turn in the queue, or one that is retried after a failure.
+    /// Routes a call that is new, due for dispatch from the queue, or retried after a failure.
     pub(crate) fn route(&mut self, call: usize, occasion: Occasion) {
         let (router, request) = (self.fleet.calls[call].router, self.fleet.calls[call].request.client);
         if let Occasion::Turn(_) = occasion {
@@ -77,7 +77,7 @@ impl Simulation {
         }
     }
 
-    /// The overlaps of a call in its router's view, by the fleet's worker ids.
+    /// The overlaps of a call in the router's view, by the fleet's worker ids.
     fn look_up(&mut self, call: usize) -> Vec<WorkerOverlap> {
         let call = &self.fleet.calls[call];
         let (process, prompt_tokens) = (&self.routers[call.router], call.request.tokens);

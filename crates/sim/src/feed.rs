@@ -22,7 +22,7 @@ impl Simulation {
         }
     }
 
-    /// Sends a router the state that it lacks: entries, or a snapshot if it is far behind.
+    /// Sends a router the missing state: entries, or a snapshot if the router is far behind.
     pub(crate) fn feed(&mut self, node: usize, router: usize) {
         let process = &self.cluster.nodes[node];
         let applied = process.state.applied().0;

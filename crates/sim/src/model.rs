@@ -1,4 +1,4 @@
-//! The events of the simulation and the messages between its processes.
+//! The events of the simulation and the messages between processes.
 
 use std::rc::Rc;
 
@@ -74,7 +74,7 @@ pub(crate) enum Event {
         engine: usize,
         generation: Generation,
     },
-    /// A call reaches the engine that its router has chosen.
+    /// A call reaches the engine that the router has chosen.
     EngineReceive {
         call: usize,
         step: Box<cairn_fleet::Step>,

@@ -1,8 +1,8 @@
-//! The parameters of a run, drawn from its seed: cluster size, traffic, and kinds and rates of faults.
+//! The parameters of a run, drawn from the seed: cluster size, traffic, and kinds and rates of faults.
 
 use cairn_numbers::SplitMix;
 
-/// A deliberate bug. Tests inject it to prove that the checks of the invariants detect it.
+/// A deliberate bug, which tests inject to prove that the checks of the invariants work.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Bug {
     /// One index node skips some commands (INV-01).
@@ -11,17 +11,17 @@ pub enum Bug {
     ViewSkipsEntry,
     /// Restored snapshots claim an applied index that is one too high (INV-03).
     SnapshotClaimsMore,
-    /// The leader acknowledges batches before they are committed (INV-04).
+    /// The leader acknowledges batches before the commit (INV-04).
     AckBeforeCommit,
-    /// Batches of an earlier incarnation are applied as if they belonged to the current one (INV-05).
+    /// Batches of an earlier incarnation are applied as if from the current incarnation (INV-05).
     NoFencing,
-    /// Removing a source only expires its lease, so its blocks remain (INV-06).
+    /// Removing a source only expires the lease, so the blocks remain (INV-06).
     RemovalForgotten,
-    /// The overlap on the GPU covers the whole prompt, including its last token (INV-07).
+    /// The overlap on the GPU covers the whole prompt, including the last token (INV-07).
     OverlapExceedsPrompt,
     /// Agents don't detect engine restarts (INV-08).
     RestartUnnoticed,
-    /// Routers treat all workers as ineligible while their view is stale (INV-10).
+    /// Routers treat all workers as ineligible while the view is stale (INV-10).
     StaleViewRefuses,
     /// The reservation of an aborted request is never released (INV-13).
     AbortLeaks,
@@ -29,13 +29,13 @@ pub enum Bug {
     DoubleRelease,
     /// Agents and routers omit the cache salt from block keys (INV-14).
     SaltIgnored,
-    /// A request that its client aborts stays in the router's queue (INV-15).
+    /// A request that the client aborts stays in the router's queue (INV-15).
     AbortStaysQueued,
-    /// A request's failure counts against its engine, as if a test had failed too (INV-16).
+    /// A request's failure counts against the engine, as if a test had failed too (INV-16).
     FailureIsProof,
     /// Routers keep waiting for an engine that has closed its port (INV-17).
     ClosedPortIgnored,
-    /// Routers don't recognise a request that its client repeats (INV-18).
+    /// Routers don't recognise a request that the client repeats (INV-18).
     RepetitionUnnoticed,
 }
 
@@ -62,7 +62,7 @@ impl Bug {
 }
 
 /// Time from the last fault to the end of a run. The longest recovery is that of an agent that lost the reply to a
-/// replay request: it retries after 15 s, and the replayed events must then be acknowledged.
+/// replay request: the agent retries after 15 s, and the replayed events must then be acknowledged.
 const SETTLING_MS: u64 = 17_000;
 
 /// The parameters of a run.
@@ -98,7 +98,8 @@ pub struct Plan {
     pub load_loss_percent: u64,
     /// Maximum network delay, in microseconds.
     pub delay_us_max: u64,
-    /// Sequence slots that agents report for each engine; 0 if routers have to learn them. With few, requests wait in the routers' queues.
+    /// Sequence slots that agents report for each engine; 0 if routers have to learn the number. With few, requests
+    /// wait in the routers' queues.
     pub slots: u32,
     /// Whether a proxy stands before each engine, and answers with status 503 when the engine doesn't.
     pub has_sidecars: bool,
@@ -106,7 +107,7 @@ pub struct Plan {
     pub pickers: u64,
     /// Share of requests that every engine fails, in percent.
     pub failing_percent: u64,
-    /// Whether a request now and then kills every engine that gets it.
+    /// Whether an occasional poison request kills every engine that runs the request.
     pub has_poison: bool,
     /// The bug to inject, if any.
     pub bug: Option<Bug>,

@@ -22,8 +22,7 @@ impl Trace {
         }
     }
 
-    /// Records an event. `ids` are the processes and numbers that it concerns. Text is formatted only if lines are
-    /// kept.
+    /// Records an event. `ids` are the processes and numbers involved. Text is formatted only if lines are kept.
     pub(crate) fn record(&mut self, now: u64, what: &'static str, ids: &[u64]) {
         self.entries += 1;
         let mut mixed = self.hash ^ now.wrapping_mul(0x9e37_79b9_7f4a_7c15);

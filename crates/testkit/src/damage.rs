@@ -17,7 +17,7 @@ pub fn each_damaged(samples: &[&[u8]], cases: u64, mut check: impl FnMut(&[u8]))
     }
 }
 
-/// Says which input failed, if it is dropped by a panic.
+/// Says which input failed, if dropped by a panic.
 struct Announced(usize, u64);
 
 impl Drop for Announced {
@@ -78,7 +78,7 @@ pub fn decode_parts<T, E: ToString>(
     (items, None)
 }
 
-/// Corrects the length and the checksum of an agent's checkpoint, so that everything after them is read.
+/// Corrects the length and the checksum of an agent's checkpoint, so that everything after these fields is read.
 pub fn sealed_checkpoint(bytes: &[u8]) -> Vec<u8> {
     // Magic, version, length and checksum.
     const HEADER: usize = 24;

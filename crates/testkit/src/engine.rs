@@ -1,4 +1,5 @@
-//! A mock of vLLM and SGLang. It records requests, responds as its [`State`] says, and publishes the KV events that a test gives it.
+//! A mock of vLLM and SGLang. The mock records requests, responds as the [`State`] says, and publishes the KV events
+//! that a test supplies.
 
 mod events;
 mod generate;
@@ -20,7 +21,7 @@ use crate::http::Response;
 
 pub use events::{Options, hashes, tokens};
 
-/// A running engine. Dropping it closes its ports and connections.
+/// A running engine. The ports and connections close on drop.
 pub struct Engine {
     pub addr: SocketAddr,
     pub state: Arc<Mutex<State>>,
@@ -33,7 +34,7 @@ pub struct Engine {
 /// How the engine responds to inference requests.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Mode {
-    /// A successful response: this many chunks and `[DONE]` if it is streamed.
+    /// A successful response: `chunks` chunks and `[DONE]` if streamed.
     Respond { chunks: usize },
     /// An error response with this status.
     Status(u16),
@@ -62,13 +63,13 @@ pub struct Seen {
 }
 
 impl Seen {
-    /// The body; `null` if it isn't JSON.
+    /// The body; `null` if not JSON.
     pub fn json(&self) -> serde_json::Value {
         serde_json::from_str(&self.body).unwrap_or_default()
     }
 }
 
-/// What a test may change while the engine runs, and what the engine has recorded.
+/// The settings that a test may change while the engine runs, and the engine's records.
 #[derive(Default)]
 pub struct State {
     pub mode: Mode,
@@ -89,9 +90,9 @@ pub struct State {
     /// All paths give 503, as while the model loads.
     pub down: bool,
     pub healthy: bool,
-    /// `None`: no path tells whether the engine is paused, as in vLLM outside of its development mode.
+    /// `None`: no path tells whether the engine is paused, as in vLLM outside of development mode.
     pub paused: Option<bool>,
-    /// The token ids that `/tokenize` returns for every text. `None`: it responds with 404.
+    /// The token ids that `/tokenize` returns for every text. `None`: the route responds with 404.
     pub tokenize: Option<Vec<u32>>,
     pub cached_tokens: u64,
     /// Whether a model that isn't in `models` gives 404.
@@ -104,13 +105,13 @@ pub struct State {
     pub retry_after: Option<u32>,
     /// Whether streams begin with events that come before the prefill.
     pub announces: bool,
-    /// Rank that all event messages name; `None` for the rank that publishes them.
+    /// Rank that all event messages name; `None` for the publishing rank.
     pub named_rank: Option<usize>,
     /// While this is set, replays of events don't end.
     pub endless_replays: bool,
-    /// Bytes of request bodies that have arrived, also of incomplete ones.
+    /// Bytes of request bodies that have arrived, also of incomplete bodies.
     pub received: usize,
-    // Values on the metrics page. Lists have one for each rank.
+    // Values on the metrics page. Lists have an entry for each rank.
     pub start_time: f64,
     pub running: usize,
     pub waiting: usize,
@@ -140,7 +141,7 @@ impl Engine {
         engines.try_into().ok().unwrap()
     }
 
-    /// Starts an engine on the port of a killed one; 0 for any port.
+    /// Starts an engine on the port of a killed engine; 0 for any port.
     pub async fn start_at(port: u16, model: &str) -> Self {
         let port = HeldPort::hold(port).unwrap();
         let listener = TcpListener::bind(port.address()).await.unwrap();
@@ -161,7 +162,7 @@ impl Engine {
         }
     }
 
-    /// Starts an engine with the responses of the one at `upstream`, after `edit` has changed them.
+    /// Starts an engine with the responses of the engine at `upstream`, as changed by `edit`.
     pub async fn relaying(upstream: SocketAddr, edit: impl Fn(&Seen, &mut Response) + Send + Sync + 'static) -> Self {
         let engine = Self::start("").await;
         engine.state.lock().relay = Some((upstream, Arc::new(edit)));
@@ -206,7 +207,7 @@ impl Engine {
         self.state.lock().cancelled
     }
 
-    /// Lets held streams and later ones continue.
+    /// Lets held streams and later streams continue.
     pub fn release(&self) {
         self.state.lock().released.send_replace(true);
     }
@@ -216,7 +217,7 @@ impl Engine {
         self.state.lock().released.send_replace(false);
     }
 
-    /// Closes the HTTP port and its connections.
+    /// Closes the HTTP port and all connections.
     pub fn kill(&self) {
         self.server.abort();
     }

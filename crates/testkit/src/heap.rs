@@ -1,5 +1,5 @@
-//! Measures the memory that a piece of work needs, for tests that state a limit. Every program that uses this crate gets an
-//! allocator that counts; it adds no cost that matters in a test.
+//! Measures the memory that a piece of work needs, for tests that state a limit. Every program that uses this crate
+//! gets an allocator that counts, at no cost that matters in a test.
 #![allow(unsafe_code)]
 
 use std::alloc::{GlobalAlloc, Layout, System};
@@ -9,7 +9,7 @@ use std::cell::Cell;
 static ALLOCATOR: Counting = Counting;
 
 thread_local! {
-    /// Bytes that this thread holds since the measurement began, and their maximum.
+    /// Bytes that this thread holds since the measurement began, and the maximum.
     static HELD: Cell<(i64, i64)> = const { Cell::new((0, 0)) };
 }
 
@@ -19,7 +19,7 @@ pub fn memory_for(input: &[u8]) -> usize {
     (1 << 20) + 200 * input.len()
 }
 
-/// Runs `work`. Panics if it needed more than `limit` bytes at one time.
+/// Runs `work`. Panics if `work` needed more than `limit` bytes at one time.
 #[track_caller]
 pub fn within<T>(limit: usize, work: impl FnOnce() -> T) -> T {
     HELD.set((0, 0));

@@ -81,7 +81,7 @@ pub async fn open(at: SocketAddr, request: Request<Body>) -> http::Response<Inco
     bounded("a response", sender.send_request(request)).await.unwrap()
 }
 
-/// Reads a response to its end.
+/// Reads a response to the end.
 pub async fn read(response: http::Response<Incoming>) -> Response {
     let (http::response::Parts { status, headers, .. }, mut frames) = response.into_parts();
     let mut bytes = Vec::new();
@@ -107,7 +107,7 @@ pub async fn ok(at: SocketAddr, request: Request<Body>) -> Response {
     response
 }
 
-/// Reads a route until its JSON meets `condition`, and returns that.
+/// Reads a route until the JSON meets `condition`, and returns the JSON.
 pub async fn json_when(at: SocketAddr, path: &str, condition: impl Fn(&Value) -> bool) -> Value {
     eventually(path, async || match ok(at, get(path)).await.json() {
         value if condition(&value) => Ok(value),
@@ -146,7 +146,7 @@ pub fn reply(status: u16, body: impl ToString) -> http::Response<Body> {
     response.status(status).body(whole(body.to_string())).unwrap()
 }
 
-/// A body that consists of the texts sent to it. `None` breaks the connection.
+/// A body that consists of the texts sent through the channel. `None` breaks the connection.
 pub fn streamed() -> (mpsc::Sender<Option<String>>, Body) {
     let (sender, texts) = mpsc::channel::<Option<String>>(1);
     let frames = ReceiverStream::new(texts).map(|text| match text {

@@ -25,7 +25,7 @@ use crate::{ops, sources};
 
 pub const SEED: ClusterSeed = ClusterSeed(99);
 
-/// A running node. Dropping it closes its port and streams.
+/// A running node. The port and streams close on drop.
 pub struct Index {
     pub addr: SocketAddr,
     pub world: Arc<Mutex<World>>,
@@ -33,15 +33,15 @@ pub struct Index {
     server: AbortOnDropHandle<()>,
 }
 
-/// What all nodes of a cluster share: the state, records of calls, and the faults to simulate.
+/// Data shared by all nodes of a cluster: the state, records of calls, and the faults to simulate.
 #[derive(Default)]
 pub struct World {
     pub state: IndexState,
     /// The last load report of each source.
     pub loads: BTreeMap<String, v1::LoadReport>,
-    /// Successful registrations: description, incarnation to resume, whether it was resumed.
+    /// Successful registrations: description, incarnation to resume, whether the source was resumed.
     pub registrations: Vec<(SourceSpec, Option<Incarnation>, bool)>,
-    /// All received batches, with their `traceparent`.
+    /// All received batches, with each `traceparent`.
     pub batches: Vec<(Batch, String)>,
     /// Number of lease renewals per source.
     pub renewals: BTreeMap<SourceId, u64>,
@@ -51,13 +51,13 @@ pub struct World {
     pub reject_push: bool,
     /// Renewals don't restore an expired lease, as if the agent were cut off.
     pub ignore_renewals: bool,
-    /// Length of leases in milliseconds, as registrations report it.
+    /// Length of leases in milliseconds, as reported to registrations.
     pub lease_ms: u32,
     /// Registrations are processed after this time.
     pub register_delay: Duration,
     /// Acknowledgements are sent after this time.
     pub ack_delay: Duration,
-    /// The next batch is acknowledged but its stored blocks are left out.
+    /// The next batch is acknowledged but the stored blocks are left out.
     pub corrupt_next: bool,
     /// The index is of a release that doesn't drain leaving workers.
     pub ignores_leaving: bool,
@@ -67,10 +67,10 @@ pub struct World {
 /// The state of one node.
 #[derive(Default)]
 pub struct Node {
-    /// The node is a leader that doesn't know yet that it is cut off: it accepts everything, and nothing is committed.
+    /// The node is a leader that hasn't noticed being cut off: everything is accepted, and nothing is committed.
     pub cut_off: bool,
     pub quorum_age_ms: u64,
-    /// All subscriptions to its feed so far.
+    /// All subscriptions to the node's feed so far.
     pub follows: Vec<v1::FollowRequest>,
     /// Ends the open streams.
     closing: CancellationToken,
@@ -87,7 +87,7 @@ impl Index {
         Self::start_with(Credentials::default()).await
     }
 
-    /// Starts a node that requires TLS and the cluster token if `credentials` have them.
+    /// Starts a node that requires TLS and the cluster token if set in `credentials`.
     pub async fn start_with(credentials: Credentials) -> Self {
         let (index, cluster) = (Self::serve(Arc::default(), credentials).await, "test".into());
         index.commit(&Command::InitCluster { cluster, seed: SEED });
@@ -122,7 +122,7 @@ impl Index {
         format!("http://{}", self.addr)
     }
 
-    /// Closes all streams, and accepts new ones.
+    /// Closes all streams, and accepts new streams.
     pub fn close_streams(&self) {
         std::mem::take(&mut self.node.lock().closing).cancel();
     }
@@ -182,7 +182,7 @@ impl Index {
         self.store_in(of, of.holders[0], tokens, salt);
     }
 
-    /// Stores the full blocks of `tokens` in one of the worker's caches. Returns their keys.
+    /// Stores the full blocks of `tokens` in one of the worker's caches. Returns the block keys.
     pub fn store_in(&self, of: &Registered, holder: HolderId, tokens: &[u32], salt: &str) -> Vec<BlockKey> {
         let (anchor, keys) = root_and_keys("m", salt, tokens);
         self.ops(of, vec![ops::store(holder, anchor, Depth(0), 0, keys.clone())]);
@@ -221,7 +221,7 @@ impl Index {
         urls
     }
 
-    /// Waits until the last load report of `source` meets `condition`, and returns it.
+    /// Waits until the last load report of `source` meets `condition`, and returns the report.
     pub async fn load_when(&self, source: &str, condition: impl Fn(&v1::LoadReport) -> bool) -> v1::LoadReport {
         let last = || self.world.lock().loads.get(source).cloned();
         crate::eventually("a load report", async || last().filter(&condition).ok_or_else(last)).await
@@ -235,7 +235,7 @@ impl Drop for Index {
 }
 
 impl World {
-    /// Commits a command and sends it to all subscribers.
+    /// Commits a command and sends the entry to all subscribers.
     pub fn apply(&mut self, command: &Command) -> Reply {
         let index = self.state.applied().0 + 1;
         let reply = self.state.apply(LogIndex(index), command);

@@ -50,7 +50,7 @@ pub struct Counter {
 }
 
 impl Counter {
-    /// The result of `work`, and its number of instructions.
+    /// The result of `work`, and the number of instructions.
     pub fn count<T>(&mut self, work: impl FnOnce() -> T) -> (T, u64) {
         let (mut work, mut result) = (Some(work), None);
         counted(&mut || result = work.take().map(|work| black_box(work())));

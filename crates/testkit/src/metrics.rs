@@ -14,7 +14,7 @@ pub fn value(page: &str, selector: &str) -> Option<f64> {
     samples.reduce(|sum, value| sum + value)
 }
 
-/// Like [`value`], but 0 without a sample, because counters with labels appear with their first event.
+/// Like [`value`], but 0 without a sample, because counters with labels appear with the first event.
 pub fn metric(page: &str, selector: &str) -> f64 {
     value(page, selector).unwrap_or(0.0)
 }

@@ -1,4 +1,4 @@
-//! Changes to an index, with the arguments of the methods of `Residency` that apply them.
+//! Changes to an index, with the arguments of the matching methods of `Residency`.
 
 use cairn_blocks::{BlockKey, Depth};
 use cairn_index::{HolderId, Op};

@@ -13,11 +13,11 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::{Identity, ServerTlsConfig};
 use tonic::{Request, Response, Status};
 
-/// A span with the service that sent it.
+/// A span with the sending service.
 #[derive(Clone, Debug)]
 pub struct Received {
     pub service: String,
-    /// All attributes of the process that sent it.
+    /// All attributes of the sending process.
     pub resource: Vec<KeyValue>,
     /// The `authorization` header of the export.
     pub authorization: String,
@@ -93,7 +93,7 @@ impl TraceService for SpanStore {
     }
 }
 
-/// Reads an HTTP/1.1 request with a known length. Returns its head in lower case; `None` at the end of the connection.
+/// Reads an HTTP/1.1 request with a known length. Returns the head in lower case; `None` at the end of the connection.
 fn read_request(stream: &mut impl BufRead) -> Option<(String, Vec<u8>)> {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
@@ -108,7 +108,7 @@ fn read_request(stream: &mut impl BufRead) -> Option<(String, Vec<u8>)> {
     Some((head, body))
 }
 
-/// A running receiver. It stops when the test process exits.
+/// A running receiver, which stops when the test process exits.
 pub struct Receiver {
     pub endpoint: String,
     spans: Arc<Mutex<Vec<Received>>>,

@@ -31,7 +31,7 @@ pub struct Rig {
     block_size: BlockSize,
 }
 
-/// What a source asks for or sends.
+/// An effect that a source requests, or an op that a source sends.
 pub enum Step<'a> {
     Effect(&'a Effect),
     Op(&'a Op),
@@ -228,7 +228,7 @@ impl Rig {
     }
 }
 
-/// An index's audit, as a source gets it.
+/// An index's audit, in the form that a source gets.
 pub fn holders_of(audit: &cairn_index::SourceAudit) -> Vec<HolderAudit> {
     let holders = audit.holders.iter().map(|&(holder, held)| HolderAudit {
         holder,
@@ -283,7 +283,7 @@ fn spec(i: usize, options: &Options) -> SourceSpec {
     spec
 }
 
-/// A message whose content hash depends on its number.
+/// A message whose content hash depends on the sequence number.
 pub fn batch(seq: u64, events: Vec<EngineEvent>) -> EventBatch {
     batch_of_process(0, seq, events)
 }

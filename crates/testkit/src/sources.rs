@@ -7,7 +7,7 @@ use cairn_index::{
 };
 use cairn_ingest::{Millis, Registration, Source};
 
-/// A vLLM engine with one rank and one cache in each tier. Its model has the name of the pool.
+/// A vLLM engine with one rank and one cache in each tier. The model has the name of the pool.
 pub fn engine(url: &str, pool: &str, block_size: u32, tiers: &[Tier]) -> SourceSpec {
     let holder = |&tier| HolderSpec {
         tier,

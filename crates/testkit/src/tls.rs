@@ -1,4 +1,4 @@
-//! Certificates, and TLS connections that accept them.
+//! Certificates, and TLS connections that accept the certificates.
 
 use std::net::TcpStream;
 use std::path::Path;
@@ -18,7 +18,7 @@ pub struct Authority(CertifiedIssuer<'static, KeyPair>);
 impl Default for Authority {
     fn default() -> Self {
         let mut params = CertificateParams::default();
-        // OpenSSL takes a certificate for self-signed if its subject equals its issuer's.
+        // OpenSSL takes a certificate for self-signed if the subject equals the issuer's.
         params.distinguished_name.push(DnType::CommonName, "test authority");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         Self(CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap())
@@ -26,7 +26,7 @@ impl Default for Authority {
 }
 
 impl Authority {
-    /// Writes `ca.pem`, and a new certificate for these hosts as `host.pem` and `host.key`. Returns their settings for
+    /// Writes `ca.pem`, and a new certificate for these hosts as `host.pem` and `host.key`. Returns the settings for
     /// `[security]`.
     pub fn certify(&self, folder: &Path, hosts: &[&str]) -> String {
         self.certify_until(folder, hosts, SystemTime::now() + Duration::from_secs(3_650 * 86_400))

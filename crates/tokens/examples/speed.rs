@@ -1,7 +1,7 @@
 //! Measures how fast prompts are encoded and chats are rendered, with the fast and with the reference encoder.
 //!
-//! Usage: `cargo run --release -p cairn-tokens --example speed [MODEL_DIR]`; without a directory, it uses the embedded
-//! tokenizer.
+//! Usage: `cargo run --release -p cairn-tokens --example speed [MODEL_DIR]`; without a directory, the example uses the
+//! embedded tokenizer.
 
 use cairn_tokens::{ChatRequest, LoadOptions, ModelTokens};
 use serde_json::json;

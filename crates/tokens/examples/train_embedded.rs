@@ -1,4 +1,4 @@
-//! Trains the embedded tokenizer on generated text, and writes it to a file.
+//! Trains the embedded tokenizer on generated text, and writes the result to a file.
 //!
 //! Usage: `cargo run --release -p cairn-tokens --example train_embedded -- crates/tokens/assets/tokenizer.json`. The
 //! text is generated from the word lists below with a fixed seed, so the file is the same on every machine.
@@ -84,7 +84,7 @@ impl Dice {
         self.0.index(sides)
     }
 
-    /// Picks a word. The lists start with common words, and the product of two random numbers favours these.
+    /// Picks a word. The lists start with common words, and the product of two random numbers favours the start.
     fn pick<'a>(&mut self, words: &[&'a str]) -> &'a str {
         let at = self.roll(words.len()) * self.roll(words.len()) / words.len();
         words[at]

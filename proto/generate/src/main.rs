@@ -1,4 +1,4 @@
-//! Writes `crates/proto/src/v1.rs` from `proto/cairn/v1/cairn.proto`. Run it after each change of that file:
+//! Writes `crates/proto/src/v1.rs` from `proto/cairn/v1/cairn.proto`. Run this program after each change of that file:
 //! `cargo run --manifest-path proto/generate/Cargo.toml`
 
 use std::path::Path;

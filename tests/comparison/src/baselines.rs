@@ -34,8 +34,8 @@ fn changes(log: &Log, events: &[Event]) -> Vec<Change> {
     events.iter().filter_map(change).collect()
 }
 
-/// Counts for each worker how many leading keys it has. `first` lists the workers with the first key; `next` moves the workers
-/// without a key from its first list to its second.
+/// Counts each worker's leading keys. `first` lists the workers with the first key; `next` moves the workers without a
+/// key from the first list to the second.
 fn count_leading(
     keys: &[BlockKey],
     found: &mut Vec<(u32, u32)>,

@@ -1,4 +1,4 @@
-//! Cairn's index alone: it applies the ops that agents send.
+//! Cairn's index alone, which applies the ops that agents send.
 
 use cairn_blocks::{BlockKey, Depth};
 use cairn_index::{HolderId, READ_AHEAD, Removed, Residency, Stored};
@@ -35,7 +35,7 @@ impl Op {
     }
 }
 
-/// Ops, and the keys that their stores refer to.
+/// Ops, and the keys that the store ops refer to.
 pub struct Ops {
     ops: Vec<Op>,
     keys: Vec<BlockKey>,
@@ -146,7 +146,8 @@ impl IndexUnderTest for Cairn {
     }
 }
 
-/// Groups evicted blocks into removals. Each has the key and depth of its deepest block, and the number of blocks up to there.
+/// Groups evicted blocks into removals. Each has the key and depth of the deepest block, and the number of blocks up to
+/// there.
 fn removals(log: &Log, ids: &[BlockId], mut out: impl FnMut(BlockKey, u32, u32)) {
     let mut at = 0;
     while at < ids.len() {
@@ -158,7 +159,7 @@ fn removals(log: &Log, ids: &[BlockId], mut out: impl FnMut(BlockKey, u32, u32))
         {
             count += 1;
         }
-        // The index counts the block itself in its depth.
+        // The index's depth includes the block.
         out(log.blocks.key[deepest], log.blocks.depth[deepest] + 1, count as u32);
         at += count;
     }

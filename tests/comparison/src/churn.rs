@@ -1,4 +1,4 @@
-//! Memory of Cairn's index after its contents were replaced a hundred times, and with 100 million block locations.
+//! Memory of Cairn's index after the contents were replaced a hundred times, and with 100 million block locations.
 
 use std::collections::VecDeque;
 
@@ -15,7 +15,7 @@ use crate::measure::trim;
 const LIVE: u64 = 200_000;
 /// Blocks that are stored in total.
 const STORED: u64 = 20_000_000;
-/// Workers that have them.
+/// Number of workers that hold the blocks.
 const CHURN_WORKERS: u64 = 64;
 /// Workers of the large index.
 const WORKERS: u64 = 1_000;
@@ -41,7 +41,7 @@ fn store(residency: &mut Residency, worker: u64, keys: &[BlockKey]) -> u64 {
     }
 }
 
-/// Removes a chain from its end: the last third block by block, the rest at once.
+/// Removes a chain from the end: the last third block by block, the rest at once.
 fn remove(residency: &mut Residency, worker: u64, keys: &[BlockKey]) -> u64 {
     let holder = HolderId(worker as u32);
     let mut removed = 0;
@@ -61,7 +61,7 @@ fn remove(residency: &mut Residency, worker: u64, keys: &[BlockKey]) -> u64 {
         )
 }
 
-/// Measures memory when the index is full, and after its contents were replaced a hundred times.
+/// Measures memory when the index is full, and after the contents were replaced a hundred times.
 pub fn churn() -> Value {
     trim();
     let (resident_before, live_before) = (resident(), live());
@@ -78,7 +78,7 @@ pub fn churn() -> Value {
     let clock = CpuClock::this_thread();
     let mut chain = 0u64;
     while stored < STORED {
-        // Removes one of the 64 oldest chains, so that the remaining ones differ in age and size.
+        // Removes one of the 64 oldest chains, so that the remaining chains differ in age and size.
         while blocks >= LIVE {
             start.get_or_insert_with(|| memory(&residency));
             let at = (mix(chain) % 64) as usize % held.len();

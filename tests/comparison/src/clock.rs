@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-/// A thread's CPU clock, readable from other threads while it lives.
+/// A thread's CPU clock, readable from other threads while the thread lives.
 #[derive(Clone, Copy)]
 pub struct CpuClock(libc::clockid_t);
 
@@ -64,7 +64,7 @@ pub fn make_cold<T>(slice: &[T]) -> bool {
         let start = slice.as_ptr().cast::<u8>();
         let bytes = std::mem::size_of_val(slice);
         for at in (0..bytes).step_by(64) {
-            // SAFETY: the address lies within the slice; flushing doesn't change it.
+            // SAFETY: the address lies within the slice; flushing doesn't change the memory.
             unsafe { _mm_clflush(start.add(at)) };
         }
         // SAFETY: a fence has no preconditions.
@@ -78,7 +78,7 @@ pub fn make_cold<T>(slice: &[T]) -> bool {
     }
 }
 
-/// Loads a slice into the CPU caches, as if it had just been computed.
+/// Loads a slice into the CPU caches, as if just computed.
 pub fn make_warm<T>(slice: &[T]) {
     let start = slice.as_ptr().cast::<u8>();
     let bytes = std::mem::size_of_val(slice);

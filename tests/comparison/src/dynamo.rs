@@ -20,7 +20,7 @@ use crate::clock::CpuClock;
 use crate::index_under_test::{IndexUnderTest, QueryKey};
 use crate::log::{BlockId, Event, Log, NONE};
 
-/// Jump size of the positional index, as in its own benchmarks.
+/// Jump size of the positional index, as in Dynamo's own benchmarks.
 const JUMP: usize = 8;
 
 fn router_events(log: &Log, events: &[Event]) -> Vec<RouterEvent> {
@@ -162,7 +162,8 @@ impl IndexUnderTest for Positional {
     }
 }
 
-/// Blocks the thread of the index while a batch is put into its queue, so that it then processes the batch without waiting.
+/// Blocks the thread of the index while a batch is put into the queue, so that the thread then processes the batch
+/// without waiting.
 #[derive(Default)]
 struct Gate {
     /// Whether the thread has reached the gate, and whether the gate is open.
@@ -188,7 +189,8 @@ impl Gate {
 }
 
 impl Wake for Gate {
-    /// Called on the thread of the index when it completes the flush of this gate; blocks it until the gate is opened.
+    /// Called on the thread of the index when the flush of this gate completes; blocks the thread until the gate is
+    /// opened.
     fn wake(self: Arc<Self>) {
         let mut state = self.state.lock().expect("no thread panics while it has the lock");
         state.0 = true;
@@ -208,7 +210,8 @@ struct Blocked {
     _flushed: Pin<Box<oneshot::Receiver<()>>>,
 }
 
-/// Dynamo's compressed concurrent radix tree. Its events are applied on its own thread, queries run on the calling one.
+/// Dynamo's compressed concurrent radix tree. Events are applied on the tree's own thread, queries run on the calling
+/// thread.
 pub struct Compressed {
     index: Arc<ConcurrentRadixTreeCompressed>,
     queue: Option<flume::Sender<WorkerTask>>,

@@ -1,11 +1,11 @@
-//! The interface through which every index is measured. Each implementation uses the fastest calls of its index.
+//! The interface through which every index is measured. Each implementation uses the fastest calls of the index.
 
 use cairn_blocks::BlockKey;
 
 use crate::clock::CpuClock;
 use crate::log::{BlockId, Event, Log};
 
-/// What an index looks up for each block of a prompt.
+/// The key that an index looks up for each block of a prompt.
 pub trait QueryKey {
     /// Converts a block; not timed.
     fn of(log: &Log, block: BlockId) -> Self;
@@ -42,7 +42,7 @@ pub trait IndexUnderTest: Sized {
     fn clock(&self) -> CpuClock {
         CpuClock::this_thread()
     }
-    /// Events that the index rejected, because it doesn't know a parent block or a block that the worker holds.
+    /// Events that the index rejected because of an unknown parent block, or an unknown block that the worker holds.
     fn refused(&self) -> u64 {
         0
     }

@@ -10,7 +10,7 @@ use serde_json::Value;
 /// Longest duration of one measurement, in seconds.
 const TIMEOUT_S: u32 = 400;
 
-/// Runs `measure` in a child process and returns its result.
+/// Runs `measure` in a child process and returns the result.
 pub fn run(measure: impl FnOnce() -> Value) -> anyhow::Result<Value> {
     let mut ends = [0; 2];
     // SAFETY: `ends` has room for the two descriptors.
@@ -19,7 +19,7 @@ pub fn run(measure: impl FnOnce() -> Value) -> anyhow::Result<Value> {
     }
     // SAFETY: this process has a single thread; only child processes start threads.
     let child = unsafe { libc::fork() };
-    // SAFETY: this process owns both descriptors. Each process drops, and so closes, the end that it doesn't use.
+    // SAFETY: this process owns both descriptors. Each process drops, and so closes, the unused end.
     let (mut from, mut to) = unsafe { (File::from_raw_fd(ends[0]), File::from_raw_fd(ends[1])) };
     match child {
         -1 => Err(std::io::Error::last_os_error()).context("cannot fork"),

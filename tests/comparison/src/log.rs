@@ -1,4 +1,4 @@
-//! The event log that all indexes process: blocks stored and removed by workers, and queries with their expected results.
+//! The event log that all indexes process: blocks stored and removed by workers, and queries with the expected results.
 
 use cairn_blocks::{BlockKey, BlockSize, ClusterSeed, Namespace, Token, next_key};
 use kv_index::{ContentHash, SequenceHash, chain_prefix_hash};
@@ -56,9 +56,9 @@ pub struct Blocks {
     pub parent: Vec<BlockId>,
     /// Number of ancestors.
     pub depth: Vec<u32>,
-    /// Seed of its tokens.
+    /// Seed of the block's tokens.
     pub word: Vec<u64>,
-    /// The engine's hash of it, which depends on all its ancestors.
+    /// The engine's hash of the block, which depends on all ancestors.
     pub engine: Vec<u64>,
     /// Cairn's block key.
     pub key: Vec<BlockKey>,
@@ -68,8 +68,8 @@ impl Blocks {
     /// Adds a block.
     pub fn push(&mut self, parent: BlockId, word: u64) -> BlockId {
         let id = self.parent.len() as BlockId;
-        // Engine hashes are chained like those that Dynamo's positional index computes itself. The other indexes treat them as
-        // opaque.
+        // Engine hashes are chained like the hashes that Dynamo's positional index computes itself. The other indexes
+        // treat the hashes as opaque.
         let (depth, engine, parent_key) = if parent == NONE {
             (0, content(word), root())
         } else {
@@ -85,7 +85,7 @@ impl Blocks {
         id
     }
 
-    /// A hash of the block's tokens without its ancestors: the "local" or "content" hash of the other indexes.
+    /// A hash of the block's tokens without the ancestors: the "local" or "content" hash of the other indexes.
     pub fn content(&self, id: BlockId) -> u64 {
         content(self.word[id as usize])
     }
@@ -128,7 +128,7 @@ pub fn mix(word: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// Checksum of a query result, independent of the order of its workers. Workers without a block don't count.
+/// Checksum of a query result, independent of the order of the workers. Workers without a block don't count.
 pub fn checksum(result: impl IntoIterator<Item = (u32, u32)>) -> u64 {
     result
         .into_iter()
@@ -162,7 +162,7 @@ impl Log {
         &self.ids[span.start as usize..][..span.len as usize]
     }
 
-    /// Appends block ids and returns their span.
+    /// Appends block ids and returns the span.
     pub fn keep(&mut self, ids: &[BlockId]) -> Span {
         let start = u32::try_from(self.ids.len()).expect("a workload has fewer than four billion blocks");
         self.ids.extend_from_slice(ids);

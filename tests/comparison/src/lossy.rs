@@ -9,9 +9,9 @@ use crate::index_under_test::IndexUnderTest;
 use crate::log::{Event, Log, mix};
 use crate::mirror::{Mirrored, NOW};
 
-/// One of this many messages is lost.
+/// Number of messages per lost message.
 const LOSS_INTERVAL: u64 = 100;
-/// Time after which an idle source checks whether it missed the last message.
+/// Time after which an idle source checks whether the last message was lost.
 const IDLE_MS: u64 = 2_000;
 
 /// The event path, and the lost messages of each worker that were not replayed yet.
@@ -23,7 +23,7 @@ pub struct Lossy {
 }
 
 impl Lossy {
-    /// Replays lost messages when the source requests it.
+    /// Replays lost messages at the source's request.
     fn serve_replays(&mut self, worker: u32) {
         let now = NOW.after(self.now);
         // Terminates: a replay contains all missing messages, so the source requests another only after another loss.
@@ -73,7 +73,7 @@ impl IndexUnderTest for Lossy {
                 self.serve_replays(worker);
             }
         }
-        // If the last message is lost, no gap shows: the source finds it when idle.
+        // If the last message is lost, no gap shows: the source finds the loss when idle.
         if !idle.is_empty() {
             self.now += IDLE_MS;
         }

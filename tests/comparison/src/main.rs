@@ -1,5 +1,5 @@
-//! Compares Cairn's index with other public ones: all process the same event log and the same queries, and every result is
-//! checked.
+//! Compares Cairn's index with other public indexes: all process the same event log and the same queries, and every
+//! result is checked.
 //!
 //! Run `cargo run --release --manifest-path tests/comparison/Cargo.toml -- --help` for the options.
 
@@ -37,21 +37,21 @@ use workload::Workload;
 #[global_allocator]
 static ALLOCATOR: allocator::Counting = allocator::Counting;
 
-/// Time after which a quick run measures only the fastest indexes, and each of them only once.
+/// Time after which a quick run measures only the fastest indexes, and each only once.
 const QUICK_BUDGET: Duration = Duration::from_secs(200);
-/// Rounds per workload. Results are medians over them.
+/// Rounds per workload. Results are medians over the rounds.
 const ROUNDS: usize = 3;
 
-/// An index and how it is measured.
+/// An index and the measurements to run.
 struct Entry {
     name: &'static str,
     /// Measures the speed of ingest and the memory use.
     ingest: Option<fn(&Log) -> Value>,
-    /// Measures the speed of queries and checks their results.
+    /// Measures the speed of queries and checks the results.
     queries: Option<fn(&Log) -> Value>,
     /// Measured in every round; otherwise only in the first.
     every_round: bool,
-    /// Measured even when a quick run is short of time: it is the best of the others in some metric.
+    /// Measured even when a quick run is short of time: the index is the best of the others in some metric.
     always: bool,
     /// Measured on the first workload only.
     first_only: bool,
@@ -264,7 +264,8 @@ fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Measures all indexes on one workload. They take turns in several rounds, so that a slow moment of the machine affects all.
+/// Measures all indexes on one workload. The indexes take turns in several rounds, so that a slow moment of the machine
+/// affects all.
 fn run(
     log: &Log,
     is_first: bool,

@@ -142,7 +142,8 @@ fn quantile(times: &mut [u64], q: f64) -> Option<u64> {
     Some(times[(last as f64 * q) as usize])
 }
 
-/// CPU time to compute a block's identity from its tokens: Cairn's block key, and the content hash of the other indexes.
+/// CPU time to compute a block's identity from the tokens: Cairn's block key, and the content hash of the other
+/// indexes.
 pub fn derivation(log: &Log) -> Value {
     use cairn_blocks::next_key;
     let prompt: Vec<[u32; crate::log::BLOCK_TOKENS]> = log

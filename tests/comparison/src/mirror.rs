@@ -1,4 +1,5 @@
-//! Cairn's whole event path on one core: the agent's event processing (its mirror of each engine's cache) and the index.
+//! Cairn's whole event path on one core: the agent's event processing (the mirror of each engine's cache) and the
+//! index.
 
 use cairn_blocks::{BlockKey, BlockSize};
 use cairn_index::{
@@ -11,7 +12,7 @@ use cairn_ingest::{
 use crate::index_under_test::IndexUnderTest;
 use crate::log::{BLOCK_TOKENS, BlockId, Event, Log, NONE, POOL, SEED, tokens};
 
-/// Time of all events; the results don't depend on it.
+/// Time of all events; the results don't depend on the value.
 pub const NOW: Millis = Millis(1);
 
 /// One event source per worker, and one index.
@@ -122,7 +123,7 @@ impl IndexUnderTest for Mirrored {
     }
 
     fn ingest(&mut self, batch: &mut Self::Batch) {
-        // Like an agent, whose tasks process the messages that have arrived from their engine before they send batches.
+        // Like an agent, whose tasks process the messages that have arrived from an engine before sending batches.
         for messages in batch.chunk_by_mut(|(a, _), (b, _)| a == b) {
             let worker = messages[0].0;
             for (_, message) in messages {

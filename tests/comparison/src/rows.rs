@@ -51,12 +51,12 @@ impl Row {
         Self { index, metrics }
     }
 
-    /// One metric, if it was measured.
+    /// One metric, if measured.
     pub fn metric(&self, name: &str) -> Option<f64> {
         self.metrics.get(name)?.as_f64()
     }
 
-    /// Whether there were queries and all their results were correct.
+    /// Whether there were queries and all results were correct.
     pub fn is_exact(&self) -> bool {
         self.metric("wrong") == Some(0.0) && self.metric("matches").is_some_and(|n| n > 0.0)
     }

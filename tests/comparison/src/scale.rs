@@ -114,7 +114,7 @@ fn misses(residency: &Residency, heads: &[BlockKey]) -> Value {
     })
 }
 
-/// 10,000 workers in groups: a query runs on the index of every group, a change applies to one.
+/// 10,000 workers in groups: a query runs on the index of every group, a change applies to a single group.
 fn groups(residency: &Residency, long: &[BlockKey]) -> Value {
     let mut groups = vec![residency.clone(); GROUPS];
     let mut out = Vec::new();
@@ -150,14 +150,14 @@ fn groups(residency: &Residency, long: &[BlockKey]) -> Value {
     })
 }
 
-/// What a third thread does while two threads read.
+/// The activity of a third thread while two threads read.
 #[derive(Clone, Copy)]
 enum ThirdThread {
-    /// It sleeps.
+    /// The thread sleeps.
     Sleeps,
-    /// It writes to another copy: the readers compete with it for the CPU, but not for the lock.
+    /// The thread writes to another copy: the readers compete for the CPU, but not for the lock.
     WritesOther,
-    /// It writes to the index that they read.
+    /// The thread writes to the index that is being read.
     Writes,
 }
 
@@ -185,7 +185,7 @@ fn readers(residency: Residency, long: &[BlockKey]) -> [f64; 3] {
     })
 }
 
-/// Reads per second of two threads, while a third one stores chains in `changed`.
+/// Reads per second of two threads, while a third thread stores chains in `changed`.
 fn reads_per_s(
     shared: &RwLock<Residency>,
     changed: Option<&RwLock<Residency>>,

@@ -9,7 +9,8 @@ use crate::trace::Request;
 
 /// Blocks of one prefill step: 8,192 tokens.
 const STEP_BLOCKS: usize = 512;
-/// Share of requests that go to the worker with the longest cached prefix; the others go to a random one, as with load balancing.
+/// Share of requests that go to the worker with the longest cached prefix; the others go to a random worker, as with
+/// load balancing.
 const PREFIX_ROUTED: f64 = 0.7;
 
 /// Number, size and eviction of the caches.
@@ -18,7 +19,8 @@ pub struct Caches {
     pub workers: u32,
     /// Blocks per cache.
     pub capacity: u32,
-    /// Share of evictions that take a random block instead of the least recently used one. They leave holes in cached chains.
+    /// Share of evictions that take a random block instead of the least recently used block. Random evictions leave
+    /// holes in cached chains.
     pub holes: f64,
 }
 
@@ -51,7 +53,7 @@ pub fn simulate(caches: &Caches, requests: &[Request], rng: &mut SmallRng) -> Lo
 #[derive(Clone, Copy)]
 struct Slot {
     block: BlockId,
-    /// Neighbours in the LRU list; `NONE` at its ends.
+    /// Neighbours in the LRU list; `NONE` at the ends.
     newer: u32,
     older: u32,
     /// Used by the current request, and therefore not in the LRU list.
@@ -100,7 +102,7 @@ impl Cache {
         self.newest = slot;
     }
 
-    /// Marks a block as in use. Returns whether it is cached.
+    /// Marks a block as in use. Returns whether the block is cached.
     fn take_into_use(&mut self, block: BlockId) -> bool {
         let Some(&slot) = self.slots_of.get(&block) else {
             return false;
@@ -141,7 +143,7 @@ impl Cache {
         }
     }
 
-    /// Evicts the least recently used block, or a random one that isn't in use.
+    /// Evicts the least recently used block, or a random block that isn't in use.
     fn evict(&mut self, rng: &mut SmallRng, random: bool) -> Option<BlockId> {
         if self.oldest == NONE {
             return None;
@@ -166,7 +168,7 @@ impl Cache {
     }
 }
 
-/// The reference for query results: for each block a bit set of the workers that have it.
+/// The reference for query results: for each block a bit set of the workers that have the block.
 struct Reference {
     words: usize,
     held: Vec<u64>,
@@ -290,7 +292,7 @@ impl Run {
         }
     }
 
-    /// Stores those blocks of a part of a chain that aren't cached, with one event per contiguous range.
+    /// Stores the blocks of a part of a chain that aren't cached, with one event per contiguous range.
     fn store(&mut self, worker: u32, part: &[BlockId]) {
         let mut rest = part;
         while let Some(start) = rest.iter().position(|b| !self.has(worker, *b)) {

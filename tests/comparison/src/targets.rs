@@ -1,4 +1,4 @@
-//! Performance targets, most of them relative to the best other index, and whether this run meets them.
+//! Performance targets, mostly relative to the best other index, and whether this run meets the targets.
 
 use serde_json::{Value, json};
 
@@ -13,7 +13,7 @@ pub struct Target {
     unit: &'static str,
     /// The result must be at least `limit`; otherwise at most.
     at_least: bool,
-    /// What the result is relative to, or how it was measured.
+    /// The baseline of the result, or the method of measurement.
     reference: String,
 }
 
@@ -52,8 +52,8 @@ impl Target {
     }
 }
 
-/// Limits for one workload, relative to the best other index: ingest must be at least this much faster, and the other metrics
-/// at most this share.
+/// Limits for one workload, relative to the best other index: ingest must be at least this factor faster, and the other
+/// metrics at most this share.
 struct Limits {
     ingest: f64,
     p50: f64,
@@ -174,7 +174,7 @@ fn find<'a>(rows: &'a [Row], index: &str) -> Option<&'a Row> {
     rows.iter().find(|r| r.index == index)
 }
 
-/// Ingest speed relative to the fastest other index; with `exact` only to those whose query results are all correct.
+/// Ingest speed relative to the fastest other index; with `exact` only to indexes whose query results are all correct.
 fn speed_up(name: &str, rows: &[Row], ours: &str, limit: f64, exact: bool) -> Option<Target> {
     let metric = "ingest_cpu_ns_per_block";
     let (best, whose) = best_other(rows, metric, exact)?;

@@ -14,7 +14,7 @@ use crate::trace::{Request, agentic, read};
 pub struct Workload {
     /// Name in the results.
     pub name: &'static str,
-    /// Gzipped trace file and its tokens per id; `None` if the requests are generated.
+    /// Gzipped trace file and the tokens per id; `None` if the requests are generated.
     trace: Option<(&'static str, usize)>,
     /// Most requests.
     requests: usize,
@@ -76,7 +76,7 @@ impl Workload {
         rows
     }
 
-    /// Checks that its trace exists, if it needs one; the error is a message for the user.
+    /// Checks that the workload's trace exists, if needed; the error is a message for the user.
     pub fn available(&self, data: Option<&Path>) -> Result<(), String> {
         let Some((file, _)) = self.trace else { return Ok(()) };
         let Some(folder) = data else {
@@ -105,7 +105,7 @@ impl Workload {
         format!("{} {workers} x {capacity}, holes {}%", self.name, holes * 100.0)
     }
 
-    /// Generates its event log.
+    /// Generates the workload's event log.
     pub fn log(&self, data: Option<&Path>) -> anyhow::Result<Log> {
         let mut rng = SmallRng::seed_from_u64(7);
         let requests: Vec<Request> = match self.trace {

@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 
 use super::{ConfigError, EngineConfig, EventsConfig, field};
 
-/// Environment variable with the name of the node on which the agent runs. The Helm chart sets it.
+/// Environment variable with the name of the node on which the agent runs. The Helm chart sets the variable.
 const NODE_VARIABLE: &str = "CAIRN_NODE_NAME";
 /// Maximum number of selectors times namespaces. Each combination is one connection to the API server.
 pub const MAX_POD_QUERIES: usize = 128;
 /// Maximum number of API servers in one Pod. Each has at least one accelerator.
 pub const MAX_POD_PORTS: usize = 64;
-/// Any valid URL. It takes the place of a Pod's URL when the settings for all engines are checked.
+/// Any valid URL, which takes the place of a Pod's URL when the settings for all engines are checked.
 const SAMPLE_URL: &str = "http://127.0.0.1:8000";
 
 /// Which Pods are engines, and how the agent reaches the Kubernetes API.
@@ -26,7 +26,7 @@ pub struct KubernetesConfig {
     pub selectors: Vec<String>,
     /// Namespaces of the Pods; empty for all namespaces.
     pub namespaces: Vec<String>,
-    /// `InferencePool`s as `NAMESPACE/NAME`. If there is one, their selectors and `targetPorts` replace `selectors`,
+    /// `InferencePool`s as `NAMESPACE/NAME`. If set, the pools' selectors and `targetPorts` replace `selectors`,
     /// `namespaces` and `port`.
     pub inference_pools: Vec<String>,
     /// Node of the Pods. If both this and `CAIRN_NODE_NAME` are empty, the agent serves the engines of all nodes.
@@ -84,7 +84,7 @@ impl KubernetesConfig {
         }
     }
 
-    /// Interval at which deletion costs are updated; `None` if they aren't.
+    /// Interval at which deletion costs are updated; `None` if disabled.
     pub(crate) fn deletion_cost_interval(&self) -> Option<Duration> {
         let interval = Duration::from_secs(self.deletion_cost_interval_s.into());
         self.deletion_cost.then_some(interval)
@@ -93,7 +93,7 @@ impl KubernetesConfig {
     /// URL of the API server, without a trailing slash.
     ///
     /// # Errors
-    /// When neither the configuration nor the environment names it.
+    /// When neither the configuration nor the environment names the server.
     pub fn server_url(&self) -> Result<String, ConfigError> {
         kubernetes::server_url(&self.api_server).ok_or_else(|| {
             field(

@@ -1,10 +1,10 @@
 //! Finds engines among the Pods of a Kubernetes cluster.
 //!
-//! One task (`watcher`) per selector and namespace, or per `InferencePool` (`pool`), lists the Pods through the API (`api`) and
-//! then follows their changes (`events`). All tasks write to one table (`table`), in which a Pod has a state (`pod`) and an engine
-//! at each of its ports (`ports`). The other Pods of a leader's `LeaderWorkerSet` group have watches of their own (`followers`).
-//! `crate::pod_engines` starts and stops the tasks of the engines accordingly. A failure of the API changes nothing in the
-//! table.
+//! One task (`watcher`) per selector and namespace, or per `InferencePool` (`pool`), lists the Pods through the API
+//! (`api`) and then follows the changes (`events`). All tasks write to one table (`table`), in which a Pod has a state
+//! (`pod`) and an engine at each port (`ports`). The other Pods of a leader's `LeaderWorkerSet` group have separate
+//! watches (`followers`). `crate::pod_engines` starts and stops the tasks of the engines accordingly. A failure of the
+//! API changes nothing in the table.
 
 mod api;
 mod events;
@@ -40,7 +40,7 @@ pub enum KubernetesError {
     Api(#[from] ApiError),
 }
 
-/// Follows the Pods that match the configuration, until it is dropped.
+/// Follows the Pods that match the configuration, until dropped.
 pub struct PodWatch {
     table: watch::Receiver<PodTable>,
     api: Arc<api::PodApi>,
@@ -56,7 +56,7 @@ pub struct PodWriter {
 }
 
 impl PodWriter {
-    /// The Pods as they are now.
+    /// The current Pods.
     #[must_use]
     pub fn all(&self) -> Vec<EnginePod> {
         self.table.borrow().pods().cloned().collect()
@@ -75,7 +75,7 @@ impl PodWatch {
     /// Starts to follow the Pods. The API server needn't be reachable yet.
     ///
     /// # Errors
-    /// When the address of the API server is unknown or its CA certificate can't be used.
+    /// When the address of the API server is unknown or the CA certificate can't be used.
     pub fn start(config: &KubernetesConfig, metrics: &Metrics) -> Result<Self, KubernetesError> {
         let api = api::PodApi::new(&config.server_url()?, &config.token_file, &config.ca_file)?;
         let queries = watcher::Origin::all(config);
@@ -87,7 +87,7 @@ impl PodWatch {
         ))
     }
 
-    /// Starts to follow the Pods of a group, on all nodes and whatever their other labels are.
+    /// Starts to follow the Pods of a group, on all nodes and regardless of other labels.
     fn watch_group(&self, group: &SetGroup) -> Self {
         let ([set_label, group_label], [set, index]) = (pod::SET_LABELS, &group.labels);
         let selector = format!("{set_label}={set},{group_label}={index}");
@@ -129,7 +129,7 @@ impl PodWatch {
         }
     }
 
-    /// The Pods, for reading and for waiting until they change.
+    /// The Pods, for reading and for waiting for changes.
     #[must_use]
     pub fn table(&self) -> watch::Receiver<PodTable> {
         self.table.clone()

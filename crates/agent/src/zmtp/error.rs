@@ -36,7 +36,7 @@ pub enum ZmtpError {
     /// The peer violated the protocol.
     #[error("the peer violated the ZMTP protocol: {0}")]
     Malformed(&'static str),
-    /// A message is so large that it isn't even skipped.
+    /// A message is too large even to be skipped.
     #[error("a frame claims {claimed} bytes; the connection is closed at more than {limit} bytes per message")]
     FrameTooLong {
         /// Length in the frame's header, in bytes.

@@ -7,7 +7,7 @@ use cairn_testkit::index::Index;
 
 use crate::{config, exact, followed, gpu};
 
-/// The configuration of an agent on the host with this address, whose engine is configured with its loopback address.
+/// The configuration of an agent on the host with this address, whose engine is configured with a loopback address.
 fn on_host(address: &str, index: &Index, engine: &Engine, dir: &std::path::Path) -> Config {
     let mut config = config(index, vec![EngineConfig::at(&engine.url())], dir);
     config.agent.advertise = address.to_owned();

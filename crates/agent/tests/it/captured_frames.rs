@@ -1,7 +1,7 @@
 //! Compares the result of event streams that were captured from real engines with golden files.
 //!
-//! `CAIRN_CAPTURES` names the directory of the captures, such as `tests/fixtures/captures`. Without it, these tests are
-//! skipped. `CAIRN_BLESS=1` rewrites the golden files.
+//! `CAIRN_CAPTURES` names the directory of the captures, such as `tests/fixtures/captures`. Without the variable, these
+//! tests are skipped. `CAIRN_BLESS=1` rewrites the golden files.
 
 #![allow(clippy::print_stderr)]
 

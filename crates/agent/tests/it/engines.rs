@@ -94,7 +94,7 @@ async fn events_belong_to_the_rank_of_their_socket() {
         metric(&running.registry().encode(), "cairn_agent_foreign_rank_total") == 1.0
     })
     .await;
-    // A clear empties only the rank of its socket, even if it names another one.
+    // A clear empties only the rank of the socket, even if the event names another rank.
     engine.state.lock().named_rank = Some(7);
     engine.store(2, 2, 2).await;
     eventually("two blocks of rank 2", async || gpu(&index, &sources[2]) == 2).await;
@@ -196,7 +196,7 @@ async fn busy_sglang_engine_stays_healthy_and_keeps_reporting() {
     let running = agent(&index, &engine, dir.path()).await;
     let source = engine.source(0);
     index.load_when(&source, |_| true).await;
-    // SGLang answers these between two scheduler steps.
+    // SGLang answers these paths between two scheduler steps.
     engine.state.lock().stalled = vec!["/health", "/server_info"];
     eventually("a stalled request", async || engine.running() > 0).await;
     for waiting in 1..=5 {
@@ -282,7 +282,7 @@ async fn rank_without_events_under_load_is_reported_silent() {
         engine.store(0, salt, 1).await;
         let mut state = engine.state.lock();
         state.queries.iter_mut().for_each(|queries| *queries += 160);
-        // The third rank has all prompts in its cache, except for the tokens after the last full block.
+        // The third rank has all prompts cached, except for the tokens after the last full block.
         state.hits[2] += 144;
         state.prompts.iter_mut().for_each(|prompts| *prompts += 2);
         index.world.lock().sync_state(&second) == silent

@@ -1,4 +1,4 @@
-//! A fake Kubernetes API: lists Pods and streams their changes, over plain HTTP on loopback.
+//! A fake Kubernetes API: lists Pods and streams changes, over plain HTTP on loopback.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,7 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 struct Store {
     version: u64,
     pods: BTreeMap<String, Value>,
-    /// Changes by version, from the oldest one that a watch can continue at.
+    /// Changes by version, from the oldest version that a watch can continue at.
     changes: BTreeMap<u64, Value>,
     /// Watches from earlier versions fail.
     oldest: u64,
@@ -24,14 +24,14 @@ struct Store {
     lists: u64,
     /// Number of patches, which all lack the right.
     patches: u64,
-    /// Ports of the `InferencePool` `ns/pool`; `None` if it doesn't exist.
+    /// Ports of the `InferencePool` `ns/pool`; `None` if the pool doesn't exist.
     pool: Option<Vec<u16>>,
 }
 
 pub struct FakeKubernetes {
     addr: SocketAddr,
     store: Arc<Mutex<Store>>,
-    /// Wakes the watches. An increase of the second number breaks them.
+    /// Wakes the watches. An increase of the second number breaks the watches.
     wake: Arc<watch::Sender<(u64, u64)>>,
     _task: AbortOnDropHandle<()>,
 }

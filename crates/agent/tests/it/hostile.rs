@@ -19,7 +19,7 @@ async fn invalid_messages_are_counted_and_skipped() {
         .send_raw(0, vec![Bytes::new(), Bytes::from_static(b"short"), Bytes::new()])
         .await;
     engine.send_raw(0, vec![Bytes::new(); 20]).await;
-    // An unknown event doesn't affect the valid one in the same message.
+    // An unknown event doesn't affect the valid event in the same message.
     let unknown = map(&[("type", "BlockTeleported".into())]);
     engine.publish(0, vec![unknown, engine.prompt(2, 1)]).await;
     eventually("two blocks", async || gpu(&index, &source) == 2).await;

@@ -69,7 +69,7 @@ async fn only_ready_pods_are_workers() {
     kubernetes.put("b", ports[1], |_| ());
     workers(&index, "both engines", &[&engines[0], &engines[1]]).await;
 
-    // A Pod that isn't ready for a while keeps its blocks, because the agent remembers them.
+    // A Pod that isn't ready for a while keeps its blocks, because the agent remembers the blocks.
     let source = engines[1].source(0);
     engines[1].store(0, 1, 4).await;
     eventually("four blocks", async || gpu(&index, &source) == 4).await;
@@ -108,7 +108,7 @@ async fn failures_of_the_api_lose_and_invent_no_worker() {
     workers(&index, "three engines", &all).await;
     let registrations = index.world.lock().registrations.len();
 
-    // A broken connection continues at its position, without a list.
+    // A broken connection continues at the same position, without a list.
     let lists = kubernetes.lists();
     kubernetes.break_watches();
     kubernetes.put("a", engines[0].addr.port(), |pod| {
@@ -118,7 +118,7 @@ async fn failures_of_the_api_lose_and_invent_no_worker() {
     kubernetes.expire();
     kubernetes.break_watches();
     eventually("another list", async || kubernetes.lists() > lists).await;
-    // Changes during an outage are found after it.
+    // Changes during an outage are found afterwards.
     kubernetes.set_down(true);
     eventually("the outage in the metrics", async || {
         metric(&agent.registry().encode(), "cairn_agent_kubernetes_errors_total") > 0.0
@@ -153,7 +153,7 @@ async fn pods_that_ended_while_the_agent_was_stopped_are_removed() {
     agent.stop().await;
     workers(&index, "both engines without an agent", &[&engines[0], &engines[1]]).await;
     kubernetes.delete("b");
-    // The new agent has no data of the old one, as after an update of its Pod.
+    // The new agent has no data of the old agent, as after an update of the Pod.
     let empty = tempfile::tempdir().unwrap();
     let agent = start(&index, &kubernetes, empty.path()).await;
     workers(&index, "the remaining engine", &[&engines[0]]).await;

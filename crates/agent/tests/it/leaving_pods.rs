@@ -1,4 +1,4 @@
-//! Pods that are being deleted or taken out of service, and what their removal costs.
+//! Pods that are being deleted or taken out of service, and deletion costs.
 
 use cairn_testkit::engine::Engine;
 use cairn_testkit::eventually;

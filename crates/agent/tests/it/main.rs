@@ -61,7 +61,7 @@ pub async fn agent_for(index: &Index, engine: EngineConfig, dir: &Path) -> Runni
     cairn_agent::start(config(index, vec![engine], dir)).await.unwrap()
 }
 
-/// Starts an agent and waits until it is ready.
+/// Starts an agent and waits for readiness.
 pub async fn agent(index: &Index, engine: &Engine, dir: &Path) -> Running {
     let running = agent_for(index, EngineConfig::at(&engine.url()), dir).await;
     eventually("the agent to be ready", async || {
@@ -71,7 +71,7 @@ pub async fn agent(index: &Index, engine: &Engine, dir: &Path) -> Running {
     running
 }
 
-/// An index, an engine, and the agent between them with its directory.
+/// An index, an engine, and an agent with a data directory.
 pub async fn started(options: Options) -> (Index, Engine, tempfile::TempDir, Running) {
     let (index, engine) = (Index::start().await, Engine::with_events(options).await);
     let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Random input for the agent's parsers: valid input is read as a simple reference reads it, and damaged input gives an error
+//! Random input for the agent's parsers: valid input is read as by a simple reference, and damaged input gives an error
 //! within limits on time and memory.
 
 use bytes::{Bytes, BytesMut};
@@ -22,7 +22,7 @@ fn zmtp_items(parts: &[&[u8]]) -> (Vec<Item>, Option<String>) {
     decode_parts(parts, |buffer| decoder.decode(buffer))
 }
 
-/// Encoded messages and commands, and what a decoder has to return for them.
+/// Encoded messages and commands, and the expected decoded items.
 fn random_zmtp(random: &mut SmallRng) -> (BytesMut, Vec<Item>) {
     let (mut bytes, mut items) = (BytesMut::new(), Vec::new());
     for _ in 0..random.random_range(1..6) {
@@ -69,7 +69,7 @@ fn damaged_zmtp_streams_are_read_equally_from_any_parts() {
     });
 }
 
-/// An event in one of the two forms of payloads, and what it means.
+/// An event in one of the two forms of payloads, and the decoded event.
 fn random_event(random: &mut SmallRng) -> (Value, EngineEvent) {
     let hashes: Vec<u64> = (0..random.random_range(1..20)).map(|_| random.random()).collect();
     let (medium, name) = [(Medium::Gpu, "GPU"), (Medium::Cpu, "CPU")][random.random_range(0..2)];

@@ -1,4 +1,4 @@
-//! A real `redis-server` on a port of its own.
+//! A real `redis-server` on a separate port.
 
 use std::net::TcpStream;
 use std::process::{Command, Stdio};
@@ -8,10 +8,10 @@ use cairn_testkit::{Process, eventually_blocking, free_port};
 
 /// The events that the agent needs.
 pub const EVENTS: &str = "E$gxe";
-/// Replies that may wait in the connection before they are read.
+/// Replies that may wait in the connection before being read.
 const PIPELINE: usize = 1_000;
 
-/// A running server. Dropping it ends it.
+/// A running server, stopped on drop.
 pub struct Redis {
     pub port: u16,
     arguments: Vec<String>,
@@ -40,7 +40,7 @@ impl Redis {
         self.process = None;
     }
 
-    /// Starts the server again, without its keys.
+    /// Starts the server again, without the keys.
     pub fn restart(&mut self) {
         self.stop();
         let mut command = Command::new("redis-server");

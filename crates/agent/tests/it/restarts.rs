@@ -11,10 +11,10 @@ async fn engine_restart_drops_old_blocks_before_traffic() {
     let (index, mut engine, _dir, _agent) = followed(Options::default(), 10).await;
     let source = engine.source(0);
     engine.restart().await;
-    // The engine publishes nothing, because it has no traffic.
+    // An engine without traffic publishes nothing.
     eventually("the old blocks to be removed", async || gpu(&index, &source) == 0).await;
     eventually("exact", async || exact(&index, &source)).await;
-    // The same blocks stored and removed after the restart: no copy from before it may remain.
+    // The same blocks stored and removed after the restart: no earlier copy may remain.
     let names = hashes(1, 10);
     engine
         .publish(0, vec![engine.stored(&names, None, &tokens(1, 10))])
@@ -76,7 +76,7 @@ async fn restart_without_replay_keeps_blocks_stored_before_the_metrics_show_it()
     let (index, mut engine, _dir, _agent) = followed(Options::without_replay(), 4).await;
     let source = engine.source(0);
     engine.restart_sockets().await;
-    // The agent misses messages until it has connected again.
+    // The agent misses messages until reconnected.
     let mut salt = 1;
     salt = eventually("a block of the new engine", async || {
         salt += 1;
@@ -144,7 +144,7 @@ async fn lost_event_connection_during_a_replay_is_not_a_restart() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_agent_resumes_from_its_checkpoint() {
     let index = Index::start().await;
-    // The engine can replay only its last two messages, so older blocks must come from the checkpoint.
+    // The engine can replay only the last two messages, so older blocks must come from the checkpoint.
     let mut engine = Engine::with_events(Options::with(|o| o.kept = 2)).await;
     let dir = tempfile::tempdir().unwrap();
     let first = agent(&index, &engine, dir.path()).await;
@@ -204,7 +204,7 @@ async fn stale_checkpoint_loses_no_acknowledged_batch() {
     }
 }
 
-/// Copies a directory in use: a file that is being written may have got its final name meanwhile.
+/// Copies a directory in use: a file that is being written may have been renamed meanwhile.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damaged_checkpoint_is_ignored() {
     let (index, engine, dir, first) = followed(Options::default(), 4).await;

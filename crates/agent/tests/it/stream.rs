@@ -67,7 +67,7 @@ async fn gap_is_filled_by_replay_from_its_start() {
     }
     eventually("all six", async || gpu(&index, &source) == 12).await;
     eventually("exact again", async || exact(&index, &source)).await;
-    // A replay from the start would send up to ten thousand messages for a few lost ones.
+    // A replay from the start would send up to ten thousand messages for a few lost messages.
     assert!(engine.replays(0).contains(&2), "{:?}", engine.replays(0));
 }
 
@@ -79,7 +79,8 @@ async fn five_hundred_lost_messages_are_replayed() {
     eventually("the first", async || gpu(&index, &source) == 1).await;
     for i in 1..=500u32 {
         let mut events = vec![engine.prompt(i, 2)];
-        // Every second message removes the blocks of the one before. If the removal stays lost, stale blocks remain.
+        // Every second message removes the blocks of the previous message. If the removal stays lost, stale blocks
+        // remain.
         if i % 2 == 0 {
             let gone = hashes(i - 1, 2);
             events.push(engine.removed(&[gone[1]]));
@@ -116,7 +117,7 @@ async fn unrepairable_gap_ends_after_full_cache_replacement() {
     eventually("the new event", async || cached(&index, &source, &tokens(50, 2)) == 32).await;
     let gap = Some(SyncState::Degraded(DegradedReason::Gap));
     eventually("degraded", async || index.world.lock().sync_state(&source) == gap).await;
-    // The engine has 256 blocks, so by the end of this loop it has evicted all older ones.
+    // The engine has 256 blocks, so by the end of this loop all older blocks are evicted.
     for i in 100..360u32 {
         engine.store(0, i, 1).await;
     }
@@ -133,7 +134,7 @@ async fn engines_on_one_bound_socket_are_told_apart_by_topic() {
     let dir = tempfile::tempdir().unwrap();
     let mut engines = Vec::new();
     let mut configs = Vec::new();
-    // The engines connect when they start, so something must listen before the agent does.
+    // The engines connect at startup, so something must listen before the agent does.
     let placeholder = zeromq_listener(port).await;
     for name in ["kv@engine-a", "kv@engine-b"] {
         let options = Options {
@@ -186,7 +187,7 @@ async fn engine_that_recomputes_the_last_cached_block_is_registered_as_such() {
     let (prompt, names, source) = (tokens(1, 4), hashes(1, 4), engine.source(0));
     engine.publish(0, vec![engine.stored(&names, None, &prompt)]).await;
     eventually("four blocks", async || cached(&index, &source, &prompt) == 64).await;
-    // With EAGLE, vLLM stores the last block of every hit again, with the new blocks after it.
+    // With EAGLE, vLLM stores the last block of every hit again, followed by the new blocks.
     for i in 0..3u32 {
         let blocks = [names[3], hashes(10 + i, 1)[0]];
         let tokens = [&prompt[48..], &tokens(10 + i, 1)].concat();

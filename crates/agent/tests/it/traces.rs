@@ -1,4 +1,4 @@
-//! Trace spans of batches, as an OpenTelemetry collector receives them.
+//! Trace spans of batches, as received by an OpenTelemetry collector.
 
 use cairn_testkit::engine::Options;
 use cairn_testkit::eventually;

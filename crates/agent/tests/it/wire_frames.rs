@@ -237,7 +237,7 @@ fn message_without_batch_is_rejected_and_keeps_seq() {
         );
     }
     assert_eq!(decode(0, &[]).refused, [RefusalReason::Malformed]);
-    // A pickled tuple. It must never be unpickled.
+    // A pickled tuple, which must never be unpickled.
     assert!(
         !decode(0, b"\x80\x04\x95\x0c\x00\x00\x00\x00\x00\x00\x00(K\x01K\x02t\x94.")
             .refused
@@ -360,7 +360,7 @@ fn oversized_claims_take_little_work_needs_valgrind() {
         let skipped = payload::batch(vec![positional("BlockMoved", &[ints(&[1; 20_000])])]);
         let claims = oversized_claims().into_iter().filter(|(_, all)| all.len() < 20_000);
         for (name, payload) in claims.chain([("skipped list", skipped)]) {
-            // The work depends on the bytes that arrive, not on the sizes that they claim.
+            // The work depends on the bytes that arrive, not on the claimed sizes.
             let (_, count) = counter.count(|| decode(0, &payload));
             assert!(count < 100_000 + 1_000 * payload.len() as u64, "{name}: {count}");
         }

@@ -12,10 +12,10 @@ use super::measure::{Options, Shared, SourceBatches};
 use super::process_stats;
 use super::source::{Content, PushOptions, Source};
 
-/// What the sources do until [`Load::run`] returns.
+/// The activity of the sources until [`Load::run`] returns.
 #[derive(Clone, Copy, Debug)]
 pub enum Phase {
-    /// Push until every source has stored its chains, or all batches of the trace.
+    /// Push until every source has stored all chains, or all batches of the trace.
     Fill,
     /// Push batches that store one chain and remove one, for a given time: at `rate` block changes per second over all
     /// sources, or as fast as possible.

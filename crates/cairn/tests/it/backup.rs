@@ -1,4 +1,4 @@
-//! The index is saved from a running cluster and restored into a new one.
+//! The index is saved from a running cluster and restored into a new cluster.
 
 use std::path::Path;
 use std::process::Output;

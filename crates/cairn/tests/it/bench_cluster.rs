@@ -6,9 +6,9 @@ use cairn_testkit::write_file;
 
 use crate::support::{run_json, words};
 
-/// Requests of the trace. They share no prefix.
+/// Number of requests in the trace. The requests share no prefix.
 const REQUESTS: u64 = 4;
-/// Prompt length of each; it is divided into 512 tokens per `hash_id`.
+/// Prompt length of each request in tokens, with 512 tokens per `hash_id`.
 const PROMPT_TOKENS: u64 = 2_048;
 
 fn trace() -> String {

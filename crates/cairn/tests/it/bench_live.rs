@@ -9,8 +9,8 @@ use crate::support::{CAIRN, run_error, run_json};
 const REQUESTS: u64 = 40;
 const SESSIONS: u64 = 4;
 
-/// Four sessions of ten turns. Each prompt extends the one before it by 512 tokens; sessions share no prefix. All prompts are
-/// longer than the prefix that the policy `prefix` compares.
+/// Four sessions of ten turns. Each prompt extends the previous prompt by 512 tokens; sessions share no prefix. All
+/// prompts are longer than the prefix that the policy `prefix` compares.
 fn trace() -> String {
     let mut text = String::new();
     for number in 0..REQUESTS {
@@ -54,7 +54,7 @@ fn live_hit_rate_matches_the_replay() {
         assert!(live > 0.0 && live <= oracle + 1e-9, "{row}");
         for kind in ["live", "replayed"] {
             let mean = |time: &str| row[format!("{kind}_{time}_ms")]["mean"].as_f64().unwrap();
-            // Each response has three tokens after its first.
+            // Each response has three tokens after the first.
             assert!(mean("tpot") > 0.0, "{row}");
             assert!((mean("ttft") + 3.0 * mean("tpot") - mean("e2e")).abs() < 1e-3, "{row}");
         }
@@ -66,8 +66,8 @@ fn live_hit_rate_matches_the_replay() {
     assert_eq!(prefix["live_hits"].as_array().unwrap().len(), 1);
 }
 
-/// Installs a program with the options of `smg` that relays everything to the first engine. It reports `version`, and notes its
-/// options in the file `started`.
+/// Installs a program with the options of `smg` that relays everything to the first engine. The program reports
+/// `version`, and notes the options in the file `started`.
 fn install_relay(venv: &Path, version: &str) {
     let program = venv.join("bin/smg");
     std::fs::create_dir_all(venv.join("bin")).unwrap();
@@ -137,7 +137,7 @@ fn comparison_sends_the_same_load_through_every_router() {
         );
         assert!(router["hit"]["median"].as_f64().unwrap() < repeated + 0.02, "{router}");
     }
-    // One engine gets all requests, so it can cache whatever the trace repeats, except what is in progress.
+    // One engine gets all requests, and so can cache whatever the trace repeats, except what is in progress.
     let relayed = routers[2]["hit"]["median"].as_f64().unwrap();
     assert!(relayed > repeated - 0.15, "{relayed} of {repeated}");
 }

@@ -1,4 +1,5 @@
-//! Roles start with every setting that an earlier release accepted. They warn, `doctor` repeats it, and `--check-config` fails.
+//! Roles start with every setting that an earlier release accepted. The roles warn, `doctor` repeats the warning, and
+//! `--check-config` fails.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -12,7 +13,7 @@ const LISTEN: &str = "listen = '127.0.0.1:0'\n";
 
 type Env<'a> = &'a [(&'a str, &'a str)];
 
-/// Runs `--check-config` in `at`, and returns its errors.
+/// Runs `--check-config` in `at`, and returns the errors.
 fn check(at: &Path, role: &str, config: &str, env: Env<'_>) -> Result<(), String> {
     std::fs::write(at.join("checked.toml"), config).unwrap();
     let mut command = Command::new(CAIRN);

@@ -10,7 +10,7 @@ use crate::support::hosts::Hosts;
 use crate::support::secrets::Secrets;
 use crate::support::{self, chat, post, prose, roles, run_json, words};
 
-/// An engine that serves other hosts. They need the cluster's token as its API key.
+/// An engine that serves other hosts, which need the cluster's token as the API key.
 fn open_engine(secrets: &Secrets, events: &str) -> String {
     format!(
         "allow_remote = true\nlisten = \"0.0.0.0:8000\"\nmodel = \"cairn-demo\"\n[timing]\nspeed = 0.0\n\
@@ -76,7 +76,7 @@ fn engines_on_several_hosts_are_found_at_their_own_addresses_needs_netns() {
         ));
         processes.push(start_agent(host));
     }
-    // This engine listens on loopback only, so no other host can reach it.
+    // This engine listens on loopback only, so no other host can reach the engine.
     let closed = "listen = \"127.0.0.1:8000\"\nmodel = \"cairn-demo\"\n";
     processes.push(hosts.start(3, at, "engine-3", "engine", closed));
     let third = start_agent(3);

@@ -1,4 +1,4 @@
-//! An agent that starts after its engine learns what the engine had cached before.
+//! An agent that starts after the engine learns what the engine had cached before.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ impl Conversations {
             let output = response["choices"][0]["token_ids"].as_array().unwrap();
             prompt.extend(output.iter().map(|token| token.as_u64().unwrap() as u32));
             self.all[at] = prompt;
-            // As long as a client needs for its next message, so that the engine's events arrive first.
+            // As long as a client needs for the next message, so that the engine's events arrive first.
             std::thread::sleep(Duration::from_millis(10));
         }
     }

@@ -1,5 +1,5 @@
-//! The dashboard and the alert rules in `deploy/`: their metrics exist, a real Prometheus accepts their queries, and a fault
-//! fires its alert. `docs/metrics.md` lists all metrics.
+//! The dashboard and the alert rules in `deploy/`: the metrics exist, a real Prometheus accepts the queries, and a
+//! fault fires the matching alert. `docs/metrics.md` lists all metrics.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,7 +15,8 @@ const DASHBOARD: &str = include_str!("../../../../deploy/grafana/cairn.json");
 const ALERTS: &str = include_str!("../../../../deploy/prometheus/alerts.yml");
 const PROMETHEUS_CONFIG: &str = include_str!("../../../../deploy/prometheus/prometheus.yml");
 
-/// Metrics that only exist after their first event, or with TLS: name, where it is registered, and under which name.
+/// Metrics that only exist after the first event, or with TLS: name, where the metric is registered, and under which
+/// name.
 const NOT_ALWAYS: [(&str, &str, &str); 5] = [
     (
         "cairn_router_target_requests_total",
@@ -44,7 +45,7 @@ const NOT_ALWAYS: [(&str, &str, &str); 5] = [
     ),
 ];
 
-/// The sources that register metrics, with the prefix that their names get.
+/// The sources that register metrics, with the prefix of the metric names.
 const REGISTERED: [(&str, &str); 8] = [
     ("cairn_router_", include_str!("../../../router/src/metrics/targets.rs")),
     ("cairn_router_", include_str!("../../../router/src/metrics/queue.rs")),
@@ -246,7 +247,7 @@ fn prometheus_answers_all_queries_and_a_lost_engine_fires_its_alert_needs_promet
         (targets.len() == 3 && targets.iter().all(|t| t["health"] == "up")).then_some(())
     });
 
-    // Panels of faults are empty in a healthy cluster, and this one has no targets.
+    // Panels of faults are empty in a healthy cluster, and this cluster has no SLOs.
     let faults = ["target_requests", "refused", "increase(", "tokenize_degraded", "== 0"];
     eventually_blocking("all other panels have data", || {
         post(&chat_url, &chat(&prose(1, 500), "Hello", true));

@@ -80,7 +80,7 @@ fn disaggregated_requests_succeed_also_after_prefill_crash() {
     let request = json!({"model": model, "max_tokens": 12, "temperature": 0, "messages": [{"role": "user", "content": prose(78, 3_000)}]});
     let (status, expected) = post(&format!("{prefill_url}/v1/chat/completions"), &request);
     assert_eq!(status, 200, "{expected}");
-    // The prefill engine has the prompt in its cache now, so a transfer is cheaper than a prefill on the decode engine.
+    // The prefill engine has the prompt cached now, so a transfer is cheaper than a prefill on the decode engine.
     eventually_blocking("the router prefers disaggregation", || {
         !explain(&router, &request)["decode"].is_null()
     });

@@ -1,4 +1,4 @@
-//! Profiles of models on their GPUs, in `cairn replay` and `cairn engine`.
+//! Profiles of models on GPUs, in `cairn replay` and `cairn engine`.
 
 use cairn_testkit::{assert_contains, eventually_blocking, write_file};
 use serde_json::json;

@@ -1,5 +1,5 @@
-//! `cairn up` as in the README: requests succeed, a shared prefix is routed to the worker that has it, and the operator commands
-//! work.
+//! `cairn up` as in the README: requests succeed, a shared prefix is routed to the worker that has the prefix cached,
+//! and the operator commands work.
 
 use cairn_testkit::{HANG, assert_contains, eventually_blocking};
 use serde_json::Value;
@@ -20,7 +20,7 @@ fn quick_start_cluster_reuses_a_cached_prefix() {
     // The blocks of the first request become known to the other router through the engine's events, the agent and the index.
     let body = chat(&system, "two", false);
 
-    // They arrive in several batches.
+    // The events arrive in several batches.
     let (holder, explained) = eventually_blocking("the other router knows the blocks", || {
         let decision = explain(&cluster.router(1), &body);
         let (holder, gpu_tokens) = best_gpu_match(&decision)?;
@@ -153,7 +153,7 @@ fn shutdown_finishes_streams_and_data_directory_is_locked() {
     assert_eq!(reader.join().unwrap().as_deref(), Some("[DONE]"));
 }
 
-/// The worker with the most cached GPU tokens, and their number; `None` if no worker has any.
+/// The worker with the most cached GPU tokens, and the token count; `None` if no worker has any.
 fn best_gpu_match(decision: &Value) -> Option<(Value, u64)> {
     let candidates = decision["candidates"].as_array()?;
     let best = candidates

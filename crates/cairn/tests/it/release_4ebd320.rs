@@ -1,6 +1,6 @@
-//! Everything that release 4ebd320 accepted must still be accepted: its configuration files, subcommands and flags.
+//! Everything that release 4ebd320 accepted must still be accepted: configuration files, subcommands and flags.
 //!
-//! `release_4ebd320/` has that release's configuration files, the defaults that it printed, and its help pages.
+//! `release_4ebd320/` has that release's configuration files, the printed defaults, and the help pages.
 
 use crate::support;
 
@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value as Json;
 use toml::{Table, Value};
 
-/// The released configuration files of a role: one of a real cluster, and the printed defaults.
+/// The released configuration files of a role: the file of a real cluster, and the printed defaults.
 struct Released {
     role: &'static str,
     cluster: &'static str,
@@ -44,7 +44,7 @@ const RELEASED: [Released; 4] = [
 ];
 const HELP: &str = include_str!("../release_4ebd320/help.txt");
 
-/// Parses a configuration as its role does; returns all its settings by their path.
+/// Parses a configuration as the role does; returns all settings by path.
 fn load(role: &str, config: Table) -> Result<BTreeMap<String, Json>, String> {
     fn parse<C: DeserializeOwned + Serialize>(
         config: Table,
@@ -100,7 +100,7 @@ fn with_examples(defaults: &str) -> Table {
     lines.collect::<Vec<_>>().join("\n").parse().unwrap()
 }
 
-/// Other values for a setting; at least one of them is valid.
+/// Other values for a setting; at least one value is valid.
 fn other_values(value: &Value) -> Vec<Value> {
     const NAMES: [&str; 8] = [
         "off",
@@ -138,7 +138,7 @@ fn settings(value: &mut Value) -> Vec<&mut Value> {
     }
 }
 
-/// A setting keeps its meaning if another value for it changes exactly one loaded setting, from the old to the new value.
+/// A setting keeps its meaning if another value changes exactly one loaded setting, from the old to the new value.
 #[test]
 fn released_settings_keep_their_meaning() {
     let json = |value: &Value| serde_json::to_value(value).unwrap();
@@ -182,7 +182,7 @@ fn released_defaults_are_unchanged() {
     }
 }
 
-/// Runs `cairn ARGS`; returns its standard error if it fails.
+/// Runs `cairn ARGS`; returns the standard error on failure.
 fn accepted(args: &[String]) -> Result<(), String> {
     let output = Command::new(CAIRN).args(args).stdin(Stdio::null()).output().unwrap();
     match output.status.success() {
@@ -191,7 +191,7 @@ fn accepted(args: &[String]) -> Result<(), String> {
     }
 }
 
-/// A valid value for an argument, from its line of a help page.
+/// A valid value for an argument, from the argument's line of a help page.
 fn example_value(line: &str) -> String {
     let default = line
         .split_once("[default: ")
@@ -204,7 +204,7 @@ fn example_value(line: &str) -> String {
     }
 }
 
-/// The arguments that a help page lists, each with a value if it takes one.
+/// The arguments that a help page lists, each with a value if needed.
 fn listed_arguments(page: &str) -> Vec<String> {
     let mut args = Vec::new();
     for line in page.lines().map(str::trim_start) {
@@ -232,14 +232,14 @@ fn released_subcommands_and_flags_are_accepted() {
         let listed = listed_arguments(page);
         flags += listed.iter().filter(|arg| arg.starts_with("--")).count();
         args.extend(listed);
-        // With --help the command only parses the arguments before it.
+        // With --help the command only parses the preceding arguments.
         args.push("--help".to_owned());
         accepted(&args).unwrap_or_else(|error| panic!("cairn {args:?}: {error}"));
     }
     assert!(flags > 100, "only {flags} flags were found in the help pages");
 }
 
-/// Flags that have a better name now: subcommand, released name, new name, and a value if they take one.
+/// Flags that have a better name now: subcommand, released name, new name, and a value if needed.
 const RENAMED_FLAGS: [(&str, &str, &str, &str); 19] = [
     ("index", "--cluster-token", "--cluster-token-file", "FILE"),
     ("agent", "--cluster-token", "--cluster-token-file", "FILE"),
@@ -262,7 +262,7 @@ const RENAMED_FLAGS: [(&str, &str, &str, &str); 19] = [
     ("bench cluster", "--away", "--follower-downtime-s", "1"),
 ];
 
-/// Both names set the same argument, so they can't be used together. Only the new one is documented.
+/// Both names set the same argument, and so can't be used together. Only the new name is documented.
 #[test]
 fn renamed_flags_keep_their_released_names() {
     for (command, released, new, value) in RENAMED_FLAGS {

@@ -1,7 +1,8 @@
 //! The data of a cluster of every release opens in this version, and gives the same answers.
 //!
-//! `CAIRN_RELEASES` is a directory with the program `cairn-X` of each release, and a folder `X` with what a cluster of it
-//! left: `config/`, `data/`, its last status, prompts, and the tokens that each worker had cached for them.
+//! `CAIRN_RELEASES` is a directory with the program `cairn-X` of each release, and a folder `X` with what a cluster of
+//! that release left: `config/`, `data/`, the last status, prompts, and the tokens that each worker had cached for the
+//! prompts.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -29,7 +30,7 @@ pub fn releases() -> Vec<Release> {
     found
 }
 
-/// One release after the other, because their data contains their ports.
+/// One release after the other, because the data contains fixed ports.
 #[test]
 #[ignore = "needs releases"]
 fn data_of_every_release_opens_needs_releases() {
@@ -56,7 +57,7 @@ fn open(release: &Release) {
     };
     let this = Path::new(CAIRN);
 
-    // Without an agent, nothing tells the index that these engines are new ones.
+    // Without an agent, nothing tells the index that these engines are new.
     let _roles = ["engine-1", "engine-2", "router"].map(|name| start(this, name, ""));
     let router = format!("http://{}", listen("router"));
     eventually_blocking("the router has its stored engines", || {

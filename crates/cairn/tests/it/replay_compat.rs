@@ -1,4 +1,4 @@
-//! `cairn replay` keeps the options and JSON fields of its first release.
+//! `cairn replay` keeps the options and JSON fields of the first release.
 
 use std::process::Command;
 

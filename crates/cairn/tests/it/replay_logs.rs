@@ -8,7 +8,7 @@ use cairn_testkit::{Process, Signal, write_file};
 
 use crate::support::{cairn, run, run_error, run_json, words};
 
-/// Runs `cairn replay`; returns its standard output.
+/// Runs `cairn replay`; returns the standard output.
 fn replay(args: &[&str]) -> String {
     run(&words("replay", args))
 }
@@ -66,7 +66,7 @@ fn output_paths_are_checked_before_the_run() {
     let folder = tempfile::tempdir().unwrap();
     let missing = folder.path().join("missing/report.html");
     let missing = missing.to_str().unwrap();
-    // The trace doesn't exist either, so the path is checked before it is opened.
+    // The trace doesn't exist either, so the path is checked before the trace is opened.
     let error = run_error(&["replay", "--trace", "/nonexistent/trace", "--html", missing]);
     assert!(error.contains("--html") && error.contains(missing), "{error}");
     let error = run_error(&["calibrate", "--engine", "http://127.0.0.1:1", "--output", missing]);
@@ -76,7 +76,7 @@ fn output_paths_are_checked_before_the_run() {
     assert_eq!(std::fs::read_to_string(&kept).unwrap(), "old");
 }
 
-/// Interrupts `cairn replay` after a while. Returns what it printed to standard output and standard error.
+/// Interrupts `cairn replay` after a while. Returns the standard output and standard error.
 fn interrupted_after(seconds: u64) -> (String, String) {
     let args = "replay --trace synthetic:agent --policies kv,random --seeds 100 --threads 1";
     let mut child = Process::spawn(cairn(&words(args, &[])).stdout(Stdio::piped()).stderr(Stdio::piped()));
@@ -94,7 +94,8 @@ fn interrupted_after(seconds: u64) -> (String, String) {
 
 #[test]
 fn interrupted_replay_prints_a_partial_result() {
-    // All 200 simulations take far longer than this. On a slow machine, the first one may take longer than a second.
+    // All 200 simulations take far longer than this. On a slow machine, the first simulation may take longer than a
+    // second.
     let mut printed = Vec::new();
     for seconds in [1, 4, 16] {
         let (text, errors) = interrupted_after(seconds);

@@ -112,7 +112,7 @@ impl Site {
         self.start_index();
     }
 
-    /// Runs a command until the index has answered it.
+    /// Runs a command until the index has replied.
     fn command(&self, args: &[&str]) -> Value {
         eventually_blocking(args[0], || {
             let index = ["--json", "--index", &self.addresses[0]];
@@ -229,7 +229,7 @@ fn same_backup_is_restored_behind_and_beyond_the_router() {
 fn index_is_rebuilt_with_swapped_ids_and_another_seed() {
     let mut site = Site::start(1);
     site.advance();
-    // The second agent registers first, and gets the id and incarnation that the first one had.
+    // The second agent registers first, and gets the id and incarnation that the first agent had.
     signal(site.agents[0].pid(), Signal::STOP);
     site.lose_index();
     site.start_index();
@@ -241,7 +241,7 @@ fn index_is_rebuilt_with_swapped_ids_and_another_seed() {
         (&kept["source"], &kept["incarnation"]),
         (&first["source"], &first["incarnation"])
     );
-    // The load reports of the older agent must not count as outdated ones of the worker that had its id.
+    // The load reports of the older agent must not count as outdated reports of the worker that had the same id.
     let queried = || {
         site.router_status()["savings"]["engines"][0]["queried_tokens"]
             .as_u64()
@@ -290,7 +290,7 @@ fn doctor_reports_a_router_with_another_history() {
     let mut site = Site::start(1);
     site.save();
     let entry = site.advance();
-    // The router stays with the first index, and the commands go to a second one.
+    // The router stays with the first index, and the commands go to a second index.
     let _first = site.nodes.pop();
     site.addresses = vec![address()];
     let config = format!(

@@ -16,7 +16,7 @@ const MARK: &str = "<!-- Generated from the doc comments of the settings: run th
 const OLD_NAMES: &str = "peers ops_listen heartbeat_ms election_ms keep_log_s keep_log_mib_max snapshot_after_mib \
     free_disk_mib_min ops load_ms discovery_ms audit_ms checkpoint_ms lanes shadow split check_interval_ms answers wire hold_s";
 
-/// Checks what a role prints, and returns it as a configuration.
+/// Checks what a role prints, and returns the output as a configuration.
 fn printed<T: DeserializeOwned + Default + PartialEq + Debug>(role: &str) -> T {
     let output = Command::new(CAIRN).args([role, "--print-config"]).output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();

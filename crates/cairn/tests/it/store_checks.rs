@@ -12,7 +12,7 @@ use crate::support::{CAIRN, RoleProcess, post, run_json};
 const MODEL: &str = "cairn-tiny";
 const DEFAULT: &str = "chunk=256; hash=builtin";
 
-/// An engine, and tiers that its agent follows with the default rule.
+/// An engine, and tiers that the agent follows with the default rule.
 struct Fleet {
     index: String,
     router: String,
@@ -59,8 +59,8 @@ impl Fleet {
         }
     }
 
-    /// Stores the chunks of a prompt under LMCache's keys: its server's for `blake3`, otherwise those of an engine's process.
-    /// Like LMCache's native client, the connection has no handshake.
+    /// Stores the chunks of a prompt under LMCache's keys: the LMCache server's for `blake3`, otherwise the keys of an
+    /// engine's process. Like LMCache's native client, the connection has no handshake.
     fn store(&self, tier: usize, rule: &str, prompt: &[u32]) -> Client {
         let mut client = Client::connect(self.tiers[tier].parse().unwrap());
         for hash in rule.parse::<ChunkRule>().unwrap().hashes(prompt) {

@@ -1,4 +1,4 @@
-//! A store of KV chunks sends requests to the workers that can read it.
+//! A store of KV chunks sends requests to the workers that can read the store.
 
 use cairn_blocks::{ChunkRule, Depth, chunk_keys, chunk_root};
 use cairn_index::{Batch, Op, Reach, Seq, SourceSpec, SyncState, Tier};

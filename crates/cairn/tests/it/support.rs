@@ -60,7 +60,7 @@ impl Cluster {
         run_json(&["status", "--json", "--index", &self.index()])
     }
 
-    /// Stops the cluster with SIGINT; panics unless it exits successfully.
+    /// Stops the cluster with SIGINT; panics unless the exit is successful.
     pub fn stop(mut self) {
         self.child.signal(Signal::INT);
         let status = self.child.exit_status();
@@ -103,7 +103,7 @@ pub fn with_input(command: &mut Command, input: &[u8]) -> std::process::Output {
     child.wait_with_output().unwrap()
 }
 
-/// Runs `cairn ARGS`, which must succeed; returns its standard output.
+/// Runs `cairn ARGS`, which must succeed; returns the standard output.
 pub fn run(args: &[&str]) -> String {
     let output = cairn(args).output().unwrap();
     assert!(output.status.success(), "cairn {args:?}: {output:?}");
@@ -116,7 +116,7 @@ pub fn run_json(args: &[&str]) -> Value {
     serde_json::from_str(&text).unwrap_or_else(|e| panic!("cairn {args:?}: {e}: {text}"))
 }
 
-/// Runs `cairn ARGS`, which must fail without a panic; returns its standard error.
+/// Runs `cairn ARGS`, which must fail without a panic; returns the standard error.
 pub fn run_error(args: &[&str]) -> String {
     let output = cairn(args).output().unwrap();
     assert!(!output.status.success(), "cairn {args:?} should have failed");
@@ -181,7 +181,7 @@ pub fn metric_at(url: &str, selector: &str) -> f64 {
     metric(&get(&format!("{url}/metrics")).1, selector)
 }
 
-/// The response of a port with TLS, with the certificates in `folder`; empty if it rejects the connection.
+/// The response of a port with TLS, with the certificates in `folder`; empty if the server rejects the connection.
 pub fn get_over_tls(port: u16, folder: &Path, with_certificate: bool, path: &str, token: Option<&str>) -> String {
     let stream = std::net::TcpStream::connect(("127.0.0.1", port)).unwrap();
     let mut stream = tls::connect(stream, folder, with_certificate);
@@ -194,12 +194,12 @@ pub fn get_over_tls(port: u16, folder: &Path, with_certificate: bool, path: &str
     response
 }
 
-/// Sends a request and returns the data of all events of its streamed response.
+/// Sends a request and returns the data of all events of the streamed response.
 pub fn stream(url: &str, body: &Value) -> Vec<String> {
     open_stream(url, body).collect()
 }
 
-/// Like [`stream`], but returns each event as it arrives.
+/// Like [`stream`], but returns each event on arrival.
 pub fn open_stream(url: &str, body: &Value) -> impl Iterator<Item = String> {
     let response = agent().post(url).send_json(body).unwrap();
     assert_eq!(response.status(), 200);
@@ -304,7 +304,7 @@ impl RoleProcess {
         drop(self);
     }
 
-    /// Stops the process with SIGTERM and waits for it.
+    /// Stops the process with SIGTERM and waits for the exit.
     pub fn stop(mut self) -> std::process::ExitStatus {
         signal(self.pid(), Signal::TERM);
         self.child.exit_status()

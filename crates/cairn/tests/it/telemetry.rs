@@ -1,4 +1,4 @@
-//! What operators get from single roles: traces, access log lines, reports, and no secrets in any of them.
+//! The telemetry of single roles: traces, access log lines, reports, and no secrets in any output.
 
 mod exports;
 mod reports;

@@ -10,8 +10,8 @@ use crate::support::hosts::Hosts;
 const PASSWORD: &str = "a-password-for-tests";
 const KEYS: usize = 60;
 
-/// A client for a host of its own. Sends the commands of its last argument one after the other, and prints the replies.
-/// Values are 100,000 bytes that follow from the key; a GET that returns them prints `true`.
+/// A client for a separate host. Sends the commands of the last argument one after the other, and prints the replies.
+/// Values are 100,000 bytes that follow from the key; a GET that returns these bytes prints `true`.
 const CLIENT: &str = r#"
 import json, socket, sys
 host, password, commands = sys.argv[1], sys.argv[2], json.loads(sys.argv[3])
@@ -74,7 +74,7 @@ fn lost_host_takes_only_its_own_copies_needs_netns() {
     all_found(0, 100..110);
     assert!(call(&hosts, 1, "GET", 0..20).iter().all(|reply| *reply == true));
 
-    // Without its network, the first host doesn't even refuse connections.
+    // Without a network, the first host doesn't even refuse connections.
     hosts.ip(0, "link set to1 down");
     let replies = call(&hosts, 1, "EXISTS", 20..40);
     assert_eq!(siblings_down(), 1.0);

@@ -87,8 +87,8 @@ pub async fn replayed(engine: &Running, from: u64) -> Vec<u64> {
     replies.iter().filter_map(seq).collect()
 }
 
-/// Sends prompts until an event arrives, because a subscription takes effect only when the publisher has read it. Returns the number of
-/// prompts and the event's frames.
+/// Sends prompts until an event arrives, because a subscription takes effect only once read by the publisher. Returns
+/// the number of prompts and the event's frames.
 pub async fn first_event(engine: &Running, socket: &mut SubSocket) -> (u32, Vec<Vec<u8>>) {
     let mut prompts = 0;
     eventually("an event", async || {

@@ -209,7 +209,7 @@ async fn metrics_models_and_control_endpoints_respond() {
         // As in the text format that engines serve, and unlike OpenMetrics.
         "# TYPE vllm:generation_tokens_total counter",
         "# TYPE vllm:cache_config_info gauge",
-        // The blocks of both ranks, and the tokens of one.
+        // The blocks of both ranks, and the tokens of one rank.
         "kv_cache_size_tokens=\"131088\",num_gpu_blocks=\"16386\"",
     ] {
         assert!(page.contains(line), "{line} in\n{page}");

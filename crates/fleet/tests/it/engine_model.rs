@@ -109,18 +109,18 @@ fn eviction_starts_at_last_block_of_oldest_prompt() {
 }
 
 /// In vLLM 0.32, `BlockPool.free_blocks` puts blocks without a hash at the head of the free queue, and all others at
-/// its tail.
+/// the tail.
 #[test]
 fn unhashed_blocks_are_allocated_before_cached_ones() {
     let mut model = EngineModel::new(small(10, 16)).unwrap();
-    // There are nine usable blocks. The first prompt caches two blocks and leaves a partial one without a hash. The next
-    // two requests reuse that block, so both fit without evicting anything.
+    // There are nine usable blocks. The first prompt caches two blocks and leaves a partial block without a hash. The
+    // next two requests reuse that block, so both fit without evicting anything.
     let (_, _, now) = run(&mut model, Micros(0), request(1, prompt(1, 40), 1));
     let (out, _, now) = run(&mut model, now, request(2, prompt(2, 56), 1));
     assert_eq!(removed(&out), []);
     let (out, _, now) = run(&mut model, now, request(3, prompt(3, 56), 1));
     assert_eq!((removed(&out), model.gauges().cached_blocks), (vec![], 8));
-    // The block without a hash is allocated first, then the oldest cached one.
+    // The block without a hash is allocated first, then the oldest cached block.
     let (out, _, _) = run(&mut model, now, request(4, prompt(4, 20), 1));
     let oldest = hashes_of(model.config(), &prompt(1, 40))[1];
     assert_eq!((removed(&out), model.gauges().cached_blocks), (vec![oldest], 8));
@@ -192,7 +192,7 @@ fn full_cache_preempts_youngest_request_which_still_finishes() {
     assert_eq!(model.gauges().kv_usage, 0.0);
 }
 
-/// vLLM 0.32 checks all blocks of a prompt before it computes the first chunk (`scheduler_reserve_full_isl`).
+/// vLLM 0.32 checks all blocks of a prompt before computing the first chunk (`scheduler_reserve_full_isl`).
 #[test]
 fn long_prompt_waits_until_it_fits_as_a_whole() {
     let mut config = small(33, 16);
@@ -348,7 +348,7 @@ fn decode_after_transfer_computes_only_last_prompt_token() {
     assert_eq!((finish.cached.remote, finish.output_tokens), (99, 3));
     assert!(finish.first_token.unwrap() > pulled);
     assert_eq!(model.counters().computed_tokens, 1);
-    // If the prefill engine fails, the request ends and all its blocks are released.
+    // If the prefill engine fails, the request ends and all blocks are released.
     leg.id = RequestId(2);
     leg.prompt = prompt(2, 100);
     model.submit(now, leg).unwrap();

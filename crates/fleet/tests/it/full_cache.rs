@@ -1,5 +1,5 @@
 //! Requests of clients that bypass the router fill one engine's KV cache. The cost model must price the wait for free
-//! blocks as the engine's scheduler makes it.
+//! blocks that the engine's scheduler causes.
 #![allow(clippy::print_stderr)]
 
 use cairn_fleet::engine_model::{Micros, ModelConfig, Timing};
@@ -8,7 +8,7 @@ use cairn_fleet::{Request, Settings, World, keys};
 /// Requests that are routed in a test.
 const REQUESTS: u64 = 40;
 
-/// What clients send to the first engine without the router.
+/// The traffic that clients send to the first engine without the router.
 #[derive(Clone, Copy)]
 struct Bypass {
     /// Requests that are always in flight.
@@ -43,7 +43,7 @@ impl Bypassed {
         let own = Vec::new();
         let mut fleet = Self { world, bypass, own };
         for _ in 0..bypass.clients {
-            // Started one after the other, so that they don't end at the same time.
+            // Started one after the other, so that the requests don't end at the same time.
             fleet.advance(Micros(u64::from(bypass.output) * 30_000 / bypass.clients));
             fleet.send_bypassing();
         }
@@ -92,10 +92,10 @@ fn send_beside(bypass: Bypass, engines: usize, mut send: impl FnMut(&mut Bypasse
     fleet
 }
 
-/// The mean estimate of the wait for a short request, and its mean time to the first token.
+/// The mean estimate of the wait for a short request, and the mean TTFT.
 ///
-/// The router sees no response, so it assumes that one takes 10 s. If it learns that time, it leaves out the prefills of other
-/// clients, and estimates only 0.3 to 0.6 of these waits.
+/// The router sees no response, and so assumes that a response takes 10 s. A router that learns that time leaves out
+/// the prefills of other clients, and estimates only 0.3 to 0.6 of these waits.
 fn estimated_and_real_us(bypass: Bypass) -> (u64, u64) {
     let (mut estimate_us, mut measured) = (0, Vec::new());
     let fleet = send_beside(bypass, 1, |fleet| {

@@ -13,7 +13,7 @@ impl AsMut<EngineModel> for Rank {
     }
 }
 
-/// When the last two of three ranks end a request each, if their group hangs at first for so long.
+/// The times at which the last two of three ranks each end a request, if the group first hangs for the time `hang`.
 fn ends(hang: Micros) -> Vec<(usize, Micros)> {
     let mut ranks = [(); 3].map(|()| Rank(EngineModel::new(ModelConfig::default()).unwrap()));
     let (mut group, mut outcomes) = (Group::new(1..3), VecDeque::new());

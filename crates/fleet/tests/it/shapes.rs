@@ -1,4 +1,4 @@
-//! Ranks in lockstep, pipelines and speculation take the times that their formulas say.
+//! Ranks in lockstep, pipelines and speculation take the times that the formulas say.
 
 use cairn_fleet::engine_model::{Micros, ModelConfig, Timing, TimingFile};
 use cairn_fleet::{Request, Settings, World, keys};
@@ -56,7 +56,7 @@ fn step_takes_the_time_of_the_busiest_rank_and_of_all_experts() {
             ..TIMING
         })
     };
-    // By itself, the response has its first token after 20 ms, and a further one every 10 ms.
+    // Alone, the response has the first token after 20 ms, and a further token every 10 ms.
     let response = (0, 0, 100, 11);
     assert_eq!(ends_ms(group(0.0), &[response]), [120]);
     assert_eq!(ends_ms(group(0.0), &[response, (25, 1, 900, 1)]), [210, 130]);
@@ -91,9 +91,9 @@ fn pipeline_has_a_batch_in_each_stage() {
         step_base_s: 0.02,
         ..TIMING
     });
-    // A full batch takes 120 ms, which is 30 ms in each stage. The fifth one begins when the first has ended.
+    // A full batch takes 120 ms, which is 30 ms in each stage. The fifth batch begins when the first has ended.
     assert_eq!(ends_ms(pipeline, &[(0, 0, 1_000, 1); 5]), [120, 150, 180, 210, 240]);
-    // The chunks of one prompt follow each other, but each token waits for the one before it.
+    // The chunks of one prompt follow each other, but each token waits for the previous token.
     assert_eq!(ends_ms(pipeline, &[(0, 0, 3_000, 11)]), [180 + 10 * 20]);
 }
 

@@ -32,7 +32,7 @@ fn request(text: u64, tokens: u32, output: u32) -> Request {
     }
 }
 
-/// Sends a request to an engine, and waits for its end.
+/// Sends a request to an engine, and waits for the end.
 fn serve(world: &mut World, engine: usize, request: Request) -> &Call {
     let id = world.send_directly(engine, request);
     assert!(world.settles_within(MINUTE));

@@ -5,7 +5,7 @@ use cairn_index::{Batch, Command, IndexState, Op, Seq};
 use super::names::{self, AGENT, Cache};
 use super::stream::AFTER_GAP;
 
-/// Treats the events since the backup as lost: unlike agents, LMCache's servers can't report their caches again.
+/// Treats the events since the backup as lost: unlike agents, LMCache's servers can't report the caches again.
 pub(crate) fn mark_gap(state: &mut IndexState) {
     let sources = state.registry().sources.iter();
     let batches = sources.filter(|(_, source)| source.agent == AGENT).map(|(id, source)| {

@@ -126,7 +126,7 @@ pub async fn leader(nodes: &[ChildNode]) -> usize {
     .await
 }
 
-/// Waits until all members have the same applied index and the same digest. Returns one of them.
+/// Waits until all members have the same applied index and the same digest. Returns a member.
 pub async fn agree(nodes: &[ChildNode]) -> v1::Member {
     eventually("all nodes have the same state", async || {
         let status = nodes[0].status().await?;

@@ -1,4 +1,4 @@
-//! Nodes are killed, paused or lose their data: no acknowledged batch is lost, and all nodes have the same state.
+//! Nodes are killed, paused or lose data: no acknowledged batch is lost, and all nodes have the same state.
 
 use std::time::{Duration, Instant};
 
@@ -251,7 +251,7 @@ async fn cluster_continues_without_a_member_that_later_catches_up() {
     let mut agent = Agent::register(vec![all[leader].clone()], "a").await;
     // 6 MiB of block changes.
     agent.push_until(400, 2_000).await;
-    // The database grows in segments of 8 MiB, so its size on disk is larger than the log.
+    // The database grows in segments of 8 MiB, so the size on disk is larger than the log.
     eventually("the log is purged although a member is down", async || {
         let member = cluster.nodes[leader].as_ref().unwrap().member();
         member.log_bytes < 64 << 20

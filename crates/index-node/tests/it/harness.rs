@@ -18,12 +18,12 @@ pub fn admin(address: &str) -> v1::admin_client::AdminClient<AuthChannel> {
     v1::admin_client::AdminClient::new(channel(address))
 }
 
-/// The status of a node; `None` if it doesn't reply.
+/// The status of a node; `None` without a reply.
 pub async fn status_of(address: &str) -> Option<v1::StatusReply> {
     Some(admin(address).status(v1::StatusRequest {}).await.ok()?.into_inner())
 }
 
-/// The members that a node lists; `None` if it doesn't reply.
+/// The members that a node lists; `None` without a reply.
 pub async fn members_of(address: &str) -> Option<Vec<v1::Member>> {
     let reply = admin(address).members(v1::MembersRequest {}).await.ok()?;
     Some(reply.into_inner().members)
@@ -121,7 +121,7 @@ impl Cluster {
             .filter_map(|(i, node)| node.as_ref().map(|node| (i, node)))
     }
 
-    /// Index of the leader in `nodes`, once it is ready.
+    /// Index of the leader in `nodes`, once ready.
     pub async fn leader(&self) -> usize {
         eventually("a leader is ready", async || {
             let leading = |(_, node): &(usize, &Running)| node.ready().is_ok() && node.member().role == "leader";
@@ -161,7 +161,7 @@ impl Cluster {
         }
     }
 
-    /// Starts a new node that waits to be added. Returns its index in `nodes`.
+    /// Starts a new node that waits to be added. Returns the node's index in `nodes`.
     pub async fn joining_node(&mut self, id: u64, directory: &str) -> usize {
         let port = HeldPort::hold(0).unwrap();
         let path = self.directory.path().join(directory);
@@ -173,7 +173,7 @@ impl Cluster {
         self.nodes.len() - 1
     }
 
-    /// Term and applied index of the running nodes, once they have the same state.
+    /// Term and applied index of the running nodes, once all have the same state.
     pub async fn term_and_applied(&self) -> (u64, u64) {
         let applied = self.agree().await.0;
         let terms = self.running().map(|(_, node)| node.member().term);

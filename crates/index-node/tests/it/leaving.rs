@@ -1,4 +1,4 @@
-//! Drains that agents ask for, and those of operators.
+//! Drains requested by agents and by operators.
 
 use cairn_proto::v1;
 use cairn_testkit::assert_contains;

@@ -1,4 +1,4 @@
-//! LMCache's coordinator API. The bodies are those of LMCache 0.5.6.
+//! LMCache's coordinator API. The bodies come from LMCache 0.5.6.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -147,7 +147,7 @@ async fn events_are_committed_before_the_response() {
     ];
     let applied = |applied: u64, duplicates: u64, stale: u64| json!({"applied": applied, "duplicates": duplicates, "stale": stale});
     assert_eq!(send(follower, &batches).await, applied(4, 0, 0));
-    // The leader has applied what it committed.
+    // The leader has applied the committed entries.
     assert_eq!(placed(leader, "l1", 0..5).await, [2, 3]);
     assert_eq!(placed(leader, "l2", 0..5).await, [2]);
     assert_eq!(send(follower, &batches[1..3]).await, applied(0, 2, 0));
@@ -167,7 +167,7 @@ async fn events_are_committed_before_the_response() {
     );
     assert_eq!(placed(leader, "l1", 0..5).await, [2, 4]);
 
-    // A restarted server has an empty L1. Its L2 is still there.
+    // A restarted server has an empty L1. The L2 is still there.
     let mut restarted = Instance { run: 101, seq: 0 };
     cluster.agree().await;
     assert_eq!(
@@ -392,7 +392,7 @@ async fn port_requires_tls_and_the_token_if_they_are_configured() {
     assert_eq!(call(basic).await, (200, json!({"instances": []})));
 }
 
-/// Why the instance's cache in this tier isn't exact; empty if it is.
+/// Why the instance's cache in this tier isn't exact; empty if exact.
 async fn reason(cluster: &Cluster, tier: &str) -> String {
     let status = status_of(&cluster.address(0)).await.unwrap();
     let mut stores = status.stores.into_iter();

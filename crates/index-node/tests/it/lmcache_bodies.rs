@@ -1,4 +1,4 @@
-//! Bodies that LMCache's servers send: complete ones are read, damaged ones give an error in limited memory.
+//! Bodies that LMCache's servers send: complete bodies are read, damaged bodies give an error in limited memory.
 
 use cairn_testkit::heap;
 

@@ -1,4 +1,4 @@
-//! Data directories of every released version open in this one.
+//! Data directories of every released version open in this version.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use cairn_testkit::eventually;
 
 use crate::harness::node_config;
 
-/// Opens the directory of a release: a snapshot and log entries after it.
+/// Opens the directory of a release: a snapshot and later log entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_of_release_4ebd320_opens_with_the_same_digest() {
     let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/release_4ebd320");

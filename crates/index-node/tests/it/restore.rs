@@ -1,4 +1,4 @@
-//! A subscriber gets a snapshot that is older than its state only if it followed another history.
+//! A subscriber gets a snapshot that is older than the subscriber's state only after following another history.
 
 use cairn_index::FeatureLevel;
 use cairn_proto::v1::{self, feed_frame::Frame};

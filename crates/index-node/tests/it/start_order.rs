@@ -1,4 +1,4 @@
-//! Nodes start in any order, at new addresses, or without their data, and find each other.
+//! Nodes start in any order, at new addresses, or without data, and find each other.
 
 use cairn_index_node::{Config, Running, start, start_on};
 use cairn_net::HeldPort;
@@ -112,7 +112,7 @@ async fn node_that_lost_its_data_joins_again() {
     let mut cluster = Cluster::start(3).await;
     let mut agent = Agent::register(vec![cluster.address(0), cluster.address(1), cluster.address(2)], "a").await;
     agent.push_until(10, BLOCKS).await;
-    // Also the first member, which creates new clusters, must join the running one.
+    // Also the first member, which creates new clusters, must join the running cluster.
     for victim in [cluster.follower().await, 0] {
         cluster.stop(victim).await;
         std::fs::remove_dir_all(&cluster.configs[victim].data_dir).unwrap();

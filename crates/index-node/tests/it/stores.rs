@@ -1,4 +1,4 @@
-//! Stores: their registration needs a feature level that all readers of the log support.
+//! Stores: registration needs a feature level that all readers of the log support.
 
 use cairn_index::RegisterOutcome;
 use cairn_proto::v1;

@@ -33,7 +33,8 @@ fn nodes(directory: &Path) -> Vec<ChildNode> {
     (1..).zip(ports).map(node).collect()
 }
 
-/// Subscribes like a router of the first release. That keeps the feature level down, as a downgrade requires.
+/// Subscribes like a router of the first release. The subscription keeps the feature level down, as a downgrade
+/// requires.
 async fn follow(address: &str, view: &View) -> tonic::Streaming<v1::FeedFrame> {
     let request = v1::FollowRequest {
         follower: "router".to_owned(),
@@ -102,7 +103,7 @@ async fn upgraded_node_with_a_short_log_lets_the_first_release_elect_needs_relea
     let before = agree(&nodes).await.term;
     nodes[2].kill();
     agent.push_until(20, BLOCKS).await;
-    // Without a leader, nobody sends the upgraded node what it lacks.
+    // Without a leader, nobody sends the upgraded node the missing entries.
     let leader = leader(&nodes[..2]).await;
     nodes[leader].kill();
     nodes[2].restart();

@@ -16,7 +16,7 @@ fn register(source: &mut Source, rig: &Rig, seq: Seq, resumed: bool) {
     source.registered(rig.now, registration);
 }
 
-/// Reports all blocks of a source to an index that doesn't know it.
+/// Reports all blocks of a source to an index that doesn't know the source.
 fn report_all(source: &mut Source, rig: &Rig) {
     register(source, rig, Seq(0), false);
     sources::acknowledge_all(source, rig.now);

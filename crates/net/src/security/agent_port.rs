@@ -1,4 +1,4 @@
-//! Who may use a port for programs that report caches over HTTP.
+//! Access control of a port for programs that report caches over HTTP.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -7,8 +7,9 @@ use super::token::bearer;
 use super::{Caller, Credentials};
 
 impl Credentials {
-    /// Whether an `authorization` header has the cluster token or the agents' token: as `Bearer TOKEN`, or as the password of
-    /// `Basic` (RFC 7617), which HTTP clients send if the URL has one. `None` if neither is configured.
+    /// Whether an `authorization` header has the cluster token or the agents' token: as `Bearer TOKEN`, or as the
+    /// password of `Basic` (RFC 7617), which HTTP clients send if the URL has a password. `None` if neither is
+    /// configured.
     #[must_use]
     pub fn admits_agent(&self, authorization: Option<&[u8]>) -> Option<bool> {
         let password = authorization.and_then(basic);

@@ -24,7 +24,7 @@ impl Files {
         write(&self.dir, name, text)
     }
 
-    /// Replaces the certificate, its key and the authority.
+    /// Replaces the certificate, the key and the authority.
     fn replace_certificate(&self) {
         let (cert, key) = certificate();
         self.write("cert.pem", &cert);
@@ -74,7 +74,7 @@ impl v1::raft_server::Raft for Echo {
     async fn take_over(&self, request: Request<v1::RaftMessage>) -> Result<Response<v1::RaftMessage>, Status> {
         Ok(Response::new(request.into_inner()))
     }
-    /// Returns all payloads as one.
+    /// Returns all payloads concatenated.
     async fn snapshot(
         &self,
         request: Request<tonic::Streaming<v1::RaftMessage>>,
@@ -113,7 +113,7 @@ async fn call(security: &Security, address: &str) -> Result<(), Status> {
     client(&credentials, address).append(message).await.map(|_| ())
 }
 
-/// Reads changed files in the background. The receiver has whether they were refused, and the number of changes.
+/// Reads changed files in the background. The receiver has whether the files were rejected, and the number of changes.
 fn watched(credentials: &Credentials) -> watch::Receiver<(bool, u32)> {
     let (sender, receiver) = watch::channel((false, 0));
     credentials.watch(move |refused, _, _| {
@@ -384,7 +384,7 @@ async fn broken_files_change_nothing_and_are_reported() {
         reports += 1;
         changed(&mut changes, (true, reports)).await;
         call(&valid, &address).await.unwrap();
-        // The server's own credentials still work for its calls, too.
+        // The server's own credentials still work for outgoing calls, too.
         let message = v1::RaftMessage { payload: "x".into() };
         client(&credentials, &address).append(message).await.unwrap();
         files.write(name, correct);

@@ -2,7 +2,8 @@
 //!
 //! A step is a system call that changes a file. After each kill the member must start again, twice, and reach the state
 //! of the other members. `CAIRN_SNAPSHOT_CRASH_STEPS=all` tests every step; by default a fixed random selection is
-//! tested. `CAIRN_CRASH_ROUNDS` is the least number of kills, with further random selections if one isn't enough.
+//! tested. `CAIRN_CRASH_ROUNDS` is the least number of kills, with further random selections if a single selection
+//! isn't enough.
 #![cfg(target_os = "linux")]
 
 mod socket;
@@ -22,7 +23,7 @@ use rand::{Rng, SeedableRng};
 use crate::harness::Nobody;
 use crate::{commands, syscall_shim};
 
-/// Environment variables of the child: the directory of the group, and the step at which it is killed.
+/// Environment variables of the child: the directory of the group, and the step at which the child is killed.
 const DIR: &str = "CAIRN_TEST_CRASH_DIR";
 const STEP: &str = "CAIRN_TEST_CRASH_STEP";
 /// The member that is killed.
@@ -58,7 +59,7 @@ async fn start(dir: &Path, id: u64) -> Consensus {
     member
 }
 
-/// The body of the child: runs the victim until it is killed.
+/// The body of the child: runs the victim until killed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "other tests start it"]
 async fn child_process() {
@@ -128,7 +129,7 @@ impl Group {
         }
     }
 
-    /// Waits until the victim has the state of the other members. Returns `false` if it was killed before.
+    /// Waits until the victim has the state of the other members. Returns `false` if the victim was killed before.
     async fn victim_catches_up(&self, victim: &mut Process) -> bool {
         let address = socket(self.dir.path(), VICTIM).display().to_string();
         eventually("the member catches up", async || {
@@ -161,10 +162,10 @@ impl Group {
     }
 }
 
-/// Runs `scenario` with the kill at one step after the other, until the victim survives it.
+/// Runs `scenario` with the kill at one step after the other, until the victim survives.
 async fn kill_at_each_step(scenario: &str, behind: bool) {
     let all = std::env::var("CAIRN_SNAPSHOT_CRASH_STEPS").is_ok_and(|steps| steps == "all");
-    // A slow victim can outlive the time in which the test waits for its next step.
+    // A slow victim can outlive the time in which the test waits for the next step.
     let rounds: u32 = env_or("CAIRN_CRASH_ROUNDS", 3);
     let mut rng = SmallRng::seed_from_u64(11);
     let mut group = Group::start().await;
@@ -172,12 +173,12 @@ async fn kill_at_each_step(scenario: &str, behind: bool) {
     let (mut step, mut kills, mut survivals) = (0, 0, 0);
     loop {
         if behind {
-            // The log is purged before the victim starts, so that it needs a snapshot.
+            // The log is purged before the victim starts, so that the victim needs a snapshot.
             group.write(WRITES).await;
         }
         let mut victim = start_victim(group.dir.path(), Some(step));
         if !behind {
-            // The victim builds a snapshot of its own.
+            // The victim builds a snapshot locally.
             group.victim_catches_up(&mut victim).await;
             group.write(WRITES).await;
         }
@@ -202,7 +203,7 @@ async fn kill_at_each_step(scenario: &str, behind: bool) {
             continue;
         }
         kills += 1;
-        // The first steps write and publish the snapshot; most of the later ones are writes to the log.
+        // The first steps write and publish the snapshot; most of the later steps are writes to the log.
         step += if all { 1 } else { 1 + rng.random_range(0..=step / 2) };
     }
     eprintln!("{scenario}: {kills} kills, {step} steps");

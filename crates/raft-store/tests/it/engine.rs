@@ -13,7 +13,7 @@ use std::sync::mpsc::channel;
 
 use cairn_raft_store::{EngineError, LogEngine, Record, SledEngine, VALUE_BYTES_MAX};
 
-/// Record `index` of an epoch. Its size depends on the index, and its content can be checked.
+/// Record `index` of an epoch. The size depends on the index, and the content can be checked.
 fn record(index: u64, epoch: u64) -> Record {
     let len = match index % 7 {
         0 => 64 << 10,
@@ -43,7 +43,7 @@ fn put(engine: &SledEngine, name: &str, value: &[u8]) -> Result<(), EngineError>
     receiver.recv().unwrap()
 }
 
-/// Opens the engine and recovers it, as the log store does. Here the purge mark is a plain number.
+/// Opens and recovers the engine, as the log store does. Here the purge mark is a plain number.
 fn try_open(dir: &Path) -> Result<SledEngine, EngineError> {
     let engine = SledEngine::open(dir, 0)?;
     let purged = engine.get("purged")?;
@@ -172,7 +172,7 @@ fn large_records_make_no_blob_files() {
     assert_eq!(blobs(dir.path()), 0);
 }
 
-/// The released version stored each record under one key, and sled moved leaves of large ones to `blobs/`.
+/// The released version stored each record under one key, and sled moved leaves of large records to `blobs/`.
 #[test]
 fn log_with_blob_files_of_an_older_version_opens() {
     let dir = tempfile::tempdir().unwrap();
@@ -183,7 +183,7 @@ fn log_with_blob_files_of_an_older_version_opens() {
     let db = config.open().unwrap();
     let tree = db.open_tree("group-0").unwrap();
     let mut all = Vec::new();
-    // sled removes such a file when it writes the leaf again, so this stops at the first one.
+    // sled removes such a file when writing the leaf again, so the loop stops at the first file.
     while blobs(dir.path()) == 0 {
         let record = large(all.len() as u64 + 1);
         assert!(record.index < 100, "sled keeps large leaves in its log");

@@ -1,4 +1,4 @@
-//! A node whose disk fills up: writes are rejected, reads continue, and it recovers by itself.
+//! A node whose disk fills up: writes are rejected, reads continue, and the node recovers by itself.
 #![cfg(target_os = "linux")]
 
 use std::time::Duration;
@@ -33,7 +33,7 @@ async fn node_with_full_disk_serves_reads_and_recovers() {
     assert!(rejected.contains("is full"), "{rejected}");
     assert!(node.read(|state| state.applied().0) >= committed.index);
     assert_eq!(node.view().leader, None);
-    // Longer than the retry interval: it tries, and the disk is still full.
+    // Longer than the retry interval: the node tries, and the disk is still full.
     tokio::time::sleep(Duration::from_millis(700)).await;
     assert!(node.view().paused.is_some() && node.view().stopped.is_none());
 

@@ -1,5 +1,5 @@
-//! Messages between index nodes and log entries: valid ones are written as they are read, and damaged ones give an error in
-//! limited memory.
+//! Messages between index nodes and log entries: valid input round-trips, and damaged input gives an error in limited
+//! memory.
 
 use bytes::Bytes;
 use cairn_raft_store::testing::{Encoded, recode};
@@ -7,7 +7,7 @@ use cairn_testkit::{damage, heap};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-/// Writes random values in the documented layout: little-endian words, and byte strings after their length.
+/// Writes random values in the documented layout: little-endian words, and length-prefixed byte strings.
 struct Draft<'r> {
     bytes: Vec<u8>,
     random: &'r mut SmallRng,
@@ -48,7 +48,7 @@ impl Draft<'_> {
         self.flag();
     }
 
-    /// Voters 1 to n, in one or two configurations, and their addresses.
+    /// Voters 1 to n, in one or two configurations, and the addresses.
     fn membership(&mut self) {
         let (configs, voters) = (self.random.random_range(1..3), self.random.random_range(1..6));
         self.word(configs);

@@ -1,11 +1,12 @@
-//! Intercepts this binary's file writes below one directory: records them in a journal, simulates a full disk, or kills
-//! the process at a chosen call.
+//! Intercepts this binary's file writes below one directory: records the writes in a journal, simulates a full disk, or
+//! kills the process at a chosen call.
 //!
 //! Needs neither `LD_PRELOAD` nor privileges. This binary defines `write`, `pwrite64`, `ftruncate64`, `fsync`,
 //! `fdatasync`, `rename` and `unlink` itself. The linker binds the calls of the standard library and of sled to these
-//! definitions, which call the kernel with `syscall`. They do nothing else before [`enable`]. Each journal record is
-//! written with one appending `write`, so that it survives SIGKILL. `simulated_disk` computes from the journal what a
-//! disk holds after a power cut. `sync_file_range` isn't intercepted, because it guarantees no durability.
+//! definitions, which call the kernel with `syscall`. The definitions do nothing else before [`enable`]. Each journal
+//! record is written with one appending `write`, so that the record survives SIGKILL. `simulated_disk` computes from
+//! the journal what a disk holds after a power cut. `sync_file_range` isn't intercepted, because that call guarantees
+//! no durability.
 #![allow(unsafe_code)]
 
 use std::ffi::CStr;
@@ -35,7 +36,7 @@ static JOURNAL_FILE: AtomicI32 = AtomicI32::new(-1);
 static FREE: AtomicI64 = AtomicI64::new(i64::MAX);
 /// Calls until the process kills itself; negative: never.
 static CALLS_LEFT: AtomicI64 = AtomicI64::new(-1);
-/// Calls are counted only after the first one below this part of the directory.
+/// Calls are counted only after the first call below this part of the directory.
 static COUNTED_FROM: OnceLock<Vec<u8>> = OnceLock::new();
 static COUNTING: AtomicBool = AtomicBool::new(false);
 /// Held during each call, so that the journal has the order of the calls.
@@ -116,7 +117,7 @@ fn name_of(fd: c_int) -> Option<Vec<u8>> {
     below(path).map(<[u8]>::to_vec)
 }
 
-/// Other files must not take the lock: a process that another test forks would inherit it.
+/// Other files must not take the lock: a process that another test forks would inherit the held lock.
 fn record_in_order(kind: u8, name: &[u8], at: u64, bytes: &[u8]) -> MutexGuard<'static, ()> {
     let order = ORDER.lock().unwrap();
     record(kind, name, at, bytes);
@@ -141,7 +142,7 @@ fn record(kind: u8, name: &[u8], at: u64, bytes: &[u8]) {
     assert_eq!(written, encoded.len() as i64, "can't write the journal");
 }
 
-/// How many of `bytes` the simulated disk accepts; `None` if it is full.
+/// How many of `bytes` the simulated disk accepts; `None` if full.
 fn accept(bytes: usize) -> Option<usize> {
     let free = FREE.load(Ordering::SeqCst);
     let accepted = bytes.min(usize::try_from(free).unwrap_or(0));
@@ -228,7 +229,7 @@ unsafe extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int {
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn unlink(path: *const c_char) -> c_int {
-    // SAFETY: it is a C string.
+    // SAFETY: `path` is a C string.
     let name = below(unsafe { CStr::from_ptr(path).to_bytes() });
     let _order = name.map(|name| record_in_order(UNLINK, name, 0, &[]));
     unsafe { libc::syscall(libc::SYS_unlinkat, libc::AT_FDCWD, path, 0) as c_int }

@@ -1,4 +1,4 @@
-//! What `kv` gains on groups in lockstep, on ten minutes of public chat. The manual has the full figures.
+//! The gains of `kv` on groups in lockstep, on ten minutes of public chat. The manual has the full figures.
 
 use cairn_fleet::engine_model::{Micros, Profile};
 use cairn_replay::{Options, Run, SplitRule};

@@ -52,7 +52,8 @@ fn fleet_keeps_its_throughput_with_three_times_the_users() {
     }
 }
 
-/// Conversations that begin together also grow together, by more than the reserve that the mean of earlier ones suggests.
+/// Conversations that begin together also grow together, by more than the reserve that the mean of earlier
+/// conversations suggests.
 #[test]
 fn conversations_that_outgrow_the_caches_do_not_evict_each_other() {
     for (seed, users, routers) in [(1, 60, 1), (2, 60, 2), (3, 96, 1), (4, 96, 2)] {
@@ -93,7 +94,8 @@ fn fast_engines_hold_no_conversation_back_however_small_their_caches() {
     );
 }
 
-/// These traces pause for minutes and repeat their tokens only a few times. A limit would leave engines idle while requests wait.
+/// These traces pause for minutes and repeat tokens only a few times. A limit would leave engines idle while requests
+/// wait.
 #[test]
 #[ignore = "needs CAIRN_DATA"]
 fn small_caches_do_not_hold_back_traffic_with_little_reuse_needs_data() {

@@ -34,8 +34,8 @@ fn router_beats_the_best_threshold_on_mixed_load() {
     trace.rows.truncate(4_000);
     let mut lengths: Vec<u32> = trace.rows.iter().map(|row| row.input).collect();
     lengths.sort_unstable();
-    // No prompt is cached, so the thresholds that matter are the lengths. Long ones are searched more closely: splitting a
-    // part of them is best.
+    // No prompt is cached, so the thresholds that matter are the lengths. Long prompts are searched more closely:
+    // splitting a part of the long prompts is best.
     let shares = [0, 50, 80, 88, 90, 92, 93, 94, 95, 96, 97, 98, 99];
     let thresholds = shares.map(|percent| lengths[lengths.len() * percent / 100]);
     let best = thresholds
@@ -75,7 +75,8 @@ fn splits_cost_at_most_three_percent_on_public_traces_needs_data() {
     }
 }
 
-/// SLO attainment after two minutes, with 4 prefill and 4 decode engines on two networks with a tenfold slower link between them.
+/// SLO attainment after two minutes, with 4 prefill and 4 decode engines on two networks with a tenfold slower link in
+/// between.
 fn attainment_on_two_networks(trace: &Trace, networks_known: bool, seed: u64) -> f64 {
     let (ttft, tpot) = (Micros::from_ms(500), Micros::from_ms(25));
     let options = Options {

@@ -1,4 +1,4 @@
-//! Runs that cover only a part of a trace: its busiest time, or as much as shows that a fleet is too small.
+//! Runs that cover only a part of a trace: the busiest time, or as much as shows that a fleet is too small.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use cairn_replay::trace::{ReadOptions, Trace, read};
 use cairn_replay::{Load, Options, Run, Stretch};
 use cairn_routing::PolicyConfig;
 
-/// A request as (ms, prompt blocks, output tokens, the document that it is about).
+/// A request as (ms, prompt blocks, output tokens, document id).
 type Request = (u64, u64, u32, u64);
 
 fn trace(requests: impl IntoIterator<Item = Request>) -> Trace {
@@ -75,7 +75,7 @@ fn stretch_finds_the_caches_of_the_whole_run() {
 
 #[test]
 fn only_a_fleet_that_misses_the_share_is_given_up() {
-    // A burst of 600 requests makes most of them wait, and then the load is light.
+    // A burst of 600 requests makes most requests wait, and then the load is light.
     let burst = |requests| trace((0..requests).map(|n: u64| (n.saturating_sub(600) * 300, 4, 2, n)));
     let options = Options {
         engines: 2,

@@ -7,8 +7,9 @@ use cairn_routing::PolicyConfig;
 use cairn_routing::policy::{Prefix, Sticky};
 use cairn_testkit::fixture;
 
-/// The P90 of `lmetric` in 0.3.0 with the reference model: on the conversations, and on the shared prefixes at 40 times their speed.
-/// `lmetric` has since become a tenth faster on both, so the margins against it are smaller. `kv` keeps its earlier margins against these.
+/// The P90 of `lmetric` in 0.3.0 with the reference model: on the conversations, and on the shared prefixes at 40 times
+/// the speed. `lmetric` has since become a tenth faster on both, so the margins against today's `lmetric` are smaller.
+/// `kv` keeps the earlier margins against these values.
 const EARLIER_LMETRIC_P90_MS: [f64; 2] = [3_047.0, 95.0];
 
 /// A public trace.
@@ -77,7 +78,7 @@ fn kv_beats_tuned_policies_on_conversation_trace_needs_data() {
     for other in [named("lmetric"), named("least-tokens"), sticky] {
         let other = one(&trace, &other, &options).ttft_ms;
         best_p90 = best_p90.min(other.p90);
-        // The queue lets short prompts pass the longest ones, which decide p99.
+        // The queue lets short prompts pass the longest prompts, which decide p99.
         for (ours, theirs) in [
             (kv.ttft_ms.p50, other.p50),
             (kv.ttft_ms.p90, other.p90),
@@ -101,7 +102,8 @@ fn kv_beats_tuned_policies_on_conversation_trace_needs_data() {
             .unwrap()
             .hit
     });
-    // Each router's queue has only an eighth of the requests, so eight routers lack the half point that one gains by it.
+    // Each router's queue has only an eighth of the requests, so eight routers lack the half point that a single router
+    // gains from queueing.
     assert!(hits.sum::<f64>() / 5.0 > kv.hit - 0.02);
     let peers = Options {
         peer_fetch: true,

@@ -1,4 +1,4 @@
-//! Traces with their own names for times and lengths.
+//! Traces with custom names for times and lengths.
 
 use cairn_replay::trace::{NamedField, ReadOptions, Trace, TraceError, read};
 use rand::rngs::SmallRng;

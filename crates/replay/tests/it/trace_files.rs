@@ -1,4 +1,4 @@
-//! Tests the formats of traces and logs, and the forms in which people save them.
+//! Tests the formats of traces and logs, and the forms in which people save the files.
 
 use cairn_testkit::damage;
 mod assumptions;
@@ -69,7 +69,7 @@ pub fn rows(trace: &Trace) -> Vec<(u64, u32, u32)> {
         .collect()
 }
 
-/// Rows of different formats, small enough to damage them many times.
+/// Rows of different formats, small enough to be damaged many times.
 pub const SAMPLES: [&str; 12] = [
     formats::MOONCAKE,
     formats::AZURE_2023,

@@ -57,7 +57,7 @@ fn burst_with_many_prefixes_and_long_answers_makes_no_copies() {
     assert!(kv < sticky + 1_000.0, "{kv} {sticky}");
 }
 
-/// Coding agents. Returns their trace, and the mean size of a conversation.
+/// Coding agents. Returns the trace, and the mean size of a conversation.
 fn agents(seed: u64) -> (Trace, u64) {
     let (mut random, mut rows, mut next, mut sum) = (SmallRng::seed_from_u64(seed), Vec::new(), 1_000u32, 0);
     for session in 0..400u32 {

@@ -1,4 +1,4 @@
-//! API keys of tenants and engines, also when they change while the router runs.
+//! API keys of tenants and engines, also when the keys change while the router runs.
 
 use cairn_router::{Config, TenantConfig};
 use cairn_testkit::engine::Engine;
@@ -45,7 +45,7 @@ async fn changed_keys_are_used_without_a_restart() {
     eventually("the new keys", async || status("new-key").await == 200).await;
     assert_eq!(status("old-key").await, 401);
 
-    // A tenant's empty file has no key. Without the engines' file, the router goes on sending their key.
+    // A tenant's empty file has no key. Without the engines' file, the router goes on sending the last key.
     std::fs::write(&tenant_file, "").unwrap();
     refused(1.0).await;
     assert_eq!(status("new-key").await, 401);
@@ -92,7 +92,7 @@ async fn tenants_are_separated_on_every_path() {
     };
     for path in ["/v1/messages", "/v1/chat/completions/batch"] {
         let a = salt(path, "authorization", "Bearer key-of-a", "s").await;
-        // As Anthropic's clients send it.
+        // Anthropic's clients send the key in this header.
         assert_eq!(salt(path, "x-api-key", "key-of-a", "s").await, a);
         assert_ne!(salt(path, "x-api-key", "key-of-b", "s").await, a);
         assert_ne!(salt(path, "x-api-key", "key-of-a", "t").await, a);

@@ -1,4 +1,4 @@
-//! A mock index with mock engines, and the routes that show what a router knows about them.
+//! A mock index with mock engines, and the routes that show what a router knows about the cluster.
 
 use cairn_index::{Role, WorkerSpec};
 use cairn_router::{Config, Running};
@@ -42,7 +42,7 @@ impl TestCluster {
         }
     }
 
-    /// Starts a router and waits until it is caught up.
+    /// Starts a router and waits until the router has caught up.
     pub async fn router(&self) -> Running {
         self.router_with(self.config()).await
     }
@@ -53,7 +53,7 @@ impl TestCluster {
         running
     }
 
-    /// Waits until the router has applied all commits, knows that all engines are healthy and has loaded its tokenizer.
+    /// Waits until the router has applied all commits, knows that all engines are healthy and has loaded the tokenizer.
     pub async fn caught_up(&self, running: &Running) {
         let applied = self.index.world.lock().state.applied().0;
         status_when(running, |status| {

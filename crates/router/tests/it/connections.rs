@@ -1,4 +1,4 @@
-//! Client connections: how long they live, HTTP/2, web pages, and answers that tell clients when to retry.
+//! Client connections: lifetime, HTTP/2, web pages, and answers that tell clients when to retry.
 
 use bytes::Bytes;
 use cairn_router::Config;
@@ -84,7 +84,7 @@ async fn engines_get_a_path_whatever_the_client_sends() {
     for (path, target) in [
         ("/v1/score?a=1", "/v1/score?a=1"),
         ("/v1/completions?api-version=1", "/v1/completions?api-version=1"),
-        // The engine would redirect the client to its own address.
+        // The engine would redirect the client to the engine's own address.
         ("/v1/completions/", "/v1/completions"),
     ] {
         let mut sender = connect_http2(router.addr).await;

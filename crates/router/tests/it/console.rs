@@ -1,4 +1,4 @@
-//! The console's files, and the routes that it reads.
+//! The console's files, and the routes that the console reads.
 
 use cairn_index::Command;
 use cairn_router::Config;
@@ -137,7 +137,7 @@ async fn routes_describe_workers_requests_and_prefixes() {
 async fn failures_drains_and_removals_become_events() {
     let cluster = TestCluster::start(3).await;
     let router = cluster.router().await;
-    // The first look at the fleet is no event. It is over when there is a sample.
+    // The first observation of the fleet causes no event, and is complete once there is a sample.
     json_when(router.addr, "/cairn/history", |history| history["samples"] != json!([])).await;
     cluster.engines[0].kill();
     let (draining, removed) = (&cluster.workers[1], &cluster.workers[2]);

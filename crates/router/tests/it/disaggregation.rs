@@ -61,7 +61,7 @@ async fn decode_request_contains_transfer_params_of_prefill() {
     assert_eq!(decode["kv_transfer_params"]["remote_engine_id"], "p1");
     assert_eq!(decode["max_tokens"], 50);
 
-    // A client that disconnects during the prefill cancels it.
+    // A client that disconnects during the prefill cancels the prefill.
     for engine in &cluster.engines[..2] {
         engine.set(Mode::Hang);
     }
@@ -194,7 +194,7 @@ async fn dying_prefill_engine_is_replaced_by_another_pair() {
 #[tokio::test]
 async fn retry_excludes_overloaded_prefill_engine() {
     for protocol in EngineType::ALL {
-        // There is only one decode engine, so the retry would fail if it were excluded.
+        // There is only one decode engine, so the retry would fail if that engine were excluded.
         let cluster = pool(2, 1, |_, worker| worker.engine_kind = protocol.as_str().into()).await;
         let router = cluster.router().await;
         let count = |engine: &Engine| {
@@ -213,7 +213,7 @@ async fn retry_excludes_overloaded_prefill_engine() {
             let body = request.json();
             let bootstrap = (&body["bootstrap_host"], &body["bootstrap_port"]);
             assert_eq!(bootstrap, (&"127.0.0.1".into(), &8998.into()), "default address");
-            // The decode engine gets its request at the same time and waits for the blocks.
+            // The decode engine gets the request at the same time and waits for the blocks.
             cluster.engines[2].set(Mode::Hang);
         }
         let at = router.addr;

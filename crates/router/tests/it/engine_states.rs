@@ -112,7 +112,7 @@ async fn busy_sglang_engine_stays_healthy() {
     let engine = Engine::start("m").await;
     engine.state.lock().sglang = true;
     let router = router(config(&[&engine])).await;
-    // The engine never answers `/health`. Two failed checks would make it unhealthy.
+    // The engine never answers `/health`. Two failed checks would make the engine unhealthy.
     for _ in 0..5 {
         engine.polled("/ping", 1).await;
         ok(router.addr, post("/v1/completions", WHOLE)).await;

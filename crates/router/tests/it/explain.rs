@@ -1,4 +1,4 @@
-//! `POST /cairn/explain`: token ids, and other policies than the live one.
+//! `POST /cairn/explain`: token ids, and other policies than the live policy.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -37,7 +37,7 @@ async fn token_ids_use_the_engines_template_and_variables() {
     let text = json!({"model": "m", "prompt": "What is it?"});
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("own.jinja");
-    // The engines convert all line ends to `\n` when they read the file.
+    // The engines convert all line ends to `\n` when reading the file.
     std::fs::write(
         &file,
         "{{ tone }}:\r\n{% for m in messages %}<{{ m.role }}>{{ m.content }}{% endfor %}",
@@ -87,7 +87,7 @@ async fn endpoint_tells_whose_prompt_an_input_is() {
         let response = ok(router.addr, post(&format!("/cairn/explain{query}"), body.clone())).await;
         response.json()["tokens"].as_u64().unwrap()
     };
-    // Without it, the body counts as one for embeddings, whose prompt isn't read.
+    // Without the parameter, the body counts as a request for embeddings, whose prompt isn't read.
     assert_eq!(tokens("").await, 0);
     assert!(tokens("?endpoint=responses").await > 0);
     let response = send(router.addr, post("/cairn/explain?endpoint=answers", body.clone())).await;
@@ -109,7 +109,7 @@ async fn template_of_a_request_is_used_only_if_trusted() {
     let trusted = explain(&cluster, pool(true), &chat).await;
     assert_eq!(trusted["token_ids"], ids(LoadOptions::default(), &by_text));
     assert_eq!(trusted["degraded"], Value::Null);
-    // The router forwards the request without token ids: the engine will reject it with its own error.
+    // The router forwards the request without token ids: the engine will respond with an error.
     let rejected = explain(&cluster, pool(false), &chat).await;
     assert_eq!(
         (&rejected["token_ids"], &rejected["degraded"]),
@@ -169,7 +169,7 @@ async fn shadow_and_explained_policy_choose_like_the_live_one() {
     }
 }
 
-/// Prompts that differ only after their first 1,024 bytes have one prefix for the policy that reads no more of them.
+/// Prompts that differ only after the first 1,024 bytes have the same prefix for the policy that reads no further.
 #[tokio::test]
 async fn shadow_policy_may_be_the_live_one_with_other_options() {
     let cluster = TestCluster::start(4).await;

@@ -54,7 +54,7 @@ async fn disconnected_clients_release_load_and_cancel_requests() {
 
 #[tokio::test]
 async fn retry_goes_to_an_engine_that_joined_during_the_first_attempt() {
-    // If the first engine is only configured, the registration of the second one also changes the pool.
+    // If the first engine is only configured, the registration of the second engine also changes the pool.
     for is_registered in [true, false] {
         let (index, [first, second]) = (Index::start().await, Engine::several::<2>("m").await);
         if is_registered {
@@ -185,7 +185,7 @@ async fn dead_engine_is_replaced_and_second_failure_is_final() {
     let prompt = tokens(1, 2000);
     cluster.index.store(&cluster.workers[0], &prompt, "");
     let mut config = cluster.config();
-    // The test hangs if a request waits for the dead engine, or for its next health check.
+    // The test hangs if a request waits for the dead engine, or for the next health check.
     (config.connect_timeout_ms, config.health_check_interval_ms) = (3_600_000, 3_600_000);
     let router = cluster.router_with(config).await;
     cluster.engines[0].kill();

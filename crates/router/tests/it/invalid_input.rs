@@ -101,7 +101,7 @@ async fn stall(engine: &Engine, body_timeout_ms: u64) -> (cairn_router::Running,
         let head = "POST /v1/completions HTTP/1.1\r\nhost: r\r\ncontent-length: 1000000\r\n\r\n";
         stream.write_all(head.as_bytes()).await.unwrap();
         stalled.push(tokio::spawn(async move {
-            // The router stops reading at its memory limit, so this write may block.
+            // The router stops reading at the memory limit, so this write may block.
             let _ = tokio::time::timeout(Duration::from_millis(200), stream.write_all(&vec![b' '; 400_000])).await;
             let mut response = Vec::new();
             let _ = bounded("a response", stream.read_to_end(&mut response)).await;

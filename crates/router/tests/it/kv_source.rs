@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 
 use super::cluster::{TestCluster, tokens};
 
-/// Two vLLM engines of which only the first has the prompt cached. `address` is where others can read its blocks.
+/// Two vLLM engines of which only the first has the prompt cached. `address` is where others can read the first
+/// engine's blocks.
 async fn sharing_cluster(prompt: &[u32], address: Option<&str>) -> TestCluster {
     let addresses = [address, Some("10.0.0.8:5710")];
     let cluster = TestCluster::start_with(2, |i, worker| worker.bootstrap = addresses[i].map(str::to_owned)).await;
@@ -15,7 +16,7 @@ async fn sharing_cluster(prompt: &[u32], address: Option<&str>) -> TestCluster {
     cluster
 }
 
-/// Sends `body` once to each engine, and returns the `kv_transfer_params` that they got.
+/// Sends `body` once to each engine, and returns the `kv_transfer_params` that the engines got.
 async fn params_at_each(cluster: &TestCluster, path: &str, body: &Value) -> Vec<Value> {
     let router = cluster
         .router_with(Config {

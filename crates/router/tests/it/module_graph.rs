@@ -1,9 +1,9 @@
-//! No module of the crate imports, directly or indirectly, a module that imports it.
+//! The crate's modules have no import cycles.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-/// Reads the source files below `dir` without their tests, by module path (`crate::body::edit`).
+/// Reads the source files below `dir` without tests, by module path (`crate::body::edit`).
 fn read_modules(dir: &Path, parent: &str, found: &mut BTreeMap<String, String>) {
     for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();

@@ -1,5 +1,5 @@
-//! Random input for the router's parsers: valid input is read as a simple reference reads it, and damaged input gives an error
-//! within limits on time and memory.
+//! Random input for the router's parsers: valid input is read as by a simple reference, and damaged input gives an
+//! error within limits on time and memory.
 
 use bytes::Bytes;
 use cairn_blocks::ClusterSeed;
@@ -196,7 +196,7 @@ fn check_edits(bytes: &Bytes, body: &Map<String, Value>) {
     }
 }
 
-/// A value that only Python's parser accepts, or a valid one.
+/// A value that only Python's parser accepts, or a valid value.
 fn lax_value(random: &mut SmallRng) -> Vec<u8> {
     const PIECES: [&[u8]; 7] = [
         br"\ud83d",
@@ -228,7 +228,7 @@ fn lax_value(random: &mut SmallRng) -> Vec<u8> {
     }
 }
 
-/// A chat with lax values and with members of the router, and what must be left of it.
+/// A chat with lax values and with members of the router, and the expected body after editing.
 fn lax_body(random: &mut SmallRng) -> (Vec<u8>, Vec<u8>) {
     let [a, b, c, d, e] = [(); 5].map(|()| lax_value(random));
     let parts: [(&[u8], bool); 13] = [
@@ -307,7 +307,7 @@ fn damaged_bodies_are_read_as_json_objects_or_rejected() {
     });
 }
 
-/// A stream of chunks, and the same stream without its usage event.
+/// A stream of chunks, and the same stream without the usage event.
 fn random_stream(random: &mut SmallRng) -> (String, String) {
     let end = ["\n\n", "\r\n\r\n"][random.random_range(0..2)];
     let (mut whole, mut stripped) = (String::new(), String::new());
@@ -402,7 +402,7 @@ fn random_forms_have_their_field() {
     }
 }
 
-/// The file of known engines: each command after its length.
+/// The file of known engines: length-prefixed commands.
 fn engines_file(count: u32) -> Vec<u8> {
     let registration = |number: u32| Command::RegisterSource {
         spec: sources::engine(&format!("http://10.0.0.{number}:8000"), "m", 16, &[Tier::Gpu]),

@@ -1,4 +1,5 @@
-//! The endpoint picker with a scripted gateway, for what Envoy can't be made to send. `tests/gateway` has a real one.
+//! The endpoint picker with a scripted gateway, for what Envoy can't be made to send. `tests/gateway` has a real
+//! gateway.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -46,7 +47,7 @@ fn message(request: Request) -> pb::ProcessingRequest {
     }
 }
 
-/// As older gateways send them: in text.
+/// Headers with text values, as sent by older gateways.
 fn headers(fields: &[(&str, &str)]) -> pb::HttpHeaders {
     let field = |(key, value): &(&str, &str)| HeaderValue {
         key: (*key).into(),
@@ -83,8 +84,8 @@ fn exchange(head: pb::ProcessingRequest) -> Vec<pb::ProcessingRequest> {
     std::iter::once(head).chain(rest.map(message)).collect()
 }
 
-/// Sends messages and closes the stream. As a gateway does, it sends a response only once the request has had an answer. Returns
-/// the replies and how the stream ended.
+/// Sends messages and closes the stream. As a gateway does, sends a response only once the request has had an answer.
+/// Returns the replies and how the stream ended.
 async fn play(channel: &Channel, script: Vec<pb::ProcessingRequest>) -> (Vec<Response>, Result<(), Status>) {
     let (sender, receiver) = tokio::sync::mpsc::unbounded_channel();
     let mut client = ExternalProcessorClient::new(channel.clone());

@@ -1,5 +1,5 @@
-//! Token ids of chats with tools, documents and other options: the router's equal those of simulated engines, or it says
-//! that they don't.
+//! Token ids of chats with tools, documents and other options: the router's ids equal the simulated engines', or the
+//! router reports the difference.
 
 use cairn_engine_sim::events::EventFormat;
 use cairn_router::{PoolConfig, Running};
@@ -22,7 +22,7 @@ async fn engine(format: EventFormat, scale_out: bool) -> cairn_engine_sim::Runni
     cairn_engine_sim::start(config).await.unwrap()
 }
 
-/// Starts a router for these engines and waits until its tokenizer's state contains `expected`.
+/// Starts a router for these engines and waits until the tokenizer's state contains `expected`.
 async fn router_for(engines: &[&cairn_engine_sim::Running], pool: PoolConfig, expected: &[&str]) -> Running {
     let mut config = super::config_for(engines.iter().map(|engine| format!("http://{}", engine.http)));
     config.pool = vec![pool];
@@ -39,7 +39,7 @@ fn pool() -> PoolConfig {
     }
 }
 
-/// Chats with everything that engines render in their own way.
+/// Chats with everything that engines render differently.
 fn chats() -> Vec<Value> {
     let ask = json!([{"role": "system", "content": "Be brief. ".repeat(20)}, {"role": "user", "content": "Weather?"}]);
     let tools = json!([
@@ -159,7 +159,7 @@ async fn engine_tokenizes_only_what_the_router_renders_differently() {
         &["its token ids match the engine's, except for tool_choice"],
     )
     .await;
-    // The engine rejects it, and still tokenizes others.
+    // The engine rejects the invalid chat, and still tokenizes others.
     let mut invalid = chats().into_iter().find(|chat| chat["tool_choice"] == "none").unwrap();
     invalid["continue_final_message"] = json!(true);
     assert_eq!(explain(&router, &invalid).await["token_ids"], json!([]));

@@ -27,7 +27,7 @@ fn body(path: &str, more: Value) -> String {
     body.to_string()
 }
 
-/// The test's requests among those of an engine. Routers also send their own, to compare token ids.
+/// The test's requests that an engine has received, without the routers' own requests for token ids.
 fn requests(engine: &Engine) -> Vec<Seen> {
     let is_of_test = |seen: &Seen| seen.body.contains("tokens\":2000") || seen.body.contains("do_remote_decode");
     let all = engine.seen().into_iter().filter(is_of_test);
@@ -134,7 +134,7 @@ struct Mooncake {
     prefill: Engine,
     decode: Engine,
     bootstrap: Engine,
-    /// The bodies that replace those of these paths.
+    /// The response bodies to override, by path.
     replies: Arc<Mutex<Value>>,
     _others: TestCluster,
 }
@@ -168,7 +168,7 @@ impl Mooncake {
             })
         };
         let mut workers: Vec<_> = (0..ranks).map(register).collect();
-        // It serves no whole requests, so every request is split.
+        // The decode engine serves no whole requests, so every request is split.
         workers.push(index.register_as(&engines[1].url(), Role::Decode, 0, 1, |worker| {
             worker.engine_kind = EngineType::Sglang.as_str().into();
         }));
@@ -187,7 +187,7 @@ impl Mooncake {
         }
     }
 
-    /// Sends a request, and returns the `kv_transfer_params` of its prefill and decode requests.
+    /// Sends a request, and returns the `kv_transfer_params` of the prefill and decode requests.
     async fn split(&self, path: &str) -> [Value; 2] {
         ok(self.router.addr, post(path, body(path, json!({})))).await;
         [&self.prefill, &self.decode].map(|engine| last(engine)["kv_transfer_params"].take())

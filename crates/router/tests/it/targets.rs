@@ -1,4 +1,4 @@
-//! Latency targets in headers, and their outcomes in the access log and the list of decisions.
+//! SLOs in headers, and the outcomes in the access log and the list of decisions.
 
 use std::net::SocketAddr;
 
@@ -32,7 +32,7 @@ fn logs() -> String {
     String::from_utf8_lossy(&LOGS.lock()).into_owned()
 }
 
-/// What the access log line of a request has from its class on; empty if it has none.
+/// A request's access log line from the class field on; empty without that field.
 async fn logged(id: &str) -> String {
     let is_its = |line: &&str| line.contains("cairn_router::access") && line.contains(&format!("request_id=\"{id}\""));
     eventually("the access log line", async || logs().lines().any(|line| is_its(&line))).await;
@@ -41,7 +41,7 @@ async fn logged(id: &str) -> String {
     line.find(" class=").map_or("", |at| line[at..].trim()).to_owned()
 }
 
-/// The targets of a request that has ended. Its summary has the same.
+/// The SLOs of an ended request. The request's summary must have the same SLOs.
 pub async fn listed(router: SocketAddr, id: &str) -> Value {
     let has_ended = |page: &Value| page["decisions"][0]["targets"]["ended"] == true;
     let mut page = json_when(router, &format!("/cairn/decisions?id={id}"), has_ended).await;

@@ -56,14 +56,14 @@ async fn valid_trace_is_continued_and_engines_get_no_other_one() {
     }
 }
 
-/// Writes all logs to [`LOGS`], for the whole process, because the router uses threads of its own.
+/// Writes all logs to [`LOGS`], for the whole process, because the router uses separate threads.
 pub fn capture_logs() {
     let subscriber = tracing_subscriber::fmt()
         .with_max_level(tracing::Level::TRACE)
         .with_ansi(false)
         .with_writer(|| Sink)
         .finish();
-    // Fails if another test has done it.
+    // Fails if another test has set the subscriber.
     let _ = tracing::subscriber::set_global_default(subscriber);
 }
 

@@ -1,4 +1,4 @@
-//! What a trainer's router says about its engines.
+//! The engine information that a trainer's router reports.
 
 use cairn_router::Running;
 use cairn_testkit::engine::Engine;

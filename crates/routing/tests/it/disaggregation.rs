@@ -34,7 +34,7 @@ fn request_is_split_only_if_that_costs_less() {
         matches!(short.plan, Plan::Whole { worker } if worker.0 >= 2),
         "{short:?}"
     );
-    // Busy decode workers: a long prefill would delay their responses more than the transfer takes.
+    // Busy decode workers: a long prefill would delay the running responses more than the transfer takes.
     for _ in 0..40 {
         let (_, mut ticket) = routing.send(ms(0), &request(200), &NONE);
         routing.handle_response(ms(1), &mut ticket, ResponseEvent::FirstTokenDue);
@@ -46,7 +46,7 @@ fn request_is_split_only_if_that_costs_less() {
         "{long:?}"
     );
     assert_eq!(long.reason, Reason::Split);
-    // A decode worker has all but the end of the prompt cached, so it serves the whole request.
+    // A decode worker has all but the end of the prompt cached, and so serves the whole request.
     let held = |w: WorkerId| Reuse {
         gpu: if w.0 == 3 { 15_984 } else { 0 },
         ..Reuse::default()
@@ -158,7 +158,7 @@ fn busy_split_fleet() -> cairn_routing::Routing {
     routing
 }
 
-/// Offers a long prompt every 10 s. Returns for each whether it was split.
+/// Offers a long prompt every 10 s. Returns for each round whether the prompt was split.
 fn splits_with(routing: &mut cairn_routing::Routing, rounds: std::ops::Range<u64>, transfer: Micros) -> Vec<bool> {
     let facts = splittable(16_000);
     let split = |round: u64| {

@@ -153,7 +153,7 @@ fn only_a_single_stale_report_is_penalized() {
 
 #[test]
 fn worker_with_full_kv_cache_is_avoided() {
-    // R28: the engine's own KV usage counts, not only what was sent to it.
+    // R28: the engine's own KV usage counts, not only the router's requests.
     let mut fleet = workers(2);
     for facts in &mut fleet {
         facts.capacity_tokens = 100_000;
@@ -318,7 +318,7 @@ fn equal_text_finds_its_cache_without_tokenizer() {
             key_source: KeySource::Text,
             ..request(tokens)
         };
-        // Overlap from the index must be ignored, since text keys don't match it.
+        // Overlap from the index must be ignored, since text keys don't match block keys.
         let (choice, mut ticket) = routing.send(now, &facts, &|_: WorkerId| Reuse {
             gpu: 4_000,
             ..Reuse::default()
@@ -359,7 +359,7 @@ fn assumed_first_token_ends_prefill_without_learning() {
 
 #[test]
 fn prompts_that_end_in_one_step_teach_the_true_speed() {
-    // An engine computes 5 tokens in a millisecond. Each step has a short prompt and a longer one.
+    // An engine computes 5 tokens in a millisecond. Each step has a short prompt and a longer prompt.
     let mut routing = core(1, &workers(1));
     let mut now = ms(1);
     for step in 0..60 {

@@ -1,4 +1,5 @@
-//! Ranks that step together are one engine: a prefill on one pauses the responses of all, and prefills on several share a pause.
+//! Ranks that step together are one engine: a prefill on one rank pauses the responses of all, and prefills on several
+//! share a pause.
 
 use cairn_index::WorkerId;
 use cairn_routing::{

@@ -50,7 +50,7 @@ fn begin(routing: &mut Routing, family: u64, on: WorkerId) {
     routing.end(at(2), ticket, DONE);
 }
 
-/// Three workers with room for three conversations each. The leaving one has conversation 1.
+/// Three workers with room for three conversations each. The leaving worker has conversation 1.
 fn fleet(name: &str) -> Routing {
     let small = |facts| WorkerFacts {
         capacity_tokens: 16_000,

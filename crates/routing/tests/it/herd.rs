@@ -1,4 +1,4 @@
-//! What one router remembers of the prompts that it has just sent. `cairn-sim` tests herds with engines.
+//! A router's memory of recently sent prompts. `cairn-sim` tests herds with engines.
 
 use std::collections::BTreeMap;
 

@@ -15,7 +15,7 @@ fn cached(worker: WorkerId) -> Reuse {
     }
 }
 
-/// Gives all requests their turn. Returns the number of decisions.
+/// Dispatches all due requests. Returns the number of decisions.
 fn dispatch(routing: &mut Routing, now: Micros, sent: &mut Vec<Ticket>) -> u32 {
     let mut decisions = 0;
     while let Some(waiting) = routing.next_turn(now) {

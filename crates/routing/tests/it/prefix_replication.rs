@@ -15,8 +15,8 @@ fn prompt(own: u64) -> Vec<BlockKey> {
     all
 }
 
-/// Sends requests with one prefix, `gap` apart. At first only worker 0 has it cached, later all workers that computed
-/// it. Returns the chosen workers with their replication credits.
+/// Sends requests with one prefix, `gap` apart. At first only worker 0 has the prefix cached, later all workers that
+/// computed the prefix. Returns the chosen workers with their replication credits.
 fn run_burst(facts: &[WorkerFacts], gap: Micros, requests: u64) -> (Vec<(WorkerId, u64)>, Routing) {
     let mut routing = core(1, facts);
     let mut holders = vec![WorkerId(0)];
@@ -57,7 +57,7 @@ fn run_burst(facts: &[WorkerFacts], gap: Micros, requests: u64) -> (Vec<(WorkerI
 
 #[test]
 fn prefix_is_copied_once_waits_reach_its_price() {
-    // A prefill takes 22 ms and a request arrives every 20 ms, so each one waits a little longer than the one before.
+    // A prefill takes 22 ms and a request arrives every 20 ms, so each request waits a little longer than the previous.
     let (chosen, _) = run_burst(&workers(2), Micros::from_ms(20), 60);
     let first = chosen.iter().position(|(w, _)| w.0 == 1).unwrap();
     assert!((4..40).contains(&first), "{chosen:?}");

@@ -1,4 +1,4 @@
-//! What the queue reserves and charges. The simulated fleet tests its order.
+//! The queue's reservations and charges. The simulated fleet tests the dispatch order.
 
 use cairn_index::{WorkerId, WorkerOverlap};
 use cairn_routing::{

@@ -19,7 +19,7 @@ fn with_sequences<'a>(tokens: u32, (prompts, choices): (u32, u32)) -> RequestFac
     }
 }
 
-/// The predicted TTFT of a short prompt behind such a request, at that request's router and at another one.
+/// The predicted TTFT of a short prompt behind such a request, at that request's router and at another router.
 fn ttfts_behind(sequences: (u32, u32)) -> [u64; 2] {
     let [mut own, mut other] = ["own", "other"].map(|name| named(name, 1, &workers(1)));
     let first = arrive(&mut own, &with_sequences(4_096, sequences), Claim::default());

@@ -1,4 +1,4 @@
-//! The folders of the crate have the order of the table in `lib.rs`, and each type has a name of its own.
+//! The folders of the crate have the order of the table in `lib.rs`, and each type has a unique name.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! The checks of what routers decide, and of the requests that they hold.
+//! The checks of routers' decisions and open requests.
 
 use cairn_fleet::State;
 use cairn_index::{WorkerId, WorkerOverlap};
@@ -10,10 +10,11 @@ use crate::simulation::{POOL, Simulation};
 
 /// Longest wait in the queue of a router, in microseconds. Faults last for a few seconds.
 const QUEUED_MAX_US: u64 = 10_000_000;
-/// INV-17: time from a router's knowledge that an engine is gone to the end of its requests there, in addition to three times
-/// the estimate of the response. Beyond the silence, it allows for long steps and for the interval of the watch.
+/// INV-17: time from a router's knowledge that an engine is gone to the end of the router's requests there, in addition
+/// to three times the estimate of the response. Beyond the silence, the limit allows for long steps and for the
+/// interval of the watch.
 const ENDS_WITHIN_US: u64 = SILENCE_US + 2_000_000;
-/// INV-16: a router may still act on an engine's fault for this time after its end. Messages take less.
+/// INV-16: a router may still act on an engine's fault for this time after the fault's end. Messages take less.
 const AFTERMATH_US: u64 = 1_000_000;
 
 impl Simulation {
@@ -35,7 +36,7 @@ impl Simulation {
         }
     }
 
-    /// INV-14: an engine that never got a request of a tenant has no overlap for it.
+    /// INV-14: an engine that never got a request of a tenant has no overlap for that tenant.
     pub(crate) fn check_tenancy(&mut self, engine: usize, salt: &str, predicted: u32) {
         self.count_check("INV-14");
         if predicted > 0 && !self.served.contains(&(engine, salt.to_owned())) {
@@ -61,7 +62,7 @@ impl Simulation {
         }
     }
 
-    /// INV-10: the chosen worker is eligible, and the decision can be reproduced from its record. INV-11: more overlap
+    /// INV-10: the chosen worker is eligible, and the decision can be reproduced from the record. INV-11: more overlap
     /// never increases the cost.
     pub(crate) fn check_decision(&mut self, router: usize, choice: &Decision, record: Option<&DecisionRecord>) {
         self.count_check("INV-10");
@@ -113,7 +114,7 @@ impl Simulation {
         }
     }
 
-    /// INV-15: a router's queue holds exactly the requests that wait there, and none of them starves.
+    /// INV-15: a router's queue holds exactly the requests that wait there, and no request starves.
     pub(super) fn check_waiting(&mut self) {
         for router in 0..self.routers.len() {
             let waiting = self.open_calls(router).filter(|call| call.state == State::Waiting);
@@ -130,7 +131,7 @@ impl Simulation {
         }
     }
 
-    /// INV-16: a router begins to avoid a worker only while its engine has a fault.
+    /// INV-16: a router begins to avoid a worker only while the engine has a fault.
     pub(crate) fn check_avoidance(&mut self, router: usize) {
         for engine in 0..self.engines.len() {
             let (routing, worker) = (self.status(router), WorkerId(engine as u32));
@@ -149,7 +150,7 @@ impl Simulation {
         }
     }
 
-    /// INV-17: a request ends soon after its router knows that the engine is gone.
+    /// INV-17: a request ends soon after the router knows that the engine is gone.
     pub(crate) fn check_gone_engines(&mut self, router: usize) {
         for call in self.reserving_calls(router).collect::<Vec<_>>() {
             let call = &self.fleet.calls[call];

@@ -1,4 +1,4 @@
-//! One tenant sends short prompts while another floods the pool with long ones.
+//! One tenant sends short prompts while another floods the pool with long prompts.
 
 use cairn_fleet::engine_model::{ModelConfig, Timing};
 use cairn_routing::{Claim, Micros};

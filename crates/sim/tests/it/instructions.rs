@@ -1,8 +1,9 @@
 //! Counts the CPU instructions of performance-critical operations with valgrind. Unlike times, the counts don't depend
 //! on the load of the machine.
 //!
-//! `instructions.txt` has the expected counts; `CAIRN_BLESS=1` rewrites it. The test fails if a count exceeds the
-//! expected one by more than [`GROWTH`]. Counts don't vary between processors, but between compiler versions and builds.
+//! `instructions.txt` has the expected counts; `CAIRN_BLESS=1` rewrites the file. The test fails if a count exceeds the
+//! expected count by more than [`GROWTH`]. Counts don't vary between processors, but between compiler versions and
+//! builds.
 #![cfg(target_arch = "x86_64")]
 
 use std::collections::VecDeque;
@@ -18,8 +19,8 @@ use cairn_routing::{
 use cairn_testkit::instructions::{Counter, counting};
 use cairn_testkit::{SplitMix, env_or, metric, rig, sources};
 
-/// Permitted ratio of measured to expected count. What the compiler inlines can depend on unrelated code and on the
-/// folder of the build, which changes counts by up to a tenth.
+/// Permitted ratio of measured to expected count. Inlining can depend on unrelated code and on the folder of the build,
+/// which changes counts by up to a tenth.
 const GROWTH: f64 = 1.25;
 
 /// A chain of `len` block keys. All chains share the first `shared` keys, the rest depends on `family`.
@@ -113,7 +114,7 @@ fn source() -> Source {
     source
 }
 
-/// Event batches of an engine with a full cache, and their number of blocks. Each prompt is one batch, followed by one
+/// Event batches of an engine with a full cache, and the number of blocks. Each prompt is one batch, followed by one
 /// batch per output block. Evictions start with the last blocks of the oldest prompt.
 fn messages() -> (Vec<EventBatch>, u64) {
     let mut out: Vec<EventBatch> = Vec::new();

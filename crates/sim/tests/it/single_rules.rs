@@ -65,7 +65,8 @@ fn long_responses_leave_the_engine_with_their_prefix() {
     assert!(largest < 0.25, "{largest}");
 }
 
-/// Responses have been short so far. Then 28 users with one system prompt ask for long ones, and 32 slots can serve all at once.
+/// Responses have been short so far. Then 28 users with one system prompt ask for long responses, and 32 slots can
+/// serve all at once.
 #[test]
 fn higher_limits_spread_requests_before_a_long_response_has_ended() {
     let mut world = World::new(&Settings::default());
@@ -88,7 +89,7 @@ fn higher_limits_spread_requests_before_a_long_response_has_ended() {
     assert!(waited_s < 1.5, "{waited_s}");
 }
 
-/// Each conversation has its cache on one engine, and its responses take much longer than computing that cache again.
+/// Each conversation is cached on one engine, and the responses take much longer than computing that cache again.
 #[test]
 fn conversations_leave_an_engine_that_becomes_slow() {
     let mut world = fleet(4, 1 << 16);
@@ -144,7 +145,7 @@ fn long_prompt_gets_memory_that_another_router_refills() {
     }
 }
 
-/// Two engines have one adapter slot each, and one of them is free much sooner. Nothing tells a router which.
+/// Two engines have one adapter slot each, and one slot is free much sooner. Nothing tells a router which.
 #[test]
 fn requests_for_an_adapter_take_the_first_free_slot() {
     let mut world = World::new(&Settings::default());

@@ -1,4 +1,4 @@
-//! The mock engine's KV events. Its ZeroMQ sockets are a library's, so they share no code with the agent.
+//! The mock engine's KV events. The ZeroMQ sockets are a library's, and so share no code with the agent.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -76,7 +76,7 @@ pub(super) struct Rank {
     _replays: Option<AbortOnDropHandle<()>>,
 }
 
-/// The ports and messages of a rank. They outlive its sockets.
+/// The ports and messages of a rank, which outlive the sockets.
 pub(super) struct Log {
     pub live: HeldPort,
     pub replay: HeldPort,
@@ -120,7 +120,7 @@ impl Engine {
         self.send_raw(rank, frames).await;
     }
 
-    /// Simulates a lost message: it is kept for replays and not published. Returns its frames.
+    /// Simulates a lost message, which is kept for replays and not published. Returns the frames.
     pub fn lose(&self, rank: usize, events: Vec<Value>) -> Vec<Bytes> {
         let mut state = self.state.lock();
         let named = state.named_rank.unwrap_or(rank + state.options.first_rank);
@@ -136,7 +136,7 @@ impl Engine {
         self.ranks[rank].publisher.send(message).await.unwrap();
     }
 
-    /// Restarts the engine: its cache is empty, its ports stay the same, and its process start changes.
+    /// Restarts the engine: the cache is empty, the ports stay the same, and the process start changes.
     pub async fn restart(&mut self) {
         self.restart_sockets().await;
         self.state.lock().start_time += 100.0;
@@ -175,7 +175,7 @@ impl Engine {
         self.close_events().await;
     }
 
-    /// Closes all event connections, and accepts new ones. Sequence numbers and kept messages stay.
+    /// Closes all event connections, and accepts new connections. Sequence numbers and kept messages stay.
     pub async fn close_events(&mut self) {
         self.ranks.clear();
         let options = self.state.lock().options.clone();
@@ -194,13 +194,13 @@ impl Engine {
         }
     }
 
-    /// Closes the connections for live events, and accepts new ones.
+    /// Closes the connections for live events, and accepts new connections.
     pub async fn close_live_events(&mut self, rank: usize) {
         self.ranks[rank].publisher = PubSocket::new();
         self.ranks[rank].publisher = self.bind(rank, self.event_ports(rank).0).await;
     }
 
-    /// Binds a socket as soon as an earlier one has released the port.
+    /// Binds a socket as soon as an earlier socket has released the port.
     async fn bind<S: Socket>(&self, rank: usize, port: u16) -> S {
         let host = *self.state.lock().options.hosts.get(rank).unwrap_or(&"127.0.0.1");
         let (mut socket, endpoint) = (S::new(), format!("tcp://{host}:{port}"));
@@ -208,7 +208,7 @@ impl Engine {
         socket
     }
 
-    /// The event that stores [`tokens`] under their [`hashes`].
+    /// The event that stores [`tokens`] under the matching [`hashes`].
     pub fn prompt(&self, salt: u32, blocks: u32) -> Value {
         self.stored(&hashes(salt, blocks), None, &tokens(salt, blocks))
     }

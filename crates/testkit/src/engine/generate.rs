@@ -94,7 +94,7 @@ impl State {
         }
         let has_several_sequences = request["n"].as_u64() > Some(1) || request["prompt"][0].is_array();
         if transfer["do_remote_prefill"] == true && has_several_sequences {
-            // The first sequence fetches the blocks, and the prefill engine frees them. The others fail.
+            // The first sequence fetches the blocks, and the prefill engine frees the blocks. The others fail.
             return Some(reply(500, json!({"error": {"message": "KV load failed", "code": 500}})));
         }
         if request["stream"] == true {
@@ -163,7 +163,7 @@ fn stream(state: &Arc<Mutex<State>>, request: &Value) -> Response<Body> {
     response.body(body).unwrap()
 }
 
-/// Counts a request as running, and as cancelled if it is dropped before its end.
+/// Counts a request as running, and as cancelled if dropped before the end.
 struct Running {
     state: Arc<Mutex<State>>,
     finished: bool,

@@ -1,4 +1,4 @@
-//! Builds msgpack payloads like those of engines.
+//! Builds msgpack payloads in the engines' formats.
 
 pub use rmpv::Value;
 
@@ -27,7 +27,7 @@ pub fn map(fields: &[(&str, Value)]) -> Value {
     Value::Map(fields.iter().map(|(k, v)| (text(k), v.clone())).collect())
 }
 
-/// A positional event: an array of its tag and fields.
+/// A positional event: an array of the tag and fields.
 pub fn positional(tag: &str, fields: &[Value]) -> Value {
     Value::Array([&[text(tag)], fields].concat())
 }

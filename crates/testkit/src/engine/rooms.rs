@@ -6,10 +6,10 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::oneshot;
 
-/// The rooms in which one half waits. Their numbers are random, so all engines of a process can share the map.
+/// The rooms in which one half waits. Room numbers are random, so all engines of a process can share the map.
 static WAITING: Mutex<BTreeMap<u64, oneshot::Sender<()>>> = Mutex::new(BTreeMap::new());
 
-/// Enters the room of a request. For the first half, it returns a receiver that closes when the second half enters.
+/// Enters the room of a request. For the first half, returns a receiver that closes when the second half enters.
 pub(super) fn enter(request: &Value) -> Option<oneshot::Receiver<()>> {
     let (room, mut waiting) = (request["bootstrap_room"].as_u64()?, WAITING.lock());
     waiting.remove(&room).is_none().then(|| {

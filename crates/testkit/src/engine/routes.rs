@@ -65,7 +65,8 @@ impl State {
         })
     }
 
-    /// Whether a request has the engine's key. vLLM requires it below these paths, SGLang for all but its probes.
+    /// Whether a request has the engine's key. vLLM requires the key below these paths, SGLang for all but the health
+    /// probes.
     fn authorizes(&self, path: &str, headers: &HeaderMap) -> bool {
         let Some(key) = &self.api_key else { return true };
         let below = |prefixes: [&str; 3]| prefixes.iter().any(|prefix| path.starts_with(prefix));
@@ -108,7 +109,7 @@ impl State {
         let mut page = format!("process_start_time_seconds {}\n", self.start_time);
         let (model, running, waiting) = (&self.models[0].0, self.running, self.waiting);
         let (asleep, awake) = (u8::from(self.asleep), u8::from(!self.asleep));
-        // An API server adds up the blocks of its ranks.
+        // An API server adds up the blocks of all ranks.
         let (block_size, blocks) = (self.options.block_size, 256 * self.options.ranks);
         for rank in 0..self.logs.len() {
             let (queries, hits, prompts) = (self.queries[rank], self.hits[rank], self.prompts[rank]);

@@ -1,4 +1,4 @@
-//! The mock index's feed, and the load frames that it relays to all subscribers.
+//! The mock index's feed, and the load frames that are relayed to all subscribers.
 
 use std::time::Duration;
 

@@ -9,7 +9,7 @@ use cairn_tier::resp::{ARGUMENT_BYTES_MAX, Parsed, Parser, ProtocolError, Reply,
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-/// A command as a client means it.
+/// A command as intended by a client.
 #[derive(Clone, Debug, PartialEq)]
 enum Sent {
     Command(Vec<Vec<u8>>),

@@ -1,4 +1,4 @@
-//! A tier as its clients see it.
+//! A tier as seen by clients.
 
 mod client;
 mod lmcache;
@@ -168,14 +168,14 @@ fn users_need_a_password_and_have_separate_keys() {
         assert_eq!(team.call(&[b"SET", format!("{i}").as_bytes(), &[0; 500_000]]), ok());
     }
     assert!(matches!(team.words("DBSIZE"), Reply::Integer(5..=8)));
-    // At most half of the memory is leased, so that nobody would find this one.
+    // At most half of the memory is leased, so that nobody would find this value.
     let large = team.call(&[b"SET", b"large", &[0; 3 << 20]]);
     assert!(
         matches!(&large, Reply::Error(error) if error.contains("at most")),
         "{large:?}"
     );
     assert_eq!(client.words("GET a").text(), "one");
-    // The file is read again, also when Windows wrote it.
+    // The file is read again, also when written on Windows.
     std::fs::write(at.join("default"), "\u{feff}another-password-for-tests\r\n").unwrap();
     eventually_blocking("the new password works", || {
         server.client().words("AUTH another-password-for-tests") == ok()

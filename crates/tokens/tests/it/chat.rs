@@ -1,4 +1,4 @@
-//! Tests that chats are rendered as engines render them.
+//! Tests that chats are rendered as by engines.
 
 use std::sync::{Arc, OnceLock};
 

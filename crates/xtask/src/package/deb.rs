@@ -47,7 +47,7 @@ const COMPLETIONS: [(&str, &str); 3] = [
     ("fish", "usr/share/fish/vendor_completions.d/cairn.fish"),
 ];
 
-/// Builds the package from `program` and returns its path.
+/// Builds the package from `program` and returns the package's path.
 pub fn build(root: &Path, program: &Path, output: &Path, tool_args: &[OsString]) -> anyhow::Result<String> {
     let tree = Tree::new(output.join("deb"))?;
     let binary = fs::read(program).with_context(|| format!("reading {}", program.display()))?;

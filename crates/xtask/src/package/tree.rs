@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 
-/// A directory that is emptied at the start, and the files in it.
+/// A directory that is emptied at the start, and the contained files.
 pub struct Tree {
     root: PathBuf,
 }
@@ -27,7 +27,7 @@ impl Tree {
         &self.root
     }
 
-    /// Creates a subdirectory and returns its path.
+    /// Creates a subdirectory and returns the path.
     pub fn directory(&self, path: &str) -> anyhow::Result<PathBuf> {
         let mut full = self.root.clone();
         for part in Path::new(path) {

@@ -1,7 +1,7 @@
 //! A client for the calls that the agent needs: list, watch and annotate Pods, and read an `InferencePool`.
 //!
-//! It uses the HTTP client that the agent has for engines. The crate `kube` would add its own HTTP stack and the types of
-//! the whole API, which take longer to compile than this file saves.
+//! The module uses the HTTP client that the agent has for engines. The crate `kube` would add another HTTP stack and
+//! the types of the whole API, which take longer to compile than this file saves.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::access::{AccessFiles, FileError};
 
 /// Timeout of a list, and of the start of a watch.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// The API server ends a watch after this time. The next one continues at the same position.
+/// The API server ends a watch after this time. The next watch continues at the same position.
 const WATCH_TIME: Duration = Duration::from_secs(300);
 /// Pods per page of a list.
 const PAGE_PODS: u32 = 250;
@@ -36,12 +36,12 @@ const OBJECT: Limits = Limits {
     time: REQUEST_TIMEOUT,
     bytes: 4 << 20,
 };
-/// Limits of a watch. Its reader limits each event.
+/// Limits of a watch. The reader limits each event.
 const WATCH: Limits = Limits {
     time: WATCH_TIME.saturating_add(REQUEST_TIMEOUT),
     bytes: usize::MAX,
 };
-/// Maximum size of an error response that is read for its message.
+/// Maximum size of an error response that is read for the message.
 const ERROR_BYTES_MAX: usize = 64 << 10;
 
 /// Why a call to the API failed.
@@ -52,7 +52,7 @@ pub enum ApiError {
     Token {
         /// Path of the file.
         path: String,
-        /// What is wrong.
+        /// A description of the fault.
         fault: String,
     },
     /// The CA certificate can't be used.
@@ -108,7 +108,7 @@ fn advice(status: StatusCode) -> &'static str {
 }
 
 impl ApiError {
-    /// Whether a watch can continue at its position. Otherwise the Pods have to be listed again.
+    /// Whether a watch can continue at the same position. Otherwise the Pods have to be listed again.
     pub(super) fn keeps_position(&self) -> bool {
         match self {
             Self::Token { .. } | Self::Certificate { .. } | Self::Connect { .. } | Self::Body(_) => true,
@@ -237,7 +237,7 @@ impl PodApi {
     /// # Errors
     /// When the request fails, or the pool doesn't exist or can't be used.
     pub(super) async fn pool(&self, namespace: &str, name: &str) -> Result<InferencePool, ApiError> {
-        // With version 0, the server answers from its cache: the agents of all nodes ask regularly.
+        // With version 0, the server answers from a cache: the agents of all nodes ask regularly.
         let path = format!(
             "/apis/inference.networking.k8s.io/v1/namespaces/{namespace}/inferencepools/{name}?resourceVersion=0"
         );
@@ -312,7 +312,7 @@ impl PodApi {
     }
 }
 
-/// The token is read for every request, because Kubernetes replaces it before it expires.
+/// The token is read for every request, because Kubernetes rotates the token before expiry.
 fn read_token(path: &Path) -> Result<HeaderValue, ApiError> {
     let failed = |fault: String| ApiError::Token {
         path: path.display().to_string(),

@@ -139,7 +139,7 @@ mod tests {
         assert!(read_event(b"{\"type\":").is_err());
     }
 
-    /// Splits the same bytes at random positions and compares the lines with those of the whole text.
+    /// Splits the same bytes at random positions and compares the lines with the lines of the whole text.
     #[test]
     fn lines_do_not_depend_on_where_the_stream_is_split() {
         for seed in 1..300u64 {

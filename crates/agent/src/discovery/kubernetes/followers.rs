@@ -1,7 +1,7 @@
 //! Follows the other Pods in the `LeaderWorkerSet` groups whose leaders this agent serves.
 //!
-//! An engine on several nodes often has its only API server in the leader, and ends with any of its Pods. The followers run on
-//! other nodes, so the agent's own queries don't find them.
+//! An engine on several nodes often has an API server only in the leader, and ends with any Pod of the group. The
+//! followers run on other nodes, so the agent's own queries don't find the followers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,17 +11,18 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{EnginePod, PodState, PodTable, PodWatch, SetGroup};
 
-/// Longest wait for the Pods of new groups. Without them, a restarted agent would end the drain that a follower has begun.
+/// Longest wait for the Pods of new groups. Without these Pods, a restarted agent would end the drain that a follower
+/// has begun.
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What the followers of one leader mean for its engines.
+/// The state of a leader's followers that affects the leader's engines.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Followers {
-    /// Their addresses, sorted.
+    /// The followers' addresses, sorted.
     pub addresses: Vec<IpAddr>,
-    /// Whether one is being deleted, or a label takes it out of service.
+    /// Whether a follower is being deleted, or is taken out of service by a label.
     pub are_leaving: bool,
-    /// Whether one is being deleted, and its hook asks for a hand-over.
+    /// Whether a follower is being deleted, and the follower's hook asks for a hand-over.
     pub hand_over: bool,
 }
 
@@ -49,7 +50,7 @@ impl GroupWatches {
         }
     }
 
-    /// The followers of a Pod in `table`; none unless it is a leader.
+    /// The followers of a Pod in `table`; none unless the Pod is a leader.
     #[must_use]
     pub fn followers_of(&self, leader: &EnginePod, table: &PodTable) -> Followers {
         let mut found = Followers::default();

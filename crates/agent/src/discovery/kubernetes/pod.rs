@@ -1,4 +1,4 @@
-//! What the agent reads of a Pod: whether it may get requests, and the addresses and role of its engines.
+//! The state that the agent reads of a Pod: whether requests are allowed, and the engines' addresses and role.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -11,7 +11,8 @@ use crate::config::{EngineConfig, KubernetesConfig, RoleConfig};
 
 /// Label with which llm-d marks the role of an engine.
 const ROLE_LABEL: &str = "llm-d.ai/role";
-/// Labels that name the revision of an engine: Cairn's own, and the one by which llm-d pairs prefill and decode engines.
+/// Labels that name the revision of an engine: Cairn's own, and the label by which llm-d pairs prefill and decode
+/// engines.
 const REVISION_LABELS: [&str; 2] = ["cairn/revision", "disaggregatedset.x-k8s.io/revision"];
 /// Label with the setting `lockstep` for a Pod's engines.
 const LOCKSTEP_LABEL: &str = "cairn/lockstep";
@@ -24,10 +25,10 @@ pub(super) const SET_LABELS: [&str; 2] = [
 const MEMBER_LABEL: &str = "leaderworkerset.sigs.k8s.io/worker-index";
 /// Label that takes a Pod out of service, with the value `true`.
 const DRAIN_LABEL: &str = "cairn/drain";
-/// Among equal Pods, a `ReplicaSet` removes the one with the lowest number in this annotation.
+/// Among equal Pods, a `ReplicaSet` removes the Pod with the lowest number in this annotation.
 pub(super) const COST_ANNOTATION: &str = "controller.kubernetes.io/pod-deletion-cost";
 
-/// A Pod as the API returns it, without the fields that discovery doesn't need.
+/// A Pod as returned by the API, without the fields that discovery doesn't need.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Pod {
@@ -84,13 +85,13 @@ struct Condition {
 pub enum PodState {
     /// The Pod is ready.
     Ready,
-    /// It is ready, but a label takes it out of service. Its engines drain.
+    /// The Pod is ready, but taken out of service by a label. The engines drain.
     Draining,
-    /// It isn't ready yet, or its readiness probe fails.
+    /// The Pod isn't ready yet, or the readiness probe fails.
     NotReady,
-    /// It is being deleted. Its engines drain until they end, whether it is ready or not.
+    /// The Pod is being deleted. The engines drain until exit, regardless of readiness.
     Terminating,
-    /// Its containers have ended for good.
+    /// The Pod's containers have ended for good.
     Ended,
 }
 
@@ -122,21 +123,21 @@ impl PodState {
 pub struct EnginePod {
     /// Namespace and name, separated by a slash.
     pub name: String,
-    /// Unique id. A new Pod with the same name or address has another one.
+    /// Unique id. A new Pod with the same name or address has another id.
     pub uid: String,
-    /// Name of its node; empty until it has one.
+    /// Name of the Pod's node; empty until scheduled.
     pub node: String,
-    /// Whether it may get requests.
+    /// Whether the Pod may get requests.
     pub state: PodState,
     /// The settings of the engine at each port, or why the agent can't use this Pod.
     pub engines: Result<Vec<EngineConfig>, String>,
     /// Advice if the Pod may have more engines.
     pub note: Option<String>,
-    /// Its deletion cost; 0 without the annotation.
+    /// The Pod's deletion cost; 0 without the annotation.
     pub deletion_cost: i32,
-    /// Whether its `preStop` hook asks the routers for a hand-over.
+    /// Whether the Pod's `preStop` hook asks the routers for a hand-over.
     pub hands_over: bool,
-    /// Its place in a `LeaderWorkerSet`.
+    /// The Pod's place in a `LeaderWorkerSet`.
     pub member: Option<SetMember>,
 }
 
@@ -151,30 +152,30 @@ pub struct SetGroup {
 /// A Pod in such a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SetMember {
-    /// Its group.
+    /// The Pod's group.
     pub group: SetGroup,
-    /// Whether it is the leader. The followers often have no API server.
+    /// Whether the Pod is the leader. The followers often have no API server.
     pub is_leader: bool,
-    /// Its address, once it has one.
+    /// The Pod's address, once assigned.
     pub address: Option<IpAddr>,
 }
 
 impl EnginePod {
-    /// The settings of its engines; none if it can't be used.
+    /// The settings of the Pod's engines; none if the Pod can't be used.
     pub fn configs(&self) -> impl Iterator<Item = &EngineConfig> {
         self.engines.as_deref().unwrap_or_default().iter()
     }
 }
 
 impl Pod {
-    /// The engines of this Pod, with the configured settings. `pool` has the ports of its `InferencePool`.
+    /// The engines of this Pod, with the configured settings. `pool` has the ports of the Pod's `InferencePool`.
     pub(super) fn engines(&self, config: &KubernetesConfig, pool: Option<&[u16]>) -> EnginePod {
         let containers = self.spec.containers.iter().flatten();
         let declared = containers.flat_map(|container| container.ports.iter().flatten());
         let ports = PodPorts::new(declared, self.metadata.annotations.as_ref());
         let engines = self.address().and_then(|ip| {
             let servers = ports.servers(pool, &config.port)?;
-            // Each API server has a bootstrap server of its own.
+            // Each API server has a separate bootstrap server.
             let bootstrap = ports.bootstrap().filter(|_| servers.len() == 1);
             let engine_at = |port| self.engine_at((ip, port).into(), bootstrap, config);
             servers.into_iter().map(engine_at).collect()
@@ -266,7 +267,7 @@ impl Pod {
         Ok(engine)
     }
 
-    /// The setting in its label, if it has one. A name holds within its namespace.
+    /// The lockstep setting in the Pod's label, if any. A group name is local to the namespace.
     fn lockstep(&self) -> Result<Option<LockstepSetting>, String> {
         let label = self.label(LOCKSTEP_LABEL).filter(|value| !value.is_empty());
         let setting = label.map(str::parse).transpose();

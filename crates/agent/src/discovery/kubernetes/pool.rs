@@ -1,4 +1,5 @@
-//! What the agent reads of an `InferencePool` (`inference.networking.k8s.io/v1`): which Pods belong to it, and their ports.
+//! The fields that the agent reads of an `InferencePool` (`inference.networking.k8s.io/v1`): the Pod selector and the
+//! ports.
 
 use std::collections::BTreeMap;
 
@@ -39,10 +40,10 @@ struct Port {
 }
 
 impl InferencePool {
-    /// Reads the object as the API returns it.
+    /// Reads the object as returned by the API.
     ///
     /// # Errors
-    /// When it has no ports, or no labels: every Pod would be an engine.
+    /// When the pool has no ports, or no labels: every Pod would be an engine.
     pub(super) fn read(bytes: &[u8]) -> Result<Self, ApiError> {
         let Object { spec } = parse(bytes)?;
         let labels = spec.selector.match_labels;

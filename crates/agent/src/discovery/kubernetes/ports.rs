@@ -1,4 +1,4 @@
-//! At which ports of a Pod there are API servers. With data parallelism, each rank can have its own.
+//! At which ports of a Pod there are API servers. With data parallelism, each rank can have a separate server.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use crate::config::MAX_POD_PORTS;
 
 /// Annotation with the ports of the engines' HTTP API, like `kubernetes.port`.
 const PORT_ANNOTATION: &str = "cairn/port";
-/// Annotations, current and deprecated, with those of its pool's ports that a Pod serves.
+/// Annotations, current and deprecated, with the pool's ports that a Pod serves.
 const ACTIVE_ANNOTATIONS: [&str; 2] = ["llm-d.ai/active-ports", "inference.networking.k8s.io/active-ports"];
 /// Name of the port of a prefill engine's bootstrap server.
 const BOOTSTRAP_PORT: &str = "kv-bootstrap";
@@ -25,9 +25,9 @@ pub(super) struct Port {
     protocol: String,
 }
 
-/// What a Pod says about its ports.
+/// A Pod's declared ports and annotations.
 pub(super) struct PodPorts<'a> {
-    /// The TCP ports of its containers.
+    /// The TCP ports of the Pod's containers.
     declared: Vec<&'a Port>,
     annotations: Option<&'a BTreeMap<String, String>>,
 }
@@ -43,8 +43,8 @@ impl<'a> PodPorts<'a> {
         }
     }
 
-    /// The ports of the API servers, at least one. The Pod's annotation goes before the ports of its pool, and these before
-    /// the `configured` ones.
+    /// The ports of the API servers, at least one. The Pod's annotation overrides the pool's ports, which override
+    /// `configured`.
     pub(super) fn servers(&self, pool: Option<&[u16]>, configured: &str) -> Result<Vec<u16>, String> {
         let mut ports = match (self.annotation(PORT_ANNOTATION), pool) {
             (None, Some(pool)) => self.active(pool)?,
@@ -58,7 +58,7 @@ impl<'a> PodPorts<'a> {
         Ok(ports)
     }
 
-    /// Advice if nobody has named the ports, and the Pod looks as if it had more API servers than were found.
+    /// Advice if nobody has named the ports, and the Pod seems to have more API servers than were found.
     pub(super) fn doubt(&self, pool: Option<&[u16]>, configured: &str) -> Option<String> {
         let is_named = self.annotation(PORT_ANNOTATION).is_some() || pool.is_some() || !configured.is_empty();
         let &[first] = self.guessed().as_slice() else {
@@ -74,7 +74,7 @@ impl<'a> PodPorts<'a> {
         })
     }
 
-    /// The port of the bootstrap server, if the Pod names one.
+    /// The port of the bootstrap server, if named by the Pod.
     pub(super) fn bootstrap(&self) -> Option<u16> {
         let named = self.declared.iter().find(|port| port.name == BOOTSTRAP_PORT);
         named.map(|port| port.number)
@@ -97,7 +97,7 @@ impl<'a> PodPorts<'a> {
         Ok(active)
     }
 
-    /// The first port. If it is named after a rank, as `vllm-rank0` or `dp0`, also those of the other ranks.
+    /// The first port. If that port is named after a rank, as `vllm-rank0` or `dp0`, also the ports of the other ranks.
     fn guessed(&self) -> Vec<u16> {
         let Some(first) = self.declared.first() else {
             return vec![DEFAULT_PORT];

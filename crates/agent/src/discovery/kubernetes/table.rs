@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{EnginePod, PodState};
 use crate::config::EngineConfig;
 
-/// The engines of a Pod according to each query that it matches. Pools can name different ports, and the first one counts.
+/// The engines of a Pod according to each matching query. Pools can name different ports, and the first query counts.
 type Matches = BTreeMap<usize, Result<Vec<EngineConfig>, String>>;
 
 /// All Pods that match at least one query. Queries are numbered from 0.
@@ -17,7 +17,7 @@ pub struct PodTable {
     missing: BTreeSet<usize>,
     /// Each query that has had a result, in words.
     descriptions: BTreeMap<usize, String>,
-    /// The current problem of each query that has one.
+    /// The current problem of each failing query.
     problems: BTreeMap<usize, String>,
 }
 
@@ -50,7 +50,7 @@ impl PodTable {
         }
     }
 
-    /// Adds or changes a Pod that matches a query. Returns whether the agent has to act on it.
+    /// Adds or changes a Pod that matches a query. Returns whether the agent has to act.
     pub fn put(&mut self, query: usize, mut pod: EnginePod) -> bool {
         let Some((known, matches)) = self.pods.get_mut(&pod.uid) else {
             let matches = Matches::from([(query, pod.engines.clone())]);
@@ -61,7 +61,7 @@ impl PodTable {
         if let Some(first) = matches.values().next() {
             pod.engines.clone_from(first);
         }
-        // A deletion can't be undone. This is an older version of the Pod, from a query that is behind.
+        // A deletion can't be undone. The update has an older version of the Pod, from a query that is behind.
         if known.state == PodState::Terminating && pod.state != PodState::Ended {
             pod.state = PodState::Terminating;
         }
@@ -70,8 +70,8 @@ impl PodTable {
         changed
     }
 
-    /// Removes a Pod from the result of a query, because it was deleted or its labels changed. Returns whether the agent has
-    /// to act on it.
+    /// Removes a Pod from the result of a query, because the Pod was deleted or the labels changed. Returns whether the
+    /// agent has to act.
     pub fn remove(&mut self, query: usize, uid: &str) -> bool {
         let Some((known, matches)) = self.pods.get_mut(uid) else {
             return false;
@@ -91,7 +91,7 @@ impl PodTable {
         self.descriptions.insert(query, description);
     }
 
-    /// What was asked for, if all queries have a result and no Pod matches.
+    /// Describes the queries, if all queries have a result and no Pod matches.
     #[must_use]
     pub fn no_match(&self) -> Option<String> {
         (self.is_complete() && self.pods.is_empty()).then(|| {
@@ -100,7 +100,7 @@ impl PodTable {
         })
     }
 
-    /// Records the problem of a query, or that it has none.
+    /// Sets or clears the problem of a query.
     pub fn set_problem(&mut self, query: usize, problem: Option<String>) {
         match problem {
             Some(problem) => self.problems.insert(query, problem),

@@ -1,8 +1,8 @@
-//! Keeps the result of one query up to date: lists the Pods once, and then follows their changes.
+//! Keeps the result of one query up to date: lists the Pods once, and then follows the changes.
 //!
-//! A watch that the server ends, or whose connection breaks, continues at its position. Only if the server doesn't know that
-//! position any more are the Pods listed again. Until then the table keeps the known Pods. The query of an `InferencePool`
-//! changes with the pool.
+//! A watch that the server ends, or whose connection breaks, continues at the same position. Only if the server doesn't
+//! know that position any more are the Pods listed again. Until then the table keeps the known Pods. The query of an
+//! `InferencePool` changes with the pool.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,10 +17,10 @@ use crate::clock::Backoff;
 use crate::config::KubernetesConfig;
 use crate::metrics::Metrics;
 
-/// Delays between attempts. A watch that lasted longer than the last one is continued without a delay.
+/// Delays between attempts. A watch that lasted longer than the longest delay is continued without a delay.
 const RETRY_FIRST: Duration = Duration::from_millis(100);
 const RETRY_LAST: Duration = Duration::from_secs(5);
-/// Interval at which an `InferencePool` is read. It changes seldom, and its Pods are watched.
+/// Interval at which an `InferencePool` is read. A pool changes seldom, and the Pods are watched.
 const POOL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Where a query comes from.
@@ -33,7 +33,7 @@ pub(super) enum Origin {
 }
 
 impl Origin {
-    /// One for each pool, or else for each combination of selector and namespace.
+    /// An origin for each pool, or else for each combination of selector and namespace.
     pub(super) fn all(config: &KubernetesConfig) -> Vec<Self> {
         if !config.inference_pools.is_empty() {
             let pools = config.inference_pools.iter().filter_map(|pool| pool.split_once('/'));
@@ -61,7 +61,7 @@ pub(super) struct Watcher {
     /// Number of the query in the table.
     number: usize,
     origin: Origin,
-    /// The pool as it was read last, if the origin is one.
+    /// The pool as last read, if the origin is a pool.
     pool: Option<InferencePool>,
     api: Arc<PodApi>,
     config: Arc<KubernetesConfig>,
@@ -115,7 +115,7 @@ impl Watcher {
         }
     }
 
-    /// Follows the Pods until the watch ends or their pool changes.
+    /// Follows the Pods until the watch ends or the pool changes.
     async fn follow(&mut self) -> Result<(), ApiError> {
         let (namespace, name) = match self.origin.clone() {
             Origin::Selector(query) => return self.follow_pods(&query).await,
@@ -123,7 +123,8 @@ impl Watcher {
         };
         let api = self.api.clone();
         let pool = api.pool(&namespace, &name).await.inspect_err(|error| {
-            // A pool that doesn't exist has no Pods. That is a result, so the other pools can be served.
+            // A pool that doesn't exist has no Pods. The empty list counts as a result, so the other pools can be
+            // served.
             if matches!(error, ApiError::NoPool(_)) {
                 self.table.send_modify(|table| {
                     table.replace(self.number, Vec::new());
@@ -154,7 +155,8 @@ impl Watcher {
         }
     }
 
-    /// Lists the Pods if necessary, and follows their changes until the watch ends. It can be cancelled at any point.
+    /// Lists the Pods if necessary, and follows the changes until the watch ends. The future can be cancelled at any
+    /// point.
     async fn follow_pods(&mut self, query: &PodQuery) -> Result<(), ApiError> {
         let ports = self.pool.as_ref().map(|pool| pool.ports.clone());
         let ports = ports.as_deref();

@@ -1,4 +1,4 @@
-//! A store isn't exact while its events are missing, and a cluster is followed beyond the failure of its configured node.
+//! A store isn't exact while events are missing, and a cluster is followed beyond the failure of the configured node.
 
 use super::*;
 

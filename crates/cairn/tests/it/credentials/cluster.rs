@@ -1,4 +1,4 @@
-//! Hosts with certificates and tokens, and the processes on them.
+//! Hosts with certificates and tokens, and the processes on each host.
 
 use std::path::{Path, PathBuf};
 

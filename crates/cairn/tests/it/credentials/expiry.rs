@@ -1,4 +1,4 @@
-//! A certificate that ends soon is in the metrics, and `cairn doctor` reports it.
+//! A certificate that expires soon shows in the metrics and in `cairn doctor`.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

@@ -14,10 +14,10 @@ use crate::credentials::cluster::{ALL_ROLES, Host, NAMES, admin, agent, index_no
 use crate::support::load::Load;
 use crate::support::{RoleProcess, get, roles, run_error, signal};
 
-/// Written to a log by each process after it has read changed files.
+/// Written to a log by each process after reading changed files.
 const READ_AGAIN: &str = "read changed tokens and certificates";
 
-/// Calls every node as an operator does, until it is stopped. Returns the Raft terms that it saw.
+/// Calls every node as an operator does, until stopped. Returns the observed Raft terms.
 struct Operator {
     stop: Arc<AtomicBool>,
     replies: Arc<AtomicU64>,

@@ -10,15 +10,15 @@ use serde_json::{Value, json};
 use crate::operators::{Report, commands};
 use crate::support::{Cluster, RoleProcess, run_error, texts};
 
-/// What is wrong with an engine.
+/// A fault to inject into an engine.
 #[derive(Clone, Copy)]
 enum Fault {
     Version(&'static str),
-    /// A part of the metrics page, and what it is replaced with.
+    /// A part of the metrics page, and the replacement.
     Metrics(&'static str, &'static str),
     NoMetrics,
     ClockAhead(Duration),
-    /// The prompts that it tokenizes in another way.
+    /// The prompts that the engine tokenizes in another way.
     Tokens(fn(&Value) -> bool),
 }
 
@@ -41,7 +41,7 @@ impl Fault {
     }
 }
 
-/// Each fault with the check that finds it, and a part of what to change.
+/// Each fault with the expected check, and a part of what to change.
 const FAULTS: [(Fault, &str, &str); 11] = [
     (Fault::Version("0.8.5"), "engine_version", "vLLM 0.9.0"),
     (Fault::NoMetrics, "missing_metric", "--disable-log-stats"),
@@ -99,7 +99,7 @@ fn healthy_fleet_and_engines_with_one_fault_each() {
         let mut workers = status["workers"].as_array().unwrap().iter();
         workers.all(|worker| worker["exact"] == true)
     });
-    // Routers load their tokenizers after they have started.
+    // Routers load tokenizers after startup.
     let healthy = eventually_blocking("the fleet has no finding", || {
         let report = Report::of(&[&fleet[..], &["--probe"]].concat());
         (report.json["findings"] == json!([])).then_some(report)
@@ -121,7 +121,7 @@ fn healthy_fleet_and_engines_with_one_fault_each() {
         faulty.last().unwrap().url()
     };
     let urls = FAULTS.map(|(fault, ..)| start(fault));
-    // Its version says nothing about what it supports.
+    // The version of a source build says nothing about the supported features.
     let built_from_source = start(Fault::Version("0.1.dev123+g4ebd320"));
     let engines = format!("{},{sglang},{built_from_source},{dead}", urls.join(","));
     let report = Report::of(&[&fleet[..], &["--engine", &engines]].concat());

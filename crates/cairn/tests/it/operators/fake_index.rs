@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status};
 
 use crate::operators::Report;
 
-/// An index node that only returns its status.
+/// An index node that only returns a status.
 struct FakeIndex(StatusReply);
 
 type Reply<T> = Result<Response<T>, Status>;

@@ -1,5 +1,5 @@
-//! Network namespaces that stand for hosts. Each has a link to the first one; 10.77.N.2 is host N, and 10.77.N.1 the first host on that
-//! link.
+//! Network namespaces that stand for hosts. Each has a link to the first host; 10.77.N.2 is host N, and 10.77.N.1 the
+//! first host on that link.
 
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
@@ -70,7 +70,7 @@ impl Hosts {
         self.program(host, program).args(args).output().unwrap()
     }
 
-    /// The JSON document at a URL, requested from a host; posts `body` if there is one. `None` without a valid response.
+    /// The JSON document at a URL, requested from a host; posts `body` if given. `None` without a valid response.
     pub fn json(&self, host: usize, url: &str, body: Option<&Value>) -> Option<Value> {
         let body = body.map(Value::to_string);
         let mut args = vec!["--silent", "--fail", "--max-time", "10", url];

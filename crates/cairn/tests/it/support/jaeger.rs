@@ -74,7 +74,7 @@ impl Jaeger {
     }
 }
 
-/// A span as Jaeger shows it.
+/// A span as shown by Jaeger.
 #[derive(Clone, Debug)]
 pub struct Span {
     pub trace: String,

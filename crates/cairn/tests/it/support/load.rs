@@ -1,4 +1,4 @@
-//! Chat requests at a constant rate to all routers. If a router is unreachable, the client retries another one.
+//! Chat requests at a constant rate to all routers. If a router is unreachable, the client retries another router.
 
 use std::io::Read;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

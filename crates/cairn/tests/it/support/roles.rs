@@ -6,7 +6,7 @@ use cairn_testkit::{eventually_blocking, free_port};
 
 use crate::support::{RoleProcess, get, get_json};
 
-/// A simulated engine with the model `cairn-demo`, and its URL. `more` is added to its configuration.
+/// A simulated engine with the model `cairn-demo`, and the engine's URL. `more` is added to the configuration.
 pub fn engine(folder: &Path, name: &str, more: &str) -> (RoleProcess, String) {
     let config = format!("listen = \"127.0.0.1:0\"\nmodel = \"cairn-demo\"\n{more}");
     let process = RoleProcess::start(folder, name, "engine", &config);
@@ -14,15 +14,15 @@ pub fn engine(folder: &Path, name: &str, more: &str) -> (RoleProcess, String) {
     (process, url)
 }
 
-/// The only node of an index, and its address. `more` is added to its configuration.
+/// The only node of an index, and the node's address. `more` is added to the configuration.
 pub fn index_node(folder: &Path, more: &str) -> (RoleProcess, String) {
     let (address, data) = (format!("127.0.0.1:{}", free_port()), folder.join("index"));
     let config = format!("cluster = \"test\"\nlisten = \"{address}\"\ndata_dir = {data:?}\n{more}");
     (RoleProcess::start(folder, "index", "index", &config), address)
 }
 
-/// An index node, and an agent with engines of these URLs and roles. `more` is added to their configurations. Returns them
-/// with the node's address.
+/// An index node, and an agent with engines of these URLs and roles. `more` is added to both configurations. Returns
+/// the processes with the node's address.
 pub fn index(folder: &Path, engines: &[(&str, &str)], more: &str) -> ([RoleProcess; 2], String) {
     let (node, address) = index_node(folder, more);
     let engines = engines.iter();
@@ -34,7 +34,7 @@ pub fn index(folder: &Path, engines: &[(&str, &str)], more: &str) -> ([RoleProce
     ([node, RoleProcess::start(folder, "agent", "agent", &agent)], address)
 }
 
-/// A router; `config` is all but its address. Returns it when it is ready and `workers` workers are eligible.
+/// A router; `config` is all but the address. Returns once the router is ready and `workers` workers are eligible.
 pub fn router(folder: &Path, workers: usize, config: &str) -> (RoleProcess, String) {
     let config = format!("listen = \"127.0.0.1:0\"\n{config}");
     let process = RoleProcess::start(folder, "router", "router", &config);

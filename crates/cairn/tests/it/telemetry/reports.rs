@@ -32,7 +32,7 @@ fn replay_reads_access_logs_and_report_shows_savings() {
         for i in 0..5 {
             let mut response = send(&format!("request-{i}"), &chat(&prose(1, 500), i % 2 == 0));
             assert_eq!(response.status(), 200);
-            // A stream that its client leaves early has no usage to count.
+            // A stream that the client leaves early has no usage to count.
             response.body_mut().read_to_vec().unwrap();
         }
         let refused = send("refused", &json!({"model": "unknown", "messages": []}));
@@ -58,7 +58,7 @@ fn replay_reads_access_logs_and_report_shows_savings() {
         let replayed = run_json(&[&trace[..], &["--policies", "kv", "--seeds", "1"]].concat());
         assert_eq!(replayed["summary"]["requests"], 5, "{replayed}");
 
-        // The last request may be counted shortly after its line was written.
+        // The last request may be counted shortly after the log line was written.
         let report = eventually_blocking("all requests are counted", || {
             let report = run_json(&["report", "--json", "--router", &router]);
             (report["accounts"][0]["requests"] == 5.0).then_some(report)

@@ -67,7 +67,7 @@ fn failed_and_slowest_requests_are_traced_at_ten_percent_sampling_needs_jaeger()
         let found: BTreeSet<String> = traces.iter().map(|spans| spans[0].trace.clone()).collect();
         wanted.is_subset(&found).then_some(traces)
     });
-    // A tenth, the failed ones, and the slowest of the first requests, of which little is known.
+    // A tenth, the failed requests, and the slowest of the first requests, of which little is known.
     assert!((100..450).contains(&traces.len()), "{}", traces.len());
     for spans in &traces {
         for name in ["router.request", "tokenize", "select_worker", "forward"] {

@@ -55,7 +55,7 @@ fn jaeger_returns_one_trace_for_a_split_request_with_a_retry_needs_jaeger() {
         .unwrap();
     assert_eq!(response.status(), 200);
 
-    // Router and engines send their spans at different times, so some can arrive before their parents.
+    // Router and engines send spans at different times, so some can arrive before their parents.
     let spans = eventually_blocking("Jaeger has the whole trace", || {
         let spans = jaeger.traces(&format!("/traces/{trace}")).pop()?;
         let count = |name: &str| spans.iter().filter(|span| span.name == name).count();

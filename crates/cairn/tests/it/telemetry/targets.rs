@@ -1,4 +1,4 @@
-//! A missed latency target can be found in the request's trace, its access log line and its explanation.
+//! A missed SLO can be found in the request's trace, access log line and explanation.
 
 use cairn_testkit::otlp::Receiver;
 use cairn_testkit::{assert_contains, eventually_blocking};

@@ -81,7 +81,7 @@ fn late_driver_calls_give_same_steps() {
         (batches, outputs)
     };
     let mut config = tight();
-    // The expiry of held blocks takes effect when the driver calls, so it is excluded here.
+    // The expiry of held blocks takes effect when the driver calls, and so is excluded here.
     config.hold_s = 1e6;
     for seed in 0..5 {
         let (punctual, _) = random_traffic(seed, config, true);
@@ -181,7 +181,7 @@ impl Naive {
         }
         let hit = blocks.len();
         let mut events = Vec::new();
-        // The last generated token is never computed, so it needs no block.
+        // The last generated token is never computed, and so needs no block.
         let needed = (tokens.len() + completion - 1).div_ceil(self.size);
         let of_prompt = tokens.len().div_ceil(self.size);
         for at in hit..needed {

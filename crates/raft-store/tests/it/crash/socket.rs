@@ -1,4 +1,4 @@
-//! Connects members in different processes over Unix sockets. The address of a member is the path of its socket.
+//! Connects members in different processes over Unix sockets. The address of a member is the socket path.
 
 use std::io;
 use std::path::Path;
@@ -17,7 +17,7 @@ const STATUS: u8 = 4;
 /// One connection per message.
 pub struct Sockets;
 
-/// A frame is its length and its bytes.
+/// A frame is a length followed by the bytes.
 async fn send(stream: &mut UnixStream, frame: &[u8]) -> io::Result<()> {
     stream.write_u32(u32::try_from(frame.len()).unwrap()).await?;
     stream.write_all(frame).await
@@ -102,7 +102,7 @@ async fn reply(member: &Consensus, mut stream: UnixStream) -> io::Result<()> {
     send(&mut stream, &reply.map_err(io::Error::other)?).await
 }
 
-/// Serves a member at its socket until the process exits.
+/// Serves a member at `socket` until the process exits.
 pub fn serve(member: Consensus, socket: &Path) {
     let _ = std::fs::remove_file(socket);
     let listener = UnixListener::bind(socket).unwrap();

@@ -7,7 +7,7 @@ use cairn_testkit::env_or;
 
 use super::{append, open, try_open};
 
-/// Creates a small database and closes it. Returns the length of the used part of its file.
+/// Creates and closes a small database. Returns the length of the used part of the file.
 fn small(dir: &Path) -> u64 {
     let engine = open(dir);
     for i in 1..=12 {
@@ -25,7 +25,7 @@ fn small(dir: &Path) -> u64 {
     bytes.iter().rposition(|b| *b != 0).unwrap() as u64 + 1
 }
 
-/// Opens a damaged copy. It must have an intact prefix of the records, or fail with a message about damage.
+/// Opens a damaged copy, which must have an intact prefix of the records, or fail with a message about damage.
 fn open_damaged(dir: &Path, what: &str) -> Option<u64> {
     match try_open(dir) {
         Ok(engine) => {

@@ -11,7 +11,7 @@ use super::simulated_disk::{Disk, Loss};
 use super::writer::{Acknowledged, spawn};
 use crate::syscall_shim::{FREE_SPACE, JOURNAL};
 
-/// Lets a child write until it has reported `until` acknowledgements, and kills it. Returns the disk with its writes.
+/// Kills a writing child after `until` acknowledgements. Returns the disk with the child's writes.
 fn write_and_kill(dir: &Path, acknowledged: &mut Acknowledged, mut disk: Disk, until: u64) -> Disk {
     let journal_dir = tempfile::tempdir().unwrap();
     let journal = journal_dir.path().join("journal");

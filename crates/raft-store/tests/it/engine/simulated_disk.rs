@@ -1,8 +1,8 @@
 //! Computes what a disk holds after a power cut, from the journal of [`crate::syscall_shim`].
 //!
 //! As on journalling file systems, a sync makes earlier writes to that file durable, and all earlier changes of names.
-//! Of the later writes, each can be complete, missing, or there in some of its 512-byte sectors. Of the later changes
-//! of names, the first ones can be there.
+//! Of the later writes, each can be complete, missing, or there in some 512-byte sectors. Of the later changes of
+//! names, the earliest can be there.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -37,7 +37,7 @@ enum Naming {
 /// Which of the unsynced writes are lost.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Loss {
-    /// All of it.
+    /// All unsynced writes.
     Everything,
     /// Random writes.
     Writes,
@@ -45,14 +45,14 @@ pub(crate) enum Loss {
     Sectors,
 }
 
-/// The files by number, with their durable and their current names.
+/// The files by number, with the durable and the current names.
 #[derive(Default)]
 pub(crate) struct Disk {
     files: Vec<File>,
     durable: BTreeMap<Vec<u8>, usize>,
     current: BTreeMap<Vec<u8>, usize>,
     naming: Vec<Naming>,
-    /// Syncs have no effect, as on a disk that confirms them too early.
+    /// Syncs have no effect, as on a disk that confirms syncs too early.
     pub(crate) ignores_syncs: bool,
 }
 
@@ -114,7 +114,7 @@ impl Disk {
         self.naming.push(both());
     }
 
-    /// Applies a journal; its last record may be incomplete.
+    /// Applies a journal whose last record may be incomplete.
     pub(crate) fn replay(&mut self, mut journal: &[u8]) {
         while let Some((kind, name, at, bytes)) = next(&mut journal) {
             let at = usize::try_from(at).unwrap();

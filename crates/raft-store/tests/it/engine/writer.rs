@@ -1,4 +1,4 @@
-//! A child process that writes to a log until it is killed, and the records that it acknowledged.
+//! A child process that writes to a log until killed, and the acknowledged records.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Lines, Write};
@@ -22,7 +22,7 @@ pub(crate) fn spawn(dir: &Path, variables: &[(&str, String)]) -> (Process, Lines
     (child, lines)
 }
 
-/// The body of the child: writes until it is killed, and prints what is durable.
+/// The body of the child: writes until killed, and prints what is durable.
 #[test]
 #[ignore = "other tests start it"]
 fn child_process() {
@@ -79,7 +79,7 @@ pub(crate) struct Acknowledged {
 }
 
 impl Acknowledged {
-    /// Lets a child write until it has reported `until` acknowledgements, and kills it.
+    /// Kills a writing child after `until` acknowledgements.
     pub(crate) fn write_and_kill(&mut self, dir: &Path, variables: &[(&str, String)], until: u64) {
         let (child, mut lines) = spawn(dir, variables);
         let mut count = 0;

@@ -11,7 +11,7 @@ use crate::trace_files::{SAMPLES, heap, open, options};
 /// Largest number of tokens of a prompt or output.
 const LENGTH_MAX: u32 = 1 << 24;
 
-/// Number of files for each sample. `CAIRN_CASES` raises it for longer runs.
+/// Number of files for each sample. `CAIRN_CASES` raises the number for longer runs.
 fn cases() -> u64 {
     env_or("CAIRN_CASES", 300)
 }

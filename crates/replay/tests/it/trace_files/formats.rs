@@ -1,4 +1,4 @@
-//! One small file of each format, in the form in which its source publishes or writes it.
+//! One small file of each format, as published or written by the source.
 
 use crate::trace_files::{open, rows};
 

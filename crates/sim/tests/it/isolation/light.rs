@@ -1,7 +1,7 @@
-//! Checks that a light client is not noticeably worse off than in a baseline, in which it sends the same requests.
+//! Checks that a light client is not noticeably worse off than in a baseline with the same requests.
 //!
-//! Heavy users wait for their responses, and drains wait for requests. So the load and the fleet depend on the policy, and only
-//! those requests are compared that met the same conditions in both runs.
+//! Heavy users wait for responses, and drains wait for requests. So the load and the fleet depend on the policy, and
+//! only the requests are compared that met the same conditions in both runs.
 
 use std::collections::BTreeSet;
 
@@ -11,20 +11,20 @@ use super::findings::{Findings, Rule};
 use super::plan::{DURATION, Plan, is_light};
 use crate::world::{Call, Outcome, World, seconds};
 
-/// A wait is noticeably longer than another if it exceeds this multiple by [`NOTICEABLE_S`].
+/// A wait is noticeably longer than another if the wait exceeds this multiple by [`NOTICEABLE_S`].
 const NOTICEABLE_FACTOR: f64 = 1.5;
 const NOTICEABLE_S: f64 = 2.0;
-/// A request is stuck in an engine if it has no token after this time.
+/// A request is stuck in an engine if there is no token after this time.
 const STUCK_AFTER: Micros = seconds(2);
 const SAMPLES_MIN: usize = 20;
 
-/// What the requests of light clients met in one run.
+/// The conditions that the requests of light clients met in one run.
 #[derive(Default)]
 pub struct Conditions {
     /// For each second, which engines took new requests.
     in_service: Vec<Vec<bool>>,
-    /// The calls whose engine had nothing waiting, while requests that it could serve were stuck in another one. A policy that
-    /// keeps the engines busy can't offer that, because it can't interrupt a response.
+    /// The calls whose engine had nothing waiting, while requests that the engine could serve were stuck in another
+    /// engine. A policy that keeps the engines busy can't offer that, because responses can't be interrupted.
     lucky: BTreeSet<usize>,
     seen: usize,
 }
@@ -41,7 +41,8 @@ impl Conditions {
             .extend(light.filter(|call| is_lucky(world, call)).map(|call| call.id));
     }
 
-    /// Whether the same engines were in service as in the `other` run, from the arrival of a call until it left the queue.
+    /// Whether the same engines were in service as in the `other` run, from the arrival of a call until the call left
+    /// the queue.
     fn has_same_fleet(&self, other: &Self, call: &Call) -> bool {
         let second = |time: Micros| (time.min(DURATION).0 / seconds(1).0) as usize;
         (second(call.arrived)..=second(call.waited_until()))
@@ -90,7 +91,8 @@ fn calls_of(world: &World, client: usize) -> impl Iterator<Item = &Call> {
     (world.calls.iter()).filter(move |call| call.request.client == client && !call.is_copy)
 }
 
-/// Whether a client had further requests in the queue when a call ended. A small queue may then rightly take it for the largest.
+/// Whether a client had further requests in the queue when a call ended. A small queue may then rightly take the client
+/// for the largest.
 fn had_more_waiting(world: &World, call: &Call) -> bool {
     let others =
         calls_of(world, call.request.client).filter(|other| other.id != call.id && other.router == call.router);
@@ -98,7 +100,7 @@ fn had_more_waiting(world: &World, call: &Call) -> bool {
     call.ended.is_some_and(|ended| spans.any(|span| span.contains(&ended)))
 }
 
-/// `None` if the call failed with its engine, or if another rule judges its refusal.
+/// `None` if the call failed with the engine, or if another rule judges the rejection.
 fn time_s(world: &World, call: &Call) -> Option<f64> {
     match call.outcome() {
         Some(Outcome::Failed | Outcome::Aborted | Outcome::Refused(Refusal::NoWorker(_) | Refusal::Quarantined(_))) => {

@@ -1,4 +1,4 @@
-//! Two routers at busy engines. Each test shows what one of the queue's rules for them gains.
+//! Two routers at busy engines. Each test shows the gain from one queue rule for several routers.
 
 use cairn_routing::{Claim, Micros};
 

@@ -1,4 +1,4 @@
-//! Engines with fewer slots than adapters: few requests wait for a slot, and those that do delay no others.
+//! Engines with fewer slots than adapters: few requests wait for a slot, and waiting requests delay no others.
 
 use cairn_fleet::engine_model::ModelConfig;
 use cairn_routing::{Claim, Micros};
@@ -59,7 +59,8 @@ fn adapters_share_slots_without_usage_reports() {
     judge((1..=20).map(|seed| sharing_slots(seed, 1, 10, true)));
 }
 
-/// One adapter has the only slot for 20 s, and eight requests for another one wait. Then a request for the base model comes.
+/// One adapter has the only slot for 20 s, and eight requests for another adapter wait. Then a request for the base
+/// model comes.
 fn behind_waiting_adapter(name: &str, tokens: u32) -> (bool, String) {
     let client = |adapters, arrivals, prompt, output| Client {
         adapters,

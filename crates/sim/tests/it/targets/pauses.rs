@@ -1,4 +1,4 @@
-//! Finds the long prompts that made a response of their group miss its target, although another engine was idle.
+//! Finds the long prompts that made a response of the same group miss the SLO, although another engine was idle.
 
 use cairn_routing::Micros;
 
@@ -34,7 +34,7 @@ fn does_harm(plan: &Plan, run: &Run, prompt: &Call) -> Option<bool> {
     let others = Vec::from_iter(run.calls().filter(recent));
     let on = |first: usize| others.iter().filter(move |call| engine(call.prefill_engine) == first);
     (0..world.engines.len()).find(|rank| on(engine(*rank)).next().is_none())?;
-    // A prompt that shares the pause of another adds little to it.
+    // A prompt that shares the pause of another adds little to that pause.
     let has_company = on(engine(rank)).any(|call| call.request.client == prompt.request.client);
     let pause_s = prefill_s(&plan.engine.timing, prompt.new_tokens);
     let is_made_late = |call: &Call| {

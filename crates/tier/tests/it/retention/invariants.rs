@@ -36,7 +36,7 @@ fn run(seed: u64, calls: usize) -> Vec<u64> {
                 for key in &evicted {
                     assert!(!leased.borrow().contains(key), "seed {seed}: evicted a leased key");
                     assert!(stored.remove(key).is_some(), "seed {seed}: evicted a key twice");
-                    // A store reports what it dropped. That must not matter.
+                    // A store also reports the keys that were just evicted. The repeated removal must have no effect.
                     retention.remove(*key);
                 }
                 all_evicted.append(&mut evicted);

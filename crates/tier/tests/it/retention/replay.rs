@@ -1,4 +1,4 @@
-//! Replays requests against a store as LMCache uses it, against LRU, and against the clairvoyant optimum.
+//! Replays requests against a store with LMCache's access pattern, against LRU, and against the clairvoyant optimum.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::Duration;
@@ -11,11 +11,11 @@ const BLOCK_BYTES: u64 = 1 << 20;
 pub struct Request {
     pub at: Duration,
     pub tokens: u64,
-    /// A block is only useful with all blocks before it.
+    /// A block is only useful with all preceding blocks.
     pub blocks: Vec<u64>,
 }
 
-/// Tokens of all requests, and how many of them were found.
+/// Tokens of all requests, and how many tokens were found.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Hits {
     found: u64,
@@ -53,7 +53,8 @@ fn run(requests: &[Request], block_tokens: u64, mut serve: impl FnMut(usize, &Re
     result
 }
 
-/// A store with `Retention`. An engine looks for all blocks of a prompt, reads those up to the first that is missing, and stores the others.
+/// A store with `Retention`. An engine looks for all blocks of a prompt, reads the blocks up to the first that is
+/// missing, and stores the others.
 pub struct Store {
     retention: Retention,
     stored: HashSet<u64>,
@@ -128,7 +129,7 @@ pub fn lru(requests: &[Request], block_tokens: u64, capacity: usize) -> Result {
     })
 }
 
-/// Knows the future: the block whose next use is farthest away is evicted. Of one prompt, it is the last block.
+/// Knows the future: the block whose next use is farthest away is evicted. Within a prompt, the last block goes first.
 pub fn optimum(requests: &[Request], block_tokens: u64, capacity: usize) -> Result {
     let mut next_use = HashMap::new();
     let mut next_uses: Vec<Vec<usize>> = requests

@@ -59,7 +59,8 @@ fn prompt_longer_than_the_capacity_keeps_its_beginning() {
     assert!(store.serve(Duration::from_secs(2), &prompt) >= 99);
 }
 
-/// Ten conversations with a turn every 40 s, among prompts that never come back. LRU forgets them between two turns.
+/// Ten conversations with a turn every 40 s, among prompts that never come back. LRU forgets the conversations between
+/// two turns.
 #[test]
 fn scans_do_not_evict_conversations() {
     let requests: Vec<Request> = (0..8_000)
@@ -78,7 +79,7 @@ fn scans_do_not_evict_conversations() {
     assert!(found > 22.0, "{found} of 25");
 }
 
-/// A loop over more blocks than there is space for: LRU never finds one.
+/// A loop over more blocks than there is space for: LRU never finds a block.
 #[test]
 fn part_of_a_loop_is_kept() {
     let requests: Vec<Request> = (0..8_000)
@@ -106,7 +107,7 @@ fn old_favourites_give_way_to_new_ones() {
     assert!(found_at_end > 9_500, "{found_at_end} of 10000");
 }
 
-/// Engines look blocks up over several connections, so that those of one prompt arrive out of order.
+/// Engines look blocks up over several connections, so that the blocks of one prompt arrive out of order.
 #[test]
 fn order_within_a_prompt_matters_little() {
     let prompts = |shuffled: bool| -> Vec<Request> {

@@ -18,7 +18,8 @@ struct Row {
     hash_ids: Vec<u64>,
 }
 
-/// The requests of a trace. Where several have the same time, it is the start of the interval in which they came: they are spread over it.
+/// The requests of a trace. A timestamp that several requests share is the start of an interval, over which the
+/// requests are spread.
 fn read(path: &Path) -> Vec<Request> {
     let file = File::open(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     let rows: Vec<Row> = BufReader::new(GzDecoder::new(file))
@@ -55,7 +56,7 @@ fn keeps_more_of_mooncake_conversation_than_lru_needs_data() {
     let [(lru_all, lru), (found_all, found), (optimum_all, optimum)] = percent;
     assert!((lru_all - 13.87).abs() < 0.01 && (optimum_all - 36.01).abs() < 0.01);
     assert!(found_all > 17.2, "{found_all}");
-    // The forecast starts empty: what it knows in the second half, it learned in the first.
+    // The forecast starts empty, so the second half uses only what was learned in the first.
     assert!(
         (found - lru) / (optimum - lru) > 0.26,
         "{found} between {lru} and {optimum}"

@@ -15,7 +15,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts a tier with a configuration in TOML. It gets a free port.
+    /// Starts a tier with a configuration in TOML, on a free port.
     pub fn start(config: &str) -> Self {
         let mut config: Config = toml::from_str(config).unwrap();
         if config.listen == Config::default().listen {
@@ -38,7 +38,7 @@ impl Server {
         Client::connect(self.address)
     }
 
-    /// A metric by its name and labels, as the metrics page shows them.
+    /// A metric by name and labels, as on the metrics page.
     pub fn metric(&self, name: &str) -> f64 {
         let mut stream = TcpStream::connect(self.running.as_ref().unwrap().ops).unwrap();
         write!(stream, "GET /metrics HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").unwrap();

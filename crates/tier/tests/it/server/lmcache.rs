@@ -1,4 +1,4 @@
-//! LMCache's clients, with the commands that they send. `tests/lmcache` runs their real code.
+//! The commands that LMCache's clients send. `tests/lmcache` runs the real clients.
 
 use cairn_testkit::eventually_blocking;
 
@@ -126,7 +126,7 @@ fn late_load_is_a_miss_unless_the_client_is_native() {
         ordinary.words("INFO").text().contains(&lines)
     };
     assert!(reports(1, 1));
-    // Each native client gets the failure that it takes for a miss.
+    // Each native client gets the failure that the client takes for a miss.
     assert_eq!(get(url, &keys[2]), Reply::Nil);
     assert_eq!(get(adapter, &keys[2]), Reply::Closed);
     eventually_blocking("the closed connection isn't counted", || reports(1, 0));

@@ -219,7 +219,7 @@ fn clients_and_siblings_use_tls() {
     assert_eq!(client.words("GET 2"), Reply::Bulk(content("2", LEN)));
     let (mut plain, mut reply) = (TcpStream::connect(first.address).unwrap(), Vec::new());
     plain.write_all(b"PING\r\n").unwrap();
-    // Ends with an error if the server closes the connection before it has read everything.
+    // Ends with an error if the server closes the connection before reading everything.
     let _ = plain.read_to_end(&mut reply);
     assert!(!reply.starts_with(b"+"), "{reply:?}");
 }
