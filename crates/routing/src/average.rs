@@ -3,12 +3,13 @@
 
 use crate::Micros;
 
-/// The weight of something of this `age`, with the time constant `memory`. It halves in 0.69 of that time.
+/// The weight of a value of this `age`, with the time constant `memory`. The half-life is 0.69 times `memory`.
 pub(crate) fn weight(age: Micros, memory: Micros) -> f64 {
     libm::exp(-(age.0 as f64) / memory.0 as f64)
 }
 
-/// A sum whose terms lose [`weight`] with a time constant of `MEMORY_S` seconds. A steady rate makes it the sum of that time.
+/// A sum whose terms lose [`weight`] with a time constant of `MEMORY_S` seconds. At a steady rate, the sum equals the
+/// total of the last `MEMORY_S` seconds.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct DecayingSum<const MEMORY_S: u64> {
     sum: f64,
@@ -25,7 +26,7 @@ impl<const MEMORY_S: u64> DecayingSum<MEMORY_S> {
         }
     }
 
-    /// The amount that is added in a microsecond.
+    /// The recent amount per microsecond.
     pub(crate) fn rate(&self, now: Micros) -> f64 {
         self.get(now) / Self::MEMORY.0 as f64
     }

@@ -1,4 +1,4 @@
-//! What a router knows about the engines' caches in addition to the index.
+//! A router's knowledge of the engines' caches in addition to the index.
 
 pub(crate) mod contradictions;
 pub(crate) mod conversations;
@@ -27,7 +27,7 @@ const APPROXIMATE: OverlayLimits = OverlayLimits {
 
 /// Whether the router's view of the index is up to date.
 ///
-/// The router's status JSON contains the variant names in lowercase, so they can't be renamed.
+/// The router's status JSON contains the variant names in lowercase, so the variants can't be renamed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum ViewState {
     /// The feed is connected and the view is up to date.
@@ -44,7 +44,7 @@ pub(crate) struct Caches {
     pub(crate) view: ViewState,
     pub(crate) speculative: Overlay,
     pub(crate) approximate: Overlay,
-    /// Memory for lookups in these two. Its content means nothing between two decisions.
+    /// Scratch buffers for lookups in the two overlays, valid only during a decision.
     pub(crate) found: [SpeculativeBlocks; 2],
     pub(crate) hot_prefixes: HotPrefixes,
     pub(crate) conversations: Conversations,

@@ -1,4 +1,5 @@
-//! The choice among candidates: a pure function of their recorded integers, so a recorded decision can be repeated on any machine.
+//! The choice among candidates: a pure function of recorded integers, so a recorded decision can be repeated on any
+//! machine.
 //!
 //! `docs/formulas.md` has the whole cost function.
 //!
@@ -12,18 +13,21 @@
 //!
 //! # Add a cost term
 //!
-//! 1. Add its input to [`cost::Inputs`], and measure it in `Rater::inputs`. If it is a new fact of a worker, the router has to fill that
-//!    into [`crate::WorkerFacts`]. The compiler names the tests that build these structs.
-//! 2. Price it in [`cost::Inputs::terms`], with integers only. Add the result to [`cost::Terms`] and to [`cost::Terms::cost`].
-//!    `credit_comparison` in `replication.rs` can waive any term, to compare the speed of an idle worker.
-//! 3. If it applies to a decode worker, change `best_pair` in `selection.rs` twice: in `cost_us`, and in the `Terms` of the pair.
-//!    By default, a pair has the prefill worker's value. Don't add it to `decode_us`, which counts as TTFT.
-//! 4. Show it to operators in [`decision_record::CandidateTerms`].
-//! 5. Keep stored records valid. Each new field, also that of step 4, needs `#[serde(default, skip_serializing_if = ...)]`.
-//!    Its default must cost nothing. Raise [`decision_record::RECORD_VERSION`]. Let `record_of` in `routing/decision.rs` write that version
-//!    only if the term isn't 0.
-//! 6. In `tests/it/record_format.rs`, add a golden file for that version; the existing files must not change. List it in
-//!    `docs/formats.md`.
+//! 1. Add the term's input to [`cost::Inputs`], and measure the input in `Rater::inputs`. The router has to supply any
+//!    new fact of a worker in [`crate::WorkerFacts`]. The compiler names the tests that build these structs.
+//! 2. Price the input in [`cost::Inputs::terms`], with integers only. Add the result to [`cost::Terms`] and to
+//!    [`cost::Terms::cost`]. `credit_comparison` in `replication.rs` can waive any term, to compare the speed of an
+//!    idle worker.
+//! 3. If the term applies to a decode worker, change `best_pair` in `selection.rs` twice: in `cost_us`, and in the
+//!    `Terms` of the pair. By default, a pair has the prefill worker's value. Don't add the term to `decode_us`, which
+//!    counts as TTFT.
+//! 4. Show the term to operators in [`decision_record::CandidateTerms`].
+//! 5. Keep stored records valid. Each new field, including the field of step 4, needs
+//!    `#[serde(default, skip_serializing_if = ...)]`. The default must cost nothing. Raise
+//!    [`decision_record::RECORD_VERSION`]. Let `record_of` in `routing/decision.rs` write that version only if the term
+//!    isn't 0.
+//! 6. In `tests/it/record_format.rs`, add a golden file for that version; the existing files must not change. List the
+//!    version in `docs/formats.md`.
 //! 7. Add a test of a user's situation that fails without the term, as in `crates/sim/tests/it/single_rules.rs`, and a row to
 //!    `docs/formulas.md`.
 

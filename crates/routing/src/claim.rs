@@ -1,35 +1,35 @@
-//! Who sends a request, and what it may wait for.
+//! A request's tenant, priority class, SLOs and wait limits.
 
 use crate::Micros;
 
-/// Who sends a request, and what it may wait for. Times count from its arrival.
+/// A request's tenant, priority class, SLOs and wait limits. Times count from the request's arrival.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Claim {
-    /// The tenant, as any number.
+    /// An arbitrary number that identifies the tenant.
     pub tenant: u64,
-    /// Whose part of the queue's limits it takes. Several tenants can have one owner.
+    /// The owner whose share of the queue's limits the request uses. Several tenants can have the same owner.
     pub owner: u64,
     /// The tenant's weight, from 1.
     pub weight: u32,
-    /// Higher classes go first.
+    /// The priority class. Higher classes are dispatched first.
     pub class: i32,
-    /// Its TTFT SLO. Requests that can still meet it go first.
+    /// The TTFT SLO. Requests that can still meet this SLO are dispatched first.
     pub ttft_slo: Option<Micros>,
-    /// Its TPOT SLO: the mean time that its response should take for each later token.
+    /// The TPOT SLO: the mean time per output token after the first.
     pub tpot_slo: Option<Micros>,
-    /// Whether it is rejected instead of waiting beyond its SLO.
+    /// Whether the request is rejected instead of waiting beyond the TTFT SLO.
     pub is_sheddable: bool,
-    /// Whether its keys are incomplete only this time, so that it may belong to a conversation without showing that.
+    /// Whether the block keys are incomplete for this request only, so that a running conversation may go unrecognised.
     pub is_unrecognised: bool,
-    /// Whether an earlier attempt was dispatched. The request then goes at once, and its tenant is charged again.
+    /// Whether an earlier attempt was dispatched. The request then skips the queue, and the tenant is charged again.
     pub is_retry: bool,
-    /// Time within which it needs its first token, or is rejected.
+    /// The longest TTFT. A request that would take longer is rejected.
     pub deadline: Option<Micros>,
-    /// Time after which it is no longer held for the working set.
+    /// The longest time for which the working set may hold the request back.
     pub max_wait: Micros,
-    /// Time for which it has waited before this offer.
+    /// Time that the request waited before reaching the queue.
     pub waited: Micros,
-    /// Memory that it holds while it waits.
+    /// Router memory that the waiting request occupies, in bytes.
     pub bytes: u64,
 }
 

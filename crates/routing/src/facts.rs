@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::Fingerprint;
 use crate::units::Sequences;
 
-/// What a request's block keys were made from.
+/// The source of a request's block keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum KeySource {
@@ -26,7 +26,7 @@ pub enum KeySource {
 pub struct RequestFacts<'a> {
     /// Name of the pool that serves the requested model.
     pub pool: &'a str,
-    /// Further pools that serve the same name. Their workers are candidates too.
+    /// Further pools that serve the same model name, and whose workers are candidates too.
     pub other_pools: &'a [String],
     /// The requested adapter (LoRA); empty for the base model.
     pub adapter: &'a str,
@@ -44,13 +44,13 @@ pub struct RequestFacts<'a> {
     pub keys: &'a [BlockKey],
     /// Leading tokens that some cache has kept, even if no hit can end there; 0 unless the model has window or state layers.
     pub kept_tokens: u32,
-    /// What the keys were made from.
+    /// The source of the keys.
     pub key_source: KeySource,
     /// Affinity id: the `X-Amzn-SageMaker-Prefix-Aware-Id` header, `prompt_cache_key` or a session id; empty if there
     /// is none.
     pub affinity: &'a [u8],
     /// The beginning of the prompt's text, for policies that read it (see [`crate::PolicyConfig::reads_text`]).
-    /// Otherwise, and for prompts of token ids, it may be empty.
+    /// Otherwise, and for prompts of token ids, the slice may be empty.
     pub prefix: &'a [u8],
     /// Expected length of the response in tokens; 0 if unknown.
     pub expected_output: u32,
@@ -58,7 +58,8 @@ pub struct RequestFacts<'a> {
     pub max_output: u32,
     /// Whether the response is streamed, so that its first token can be observed.
     pub streamed: bool,
-    /// Priority: higher is more urgent, 0 is normal. It is only recorded; the queue uses [`crate::Claim::class`].
+    /// Priority: higher is more urgent, 0 is normal. This field is only recorded; the queue uses
+    /// [`crate::Claim::class`].
     pub priority: i32,
     /// Workers that can't be chosen, such as those that failed this request before, in any order.
     pub excluded: &'a [WorkerId],
@@ -66,14 +67,14 @@ pub struct RequestFacts<'a> {
     pub policy: Option<&'a str>,
     /// Whether this kind of request can be split into a prefill and a decode worker.
     pub may_split: bool,
-    /// Equal for the request and its repetitions.
+    /// A hash that is equal for the request and its repetitions.
     pub fingerprint: Fingerprint,
     /// Whether the engine fetches a part of the prompt, such as an image, from another host. The request's time and its
     /// failures then say nothing about the engine.
     pub fetches: bool,
-    /// Whether a paused engine answers it too, like a request to detokenize.
+    /// Whether a paused engine also serves the request, as with detokenization.
     pub ignores_pause: bool,
-    /// Whether the rival of a trial routes it. The pool's costs aren't learned meanwhile.
+    /// Whether the rival of a trial routes the request. The pool's costs aren't learned meanwhile.
     pub is_rival: bool,
     /// The workers among `excluded` that a trial leaves unused.
     pub spare: &'a [WorkerId],
@@ -85,7 +86,7 @@ impl<'a> RequestFacts<'a> {
         Sequences::new(self.prompts.max(1).saturating_mul(self.choices.max(1)))
     }
 
-    /// The names of all pools that serve it.
+    /// The names of all pools that serve the request.
     pub(crate) fn pools(&self) -> impl Iterator<Item = &'a str> + use<'a> {
         std::iter::once(self.pool).chain(self.other_pools.iter().map(String::as_str))
     }
@@ -99,14 +100,14 @@ impl<'a> RequestFacts<'a> {
     }
 }
 
-/// Leading tokens of a request that a worker has cached, by tier. Each tier continues where the ones before it end.
+/// Leading tokens of a request that a worker has cached, by tier. Each tier continues where the preceding tiers end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Reuse {
     /// In the worker's GPU memory.
     pub gpu: u32,
     /// In one CPU tier that the worker can read.
     pub cpu: u32,
-    /// In the cache of another worker that this one can fetch from.
+    /// In the cache of a peer that the worker can fetch from.
     pub peer: u32,
     /// In one shared store.
     pub shared: u32,
@@ -125,7 +126,7 @@ impl Reuse {
 
 /// Looks up the cached tokens of the current request by worker.
 pub trait ReuseByWorker {
-    /// The worker's cached tokens; zero if it is unknown.
+    /// The worker's cached tokens; zero for an unknown worker.
     fn reuse(&self, worker: WorkerId) -> Reuse;
 }
 
@@ -173,27 +174,27 @@ impl<F: Fn(WorkerId) -> Reuse> ReuseByWorker for F {
 pub struct WorkerFacts {
     /// The worker's id.
     pub worker: WorkerId,
-    /// Equal for the ranks of one engine, which die together, and on all routers. A DP group is one engine, also if it
-    /// has several API servers.
+    /// The engine's id: equal on all routers, and for all ranks of an engine, which die together. A DP group is a
+    /// single engine, even with several API servers.
     pub engine: u64,
-    /// Whether the ranks of its engine make each step together.
+    /// Whether the engine's ranks form a DP group, and so run each step together.
     pub lockstep: bool,
-    /// Name of its pool.
+    /// Name of the worker's pool.
     pub pool: String,
-    /// Whether it serves prefill, decode or both.
+    /// Whether the worker serves prefill, decode or both.
     pub role: Role,
     /// Whether a prefill or decode worker can also serve whole requests. vLLM can, SGLang in disaggregated mode can't. A prefill
     /// worker does so only while no decode worker is left.
     pub decode_serves_whole: bool,
-    /// Whether the engine accepts connections and answers on them.
+    /// Whether the engine accepts connections and responds.
     pub healthy: bool,
     /// Whether the engine answers health checks late or with an error.
     pub fails_checks: bool,
-    /// Whether the engine is asleep. Its cache is empty then.
+    /// Whether the engine is asleep, and so has an empty cache.
     pub asleep: bool,
     /// Whether the worker is draining and takes no new requests.
     pub draining: bool,
-    /// Whether the index knows its cache exactly.
+    /// Whether the index knows the worker's cache exactly.
     pub sync_state: SyncState,
     /// The loaded adapters, in any order.
     pub adapters: Vec<String>,
@@ -201,7 +202,7 @@ pub struct WorkerFacts {
     pub max_num_seqs: u32,
     /// KV cache capacity in tokens; 0 if unknown.
     pub capacity_tokens: u64,
-    /// Whether it can load blocks from outside of its GPUs: CPU memory or a store.
+    /// Whether the worker can load blocks from CPU memory or a store.
     pub has_tier: bool,
     /// Maximum length of prompt and response together, in tokens; 0 if unknown.
     pub max_model_len: u32,
@@ -209,7 +210,7 @@ pub struct WorkerFacts {
     pub max_in_flight: u32,
     /// Block size of the engine in tokens; 0 if unknown.
     pub engine_block_tokens: u32,
-    /// Workers with the same number make the same tokens of a prompt, so one can use the blocks of another.
+    /// Workers of the same variant tokenize prompts identically, and so can use each other's blocks.
     pub variant: u64,
 }
 
@@ -240,7 +241,7 @@ impl WorkerFacts {
         }
     }
 
-    /// The role in which it serves. `lacks_decoders`: no worker is left that generates responses.
+    /// The worker's effective role. `lacks_decoders` means that no worker is left to generate responses.
     pub(crate) fn acting_role(&self, lacks_decoders: bool) -> Role {
         match self.role {
             Role::Prefill if lacks_decoders && self.decode_serves_whole => Role::Both,
@@ -248,7 +249,7 @@ impl WorkerFacts {
         }
     }
 
-    /// Whether it computes prompts, and whether it generates responses.
+    /// Whether the worker can run the prefill and the decode of a request, in that order.
     pub(crate) fn parts(&self, may_split: bool, lacks_decoders: bool) -> (bool, bool) {
         match self.acting_role(lacks_decoders) {
             Role::Both => (true, true),

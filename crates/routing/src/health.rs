@@ -1,7 +1,7 @@
-//! The outcomes of attempts, and what is held against each worker and request. `docs/failures.md` has the rules.
+//! The outcomes of attempts, and the failure record of each worker and request. `docs/failures.md` has the rules.
 //!
-//! [`outcome`] says what an attempt was. A failure only makes its worker a suspect, because the request may be the cause:
-//! [`suspicion`] decides that by requests of the router's own. [`quarantine`] finds the requests that kill engines.
+//! [`outcome`] classifies an attempt. A failure only makes the worker a suspect, because the request may be the cause:
+//! [`suspicion`] finds the cause with probe requests. [`quarantine`] finds the requests that kill engines.
 
 pub(crate) mod attempts;
 

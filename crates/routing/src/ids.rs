@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 #[serde(transparent)]
 pub struct RouterName(pub String);
 
-/// Position of a worker in this router's tables. It is reused after the worker was removed and its reservations
+/// Position of a worker in this router's tables. A slot is reused after the worker was removed and its reservations
 /// released.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct Slot(pub(crate) u32);
@@ -18,6 +18,6 @@ impl Slot {
     }
 }
 
-/// Equal for a request and its repetitions. 0: the request is unknown, and is never rejected.
+/// A hash that is equal for a request and its repetitions. 0 marks an unknown request, which is never quarantined.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Fingerprint(pub u64);

@@ -1,29 +1,29 @@
 //! Routing core: chooses a worker for each request.
 //!
 //! The crate does no I/O: callers pass the time as [`Micros`], and random numbers come from a seed. Each router owns
-//! one [`Routing`]. It takes events and returns actions (ADR 29).
+//! one [`Routing`], which takes events and returns actions (ADR 29).
 //!
-//! | The caller has | It calls | It gets |
+//! | Input | Call | Result |
 //! |---|---|---|
 //! | a [`Setting`] | [`Routing::configure`] | |
 //! | a [`WorkerEvent`] | [`Routing::handle_worker`] | |
 //! | another router's frame | [`Routing::handle_frame`] | |
-//! | a [`RequestEvent`] | [`Routing::handle_request`] | an [`Action`]; a request that goes has a [`Ticket`] |
+//! | a [`RequestEvent`] | [`Routing::handle_request`] | an [`Action`]; a dispatched request has a [`Ticket`] |
 //! | a waiting request whose client has left | [`Routing::withdraw`] | |
 //! | a [`ResponseEvent`] of a ticket | [`Routing::handle_response`] | a [`Verdict`] |
 //! | the end of an attempt | [`Routing::handle_end`] | |
-//! | reached [`Routing::poll_timeout`] | [`Routing::poll`], until it gets `None` | a [`Task`] |
-//! | a turn to send to the other routers | [`Routing::frame`] | its own frame |
-//! | a question | [`Routing::status`], [`Routing::explain`], [`Routing::demand`], [`Routing::drain_progress`] | the answer |
+//! | the time of [`Routing::poll_timeout`] | [`Routing::poll`], until the result is `None` | a [`Task`] |
+//! | the time to update the other routers | [`Routing::frame`] | this router's frame |
+//! | a query | [`Routing::status`], [`Routing::explain`], [`Routing::demand`], [`Routing::drain_progress`] | a report |
 //!
-//! Each folder imports only from those above it in this table, and from the single files such as `facts`.
+//! Each folder imports only from earlier folders in this table, and from the single files such as `facts`.
 //!
 //! | Folder | Job |
 //! |---|---|
 //! | `model` | how long an engine takes, learned from responses and counters |
 //! | `cache` | what is known about caches in addition to the index |
-//! | `health` | the outcomes of attempts, and what is held against workers and requests |
-//! | `load` | what each worker has to do now |
+//! | `health` | the outcomes of attempts, and the failure records of workers and requests |
+//! | `load` | the current load of each worker |
 //! | `working_set` | how many conversations a pool's caches can keep |
 //! | `fleet` | the state of workers and pools |
 //! | `choice` | costs, policies and decision records |

@@ -1,4 +1,4 @@
-//! What each worker has to do now, what it has done lately, and what that means for one more request.
+//! The current and recent load of each worker, and the effect on a further request.
 
 pub(crate) mod adapter_slots;
 pub(crate) mod batch;

@@ -1,8 +1,9 @@
 //! The learned model of an engine. `docs/model.md` describes it.
 //!
-//! [`step`] learns the costs of a scheduler step from all workers of a role in a pool, and [`pace`] the factor by which one worker differs.
-//! [`speeds`] is the result. [`lengths`] and [`slack`] describe responses, and their chance to miss a TPOT SLO.
-//! [`transfer`] learns the usual time of a KV transfer, and [`paths`] the pairs of workers that differ from it.
+//! [`step`] learns the costs of a scheduler step from all workers of a role in a pool, and [`pace`] the factor by which
+//! one worker differs. [`speeds`] is the result. [`lengths`] and [`slack`] describe responses, and the probability of
+//! missing a TPOT SLO. [`transfer`] learns the usual time of a KV transfer, and [`paths`] the pairs of workers with
+//! slow or failing transfers.
 
 pub(crate) mod accuracy;
 

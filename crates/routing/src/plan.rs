@@ -20,7 +20,7 @@ pub enum Plan {
 }
 
 impl Plan {
-    /// The worker that computes the prompt, and the one that generates the response if that is another.
+    /// The worker that computes the prompt, and the decode worker of a disaggregated request.
     pub(crate) fn workers(self) -> (WorkerId, Option<WorkerId>) {
         match self {
             Self::Whole { worker } => (worker, None),

@@ -4,8 +4,8 @@
 //!
 //! | File | Job |
 //! |---|---|
-//! | `entry`, `limits`, `outcome` | what a waiting request needs, how many may wait, and why they leave |
-//! | `line`, `overdue` | their order, and its exception |
+//! | `entry`, `limits`, `outcome` | what a waiting request needs, how many may wait, and why requests leave |
+//! | `line`, `overdue` | the dispatch order, and the exception for overdue requests |
 //! | `view`, `fit`, `allowance` | what a queue sees of the fleet, and whether a worker admits a request |
 //! | `scan`, `free_workers`, `reservations`, `hint` | which request is dispatched next |
 //! | `pool` | how a request leaves |
@@ -33,15 +33,15 @@ use line::Line;
 use pool::Queue;
 use view::View;
 
-/// Longest time between two scans of the queue. Engines gain capacity without any event, as their prefills progress.
+/// Longest time between two scans of the queue. Engines gain capacity without any event, as prefills progress.
 pub const DISPATCH_INTERVAL: Micros = Micros::from_ms(20);
 
-/// The queues of all pools, and the limits that they share.
+/// The queues of all pools, and the shared limits.
 #[derive(Debug, Default)]
 pub(crate) struct Queues {
-    /// `None` while nothing is to wait.
+    /// `None` while queueing is off.
     pub(crate) limits: Option<QueueLimits>,
-    /// The pools that have other SLOs than those of `limits`.
+    /// The SLOs of the pools that override `limits`.
     pub(crate) targets: BTreeMap<String, crate::Targets>,
     by_pool: BTreeMap<String, Queue>,
     entered: u64,
@@ -67,18 +67,18 @@ impl Queues {
         all.filter(|(_, line)| !line.is_empty())
     }
 
-    /// The pools whose queues are about to read all their workers.
+    /// The pools whose queues are about to begin a scan.
     pub(crate) fn beginning_scans(&self, now: Micros) -> impl Iterator<Item = &str> {
         let queues = self.by_pool.values().filter(move |queue| queue.begins_scan(now));
         queues.map(|queue| &*queue.pool)
     }
 
-    /// Whether a queue still works with the workers as it has read them earlier.
+    /// Whether any queue's scan is still valid.
     pub(crate) fn has_valid_scan(&self, now: Micros) -> bool {
         self.by_pool.values().any(|queue| queue.has_valid_scan(now))
     }
 
-    /// Call when a worker has got a request. It may serve several pools.
+    /// Call when a worker has been sent a request. The worker may serve several pools.
     pub(crate) fn on_sent(&mut self, view: View<'_>, worker: cairn_index::WorkerId) {
         self.by_pool.values_mut().for_each(|queue| queue.on_sent(view, worker));
     }
@@ -94,19 +94,19 @@ impl Queues {
         ledger.backlog(now, pool, own)
     }
 
-    /// Takes a request out. Returns its pool too.
+    /// Removes a request. Returns the pool's name and the entry.
     pub(crate) fn remove(&mut self, id: QueueId) -> Option<(String, Entry)> {
         let mut queues = self.by_pool.iter_mut();
         queues.find_map(|(pool, queue)| queue.remove(id).map(|entry| (pool.clone(), entry)))
     }
 
-    /// The entry of a new request. It isn't in a line yet.
+    /// Creates the entry of a new request, without enqueueing the entry.
     pub(crate) fn entry(&mut self, now: Micros, pool: &str, choice: &Decision, claim: Claim) -> Entry {
         self.entered += 1;
         Entry::new(now, QueueId(self.entered), self.of(pool).flow_of(&claim), choice, claim)
     }
 
-    /// Whether a request that has just joined its line may stay. In a full queue, it can take the place of another one.
+    /// Whether a newly enqueued request may stay. In a full queue, the request can displace another request.
     pub(crate) fn keeps(&mut self, entry: &Entry) -> bool {
         let displaced = self.displaced_by(entry);
         self.intruder = displaced
@@ -116,7 +116,7 @@ impl Queues {
         displaced != Some(entry.id)
     }
 
-    /// The request to reject, if the limits are exceeded: the last one of the largest tenant of the lowest class.
+    /// The request to reject, if the limits are exceeded: the last request of the largest tenant of the lowest class.
     fn displaced_by(&self, new: &Entry) -> Option<QueueId> {
         let (limits, owner) = (self.limits.filter(|limits| limits.refuses)?, new.claim.owner);
         let (by_all, by_owner) = limits.are_exceeded(self.lines().map(|(_, line)| &line.occupancy), owner);

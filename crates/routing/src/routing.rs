@@ -59,12 +59,11 @@ pub struct RoutingConfig {
     pub boot: u64,
     /// Seed of this router's random numbers.
     pub seed: u64,
-    /// Seed of affinity hashes. All routers of a cluster share it, so that they map equal affinity keys to the same
-    /// worker.
+    /// Seed of affinity hashes, shared by all routers of a cluster so that equal affinity keys map to the same worker.
     pub identity_seed: u64,
 }
 
-/// Takes the events of one router process, and returns its actions. The caller provides the lock.
+/// Takes the events of one router process, and returns actions. The caller provides the lock.
 #[derive(Debug)]
 pub struct Routing {
     config: RoutingConfig,
@@ -107,7 +106,7 @@ impl Routing {
         })
     }
 
-    /// Adds a worker or replaces its facts. Its load stays as it is.
+    /// Adds a worker or replaces the worker's facts, without changing the load.
     fn set_worker(&mut self, now: Micros, facts: WorkerFacts) {
         self.fleet.set(now, facts, &mut self.ledger);
     }
@@ -127,7 +126,7 @@ impl Routing {
         self.fleet.update_slots(worker, &mut self.ledger);
     }
 
-    /// Removes a worker. Its requests in flight still have to be finished.
+    /// Removes a worker. The worker's requests in flight still have to be finished.
     fn remove_worker(&mut self, now: Micros, worker: WorkerId) {
         if let Some(slot) = self.fleet.remove(now, worker) {
             self.ledger.set_group(now, slot, None);
@@ -156,7 +155,7 @@ impl Routing {
         self.fleet.by_id(worker).map(|w| &w.facts)
     }
 
-    /// The demand on a pool. It contains the requests of all routers.
+    /// The demand on a pool, including the requests of all routers.
     pub fn demand(&mut self, now: Micros, pool: &str) -> Demand {
         self.catch_up(now);
         self.update_gate(now, pool);

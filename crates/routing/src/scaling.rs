@@ -1,7 +1,8 @@
-//! The number of workers that meets SLOs. `docs/autoscaling.md` describes it.
+//! The number of workers that meets SLOs; see `docs/autoscaling.md`.
 //!
-//! [`arrivals`] measures what clients ask of a pool. [`sizing`] is a pure function of that and the model of one worker. Neither knows how
-//! many workers there are. [`seen`] does, and sets a floor by what the router sees of them.
+//! [`arrivals`] measures a pool's workload. [`sizing`] is a pure function of the workload and the model of a worker.
+//! Neither uses the current number of workers. [`seen`] does, and sets a floor from the observed load and SLO
+//! attainment.
 
 pub(crate) mod arrivals;
 pub(crate) mod demand;

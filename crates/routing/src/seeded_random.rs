@@ -8,7 +8,7 @@ pub(crate) const fn hash_pair(seed: u64, item: u64) -> u64 {
     mix(mix(seed) ^ item)
 }
 
-/// Hash of `data` under a seed: FNV-1a in steps of 8 bytes, finished with [`mix`]. It must never change, because
+/// Hash of `data` under a seed: FNV-1a in steps of 8 bytes, finished with [`mix`]. The hash must never change, because
 /// affinity keys would then map to other workers.
 #[must_use]
 pub(crate) fn hash_bytes(seed: u64, data: &[u8]) -> u64 {

@@ -1,4 +1,4 @@
-//! Latency SLOs, and the share of the requests that has to meet them. Routers and replays use the same types.
+//! Latency SLOs and the required SLO attainment. Routers and replays use the same types.
 
 use std::fmt;
 use std::str::FromStr;
@@ -14,20 +14,20 @@ const MILLION: u32 = 1_000_000;
 pub struct Targets {
     /// The TTFT SLO.
     pub first_token: Option<Micros>,
-    /// The TPOT SLO: the mean time for each later token of a response.
+    /// The TPOT SLO: the mean time per output token after the first.
     pub output_token: Option<Micros>,
-    /// The share of the requests that should meet both.
+    /// The share of the requests that should meet both SLOs.
     pub share: TargetShare,
 }
 
-/// The share of the requests that has to be in time. The default is 90 %.
+/// The required SLO attainment: the share of requests that must meet the SLOs. The default is 90 %.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(try_from = "f64", into = "f64")]
 pub struct TargetShare {
     per_million: u32,
 }
 
-/// A value that is no [`TargetShare`].
+/// The error for a value that isn't a valid [`TargetShare`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("give a share from 0.01 to 1, such as 0.95")]
 pub struct InvalidShare;

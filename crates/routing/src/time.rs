@@ -38,7 +38,7 @@ impl Micros {
         self.0 as f64 / 1_000.0
     }
 
-    /// The time since `earlier`; 0 if that is in the future.
+    /// The time since `earlier`; 0 if `earlier` is in the future.
     #[must_use]
     pub const fn since(self, earlier: Self) -> Self {
         Self(self.0.saturating_sub(earlier.0))

@@ -2,7 +2,7 @@
 //!
 //! | unit | one for each | what it measures |
 //! |---|---|---|
-//! | [`Prefills`] | request that waits for its first token | the waiting line of an engine, which computes all prompts of a request together |
+//! | [`Prefills`] | request that waits for its first token | the prefill queue of an engine, which computes all prompts of a request together |
 //! | [`Sequences`] | choice of each prompt | slots, KV memory and the time of a step. Engines call these "requests" in their metrics |
 
 /// A number of waiting prefills.

@@ -1,12 +1,12 @@
-//! Limits a pool's conversations to those that its caches can keep, if that serves more requests (ADR 19).
+//! Limits a pool's conversations to the number that the caches can keep, if that serves more requests (ADR 19).
 //!
-//! This is load control by the [working set](https://en.wikipedia.org/wiki/Working_set), as in virtual memory.
+//! The technique is load control by the [working set](https://en.wikipedia.org/wiki/Working_set), as in virtual memory.
 //!
 //! | File | Job |
 //! |---|---|
-//! | `set`, `traffic`, `pauses`, `retention` | estimators: conversations in use, their turns and pauses, what caches keep |
-//! | `controller` | how many conversations serve the most, as a function of those estimates |
-//! | `gate` | connects them, and admits new conversations |
+//! | `set`, `traffic`, `pauses`, `retention` | estimators: conversations in use, turns, pauses, cache retention |
+//! | `controller` | the number of conversations with the highest throughput, from the estimates |
+//! | `gate` | connects estimators and controller, and admits new conversations |
 
 pub(crate) mod controller;
 pub(crate) mod gate;

@@ -1,14 +1,14 @@
 //! Decides whether the cached tokens that an engine reports keep contradicting the index. Such a worker is *mispredicted*.
 //!
-//! This needs no knowledge of the cause. It changes what operators see, and no choice of a worker.
+//! The check needs no knowledge of the cause. The result is shown to operators, and doesn't affect routing.
 
-/// A report contradicts a prediction if they differ by at least 128 tokens, and by more than 1/16 of the larger one. A smaller
-/// difference is usually the last block of a response, whose event is still on its way.
+/// A report contradicts a prediction if the two differ by at least 128 tokens, and by more than 1/16 of the larger
+/// value. A smaller difference is usually the last block of a response, whose event is still in transit.
 const ERROR_TOKENS_MIN: u32 = 128;
 const TOLERATED_FRACTION: u32 = 16;
 
-/// A worker is mispredicted from five contradictions in its last hits, and until at most one is left. Every worker has a
-/// few, because the requests of other routers can overtake their events.
+/// A worker is mispredicted from five contradictions in the recent hits, until at most one is left. Every worker has a
+/// few, because other routers' requests can overtake KV events.
 const MISPREDICTED_FROM: u32 = 5;
 const MISPREDICTED_UNTIL: u32 = 1;
 

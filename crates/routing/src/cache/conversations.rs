@@ -1,7 +1,7 @@
-//! Recognises conversations by their prefixes: a request continues the earlier prompt whose end it contains.
+//! Recognises conversations by prefix: a request that contains the end of an earlier prompt continues that prompt.
 //!
-//! A prompt is remembered by one of its last keys, its mark. Marks lie at depths with few significant bits, so a request
-//! finds its conversation with at most a few hundred lookups. Routers tell each other the turns that they send.
+//! A prompt is identified by a *mark*: a block key near the end. Marks lie at depths with few significant bits, so
+//! finding a conversation takes at most a few hundred lookups. Routers announce dispatched turns to each other.
 
 use std::collections::VecDeque;
 
@@ -15,19 +15,19 @@ use crate::cache::overlay::ByKey;
 const PROMPTS_MAX: usize = 100_000;
 /// Time for which a prompt is remembered.
 const REMEMBERED: Micros = Micros::from_ms(3_600_000);
-/// Maximum number of turns in a frame: those of 50 ms at 20,000 requests a second.
+/// Maximum number of turns in a frame: enough for 50 ms at 20,000 requests a second.
 pub const MAX_FRAME_TURNS: usize = 2_048;
 /// Significant bits of a mark's depth. A mark leaves out at most 3 % of its prompt.
 const DEPTH_BITS: u32 = 6;
-/// The last blocks of a prompt have no mark, because chat templates write them in another way in the next turn.
+/// The last blocks of a prompt have no mark, because chat templates render a prompt's end differently in the next turn.
 const UNSTABLE_BLOCKS: usize = 2;
 
-/// What has happened in a conversation.
+/// The kind of an event in a conversation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Phase {
     /// The request was sent to its worker.
     Started,
-    /// Its response has ended, or the next turn has left the queue without one.
+    /// The response has ended, or the next turn has left the queue without a response.
     Ended,
     /// The next turn has arrived, and waits in a queue.
     Returned,
@@ -36,29 +36,30 @@ pub enum Phase {
 /// An event of one request of a conversation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Turn {
-    /// The mark of its prompt.
+    /// The mark of the prompt.
     pub mark: BlockKey,
-    /// The mark of the prompt that it continues.
+    /// The mark of the previous turn's prompt.
     pub previous: Option<BlockKey>,
     /// The worker that computes the prompt.
     pub worker: WorkerId,
-    /// Length of the prompt.
+    /// Length of the prompt in tokens.
     pub tokens: u32,
-    /// Tokens among them that no other conversation shares.
+    /// Prompt tokens that no other conversation shares.
     pub own_tokens: u32,
-    /// Estimated time of its prefill.
+    /// Estimated time of the prefill.
     pub prefill_us: u64,
     /// The part of that time which computes the previous prompt again.
     pub lost_us: u64,
     /// Tokens of the previous prompt that no worker has cached; `None` if that is unknown.
     pub lost_tokens: Option<u32>,
-    /// Time for which it waited in the queue.
+    /// Time that the request waited in the queue.
     pub waited: Micros,
-    /// Whether the working set had room for its conversation. If not, it has been sent because it couldn't wait any longer.
+    /// Whether the working set admitted the conversation. Otherwise the request was dispatched at the end of the
+    /// allowed wait.
     pub is_admitted: bool,
-    /// Whether it loads blocks from outside of the GPU. Only routers up to 0.3.0 read this.
+    /// Whether the request loads blocks from outside of the GPU. Only routers up to 0.3.0 read this.
     pub uses_tier: bool,
-    /// What has happened. Only a start needs more than the mark and the worker.
+    /// The kind of event. Only a start needs more than the mark and the worker.
     pub phase: Phase,
 }
 
@@ -90,13 +91,13 @@ pub(crate) struct Prompt {
     pub(crate) tokens: u32,
     pub(crate) own_tokens: u32,
     pub(crate) started: Micros,
-    /// When its response ended; `None` while that runs.
+    /// When the response ended; `None` while the response runs.
     pub(crate) ended: Option<Micros>,
     /// Since when the next turn waits in a queue.
     pub(crate) returned: Option<Micros>,
-    /// Whether a later turn has taken its place.
+    /// Whether a later turn has replaced this prompt.
     pub(crate) is_continued: bool,
-    /// Own tokens that it has added to the previous turn; `None` for a first turn.
+    /// Unshared tokens added since the previous turn; `None` for a first turn.
     pub(crate) added_tokens: Option<u32>,
     pub(crate) earlier_turns: u16,
 }
@@ -140,7 +141,7 @@ fn marked_blocks(blocks: usize) -> usize {
     mark_depth(blocks.saturating_sub(UNSTABLE_BLOCKS).max(1))
 }
 
-/// The mark of a prompt with these keys; `None` if it has none.
+/// The mark of a prompt with these keys; `None` without keys.
 pub(crate) fn mark_of(keys: &[BlockKey]) -> Option<BlockKey> {
     keys.get(marked_blocks(keys.len()) - 1).copied()
 }
@@ -164,7 +165,7 @@ impl Conversations {
         None
     }
 
-    /// Records the start of a turn. Returns its prompt, and those whose place it takes.
+    /// Records the start of a turn. Returns the new prompt and the replaced prompts.
     pub(crate) fn start(&mut self, now: Micros, turn: &Turn) -> (Prompt, [Option<Prompt>; 2]) {
         while let Some(&(started, mark)) = self.order.front()
             && (self.order.len() >= PROMPTS_MAX || now.since(started) > REMEMBERED)
@@ -198,7 +199,8 @@ impl Conversations {
         )
     }
 
-    /// Records an event after the start of a turn. Returns its prompt before and after that, unless the event changes nothing.
+    /// Records an event after the start of a turn. Returns the prompt before and after the event, unless nothing
+    /// changes.
     pub(crate) fn change(&mut self, now: Micros, mark: BlockKey, phase: Phase) -> Option<[Prompt; 2]> {
         let prompt = self.prompts.get_mut(&mark).filter(|prompt| !prompt.is_continued)?;
         let before = *prompt;

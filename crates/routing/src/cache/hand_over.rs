@@ -1,8 +1,8 @@
 //! Hands the conversations of a draining worker over to others (ADR 21).
 //!
-//! A conversation moves with its next turn if another worker has its prompt or can fetch it. Otherwise the turn stays on the
-//! draining worker, and a worker with free cache gets a copy of it. All this happens only while somebody waits for the drain, and so
-//! keeps the engine running.
+//! A conversation moves with the next turn if another worker has the prompt cached or can fetch the blocks. Otherwise
+//! the turn stays on the draining worker, and a worker with free cache gets a copy of the prompt. A hand-over runs only
+//! while a caller awaits the drain, and so keeps the engine running.
 
 use std::collections::BTreeMap;
 
@@ -13,22 +13,23 @@ use crate::{Micros, WorkerFacts};
 
 /// Maximum number of workers in a frame's list of hand-overs.
 pub const MAX_FRAME_HAND_OVERS: usize = 4_096;
-/// A hand-over ends if nobody has asked about it for this long.
+/// A hand-over ends after this time without a query of the drain's progress.
 const ASKED_WITHIN: Micros = Micros::from_ms(5_000);
 /// All routers know of a drain and of each other's requests within this time.
 const KNOWN_WITHIN: Micros = Micros::from_ms(2_000);
-/// A conversation counts as ended after a pause of this part of the time that is left. So few remain as the deadline nears.
+/// A conversation counts as ended after pausing for the remaining time divided by this number. Few conversations thus
+/// remain near the deadline.
 const PARTS_OF_PAUSE: u64 = 4;
 
 /// Shortest time between two counts of all conversations.
 const CENSUS_INTERVAL: Micros = Micros::from_ms(500);
 
-/// Somebody waits for the drain of a worker.
+/// A worker's drain that a caller awaits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HandOver {
     /// The worker.
     pub worker: WorkerId,
-    /// Time until no turn stays on it any more.
+    /// Time until the deadline, after which no turn stays on the worker.
     pub time_left: Micros,
 }
 
@@ -38,11 +39,11 @@ pub struct HandOver {
 pub enum DrainPhase {
     /// The worker isn't draining.
     Serving,
-    /// It gets no new conversations, and the running ones move.
+    /// The worker gets no new conversations, and running conversations move.
     Moving,
-    /// It gets no requests, and some still run.
+    /// The worker gets no new requests, but some requests still run.
     Finishing,
-    /// Its engine may stop.
+    /// The engine may stop.
     Done,
 }
 
@@ -54,12 +55,12 @@ impl DrainPhase {
     }
 }
 
-/// How far the drain of a worker has come.
+/// The progress of a worker's drain.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DrainProgress {
     /// The phase.
     pub phase: DrainPhase,
-    /// Conversations whose latest turn was there, and which may go on.
+    /// Conversations whose latest turn ran on the worker, and which may continue.
     pub conversations: u32,
     /// Requests in flight, of all routers and other clients.
     pub requests: u32,
@@ -77,7 +78,7 @@ impl DrainProgress {
 struct Lease {
     deadline: Micros,
     expires: Micros,
-    /// Until then, this router tells the others.
+    /// Time until which this router announces the hand-over to the other routers.
     announced_until: Micros,
     /// Since when the worker is known to be draining.
     since: Micros,
@@ -113,7 +114,8 @@ impl HandOvers {
         lease
     }
 
-    /// Applies an entry of another router's frame. It outlasts a gap between frames, in which turns would lose their cache.
+    /// Applies an entry of another router's frame. The lease outlasts a gap between frames, in which turns would lose
+    /// their cache.
     pub(crate) fn on_frame(&mut self, now: Micros, hand_over: HandOver) {
         self.renew(now, hand_over);
     }
@@ -134,14 +136,14 @@ impl HandOvers {
         Some(lease.deadline.since(now))
     }
 
-    /// The worker that may serve the next turn after `previous` although it drains. This ends a little before
+    /// The draining worker that may serve the next turn after `previous`. The permission ends a little before
     /// [`crate::Routing::drain_progress`] stops counting the conversation, so no request follows the phase `Done`.
     pub(crate) fn keeper_of(&self, now: Micros, previous: &Prompt) -> Option<WorkerId> {
         let time_left = self.time_left(now, previous.worker)?.since(KNOWN_WITHIN);
         is_running(now, previous, time_left).then_some(previous.worker)
     }
 
-    /// Somebody waits at this router for the drain of a worker.
+    /// Records that a caller awaits a worker's drain at this router.
     pub(crate) fn on_asked(&mut self, now: Micros, hand_over: HandOver, is_draining: bool) {
         let lease = self.renew(now, hand_over);
         lease.announced_until = lease.expires;
@@ -150,7 +152,7 @@ impl HandOvers {
         }
     }
 
-    /// `facts` are `None` if the worker has left. `requests` are those in flight on it.
+    /// `facts` are `None` if the worker has left. `requests` counts the worker's requests in flight.
     pub(crate) fn progress(
         &self,
         now: Micros,
@@ -179,7 +181,7 @@ impl HandOvers {
         self.census.get(&worker).copied().unwrap_or_default()
     }
 
-    /// The tokens of a worker's running conversations, and of the copies that it has got since the last census.
+    /// The tokens of a worker's running conversations, and of the copies received since the last census.
     pub(crate) fn held_tokens(&self, worker: WorkerId) -> u64 {
         self.held(worker).tokens
     }

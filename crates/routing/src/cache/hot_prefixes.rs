@@ -1,12 +1,12 @@
 //! Hot prefixes: how long requests have waited because too few workers have a prefix cached.
 //!
-//! Requests can wait for the busy workers that have a prefix, or an idle worker can compute it once more. Future
-//! requests are unknown, so this is the [ski-rental problem](https://en.wikipedia.org/wiki/Ski_rental_problem).
-//! Its best strategy makes the copy when the total waiting
-//! time reaches the cost of a copy. It never costs more than twice the optimum.
+//! Requests can wait for the busy workers that have a prefix, or an idle worker can compute the prefix once more.
+//! Future requests are unknown, so this is the [ski-rental problem](https://en.wikipedia.org/wiki/Ski_rental_problem).
+//! The best strategy makes the copy when the total waiting time reaches the cost of a copy, and never costs more than
+//! twice the optimum.
 //!
 //! A prefix is identified by its block key at the depth where a request's prompt diverges from everything that workers
-//! have cached. The table has a fixed size, and new prefixes replace the least recently used ones.
+//! have cached. The table has a fixed size, and new prefixes replace the least recently used entries.
 
 use cairn_blocks::BlockKey;
 use cairn_index::WorkerId;
@@ -14,13 +14,13 @@ use cairn_index::WorkerId;
 use crate::cache::overlay::STRIDE;
 use crate::seeded_random;
 
-/// Price of a copy, in percent of the time to compute the prefix. It is above 100 because the copy evicts other blocks
-/// from a full cache. At 120 the credit is smaller than the load penalty on an idle fleet (see [`crate::choice::cost`]), so no
-/// copies are made; at 200 latencies on public traces are slightly worse.
+/// Price of a copy, in percent of the time to compute the prefix. The price is above 100 because the copy evicts other
+/// blocks from a full cache. At 120 the credit is smaller than the load penalty on an idle fleet (see
+/// [`crate::choice::cost`]), so no copies are made; at 200 latencies on public traces are slightly worse.
 pub(crate) const REPLICATION_PRICE_PERCENT: u64 = 150;
 
-/// Size of the set-associative table. It holds the latest prefixes of a few thousand requests; a shared prefix stays,
-/// since each of its requests uses it.
+/// Size of the set-associative table: enough for the prefixes of a few thousand requests. A shared prefix stays,
+/// because each use refreshes the entry.
 const SETS: usize = 1_024;
 const WAYS: usize = 4;
 
@@ -32,23 +32,23 @@ struct HotPrefix {
     waited_us: u64,
     /// Value of [`HotPrefixes::uses`] at the last use.
     last_used: u64,
-    /// Its length in tokens, and how often a request found it cached on its worker.
+    /// The prefix's length in tokens, and the number of cache hits.
     tokens: u32,
     reuses: u32,
-    /// The last of these workers.
+    /// The worker of the latest hit.
     worker: Option<WorkerId>,
 }
 
 /// A prefix that several requests reused, for operators.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReusedPrefix {
-    /// Key of its last block.
+    /// Key of the prefix's last block.
     pub key: BlockKey,
-    /// Its length.
+    /// Length in tokens.
     pub tokens: u32,
-    /// Number of requests that found it cached on their worker.
+    /// Number of requests with a cache hit on the prefix.
     pub reuses: u32,
-    /// The worker that reused it last.
+    /// The worker that reused the prefix last.
     pub worker: WorkerId,
 }
 
@@ -130,7 +130,8 @@ impl HotPrefixes {
         entry.worker = Some(worker);
     }
 
-    /// The prefixes that saved the most tokens, the first one most. One that was reused only once isn't shared.
+    /// The prefixes that saved the most tokens, in descending order. A prefix that was reused only once doesn't count
+    /// as shared.
     pub(crate) fn most_reused(&self, limit: usize) -> Vec<ReusedPrefix> {
         let reused = |entry: &HotPrefix| {
             Some(ReusedPrefix {

@@ -11,16 +11,16 @@ use crate::{KeySource, ViewState};
 pub enum NoHitReason {
     /// The prompt is shorter than one block.
     PromptShorterThanBlock,
-    /// The prompt has no block keys: it starts with media that have no stable id, or the tokenizer reached its time
-    /// limit.
+    /// The prompt has no block keys: the prompt starts with media that have no stable id, or the tokenizer reached its
+    /// time limit.
     NoKeys,
-    /// The block keys were made from text, because there is no tokenizer or it rejected the messages.
+    /// The block keys were made from text, because the tokenizer is missing or rejected the messages.
     NoTokenizer,
     /// The router has no view of the index.
     NoView,
     /// The engine publishes no KV events, so its cache is estimated.
     WorkerSilent,
-    /// The engine's block size, tokenizer or hashes differ from those of its pool.
+    /// The engine's block size, tokenizer or hashes differ from the pool's.
     WorkerMismatch,
     /// The agent is repairing the engine's event stream.
     WorkerCatchingUp,
@@ -30,11 +30,11 @@ pub enum NoHitReason {
     NoState,
     /// The worker has no cached blocks.
     CacheEmpty,
-    /// The worker has cached blocks, but not the prompt's first one.
+    /// The worker has cached blocks, but not the prompt's first block.
     FirstBlockMissing,
     /// The cached prefix is shorter than the smallest unit that the engine or tier can reuse.
     BelowFetchUnit,
-    /// The engine repeatedly reused much less than predicted, so predictions for it are scaled down.
+    /// The engine repeatedly reused much less than predicted, so predictions are scaled down.
     NotTrusted,
 }
 
@@ -92,13 +92,13 @@ impl NoHitReason {
 /// Inputs of [`no_hit_reasons`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NoHitFacts {
-    /// Length of the prompt.
+    /// Length of the prompt in tokens.
     pub prompt_tokens: u32,
     /// Canonical block size of the pool, in tokens.
     pub block_tokens: u32,
     /// Number of block keys of the prompt.
     pub keys: usize,
-    /// What the keys were made from.
+    /// The source of the keys.
     pub key_source: KeySource,
     /// Whether the router's view of the index is up to date.
     pub view: ViewState,
@@ -108,7 +108,7 @@ pub struct NoHitFacts {
     pub held_blocks: u64,
     /// Whether the worker has the prompt's first block cached.
     pub first_block: bool,
-    /// Whether its hits can end only at some blocks, and some cache has kept the beginning of the prompt.
+    /// Whether the worker's hits can end only at some blocks, and some cache has kept the beginning of the prompt.
     pub lacks_state: bool,
     /// Trust in predictions for the worker, in 1/1024.
     pub trust: u32,

@@ -1,11 +1,12 @@
 //! Speculative prefixes: prefixes of requests in flight, which the index doesn't contain yet.
 //!
-//! An entry says that a worker will soon have certain blocks cached. Entries aren't part of the replicated view. They
-//! expire soon, and are removed when their request fails, their worker is removed, or the view contains the blocks. The
-//! time until the blocks exist isn't stored here: the request that computes them has a reservation on the worker, which
-//! adds to the queue time of later requests.
+//! An entry says that a worker will soon have certain blocks cached. Entries aren't part of the replicated view. An
+//! entry expires soon, and is removed when the request fails, the worker is removed, or the view contains the blocks.
+//! The time until the blocks exist isn't stored here: the computing request has a reservation on the worker, which adds
+//! to the queue time of later requests.
 //!
-//! Only every [`STRIDE`]-th block key is stored, so the length of a shared prefix is rounded down to a multiple of it.
+//! Only every [`STRIDE`]-th block key is stored, so the length of a shared prefix is rounded down to a multiple of the
+//! stride.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasherDefault, Hasher};
@@ -18,8 +19,8 @@ use smallvec::SmallVec;
 use crate::Micros;
 use crate::ids::{RouterName, Slot};
 
-/// Blocks between two stored keys of a prompt. With blocks of 16 tokens, these are 128 tokens or a few milliseconds of
-/// prefill.
+/// Blocks between two stored keys of a prompt. With blocks of 16 tokens, a stride is 128 tokens or a few milliseconds
+/// of prefill.
 pub const STRIDE: u32 = 8;
 
 /// Maximum number of keys of one entry: 262,144 tokens with blocks of 16 tokens.
@@ -28,16 +29,15 @@ pub const MAX_KEYS_PER_ENTRY: usize = 2_048;
 /// Longest lifetime that another router can request.
 pub const MAX_TTL: Micros = Micros::from_ms(120_000);
 
-/// Maximum number of entries per key. A prefix that 32 requests in flight are computing doesn't need more of
-/// them.
+/// Maximum number of entries per key. A prefix that 32 requests in flight are computing doesn't need more entries.
 const MAX_PER_KEY: usize = 32;
 
 /// A prefix of a request in flight.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SpeculativePrefix {
-    /// The worker that computes it.
+    /// The worker that computes the prefix.
     pub worker: WorkerId,
-    /// Every `stride`-th block key of the prompt. The first one is at depth `stride * (first + 1)`.
+    /// Every `stride`-th block key of the prompt. The first key is at depth `stride * (first + 1)`.
     pub keys: Vec<BlockKey>,
     /// Distance between two keys, in blocks.
     pub stride: u32,
@@ -45,7 +45,7 @@ pub struct SpeculativePrefix {
     pub first: u32,
     /// Remaining lifetime.
     pub ttl: Micros,
-    /// Whether the request had its first token: the blocks exist, and no reservation of the sender waits for them.
+    /// Whether the request had a first token: the blocks exist, and no reservation of the sender waits for the prefill.
     pub ready: bool,
 }
 
@@ -82,7 +82,7 @@ pub struct OverlayLimits {
 }
 
 slotmap::new_key_type! {
-    /// Identifies an entry. The id of a removed one names no other.
+    /// Identifies an entry. Ids aren't reused after a removal.
     pub struct OverlayId;
 }
 
@@ -95,7 +95,7 @@ pub(crate) struct OverlayEntry {
     pub(crate) first: u32,
     pub(crate) keys: Vec<BlockKey>,
     pub(crate) expires: Micros,
-    /// Whether the request had its first token: the blocks exist, and no reservation waits for them.
+    /// Whether the request had a first token: the blocks exist, and no reservation waits for the prefill.
     pub(crate) ready: bool,
 }
 
@@ -115,12 +115,12 @@ pub struct Overlay {
     by_expiry: BTreeSet<(Micros, OverlayId)>,
     by_router: BTreeMap<RouterName, BTreeSet<OverlayId>>,
     keys: usize,
-    /// For each slot, the number of reserved blocks that another reservation on it computes anyway.
+    /// For each slot, the number of reserved blocks that another reservation on the worker computes anyway.
     duplicates: Vec<u32>,
 }
 
-/// The duplicate blocks that the entry `id` adds to the others in the `list` of one key, if it `is_ready` or not. All that wait for a
-/// key are duplicates, except for the one that computes it.
+/// The duplicate blocks that the entry `id`, in the state `is_ready`, adds to a key's `list`. Every entry that waits
+/// for the key is a duplicate, except for the entry that computes the blocks.
 fn duplicates(entries: &SlotMap<OverlayId, OverlayEntry>, list: &[OverlayId], id: OverlayId, is_ready: bool) -> u32 {
     let others = list.iter().filter(|other| **other != id).map(|other| &entries[*other]);
     let there = others.filter(|other| other.slot == entries[id].slot);
@@ -142,9 +142,9 @@ pub struct SpeculativeBlocks {
 /// Leading blocks of a request on one worker.
 #[derive(Clone, Copy, Debug)]
 struct Computed {
-    /// Those that will be cached; 0 if there are none.
+    /// Blocks that will be cached; 0 if there are none.
     blocks: u32,
-    /// Those that the worker had before it began to compute further ones; the maximum if it computes none now.
+    /// Blocks cached before the running prefills began; `u32::MAX` if no such prefill runs.
     before: u32,
 }
 
@@ -166,8 +166,8 @@ impl SpeculativeBlocks {
         self.touched.iter().map(|slot| self.blocks(*slot)).max().unwrap_or(0)
     }
 
-    /// Of the `cached` leading blocks of a worker, those that it had before the prefills that run there now. Engines cache a
-    /// long prompt in chunks, so the view contains some of its blocks before all are computed.
+    /// The number of a worker's `cached` leading blocks that predate the running prefills. Engines cache a long prompt
+    /// in chunks, so the view contains some blocks before all are computed.
     pub(crate) fn cached_before(&self, slot: Slot, cached: u32) -> u32 {
         let worker = self.workers.get(slot.at());
         worker.map_or(cached, |worker| cached.min(worker.before))
@@ -274,8 +274,8 @@ impl Overlay {
         ids.into_iter().for_each(|id| self.withdraw(id));
     }
 
-    /// Marks an entry whose request had its first token. It is kept until `expires`, by when the view contains the
-    /// blocks.
+    /// Marks an entry whose request had its first token. The entry is kept until `expires`, by when the view contains
+    /// the blocks.
     pub(crate) fn set_ready(&mut self, id: OverlayId, expires: Micros) {
         self.set_expiry(id, expires);
         let Some(prefix) = self.entries.get(id).filter(|prefix| !prefix.ready) else {
@@ -317,7 +317,7 @@ impl Overlay {
         }
     }
 
-    /// Replaces the entries of another router. Entries that it announces again are kept and get the new expiry time.
+    /// Replaces the entries of another router. Repeated entries are kept and get the new expiry time.
     pub(crate) fn replace_router<'a>(
         &mut self,
         now: Micros,
@@ -359,8 +359,8 @@ impl Overlay {
     /// Finds the speculative blocks of a request with these `keys`. `committed` returns how many leading blocks a
     /// worker has cached.
     ///
-    /// Speculative blocks count only if all blocks before them are cached or speculative too. Entries whose blocks are
-    /// all cached are removed.
+    /// Speculative blocks count only if all earlier blocks are cached or speculative too. Entries whose blocks are all
+    /// cached are removed.
     pub(crate) fn look_up(&mut self, keys: &[BlockKey], committed: impl Fn(Slot) -> u32, out: &mut SpeculativeBlocks) {
         out.clear();
         if self.by_expiry.is_empty() {

@@ -1,7 +1,7 @@
 //! Compares the cached tokens that the index predicts with those that the engine reports.
 //!
-//! If an engine keeps reporting less than predicted, predictions for it are scaled down within about ten requests. They
-//! recover as fast.
+//! If an engine keeps reporting less than predicted, the engine's predictions are scaled down within about ten
+//! requests. Trust recovers equally fast.
 
 use crate::average::MovingMean;
 
@@ -11,10 +11,11 @@ pub const TRUST_FULL: u32 = 1024;
 /// Errors of up to 1/32 of the prediction are ignored: the last block is often counted differently.
 const TOLERATED_SHARE: f64 = 1.0 / 32.0;
 
-/// Minimum trust. It isn't 0, so that an engine that never reported cached tokens can recover.
+/// Minimum trust. The minimum is above 0, so that an engine that never reported cached tokens can recover.
 const TRUST_MIN: u32 = TRUST_FULL / 64;
 
-/// Maximum number of tokens that one request contributes, so that a single huge prompt doesn't outweigh all later ones.
+/// Maximum number of tokens that one request contributes, so that a single huge prompt doesn't outweigh all later
+/// requests.
 const MAX_TOKENS: u32 = 1 << 20;
 
 /// Predicted and actual cached tokens of one worker.
@@ -36,7 +37,7 @@ pub struct PredictionError {
 }
 
 impl PredictionError {
-    /// Adds one request to the totals, but learns nothing from it. `cached` is the engine's `cached_tokens`.
+    /// Adds a request to the totals without changing the trust. `cached` is the engine's `cached_tokens`.
     pub(crate) fn count(&mut self, predicted: u32, cached: u32) {
         let (predicted, cached) = (predicted.min(MAX_TOKENS), cached.min(MAX_TOKENS));
         self.compared += 1;
@@ -46,7 +47,7 @@ impl PredictionError {
         self.under_tokens += u64::from(cached.saturating_sub(predicted));
     }
 
-    /// Counts one request, and learns from it.
+    /// Adds a request to the totals, and updates the trust.
     pub fn observe(&mut self, predicted: u32, cached: u32) {
         self.count(predicted, cached);
         let (predicted, cached) = (predicted.min(MAX_TOKENS), cached.min(MAX_TOKENS));

@@ -1,4 +1,4 @@
-//! What each worker has cached of one request: by the index, and by what the router knows in addition.
+//! Each worker's cached tokens of a request, from the index and from the router's own knowledge.
 
 use cairn_index::WorkerId;
 
@@ -50,7 +50,7 @@ impl<'a> Cached<'a> {
         }
     }
 
-    /// The tokens that a worker has cached. Where the index can't know them, the router's own history stands in.
+    /// The tokens that a worker has cached. Where the index has no data, the router's own history stands in.
     pub(super) fn on(&self, slot: Slot, state: &WorkerState) -> Reuse {
         let (request, mut cached) = (self.index.request, self.index.on(slot));
         let is_unindexed = request.key_source == KeySource::Text || self.caches.view != ViewState::Current;
@@ -81,8 +81,8 @@ impl<'a> Cached<'a> {
         u64::from(self.caches.speculative.duplicate_blocks(slot)) * u64::from(self.block_tokens)
     }
 
-    /// Whether the request is part of a burst with one uncached prefix: requests in flight compute at least half of its prompt, and
-    /// no worker had that half before.
+    /// Whether the request is part of a burst with one uncached prefix: requests in flight compute at least half of the
+    /// prompt, and no worker had that half before.
     pub(super) fn is_cold_burst(&self, slots: &[Slot]) -> bool {
         let ([speculative, _], block) = (&self.caches.found, self.block_tokens);
         let (in_flight, half) = (speculative.max() * block, self.index.request.prompt_tokens / 2);
@@ -93,8 +93,8 @@ impl<'a> Cached<'a> {
         in_flight > half && slots.iter().all(lacked_half)
     }
 
-    /// Whether a worker is copying a prefix that has only just been computed. Such a prefix gets one copy at a time, because it may
-    /// belong to a single burst.
+    /// Whether a worker is copying a prefix that has only just been computed. Such a prefix gets one copy at a time,
+    /// because the prefix may belong to a single burst.
     pub(super) fn is_being_copied(&self, slots: &[Slot]) -> bool {
         let ([speculative, _], block) = (&self.caches.found, self.block_tokens);
         let half = self.index.request.prompt_tokens / 2;

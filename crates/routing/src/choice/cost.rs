@@ -1,4 +1,4 @@
-//! The cost of a request on one worker, until its response ends: for itself, and for the other requests there.
+//! The cost of a request on a worker until the response ends, including the delay of other requests.
 //!
 //! `docs/formulas.md` lists the terms. The code uses integer arithmetic on recorded inputs only, so that a recorded decision can be repeated exactly on any
 //! machine. Prefill work is measured in tokens at zero context; [`Speeds::work`] adds what attention to earlier tokens costs.
@@ -14,18 +14,19 @@ use crate::{Micros, ParallelPrefill, Risk, Speeds, TRUST_FULL};
 /// Time that each running sequence adds to a step in records before version 7, which have no [`Inputs::step_us`].
 const RECORDED_SEQUENCE_US: u64 = 200;
 
-/// Load penalty on an idle fleet, in percent of the prefill time. It is small, but an unneeded copy of a prefix still
-/// takes cache memory from other requests.
+/// Load penalty on an idle fleet, in percent of the prefill time. The penalty is small, but an unneeded copy of a
+/// prefix still takes cache memory from other requests.
 pub const LOAD_PENALTY_BASE_PERCENT: u64 = 10;
 
 /// Load penalty that is added if all workers always have prefills to do, in percent of the prefill time.
 ///
-/// A request has to wait with the probability that its worker is busy, and then delays those behind it by as much. So
-/// the penalty is proportional to utilization. The factor was chosen from values between 250 and 400, whose latency
-/// percentiles on public traces of conversations and agents and on synthetic mixes hardly differ.
+/// A request has to wait with the probability that the worker is busy, and then delays later requests by the prefill
+/// time. So the penalty is proportional to utilization. The factor was chosen from values between 250 and 400, whose
+/// latency percentiles on public traces of conversations and agents and on synthetic mixes hardly differ.
 pub const LOAD_PENALTY_BUSY_PERCENT: u64 = 350;
 
-/// Replaces [`LOAD_PENALTY_BUSY_PERCENT`] while responses have a TPOT SLO. A prefill then also uses up slack that later ones need.
+/// Replaces [`LOAD_PENALTY_BUSY_PERCENT`] while responses have a TPOT SLO. A prefill then also uses up slack that later
+/// prefills need.
 const LOAD_PENALTY_SLACK_PERCENT: u64 = 3_500;
 
 /// Minimum load penalty while a request in flight computes the same prefix. Otherwise, all idle workers would compute
@@ -36,7 +37,7 @@ pub const LOAD_PENALTY_IN_FLIGHT_PERCENT: u64 = 100;
 /// Only the first second of a decode stall has a group's load penalty. Otherwise, the longest prompts would all crowd into one group, and be late there.
 const GROUP_PAUSE_MAX_US: u64 = 1_000_000;
 
-/// Added to the queue time of a worker whose load report is stale while those of other workers are fresh.
+/// Added to the queue time of a worker whose load report is stale while other workers' reports are fresh.
 pub const STALE_REPORT_US: u64 = 20_000;
 
 /// Fixed cost of starting any fetch from another tier.
@@ -44,40 +45,40 @@ pub const FETCH_START_US: u64 = 1_000;
 
 /// Inputs of the cost model for one worker and one request.
 ///
-/// JSON names that differ from the field names are those of released records.
+/// JSON names that differ from the field names come from released records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Inputs {
-    /// Length of the prompt.
+    /// Length of the prompt in tokens.
     pub prompt_tokens: u32,
     /// Expected length of the response in tokens.
     pub expected_output: u32,
     /// Leading tokens cached in GPU memory, by the committed view.
     pub gpu_tokens: u32,
-    /// Tokens after those, cached in CPU memory.
+    /// Tokens after `gpu_tokens`, cached in CPU memory.
     pub cpu_tokens: u32,
-    /// Tokens after those, cached by another worker that this one can fetch from.
+    /// Tokens after `cpu_tokens`, cached by a peer that the worker can fetch from.
     pub peer_tokens: u32,
-    /// Tokens after those, cached in shared storage.
+    /// Tokens after `peer_tokens`, cached in shared storage.
     pub shared_tokens: u32,
     /// Leading tokens that a request in flight on this worker is computing.
     pub speculative_tokens: u32,
     /// Share of predicted cached tokens that the engine has recently confirmed, in 1/1024.
     pub trust: u32,
-    /// Requests on the worker: all reservations, and those that only the engine reports.
+    /// Requests on the worker: all reservations, and requests that only the engine reports.
     pub in_flight: u32,
-    /// Prefills that wait for their first token. A request with several prompts or choices has one.
+    /// Prefills that wait for a first token. A request with several prompts or choices counts once.
     pub waiting: u32,
     /// Outstanding prefill work, in tokens at zero context.
     pub queued_work: u64,
     /// The prompt tokens of that work.
     #[serde(default)]
     pub queued_tokens: u64,
-    /// Those of them that are computed already.
+    /// The part of `queued_tokens` that is computed already.
     #[serde(default)]
     pub done_tokens: u32,
     /// Time already spent on the prefill at the head of the queue.
     pub head_done_us: u64,
-    /// KV memory of running requests, by their reservations.
+    /// KV memory of running requests, in tokens, by the reservations.
     pub context_tokens: u64,
     /// Maximum number of sequences that the engine runs at once; 0 if unknown.
     pub max_num_seqs: u32,
@@ -85,7 +86,7 @@ pub struct Inputs {
     pub capacity_tokens: u64,
     /// KV cache usage reported by the engine, in 1/1024 of capacity; 0 if unknown.
     pub kv_usage: u32,
-    /// KV tokens that a running request frees when it ends; 0 if unknown.
+    /// KV tokens that a running request frees at the end; 0 if unknown.
     #[serde(default)]
     pub freed_tokens: u64,
     /// KV tokens that waiting requests of clients that bypass the routers need, in addition to `queued_tokens`.
@@ -93,7 +94,7 @@ pub struct Inputs {
     pub unexplained_tokens: u64,
     /// Whether the worker's load report is stale while another candidate's is fresh.
     pub stale: bool,
-    /// Decisions of this router since it last chose the worker, at most [`NEVER_CHOSEN`].
+    /// Number of this router's decisions since the worker was last chosen, at most [`NEVER_CHOSEN`].
     pub since_chosen: u32,
     /// Prefill work that this router recently sent to the worker, with a half-life of 40 seconds.
     pub recent_work: u64,
@@ -112,25 +113,26 @@ pub struct Inputs {
     /// Time of a scheduler step with the running requests.
     #[serde(default)]
     pub step_us: u32,
-    /// Time for each output token of this request.
+    /// Estimated TPOT of this request.
     #[serde(default)]
     pub token_us: u32,
-    /// Cost of slower steps, for this response and the others in its batch (see `response_cost.rs`).
+    /// Cost of slower steps, for this response and the others in the batch (see `response_cost.rs`).
     #[serde(default)]
     pub batch_us: u64,
-    /// Penalty for the pause of those responses, in percent of the prefill time. It is a part of the load penalty.
+    /// The part of the load penalty for stalling the batch, in percent of the prefill time.
     #[serde(default)]
     pub pause_percent: u32,
-    /// Cost of each token that the request adds to the KV cache, until its response ends (see `response_cost.rs`).
+    /// Cost of each token that the request adds to the KV cache, until the response ends (see `response_cost.rs`).
     #[serde(default)]
     pub memory_ns_per_token: u32,
-    /// Whether tokens from another worker have the load penalty of computed ones: their copy evicts as much. False before version 8.
+    /// Whether tokens from another worker have the load penalty of computed tokens, since a copy causes the same
+    /// evictions. False before version 8.
     #[serde(default)]
     pub copies_cost: bool,
-    /// The SLOs that it would put at risk.
+    /// The SLOs that the request would put at risk.
     #[serde(default, skip_serializing_if = "Risk::is_none")]
     pub risk: Risk,
-    /// What the other ranks of its group have to do; `None` if it steps alone, and before version 10.
+    /// The load of the worker's DP group; `None` outside a group, and before version 10.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group: Option<GroupInputs>,
     /// The worker's speeds.
@@ -144,13 +146,13 @@ pub struct GroupInputs {
     pub beside: ParallelPrefill,
     /// Prefill work that the busiest rank has left.
     pub backlog_work: u32,
-    /// Its work in one step.
+    /// The busiest rank's prefill work per step.
     pub step_work: u32,
     /// Prompt tokens that all ranks have left.
     pub backlog_tokens: u32,
-    /// Requests of all ranks that generate their response.
+    /// Decoding requests on all ranks.
     pub running: u32,
-    /// Decisions of this router since it last chose any of its ranks, at most [`NEVER_CHOSEN`].
+    /// Number of this router's decisions since any rank of the group was last chosen, at most [`NEVER_CHOSEN`].
     pub since_chosen: u32,
     /// Penalty for the time by which the group's prefills end later, in percent of that time.
     pub load_penalty_percent: u32,
@@ -173,16 +175,16 @@ pub(crate) fn load_penalty_percent(utilization: u64, prefix_in_flight: bool, has
     (LOAD_PENALTY_BASE_PERCENT + busy).max(min) as u32
 }
 
-/// Penalty for each request that is expected on a worker during a prefill, in percent of the prefill time. It would wait for
-/// half of the prefill on average, but most find a free worker. Chosen from values between 0 and 50 by the mean time to first
-/// token on a synthetic mix and on public traces.
+/// Penalty for each request that is expected on a worker during a prefill, in percent of the prefill time. Such a
+/// request would wait for half of the prefill on average, but most find a free worker. Chosen from values between 0 and
+/// 50 by the mean TTFT on a synthetic mix and on public traces.
 const ARRIVALS_PENALTY_PERCENT: u32 = 10;
 
-/// Further load penalty of a worker in a pool with prefill and decode workers, in percent of a prefill during which this number of
-/// others is `arriving`.
+/// Additional load penalty in a disaggregated pool, in percent of the prefill time. `arriving` is the expected number
+/// of arrivals on the worker during the prefill.
 ///
-/// There, short and long prompts go to different workers, so the number of requests that a prefill delays doesn't follow from
-/// the pool's mean utilization.
+/// In such a pool, short and long prompts go to different workers, so the number of requests that a prefill delays
+/// doesn't follow from the pool's mean utilization.
 pub(crate) fn arrivals_penalty_percent(arriving: f64) -> u32 {
     (arriving * f64::from(ARRIVALS_PENALTY_PERCENT)).min(10_000.0) as u32
 }
@@ -195,7 +197,7 @@ pub const NEVER_CHOSEN: u32 = u32::MAX;
 pub struct Terms {
     /// Prompt tokens that the worker would compute.
     pub new_tokens: u32,
-    /// Their prefill work, in tokens at zero context.
+    /// Prefill work of the new tokens, in tokens at zero context.
     pub new_work: u64,
     /// Time until the prefill starts.
     pub queue_us: u64,
@@ -208,22 +210,22 @@ pub struct Terms {
     /// Delay that this prefill adds for later requests.
     #[serde(rename = "others_us")]
     pub load_penalty_us: u64,
-    /// Discount that sends a request with a hot prefix to an idle worker, so that it gets a copy.
+    /// Discount that sends a request with a hot prefix to an idle worker, which then gets a copy.
     #[serde(rename = "paid_us")]
     pub replication_credit_us: u64,
     /// Time by which the response takes longer because the worker is slow.
     #[serde(default)]
     pub slowdown_us: u64,
-    /// Cost of slower steps, for this response and the others in its batch.
+    /// Cost of slower steps, for this response and the others in the batch.
     #[serde(default)]
     pub batch_us: u64,
-    /// Cost of the KV memory that the request takes until its response ends.
+    /// Cost of the KV memory that the request takes until the response ends.
     #[serde(default)]
     pub memory_us: u64,
-    /// Cost of the SLOs that it is expected to break.
+    /// Cost of the SLO misses that the request is expected to cause.
     #[serde(default)]
     pub risk_us: u64,
-    /// Estimated time for each output token. It isn't a part of the cost.
+    /// Estimated TPOT, which isn't a part of the cost.
     #[serde(default)]
     pub token_us: u32,
 }
@@ -243,7 +245,7 @@ impl Terms {
     }
 }
 
-/// The sum, or the largest number if it doesn't fit.
+/// The saturating sum.
 pub(crate) fn sum<const N: usize>(parts: [u64; N]) -> u64 {
     parts.into_iter().fold(0, u64::saturating_add)
 }
@@ -264,7 +266,7 @@ impl Inputs {
             .min(max);
         let shared = peer.max(trusted(self.cached_tokens())).min(max);
 
-        // Fetching isn't slower than computing, and a nearer tier isn't slower than a farther one. Measurements that
+        // Fetching isn't slower than computing, and a nearer tier isn't slower than a farther tier. Measurements that
         // say otherwise are wrong, so the other speed is used.
         let cpu_ns = speeds.cpu_ns_per_token.min(speeds.prefill_ns_per_token);
         let peer_ns = speeds
@@ -305,7 +307,7 @@ impl Inputs {
         } else {
             (gpu, without_work, without_us)
         };
-        // Fetched blocks take GPU memory like computed ones.
+        // Fetched blocks take GPU memory like computed blocks.
         let queue_us = self
             .queue_us(self.prompt_tokens - gpu)
             .saturating_add(self.siblings_us(new_work, self.prompt_tokens - reused));
@@ -337,7 +339,8 @@ impl Inputs {
         DecodeStall::new(&self.speeds, beside).us(work, tokens.into())
     }
 
-    /// The load penalty of that prefill: for later requests on the worker, for those of its group, and for the paused responses.
+    /// The load penalty of a prefill: for later requests on the worker and in the DP group, and for the stalled
+    /// responses.
     #[inline]
     fn penalty_us(&self, work: u64, tokens: u32) -> u64 {
         let own_us = time_us(work, self.speeds.prefill_ns_per_token);
@@ -353,13 +356,13 @@ impl Inputs {
         sum(parts.map(|(time_us, percent)| time_us.saturating_mul(percent.into()))) / 100
     }
 
-    /// The part of the load penalty that is for the pause of other responses.
+    /// The part of the load penalty that is for stalling other responses.
     pub(crate) fn pause_penalty_us(&self, terms: &Terms) -> u64 {
         (self.stall_us(terms.new_work, terms.new_tokens)).saturating_mul(self.pause_percent.into()) / 100
     }
 
-    /// Time by which the prefills of other ranks delay the first token. It waits for half of the step under way, and each of its own
-    /// steps takes as long as that of the busiest rank.
+    /// Time by which the prefills of other ranks delay the first token. The prompt waits for half of the step under
+    /// way, and each later step takes as long as the busiest rank needs.
     fn siblings_us(&self, work: u64, tokens: u32) -> u64 {
         self.group.map_or(0, |group| {
             let (most, step) = (u64::from(group.backlog_work), u64::from(group.step_work));
@@ -372,7 +375,7 @@ impl Inputs {
         })
     }
 
-    /// Outstanding prefill tokens. Records before version 7 have only their work.
+    /// Outstanding prefill tokens. Records before version 7 have only the work.
     pub(crate) fn backlog_tokens(&self) -> u64 {
         if self.step_us == 0 {
             self.queued_work
@@ -407,8 +410,8 @@ impl Inputs {
         }
     }
 
-    /// The part of the queue time that is for the running requests. A prompt waits for the end of their step, and they make its
-    /// first step longer.
+    /// The queue time due to running requests. A prompt waits for the current step to end, and the batch lengthens the
+    /// prompt's first step.
     pub(crate) fn step_wait_us(&self) -> u64 {
         let running = self.running();
         match u64::from(self.step_us) {
@@ -420,7 +423,7 @@ impl Inputs {
         }
     }
 
-    /// Responses that step with the worker.
+    /// Number of decoding requests on the worker, or in the worker's DP group.
     fn running(&self) -> u32 {
         let own = self.in_flight.saturating_sub(self.waiting);
         self.group.map_or(own, |group| group.running.max(own))
@@ -431,10 +434,10 @@ impl Inputs {
         tokens.saturating_mul(self.step_us.into()) / STEP_TOKENS
     }
 
-    /// Time until the worker has finished the prefills that it has now.
+    /// Time until the worker has finished the current prefills.
     pub(crate) fn prefills_ahead_us(&self) -> u64 {
         let speeds = &self.speeds;
-        // Prompts that wait for the same prefix share their steps.
+        // Prompts that wait for the same prefix share steps.
         let further_us = match self.step_us > 0 && self.speculative_tokens > 0 {
             true => speeds.prefill_start_us.min(speeds.step_us / 2),
             false => speeds.prefill_start_us,
@@ -448,8 +451,8 @@ impl Inputs {
             .saturating_sub(self.head_done_us)
     }
 
-    /// Time until enough KV memory is free. An engine admits a request when its whole prompt fits, and requests before
-    /// it in the queue first. Memory is freed by whole requests, which end at a constant rate.
+    /// Time until enough KV memory is free. An engine admits requests in order, each when the whole prompt fits. Memory
+    /// is freed by whole requests, which end at a constant rate.
     fn memory_wait_us(&self, new_tokens: u32) -> u64 {
         if self.capacity_tokens == 0 {
             return 0;
@@ -484,7 +487,7 @@ impl Inputs {
             .transfer_us(self.prompt_tokens.saturating_sub(self.gpu_tokens))
     }
 
-    /// Delay of all responses that are running on this worker if it also computes the prompt: each pauses meanwhile.
+    /// Total stall of the worker's running responses by a prefill of `prefill_us`.
     #[must_use]
     pub fn decode_delay_us(&self, prefill_us: u64) -> u64 {
         prefill_us.saturating_mul(self.running().into())

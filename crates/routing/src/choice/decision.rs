@@ -1,4 +1,4 @@
-//! A decision with everything that was found for it.
+//! A routing decision with the rated candidates.
 
 use cairn_index::WorkerId;
 
@@ -14,11 +14,12 @@ pub struct Decision {
     #[deref]
     pub choice: Choice,
     pub(crate) rated: Rated,
-    /// Whether the request needs room in the working set, and whether its pool has more conversations than it serves best.
+    /// Whether the request needs admission to the working set, and whether the pool has more conversations than is
+    /// optimal.
     pub(crate) begins: bool,
     pub(crate) is_crowded: bool,
 
-    /// Whether it is for a copy of a turn, which is no turn itself.
+    /// Whether the decision is for a hand-over copy, which doesn't count as a turn.
     pub(crate) is_copy: bool,
 }
 
@@ -36,7 +37,7 @@ impl Decision {
         self.candidates().get(at.ok()?)
     }
 
-    /// The chosen workers, the runner-up, the one with the longest prefix and the cheapest others, sorted by id.
+    /// The chosen workers, the runner-up, the worker with the longest prefix and the cheapest others, sorted by id.
     #[must_use]
     pub fn best_candidates(&self, count: usize) -> Vec<Candidate> {
         let longest = self.candidates().iter().max_by_key(|c| c.inputs.cached_tokens());
@@ -63,12 +64,13 @@ impl Decision {
         ranked.into_iter().map(|(_, at)| self.candidates()[at]).collect()
     }
 
-    /// The draining worker on which it leaves a turn.
+    /// The draining worker, if the decision keeps the turn there.
     pub(crate) fn keeper(&self) -> Option<WorkerId> {
         self.rated.keeper.filter(|keeper| *keeper == self.prefill_worker())
     }
 
-    /// A conversation that has begun goes on, unless the caches are overrun. If it took one in turn, all would lose their cache.
+    /// Whether the request has to pass the gate. A running conversation is exempt, unless the caches are overrun and
+    /// its prefix is lost. Recomputing that prefix would evict the next conversation, until all miss the cache.
     pub(crate) fn has_to_pass(&self, gate: &Gate, request: &RequestFacts<'_>) -> bool {
         match self.rated.conversation {
             // A first turn that another request has continued is a shared prefix.
@@ -79,7 +81,7 @@ impl Decision {
         }
     }
 
-    /// The workers that have as much cached as the chosen one, but for a few tokens.
+    /// The workers that have at most 256 fewer tokens cached than the chosen worker.
     pub(crate) fn equals(&self) -> impl Iterator<Item = WorkerId> {
         let least = self.candidate(self.prefill_worker()).map_or(0, reused);
         let chosen = self.candidate(self.prefill_worker()).and_then(|c| c.ineligible_reason);
@@ -95,14 +97,14 @@ impl Decision {
         eligible.map(|c| c.terms.ttft()).fold(self.terms.ttft(), Micros::min)
     }
 
-    /// Whether a worker without any request could serve it.
+    /// Whether an eligible worker has no request in flight.
     pub(crate) fn has_idle_worker(&self) -> bool {
         let mut eligible = self.candidates().iter().filter(|c| c.ineligible_reason.is_none());
         eligible.any(|candidate| candidate.inputs.in_flight == 0)
     }
 
-    /// The most tokens of the prompt that a worker has cached. A conversation hasn't lost its cache if it moves, or if the
-    /// predictions for its worker are in doubt.
+    /// The most tokens of the prompt that a worker has cached. Neither a move to another worker nor low trust in a
+    /// prediction counts as a lost cache.
     pub(crate) fn most_reused(&self, request: &RequestFacts<'_>) -> u32 {
         let eligible = self.candidates().iter().filter(|c| c.ineligible_reason.is_none());
         let reused = |terms: &Terms| request.prompt_tokens.saturating_sub(terms.new_tokens);

@@ -1,4 +1,4 @@
-//! Decision records: a decision with all its inputs, from which it can be repeated.
+//! Decision records, which hold all inputs needed to repeat a decision.
 
 use cairn_index::WorkerId;
 use serde::{Deserialize, Serialize};
@@ -8,12 +8,12 @@ use crate::choice::policy::{Candidate, PolicyConfig, PolicyError, Reason};
 use crate::choice::selection::{ChoiceError, PairRule, choose};
 use crate::{IneligibleReason, KeySource, Micros, Plan, Reuse, Terms, Times};
 
-/// The outcome of a decision, without its candidates.
+/// The outcome of a decision, without the candidates.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Choice {
     /// The workers that serve the request.
     pub plan: Plan,
-    /// The second best worker for the whole request, or for its prefill if the request is disaggregated.
+    /// The second best worker for the whole request, or for the prefill if the request is disaggregated.
     pub runner_up: Option<WorkerId>,
     /// Why the worker was chosen.
     pub reason: Reason,
@@ -23,7 +23,7 @@ pub struct Choice {
     pub speculative_tokens: u32,
     /// Cost on the worker that computes the prompt, including the transfer if the request is disaggregated.
     pub terms: Terms,
-    /// The SLOs that it puts at risk.
+    /// The SLOs that the choice puts at risk.
     pub risk: crate::Risk,
     /// Number of this decision, counted per router.
     pub ordinal: u64,
@@ -45,7 +45,7 @@ impl Choice {
     }
 }
 
-/// A pair of workers that a split can't use because its KV transfers fail too often.
+/// A pair of workers that a split can't use because KV transfers fail too often.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AvoidedPair {
     /// The prefill worker.
@@ -65,9 +65,9 @@ pub struct SlowPair {
     pub extra_us: u64,
 }
 
-/// A decision with all its inputs. It contains no text, token ids, keys or salts.
+/// A decision with all inputs. A record contains no text, token ids, keys or salts.
 ///
-/// JSON names that differ from the field names are those of released records.
+/// JSON names that differ from the field names come from released records.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DecisionRecord {
@@ -83,11 +83,11 @@ pub struct DecisionRecord {
     pub ordinal: u64,
     /// Random number of this decision.
     pub draw: u64,
-    /// Seeded hash of the request's affinity key; 0 if it has none.
+    /// Seeded hash of the request's affinity key; 0 without a key.
     pub identity: u64,
-    /// Length of the prompt.
+    /// Length of the prompt in tokens.
     pub prompt_tokens: u32,
-    /// What the request's block keys were made from.
+    /// The source of the request's block keys.
     pub key_source: KeySource,
     /// The request's priority.
     pub priority: i32,
@@ -95,7 +95,7 @@ pub struct DecisionRecord {
     pub may_split: bool,
     /// Pairs of workers that a split couldn't use.
     pub avoided: Vec<AvoidedPair>,
-    /// The slow pairs among those that the decision has compared; empty before version 11.
+    /// The slow pairs that the decision has compared; empty before version 11.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub slow: Vec<SlowPair>,
     /// All workers of the pool, sorted by id.
@@ -158,7 +158,7 @@ impl DecisionRecord {
         (slow.find(|pair| (pair.prefill, pair.decode) == (prefill, decode))).map_or(0, |pair| pair.extra_us)
     }
 
-    /// The times that were predicted on the chosen workers; `None` if the record lacks those.
+    /// The times that were predicted on the chosen workers; `None` if the record lacks a chosen worker.
     #[must_use]
     pub fn predicted(&self) -> Option<Times> {
         let find = |worker| self.candidates.iter().find(|c| c.worker == worker);
@@ -238,11 +238,11 @@ pub struct CandidateTerms {
     pub ineligible_reason: Option<IneligibleReason>,
     /// Leading tokens cached in GPU memory.
     pub gpu_tokens: u32,
-    /// Tokens after those, cached in CPU memory.
+    /// Tokens after `gpu_tokens`, cached in CPU memory.
     pub cpu_tokens: u32,
     /// Tokens after all others, cached in shared storage.
     pub shared_tokens: u32,
-    /// Tokens after the GPU and CPU ones, cached by another worker that this one can fetch from.
+    /// Tokens after `cpu_tokens`, cached by a peer that the worker can fetch from.
     pub peer_tokens: u32,
     /// Leading tokens that a request in flight on this worker is computing.
     pub speculative_tokens: u32,
@@ -266,11 +266,11 @@ pub struct CandidateTerms {
     pub replication_credit_ms: f64,
     /// Time by which the response takes longer because the worker is slow.
     pub slowdown_ms: f64,
-    /// Cost of slower steps, for this response and the others in its batch.
+    /// Cost of slower steps, for this response and the others in the batch.
     pub batch_ms: f64,
-    /// Cost of the KV memory that the request takes until its response ends.
+    /// Cost of the KV memory that the request takes until the response ends.
     pub memory_ms: f64,
-    /// Cost of the SLOs that it is expected to break.
+    /// Cost of the SLO misses that the request is expected to cause.
     pub risk_ms: f64,
     /// The expected number of other responses that would miss their SLOs.
     pub others_at_risk: f64,
@@ -278,7 +278,7 @@ pub struct CandidateTerms {
     pub own_risk: f64,
     /// The sum of these times, less the replication credit.
     pub cost_ms: f64,
-    /// Estimated time for each output token.
+    /// Estimated TPOT.
     pub tpot_ms: f64,
 }
 

@@ -6,12 +6,13 @@ use crate::cache::conversations::Prompt;
 use crate::cache::hand_over::HandOvers;
 use crate::{Candidate, Decision, IneligibleReason};
 
-/// A copy may wait for this part of its own prefill time. Otherwise the short turns of moved conversations could keep all others out.
+/// A copy may queue for its prefill time divided by this number. Otherwise the short turns of moved conversations could
+/// block all further copies.
 const PARTS_OF_COPY: u64 = 4;
 
 impl HandOvers {
-    /// The worker for a copy of a turn. It has little prefill waiting, and a cache with room for it besides all running conversations:
-    /// elsewhere a copy would delay requests or evict what is needed.
+    /// Picks the worker for a copy of a turn: a worker with a short prefill queue, whose cache fits the copy and all
+    /// running conversations. Elsewhere a copy would delay requests or evict needed blocks.
     pub(crate) fn take_successor(&mut self, decision: &Decision) -> Option<WorkerId> {
         let free_tokens = |c: &Candidate| {
             let (held, needed) = (self.held_tokens(c.worker), u64::from(c.inputs.prompt_tokens));
@@ -35,7 +36,8 @@ pub(crate) fn reused(candidate: &Candidate) -> u32 {
     inputs.cached_tokens().max(inputs.speculative_tokens)
 }
 
-/// Makes `keeper` ineligible again if the conversation can move: another worker has at least half of its own tokens.
+/// Makes `keeper` ineligible again if the conversation can move: another worker has at least half of the conversation's
+/// unshared tokens.
 pub(crate) fn move_if_cached(keeper: WorkerId, previous: &Prompt, candidates: &mut [Candidate]) {
     let computes = |c: &&Candidate| c.worker != keeper && (c.ineligible_reason.is_none() || c.prefill_leg);
     let elsewhere = candidates.iter().filter(computes).map(reused).max().unwrap_or(0);

@@ -1,12 +1,12 @@
 //! Policies: each scores the candidate workers of a request, and the lowest score wins.
 //!
-//! `docs/contributing.md` has the steps to add one. The fields of a policy's struct are its options. A policy that
+//! `docs/contributing.md` has the steps to add a policy. The fields of a policy's struct are its options. A policy that
 //! reads the prompt's text says how much in [`Policy::text_bytes`]. `ranking.rs` breaks ties between scores.
 //!
-//! A policy is a pure function from recorded integers to scores: it keeps no state and draws no random numbers. A
-//! round-robin counter is the decision's ordinal, randomness is the decision's `draw`, and a hash ring or a session
-//! table is rendezvous hashing. So a recorded decision can be repeated exactly, and the simulator, the shadow policy
-//! and the live router run the same code.
+//! A policy is a pure function from recorded integers to scores, without state or a random generator. A round-robin
+//! counter is the decision's ordinal, randomness is the decision's `draw`, and a hash ring or a session table is
+//! rendezvous hashing. So a recorded decision can be repeated exactly, and the simulator, the shadow policy and the
+//! live router run the same code.
 
 mod chwbl;
 mod kv;
@@ -112,7 +112,7 @@ impl Default for PolicyConfig {
 }
 
 impl PolicyConfig {
-    /// Returns the policy that `label` describes: its name, and options as in `prefix:prefix_length=8192`.
+    /// Returns the policy that `label` describes: a name, and options as in `prefix:prefix_length=8192`.
     pub fn from_label(label: &str) -> Result<Self, PolicyError> {
         let mut parts = label.split(':');
         let default = Self::by_name(parts.next().unwrap_or_default())?;
@@ -160,7 +160,7 @@ impl PolicyConfig {
         self.text_bytes() > 0
     }
 
-    /// Bytes from the beginning of the prompt's text that the policy reads; 0 if it reads none.
+    /// Bytes from the beginning of the prompt's text that the policy reads; 0 for no text.
     #[must_use]
     pub fn text_bytes(&self) -> u32 {
         self.policy().text_bytes()
@@ -170,14 +170,14 @@ impl PolicyConfig {
 /// The policies of a router.
 #[derive(Debug)]
 pub(crate) struct Policies {
-    /// All policies with their default options, beginning with the default one.
+    /// All policies with default options, beginning with the default policy.
     pub(crate) named: Vec<PolicyConfig>,
     pub(crate) by_pool: BTreeMap<String, PolicyConfig>,
 }
 
 impl Policies {
-    /// The policy that the request names, else the pool's, else the default. A name stands for the pool's own policy with its
-    /// options if that has the same name.
+    /// The policy that the request names, else the pool's, else the default. A request that names the pool's policy
+    /// gets the pool's options.
     pub(crate) fn of(&self, request: &RequestFacts<'_>) -> &PolicyConfig {
         let pool = self.by_pool.get(request.pool).unwrap_or(&self.named[0]);
         let is_named = |own: &&PolicyConfig| request.policy.is_none_or(|name| name == own.name());
@@ -197,9 +197,9 @@ pub trait Policy: Send + Sync + std::fmt::Debug {
         0
     }
 
-    /// Hash of the request's affinity key, such as its session or its prefix; 0 if it has none.
+    /// Hash of the request's affinity key, such as the session or the prefix; 0 without a key.
     ///
-    /// All routers of a cluster share `seed`, so that they send equal keys to the same worker.
+    /// All routers of a cluster share `seed`, so that equal keys go to the same worker.
     fn identity(&self, request: &RequestFacts<'_>, seed: u64) -> u64 {
         let _ = (request, seed);
         0
@@ -230,16 +230,16 @@ pub struct PolicyInput<'a> {
     pub ordinal: u64,
     /// Random number of this decision.
     pub draw: u64,
-    /// The result of [`Policy::identity`] for the request; 0 if it has no affinity key.
+    /// The result of [`Policy::identity`] for the request; 0 without an affinity key.
     pub identity: u64,
 }
 
-/// One worker with its cost estimate for the request.
+/// A worker with the cost estimate for the request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Candidate {
     /// The worker.
     pub worker: WorkerId,
-    /// Why the worker can't serve the whole request, or only as a last resort; `None` if it can.
+    /// Why the worker can't serve the whole request, or only as a last resort; `None` if eligible.
     #[serde(rename = "why_not")]
     pub ineligible_reason: Option<IneligibleReason>,
     /// Whether the worker can serve the prefill of a split request.
@@ -257,9 +257,9 @@ pub struct Candidate {
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
 pub enum Reason {
-    /// It has the lowest cost and reuses cached tokens.
+    /// The worker has the lowest cost and reuses cached tokens.
     LeastCostWithReuse,
-    /// It has the lowest cost, without cached tokens.
+    /// The worker has the lowest cost, without cached tokens.
     LeastCost,
     /// A request in flight to the same worker is computing the same prefix.
     #[serde(rename = "joins_prefix_on_its_way")]
@@ -269,23 +269,23 @@ pub enum Reason {
     #[serde(rename = "chance")]
     #[strum(serialize = "chance")]
     Random,
-    /// It is next in the rotation.
+    /// The worker is next in the rotation.
     #[serde(rename = "turn")]
     #[strum(serialize = "turn")]
     RoundRobin,
-    /// It has the least load.
+    /// The worker has the least load.
     LeastLoad,
-    /// The request's affinity key maps to it.
+    /// The request's affinity key maps to the worker.
     Affinity,
     /// The worker that the affinity key maps to is at its load limit.
     Overflow,
-    /// It has the longest cached prefix.
+    /// The worker has the longest cached prefix.
     LongestMatch,
-    /// It is the only eligible worker.
+    /// No other worker is eligible.
     Only,
-    /// No worker is eligible, and this one is only busy, paused or failing.
+    /// No worker is eligible, and the chosen worker is only busy, paused or failing.
     LastResort,
-    /// Prefill and decode on two workers cost less than the whole request on one.
+    /// Prefill and decode on two workers cost less than the whole request on a single worker.
     Split,
 }
 
@@ -308,9 +308,9 @@ pub enum PolicyError {
     InvalidOption {
         /// The policy's name.
         policy: &'static str,
-        /// The part.
+        /// The invalid part of the label.
         part: String,
-        /// The policy's options with their default values.
+        /// The policy's options with default values.
         defaults: Vec<String>,
     },
     /// An option is out of its range.
@@ -320,7 +320,7 @@ pub enum PolicyError {
         policy: &'static str,
         /// The option's name.
         option: &'static str,
-        /// Its value.
+        /// The given value.
         value: u32,
         /// The least allowed value.
         min: u32,

@@ -1,6 +1,7 @@
-//! The candidates of a request: what each worker of its pool would have to do, and whether it can serve the request.
+//! Rates the candidates of a request: the cost and the eligibility of each worker in the pool.
 //!
-//! A new cost term begins here: [`Rater::inputs`] measures it, and [`Inputs::terms`] prices it. `choice.rs` has all steps.
+//! A new cost term begins here: [`Rater::inputs`] measures the input, and [`Inputs::terms`] computes the price.
+//! `choice.rs` has all steps.
 
 use cairn_index::{Role, WorkerId};
 
@@ -26,20 +27,20 @@ use crate::model::paths::Paths;
 use crate::working_set::gate::Gate;
 use crate::{IneligibleReason, Load, Micros, RequestFacts, Reuse, Risk, Speeds, Terms, WorkerFacts};
 
-/// What was found for one request.
+/// The rated candidates of a request, with facts found during the rating.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Rated {
     /// Sorted by worker.
     pub(crate) candidates: Vec<Candidate>,
     /// The earlier prompt that the request continues.
     pub(crate) conversation: Option<Prompt>,
-    /// The draining worker that has that prompt, and hands it over.
+    /// The draining worker that holds the earlier prompt during a hand-over.
     pub(crate) keeper: Option<WorkerId>,
     /// The request's hot prefixes.
     pub(crate) known_prefixes: Vec<KnownPrefix>,
     /// Blocks that some worker can reuse; 0 if the prefix is still being computed for the first time.
     pub(crate) reusable_blocks: u32,
-    /// Expected length of the response.
+    /// Expected length of the response in tokens.
     pub(crate) output_tokens: u32,
     pub(crate) slos: RequestSlos,
     /// Whether the decision ignores what was learned about transfer paths.
@@ -81,7 +82,7 @@ pub(crate) fn rate(input: RatingInput<'_>, caches: &mut Caches) -> Rated {
         Cached::look_up(IndexLookup { request, fleet, reuse }, caches),
     );
     let (is_cold_burst, mut rated) = (rater.is_cold_burst, rater.rate_all(slots));
-    // While a new prefix is being computed, requests wait for that, not for another copy.
+    // While a new prefix is being computed, requests wait for that prefill, not for another copy.
     if !is_cold_burst && !rater.cached.is_being_copied(slots) {
         caches.hot_prefixes.credit_replication(request, &mut rated);
     }
@@ -107,12 +108,12 @@ struct Rater<'a> {
     is_cold_burst: bool,
     /// Whether any TPOT SLO can be at risk.
     has_tpot_risk: bool,
-    /// The load penalties that follow from the utilization of the pool's workers, and from that of its DP groups.
+    /// The load penalties that follow from the utilization of the pool's workers and DP groups.
     load_penalty_percent: u32,
     group_penalty_percent: u32,
 }
 
-/// One worker as the request would find it.
+/// A worker's estimated state when the request arrives.
 struct WorkerEstimate<'a> {
     slot: Slot,
     state: &'a WorkerState,
@@ -219,7 +220,8 @@ impl<'a> Rater<'a> {
         let RatingInput { now, ledger, slos, .. } = self.input;
         let load = ledger.load(now, slot).without(state.adapter_slots.stalled_requests());
         let role = state.facts.acting_role(self.lacks_decoders);
-        // Only a request can show that a slow worker has recovered. So an idle one counts as normal from time to time.
+        // Only a request can show that a slow worker has recovered. So an idle slow worker counts as normal from time
+        // to time.
         let factor = state.pace.factor * self.model.map_or(1.0, |model| model.role_slowdown(role));
         let is_probe = factor > 1.0 && load.in_flight() == 0 && state.pace.is_probe_due(now);
         let (mut speeds, slowdown) = match is_probe {
@@ -287,7 +289,7 @@ impl<'a> Rater<'a> {
             capacity_tokens: state.facts.capacity_tokens,
             kv_usage: load.kv_usage,
             freed_tokens,
-            // Beyond the work that `queued_tokens` contains for them.
+            // Excludes the tokens that `queued_tokens` already counts for the same requests.
             unexplained_tokens: u64::from(load.unexplained_waiting) * freed_tokens.saturating_sub(typical_work),
             stale: self.has_fresh_report && load.report_age.is_none(),
             since_chosen: self.decisions_since(state.last_chosen),
@@ -303,11 +305,11 @@ impl<'a> Rater<'a> {
             slowdown_us: costs.slowdown_us,
             step_us: (worker.batch.step_us as u32).max(1),
             token_us: costs.token_us as u32,
-            // A burst waits for the one copy of its prefix.
+            // A burst waits for the first copy of the prefix.
             batch_us: if self.is_cold_burst { 0 } else { costs.batch_us },
             pause_percent: costs.pause_percent,
             memory_ns_per_token: costs.memory_ns_per_token,
-            // Evictions matter if conversations depend on the caches, and no store keeps their blocks.
+            // Evictions matter if conversations depend on the caches, and no store keeps the blocks.
             copies_cost: cached.peer > 0 && cached.shared == 0 && self.gate.is_some_and(Gate::has_valuable_caches),
             risk: self.input.slos.risk(),
             group: load.group.exists().then(|| self.group_inputs(worker)),
@@ -345,7 +347,7 @@ impl<'a> Rater<'a> {
         }
     }
 
-    /// The SLOs that the request would put at risk on a worker where it has these `terms`.
+    /// The SLOs that the request would put at risk on a worker with these `terms`.
     fn risk(&self, worker: &WorkerEstimate<'_>, terms: &Terms) -> Risk {
         let RatingInput { slos, ledger, .. } = self.input;
         let effect = Effect {
@@ -377,7 +379,7 @@ impl<'a> Rater<'a> {
     }
 }
 
-/// The share of a worker's KV memory that its requests take once all of them run; 0 if that is unknown.
+/// The share of a worker's KV memory in use once all waiting requests run; 0 if the capacity is unknown.
 fn usage(capacity_tokens: u64, load: &Load) -> f64 {
     if capacity_tokens == 0 {
         return 0.0;
@@ -386,15 +388,15 @@ fn usage(capacity_tokens: u64, load: &Load) -> f64 {
     ((reserved + load.own.prefill_tokens + load.others.prefill_tokens) as f64 / capacity_tokens as f64).min(1.0)
 }
 
-/// KV tokens of one running request, on average. Requests of other clients are assumed to be like those that run.
+/// KV tokens of one running request, on average. Requests of other clients are assumed to be of this size.
 fn freed_tokens(facts: &WorkerFacts, load: &Load) -> u64 {
     let running = load.in_flight().saturating_sub(load.waiting());
     let used = facts.capacity_tokens * u64::from(load.kv_usage) / 1024;
     used.checked_div(u64::from(running)).unwrap_or(0)
 }
 
-/// Lets a role without an eligible worker use its last resorts, if no worker could serve the whole request (INV-10). `doubted` has
-/// their positions and roles.
+/// Lets a role without an eligible worker use last resorts, if no worker could serve the whole request (INV-10).
+/// `doubted` has the positions and roles of the last resorts.
 fn complete_pairs(candidates: &mut [Candidate], doubted: &[(usize, Role)]) {
     if doubted.is_empty() || (candidates.iter()).any(|c| c.ineligible_reason.is_none_or(is_last_resort)) {
         return;

@@ -9,7 +9,7 @@ use crate::fleet::Fleet;
 use crate::load::ledger::Ledger;
 use crate::{Candidate, Decision, Inputs, Micros, RequestFacts, Slot};
 
-/// A pool needs three workers with recent responses to tell which of them is slow.
+/// A pool needs three workers with recent responses to tell which worker is slow.
 const MEASURED_MIN: usize = 3;
 
 /// Responses that take less than this aren't worth a comparison.
@@ -23,12 +23,12 @@ fn reused_tokens(c: &Candidate) -> u32 {
     c.inputs.prompt_tokens - c.terms.new_tokens
 }
 
-/// What a request waits for on a candidate. Slower steps are left out: the cost of the batch counts them already.
+/// A request's queue time on a candidate, without the slower steps that the batch cost already counts.
 fn wait_us(c: &Candidate) -> u64 {
     c.terms.queue_us.saturating_sub(c.inputs.step_wait_us())
 }
 
-/// Price of a copy of the first `prefix` tokens on a worker that has `cached` of them, including what the copy evicts.
+/// Price of a copy of the first `prefix` tokens on a worker that has `cached` tokens, including the evictions.
 fn price_us(inputs: &Inputs, prefix: u32, cached: u32) -> u64 {
     let work = inputs.speeds.work(prefix - cached, cached);
     work * u64::from(inputs.speeds.prefill_ns_per_token) / 1_000 * REPLICATION_PRICE_PERCENT / 100
@@ -67,8 +67,8 @@ impl HotPrefixes {
         }
     }
 
-    /// After a decision: counts which prefixes the request reuses, adds its waiting time to them, or subtracts the price of
-    /// the copy that it makes.
+    /// After a decision: counts which prefixes the request reuses, adds the waiting time to each, or subtracts the
+    /// price of a new copy.
     pub(crate) fn account_replication(&mut self, decision: &Decision, request: &RequestFacts<'_>) {
         let block = request.block_tokens.max(1);
         let (worker, rated) = (decision.prefill_worker(), &decision.rated);
@@ -86,12 +86,13 @@ impl HotPrefixes {
         }
     }
 
-    /// Adds the waiting time of a request on the candidate `at` to its prefixes, and subtracts the price of its copy.
+    /// Adds the waiting time of a request on the candidate `at` to the request's prefixes, and subtracts the price of a
+    /// new copy.
     fn account_waits(&mut self, rated: &Rated, at: usize, block: u32) {
         let chosen = &rated.candidates[at];
         let cached = reused_tokens(chosen);
-        // Of the workers with the shortest queue, the one with the least of the prompt cached: the wait is due to the
-        // part that it lacks.
+        // Among the workers with the shortest queue, take the worker with the fewest cached tokens: the missing part
+        // causes the wait.
         let eligible = rated
             .candidates
             .iter()

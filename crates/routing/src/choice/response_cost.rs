@@ -1,24 +1,26 @@
-//! What a request costs besides its TTFT: a higher TPOT for its batch, decode stalls of other responses, and KV memory.
+//! A request's costs in addition to the TTFT: a higher TPOT for the batch, decode stalls of other responses, and KV
+//! memory.
 
 use crate::Speeds;
 use crate::load::batch::Batch;
 
-/// A delay of 16 s in later tokens costs as much as 1 s of TTFT. Clients have text to read meanwhile, and a batch has dozens of them.
-/// From 8 to 32, throughput hardly differs; with less, first tokens come later.
+/// A delay of 16 s in later tokens costs as much as 1 s of TTFT. Clients have text to read meanwhile, and a batch has
+/// dozens of clients. From 8 to 32, throughput hardly differs; with less, first tokens come later.
 const DECODE_DISCOUNT: f64 = 16.0;
 
-/// A request that holds a share of a full cache for some time keeps others waiting for this multiple of that share of the time.
-/// It is about the load penalty of a busy pool, for the same reason. The price falls with the square of the usage.
+/// Price factor of KV memory: holding a share of a full cache costs this factor times the share times the duration. The
+/// factor is near the load penalty of a busy pool, because both price the waits of later requests. The price is
+/// proportional to the square of the usage.
 const FULL_MEMORY_PRICE: f64 = 4.0;
 
-/// A response as it is expected.
+/// The expected size of a response.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Response {
-    /// Steps after its first token.
+    /// Steps after the first token.
     pub(crate) steps: f64,
-    /// Its mean context.
+    /// Mean context length in tokens.
     pub(crate) context: u32,
-    /// Time of a step on an idle worker of the pool. No choice can save it.
+    /// Time of a step on an idle worker of the pool, which no choice can avoid.
     pub(crate) idle_step_us: f64,
 }
 
@@ -27,15 +29,15 @@ pub(crate) struct Response {
 pub(crate) struct Costs {
     pub(crate) token_us: f64,
     pub(crate) batch_us: u64,
-    /// The pause of the other responses, in percent of the request's prefill time.
+    /// The stall of the other responses, in percent of the request's prefill time.
     pub(crate) pause_percent: u32,
     pub(crate) memory_ns_per_token: u32,
-    /// The extra time on a slow worker. It counts in full, so that such a worker gets only what the others can't take.
+    /// The extra time on a slow worker, undiscounted so that such a worker gets only what the others can't take.
     pub(crate) slowdown_us: u64,
 }
 
 impl Response {
-    /// `usage` is the share of the worker's `capacity_tokens` that its requests take, and `slowdown` is 1 unless it is slow.
+    /// `usage` is the used share of the worker's `capacity_tokens`. `slowdown` is 1 unless the worker is slow.
     pub(crate) fn costs(
         &self,
         speeds: &Speeds,
@@ -47,7 +49,8 @@ impl Response {
         let token_us = batch.token_us(speeds, self.context);
         // In each step, the batch delays the request, and the request delays each member of the batch.
         let own_us = batch.later_step_us - self.idle_step_us;
-        // On its own rank, it counts in full also while another is busier. It takes room there that later requests need.
+        // On the chosen rank, the request counts in full even while another rank is busier, because later requests need
+        // that capacity.
         let others_us = batch.sequences * speeds.batch_us(1.0, self.context.into())
             + (batch.all_sequences - batch.sequences) * batch.added_us(speeds, self.context);
         let held_ns = self.steps * token_us * 1e3 / capacity_tokens.max(1) as f64;

@@ -1,7 +1,7 @@
 //! Keeps splits within one revision of engines.
 //!
-//! Other avoided pairs are a last resort, and these never are. So the rule takes roles away from the candidates, and a record of
-//! the decision can be verified without knowing revisions.
+//! Unlike other avoided pairs, a pair of different revisions is never a last resort. So the rule takes roles away from
+//! the candidates, and a record of the decision can be verified without knowing revisions.
 
 use std::num::NonZeroU32;
 
@@ -11,7 +11,8 @@ use crate::choice::selection::Selection;
 use crate::{Candidate, ChoiceError, IneligibleReason, Plan, WorkerFacts};
 
 impl WorkerFacts {
-    /// The [`WorkerFacts::variant`] of workers with these hashes of their tokenizer and of their revision, which may be unknown.
+    /// The [`WorkerFacts::variant`] of workers with the given tokenizer and revision hashes. The revision may be
+    /// unknown.
     #[must_use]
     pub fn variant_of(tokenizer: u64, revision: Option<NonZeroU32>) -> u64 {
         u64::from(revision.map_or(0, NonZeroU32::get)) << 32 | tokenizer & u64::from(u32::MAX)
@@ -21,18 +22,18 @@ impl WorkerFacts {
         self.variant as u32
     }
 
-    /// 0 if it is unknown.
+    /// The revision's hash; 0 if unknown.
     pub(crate) fn revision(&self) -> u32 {
         (self.variant >> 32) as u32
     }
 }
 
-/// Whether two values are equal, or one is 0 for unknown.
+/// Whether two values are equal, or either is 0 for unknown.
 pub(crate) fn may_be_equal(one: u32, other: u32) -> bool {
     one == other || one == 0 || other == 0
 }
 
-/// Calls `select` so that it pairs no workers of different revisions.
+/// Calls `select`, and prevents pairs of workers with different revisions.
 pub(crate) fn within_revisions(
     revision: impl Fn(WorkerId) -> u32,
     candidates: &mut [Candidate],
@@ -48,7 +49,8 @@ pub(crate) fn within_revisions(
             decoding.push(own);
         }
     }
-    // Only the best few prefill workers are combined with decode workers, so those without a partner must not be among them.
+    // Only the best few prefill workers are combined with decode workers, so drop prefill workers without a partner
+    // first.
     let mut lacks_partner = false;
     for prefill in candidates.iter_mut().filter(|c| c.prefill_leg && !decoding.is_empty()) {
         let own = revision(prefill.worker);
@@ -63,7 +65,7 @@ pub(crate) fn within_revisions(
         ChoiceError::NoneEligible { .. } | ChoiceError::EmptyPool => error,
     })?;
     match selection.plan {
-        // The last resort takes any pair. Its prefill worker has a partner of its own revision.
+        // The last resort takes any pair. The chosen prefill worker does have a partner of the same revision.
         Plan::Split { prefill, decode } if !may_be_equal(revision(prefill), revision(decode)) => {
             for candidate in candidates.iter_mut() {
                 candidate.prefill_leg &= candidate.worker == prefill;

@@ -1,4 +1,4 @@
-//! The SLOs that a choice is expected to break, and their cost (ADR 26).
+//! The expected SLO misses of a choice, and the resulting cost (ADR 26).
 
 use serde::{Deserialize, Serialize};
 
@@ -18,27 +18,27 @@ const REFUSAL_US: u64 = 1_000_000_000_000;
 /// The SLOs of a request at the moment of a decision.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RequestSlos {
-    /// Time that is left for its first token; 0 if it has no such SLO, or has missed it.
+    /// Time left until the TTFT SLO; 0 if there is no such SLO, or after a miss.
     pub(crate) left: Micros,
-    /// Time that is left until its deadline, if it has one.
+    /// Time left until the deadline, if any.
     pub(crate) deadline: Option<Micros>,
     pub(crate) class: i32,
     pub(crate) tpot_slo: Option<TpotSlo>,
 }
 
-/// What a request would do on one worker.
+/// The effect that a request would have on a worker.
 pub(crate) struct Effect<'a> {
     pub(crate) load: &'a Load,
     pub(crate) speeds: &'a Speeds,
-    /// The prefill work of requests that go there first, and its own.
+    /// The prefill work of the queued requests that go to the worker first, and of this request.
     pub(crate) ahead_work: u64,
     pub(crate) work: u64,
     pub(crate) new_tokens: u32,
     pub(crate) first_token: Micros,
-    /// The steps without it.
+    /// The worker's batch without this request.
     pub(crate) batch: &'a Batch,
     pub(crate) lengths: Option<&'a Lengths>,
-    /// `None` if the worker only computes its prompt.
+    /// `None` if the worker only computes the prompt.
     pub(crate) response: Option<&'a Response>,
 }
 
@@ -47,7 +47,7 @@ impl RequestSlos {
         let (limit, class) = (request.max_output, claim.class);
         Self {
             left: claim.ttft_slo.unwrap_or_default().since(waited),
-            // Nothing rejects a retry for its deadline.
+            // A retry is never rejected for the deadline.
             deadline: claim.deadline.filter(|_| !claim.is_retry).map(|all| all.since(waited)),
             class,
             tpot_slo: claim.tpot_slo.filter(|_| limit != 1).map(|token| TpotSlo {
@@ -68,10 +68,11 @@ impl RequestSlos {
         }
     }
 
-    /// The risk of a worker with these `slack_budget`.
+    /// The risk of a worker with this `slack_budget`.
     pub(crate) fn risk_of(&self, effect: &Effect<'_>, slack_budget: &SlackBudget) -> Risk {
         let (speeds, mut risk) = (effect.speeds, self.risk());
-        // Late responses count as for one rank. Otherwise, long prompts would leave them, and make those of another group late too.
+        // Count a DP group's late responses per rank. Otherwise, long prompts would avoid this group, and make another
+        // group's responses late too.
         let (harm, late) = (
             slack_budget.harm(),
             slack_budget.late.div_ceil(effect.load.group.ranks.max(1)),
@@ -102,11 +103,11 @@ impl RequestSlos {
         risk
     }
 
-    /// The chance that prefills on other ranks make its own response late: those that outlast its first token, and further ones at
-    /// the group's recent rate. `None` outside groups.
+    /// The probability that prefills on other ranks make this response late: prefills that outlast the first token, and
+    /// new prefills at the group's recent rate. `None` outside DP groups.
     fn risk_in_group(&self, effect: &Effect<'_>, step_us: f64) -> Option<u32> {
         let group = Some(&effect.load.group).filter(|group| group.exists())?;
-        // A rest of less than half a step is more likely computed in the step of its first token.
+        // A remainder of less than half a step is more likely computed in the step of the first token.
         let shared_us = effect.first_token.0.saturating_add(group.step_us(effect.speeds) / 2);
         let progress = ResponseProgress {
             tpot_slo: self.tpot_slo?,
@@ -121,21 +122,21 @@ impl RequestSlos {
 /// The expected number of missed SLOs if a worker gets a request, in units of 1/[`ONE_MISS`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Risk {
-    /// Other responses, because its prefill pauses them.
+    /// Misses of other responses that the request's prefill stalls.
     pub paused: u32,
-    /// Other responses, because it makes their steps slower.
+    /// Misses of other responses whose steps the request slows down.
     pub slowed: u32,
-    /// Its own response.
+    /// Probability that the request misses its own TPOT SLO.
     pub own: u32,
-    /// Time that is left for its first token; 0 if it has no such SLO, or has missed it.
+    /// Time left until the TTFT SLO; 0 if there is no such SLO, or after a miss.
     pub left_us: u32,
-    /// What it counts as that its prefill pauses responses that are late anyway. This and the following fields are 0 before version 9.
+    /// Penalty for stalling responses that are late anyway. This field and the following fields are 0 before version 9.
     #[serde(default)]
     pub late_paused: u32,
-    /// What slower steps count as for responses that are late anyway, including its own.
+    /// Penalty for slowing the steps of responses that are late anyway, including the request's own response.
     #[serde(default)]
     pub late_slowed: u32,
-    /// Time that is left until its deadline; 0 if it has none.
+    /// Time left until the deadline; 0 without a deadline.
     #[serde(default)]
     pub deadline_us: u64,
 }
@@ -161,7 +162,7 @@ impl Risk {
         (beyond_us * u64::from(ONE_MISS)).checked_div(left_us / 2).unwrap_or(0) as u32
     }
 
-    /// The expected misses of other responses, and the chance of an own one, if the first token takes this time.
+    /// The expected misses of other responses, and this request's probability of a miss, at a TTFT of `first_token`.
     #[must_use]
     pub fn misses(&self, first_token: Micros) -> [f64; 2] {
         let all = [

@@ -63,9 +63,9 @@ pub(crate) fn is_last_resort(reason: IneligibleReason) -> bool {
 /// win.
 const PAIR_WIDTH: usize = 8;
 
-/// In the choice for or against disaggregation, 128 s of decode stalls cost as much as 1 s of TTFT. Clients have text to read
-/// meanwhile. Workers run dozens of responses, so a lower number would make long prompts queue at the prefill workers for many
-/// seconds. It matters only without a TPOT SLO: the risk of a miss outweighs it.
+/// In the choice for or against disaggregation, 128 s of decode stalls cost as much as 1 s of TTFT. Clients have text
+/// to read meanwhile. Workers run dozens of responses, so a lower number would make long prompts queue at the prefill
+/// workers for many seconds. The weight matters only without a TPOT SLO: the risk of a miss costs far more.
 const STALLS_PER_TTFT: u64 = 128;
 
 /// How a pair of a prefill and a decode worker is chosen.
@@ -78,7 +78,8 @@ pub(crate) enum PairRule {
     BothQueues,
 }
 
-/// Leaves half of the [`PAIR_WIDTH`] to prefill workers that aren't `cut_off`. Those are idle, so they would take all of it.
+/// Leaves half of the [`PAIR_WIDTH`] to prefill workers that aren't `cut_off`. Cut-off workers are idle, and would
+/// otherwise take every place.
 pub(crate) fn limit_cut_off(candidates: &mut [Candidate], cut_off: impl Fn(WorkerId) -> bool) {
     if candidates.iter().filter(|c| c.prefill_leg).count() > PAIR_WIDTH {
         let mut found = Vec::from_iter(candidates.iter_mut().filter(|c| c.prefill_leg && cut_off(c.worker)));
@@ -87,8 +88,8 @@ pub(crate) fn limit_cut_off(candidates: &mut [Candidate], cut_off: impl Fn(Worke
     }
 }
 
-/// The arguments are the fields of a record, so `DecisionRecord::verify` repeats the decision from nothing else. `path` is the time
-/// that a pair's transfer takes beyond the usual one, or `None` if the pair is avoided.
+/// The arguments are the fields of a record, so `DecisionRecord::verify` repeats the decision from nothing else. `path`
+/// is the time that a pair's transfer takes beyond the usual time, or `None` if the pair is avoided.
 pub(crate) fn choose(
     policy: &dyn Policy,
     candidates: &[Candidate],
@@ -137,7 +138,7 @@ pub(crate) fn choose(
         match (split, &aggregated) {
             (Some(split), None) => return Ok(split),
             (Some(split), Some((_, c))) => {
-                // Against a split, the pause of other responses has a weight of its own.
+                // In the comparison with disaggregation, decode stalls have a separate weight.
                 let own_cost = c.terms.cost().0.saturating_sub(c.inputs.pause_penalty_us(&c.terms));
                 let whole_cost = sum([own_cost, decode_delay_us(c, rule)]);
                 if split.terms.cost().0 < whole_cost {
@@ -153,7 +154,7 @@ pub(crate) fn choose(
     choose_last_resort(candidates, split, &mut pick_among)
 }
 
-/// What the delay of a worker's running responses by this prefill counts.
+/// The cost of stalling a worker's running responses with this prefill.
 fn decode_delay_us(c: &Candidate, rule: PairRule) -> u64 {
     let delay_us = c.inputs.decode_delay_us(c.terms.prefill_us);
     match rule {
@@ -167,8 +168,8 @@ fn decode_delay_us(c: &Candidate, rule: PairRule) -> u64 {
     }
 }
 
-/// The cheapest pair of one of the best prefill workers and any decode worker, without avoided pairs. If the costs of two
-/// pairs differ by less than `tolerance`, the policy's order of their prefill workers decides.
+/// The cheapest pair of one of the best prefill workers and any decode worker, without avoided pairs. If the costs of
+/// two pairs differ by less than `tolerance`, the policy's order of the prefill workers decides.
 fn best_pair(
     candidates: &[Candidate],
     rule: PairRule,
@@ -183,7 +184,7 @@ fn best_pair(
     }
     let mut best: Option<Selection> = None;
     for _ in 0..PAIR_WIDTH.min(prefill.len()) {
-        // The policy ranks prefill workers. Decode workers are compared by the time that they add.
+        // The policy ranks prefill workers. Decode workers are compared by the added time.
         let (picked, _) = pick_among(&prefill);
         let p = prefill[picked.chosen];
         let runner_up = picked.runner_up.map(|at| prefill[at].worker);
@@ -235,7 +236,7 @@ fn best_pair(
     best
 }
 
-/// Selects among workers that are only paused, failing or at their limit, because no worker is eligible (INV-10).
+/// Selects among workers that are only paused, failing or at the request limit, because no worker is eligible (INV-10).
 fn choose_last_resort(
     candidates: &[Candidate],
     split: Option<PairRule>,
@@ -243,7 +244,7 @@ fn choose_last_resort(
 ) -> Result<Selection, ChoiceError> {
     let is_usable = |c: &&Candidate| c.ineligible_reason.is_some_and(is_last_resort);
     let set = &mut candidates.iter().filter(is_usable).copied().collect::<Vec<_>>();
-    // Any other worker at least answers.
+    // A stalled worker comes last: any other worker at least responds.
     let is_stalled = |c: &Candidate| c.ineligible_reason == Some(IneligibleReason::Stalled);
     if !set.iter().all(is_stalled) {
         set.retain(|c| !is_stalled(c));
@@ -276,7 +277,7 @@ fn most_frequent(reasons: impl Iterator<Item = IneligibleReason>) -> IneligibleR
     }
     counts
         .into_iter()
-        // A prompt is too long only if it is so for every worker.
+        // Report `TooLong` only if the prompt is too long for every worker.
         .max_by_key(|(reason, n)| (*reason != IneligibleReason::TooLong, *n))
         .map_or(IneligibleReason::Unhealthy, |(reason, _)| reason)
 }

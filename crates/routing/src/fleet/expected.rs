@@ -1,12 +1,12 @@
-//! Keeps room for the responses that a pool expects: those of each class and SLO that have lately run there (ADR 26).
+//! Reserves capacity for expected responses: each priority class and SLO that recently ran in a pool (ADR 26).
 //!
-//! Without that, lower classes would fill every step between two responses of a higher class. The room is proportional to the use.
-//! It lasts for a multiple of the time that such responses have run, on as many workers as they have run on.
+//! Otherwise, lower classes would fill every step between two responses of a higher class. The reserve is proportional
+//! to past use: a multiple of the time that such responses ran, on the same number of workers.
 
 use crate::ids::Slot;
 use crate::{Micros, Slack};
 
-/// Each second in which responses run keeps their room for ten seconds, up to the limit.
+/// Each second of use extends the reserve by ten seconds, up to `KEPT_MAX`.
 const KEPT_PER_USE: u64 = 10;
 const KEPT_MAX: Micros = Micros::from_ms(60_000);
 /// Time between two samples.
@@ -24,13 +24,13 @@ struct ResponseKind {
     class: i32,
     token: Micros,
     until: Micros,
-    /// Mean number of workers on which they run, while they run at all.
+    /// Mean number of workers that run such responses, over the time in which any run.
     width: f64,
-    /// The workers that keep room. They have run on the first ones most recently.
+    /// The workers that reserve capacity, the most recently used first.
     workers: Vec<Slot>,
 }
 
-/// The highest class for which a worker has kept room within [`KEPT_MAX`], and when it last did.
+/// The highest class for which a worker has reserved capacity within [`KEPT_MAX`], and the latest such time.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct HighestClass(Option<(i32, Micros)>);
 
@@ -92,20 +92,20 @@ impl Expected {
         self.kinds.truncate(KINDS_MAX);
     }
 
-    /// The highest class below this one that has lately had an SLO, and that SLO.
+    /// The highest class below `class` that has lately had an SLO, and that SLO.
     pub(super) fn highest_below(&self, class: i32) -> Option<(i32, Micros)> {
         let kind = self.kinds.iter().find(|kind| kind.class < class)?;
         Some((kind.class, kind.token))
     }
 
-    /// Each worker that keeps room, with the class and the SLO.
+    /// Each worker that reserves capacity, with the class and the SLO.
     pub(super) fn rooms(&self) -> impl Iterator<Item = (Slot, (i32, Micros))> {
         (self.kinds.iter()).flat_map(|kind| kind.workers.iter().map(|slot| (*slot, (kind.class, kind.token))))
     }
 }
 
 impl ResponseKind {
-    /// They have run on these sorted `workers` for a `span`.
+    /// Records that responses of this kind ran on the sorted `workers` for `span`.
     fn on_use(&mut self, now: Micros, span: Micros, mut workers: Vec<Slot>) {
         self.until = self.until.plus(Micros(KEPT_PER_USE * span.0)).min(now.plus(KEPT_MAX));
         self.width += (workers.len() as f64 - self.width) * span.0 as f64 / AVERAGING_US;
@@ -121,7 +121,7 @@ impl ResponseKind {
 mod tests {
     use super::*;
 
-    /// The workers that keep room `later_s` after responses have run on `workers` for `used_ms`.
+    /// The number of workers that reserve capacity `later_s` after responses have run on `workers` for `used_ms`.
     fn kept(workers: u32, used_ms: u64, later_s: u64) -> usize {
         let slack = Slack {
             token: Some(Micros::from_ms(25)),
@@ -129,7 +129,7 @@ mod tests {
         };
         let mut expected = Expected::default();
         for ms in (100..=used_ms).step_by(100) {
-            // They move to other workers all the time.
+            // The responses move to other workers all the time.
             let slots = (0..workers).map(|at| (Slot(ms as u32 + at), &slack));
             expected.sample(Micros::from_ms(ms), slots);
         }

@@ -1,7 +1,7 @@
-//! Health of DP groups: a rank hangs if one of its siblings fails.
+//! Health of DP groups: a rank hangs if another rank of the group fails.
 //!
-//! With fault tolerance or elastic scaling, a group outlives a rank. So the siblings of a failed rank aren't given up. They only
-//! have to show progress.
+//! With fault tolerance or elastic scaling, a group outlives a rank. So the other ranks stay in use while showing
+//! progress.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::ids::Slot;
 use crate::{BreakerState, Micros};
 
 impl Fleet {
-    /// Tells each rank of a group whether one of its siblings has failed.
+    /// Records for each rank of a DP group whether any rank of the group has failed.
     pub(crate) fn note_siblings(&mut self, now: Micros) {
         let mut groups: BTreeMap<u64, Vec<Slot>> = BTreeMap::new();
         for (slot, state) in self.workers() {
@@ -34,8 +34,8 @@ impl Fleet {
         }
     }
 
-    /// Whether most of these workers that can be reached fail their health checks. The checks are then more likely wrong than
-    /// the engines. Envoy calls this the panic threshold. A group has one vote, that of most of its ranks.
+    /// Whether most reachable workers in `slots` fail health checks. The checks are then more likely wrong than the
+    /// engines. Envoy calls this the panic threshold. A DP group has a single vote, by majority of the ranks.
     pub(crate) fn doubts_checks(&self, slots: &[Slot]) -> bool {
         let reached = self
             .states(slots)
@@ -47,8 +47,8 @@ impl Fleet {
         votes.values().map(|votes| votes.signum()).sum::<i64>() > 0
     }
 
-    /// Whether one more worker of this one's pool may be ejected for its share of failures. Half of the pool stays, counted in
-    /// workers or in groups: a worker that serves some requests is better than none.
+    /// Whether `worker` may be ejected for a high failure rate. Half of the pool stays, counted in workers or in
+    /// groups: a worker that serves some requests is better than none.
     pub(crate) fn may_eject(&self, now: Micros, worker: WorkerId) -> bool {
         let Some(own) = self.by_id(worker) else { return false };
         let slots = self.pool(&own.facts.pool);

@@ -6,7 +6,8 @@ use crate::fleet::{Fleet, WorkerState};
 use crate::{Micros, RequestFacts};
 
 impl Fleet {
-    /// Records which workers are paused: those that say so, and all of a pool in which one stalls and no other gets on.
+    /// Records which workers are paused: workers that report a pause, and a whole pool in which a worker stalls and no
+    /// other makes progress.
     pub(crate) fn note_pauses(&mut self, now: Micros) {
         let mut paused = Vec::new();
         for slots in self.pools() {
@@ -26,7 +27,7 @@ impl Fleet {
         }
     }
 
-    /// The workers that a request must not move to `from` a stalled one, because they may be in the same pause.
+    /// The workers to exclude when a request moves `from` a stalled worker: all that may be in the same pause.
     pub(crate) fn no_better_than(&self, now: Micros, request: &RequestFacts<'_>, from: WorkerId) -> Vec<WorkerId> {
         let mut excluded = [request.excluded, &[from]].concat();
         if let Some(silent) = self

@@ -1,7 +1,7 @@
-//! What a router has learned about the workers of a pool, and the speeds that follow for each of them.
+//! The learned model of a pool, and the resulting speeds of each worker.
 //!
-//! Prefill and decode engines run with different kernels, step sizes and slots. So each role has its own costs, and a worker is compared
-//! only with those of its role.
+//! Prefill and decode engines run with different kernels, step sizes and slots. So each role has separate costs, and a
+//! worker is compared only within the role.
 
 use std::cmp::Reverse;
 
@@ -35,13 +35,13 @@ fn position(role: Role) -> usize {
     }
 }
 
-/// What the workers of one role have in common.
+/// The model that the workers of a role share.
 #[derive(Debug)]
 pub(super) struct RoleModel {
     pub(super) steps: StepModel,
-    /// The speeds of a worker with full-size steps, and without a factor of its own.
+    /// The speeds of a worker with full-size steps and a pace factor of 1.
     speeds: Speeds,
-    /// The sequence slots that a worker has shown last; 0 if none has.
+    /// The sequence slots last inferred for any worker of the role; 0 if unknown.
     pub(super) slots: u32,
     pub(super) observations: u32,
     /// The observations that include a prefill.
@@ -49,11 +49,12 @@ pub(super) struct RoleModel {
     has_workers: bool,
 }
 
-/// What the workers of a pool have in common.
+/// The model that the workers of a pool share.
 #[derive(Debug)]
 pub(crate) struct PoolModel {
     roles: [RoleModel; ROLES.len()],
-    /// The speeds of a whole request: its prompt on the role that computes prompts, and its output on the role that decodes.
+    /// The speeds of a whole request: prefill speeds from the role that computes prompts, and step times from the role
+    /// that decodes.
     pub(crate) speeds: Speeds,
     pub(crate) lengths: Lengths,
     /// Workers with a recent observation that aren't slow.
@@ -61,7 +62,7 @@ pub(crate) struct PoolModel {
     pub(crate) first_token_errors: ErrorLog,
     pub(crate) output_token_errors: ErrorLog,
     pub(crate) observations: u32,
-    /// When the workers last got their speeds, and whether there were observations since.
+    /// When the workers' speeds were last updated, and whether there were observations since.
     updated: Micros,
     pub(super) has_news: bool,
 }
@@ -128,7 +129,8 @@ impl PoolModel {
         if factor >= SLOW_FROM { factor } else { 1.0 }
     }
 
-    /// The observed role with the most `evidence`, or the first one in a tie. Roles that still have workers come first.
+    /// The observed role with the most `evidence`, or the first role in a tie. Roles that still have workers come
+    /// first.
     fn best_known(&self, roles: [Role; ROLES.len()], evidence: impl Fn(&RoleModel) -> u32) -> &RoleModel {
         let models = roles.map(|role| self.role(role));
         let observed = models.into_iter().filter(|model| model.observations > 0);
@@ -150,7 +152,7 @@ impl PoolModel {
         self.has_news && now.since(self.updated) >= UPDATE_INTERVAL
     }
 
-    /// Gives the workers in `slots` their speeds.
+    /// Updates the speeds of the workers in `slots`.
     pub(super) fn update(&mut self, now: Micros, slots: &[Slot], workers: &mut [Option<WorkerState>], ledger: &Ledger) {
         (self.updated, self.has_news, self.measured) = (now, false, 0);
         let mut by_role: [Vec<Slot>; ROLES.len()] = Default::default();
@@ -177,7 +179,8 @@ impl PoolModel {
 }
 
 impl RoleModel {
-    /// Gives the role's workers their speeds. `output` is the usual length of a response. Returns how many count as measured.
+    /// Updates the speeds of the role's workers. `output` is the usual response length in tokens. Returns the number of
+    /// recently observed workers that aren't slow.
     fn update(
         &mut self,
         now: Micros,
@@ -219,7 +222,7 @@ impl RoleModel {
         measured
     }
 
-    /// Compares workers with the model. Returns the sorted factors of those that were observed lately.
+    /// Compares workers with the model. Returns the sorted factors of the recently observed workers.
     fn compare(&self, now: Micros, slots: &[Slot], workers: &mut [Option<WorkerState>]) -> Vec<f64> {
         let mut factors = Vec::with_capacity(slots.len());
         for slot in slots {

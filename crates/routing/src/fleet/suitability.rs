@@ -6,21 +6,21 @@ use super::{Fleet, WorkerState};
 use crate::ids::Slot;
 use crate::{BreakerState, IneligibleReason, Load, Micros, RequestFacts};
 
-/// What a worker needs to serve a request.
+/// The requirements that a worker must meet to serve a request.
 pub(crate) struct Requirements<'a> {
     pub(crate) adapter: &'a str,
     pub(crate) excluded: &'a [WorkerId],
-    /// Its `max_model_len` must be at least this.
+    /// The minimum `max_model_len`, in tokens.
     pub(crate) length: u32,
     /// Whether progress counts in place of health checks.
     pub(crate) doubts_checks: bool,
-    /// The draining worker that may serve it, because its conversation is there.
+    /// The draining worker that holds the request's conversation, and so may serve the request.
     pub(crate) keeper: Option<WorkerId>,
     pub(crate) ignores_pause: bool,
 }
 
 impl Fleet {
-    /// Whether all workers that generate responses are dead or draining. One that is asleep will be back.
+    /// Whether all workers that generate responses are dead or draining. A sleeping worker will be back.
     pub(crate) fn lacks_decoders(&self, slots: &[Slot]) -> bool {
         let mut decoders = (self.states(slots)).filter(|state| matches!(state.facts.role, Role::Both | Role::Decode));
         decoders.all(|state| !state.facts.healthy || state.facts.draining || state.suspicion.is_dead)
@@ -35,7 +35,8 @@ impl<'a> Requirements<'a> {
         };
         let whole = prompt.saturating_add(request.max_output.max(1));
         let mut states = fleet.states(slots);
-        // If no engine has room for the whole output, any that has room for the prompt may shorten it or name the error.
+        // If the whole output fits no engine, any engine that fits the prompt may shorten the output or report the
+        // error.
         let fits = states.any(|state| !(1..whole).contains(&state.facts.max_model_len));
         Self {
             adapter: request.adapter,

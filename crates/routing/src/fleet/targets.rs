@@ -1,4 +1,4 @@
-//! Keeps the slack of each worker's responses, and its room for expected ones, up to date. Pools don't affect each other.
+//! Updates each worker's slack summary, and the capacity reserved for expected responses. Pools are independent.
 
 use super::{Fleet, Pool, PoolModel, WorkerState};
 use crate::Micros;
@@ -7,16 +7,16 @@ use crate::load::ledger::Ledger;
 use crate::load::slack_budget::SlackBudget;
 use crate::model::slack::{StepForecast, TpotSlo};
 
-/// Stands in for the length of responses until one has ended.
+/// Assumed response length in tokens, until the first response has ended.
 const USUAL_TOKENS: f64 = 256.0;
 
 impl WorkerState {
-    /// What is at stake for a request of this class.
+    /// The slack that a request of this class must respect on the worker.
     pub(crate) fn slack_budget(&self, class: i32, slot: Slot, ledger: &Ledger) -> SlackBudget {
         SlackBudget::of(class, ledger.slack(slot), &self.expected, &self.speeds)
     }
 
-    /// Brings the slack of its responses up to date.
+    /// Brings the slack of the worker's responses up to date.
     fn sum_up(&self, now: Micros, slot: Slot, model: &PoolModel, ledger: &mut Ledger) {
         if let Some(load) = ledger.load_to_sum_up(now, slot) {
             let forecast = StepForecast {
@@ -57,7 +57,7 @@ impl Fleet {
         }
     }
 
-    /// Follows the use of a worker's pool also while no decision is made.
+    /// Samples the running responses of a worker's pool between decisions.
     pub(super) fn sample_use(&mut self, now: Micros, slot: Slot, ledger: &mut Ledger) {
         let state = self.slots[slot.at()].as_ref().filter(|_| ledger.has_tpot_slos());
         let pool = state.and_then(|state| self.pools.get_mut(&state.facts.pool));
@@ -66,13 +66,14 @@ impl Fleet {
         }
     }
 
-    /// Whether responses of this class or a higher one have a TPOT SLO on one of these workers.
+    /// Whether any worker in `slots` has a response with a TPOT SLO, of `class` or higher.
     pub(crate) fn has_targets(&self, slots: &[Slot], class: i32, ledger: &Ledger) -> bool {
         let is_running = |slot: &Slot| ledger.slack(*slot).any(|slack| slack.class >= class);
         ledger.has_tpot_slos() && slots.iter().any(is_running)
     }
 
-    /// The TPOT SLO of a response without an SLO, if a lower class in its pool has one. `limit` is the client's.
+    /// The TPOT SLO that a response without an SLO borrows from a lower class in the pool. `limit` is the client's
+    /// token limit.
     pub(crate) fn borrowed_slo(&self, pool: &str, class: i32, limit: u32) -> Option<TpotSlo> {
         let (class, token) = self.pools.get(pool)?.expected.highest_below(class)?;
         (limit != 1).then_some(TpotSlo {
@@ -83,7 +84,7 @@ impl Fleet {
         })
     }
 
-    /// Whether a pool keeps room for expected responses.
+    /// Whether a pool reserves capacity for expected responses.
     pub(crate) fn expects_responses(&self, pool: &str) -> bool {
         self.pools.get(pool).is_some_and(|pool| !pool.expected.is_empty())
     }

@@ -1,4 +1,4 @@
-//! What a switchback trial changes in a pool, so that `kv` behaves in its slices as it would without a trial (ADR 37).
+//! A pool's state in a switchback trial, which lets `kv` behave as without a trial (ADR 37).
 
 use super::{Fleet, Pool};
 use crate::RequestFacts;
@@ -7,15 +7,16 @@ use crate::ids::Slot;
 /// The slice in which a pool's latest request has arrived. The default is for a pool without a trial.
 #[derive(Debug, Default)]
 pub(super) struct TrialSlice {
-    /// The spare workers, sorted. They are idle, but no capacity: the pool would otherwise seem less busy than it is.
+    /// The spare workers, sorted. Spare workers don't count as capacity, or the pool's utilization would seem too low.
     spare: Vec<Slot>,
-    /// The pool's costs aren't learned under a rival policy, because they depend on the routing. On DP groups, the cost of experts
-    /// doubles without a queue. `kv` would begin each slice with that cost, and lose a point of SLO attainment.
+    /// The pool's costs aren't learned under a rival policy, because the costs depend on the routing. On DP groups, the
+    /// cost of experts doubles without a queue. `kv` would begin each slice with that cost, and lose a point of SLO
+    /// attainment.
     pub(super) is_rival: bool,
 }
 
 impl Pool {
-    /// The pool's workers without the spare ones.
+    /// The pool's workers without the spare workers.
     pub(super) fn used_slots(&self) -> impl Iterator<Item = Slot> + Clone {
         let is_used = |slot: &Slot| self.trial.spare.binary_search(slot).is_err();
         self.slots.iter().copied().filter(is_used)
@@ -37,7 +38,7 @@ impl Fleet {
         }
     }
 
-    /// The number of a pool's workers without the spare ones.
+    /// The number of a pool's workers without the spare workers.
     pub(crate) fn used_workers(&self, pool: &str) -> usize {
         let used = |pool: &Pool| pool.slots.len().saturating_sub(pool.trial.spare.len());
         self.pools.get(pool).map_or(0, used)

@@ -1,4 +1,4 @@
-//! The attempts of one request: whether another engine gets it after a failure.
+//! Tracks a request's attempts, and decides whether to retry on another engine.
 
 use cairn_index::WorkerId;
 
@@ -8,7 +8,8 @@ use crate::{Failure, Micros, Plan, RequestFacts, RetryBudget};
 const MAX_ATTEMPTS: u32 = 2;
 /// Maximum number of retries after attempts that caused no work. Each excludes an engine.
 const FREE_RETRIES_MAX: u32 = 64;
-/// Maximum number of those retries after overloaded or stalled engines. In a large pool, all may be like that.
+/// Maximum number of free retries after overloaded or stalled engines. In a large pool, every engine may be in that
+/// state.
 const MOVES_MAX: u32 = 4;
 /// Longest time for which a retry waits for the checks of the engines that the request failed on.
 const CHECK_WAIT: Micros = Micros::from_ms(2_000);
@@ -16,7 +17,7 @@ const CHECK_WAIT: Micros = Micros::from_ms(2_000);
 /// Whether a request gets another attempt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Retry {
-    /// Yes. The failed attempt caused no work, so the budget stays as it is.
+    /// Yes. The failed attempt caused no work, so the budget isn't charged.
     Free,
     /// Yes, from the budget.
     FromBudget,
@@ -26,12 +27,12 @@ pub enum Retry {
     LimitReached,
     /// No: no worker is left for it.
     NoWorker,
-    /// That depends on whether the engines that it failed on are alive, which is being checked.
+    /// Undecided until the checks show whether the engines of the failed attempts are alive.
     Later,
 }
 
 impl Retry {
-    /// Whether the answer is yes.
+    /// Whether the request gets another attempt now.
     #[must_use]
     pub fn is_granted(self) -> bool {
         matches!(self, Self::Free | Self::FromBudget)
@@ -41,9 +42,9 @@ impl Retry {
 /// The best worker that is left for a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Spare {
-    /// One that is only used if there is no other.
+    /// A worker that is used only if no other is left.
     LastResort,
-    /// One against which nothing is known.
+    /// A worker without known problems.
     Eligible,
 }
 
@@ -52,13 +53,13 @@ pub(crate) enum Spare {
 pub struct Attempts {
     /// Workers that don't get the request again.
     pub excluded: Vec<WorkerId>,
-    /// The failure about whose retry nothing is decided yet.
+    /// The latest failure, until the retry is decided.
     pub(crate) failed: Option<(WorkerId, Failure)>,
     /// The workers of that attempt, until routing has looked for a failed transfer.
     pub(crate) plan: Option<Plan>,
     /// The pair whose transfer has failed. The further attempts aren't split.
     pub(crate) failed_pair: Option<(WorkerId, WorkerId)>,
-    /// Whether that has just happened.
+    /// Whether the latest failure was a failed transfer.
     pub(crate) follows_transfer: bool,
     with_work: u32,
     without_work: u32,
@@ -98,11 +99,11 @@ impl Attempts {
     /// Counts a failure and decides about a retry.
     pub(crate) fn retry(&mut self, now: Micros, failure: Failure, spare: Spare, budget: &mut RetryBudget) -> Retry {
         self.waits_since = None;
-        // One client can cause any number of these. The requests of a dead engine must still find a budget.
+        // One client can cause any number of such failures. The requests of a dead engine must still find a budget.
         let may_be_own_fault = matches!(failure, Failure::Errored | Failure::Empty);
         let follows_transfer = std::mem::take(&mut self.follows_transfer);
         let is_free = match failure {
-            // A request fails like this only once, and a broken path would use up the budget.
+            // A request has at most one failed transfer, and a broken path would use up the budget.
             Failure::Errored if follows_transfer => true,
             Failure::Unreachable | Failure::NotFound | Failure::TooLong | Failure::Paused => true,
             Failure::Overloaded { .. } | Failure::Stalled if self.may_move(spare) => {

@@ -1,7 +1,7 @@
-//! Circuit breaker of one worker: proof of a fault opens it, and a successful trial request closes it again.
+//! A worker's circuit breaker: opened by proof of a fault, and closed by a successful probe request.
 //!
-//! A failed request is no proof, because it may be the cause itself; see [`super::suspicion`]. Status 503 and 429 are
-//! backpressure: they pause the worker for the time it requests, and don't count as failures.
+//! A failed request is no proof, because the request may be the cause; see [`super::suspicion`]. Status 503 and 429 are
+//! backpressure, not failures: the worker is paused for the requested time.
 
 use crate::Micros;
 
@@ -14,11 +14,11 @@ const FREQUENT_FAULTS: u32 = 3;
 /// Time for which faults and rejections are reported to operators.
 const REPORTED_FOR: Micros = Micros::from_ms(60_000);
 
-/// Time for which the breaker opens at first. It doubles each time, up to [`OPEN_TIME_MAX`], until 16 requests in a row have
-/// succeeded.
+/// Time for which the breaker opens at first. The time doubles with each opening, up to [`OPEN_TIME_MAX`], until 16
+/// requests in a row have succeeded.
 pub const OPEN_TIME_MIN: Micros = Micros::from_ms(1_000);
 
-/// Maximum time between trials: a recovered worker gets requests again after this time at the latest.
+/// Maximum time between probes: a recovered worker gets requests again after this time at the latest.
 pub const OPEN_TIME_MAX: Micros = Micros::from_ms(30_000);
 
 /// Pause after backpressure without a `Retry-After` time.
@@ -27,17 +27,17 @@ pub const PAUSE_DEFAULT: Micros = Micros::from_ms(500);
 /// Longest pause that an engine can request.
 pub const PAUSE_MAX: Micros = Micros::from_ms(10_000);
 
-/// Time after which an unfinished trial is given up and another one may start.
+/// Time after which an unfinished probe is abandoned and the next probe may start.
 const TRIAL_TIMEOUT: Micros = Micros::from_ms(30_000);
 
 /// Whether requests may be sent to a worker.
 ///
-/// The router's status JSON contains the variant names in lowercase, so they can't be renamed.
+/// The router's status JSON contains the variant names in lowercase, so the variants can't be renamed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BreakerState {
     /// Requests may be sent.
     Closed,
-    /// Half-open: one request may be sent as a trial.
+    /// Half-open: one request may be sent as a probe.
     Trial,
     /// No requests, unless there is no other worker.
     Open,
@@ -55,7 +55,7 @@ pub struct CircuitBreaker {
     paused_until: Micros,
     /// Whether the engine has named the length of the last pause.
     has_named_pause: bool,
-    /// One bit for each of the last requests, set for a failure.
+    /// A bit per recent request, set for a failure.
     history: u16,
     last_proof: Option<Micros>,
 }
@@ -95,7 +95,7 @@ impl CircuitBreaker {
         }
     }
 
-    /// The failures among the last 16 requests, if they are frequent and there is recent proof.
+    /// The failures among the last 16 requests, if failures are frequent and there is recent proof.
     #[must_use]
     pub fn failures(&self, now: Micros) -> Option<u32> {
         let is_recent = self.last_proof.is_some_and(|at| now.since(at) < REPORTED_FOR);
@@ -114,13 +114,13 @@ impl CircuitBreaker {
         self.open_until.is_some()
     }
 
-    /// Call when a request has failed on the worker. A trial stays taken until it is known whose fault that was.
+    /// Call when a request has failed on the worker. A half-open breaker allows no new probe until the cause is known.
     pub fn on_failure(&mut self) {
         self.faults = self.faults.saturating_add(1);
         self.history = self.history << 1 | 1;
     }
 
-    /// Call when the worker has refused a connection. That is proof if it happens often, or to a trial.
+    /// Call when the worker has refused a connection. Frequent refusals, or a refused probe, prove a fault.
     pub fn on_fault(&mut self, now: Micros, may_eject: bool) {
         self.on_failure();
         if self.is_on_trial() || self.history.count_ones() >= FREQUENT_FAULTS {
@@ -128,7 +128,8 @@ impl CircuitBreaker {
         }
     }
 
-    /// Call when the worker is found to be at fault. Unless `may_eject` is set, the breaker opens only if it fails all requests.
+    /// Call when the worker is found to be at fault. Unless `may_eject` is set, the breaker opens only after
+    /// consecutive failures or a failed probe.
     pub fn on_proof(&mut self, now: Micros, may_eject: bool) {
         self.last_proof = Some(now);
         let opens = may_eject || self.is_on_trial() || self.faults >= FAULTS_TO_OPEN;
@@ -146,12 +147,12 @@ impl CircuitBreaker {
         self.trial_since = None;
     }
 
-    /// Call when the worker has signalled backpressure, with the pause that it requested.
+    /// Call when the worker has signalled backpressure, with the requested pause.
     pub fn on_backpressure(&mut self, now: Micros, after: Option<Micros>) {
         let pause = Micros(after.unwrap_or(PAUSE_DEFAULT).0.min(PAUSE_MAX.0));
         self.paused_until = self.paused_until.max(now.plus(pause));
         self.has_named_pause = after.is_some();
-        // An overloaded worker isn't broken: a trial that gets this response has succeeded.
+        // An overloaded worker isn't broken: a probe that gets this response has succeeded.
         self.on_success();
     }
 

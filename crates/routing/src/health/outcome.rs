@@ -1,14 +1,14 @@
-//! What an attempt was: the one judgement of an engine's response, for every front end.
+//! Classifies the outcome of an attempt from the engine's response, in the same way for every front end.
 
 use crate::{Length, Micros};
 
-/// The one record of how an attempt ended. Fairness, the model and health all read it.
+/// The record of how an attempt ended, shared by fair queueing, the model and health tracking.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Outcome {
     pub(crate) at: Micros,
     pub(crate) ending: Ending,
     pub(crate) by: EndedBy,
-    /// What it has used. Without the engine's numbers, these are estimates.
+    /// The output tokens and engine time used; estimated if the engine reported no usage.
     pub(crate) length: Length,
     pub(crate) engine_us: u64,
 }
@@ -20,18 +20,18 @@ pub(crate) enum EndedBy {
     Unknown,
 }
 
-/// What was seen of an attempt so far.
+/// The observations of an attempt so far.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Observed {
-    /// The status of the response; `None` if there is no head.
+    /// The status of the response; `None` until the headers arrive.
     pub status: Option<u16>,
-    /// The time from its `Retry-After` header.
+    /// The time from the `Retry-After` header.
     pub retry_after: Option<Micros>,
     /// The status of an error inside a response that began as a success.
     pub error: Option<u16>,
-    /// Whether the engine says that it has aborted the request, without an error.
+    /// Whether the engine reports the request as aborted, without an error.
     pub is_aborted: bool,
-    /// What the message of an error says beyond its status.
+    /// The cause that the error message names.
     pub cause: Option<Cause>,
     /// Whether the request asks for at least one token.
     pub expects_output: bool,
@@ -41,16 +41,16 @@ pub struct Observed {
     pub output_tokens: Option<u32>,
     /// The engine's number of cached prompt tokens.
     pub cached_tokens: Option<u32>,
-    /// How the exchange ended; `None` while it is open.
+    /// How the exchange ended; `None` while still open.
     pub end: Option<End>,
 }
 
-/// What the message of an error says beyond its status.
+/// A cause that an error message names, and that the status alone doesn't show.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Cause {
     /// The prompt is too long for this engine.
     TooLong,
-    /// A proxy before the engine couldn't connect to it.
+    /// A proxy in front of the engine couldn't connect.
     NoConnection,
     /// The engine is overloaded.
     Overload,
@@ -61,11 +61,11 @@ pub enum Cause {
 /// How the exchange with an engine ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum End {
-    /// The engine sent its whole response.
+    /// The engine sent the whole response.
     Complete,
     /// The engine accepted no connection.
     Unreachable,
-    /// The connection broke, or a stream lacks its last event.
+    /// The connection broke, or a stream lacks the last event.
     Cut,
     /// The router stopped waiting.
     GivenUp,
@@ -73,20 +73,20 @@ pub enum End {
     ClientGone,
 }
 
-/// What an attempt was.
+/// The classified outcome of an attempt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Ending {
-    /// The engine served the request. Only this teaches speeds.
+    /// The engine served the request. The model learns speeds only from this outcome.
     Done {
-        /// `cached_tokens` from the engine's usage report; `None` if it has none.
+        /// `cached_tokens` from the engine's usage report; `None` if not reported.
         cached_tokens: Option<u32>,
     },
     /// The client disconnected, or the router cancelled the request.
     Cancelled,
-    /// A gateway ended the exchange, or the engine aborted the request. Both happen at a client's wish, and also when the engine
-    /// stops.
+    /// A gateway ended the exchange, or the engine aborted the request. Both happen when a client cancels, and also
+    /// when the engine stops.
     Interrupted,
-    /// The request is invalid, so no other engine would serve it.
+    /// The request is invalid, so no other engine would succeed.
     Refused,
     /// The attempt failed, and another engine might serve the request.
     Failed(Failure),
@@ -102,20 +102,20 @@ pub enum Failure {
     /// The connection broke before the end of the response.
     #[strum(serialize = "cut")]
     Broken,
-    /// The engine reported an error of its own, as a status or inside the response.
+    /// The engine reported an internal error, as a status or inside the response.
     #[strum(serialize = "error")]
     Errored,
     /// The engine reported success and generated no token.
     Empty,
-    /// The engine says that it is overloaded. A proxy before a dead engine says the same.
+    /// The engine reports overload. A proxy in front of a dead engine responds in the same way.
     #[strum(serialize = "back_pressure")]
     Overloaded {
-        /// The time from its `Retry-After` header.
+        /// The time from the `Retry-After` header.
         after: Option<Micros>,
     },
-    /// The engine restarted with another model, or another one has the stored response that the request names.
+    /// The engine restarted with another model, or another engine has the stored response that the request names.
     NotFound,
-    /// The engine rejects the request, and another one may accept longer prompts.
+    /// The engine rejects the request, and another engine may accept longer prompts.
     TooLong,
     /// The engine makes no progress.
     Stalled,
@@ -142,8 +142,8 @@ impl Observed {
         }
     }
 
-    /// What the attempt was; `None` while it is open and nothing has gone wrong. An error holds however the exchange ends:
-    /// most clients disconnect when they read one.
+    /// Classifies the attempt; `None` while the exchange is open without an error. An error counts however the exchange
+    /// ends, because most clients disconnect after an error.
     #[must_use]
     pub fn ending(&self) -> Option<Ending> {
         let status = self.status.filter(|status| !(200..300).contains(status));
@@ -173,7 +173,7 @@ impl Observed {
         Some(Ending::Failed(failure))
     }
 
-    /// A model that ends its response at once has generated one token, and engines count it.
+    /// Whether expected output is missing. Even a model that stops at once generates a token, which engines count.
     fn is_empty(&self) -> bool {
         self.expects_output && !self.has_output && self.output_tokens.unwrap_or(0) == 0
     }
@@ -191,7 +191,7 @@ impl Ending {
 }
 
 impl Failure {
-    /// Its name in metrics, traces and logs.
+    /// The name in metrics, traces and logs.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         self.into()

@@ -1,51 +1,54 @@
-//! Whether a worker that has requests gets on with them.
+//! Detects stalled workers, which have requests but make no progress.
 //!
-//! Outputs, token counters, KV events and answered probes are progress. Silence is the time in which a worker had requests
-//! and showed none. Silence alone proves little, because a response that isn't streamed is silent too. So a worker is
-//! stalled within seconds only if a witness confirms the silence: counters that stand still, or a probe without an answer.
+//! Outputs, token counters, KV events and answered probes are progress. Silence is the time in which a worker had
+//! requests and showed no progress. Silence alone proves little, because a response that isn't streamed is silent too.
+//! So a worker is stalled within seconds only if other evidence confirms the silence: counters that stand still, or a
+//! probe without an answer.
 
 use crate::Micros;
 
-/// Silence after which a worker is stalled, in addition to [`STEPS_ALLOWED`] of its longest steps. Agents read counters four
-/// times a second, and a scheduler step without a prefill takes a fraction of a second.
+/// Silence after which a worker is stalled, in addition to [`STEPS_ALLOWED`] times the longest step. Agents read
+/// counters four times a second, and a scheduler step without a prefill takes a fraction of a second.
 const SILENCE_MAX: Micros = Micros::from_ms(3_000);
 /// The estimate of a step may be wrong by this factor.
 const STEPS_ALLOWED: u64 = 2;
-/// Without a witness, a worker may also be silent for this multiple of a typical response's time.
+/// Without confirmation by counters or a probe, a worker may also be silent for this multiple of a typical response's
+/// time.
 const RESPONSES_ALLOWED: u64 = 6;
-/// Time that a probe has for its answer.
+/// Time after which an unanswered probe is late.
 const PROBE_TIME: Micros = Micros::from_ms(1_500);
-/// Silence after which counters are read, unless an agent reports them.
+/// Silence after which counters are read, unless an agent has just sent a reading.
 const COUNTERS_AFTER: Micros = Micros::from_ms(500);
-/// Time between two trial requests to a stalled worker that can't be probed.
+/// Time between two client requests to a stalled worker that can't be probed.
 const TRIAL_INTERVAL: Micros = Micros::from_ms(30_000);
 /// Time for which progress shows that a worker serves.
 const RECENT: Micros = Micros::from_ms(5_000);
-/// Time for which a worker's counters stand still before its requests are given up. The watchdogs of vLLM and SGLang allow
-/// one step as long.
+/// Time for which a worker's counters may stand still before the router abandons the worker's requests. The watchdogs
+/// of vLLM and SGLang allow the same time for a step.
 const HOPELESS: Micros = Micros::from_ms(300_000);
 
-/// What an engine has done since it started.
+/// The engine counters that show progress.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Counters {
-    /// Prompt tokens that it has computed and tokens that it has generated.
+    /// Prompt and output tokens computed since the engine started.
     pub tokens: u64,
-    /// Used part of the KV cache. vLLM counts no token before the end of a prefill, but this rises with each chunk.
+    /// Used part of the KV cache. vLLM counts no token before the end of a prefill, but the usage rises with each
+    /// chunk.
     pub kv_usage: f32,
 }
 
-/// How to find out whether a silent worker gets on.
+/// How to find out whether a silent worker makes progress.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Inquiry {
-    /// Look whether it has published KV events since the last inquiry.
+    /// Check whether the worker has published KV events since the last inquiry.
     Events,
-    /// Read its [`Counters`].
+    /// Read the worker's [`Counters`].
     Counters,
-    /// Let it generate one token.
+    /// Send a probe request for one token.
     Probe,
 }
 
-/// What became of a probe.
+/// The result of a probe.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Probed {
     /// The engine generated the token.
@@ -64,33 +67,35 @@ pub(crate) struct Progress {
     last: Option<Micros>,
     /// Start of the silence; `None` while nothing waits.
     silent_since: Option<Micros>,
-    /// Silence before the last clients gave up. It continues with the next request.
+    /// Silence before the last clients gave up, which continues with the next request.
     earlier_silence: Micros,
-    /// The longest prefill that may be running. Not every engine computes prompts in chunks, so it may be one silent step.
+    /// The longest prefill that may be running. Not every engine computes prompts in chunks, so a prefill may be a
+    /// single silent step.
     step_us: u64,
-    /// The last counters, and when they were read.
+    /// The latest counters, with the time of the reading.
     counters: Option<(Counters, Micros)>,
     /// Start of the first probe that is still without an answer.
     probed_since: Option<Micros>,
     is_probed: bool,
     /// When a request or a probe last had the chance to show progress.
     tried: Micros,
-    /// The earliest time of its last progress. Counters only show that it was after their previous reading.
+    /// Lower bound on the time of the last progress. Counters only show that progress came after the previous reading.
     proved: Option<Micros>,
-    /// When it last rejected a probe. Nothing more can be known of such a worker while it is idle.
+    /// When the worker last rejected a probe. While such a worker is idle, a rejection is the only sign of life.
     refused: Option<Micros>,
-    /// When it last went on after a stall or a pause.
+    /// When the worker last resumed after a stall or a pause.
     resumed: Option<Micros>,
-    /// When it was last seen in a pause.
+    /// When the worker was last seen in a pause.
     paused: Option<Micros>,
-    /// A stream has stayed silent after the engine closed its port. Its other requests won't end either.
+    /// Whether a stream has stayed silent after the engine closed its port. The engine's other requests won't end
+    /// either.
     pub(crate) is_gone: bool,
-    /// When a rank of its group was found dead or stalled.
+    /// When a rank of the worker's DP group was found dead or stalled.
     group_failed: Option<Micros>,
 }
 
 impl Progress {
-    /// A request was sent. It may cause a scheduler step of `step_us`.
+    /// Records a sent request, which may cause a scheduler step of `step_us`.
     pub(crate) fn on_sent(&mut self, now: Micros, step_us: u64) {
         self.open += 1;
         self.tried = now;
@@ -103,7 +108,7 @@ impl Progress {
         self.step_us = self.step_us.max(step_us);
     }
 
-    /// A request no longer waits for the worker. `was_answered`: the engine ended it, even if with an error.
+    /// A request no longer waits for the worker. `was_answered`: the engine ended the request, even if with an error.
     pub(crate) fn on_ended(&mut self, now: Micros, was_answered: bool, service_us: u64) {
         self.open = self.open.saturating_sub(1);
         if self.open == 0 && !self.is_stalled(now, service_us) {
@@ -118,9 +123,10 @@ impl Progress {
         self.open > 0
     }
 
-    /// The worker has made progress `since` a time. `has_prefills`: further long steps may follow.
+    /// Records progress made after `since`. `has_prefills` means that further long steps may follow.
     pub(crate) fn on_progress(&mut self, now: Micros, since: Micros, has_prefills: bool) {
-        // The pause of the worker that resumes first may be too short for a stall. It shows in a probe that had no work to wait for.
+        // The pause of the worker that resumes first may be too short for a stall. A slow probe on an otherwise idle
+        // worker reveals such a pause.
         let was_idle = !self.is_awaited() || self.counted_silence().plus(PROBE_TIME) >= self.limit();
         let has_waited = self
             .probed_since
@@ -138,12 +144,13 @@ impl Progress {
         }
     }
 
-    /// Another rank's prefill explains this much of the silence. It proves nothing more, because one rank of a group can hang alone.
+    /// Subtracts `time` from the silence for another rank's prefill. The prefill doesn't count as progress, because a
+    /// rank of a DP group can hang alone.
     pub(crate) fn excuse(&mut self, now: Micros, time: Micros) {
         self.silent_since = self.silent_since.map(|since| since.plus(time).min(now));
     }
 
-    /// The worker is paused. If it says so itself, its silence is expected.
+    /// Records a pause. If the worker reports the pause, silence is expected.
     pub(crate) fn on_pause(&mut self, now: Micros, is_reported: bool) {
         (self.paused, self.resumed) = (Some(now), Some(now));
         if is_reported {
@@ -152,12 +159,12 @@ impl Progress {
         }
     }
 
-    /// Whether a failure in its group is noted.
+    /// Whether a failure in the worker's DP group is recorded.
     pub(crate) fn knows_group_failure(&self) -> bool {
         self.group_failed.is_some()
     }
 
-    /// Takes note of whether a rank of its group is dead or stalled. A rank that is gone may have left the others hanging.
+    /// Records whether a rank of the DP group is dead or stalled. A rank that is gone may have left the others hanging.
     pub(crate) fn on_group_state(&mut self, now: Micros, has_failed: bool) {
         match self.group_failed {
             None if has_failed => (self.group_failed, self.tried) = (Some(now), now),
@@ -166,24 +173,26 @@ impl Progress {
         }
     }
 
-    /// The worker has died itself, so its health checks decide when it is back.
+    /// Call when this worker has died: the health checks then decide about the recovery.
     pub(crate) fn forget_group_failure(&mut self) {
         self.group_failed = None;
     }
 
-    /// Whether a rank of its group had failed at a time, and the worker hadn't got on since or lately.
+    /// Whether a rank of the DP group had failed by `time`, and this worker shows no recent progress after that
+    /// failure.
     pub(crate) fn may_hang(&self, time: Micros) -> bool {
         let gets_on = |failed| self.has_progressed_since(failed) && self.is_recent(time);
         self.group_failed
             .is_some_and(|failed| failed <= time && !gets_on(failed))
     }
 
-    /// Whether the time of a request that was `sent` then includes a pause.
+    /// Whether the worker was paused at or after the time `sent`.
     pub(crate) fn has_paused_since(&self, sent: Micros) -> bool {
         self.paused.is_some_and(|paused| paused >= sent)
     }
 
-    /// Whether the worker has got on while another one was `silent`. Pauses of a whole pool begin at slightly different times.
+    /// Whether this worker has made progress well into the silence of the `silent` worker. The margin is needed because
+    /// a pool's workers begin a common pause at slightly different times.
     pub(crate) fn outlasts(&self, now: Micros, silent: &Self) -> bool {
         let sign = self.proved.max(self.refused.filter(|_| !self.is_awaited()));
         sign.is_some_and(|sign| now.since(sign) < RECENT && silent.is_nearly_stalled(sign))
@@ -194,7 +203,7 @@ impl Progress {
         self.proved > Some(time)
     }
 
-    /// Whether a pause has just ended, so that it may soon end for the other workers too.
+    /// Whether a pause has just ended, so that the other workers may soon resume too.
     pub(crate) fn has_just_resumed(&self, now: Micros) -> bool {
         self.resumed.is_some_and(|resumed| now.since(resumed) < SILENCE_MAX)
     }
@@ -203,7 +212,7 @@ impl Progress {
         self.probed_since.is_some_and(|since| now.since(since) >= PROBE_TIME)
     }
 
-    /// Records counters. If they show progress, it returns the time of the previous ones.
+    /// Records counters. Returns the time of the previous reading if there was progress since.
     pub(crate) fn on_counters(&mut self, read_at: Micros, counters: Counters) -> Option<Micros> {
         let before = self.counters.replace((counters, read_at));
         // Usage also falls when a client gives up, which needs no step.
@@ -212,13 +221,12 @@ impl Progress {
             .map(|(_, read_at)| read_at)
     }
 
-    /// A probe is sent.
     pub(crate) fn on_probe_sent(&mut self, now: Micros) {
         self.is_probed = true;
         self.probed_since.get_or_insert(now);
     }
 
-    /// A probe has ended. The caller reports the progress of one that was served.
+    /// Records the result of a probe. The caller reports a served probe as progress.
     pub(crate) fn on_probe_ended(&mut self, now: Micros, probed: Probed) {
         self.is_probed = false;
         match probed {
@@ -233,7 +241,7 @@ impl Progress {
         self.silent_since.map_or(Micros(0), |since| now.since(since))
     }
 
-    /// The longest time for which the worker may have worked towards progress that it shows now, also for other routers.
+    /// Upper bound on the time that the worker has worked towards the current progress, including for other routers.
     pub(crate) fn working_time(&self, now: Micros) -> Micros {
         now.since(self.silent_since.or(self.last).unwrap_or_default())
     }
@@ -246,17 +254,18 @@ impl Progress {
         time.plus(Micros(self.step_us.saturating_mul(STEPS_ALLOWED)))
     }
 
-    /// Whether the worker has been silent for `time`, in addition to its longest steps.
+    /// Whether the worker has been silent for `time`, in addition to the allowance for the longest steps.
     pub(crate) fn is_silent_for(&self, now: Micros, time: Micros) -> bool {
         self.is_awaited() && self.silence(now) >= self.with_steps(time)
     }
 
-    /// Silence up to the last reading of the counters. A router that gets no CPU time reads none, and blames nobody.
+    /// Silence up to the last reading of the counters. A router that gets no CPU time reads no counters, and so blames
+    /// no worker.
     fn counted_silence(&self) -> Micros {
         self.counters.map_or(Micros(0), |(_, read_at)| self.silence(read_at))
     }
 
-    /// Whether the worker is stalled. `service_us` is the time of its typical response.
+    /// Whether the worker is stalled. `service_us` is the time of a typical response.
     pub(crate) fn is_stalled(&self, now: Micros, service_us: u64) -> bool {
         let (silence, limit) = (self.silence(now), self.limit());
         silence >= limit
@@ -265,12 +274,12 @@ impl Progress {
                 || silence.since(limit).0 >= service_us.saturating_mul(RESPONSES_ALLOWED))
     }
 
-    /// Whether one request may try a stalled worker, because nothing else can show that it has recovered.
+    /// Whether one request may try a stalled worker, because nothing else can show a recovery.
     pub(crate) fn is_trial_due(&self, now: Micros) -> bool {
         now.since(self.tried) >= TRIAL_INTERVAL
     }
 
-    /// Whether the worker was silent already when a request was `sent`. That request can't be the cause.
+    /// Whether the worker was silent already when a request was `sent`, so that the request can't be the cause.
     pub(crate) fn was_silent_at(&self, sent: Micros) -> bool {
         self.silent_since
             .is_some_and(|since| since.plus(COUNTERS_AFTER) <= sent)
@@ -282,8 +291,8 @@ impl Progress {
             .is_some_and(|since| now.since(since) >= since.since(sent))
     }
 
-    /// Whether the worker has stood still for longer than any step takes. `is_streaming`: a response that has begun is the
-    /// witness, so no counters are needed.
+    /// Whether the worker has stood still for longer than any step takes. With `is_streaming`, a started response
+    /// confirms the stall, so no counters are needed.
     pub(crate) fn is_hopeless(&self, now: Micros, is_streaming: bool) -> bool {
         let silence = if is_streaming {
             self.silence(now)
@@ -309,8 +318,8 @@ impl Progress {
         self.silent_since.is_some() && self.silence(now.plus(PROBE_TIME)) >= self.limit()
     }
 
-    /// Whether a probe should be sent. `is_doubted`: the worker gets requests only while it shows progress. The requests of a
-    /// `silent` peer may have to move here.
+    /// Whether a probe should be sent. `is_doubted`: the worker gets requests only while showing progress. The requests
+    /// of a `silent` peer may have to move here.
     pub(crate) fn needs_probe(&self, now: Micros, is_doubted: bool, silent: Option<&Self>) -> bool {
         let soon = now.plus(PROBE_TIME);
         let is_wanted = !self.is_awaited() && silent.is_some_and(|silent| !self.outlasts(soon, silent));

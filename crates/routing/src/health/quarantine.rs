@@ -1,8 +1,8 @@
-//! Finds requests that kill engines, and keeps them away from further ones.
+//! Finds requests that crash engines, and rejects such requests before further engines crash.
 //!
-//! An attempt that doesn't succeed is an incident. If its engine turns out to be dead, the request is charged with that
-//! death. All requests of a dead engine are, so one death proves nothing. A request is known by its fingerprint, so that a
-//! client's repetition counts too, at any router.
+//! An unsuccessful attempt is an incident. If the engine turns out to be dead, the request is charged with that death.
+//! Every request on a dead engine is charged, so a single death proves nothing. Requests are identified by fingerprint,
+//! so that a client's repetition counts too, at any router.
 
 use std::collections::BTreeMap;
 
@@ -10,19 +10,20 @@ use cairn_index::WorkerId;
 
 use crate::{Fingerprint, Micros};
 
-/// Weight of a death that the request was present at.
+/// Weight of an engine death during the request's attempt.
 const PRESENT: u32 = 3;
 /// Weight of a death after an attempt that failed at once. Behind a proxy, the engine may have been dead before.
 const DOUBTFUL: u32 = 2;
-/// A request is rejected from this weight on: two deaths, or three doubtful ones.
+/// A request is rejected from this weight on: two deaths, or three doubtful deaths.
 const REFUSED_FROM: u32 = 6;
-/// An attempt that failed sooner has failed at once.
+/// An attempt that fails within this time counts as failing at once.
 const AT_ONCE: Micros = Micros::from_ms(100);
-/// An engine that is found dead within this time after an incident has died of it. Two failed health checks fit into it.
+/// An engine death within this time after an incident is attributed to the incident. The time covers two failed health
+/// checks.
 const DEATH_WITHIN: Micros = Micros::from_ms(5_000);
-/// Routers may send an engine requests for this long after they have found one of its ranks dead.
+/// Time for which routers may still send requests to an engine after finding a rank dead.
 const KNOWN_AFTER: Micros = Micros::from_ms(1_000);
-/// Time for which an incident is kept if a success of the request elsewhere would tell something, or after a stall.
+/// Time for which an incident is kept if a success of the request elsewhere would be evidence, or after a stall.
 const KEPT_FOR: Micros = Micros::from_ms(60_000);
 /// Time for which a death is part of this router's frames. Single frames may be lost.
 const SHARED_FOR: Micros = Micros::from_ms(1_000);
@@ -47,7 +48,7 @@ pub struct Death {
 pub(crate) struct Incident {
     pub(crate) engine: u64,
     pub(crate) sent: Micros,
-    /// When it failed, or when its worker was last seen stalled.
+    /// When the attempt failed, or when the worker was last seen stalled.
     pub(crate) at: Micros,
     /// Not set if the engine was known to be dead before, or fails its health checks anyway.
     pub(crate) may_have_killed: bool,
@@ -56,11 +57,11 @@ pub(crate) struct Incident {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Kind {
-    /// The request failed. If another worker serves it, that speaks against this one.
+    /// The request failed. A success on another worker is evidence against this worker.
     Witness,
-    /// The request failed or was rejected, and its success elsewhere says nothing.
+    /// The request failed or was rejected, and a success elsewhere says nothing.
     Ended,
-    /// Either its client has left, or its engine has died.
+    /// Either the client disconnected, or the engine died.
     Interrupted,
     /// The worker stalled with the request.
     Stall,
@@ -70,7 +71,7 @@ pub(crate) enum Kind {
 #[derive(Debug, Default)]
 pub(crate) struct Quarantine {
     incidents: BTreeMap<(Fingerprint, WorkerId), Incident>,
-    /// For each request its deaths, at most as many as it takes to reject it, with their times.
+    /// The deaths charged to each request, with times. A list stops growing once the request is rejected.
     deaths: BTreeMap<Fingerprint, Vec<(Death, Micros)>>,
     /// The deaths that this router has found lately.
     shared: Vec<(Death, Micros)>,
@@ -123,7 +124,7 @@ impl Quarantine {
         fresh.map(|((_, worker), _)| *worker)
     }
 
-    /// A worker is still stalled, so its stalls stay fresh.
+    /// Refreshes the stall incidents of a worker that is still stalled.
     pub(crate) fn on_stalled(&mut self, now: Micros, worker: WorkerId) {
         for ((_, at), incident) in &mut self.incidents {
             if *at == worker && incident.kind == Kind::Stall && incident.is_fresh(now) {
@@ -138,7 +139,7 @@ impl Quarantine {
         self.incidents.retain(|(_, at), found| *at != worker || is_open(found));
     }
 
-    /// A worker's engine is dead. Charges the requests of its recent incidents.
+    /// Charges a worker's death to the requests with recent incidents there.
     pub(crate) fn on_death(&mut self, now: Micros, worker: WorkerId) {
         let mut found = Vec::new();
         self.incidents.retain(|(request, at), incident| {
@@ -155,7 +156,7 @@ impl Quarantine {
         }
     }
 
-    /// Charges a request with a death that any router has found. Returns whether that is new.
+    /// Charges a request with a death that any router has found. Returns whether the charge is new.
     pub(crate) fn charge(&mut self, now: Micros, death: Death) -> bool {
         if self.deaths.len() >= ENTRIES_MAX && !self.deaths.contains_key(&death.request) {
             self.deaths.pop_first();
@@ -168,7 +169,7 @@ impl Quarantine {
         is_new
     }
 
-    /// A worker has served the request, so it kills no engine. Returns its incidents.
+    /// Clears a request that a worker has served, and that is therefore harmless. Returns the removed incidents.
     pub(crate) fn acquit(&mut self, request: Fingerprint) -> Vec<(WorkerId, Incident)> {
         self.deaths.remove(&request);
         self.shared.retain(|(death, _)| death.request != request);
@@ -179,13 +180,13 @@ impl Quarantine {
         found
     }
 
-    /// When a rejected request was last charged; `None` if it isn't rejected.
+    /// When a rejected request was last charged; `None` for any other request.
     pub(crate) fn refused_since(&self, request: Fingerprint) -> Option<Micros> {
         let deaths = self.deaths.get(&request).filter(|all| weight(all) >= REFUSED_FROM)?;
         deaths.last().map(|(_, at)| *at)
     }
 
-    /// Whether the request would be rejected if the engines of its incidents on these workers were dead.
+    /// Whether the request would be rejected if the workers that `may_be_dead` turned out to be dead.
     pub(crate) fn is_at_risk(&self, now: Micros, request: Fingerprint, may_be_dead: impl Fn(WorkerId) -> bool) -> bool {
         let mut possible = self.deaths.get(&request).cloned().unwrap_or_default();
         for (worker, found) in self.of(request) {
@@ -196,7 +197,7 @@ impl Quarantine {
         weight(&possible) >= REFUSED_FROM
     }
 
-    /// Whether an engine other than this one has lately stalled or died with the request.
+    /// Whether an engine other than `engine` has lately stalled or died with the request.
     pub(crate) fn has_harmed_another(&self, request: Fingerprint, engine: u64) -> bool {
         let mut deaths = self.deaths.get(&request).into_iter().flatten();
         deaths.any(|(death, _)| death.engine != engine)
@@ -205,7 +206,7 @@ impl Quarantine {
                 .any(|(_, found)| found.kind == Kind::Stall && found.engine != engine)
     }
 
-    /// Whether anything is known against a request.
+    /// Whether a request has any incident or death.
     pub(crate) fn knows(&self, request: Fingerprint) -> bool {
         self.deaths.contains_key(&request) || self.of(request).next().is_some()
     }

@@ -51,7 +51,7 @@ impl RetryBudget {
         self.requests[at] = self.requests[at].saturating_add(1);
     }
 
-    /// Takes one retry. Returns `false` if none is left. `from_first_half`: the second half of the budget is for others.
+    /// Takes one retry. Returns `false` if none is left. With `from_first_half`, only half of the budget is available.
     pub(crate) fn try_retry(&mut self, now: Micros, from_first_half: bool) -> bool {
         let at = self.advance(now);
         let requests: u64 = self.requests.iter().map(|n| u64::from(*n)).sum();

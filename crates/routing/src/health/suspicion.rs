@@ -1,43 +1,46 @@
 //! Finds out whether a worker is to blame for a failed request.
 //!
-//! A client can make any engine fail its own requests. So a failure only has the router send requests of its own: a check
-//! that the engine is alive, and tests of one token. A failed test is proof. So are several failures in a row of requests
-//! that other workers then serve, which covers faults that a test doesn't show.
+//! A bad request can fail on any engine. So a failure only triggers probes: a liveness check, and test requests for one
+//! token. A failed test proves a fault. Several consecutive failures of requests that other workers then serve are
+//! proof too, which covers faults that a test misses.
 
 use crate::Micros;
 
-/// Tests after a failure, unless one fails. They find a worker that fails a fifth of all requests within two failures.
+/// Number of tests after a failure; a failed test ends the series. A worker that fails a fifth of all requests is
+/// usually found within two failures.
 const TESTS_PER_FAILURE: u8 = 4;
-/// Shortest times between two checks and between two tests of a worker. They bound the load that a client can cause.
+/// Shortest times between two checks and between two tests of a worker. The intervals bound the load that a client can
+/// cause.
 const CHECK_INTERVAL: Micros = Micros::from_ms(50);
 const TEST_INTERVAL: Micros = Micros::from_ms(250);
-/// Failures in a row, each of a request that another worker then served, that are proof. A request that fails by chance, at
-/// any rate, does this once in 3^5 tries at most, and only on a worker that serves nobody else meanwhile.
+/// Number of consecutive failures that prove a fault, if other workers then served each request. A request that fails
+/// at random, at any rate, produces such a run at most once in 3^5 tries, and only on a worker that serves no other
+/// request meanwhile.
 const SERVED_ELSEWHERE_MIN: u8 = 5;
 /// Time for which a test decides whether a worker's rejections mean overload.
 const OVERLOAD_KNOWN_FOR: Micros = Micros::from_ms(60_000);
 
-/// A request of the router's own to a worker on which a request has failed.
+/// A probe that the router sends to a worker after a failed request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Examination {
-    /// Find out, without the engine's scheduler, whether it is alive. The answer is [`crate::WorkerEvent::Checked`].
+    /// Check that the engine is alive, without involving the scheduler. The result is [`crate::WorkerEvent::Checked`].
     Check,
-    /// Let it generate one token, in the API of the failed request. The answer is [`crate::WorkerEvent::Tested`].
+    /// Request one token, in the API of the failed request. The result is [`crate::WorkerEvent::Tested`].
     Test,
 }
 
 /// The result of a check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Liveness {
-    /// The engine answers.
+    /// The engine responds.
     Alive,
-    /// It refuses the connection, or it or its proxy answers with an error.
+    /// The engine refuses the connection, or the engine or a proxy responds with an error.
     Dead,
-    /// No answer came in time.
+    /// No response came in time.
     Unknown,
 }
 
-/// One kind of examination of one worker. Only one runs at a time.
+/// A worker's series of checks or of tests, which never overlap within the series.
 #[derive(Clone, Copy, Debug, Default)]
 struct Series {
     left: u8,
@@ -55,15 +58,15 @@ impl Series {
     }
 }
 
-/// What is suspected of one worker.
+/// The pending examinations of a worker, and the evidence so far.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Suspicion {
     checks: Series,
     tests: Series,
-    /// Whether the last check found the engine dead, and its health checks haven't noticed that.
+    /// Whether the last check found the engine dead before the regular health checks did.
     pub(crate) is_dead: bool,
     last_served: Micros,
-    /// Requests that failed here since then, and were served elsewhere.
+    /// Requests that failed here since `last_served`, and were served elsewhere.
     served_elsewhere: u8,
     /// Whether a test was rejected as overload, and when. A rejection counts for longer than a later success.
     overload: Option<(bool, Micros)>,
@@ -75,7 +78,7 @@ impl Suspicion {
         self.checks.left = 1;
     }
 
-    /// A request has failed. One test says enough about a rejection.
+    /// Schedules the examinations after a failure. A rejection needs only a single test.
     pub(crate) fn on_failure(&mut self, is_rejection: bool) {
         self.check();
         self.tests.left = self.tests.left.max(if is_rejection { 1 } else { TESTS_PER_FAILURE });
@@ -107,7 +110,7 @@ impl Suspicion {
         (self.checks.is_running, self.is_dead) = (false, is_dead);
     }
 
-    /// A test has ended. `is_served`: it has found nothing, so the remaining ones follow.
+    /// Records the end of a test. The remaining tests follow only if the test `is_served`.
     pub(crate) fn on_tested(&mut self, is_served: bool) {
         self.tests.is_running = false;
         self.tests.left *= u8::from(is_served);
@@ -131,8 +134,8 @@ impl Suspicion {
         (self.last_served, self.served_elsewhere, self.is_dead) = (now, 0, false);
     }
 
-    /// Another worker has served a request that `failed` here. Returns whether that is proof by now. `is_on_trial`: the worker
-    /// has served nothing since the last proof.
+    /// Another worker has served a request that `failed` here. Returns whether a fault is now proven. `is_on_trial`:
+    /// the worker has served nothing since the last proof.
     pub(crate) fn on_served_elsewhere(&mut self, failed: Micros, is_on_trial: bool) -> bool {
         if failed < self.last_served {
             return false;

@@ -2,22 +2,22 @@
 
 use crate::seeded_random;
 
-/// Maximum number of adapters that are followed on one worker.
+/// Maximum number of adapters that are tracked on one worker.
 const ADAPTERS_MAX: usize = 256;
 
-/// Taking a slot counts as this part of a response. It keeps an adapter on the workers that have it, so that the other slots
-/// stay free for other adapters.
+/// Taking a slot costs a response's time divided by this number. The cost keeps an adapter on the same workers, so that
+/// other slots stay free for other adapters.
 const NEW_SLOT_DIVISOR: u64 = 8;
 
-/// Keeping a slot for which another adapter waits counts as this part of a response. An adapter that also runs elsewhere then
-/// leaves, and one that doesn't stays.
+/// Keeping a slot that another adapter waits for costs a response's time divided by this number. An adapter then leaves
+/// only if it also runs elsewhere.
 const CONTESTED_DIVISOR: u64 = 4;
 
-/// Maximum number of requests of one adapter that wait in an engine for its slot. The router can't see a response begin that isn't streamed, so
-/// they may in fact run.
+/// Maximum number of requests per adapter that wait in an engine for a slot. Some may in fact be running, because the
+/// router can't see the start of a response that isn't streamed.
 const STALLED_MAX: u32 = 8;
 
-/// An adapter's name as a number.
+/// The hash of an adapter's name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Adapter(u64);
 
@@ -33,18 +33,18 @@ impl Adapter {
 struct AdapterRequests {
     adapter: Adapter,
     requests: u32,
-    /// Whether the first of them found a slot, or one has had output since.
+    /// Whether the first request found a slot, or any request has had output since.
     has_slot: bool,
 }
 
 /// The adapters of one worker.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AdapterSlots {
-    /// Number of slots; 0 if it is unknown.
+    /// Number of slots; 0 if unknown.
     slots: usize,
     /// Adapters that this router has sent, the latest last.
     sent: Vec<AdapterRequests>,
-    /// Adapters that have requests according to the engine, of any router. vLLM lists those that wait too.
+    /// Adapters that have requests according to the engine, of any router. vLLM lists waiting adapters too.
     reported: Vec<Adapter>,
 }
 
@@ -99,7 +99,7 @@ impl AdapterSlots {
         self.slots > 0 && !is_reported && !self.sent.iter().any(is_running) && others() >= self.slots
     }
 
-    /// This router's requests that wait for a slot. They delay no others, because the engine passes over them.
+    /// This router's requests that wait for a slot. The engine skips such requests, so no other request is delayed.
     pub(crate) fn stalled_requests(&self) -> u32 {
         let without_slot = self.sent.iter().filter(|sent| sent.requests > 0 && !sent.has_slot);
         let stalled = without_slot.filter(|sent| self.lacks_slot(sent.adapter));
@@ -126,7 +126,7 @@ impl AdapterSlots {
         !adapter.is_empty() && self.slots > 0 && self.active().count() >= self.slots
     }
 
-    /// What the slots add to the cost of a request, on a worker with `loaded` adapters whose responses take `service_us`.
+    /// The adapter-slot cost of a request, on a worker with `loaded` adapters whose responses take `service_us`.
     pub(crate) fn cost_us(&self, adapter: Adapter, loaded: usize, service_us: u64) -> u64 {
         if self.slots == 0 || loaded <= self.slots {
             return 0;
@@ -144,7 +144,7 @@ impl AdapterSlots {
         if resident.any(|sent| sent.adapter == adapter) {
             return 0;
         }
-        // A slot that was never used is better than that of an adapter that may return.
+        // An unused slot is better than the slot of an adapter that may return.
         let replaces = self.sent.len().max(active) >= self.slots;
         let slot_costs = if replaces { 2 } else { 1 };
         slot_costs * service_us / NEW_SLOT_DIVISOR

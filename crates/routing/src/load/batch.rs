@@ -3,17 +3,17 @@
 use crate::Load;
 use crate::model::speeds::Speeds;
 
-/// The requests of one worker and of its group, as far as they decide the time of a step.
+/// The batch of a worker and its DP group, which determines the step time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Batch {
     /// Time of a step without prefills, with the requests that run now.
     pub(crate) step_us: f64,
-    /// Requests that will run together once the waiting ones do, and the time of a step then.
+    /// The batch size and the step time once the waiting requests run too.
     pub(crate) sequences: f64,
     pub(crate) later_step_us: f64,
-    /// Share of its time that prefills have lately taken.
+    /// Recent share of the worker's time spent on prefills.
     pub(crate) prefill_share: f64,
-    /// Those sequences on all ranks, and the time by which the busiest rank's take longer than this worker's.
+    /// The later batch size over all ranks, and the time by which the busiest rank's batch outlasts this worker's.
     pub(crate) all_sequences: f64,
     hidden_us: f64,
 }
@@ -23,7 +23,7 @@ impl Batch {
     pub(crate) fn of(speeds: &Speeds, load: &Load, work_rate: f64, slots: u32, capacity_tokens: u64) -> Self {
         let (running, all) = (f64::from(load.running()), f64::from(load.in_flight()));
         let unexplained = f64::from(load.unexplained_running + load.unexplained_waiting);
-        // Requests of other clients are assumed to be like the others, by the memory in use.
+        // Estimate the context of other clients' requests from the mean KV memory per running request.
         let typical = match unexplained > 0.0 {
             true => capacity_tokens as f64 * f64::from(load.kv_usage) / 1024.0 / running.max(1.0),
             false => 0.0,

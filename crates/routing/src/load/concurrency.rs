@@ -1,12 +1,14 @@
-//! Measures a worker's prefill concurrency, its *depth*: the number of prompts that it computes at once (ADR 33).
+//! Measures a worker's prefill concurrency (*depth* in this module): the number of prompts computed at once (ADR 33).
 //!
-//! Pipeline stages and hidden ranks make the depth greater than 1. Like TCP's [BBR](https://queue.acm.org/detail.cfm?id=3022184), the router
-//! probes a greater depth from time to time, and keeps it only if throughput rises.
+//! Pipeline stages and hidden ranks make the depth greater than 1. Like TCP's
+//! [BBR](https://queue.acm.org/detail.cfm?id=3022184), the router probes a greater depth from time to time, and keeps
+//! that depth only if throughput rises.
 //!
-//! The only measure is the time that a full worker takes for its prefill work. A depth stays while that time is clearly less than at
-//! the depth below. The model's speeds can't tell: they describe one prompt or the whole worker, depending on what it was sent.
+//! The only measure is the time that a full worker takes per unit of prefill work. A depth stays while that time is
+//! clearly less than at the depth below. The model's speeds can't show the depth: depending on past traffic, the speeds
+//! describe either a single prompt or the whole worker.
 //!
-//! All counts are in prompts. Engines put short ones into one step, so those count as their part of a step.
+//! All counts are in prompts. Engines batch short prompts, so a short prompt counts as a fraction of a step.
 
 use crate::load::ledger::RequestLoad;
 use crate::load::meter::Reading;
@@ -14,38 +16,40 @@ use crate::model::speeds::STEP_TOKENS;
 use crate::units::Prefills;
 use crate::{Load, Micros, Speeds};
 
-/// A worker has capacity while its prefills take less than this time. The next prompt then arrives before the worker runs out of work.
-/// A prompt that takes longer is a *long* one.
+/// A worker has capacity while its prefills take less than this time. The next prompt then arrives before the worker
+/// runs out of work. A prompt that takes longer counts as *long*.
 pub(crate) const LOOKAHEAD: Micros = Micros::from_ms(300);
 /// A depth has to take at most this share of the time of the depth below.
 const TIME_SHARE_MAX: f64 = 0.9;
-/// A probe that misses that share narrowly gets all its rounds.
+/// A probe with a time share between `TIME_SHARE_MAX` and this value runs for all `PROBE_ROUNDS`.
 const CLOSE_SHARE: f64 = 0.93;
 /// No pipeline has more stages, and no server more ranks.
 const DEPTH_MAX: u32 = 256;
-/// A worker of depth 1 gets a probe only when requests wait for this long. Most engines have that depth.
+/// Minimum queue wait before a worker of depth 1 is probed. Most engines have depth 1.
 const LONG_WAIT: Micros = Micros::from_ms(500);
 /// Times are averaged over this number of rounds. A round is one prompt for each unit of the depth.
 const MEMORY_ROUNDS: f64 = 8.0;
-/// The length of a probe in rounds, on a worker that is known to be deep. Its pipeline has to fill first.
+/// The length of a probe in rounds, on a worker that is known to be deep. The pipeline has to fill first.
 const PROBE_ROUNDS: f64 = 3.0;
-/// Rounds between two probes of a greater depth, and between two checks of a smaller one. They double up to the second number.
+/// Rounds between two probes of a greater depth, and between two checks of a smaller depth. The interval doubles from
+/// the first value up to the second.
 const PAUSE_ROUNDS: [f64; 2] = [8.0, 64.0];
-/// If the first probe takes at most this share of the time, the second one follows after one round, as in BBR's startup.
+/// If the first probe takes at most this share of the time, the second probe follows after one round, as in BBR's
+/// startup.
 const CLEAR_GAIN: f64 = 0.75;
-/// The first probe is never deeper, and it ends after one round up to the second number.
+/// Maximum depth of the first probe. Up to a depth of `SHORT_PROBE_MAX`, that probe ends after a single round.
 const FIRST_PROBE_MAX: u32 = 8;
 const SHORT_PROBE_MAX: u32 = 3;
 /// First tokens within this time of each other come from one step.
 const SAME_STEP: Micros = Micros::from_ms(10);
-/// Slow engines have smaller steps.
+/// Longest assumed time of a full step: slow engines have smaller steps.
 const STEP_MAX: Micros = Micros::from_ms(2_000);
 
 /// At most one worker in eight has its first probe, so that short prompts find other workers.
 const WORKERS_PER_FIRST_PROBE: usize = 8;
 
-/// Whether a pool with these workers has room for another first probe. Most first probes fail, and they double the TTFT on their
-/// worker. There is no limit once a worker has proved deep, because the others are probably like it.
+/// Whether a pool with these workers may start another first probe. Most first probes fail, and double the TTFT on the
+/// probed worker. There is no limit once a worker has proved deep, because the other workers are probably similar.
 pub(crate) fn allows_first_probe<'a>(pool: impl Iterator<Item = &'a PrefillConcurrency>, workers: usize) -> bool {
     let mut probes = 0;
     for depth in pool {
@@ -75,13 +79,13 @@ fn work_in(time: Micros, speeds: &Speeds) -> u64 {
 /// A prompt that the router sends to the worker.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sending<'a> {
-    /// The worker without this prompt.
+    /// The worker's load without this prompt.
     pub(crate) load: &'a Load,
     pub(crate) speeds: &'a Speeds,
     pub(crate) work: u64,
-    /// Its time in the queue, if further requests still wait there.
+    /// The prompt's time in the queue, if further requests still wait there.
     pub(crate) waited: Micros,
-    /// Whether the worker may begin its first probe. Later prompts wait behind those of a probe, also short and urgent ones.
+    /// Whether the worker may begin a first probe. Even short and urgent prompts wait behind the prompts of a probe.
     pub(crate) may_begin_probe: bool,
 }
 
@@ -92,13 +96,13 @@ pub(crate) struct ComputedPrompt {
     pub(crate) demand: RequestLoad,
     /// Whether no earlier prompt is left.
     pub(crate) is_oldest: bool,
-    /// Whether it is streamed. Otherwise, the time of its first token is an estimate.
+    /// Whether the response is streamed. Otherwise, the time of the first token is an estimate.
     pub(crate) is_seen: bool,
-    /// Whether only the start of its prefill was seen. It may still share a step with other prompts.
+    /// Whether only the start of the prefill was observed. The prompt may still share a step with other prompts.
     pub(crate) is_guess: bool,
 }
 
-/// What a worker has done at its present depth, while it was full.
+/// The work that a saturated worker has done at the current depth.
 #[derive(Clone, Copy, Debug, Default)]
 struct Tally {
     time_us: f64,
@@ -107,13 +111,14 @@ struct Tally {
     /// The prompts that were sent at this depth and are done, and the guesses among them whose work doesn't count.
     prompts: f64,
     doubted: f64,
-    /// This router's prompts: the TTFT of the last one in each step, and the work of all.
+    /// For this router's prompts: the summed TTFT of each step's last prompt, and the total work.
     latency_us: f64,
     own_work: f64,
 }
 
 impl Tally {
-    /// The time for each unit of work, with this cost of attention. The model may have learned another one since the tally was made.
+    /// The time per unit of work, with this cost of attention. The model may have learned another cost since the tally
+    /// was made.
     fn pace(&self, attention_tokens: u32) -> f64 {
         self.time_us / (self.tokens + self.pairs / f64::from(attention_tokens.max(1))).max(1.0)
     }
@@ -131,13 +136,13 @@ impl Tally {
 /// Why a worker has its present depth.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum ProbePhase {
-    /// It was measured, or it is 1.
+    /// The depth was measured, or is 1.
     Settled,
-    /// It is a probe of a greater depth.
+    /// A greater depth is being probed.
     Probe,
-    /// The depth below a settled one is measured again.
+    /// The depth below the settled depth is measured again.
     Check,
-    /// It is the probe that follows a check.
+    /// The former depth is probed again after a check.
     Return,
 }
 
@@ -149,15 +154,15 @@ pub(crate) struct PrefillConcurrency {
     /// The smaller depths with their tallies, the smallest first.
     below: Vec<(u32, Tally)>,
     tally: Tally,
-    /// Whether the tally speaks against the depth. Further first tokens of the same step can still change that.
+    /// Whether the tally shows no gain at this depth. Further first tokens of the same step can still change that.
     has_failed: bool,
-    /// When the last first token came, and how long its prompt has taken.
+    /// Time of the latest first token, and the TTFT of that prompt.
     last: (Micros, Micros),
     /// When the first prompt was sent at this depth.
     began: Option<Micros>,
     /// The worker's meter up to which the tally is complete.
     counted: Reading,
-    /// When the worker last had all that its depth allows.
+    /// When the worker was last saturated at this depth.
     was_full: Option<Micros>,
     /// Prompts until the next probe, and the rounds of the next pause.
     pause: f64,
@@ -198,12 +203,12 @@ impl PrefillConcurrency {
         below.map_or(self.prompts, |(prompts, _)| *prompts)
     }
 
-    /// Whether it is due for a first probe, once requests wait.
+    /// Whether the worker is due for a first probe, once requests wait.
     pub(crate) fn awaits_first_probe(&self) -> bool {
         self.below.is_empty() && self.pause <= 0.0
     }
 
-    /// The engine has restarted, perhaps in another shape. Its next probe needn't wait.
+    /// Allows the next probe at once, because a restarted engine may have another parallelism.
     pub(crate) fn on_restart(&mut self) {
         (self.pause, self.pause_rounds, self.pace_alone) = (0.0, PAUSE_ROUNDS[0], f64::INFINITY);
     }
@@ -227,7 +232,7 @@ impl PrefillConcurrency {
         } else if load.own.waiting == 0 {
             self.counted = reading;
         }
-        // The queue also counts the fixed time of a prefill, so it may stop a little earlier.
+        // The queue also counts the fixed time of a prefill, so dispatch may stop a little earlier.
         let start = work_in(Micros(speeds.prefill_start_us.into()), speeds);
         if is_full(
             self.prompts,
@@ -252,7 +257,7 @@ impl PrefillConcurrency {
         let Some(began) = self.began.filter(|_| self.was_full >= Some(prompt.sent)) else {
             return;
         };
-        // Such a time is too long. Only a probe takes it, since that has to end.
+        // Waits or unseen work inflate this time. Only a probe uses the sample, because a probe has to end.
         if (span.was_held_up || span.had_unseen_work) && self.phase != ProbePhase::Probe {
             return;
         }
@@ -274,14 +279,14 @@ impl PrefillConcurrency {
         self.judge(prompt.is_oldest);
     }
 
-    /// A prompt has left without a first token. The worker has spent an unknown time on it.
+    /// Handles a prompt that left without a first token, after using an unknown amount of the worker's time.
     pub(crate) fn on_abandoned(&mut self, reading: Reading) {
         if self.phase != ProbePhase::Probe {
             self.counted = reading;
         }
     }
 
-    /// Gives a failed depth up once the step of the last first token is over. Until then, returns the time that its prompt has taken.
+    /// Gives a failed depth up once the step of the last first token is over. Until then, returns that token's TTFT.
     fn end_step(&mut self, now: Micros) -> Micros {
         if now.since(self.last.0) < SAME_STEP {
             return self.last.1;
@@ -301,7 +306,7 @@ impl PrefillConcurrency {
         self.phase == ProbePhase::Probe && self.below.len() == 1
     }
 
-    /// A worker seems slow while an earlier prompt is under way, so only the oldest one can speak against a depth.
+    /// A worker seems slow while an earlier prompt is under way, so only the oldest prompt can fail a depth.
     fn judge(&mut self, is_oldest: bool) {
         let (Some((_, below)), rounds) = (self.below.last(), self.rounds()) else {
             return;
@@ -349,7 +354,8 @@ impl PrefillConcurrency {
         }
     }
 
-    /// The lookahead and other routers add to a depth. A probe has to exceed what the worker really has, or it would test nothing.
+    /// Starts a probe of a greater depth. The lookahead and other routers raise the real concurrency above the depth,
+    /// so a useful probe has to exceed the real concurrency.
     fn ascend(&mut self) {
         let (steps, pace) = (
             self.tally.mean_steps(self.speeds.attention_tokens),
@@ -371,8 +377,9 @@ impl PrefillConcurrency {
         self.enter((2 * self.prompts).max(more).min(most), phase);
     }
 
-    /// The first round includes the time in which a pipeline fills, so any greater depth would beat it. The first depth of a worker is
-    /// in a hurry, because its queue is still growing.
+    /// Accepts the depth and resets the tally: the first round includes filling the pipeline, so any greater depth
+    /// would look faster. The first accepted depth keeps the tally to allow an early next probe, because the queue is
+    /// still growing.
     fn settle(&mut self) {
         self.phase = ProbePhase::Settled;
         if self.below.len() > 1 {
@@ -386,7 +393,7 @@ impl PrefillConcurrency {
         }
     }
 
-    /// Leaves a depth that gains nothing, and those below it that are no slower than the worker is now.
+    /// Leaves a depth that gains nothing, and lower depths that are no slower than the worker is now.
     fn give_up(&mut self) {
         let (tally, attention_tokens) = (self.tally, self.speeds.attention_tokens);
         while matches!(&self.below[..], [.., (_, lower), _] if tally.time_share(lower, attention_tokens) > TIME_SHARE_MAX)

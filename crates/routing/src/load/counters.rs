@@ -1,12 +1,13 @@
-//! What an engine's own counters say about its steps and its sequence slots.
+//! Infers an engine's step times and sequence slots from the engine's counters.
 //!
-//! vLLM doesn't tell its `max_num_seqs`. But if requests wait while as many run as ever have, there is free memory, and the steps
-//! aren't full of prefills, then they wait for a slot. An engine that runs more later corrects that.
+//! vLLM doesn't report `max_num_seqs`. But if requests wait while as many run as ever have, there is free memory, and
+//! the steps aren't full of prefills, then the slots are the limit. An engine that runs more later corrects the
+//! estimate.
 
 use crate::load::meter::{Reading, Span};
 use crate::{LoadReport, Micros};
 
-/// Shortest time over which counters are compared, and the fewest steps in it.
+/// Minimum duration and minimum number of steps of a window over which counters are compared.
 const WINDOW: Micros = Micros::from_ms(450);
 const STEPS_MIN: f64 = 6.0;
 /// A step with fewer prefill tokens had room for another prompt. Engines allow at least twice as many by default.
@@ -20,7 +21,7 @@ struct Window {
     generated: u64,
     kv_usage: f32,
     reports: u32,
-    /// Running requests: their sum over the reports, and their extremes.
+    /// Running requests: the sum over the reports, the minimum and the maximum.
     running: u64,
     fewest: u32,
     most: u32,
@@ -32,11 +33,12 @@ struct Window {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct EngineCounters {
     window: Option<Window>,
-    /// The most requests that it has ever run at once.
+    /// The most requests that the worker has ever run at once.
     pub(crate) peak: u32,
-    /// A named number of slots that it has exceeded. That may be the number of one of several engines behind its address.
+    /// A declared slot count that the worker has exceeded. The count may describe only one of several engines behind
+    /// the address.
     pub(crate) exceeded_slots: u32,
-    /// Its sequence slots; 0 if they haven't shown.
+    /// The inferred number of sequence slots; 0 if unknown.
     pub(crate) slots: u32,
 }
 

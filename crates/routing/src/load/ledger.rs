@@ -1,7 +1,7 @@
 //! The load ledger: load of each worker from this router's reservations, other routers' reports and engines' reports.
 //!
 //! The three sources are stored separately. This router's reservations are objects that are released exactly once
-//! (INV-13). Other routers send absolute numbers, which replace their former ones. An engine's report adds only those
+//! (INV-13). Other routers send absolute numbers, which replace the previous numbers. An engine's report adds only the
 //! requests that no reservation explains.
 
 mod concurrency;
@@ -44,7 +44,7 @@ use timing::Period;
 pub const MAX_RESERVATIONS: usize = 1 << 20;
 
 slotmap::new_key_type! {
-    /// Identifies a reservation. The id of a released one names no other.
+    /// Identifies a reservation. Ids aren't reused after a release.
     pub struct ReservationId;
 }
 
@@ -65,12 +65,12 @@ struct Reservation {
     demand: RequestLoad,
     stage: Stage,
     since: Micros,
-    /// The worker's meter at the last moment of the request that is known, and whether its prefill came after that.
+    /// The worker's meter at the request's last observed event, and whether the prefill came after that event.
     from: Reading,
     includes_prefill: bool,
-    /// Work of the prefills that were before it.
+    /// Work of the prefills ahead of this request.
     ahead_work: u64,
-    /// `None` if its first token will be seen.
+    /// The estimate of an unobservable first token; `None` if the first token will be observed.
     hidden: Option<Hidden>,
     /// Neighbours in the worker's linked list of waiting prefills.
     older: Option<ReservationId>,
@@ -83,21 +83,21 @@ struct WorkerLoad {
     /// Ends of the linked list of reservations that wait for their first token.
     oldest: Option<ReservationId>,
     newest: Option<ReservationId>,
-    /// The start and the work of the oldest. Each decision reads them for every worker.
+    /// The start time and work of the oldest waiting prefill, cached because each decision reads both for every worker.
     head: Option<(Micros, u64)>,
-    /// The part of that prefill's time in which it has waited for other ranks of its group.
+    /// Time that the oldest prefill has spent waiting for other ranks of the DP group.
     head_lag: Micros,
     /// Last time at which the worker finished one of this router's prefills.
     last_first_token: Option<Micros>,
     reported: Reported,
-    /// Sequence slots; 0 if they are unknown.
+    /// Sequence slots; 0 if unknown.
     slots: u32,
     meter: Meter,
-    /// The time since which the worker has had prefills of this router, unless it can't be explained.
+    /// The current period with prefills of this router; `None` if there is no measurable period.
     period: Option<Period>,
-    /// Prefill work that no frame has told the other routers of.
+    /// Prefill work not yet announced to the other routers in a frame.
     untold_work: u64,
-    /// The reservations with several sequences, and their demand while all of those run.
+    /// The reservations with several sequences, each with the load of all sequences.
     several: Vec<(ReservationId, RequestLoad)>,
     hidden: hidden::OfWorker,
     responses: responses::Responses,
@@ -128,7 +128,7 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Mean prefill work of about the last 16 requests. It stands for that of a request that no router has reserved.
+    /// Mean prefill work of about the last 16 requests: the estimate for a request that no router has reserved.
     pub(crate) fn typical_work(&self) -> u64 {
         self.typical_work.get().map_or(512, |work| work as u64)
     }
@@ -146,7 +146,7 @@ impl Ledger {
         &mut self.workers[slot.at()]
     }
 
-    /// Clears a slot for a new worker. It must not have any reservations.
+    /// Clears a slot for a new worker. The slot must not have any reservations.
     pub(crate) fn reset(&mut self, slot: Slot) {
         let worker = self.worker_mut(slot);
         debug_assert_eq!(
@@ -183,8 +183,8 @@ impl Ledger {
         Some(id)
     }
 
-    /// Adds a reservation on a decode worker that gets its KV blocks from a prefill worker. They will take memory there, but
-    /// the request delays no prefill.
+    /// Adds a reservation on a decode worker that gets KV blocks from a prefill worker. The blocks will take memory
+    /// there, but the request delays no prefill.
     pub(crate) fn reserve_transfer(
         &mut self,
         now: Micros,
@@ -250,8 +250,8 @@ impl Ledger {
         self.find(id).is_some_and(|r| r.stage == Stage::Prefill)
     }
 
-    /// Ends the prefill: the request's tokens count as context instead of queued work. Returns the prefills that end with it,
-    /// if their time is known.
+    /// Ends the prefill: the request's tokens count as context instead of queued work. Returns the prefill period that
+    /// ends here, if the period is measurable.
     pub(crate) fn first_token(&mut self, now: Micros, id: ReservationId) -> Option<PrefillPeriod> {
         let found = self.find(id).filter(|r| r.stage == Stage::Prefill)?;
         self.start_decode(now, id);
@@ -329,7 +329,7 @@ impl Ledger {
         }
     }
 
-    /// Releases a reservation. Returns `false` and counts it if it was released before.
+    /// Releases a reservation. A second release is counted, and returns `false`.
     pub(crate) fn release(&mut self, now: Micros, id: ReservationId) -> bool {
         let Some(found) = self.find(id) else {
             self.released_twice += 1;
@@ -372,7 +372,7 @@ impl Ledger {
         }
     }
 
-    /// Sets a worker's sequence slots; 0 if they are unknown.
+    /// Sets a worker's sequence slots; 0 if unknown.
     pub(crate) fn set_slots(&mut self, slot: Slot, slots: u32) {
         self.worker_mut(slot).slots = slots;
     }
@@ -408,7 +408,8 @@ impl Ledger {
         outcome
     }
 
-    /// The load of one worker. A decision reads it several times for every worker, and mostly needs few of its fields.
+    /// The load of a worker. Inlined, because a decision calls this several times per worker and mostly needs few
+    /// fields.
     #[inline(always)]
     pub(crate) fn load(&self, now: Micros, slot: Slot) -> Load {
         let others = self.others(slot);

@@ -1,4 +1,4 @@
-//! Adds up what a worker has done for all routers. The difference of two readings explains the time between them.
+//! Accumulates a worker's work for all routers. The difference of two readings explains the elapsed time.
 
 use crate::Micros;
 use crate::average::DecayingSum;
@@ -7,16 +7,16 @@ use crate::average::DecayingSum;
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub(crate) struct Reading {
     pub(crate) at: Micros,
-    /// Prefills that have ended. Those of other routers count as tokens at zero context.
+    /// Prefills that have ended. Other routers' prefills count as tokens at zero context.
     prefill_tokens: f64,
     prefill_pairs: f64,
     /// Integrals over time of the decoding sequences and of their context tokens.
     sequence_us: f64,
     context_us: f64,
-    /// In a group, the sums above are those of the busiest rank at each moment. These are of all its ranks.
+    /// Sums over all ranks of a DP group. The sums above then describe the busiest rank at each moment.
     expert_tokens: f64,
     expert_sequence_us: f64,
-    /// The worker's own part of those sequences.
+    /// The integral of this rank's decoding sequences alone.
     own_sequence_us: f64,
     /// How often the engine had work that the sums lack.
     unseen: u32,
@@ -24,7 +24,7 @@ pub(crate) struct Reading {
     held_up: u32,
 }
 
-/// What a worker has done between two readings.
+/// A worker's work between two readings.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub(crate) struct Span {
     pub(crate) took: Micros,
@@ -38,7 +38,7 @@ pub(crate) struct Span {
     pub(crate) expert_sequences: f64,
     /// The worker's own mean sequences.
     pub(crate) own_sequences: f64,
-    /// Whether it also had other work: requests that bypass the routers, or that lost their blocks.
+    /// Whether the worker also had other work: requests that bypass the routers, or that were preempted.
     pub(crate) had_unseen_work: bool,
     /// Whether requests waited for a slot or for memory.
     pub(crate) was_held_up: bool,
@@ -54,7 +54,7 @@ pub(crate) struct Prefilled {
 }
 
 impl Reading {
-    /// The reading of a rank in a group with this reading. Waits for room are the rank's own.
+    /// Combines a rank's reading with the `group` reading. Waits for capacity stay per rank.
     pub(crate) fn in_group(self, group: Self) -> Self {
         Self {
             own_sequence_us: self.own_sequence_us,
@@ -99,7 +99,7 @@ pub(crate) struct Meter {
     expert_sequences: f64,
     /// Prefill work of other routers that is in the sums, but hasn't been done.
     others_backlog: f64,
-    /// Prefill work of dozens of prompts, and of less than the time in which traffic shifts.
+    /// Recent prefill work. The 8 s cover dozens of prompts, but are shorter than a shift in traffic.
     recent_work: DecayingSum<8>,
 }
 

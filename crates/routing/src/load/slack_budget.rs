@@ -1,23 +1,23 @@
-//! The SLOs that a request of one class has to respect on one worker (ADR 26). Those of lower classes aren't among them.
+//! The SLOs that a request must respect on a worker: the SLOs of the same and of higher priority classes (ADR 26).
 
 use crate::model::slack::{Harm, Slack};
 use crate::{Load, Micros, Speeds};
 
-/// Lower classes may fill this share of the time between an empty step and a TPOT SLO. The rest is for pauses, and for
-/// further responses of the higher class.
+/// Lower classes may fill this share of the time between an empty step and a TPOT SLO. The rest is for decode stalls,
+/// and for further responses of the higher class.
 const LOWER_SHARE: f64 = 0.5;
-/// If even an empty step seems to miss the SLO, this share of a step stands in for that time. A router that has only seen large
-/// batches overestimates the empty step, and needs smaller ones to learn better.
+/// If even an empty step seems to miss the SLO, this share of a step stands in for that time. A router that has only
+/// seen large batches overestimates the empty step, and needs smaller batches to learn better.
 const LEAST_ROOM: f64 = 0.25;
 
-/// What is at stake for a request on a worker.
+/// The slack of the responses that a request must respect on a worker.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SlackBudget {
-    /// The harm to responses of its own class, and to those of higher ones.
+    /// The harm to responses of the request's class, and of higher classes.
     pub(crate) own_class: Harm,
     higher: Harm,
     has_higher: bool,
-    /// [`Slack::late`] of all these classes, and of the higher ones whose SLO is in reach.
+    /// [`Slack::late`] summed over the same and higher classes, and over the higher classes whose SLO is attainable.
     pub(crate) late: u32,
     higher_late: u32,
     /// The tightest SLO of higher classes that run on the worker, or are expected there.
@@ -30,7 +30,7 @@ pub(crate) fn of_delay(late: u32, delay_us: f64) -> u32 {
 }
 
 impl SlackBudget {
-    /// `expected` has the classes and SLOs for which the worker keeps room.
+    /// `expected` has the classes and SLOs for which the worker reserves capacity.
     pub(crate) fn of<'a>(
         class: i32,
         running: impl Iterator<Item = &'a Slack>,
@@ -61,7 +61,7 @@ impl SlackBudget {
         slack_budget
     }
 
-    /// The harm to all these classes.
+    /// The total harm to the same and higher classes.
     pub(crate) fn harm(&self) -> Harm {
         match self.has_higher {
             true => self.own_class.combine(&self.higher, u32::saturating_add),
@@ -69,12 +69,12 @@ impl SlackBudget {
         }
     }
 
-    /// Whether a pause would put a response of a higher class at risk, or delay a late one.
+    /// Whether a stall would put a response of a higher class at risk, or delay such a response that is already late.
     pub(crate) fn stalls_higher_class(&self, stall_us: u64) -> bool {
         self.has_higher && (self.higher.of_stall(stall_us) > 0 || of_delay(self.higher_late, stall_us as f64) > 0)
     }
 
-    /// Whether one more response with `context` tokens would take the room that higher classes need in each step.
+    /// Whether one more response with `context` tokens would take the time that higher classes need in each step.
     pub(crate) fn crowds_higher_class(&self, load: &Load, speeds: &Speeds, context: u32) -> bool {
         self.pace.filter(|_| load.in_flight() > 0).is_some_and(|pace| {
             let [own, others] = [load.own, load.others].map(|all| all.context_tokens + all.coming_tokens);

@@ -1,20 +1,20 @@
-//! The time for which a prefill pauses the responses of its engine (ADR 32).
+//! Decode stalls: the time for which a prefill pauses an engine's responses (ADR 32).
 
 use serde::{Deserialize, Serialize};
 
 use crate::model::speeds::time_us;
 use crate::{Load, Speeds};
 
-/// The prefill that a rank could do in parallel with the rest of its group, without making their steps longer or more.
+/// The prefill that a rank could do in parallel with the rest of the DP group, without lengthening or adding steps.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ParallelPrefill {
-    /// Its most work.
+    /// Maximum prefill work, in tokens at zero context.
     pub work: u32,
-    /// Its most tokens.
+    /// Maximum number of prompt tokens.
     pub tokens: u32,
 }
 
-/// What a prefill costs the responses of a worker, or of its group.
+/// The stall that a prefill causes for the responses of a worker or DP group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct DecodeStall {
     prefill_ns_per_token: u32,
@@ -35,7 +35,7 @@ impl DecodeStall {
         Self::new(speeds, load.beside(speeds))
     }
 
-    /// The stall by a prefill of `tokens` with this `work`: what it adds to the busiest rank, and its share of the experts.
+    /// The stall by a prefill of `tokens` with this `work`: the time added to the busiest rank, plus the experts' time.
     pub(crate) fn us(&self, work: u64, tokens: u64) -> u64 {
         let beside = match u64::from(self.beside.tokens) {
             0 => 0,

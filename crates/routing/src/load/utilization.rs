@@ -20,7 +20,8 @@ pub(crate) struct Utilization {
 impl Utilization {
     /// Takes a sample: `busy` of `all` workers have prefills to do.
     pub(crate) fn observe(&mut self, now: Micros, busy: u64, all: u64) {
-        // An idle time only halves the share. A burst after it would otherwise meet no load penalty, and copy its prefixes everywhere.
+        // An idle time only halves the share. The next burst would otherwise meet no load penalty, and copy prefixes
+        // everywhere.
         let kept = weight(now.since(self.at), AVERAGING_TIME).max(0.5);
         self.at = self.at.max(now);
         self.share = kept * self.share + (1.0 - kept) * busy as f64 / all.max(1) as f64;

@@ -4,40 +4,40 @@ use crate::Micros;
 
 /// Number of responses that are kept.
 const KEPT: usize = 128;
-/// A prediction is far off if one of the times is this multiple of the other, and they differ by [`NOISE_US`].
+/// A prediction is far off if the predicted and the real time differ by this factor and by [`NOISE_US`].
 const FAR_OFF: f64 = 2.0;
 const NOISE_US: f64 = 250_000.0;
 
-/// The predicted or the real times of a response, from its decision.
+/// The predicted or the real times of a response, measured from the routing decision.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Times {
-    /// The TTFT; `None` if it wasn't seen.
+    /// The TTFT; `None` if the first token wasn't observed.
     pub first_token: Option<Micros>,
-    /// Mean time of each later token.
+    /// The TPOT.
     pub output_token: Option<Micros>,
-    /// Time to the end.
+    /// The end-to-end latency.
     pub whole: Micros,
-    /// Its length; `None` if the engine didn't report it.
+    /// Length of the response in tokens; `None` if the engine reported no length.
     pub output_tokens: Option<u32>,
 }
 
 /// How well the model of a pool predicts its responses.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct Accuracy {
-    /// For the time from the decision to the first token; `None` before a streamed response.
+    /// Errors of the time from the decision to the first token; `None` before the first streamed response.
     pub first_token: Option<Errors>,
-    /// For the time of each later token; for a response that isn't streamed, for its whole time.
+    /// Errors of the TPOT, or of the end-to-end latency for responses that aren't streamed.
     pub output_token: Option<Errors>,
 }
 
 /// The errors of one predicted time.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Errors {
-    /// Median difference from the real time, as a share of that.
+    /// Median error, relative to the real time.
     pub median: f64,
     /// Whether most of the last 128 predictions were wrong by a factor of two and a quarter of a second.
     is_far_off: bool,
-    /// Whether their mean is wrong by that much.
+    /// Whether the mean prediction is wrong by the same margins.
     is_biased: bool,
 }
 
@@ -82,8 +82,8 @@ impl ErrorLog {
 impl Accuracy {
     /// The errors that show a model that doesn't fit.
     ///
-    /// Prompts that arrive later pause a response. If those are rare and long, most responses are faster than predicted and a few
-    /// are much slower. Only the mean of their times can be predicted then.
+    /// Later prompts stall a running response. If such prompts are rare and long, most responses are faster than
+    /// predicted and a few are much slower. Only the mean time is predictable then.
     #[must_use]
     pub fn unfit(self) -> Self {
         Self {

@@ -1,34 +1,35 @@
-//! The lengths of a pool's responses, in tokens: their mean for costs, and their distribution for the risk of a missed TPOT SLO.
+//! The lengths of a pool's responses, in tokens: the mean for costs, and the distribution for the risk of a missed TPOT
+//! SLO.
 
 use crate::average::MovingMean;
 
 /// Lengths are counted in four bins for each doubling, up to 65,536 tokens.
 const BINS: usize = 64;
-/// The approximate number of recent responses in the distribution. Its tail needs more of them than the mean.
+/// The approximate number of recent responses in the distribution. The tail needs more samples than the mean.
 const REMEMBERED: f32 = 1_000.0;
 
 /// The length of a response in tokens.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Length {
-    /// Of its longest choice.
+    /// Tokens of the longest choice.
     pub longest: u32,
-    /// Of all choices together.
+    /// Tokens of all choices together.
     pub total: u32,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Lengths {
     ended: MovingMean<32>,
-    /// The share of the responses with a limit that have reached it.
+    /// Among responses with a token limit, the share that reached the limit.
     at_limit: MovingMean<32>,
-    /// What was expected of the latest requests.
+    /// Mean expected output of the latest requests, in tokens.
     sent: MovingMean<32>,
-    /// For each bin, the number of responses that have reached it.
+    /// For each bin, the number of responses that have reached the bin's length.
     reached: [f32; BINS + 1],
 }
 
 impl Default for Lengths {
-    /// The distribution begins like that of four responses, of 16 to 4,096 tokens.
+    /// Starts from a prior of four responses, of 16 to 4,096 tokens.
     fn default() -> Self {
         Self {
             ended: MovingMean::default(),
@@ -45,7 +46,7 @@ fn bin_of(tokens: f64) -> f32 {
 }
 
 impl Lengths {
-    /// A response has ended. These are the `mean` and the `longest` length of its choices. `limit` is 0 if it had none.
+    /// Records the `mean` and the `longest` length of a finished response's choices. A `limit` of 0 means no limit.
     pub(crate) fn on_ended(&mut self, mean: u32, longest: u32, limit: u32) {
         self.ended.add(mean.into());
         if limit > 0 {
@@ -66,13 +67,15 @@ impl Lengths {
         self.ended.get()
     }
 
-    /// Mean length of the responses that run now. Those that have ended are the shorter ones, or from before a change of the load.
+    /// Mean length of the running responses. Finished responses are biased towards short lengths, or predate a change
+    /// of the load.
     pub(crate) fn running(&self) -> Option<f64> {
         Some(self.usual()?.max(self.sent.get().unwrap_or(0.0)))
     }
 
-    /// The expected length of a response with this `limit`, which is 0 if there is none. While responses run to their limits, a higher
-    /// limit means a longer response, up to the caller's `guess`. That counts before any such response has ended.
+    /// The expected length of a response with this `limit`, which is 0 if there is none. While responses run to their
+    /// limits, a higher limit means a longer response, up to the caller's `guess`. The estimate thus rises before the
+    /// first longer response ends.
     pub(crate) fn expected(&self, limit: u32, guess: u32) -> u32 {
         let Some(usual) = self.usual() else { return guess };
         if limit == 0 {
@@ -90,7 +93,7 @@ impl Lengths {
         f32::from_bits(1f32.to_bits() + ((bins.saturating_sub(1) as u32) << 21)).into()
     }
 
-    /// How many responses were longer. One more is always possible.
+    /// The number of responses longer than `tokens`, plus 0.5 so that no length is impossible.
     pub(super) fn longer_than(&self, tokens: f64) -> f64 {
         let at = bin_of(tokens);
         let (from, to) = (self.reached[at as usize], self.reached[at as usize + 1]);

@@ -1,8 +1,8 @@
 //! The factor by which one worker differs from the model of its role.
 //!
-//! Slow clients and unseen load make some observations late, but only a slower engine makes all of them late. So a worker has a
-//! factor only while its latest observations agree, and a single one that fits the model ends it. Equal engines then have
-//! exactly the same speeds, and noise gathers no requests on one of them.
+//! Slow clients and unseen load delay some observations, but only a slower engine delays every observation. So a worker
+//! has a factor only while the latest observations agree, and a single observation that fits the model resets the
+//! factor. Identical engines then have identical speeds, and noise can't concentrate requests on any engine.
 
 use super::step::{Sample, StepModel};
 use crate::Micros;
@@ -11,11 +11,11 @@ use crate::Micros;
 const KEPT: usize = 12;
 /// A worker is called slow from this multiple of the usual factor.
 pub(crate) const SLOW_FROM: f64 = 2.0;
-/// Largest factor that is believed.
+/// Upper limit of the factor.
 const FACTOR_MAX: f64 = 64.0;
-/// Age at which a factor is no longer a measure for other workers.
+/// Age at which a factor is no longer a reference for other workers.
 const FRESH: Micros = Micros::from_ms(60_000);
-/// Time without a request after which a slower worker gets one as a probe.
+/// Time without a request after which a slower worker gets a probe request.
 const PROBE_INTERVAL: Micros = Micros::from_ms(15_000);
 
 /// A worker differs from the model if `count` observations in a row are each off by `factor` and by `noise_us`.
@@ -25,7 +25,7 @@ struct Streak {
     noise_us: f64,
 }
 
-/// A large difference shows quickly, and one like that between two generations of GPUs takes longer.
+/// A large difference is detected quickly. A small difference, as between two GPU generations, needs more observations.
 const STREAKS: [Streak; 2] = [
     Streak {
         count: 3,
@@ -50,11 +50,11 @@ pub(crate) struct Pace {
     pub(crate) response_time: Micros,
     /// The worker's real time divided by the model's.
     pub(crate) factor: f64,
-    /// By which factor it is slower than usual for its role; 1 unless it is slow.
+    /// The worker's factor relative to the usual factor of the role; 1 unless the worker is slow.
     pub(crate) slowdown: f64,
-    /// When it was last observed before it counted as slow.
+    /// Time of the last observation before the worker counted as slow.
     suspected: Micros,
-    /// Whether it was observed in work that began after that. One pause can explain all earlier observations.
+    /// Whether work that began after `suspected` was observed. A single stall can explain all earlier observations.
     pub(crate) is_confirmed: bool,
 }
 
@@ -102,8 +102,9 @@ impl Pace {
         (now.since(self.observed).0 as f64) < sample.took_us && last.is_some_and(is_alike)
     }
 
-    /// A time couldn't be measured, because of waits or unseen work in the engine. A worker that seems fast attracts requests until
-    /// that is true of all its times, and then nothing would correct its factor. Returns whether the observations are forgotten.
+    /// Handles a time that waits or unseen work in the engine made unmeasurable. A worker that seems fast attracts
+    /// requests until no time is measurable, and nothing would then correct the factor. So such a worker's observations
+    /// are dropped. Returns whether that happened.
     pub(crate) fn on_unmeasured(&mut self) -> bool {
         if self.factor < 1.0 {
             self.count = 0;
@@ -116,7 +117,7 @@ impl Pace {
         self.count > 0 && now.since(self.observed) < FRESH
     }
 
-    /// Sets the factor. All observations are compared anew, because the model may have learned what explains them.
+    /// Sets the factor. All observations are compared anew, because the model may have changed since.
     pub(crate) fn compare(&mut self, model: &StepModel) {
         let mut rules = STREAKS
             .iter()

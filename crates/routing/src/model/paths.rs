@@ -17,29 +17,30 @@ use ends::Ends;
 /// A prefill worker and a decode worker.
 pub(crate) type Pair = (WorkerId, WorkerId);
 
-/// Maximum number of known paths in a pool, about 1 MB. The least recently used ones are forgotten.
+/// Maximum number of known paths in a pool, about 1 MB. The least recently used paths are forgotten.
 const MAX_PATHS: usize = 16_384;
 /// A path without a transfer is forgotten after this time.
 const MEMORY: Micros = Micros::from_ms(600_000);
-/// A transfer is slow if it takes twice the usual time, and this much more.
+/// A transfer is slow if it takes twice the usual time, plus this margin.
 const NOISE_US: u64 = 50_000;
 /// Shorter transfers consist mostly of fixed costs, and say little about the path.
 const LONG_TOKENS: u32 = 1_024;
-/// The cost of a failed transfer in prefills: the lost one, and one that stalls the responses of a decode worker.
+/// The cost of a failed transfer, in prefill times. The first prefill is lost, and the second stalls a decode worker's
+/// responses.
 const FAILURE_PREFILLS: u64 = 4;
-/// The time between two probes doubles within this range while they find nothing.
+/// The time between two probes doubles within this range while no path recovers.
 const PROBE_WAIT: [Micros; 2] = [Micros::from_ms(5_000), Micros::from_ms(30_000)];
-/// Findings leave out younger faults, and all faults of a pool with fewer bad transfers than this.
+/// The minimum age of a reported fault, and the minimum number of bad transfers in a pool before any fault is reported.
 const REPORTED_FROM: (Micros, u32) = (Micros::from_ms(5_000), 3);
 
-/// What is wrong with a path, from the least to the most harmful.
+/// The fault of a path, from the least to the most harmful.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum PathFault {
-    /// Its transfers take at least twice the usual time.
+    /// Transfers take at least twice the usual time.
     Slow,
-    /// They take as long as the prefill, as they do if the decode worker computes the prompt after a failure.
+    /// Transfers take as long as the prefill, as when the decode worker recomputes the prompt after a failure.
     AsSlowAsPrefill,
-    /// They fail.
+    /// Transfers fail.
     Fails,
 }
 
@@ -50,7 +51,7 @@ pub struct BadPath {
     pub prefill: Option<WorkerId>,
     /// The decode worker.
     pub decode: Option<WorkerId>,
-    /// What is wrong.
+    /// The kind of fault.
     pub fault: PathFault,
 }
 
@@ -62,7 +63,7 @@ pub(crate) struct Transfer {
     pub(crate) took_us: u64,
     /// The part of that time for which the decode worker may have been busy with other requests.
     pub(crate) waited_us: u64,
-    /// The time in which the decode worker would compute the tokens; `None` if it can't.
+    /// The time in which the decode worker would compute the tokens; `None` if that worker can't prefill.
     pub(crate) prefill_us: Option<u64>,
 }
 
@@ -80,7 +81,7 @@ struct Trouble {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Evidence {
-    /// The path's first transfer was slow. That one includes the connector's handshake.
+    /// The path's first transfer was slow, but includes the connector's handshake.
     FirstContact,
     /// One transfer was bad on a path that had worked.
     Suspected,
@@ -95,10 +96,10 @@ impl Trouble {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Path {
-    /// The end of its latest transfer.
+    /// End time of the latest transfer.
     at: Micros,
     trouble: Option<Trouble>,
-    /// One bit for each of its latest transfers, set if that failed.
+    /// A bit per recent transfer, set for a failure.
     failures: u16,
 }
 
@@ -117,13 +118,13 @@ pub(crate) struct Paths {
     /// When `ends` was computed, and whether there were transfers since.
     updated: Micros,
     has_news: bool,
-    /// When the latest probe was sent,  and the probes since a path last recovered.
+    /// When the latest probe was sent, and the number of probes since a path last recovered.
     probed: Micros,
     probes: u32,
 }
 
 impl Paths {
-    /// The time that a transfer of `tokens` takes beyond the usual one; `None` if the path is avoided.
+    /// The time that a transfer of `tokens` takes beyond the usual time; `None` if the path is avoided.
     pub(crate) fn extra_us(&self, pair: Pair, tokens: u32) -> Option<u64> {
         if self.ends.is_empty() {
             return Some(0);
@@ -136,7 +137,7 @@ impl Paths {
         let time_us = trouble.time_us(tokens);
         let is_avoided = match trouble.fault {
             PathFault::Slow => false,
-            // If all paths are like that, the network is slow, and its cost decides.
+            // If all paths are this slow, the network is the cause, and the transfer cost decides.
             PathFault::AsSlowAsPrefill => self.ends.has_sound_path() && time_us > 2 * usual_us,
             PathFault::Fails => true,
         };
@@ -151,7 +152,7 @@ impl Paths {
     /// Learns from a transfer whose time was seen.
     pub(crate) fn on_transfer(&mut self, now: Micros, pair: Pair, transfer: Transfer) {
         let Transfer { tokens, took_us, .. } = transfer;
-        // A busy decode worker is no excuse for a path that is already avoided.
+        // On a path that is already avoided, the wait at the decode worker isn't subtracted.
         let excused_us = self.extra_us(pair, tokens).map_or(0, |_| transfer.waited_us);
         let (own_us, usual_us) = (took_us.saturating_sub(excused_us), self.usual.time_us(tokens));
         let is_slow = |time_us: u64, usual_us: u64| tokens > 0 && time_us > 2 * usual_us + NOISE_US;
@@ -174,9 +175,10 @@ impl Paths {
         }
     }
 
-    /// Learns from a transfer that has worked `at` some time, and is known to have been quick for `tokens`; 0 if its time says nothing.
+    /// Learns from a transfer that succeeded at time `at`. `tokens` is the length of a transfer known to be fast, or 0
+    /// if the time says nothing.
     ///
-    /// A response without a stream shows that only at its end, and the path may have broken meanwhile.
+    /// A response that isn't streamed shows the success only at the end, and the path may have broken meanwhile.
     pub(crate) fn on_success(&mut self, at: Micros, pair: Pair, tokens: u32) {
         if self.known.get(&pair).is_some_and(|path| path.at > at) {
             return;
@@ -192,7 +194,7 @@ impl Paths {
         }
     }
 
-    /// Learns from a transfer that has failed. Its prompt's prefill takes `prefill_us`.
+    /// Learns from a transfer that has failed. The prompt's prefill takes `prefill_us`.
     pub(crate) fn on_failure(&mut self, now: Micros, pair: Pair, tokens: u32, prefill_us: u64) {
         self.on_trouble(
             now,
@@ -257,7 +259,8 @@ impl Paths {
         self.has_news = true;
     }
 
-    /// Sums up the paths by worker, unless that was done too recently for their number. Returns whether it did.
+    /// Recomputes the per-worker summary, at an interval that grows with the number of paths. Returns whether the
+    /// summary was recomputed.
     pub(crate) fn update(&mut self, now: Micros) -> bool {
         let stall_us = if self.has_news {
             20 * self.known.len() as u64
@@ -301,7 +304,8 @@ impl Paths {
         }
     }
 
-    /// The faults that an operator should know, sorted. A worker stands for all its paths if it is their cause.
+    /// The faults to report to operators, sorted. A worker that causes the faults is listed once, in place of each
+    /// path.
     pub(crate) fn bad_paths(&self, now: Micros) -> Vec<BadPath> {
         let of_pairs = self
             .known

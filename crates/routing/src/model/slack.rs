@@ -1,23 +1,23 @@
-//! The chance that a response misses its TPOT SLO, and what a further request adds to that (ADR 26).
+//! The probability that a response misses the TPOT SLO, and the risk that a further request adds (ADR 26).
 
 use super::lengths::Lengths;
 use crate::Micros;
 
 /// One missed SLO, in the unit of [`Harm`] and [`crate::Risk`].
 pub const ONE_MISS: u32 = 10_000;
-/// Number of pauses for which the harm is known. Each is twice as long as the one before.
+/// Number of stall durations for which the harm is computed. The durations double.
 const PAUSES: usize = 10;
 const SHORTEST_PAUSE_US: u64 = 62_500;
-/// The harm of slower steps is known for this share of a step.
+/// The harm of slower steps is computed for steps that are longer by this share.
 const SLOWER_SHARE: f64 = 1.0 / 16.0;
-/// A response may count on this share of the time that it gains with each step. The rest is left for later prefills.
+/// A response may count on this share of the slack gained with each step. The rest is left for later prefills.
 const OWN_GAIN: f64 = 0.7;
 /// This share of the responses counts as short.
 const SHORT_SHARE: f32 = 0.25;
 /// The largest factor by which a late response counts as too slow.
 const LATENESS_MAX: f64 = 4.0;
 
-/// What a response should keep to.
+/// The TPOT SLO of a response, with the token limit and priority class.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct TpotSlo {
     /// Mean time for each token after the first.
@@ -25,14 +25,14 @@ pub(crate) struct TpotSlo {
     /// The client's limit in tokens; 0 if there is none.
     pub(crate) limit: u32,
     pub(crate) class: i32,
-    /// Whether the response has no SLO, and these are those of a lower class. It is then spared like a response of that
-    /// class. Otherwise, the requests that mustn't pause the lower class would all pause the higher one.
+    /// Whether the response has no SLO, and borrows the SLO and the protection of a lower class. Otherwise, all
+    /// requests that must not stall the lower class would stall the higher class.
     pub(crate) is_borrowed: bool,
 }
 
 impl TpotSlo {
-    /// The longest pause right after its first token that a response with steps of `step_us` makes up for, even if it is short; `None` if
-    /// it is late anyway.
+    /// The longest stall right after the first token that even a short response makes up for, with steps of `step_us`;
+    /// `None` if such steps already miss the SLO.
     pub(crate) fn bearable_stall(&self, lengths: &Lengths, step_us: f64) -> Option<Micros> {
         let limit = if self.limit > 0 { self.limit } else { u32::MAX };
         let (gain_us, tokens) = (
@@ -48,28 +48,28 @@ impl TpotSlo {
     }
 }
 
-/// What the responses of a worker can expect.
+/// The expected lengths and step times of a worker's responses.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StepForecast<'a> {
     pub(crate) lengths: &'a Lengths,
     pub(crate) usual_tokens: f64,
-    /// The time of their further steps, and that of an empty one.
+    /// The expected time of future steps, and the time of an empty step.
     pub(crate) step_us: f64,
     pub(crate) empty_step_us: f64,
 }
 
-/// How far a response has come.
+/// The progress of a running response.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ResponseProgress {
     pub(crate) tpot_slo: TpotSlo,
-    /// At least 1.
+    /// Output tokens so far; at least 1.
     pub(crate) tokens: f64,
-    /// Time since its first token, and the pauses that are certain to come.
+    /// Time since the first token, plus the stalls that are certain to come.
     pub(crate) spent_us: f64,
 }
 
 impl ResponseProgress {
-    /// The chance that it ends behind its SLO, after a pause and with further steps of `step_us`.
+    /// The probability of missing the SLO after a stall of `stall_us`, with further steps of `step_us`.
     pub(crate) fn risk(&self, lengths: &Lengths, stall_us: f64, step_us: f64) -> f64 {
         let target_us = self.tpot_slo.token.0 as f64;
         let debt_us = self.spent_us + stall_us - target_us * (self.tokens - 1.0);
@@ -77,7 +77,7 @@ impl ResponseProgress {
         if debt_us * gain_us <= 0.0 {
             return f64::from(debt_us > 0.0 || gain_us < 0.0);
         }
-        // At this length, it has caught up with its SLO or has fallen behind it.
+        // The break-even length, at which the response catches up with the SLO or falls behind.
         let even = self.tokens + debt_us / gain_us;
         let outlasts = match self.tpot_slo.limit {
             limit if limit > 0 && even > limit.into() => 0.0,
@@ -86,8 +86,9 @@ impl ResponseProgress {
         if gain_us > 0.0 { 1.0 - outlasts } else { outlasts }
     }
 
-    /// The misses that each further second counts as if it is late: one for the time that its SLO allows, and more the later it
-    /// is. Without them, a worker whose responses are all late would get every further request.
+    /// The penalty for delaying a late response, in misses per second. A delay as long as the SLO allows for the whole
+    /// response counts as one miss, and more with growing lateness. Without this penalty, a worker whose responses are
+    /// all late would get every further request.
     fn misses_per_s(&self, forecast: &StepForecast<'_>) -> f64 {
         let limit = if self.tpot_slo.limit > 0 {
             self.tpot_slo.limit
@@ -101,28 +102,28 @@ impl ResponseProgress {
     }
 }
 
-/// How many responses of a worker would miss their SLOs because of slower steps, and then because of each of ten pauses. Its
-/// size doesn't depend on their number, and the harms that several routers know add up.
+/// The expected SLO misses on a worker: first from slower steps, then from each of ten stall durations. The size is
+/// independent of the number of responses, and the values of several routers add up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Harm(pub [u32; 1 + PAUSES]);
 
 /// The responses of one class that have a TPOT SLO, on one worker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Slack {
-    /// Their class.
+    /// The priority class.
     pub class: i32,
-    /// What a further request would do to their SLOs.
+    /// The SLO misses that a further request would cause.
     pub harm: Harm,
-    /// The misses that a delay of one second counts as for those that are late anyway, in units of 1/[`ONE_MISS`].
+    /// The penalty per second of delay for responses that are late anyway, in units of 1/[`ONE_MISS`].
     pub late: u32,
-    /// The tightest of their SLOs; `None` if an earlier release doesn't name it.
+    /// The tightest TPOT SLO; `None` from a router of an earlier release.
     pub token: Option<Micros>,
-    /// Whether they belong to higher classes, and have no SLO of their own.
+    /// Whether the responses belong to higher classes without an SLO, and borrow the SLO of `class`.
     pub is_borrowed: bool,
 }
 
 impl Slack {
-    /// Adds `count` responses like this one.
+    /// Adds `count` responses with the same `progress`.
     pub(crate) fn add(&mut self, count: f64, progress: &ResponseProgress, forecast: &StepForecast<'_>) {
         let (lengths, step_us) = (forecast.lengths, forecast.step_us);
         let before = progress.risk(lengths, 0.0, step_us);
@@ -157,7 +158,7 @@ impl Harm {
         if at >= PAUSES {
             return self.0[PAUSES];
         }
-        // Each span is as long as all before it.
+        // Each span is as long as all earlier spans together.
         let doublings = at.saturating_sub(1);
         let (from_us, from) = if at == 0 {
             (0, 0)

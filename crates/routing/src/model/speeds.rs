@@ -1,4 +1,4 @@
-//! The speeds of one worker, and the times that follow from them. They are integers, because decision records contain them.
+//! The speeds of a worker, and the derived times. Speeds are integers, for use in decision records.
 
 use serde::{Deserialize, Serialize};
 
@@ -40,9 +40,9 @@ fn is_zero(value: &u32) -> bool {
 /// Speeds of one worker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Speeds {
-    /// Fixed time of each prefill: the way to the engine and back, and one step.
+    /// Fixed time of each prefill: the round trip to the engine, and one step.
     pub prefill_start_us: u32,
-    /// Prefill time per token at zero context. On a decode worker with small steps, it includes the further steps.
+    /// Prefill time per token at zero context. On a decode worker with small steps, the time includes the extra steps.
     pub prefill_ns_per_token: u32,
     /// Context length at which attention costs a prefill token as much as everything else.
     #[serde(default = "attention_tokens")]
@@ -53,7 +53,7 @@ pub struct Speeds {
     /// Time that each decoding sequence adds to a step.
     #[serde(default)]
     pub sequence_ns: u32,
-    /// Time that each token of their contexts adds to a step.
+    /// Time that each context token of a decoding sequence adds to a step.
     #[serde(default)]
     pub context_ps: u32,
     /// Time that a prompt token of any rank adds to the step of its group; 0 outside groups. The times above are a rank's own.
@@ -79,13 +79,14 @@ pub(crate) fn time_us(tokens: u64, ns_per_token: u32) -> u64 {
     tokens.saturating_mul(u64::from(ns_per_token)) / 1_000
 }
 
-/// Pairs of one of `new` tokens and an earlier token, after `cached` ones.
+/// The attention pairs of `new` tokens after `cached` tokens. Each new token pairs with every earlier token.
 pub(crate) fn pairs(new: u32, cached: u32) -> u64 {
     u64::from(new).saturating_mul(u64::from(cached) + u64::from(new / 2))
 }
 
 impl Speeds {
-    /// Prefill work of `new` tokens after `cached` ones, in tokens at zero context. Attention makes it grow with the context.
+    /// Prefill work of `new` tokens after `cached` tokens, in tokens at zero context. Attention makes the work grow
+    /// with the context.
     #[must_use]
     pub fn work(&self, new: u32, cached: u32) -> u64 {
         u64::from(new).saturating_add(pairs(new, cached) / u64::from(self.attention_tokens.max(1)))
@@ -113,8 +114,8 @@ impl Speeds {
         (f64::from(output) * step_us) as u64
     }
 
-    /// Time between two output tokens, if a step takes `step_us` without prefills, and prefills take `share` of the time. Their
-    /// prompts are assumed to have the length `context`.
+    /// Time between two output tokens, if a step takes `step_us` without prefills, and prefills take `share` of the
+    /// time. The prompts are assumed to have the length `context`.
     pub(crate) fn token_us(&self, step_us: f64, share: f64, context: u32) -> f64 {
         let with_full_steps =
             step_us + time_us(self.work(STEP_TOKENS as u32, context / 2), self.prefill_ns_per_token) as f64;

@@ -1,11 +1,13 @@
 //! Learns what the parts of a scheduler step cost.
 //!
-//! Any time that an engine takes is a sum of eight amounts, each times its cost. Every observation is one such equation. An extended
-//! [Kalman filter](https://en.wikipedia.org/wiki/Extended_Kalman_filter) solves them for the logarithms of the costs. So costs stay positive, errors are relative, and a surprise changes
-//! the costs that are still unknown: the first long context says nothing about the cost of a short one.
+//! Any time that an engine takes is a sum of eight amounts, each times a cost. Every observation is one such equation.
+//! An extended [Kalman filter](https://en.wikipedia.org/wiki/Extended_Kalman_filter) solves the equations for the
+//! logarithms of the costs. So costs stay positive, errors are relative, and a prediction error changes the costs that
+//! are still unknown: the first long context says nothing about the cost of a short context.
 //!
-//! Decode engines often have steps of only 32 to 1,536 tokens, and vLLM doesn't report that size. So their filter has a ninth unknown: the
-//! further steps that each prompt token needs. Those steps delay a first token, but responses continue in them.
+//! Decode engines often have steps of only 32 to 1,536 tokens, and vLLM doesn't report that size. So the decode role's
+//! filter has a ninth unknown: the further steps that each prompt token needs. The further steps delay a first token,
+//! but don't stall running responses.
 
 use std::array::from_fn;
 
@@ -13,7 +15,7 @@ use super::speeds::{DEFAULT_SPEEDS, Speeds};
 use crate::Micros;
 
 const PARTS: usize = 8;
-/// The costs, and then the further steps.
+/// The filter's unknowns: the costs, followed by the further steps.
 const UNKNOWNS: usize = PARTS + 1;
 
 /// How far the logarithm of each cost may be from its default, as a standard deviation, in the order of [`Amounts`].
@@ -22,7 +24,8 @@ const SPREADS: [f64; PARTS] = [1.5, 0.5, 0.6, 0.8, 0.9, 0.8, 0.7, 0.7];
 const EXPERT_SHARE: f64 = 0.08;
 /// The standard deviation of the logarithm of the hardware's speed, which changes all costs together.
 const COMMON_SPREAD: f64 = 1.0;
-/// The filter solves for the logarithm of the further steps plus this offset, because they begin at 0. It has this standard deviation.
+/// The filter solves for the logarithm of the further steps plus this offset, because the further steps begin at 0.
+/// `FURTHER_SPREAD` is the standard deviation of that logarithm.
 const FURTHER_OFFSET: f64 = 1.0 / 256.0;
 const FURTHER_SPREAD: f64 = 1.5;
 /// No step has fewer than 16 tokens.
@@ -31,15 +34,16 @@ const FURTHER_MAX: f64 = 1.0 / 16.0;
 const PROMPT_SHARE_MIN: f64 = 1.0 / 8.0;
 /// Relative error of any observation.
 const NOISE: f64 = 0.12;
-/// A prediction error counts fully up to this limit, in standard deviations. Larger ones come from stalled clients or lost packets.
+/// A prediction error counts fully up to this limit, in standard deviations. Larger errors come from stalled clients or
+/// lost packets.
 const SURPRISE_MAX: f64 = 1.5;
-/// Time after which everything is as unknown as at the start. Observations of a busy pool count for about a minute.
+/// Time after which the covariance is back at the prior. Observations of a busy pool count for about a minute.
 const DRIFT_US: f64 = 2e10;
 
-/// What an engine has done in some time.
+/// The work that an engine did in an interval.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub(crate) struct Amounts {
-    /// Ways of a request from the router to the scheduler and back.
+    /// Round trips between the router and the engine's scheduler.
     pub(crate) trips: f64,
     pub(crate) steps: f64,
     pub(crate) prefill_tokens: f64,
@@ -47,12 +51,12 @@ pub(crate) struct Amounts {
     pub(crate) prefill_pairs: f64,
     /// Decoding sequences, summed over the steps.
     pub(crate) sequences: f64,
-    /// Their context tokens, summed over the steps.
+    /// Context tokens of the decoding sequences, summed over the steps.
     pub(crate) context: f64,
-    /// In a group, the amounts above are those of the busiest rank. These are the prefill tokens and the sequences of all ranks.
+    /// The prefill tokens and sequences of all ranks of a DP group. The amounts above then describe the busiest rank.
     pub(crate) expert_tokens: f64,
     pub(crate) expert_sequences: f64,
-    /// The prompt tokens for whose end it has waited. `steps` has those that they need on an engine with full-size steps.
+    /// Prompt tokens whose prefill the observed request waited for. `steps` assumes full-size steps for these tokens.
     pub(crate) awaited_tokens: f64,
 }
 
@@ -90,11 +94,11 @@ pub(crate) struct Sample {
 /// The costs of the engines of one role in a pool.
 #[derive(Clone, Debug)]
 pub(crate) struct StepModel {
-    /// Microseconds for one of each amount.
+    /// Microseconds per unit of each amount.
     costs: [f64; PARTS],
-    /// Steps for each prompt token on an idle engine, beyond those of an engine with full-size steps.
+    /// Extra steps per prompt token on an idle engine, compared with an engine with full-size steps.
     further: f64,
-    /// 0 if the steps are known to have the full size.
+    /// Prior standard deviation for `further`; 0 if the steps are known to have the full size.
     further_spread: f64,
     /// Covariance of the logarithms of all unknowns.
     covariance: [[f64; UNKNOWNS]; UNKNOWNS],
@@ -159,7 +163,7 @@ impl StepModel {
         parts.map(|(amount, cost)| amount * cost).sum::<f64>().max(1.0)
     }
 
-    /// The derivatives of the logarithm of the `expected` time by those of the unknowns.
+    /// The derivatives of the logarithm of the `expected` time with respect to the logarithms of the unknowns.
     fn shares(&self, amounts: &Amounts, expected: f64) -> [f64; UNKNOWNS] {
         let parts = amounts.parts(self.further_steps(amounts.batch()));
         let per_further_us = self.sum_us(amounts.parts(1.0)) - self.sum_us(amounts.parts(0.0));
@@ -195,7 +199,8 @@ impl StepModel {
         self.apply(gains.map(|gain| gain * surprise));
     }
 
-    /// Adds `changes` to the logarithms. If the further steps would become negative, the costs that correlate with them explain the rest.
+    /// Adds `changes` to the logarithms. If the further steps would become negative, the correlated costs explain the
+    /// rest.
     fn apply(&mut self, mut changes: [f64; UNKNOWNS]) {
         let (shifted, of_further) = (self.further + FURTHER_OFFSET, self.covariance[PARTS]);
         let excess = libm::log(FURTHER_OFFSET / shifted) - changes[PARTS];
@@ -208,7 +213,8 @@ impl StepModel {
         self.keep_plausible();
     }
 
-    /// Engines change, and the first observations were weighed by costs that were far off.
+    /// Moves the covariance towards the prior. Engines change, and the first observations were weighed by costs that
+    /// were far off.
     fn forget(&mut self, now: Micros) {
         let early = 1.0 / (f64::from(self.observations) + 4.0);
         let share = (early * early + now.since(self.at).0 as f64 / DRIFT_US).min(1.0);
@@ -220,14 +226,15 @@ impl StepModel {
         }
     }
 
-    /// The engines take `factor` times as long as the model says.
+    /// Multiplies all costs by `factor`.
     pub(crate) fn rescale(&mut self, factor: f64) {
         self.costs = self.costs.map(|cost| cost * factor);
         self.keep_plausible();
     }
 
-    /// The limits cover every engine from a test model to the largest one on CPUs. Those between the costs are at least eight times
-    /// as wide as measured GPUs need. They hold where requests are all alike, so that only sums are known.
+    /// Clamps the costs. The absolute limits cover every engine from a test model to the largest model on CPUs. The
+    /// limits on ratios between costs are at least eight times as wide as measured GPUs need. Ratio limits matter when
+    /// all requests are alike, so that only sums are known.
     fn keep_plausible(&mut self) {
         let [
             trip,

@@ -5,13 +5,14 @@
 use super::speeds::{DEFAULT_SPEEDS, Speeds};
 use crate::{Micros, average};
 
-/// Averaging time of the observations: it follows changes of the network, and survives a pause in traffic.
+/// Averaging time of the observations: short enough to follow the network, and long enough to survive a pause in
+/// traffic.
 const MEMORY: Micros = Micros::from_ms(180_000);
-/// Times above this multiple of the expected one are limited to it: they come from lost packets.
+/// Times are capped at this multiple of the expected time. Longer times come from lost packets.
 const OUTLIER_FACTOR: f64 = 8.0;
 /// Weight of a time above the line. So the line follows the quick paths, even if most are slow.
 const SLOWER_WEIGHT: f64 = 0.125;
-/// The default speeds count as two such times at each of these lengths.
+/// The prior: the default speeds count as two observations of `SLOWER_WEIGHT` at each of these lengths.
 const PRIOR_TOKENS: [u32; 2] = [64, 4_096];
 /// After this time without a transfer, the line itself may be the reason why no request is disaggregated.
 const SILENCE: Micros = Micros::from_ms(10_000);
@@ -61,13 +62,14 @@ impl UsualTransfer {
         }
     }
 
-    /// Whether it is slower than the default, and no recent transfer has confirmed that.
+    /// Whether the fitted line is slower than the default, and no recent transfer has confirmed that.
     pub(crate) fn is_doubtful(&self, now: Micros) -> bool {
         let tokens = PRIOR_TOKENS[1];
         now.since(self.at) >= SILENCE && self.time_us(tokens) > DEFAULT_SPEEDS.transfer_us(tokens)
     }
 
-    /// Learns from a transfer of `tokens`. Returns whether it has disproved a doubtful line, which then starts anew.
+    /// Learns from a transfer of `tokens`. Returns whether the transfer has disproved a doubtful line, which then
+    /// starts anew.
     pub(crate) fn observe(&mut self, now: Micros, tokens: u32, took_us: u64) -> bool {
         if tokens == 0 {
             return false;

@@ -1,26 +1,28 @@
-//! How much harm a request may do to the SLOs of responses of its own class. Those gain slack or end while it waits (ADR 26).
+//! Limits the SLO misses that a request may cause in the same priority class. While the request waits, running
+//! responses gain slack or finish (ADR 26).
 
 use super::entry::{Entry, Footprint};
 use crate::load::concurrency::LOOKAHEAD;
 use crate::{Claim, Micros, ONE_MISS};
 
-/// The expected misses that a request may cause when it arrives, and just before its time is up.
+/// The expected misses that a request may cause on arrival, and at the end of the wait for slack.
 const AT_FIRST: f64 = 0.01;
 const AT_LAST: f64 = 0.2;
-/// A group runs several times as many responses, and their slack rarely comes at the same time.
+/// The final allowance in a DP group, which runs several times as many responses that rarely all have slack at once.
 const AT_LAST_IN_GROUP: f64 = 1.0;
-/// It waits for at most this multiple of its prefill time. The slack that it needs is proportional to that.
+/// Longest wait for slack, as a multiple of the prefill time. The needed slack is proportional to the prefill time.
 const PREFILLS_MAX: u64 = 8;
-/// It plans to have its first token within this share of its SLO.
+/// Share of the TTFT SLO within which a waiting request aims for the first token.
 const TARGET_SHARE: f64 = 0.85;
-/// Stands in for the SLO of a request that has none for its first token.
+/// The assumed TTFT SLO of a request with neither a TTFT SLO nor a deadline.
 const UNNAMED_TARGET: Micros = Micros::from_ms(10_000);
 
 /// Any harm is allowed.
 pub(super) const UNLIMITED: u32 = u32::MAX;
 
-/// For how long a request of this size may wait for slack. Short prompts don't wait: that would multiply their time for little gain.
-/// In a group, those with a TTFT SLO do. They pause many more responses, and other ranks can pause their own.
+/// The longest time that a request of this size may wait for slack. Short prompts don't wait, because waiting would
+/// multiply the TTFT for little gain. In a DP group, short prompts with a TTFT SLO do wait: a prefill there stalls many
+/// more responses, and other ranks can stall the new response.
 pub(super) fn spare_time(claim: &Claim, size: Footprint) -> Micros {
     let limit = claim.ttft_slo.into_iter().chain(claim.deadline).min();
     let planned_us = (TARGET_SHARE * limit.unwrap_or(UNNAMED_TARGET).0 as f64) as u64;

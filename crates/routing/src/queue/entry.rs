@@ -1,4 +1,4 @@
-//! A request as the queue knows it.
+//! The queue's record of a waiting request.
 
 use cairn_blocks::BlockKey;
 use cairn_index::WorkerId;
@@ -9,12 +9,13 @@ use super::line::{FlowKey, LaneId};
 use crate::load::concurrency::LOOKAHEAD;
 use crate::{Claim, DEFAULT_SPEEDS, Decision, Micros, QueueId, Speeds};
 
-/// Each second of prefill ranks like arriving about 10 s later. The sum approaches [`OVERTAKEN_MAX`] for the longest prompts, so no
-/// request is overtaken for longer by those of its tenant and class.
+/// Each second of prefill ranks like arriving about 10 s later. The sum approaches [`OVERTAKEN_MAX`] for the longest
+/// prompts, so no request is overtaken for longer by requests of the same tenant and class.
 const WORK_WEIGHT: f64 = 10.0;
 const OVERTAKEN_MAX: Micros = Micros::from_ms(90_000);
-/// At most this much of a prefill's fixed time counts for its rank and its length. A router learns a larger one if its requests wait for
-/// the steps of others. It would then take every prompt for a long one, and each new estimate would reorder the queue.
+/// Cap on the fixed prefill time that counts towards a request's rank and length. A router learns a larger fixed time
+/// if requests wait for other requests' steps. Without the cap, every prompt would then count as long, and each new
+/// estimate would reorder the queue.
 const START_MAX_US: u64 = 100_000;
 /// Limits estimates to far more than any request takes, so that no sum can overflow.
 pub(super) const TIME_MAX_US: u64 = 1 << 40;
@@ -23,17 +24,17 @@ fn excess_start_us(speeds: &Speeds) -> u64 {
     u64::from(speeds.prefill_start_us).saturating_sub(START_MAX_US)
 }
 
-/// Whether a request needs room in the working set.
+/// Whether a request needs admission to the working set.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Hold {
     None,
-    /// It begins a conversation.
+    /// The request begins a conversation, and may be held.
     Possible,
-    /// Its longest wait is over, so it may begin without room. It still can't pass one that is held.
+    /// The request's maximum wait is over, so no admission is needed. The request still can't overtake a held request.
     Ended,
 }
 
-/// What the requests of a lane need.
+/// The requirements that all requests of a lane share.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Needs {
     pub(super) adapter: String,
@@ -42,39 +43,39 @@ pub(super) struct Needs {
     /// The least `max_model_len`; 0 if every worker has enough.
     pub(super) length: u32,
     pub(super) may_split: bool,
-    /// The draining worker that may still serve them.
+    /// The draining worker that may still serve the requests.
     pub(super) keeper: Option<WorkerId>,
     pub(super) hold: Hold,
 }
 
-/// What a request takes of its best worker.
+/// The resources that a request needs on the best worker.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Footprint {
-    /// Its prefill as tokens, work and time.
+    /// The prefill as tokens, work and time.
     pub(crate) new_tokens: u32,
     pub(crate) work: u64,
     pub(crate) prefill_us: u64,
-    /// The free KV memory that it needs to start.
+    /// Free KV memory needed to start, in tokens.
     pub(crate) start_tokens: u32,
-    /// KV memory and engine time until its response ends.
+    /// KV memory and engine time until the response ends.
     pub(crate) memory_tokens: u32,
     pub(crate) engine_us: u64,
-    /// The part of the prefill's time that its work doesn't explain, such as a fetch of its prefix.
+    /// The prefill time that `work` doesn't explain, such as a prefix fetch.
     pub(super) other_us: u64,
-    /// Whether its prompt takes longer than the [`LOOKAHEAD`].
+    /// Whether the prefill takes longer than the [`LOOKAHEAD`].
     pub(crate) is_long: bool,
-    /// Whether its prompt takes an eighth of the memory.
+    /// Whether `start_tokens` exceeds an eighth of the worker's KV memory.
     pub(super) is_large: bool,
-    /// Whether its prompt is long or large.
+    /// Whether the prompt is long or large.
     pub(crate) is_bulky: bool,
-    /// Whether its prompt would pause the responses of a whole group.
+    /// Whether the prefill would stall the responses of a whole DP group.
     pub(crate) stalls_group: bool,
-    /// The pause after its first token that its response can bear there; `None` if no pause matters.
+    /// The longest stall after the first token that the response can make up for; `None` if stalls don't matter.
     pub(crate) bearable_stall: Option<Micros>,
 }
 
 impl Footprint {
-    /// `takes_prefix`: no running request holds its cached prefix, so that needs memory too.
+    /// `takes_prefix` means that no running request holds the cached prefix, which then needs free memory too.
     pub(super) fn of(choice: &Decision, takes_prefix: bool) -> Self {
         let (terms, output) = (&choice.terms, choice.rated.output_tokens);
         let prefill_us = terms.prefill_us.saturating_add(terms.fetch_us).min(TIME_MAX_US);
@@ -104,7 +105,8 @@ impl Footprint {
         size.at(speeds)
     }
 
-    /// Its size on a worker with these speeds. By those of its last decision, it could be longer than an equal prompt that came later.
+    /// The footprint at a worker's current `speeds`. With the speeds of an old decision, a prompt could count as longer
+    /// than an equal prompt that arrived later.
     pub(super) fn at(self, speeds: &Speeds) -> Self {
         let prefill_us = speeds.prefill_us(self.work).saturating_add(self.other_us);
         let is_long = prefill_us > LOOKAHEAD.0 + excess_start_us(speeds);
@@ -121,18 +123,19 @@ pub(crate) struct Entry {
     pub(crate) id: QueueId,
     pub(crate) claim: Claim,
     pub(crate) arrived: Micros,
-    /// It goes before the requests of its flow with a later rank.
+    /// Sort key within the flow: the lowest rank is dispatched first.
     pub(super) rank: Micros,
-    /// From this time it can't meet its SLO.
+    /// Time from which the request can't meet the TTFT SLO.
     pub(super) late_from: Micros,
     pub(crate) size: Footprint,
-    /// Its longest wait for the slack of its own class. This never grows, so a new estimate can't start the wait again.
+    /// The longest wait for slack in the request's own class. The value never grows, so a new estimate can't restart
+    /// the wait.
     pub(super) spare_time: Micros,
     pub(crate) hold: Hold,
     pub(super) hint: QueueingHint,
-    /// The mark and the worker of the turn that it continues.
+    /// The mark and the worker of the previous turn.
     pub(crate) previous: Option<(BlockKey, WorkerId)>,
-    /// It isn't examined again before this time.
+    /// Earliest time of the request's next decision.
     pub(super) next_turn: Micros,
 
     pub(super) flow: FlowKey,
@@ -145,7 +148,7 @@ impl Entry {
         let begins = choice.begins && !claim.is_unrecognised;
         let previous = choice.rated.conversation;
         let previous = previous.filter(|previous| !begins && !previous.is_continued && previous.ended.is_some());
-        // In crowded caches, a later turn would lose its prefix while others overtake it.
+        // In crowded caches, a later turn would lose its prefix while being overtaken.
         let is_overtaken = previous.is_none() || !choice.is_crowded;
         let computing = choice.candidate(choice.prefill_worker());
         let own_us = size
@@ -176,13 +179,13 @@ impl Entry {
         }
     }
 
-    /// From this time it can't meet its deadline.
+    /// Time from which the request can't meet the deadline.
     pub(super) fn expires(&self) -> Micros {
         let spare = self.claim.deadline.map(|time| time.since(Micros(self.size.prefill_us)));
         self.arrived.plus(spare.unwrap_or(Micros::NEVER))
     }
 
-    /// When its next time limit ends.
+    /// When the request's next time limit ends.
     pub(super) fn due(&self) -> Micros {
         let hold = (self.hold == Hold::Possible).then(|| self.arrived.plus(self.claim.max_wait));
         let late = (!self.flow.is_late()).then_some(self.late_from);

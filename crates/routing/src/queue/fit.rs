@@ -1,6 +1,7 @@
-//! The admission rule: whether a worker takes a request now. `docs/formulas.md` lists its conditions.
+//! The admission rule: whether a worker takes a request now. `docs/formulas.md` lists the conditions.
 //!
-//! A worker gets just enough to stay busy. All other requests wait in the router, where more urgent ones can still overtake them.
+//! A worker gets just enough to stay busy. All other requests wait in the router, where more urgent requests can still
+//! move ahead.
 
 use std::collections::BTreeMap;
 
@@ -17,25 +18,26 @@ use crate::{IneligibleReason, Micros};
 
 /// On a slow engine, the [`LOOKAHEAD`] lasts at least this number of steps.
 const LOOKAHEAD_STEPS: u64 = 4;
-/// A pool with more workers is *large*. A decision is expensive there, so the queue avoids waits that would need another one.
+/// A pool with more workers is *large*. A decision is expensive there, so the queue avoids waits that would need a
+/// second decision.
 const SMALL_POOL: u64 = 64;
-/// In a large pool, the chosen worker is rarely the one that has just become free. So its lookahead grows by this time for each worker
-/// of the pool, to at most twice the usual one.
+/// In a large pool, the chosen worker has rarely just become free. So the lookahead grows by this time for each worker
+/// of the pool, to at most twice the usual lookahead.
 const LARGE_POOL_US_PER_WORKER: u64 = 1_000;
 
 /// Whether a worker admits a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize)]
 #[serde(tag = "when", content = "why", rename_all = "snake_case")]
 pub enum Fit {
-    /// The request may go there.
+    /// The worker admits the request now.
     Now,
     /// The request has to wait.
     Later(Obstacle),
-    /// The worker can't serve it.
+    /// The worker can't serve the request.
     Never(IneligibleReason),
 }
 
-/// What a request has to wait for.
+/// The resource that a request has to wait for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Obstacle {
@@ -43,7 +45,7 @@ pub enum Obstacle {
     WorkingSet,
     /// The worker's KV memory.
     Memory,
-    /// One of the worker's sequence slots.
+    /// A free sequence slot.
     Slots,
     /// The prefills that the worker already has.
     Prefills,
@@ -51,18 +53,18 @@ pub enum Obstacle {
     Responses,
     /// The prefills of other ranks of the DP group, which would stall the request's response for too long.
     OtherRanks,
-    /// Room in the worker's steps, which a higher priority class needs for its TPOT SLO.
+    /// Step time that a higher priority class needs to meet a TPOT SLO.
     Steps,
     /// A slot for the request's adapter.
     AdapterSlot,
-    /// A request that ranks before this one and waits for the worker.
+    /// A request further ahead in the queue, which has reserved the worker.
     Reserved,
 }
 
-/// What a worker is to do for a request.
+/// The part of a request that a worker would serve.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Part {
-    /// Any short prompt. A scan asks for that to find the free workers.
+    /// Any short prompt. A scan uses this part to find the free workers.
     Any,
     /// The prefill, and the response too unless the request is disaggregated.
     Prompt,
@@ -88,12 +90,12 @@ pub(super) struct AdmissionRequest {
     pub(super) is_held: bool,
     /// Whether the request has just arrived, and others have waited far longer.
     pub(super) overtakes: bool,
-    /// The TPOT SLO misses that it may cause in its own class, in units of 1/[`crate::ONE_MISS`].
+    /// The TPOT SLO misses that the request may cause in the same class, in units of 1/[`crate::ONE_MISS`].
     pub(super) allowance: u32,
 }
 
 impl AdmissionRequest {
-    /// The smallest request with this precedence. A worker that doesn't admit this one admits none.
+    /// The smallest request with this precedence. A worker that doesn't admit this request admits no other.
     pub(super) fn least(part: Part, precedence: Precedence) -> Self {
         Self {
             part,
@@ -126,7 +128,8 @@ impl Contention<'_> {
     }
 }
 
-/// Whether a worker admits a request now, later or never, and why. `ahead` has the requests that rank before it.
+/// Whether a worker admits a request now, later or never, and why. `ahead` has the reservations of the requests further
+/// ahead.
 pub(super) fn fit(
     request: &AdmissionRequest,
     worker: &WorkerView,
@@ -194,7 +197,8 @@ impl AdmissionCheck<'_> {
             && slack_budget.crowds_higher_class(load, speeds, self.request.size.memory_tokens)
     }
 
-    /// The prefill would put any response of a higher class at risk, or more responses of its own class than its allowance permits.
+    /// The prefill would put any response of a higher class at risk, or more responses of the same class than the
+    /// allowance permits.
     fn overdraws_slack(&self) -> bool {
         if !self.computes_prompt() {
             return false;
@@ -208,7 +212,8 @@ impl AdmissionCheck<'_> {
             || (!request.precedence.is_starved && slack_budget.stalls_higher_class(stall_us))
     }
 
-    /// The response would stall while other ranks of the DP group compute prompts. It ends about as soon if it begins later.
+    /// The response would stall while other ranks of the DP group compute prompts. A later start hardly delays the
+    /// response's end.
     fn would_be_stalled(&self) -> bool {
         let (WorkerView { load, speeds, .. }, size) = (self.worker, self.request.size);
         let bearable = size.bearable_stall.filter(|_| self.may_wait_for_slack());
@@ -218,7 +223,7 @@ impl AdmissionCheck<'_> {
         })
     }
 
-    /// A bulky prompt would wait in the engine for KV memory, and block all requests behind it.
+    /// A bulky prompt would wait in the engine for KV memory, and block all later requests.
     fn prompt_exceeds_memory(&self) -> bool {
         let (size, load) = (self.request.size, &self.worker.load);
         self.computes_prompt()
@@ -227,8 +232,8 @@ impl AdmissionCheck<'_> {
             && self.worker.lacks_memory(size.start_tokens.into())
     }
 
-    /// A bulky prompt in another router waits for this memory, with a higher class or for longer. It would starve if this router kept
-    /// refilling the worker. Each router may still run one small request.
+    /// A bulky prompt in another router waits for this memory, with a higher class or for longer. That prompt would
+    /// starve if this router kept refilling the worker. Each router may still run one small request.
     fn memory_is_promised(&self) -> bool {
         let (size, worker) = (self.request.size, self.worker);
         let Some((their_class, their_start)) = worker.awaited else {
@@ -265,7 +270,7 @@ impl AdmissionCheck<'_> {
             && self.prefills_us() > self.lookahead_us()
     }
 
-    /// A few requests beyond the slots may wait in the engine, so that it can fill a slot without the router.
+    /// A few requests beyond the slots may wait in the engine, which can then fill a slot without the router.
     fn slots_are_taken(&self) -> bool {
         let slots = self.worker.slots;
         !self.has_no_own_prefill() && slots > 0 && self.worker.load.in_flight() > slots.saturating_add(slots / 16)
@@ -275,7 +280,7 @@ impl AdmissionCheck<'_> {
         !self.has_no_own_prefill() && self.worker.lacks_memory(0)
     }
 
-    /// The worker stays busy with its prefills until the router can send the next one.
+    /// The worker has enough prefills to stay busy until the router can send the next prompt.
     fn has_enough_prefills(&self) -> bool {
         let (worker, contention, mut enough_us) = (self.worker, self.contention, self.lookahead_us());
         if self.is_long() && !self.has_no_own_prefill() && contention.other_queues > 0 {
@@ -289,7 +294,7 @@ impl AdmissionCheck<'_> {
         self.computes_prompt() && self.prefills_us().saturating_sub(done_us) >= enough_us
     }
 
-    /// The worker computes several prompts at once, and has too few for all its pipeline stages or ranks.
+    /// The worker computes several prompts at once, and has too few for all pipeline stages or ranks.
     fn has_idle_part(&self) -> bool {
         let (worker, load) = (self.worker, &self.worker.load);
         let work = load.own.prefill_work + load.others.prefill_work;
@@ -298,13 +303,14 @@ impl AdmissionCheck<'_> {
             || self.would_idle_in_group()
     }
 
-    /// The worker's depth is only a first probe, and most of those fail. A request that overtakes the queue would lose its lead behind
-    /// the probe's prompts, so it waits for another worker.
+    /// The worker's depth is only a first probe, and most first probes fail. A request that overtakes the queue would
+    /// lose its lead behind the probe's prompts, and so waits for another worker.
     fn avoids_probe(&self) -> bool {
         self.worker.has_first_probe && self.request.overtakes && self.contention.workers > 1
     }
 
-    /// Other ranks of the DP group have prefills, and this rank has too few tokens to fill the step under way and the next one.
+    /// Other ranks of the DP group have prefills, and this rank has too few tokens to fill the current and the next
+    /// step.
     fn would_idle_in_group(&self) -> bool {
         let load = &self.worker.load;
         load.group.waiting > load.waiting() && load.own.prefill_tokens + load.others.prefill_tokens < 2 * STEP_TOKENS
@@ -313,8 +319,8 @@ impl AdmissionCheck<'_> {
 
 /// Fairness between routers overrides the capacity limits. Otherwise, other routers could keep a worker full forever.
 impl AdmissionCheck<'_> {
-    /// A router may always have one request waiting in the engine, and more if it has fallen behind. A long prompt first waits for those
-    /// of the other routers.
+    /// A router may always have one request waiting in the engine, and more after falling behind. A long prompt first
+    /// waits for the other routers' prompts.
     fn has_fair_share(&self) -> bool {
         (self.has_no_own_prefill() && (!self.is_long() || self.has_waited_for_others())) || self.router_is_behind()
     }
@@ -325,7 +331,8 @@ impl AdmissionCheck<'_> {
         load.waiting() > 0 && load.own_idle.0 >= self.request.size.prefill_us
     }
 
-    /// This router's queue is 1.5 times as long as the mean of the others, and it has fewer prefills in the engine than they have.
+    /// This router's queue is over 1.5 times the other routers' mean, and this router has fewer prefills in the engine
+    /// than their mean.
     fn router_is_behind(&self) -> bool {
         let (contention, load, routers) = (self.contention, &self.worker.load, self.contention.other_routers);
         2 * contention.own_queue * routers > 3 * (contention.other_queues + routers)

@@ -8,11 +8,11 @@ use super::pool::Queue;
 use super::reservations::QueueReservations;
 use super::view::{View, WorkerView};
 
-/// A scan gives up on a lane after one blocked request for each free worker, plus this number. Slurm's `bf_max_job_test` bounds its
-/// backfilling in the same way.
+/// A scan gives up on a lane after one blocked request for each free worker, plus this number. Slurm's
+/// `bf_max_job_test` bounds backfilling in the same way.
 const BACKFILL_DEPTH: usize = 32;
-/// A scan reads at most this number of a lane's requests for each worker of the pool. That includes requests that wait for one
-/// particular worker. Thousands do so if all decode workers are full.
+/// A scan reads at most this number of a lane's requests for each worker of the pool. The count includes requests that
+/// wait for one particular worker. Thousands do so if all decode workers are full.
 const READS_PER_WORKER: u64 = 16;
 
 #[derive(Debug)]
@@ -21,7 +21,7 @@ pub(super) struct FreeWorkers {
     pub(super) is_served: bool,
     /// The workers that could compute a short prompt now, sorted by id.
     pub(super) free: Vec<WorkerView>,
-    /// Most new tokens of a conversation that begins.
+    /// The most new tokens that the working set admits for a new conversation.
     pub(super) tokens: u64,
     /// The number of requests that none of the free workers has admitted.
     pub(super) blocked: usize,
@@ -58,7 +58,7 @@ impl FreeWorkers {
         }
     }
 
-    /// Reads a worker again that has got a request.
+    /// Reads a worker again after a dispatch to that worker.
     pub(super) fn refresh(&mut self, view: View<'_>, contention: &Contention<'_>, id: WorkerId) {
         let Some(at) = self.position(id) else { return };
         match self

@@ -1,7 +1,8 @@
 //! Says when a waiting request is worth a new decision, like the [queueing hints] of Kubernetes' scheduler.
 //!
-//! A decision rates all workers, so its cost grows with the pool. A request that has declined the free workers waits for its chosen
-//! worker, or for one with as much of its prompt cached. Other workers can become better too, so the hint expires.
+//! A decision rates all workers, so the CPU cost grows with the pool. A request that has declined the free workers
+//! waits for the chosen worker, or for a worker with an equally long cache hit. Other workers can become better too, so
+//! the hint expires.
 //!
 //! [queueing hints]: https://kubernetes.io/docs/concepts/scheduling-eviction/scheduling-framework/#queueinghint
 
@@ -10,23 +11,23 @@ use cairn_index::WorkerId;
 use super::fit::Part;
 use crate::Micros;
 
-/// A hint expires after this time if its request is among the first for its worker.
+/// Base lifetime of a hint.
 const REVIEW_AFTER: Micros = Micros::from_ms(250);
-/// Every four requests that wait for the same worker first add that time once more.
+/// A hint lasts another `REVIEW_AFTER` for every four requests ahead at the same worker.
 const REQUESTS_PER_REVIEW: u32 = 4;
 
-/// The worker that a request waits for, by its latest decision.
+/// The worker that a request waits for, by the latest decision.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct QueueingHint {
     pub(super) worker: WorkerId,
-    /// What that worker is to do.
+    /// The part of the request that the worker would serve.
     pub(super) part: Part,
-    /// When the request declined the other workers; `None` if it hasn't been offered any.
+    /// When the request declined the other workers; `None` if no worker was offered yet.
     declined: Option<Micros>,
 }
 
 impl QueueingHint {
-    /// The request prefers a worker, and gets a new decision as soon as any worker admits it.
+    /// A hint that prefers `worker`, but allows a new decision as soon as any worker admits the request.
     pub(super) fn any(worker: WorkerId) -> Self {
         Self {
             worker,
@@ -35,7 +36,7 @@ impl QueueingHint {
         }
     }
 
-    /// The request has declined the free workers, and waits for this one.
+    /// A hint for a request that has declined the free workers, and waits for `worker`.
     pub(super) fn only(now: Micros, worker: WorkerId, part: Part) -> Self {
         Self {
             worker,
@@ -44,7 +45,8 @@ impl QueueingHint {
         }
     }
 
-    /// Whether the request still waits only for its worker. `ahead` is the number of requests that wait for that worker first.
+    /// Whether the request still waits only for the hinted worker. `ahead` is the number of requests that wait for that
+    /// worker first.
     pub(super) fn holds(&self, now: Micros, ahead: u32) -> bool {
         let review_us = REVIEW_AFTER.0 * u64::from(1 + ahead / REQUESTS_PER_REVIEW);
         self.declined.is_some_and(|at| now.since(at).0 < review_us)

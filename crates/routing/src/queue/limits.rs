@@ -1,19 +1,20 @@
-//! How many requests may wait in a router, in all and of one owner.
+//! Limits on the requests that wait in a router, in total and per owner.
 
 use std::collections::BTreeMap;
 
 use crate::{Claim, Targets};
 
-/// The size of a router's queue, and the times that it aims at.
+/// The size limits of a router's queue, and the default SLOs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct QueueLimits {
     /// Maximum number of requests. One owner can have three quarters of both limits.
     pub requests: usize,
-    /// Maximum memory of their bodies.
+    /// Maximum total size of the request bodies, in bytes.
     pub bytes: u64,
-    /// Whether a request that doesn't fit is rejected. Otherwise it waits too, and nothing is held for the working set.
+    /// Whether a request that doesn't fit is rejected. Otherwise the request waits too, and nothing is held for the
+    /// working set.
     pub refuses: bool,
-    /// The times for which [`crate::Demand`] counts the workers.
+    /// The SLOs for which [`crate::Demand`] sizes a pool.
     pub targets: Targets,
 }
 
@@ -29,7 +30,7 @@ impl Default for QueueLimits {
 }
 
 impl QueueLimits {
-    /// Whether a queue with these `parts` has too much in all, and whether it has too much of `owner`.
+    /// Whether the sum of `parts` exceeds the total limits, and whether `owner` exceeds the limits per owner.
     pub fn are_exceeded<'a>(&self, parts: impl IntoIterator<Item = &'a Occupancy>, owner: u64) -> (bool, bool) {
         let (mut all, mut own) = (Amount::default(), Amount::default());
         for part in parts {
@@ -56,7 +57,7 @@ impl Amount {
     }
 }
 
-/// What waiting requests take of the limits.
+/// The number and the bytes of the waiting requests, in total and per owner.
 #[derive(Debug, Default)]
 pub struct Occupancy {
     all: Amount,

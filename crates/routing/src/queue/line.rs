@@ -1,10 +1,11 @@
 //! The requests that wait for one pool, in the order of dispatch.
 //!
-//! Higher classes go first, and within a class those that can still meet their SLO. Among those, the tenant goes first that has
-//! used the least engine time for its weight. Within a tenant, the earliest rank goes first. The order among
-//! tenants is [weighted fair queueing](https://en.wikipedia.org/wiki/Weighted_fair_queueing), with engine time in place of bytes.
+//! Higher classes go first, and within a class the requests that can still meet the TTFT SLO. Next, the tenant with the
+//! least engine time per weight goes first. Within a tenant, the earliest rank goes first. The order among tenants is
+//! [weighted fair queueing](https://en.wikipedia.org/wiki/Weighted_fair_queueing), with engine time in place of bytes.
 //!
-//! Requests that need the same of a worker form a lane. A lane that can't move is passed over as a whole, so it delays no other.
+//! Requests with the same requirements on a worker form a lane. A blocked lane is skipped as a whole, which avoids
+//! head-of-line blocking.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,9 +14,9 @@ use super::entry::{Entry, Hold, Needs};
 use crate::load::ledger::Backlog;
 use crate::{Claim, Micros, Occupancy, QueueId};
 
-/// Maximum number of tenants with an account of their own in a pool. Further ones share one.
+/// Maximum number of flows with separate accounts in a pool. Further tenants share an account.
 const FLOWS_MAX: usize = 4_096;
-/// A flow that is passed over holds the clock back, and others get at most this far ahead. New flows start at the clock.
+/// Maximum lead of a flow over the virtual clock, which a skipped flow holds back. New flows start at the clock.
 const CREDIT_MAX_US: u64 = 60_000_000;
 
 /// The requests of one tenant that are equally urgent. The smaller key is more urgent.
@@ -37,10 +38,10 @@ impl FlowKey {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(super) struct LaneId(u64);
 
-/// The lanes that can't move, each with the highest class for which that holds.
+/// The blocked lanes, each with the highest blocked class.
 pub(super) type Closed = BTreeMap<LaneId, i32>;
 
-/// How far a walk through the line has come.
+/// A scan's position in the line.
 #[derive(Debug, Default)]
 pub(super) struct Cursor {
     pub(super) closed: Closed,
@@ -57,11 +58,12 @@ struct Ranks {
 
 #[derive(Debug, Default)]
 struct Flow {
-    /// Engine time that it has used, divided by its weight.
+    /// Engine time used, divided by the tenant's weight.
     used_us: u64,
-    /// The part of that which is an estimate for running requests. It doesn't move the clock, which can't go back.
+    /// The part of `used_us` that is an estimate for running requests. Estimates don't advance the clock, which can't
+    /// go back.
     running_us: u64,
-    /// The request with which it began to wait. It decides between flows that have used the same.
+    /// The request with which the flow began to wait. The id breaks ties in `used_us`.
     since: Option<QueueId>,
     by_lane: BTreeMap<LaneId, Ranks>,
 }
@@ -86,7 +88,8 @@ pub(crate) struct Line {
     /// Flows with waiting requests, in the order of dispatch.
     turns: BTreeSet<Place>,
     by_due: BTreeSet<(Micros, QueueId)>,
-    /// The virtual time of each level: the used time of the flow that was served last. A flow can't save up time while it sends nothing.
+    /// The virtual time of each level: the used time of the flow that was served last. A flow can't save up time while
+    /// idle.
     clocks: BTreeMap<Level, u64>,
     pub(crate) backlog: Backlog,
     pub(crate) occupancy: Occupancy,
@@ -114,7 +117,7 @@ impl Line {
         &self.lanes[&lane].0
     }
 
-    /// The lane that the requests of this one join when their longest wait is over, if it has any.
+    /// The lane that the requests of `lane` join after the maximum wait, if that lane exists.
     pub(super) fn lane_after_hold(&self, lane: LaneId) -> Option<LaneId> {
         let needs = Some(self.needs(lane)).filter(|needs| needs.hold == Hold::Possible)?;
         let hold = Hold::Ended;
@@ -127,7 +130,8 @@ impl Line {
         clients.next().is_some_and(|first| clients.any(|other| other != first))
     }
 
-    /// Whether a request is short, and others than its flow have three quarters of those that wait, here or in `other_queues`.
+    /// Whether a request is short, and other flows have at least three quarters of the waiting requests, including
+    /// `other_queues`.
     pub(super) fn is_light(&self, entry: &Entry, other_queues: u64) -> bool {
         let lanes = self
             .flows
@@ -142,7 +146,7 @@ impl Line {
         self.turns.first().map(|((class, _), ..)| class.0)
     }
 
-    /// The flow of a claim, which exists afterwards.
+    /// Returns the flow of a claim, creating the flow if needed.
     pub(super) fn flow_of(&mut self, claim: &Claim, is_late: bool) -> FlowKey {
         let mut key = FlowKey {
             level: (Reverse(claim.class), is_late),
@@ -206,7 +210,7 @@ impl Line {
         Some(entry)
     }
 
-    /// Applies the time limits of a request that is out of the line. Among late ones, the least work goes first.
+    /// Applies the time limits of a request that is out of the line. Among late requests, the least work goes first.
     pub(super) fn age(&mut self, now: Micros, entry: &mut Entry) {
         if now >= entry.late_from {
             (entry.flow, entry.rank) = (self.flow_of(&entry.claim, true), Micros(entry.size.prefill_us));
@@ -216,7 +220,7 @@ impl Line {
         }
     }
 
-    /// Applies the time limits that have ended. Returns a request that may have to be rejected for one.
+    /// Applies the expired time limits. Returns a request that may have to be rejected as a result.
     pub(super) fn advance(&mut self, now: Micros) -> Option<QueueId> {
         loop {
             let (_, id) = *self.by_due.first().filter(|(due, _)| *due <= now)?;
@@ -232,8 +236,8 @@ impl Line {
         }
     }
 
-    /// Calls `visit` for the requests in the order of dispatch, until it accepts one. Leaves out the closed lanes, and the requests
-    /// that the `cursor` has passed.
+    /// Calls `visit` for the requests in the order of dispatch, until `visit` returns `true`. Leaves out the closed
+    /// lanes, and the requests that the `cursor` has passed.
     pub(super) fn find(
         &self,
         cursor: &mut Cursor,
@@ -287,7 +291,7 @@ impl Line {
         *clock = passed.map_or(settled_us, |first| first.1).max(*clock);
         let middle_us = *clock + CREDIT_MAX_US / 2;
         if settled_us > middle_us + CREDIT_MAX_US / 2 {
-            // All that are far ahead go back together, which keeps the order among them and among the others.
+            // Move all leading flows back together, which keeps the order within the leaders and within the rest.
             let leads = |(other, flow): &(&FlowKey, &mut Flow)| other.level == key.level && flow.used_us > middle_us;
             (self.flows.iter_mut().filter(leads)).for_each(|(_, flow)| flow.used_us -= CREDIT_MAX_US / 4);
             self.turns = self.flows.iter().filter_map(|(key, flow)| flow.place(*key)).collect();
@@ -295,7 +299,7 @@ impl Line {
         self.charge(key, weight, 0, engine_us);
     }
 
-    /// Changes what a request of a flow has used from `before_us` to `after_us`.
+    /// Changes a flow's charge for a request from `before_us` to `after_us`.
     pub(super) fn charge(&mut self, key: FlowKey, weight: u32, before_us: u64, after_us: u64) {
         let Some(flow) = self.flows.get_mut(&key) else { return };
         if let Some(place) = flow.place(key) {
@@ -321,7 +325,7 @@ impl Line {
     /// Prefill time of the requests in `lane` that are dispatched before a new `entry`.
     pub(super) fn ahead_us(&self, entry: &Entry, lane: LaneId) -> u64 {
         let own_us = self.flows[&entry.flow].by_lane.get(&lane).map_or(0, |own| {
-            // Few have a later rank than a new request.
+            // Few requests have a later rank than a new request.
             let behind = own.waiting.range((entry.rank, entry.id)..);
             own.prefill_us - behind.map(|(_, id)| self.entries[id].size.prefill_us).sum::<u64>()
         });
@@ -340,7 +344,7 @@ impl Line {
         first.map_or(Micros(0), |(_, id)| now.since(self.entries[id].arrived))
     }
 
-    /// Age of the oldest request, of all or of those that begin a conversation.
+    /// Age of the oldest request; with `only_beginning`, of the oldest request that begins a conversation.
     pub(crate) fn longest_wait(&self, now: Micros, only_beginning: bool) -> Micros {
         let oldest = self
             .oldest()

@@ -6,29 +6,29 @@ use crate::{ChoiceError, Micros};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct QueueId(pub(crate) u64);
 
-/// Why a request is rejected. The times of the first three say when the queue will have emptied.
+/// Why a request is rejected. The first three variants hold the estimated time until the queue is empty.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Refusal {
-    /// Its first token would come after its deadline.
+    /// The first token would come after the deadline.
     Deadline(Micros),
-    /// It is sheddable, and would wait beyond its SLO.
+    /// The request is sheddable, and would wait beyond the TTFT SLO.
     Shed(Micros),
     /// The queue is full.
     Full(Micros),
-    /// No worker can serve it.
+    /// No worker can serve the request.
     NoWorker(ChoiceError),
-    /// Engines have died with it. It is rejected for this much longer.
+    /// Engines have died while serving the request. The value is the remaining quarantine time.
     Quarantined(Micros),
 }
 
 /// Why a request may go to an engine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Exit {
-    /// It is the first in order that fits a worker.
+    /// The request is the first in dispatch order that a worker admits.
     Turn,
-    /// It uses the share of overdue requests.
+    /// The request goes out of order, using the share for overdue requests.
     Overdue,
-    /// It is the first in order, and begins a conversation without room in the working set.
+    /// The request is the first in order, and begins a conversation without admission to the working set.
     HoldEnded,
     /// The router stops.
     Shutdown,
@@ -38,12 +38,12 @@ pub enum Exit {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum WaitReason {
-    /// The engines have enough to do.
+    /// The engines have no capacity.
     #[strum(serialize = "engines_busy")]
     Busy,
-    /// Its prompt would evict those of conversations that are about to be continued.
+    /// The prompt would evict the cache of conversations that are about to continue.
     WorkingSet,
-    /// Its pool has no engine. It then waits outside of the routing core.
+    /// The pool has no engine. The request then waits outside the routing core.
     NoEngine,
 }
 

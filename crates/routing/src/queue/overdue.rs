@@ -9,7 +9,7 @@ const PARTS: u64 = 10;
 
 #[derive(Debug, Default)]
 pub(super) struct OverdueShare {
-    /// When the last overdue request went, and the engine time that pays for it.
+    /// When the last overdue request was dispatched, and the engine time that must pass before the next.
     taken: Micros,
     price_us: u64,
     /// Engine time of this router's requests that have ended since then.
@@ -17,24 +17,25 @@ pub(super) struct OverdueShare {
 }
 
 impl OverdueShare {
-    /// Whether the next overdue request may go first. The clock pays too, because the requests that keep this router's waiting may
-    /// all come through other routers.
+    /// Whether the next overdue request may go first. Elapsed time counts too, because all competing requests may come
+    /// through other routers.
     pub(super) fn is_available(&self, now: Micros, contention: &Contention<'_>) -> bool {
         let passed_us = now.since(self.taken).0.saturating_mul(contention.workers) / (1 + contention.other_routers);
         self.paid_us.max(passed_us) >= self.price_us
     }
 
-    /// An overdue request goes to an engine, which is expected to spend this time on it.
+    /// Records the dispatch of an overdue request with an estimated `engine_us`.
     pub(super) fn on_taken(&mut self, now: Micros, engine_us: u64) {
         (self.taken, self.price_us, self.paid_us) = (now, PARTS * engine_us, 0);
     }
 
-    /// A request that was dispatched in order has ended. Its estimate can't pay, because a client that leaves early uses a small part of that.
+    /// Credits the engine time of a finished request that was dispatched in order. The estimate would overpay if the
+    /// client disconnected early.
     pub(super) fn on_ended(&mut self, used_us: u64) {
         self.paid_us = self.paid_us.saturating_add(used_us);
     }
 
-    /// An overdue request has ended. The time that it has used replaces its estimate.
+    /// Replaces the estimate of a finished overdue request with the engine time used.
     pub(super) fn on_overdue_ended(&mut self, now: Micros, expected_us: u64, used_us: u64) {
         self.on_ended(used_us.min(expected_us));
         if used_us > expected_us {

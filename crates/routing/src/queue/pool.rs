@@ -16,17 +16,18 @@ use super::scan::{Scan, Waiting};
 use super::view::{View, WorkerView};
 use crate::{Claim, DISPATCH_INTERVAL, Decision, Exit, Micros, PoolQueue, QueueId, Refusal, RequestFacts};
 
-/// A request is overdue when it has waited for this long, or is late for its SLO.
+/// Wait after which a request is overdue. A request that is late for the TTFT SLO is overdue too.
 const PATIENCE: Micros = Micros::from_ms(30_000);
-/// Prompts that are spared the hold for the working set get at most 1/32 of the engines' time.
+/// Prompts that are exempt from the hold for the working set get at most 1/32 of the engines' time.
 const SPARED_PARTS: u64 = 32;
-/// A request avoids workers with a first probe for at most this time. Its adapter or its cache may be on no other worker.
+/// A request avoids workers with a first probe for at most this time, because the adapter or the cached prefix may be
+/// on no other worker.
 const OVERTAKING_MAX: Micros = Micros::from_ms(1_000);
 
-/// A request with the workers that are best for it now.
+/// A request with the current decision.
 type Proposal<'a> = (&'a RequestFacts<'a>, &'a Decision);
 
-/// A request has left for an engine, and its tenant was charged for its size.
+/// The record of a dispatched request, whose tenant was charged the estimated engine time.
 #[derive(Clone, Debug)]
 pub(crate) struct Dispatch {
     pub(crate) pool: Arc<str>,
@@ -42,19 +43,20 @@ pub(crate) struct Dispatch {
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
     pub(super) pool: Arc<str>,
-    /// Whether the router has more requests than its limits allow, and rejects none. Nothing is held for the working set then.
+    /// Whether the router has more requests than the limits allow, and rejects none. Nothing is held for the working
+    /// set then.
     is_overfull: bool,
     line: Line,
     overdue: OverdueShare,
-    /// The scan that is under way, or has found that all have to wait.
+    /// The scan that is under way, or has found that all requests have to wait.
     scan: Option<Scan>,
 
-    /// Until when the spared requests have used up their share.
+    /// Time until which exemptions from the hold have used up their share.
     spared_until: Micros,
     awaited: MemoryWaits,
     /// The longest wait in the line when the last scan began.
     longest_wait: Micros,
-    /// Further workers that a request takes while it waits for one.
+    /// For each waiting request, the workers that are as acceptable as the hinted worker.
     pub(super) equals: BTreeMap<QueueId, Vec<WorkerId>>,
 }
 
@@ -105,7 +107,7 @@ impl Queue {
         self.scan.as_ref().is_some_and(|scan| scan.is_valid(now))
     }
 
-    /// Call when a worker has got a request.
+    /// Call when a worker has been sent a request.
     pub(super) fn on_sent(&mut self, view: View<'_>, worker: WorkerId) {
         if let Some(mut scan) = self.scan.take().filter(|scan| scan.is_valid(view.now)) {
             scan.on_sent(view, &self.contention(view), worker);
@@ -113,7 +115,8 @@ impl Queue {
         }
     }
 
-    /// The turn of a request that isn't in the line, and fits its `worker` apart from the others; `None` if one of those is first.
+    /// Checks whether a request outside the line, which `worker` would admit, may go now; `None` if a waiting request
+    /// comes first.
     fn turn_of(&mut self, view: View<'_>, entry: Entry, needs: Needs, worker: WorkerId) -> Option<Waiting> {
         let scan = self.scan.as_ref().filter(|scan| scan.is_valid(view.now));
         if let Some(scan) = scan.filter(|_| !view.is_limited(&self.pool))
@@ -129,7 +132,7 @@ impl Queue {
         self.line.insert(entry, needs);
         let turn = Scan::new(view.now).next(self, view);
         self.line.remove(entry.id);
-        // It would otherwise wait for a request that only the next scan finds.
+        // Drop a complete scan: the request would otherwise wait for a request that only the next scan finds.
         self.scan
             .take_if(|scan| scan.is_complete && turn.as_ref().is_some_and(|turn| turn.id != entry.id));
         turn.filter(|turn| turn.id == entry.id)
@@ -149,7 +152,8 @@ impl Queue {
         }
     }
 
-    /// Lets a request go to the workers of `choice`, or rejects it, or puts it into the line. `waiting` is `None` for a new one.
+    /// Dispatches a request to the workers of `choice`, or rejects or enqueues the request. `waiting` is `None` for a
+    /// new request.
     pub(crate) fn admit(
         &mut self,
         view: View<'_>,
@@ -162,7 +166,8 @@ impl Queue {
             return Ok(Some(self.dispatch(now, &entry, Exit::Turn, true)));
         }
         self.is_overfull &= waiting.is_some() || !self.line.is_empty();
-        // A later turn without memory for its prefix blocks the engine's queue. That matters if a rival could have gone first.
+        // A later turn without memory for its prefix blocks the engine's queue, which matters if another tenant or
+        // class could have gone first.
         entry.size = Footprint::of(choice, entry.previous.is_some() && self.line.has_rivals());
         entry.spare_time = entry.spare_time.min(spare_time(&entry.claim, entry.size));
         let needs = |entry: &Entry| view.needs(request, choice.keeper(), entry.hold);
@@ -221,7 +226,7 @@ impl Queue {
             return Err(Refusal::Deadline(self.time_to_empty(view)));
         }
         if self.takes_equals(view, request) {
-            // A new request without a cache of its own takes any worker anyway.
+            // A new request without a particular cache hit takes any worker anyway.
             let equals: Vec<_> = choice.equals().collect();
             if waiting.is_some() || 2 * equals.len() <= choice.candidates().len() {
                 self.equals.insert(entry.id, equals);
@@ -230,14 +235,14 @@ impl Queue {
         Ok(None)
     }
 
-    /// Whether a request takes any worker that has as much of its prompt as the best one. Otherwise, a rival would get that worker,
-    /// or a large pool would need a further decision.
+    /// Whether a request accepts any worker whose cache hit is as long as the best worker's. Otherwise, another tenant
+    /// or class would get that worker, or a large pool would need a further decision.
     fn takes_equals(&self, view: View<'_>, request: &RequestFacts<'_>) -> bool {
         !request.may_split && (self.line.has_rivals() || self.contention(view).is_large())
     }
 
-    /// Whether a request is spared its hold: its tenant is light, or it has an SLO and the pool is barely at its limit, or it is
-    /// small and one of its `workers` is idle.
+    /// Whether a request is exempt from the hold for the working set. Three cases qualify: a light tenant, a TTFT SLO
+    /// while fewer requests wait than there are workers, and a small request while any of `workers` is idle.
     fn spares(&mut self, view: View<'_>, entry: &Entry, workers: &[WorkerView]) -> bool {
         let contention = self.contention(view);
         let is_rare =
@@ -254,7 +259,7 @@ impl Queue {
         is_spared
     }
 
-    /// The worker of a decision that the request doesn't fit now, and why.
+    /// The chosen worker that doesn't admit the request now, and why.
     fn obstacle(
         &self,
         view: View<'_>,
@@ -276,8 +281,8 @@ impl Queue {
         at(computing, prompt.part).or_else(|| (answering != computing).then(|| at(answering, Part::Response))?)
     }
 
-    /// The workers that a request takes instead of its best one: it doesn't fit that now. Only its cache is a reason to leave a
-    /// worker to those behind it. The result is sorted.
+    /// The sorted workers that a request accepts if the best worker doesn't admit the request now. Only a shorter cache
+    /// hit is a reason to leave a free worker to later requests.
     pub(crate) fn substitutes(
         &self,
         view: View<'_>,
@@ -294,7 +299,7 @@ impl Queue {
         );
         let fits = |id: &WorkerId| {
             let worker = view.worker(*id, entry.claim.class, request.adapter);
-            // Its best worker may be another one than before, with less of its prompt.
+            // The best worker may have changed to a worker with a shorter cache hit.
             let work = choice.candidate(*id).map_or(admission.size.work, |c| c.terms.new_work);
             let admission = AdmissionRequest {
                 size: Footprint { work, ..admission.size },
@@ -313,8 +318,8 @@ impl Queue {
         choice.equals().filter(was_free).filter(fits).collect()
     }
 
-    /// How a new request would fit each worker, behind all that wait in its class or a higher one. A real request with a short prefill
-    /// may overtake some of those.
+    /// Whether each worker would admit a new request, behind all waiting requests of the same or a higher class. A real
+    /// request with a short prefill may rank earlier.
     pub(crate) fn explain(
         &self,
         view: View<'_>,
@@ -341,7 +346,8 @@ impl Queue {
         workers.iter().map(fit_of).collect()
     }
 
-    /// How long a new request in the line will wait at least. Only lanes count that compete for all of its workers.
+    /// Lower bound on the wait of a newly enqueued request. Only lanes that compete for all of the request's workers
+    /// count.
     fn expected_wait(&self, view: View<'_>, entry: &Entry) -> Micros {
         let is_limited = view.is_limited(&self.pool);
         if is_limited && entry.hold != Hold::None {
@@ -380,7 +386,7 @@ impl Queue {
         }
     }
 
-    /// Replaces the estimate for a request that has ended by the engine time that it has used.
+    /// Replaces the estimate of a finished request with the engine time used.
     pub(crate) fn settle(&mut self, now: Micros, dispatch: &Dispatch, engine_us: u64) {
         self.line
             .charge(dispatch.flow, dispatch.weight, dispatch.size.engine_us, engine_us);
@@ -398,7 +404,7 @@ impl Queue {
         }
     }
 
-    /// `room` is that of the working set.
+    /// `room` is the free capacity of the working set, in tokens.
     pub(super) fn admission(&self, now: Micros, entry: &Entry, exit: Exit, room: u64) -> AdmissionRequest {
         let is_overdue = exit == Exit::Overdue;
 
@@ -424,7 +430,8 @@ impl Queue {
         view.contention(&self.pool, self.line.backlog.all(), &self.awaited)
     }
 
-    /// For a request that is out of the line while it is examined. It has to fit the same workers as in a scan.
+    /// The contention including a request that was taken out of the line for a decision, so that admission gives the
+    /// same result as in a scan.
     fn contention_with_one_more(&self, view: View<'_>) -> Contention<'_> {
         let mut contention = self.contention(view);
         contention.own_queue += 1;

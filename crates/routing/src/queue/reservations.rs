@@ -1,4 +1,4 @@
-//! The requests that a scan has passed over. Each reserves one worker, against its own class and lower ones.
+//! The requests that a scan has passed over. Each reserves one worker, against the same and lower classes.
 
 use std::collections::BTreeMap;
 
@@ -7,15 +7,16 @@ use cairn_index::WorkerId;
 use super::fit::{AdmissionRequest, Obstacle};
 use super::view::WorkerView;
 
-/// The requests of one class that reserve one worker. The size doesn't depend on their number.
+/// The requests of one class that reserve one worker. The size doesn't depend on the number of requests.
 #[derive(Clone, Copy, Debug, Default)]
 struct Reservers {
     class: i32,
     requests: u32,
     work: u64,
-    /// Whether one waits for something that every request takes, such as a slot.
+    /// Whether any request waits for something that every request takes, such as a slot.
     needs_next_place: bool,
-    /// The least prefill work of those that wait for slack, and the least memory of those that wait for it.
+    /// The least prefill work among the requests that wait for slack, and the fewest tokens among the requests that
+    /// wait for memory.
     work_for_slack: Option<u64>,
     tokens_for_memory: Option<u32>,
     is_bulky_for_memory: bool,
@@ -25,7 +26,7 @@ struct Reservers {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct QueueReservations {
     workers: BTreeMap<WorkerId, Vec<Reservers>>,
-    /// The highest class that waits for the prompts of a group to end. Lower ones must not add any.
+    /// Per DP group, the highest class that waits for the group's prefills to end. Lower classes must not add prefills.
     groups: BTreeMap<u64, i32>,
 }
 
@@ -35,7 +36,7 @@ impl QueueReservations {
         groups: BTreeMap::new(),
     };
 
-    /// A request waits for a worker because of an `obstacle`.
+    /// Reserves a worker for a request that waits because of `obstacle`.
     pub(super) fn reserve(&mut self, worker: WorkerId, admission: &AdmissionRequest, obstacle: Obstacle) {
         let (own, size) = (self.of(worker, admission.precedence.class), admission.size);
         own.requests += 1;
@@ -54,14 +55,14 @@ impl QueueReservations {
         }
     }
 
-    /// Keeps all classes below this one from a worker.
+    /// Closes a worker to all classes below `class`.
     pub(super) fn close_below(&mut self, worker: WorkerId, class: i32) {
         if let Some(lower) = class.checked_sub(1) {
             self.of(worker, lower).needs_next_place = true;
         }
     }
 
-    /// Keeps all classes below this one from all ranks of a group.
+    /// Closes all ranks of a DP group to all classes below `class`.
     pub(super) fn close_group_below(&mut self, group: u64, class: i32) {
         let highest = self.groups.entry(group).or_insert(class);
         *highest = class.max(*highest);
@@ -84,7 +85,8 @@ impl QueueReservations {
         all.filter(move |first| first.class >= class)
     }
 
-    /// Whether a request would delay one that reserves the worker. A much smaller prompt needs little of what that waits for.
+    /// Whether a request would delay a request that has reserved the worker. A much smaller prompt takes little of the
+    /// awaited slack or memory, and may pass.
     pub(super) fn is_delayed_by(&self, admission: &AdmissionRequest, worker: &WorkerView) -> bool {
         let size = admission.size;
         let highest = worker.group.and_then(|group| self.groups.get(&group));

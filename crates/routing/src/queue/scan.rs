@@ -1,10 +1,10 @@
-//! Finds the next request to dispatch: the first one in order that a worker admits.
+//! Finds the next request to dispatch: the first in order that a worker admits.
 //!
-//! This is [backfilling](https://slurm.schedmd.com/sched_config.html#backfill). Each request that the scan passes over reserves one worker,
-//! and later requests may go wherever they don't delay it.
+//! The technique is [backfilling](https://slurm.schedmd.com/sched_config.html#backfill). Each request that the scan
+//! passes over reserves one worker, and later requests may go wherever no reservation is delayed.
 //!
-//! A dispatch only takes capacity away. So a scan continues where it has stopped, and stays valid for a time that is proportional to
-//! its work. That bounds the share of a CPU that waiting requests take.
+//! A dispatch only takes capacity away. So a scan resumes after a dispatch, and stays valid for a time proportional to
+//! the checks done. This rule bounds the queue's CPU share.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,22 +21,24 @@ use super::pool::Queue;
 use super::view::{View, WorkerView};
 use crate::{Exit, Micros, QueueId};
 
-/// The work of a scan is counted in admission checks of one request at one worker. Reading a worker or a request takes as long as four.
+/// The work of a scan is counted in admission checks of one request at one worker. Reading a worker or a request takes
+/// as long as four checks.
 const CHECKS_PER_READ: u64 = 4;
-/// A scan stays valid for 2 ms per 512 checks, which is about 200 times as long as they take. A shorter scan restarts at each dispatch.
+/// A scan stays valid for 2 ms per 512 checks, which is about 200 times as long as the checks take. A shorter scan
+/// restarts at each dispatch.
 const VALID_FOR: Micros = Micros::from_ms(2);
 const CHECKS_PER_VALIDITY: u64 = 512;
-/// Workers stay busy for longer than this with the prompts that they have.
+/// Longest validity of a scan. Workers have enough prompts to stay busy for longer.
 const VALID_MAX: Micros = Micros::from_ms(200);
 
 /// A waiting request that is to be examined.
 #[derive(Clone, Debug, Default)]
 pub struct Waiting {
-    /// Its place in the queue.
+    /// The request's id in the queue.
     pub id: QueueId,
-    /// The exit that is open to it; `None` if it may have to be rejected.
+    /// The reason for a dispatch; `None` if the request may have to be rejected.
     pub(super) exit: Option<Exit>,
-    /// Whether a more urgent request has taken its place in a full queue.
+    /// Whether a more urgent request has displaced this request from a full queue.
     pub(super) is_displaced: bool,
     pub(crate) ahead: Arc<QueueReservations>,
 }
@@ -59,16 +61,15 @@ pub(super) struct Scan {
     free_workers: BTreeMap<(LaneId, Precedence), FreeWorkers>,
     pub(super) ahead: Arc<QueueReservations>,
     cursor: Cursor,
-    /// The overdue requests that it has passed over.
+    /// The overdue requests that the scan has passed over.
     overdue: BTreeSet<QueueId>,
     /// The highest class in which a request is held for the working set.
     held: Option<i32>,
     has_gone_on: bool,
-    /// Whether it has found that all further requests have to wait.
+    /// Whether the scan has found that all further requests have to wait.
     pub(super) is_complete: bool,
 }
 
-/// What a scan reads.
 struct ScanInput<'a> {
     queue: &'a Queue,
     view: View<'a>,
@@ -83,12 +84,12 @@ impl Scan {
         }
     }
 
-    /// Whether its findings still count.
+    /// Whether the scan's findings still count.
     pub(super) fn is_valid(&self, now: Micros) -> bool {
         now.since(self.began) < Micros(self.checks / CHECKS_PER_VALIDITY * VALID_FOR.0).min(VALID_MAX)
     }
 
-    /// A worker has got a request.
+    /// Refreshes a worker after a dispatch.
     pub(super) fn on_sent(&mut self, view: View<'_>, contention: &Contention<'_>, worker: WorkerId) {
         for workers in self.free_workers.values_mut() {
             workers.refresh(view, contention, worker);
@@ -105,7 +106,7 @@ impl Scan {
         self.is_complete && free_workers.all(|(_, lane)| was_free(lane) && !lane.is_exhausted())
     }
 
-    /// Whether it has found a worker free for requests with this precedence.
+    /// Whether the scan has found a worker free for requests with this precedence.
     pub(super) fn has_free(&self, precedence: Precedence, worker: WorkerId) -> bool {
         (self.free_workers.iter()).any(|((_, own), workers)| *own == precedence && workers.position(worker).is_some())
     }
@@ -145,12 +146,12 @@ impl Scan {
         turn
     }
 
-    /// Whether a request ranks before all that have reserved a worker: it has become overdue during the scan.
+    /// Whether a request became overdue during the scan, and so ranks before all reservations.
     fn goes_first(&self, exit: Exit) -> bool {
         exit == Exit::Overdue && self.has_gone_on
     }
 
-    /// Whether a request may have a worker now. Closes its lane if none behind it can.
+    /// Whether a worker admits the request now. Closes the lane if no later request of the lane can be admitted.
     fn is_admitted(&mut self, input: &ScanInput<'_>, entry: &Entry, exit: Exit, closed: &mut Closed) -> bool {
         let (queue, view, class) = (input.queue, input.view, entry.claim.class);
         let (goes_first, precedence) = (self.goes_first(exit), Queue::precedence(view.now, entry, exit));
@@ -161,7 +162,7 @@ impl Scan {
         self.checks += CHECKS_PER_READ;
         let is_due = view.now >= entry.next_turn;
         if !workers.is_served {
-            // Its decision names the error.
+            // No worker can serve the request. A decision will produce the error.
             return is_due;
         }
         let mut admission = queue.admission(view.now, entry, exit, workers.tokens);
@@ -174,7 +175,8 @@ impl Scan {
             return false;
         }
         if workers.is_exhausted() && exit == Exit::Turn {
-            // The scan leaves out the rest of the lane. Those that rank after it in other lanes must not pass it.
+            // The scan leaves out the rest of the lane. Lower-ranking requests in other lanes must not overtake the
+            // skipped requests.
             if let Some(lane) = queue.line().lane_after_hold(entry.lane) {
                 closed.entry(lane).or_insert(class);
             }
@@ -183,7 +185,7 @@ impl Scan {
             }
         }
         if admission.overtakes {
-            // The request avoids the workers with a first probe. A lower class must not pass it there.
+            // The request avoids the workers with a first probe. A lower class must not overtake there.
             for worker in workers.free.iter().filter(|worker| worker.has_first_probe) {
                 Arc::make_mut(&mut self.ahead).close_below(worker.id, class);
             }
@@ -213,7 +215,7 @@ impl Scan {
 }
 
 impl ScanInput<'_> {
-    /// A worker that a request fits, or else the one that it reserves; `None` if all are reserved already.
+    /// A worker that admits the request, or else the worker to reserve; `None` if all are reserved already.
     fn awaited(
         &self,
         entry: &Entry,
@@ -254,7 +256,7 @@ impl ScanInput<'_> {
         if let Some(fitting) = workers.free.iter().find_map(fits) {
             return Some(fitting);
         }
-        // A free worker will admit the request sooner than a busy one.
+        // A free worker will admit the request sooner than a busy worker.
         let earlier = workers.blocked;
         workers.blocked += 1;
         let preferred = own.iter().filter(|own| workers.position(own.id).is_some());
@@ -268,7 +270,7 @@ impl ScanInput<'_> {
     }
 }
 
-/// The `workers` with one of these `ids`. Both are sorted, and the time depends on the shorter one.
+/// The `workers` whose id is in `ids`. Both slices are sorted, and the run time depends on the shorter slice.
 fn among<'a>(workers: &'a [WorkerView], ids: &'a [WorkerId]) -> impl Iterator<Item = &'a WorkerView> {
     (0..workers.len().min(ids.len())).filter_map(|at| match workers.len() <= ids.len() {
         true => Some(&workers[at]).filter(|worker| ids.binary_search(&worker.id).is_ok()),

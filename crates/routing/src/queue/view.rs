@@ -1,4 +1,4 @@
-//! All that a queue sees of the fleet. It is read at each scan, so the queue follows every change at once.
+//! A queue's view of the fleet. Each scan reads the view, so the queue follows every change at once.
 
 use cairn_index::WorkerId;
 
@@ -25,25 +25,25 @@ pub(crate) struct View<'a> {
 #[derive(Debug)]
 pub(super) struct WorkerView {
     pub(super) id: WorkerId,
-    /// Why a decision wouldn't choose it.
+    /// Why a decision wouldn't choose the worker.
     pub(super) unsuitable: Option<IneligibleReason>,
-    /// Whether it would compute prompts, and whether it would generate responses.
+    /// Whether the worker would run the prefill and the decode, in that order.
     pub(super) parts: (bool, bool),
-    /// Its engine, if that is a DP group.
+    /// The id of the worker's DP group, if any.
     pub(super) group: Option<u64>,
     pub(super) load: Load,
     pub(super) speeds: Speeds,
-    /// Both are 0 if they are unknown.
+    /// Sequence slots and KV cache size; each 0 if unknown.
     pub(super) slots: u32,
     pub(super) capacity_tokens: u64,
-    /// The number of long prompts that it computes at once.
+    /// The prefill concurrency: the number of long prompts computed at once.
     pub(super) depth: u32,
     /// Whether that number is only the first probe of a greater depth.
     pub(super) has_first_probe: bool,
     pub(super) slack_budget: SlackBudget,
-    /// Whether the adapter has no slot, and enough requests wait for one in the engine.
+    /// Whether the adapter has no slot, and enough requests wait in the engine.
     pub(super) refuses_adapter: bool,
-    /// The class with which another router waits for its memory, and since when.
+    /// The class with which another router waits for this worker's memory, and since when.
     pub(super) awaited: Option<(i32, Micros)>,
 }
 
@@ -52,7 +52,8 @@ impl WorkerView {
         DecodeStall::at(&self.speeds, &self.load)
     }
 
-    /// Whether a request would delay one that waits for memory. That is freed by whole requests, so half of one is left over on average.
+    /// Whether a request would delay another request that waits for memory. Memory is freed by whole requests, so half
+    /// a request's memory is left over on average.
     pub(super) fn is_much_memory(&self, size: Footprint) -> bool {
         let left_over = self.used_tokens() / u64::from(2 * self.load.in_flight().max(1));
         size.is_bulky || u64::from(size.memory_tokens) > left_over

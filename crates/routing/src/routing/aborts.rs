@@ -1,7 +1,7 @@
 //! Notices that a trainer has aborted all requests of a pool (ADR 27).
 //!
-//! A trainer sends its abort to each engine, so the router only sees a wave of aborted responses. The pool's queue stands still
-//! during a wave. Its requests end if the wave empties all engines.
+//! A trainer sends the abort directly to each engine, so the router only sees a wave of aborted responses. The pool's
+//! queue dispatches nothing during a wave. If the wave empties all engines, the queued requests are aborted too.
 
 mod open;
 mod wave;
@@ -17,7 +17,7 @@ use wave::{GAP_MAX, Wave};
 /// The aborts that a router has seen.
 #[derive(Debug, Default)]
 pub(crate) struct Aborts {
-    /// Only a trainer's router follows aborts.
+    /// Whether aborts are tracked. Only a trainer's router tracks aborts.
     pub(crate) is_on: bool,
     open: Open,
     pools: BTreeMap<String, PoolAborts>,
@@ -58,7 +58,7 @@ impl Aborts {
         }
     }
 
-    /// A request has ended. `is_served`: its response is complete.
+    /// Records the end of a request. `is_served` means that the response is complete.
     pub(crate) fn on_ended(&mut self, ticket: &Ticket, is_served: bool, fleet: &Fleet) {
         for worker in ticket.workers() {
             if self.open.remove(worker, ticket.key())
@@ -74,7 +74,7 @@ impl Aborts {
         }
     }
 
-    /// Ends the waves that are over. Returns a pool whose engines were all emptied, and the time of its last abort.
+    /// Ends the waves that are over. Returns a pool whose engines were all emptied, and the time of the last abort.
     pub(crate) fn review(&mut self, now: Micros, fleet: &Fleet) -> Option<(String, Micros)> {
         for (name, pool) in &mut self.pools {
             let Some(wave) = &mut pool.wave else { continue };
@@ -93,7 +93,7 @@ impl Aborts {
         self.pools.values().any(|pool| pool.wave.is_some())
     }
 
-    /// Whether a pool's queue has to stand still.
+    /// Whether a wave suspends dispatch in a pool.
     pub(crate) fn holds(&self, pool: &str) -> bool {
         self.pools.get(pool).is_some_and(|pool| pool.wave.is_some())
     }

@@ -1,4 +1,4 @@
-//! Connects the choice of a worker with the queue. A waiting request gets a new decision when it is about to be dispatched.
+//! Connects the choice of a worker with the queue. A waiting request gets a new decision just before dispatch.
 
 use std::collections::BTreeMap;
 
@@ -16,20 +16,19 @@ use crate::{
     WaitReason, Waiting,
 };
 
-/// What happens with a request now.
+/// The result of admission for a request.
 #[derive(Clone, Debug)]
 #[expect(clippy::large_enum_variant, reason = "a box would cost each request an allocation")]
 pub(super) enum Admission {
-    /// It goes to these workers, which aren't reserved yet. The [`Dispatch`] is `None` if its pool has no queue.
+    /// Dispatch to the decision's workers, which aren't reserved yet. The [`Dispatch`] is `None` if the pool has no
+    /// queue.
     Send(Decision, Option<Dispatch>),
-    /// It waits.
     Wait(QueueId, WaitReason),
-    /// It is rejected.
     Refuse(Refusal),
 }
 
 impl Routing {
-    /// Why a request waits now; `None` if it has left.
+    /// Why a request waits now; `None` if the request has left the queue.
     pub(super) fn wait_reason(&self, pool: &str, id: QueueId) -> Option<WaitReason> {
         match self.queues.line(pool)?.get(id)?.hold != Hold::None && self.fleet.limit(pool).is_some() {
             true => Some(WaitReason::WorkingSet),
@@ -37,7 +36,7 @@ impl Routing {
         }
     }
 
-    /// Decides about a new request, or about its retry.
+    /// Decides about a new request or a retry.
     pub(super) fn offer(
         &mut self,
         now: Micros,
@@ -111,7 +110,7 @@ impl Routing {
                 choice = (self.choose_among(request, choice, &substitutes)).map_err(Refusal::NoWorker)?;
             }
             if entry.previous.is_some() && choice.begins {
-                // It has lost its place in the working set meanwhile.
+                // The conversation has lost its place in the working set meanwhile.
                 self.report_wait(now, &entry, Phase::Ended);
                 (entry.previous, entry.hold) = (None, Hold::Possible);
             }
@@ -125,7 +124,7 @@ impl Routing {
         admission.unwrap_or_else(Admission::Refuse)
     }
 
-    /// Takes a request out of the queue, because its client has left. Returns whether it was there.
+    /// Removes a request whose client has disconnected from the queue. Returns whether the request was waiting.
     pub fn withdraw(&mut self, now: Micros, id: QueueId) -> bool {
         let removed = self.queues.remove(id);
         removed
@@ -133,7 +132,8 @@ impl Routing {
             .is_some()
     }
 
-    /// What would be decided about a new request, and how it fits each worker if its pool has a queue. It counts as no decision.
+    /// A dry run: the decision for a new request and, if the pool has a queue, each worker's admission result. The
+    /// decision isn't counted.
     pub fn explain(
         &mut self,
         now: Micros,
@@ -180,7 +180,7 @@ impl Routing {
         self.ledger.note_sending(now, slot, &sending);
     }
 
-    /// The other policies stand for other routers, and send at once as those do.
+    /// Only `kv` queues requests. The other policies imitate other routers, which dispatch at once.
     fn is_queued(&self, request: &RequestFacts<'_>) -> bool {
         self.queues.limits.is_some() && matches!(self.policies.of(request), PolicyConfig::Kv(_))
     }
@@ -210,7 +210,7 @@ impl Routing {
         self.sizer(now).count_unserved(pool, entry);
     }
 
-    /// A later turn begins to wait, or leaves without a response. Its conversation is in use meanwhile.
+    /// A later turn begins to wait, or leaves without a response. The conversation is in use meanwhile.
     fn report_wait(&mut self, now: Micros, entry: &Entry, phase: Phase) {
         if let Some((mark, worker)) = entry.previous {
             self.report_turn(now, Turn::later(mark, worker, phase));

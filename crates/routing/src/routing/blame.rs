@@ -1,4 +1,4 @@
-//! Draws the consequences of an attempt for its workers and its request.
+//! Updates the health of workers and the quarantine from an attempt's outcome.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,8 @@ use crate::health::outcome::{EndedBy, Outcome};
 use crate::health::quarantine::{Incident, Kind, Quarantine};
 use crate::{Ending, Failure, Micros, Plan, Ticket};
 
-/// A worker that is stalled for this long counts as dead for the requests that it stalled with. A compilation takes less.
+/// Stall time after which a worker counts as dead for the requests that were there when the stall began. A compilation
+/// takes less.
 const DEAD_AFTER_STALL: Micros = Micros::from_ms(60_000);
 
 /// The time limits that operators can set.
@@ -17,7 +18,7 @@ const DEAD_AFTER_STALL: Micros = Micros::from_ms(60_000);
 pub struct TimeLimits {
     /// Time without progress after which an engine that has closed its port won't finish its requests; `None`: never.
     pub silence: Option<Micros>,
-    /// Time for which a request is rejected after engines have died with it; 0: none is.
+    /// Time for which a request that crashed engines is rejected; 0 turns the quarantine off.
     pub quarantine: Micros,
 }
 
@@ -30,7 +31,7 @@ impl Default for TimeLimits {
     }
 }
 
-/// What is held against requests and workers.
+/// The quarantine of requests, and the suspected workers.
 #[derive(Debug, Default)]
 pub(crate) struct Health {
     pub(crate) quarantine: Quarantine,
@@ -44,13 +45,13 @@ impl WorkerState {
         let (suspicion, breaker) = (&mut self.suspicion, &mut self.circuit_breaker);
         suspicion.on_tested(matches!(ending, Ending::Done { .. }));
         match ending {
-            // The health checks decide when it is back.
+            // The health checks decide when the worker is back.
             _ if !self.facts.healthy => breaker.on_neutral(),
             Ending::Failed(Failure::Broken | Failure::Errored | Failure::Empty) => {
                 breaker.on_failure();
                 breaker.on_proof(now, may_eject);
             }
-            // Its proxy says that, and the check has opened the breaker.
+            // The response comes from a dead engine's proxy, and the check has already opened the breaker.
             Ending::Failed(Failure::Overloaded { .. }) if suspicion.is_dead => {}
             Ending::Failed(Failure::Overloaded { after }) => {
                 suspicion.on_overload_tested(now, true);
@@ -115,7 +116,7 @@ impl Health {
         }
     }
 
-    /// `is_alone`: the ending can't come from the other worker of a split, or from the path between them.
+    /// `is_alone`: the ending can't come from the other worker of a split, or from the transfer path.
     fn on_unserved(&mut self, fleet: &mut Fleet, ticket: &Ticket, outcome: &Outcome, worker: WorkerId, is_alone: bool) {
         let (now, ending) = (outcome.at, outcome.ending);
         let may_eject = ending == Ending::Failed(Failure::Unreachable) && fleet.may_eject(now, worker);
@@ -137,7 +138,7 @@ impl Health {
                 Kind::Interrupted
             }
             Ending::Failed(Failure::Overloaded { after }) => {
-                // Engines also reject single requests, for example for their priority.
+                // Engines also reject single requests, for example by priority.
                 let is_believed = after.is_some() || suspicion.overload(now) != Some(false);
                 match is_alone && is_believed && !suspicion.is_dead {
                     true => breaker.on_backpressure(now, after),
@@ -176,7 +177,7 @@ impl Health {
         self.quarantine.add(ticket.fingerprint, worker, incident);
     }
 
-    /// Looks at the workers of recent incidents: their engines may have died since.
+    /// Checks whether the workers of recent incidents have died since.
     pub(crate) fn review_incidents(&mut self, now: Micros, fleet: &mut Fleet) {
         self.quarantine.expire(now, self.limits.quarantine);
         let watched: BTreeSet<WorkerId> = self.quarantine.watched(now).collect();

@@ -31,7 +31,7 @@ impl Routing {
         Ok(self.commit(decision, request))
     }
 
-    /// Chooses a worker, and leaves it to [`Routing::commit`] to count that. The requests `ahead` are dispatched first.
+    /// Chooses a worker; only [`Routing::commit`] counts the decision. The requests `ahead` are dispatched first.
     pub(super) fn consider(
         &mut self,
         now: Micros,
@@ -68,7 +68,8 @@ impl Routing {
         self.conclude(request, rated)
     }
 
-    /// Chooses again among some sorted `workers` of a decision, without rating them again. One of them must be eligible.
+    /// Chooses again among some sorted `workers` of a decision, without a new rating. At least one worker must be
+    /// eligible.
     pub(super) fn choose_among(
         &self,
         request: &RequestFacts<'_>,
@@ -110,7 +111,8 @@ impl Routing {
             runner_up: selection.runner_up,
             reason: selection.reason,
             predicted: inputs.map_or_else(Reuse::default, |i| {
-                // An engine reads its own tiers in any case, but another engine's cache only if the request names it.
+                // An engine reads its own tiers in any case, but another engine's cache only if the request names that
+                // engine.
                 let reads_peer = i.peer_tokens == 0 || selection.terms.fetch_us > 0;
                 Reuse {
                     gpu: i.gpu_tokens,
@@ -197,7 +199,7 @@ impl Routing {
                 .filter(|_| request.may_split)
                 .flat_map(avoided_of),
         );
-        // Half of all pairs may be slow, so the selection is repeated to find those that matter.
+        // Half of all pairs may be slow, so the selection is repeated to find the pairs that matter.
         let slow = RefCell::new(Vec::new());
         if request.may_split {
             _ = self.select(request, policy, candidates, decision.ordinal, |prefill, candidate| {
@@ -237,7 +239,7 @@ impl Routing {
         }
     }
 
-    /// What `policy`, whose options must be valid, would have chosen from the candidates of a decision.
+    /// The plan that `policy`, whose options must be valid, would have chosen from the candidates of a decision.
     pub(super) fn shadow(
         &self,
         decision: &Decision,
@@ -249,8 +251,8 @@ impl Routing {
         selection.ok().map(|selection| selection.plan)
     }
 
-    /// The time that a transfer takes beyond the usual one. `None` if there should be none: the path is avoided, or the block sizes,
-    /// tokens or revisions of the workers differ.
+    /// The time that a transfer takes beyond the usual time. `None` if the pair shouldn't be used: the path is avoided,
+    /// or the block sizes, tokens or revisions of the workers differ.
     fn path_us(&self, prefill: WorkerId, decode: &Candidate, is_probe: bool) -> Option<u64> {
         let facts = |worker| self.fleet.by_id(worker).map(|state| &state.facts);
         let differ = |(from, to): (&WorkerFacts, &WorkerFacts)| {

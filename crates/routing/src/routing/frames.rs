@@ -1,11 +1,11 @@
-//! Frames between routers: builds this router's, and applies those of others.
+//! Builds this router's frames, and applies the frames of other routers.
 
 use super::Routing;
 use crate::cache::overlay::STRIDE;
 use crate::{FrameOutcome, MAX_FRAME_QUEUES, Micros, RemoteReservation, RouterFrame, SpeculativePrefix};
 
-/// Maximum number of prefixes in a frame, the newest first: more than a router sends during their lifetime of one or
-/// two seconds, in bursts.
+/// Maximum number of prefixes in a frame, the newest first: more than a router sends during a prefix's lifetime of one
+/// or two seconds, in bursts.
 pub const MAX_FRAME_PREFIXES: usize = 128;
 
 /// Maximum number of keys in all prefixes of a frame: 64 KiB on the wire every 50 ms. Older prefixes are left out.

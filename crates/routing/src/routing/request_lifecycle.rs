@@ -1,4 +1,4 @@
-//! The life of a reserved request: its first token, what the model learns from it, and its one release.
+//! The lifecycle of a reserved request: first token, observations for the model, and release.
 
 use cairn_index::{WorkerId, WorkerOverlap};
 
@@ -13,7 +13,7 @@ use crate::queue::reservations::QueueReservations;
 use crate::units::Sequences;
 use crate::{Ending, Failure, Micros, Phase, Plan, Reason, RequestFacts, Slot, Turn};
 
-/// Lifetime of a speculative prefix after its request's first token. The blocks exist by then, and the view shows them
+/// Lifetime of a speculative prefix after the request's first token. The blocks exist by then, and the view catches up
 /// within a few hundred milliseconds.
 pub const CONFIRMATION_TTL: Micros = Micros::from_ms(2_000);
 
@@ -36,7 +36,7 @@ impl Routing {
         })
     }
 
-    /// Call when the prefill worker of a disaggregated request has responded; its KV can now be transferred.
+    /// Call when the prefill worker of a disaggregated request has responded; the KV can now be transferred.
     pub(super) fn prefill_done(&mut self, now: Micros, ticket: &mut Ticket) {
         if ticket.decode.is_none() || ticket.prefill_done.is_some() {
             return;
@@ -50,7 +50,7 @@ impl Routing {
         self.await_decode(now, ticket);
     }
 
-    /// Turns from the prefill worker of a disaggregated request to its decode worker.
+    /// Switches a disaggregated request from waiting for the prefill worker to waiting for the decode worker.
     fn await_decode(&mut self, now: Micros, ticket: &mut Ticket) {
         let Plan::Split { prefill, decode } = ticket.plan else {
             return;
@@ -88,7 +88,7 @@ impl Routing {
         ticket.first_token = Some(now);
         match (ticket.decode, ticket.plan) {
             (Some(decode), Plan::Split { decode: to, .. }) => {
-                // A sidecar hides the end of the prefill, and with it the start of the transfer.
+                // A sidecar hides the end of the prefill, and thus the start of the transfer.
                 let start = ticket.transfer.filter(|_| !ticket.fetches && !self.was_paused(ticket));
                 self.prefill_done(now, ticket);
                 self.ledger.transfer_done(now, decode);
@@ -110,8 +110,8 @@ impl Routing {
         }
     }
 
-    /// Call when the first token must exist although it wasn't seen. The request then no longer counts as a waiting prefill. A
-    /// request that one worker serves without a stream needs no such call.
+    /// Call when the first token must exist but wasn't observed. The request then no longer counts as a waiting
+    /// prefill. A request that one worker serves without a stream needs no such call.
     pub(super) fn assume_first_token(&mut self, now: Micros, ticket: &mut Ticket) {
         self.catch_up(now);
         if self.ledger.is_waiting(ticket.prefill) {
@@ -130,7 +130,7 @@ impl Routing {
         }
     }
 
-    /// A worker has computed something for a request, so its adapter has a slot there.
+    /// A worker has computed something for a request, so the request's adapter has a slot there.
     fn on_adapter_output(&mut self, worker: WorkerId, ticket: &Ticket) {
         if let Some((adapter, state)) = ticket
             .adapter
@@ -161,20 +161,21 @@ impl Routing {
         state.is_some_and(|state| state.progress.has_paused_since(ticket.sent))
     }
 
-    /// What explains the time of a request on the worker that it waits for; `None` if that says nothing about the worker.
+    /// The work that explains a request's time on the awaited worker; `None` if the time says nothing about the worker.
     pub(super) fn progressed(&self, now: Micros, ticket: &Ticket) -> Option<Progressed> {
         let id = match ticket.decode {
             Some(_) if ticket.prefill_done.is_none() && !self.ledger.is_waiting(ticket.prefill) => return None,
             Some(decode) if ticket.prefill_done.is_some() => decode,
             Some(_) | None => ticket.prefill,
         };
-        // Without a stream, the wait for a transfer can't be told from the steps after it.
+        // Without a stream, the wait for a transfer can't be told from the decode steps.
         let has_transfer = ticket.decode.is_some() && !ticket.is_streamed;
         let progressed = self.ledger.progressed(now, id).filter(|_| !has_transfer)?;
         (progressed.ahead_work.is_none() || !progressed.demand.is_opaque).then_some(progressed)
     }
 
-    /// Teaches the model. Any response that was counted has a length, but only a complete one shows the worker's speed.
+    /// Updates the model. Any response that was counted has a length, but only a complete response shows the worker's
+    /// speed.
     fn learn(&mut self, ticket: &mut Ticket, outcome: &Outcome) {
         let (now, output, worker) = (outcome.at, outcome.length.longest, ticket.awaited.worker);
         let (Some(slot), Some(model)) = (self.fleet.slot(worker), self.fleet.model_of(worker)) else {
@@ -188,7 +189,7 @@ impl Routing {
             model
                 .lengths
                 .on_ended(total / progress.sequences.get(), output, ticket.max_output);
-            // Sizing counts requests, so the choices of one take a slot as long as one long answer would.
+            // Sizing counts requests, so all choices of a request count as a single long response.
             self.sizer(now).count_response(worker, total);
         }
         if is_left {
@@ -236,7 +237,8 @@ impl Routing {
         }
     }
 
-    /// Call when the KV transfer of a disaggregated request has worked. `start` is `None` if its time says nothing about the path.
+    /// Call when the KV transfer of a disaggregated request has worked. `start` is `None` if the transfer's time says
+    /// nothing about the path.
     fn transfer_worked(&mut self, now: Micros, ticket: &Ticket, start: Option<TransferStart>) {
         let (Plan::Split { prefill, decode }, false) = (ticket.plan, ticket.has_failed_transfer) else {
             return;
@@ -321,7 +323,7 @@ impl Routing {
     }
 
     fn compare_prediction(&mut self, slot: Option<Slot>, worker: WorkerId, ticket: &Ticket, cached: Option<u32>) {
-        // If the worker was removed, its slot may belong to another one.
+        // If the worker was removed, the slot may belong to another worker.
         let is_same_worker = slot.is_none() || slot == self.fleet.slot(worker);
         let is_comparable = ticket.comparable && is_same_worker;
         let Some((cached, state)) = cached.zip(self.fleet.by_id_mut(worker)) else {

@@ -1,4 +1,4 @@
-//! The events of a request that has no worker, and the one action that follows each.
+//! The events of a request that has no worker, and the action that follows each.
 
 use super::{Admission, Decision, Routing, Ticket};
 use crate::{
@@ -11,45 +11,46 @@ const CHECK_POLL: Micros = Micros::from_ms(10);
 /// Why a request needs a worker now.
 #[derive(Debug)]
 pub enum RequestEvent<'a> {
-    /// It is new. Unless it has waited before, it adds its share to the retry budget.
+    /// A new request. Unless the request has waited before, the retry budget grows.
     Arrived(Claim),
-    /// It is new and needs no GPU, so it doesn't wait.
+    /// A new request that needs no GPU, and so skips the queue.
     Light,
-    /// It is the next in the queue: the answer to [`crate::Task::Turn`].
+    /// The request is next in the queue. This event answers [`crate::Task::Turn`].
     Turn(&'a Waiting),
-    /// An attempt has ended without serving it. It doesn't wait in the queue again.
+    /// An attempt has ended without success. The retry skips the queue.
     Retry {
-        /// The claim that it has arrived with.
+        /// The request's original claim.
         claim: Claim,
-        /// Its attempts so far. A failure that [`Attempts::record`] has noted decides whether it gets another one.
+        /// The attempts so far. The failure noted by [`Attempts::record`] decides whether another attempt follows.
         attempts: &'a mut Attempts,
     },
-    /// Like a retry, for a stream that has begun. It takes nothing from the budget, because the client's own retry would cause
-    /// more work.
+    /// Like a retry, for a stream that has begun. A continuation takes nothing from the budget, because the client's
+    /// own retry would cause more work.
     Continue {
-        /// The claim that it has arrived with.
+        /// The request's original claim.
         claim: Claim,
-        /// Its attempts so far.
+        /// The attempts so far.
         attempts: &'a mut Attempts,
     },
 }
 
-/// What the caller does with a request now.
+/// The caller's next action for a request.
 #[derive(Debug)]
 #[must_use]
 #[expect(clippy::large_enum_variant, reason = "a box would cost each request an allocation")]
 pub enum Action {
-    /// Send it.
+    /// Send the request to the chosen workers.
     Send(Sent),
-    /// Keep it until a [`crate::Task`] names it, or until [`Routing::withdraw`].
+    /// Keep the request until a [`crate::Task`] names the id, or until [`Routing::withdraw`].
     Wait(QueueId, WaitReason),
-    /// Reject it.
+    /// Reject the request.
     Refuse(Refusal),
-    /// Reject it, because this router has [`crate::MAX_RESERVATIONS`] requests in flight.
+    /// Reject the request, because this router has [`crate::MAX_RESERVATIONS`] requests in flight.
     AtLimit,
-    /// Repeat the event at this time. Only a retry gets this, while the engines that it failed on are checked.
+    /// Repeat the event at this time. Only a retry gets this action, while the engines of the failed attempts are
+    /// checked.
     Later(Micros),
-    /// Give its client the result of the last attempt. Only a retry gets this.
+    /// Give the client the result of the last attempt. Only a retry gets this action.
     GiveUp(Retry),
 }
 
@@ -58,18 +59,18 @@ pub enum Action {
 pub struct Sent {
     /// The workers and the reasons.
     pub decision: Decision,
-    /// Why the queue has dispatched it; `None` without a queue.
+    /// Why the queue has dispatched the request; `None` without a queue.
     pub exit: Option<crate::Exit>,
-    /// Its load on them.
+    /// The request's reservation on the chosen workers.
     pub ticket: Ticket,
-    /// That of a copy with one output token, if the request stays on a draining worker.
+    /// The ticket of a copy with one output token, if the request stays on a draining worker.
     pub copy: Option<Ticket>,
-    /// Why it has got another attempt after a failure.
+    /// Why the request got another attempt after a failure.
     pub retry: Option<Retry>,
 }
 
 impl Routing {
-    /// Decides about a request. `reuse` says how much of its prompt each worker has cached.
+    /// Decides about a request. `reuse` says how much of the prompt each worker has cached.
     pub fn handle_request(
         &mut self,
         now: Micros,
@@ -135,7 +136,8 @@ impl Routing {
         self.act(now, request, reuse, admission, granted)
     }
 
-    /// Sends a request whose transfer has failed to one worker, if any can serve it. An error there shows that the path wasn't the cause.
+    /// After a failed transfer, retries on a single worker if any can serve the whole request. An error there shows
+    /// that the path wasn't the cause.
     fn review_transfer(&mut self, now: Micros, request: &RequestFacts<'_>, attempts: &mut Attempts) {
         let (Some(plan), Some((blamed, Failure::Errored))) = (attempts.plan.take(), attempts.failed) else {
             return;
@@ -165,7 +167,7 @@ impl Routing {
         }
     }
 
-    /// Reserves the workers of a request that goes.
+    /// Turns an admission result into an action, and reserves the workers of a dispatched request.
     fn act(
         &mut self,
         now: Micros,

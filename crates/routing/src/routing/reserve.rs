@@ -12,25 +12,25 @@ use crate::model::speeds::pairs;
 use crate::queue::{pool::Dispatch, view::View};
 use crate::{Decision, Inputs, KeySource, Micros, Plan, RequestFacts, Slot, ViewState};
 
-/// A healthy index shows the blocks of a prompt this long after its first token.
+/// Longest time from a prompt's first token until a healthy index shows the blocks.
 const EVENT_DELAY_MAX: Micros = Micros::from_ms(400);
 
-/// Minimum lifetime of a speculative prefix during its prefill.
+/// Minimum lifetime of a speculative prefix during the prefill.
 const SPECULATIVE_TTL_MIN: Micros = Micros::from_ms(2_000);
 
-/// Maximum lifetime of a speculative prefix during its prefill. A prefill that takes longer has probably been lost.
+/// Maximum lifetime of a speculative prefix during the prefill. A prefill that takes longer has probably been lost.
 const SPECULATIVE_TTL_MAX: Micros = Micros::from_ms(60_000);
 
 /// Lifetime of a prefix in the approximate cache of a worker without KV events.
 const APPROXIMATE_TTL: Micros = Micros::from_ms(600_000);
 
-/// A request on its way to the chosen workers.
+/// A request that is being sent to the chosen workers.
 #[derive(Clone, Copy)]
 struct Outgoing<'a> {
     now: Micros,
     request: &'a RequestFacts<'a>,
     choice: &'a Decision,
-    /// The worker that computes the prompt, with the inputs of its rating.
+    /// The worker that computes the prompt, with the inputs of the rating.
     prefill: Slot,
     inputs: &'a Inputs,
     /// The decode worker, if the request is disaggregated.
@@ -43,7 +43,7 @@ impl Outgoing<'_> {
     }
 }
 
-/// What the router expects a worker to cache of a request.
+/// The overlay entries for a prefix that a worker is expected to cache.
 struct ExpectedPrefix {
     speculative: Option<OverlayId>,
     approximate: Option<OverlayId>,
@@ -91,7 +91,7 @@ impl Routing {
         })
     }
 
-    /// Adds the request to the ledger. Returns its reservations on the prefill worker and on the decode worker.
+    /// Adds the request to the ledger. Returns the reservations on the prefill worker and on the decode worker.
     fn reserve_load(
         &mut self,
         sending: Outgoing<'_>,
@@ -100,7 +100,7 @@ impl Routing {
         let Outgoing {
             now, request, choice, ..
         } = sending;
-        // The choices of a prompt share its blocks, but each reads them.
+        // The choices of a prompt share blocks, but each choice reads the whole prompt.
         let sequences = request.sequences();
         let output = (choice.rated.output_tokens / 2).saturating_mul(sequences.get());
         let choices = sequences.get().div_ceil(request.prompts.max(1));
@@ -145,7 +145,7 @@ impl Routing {
         Some((prefill, decode))
     }
 
-    /// Reports the request to the estimators and health checks of its workers.
+    /// Reports the request to the estimators and health checks of the chosen workers.
     fn note_sent(&mut self, sending: Outgoing<'_>) {
         let Outgoing {
             now, request, choice, ..
@@ -224,7 +224,7 @@ impl Routing {
         }
     }
 
-    /// The ticket, without the request's turn and its way through the queue.
+    /// The ticket, without `turn` and `dispatch`.
     fn ticket(
         &self,
         sending: Outgoing<'_>,
@@ -295,7 +295,7 @@ impl Routing {
         }
     }
 
-    /// Whether the worker may have more of a prompt than predicted, because events about it are still on their way.
+    /// Whether the worker may have more of a prompt than predicted, because KV events are still in transit.
     fn awaits_events(&self, now: Micros, slot: Slot, choice: &Decision, request: &RequestFacts<'_>) -> bool {
         let blocks = (choice.speculative_tokens / request.block_tokens.max(1)) as usize;
         let expires = now.plus(CONFIRMATION_TTL.since(EVENT_DELAY_MAX));

@@ -1,31 +1,34 @@
-//! The events of a request that has a ticket, up to its end.
+//! The events of a dispatched request, up to the end of the attempt.
 
 use cairn_index::WorkerId;
 
 use super::{Routing, Shown, Ticket};
 use crate::{Attempts, Ending, Load, Micros, Reach, RequestFacts, Times, Verdict, WATCH_INTERVAL};
 
-/// What a router sees of an open request. An event that comes twice counts once.
+/// An event of an open request. A repeated event counts once.
 pub enum ResponseEvent<'a> {
     /// The prefill worker of a disaggregated request has responded.
     PrefillDone,
-    /// The KV transfer of a disaggregated request has failed. An error of its decode worker before the first token needs no such event.
+    /// The KV transfer of a disaggregated request has failed. An error of the decode worker before the first token
+    /// needs no such event.
     TransferFailed,
     /// The first token of a stream has come.
     FirstToken,
-    /// A stream has no text although its output began this long ago: a parser of the engine holds its first token back.
+    /// A stream has no text because a parser in the engine holds the first token back. The value is the time since the
+    /// output began.
     FirstTokenHeld(Micros),
-    /// The first token must exist, although it wasn't seen. A request that one worker serves without a stream needs no such event.
+    /// The first token must exist, but wasn't observed. A request that one worker serves without a stream needs no such
+    /// event.
     FirstTokenDue,
-    /// The engine has aborted it.
+    /// The engine has aborted the request.
     Aborted,
     /// The caller's periodic check, every [`crate::WATCH_INTERVAL`].
     Watch {
-        /// What the engine has sent so far.
+        /// The output that the engine has sent so far.
         shown: Shown,
-        /// What the health checks say about its workers.
+        /// The health check result of each worker.
         reach: &'a dyn Fn(WorkerId) -> Reach,
-        /// Its facts and attempts, if it can still be sent to another worker.
+        /// The request's facts and attempts, if a move to another worker is still possible.
         movable: Option<(&'a RequestFacts<'a>, &'a Attempts)>,
     },
 }
@@ -33,14 +36,14 @@ pub enum ResponseEvent<'a> {
 /// The end of an attempt.
 #[derive(Clone, Copy, Debug)]
 pub struct Ended {
-    /// What it was.
+    /// The classified outcome.
     pub ending: Ending,
     /// The worker that the ending comes from. With `None`, that is the worker that sends the response, or either worker of a split
     /// whose prefill wasn't seen to end.
     pub blamed: Option<WorkerId>,
-    /// The tokens of all its choices, from the engine's usage report.
+    /// The output tokens of all choices, from the engine's usage report.
     pub output_tokens: Option<u32>,
-    /// What the engine has sent.
+    /// The output that the engine has sent.
     pub shown: Shown,
 }
 
@@ -80,7 +83,7 @@ impl Routing {
         Verdict::Wait
     }
 
-    /// Releases a request. Returns the real times of its response.
+    /// Releases a request. Returns the real times of the response.
     pub fn handle_end(&mut self, now: Micros, mut ticket: Ticket, ended: Ended) -> Times {
         (ticket.usage, ticket.progress.shown) = (ended.output_tokens, ended.shown);
         let (times, is_served) = (ticket.times(now), matches!(ended.ending, Ending::Done { .. }));
@@ -98,7 +101,7 @@ impl Routing {
         times
     }
 
-    /// Tells the ledger how far a stream with a TPOT SLO has come.
+    /// Reports the token count of a stream with a TPOT SLO to the ledger.
     fn count_tokens(&mut self, now: Micros, ticket: &mut Ticket, shown: Shown) {
         let id = ticket.decode.unwrap_or(ticket.prefill);
         if ticket.is_streamed
@@ -108,7 +111,7 @@ impl Routing {
             && let Some(state) = self.fleet.get(slot)
             && let Some(stepped) = self.ledger.tokens(now, id, &state.speeds)
         {
-            // A prefill that takes longer than its estimate silences all streams.
+            // A prefill that takes longer than estimated silences all streams.
             let has_prefills = |load: Load| load.waiting() > 0 || load.group.waiting > 0;
             let is_working = state.progress.silence(now) < WATCH_INTERVAL || !has_prefills(self.ledger.load(now, slot));
             let tokens = ticket.progress.count(shown, stepped, is_working);

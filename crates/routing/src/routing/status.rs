@@ -1,4 +1,4 @@
-//! Everything that can be read from routing without changing it.
+//! Read-only access to the routing state.
 
 use cairn_index::WorkerId;
 
@@ -16,7 +16,7 @@ pub struct Status<'a> {
 }
 
 impl Routing {
-    /// A view that changes nothing.
+    /// A read-only view at `now`.
     #[must_use]
     pub fn status(&self, now: Micros) -> Status<'_> {
         Status { routing: self, now }
@@ -43,7 +43,7 @@ impl<'a> Status<'a> {
         fleet.states(fleet.pool(pool)).any(|state| state.is_usable())
     }
 
-    /// How much its conversations would lose without a worker: their own tokens, with a half-life of 40 seconds.
+    /// The cache that would be lost with a worker: the unshared tokens of recent turns, with a half-life of 40 seconds.
     #[must_use]
     pub fn cache_in_use(self, worker: WorkerId) -> u64 {
         let state = self.routing.fleet.by_id(worker);
@@ -62,20 +62,21 @@ impl<'a> Status<'a> {
         self.routing.speeds(worker)
     }
 
-    /// A worker's sequence slots, as named or learned; `None` if they are unknown.
+    /// A worker's sequence slots, declared or inferred; `None` if unknown.
     #[must_use]
     pub fn slots(self, worker: WorkerId) -> Option<u32> {
         let state = self.routing.fleet.by_id(worker);
         state.map(|w| w.slots).filter(|slots| *slots > 0)
     }
 
-    /// The number of long prompts that the queue gives a worker at once.
+    /// The prefill concurrency: the number of long prompts that the queue gives a worker at once.
     #[must_use]
     pub fn depth(self, worker: WorkerId) -> Option<u32> {
         Some(self.routing.ledger.depth(self.routing.fleet.slot(worker)?))
     }
 
-    /// The speeds of a whole request in a pool: its prompt on the role that computes prompts, and its output on the role that decodes.
+    /// The speeds of a whole request in a pool: prefill speeds from the role that computes prompts, and step times from
+    /// the role that decodes.
     #[must_use]
     pub fn pool_speeds(self, pool: &str) -> Option<Speeds> {
         self.routing.fleet.model(pool).map(|model| model.speeds)
@@ -110,7 +111,7 @@ impl<'a> Status<'a> {
         state.map(|w| w.circuit_breaker.state(self.now))
     }
 
-    /// What the outcomes of requests say about a worker.
+    /// A worker's health, judged by the outcomes of requests.
     #[must_use]
     pub fn condition(self, worker: WorkerId) -> Condition {
         self.routing.condition(self.now, worker)
@@ -123,7 +124,8 @@ impl<'a> Status<'a> {
         paths.map_or_else(Vec::new, |paths| paths.bad_paths(self.now))
     }
 
-    /// Whether a pool has no worker left that generates responses, so that its prefill workers serve whole requests if they can.
+    /// Whether a pool has no worker left that generates responses, so that prefill workers serve whole requests where
+    /// supported.
     #[must_use]
     pub fn lacks_decoders(self, pool: &str) -> bool {
         self.routing.fleet.lacks_decoders(self.routing.fleet.pool(pool))
@@ -157,13 +159,13 @@ impl Status<'_> {
         lines.map(|(_, line)| line.backlog.all() as usize).sum()
     }
 
-    /// Why a request waits now; `None` if it has left.
+    /// Why a request waits now; `None` if the request has left the queue.
     #[must_use]
     pub fn wait_reason(self, pool: &str, id: QueueId) -> Option<WaitReason> {
         self.routing.wait_reason(pool, id)
     }
 
-    /// For how much longer a request is rejected because engines died with it; `None` if it isn't.
+    /// The remaining quarantine time of a request that crashed engines; `None` if not quarantined.
     #[must_use]
     pub fn quarantined(self, request: Fingerprint) -> Option<Micros> {
         self.routing.quarantined(self.now, request)
@@ -192,13 +194,14 @@ impl Status<'_> {
 
 /// Decisions.
 impl Status<'_> {
-    /// A decision with all its inputs, for logs and for [`DecisionRecord::verify`].
+    /// A decision with all inputs, for logs and for [`DecisionRecord::verify`].
     #[must_use]
     pub fn record(self, decision: &Decision, request: &RequestFacts<'_>) -> DecisionRecord {
         self.record_of(decision, request, decision.candidates())
     }
 
-    /// Like [`Status::record`], but only with some of the candidates. It explains the decision, and can't repeat it.
+    /// Like [`Status::record`], but only with some of the candidates. Such a record explains the decision, but can't be
+    /// verified.
     #[must_use]
     pub fn record_of(
         self,
@@ -209,7 +212,7 @@ impl Status<'_> {
         self.routing.record_of(self.now, decision, request, candidates)
     }
 
-    /// What `policy`, whose options must be valid, would have chosen from the candidates of a decision.
+    /// The plan that `policy`, whose options must be valid, would have chosen from the candidates of a decision.
     #[must_use]
     pub fn shadow(self, decision: &Decision, request: &RequestFacts<'_>, policy: &PolicyConfig) -> Option<Plan> {
         self.routing.shadow(decision, request, policy)

@@ -1,4 +1,4 @@
-//! What routing wants its caller to do, and when.
+//! The tasks that routing gives the caller, and the timers for polling.
 
 use cairn_index::WorkerId;
 
@@ -8,23 +8,24 @@ use crate::{DISPATCH_INTERVAL, Examination, Inquiry, Micros, QueueId, WATCH_INTE
 /// Time between two polls while examinations are pending.
 const EXAMINE_INTERVAL: Micros = Micros::from_ms(10);
 
-/// Something that routing wants its caller to do.
+/// Work that the caller has to do for routing.
 #[derive(Debug)]
 #[must_use]
 pub enum Task {
-    /// Send [`crate::RequestEvent::Turn`] for this waiting request. Until then, each poll may name it again.
+    /// Send [`crate::RequestEvent::Turn`] for this waiting request. Until then, each poll may return the request again.
     Turn(Waiting),
-    /// Find out whether these silent workers make progress. It comes every [`WATCH_INTERVAL`], also without any worker.
+    /// Find out whether these silent workers make progress. The task comes every [`WATCH_INTERVAL`], even with an empty
+    /// list.
     Inquire(Vec<(WorkerId, Inquiry)>),
     /// Examine these workers, on which requests have failed.
     Examine(Vec<(WorkerId, Examination)>),
-    /// All engines of a pool have aborted their requests. End those that wait for them in the same way.
+    /// All engines of a pool have aborted every request. Abort the pool's waiting requests in the same way.
     Abort {
         /// The name of the pool.
         pool: String,
         /// The abort concerns the requests that have arrived by this time.
         arrived_by: Micros,
-        /// Those that were in the queue. They have left it.
+        /// The aborted requests that routing has removed from the queue.
         queued: Vec<QueueId>,
     },
 }
@@ -33,7 +34,7 @@ pub enum Task {
 #[derive(Debug)]
 pub(super) struct Timers {
     inquire: Micros,
-    /// It only counts while workers are suspected.
+    /// Used only while workers are suspected.
     examine: Micros,
     /// For the queues and the waves of aborts; [`Micros::NEVER`] while there are none.
     scan: Micros,
@@ -50,7 +51,7 @@ impl Timers {
         self.scan = Micros(0);
     }
 
-    /// A worker may have room again.
+    /// Schedules a scan, because a worker may have capacity again.
     pub(super) fn on_room(&mut self) {
         if self.scan != Micros::NEVER {
             self.scan_at_once();
@@ -75,7 +76,8 @@ impl Routing {
         (now >= self.timers.scan).then(|| self.scan(now))?
     }
 
-    /// The time from which [`Routing::poll`] may have a task. Each event can make it earlier, also earlier than the present.
+    /// The time from which [`Routing::poll`] may have a task. Each event can move this time earlier, even into the
+    /// past.
     #[must_use]
     pub fn poll_timeout(&self) -> Micros {
         let timers = &self.timers;

@@ -1,4 +1,4 @@
-//! What is known of a request in flight, and its outcome.
+//! The state and the outcome of a request in flight.
 
 use cairn_index::WorkerId;
 
@@ -15,7 +15,8 @@ use crate::{Ending, Fingerprint, Length, Micros, Plan, Speeds, Times, Turn};
 /// A response that isn't streamed takes at most this time on an engine that has closed its port.
 const UNSEEN_RESPONSE_MAX: Micros = Micros::from_ms(900_000);
 
-/// A reserved request. It isn't `Clone`, so that it is given back to [`crate::Routing::handle_end`] exactly once (INV-13).
+/// A reserved request. A ticket isn't `Clone`, and so is given back to [`crate::Routing::handle_end`] exactly once
+/// (INV-13).
 #[derive(Debug)]
 #[must_use = "the request counts as load until its ticket is given back to `handle_end`"]
 pub struct Ticket {
@@ -28,16 +29,17 @@ pub struct Ticket {
     /// Tokens that a disaggregated request's decode worker gets from the prefill worker.
     pub(super) transfer_tokens: u32,
     pub(super) prefill_done: Option<Micros>,
-    /// What its decode worker had done at that time.
+    /// The decode worker's state at `prefill_done`.
     pub(super) transfer: Option<TransferStart>,
     pub(crate) has_failed_transfer: bool,
     /// Whether the engine's `cached_tokens` can be compared with `predicted`.
     pub(super) comparable: bool,
-    /// Whether a difference between them contradicts the index: the worker is exact, and no events of the prefix are on their way.
+    /// Whether a difference from `predicted` contradicts the index: the worker is exact, and no events of the prefix
+    /// are in transit.
     pub(super) tests_index: bool,
     /// Whether a miss would say nothing about later predictions, for example because requests take most of the worker's KV memory.
     pub(super) may_miss: bool,
-    /// When its first token was seen.
+    /// When the first token was seen.
     pub(crate) first_token: Option<Micros>,
     pub(super) is_streamed: bool,
     pub(super) max_output: u32,
@@ -48,28 +50,28 @@ pub struct Ticket {
     /// The engine's count of the tokens of all choices, at the end.
     pub(super) usage: Option<u32>,
     pub(super) progress: TokenCount,
-    /// Number of its prompts, and their tokens together.
+    /// Number of prompts, and the total prompt tokens.
     pub(super) prompts: u32,
     pub(super) prompt_tokens: u32,
     pub(super) turn: Option<Turn>,
-    /// Tokens of an earlier turn on the same worker, if the index couldn't know them.
+    /// Tokens of an earlier turn on the same worker, if the index can't match the request's keys.
     pub(super) remembered: Option<u32>,
     pub(super) dispatch: Option<Dispatch>,
     pub(crate) fingerprint: Fingerprint,
     /// See [`crate::RequestFacts::fetches`].
     pub(crate) fetches: bool,
     pub(crate) sent: Micros,
-    /// Whether nothing said that its engines were dead when it was sent.
+    /// Whether the chosen engines seemed alive at dispatch.
     pub(crate) found_sound: bool,
-    /// Whether its worker has stalled with it, and it has had no output since.
+    /// Whether the worker stalled during this request, with no output since.
     pub(crate) has_stalled: bool,
-    /// The estimates of its decision.
+    /// The decision's estimates of TTFT, fetch time and TPOT.
     pub(super) ttft: Micros,
     pub(super) fetch_us: u64,
     pub(super) token_us: u32,
 }
 
-/// The worker that a request waits for: the prefill worker of a disaggregated request, and then its decode worker.
+/// The worker that a request waits for: the prefill worker of a disaggregated request, and then the decode worker.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Awaited {
     pub(crate) worker: WorkerId,
@@ -93,7 +95,8 @@ impl Ticket {
         }
     }
 
-    /// The length of a response that has `shown` this. `usage` is the engine's count of all choices. Without it, the length is an estimate.
+    /// The length of a response with the output `shown`. `usage` is the engine's count of all choices. Without `usage`,
+    /// the length is an estimate.
     #[must_use]
     pub fn length(&self, shown: Shown, usage: Option<u32>) -> Length {
         self.progress.length(shown, usage)
@@ -158,10 +161,11 @@ impl Ticket {
             self.dispatch.as_ref().map_or(0, |dispatch| dispatch.size.prefill_us),
             computed,
         );
-        // The way to the engine and a shared step take nothing from others.
+        // The round trip and a shared step take no engine time from other requests.
         let prefill_us = prefill_us.saturating_sub(speeds.prefill_start_us.into());
         let each_us = speeds.response_us(prompt / self.prompts, length.total / sequences, running);
-        // Without a count, nothing shows that all choices have run. Together they can't have taken more than the whole engine.
+        // Without a count, nothing shows that all choices have run. Together the choices can't have taken more than the
+        // whole engine.
         let most_us = self.usage.map_or(generating.0.max(each_us), |_| u64::MAX);
         let engine_us = prefill_us.saturating_add(each_us.saturating_mul(sequences.into()).min(most_us));
         Outcome {
@@ -173,7 +177,7 @@ impl Ticket {
         }
     }
 
-    /// When the first output is long overdue. That of a response that isn't streamed is the whole response.
+    /// When the first output is long overdue. Without a stream, the first output is the whole response.
     pub(crate) fn output_is_due(&self) -> Micros {
         let steps = match (self.is_streamed, self.max_output) {
             (true, _) => 0.0,

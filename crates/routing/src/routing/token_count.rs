@@ -1,37 +1,39 @@
-//! Counts the tokens of one response, from the best source that it has.
+//! Counts the tokens of one response, from the best available source.
 //!
-//! | source | what it says |
+//! | source | information |
 //! |---|---|
 //! | a count in the events | the tokens up to the latest event |
 //! | events | each has at least one token. Engines join several, for one client or for all |
 //! | text | about how many tokens the events had |
-//! | the worker's steps | about how many it has generated, also while a parser holds them back |
+//! | the worker's steps | about how many tokens were generated, including tokens that a parser holds back |
 //!
-//! Text and steps are both estimates, so the lower one counts. Then neither other clients' texts nor a wrong model can invent
-//! slack alone. The choices of a request share their steps, and the longest one decides its time.
+//! Text and steps are both estimates, so the lower estimate counts. Then neither other clients' texts nor a wrong model
+//! can invent slack alone. The choices of a request share steps, and the longest choice decides the time.
 
 use crate::units::Sequences;
 use crate::{Length, RequestFacts};
 
-/// Events count as one token each unless their text has this multiple of tokens. Bytes per token differ that much between texts.
+/// Events count as one token each unless the text suggests at least this number of tokens per event. Bytes per token
+/// differ that much between texts.
 const JOINED_FROM: f64 = 1.25;
-/// A response with fewer bytes per token has tokens that its text lacks.
+/// A response with fewer bytes per token has tokens that the text lacks.
 const BYTES_PER_TOKEN_MIN: f64 = 2.0;
 /// Bytes of text for each token of a response without a count, as in English.
 const BYTES_PER_TOKEN: f64 = 4.0;
 
-/// What an engine has sent of a response. With several choices, events, text and tokens are those of the longest.
+/// The output that an engine has sent so far. With several choices, events, text and tokens refer to the longest
+/// choice.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Shown {
-    /// Rises whenever the engine sends a part of the response, also one without output.
+    /// Rises whenever the engine sends a part of the response, even a part without output.
     pub parts: u64,
     /// Events with output; 0 without a stream.
     pub events: u32,
-    /// Bytes of text, with reasoning and tool calls; 0 if they weren't counted.
+    /// Bytes of text, with reasoning and tool calls; 0 if not counted.
     pub text_bytes: u32,
     /// Bytes of text of all choices together.
     pub all_text_bytes: u32,
-    /// The engine's own count, if its events have one.
+    /// The engine's own token count, if the events include a count.
     pub tokens: Option<u32>,
 }
 
@@ -40,13 +42,14 @@ pub struct Shown {
 pub(super) struct TokenCount {
     /// The sequences that the engine generates: each choice of each prompt.
     pub(super) sequences: Sequences,
-    /// The client's limit for each of them.
+    /// The client's token limit per sequence.
     limit: u32,
     pub(super) shown: Shown,
     /// The latest count, and the count by the worker's steps alone.
     tokens: f64,
     by_steps: f64,
-    /// Tokens before its first text that it will never show. `None` from a first token without text until that text is counted.
+    /// Tokens before the first text that the stream will never show. `None` from a first token without text until that
+    /// text is counted.
     hidden: Option<f64>,
 }
 
@@ -140,7 +143,7 @@ impl TokenCount {
         Length { longest, total }
     }
 
-    /// Whether the longest choice of a response with this `usage` is known. If not, it is at least as long as the mean.
+    /// Whether the longest choice of a response with this `usage` is known. Otherwise the mean length is a lower bound.
     pub(super) fn knows_longest(&self, usage: u32) -> bool {
         let is_at_limit = usage / self.sequences.get() >= self.limit;
         self.sequences == Sequences::ONE || is_at_limit || self.shown.tokens.is_some() || self.shown.text_bytes > 0
@@ -168,7 +171,7 @@ mod tests {
         }
     }
 
-    /// The counts after a series of updates, each with what was shown and the worker's steps since the last one.
+    /// The counts after a series of updates, each with what was shown and the worker's steps since the previous update.
     fn counts(progress: &mut TokenCount, looks: &[(Shown, f64)]) -> Vec<u32> {
         let look = |&(shown, steps): &(Shown, f64)| {
             let tokens = progress.count(shown, progress.tokens + steps, true);

@@ -1,4 +1,4 @@
-//! Follows the turns of conversations, also from a draining worker to its successor.
+//! Follows the turns of conversations, also from a draining worker to a successor.
 
 use cairn_index::WorkerId;
 
@@ -10,7 +10,7 @@ use crate::queue::reservations::QueueReservations;
 use crate::{Decision, DrainProgress, HandOver, KeySource, Micros, Plan, RequestFacts, ReuseByWorker, ViewState};
 
 impl Routing {
-    /// Records that a request is sent. Returns its turn, if its prompt is long enough to be recognised.
+    /// Records that a request is sent. Returns the turn, if the prompt is long enough to be recognised.
     pub(super) fn start_turn(
         &mut self,
         now: Micros,
@@ -20,7 +20,7 @@ impl Routing {
     ) -> Option<Turn> {
         let (tokens, terms) = (request.prompt_tokens, &choice.terms);
         let previous = choice.rated.conversation.filter(|previous| !previous.is_continued);
-        // Beyond its mark, the previous prompt may have been another one.
+        // Beyond the mark, the previous prompt may have differed.
         let kept_end = |previous: &Prompt| {
             let marked = marked_tokens(previous.tokens, request.block_tokens);
             let block = self
@@ -58,7 +58,7 @@ impl Routing {
         Some(turn)
     }
 
-    /// Applies an event of this router, and keeps it for the others.
+    /// Applies an event of this router, and queues the event for the next frame.
     pub(super) fn report_turn(&mut self, now: Micros, turn: Turn) {
         self.apply_turn(now, &turn);
         self.caches.conversations.announce(turn);
@@ -97,8 +97,8 @@ impl Routing {
         }
     }
 
-    /// How far the drain of a worker has come. While this is called at least every few seconds, turns that can't move stay on the
-    /// worker, for `time_left` at most.
+    /// The progress of a worker's drain. While this is called at least every few seconds, turns that can't move stay on
+    /// the worker, for `time_left` at most.
     pub fn drain_progress(&mut self, now: Micros, worker: WorkerId, time_left: Micros) -> DrainProgress {
         let (facts, asked) = (
             self.fleet.by_id(worker).map(|w| &w.facts),
@@ -110,8 +110,8 @@ impl Routing {
             .progress(now, worker, facts, self.load(now, worker).in_flight())
     }
 
-    /// Reserves a worker for a copy of a request with one output token, if the request stays on a draining worker. The conversation
-    /// then moves there with its next turn.
+    /// Reserves a worker for a copy of a request with one output token, if the request stays on a draining worker. The
+    /// conversation then moves there with the next turn.
     pub(super) fn reserve_copy(
         &mut self,
         now: Micros,

@@ -1,4 +1,4 @@
-//! Watches workers and their open requests: who makes progress, who is slow, and which requests shouldn't wait any longer.
+//! Watches workers and open requests, to find stalled or slow workers and the requests that should stop waiting.
 
 use cairn_index::WorkerId;
 
@@ -9,50 +9,50 @@ use crate::{Inquiry, Micros, Plan, Ticket, fleet::Fleet};
 /// Time between two [`crate::ResponseEvent::Watch`] of each open request, and between two [`crate::Task::Inquire`].
 pub const WATCH_INTERVAL: Micros = Micros::from_ms(500);
 
-/// What the health checks say about an engine.
+/// An engine's reachability, according to the health checks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reach {
-    /// It answers, perhaps late.
+    /// The engine responds, perhaps late.
     Answers,
-    /// It refuses connections or answers with an error. An engine that shuts down does that while it finishes its requests.
+    /// The engine refuses connections or responds with an error, as also happens during a graceful shutdown.
     Closed,
-    /// It has long answered nothing at all.
+    /// The engine hasn't responded at all for a long time.
     Frozen,
 }
 
 type Reaches<'a> = &'a dyn Fn(WorkerId) -> Reach;
 
-/// What to do with an open request.
+/// The caller's next action for an open request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
     /// Keep waiting.
     Wait,
-    /// The request waits behind a stall of this worker, and has a better one. End the attempt as stalled, and retry it.
+    /// This worker is stalled, and a better worker exists. End the attempt as stalled, and retry the request.
     Move(WorkerId),
-    /// This worker won't answer. End the attempt as stalled.
+    /// This worker won't respond. End the attempt as stalled.
     GiveUp(WorkerId),
 }
 
-/// What the outcomes of requests say about a worker.
+/// A worker's health, judged by the outcomes of requests.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct Condition {
-    /// Whether it has made progress in the last seconds.
+    /// Whether the worker has made progress in the last seconds.
     pub serves: bool,
-    /// For how long it has been stalled; `None` if it isn't.
+    /// Duration of the current stall; `None` without a stall.
     pub stalled: Option<Micros>,
-    /// Whether it is avoided until it shows progress, because a rank of its group is dead or stalled.
+    /// Whether the worker is avoided until the next progress, because a rank of the DP group is dead or stalled.
     pub has_failed_sibling: bool,
-    /// By which factor it is slower than its pool; `None` if it isn't slow.
+    /// The factor by which the worker is slower than usual for the role; `None` unless the worker is slow.
     pub slowdown: Option<f64>,
-    /// Whether it has stayed slow, so that a single pause can't be the cause.
+    /// Whether the worker has stayed slow, so that a single pause can't be the cause.
     pub stays_slow: bool,
-    /// How its last cache hits differed from the predictions.
+    /// How the worker's last cache hits differed from the predictions.
     pub hits: crate::Contradictions,
-    /// How many of its last 16 requests failed, if that is too many.
+    /// Failures among the last 16 requests; `None` unless failures are frequent and a fault is proven.
     pub failures: Option<u32>,
-    /// Whether it has rejected a request as overloaded in the last seconds.
+    /// Whether the worker has signalled overload in about the last minute.
     pub rejects: bool,
-    /// Adapters that wait for one of its slots.
+    /// Number of adapters that wait for an adapter slot.
     pub waiting_adapters: usize,
 }
 
@@ -135,7 +135,8 @@ impl Health {
         if !came_later {
             self.note_stall(now, fleet, ticket, worker);
         }
-        // A request that was there first may be the cause, for example of a compilation. So it moves only once.
+        // A request that was there first may be the cause, for example of a compilation. So such a request moves only
+        // once.
         if is_lost {
             Verdict::GiveUp(worker)
         } else if came_later || (is_worth_it && !self.quarantine.has_harmed_another(ticket.fingerprint, engine)) {

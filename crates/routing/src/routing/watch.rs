@@ -1,4 +1,4 @@
-//! Connects what the caller sees of workers and open requests with their health.
+//! Updates the health of workers and open requests from the caller's observations.
 
 use cairn_index::WorkerId;
 
@@ -9,7 +9,7 @@ use crate::{
 };
 
 impl Routing {
-    /// For how much longer a request is rejected because engines died with it; `None` if it isn't.
+    /// The remaining quarantine time of a request that crashed engines; `None` if not quarantined.
     pub(super) fn quarantined(&self, now: Micros, request: Fingerprint) -> Option<Micros> {
         let until = self.health.quarantine.refused_since(request)?;
         let until = until.plus(self.health.limits.quarantine);
@@ -21,7 +21,7 @@ impl Routing {
         !self.health.suspects.is_empty()
     }
 
-    /// The requests of its own that the router should send now.
+    /// The checks and tests that the router should send now.
     pub(super) fn examinations(&mut self, now: Micros) -> Vec<(WorkerId, Examination)> {
         let mut due = Vec::new();
         self.health.suspects.retain(|worker| {
@@ -39,7 +39,7 @@ impl Routing {
             if liveness == Liveness::Alive {
                 self.health.quarantine.on_alive(state.suspicion.checked(), worker);
             }
-            // Health checks take a moment to notice, and a sidecar may pass them for a dead engine.
+            // Health checks take a moment to notice, and a sidecar may pass the checks for a dead engine.
             state
                 .suspicion
                 .on_checked(liveness == Liveness::Dead && !state.fails_checks());
@@ -52,7 +52,7 @@ impl Routing {
         }
     }
 
-    /// Call at the end of a test. One that got no answer in time is [`Ending::Cancelled`].
+    /// Call at the end of a test. A test that timed out is [`Ending::Cancelled`].
     pub(super) fn on_tested(&mut self, now: Micros, worker: WorkerId, ending: Ending) {
         let may_eject = self.fleet.may_eject(now, worker);
         if let Some(state) = self.fleet.by_id_mut(worker) {
@@ -98,7 +98,7 @@ impl Routing {
         }
     }
 
-    /// Applies a worker's number of adapter slots, and the adapters that run in them.
+    /// Applies a worker's number of adapter slots, and the running adapters.
     pub(super) fn on_adapter_slots(&mut self, worker: WorkerId, slots: u32, running: &[String]) {
         if let Some(state) = self.fleet.by_id_mut(worker) {
             state.adapter_slots.on_report(slots, running);
@@ -115,7 +115,7 @@ impl Routing {
         }
     }
 
-    /// What the outcomes of requests say about a worker.
+    /// A worker's health, judged by the outcomes of requests.
     pub(super) fn condition(&self, now: Micros, worker: WorkerId) -> Condition {
         let Some(state) = self.fleet.by_id(worker) else {
             return Condition::default();
@@ -158,12 +158,12 @@ impl Routing {
         }
     }
 
-    /// What the caller should find out about silent workers.
+    /// The inquiries that the caller should make about silent workers.
     pub(super) fn inquiries(&mut self, now: Micros) -> Vec<(WorkerId, Inquiry)> {
         self.health.inquiries(now, &mut self.fleet)
     }
 
-    /// Judges an open request. `has_output`: it has had output since the last call.
+    /// Judges an open request. `has_output`: the request has had output since the last call.
     pub(super) fn watch(
         &mut self,
         now: Micros,
@@ -181,7 +181,7 @@ impl Routing {
         self.health.verdict(now, &mut self.fleet, ticket, &reach)
     }
 
-    /// Whether a request has a better worker than the one that [`Verdict::Move`] names.
+    /// Whether a request has a better worker than the worker that [`Verdict::Move`] names.
     pub(super) fn may_move(
         &mut self,
         now: Micros,
@@ -200,8 +200,8 @@ impl Routing {
         spare.is_some_and(|spare| attempts.may_move(spare))
     }
 
-    /// Decides whether a request gets another attempt after it has failed at `worker`, and [`Routing::finish`] was called.
-    /// `request` excludes the workers of its earlier attempts.
+    /// Decides whether a request gets another attempt after a failure at `worker`. Call after [`Routing::finish`].
+    /// `request` excludes the workers of earlier attempts.
     pub(super) fn retry(
         &mut self,
         now: Micros,
@@ -224,7 +224,7 @@ impl Routing {
                 return Retry::LimitReached;
             }
         }
-        // The error of a worker that is dead or at fault is no request's doing.
+        // The error of a worker that is dead or at fault isn't the request's fault.
         let is_at_fault = self
             .fleet
             .by_id(worker)

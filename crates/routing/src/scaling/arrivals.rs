@@ -1,19 +1,19 @@
-//! Measures what clients ask of a pool: the rate of their requests, and what those are like.
+//! Measures a pool's workload: the request rate, and the sizes of prompts and responses.
 
 use super::seen::Seen;
 use crate::{Micros, average};
 
 /// Averaging time of the rate: well below the start time of an engine.
 const RATE_MEMORY: Micros = Micros::from_ms(60_000);
-/// Averaging time of lengths. Rare long prompts are much of the work, so they need more samples.
+/// Averaging time of lengths. Rare long prompts are much of the work, so lengths need more samples.
 const SHAPE_MEMORY: Micros = Micros::from_ms(300_000);
 /// The shortest time over which a rate is taken, in seconds.
 const SPAN_MIN_S: f64 = 10.0;
-/// Recent responses from which their length, and the model of an engine, count as known.
+/// Number of recent responses from which the response length and the engine model count as known.
 const RESPONSES_MIN: f64 = 8.0;
 /// Time between two samples of the requests in progress.
 const SAMPLE_INTERVAL: Micros = Micros::from_ms(1_000);
-/// Prefills are counted by their work, in four bins for each doubling from 64 tokens on.
+/// Prefills are counted by work, in four bins for each doubling from 64 tokens on.
 const BINS: usize = 64;
 
 /// The result of the measurements.
@@ -23,20 +23,20 @@ pub(crate) struct Workload {
     pub(crate) per_s: f64,
     /// Requests that wait or run, averaged like the rate.
     pub(crate) in_progress: f64,
-    /// Shares of the requests, each with its prefill work in tokens at zero context.
+    /// Histogram of prefills: pairs of a share of the requests and the mean work, in tokens at zero context.
     pub(crate) prefills: Vec<(f64, f64)>,
-    /// Mean tokens of a prompt, of its part that no other conversation shares, and of a response.
+    /// Mean tokens of a prompt, of the part that no other conversation shares, and of a response.
     pub(crate) prompt_tokens: f64,
     pub(crate) own_tokens: f64,
     pub(crate) output_tokens: f64,
-    /// Mean of the squares of those own tokens.
+    /// Mean square of the unshared tokens.
     pub(crate) own_tokens_squared: f64,
-    /// Share of the requests that follow a response in their conversation, and the mean pause between the two.
+    /// Share of the requests that follow a response in a conversation, and the mean pause between the two.
     pub(crate) later_share: f64,
     pub(crate) pause_s: f64,
 }
 
-/// One request, or `count` equal ones.
+/// One request, or `count` equal requests.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Arrival {
     pub(crate) at: Micros,
@@ -47,12 +47,12 @@ pub(crate) struct Arrival {
     pub(crate) prompt: Option<SentPrompt>,
 }
 
-/// What is known of a request that was sent.
+/// The prompt of a dispatched request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SentPrompt {
     pub(crate) tokens: u32,
     pub(crate) own_tokens: u32,
-    /// Time since the previous response of its conversation ended.
+    /// Time since the previous response of the conversation ended.
     pub(crate) pause: Option<Micros>,
 }
 
@@ -77,9 +77,9 @@ impl WeightedMean {
 /// Sums over the requests of one pool that decay with time.
 #[derive(Clone, Debug)]
 pub(crate) struct Arrivals {
-    /// The time up to which they have decayed.
+    /// The time up to which the sums have decayed.
     at: Micros,
-    /// Seconds that were measured, and the requests in them.
+    /// The measured time in seconds, and the requests in that time.
     span_s: f64,
     requests: f64,
     in_progress: WeightedMean,
@@ -138,7 +138,7 @@ impl Arrivals {
         }
     }
 
-    /// Counts a request at the time of its arrival, so that it doesn't matter how long it has waited since.
+    /// Counts a request at the arrival time, so that a wait in the queue doesn't distort the rate.
     pub(crate) fn add(&mut self, now: Micros, arrival: &Arrival) {
         self.decay(now);
         let [rate, shape] = weights(self.at.since(arrival.at)).map(|weight| weight * arrival.count);
@@ -161,7 +161,7 @@ impl Arrivals {
         self.output_tokens.add(1.0, tokens.into());
     }
 
-    /// Takes a sample of the requests in progress and of the workers of each role, if one is due.
+    /// Takes a sample of the requests in progress and of the workers of each role, when due.
     pub(crate) fn sample(&mut self, now: Micros, read: impl FnOnce() -> (u64, [u32; 2])) {
         if now.since(self.sampled) >= SAMPLE_INTERVAL {
             let (in_progress, workers) = read();

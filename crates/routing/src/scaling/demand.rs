@@ -1,4 +1,4 @@
-//! What a pool is asked to do, for operators and autoscalers: a queue hides that from the engines' own metrics.
+//! The demand on a pool, for operators and autoscalers. The router's queue hides this demand from the engines' metrics.
 
 use std::collections::BTreeMap;
 
@@ -17,40 +17,41 @@ const TARGET_USE: f64 = 0.8;
 /// Waiting prefills should be done within this time.
 const CATCH_UP_US: f64 = 30e6;
 
-/// The time after a request for which its pool counts as in use.
+/// The time after a request for which the pool counts as in use.
 pub const IN_USE_FOR: Micros = Micros::from_ms(60_000);
 
 /// The demand on one pool.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct Demand {
-    /// Requests that wait in this router for an engine with room.
+    /// Requests that wait in this router for an engine with capacity.
     pub waiting_for_engines: usize,
     /// Requests that wait in this router for room in the working set.
     pub waiting_for_working_set: usize,
-    /// Memory of their bodies.
+    /// Total size of the waiting requests' bodies, in bytes.
     pub bytes: u64,
-    /// Age of the oldest one.
+    /// Age of the oldest waiting request.
     pub longest_wait: Micros,
-    /// Whether a request is running, or one was sent within [`IN_USE_FOR`]. The pool then needs an engine, however little it does.
+    /// Whether a request is running or was sent within [`IN_USE_FOR`]. The pool then needs an engine, however low the
+    /// load.
     pub is_in_use: bool,
     /// Workers that take requests.
     pub workers: u32,
-    /// The engines of those workers. A DP group is one engine, also if it has several API servers.
+    /// Engines that take requests. A DP group is a single engine, even with several API servers.
     pub engines: u32,
-    /// The usual number of workers of an engine that only prefills, and of any other one; 0 if the pool has none.
+    /// The usual number of workers of an engine that only prefills, and of any other engine; 0 if the pool has none.
     pub ranks_by_role: [u32; 2],
-    /// Workers that the prefills and the running responses need. With SLOs, those that meet them, and no fewer than are
-    /// visibly needed.
+    /// Workers that the prefills and the running responses need. With SLOs, the estimate for meeting the SLOs, or the
+    /// observed need if higher.
     pub workers_for_compute: f64,
-    /// Those workers by role, prefill and then decode; `None` if the pool doesn't disaggregate requests.
+    /// The workers needed for prefill and for decode; `None` if the pool doesn't disaggregate requests.
     pub workers_by_role: Option<[f64; 2]>,
-    /// What the SLOs need; `None` without any, while the pool isn't in use, and until some responses have ended.
+    /// The sizing for the SLOs; `None` without SLOs, while the pool isn't in use, and until some responses have ended.
     pub for_targets: Option<Sizing>,
     /// Workers whose caches the conversations need.
     pub workers_for_working_set: f64,
-    /// Tokens of the conversations that are about to be continued, with those that wait.
+    /// Tokens of the conversations that are about to be continued, including held conversations.
     pub working_set_tokens: u64,
-    /// The limit that was found for those tokens; `None` while none is needed.
+    /// The limit of the working set in tokens; `None` while no limit applies.
     pub working_set_limit: Option<u64>,
 }
 
@@ -72,14 +73,14 @@ impl Demand {
         Some([0, 1].map(|role| workers[role] / f64::from(self.ranks_by_role[role].max(1))))
     }
 
-    /// Needed workers for each one that takes requests. Above 1, the pool is too small.
+    /// The ratio of needed to usable workers. Above 1, the pool is too small.
     #[must_use]
     pub fn saturation(&self) -> f64 {
         self.workers_for_compute.max(self.workers_for_working_set) / f64::from(self.workers.max(1))
     }
 }
 
-/// How many workers of one role are in use, by each of their limits.
+/// The use of a role's workers, in workers' worth of each resource.
 #[derive(Default)]
 struct Use {
     requests: f64,
@@ -197,14 +198,15 @@ impl Sizer<'_> {
         let running = prefill.requests + decode.requests;
         let sent = |slot: &Slot| self.fleet.get(*slot)?.pace.sent;
         let last_sent = self.fleet.pool(pool).iter().filter_map(sent).max();
-        // Waiting requests are assumed to be like those that run.
+        // Waiting requests are assumed to be like the running requests.
         let ready = (all.all() - held(all)) as f64;
         let with_ready = 1.0 + ready / running.max(1.0);
         let by_responses = prefill.for_responses().max(decode.for_responses()) * with_ready;
         let ready_us = ready * line.map_or(0.0, |line| line.prefill_us() as f64 / own.all().max(1) as f64);
         let by_prefills = (prefill.prefills + decode.prefills) * gate.useful_share() + ready_us / CATCH_UP_US;
         let by_role = slots.splits.then(|| {
-            // Decode workers compute prompts only because the prefill workers are busy, or because they are short.
+            // Decode workers compute prompts only because the prefill workers are busy, or because the prompts are
+            // short.
             let moved = decode.work_rate * f64::from(supply.speeds.prefill_ns_per_token) * 1e-3;
             let for_prompts = prefill.prefills + moved + (prefill.backlog_us + ready_us) / CATCH_UP_US;
             let for_responses = decode.for_responses() * (1.0 + ready / decode.requests.max(1.0));

@@ -1,7 +1,8 @@
-//! The workers that a pool visibly needs, whatever the estimate says.
+//! A floor on a pool's size from observed load and SLO misses, independent of the estimate.
 //!
-//! The estimate knows only the responses that have ended, and only the engines that the model describes. If too many requests are late,
-//! the workers that they had were too few. Those aren't the present ones: a backlog outlasts the shortage that has caused it.
+//! The estimate knows only the responses that have ended, and only the engines that the model describes. If too many
+//! requests are late, the pool was too small. The floor builds on the smallest recent size, because a backlog outlasts
+//! the shortage.
 
 use std::collections::VecDeque;
 
@@ -11,13 +12,13 @@ use crate::{Micros, Targets, Times};
 
 /// Averaging time of the share of late requests, in seconds.
 const MEMORY_S: u64 = 60;
-/// New workers count after this time. They have then cleared the backlog, and its late requests are mostly forgotten.
+/// New workers count after this time. By then the backlog is cleared, and the late requests are mostly forgotten.
 const SETTLING: Micros = Micros::from_ms(1_000 * (CATCH_UP_S as u64 + 2 * MEMORY_S));
-/// Fewer late requests may be an accident.
+/// Minimum number of late requests that counts as evidence.
 const LATE_MIN: f64 = 5.0;
-/// Fewer requests in time may be an accident.
+/// Minimum number of requests within the SLOs that counts as evidence.
 const IN_TIME_MIN: f64 = 20.0;
-/// A request that waits for longer in the router shows a shortage, also if it has no SLO or a later one.
+/// Queue wait that shows a shortage, even without a TTFT SLO or with a longer SLO.
 const WAIT_MAX: Micros = Micros::from_ms(10_000);
 
 /// The wait in the queue from which a request counts as late.
@@ -57,7 +58,7 @@ impl Punctuality {
 /// A pool at this moment. Arrays have the workers that only prefill, and then the others.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Present {
-    /// The workers that the load keeps busy, and at least those of one engine.
+    /// The workers that the load keeps busy, and at least one engine's ranks.
     pub(super) busy: [f64; 2],
     /// The workers that the estimate asks for.
     pub(super) estimated: [f64; 2],
@@ -70,8 +71,8 @@ pub(super) struct Present {
 }
 
 impl Present {
-    /// The role that late requests lack. The SLO that they miss points to a `suspect`, but can mislead: first tokens also wait for a
-    /// place on a decode worker, and decode workers are slow if they have to compute prompts.
+    /// The role that has too few workers. The missed SLO points to a `suspect`, but can mislead: first tokens also wait
+    /// for a slot on a decode worker, and prefills slow decode workers down.
     fn short_role(&self, suspect: usize, workers: [f64; 2]) -> usize {
         let is_tight = |role: usize| self.estimated[role] >= USE_MAX * workers[role];
         let other = 1 - suspect;
@@ -83,12 +84,12 @@ impl Present {
     }
 }
 
-/// What this router has seen of one pool.
+/// A pool's observed SLO attainment and recent sizes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Seen {
     /// Recent requests for each [`Punctuality`].
     requests: [DecayingSum<MEMORY_S>; 3],
-    /// The numbers of workers since the [`SETTLING`] time, each with the time at which it was last seen.
+    /// The worker counts within the last [`SETTLING`], each with the time last seen.
     workers: VecDeque<(Micros, [u32; 2])>,
 }
 
@@ -103,7 +104,7 @@ impl Seen {
         self.workers.push_back((now, workers));
     }
 
-    /// Whether enough requests have lately met the SLOs. Those are in reach then.
+    /// Whether enough requests have lately met the SLOs, which proves the SLOs attainable.
     pub(super) fn meets(&self, now: Micros, targets: Targets) -> bool {
         let [in_time, late_first, slow] = self.requests(now);
         let allowed = targets.share.late() * (in_time + late_first + slow);
@@ -117,7 +118,7 @@ impl Seen {
         let is_full = present.places >= USE_MAX * settled[1];
         let mut floor = [0.0, present.places.min(settled[1])];
         let [in_time, late_first, slow] = self.requests(now);
-        // Only the waits for a place say anything while every fleet would miss an SLO.
+        // While no fleet size would meet the SLOs, only waits for slots or memory show a shortage.
         let [late_first, slow] = match (present.is_in_reach, is_full) {
             (true, _) => [late_first + present.overdue, slow],
             (false, true) => [present.overdue, 0.0],
@@ -132,7 +133,7 @@ impl Seen {
                 false => present.short_role(usize::from(slow > late_first), settled),
             };
             let growth = 1.0 + (late / (late + in_time) - allowed).max(allowed);
-            // Workers that have little to do aren't what the requests lack.
+            // Cap the growth: if workers are mostly idle, more workers won't help.
             floor[role] = floor[role].max((growth * settled[role]).min(GROWTH_MAX * present.busy[role]));
         }
         floor

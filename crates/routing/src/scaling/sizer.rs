@@ -1,7 +1,8 @@
 //! Counts the requests that arrive at all routers, and sizes each pool for the SLOs.
 //!
-//! Routers tell each other the turns that they send. Requests without a turn are known only here: those with a prompt of less than a
-//! block, and those that are rejected or leave the queue. The other routers are assumed to have as many of them.
+//! Routers announce dispatched turns to each other. Requests without a turn are known only locally: prompts shorter
+//! than a block, and requests that are rejected or leave the queue. Every other router is assumed to have the same
+//! number of such requests.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +18,7 @@ use crate::scaling::seen::{Punctuality, longest_wait};
 use crate::scaling::sizing::{WorkerModel, size};
 use crate::{Micros, Sizing, Targets, Times, Turn};
 
-/// What arrives for each pool if there are SLOs, and the state of the pools at one moment.
+/// The arrivals of each pool with SLOs, and the current state of the pools.
 pub(crate) struct Sizer<'a> {
     pub(crate) now: Micros,
     pub(crate) arrivals: &'a mut BTreeMap<String, Arrivals>,
@@ -43,7 +44,7 @@ impl Sizer<'_> {
         let waiting = self.queues.backlog(self.now, pool, self.ledger).all();
         let (fleet, ledger, arrivals) = (&self.fleet, &self.ledger, self.arrivals.get_mut(pool)?);
         arrivals.sample(self.now, || {
-            // A split request is on its decode worker from the start.
+            // A disaggregated request counts on the decode worker from the start.
             let answers = |slot: &&_| fleet.get(**slot).is_some_and(|state| state.facts.role != Role::Prefill);
             let slots = fleet.pool(pool).iter().filter(answers);
             let loads = slots.map(|slot| ledger.load(self.now, *slot));
@@ -128,7 +129,7 @@ impl Sizer<'_> {
         }
     }
 
-    /// Counts a request that is rejected, or leaves the queue. More workers would have served it.
+    /// Counts a request that is rejected, or leaves the queue, as unmet demand.
     pub(crate) fn count_unserved(&mut self, pool: &str, entry: &Entry) {
         let (arrival, waited) = (unsent(entry, self.routers()), self.now.since(entry.arrived));
         let is_late = self.targets(pool).is_some_and(|targets| waited > longest_wait(targets));
@@ -140,7 +141,7 @@ impl Sizer<'_> {
         }
     }
 
-    /// Counts whether a complete response was in time. It has `waited` in the queue before its `times`.
+    /// Records whether a complete response met the SLOs. `waited` is the queue time, which `times` excludes.
     pub(crate) fn count_times(&mut self, worker: WorkerId, waited: Micros, times: &Times) {
         let targets = self
             .fleet
@@ -167,7 +168,7 @@ impl Sizer<'_> {
             self.queues.line(pool),
             self.queues.backlog(self.now, pool, self.ledger).all(),
         );
-        // Those that wait in other routers are assumed to be like these.
+        // Assume that the other routers' waiting requests are like this router's.
         let waiting = line.into_iter().flat_map(|line| {
             let count = all as f64 / line.backlog.all() as f64;
             line.entries().map(move |entry| unsent(entry, count))
@@ -187,7 +188,7 @@ impl Sizer<'_> {
         Some(sizing)
     }
 
-    /// The speeds and the mean limits of a pool's prefill workers, or of its other ones.
+    /// The speeds and the mean limits of a pool's prefill workers, or of the other workers.
     fn mean_worker(&self, pool: &str, is_prefill: bool, ranks_by_role: [u32; 2]) -> Option<WorkerModel> {
         let states = self.fleet.states(self.fleet.pool(pool));
         let slots = Slots::of(states.clone());
@@ -215,10 +216,11 @@ impl Sizer<'_> {
 
 /// The sequence slots by which a pool is sized.
 ///
-/// Routers assume the slots that one worker has shown for all of its role. In a split, that misleads: transfers wait on a decode worker
-/// although it has free slots. More workers would each run fewer requests, and so never disprove the number.
+/// Routing applies one worker's inferred slots to the whole role. With disaggregation, the number can be too low:
+/// transfers wait on a decode worker despite free slots. More workers would each run fewer requests, and so never
+/// disprove the number.
 pub(super) struct Slots {
-    /// Whether the pool has roles. One of them may have been scaled to zero.
+    /// Whether the pool is disaggregated. Either role may have been scaled to zero.
     pub(super) splits: bool,
     /// The most requests that a worker has decoded at once.
     peak: u32,
@@ -236,7 +238,8 @@ impl Slots {
         Self { splits, peak }
     }
 
-    /// 0 if they are unknown. A split counts named slots, and those that the worker has shown unless another has decoded more.
+    /// A worker's sequence slots; 0 if unknown. A disaggregated pool counts only declared slots, and the worker's
+    /// inferred slots unless another worker has decoded more requests.
     pub(super) fn of_worker(&self, state: &WorkerState) -> u32 {
         let is_shown = state.slots == state.counters.slots && state.slots >= self.peak;
         let counts = !self.splits || state.slots == state.facts.max_num_seqs || is_shown;

@@ -1,43 +1,44 @@
 //! The fewest workers with which enough requests meet the SLOs, by queueing theory and the model of one worker.
 //!
-//! A DP group is sized like one large worker. Each prefill pauses all its responses, and prefills on several ranks share that pause.
+//! A DP group is sized like one large worker. Each prefill stalls all responses of the group, and prefills on several
+//! ranks share that stall.
 
 use super::arrivals::Workload;
 
 use crate::model::speeds::STEP_TOKENS;
 use crate::{Micros, Speeds, Targets};
 
-/// The most that a worker may use of its time, slots and memory. An autoscaler tolerates a tenth more.
+/// Maximum utilization of a worker's time, slots and memory. An autoscaler tolerates a tenth more.
 pub(super) const USE_MAX: f64 = 0.85;
-/// Targets ask for at most this multiple of the workers that carry the load.
+/// SLOs call for at most this multiple of the workers that carry the load.
 pub(super) const GROWTH_MAX: f64 = 5.0;
-/// Whatever the SLO, a first token may take this multiple of its time on an idle worker.
+/// Whatever the SLO, a first token may take this multiple of the TTFT on an idle worker.
 const SLOWDOWN_MIN: f64 = 1.25;
-/// Workers get uneven shares of the load. This is the standard deviation of what it adds to each output token, as a share of that.
-/// With 0, fleets for a time per token were up to a tenth too small in replays.
+/// Workers get uneven shares of the load. The value is the relative standard deviation of the time that load adds to
+/// the TPOT. With 0, fleets for a TPOT SLO were up to a tenth too small in replays.
 const LOAD_SPREAD: f64 = 0.2;
-/// Routing by slack leaves about this share of the misses that pauses would cause, and more in small pools or with
-/// conversations that stay where they are. Found in replays.
+/// Routing by slack leaves about this share of the misses that decode stalls would cause, and more in small pools or
+/// with conversations that stay on a worker. Found in replays.
 const MISSES_LEFT: f64 = 0.25;
-/// The further prompts that share a pause, for each unit of the prefill time that a group gets. By chance, that is a half. Routing by
-/// slack lets prompts wait for each other; that number is an estimate.
+/// The number of further prompts that share a stall, per unit of a DP group's prefill load. Random arrivals give a
+/// half. Routing by slack lets prompts wait for each other; that number is an estimate.
 const TOGETHER_BY_CHANCE: f64 = 0.5;
 const TOGETHER_BY_SLACK: f64 = 1.0;
-/// Prompts pile up, and so share their pauses, once those take this share of a group's time.
+/// Share of a DP group's time in stalls from which prompts pile up, and so share stalls.
 const PAUSED_MAX: f64 = 0.75;
-/// The time in which a backlog should be served, in seconds. Engines for a shorter time would start too late for it.
+/// The time in which a backlog should be served, in seconds. New engines couldn't start soon enough for a shorter time.
 pub(super) const CATCH_UP_S: f64 = 120.0;
 
-/// What the SLOs need.
+/// The number of workers that meets the SLOs.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct Sizing {
-    /// Workers that serve whole requests. In a pool that splits them, the sum of both roles.
+    /// Workers that serve whole requests. In a disaggregated pool, the sum of both roles.
     pub workers: f64,
-    /// Workers that only prefill, and those that decode; `None` if the pool doesn't split requests.
+    /// The prefill and the decode workers; `None` if the pool doesn't disaggregate requests.
     pub by_role: Option<[f64; 2]>,
-    /// Set if the TTFT SLO can't be met: the time that the target share meets on idle workers.
+    /// Set if the TTFT SLO can't be met: the TTFT on idle workers, at the quantile of the required SLO attainment.
     pub least_first_token: Option<Micros>,
-    /// Set if the TPOT SLO can't be met: that time on an idle worker.
+    /// Set if the TPOT SLO can't be met: the TPOT on an idle worker.
     pub least_output_token: Option<Micros>,
 }
 
@@ -49,13 +50,13 @@ pub(crate) struct WorkerModel {
     pub(crate) capacity_tokens: f64,
     /// The number of workers that make each step together; 1 outside groups.
     pub(crate) ranks: f64,
-    /// Whether routers send it prompts by the slack of its responses.
+    /// Whether routers place prompts by the slack of running responses.
     pub(crate) spends_slack: bool,
 }
 
 impl WorkerModel {
-    /// A decode worker needs the memory for a whole prompt at once, and the requests behind that one wait. So the worker keeps room for the
-    /// prompt that a random token belongs to.
+    /// A decode worker needs the memory for a whole prompt at once, and later requests wait. So the worker keeps room
+    /// for a prompt of the token-weighted mean length.
     fn with_room_for_prompt(&self, load: &Workload) -> Self {
         let prompt_tokens = load.own_tokens_squared / load.own_tokens.max(1.0);
         Self {
@@ -87,8 +88,9 @@ pub(crate) fn size(load: &Workload, worker: &WorkerModel, prefill: Option<&Worke
     }
 }
 
-/// The rate of requests if each took `response_s`. A conversation waits for a response before its next turn, so its rate depends on the
-/// fleet. The number of conversations doesn't: by Little's law, it is the requests in progress plus the rate times the pause.
+/// The rate of requests if each took `response_s`. A conversation waits for a response before the next turn, so the
+/// rate depends on the fleet. The number of conversations doesn't: by Little's law, that number is the requests in
+/// progress plus the rate times the pause.
 fn rate_with_enough_workers(load: &Workload, response_s: f64) -> f64 {
     let excess = load.in_progress - load.per_s * response_s;
     let of_conversations = load.later_share * excess / (load.pause_s + response_s);
@@ -103,28 +105,29 @@ struct StageSize {
     least_output_token: Option<Micros>,
 }
 
-/// What one kind of workers does for a request. Times are in seconds.
+/// The service that a role's workers give a request. Times are in seconds.
 struct ServiceStage {
-    /// Shares of the requests with the time of their prefill, the shortest first.
+    /// Pairs of a share of the requests and the prefill time, the shortest first.
     prefills: Vec<(f64, f64)>,
     /// Fixed time until a first token, and the steps that a second of prefill takes.
     start_s: f64,
     steps_per_prefill_s: f64,
     /// Time of a KV transfer.
     transfer_s: f64,
-    /// Steps after the first token, their fixed time, and what one request adds to each.
+    /// Decode steps per request, the fixed time of a step, and the time that a request adds to each step.
     steps: f64,
     step_s: f64,
     sequence_s: f64,
     /// Requests that fit into the slots and the memory, and whether the memory is the limit.
     places: f64,
     is_memory_bound: bool,
-    /// Time for which a request has its place before the stage begins.
+    /// Time for which a request holds a slot and memory before the stage begins.
     reserved_s: f64,
-    /// Share of the requests that stay with the worker that has their conversation.
+    /// Share of the requests that stay with the worker that has the conversation.
     bound_share: f64,
     spends_slack: bool,
-    /// The ranks of a group, and the share of a lone prefill's time that its experts take. Prefills don't share that part.
+    /// The ranks of a group, and the share of a lone prefill's time that the experts take. Prefills don't share that
+    /// part.
     ranks: f64,
     expert_share: f64,
     /// Infinite without an SLO.
@@ -136,13 +139,13 @@ struct ServiceStage {
 
 /// The steady state of one worker or group.
 struct SteadyState {
-    /// Requests that it gets in a second.
+    /// Requests per second.
     per_s: f64,
-    /// Shares of its time: for prefills, and for all but the fixed time of steps.
+    /// Shares of the worker's time: for prefills, and for all but the fixed time of steps.
     prefill_use: f64,
     time_use: f64,
     place_use: f64,
-    /// The mean number of prompts in a pause, and the factor by which they make each other longer.
+    /// The mean number of prompts that share a stall, and the factor by which sharing lengthens each prefill.
     together: f64,
     stretch: f64,
     /// Time of a step without prefills, and the time that a request is on the worker.
@@ -156,7 +159,7 @@ impl ServiceStage {
         let (speeds, steps) = (&worker.speeds, (load.output_tokens - 1.0).max(0.0));
         let expert_s = f64::from(speeds.expert_ns_per_token) / 1e9;
         let token_s = f64::from(speeds.prefill_ns_per_token.max(1)) / 1e9 + expert_s;
-        // A step waits only for the busiest rank. That has its share of the responses, and at least one.
+        // A step waits only for the busiest rank, which has an equal share of the responses, and at least one.
         let own_s = speeds.batch_us(1.0, load.prompt_tokens + steps / 2.0) / 1e6;
         let shared_s = own_s / worker.ranks;
         let seconds = |target: Option<Micros>| target.map_or(f64::INFINITY, |time| time.ms() / 1e3);
@@ -197,7 +200,8 @@ impl ServiceStage {
         }
     }
 
-    /// A split request has its place on the decode worker during its prefill. A long prompt holds more memory, and for longer.
+    /// A disaggregated request holds a slot on the decode worker during the prefill. A long prompt holds more memory,
+    /// and for longer.
     fn after(self, prefill: &Self) -> Self {
         let moment = |power| prefill.moment(power, f64::INFINITY);
         let prefill_s = if self.is_memory_bound {
@@ -250,7 +254,7 @@ impl ServiceStage {
         }
     }
 
-    /// The mean of a power of the prefill times up to `longest_s`. Longer ones count as 0.
+    /// The mean of a power of the prefill times up to `longest_s`. Longer prefills count as 0.
     fn moment(&self, power: i32, longest_s: f64) -> f64 {
         let prefills = self.prefills.iter().filter(|(_, s)| *s <= longest_s);
         prefills.map(|(share, s)| share * s.powi(power)).sum()
@@ -277,7 +281,7 @@ impl ServiceStage {
         }
     }
 
-    /// The mean number of prompts in a pause, if their prefills add up to this `share` of the time.
+    /// The mean number of prompts that share a stall, if prefills add up to this `share` of the time.
     fn together(&self, share: f64) -> f64 {
         let waits_for_slack = self.spends_slack && self.output_token_max_s.is_finite();
         let further = if waits_for_slack {
@@ -320,7 +324,8 @@ impl ServiceStage {
         self.prefills.iter().map(of_bin).sum()
     }
 
-    /// Share of the responses that the prefills of other requests hold up for too long: a single long one, or the sum of the others.
+    /// Share of the responses that the prefills of other requests hold up for too long: a single long prefill, or the
+    /// sum of shorter prefills.
     fn slow_responses(&self, state: &SteadyState, workers: f64) -> f64 {
         if self.output_token_max_s.is_infinite() {
             return 0.0;
@@ -352,7 +357,7 @@ fn waits_longer(wait_s: f64, servers: f64, busy: f64, rest_s: f64) -> f64 {
     libm::pow(busy, (2.0 * (servers + 1.0)).sqrt() - 1.0) * libm::exp(-wait_s * servers * (1.0 - busy) / rest_s)
 }
 
-/// The highest rate up to `most` that `is_fine`, by bisection. It is above 0.
+/// The highest rate up to `most` that `is_fine`, by bisection. The result is above 0.
 fn highest(most: f64, is_fine: impl Fn(f64) -> bool) -> f64 {
     let (mut low, mut high) = (most * 1e-12, most);
     for _ in 0..20 {

@@ -267,7 +267,7 @@ fn group_needs_more_ranks_than_independent_ones_and_fewer_than_engines() {
         )
         .workers
     };
-    // Each prefill pauses the responses of eight ranks, but some prefills share their pause.
+    // Each prefill stalls the responses of eight ranks, but some prefills share a stall.
     let [alone, group] = [1.0, 8.0].map(|ranks| needed(ranks, 0, 40));
     assert!((3.0 * alone..7.0 * alone).contains(&group), "{alone} {group}");
     // Without a TPOT SLO, all ranks can prefill at once.

@@ -1,62 +1,65 @@
-//! Computes how many conversations a pool serves best, and whether a limit is worth its waits (ADR 19).
+//! Computes how many conversations a pool serves best, and whether a limit is worth the waits (ADR 19).
 //!
-//! A worker that keeps conversations for a pause of `t` computes the tokens that aren't repeated within `t`, and stores the others
-//! meanwhile. So its time and its memory each bound the rate of turns. All of this is a pure function of the estimates and the fleet.
+//! A worker that keeps conversations for a pause of `t` computes the tokens that aren't repeated within `t`, and stores
+//! the others meanwhile. So compute time and memory each bound the rate of turns. The plan is a pure function of the
+//! estimates and the fleet.
 
 use super::pauses::{BINS, BUCKET, MEMORY, bin_end_s};
 use super::traffic::Shape;
 use crate::{Micros, Speeds};
 
-/// A limit begins when the best state serves this multiple of what no limit would, and ends below the second one. A limit reaches only
-/// [`FILL`] of that state, and smaller gains aren't worth the waits of first turns. The end of a limit lets all waiting
-/// conversations begin, which can't be undone, so the gap is wider than the noise of the estimates.
+/// A limit begins when the best state has `GAIN_TO_BEGIN` times the throughput without a limit, and ends below
+/// `GAIN_TO_END`. A limit reaches only [`FILL`] of that state, and smaller gains aren't worth the waits of first turns.
+/// The end of a limit admits all waiting conversations, which can't be undone, so the gap is wider than the noise of
+/// the estimates.
 const GAIN_TO_BEGIN: f64 = 1.5;
 const GAIN_TO_END: f64 = 1.35;
 /// The share of the caches that a limit fills at most. The rest is for uneven workers, and for conversations that begin together.
 const FILL: f64 = 0.85;
-/// The number of turns for which conversations are expected to grow, until their ends show otherwise.
+/// The number of turns for which conversations are expected to grow, until observed ends show otherwise.
 const TURNS_EXPECTED: f64 = 26.0;
-/// A short peak does little harm, so only this power of it counts.
+/// Exponent that discounts the peak growth, because a short peak does little harm.
 const LASTING_POWER: f64 = 0.9;
 
 /// The workers that a pool has for prompts.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Supply {
     pub(crate) workers: u32,
-    /// The sum of their GPU caches.
+    /// Total size of the GPU caches, in tokens.
     pub(crate) capacity_tokens: u64,
-    /// The sum of their sequence slots; infinite if one is unknown.
+    /// Total sequence slots; infinite if any worker's number is unknown.
     pub(crate) slots: f64,
     pub(crate) is_capacity_known: bool,
     pub(crate) has_tier: bool,
     pub(crate) speeds: Speeds,
-    /// Mean length of their responses.
+    /// Mean response length in tokens.
     pub(crate) output_tokens: f64,
 }
 
-/// The result for a pool whose caches decide how much it serves.
+/// The plan for a pool whose throughput depends on the caches.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WorkingSetPlan {
     /// Tokens of conversations that the caches keep, for each token of the GPU caches.
     pub(crate) retention: f64,
     pub(crate) mean_tokens: f64,
-    /// Conversations in progress and waiting, and the number that one worker serves best with its whole cache.
+    /// Conversations in progress and waiting, and the optimal number per worker with a full cache.
     pub(crate) conversations: f64,
     pub(crate) per_worker: f64,
-    /// The pause for which conversations keep their cache then.
+    /// The longest pause that a conversation's cache survives in the best state.
     pub(crate) pause: Micros,
-    /// The limit of the working set, and whether it applies.
+    /// The limit of the working set in tokens, and whether the limit applies.
     pub(crate) tokens_max: f64,
     pub(crate) is_limited: bool,
     /// Whether there are more conversations than the pool serves best.
     pub(crate) is_crowded: bool,
-    /// Conversations that begin in a second then.
+    /// New conversations per second in the best state.
     begins_per_s: f64,
 }
 
 impl WorkingSetPlan {
-    /// Time between two new conversations while the working set has `tokens`: as many begin as end, and further ones fill the room
-    /// within a pause. Conversations that begin all at once would also end together, and leave the engines idle.
+    /// Time between two new conversations while the working set has `tokens`: new conversations replace finished
+    /// conversations, and also fill the free capacity within a pause. Conversations that begin all at once would also
+    /// end together, and leave the engines idle.
     pub(crate) fn spacing(&self, tokens: u64) -> Micros {
         let room = (self.tokens_max - tokens as f64).max(0.0) / self.mean_tokens;
         let per_s = self.begins_per_s + room / (self.pause.max(BUCKET).ms() / 1e3);
@@ -86,7 +89,8 @@ pub(crate) fn plan(
     let crowded = states.iter().take_while(|state| state.pause_s < best.pause_s);
     let collapsed = crowded.filter(|state| gain * state.turns_per_s <= best.turns_per_s);
     let collapses_from = collapsed.map(|state| state.conversations).reduce(f64::min)?;
-    // Losses on a few crowded workers lower the retention of a pool with idle ones too. More workers wouldn't help then.
+    // Losses on a few crowded workers lower the retention of a pool with idle workers too. More workers wouldn't help
+    // then.
     let evenness = if supply.is_capacity_known {
         retention.clamp(0.1, 1.0)
     } else {
@@ -106,9 +110,10 @@ pub(crate) fn plan(
     })
 }
 
-/// The greatest multiple of their present size that the conversations reach together, as they grow and some of them end.
+/// The peak total size of the conversations, as a multiple of the present size, given the rates of growth and ending.
 fn peak(shape: &Shape) -> f64 {
-    // The oldest have had about twice as many turns as the mean. Estimates say nothing beyond their memory.
+    // The oldest conversations have had about twice as many turns as the mean. Estimates say nothing beyond the
+    // averaging time.
     let turns = (TURNS_EXPECTED - 2.0 * shape.age).max(shape.age / 2.0);
     let turns = turns.min(MEMORY.ms() / 1e3 / shape.growth_pause_s);
     let after = |turns: i32| (1.0 - shape.growth_ends).powi(turns) * (1.0 + f64::from(turns) * shape.growth);
@@ -118,7 +123,7 @@ fn peak(shape: &Shape) -> f64 {
 /// The steady state of one worker whose caches are just full.
 #[derive(Clone, Copy, Debug)]
 struct CacheState {
-    /// Conversations keep their cache for a pause of this length.
+    /// The longest pause that a conversation's cache survives.
     pause_s: f64,
     turns_per_s: f64,
     conversations: f64,
@@ -129,10 +134,10 @@ fn steady_states(shape: &Shape, retention: f64, supply: &Supply) -> [CacheState;
     let (speeds, steps, workers) = (&supply.speeds, supply.output_tokens.max(1.0), f64::from(supply.workers));
     let cold_work = shape.own_tokens + shape.own_pairs / f64::from(speeds.attention_tokens.max(1));
     let cold_s = cold_work * f64::from(speeds.prefill_ns_per_token) / 1e9;
-    // All running requests share the fixed time of a step. The rest of a turn takes the worker from the others.
+    // All running requests share the fixed time of a step. The rest of a turn needs the worker exclusively.
     let shared_s = steps * f64::from(speeds.step_us) / 1e6;
     let decode_s = steps * speeds.batch_us(1.0, shape.tokens + steps / 2.0) / 1e6;
-    // The numbers of turns that its caches keep, and that can run at once.
+    // The numbers of turns that the worker's caches keep, and that can run at once.
     let gpu_tokens = supply.capacity_tokens as f64 / workers;
     let kept = retention * gpu_tokens / shape.own_tokens;
     let fitting = match supply.is_capacity_known {
@@ -161,7 +166,7 @@ fn steady_states(shape: &Shape, retention: f64, supply: &Supply) -> [CacheState;
         CacheState {
             pause_s: pause_s(at),
             turns_per_s,
-            // Turns that wait for a slot are among the kept ones.
+            // Turns that wait for a slot count in `kept`.
             conversations: kept + turns_per_s * (mean_pause_s - stored_s[at]),
         }
     })

@@ -1,4 +1,5 @@
-//! Lets a pool's new conversations begin while its working set fits into the caches, if such a limit serves more (ADR 19).
+//! Admits new conversations while a pool's working set fits into the caches, if such a limit raises throughput (ADR
+//! 19).
 
 use super::controller::{Supply, WorkingSetPlan, plan};
 use super::pauses::BUCKET;
@@ -8,23 +9,26 @@ use super::traffic::Traffic;
 use crate::cache::conversations::{Prompt, Turn};
 use crate::{Micros, WorkerFacts};
 
-/// Engines that only compute first turns end no response, so nothing shows that those are conversations. When they fill half of the
-/// caches, the gate therefore closes once for this long, and for as long again if turns return meanwhile.
+/// Duration of the initial hold. Engines that only compute first turns finish no response, so the router can't yet
+/// recognise conversations. When first turns fill half of the caches, the gate therefore closes once for this time, or
+/// for twice this time if later turns arrive meanwhile.
 const FIRST_HOLD: Micros = Micros::from_ms(3_000);
-/// It opens sooner when later turns have repeated this share of the caches. Engines would be idle, and little more would be learned.
+/// The initial hold ends sooner when later turns have repeated this share of the caches. Engines would be idle, and
+/// little more would be learned.
 const SEEN_ENOUGH: f64 = 1.0 / 8.0;
-/// The router whose new conversations have waited longest has each place to itself for this long. The others hear in time that it took it.
+/// Head start at each admission for the router whose new conversations have waited longest. The other routers learn of
+/// the admission within this time.
 const HEAD_START: Micros = Micros(2 * BUCKET.0);
-/// A prompt below this share of a mean conversation needs no room.
+/// A prompt below this share of a mean conversation bypasses the gate.
 const SMALL_SHARE: f64 = 1.0 / 8.0;
-/// Cost of new tokens on a worker whose cache is full of conversations, in percent of their prefill time.
+/// Cost of new tokens on a worker whose cache is full of conversations, in percent of the prefill time.
 const EVICTION_PERCENT: f64 = 3_000.0;
 /// Caches lose nothing while more than this share of the prefill time is for new tokens. Some pauses are too long for any cache.
 const LOSSLESS_FROM: f64 = 0.98;
-/// Stands for the size of a cache that is unknown. Any number would do, because the retention is a multiple of it.
+/// Assumed size of an unknown cache, in tokens. Any number would do, because the retention is relative to this size.
 const UNKNOWN_CAPACITY: u64 = 1 << 20;
 
-/// The size of a worker's GPU cache.
+/// The size of a worker's GPU cache, in tokens.
 pub(crate) fn capacity_of(facts: &WorkerFacts) -> u64 {
     match facts.capacity_tokens {
         0 => UNKNOWN_CAPACITY,
@@ -38,9 +42,9 @@ pub(crate) struct Gate {
     set: WorkingSet,
     traffic: Traffic,
     retention: Retention,
-    /// When a tier last came or went. Earlier turns say nothing about the present caches.
+    /// When a tier was last added or removed. Earlier turns say nothing about the present caches.
     retention_since: Micros,
-    /// Of the workers at the last update.
+    /// Total GPU cache of the workers at the last update.
     capacity_tokens: u64,
     /// `None` if the caches hardly matter for throughput, or nothing is known.
     plan: Option<WorkingSetPlan>,
@@ -48,15 +52,17 @@ pub(crate) struct Gate {
     next_update: Micros,
     /// No conversation begins before this time.
     next_begin: Micros,
-    /// The start of the first hold, and whether it still lasts.
+    /// The start of the first hold, and whether the hold still lasts.
     first_hold: Option<Micros>,
     is_holding: bool,
-    /// When the set was last larger than the caches or a conversation began without room, until the set is within its limit again.
+    /// When the set was last larger than the caches or a conversation began without admission. Cleared once the set is
+    /// within the limit again.
     overrun: Option<Micros>,
 }
 
 impl Gate {
-    /// A turn starts with `prompt`, which takes the place of `replaced`. `was_kept`: only an eviction can have removed those.
+    /// A turn starts with `prompt`, which takes the place of `replaced`. `was_kept`: only an eviction can have removed
+    /// the replaced prompts.
     pub(crate) fn on_start(&mut self, turn: &Turn, prompt: &Prompt, replaced: [Option<Prompt>; 2], was_kept: bool) {
         let now = prompt.started;
         match replaced.iter().flatten().next() {
@@ -89,7 +95,7 @@ impl Gate {
         self.set.add(prompt);
     }
 
-    /// A turn has ended, or the next one has begun to wait.
+    /// A turn has ended, or the next turn has begun to wait.
     pub(crate) fn on_change(&mut self, [before, after]: &[Prompt; 2]) {
         match (after.returned, after.ended) {
             (Some(now), _) => self.traffic.on_return(now, Micros(0), before),
@@ -162,7 +168,8 @@ impl Gate {
         self.is_holding || self.limit().is_some()
     }
 
-    /// Whether conversations evict each other despite a limit: they have outgrown the caches, or some have begun without room.
+    /// Whether conversations evict each other despite a limit: the set has outgrown the caches, or conversations have
+    /// begun without admission.
     pub(crate) fn is_overrun(&self) -> bool {
         self.overrun.is_some()
     }
@@ -173,8 +180,8 @@ impl Gate {
             .is_none_or(|plan| f64::from(tokens) >= SMALL_SHARE * plan.mean_tokens)
     }
 
-    /// Tokens of new conversations that `workers` have room for. `ahead` counts the routers whose new conversations are older: those get
-    /// the room first, and an equal part of it later.
+    /// Tokens of new conversations that `workers` have room for. `ahead` counts the routers whose new conversations are
+    /// older. Such routers get a head start, and then an equal share.
     pub(crate) fn room<'a>(&self, now: Micros, ahead: u64, workers: impl Iterator<Item = &'a WorkerFacts>) -> u64 {
         let add = |(used, all), facts: &WorkerFacts| (used + self.set.on(facts.worker), all + capacity_of(facts));
         match (workers.fold((0, 0), add), self.limit()) {
@@ -189,8 +196,8 @@ impl Gate {
         }
     }
 
-    /// What new tokens on a worker cost by evicting other conversations, in percent of their prefill time. Conversations then
-    /// stay where they are, and new ones go where there is room. It only matters in caches that are nearly full.
+    /// The eviction cost of new tokens on a worker, in percent of the prefill time. The cost keeps conversations in
+    /// place, and sends new conversations to free caches. Only nearly full caches have a notable cost.
     pub(crate) fn eviction_percent(&self, facts: &WorkerFacts) -> u32 {
         self.plan.map_or(0, |plan| {
             let full = self.set.on(facts.worker) as f64 / (plan.retention * capacity_of(facts) as f64);

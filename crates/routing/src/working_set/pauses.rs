@@ -1,7 +1,8 @@
-//! Estimates how long conversations pause between two turns, and how many never go on.
+//! Estimates how long conversations pause between two turns, and how many never continue.
 //!
-//! Those that still pause count as far as they have come (the [Kaplan–Meier estimator](https://en.wikipedia.org/wiki/Kaplan%E2%80%93Meier_estimator)),
-//! so the first few seconds give an estimate.
+//! Unfinished pauses count as censored observations (the [Kaplan–Meier
+//! estimator](https://en.wikipedia.org/wiki/Kaplan%E2%80%93Meier_estimator)), so the first few seconds give an
+//! estimate.
 
 use std::collections::VecDeque;
 
@@ -9,10 +10,10 @@ use crate::Micros;
 
 /// Resolution of times.
 pub(crate) const BUCKET: Micros = Micros::from_ms(250);
-/// Pauses are counted in bins that end at 2^(1/4) times the previous one, from one bucket to [`PAUSE_MAX`].
+/// Pauses are counted in bins whose bounds grow by a factor of 2^(1/4), from one bucket to [`PAUSE_MAX`].
 pub(crate) const BINS: usize = 45;
 const BINS_PER_DOUBLING: usize = 4;
-/// A longer pause counts as the end of a conversation, and so does a longer turn: its router may have died.
+/// A longer pause counts as the end of a conversation, and so does a longer turn, whose router may have died.
 pub(crate) const PAUSE_MAX: Micros = Micros(BUCKET.0 << (BINS / BINS_PER_DOUBLING));
 /// Time over which the estimates are averaged.
 pub(crate) const MEMORY: Micros = Micros::from_ms(90_000);
@@ -33,27 +34,28 @@ pub(crate) fn weight(buckets: u64) -> f64 {
     crate::average::weight(Micros(buckets.saturating_mul(BUCKET.0)), MEMORY)
 }
 
-/// The distribution of pauses. Each turn counts with an amount, such as its tokens.
+/// The distribution of pauses. Each turn is weighted by an amount, such as a token count.
 #[derive(Debug)]
 pub(crate) struct Pauses {
-    /// The amounts that pause, by the number of buckets since their turn ended.
+    /// The paused amounts, indexed by the number of buckets since the turn ended.
     paused: VecDeque<u64>,
     latest: u64,
-    /// The amounts that went on by their pause, weighted by the age of their turn.
+    /// The amounts that continued, binned by pause length and weighted by the turn's age.
     returned: [f64; BINS],
 }
 
-/// What [`Pauses`] has found.
+/// The estimate of [`Pauses`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PauseDistribution {
-    /// For each bin, the share that hasn't gone on by its end. The last one never does.
+    /// For each bin, the share that hasn't continued by the bin's end. The last bin's share never continues.
     pub(crate) shares: [f64; BINS],
-    /// The least share that never goes on. Pauses beyond the longest one so far may be as frequent as those from a
-    /// quarter of its length. It is 0 until that quarter is twice the mean, because ordinary pauses look like ends before that.
+    /// Lower bound on the share that never continues. Pauses beyond the longest observed pause may be as frequent as
+    /// pauses from a quarter of that length up. The bound is 0 until that quarter is twice the mean, because ordinary
+    /// pauses look like ends before then.
     pub(crate) least_ending: f64,
-    /// Mean pause of what goes on, in seconds.
+    /// Mean pause of the conversations that continue, in seconds.
     pub(crate) mean_s: f64,
-    /// The amount that pauses now and will go on.
+    /// The amount that pauses now and will continue.
     pub(crate) returning: f64,
 }
 
@@ -92,7 +94,7 @@ impl Pauses {
         }
     }
 
-    /// The pause that began at `ended` is over since `waited`.
+    /// Records that the pause that began at `ended` finished `waited` ago.
     pub(crate) fn on_return(&mut self, now: Micros, waited: Micros, ended: Micros, amount: u32) {
         self.advance(now);
         let (age, pause_s) = (self.age(ended), now.since(waited).since(ended).ms() / 1e3);
@@ -111,7 +113,7 @@ impl Pauses {
         self.paused.iter().take(self.age(since).saturating_add(1)).sum()
     }
 
-    /// `None` while nothing has gone on.
+    /// `None` until a conversation has continued.
     pub(crate) fn survival(&mut self, now: Micros) -> Option<PauseDistribution> {
         let kept = weight(1);
         self.advance(now);

@@ -1,29 +1,29 @@
-//! Estimates how many tokens of conversations a pool's caches keep, as a multiple of its GPU caches.
+//! Estimates how many tokens of conversations a pool's caches keep, as a multiple of the GPU caches.
 //!
-//! Shared prefixes, outputs, other clients and uneven workers make that less than 1, and tiers make it more. Each later turn is a
-//! measurement: a known number of tokens was used during its pause, and it has or hasn't lost its cache.
+//! Shared prefixes, outputs, other clients and uneven workers push the factor below 1, and tiers above. Each later turn
+//! is a measurement: a known number of tokens was used during the pause, and the turn hits or misses the cache.
 
 use super::pauses::{BUCKET, MEMORY};
 
-/// The part of the way that the estimate moves towards a measurement which contradicts it.
+/// Learning rate: the share of the distance that the estimate moves towards a contradicting measurement.
 const RATE: f64 = 1.0 / 16.0;
-/// Caches of unknown size are full when this share of the recent turns has lost its cache: three in a row. A single loss may have
-/// another cause, such as a client that left before its prompt was computed.
+/// Caches of unknown size are full when this share of the recent turns has missed the cache: three in a row. A single
+/// loss may have another cause, such as a client that left before the prompt was computed.
 const FULL_FROM: f64 = 2.0 * RATE;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Retention {
-    /// Whether the size of the GPU caches is known, and they are all that the pool has.
+    /// Whether the size of the GPU caches is known, and the pool has no other tier.
     is_bounded: bool,
-    /// Whether `factor` is an estimate. Otherwise it is the most that the caches have kept.
+    /// Whether `factor` is an estimate. Otherwise `factor` is the most that the caches have kept.
     is_known: bool,
     factor: f64,
-    /// Until it is known: the share of recent turns that have lost their cache.
+    /// The share of recent turns that missed the cache; used only until `is_known` is set.
     lost_share: f64,
 }
 
 impl Retention {
-    /// Begins anew if a tier has come or gone, and returns whether that is so.
+    /// Resets the estimate if a tier was added or removed. Returns whether the estimate was reset.
     pub(crate) fn set_bounded(&mut self, is_bounded: bool) -> bool {
         let has_changed = self.is_bounded != is_bounded;
         if has_changed {
@@ -57,8 +57,8 @@ impl Retention {
         }
     }
 
-    /// For one [`BUCKET`], a limit has held conversations although the caches lose nothing. No turn then shows that they would keep
-    /// more, so the estimate grows by itself, and doubles in about a minute.
+    /// Call for each [`BUCKET`] in which a limit holds conversations back although the caches lose nothing. No turn can
+    /// then show a higher retention, so the estimate grows without evidence, and doubles in about a minute.
     pub(crate) fn probe(&mut self) {
         let grown = self.factor * (1.0 + BUCKET.ms() / MEMORY.ms());
         self.factor = if self.is_bounded { grown.min(1.0) } else { grown };

@@ -1,6 +1,6 @@
 //! The tokens of a pool's conversations that have a running or waiting turn, or whose last turn ended within a given pause.
 //!
-//! This is Denning's working set (1968). A cache that drops the least recently used blocks keeps it if and only if it fits.
+//! The term is Denning's (1968). An LRU cache keeps the working set if and only if the set fits.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::cache::conversations::Prompt;
 
 #[derive(Debug, Default)]
 pub(crate) struct WorkingSet {
-    /// Own tokens of running turns by the bucket of their start, and of ended ones by the bucket of their end.
+    /// Unshared tokens of running turns by start bucket, and of finished turns by end bucket.
     running: BTreeMap<(u64, WorkerId), u64>,
     paused: BTreeMap<(u64, WorkerId), u64>,
     running_tokens: u64,
@@ -30,7 +30,7 @@ fn running_in(prompt: &Prompt) -> u64 {
     bucket(prompt.returned.unwrap_or(prompt.started))
 }
 
-/// Takes at most `tokens` from an entry. Returns how many it had of them.
+/// Takes at most `tokens` from an entry. Returns the number taken.
 fn take<K: Ord>(sums: &mut BTreeMap<K, u64>, key: K, tokens: u64) -> u64 {
     let std::collections::btree_map::Entry::Occupied(mut sum) = sums.entry(key) else {
         return 0;

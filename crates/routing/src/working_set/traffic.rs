@@ -1,13 +1,13 @@
-//! Estimates what a pool's conversations are like: the size and growth of their turns, and their pauses.
+//! Estimates the shape of a pool's conversations: the size and growth of turns, and the pauses.
 //!
-//! These are properties of the clients, not of the queue, so the controller doesn't disturb its own inputs.
+//! The estimates are properties of the clients, not of the queue, so the controller doesn't disturb its own inputs.
 
 use super::pauses::{BINS, Pauses, bucket, weight};
 use crate::Micros;
 use crate::cache::conversations::{Prompt, Turn};
 use crate::model::speeds::pairs;
 
-/// The estimates.
+/// The estimated shape of a pool's conversations.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Shape {
     /// Means over turns: tokens that no other conversation shares, their pairs with earlier tokens, and the whole prompt.
@@ -18,14 +18,16 @@ pub(crate) struct Shape {
     pub(crate) first_turns: f64,
     /// Mean number of earlier turns, weighted by growth.
     pub(crate) age: f64,
-    /// For each bin, the share of own tokens that no later turn has repeated by its end. The last one is never repeated.
+    /// For each bin, the share of own tokens that no later turn has repeated by the bin's end. The last bin's share is
+    /// never repeated.
     pub(crate) unrepeated: [f64; BINS],
-    /// The share by which continued conversations grow with a turn, and the share of that growth after which they end.
+    /// The share by which continued conversations grow with a turn, and the share of that growth after which
+    /// conversations end.
     pub(crate) growth: f64,
     pub(crate) growth_ends: f64,
     /// Mean pause of growing conversations, in seconds.
     pub(crate) growth_pause_s: f64,
-    /// Own tokens of the paused conversations that will go on.
+    /// Own tokens of the paused conversations that will continue.
     pub(crate) returning_tokens: f64,
 }
 
@@ -37,7 +39,7 @@ struct TurnSums {
     own_tokens: f64,
     own_pairs: f64,
     tokens: f64,
-    /// Own tokens that later turns repeat, and those that they add.
+    /// Own tokens that later turns repeat, and that later turns add.
     repeated: f64,
     added: f64,
     added_by_age: f64,
@@ -50,7 +52,8 @@ pub(crate) struct Traffic {
     sums: TurnSums,
     /// The bucket up to which `sums` have decayed.
     decayed: u64,
-    /// Pauses by own tokens, and by added tokens. Single requests and short chats hide that agents go on and grow.
+    /// Pauses by own tokens, and by added tokens. In the first, single requests and short chats mask the growth of
+    /// agent conversations.
     by_tokens: Pauses,
     by_growth: Pauses,
 }
@@ -111,7 +114,7 @@ impl Traffic {
         1.0 - self.sums.lost_us / self.sums.prefill_us.max(1.0)
     }
 
-    /// `None` while no conversation has gone on.
+    /// `None` until a conversation has continued.
     pub(crate) fn shape(&mut self, now: Micros) -> Option<Shape> {
         let (survival, sums) = (self.by_tokens.survival(now)?, &self.sums);
         let of_growth = self.by_growth.survival(now).unwrap_or(survival);

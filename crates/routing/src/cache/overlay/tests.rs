@@ -13,7 +13,7 @@ fn ms(ms: u64) -> Micros {
     Micros::from_ms(ms)
 }
 
-/// Keys of `len` blocks. The first `shared` ones depend only on `family`, the others also on `own`.
+/// Keys of `len` blocks. The first `shared` keys depend only on `family`, the others also on `own`.
 fn chain(family: u64, own: u64, shared: usize, len: usize) -> Vec<BlockKey> {
     (0..len)
         .map(|at| {

@@ -7,7 +7,7 @@ use super::{Policy, PolicyError, PolicyInput, Reason, Score, check_range, prefix
 use crate::RequestFacts;
 use crate::seeded_random;
 
-/// Bit that is set in the scores of workers at their load limit, so that all others win.
+/// Bit that is set in the scores of workers at the load limit, so that all others win.
 const AT_LIMIT: u64 = 1 << 63;
 
 /// The `chwbl` policy and its options.
@@ -30,7 +30,7 @@ impl Default for Chwbl {
 }
 
 impl Chwbl {
-    /// Requests that each worker may have, including the new one.
+    /// Requests that each worker may have, including the new request.
     fn load_limit(&self, input: &PolicyInput<'_>) -> u64 {
         let in_flight = input.candidates.iter().map(|c| u64::from(c.inputs.in_flight));
         let total = in_flight.sum::<u64>() + 1;

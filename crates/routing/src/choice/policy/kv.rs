@@ -1,4 +1,5 @@
-//! `kv`: the lowest cost until the response ends, for the request and for the others on its worker. The default policy.
+//! `kv`: the lowest cost until the response ends, for the request and for the others on the same worker. The default
+//! policy.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,7 +1,8 @@
 //! `prefix`: Amazon SageMaker's prefix-aware routing. Prompts with the same prefix go to one worker until it is busy.
 //!
-//! Workers are ranked by rendezvous hashing, so adding or removing one remaps only its own share of prefixes. A request
-//! whose worker has `concurrency_threshold` requests in flight goes to the least loaded worker instead.
+//! Workers are ranked by rendezvous hashing, so adding or removing a worker remaps only that worker's share of
+//! prefixes. A request whose worker has `concurrency_threshold` requests in flight goes to the least loaded worker
+//! instead.
 
 use serde::{Deserialize, Serialize};
 
@@ -40,8 +41,8 @@ impl Default for Prefix {
     }
 }
 
-/// Hash of the first available of: the request's affinity id, the first `prefix_length` bytes of its text, the block
-/// key nearest to that length. 0 if there is none of them.
+/// Hash of the first available of: the request's affinity id, the first `prefix_length` bytes of the text, the block
+/// key nearest to that length. 0 if all are missing.
 pub(super) fn identity(request: &RequestFacts<'_>, prefix_length: u32, seed: u64) -> u64 {
     if !request.affinity.is_empty() {
         return seeded_random::hash_bytes(seed, request.affinity) | 1;

@@ -1,6 +1,6 @@
 //! `sticky`: the least outstanding prefill work among workers that cache most of the prompt.
 //!
-//! If the least busy worker of all has `tau_tokens` less outstanding prefill, it wins instead.
+//! Any other worker wins instead if its outstanding prefill is smaller by `tau_tokens`.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! Tells each worker's [`crate::load::concurrency::PrefillConcurrency`] what happens to its prompts.
+//! Reports prompt events to each worker's [`crate::load::concurrency::PrefillConcurrency`].
 
 use super::{Ledger, Reservation};
 use crate::Micros;

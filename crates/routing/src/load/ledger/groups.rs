@@ -1,7 +1,7 @@
-//! The load of groups: ranks that make each step together (ADR 32).
+//! The load of DP groups: ranks that run each step together (ADR 32).
 //!
-//! A step takes as long as the work of the busiest rank, plus the experts' time for the tokens of all ranks. So a group has one
-//! meter, one period of prefills and one summary of its responses. Reservations and frames still name ranks.
+//! A step takes as long as the work of the busiest rank, plus the experts' time for the tokens of all ranks. So a group
+//! has a shared meter, prefill period and slack summary. Reservations and frames still name ranks.
 
 use std::collections::BTreeMap;
 
@@ -14,28 +14,29 @@ use crate::load::meter::{Meter, Prefilled};
 use crate::model::speeds::{STEP_TOKENS, time_us};
 use crate::{DEFAULT_SPEEDS, Micros, ParallelPrefill, Slack, Speeds};
 
-/// What all ranks of a worker's group have to do. All is 0 for a worker that steps alone.
+/// The load on all ranks of a worker's DP group. All fields are 0 for a worker outside a group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct GroupLoad {
     /// Number of ranks.
     pub ranks: u32,
     /// Requests on all ranks.
     pub in_flight: u32,
-    /// Those that generate their response.
+    /// Requests that are decoding.
     pub running: u32,
-    /// Those that wait for their first token, and this router's among them.
+    /// Requests of all routers that wait for a first token. `own_waiting` counts only this router's.
     pub waiting: u32,
     pub(crate) own_waiting: u32,
-    /// What the responses of the busiest rank add to a step: now, and once all its requests run.
+    /// Time that the busiest rank's batch adds to a step: now, and once the waiting requests run too.
     pub(crate) batch_us: u32,
     pub(crate) later_batch_us: u32,
     /// Prefill work that the busiest rank has left.
     pub(crate) backlog_work: u32,
     /// Prompt tokens that all ranks have left.
     pub(crate) backlog_tokens: u32,
-    /// The most that one rank has left.
+    /// The most prompt tokens that any rank has left.
     pub(crate) longest_tokens: u32,
-    /// Work of the busiest rank in one step, and the part of that which is under way. Nothing can join that.
+    /// Prefill work of the busiest rank per step, and the part that is under way. No new prefill can join the running
+    /// part.
     pub(crate) step_work: u32,
     pub(crate) running_work: u32,
 }
@@ -47,13 +48,13 @@ impl GroupLoad {
         self.ranks > 0
     }
 
-    /// Time for which its prefills will still pause its responses.
+    /// Time for which the remaining prefills will stall the group's responses.
     pub(crate) fn backlog_us(&self, speeds: &Speeds) -> u64 {
         time_us(self.backlog_work.into(), speeds.prefill_ns_per_token)
             + time_us(self.backlog_tokens.into(), speeds.expert_ns_per_token)
     }
 
-    /// The part of that time that one step takes.
+    /// The part of the remaining stall that falls into a single step.
     pub(crate) fn step_us(&self, speeds: &Speeds) -> u64 {
         time_us(
             self.backlog_work.min(self.step_work).into(),
@@ -68,13 +69,13 @@ pub(super) struct Group {
     pub(super) ranks: Vec<Slot>,
     speeds: Speeds,
     pub(super) load: GroupLoad,
-    /// Whether it has many requests that no router knows of.
+    /// Whether the group has many requests that no router knows of.
     pub(super) has_unseen_work: bool,
     /// Prompt tokens for each token of the busiest rank's prefill work.
     tokens_per_work: f64,
     /// Time in which each rank with prefills computes one token.
     token_ns: f64,
-    /// When it last had no prefills.
+    /// When the group last had no prefills.
     idle: Micros,
     pub(super) meter: Meter,
     pub(super) period: Option<Period>,
@@ -93,7 +94,7 @@ pub(super) struct Groups {
 }
 
 impl Group {
-    /// Adds the work to the meter that is no longer left.
+    /// Adds the decrease of the backlog to the meter, as finished work.
     fn advance(&mut self, load: &GroupLoad) {
         let work = f64::from(self.load.backlog_work.saturating_sub(load.backlog_work));
         let tokens = work * self.tokens_per_work;
@@ -107,13 +108,13 @@ impl Group {
 }
 
 impl Load {
-    /// Prompt tokens for each token of its prefill work.
+    /// Prompt tokens per unit of the worker's prefill work.
     fn tokens_per_work(&self) -> f64 {
         let [own, others] = [self.own, self.others].map(|part| part.prefill_tokens.min(part.prefill_work));
         (own + others).max(1) as f64 / (self.own.prefill_work + self.others.prefill_work).max(1) as f64
     }
 
-    /// The work by which the busiest rank of its group outlasts it.
+    /// The prefill work by which the group's busiest rank outlasts this worker.
     pub(crate) fn lead_work(&self, speeds: &Speeds) -> u64 {
         match self.group.backlog_work {
             0 => 0,
@@ -121,7 +122,7 @@ impl Load {
         }
     }
 
-    /// The further prefill that it could do in parallel with the other ranks of its group.
+    /// The further prefill that this worker could do in parallel with the other ranks of the group.
     pub(crate) fn beside(&self, speeds: &Speeds) -> ParallelPrefill {
         let group = &self.group;
         if group.backlog_work == 0 {
@@ -172,7 +173,7 @@ impl Ledger {
         });
         let worker = self.worker_mut(slot);
         (worker.group, worker.period) = (id, None);
-        // Its requests began on another meter.
+        // The worker's requests began on another meter.
         worker.meter.note(true, true);
         self.settle(now, slot);
     }
@@ -191,7 +192,7 @@ impl Ledger {
             .map_or(std::slice::from_ref(slot), |group| &group.ranks)
     }
 
-    /// Whether a worker stands for its group, so that a loop over workers meets each group once.
+    /// Whether a worker is the first rank of a group, so that a loop over workers meets each group once.
     pub(crate) fn leads_group(&self, slot: Slot) -> bool {
         self.group(slot).is_some_and(|group| group.ranks.first() == Some(&slot))
     }
@@ -200,22 +201,22 @@ impl Ledger {
         !self.groups.all.is_empty()
     }
 
-    /// Sets the speeds by which the prefills of a worker's group get on.
+    /// Sets the speeds used to estimate the prefill progress of a worker's group.
     pub(crate) fn set_group_speeds(&mut self, slot: Slot, speeds: &Speeds) {
         if let Some(group) = self.group_mut(slot) {
             group.speeds = *speeds;
         }
     }
 
-    /// Brings the load and the meter of a worker's group up to date. Call it after each change, and also before one that adds
-    /// prefills: the meter counts what the backlog has lost.
+    /// Brings the load and the meter of a worker's group up to date. Call after each change, and also before a change
+    /// that adds prefills: the meter counts the decrease of the backlog.
     pub(crate) fn settle(&mut self, now: Micros, slot: Slot) {
         if let Some(id) = self.workers.get(slot.at()).and_then(|worker| worker.group) {
             self.settle_group(now, id, true);
         }
     }
 
-    /// Like [`Ledger::settle`], after a request has left. If that had a prefill, nobody has computed the rest of it.
+    /// Like [`Ledger::settle`], after a request has left. The request's unfinished prefill doesn't count as computed.
     pub(super) fn settle_without_progress(&mut self, now: Micros, slot: Slot) {
         if let Some(id) = self.workers[slot.at()].group {
             self.settle_group(now, id, false);
@@ -227,7 +228,8 @@ impl Ledger {
         all.into_iter().for_each(|id| self.settle_group(now, id, true));
     }
 
-    /// All ranks compute as many tokens in a step. So each spends only a part of the time on its own prefill.
+    /// All ranks compute the same number of tokens per step, so each rank spends a part of the time waiting for the
+    /// others.
     fn add_lags(&mut self, now: Micros, id: GroupId) {
         let group = &self.groups.all[id];
         let passed = now.since(group.meter.updated()).0 as f64;

@@ -1,34 +1,35 @@
-//! Requests whose first token the router can't see, because they aren't streamed.
+//! Hidden prefills: requests that aren't streamed, so that the router can't observe the first token.
 //!
-//! Such a request counts as a waiting prefill until its first token is due and the engine has room to run it. An engine has no
-//! room while its slots are taken, or while it reports that requests wait although no fewer run than the ledger knows of.
+//! Such a request counts as a waiting prefill until the first token is due and the engine has capacity. An engine has
+//! no capacity while all slots are taken, or while it reports waiting requests and runs no more requests than the
+//! ledger counts as running.
 //!
-//! A first token is due after the prefills before it. On a worker that computes several prompts at once, it is due earlier if the engine
-//! reports that it has begun the prompt.
+//! A first token is due after the earlier prefills. With a prefill concurrency above 1, the token is due sooner if the
+//! engine's report shows that the prefill has begun.
 
 use super::{Ledger, LoadReport, ReservationId};
 use crate::Micros;
 use crate::cache::overlay::OverlayId;
 use crate::ids::Slot;
 
-/// Time after which a worker without room is looked at again, because its report may have expired.
+/// Interval for rechecking a worker without capacity, whose report may have expired.
 const RECHECK: Micros = Micros::from_ms(250);
-/// Number of a worker's oldest prefills among which a hidden one is looked for.
+/// Number of a worker's oldest prefills that are searched for a hidden prefill.
 const SEARCHED: usize = 16;
 
-/// What is assumed about one request.
+/// The estimated timing of a hidden prefill.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Hidden {
     due: Micros,
-    /// The time of its own prefill, and its end if the worker computes one prompt at a time.
+    /// The duration of the prefill, and the end time if the worker computes prompts one by one.
     takes: Micros,
     due_in_turn: Micros,
-    /// Its prefix, which exists from its first token.
+    /// The request's speculative prefix, which is cached from the first token on.
     prefix: Option<OverlayId>,
 }
 
 impl Hidden {
-    /// Whether it is taken for computed only because the engine has begun it.
+    /// Whether the prefill counts as finished only because a report showed its start.
     pub(super) fn is_early(&self, now: Micros) -> bool {
         (self.due..self.due_in_turn).contains(&now)
     }
@@ -39,21 +40,22 @@ pub(super) struct OfWorker {
     pub(super) waiting: u32,
     is_listed: bool,
     lacks_room: bool,
-    /// When it last got room.
+    /// When the worker last regained capacity.
     room_since: Micros,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct HiddenPrefills {
-    /// Workers that may have some.
+    /// Workers that may have hidden prefills.
     workers: Vec<Slot>,
-    /// None of them changes with time before this.
+    /// The earliest time at which a hidden prefill needs an update.
     next_due: Micros,
     computed: Vec<OverlayId>,
 }
 
 impl Ledger {
-    /// Marks a new reservation as hidden. Its first token is `due` if the engine has room. `takes` is the time of its own prefill.
+    /// Marks a new reservation as hidden. The first token comes at `due` if the engine has capacity. `takes` is the
+    /// duration of the prefill alone.
     pub(crate) fn hide(&mut self, id: ReservationId, due: Micros, takes: Micros, prefix: Option<OverlayId>) {
         let reservation = &mut self.entries[id];
         reservation.hidden = Some(Hidden {
@@ -71,7 +73,8 @@ impl Ledger {
         self.hidden.next_due = self.hidden.next_due.min(due);
     }
 
-    /// Ends the hidden prefills that are due. Call it before the load is read or changed. Returns the prefixes that exist now.
+    /// Ends the hidden prefills that are due. Call before the load is read or changed. Returns the prefixes that exist
+    /// now.
     pub(crate) fn advance(&mut self, now: Micros) -> impl Iterator<Item = OverlayId> {
         if now >= self.hidden.next_due {
             self.hidden.next_due = Micros(u64::MAX);
@@ -87,7 +90,8 @@ impl Ledger {
         self.hidden.computed.drain(..)
     }
 
-    /// Moves up the first tokens of a deep worker's prompts that a report shows to have begun. Those that wait are the newest.
+    /// Moves up the first tokens of a deep worker's prompts that a report shows to have begun. The newest prompts count
+    /// as waiting.
     pub(super) fn note_begun(&mut self, now: Micros, slot: Slot, report: &LoadReport) {
         let (worker, read_at) = (&self.workers[slot.at()], now.since(report.age));
         if worker.depth.get() == 1 || worker.hidden.waiting == 0 {
@@ -138,7 +142,7 @@ impl Ledger {
             let (at, has_slots) = (hidden.due.max(worker.hidden.room_since), worker.slots > 0);
             *self.period(slot) = None;
             if at > hidden.due {
-                // The wait isn't the engine's speed.
+                // Exclude the wait, which says nothing about the engine's speed.
                 let from = self.reading(at, slot);
                 let reservation = &mut self.entries[id];
                 (reservation.from, reservation.ahead_work) = (from, 0);

@@ -1,4 +1,5 @@
-//! Reservations and queues of other routers. Each frame replaces the former one, and expires after a second.
+//! Reservations and queues of other routers. Each frame replaces the sender's previous frame, and expires after a
+//! second.
 
 use std::collections::BTreeMap;
 
@@ -47,7 +48,7 @@ pub struct RemoteReservation {
     pub context_tokens: u64,
     /// Tokens that each step will read for the other requests, once they run.
     pub coming_tokens: u64,
-    /// The slack of those with a TPOT SLO, the highest class first.
+    /// The slack of the responses with a TPOT SLO, the highest class first.
     pub slack: Vec<Slack>,
 }
 
@@ -62,7 +63,7 @@ pub struct PoolQueue {
     pub continuing: u32,
     /// Age of the oldest request that would begin a conversation.
     pub longest_wait: Micros,
-    /// The workers for whose memory a request waits, with its class and the time for which this router has waited there.
+    /// The workers for whose KV memory a request waits, with the request's class and this router's waiting time there.
     pub awaited: BTreeMap<WorkerId, (i32, Micros)>,
 }
 
@@ -87,7 +88,7 @@ impl Backlog {
     }
 }
 
-/// Load and prefixes of one router. Each frame replaces the router's former one.
+/// Load and prefixes of one router. Each frame replaces the router's previous frame.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RouterFrame {
     /// The sender.
@@ -106,18 +107,18 @@ pub struct RouterFrame {
     pub deaths: Vec<crate::Death>,
     /// The pools for which requests wait in the sender.
     pub queues: Vec<PoolQueue>,
-    /// The drains for which somebody waits at the sender.
+    /// The drains that a caller awaits at the sender.
     pub hand_overs: Vec<crate::HandOver>,
 }
 
-/// What was done with a frame.
+/// The result of applying a frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FrameOutcome {
-    /// It replaced the former frame of its sender.
+    /// The frame replaced the sender's previous frame.
     Applied,
-    /// It is older than the last one of its sender, or from this router itself.
+    /// The frame is no newer than the sender's last frame, or comes from this router.
     Ignored,
-    /// It was rejected because there are too many routers.
+    /// The frame was rejected because there are too many routers.
     TooManyRouters,
 }
 
@@ -128,7 +129,7 @@ struct RemoteRouter {
     received_at: Micros,
     has_slack: bool,
     loads: Vec<(Slot, Reserved)>,
-    /// Marks its entries in [`Sum::slack`].
+    /// Tags the remote router's entries in [`Sum::slack`].
     mark: u64,
     queues: Vec<PoolQueue>,
 }
@@ -140,7 +141,7 @@ pub(super) struct RemoteRouters {
     frames: u64,
 }
 
-/// What all other routers have on one worker.
+/// The total load of all other routers on a worker.
 #[derive(Clone, Debug, Default)]
 struct Sum {
     load: Reserved,

@@ -1,4 +1,4 @@
-//! An engine's load report, and the part of it that belongs to no reservation.
+//! An engine's load report, and the reported load that belongs to no reservation.
 
 use std::collections::VecDeque;
 
@@ -8,7 +8,7 @@ use crate::Micros;
 /// Age at which a report is ignored. Agents read their engines at least once per second.
 pub const REPORT_TTL: Micros = Micros::from_ms(3_000);
 
-/// Possible error of a report's time. Reservations within this time of it may explain the reported requests.
+/// Possible error of a report's time. Reservations within this margin may explain the reported requests.
 const READ_TIME_TOLERANCE: Micros = Micros::from_ms(100);
 
 /// Number of changes of this router's request count that are kept to compare with late reports.
@@ -33,7 +33,7 @@ pub struct LoadReport {
 }
 
 impl LoadReport {
-    /// Whether two more requests like the running ones wouldn't fit into the KV cache.
+    /// Whether two more requests of the current mean size wouldn't fit into the KV cache.
     pub(crate) fn lacks_memory(&self) -> bool {
         let running = self.running.max(1) as f32;
         self.kv_usage * (running + 2.0) >= MEMORY_FULL * running
@@ -47,7 +47,7 @@ pub(super) struct Unexplained {
     pub(super) running: u32,
     pub(super) waiting: u32,
     pub(super) kv_usage: u32,
-    /// All running requests, if others waited.
+    /// The number of running requests, if other requests were waiting.
     pub(super) limit: Option<u32>,
 }
 
@@ -93,7 +93,7 @@ impl Reported {
             }
         }
         let explained = own.max(before).saturating_add(others);
-        // Attribute reservations to running requests first: these are older, so their reservations are known.
+        // Attribute reservations to running requests first, which are older and so have known reservations.
         let (reported_running, reported_waiting) = (report.running.min(REQUESTS_MAX), report.waiting.min(REQUESTS_MAX));
         let running = reported_running.saturating_sub(explained);
         let left = explained.saturating_sub(reported_running);
@@ -111,7 +111,7 @@ impl Reported {
         });
     }
 
-    /// The last report, if it isn't too old.
+    /// The last report, unless expired.
     pub(super) fn fresh(&self, now: Micros) -> Option<Unexplained> {
         self.last.filter(|last| now.since(last.read_at) <= REPORT_TTL)
     }

@@ -1,6 +1,7 @@
-//! The progress of this router's responses that have a TPOT SLO, and its summary for each worker.
+//! The progress of this router's responses that have a TPOT SLO, and a slack summary for each worker.
 //!
-//! A stream shows its tokens twice a second. In between, and without a stream, the worker's meter says how many steps it has made.
+//! A stream's token count is updated twice a second. In between, and without a stream, the worker's meter gives the
+//! number of steps.
 
 use smallvec::SmallVec;
 
@@ -13,18 +14,18 @@ use crate::{Load, Micros, Speeds};
 
 /// A summary is made again after this time, and when the worker's requests have changed.
 const LIFETIME: Micros = Micros::from_ms(100);
-/// Maximum number of responses of each class in a summary. They are evenly spread over their ages.
+/// Maximum number of sampled responses per class in a summary. The samples are spread evenly by age.
 const SAMPLES: usize = 32;
-/// Maximum number for all ranks of a group together.
+/// Maximum number of samples for all ranks of a group together.
 const GROUP_SAMPLES: usize = 128;
-/// Maximum number of classes in a summary, the highest first. That bounds a frame.
+/// Maximum number of classes in a summary, the highest first. The limit bounds the size of a frame.
 pub(super) const CLASSES_MAX: usize = 16;
 
 #[derive(Clone, Copy, Debug)]
 struct TrackedResponse {
     id: ReservationId,
     tpot_slo: TpotSlo,
-    /// The worker's meter at the latest count of its tokens, and that count.
+    /// The worker's meter at the latest count of the response's tokens, and that count.
     seen: (Reading, f64),
 }
 
@@ -32,9 +33,10 @@ struct TrackedResponse {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Responses {
     all: Vec<TrackedResponse>,
-    /// Each decision reads it for every worker, and most pools have one class.
+    /// The slack summary, stored inline: each decision reads every worker's summary, and most pools have a single
+    /// class.
     slack: SmallVec<[Slack; 1]>,
-    /// When that ends, and the numbers of requests for which it holds.
+    /// When the summary expires, and the counts of waiting requests for which the summary holds.
     valid: (Micros, [u32; 3]),
 }
 
@@ -82,7 +84,7 @@ impl Ledger {
         }
     }
 
-    /// The last count of a response with the worker's steps since then; `None` if it has no TPOT SLO.
+    /// A response's estimated output tokens: the last count plus the worker's steps since; `None` without a TPOT SLO.
     pub(crate) fn tokens(&self, now: Micros, id: ReservationId, speeds: &Speeds) -> Option<f64> {
         let slot = self.slot_of(id)?;
         let (all, load) = (&self.workers[slot.at()].responses.all, self.load(now, slot));
@@ -96,7 +98,7 @@ impl Ledger {
         self.workers.get(slot.at()).map_or(&[], |w| &w.responses.slack)
     }
 
-    /// The slack of all responses that a prefill on this worker pauses. A class can occur several times.
+    /// The slack of all responses that a prefill on this worker stalls. A class can occur several times.
     pub(crate) fn slack(&self, slot: Slot) -> impl Iterator<Item = &Slack> {
         match self.group(slot) {
             Some(group) => group.slack.iter().chain(self.remote_routers.slack(None)),
@@ -117,7 +119,7 @@ impl Ledger {
             .then(|| self.load(now, slot))
     }
 
-    /// Makes the summary of a worker.
+    /// Recomputes the slack summary of a worker.
     pub(crate) fn sum_up(
         &mut self,
         now: Micros,
@@ -152,7 +154,7 @@ impl Ledger {
         );
     }
 
-    /// How far samples of a worker's `responses` have come, each with the number of responses that it stands for.
+    /// Samples the progress of a worker's `responses`. Each sample is weighted by the number of responses represented.
     fn sample_progress(
         &self,
         now: Micros,
@@ -163,7 +165,7 @@ impl Ledger {
         let done = load.head_done_work(speeds);
         let stall_us = |work: u64| time_us(work, speeds.prefill_ns_per_token) as f64;
         let experts_us = |tokens: f64| tokens * f64::from(speeds.expert_ns_per_token) * 1e-3;
-        // The busiest rank goes on after this one has done its prefills.
+        // The busiest rank continues after this rank's prefills are done.
         let mut behind_us = stall_us(load.lead_work(speeds));
         let backlog_us = stall_us(load.backlog_work(speeds)) + behind_us + experts_us(load.group.backlog_tokens.into());
         let reading = self.reading_with_head(now, slot, done);

@@ -1,7 +1,7 @@
-//! Requests with several sequences. They count as all of them at first, and then as those that the engine still reports.
+//! Requests with several sequences. All sequences count at first, and later only as many as the engine still reports.
 //!
-//! Choices end at different times, and a response that isn't streamed doesn't show when. The ones that have ended would otherwise
-//! keep slots and memory from other requests.
+//! Choices end at different times, and a response that isn't streamed doesn't show when. Finished choices would
+//! otherwise keep slots and memory from other requests.
 
 use super::{Ledger, LoadReport, RequestLoad, Stage};
 use crate::Micros;
@@ -9,12 +9,12 @@ use crate::ids::Slot;
 use crate::units::Sequences;
 
 impl RequestLoad {
-    /// The number of requests that an engine reports for it: one for each sequence.
+    /// The number of sequences, which an engine reports as separate requests.
     pub(super) fn count(&self) -> u32 {
         self.sequences.get()
     }
 
-    /// The load while only some of its `sequences` run. The prompt stays in memory.
+    /// The load while only some `sequences` run. The prompt stays in memory.
     fn of(self, sequences: u32) -> Self {
         let part = |tokens: u32| (u64::from(tokens) * u64::from(sequences) / u64::from(self.count())) as u32;
         let prompt_tokens = self.new_tokens.min(self.memory_tokens);
@@ -44,7 +44,7 @@ impl Ledger {
                 (Stage::Prefill | Stage::Transfer, _) => {}
             }
         }
-        // The engine may not have had the requests that wait.
+        // The waiting requests may not have reached the engine before the report.
         let fewest = f64::from(worker.own.running() - younger + others.running());
         let reported = f64::from(report.running) + f64::from(report.waiting);
         let error = reported - reported.clamp(fewest, f64::from(worker.own.requests + others.requests));

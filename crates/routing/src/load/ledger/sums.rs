@@ -9,19 +9,20 @@ use crate::{Micros, Speeds};
 pub(crate) struct RequestLoad {
     /// Prompt tokens that the worker computes.
     pub new_tokens: u32,
-    /// Their prefill work (see [`crate::Speeds::work`]).
+    /// Prefill work of the new tokens (see [`crate::Speeds::work`]).
     pub new_work: u64,
-    /// Their pairs with earlier tokens.
+    /// Attention pairs of the new tokens with earlier tokens.
     pub new_pairs: u64,
-    /// Tokens that it adds to the KV cache while the response is generated. Requests with one prefix share its blocks.
+    /// Tokens that the request adds to the KV cache while the response is generated. Requests with a common prefix
+    /// share blocks.
     pub memory_tokens: u32,
-    /// Tokens that each of its steps reads.
+    /// Context tokens that each decode step reads.
     pub context_tokens: u32,
-    /// Work that the worker has already done of the prefills before it.
+    /// Work that the worker has already done on earlier waiting prefills.
     pub done_work: u64,
-    /// Whether its prefill waits for something that the model doesn't know, such as an image or an adapter.
+    /// Whether the prefill waits for something that the model doesn't know, such as an image or an adapter.
     pub is_opaque: bool,
-    /// The sequences that the engine generates for it.
+    /// The sequences that the engine generates for the request.
     pub(crate) sequences: Sequences,
 }
 
@@ -30,11 +31,11 @@ pub(crate) struct RequestLoad {
 pub struct Reserved {
     /// Number of requests. Each choice of each prompt counts as one.
     pub requests: u32,
-    /// Requests among them that wait for their first token.
+    /// Requests that wait for a first token.
     pub waiting: u32,
-    /// Among `waiting`: the prompts and choices of a request after its first one. They share its prefill.
+    /// Among `waiting`: each request's sequences beyond the first, which share the request's prefill.
     pub extra_sequences: u32,
-    /// Requests that wait for KV blocks from a prefill worker. They aren't among `waiting`.
+    /// Requests that wait for KV blocks from a prefill worker; not counted in `waiting`.
     pub transferring: u32,
     /// Prompt tokens of waiting requests that the worker computes.
     pub prefill_tokens: u64,
@@ -76,7 +77,7 @@ pub struct Load {
     pub unexplained_waiting: u32,
     /// KV cache usage reported by the engine, in 1/1024 of capacity.
     pub kv_usage: u32,
-    /// Age of the engine's report; `None` if there is no current one.
+    /// Age of the engine's report; `None` without a current report.
     pub report_age: Option<Micros>,
     /// Time since this router's oldest waiting prefill reached the head of the worker's queue.
     pub head_age: Micros,
@@ -84,9 +85,9 @@ pub struct Load {
     pub head_work: u64,
     /// Time since the worker last finished a prefill of this router.
     pub own_idle: Micros,
-    /// The most requests that the engine runs at the moment, by its slots and its report; `None` if it may run more.
+    /// The engine's current limit on running requests, from the slots and the report; `None` if no limit is known.
     pub limit: Option<u32>,
-    /// The load of its group, as of the last change or decision.
+    /// The load of the worker's DP group, as of the last change or decision.
     pub group: GroupLoad,
 }
 
@@ -142,7 +143,7 @@ impl Load {
         self.own.prefills().plus(self.others.prefills())
     }
 
-    /// Requests that generate their response.
+    /// Requests that are decoding.
     #[must_use]
     pub fn running(&self) -> u32 {
         (self.own.running() + self.others.running() + self.unexplained_running).min(self.limit.unwrap_or(u32::MAX))

@@ -284,7 +284,7 @@ fn frame_replaces_the_last_and_expires_after_a_second() {
         ledger.on_frame(ms(60), &frame("r", 0, 99, &[(0, 9, 9)]), slot_of),
         FrameOutcome::Ignored
     );
-    // The first frame of a new process replaces those of the former one.
+    // The first frame of a new process replaces the former process's frames.
     assert_eq!(
         ledger.on_frame(ms(70), &frame("r", 2, 1, &[]), slot_of),
         FrameOutcome::Applied

@@ -1,14 +1,16 @@
-//! Measures times for the model: those of prefills, and those of responses.
+//! Measures prefill and response times for the model.
 //!
-//! An engine computes several prompts in one step, so the time of one can't be told from that of the next. Prefills are therefore
-//! measured in periods: from when a worker gets one until it has none, or until a first token some seconds later.
+//! An engine batches several prompts into a step, so the time of a single prefill isn't observable. Prefills are
+//! therefore measured in periods: from a worker's first prefill until no prefill is left, or until a first token some
+//! seconds later.
 
 use super::{Ledger, Load, LoadReport, RequestLoad, ReservationId, Stage};
 use crate::Micros;
 use crate::ids::Slot;
 use crate::load::meter::{Reading, Span};
 
-/// A period ends at a first token after this time, although further prompts wait. It is long next to a step.
+/// A period ends at a first token after this time, although further prompts wait. The time is long compared with a
+/// step.
 const PERIOD_MAX: Micros = Micros::from_ms(2_000);
 
 #[derive(Clone, Copy, Debug)]
@@ -25,11 +27,11 @@ pub(crate) struct PrefillPeriod {
     pub(crate) span: Span,
     /// Number of this router's prompts.
     pub(crate) prompts: u32,
-    /// Whether a prompt may have been half done at its start or its end.
+    /// Whether a prompt may have been half done at the period's start or end.
     pub(crate) has_open_ends: bool,
 }
 
-/// What a worker has done since the last known moment of a request.
+/// A worker's work since the last observed event of a request.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(crate) struct Progressed {
     pub(crate) span: Span,
@@ -40,7 +42,7 @@ pub(crate) struct Progressed {
     pub(crate) head: (Micros, u64),
 }
 
-/// Whether a worker or its group has prefills of this router, and whether it has any.
+/// Whether a worker or its group has prefills of this router, and prefills from any source.
 fn has_prefills(load: &Load) -> (bool, bool) {
     (
         load.own.waiting + load.group.own_waiting > 0,
@@ -61,7 +63,7 @@ impl Ledger {
         self.reading(now, slot).after(self.group(slot).map_or(done_work, |_| 0))
     }
 
-    /// Recent prefill work of a worker for each microsecond. In a group, it is that of the busiest rank at each moment.
+    /// Recent prefill work of a worker per microsecond. In a DP group, the busiest rank at each moment counts.
     pub(crate) fn work_rate(&self, now: Micros, slot: Slot) -> f64 {
         let own = || self.workers.get(slot.at()).map(|worker| &worker.meter);
         let meter = self.group(slot).map(|group| &group.meter).or_else(own);
@@ -91,7 +93,8 @@ impl Ledger {
         worker.meter.set_load(now, running, context, others.prefill_work);
     }
 
-    /// Notes what a report says against the meter. Reports and reservations are never quite of the same moment.
+    /// Marks the meter if a report shows unseen work or waits for capacity. Reports and reservations are never quite of
+    /// the same moment.
     pub(super) fn note_report(&mut self, now: Micros, slot: Slot, report: &LoadReport) {
         self.update_meter(now, slot);
         self.settle(now, slot);
@@ -147,7 +150,7 @@ impl Ledger {
         })
     }
 
-    /// The request is known to generate from now on.
+    /// Restarts the timing of a request that is known to be decoding from now on.
     pub(super) fn restart_timing(&mut self, now: Micros, id: ReservationId) {
         let slot = self.entries[id].slot;
         let from = self.reading(now, slot);
@@ -155,7 +158,7 @@ impl Ledger {
         (reservation.from, reservation.includes_prefill) = (from, false);
     }
 
-    /// What explains the time of a request up to now; `None` if it may have waited for room.
+    /// The work that explains a request's time so far; `None` if the request may have waited for capacity.
     pub(crate) fn progressed(&self, now: Micros, id: ReservationId) -> Option<Progressed> {
         let found = self.find(id).filter(|found| found.stage != Stage::Transfer)?;
         let mut span = self.reading(now, found.slot).since(&found.from);

@@ -1,4 +1,4 @@
-//! Sums up the known paths by worker. That finds a bad network card, and estimates the paths that weren't used yet.
+//! Sums up the known paths by worker, to find a bad network card and to estimate unused paths.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use cairn_index::{ByWorker, WorkerId};
 use super::{Evidence, Pair, Path, Trouble};
 use crate::Micros;
 
-/// A worker is the cause if three of its paths have turned bad since its last good transfer, and their other ends still work.
+/// A worker is blamed once three paths to working peers have turned bad since the worker's last good transfer.
 const BAD_PATHS_MIN: u32 = 3;
 /// Times of paths are compared at this length.
 const TOKENS: u32 = 4_096;
@@ -17,9 +17,9 @@ const TOKENS: u32 = 4_096;
 struct PathEnd {
     is_prefill: bool,
     paths: u64,
-    /// The sum of the times of the bad ones.
+    /// Total transfer time of the bad paths.
     bad_us: u64,
-    /// The end of its latest transfer on a sound path.
+    /// End time of the latest transfer on a sound path.
     worked: Option<Micros>,
     /// The paths that count towards [`BAD_PATHS_MIN`], and the least harmful trouble among them.
     blamed: u32,
@@ -33,7 +33,7 @@ impl PathEnd {
     }
 }
 
-/// Empty while all known paths are sound.
+/// The summary of each worker's paths; empty while all known paths are sound.
 #[derive(Debug, Default)]
 pub(super) struct Ends {
     ends: ByWorker<PathEnd>,
@@ -101,7 +101,8 @@ impl Ends {
         })
     }
 
-    /// The time of an unknown path: the mean of the known paths of its better end. Sound paths count as 0, and so does the unknown one.
+    /// The estimated time of an unknown path: the mean over the paths of the better worker. Sound paths and the unknown
+    /// path count as 0.
     pub(super) fn inferred_us(&self, (prefill, decode): Pair, tokens: u32) -> u64 {
         let mean_us = |worker| self.ends.get(&worker).map_or(0, |end| end.bad_us / (end.paths + 1));
         mean_us(prefill).min(mean_us(decode)).saturating_mul(tokens.into()) / u64::from(TOKENS)

@@ -1,4 +1,4 @@
-//! What transfers teach about paths.
+//! Tests of learning slow and failing paths from transfers.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! What the model learns from exact, noisy and absurd times.
+//! Tests of learning from exact, noisy and absurd times.
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -116,7 +116,7 @@ fn any_times_leave_usable_speeds() {
     }
 }
 
-/// A decode engine with steps of `step_tokens` and 12 responses. Prefills alternate with responses that they pause.
+/// A decode engine with steps of `step_tokens` and 12 responses. Prefills alternate with stalled responses.
 fn learned_with_steps_of(step_tokens: f64, prefills: u32) -> (StepModel, f64) {
     let (mut model, further) = (StepModel::new(true), 1.0 / step_tokens - 1.0 / 8_192.0);
     let engine = StepModel {

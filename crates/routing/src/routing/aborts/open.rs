@@ -7,7 +7,7 @@ use cairn_index::WorkerId;
 use crate::Micros;
 use crate::load::ledger::ReservationId;
 
-/// Names a request in flight, and begins with the time at which it was sent.
+/// Identifies a request in flight, and sorts by the time of dispatch.
 pub(crate) type Key = (Micros, ReservationId);
 
 #[derive(Debug, Default)]

@@ -1,7 +1,7 @@
-//! Distinguishes an abort of all requests from aborts of single ones.
+//! Distinguishes an abort of all requests from aborts of single requests.
 //!
-//! One request that a worker keeps disproves an abort of all. A wave lasts only while it holds the queue, so its count never
-//! includes a request that has taken the slot of an aborted one.
+//! A single surviving request disproves an abort of all. Dispatch is suspended throughout a wave, so the counts never
+//! include a request that has taken an aborted request's slot.
 
 use std::collections::BTreeMap;
 
@@ -17,13 +17,13 @@ pub(super) const GAP_MAX: Micros = Micros::from_ms(2_000);
 /// Longest wave.
 const LENGTH_MAX: Micros = Micros::from_ms(10_000);
 
-/// Time in which a worker has to be emptied after its first abort.
+/// Time in which a worker has to be emptied after the first abort.
 const FIRST_HOLD: Micros = Micros::from_ms(500);
 
 /// Longest time between two responses that one call of a trainer has aborted on one worker.
 const SAME_CALL: Micros = Micros::from_ms(50);
 
-/// Longest way of a request to an engine's scheduler. An abort misses the requests that are on that way.
+/// Longest transit time of a request to an engine's scheduler. An abort misses requests in transit.
 const TRANSIT_MAX: Micros = Micros::from_ms(250);
 
 /// Aborts in one pool that follow each other closely.
@@ -32,13 +32,13 @@ pub(super) struct Wave {
     first: Micros,
     pub(super) last: Micros,
     ends: Micros,
-    /// Whether the trainer has just aborted single requests. The newest requests have then taken their slots.
+    /// Whether the trainer has just aborted single requests. The newest requests have then taken the freed slots.
     follows_singles: bool,
     last_emptied: Option<Micros>,
     workers: BTreeMap<WorkerId, WaveCount>,
 }
 
-/// What has become of one worker's requests during a wave.
+/// The outcomes of a worker's requests during a wave.
 #[derive(Debug, Default)]
 struct WaveCount {
     aborted: usize,
@@ -91,7 +91,7 @@ impl Wave {
         self.workers.entry(worker).or_default().served += 1;
     }
 
-    /// Returns whether it has emptied all `workers` of its pool.
+    /// Returns whether the wave has emptied all `workers` of the pool.
     pub(super) fn review<'a>(
         &mut self,
         now: Micros,
@@ -117,7 +117,7 @@ impl Wave {
         if has_remaining && !has_gone_on && !self.is_over(now) {
             self.ends = self.ends.max(now.plus(Micros(GAP_MAX.0 / 2)));
         }
-        // Workers also run empty by themselves while the queue stands still.
+        // Workers also drain normally while dispatch is suspended.
         let sum = |count: fn(&WaveCount) -> usize| self.workers.values().map(count).sum::<usize>();
         !has_remaining && sum(|tally| tally.aborted) > sum(|tally| tally.served)
     }
@@ -126,7 +126,7 @@ impl Wave {
         now >= self.ends.min(self.first.plus(LENGTH_MAX))
     }
 
-    /// A worker is emptied if it has nothing left, except for a few requests that were on their way during the abort.
+    /// A worker is emptied if no request is left, except for a few requests that were in transit during the abort.
     fn note_if_emptied(&mut self, now: Micros, worker: WorkerId, open: &Open) {
         let Some(tally) = self.workers.get_mut(&worker).filter(|tally| !tally.is_emptied) else {
             return;
