@@ -1,4 +1,4 @@
-//! A client's request, and the record of what happened to it.
+//! A client's request, and the record of the request's progress and outcome.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use cairn_routing::{Claim, Failure, Fingerprint, Micros, Refusal, RequestFacts, 
 use crate::engine_model::{CachedTokens, RequestId};
 use crate::world::Fetch;
 
-/// The pool of engines and requests that name no other.
+/// The default pool of engines and requests.
 pub const POOL: &str = "pool";
 /// The length that a router assumes for a response, unless the request's limit is lower.
 const EXPECTED_OUTPUT: u32 = 256;
@@ -26,65 +26,67 @@ pub fn keys(text: u64, blocks: u32) -> Vec<BlockKey> {
         .collect()
 }
 
-/// The tokens of a prompt. Only agents need them: they compute the keys from the KV events.
+/// The tokens of a prompt. Only agents need tokens, to compute the keys from KV events.
 #[derive(Debug)]
 pub struct Text {
     /// The whole prompt.
     pub tokens: Vec<Token>,
-    /// Its cache salt.
+    /// The cache salt.
     pub salt: Option<Arc<str>>,
-    /// Tokens for each of its keys. The engines' blocks may be larger.
+    /// Tokens per block key. The engines' blocks may be larger.
     pub block_tokens: u32,
 }
 
-/// What a client sends, and how it behaves afterwards.
+/// A client's request, with the client's later behaviour.
 #[derive(Clone, Debug)]
 pub struct Request {
-    /// The caller's number for its sender.
+    /// The caller's id for the sending client.
     pub client: usize,
-    /// The pool that serves its model.
+    /// The pool that serves the requested model.
     pub pool: &'static str,
-    /// One for each full block of the prompt. Equal keys mean equal prefixes for the same adapter.
+    /// A key for each full block of the prompt. Equal keys mean equal prefixes for the same adapter.
     pub keys: Vec<BlockKey>,
     /// Set only in a world with a control plane.
     pub text: Option<Arc<Text>>,
-    /// The keys of the next blocks, which the response fills, as far as a later prompt contains them. Routers don't know them.
+    /// The keys of the blocks that the response fills, as far as a later prompt repeats the response. Routers don't see
+    /// these keys.
     pub answer_keys: Vec<BlockKey>,
-    /// Leading tokens that were cached before the world began. Any engine loads them like those of its host's tier.
+    /// Leading tokens that were cached before the world began. Any engine loads these tokens as if from the host's
+    /// tier.
     pub warm_tokens: u32,
     /// Tokens of the prompt, or of each prompt.
     pub tokens: u32,
-    /// The number of its prompts. `keys` belong to the first one, and the others share nothing with it.
+    /// The number of prompts. `keys` describes the first prompt, and the other prompts share no prefix.
     pub prompts: u32,
     /// The number of choices for each prompt. A request with several prompts or choices isn't disaggregated.
     pub choices: u32,
-    /// Tokens of the whole response, or of its longest choice. Routers know only `max_tokens`.
+    /// Tokens of the whole response, or of the longest choice. Routers know only `max_tokens`.
     pub output: u32,
-    /// The client's limit for the response.
+    /// The client's limit for the response, in tokens.
     pub max_tokens: Option<u32>,
-    /// Whether its router and its client see each token.
+    /// Whether the response is streamed, so that router and client see each token.
     pub streamed: bool,
-    /// Empty for the base model.
+    /// The LoRA adapter; empty for the base model.
     pub adapter: String,
-    /// Its class, tenant and targets.
+    /// The priority class, tenant and SLOs.
     pub claim: Claim,
-    /// The name of its policy; `None` for the pool's.
+    /// The name of the routing policy; `None` for the pool's.
     pub policy: Option<&'static str>,
     /// The ranks that a trial leaves unused.
     pub spare: Vec<WorkerId>,
-    /// Whether the rival of a trial routes it.
+    /// Whether the rival of a trial routes the request.
     pub is_rival: bool,
-    /// The name of its session, if it has one.
+    /// The session id; empty without a session.
     pub affinity: Vec<u8>,
-    /// The beginning of its text, for policies that read it.
+    /// The beginning of the prompt's text, for policies that route by text.
     pub prefix: Vec<u8>,
-    /// Equal for the repetitions of a request; `None` if it is unique.
+    /// Identifies the body, and is equal for the repetitions of a request; `None` for a unique request.
     pub body: Option<u64>,
-    /// The status with which any engine fails it, and the probability of that.
+    /// The HTTP status with which any engine fails the request, and the probability of the failure.
     pub errors: Option<(u16, f64)>,
-    /// The client closes its stream after so many tokens. The engine has to report every token for that.
+    /// Number of output tokens after which the client closes the stream. The engine must report every token.
     pub leaves_after: Option<u32>,
-    /// The client leaves after this time.
+    /// The client disconnects after this time.
     pub timeout: Option<Micros>,
 }
 
@@ -118,7 +120,7 @@ impl Default for Request {
     }
 }
 
-/// How a call has ended for its client.
+/// The outcome of a call, as the client sees it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome {
     /// The client has the whole response.
@@ -126,87 +128,88 @@ pub enum Outcome {
         /// Prompt tokens that no engine had to compute.
         cached_tokens: u32,
     },
-    /// The client has left.
+    /// The client has disconnected.
     Left,
-    /// Its engine has aborted it, or its router has after all engines aborted theirs.
+    /// The engine aborted the request, or the router did after an abort on all engines.
     Aborted,
-    /// Its router has refused it.
+    /// The router rejected the request.
     Refused(Refusal),
-    /// Its last attempt has failed, or its router has died.
+    /// The last attempt failed, or the router died.
     Failed,
 }
 
-/// Where a call is.
+/// The state of a call.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub enum State {
-    /// Its router is deciding about its first or next attempt.
+    /// The router is deciding about the first or next attempt.
     #[default]
     Undecided,
-    /// In its router's queue.
+    /// Waiting in the router's queue.
     Waiting,
-    /// On this engine.
+    /// Running on the engine at this position.
     Running(usize),
-    /// Nowhere any more.
+    /// Finished, with this outcome.
     Ended(Outcome),
 }
 
-/// A request on its way, or after its end.
+/// The record of an open or finished request.
 #[derive(Debug, Default)]
 pub struct Call {
-    /// Its position in [`crate::World::calls`].
+    /// The call's position in [`crate::World::calls`].
     pub id: usize,
-    /// The router that got it.
+    /// The router that received the request.
     pub router: usize,
-    /// What its client has sent.
+    /// The client's request.
     pub request: Request,
-    /// Where it is.
+    /// The current state.
     pub state: State,
-    /// Whether a router has made it, to move a conversation.
+    /// Whether the call is a copy that a router sent to hand a conversation over.
     pub is_copy: bool,
-    /// When its router got it.
+    /// Time of arrival at the router.
     pub arrived: Micros,
-    /// Whether it has waited in its router's queue.
+    /// Whether the request has waited in the router's queue.
     pub was_queued: bool,
-    /// When its first attempt began, and on which engine.
+    /// When the first attempt began, and on which engine.
     pub sent: Option<(Micros, usize)>,
-    /// When its client got the first byte of the response.
+    /// When the client got the first byte of the response.
     pub first_byte: Option<Micros>,
-    /// When it has ended.
+    /// When the call ended.
     pub ended: Option<Micros>,
     /// Number of attempts that an engine has answered with an error.
     pub errors: u32,
     /// Number of attempts whose KV transfer has failed.
     pub failed_transfers: u32,
-    /// How the latest of its failed attempts has ended.
+    /// The failure of the latest failed attempt.
     pub failure: Option<Failure>,
-    /// Engine time of all attempts: their prefills, and their shares of later steps. Only engines that report every token count it.
+    /// Engine time of all attempts in seconds: prefills and shares of decode steps. Only engines that report every
+    /// token count this time.
     pub engine_s: f64,
-    /// What its router expected of the latest attempt. The further fields also describe that attempt.
+    /// The router's cost estimate for the latest attempt. The further fields also describe that attempt.
     pub estimate: Terms,
     /// The engine that computes the prompt.
     pub prefill_engine: usize,
-    /// The engine that generates the output. It is another one if the request is split.
+    /// The engine that generates the output; differs from `prefill_engine` for a disaggregated request.
     pub decode_engine: usize,
-    /// Prompt tokens that the first of these hadn't cached, as far as routers knew.
+    /// Prompt tokens that the prefill engine hadn't cached, as far as routers knew.
     pub new_tokens: u32,
-    /// Prompt tokens that it really found in caches; set when it has done its part.
+    /// Prompt tokens that the prefill engine really found in caches; set when that engine is done.
     pub cached: Option<CachedTokens>,
     /// When the first output token was generated. Without a stream, neither router nor client see that.
     pub first_token: Option<Micros>,
     /// Output tokens so far.
     pub generated: u32,
-    /// The steps that have generated them. A stream has one event for each.
+    /// Number of steps that produced output. A stream has an event per step.
     pub output_steps: u32,
-    /// Unique among all calls, even if its id is used again.
+    /// Unique among all calls, even if `id` is reused.
     pub(crate) number: u64,
-    /// Unique among all attempts. Its lower half is the id.
+    /// Unique among all attempts. The lower 32 bits are the call's id.
     pub(crate) job: u64,
     pub(crate) fetch: Option<Fetch>,
     pub(crate) siblings: crate::world::sequences::Siblings,
 }
 
 impl Call {
-    /// `None` while it is open.
+    /// The outcome; `None` while the call is open.
     #[must_use]
     pub fn outcome(&self) -> Option<&Outcome> {
         match &self.state {
@@ -215,25 +218,25 @@ impl Call {
         }
     }
 
-    /// Whether its client has the whole response.
+    /// Whether the client has the whole response.
     #[must_use]
     pub fn is_served(&self) -> bool {
         matches!(self.outcome(), Some(Outcome::Served { .. }))
     }
 
-    /// Whether two engines share its latest attempt.
+    /// Whether the latest attempt is disaggregated.
     #[must_use]
     pub fn is_split(&self) -> bool {
         self.prefill_engine != self.decode_engine
     }
 
-    /// When it stopped waiting in its router.
+    /// When the request stopped waiting in the router.
     #[must_use]
     pub fn waited_until(&self) -> Micros {
         self.sent.map(|(at, _)| at).or(self.ended).unwrap_or(Micros(u64::MAX))
     }
 
-    /// Its times and its outcome, in one line.
+    /// The call's times and outcome, as a line of text.
     #[must_use]
     pub fn history(&self) -> String {
         let [sent, first_byte, ended] = [self.sent.map(|(at, _)| at), self.first_byte, self.ended]
@@ -250,12 +253,12 @@ impl Call {
         job.0 as u32 as usize
     }
 
-    /// Whether it is with the prefill engine of a split.
+    /// Whether a disaggregated request is still on the prefill engine.
     pub(crate) fn is_prefilling(&self) -> bool {
         self.is_split() && self.cached.is_none()
     }
 
-    /// What its router has seen of its output.
+    /// The output that the router has seen.
     pub(crate) fn shown(&self) -> Shown {
         // Without a stream, a router reads the text only to find the longest of several sequences, at the end.
         let has_several_texts = self.siblings.generated > 0 && self.cached.is_some();
@@ -270,7 +273,7 @@ impl Call {
         }
     }
 
-    /// What its router knows of it.
+    /// The facts that the router knows about the request.
     pub(crate) fn facts(&self, block_tokens: u32, may_split: bool) -> RequestFacts<'_> {
         let request = &self.request;
         RequestFacts {

@@ -1,4 +1,4 @@
-//! A worker that routers choose: the engine model, what it says about itself, and the ways in which it can fail.
+//! A simulated worker: the engine model, the reported facts, and injectable faults.
 
 use std::collections::BTreeSet;
 
@@ -10,50 +10,51 @@ use crate::engine_model::{EngineModel, ModelConfig};
 use crate::view::Mirror;
 use crate::{Call, POOL, Request};
 
-/// What an engine with a full queue answers.
+/// The HTTP status of an engine with a full queue.
 pub(crate) const QUEUE_FULL: u16 = 503;
 
-/// One scheduler with its own costs, cache and role. Its [`crate::Group`] steps it.
+/// A rank's scheduler, with costs, cache and role. The rank's [`crate::Group`] runs the steps.
 pub struct Engine {
-    /// Its scheduler and its caches.
+    /// The scheduler and the caches.
     pub model: EngineModel,
-    /// What routers know of it. [`crate::World::change`] changes that.
+    /// The facts that routers know. [`crate::World::change`] updates the facts.
     pub facts: WorkerFacts,
-    /// Whether its scheduler stands still, and with it those of its group.
+    /// Whether the scheduler hangs, which stops all ranks of the group.
     pub hangs: bool,
-    /// Whether it doesn't even answer requests for its metrics.
+    /// Whether the engine doesn't even respond to requests for metrics.
     pub is_frozen: bool,
-    /// Whether it refuses the routers' probes and has no metrics, like a server for which only clients have a key.
+    /// Whether the engine rejects the routers' probes and has no metrics, like a server for which only clients have a
+    /// key.
     pub serves_only_clients: bool,
-    /// Whether its responses lack the count of their tokens.
+    /// Whether responses lack the count of output tokens.
     pub omits_usage: bool,
-    /// The status with which it fails a share of all requests.
+    /// An HTTP error status, and the share of all requests that fail with that status.
     pub errors: Option<(u16, f64)>,
-    /// What any new request gets at once, such as a refused connection or an empty response.
+    /// The immediate result of every new request, such as a refused connection or an empty response.
     pub fixed_answer: Option<Observed>,
-    /// The calls that it has now.
+    /// The ids of the calls on this engine.
     pub calls: BTreeSet<usize>,
     /// Number of attempts so far.
     pub received: u32,
-    /// When its facts last changed, or a call left it.
+    /// When the facts last changed, or a call last left the engine.
     pub changed: Micros,
     pub(crate) group: usize,
-    /// Number of its earlier models.
+    /// Number of times that the model was replaced.
     pub(crate) incarnation: u32,
     pub(crate) mirror: Mirror,
-    /// Preemptions and busy microseconds of its earlier models.
+    /// Preemptions and busy microseconds of the replaced models.
     past: (u64, u64),
     random: u64,
 }
 
 impl Engine {
-    /// Whether it takes new requests like this one.
+    /// Whether the engine can serve `request` and isn't draining.
     #[must_use]
     pub fn suits(&self, request: &Request) -> bool {
         !self.facts.draining && self.can_serve(request)
     }
 
-    /// For how long it has had nothing to do.
+    /// Time for which the engine has been idle.
     #[must_use]
     pub fn idle_for(&self, now: Micros) -> Micros {
         if self.calls.is_empty() {
@@ -63,7 +64,8 @@ impl Engine {
         }
     }
 
-    /// What the index says that it has in its own caches. The last token of a prompt is always computed.
+    /// The request's tokens in the engine's own caches, according to the index. The last token of a prompt is always
+    /// computed.
     #[must_use]
     pub fn reuse(&self, request: &Request) -> Reuse {
         let block = self.model.config().block_size;
@@ -71,13 +73,13 @@ impl Engine {
         self.mirror.reuse(&request.keys[..blocks], block)
     }
 
-    /// Preemptions so far, including those before restarts.
+    /// Preemptions so far, across restarts.
     #[must_use]
     pub fn preemptions(&self) -> u64 {
         self.past.0 + self.model.counters().preemptions
     }
 
-    /// Time of all its steps so far, including those before restarts.
+    /// Total time of all steps so far, across restarts.
     #[must_use]
     pub fn busy(&self) -> Micros {
         Micros(self.past.1 + self.model.counters().busy_us)
@@ -104,7 +106,7 @@ impl Engine {
         }
     }
 
-    /// Replaces its model with an empty one.
+    /// Replaces the model with an empty model.
     pub(crate) fn reset(&mut self, config: ModelConfig) {
         self.past = (self.preemptions(), self.busy().0);
         self.model = model(config);
@@ -116,7 +118,7 @@ impl Engine {
         self.facts.healthy && self.facts.pool == request.pool && has_adapter
     }
 
-    /// How it fails its next request; `None` if that reaches the scheduler. `of_request` is
+    /// The injected failure of the next request; `None` if the request reaches the scheduler. `of_request` is
     /// [`Request::errors`].
     pub(crate) fn next_error(&mut self, of_request: Option<(u16, f64)>) -> Option<Observed> {
         if self.fixed_answer.is_some() {
@@ -131,7 +133,7 @@ impl Engine {
         !self.is_frozen && !self.serves_only_clients
     }
 
-    /// Whether its queue is full.
+    /// Whether the engine's queue is full.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.model.gauges().waiting >= self.model.config().waiting_max as usize
@@ -147,7 +149,7 @@ impl Engine {
             ),
             (generated, _) => (timing.decode_s((tokens + generated).into()), 1 + timing.drafts),
         };
-        // The experts' time is that of all ranks.
+        // The experts occupy all ranks.
         let experts_s = timing.expert_token_s * f64::from(computed) * f64::from(timing.ranks);
         own_s + experts_s + timing.step_base_s / self.model.gauges().running.max(1) as f64
     }
@@ -159,14 +161,14 @@ impl AsMut<EngineModel> for Engine {
     }
 }
 
-/// What an agent reads from an engine's metrics.
+/// The values that an agent reads from an engine's metrics.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// Its requests and its memory.
+    /// Request counts and KV cache usage.
     pub load: LoadReport,
     /// Prompt and output tokens so far.
     pub(crate) counters: Counters,
-    /// Its number of adapter slots, or 0 without a limit.
+    /// Number of adapter slots, or 0 without a limit.
     pub(crate) adapter_slots: u32,
     pub(crate) running_adapters: Vec<String>,
 }

@@ -2,15 +2,15 @@
 //! clock.
 //!
 //! Both replay (virtual time) and the simulated engine process (real time) drive this core. The driver owns time. For
-//! each event, it calls [`EngineModel::step`] with the current time, then submits or cancels requests or reports
-//! finished transfers, and then calls `step` again. It also calls `step` at the time that the last outcome named. Steps
-//! start as soon as their work and the previous step allow, even if the driver calls late. The same calls give the same
-//! outcomes on every machine.
+//! each event, the driver calls [`EngineModel::step`] with the current time, then submits or cancels requests or
+//! reports finished transfers, and then calls `step` again. The driver also calls `step` at the time that the last
+//! outcome named. Steps start as soon as the work and the previous step allow, even if the driver calls late. The same
+//! calls give the same outcomes on every machine.
 //!
 //! The model reproduces this behaviour of real engines:
 //!
 //! - Block hashes are chained over parent, tokens and extra keys, with a seed per process.
-//! - The free queue evicts from its head. A request's blocks are returned to it last block first.
+//! - The free queue evicts from the head. A request's blocks are returned last block first.
 //! - Copies of equal blocks are stored and removed one by one.
 //! - At least the last token of a prompt is computed, even on a full cache hit.
 //! - When the cache is full, the youngest request is preempted.
@@ -19,8 +19,8 @@
 //! - With EAGLE or MTP, the last block of every hit is computed again.
 //! - Sliding-window layers have their own blocks, and limit where a hit can end.
 //! - The host-memory tier stores and loads whole chunks.
-//! - With speculation, a step verifies drafts, and one output has all tokens that it accepts.
-//! - Ranks in lockstep make each step together; see [`step_together`]. A pipeline has several batches under way.
+//! - With speculation, a step verifies drafts, and one output has all accepted tokens.
+//! - The ranks of a DP group run each step together; see [`step_together`]. A pipeline has several batches under way.
 
 mod complete;
 mod config;
@@ -100,13 +100,13 @@ struct InFlight {
     samples: Option<Vec<Sample>>,
 }
 
-/// A sequence whose last token is in a batch, so that it gets its next tokens when the batch ends.
+/// A sequence whose last token is in a batch, and which gets the next tokens when the batch ends.
 #[derive(Clone, Copy)]
 struct Sample {
     id: RequestId,
-    /// Its length when the batch began.
+    /// The sequence's length in tokens when the batch began.
     len: u32,
-    /// Whether the batch decodes it. Only then does it have drafts.
+    /// Whether the batch decodes the sequence. Only decoding sequences have drafts.
     decodes: bool,
 }
 
@@ -125,7 +125,8 @@ pub struct EngineModel {
     in_flight: VecDeque<InFlight>,
     /// The batch that is about to begin.
     planned: Option<Vec<Sample>>,
-    /// When each stage has done the batches so far. Of ranks in lockstep, the first one keeps this and `hold` for all.
+    /// When each pipeline stage finishes the batches so far. In a DP group, the first rank keeps this field and `hold`
+    /// for all.
     stages_free: Vec<Micros>,
     hold: PrefillHold,
     /// The empty list of an earlier step, to save allocations.
@@ -204,7 +205,7 @@ impl EngineModel {
         Ok(())
     }
 
-    /// Aborts a request, or releases the blocks held for it. Returns `false` if the engine doesn't know the id.
+    /// Aborts a request, or releases the request's held blocks. Returns `false` if the engine doesn't know the id.
     pub fn cancel(&mut self, now: Micros, id: RequestId) -> bool {
         self.idle_until(now);
         let Some(mut sequence) = self.sequences.remove(&id.0) else {
@@ -223,7 +224,7 @@ impl EngineModel {
         true
     }
 
-    /// Releases blocks held for a decode engine, once it has pulled them. Returns `false` if none are held for `id`.
+    /// Releases blocks held for a decode engine, after the transfer. Returns `false` if none are held for `id`.
     pub fn release_held(&mut self, now: Micros, id: RequestId) -> bool {
         self.idle_until(now);
         let Some(at) = self.held.iter().position(|held| held.id == id) else {
@@ -243,7 +244,7 @@ impl EngineModel {
 
     /// Reports the result of a transfer that the model requested. Call [`EngineModel::step`] afterwards.
     ///
-    /// If the transfer failed, the request ends and its final output is returned. Ids that are unknown, because the
+    /// If the transfer failed, the request ends and the final output is returned. Ids that are unknown, because the
     /// request was cancelled in the meantime, are ignored.
     pub fn transfer_done(&mut self, now: Micros, id: RequestId, succeeded: bool) -> Option<Output> {
         let sequence = self.sequences.get(&id.0)?;
@@ -262,7 +263,7 @@ impl EngineModel {
         Some(self.final_output(sequence, now, 0, FinishReason::TransferFailed, Vec::new()))
     }
 
-    /// Reports a failed transfer, after which the request computes its prompt. Call [`EngineModel::step`] afterwards.
+    /// Reports a failed transfer, after which the request computes the prompt. Call [`EngineModel::step`] afterwards.
     pub fn recompute(&mut self, now: Micros, id: RequestId) {
         let Some(sequence) = (self.sequences.get_mut(&id.0)).filter(|found| found.phase == Phase::LoadingRemote) else {
             return;
@@ -306,7 +307,7 @@ impl EngineModel {
         self.slowdown = if factor.is_finite() { factor.max(0.0) } else { 1.0 };
     }
 
-    /// Completes steps that ended by `now`, and starts new ones if there is work.
+    /// Completes steps that ended by `now`, and starts new steps if there is work.
     pub fn step(&mut self, now: Micros) -> StepOutcome {
         let mut out = StepOutcome::default();
         out.next_wakeup = step_together(std::slice::from_mut(self), now, std::slice::from_mut(&mut out));
@@ -324,7 +325,7 @@ impl EngineModel {
         counters
     }
 
-    /// The running requests, with the number of tokens that each has generated, and of the steps in which it did.
+    /// The running requests, each with the number of output tokens and of steps that produced output.
     pub fn generated(&self) -> impl Iterator<Item = (RequestId, u32, u32)> {
         let running = self.running.iter().filter_map(|id| self.sequences.get(&id.0));
         running.map(|sequence| (sequence.id, sequence.output_len() as u32, sequence.output_steps))
@@ -346,8 +347,8 @@ impl EngineModel {
 
     /// Whether there are cache events that haven't been published.
     ///
-    /// Engines publish events at the end of a step. Evictions by a running step are therefore pending until it ends,
-    /// and those of a step whose requests were all aborted until the next step ends.
+    /// Engines publish events at the end of a step. Evictions by a running step are therefore pending until the step
+    /// ends. If all requests of the step were aborted, the evictions stay pending until the next step ends.
     #[must_use]
     pub fn has_unpublished_events(&self) -> bool {
         !self.events.is_empty()

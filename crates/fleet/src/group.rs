@@ -5,24 +5,25 @@ use std::ops::Range;
 
 use crate::engine_model::{EngineModel, Micros, StepOutcome, step_together};
 
-/// A group that hangs looks so often whether it may go on.
+/// Interval at which a hanging group checks whether the hang is over.
 const HANG_POLL: Micros = Micros::from_ms(10);
 
-/// The ranks of one engine. They make each step together, and hang together.
+/// The ranks of an engine, which step and hang together.
 ///
-/// Routers choose a rank, and each rank has its own model. Only the group knows when they step. Its methods take the ranks of the whole
-/// fleet, and add what happens to each of its own to `outcomes`, with the rank's position and with the fleet's times.
+/// Routers choose a rank, and each rank has a separate model. Only the group decides when the ranks step. The methods
+/// take the ranks of the whole fleet. Results of the group's ranks are added to `outcomes`, with the rank's position
+/// and in the fleet's time.
 #[derive(Debug)]
 pub struct Group {
     ranks: Range<usize>,
-    /// One for each rank; empty between two calls.
+    /// A buffer per rank; empty between two calls.
     outcomes: Vec<StepOutcome>,
-    /// When it needs its next step, and the wakeup that its driver knows of.
+    /// The time of the next needed step, and the wakeup that the driver has scheduled.
     wanted: Option<Micros>,
     scheduled: Option<Micros>,
-    /// Time for which it has hung. The clock of its models is so much behind.
+    /// Total time spent hanging, by which the models' clock lags the fleet's.
     lost: Micros,
-    /// When it was last seen to hang, if it still does.
+    /// When the current hang was last noted; `None` without a hang.
     hung_at: Option<Micros>,
 }
 
@@ -40,13 +41,13 @@ impl Group {
         }
     }
 
-    /// The positions of its ranks.
+    /// The positions of the group's ranks.
     #[must_use]
     pub fn ranks(&self) -> Range<usize> {
         self.ranks.clone()
     }
 
-    /// Says whether it hangs from now on.
+    /// Sets whether the group hangs from now on.
     #[inline]
     pub fn set_hanging(&mut self, now: Micros, hangs: bool) {
         if let Some(since) = std::mem::replace(&mut self.hung_at, hangs.then_some(now)) {
@@ -80,7 +81,7 @@ impl Group {
         result
     }
 
-    /// A time at which it has to be woken, unless it has named that before. Ask after each other call.
+    /// The next wakeup time; `None` if no new wakeup is needed. Call after each other method.
     pub fn next_wakeup(&mut self) -> Option<Micros> {
         let before = std::mem::replace(&mut self.scheduled, self.wanted);
         self.wanted.filter(|_| before != self.wanted)

@@ -2,12 +2,12 @@
 //!
 //! | Part | Job |
 //! |---|---|
-//! | [`engine_model`] | one scheduler with its KV cache. The simulated engine process runs it in real time |
-//! | [`Engine`] | a worker that routers choose: one model, what it says about itself, and its faults |
+//! | [`engine_model`] | one scheduler with a KV cache. The simulated engine process runs this model in real time |
+//! | [`Engine`] | a worker that routers choose: a model, reported facts and injectable faults |
 //! | [`Group`] | the engines that step together. No other simulation code steps a model |
-//! | [`Router`] | one routing core with its open requests. No other simulation code sends events to a core |
+//! | [`Router`] | one routing core with the open requests. No other simulation code sends events to a core |
 //! | [`Timeline`] | the event queue |
-//! | [`World`] | connects these parts by one timeline. Its users bring the clients, change the fleet, and may add a control plane |
+//! | [`World`] | connects these parts by one timeline. Callers bring the clients, change the fleet, and may add a control plane |
 //!
 //! The crate does no I/O, reads no clock and draws all randomness from a seed, so equal calls give equal results.
 

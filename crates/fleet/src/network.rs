@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
-/// The state of a path, or of a part of it.
+/// The state of a path, or of a part of a path.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub enum Link {
     /// Transfers take the time of the engine's timing.
     #[default]
     Sound,
-    /// They take this multiple of it.
+    /// Transfers take this multiple of the usual time.
     Slow(f64),
-    /// They fail.
+    /// Transfers fail.
     Broken,
 }
 
@@ -19,7 +19,7 @@ impl Link {
     /// The greatest factor of a slow link.
     pub const FACTOR_MAX: f64 = 10_000.0;
 
-    /// The multiple of the usual time that a transfer takes; `None` if it fails.
+    /// The multiple of the usual time that a transfer takes; `None` for a broken link.
     #[must_use]
     pub fn factor(self) -> Option<f64> {
         match self {
@@ -42,17 +42,17 @@ impl FromStr for Link {
     }
 }
 
-/// What connects the engines. All paths are sound by default.
+/// The network between the engines. All paths are sound by default.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Network {
     /// Number of separate networks, which the engines join in turn; 0 counts as 1.
     pub networks: usize,
-    /// The link between any two of them.
+    /// The link between any two networks.
     pub between: Link,
-    /// The network cards that aren't sound, by the number of their engine.
+    /// The network cards that aren't sound, by engine number.
     pub cards: BTreeMap<usize, Link>,
-    /// Whether a decode engine computes the prompt after a failed transfer, like vLLM with `kv_load_failure_policy=recompute`.
-    /// If not, it answers with status 500.
+    /// Whether a decode engine computes the prompt after a failed transfer, like vLLM with
+    /// `kv_load_failure_policy=recompute`. If not, the engine responds with status 500.
     pub recomputes: bool,
 }
 
@@ -63,7 +63,7 @@ impl Network {
         engine % self.networks.max(1)
     }
 
-    /// Like [`Link::factor`], for the path between two engines. Its slowest part counts.
+    /// Like [`Link::factor`], for the path between two engines. The slowest link counts.
     #[must_use]
     pub fn factor(&self, from: usize, to: usize) -> Option<f64> {
         let between = (self.network_of(from) != self.network_of(to)).then_some(&self.between);

@@ -1,4 +1,4 @@
-//! A router process: the routing core, and the queue places, tickets and attempts of its open requests.
+//! A router process: the routing core, and the queue places, tickets and attempts of the open requests.
 
 use std::collections::BTreeMap;
 
@@ -15,40 +15,40 @@ use crate::{POOL, Report, Settings, SplitRule};
 /// Why a router decides about a request.
 #[derive(Debug)]
 pub enum Occasion {
-    /// It is new.
+    /// The request is new.
     Arrival,
-    /// It has its turn in the queue.
+    /// The request is next in the queue.
     Turn(Waiting),
-    /// Its last attempt has failed.
+    /// The request's last attempt has failed.
     Retry,
 }
 
-/// What happens to a request next.
+/// The router's next step for a request.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "a box would cost each request an allocation")]
 pub enum Step {
-    /// It goes to the workers of this decision. A copy of it may go to another one; see [`Router::adopt_copy`].
+    /// The request goes to the decision's workers. A copy may go to another worker; see [`Router::adopt_copy`].
     Send(Decision, Option<Ticket>),
-    /// It waits in the queue.
+    /// The request waits in the queue.
     Wait,
-    /// The router decides about its retry at this time.
+    /// The router decides about the retry at this time.
     Later(Micros),
-    /// The router refuses it, and has forgotten it.
+    /// The router has rejected and dropped the request.
     Refuse(Refusal),
-    /// It gets no further attempt, or the router has too many requests in flight. The router has forgotten it.
+    /// The router has dropped the request: no further attempt is allowed, or too many requests are in flight.
     GiveUp,
 }
 
-/// What a router wants to be done.
+/// Work that the driver has to do for a router.
 #[derive(Debug)]
 pub enum Work {
     /// Route this request now.
     Turn(usize, Waiting),
-    /// Ask these silent workers.
+    /// Query these silent workers for progress.
     Inquire(Vec<(WorkerId, Inquiry)>),
     /// Examine these workers, on which requests have failed.
     Examine(Vec<(WorkerId, Examination)>),
-    /// These waiting requests are aborted, and the router has forgotten them.
+    /// The router has aborted and dropped these waiting requests.
     Abort(Vec<usize>),
 }
 
@@ -61,9 +61,10 @@ struct Open {
     is_copy: bool,
 }
 
-/// One router. Its driver names each request by a number. The router ignores the responses to requests that it doesn't know.
+/// A simulated router. The driver identifies each request by a number. The router ignores responses to unknown
+/// requests.
 pub struct Router {
-    /// Whether a gateway carries its requests. It can't repeat or move them then.
+    /// Whether a gateway carries the requests. A picker can't retry or move a request.
     pub is_picker: bool,
     routing: Routing,
     open: LookupMap<u64, Open>,
@@ -71,15 +72,15 @@ pub struct Router {
     split: SplitRule,
 }
 
-/// What operators can see and do.
+/// The operator's interface.
 impl Router {
-    /// What the routing core knows.
+    /// The state of the routing core.
     #[must_use]
     pub fn status(&self, now: Micros) -> Status<'_> {
         self.routing.status(now)
     }
 
-    /// The demand on the usual pool.
+    /// The demand on the default pool.
     pub fn demand(&mut self, now: Micros) -> Demand {
         self.demand_on(now, POOL)
     }
@@ -89,7 +90,7 @@ impl Router {
         self.routing.demand(now, pool)
     }
 
-    /// Whether it considers a worker stalled or slow.
+    /// Whether the router considers a worker stalled or slow.
     #[must_use]
     pub fn avoids(&self, now: Micros, worker: WorkerId) -> bool {
         let condition = self.status(now).condition(worker);
@@ -102,7 +103,7 @@ impl Router {
         self.status(now).breaker(worker) == Some(BreakerState::Closed)
     }
 
-    /// Asks whether a draining worker may stop, which keeps its hand-over going.
+    /// Asks whether a draining worker may stop, which keeps the hand-over going.
     pub fn is_drained(&mut self, now: Micros, worker: WorkerId, time_left: Micros) -> bool {
         self.routing.drain_progress(now, worker, time_left).may_stop()
     }
@@ -110,7 +111,7 @@ impl Router {
     /// Changes a setting.
     ///
     /// # Panics
-    /// If it is an invalid policy.
+    /// If the setting is an invalid policy.
     pub fn configure(&mut self, setting: Setting<'_>) {
         let result = self.routing.configure(setting);
         result.expect("the caller has validated the policy");
@@ -121,26 +122,26 @@ impl Router {
         self.configure(Setting::Queue(None));
     }
 
-    /// Whether it counts no request.
+    /// Whether the router has no open request, reservation or queue entry.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         let status = self.status(Micros(0));
         self.open.is_empty() && status.reservations() == 0 && status.waiting() == 0
     }
 
-    /// The requests in its queue, the oldest first.
+    /// The requests in the queue, the oldest first.
     pub fn waiting(&self) -> impl ExactSizeIterator<Item = usize> {
         self.waiting.values().copied()
     }
 
-    /// Why a request waits; `None` if it doesn't.
+    /// Why a request waits; `None` if the request isn't queued.
     #[must_use]
     pub fn wait_reason(&self, now: Micros, pool: &str, id: usize) -> Option<WaitReason> {
         self.status(now).wait_reason(pool, self.open.get(&(id as u64))?.place?)
     }
 }
 
-/// How it follows the fleet and the other routers.
+/// Updates from the fleet and from the other routers.
 impl Router {
     /// A router without workers. Each pool has the default policy until [`Router::configure`] sets another.
     #[must_use]
@@ -158,12 +159,12 @@ impl Router {
         router
     }
 
-    /// It learns something about a worker.
+    /// Applies an event of a worker.
     pub fn on_worker(&mut self, now: Micros, worker: WorkerId, event: WorkerEvent<'_>) {
         self.routing.handle_worker(now, worker, event);
     }
 
-    /// It gets the report of a worker's agent.
+    /// Applies the report of a worker's agent.
     pub fn on_report(&mut self, now: Micros, worker: WorkerId, report: &Report) {
         let (slots, running) = (report.adapter_slots, &report.running_adapters);
         let (counters, age) = (report.counters, report.load.age);
@@ -172,17 +173,17 @@ impl Router {
         self.on_worker(now, worker, WorkerEvent::Counters { counters, age });
     }
 
-    /// Its frame for the other routers.
+    /// Builds this router's frame for the other routers.
     pub fn frame(&mut self, now: Micros) -> RouterFrame {
         self.routing.frame(now)
     }
 
-    /// It gets the frame of another router.
+    /// Applies the frame of another router.
     pub fn on_frame(&mut self, now: Micros, frame: &RouterFrame) -> FrameOutcome {
         self.routing.handle_frame(now, frame)
     }
 
-    /// When [`Router::poll`] has work next. Each other call can change that.
+    /// When [`Router::poll`] has work next. Each other call can change this time.
     #[must_use]
     pub fn poll_timeout(&self) -> Micros {
         self.routing.poll_timeout()
@@ -275,7 +276,7 @@ impl Router {
         self.open.insert(id as u64, open);
     }
 
-    /// It sees something of a response. The verdict is `Wait` unless the event is a watch.
+    /// Applies an event of a response. The verdict is `Wait` unless the event is a watch.
     pub fn on_response(&mut self, now: Micros, id: usize, event: ResponseEvent<'_>) -> Verdict {
         match self.open.get_mut(&(id as u64)).and_then(|open| open.ticket.as_mut()) {
             Some(ticket) => self.routing.handle_response(now, ticket, event),
@@ -283,8 +284,8 @@ impl Router {
         }
     }
 
-    /// Looks at a request whose response has had so many `events` with output. `movable` has its facts if it could still be sent
-    /// elsewhere. Returns whether the router stops waiting for the engine.
+    /// Checks an open request with the output `shown`. `movable` has the request's facts if a move is still possible.
+    /// Returns whether the router stops waiting for the engine.
     pub fn gives_up(
         &mut self,
         now: Micros,

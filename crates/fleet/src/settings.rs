@@ -1,8 +1,8 @@
-//! The settings of a world. Those of an engine come with the engine, and those of a request with the request.
+//! The settings of a world. Engines and requests carry separate settings.
 
 use cairn_routing::{Micros, PolicyConfig, QueueLimits, TimeLimits};
 
-/// The settings of all routers, and of what connects them with the engines.
+/// The settings of all routers, and of the control plane between routers and the engines.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// Seed of all random numbers.
@@ -17,19 +17,19 @@ pub struct Settings {
     pub time_limits: TimeLimits,
     /// Which requests are split between a prefill and a decode engine.
     pub split: SplitRule,
-    /// Whether routers end their waiting requests when all engines have aborted theirs.
+    /// Whether routers abort queued requests after an abort on all engines.
     pub is_training: bool,
     /// Whether the caller simulates agents, index, health checks and frames. Routers then learn of engines only from the caller, and
     /// from responses. See [`crate::Errand`].
     pub has_control_plane: bool,
     /// Whether agents report the engines' load.
     pub has_agents: bool,
-    /// Time between two of those reports.
+    /// Time between two load reports.
     pub report_interval: Micros,
-    /// Whether routers look for stalls in all open requests. If not, they watch only running streams that have a target for their
-    /// tokens. That saves much time if no engine can hang, and thousands of requests wait in the engines.
+    /// Whether routers look for stalls in all open requests. If not, routers watch only running streams that have a
+    /// TPOT SLO, which saves much time if no engine can hang, and thousands of requests wait in the engines.
     pub finds_stalls: bool,
-    /// The caches between engines, and the way of KV events to the routers.
+    /// The caches that engines share, and the delivery of KV events to the routers.
     pub caches: Caches,
 }
 
@@ -52,20 +52,20 @@ impl Default for Settings {
     }
 }
 
-/// The caches between engines, and the way of KV events to the routers.
+/// The caches that engines share, and the delivery of KV events to the routers.
 #[derive(Clone, Copy, Debug)]
 pub struct Caches {
-    /// Time from a change of a cache until routers know of it.
+    /// Delay between a cache change and the routers' view.
     pub index_lag: Micros,
-    /// One in so many batches of KV events is lost for good; 0 for none.
+    /// With a value of N, every Nth batch of KV events is lost for good; 0 for no loss.
     pub lost_one_in: u64,
-    /// Whether an engine can fetch blocks from the GPU cache of another one.
+    /// Whether an engine can fetch blocks from the GPU cache of a peer.
     pub peer_fetch: bool,
     /// Capacity of a store that all engines share, in blocks; `None` if there is none.
     pub shared_blocks: Option<u64>,
     /// Capacity of the tier that the engines of a host share, in blocks; `None` if there is none.
     pub host_blocks: Option<u64>,
-    /// So many consecutive engines share such a tier.
+    /// Number of consecutive engines that share a host's tier.
     pub engines_per_host: usize,
 }
 
@@ -86,11 +86,11 @@ impl Default for Caches {
 /// the output.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum SplitRule {
-    /// Those for which the router expects a gain.
+    /// Requests for which the router expects a gain.
     #[default]
     Auto,
     /// None: decode engines serve all requests.
     Never,
-    /// Those with more than this many uncached tokens on the decode engine that would serve them whole.
+    /// Requests with more than this number of uncached tokens on the decode engine that would serve the whole request.
     Above(u32),
 }

@@ -1,5 +1,5 @@
-//! The shared KV store: every engine can read it, and every block that an engine stores is written to it. When it is
-//! full, it evicts the least recently used block that no other block follows.
+//! The shared KV store, which all engines read and write through to. A full store evicts the least recently used leaf
+//! block.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use crate::engine_model::hash::LookupMap;
 struct Entry {
     stamp: u64,
     parent: Option<EngineHash>,
-    /// Number of blocks from the start of the chain up to this one.
+    /// Number of blocks from the start of the chain up to this block.
     depth: u32,
     children: u32,
 }
@@ -27,7 +27,7 @@ pub(crate) enum StoreChange {
     Removed { hash: EngineHash, depth: u32 },
 }
 
-/// The shared store. If it has a block, it also has all blocks before it, so every stored block can be found.
+/// The shared store. Every stored block's ancestors are stored too, so every stored block can be found.
 pub(crate) struct SharedStore {
     blocks: usize,
     entries: LookupMap<EngineHash, Entry>,

@@ -5,7 +5,7 @@ use std::collections::BinaryHeap;
 
 use cairn_routing::Micros;
 
-/// Events in virtual time. Simultaneous ones come in the order in which they were added, so equal calls give equal runs.
+/// Events in virtual time. Simultaneous events come in insertion order, so equal calls give equal runs.
 pub struct Timeline<E> {
     heap: BinaryHeap<Scheduled<E>>,
     added: u64,

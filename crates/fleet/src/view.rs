@@ -1,4 +1,4 @@
-//! The routers' view of which engine holds which block. This stands in for the agents and the index.
+//! The routers' view of which engine holds which block. The view stands in for the agents and the index.
 
 use cairn_blocks::{BlockKey, Depth};
 use cairn_index::{HolderId, Residency, Stored};
@@ -8,7 +8,7 @@ use crate::engine_model::hash::{self, LookupMap};
 use crate::engine_model::{CacheEvent, EngineHash, Medium};
 use crate::store::StoreChange;
 
-/// The blocks of one engine, as its agent tracks them.
+/// The blocks of one engine, as tracked by an agent.
 #[derive(Default)]
 pub(crate) struct Mirror {
     /// (depth, number of copies) of each block, on the GPU and in host memory.
@@ -16,7 +16,7 @@ pub(crate) struct Mirror {
 }
 
 impl Mirror {
-    /// The leading blocks of a prompt that it has, as tokens.
+    /// The cached leading tokens of a prompt.
     pub(crate) fn reuse(&self, keys: &[BlockKey], block_tokens: u32) -> Reuse {
         let leading = |medium, keys: &[BlockKey]| {
             let blocks = &self.blocks[slot(medium)];
@@ -36,7 +36,7 @@ impl Mirror {
 /// The cache view that all routers share.
 pub(crate) struct CacheView {
     view: Residency,
-    /// Parent of all first blocks. It is the same for every engine, because requests bring their block hashes.
+    /// Parent of all first blocks. The root is the same for every engine, because requests bring block hashes.
     root: EngineHash,
     depths: Vec<u32>,
 }
@@ -64,7 +64,8 @@ impl CacheView {
         self.apply_store(SHARED, changes);
     }
 
-    /// Applies changes of a tier that several engines share. It takes the place of the first one's host memory.
+    /// Applies changes of a tier that several engines share. The tier takes the place of the first engine's host
+    /// memory.
     pub(crate) fn apply_host_tier(&mut self, first_engine: usize, changes: &[StoreChange]) {
         self.apply_store(holder(first_engine, Medium::Cpu), changes);
     }
@@ -84,7 +85,7 @@ impl CacheView {
         }
     }
 
-    /// Adds an engine as two holders: its GPU cache and its host memory.
+    /// Adds an engine as two holders: the GPU cache and the host memory.
     pub(crate) fn add_engine(&mut self, engine: usize) {
         self.view.add_holder(holder(engine, Medium::Gpu));
         self.view.add_holder(holder(engine, Medium::Cpu));
@@ -136,7 +137,7 @@ impl CacheView {
             }
         }
         if fresh.len() < hashes.len() && !fresh.is_empty() {
-            // Some blocks are copies of known ones: store the whole range, which the view accepts.
+            // Some blocks are copies of known blocks: store the whole range, which the view accepts.
             fresh = hashes.iter().map(|hash| BlockKey(hash.0)).collect();
         }
         if fresh.is_empty() {

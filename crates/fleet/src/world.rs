@@ -1,7 +1,7 @@
 //! Routers and engines in virtual time, connected by one event queue.
 //!
-//! A router learns only what a live one would: responses, health checks, load reports, KV events after a delay, and the frames of
-//! other routers.
+//! A router learns only what a live router would: responses, health checks, load reports, KV events after a delay, and
+//! the frames of other routers.
 
 mod attempts;
 mod caches;
@@ -23,16 +23,16 @@ pub(crate) use caches::Fetch;
 use caches::Tiers;
 pub use control_plane::Errand;
 
-/// The time that [`World::tick`] lets pass. Events happen at their own times within it.
+/// The time that [`World::tick`] lets pass. Events within a tick keep exact times.
 pub const TICK: Micros = Micros::from_ms(10);
 /// Time between two frames of a router.
 const FRAME_INTERVAL: Micros = Micros::from_ms(50);
 
 /// A fleet. The caller adds engines, sends requests, lets time pass, and reads the calls.
 pub struct World {
-    /// The time. Only the world changes it.
+    /// The current virtual time, which only the world advances.
     pub now: Micros,
-    /// The ranks of all engines. A rank's position is its worker id, and those of one engine follow each other.
+    /// The ranks of all engines. A rank's position is the worker id, and an engine's ranks are consecutive.
     pub engines: Vec<Engine>,
     /// The routers.
     pub routers: Vec<Router>,
@@ -44,25 +44,25 @@ pub struct World {
     pub decided: Vec<usize>,
     /// The calls that have ended, in that order. The caller may empty the list.
     pub ended: Vec<usize>,
-    /// What the caller has to do, if it simulates the control plane.
+    /// Pending work for a caller that simulates the control plane.
     pub errands: VecDeque<Errand>,
-    /// When a router first didn't stop examining its waiting requests.
+    /// When a router first spun, that is, kept returning work without time passing.
     pub spun: Option<Micros>,
     /// Number of further attempts that threw output away, or went to an engine that hangs.
     pub wasted: usize,
-    /// What the routers have chosen.
+    /// Statistics of the routers' decisions.
     pub choices: Choices,
-    /// What connects the engines. The caller may change it at any time.
+    /// The network between the engines, which the caller may change at any time.
     pub network: Network,
     settings: Settings,
     timeline: Timeline<Event>,
     /// The last number that a call or an attempt got.
     numbers: Numbers,
     groups: Vec<Group>,
-    /// What engines have done, and [`World::deliver`] hasn't passed on yet.
+    /// Step results that [`World::deliver`] hasn't passed on yet.
     outcomes: VecDeque<(usize, StepOutcome)>,
     tiers: Tiers,
-    /// Places in `calls` and `engines` that are free for new ones.
+    /// Places in `calls` and `engines` that are free for reuse.
     free_calls: Vec<usize>,
     free_engines: Vec<usize>,
     /// Whether there are decode engines.
@@ -74,12 +74,12 @@ pub struct World {
     is_watching: bool,
 }
 
-/// Sums over the decisions of all routers, including those for retries.
+/// Sums over the decisions of all routers, including retries.
 #[derive(Debug, Default)]
 pub struct Choices {
-    /// Prompt tokens that they expected to be cached or fetched.
+    /// Prompt tokens that the routers expected to be cached or fetched.
     pub predicted_tokens: u64,
-    /// Their number, by the name of their reason.
+    /// Number of decisions, by the name of the reason.
     pub reasons: BTreeMap<&'static str, u64>,
 }
 
@@ -101,9 +101,9 @@ enum Event {
     Reports,
     /// Routers exchange their frames.
     Frames,
-    /// Routers look at their open requests.
+    /// Routers check the open requests.
     Watch,
-    /// An engine answers the probe of a router, unless it hangs.
+    /// An engine answers the probe of a router, unless the engine hangs.
     Probe { router: u32, engine: u32 },
     /// A router decides what happens after this failed attempt.
     Retry(u64),
@@ -157,7 +157,7 @@ impl World {
         world
     }
 
-    /// Gives a request to a router, and returns the id of its call.
+    /// Gives a request to a router, and returns the id of the call.
     pub fn send(&mut self, router: usize, request: Request) -> usize {
         if request.streamed && request.claim.tpot_slo.is_some() {
             self.begin_watching();
@@ -168,7 +168,8 @@ impl World {
         id
     }
 
-    /// Gives a request to an engine, and returns the id of its call. Routers see it only in the engine's reports.
+    /// Gives a request to an engine, and returns the id of the call. Routers see the request only in the engine's
+    /// reports.
     pub fn send_directly(&mut self, engine: usize, request: Request) -> usize {
         let id = self.add_call(0, request);
         self.start(id, (engine, engine), Fetch::default());
@@ -176,13 +177,14 @@ impl World {
         id
     }
 
-    /// Frees the place of a call that has ended. A later call gets its id, so a long run needs memory only for its open calls.
+    /// Frees the place of a call that has ended. A later call reuses the id, so a long run needs memory only for open
+    /// calls.
     pub fn recycle(&mut self, id: usize) {
         assert!(self.calls[id].ended.is_some(), "{} is still open", self.calls[id]);
         self.free_calls.push(id);
     }
 
-    /// Does the next thing that is due by `end`. If there is none, it sets the time to `end` and returns `false`.
+    /// Runs the next event or poll that is due by `end`. If nothing is due, sets the time to `end` and returns `false`.
     pub fn step(&mut self, end: Micros) -> bool {
         let poll = self.routers.iter().map(Router::poll_timeout).min();
         let poll = poll.unwrap_or(Micros(u64::MAX)).max(self.rests_until).max(self.now);
@@ -212,7 +214,8 @@ impl World {
         self.run(Micros(TICK.0 - self.now.0 % TICK.0));
     }
 
-    /// Runs until all calls have ended, for `most` at most. Returns whether they have, and no router counts any.
+    /// Runs until all calls have ended, for `most` at most. Returns whether all calls have ended and all routers are
+    /// empty.
     #[must_use]
     pub fn settles_within(&mut self, most: Micros) -> bool {
         let end = self.now.plus(most);
@@ -291,7 +294,7 @@ impl World {
         id
     }
 
-    /// Changes an engine's model, which gets its own time. [`World::deliver`] has to follow.
+    /// Calls `change` with an engine's model and the model's time. [`World::deliver`] has to follow.
     fn operate<R>(&mut self, engine: usize, change: impl FnOnce(&mut EngineModel, Micros) -> R) -> R {
         let group = self.engines[engine].group;
         self.note_hang(group);
@@ -300,7 +303,7 @@ impl World {
         result
     }
 
-    /// Whether a rank stands still, because it or another one of its group hangs.
+    /// Whether a rank stands still, because any rank of the group hangs.
     fn hangs(&self, engine: usize) -> bool {
         self.engines[self.ranks_of(engine)].iter().any(|rank| rank.hangs)
     }
@@ -332,7 +335,7 @@ impl World {
     }
 }
 
-/// A router after its start number `boot`.
+/// A router for the process start with the number `boot`.
 fn new_router(settings: &Settings, number: usize, boot: u64) -> Router {
     let config = RoutingConfig {
         router: RouterName(format!("router-{number}")),

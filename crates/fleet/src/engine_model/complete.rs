@@ -30,7 +30,7 @@ impl EngineModel {
         self.spare_samples = samples;
     }
 
-    /// Generates the next tokens of a request, unless it was cancelled or preempted during the step.
+    /// Generates the next tokens of a request, unless the request was cancelled or preempted during the step.
     fn advance(&mut self, sample: Sample, at: Micros, out: &mut StepOutcome) {
         let (id, root, block_size) = (sample.id, self.root, self.config.block_size as usize);
         let Some(sequence) = self.sequences.get_mut(&id.0) else {
@@ -88,7 +88,7 @@ impl EngineModel {
         out.outputs.push(output);
     }
 
-    /// Builds the final output of a request, with its last `tokens` tokens.
+    /// Builds the final output of a request, with the last `tokens` tokens.
     pub(super) fn final_output(
         &self,
         sequence: Sequence,

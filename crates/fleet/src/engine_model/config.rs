@@ -8,12 +8,12 @@ use super::timing::{InvalidTiming, Timing};
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum CpuStorePolicy {
-    /// Every block, as soon as it is full on the GPU.
+    /// Every block, once full on the GPU.
     #[default]
     OnStore,
-    /// A block, when it is used for the second time.
+    /// A block, on the second use.
     OnSecondUse,
-    /// A block, when its last GPU copy is evicted.
+    /// A block, when the last GPU copy is evicted.
     OnEviction,
 }
 
@@ -43,25 +43,26 @@ pub struct ModelConfig {
     pub max_num_seqs: u32,
     /// Maximum number of LoRA adapters in the running batch; 0 for no limit.
     pub max_loras: u32,
-    /// Maximum number of waiting requests; further ones are rejected.
+    /// Maximum number of waiting requests; further requests are rejected.
     pub waiting_max: u32,
     /// Whether prefix caching is on.
     pub prefix_caching: bool,
-    /// Whether the engine speculates with EAGLE or MTP. It then computes the last block of every cached prefix again.
+    /// Whether the engine speculates with EAGLE or MTP, and so computes the last block of every cached prefix again.
     pub eagle: bool,
-    /// Window of the model's sliding-window layers in tokens; 0 if it has none. Their blocks are cached separately.
+    /// Window of the model's sliding-window layers in tokens; 0 without such layers. Window blocks are cached
+    /// separately.
     pub sliding_window: u32,
     /// Host-memory tier, if any.
     pub cpu: Option<CpuTierConfig>,
     /// Blocks that the host-memory tier stores and loads at once.
     pub cpu_chunk: u32,
-    /// Step costs, with the ranks, stages and drafts that they are for.
+    /// Step costs, with the numbers of ranks, stages and drafts.
     pub timing: Timing,
-    /// Whether ranks in lockstep gather their prefills, like vLLM with `--enable-prefill-hold`.
+    /// Whether the ranks of a DP group gather prefills, like vLLM with `--enable-prefill-hold`.
     pub prefill_hold: bool,
-    /// Whether store events contain the tokens. Replay doesn't need them, because it computes block keys itself.
+    /// Whether store events contain the tokens. Replay computes block keys directly, and needs no tokens.
     pub tokens_in_events: bool,
-    /// Whether every token is an output. Replay needs only the first and the last one of each request.
+    /// Whether every token is an output. Replay needs only the first and the last token of each request.
     pub every_token: bool,
     /// Seed of the engine's block hashes; real engines draw one per process.
     pub hash_seed: u64,
@@ -107,10 +108,10 @@ pub enum InvalidModel {
         /// The accepted values, in words.
         range: &'static str,
     },
-    /// The costs, or the shape that they describe, are impossible.
+    /// The costs, or the numbers of ranks, stages or drafts, are impossible.
     #[error(transparent)]
     Timing(#[from] InvalidTiming),
-    /// A request of the maximum length doesn't fit into the cache, so it would wait forever.
+    /// A request of the maximum length doesn't fit into the cache, and would wait forever.
     #[error(
         "a request of max_model_len = {max_model_len} tokens needs {needed} blocks of {block_size} tokens, but the cache has only {usable} usable ones; raise gpu_blocks or lower max_model_len"
     )]
@@ -130,7 +131,7 @@ impl ModelConfig {
     /// Maximum number of blocks. Bookkeeping for 2^24 blocks takes about 0.5 GB.
     pub const BLOCKS_MAX: u32 = 1 << 24;
 
-    /// Checks that all values are within their ranges, and that the longest request fits into the cache.
+    /// Checks that all values are in range, and that the longest request fits into the cache.
     pub fn validate(&self) -> Result<(), InvalidModel> {
         self.timing.validate()?;
         let ranges: [(&'static str, u64, u64, u64, &'static str); 7] = [

@@ -58,20 +58,20 @@ pub const SHARED_LOAD_BASE_S: f64 = 0.005;
 /// Seconds that a prefill engine keeps blocks that no decode engine has pulled (default of vLLM's NIXL connector).
 pub const HELD_BLOCKS_EXPIRY_S: f64 = 480.0;
 
-/// Seconds from the start of an engine process to its first request. Measured for Llama-70B in FP8 on eight GPUs with
+/// Seconds from the start of an engine process to the first request. Measured for Llama-70B in FP8 on eight GPUs with
 /// vLLM, in vLLM issue 19824 (June 2025): 60 s for checking peer access, 10 s for reading weights from the page cache,
 /// 15 s for tracing, 70 s for compiling, 60 s for capturing graphs.
 pub const ENGINE_START_S: f64 = 215.0;
 
-/// Maximum number of waiting requests per engine; further ones are rejected. vLLM has no such limit. A hundred thousand
-/// waiting requests are hours of work for any engine, so the limit only protects memory.
+/// Maximum number of waiting requests per engine; further requests are rejected. vLLM has no such limit. A hundred
+/// thousand waiting requests are hours of work for any engine, so the limit only protects memory.
 pub const WAITING_MAX: u32 = 100_000;
-/// Maximum number of steps per call of `step`, so that an engine with zero costs returns to its driver.
+/// Maximum number of steps per call of `step`, so that an engine with zero costs returns to the driver.
 pub const STEPS_PER_CALL_MAX: usize = 256;
 
-/// Most ranks in lockstep. The limit only protects memory.
+/// Maximum number of ranks in a DP group. The limit only protects memory.
 pub const RANKS_MAX: u32 = 512;
-/// Most pipeline stages. A stage has at least one layer, and large models have about so many.
+/// Maximum number of pipeline stages: about the number of layers of a large model, since each stage needs a layer.
 pub const STAGES_MAX: u32 = 64;
-/// Most draft tokens for a sequence in a step; servers use up to about 16.
+/// Maximum number of draft tokens for a sequence in a step; servers use up to about 16.
 pub const DRAFTS_MAX: u32 = 64;

@@ -1,5 +1,5 @@
-//! The host-memory (CPU) tier of an engine's cache. It evicts the least recently used block, and publishes stores one
-//! step after the GPU cache.
+//! The host-memory (CPU) tier of an engine's cache. The tier evicts the least recently used block, and publishes stores
+//! one step after the GPU cache.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -10,12 +10,12 @@ use super::config::{CpuStorePolicy, CpuTierConfig};
 use super::events::{CacheEvent, Medium};
 use super::hash::{EngineHash, LookupMap};
 
-/// A chunk of one or more blocks, with the data that its store event needs.
+/// A chunk of one or more blocks, with the data that a store event needs.
 #[derive(Clone)]
 pub(crate) struct Content {
     /// Hash of the last block, which identifies the chunk.
     pub(crate) hash: EngineHash,
-    /// Hashes of the blocks before the last one.
+    /// Hashes of the blocks before the last block.
     pub(crate) earlier: Vec<EngineHash>,
     pub(crate) parent: Option<EngineHash>,
     pub(crate) tokens: Vec<Token>,
@@ -43,7 +43,7 @@ pub(crate) struct CpuTier {
     order: BTreeMap<u64, EngineHash>,
     clock: u64,
     pending: Vec<Content>,
-    /// Blocks in the GPU cache, kept to store them here on eviction. Only filled for [`CpuStorePolicy::OnEviction`].
+    /// Blocks in the GPU cache, kept to be stored here on eviction. Only filled for [`CpuStorePolicy::OnEviction`].
     contents: LookupMap<EngineHash, Content>,
     seen: LookupMap<EngineHash, ()>,
     seen_order: VecDeque<EngineHash>,
@@ -201,7 +201,7 @@ impl CpuTier {
         }
     }
 
-    /// Removes all blocks. Like real engines, it publishes no event for this.
+    /// Removes all blocks. Like real engines, the tier publishes no event for this.
     pub(crate) fn clear(&mut self) {
         self.entries.clear();
         self.order.clear();
@@ -214,7 +214,7 @@ impl CpuTier {
         self.contents.clear();
     }
 
-    /// Evicts the least recently used chunk. Returns its last hash and the earlier ones.
+    /// Evicts the least recently used chunk. Returns the hash of the chunk's last block, and the earlier hashes.
     fn evict_one(&mut self) -> Option<(EngineHash, Vec<EngineHash>)> {
         let (stamp, hash) = self
             .order

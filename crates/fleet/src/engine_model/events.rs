@@ -14,8 +14,8 @@ use super::timing::Micros;
 pub enum Medium {
     /// The worker's GPU cache.
     Gpu,
-    /// The blocks of sliding-window layers in the worker's GPU cache. An event of stored blocks has the tokens of all blocks
-    /// in its range, but only the hashes of those that the engine caches.
+    /// The blocks of sliding-window layers in the worker's GPU cache. An event of stored blocks has the tokens of all
+    /// blocks in the range, but only the hashes of the cached blocks.
     GpuWindow,
     /// The worker's own host-memory tier.
     Cpu,
@@ -28,13 +28,13 @@ pub enum CacheEvent {
     Stored {
         /// Hashes of the blocks, in chain order.
         hashes: Vec<EngineHash>,
-        /// Hash of the block before the first one; `None` at the start of a chain.
+        /// Hash of the preceding block; `None` at the start of a chain.
         parent: Option<EngineHash>,
-        /// Tokens of all blocks; empty if the model is configured to omit them.
+        /// Tokens of all blocks; empty if the model is configured to omit tokens.
         tokens: Vec<Token>,
-        /// Cache they were stored in.
+        /// The cache that stored the blocks.
         medium: Medium,
-        /// LoRA adapter that they were computed with.
+        /// LoRA adapter that the blocks were computed with.
         adapter: Option<Arc<str>>,
         /// Cache salt of the request, even if the blocks aren't at the start of the chain.
         salt: Option<Arc<str>>,
@@ -43,19 +43,19 @@ pub enum CacheEvent {
     Removed {
         /// Hashes in the order of removal.
         hashes: Vec<EngineHash>,
-        /// Cache they were removed from.
+        /// The cache that removed the blocks.
         medium: Medium,
     },
     /// All blocks were removed. Engines don't say from which cache.
     Cleared,
 }
 
-/// The events of one step, published together when it ends.
+/// The events of one step, published together when the step ends.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct EventBatch {
     /// End of the step.
     pub at: Micros,
-    /// Events in the order in which they happened.
+    /// Events in chronological order.
     pub events: Vec<CacheEvent>,
 }
 
@@ -64,7 +64,7 @@ pub struct EventBatch {
 pub enum FinishReason {
     /// The output was complete.
     Stop,
-    /// The output reached its length limit.
+    /// The output reached the length limit.
     Length,
     /// KV blocks that the request needed couldn't be transferred.
     TransferFailed,
@@ -92,19 +92,19 @@ impl CachedTokens {
 /// Statistics of a finished request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Finish {
-    /// Why it ended.
+    /// Why the request ended.
     pub reason: FinishReason,
     /// Number of prompt tokens.
     pub prompt_tokens: u32,
     /// Number of generated tokens.
     pub output_tokens: u32,
-    /// Number of steps that generated them. A stream has one event for each.
+    /// Number of steps that produced output. A stream has an event per step.
     pub output_steps: u32,
     /// Prompt tokens that were cached when the request was first scheduled.
     pub cached: CachedTokens,
     /// Time of submission.
     pub arrived: Micros,
-    /// Time at which it was first scheduled.
+    /// Time at which the request was first scheduled.
     pub scheduled: Micros,
     /// Time of the first token.
     pub first_token: Option<Micros>,
@@ -114,29 +114,29 @@ pub struct Finish {
     pub held: Vec<BlockId>,
 }
 
-/// The tokens that a request has gained in one step, or its end.
+/// The tokens that a request has gained in one step, or the request's end.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Output {
     /// Id of the request.
     pub id: RequestId,
-    /// End of the step that produced it.
+    /// End of the step that produced the output.
     pub at: Micros,
-    /// The first token; `None` for requests that generate nothing, and for failed ones.
+    /// The first token; `None` for requests that generate nothing, and for failed requests.
     pub token: Option<Token>,
-    /// The tokens after it. Only an engine that speculates has any.
+    /// Further tokens of the same step; empty without speculative decoding.
     pub further: Vec<Token>,
     /// Statistics, on the last output only.
     pub finish: Option<Finish>,
 }
 
 impl Output {
-    /// All its tokens.
+    /// All tokens of the output.
     pub fn tokens(&self) -> impl Iterator<Item = Token> {
         self.token.into_iter().chain(self.further.iter().copied())
     }
 }
 
-/// A KV transfer that the driver has to carry out. It reports the result with `transfer_done`.
+/// A KV transfer that the driver has to carry out. The driver reports the result with `transfer_done`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TransferStart {
     /// Id of the request.

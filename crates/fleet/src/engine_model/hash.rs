@@ -1,5 +1,5 @@
-//! The engine's own block hashes: seeded, and chained over parent, tokens and extra keys. Other components treat them
-//! as opaque.
+//! The engine's own block hashes: seeded, and chained over parent, tokens and extra keys. Other components treat the
+//! hashes as opaque.
 
 use std::hash::{BuildHasherDefault, Hasher};
 
@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 pub struct EngineHash(pub u64);
 
 impl EngineHash {
-    /// Returns the 32-byte form, which engines publish when configured for full digests. Its last 8 bytes are the
+    /// Returns the 32-byte form, which engines publish when configured for full digests. The last 8 bytes are the
     /// integer form in big-endian order.
     #[must_use]
     pub fn to_bytes(self) -> [u8; 32] {
@@ -50,7 +50,7 @@ pub fn next(parent: EngineHash, tokens: &[Token], adapter: Option<&str>, salt: O
     EngineHash(xxh3_64_with_seed(&bytes, parent.0))
 }
 
-/// A fast hasher with fixed behaviour, for [`EngineHash`] and integer ids. These are already well distributed or dense.
+/// A fast hasher with fixed behaviour, for [`EngineHash`] and integer ids, which are already well distributed or dense.
 #[derive(Default, Clone, Copy)]
 pub struct IdHasher(u64);
 
@@ -69,5 +69,5 @@ impl Hasher for IdHasher {
     }
 }
 
-/// A hash map for lookups. Don't iterate over it.
+/// A hash map for lookups only, not for iteration.
 pub type LookupMap<K, V> = std::collections::HashMap<K, V, BuildHasherDefault<IdHasher>>;

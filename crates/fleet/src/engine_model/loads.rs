@@ -16,7 +16,7 @@ impl EngineModel {
             return offered - hits * size;
         }
         let Some(cpu) = &self.cpu else { return 0 };
-        // Whole chunks, from the one in which the GPU's blocks end. EAGLE leaves out the last one.
+        // Whole chunks, from the chunk in which the GPU's blocks end. EAGLE leaves out the last chunk.
         let chunk = self.config.cpu_chunk as usize;
         let first = hits / chunk;
         let last_blocks = sequence.hashes.iter().skip(chunk - 1).step_by(chunk);
@@ -64,7 +64,7 @@ impl EngineModel {
             });
             Phase::LoadingRemote
         } else {
-            // Only a later step can finish the load, so it needs some time even if the timings give it none.
+            // Only a later step can finish the load, so a load takes at least a microsecond.
             self.host_link_free = self.host_link_free.max(start).plus(span.max(Micros(1)));
             Phase::LoadingHost(self.host_link_free)
         };

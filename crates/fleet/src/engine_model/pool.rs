@@ -29,8 +29,8 @@ fn window_key(hash: EngineHash) -> EngineHash {
 
 /// The physical blocks of one worker's GPU cache.
 ///
-/// A block without references is in the free queue, and keeps its content until it is allocated again. Allocation takes
-/// the head of the queue. Released blocks with a hash are appended to the tail, so the least recently released one is
+/// A block without references is in the free queue, and keeps the content until the next allocation. Allocation takes
+/// the head of the queue. Released blocks with a hash are appended to the tail, so the least recently released block is
 /// evicted first. Blocks without a hash, which can't be hit, are put at the head (as in vLLM's `BlockPool.free_blocks`
 /// since 0.24). A request's blocks are released last block first.
 pub struct BlockPool {
@@ -105,7 +105,7 @@ impl BlockPool {
         self.blocks[id as usize].refs == 0
     }
 
-    /// Adds a reference to a block, removing it from the free queue if it was there.
+    /// Adds a reference to a block, which then is out of the free queue.
     pub fn touch(&mut self, id: BlockId) {
         if self.blocks[id as usize].refs == 0 {
             self.unlink(id);
@@ -113,8 +113,8 @@ impl BlockPool {
         self.blocks[id as usize].refs += 1;
     }
 
-    /// Allocates the block at the head of the free queue, with one reference. Returns it with the hash of the content
-    /// that this evicted, if any.
+    /// Allocates the block at the head of the free queue, with one reference. Returns the block with the hash of the
+    /// evicted content, if any.
     ///
     /// Returns `None` if every block is in use.
     pub fn take(&mut self, events: &mut Vec<CacheEvent>) -> Option<(BlockId, Option<EngineHash>)> {
@@ -168,7 +168,7 @@ impl BlockPool {
     }
 
     /// Removes one reference from each block, in the order given. Blocks without further references enter the free
-    /// queue in that order: cached ones at its tail, the others at its head.
+    /// queue in that order: cached blocks at the tail, the others at the head.
     pub fn release(&mut self, ids: impl Iterator<Item = BlockId>) {
         let mut last_in_front = NONE;
         for id in ids {

@@ -1,19 +1,19 @@
-//! Ranks in lockstep hold their prefills back until several can share a step, after vLLM's `--enable-prefill-hold`.
+//! The ranks of a DP group hold prefills back until several can share a step, after vLLM's `--enable-prefill-hold`.
 
 use super::request::{Phase, Sequence};
 use super::{EngineModel, Micros, Timing};
 
-/// vLLM holds a chunk for at most so many seconds.
+/// Longest time for which vLLM holds a chunk, in seconds.
 const HOLD_S_MAX: f64 = 1.0;
 /// Weight of a response's pause, relative to a prompt's wait.
 const PAUSE_WEIGHT: f64 = 0.5;
 
-/// What a rank could do in its next step.
+/// The work available for a rank's next step.
 #[derive(Default)]
 pub(super) struct Pending {
     decodes: usize,
     prompts: usize,
-    /// Tokens of those prompts, up to the budget of a step.
+    /// Tokens of the waiting prompts, up to the budget of a step.
     tokens: usize,
 }
 
@@ -23,12 +23,13 @@ pub(super) struct PrefillHold {
     /// Start of the latest step, if that held prefills back.
     held_at: Option<Micros>,
     held_s: f64,
-    /// The sum over all prompts.
+    /// Waiting time in seconds, summed over all prompts.
     waited_s: f64,
 }
 
 impl PrefillHold {
-    /// Whether the next step holds prefills back. They wait until that has cost as much as the idle ranks of a prefill step would.
+    /// Whether the next step holds prefills back. The hold lasts until the waiting has cost as much as the idle ranks
+    /// of a prefill step would.
     pub(super) fn goes_on(&mut self, now: Micros, ranks: &[Pending], timing: &Timing) -> bool {
         let sum = |of: fn(&Pending) -> usize| ranks.iter().map(of).sum::<usize>() as f64;
         let most = ranks.iter().map(|rank| rank.tokens).max().unwrap_or(0) as f64;

@@ -1,4 +1,4 @@
-//! Named profiles: the costs and cache size of a model on its GPUs, with their source and error.
+//! Named profiles: the costs and cache size of a model on given GPUs, with source and error.
 
 use std::str::FromStr;
 
@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::constants as c;
 use super::timing::Timing;
 
-/// A model on its GPUs. Configurations contain only its name.
+/// A model on given GPUs. Configurations contain only the profile's name.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Profile {
     /// Model and GPUs.
@@ -16,11 +16,11 @@ pub struct Profile {
     pub capacity_tokens: Option<u64>,
     /// Bytes of KV cache per token, on all GPUs of a rank together.
     pub kv_bytes_per_token: u64,
-    /// Origin of the costs of a step. Those of loads and transfers are always calculated from bandwidths.
+    /// Origin of the costs of a step. The costs of loads and transfers are always calculated from bandwidths.
     pub source: &'static str,
-    /// Median relative error against measured kernel times; `None` if the costs weren't fitted to those.
+    /// Median relative error against measured kernel times; `None` if the costs weren't fitted to kernel times.
     pub kernel_error: Option<f64>,
-    /// Median relative deviation from the time per output token of measured servers; `None` if they weren't compared.
+    /// Median relative deviation from the TPOT of measured servers; `None` without a comparison.
     pub server_error: Option<f64>,
     /// The costs.
     pub timing: Timing,
@@ -32,7 +32,7 @@ pub struct Profile {
 pub struct UnknownProfile(String);
 
 impl Profile {
-    /// All profiles; the first one is the default.
+    /// All profiles; the first is the default.
     #[must_use]
     pub fn all() -> &'static [Self] {
         &PROFILES
@@ -78,7 +78,7 @@ const DATA_SHEETS: &str = "calculated from data sheets";
 /// NVIDIA's aiconfigurator (Apache-2.0) ships kernel times and results of whole servers that were measured on GPUs. The
 /// fits are by least squares.
 const KERNELS: &str = "fitted to the kernel times of NVIDIA's aiconfigurator 0.12.0";
-/// For these models, its kernel times contradict its servers.
+/// The source for models whose kernel times in aiconfigurator contradict the results of whole servers.
 const SERVERS: &str = "fitted to the servers of NVIDIA's aiconfigurator 0.12.0, which ran only short contexts";
 /// No measurement was found of one rank that prefills alone. The experts' cost depends on the kernels, and may be wrong by a factor of
 /// two. The cost of drafts is a guess. `accepted` is from LMSYS's blog of 2025-07-17 for DeepSeek, and from InferenceX for GLM.
@@ -86,7 +86,7 @@ const ESTIMATE: &str = "estimated from NVIDIA's aiconfigurator 0.12.0, and not c
 
 /// KV bytes per token in FP8, with a latent of 576 numbers for each of 61 layers.
 const DEEPSEEK_KV_BYTES: u64 = 61 * 576;
-/// The same for the 78 layers of GLM-5, which also keep 128 numbers for their sparse attention.
+/// KV bytes per token for the 78 layers of GLM-5, which also keep 128 numbers for sparse attention.
 const GLM_KV_BYTES: u64 = 78 * (576 + 128);
 
 /// The costs of loads and transfers for a rank with one GPU.

@@ -16,12 +16,12 @@ use super::windows::NULL;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct RequestId(pub u64);
 
-/// The output to generate. It is given in advance, since the model has no weights.
+/// The output to generate, given in advance, since the model has no weights.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Completion {
-    /// These tokens.
+    /// An explicit list of tokens.
     Tokens(Arc<[Token]>),
-    /// `len` tokens drawn from a seed. Their ids are above those of any tokenizer.
+    /// `len` tokens drawn from a seed. The ids lie above any tokenizer's vocabulary.
     Seeded {
         /// Random seed of the tokens.
         seed: u64,
@@ -65,7 +65,7 @@ pub struct HashedPrompt {
     pub tokens: u32,
     /// One hash for each full block.
     pub hashes: Vec<EngineHash>,
-    /// Those of the next blocks, which the output fills, as far as a later prompt contains them.
+    /// Hashes of the blocks that the output fills, as far as a later prompt repeats the output.
     pub answer_hashes: Vec<EngineHash>,
 }
 
@@ -76,7 +76,7 @@ pub struct Request {
     pub id: RequestId,
     /// Prompt tokens; empty if `hashed_prompt` is set.
     pub prompt: Vec<Token>,
-    /// Length and block hashes of the prompt, if its tokens aren't known.
+    /// Length and block hashes of the prompt, if the tokens aren't known.
     pub hashed_prompt: Option<HashedPrompt>,
     /// The output to generate.
     pub completion: Completion,
@@ -109,7 +109,7 @@ impl Request {
         }
     }
 
-    /// Creates a request of which only the prompt's block hashes are known. Use it only with models whose events omit
+    /// Creates a request of which only the prompt's block hashes are known. Use only with models whose events omit
     /// tokens.
     #[must_use]
     pub fn from_hashes(id: RequestId, prompt: HashedPrompt, completion: Completion) -> Self {
@@ -162,12 +162,13 @@ pub(crate) struct Sequence {
     pub(crate) phase: Phase,
     /// One hash for each full block of prompt and output.
     pub(crate) hashes: Vec<EngineHash>,
-    /// Given hashes of the blocks after these, the next one last.
+    /// The given hashes of future output blocks, in reverse order.
     answer_hashes: Vec<EngineHash>,
     pub(crate) blocks: Vec<BlockId>,
     /// Blocks of sliding-window layers, [`NULL`] before the window. Empty if the model has no such layers.
     pub(crate) window: Vec<BlockId>,
-    /// Leading blocks that another request cached for full attention, if this one couldn't continue from there; else 0.
+    /// Leading blocks that another request cached for full attention, if this request couldn't continue from there;
+    /// else 0.
     pub(crate) diverged_at: usize,
     /// Number of leading blocks that are registered in the prefix cache.
     pub(crate) cached_blocks: usize,
@@ -180,9 +181,9 @@ pub(crate) struct Sequence {
     pub(crate) scheduled: Option<Micros>,
     pub(crate) first_token: Option<Micros>,
     pub(crate) preemptions: u32,
-    /// Number of steps in which it has generated tokens.
+    /// Number of steps that produced output.
     pub(crate) output_steps: u32,
-    /// The fraction of a token that its steps have left over; see [`Sequence::accept`].
+    /// The fraction of a token that earlier steps have left over; see [`Sequence::accept`].
     carry: f64,
 }
 
@@ -260,7 +261,7 @@ impl Sequence {
         count == 1 && self.computed >= self.prompt_len
     }
 
-    /// Whether it has more to compute than its last token, and no other engine provides that.
+    /// Whether more than the last token is left to compute, and no other engine provides that KV.
     pub(crate) fn needs_prefill(&self) -> bool {
         self.computed.max(self.remote_tokens as usize) + 1 < self.len
     }
@@ -277,7 +278,7 @@ impl Sequence {
         self.len - self.prompt_len
     }
 
-    /// Generates up to `most` output tokens, and returns their number. All but the last were drafts, which have their KV.
+    /// Generates up to `most` output tokens, and returns the count. All but the last were drafts, whose KV exists.
     pub(crate) fn generate(&mut self, most: usize) -> usize {
         let first = self.output_len();
         let count = most.min(self.completion.len() - first);
@@ -291,7 +292,7 @@ impl Sequence {
         count
     }
 
-    /// An output with its latest `count` tokens.
+    /// An output with the latest `count` tokens.
     pub(crate) fn output(&self, at: Micros, count: usize) -> Output {
         let end = self.output_len();
         let mut tokens = (end - count..end).map(|index| self.completion.token(index));
@@ -323,7 +324,7 @@ impl Sequence {
         }
     }
 
-    /// All blocks, in the order in which engines free them: the last one first, and window blocks before the others.
+    /// All blocks, in the order in which engines free them: the last block first, and window blocks before the others.
     pub(crate) fn take_blocks(&mut self) -> impl Iterator<Item = BlockId> + use<> {
         let window = std::mem::take(&mut self.window).into_iter().rev();
         let blocks = std::mem::take(&mut self.blocks).into_iter().rev();

@@ -14,12 +14,12 @@ struct Plan {
     holds: bool,
 }
 
-/// What a rank adds to a step.
+/// A rank's work in a step.
 #[derive(Default)]
 pub(super) struct Work {
-    /// The time that it takes by itself.
+    /// The rank's own compute time in seconds, without the fixed time and the experts.
     pub(super) own_s: f64,
-    /// Its tokens, including drafts.
+    /// Tokens in the batch, including drafts.
     pub(super) tokens: usize,
 }
 
@@ -38,11 +38,11 @@ impl Plan {
 
 /// Result of trying to schedule a waiting request.
 pub(super) enum Admission {
-    /// It was added to the batch.
+    /// The request was added to the batch.
     Scheduled,
-    /// Its KV blocks are being loaded.
+    /// The request's KV blocks are being loaded.
     Loading,
-    /// It doesn't fit now.
+    /// The request doesn't fit now.
     Blocked,
 }
 
@@ -65,7 +65,7 @@ impl EngineModel {
             holds,
             budget: self.config.max_batched_tokens as usize,
         };
-        // If the only running sequence preempted itself, no later step would admit the waiting ones.
+        // If the only running sequence preempted itself, no later step would admit the waiting requests.
         if self.schedule_running(&mut plan) || self.running.is_empty() {
             self.schedule_waiting(start, &mut plan, out);
             while plan.work.tokens == 0 && self.running.is_empty() && self.reclaim_loaded() {
@@ -80,8 +80,8 @@ impl EngineModel {
         Some(plan.work)
     }
 
-    /// Schedules the next tokens of every running sequence. Returns `false` if one had to be preempted; no waiting
-    /// request is admitted then.
+    /// Schedules the next tokens of every running sequence. Returns `false` if a sequence had to be preempted; no
+    /// waiting request is admitted then.
     fn schedule_running(&mut self, plan: &mut Plan) -> bool {
         let mut undisturbed = true;
         let (mut at, drafts) = (0, self.config.timing.drafts as usize);
@@ -98,7 +98,7 @@ impl EngineModel {
                 at += 1;
                 continue;
             }
-            // In a pipeline, its last token may still be under way.
+            // In a pipeline, the sequence's last token may still be under way.
             if sequence.computed == sequence.len || (plan.holds && sequence.needs_prefill()) {
                 at += 1;
                 continue;
@@ -147,7 +147,7 @@ impl EngineModel {
         }
     }
 
-    /// The first waiting request and its position. As in vLLM, those whose adapter has no slot are passed over.
+    /// The first waiting request and its position. As in vLLM, requests whose adapter has no slot are passed over.
     fn first_with_adapter_slot(&self) -> Option<(usize, RequestId)> {
         let slots = self.config.max_loras as usize;
         let running = if slots > 0 { self.running_adapters() } else { Vec::new() };
@@ -162,13 +162,13 @@ impl EngineModel {
         self.adapters_of(self.running.iter())
     }
 
-    /// The adapters that vLLM lists as running: those of all its requests, also of the waiting ones.
+    /// The adapters that vLLM lists as running, which include the adapters of waiting requests.
     #[must_use]
     pub fn listed_adapters(&self) -> Vec<std::sync::Arc<str>> {
         self.adapters_of(self.running.iter().chain(&self.waiting))
     }
 
-    /// Each adapter of these requests once.
+    /// The distinct adapters of `requests`.
     fn adapters_of<'a>(&self, requests: impl Iterator<Item = &'a RequestId>) -> Vec<std::sync::Arc<str>> {
         let sequences = requests.filter_map(|id| self.sequences.get(&id.0));
         let mut adapters: Vec<_> = sequences.filter_map(|sequence| sequence.adapter.clone()).collect();
@@ -177,8 +177,8 @@ impl EngineModel {
         adapters
     }
 
-    /// Frees the blocks of the youngest loaded request behind the head of the queue, for when loaded requests occupy so
-    /// many blocks that none can run. Returns `false` if there is no such request.
+    /// Frees the blocks of the youngest loaded request behind the head of the queue, for when loaded requests leave too
+    /// few blocks for any request to run. Returns `false` if there is no such request.
     fn reclaim_loaded(&mut self) -> bool {
         let is_loaded = |id: &RequestId| self.sequences.get(&id.0).is_some_and(|s| s.phase == Phase::Loaded);
         let Some(at) = self.waiting.iter().rposition(is_loaded).filter(|at| *at > 0) else {
@@ -235,7 +235,7 @@ impl EngineModel {
         Admission::Scheduled
     }
 
-    /// Allocates the cached blocks of a new request, if all its other blocks fit too. Engines require this even if the
+    /// Allocates the cached blocks of a new request, if all other blocks fit too. Engines require this even if the
     /// first step computes only a part of the prompt (vLLM's `scheduler_reserve_full_isl`).
     fn admit_with_hits(&mut self, id: RequestId, hits: usize) -> bool {
         let size = self.config.block_size as usize;
@@ -333,7 +333,7 @@ impl EngineModel {
         sequence.cached_blocks = hits;
     }
 
-    /// Allocates `needed` new blocks; the caller has checked that they are free.
+    /// Allocates `needed` new blocks; the caller has checked that enough blocks are free.
     pub(super) fn allocate(&mut self, id: RequestId, needed: usize) {
         let Some(sequence) = self.sequences.get_mut(&id.0) else {
             return;
@@ -354,7 +354,7 @@ impl EngineModel {
         }
     }
 
-    /// Adds `count` tokens of a sequence to the step, and publishes the blocks that they fill.
+    /// Adds `count` tokens of a sequence to the step, and publishes the filled blocks.
     fn compute(&mut self, id: RequestId, count: usize, plan: &mut Plan) {
         let Some(sequence) = self.sequences.get_mut(&id.0) else {
             return;
@@ -375,7 +375,7 @@ impl EngineModel {
         self.cache_up_to(id, full);
     }
 
-    /// Caches the sequence's blocks before index `full`, and publishes them in one event.
+    /// Caches the sequence's blocks before index `full`, and publishes a single event.
     pub(super) fn cache_up_to(&mut self, id: RequestId, full: usize) {
         let Some(sequence) = self.sequences.get(&id.0) else {
             return;
@@ -414,7 +414,7 @@ impl EngineModel {
         });
     }
 
-    /// Preempts a running sequence: releases its blocks and puts it at the front of the waiting queue.
+    /// Preempts a running sequence: releases the blocks and puts the sequence at the front of the waiting queue.
     pub(super) fn preempt(&mut self, id: RequestId) {
         self.running.retain(|other| *other != id);
         let Some(sequence) = self.sequences.get_mut(&id.0) else {

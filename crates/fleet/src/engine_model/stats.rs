@@ -1,11 +1,11 @@
-//! Counters and gauges of one engine core, as an engine exports them in its metrics.
+//! Counters and gauges of one engine core, as in an engine's metrics.
 
 /// Counters since the core was created.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Counters {
     /// Completed steps, without dummy batches.
     pub steps: u64,
-    /// Time spent in steps, in microseconds. In a pipeline, that of one stage.
+    /// Time spent in steps, in microseconds. In a pipeline, the time of one stage.
     pub busy_us: u64,
     /// Prompt tokens of scheduled requests.
     pub prompt_tokens: u64,
@@ -13,9 +13,9 @@ pub struct Counters {
     pub generation_tokens: u64,
     /// Number of times that a step verified the drafts of a sequence.
     pub draft_rounds: u64,
-    /// Tokens of those drafts.
+    /// Draft tokens that were verified.
     pub draft_tokens: u64,
-    /// Those of them that were accepted.
+    /// Draft tokens that were accepted.
     pub accepted_draft_tokens: u64,
     /// Prefill tokens that were computed, including recomputation after preemption.
     pub computed_tokens: u64,
@@ -37,13 +37,13 @@ pub struct Counters {
     pub cpu_evicted_blocks: u64,
     /// Transfers from other engines that failed.
     pub transfers_failed: u64,
-    /// Requests whose held blocks expired before a decode engine pulled them.
+    /// Requests whose held blocks expired before the transfer to a decode engine.
     pub holds_expired: u64,
     /// Requests rejected because the waiting queue was full.
     pub rejected_queue_full: u64,
-    /// Requests that completed their output.
+    /// Requests that completed the output.
     pub finished_stop: u64,
-    /// Requests that ended at their length limit.
+    /// Requests that ended at the length limit.
     pub finished_length: u64,
     /// Cancelled requests.
     pub finished_abort: u64,

@@ -1,16 +1,19 @@
-//! When steps begin and end: for one rank, for ranks in lockstep, and in a pipeline.
+//! When steps begin and end: for one rank, for a DP group, and in a pipeline.
 //!
-//! Ranks in lockstep wait for each other in every expert layer. So a step takes a fixed time, plus the own time of the busiest rank, plus
-//! the experts' time for the tokens of all ranks. A rank without work runs a dummy batch.
+//! The ranks of a DP group wait for each other in every expert layer. So a step takes a fixed time, plus the own time
+//! of the busiest rank, plus the experts' time for the tokens of all ranks. A rank without work runs a dummy batch.
 //!
-//! A pipeline has as many batches under way as it has stages. Each stage takes an equal part of a batch's time, and works on one batch.
+//! A pipeline has up to one batch under way per stage. Each stage takes an equal part of a batch's time, and works on
+//! one batch.
 
 use super::constants::STEPS_PER_CALL_MAX;
 use super::{EngineModel, InFlight, Micros, StepOutcome};
 
-/// Like [`EngineModel::step`], for ranks in lockstep. Returns the latest time for the next call; `None` if all ranks are idle.
+/// Like [`EngineModel::step`], for the ranks of a DP group. Returns the latest time for the next call; `None` if all
+/// ranks are idle.
 ///
-/// What happens to a rank is added to the outcome at its position. The first rank's configuration has the costs that they share.
+/// Each rank's results are added to `outcomes` at the rank's position. The shared costs come from the first rank's
+/// configuration.
 ///
 /// # Panics
 /// If there is no rank.
@@ -61,7 +64,7 @@ impl<R: AsMut<EngineModel>> Ranks<'_, R> {
         self.all().filter_map(|rank| time(rank)).min()
     }
 
-    /// The end of the oldest batch, if no other can begin before it.
+    /// The end of the oldest batch, if no other batch can begin earlier.
     fn due_end(&mut self) -> Option<Micros> {
         self.earliest(|rank| {
             rank.first_end()
@@ -120,7 +123,7 @@ impl EngineModel {
         self.in_flight.len() < self.stages_free.len()
     }
 
-    /// Books the stages for a batch. Returns when it leaves the last one, and for how long it occupies each.
+    /// Books the stages for a batch. Returns when the batch leaves the last stage, and the time per stage.
     fn pass_stages(&mut self, start: Micros, seconds: f64) -> (Micros, Micros) {
         let each = Micros::from_seconds(seconds / self.stages_free.len() as f64);
         let ends = self.stages_free.iter_mut().fold(start, |at, free| {
@@ -130,7 +133,7 @@ impl EngineModel {
         (ends, each)
     }
 
-    /// Puts the planned batch under way. Without one, that is a dummy batch.
+    /// Starts the planned batch, or a dummy batch if nothing is planned.
     fn launch(&mut self, ends: Micros, busy: Micros) {
         self.counters.busy_us += busy.0;
         let samples = self.planned.take();

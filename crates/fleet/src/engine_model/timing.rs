@@ -5,14 +5,16 @@ use serde::{Deserialize, Serialize};
 
 use super::constants as c;
 
-/// Even an engine on a CPU takes less for a step or a load, for a token, and for a token of a context.
+/// Largest plausible costs in seconds: per step or load, per token, and per context token. Even an engine on a CPU is
+/// faster.
 const BASE_S_MAX: f64 = 60.0;
 const TOKEN_S_MAX: f64 = 1.0;
 const CONTEXT_S_MAX: f64 = 0.001;
-/// A simulation follows every second of a step, so it can't finish one of thirty years.
+/// A cost of about thirty years, in seconds. A simulation follows every second of a step, and would never finish such a
+/// step.
 const ENDLESS_S: f64 = 1e9;
 
-/// The costs of one engine in seconds, and the ranks, stages and drafts that it has.
+/// The costs of one engine in seconds, and the numbers of ranks, stages and drafts.
 ///
 /// Saved costs name the last five fields only if the engine has such a shape, so older releases can read the others.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
@@ -49,10 +51,11 @@ pub struct Timing {
     /// Per token of any rank in a step: the time of the experts, which all ranks share.
     #[serde(default, skip_serializing_if = "is::<0, _>")]
     pub expert_token_s: f64,
-    /// Number of ranks in lockstep. Each has its own cache and batch. All costs but the base and the experts' are a rank's own.
+    /// Number of ranks in the DP group, each with a separate cache and batch. All costs but the base and the experts'
+    /// are a rank's own.
     #[serde(default = "one", skip_serializing_if = "is::<1, _>")]
     pub ranks: u32,
-    /// Number of pipeline stages. The costs are those of all stages together.
+    /// Number of pipeline stages. The costs cover all stages together.
     #[serde(default = "one", skip_serializing_if = "is::<1, _>")]
     pub stages: u32,
     /// Draft tokens that a step verifies for each decoding sequence. Each counts like a further sequence without context.
@@ -94,7 +97,7 @@ fn is<const USUAL: u8, T: From<u8> + PartialEq>(value: &T) -> bool {
     *value == USUAL.into()
 }
 
-// Saved costs without those of loads and transfers get those of a 70B model.
+// Saved costs that omit loads and transfers default to the values of a 70B model.
 const fn host_load_base_s() -> f64 {
     c::HOST_LOAD_BASE_S
 }
@@ -234,7 +237,8 @@ impl Timing {
         Ok(())
     }
 
-    /// The costs that no engine has. They are simulated all the same, because earlier releases accept them.
+    /// The costs outside the plausible range. Such costs are still simulated, because earlier releases accept these
+    /// values.
     pub fn implausible(&self) -> impl Iterator<Item = InvalidTiming> {
         let loads = [
             ("host_load_base_s", self.host_load_base_s, BASE_S_MAX),
@@ -256,7 +260,7 @@ impl Timing {
         endless.map(InvalidTiming::of_cost).map_or(Ok(()), Err)
     }
 
-    /// The name, the value and the largest plausible value of each.
+    /// The name, the value and the largest plausible value of each step cost.
     fn step_costs(&self) -> [(&'static str, f64, f64); 5] {
         [
             ("step_base_s", self.step_base_s, BASE_S_MAX),

@@ -1,4 +1,4 @@
-//! A file with the costs of an engine, as `cairn calibrate` or a user writes it.
+//! A file with the costs of an engine, written by `cairn calibrate` or by a user.
 
 use std::ops::RangeInclusive;
 
@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::{InvalidTiming, ModelConfig, Timing};
 
-/// Such a cache is possible with any size of blocks.
+/// The cache sizes in tokens that are valid with any block size.
 const TOKENS: RangeInclusive<u64> = 4_096..=ModelConfig::BLOCKS_MAX as u64 - 1;
 
 /// The fields of a [`Timing`], and perhaps `tokens`.
@@ -27,7 +27,8 @@ pub enum InvalidTimingFile {
     /// The shape is impossible.
     #[error(transparent)]
     Shape(#[from] InvalidTiming),
-    /// A field has no number of the kind that is named last.
+    /// A field isn't the required kind of number. The values are the field's name, the given value and the required
+    /// kind.
     #[error("{0} is {1}; give {2}")]
     Number(String, Value, &'static str),
     /// The cache has no possible size.

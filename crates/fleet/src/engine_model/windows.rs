@@ -1,8 +1,8 @@
 //! The blocks of sliding-window layers, as in vLLM's hybrid KV cache coordinator with its default retention.
 //!
-//! These layers have a block for each block of the full-attention layers, from the same pool. A request frees those before its
-//! window as it goes on. Only those blocks are cached that a later request needs to continue from the end of this prompt, or
-//! from where an earlier request diverged.
+//! Window layers have a block for each block of the full-attention layers, from the same pool. A request frees the
+//! blocks that the window has passed. Only the blocks are cached that a later request needs to continue from the end of
+//! this prompt, or from where an earlier request diverged.
 
 use super::EngineModel;
 use super::events::{CacheEvent, Medium};
@@ -12,11 +12,11 @@ use super::request::{RequestId, Sequence};
 /// The engine's null block: stands for a block before the window.
 pub(crate) const NULL: BlockId = 0;
 
-/// What a request finds in the cache.
+/// A request's cache hit in a hybrid model.
 pub(super) struct Hits {
-    /// Leading blocks that it can reuse.
+    /// Leading blocks that the request can reuse.
     pub(super) blocks: usize,
-    /// Leading blocks of the full-attention layers, if it can't reuse all of them; else 0.
+    /// Leading blocks of the full-attention layers, if the request can't reuse all; else 0.
     pub(super) diverged_at: usize,
 }
 
@@ -30,7 +30,7 @@ impl EngineModel {
         if self.has_windows() { 2 * blocks } else { blocks }
     }
 
-    /// Blocks before the end of a hit that the window layers need, with the one that EAGLE drops.
+    /// Blocks before the end of a hit that the window layers need, including the block that EAGLE drops.
     fn window_blocks(&self) -> usize {
         let blocks = (self.config.sliding_window - 1).div_ceil(self.config.block_size);
         blocks as usize + usize::from(self.config.eagle)
@@ -102,7 +102,7 @@ impl EngineModel {
         }
     }
 
-    /// Allocates window blocks up to the last block of the prompt that has one for full attention.
+    /// Allocates a window block for each full-attention block of a sequence.
     pub(super) fn allocate_window(&mut self, id: RequestId) {
         let Some(sequence) = self.sequences.get_mut(&id.0) else {
             return;
@@ -133,14 +133,14 @@ impl EngineModel {
         self.pool.release(freed.into_iter().rev());
     }
 
-    /// Caches the window blocks among `first..full` that a later request can need, and publishes them in one event.
+    /// Caches the window blocks among `first..full` that a later request can need, and publishes a single event.
     pub(super) fn cache_window(&mut self, id: RequestId, first: usize, full: usize) {
         let (size, needed) = (self.config.block_size as usize, self.window_blocks());
         let dropped = usize::from(self.config.eagle);
         let Some(sequence) = self.sequences.get(&id.0) else {
             return;
         };
-        // Where the same prompt, a longer one, and one that diverges like this one can continue.
+        // The hit ends for the same prompt, for a longer prompt, and for a prompt that diverges at the same block.
         let same = (sequence.prompt_len - 1) / size;
         let longer = if dropped > 0 { sequence.prompt_len / size } else { same };
         let ends = [

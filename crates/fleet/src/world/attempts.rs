@@ -1,7 +1,7 @@
-//! Carries attempts to engines, and their outputs back, until their calls end.
+//! Carries attempts to engines, and outputs back, until the calls end.
 //!
-//! In a split attempt, a prefill engine computes the prompt and holds its blocks. A decode engine then pulls them and generates the
-//! output.
+//! In a disaggregated attempt, a prefill engine computes the prompt and holds the blocks. A decode engine then pulls
+//! the blocks and generates the output.
 
 use cairn_routing::{Cause, End, Ended, Ending, Failure, Micros, Observed, ResponseEvent, WorkerEvent};
 
@@ -23,7 +23,7 @@ impl World {
         self.submit(id, prefill, fetch);
     }
 
-    /// Gives an attempt a new name, so that all that engines have done for it is lost.
+    /// Gives an attempt a new job id, which discards all earlier engine work for the attempt.
     pub(super) fn restart_attempt(&mut self, id: usize) {
         self.numbers.attempt = self.numbers.attempt.wrapping_add(1);
         let call = &mut self.calls[id];
@@ -92,7 +92,7 @@ impl World {
         }
     }
 
-    /// Passes on what engines have done.
+    /// Delivers the engines' pending KV events, transfers and outputs.
     pub(super) fn deliver(&mut self) {
         while let Some((engine, outcome)) = self.outcomes.pop_front() {
             for batch in outcome.batches {
@@ -204,7 +204,7 @@ impl World {
         self.end(id, Outcome::Served { cached_tokens });
     }
 
-    /// The attempt of a running call ends without its whole response. Its router may retry it.
+    /// Fails the attempt of a running call. The router may retry the request.
     pub(super) fn fail(&mut self, id: usize, observed: Observed) {
         let ending = observed.ending().expect("the attempt has ended");
         let blamed = self.close_connections(id).map(|at| self.engines[at].facts.worker);
@@ -215,7 +215,7 @@ impl World {
         if observed.is_aborted {
             router.on_response(self.now, id, ResponseEvent::Aborted);
         }
-        // A gateway doesn't tell its picker why a stream ends early.
+        // A gateway doesn't tell the picker why a stream ends early.
         let is_unexplained = router.is_picker && call.first_byte.is_some() && observed.end == Some(End::Cut);
         let ending = if is_unexplained { Ending::Interrupted } else { ending };
         let ended = Ended {
@@ -251,7 +251,7 @@ impl World {
         self.ended.push(id);
     }
 
-    /// Makes engines drop a call. Returns the engine that was running it.
+    /// Makes engines drop a call. Returns the engine that was running the call.
     fn close_connections(&mut self, id: usize) -> Option<usize> {
         let (engine, job) = (self.leave_engine(id)?, RequestId(self.calls[id].job));
         self.operate(engine, |model, now| model.cancel(now, job));

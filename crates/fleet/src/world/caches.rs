@@ -11,7 +11,7 @@ use crate::store::{SharedStore, StoreChange};
 use crate::view::CacheView;
 use crate::{Caches, Engine, Request};
 
-/// The leading tokens of a prompt that an engine can fetch, by source. It may have some of them already.
+/// The leading tokens of a prompt that an engine can fetch, by source. The engine may have a part cached already.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Fetch {
     host_end: u32,
@@ -26,7 +26,7 @@ impl Fetch {
         self.host_end.max(self.peer_end).max(self.shared_end)
     }
 
-    /// The same if the host's tier has at least so many tokens.
+    /// The same fetch, with at least `tokens` in the host's tier.
     pub(super) fn with_host(self, tokens: u32) -> Self {
         Self {
             host_end: self.host_end.max(tokens),
@@ -38,7 +38,7 @@ impl Fetch {
         self.end() > 0
     }
 
-    /// The time that the last `tokens` take. Each source provides what the nearer ones lack.
+    /// The time that the last `tokens` take. Each source provides what the nearer sources lack.
     pub(super) fn duration(self, tokens: u32, timing: &Timing) -> Micros {
         let had = self.end().saturating_sub(tokens);
         let of_host = self.host_end.saturating_sub(had);
@@ -54,7 +54,7 @@ impl Fetch {
     }
 }
 
-/// Changes of a cache on their way to the routers' view.
+/// Changes of a cache in transit to the routers' view.
 enum Published {
     /// (engine, its incarnation, events).
     Engine(usize, u32, Vec<CacheEvent>),
@@ -68,7 +68,7 @@ pub(super) struct Tiers {
     shared: Option<SharedStore>,
     /// By host; empty if each engine has its own tier or none.
     hosts: Vec<SharedStore>,
-    /// In order, each with the time at which it reaches the view.
+    /// In order, each with the time of arrival at the view.
     published: VecDeque<(Micros, Published)>,
     batches: u64,
     pub(super) view: CacheView,
@@ -123,18 +123,18 @@ impl Tiers {
         self.sources = sources;
     }
 
-    /// What each engine could reuse of the prompt that was last looked up.
+    /// Each engine's reusable tokens of the prompt that was last looked up.
     pub(super) fn reuse(&self) -> &[(WorkerId, Reuse)] {
         &self.reuse
     }
 
-    /// The tokens of that prompt that aren't in an engine's own caches.
+    /// The tokens of the last looked-up prompt that aren't in an engine's own caches.
     pub(super) fn new_tokens(&self, request: &Request, engine: usize) -> u32 {
         let (_, reuse) = self.reuse[engine];
         request.tokens - reuse.gpu - reuse.cpu
     }
 
-    /// What a router's decision about that prompt tells `engine` to fetch.
+    /// The fetch that a router's decision about the last looked-up prompt requests of `engine`.
     pub(super) fn fetch_of(&self, decision: &Decision, engine: usize) -> Fetch {
         let (sources, fetches) = (self.sources, decision.terms.fetch_us > 0);
         let uses_peer = fetches && decision.predicted.peer > 0 && sources.peer != engine;
@@ -146,7 +146,7 @@ impl Tiers {
         }
     }
 
-    /// Limits a fetch to what its sources have now. An engine always looks into its host's tier.
+    /// Limits a fetch to what the sources have now. An engine always looks into the host's tier.
     pub(super) fn available(
         &mut self,
         fetch: Fetch,
@@ -197,7 +197,7 @@ impl World {
         }
     }
 
-    /// Applies the changes that have arrived. Only the first of the others has an event, which keeps the heap small.
+    /// Applies the changes that have arrived. Only the next pending change has an event, which keeps the heap small.
     pub(super) fn update_view(&mut self) {
         while let Some(&(seen, _)) = self.tiers.published.front() {
             if seen > self.now {

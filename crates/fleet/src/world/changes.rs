@@ -1,4 +1,4 @@
-//! What operators, trainers and accidents do to engines and routers.
+//! Changes to engines and routers by operators, trainers and faults.
 
 use std::ops::Range;
 
@@ -10,8 +10,8 @@ use crate::engine_model::ModelConfig;
 use crate::{Engine, Group, Outcome, POOL};
 
 impl World {
-    /// Starts an engine with the ranks that its timing has, and returns the position of the first. `describe` fills in what each
-    /// rank says about itself.
+    /// Starts an engine with the number of ranks in the timing, and returns the position of the first rank. `describe`
+    /// fills in each rank's facts.
     ///
     /// # Panics
     /// If the configuration or the world's policy is invalid, or if the block size differs from that of the other engines.
@@ -51,19 +51,20 @@ impl World {
         first
     }
 
-    /// The positions of the ranks that step together with this one, including its own.
+    /// The positions of all ranks in the same group as this rank.
     #[must_use]
     pub fn ranks_of(&self, engine: usize) -> Range<usize> {
         self.groups[self.engines[engine].group].ranks()
     }
 
-    /// The number of the engine that has this rank. Engines are numbered in the order of their positions.
+    /// The number of the engine that has this rank. Engines are numbered by position.
     #[must_use]
     pub fn engine_of(&self, rank: usize) -> usize {
         self.engines[rank].group
     }
 
-    /// Stops an engine with all its ranks, and routers forget it. The next new engine of its size takes its positions.
+    /// Stops all ranks of an engine, and removes the engine from the routers. The next new engine of the same size
+    /// reuses the positions.
     pub fn remove_engine(&mut self, engine: usize) {
         self.restart(engine);
         self.free_engines.push(self.ranks_of(engine).start);
@@ -87,7 +88,7 @@ impl World {
         self.tell_routers(engine, || WorkerEvent::Facts(facts.clone()));
     }
 
-    /// Replaces an engine's model. It loses its cache, and begins its requests again.
+    /// Replaces an engine's model. The cache is lost, and the engine's requests start over.
     pub fn reset(&mut self, engine: usize, config: ModelConfig) {
         self.replace_model(engine, config);
         for id in self.engines[engine].calls.clone() {
@@ -100,8 +101,8 @@ impl World {
         self.deliver();
     }
 
-    /// Restarts an engine with all its ranks in no time. It loses its caches, and its connections break.
-    /// An engine with [`crate::Engine::errors`] answers its calls with that status first.
+    /// Restarts all ranks of an engine instantly. The caches are lost, and the connections break. An engine with
+    /// [`crate::Engine::errors`] first responds to open calls with that status.
     pub fn restart(&mut self, engine: usize) {
         let ranks = self.ranks_of(engine);
         // A retry may reach another rank of the new engine, and lives on there.
@@ -116,13 +117,13 @@ impl World {
         );
     }
 
-    /// Kills an engine with all its ranks. It is back when its facts say that it is healthy.
+    /// Kills all ranks of an engine. To revive the engine, set `healthy` in the facts.
     pub fn kill(&mut self, engine: usize) {
         self.change_ranks(engine, |facts| facts.healthy = false);
         self.restart(engine);
     }
 
-    /// An engine aborts all its calls, and lives on.
+    /// Aborts all calls on an engine, which keeps running.
     pub fn abort(&mut self, engine: usize) {
         let observed = Observed {
             is_aborted: true,
@@ -132,7 +133,7 @@ impl World {
         self.fail_all(self.engines[engine].calls.clone(), observed);
     }
 
-    /// Ends the attempt of one running call, as if its engine had answered so.
+    /// Ends the attempt of one running call, as if the engine had responded with `observed`.
     pub fn interrupt(&mut self, id: usize, observed: Observed) {
         self.fail_all([id], observed);
     }
@@ -150,13 +151,13 @@ impl World {
         is_reset
     }
 
-    /// Kills the last router. Its calls fail, and the other routers hear no more of it.
+    /// Kills the last router. The router's calls fail, and the other routers get no further frames.
     pub fn kill_router(&mut self) {
         self.fail_calls_of(self.routers.len() - 1);
         self.routers.pop();
     }
 
-    /// Kills a router, and starts it for the `boot`th time. The caller's control plane has to tell it about the workers.
+    /// Restarts a router with the start number `boot`. The caller's control plane has to announce the workers again.
     pub fn restart_router(&mut self, router: usize, boot: u64) {
         self.fail_calls_of(router);
         let is_picker = self.routers[router].is_picker;

@@ -1,6 +1,7 @@
 //! Lets the caller simulate the control plane: agents, the index, health checks and the frames between routers.
 //!
-//! The world still has the clock, the engines, the routers and their attempts. It asks the caller for the rest by an [`Errand`].
+//! The world still has the clock, the engines, the routers and the attempts. The caller gets all other work as an
+//! [`Errand`].
 
 use cairn_routing::{Micros, RequestFacts, ReuseByWorker};
 
@@ -8,7 +9,8 @@ use super::{Event, World};
 use crate::engine_model::CacheEvent;
 use crate::{Occasion, State, Step};
 
-/// What a world with [`crate::Settings::has_control_plane`] needs of its caller. Do all errands before the next [`World::step`].
+/// Work that a world with [`crate::Settings::has_control_plane`] needs from the caller. Do all errands before the next
+/// [`World::step`].
 #[derive(Debug)]
 pub enum Errand {
     /// Publish these KV events of an engine.
@@ -20,12 +22,12 @@ pub enum Errand {
 }
 
 impl World {
-    /// Puts an event of the caller on the timeline. It comes back as [`Errand::Remind`].
+    /// Puts an event of the caller on the timeline. The event comes back as [`Errand::Remind`].
     pub fn remind(&mut self, at: Micros, number: u64) {
         self.schedule(at, Event::Remind(number));
     }
 
-    /// What its router knows of a call.
+    /// The facts that the router knows about a call.
     #[must_use]
     pub fn facts(&self, id: usize) -> RequestFacts<'_> {
         self.calls[id].facts(self.block_tokens(), self.may_split)
@@ -39,7 +41,7 @@ impl World {
         self.routers[call.router].route(self.now, (id, occasion), request, reuse)
     }
 
-    /// Does what a router has decided. The caller may first let time pass, for a request's way to its engine.
+    /// Does what a router has decided. The caller may first let time pass, for the request's transit to the engine.
     pub fn carry_out(&mut self, id: usize, step: Step) {
         self.act(id, step);
         self.deliver();

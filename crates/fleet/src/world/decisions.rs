@@ -1,4 +1,4 @@
-//! Lets routers decide, and does what they have decided.
+//! Polls the routers, and carries out the decisions.
 
 use cairn_routing::{Decision, Plan, Ticket};
 
@@ -12,7 +12,7 @@ impl World {
         let (now, count) = (self.now, self.routers.len());
         let most = self.routers.iter().map(|router| 16 + 4 * router.waiting().len()).sum();
         for _ in 0usize..most {
-            // Real routers look at the same time, so none may always be the first.
+            // Real routers poll concurrently, so none may always be the first.
             let mut in_turn = (1..=count).map(|step| (self.last_dispatched + step) % count);
             let Some((router, work)) = in_turn.find_map(|at| Some((at, self.routers[at].poll(now)?))) else {
                 return;
@@ -87,7 +87,7 @@ impl World {
         self.start(id, engines, fetch);
     }
 
-    /// Lets an engine compute the prompt of a turn that stays on a draining one.
+    /// Lets an engine compute the prompt of a turn that stays on a draining engine.
     fn send_copy(&mut self, of: usize, ticket: Ticket) {
         let (router, engines) = (self.calls[of].router, self.engines_of(of, ticket.plan()));
         let request = Request {
@@ -103,7 +103,7 @@ impl World {
         self.start(id, engines, Fetch::default());
     }
 
-    /// The engine that computes the prompt of a call, and the one that generates its output.
+    /// The engine that computes the prompt of a call, and the engine that generates the output.
     fn engines_of(&self, id: usize, plan: Plan) -> (usize, usize) {
         let workers = match plan {
             Plan::Whole { worker } => [worker; 2],

@@ -3,11 +3,11 @@
 use super::World;
 use crate::{Engine, Group, Report};
 
-/// vLLM counts a waiting request as this number of running ones when it chooses a rank.
+/// vLLM counts a waiting request as this number of running requests when choosing a rank.
 const WAITING_WEIGHT: usize = 4;
 
 impl World {
-    /// Gives the latest engine further ranks of which routers know nothing. It has to be one without a DP group.
+    /// Gives the latest engine further ranks of which routers know nothing. The engine must not be a DP group.
     pub fn add_hidden_ranks(&mut self, count: usize) {
         let front = self.engines.len() - 1;
         for at in front + 1..=front + count {
@@ -24,7 +24,7 @@ impl World {
         }
     }
 
-    /// The positions of the ranks behind a worker's address, beginning with its own; none if it is hidden itself.
+    /// The positions of the ranks behind a worker's address, beginning with `front`; empty for a hidden rank.
     pub(super) fn ranks_behind(&self, front: usize) -> impl Iterator<Item = usize> {
         (front..self.engines.len()).take_while(move |at| self.engines[*at].facts.worker.0 as usize == front)
     }

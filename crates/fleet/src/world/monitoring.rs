@@ -1,4 +1,4 @@
-//! What routers learn apart from responses: reports, frames, and the answers to their own questions.
+//! The routers' inputs apart from responses: load reports, frames and probe results.
 
 use cairn_index::WorkerId;
 use cairn_routing::{
@@ -47,7 +47,7 @@ impl World {
         self.schedule(Micros(at), Event::Watch);
     }
 
-    /// Routers look at their open requests, and end those whose engines are silent.
+    /// Lets routers check the open requests, and end the attempts on silent engines.
     pub(super) fn watch(&mut self) {
         let (finds_stalls, mut watched) = (self.settings.finds_stalls, Vec::new());
         for engine in &self.engines {
@@ -79,7 +79,7 @@ impl World {
         self.schedule_watch();
     }
 
-    /// A router asks silent workers.
+    /// Answers a router's inquiries about silent workers.
     pub(super) fn inquire(&mut self, router: usize, inquiries: Vec<(WorkerId, Inquiry)>) {
         for (worker, inquiry) in inquiries {
             let engine = &self.engines[worker.0 as usize];

@@ -1,6 +1,7 @@
-//! Requests with several prompts or choices. Like vLLM, an engine schedules each sequence as a request of its own.
+//! Requests with several prompts or choices. Like vLLM, an engine schedules each sequence as a separate request.
 //!
-//! The first choice of the first prompt is the call's own job, and has the longest response. The call ends with its last sequence.
+//! The first choice of the first prompt is the call's own job, and has the longest response. The call ends with the
+//! last sequence.
 
 use cairn_numbers::mix;
 
@@ -10,11 +11,11 @@ use crate::engine_model::{self, Completion, EngineHash, Finish, HashedPrompt, Ou
 /// The further sequences of an attempt.
 #[derive(Debug, Default)]
 pub(crate) struct Siblings {
-    /// The jobs of those that haven't ended.
+    /// The job ids of the unfinished sequences.
     pub(crate) open: Vec<u64>,
-    /// The output tokens of those that have.
+    /// The output tokens of the finished sequences.
     pub(crate) generated: u32,
-    /// The end of the call's own job, while it waits for them.
+    /// The result of the call's own job, kept until the other sequences finish.
     pub(crate) own_finish: Option<Finish>,
 }
 
@@ -26,7 +27,7 @@ impl World {
             self.numbers.attempt = self.numbers.attempt.wrapping_add(1);
             let (job, call) = (u64::from(self.numbers.attempt) << 32 | id as u64, &mut self.calls[id]);
             call.siblings.open.push(job);
-            // The choices of a prompt share its blocks, and other prompts have their own.
+            // The choices of a prompt share blocks. Different prompts share nothing.
             let salt = match sequence / choices {
                 0 => 0,
                 prompt => mix(prompt.into()),
@@ -36,7 +37,7 @@ impl World {
                 hashes: (call.request.keys.iter().map(|key| EngineHash(key.0 ^ salt))).collect(),
                 answer_hashes: Vec::new(),
             };
-            // Choices end at different times, from half of the longest one on.
+            // Choices have different lengths, from half of the longest length up.
             let (seed, longest) = (mix(call.number ^ mix(sequence.into())), call.request.output);
             let len = longest - (seed % u64::from(longest / 2 + 1)) as u32;
             let request = engine_model::Request {
