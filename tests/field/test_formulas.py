@@ -1,4 +1,4 @@
-"""The rules of docs/formulas.md whose gain shows only on a whole load. ADR 38 has the results without each of them."""
+"""The rules of docs/formulas.md whose gain shows only on a whole load (ADR 38)."""
 
 import json
 import re
