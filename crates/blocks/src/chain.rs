@@ -9,7 +9,7 @@ pub struct MediaSpan<'a> {
     pub start: usize,
     /// Number of tokens; at least 1.
     pub len: usize,
-    /// Identity as the engine reports it, equal for equal content. `None` ends the chain before the item's first block.
+    /// The engine's identity of the item, equal for equal content. `None` ends the chain before the item's first block.
     pub identity: Option<&'a str>,
 }
 

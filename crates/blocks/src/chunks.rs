@@ -1,12 +1,12 @@
-//! Hashes of prompt chunks, equal to those by which LMCache names what it stores.
+//! The hashes by which LMCache names the prompt chunks in a store.
 //!
-//! LMCache stores the KV cache of a prompt in chunks of, say, 256 tokens. It names a chunk by a hash of its tokens and of
-//! the chunk before it. So the hashes of a prompt can be computed from its token ids alone, and a store's content can be
-//! matched with prompts without knowing the tokens in it.
+//! LMCache stores the KV cache of a prompt in chunks of, say, 256 tokens. A chunk's name is a hash of its tokens and of
+//! the previous chunk. So the hashes of a prompt can be computed from token ids alone, and a store's content can be
+//! matched with prompts without knowing the stored tokens.
 //!
-//! The formulas are those of LMCache 0.5.6 (`v1/token_database.py`, and for [`ChunkHash::Blake3`]
-//! `v1/multiprocess/token_hasher.py`) with vLLM's `init_none_hash`. The golden vectors in `tests/golden/chunks.json` were
-//! computed by these programs.
+//! The formulas come from LMCache 0.5.6 (`v1/token_database.py`, and for [`ChunkHash::Blake3`]
+//! `v1/multiprocess/token_hasher.py`) with vLLM's `init_none_hash`. The golden vectors in `tests/golden/chunks.json`
+//! were computed by these programs.
 
 mod python;
 
@@ -35,12 +35,12 @@ pub struct ChunkRule {
 pub enum ChunkHash {
     /// `builtin`, LMCache's default: the `hash` function of 64-bit CPython 3.11 and later.
     Builtin {
-        /// `PYTHONHASHSEED` of the engines; by default 0. If the engines run without it, each has other hashes.
+        /// `PYTHONHASHSEED` of the engines; by default 0. Without the variable, each engine computes different hashes.
         seed: u32,
     },
     /// `sha256_cbor`: SHA-256 of the CBOR encoding.
     Sha256Cbor {
-        /// `PYTHONHASHSEED` of the engines, if they run with it.
+        /// `PYTHONHASHSEED` of the engines, if set.
         seed: Option<u32>,
     },
     /// `blake3`, the default of LMCache's multiprocess server.
@@ -171,11 +171,11 @@ impl FromStr for ChunkRule {
 
 /// Reads the hash in a key of LMCache, in the form of [`ChunkRule::hashes`].
 ///
-/// LMCache writes a number in hexadecimal digits, negative ones with a minus, or a whole digest. `None` if the text is
+/// LMCache writes a number in hexadecimal digits, with a minus if negative, or a whole digest. `None` if the text is
 /// neither.
 #[must_use]
 pub fn parse_chunk_hash(text: &str) -> Option<u64> {
-    // `from_str_radix` would accept a sign of its own.
+    // `from_str_radix` would accept a second sign.
     let (negative, digits) = text.strip_prefix('-').map_or((false, text), |rest| (true, rest));
     if digits.is_empty() || digits.len() > 128 || !digits.bytes().all(|b| b.is_ascii_hexdigit()) {
         return None;
@@ -188,7 +188,7 @@ pub fn parse_chunk_hash(text: &str) -> Option<u64> {
     }
 }
 
-/// The possible hashes of the chunk before one with this hash and these tokens, if the hash function is
+/// The possible hashes of the predecessor of the chunk with this hash and these tokens, if the hash function is
 /// [`ChunkHash::Builtin`]. At most five.
 pub fn previous_chunk_hashes(chunk_hash: u64, tokens: &[Token]) -> impl Iterator<Item = u64> {
     python::prefixes(chunk_hash.cast_signed(), tokens).map(i64::cast_unsigned)
@@ -206,7 +206,7 @@ pub fn chunk_root(seed: ClusterSeed, pool: &str) -> BlockKey {
 
 /// The index's key of a chunk in a pool.
 ///
-/// `salt` is the request's cache salt, if the store separates chunks by it. An empty salt equals none.
+/// `salt` is the request's cache salt, if the store separates chunks by salt. An empty salt equals none.
 #[must_use]
 pub fn chunk_key(seed: ClusterSeed, pool: &str, salt: Option<&str>, chunk_hash: u64) -> BlockKey {
     key_below(chunk_root(seed, pool), salt, chunk_hash)

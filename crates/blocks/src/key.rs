@@ -1,4 +1,4 @@
-//! Hashes one block: its parent's key, its tokens and its multimodal identities.
+//! Hashes one block from the parent's key, the tokens and the multimodal identities.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::Token;
 
-/// Identifies a KV block together with all blocks before it in its chain.
+/// Identifies a KV block together with all earlier blocks of the chain.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(transparent)]
 pub struct BlockKey(pub u64);
@@ -25,10 +25,10 @@ const STACK_TOKENS: usize = 64;
 
 /// Derives the key of the block that follows `parent` and holds `tokens`.
 ///
-/// `extra` has the identities of the multimodal items in the block, in order. It is empty for text.
+/// `extra` has the identities of the multimodal items in the block, in order, and is empty for text.
 ///
 /// The key is the XXH3-64 hash, seeded with the parent's key, of the tokens as little-endian `u32`s, followed by each
-/// identity with its length before it.
+/// identity with a length prefix.
 #[inline]
 #[must_use]
 pub fn next_key(parent: BlockKey, tokens: &[Token], extra: &[&str]) -> BlockKey {
@@ -65,7 +65,7 @@ fn uncommon_key(parent: BlockKey, tokens: &[Token], extra: &[&str]) -> BlockKey 
     BlockKey(xxh3_64_with_seed(&bytes, parent.0))
 }
 
-/// Appends a field with its length before it, so that different lists of fields never give the same bytes.
+/// Appends a field with a length prefix, so that different lists of fields never give the same bytes.
 pub(crate) fn frame(out: &mut Vec<u8>, field: &[u8]) {
     out.extend_from_slice(&(field.len() as u64).to_le_bytes());
     out.extend_from_slice(field);

@@ -1,12 +1,12 @@
 //! Derives block keys: chained 64-bit hashes that identify KV blocks, equal in agents, routers and the simulator.
 //!
-//! The block hashes of engines can't be compared, because engines use different seeds, algorithms, widths and block sizes. So
-//! Cairn derives its own keys from token ids. A key depends on all blocks before it in its chain, so equal keys stand for
-//! equal prefixes. The golden vectors in `tests/golden/keys.json` fix the exact bytes that are hashed.
+//! The block hashes of engines can't be compared, because engines use different seeds, algorithms, widths and block
+//! sizes. So Cairn derives its own keys from token ids. A key depends on all earlier blocks of the chain, so equal keys
+//! stand for equal prefixes. The golden vectors in `tests/golden/keys.json` fix the exact bytes that are hashed.
 //!
-//! Stores that LMCache writes to hold chunks, not blocks. [`ChunkRule`] derives their names from token ids.
+//! Stores that LMCache writes to hold chunks, not blocks. [`ChunkRule`] derives chunk names from token ids.
 //!
-//! Two blocks may get the same 64-bit key: this can misroute a request, but it never returns wrong data.
+//! Two blocks may get the same 64-bit key: a collision can misroute a request, but never returns wrong data.
 
 mod chain;
 mod chunks;

@@ -6,10 +6,11 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::key::{BlockKey, frame};
 
-/// Version of the bytes that are hashed. It is part of every root key, so keys of different versions never match.
+/// Version of the bytes that are hashed. The version is part of every root key, so keys of different versions never
+/// match.
 pub const KEY_FORMAT_VERSION: u32 = 1;
 
-/// A random number that every cluster chooses once, so that its keys differ from those of other clusters. It isn't secret.
+/// A random number that every cluster chooses once, so that keys differ between clusters. The seed isn't secret.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ClusterSeed(pub u64);
 
@@ -31,7 +32,7 @@ impl BlockSize {
     /// A block size in tokens.
     ///
     /// # Errors
-    /// [`InvalidBlockSize`] if it is outside 1..=4096.
+    /// [`InvalidBlockSize`] if `tokens` is outside 1..=4096.
     pub fn new(tokens: u32) -> Result<Self, InvalidBlockSize> {
         match NonZeroU32::new(tokens) {
             Some(size) if tokens <= Self::MAX => Ok(Self(size)),

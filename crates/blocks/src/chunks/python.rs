@@ -60,14 +60,14 @@ const fn inverse(odd: u64) -> u64 {
     inverse
 }
 
-/// `hash` of a tuple of tokens. A number below the modulus is its own hash, so each token is.
+/// `hash` of a tuple of tokens. Tokens are below the modulus, so each token is its own hash.
 fn tokens_hash(tokens: &[Token]) -> i64 {
     tuple_hash(tokens.iter().map(|&token| u64::from(token)), tokens.len())
 }
 
 const MODULUS: u64 = (1 << 61) - 1;
 
-/// `hash` of a number: its remainder modulo 2^61 - 1, with its sign.
+/// `hash` of a number: the remainder modulo 2^61 - 1, with the number's sign.
 fn int_hash(number: i64) -> i64 {
     let rest = (number.unsigned_abs() % MODULUS).cast_signed();
     valid((if number < 0 { -rest } else { rest }).cast_unsigned())

@@ -27,7 +27,7 @@ proptest! {
         let common = common_blocks(&tokens, &other, block as usize);
         let equal = a.keys.iter().zip(&b.keys).take_while(|(a, b)| a == b).count();
         prop_assert_eq!(equal, common);
-        // A key depends on everything before it, so no key after the first difference is equal.
+        // A key depends on all earlier tokens, so no key after the first difference is equal.
         prop_assert!(a.keys.iter().zip(&b.keys).skip(common).all(|(a, b)| a != b));
     }
 

@@ -1,4 +1,4 @@
-//! Compares the hashes of chunks with those that LMCache and vLLM computed, and checks keys and texts of rules.
+//! Compares chunk hashes with the values that LMCache and vLLM computed, and checks keys and texts of rules.
 
 use cairn_blocks::{
     ChunkHash, ChunkRule, ClusterSeed, Token, chunk_key, chunk_keys, chunk_root, parse_chunk_hash,
@@ -20,7 +20,7 @@ struct Vector {
 #[derive(Deserialize)]
 struct Prompt {
     tokens: TokenRange,
-    /// As they stand in LMCache's keys.
+    /// The chunk hashes as written in LMCache's keys.
     hashes: Vec<String>,
 }
 
