@@ -1,7 +1,7 @@
-//! Percentiles of a sample. Each is one of its values, and `None` if it has none.
+//! Percentiles of a sample. A result is a value from the sample, or `None` for an empty sample.
 
-/// The least value that a `share` of the `sorted` ones don't exceed, by the
-/// [nearest-rank method](https://en.wikipedia.org/wiki/Percentile#The_nearest-rank_method).
+/// The least value that a `share` of the `sorted` values don't exceed, by the [nearest-rank
+/// method](https://en.wikipedia.org/wiki/Percentile#The_nearest-rank_method).
 #[must_use]
 pub fn quantile_of_sorted<T: Copy>(sorted: &[T], share: f64) -> Option<T> {
     let rank = (sorted.len() as f64 * share).ceil() as usize;
@@ -13,7 +13,7 @@ pub fn quantile(values: impl IntoIterator<Item = f64>, share: f64) -> Option<f64
     quantile_of_sorted(&sorted(values), share)
 }
 
-/// The middle value, or the upper one of two.
+/// The median; for an even count, the upper of the two middle values.
 pub fn median(values: impl IntoIterator<Item = f64>) -> Option<f64> {
     let sorted = sorted(values);
     sorted.get(sorted.len() / 2).copied()

@@ -1,7 +1,9 @@
-//! [SplitMix64](https://doi.org/10.1145/2714064.2660195). Unlike the generators of `rand`, it gives the same numbers in every release.
-//! Recorded decisions, affinity hashes and the schedules of trials depend on that.
+//! [SplitMix64](https://doi.org/10.1145/2714064.2660195). Unlike the generators of `rand`, this generator gives the
+//! same numbers in every release. Recorded decisions, affinity hashes and the schedules of trials depend on these
+//! numbers.
 
-/// The first number of the generator with this `seed`. Every bit of the result depends on every bit of the seed, so it is a hash too.
+/// The first number of the generator with this `seed`. Every bit of the result depends on every bit of the seed, so the
+/// function also serves as a hash.
 #[must_use]
 #[inline]
 pub const fn mix(seed: u64) -> u64 {
@@ -11,7 +13,7 @@ pub const fn mix(seed: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// A generator. Its state is the seed at first.
+/// A SplitMix64 generator. The field is the state, which starts as the seed.
 #[derive(Clone, Debug)]
 pub struct SplitMix(pub u64);
 
@@ -27,7 +29,7 @@ impl SplitMix {
         number
     }
 
-    /// A number in `0..end`; 0 if that is empty.
+    /// A number in `0..end`; 0 if the range is empty.
     #[inline]
     pub fn below(&mut self, end: u64) -> u64 {
         self.draw() % end.max(1)
