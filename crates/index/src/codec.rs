@@ -1,7 +1,7 @@
 //! Binary formats of commands (in the log and the feed) and of snapshots.
 //!
-//! Both start with a version. Numbers are LEB128 varints, keys are 8 little-endian bytes, and strings have a length
-//! prefix. Decoders accept untrusted input: they check every length before they allocate memory, and they validate the
+//! Both formats start with a version. Numbers are LEB128 varints, keys are 8 little-endian bytes, and strings have a
+//! length prefix. Decoders accept untrusted input: they check every length before allocating memory, and validate the
 //! decoded values.
 
 mod command;

@@ -1,4 +1,4 @@
-//! Commands of the replicated log, and the replies to them.
+//! Commands of the replicated log, and replies.
 
 use cairn_blocks::ClusterSeed;
 
@@ -18,41 +18,41 @@ pub enum Command {
         /// Seed of the cluster's block keys.
         seed: ClusterSeed,
     },
-    /// Registers a source, with a new incarnation or to resume the current one.
+    /// Registers a source, with a new incarnation or to resume the current incarnation.
     RegisterSource {
         /// Description of the source.
         spec: SourceSpec,
         /// The incarnation to resume, if a restarted agent still has its mirror.
         resume: Option<Incarnation>,
     },
-    /// Block changes of any number of sources. The leader groups them into one command.
+    /// Block changes of any number of sources, which the leader groups into one command.
     Batches(Vec<Batch>),
-    /// Marks the lease of a source as expired, because its agent sent no heartbeat for the duration of the lease.
+    /// Marks the lease of a source as expired, because the agent sent no heartbeat for the duration of the lease.
     LapseLease {
         /// The source.
         source: SourceId,
-        /// Its incarnation.
+        /// The source's incarnation.
         incarnation: Incarnation,
     },
     /// Restores an expired lease, because the agent sends heartbeats again.
     RestoreLease {
         /// The source.
         source: SourceId,
-        /// Its incarnation.
+        /// The source's incarnation.
         incarnation: Incarnation,
     },
     /// Removes a source with its worker, holders and blocks.
     RemoveSource {
         /// The source.
         source: SourceId,
-        /// Its incarnation.
+        /// The source's incarnation.
         incarnation: Incarnation,
     },
     /// Starts or ends draining of a worker. A draining worker gets no new requests.
     SetDraining {
         /// The worker.
         worker: WorkerId,
-        /// Whether it drains.
+        /// Whether the worker drains.
         draining: bool,
     },
     /// Sets the default policy of a pool.
@@ -62,9 +62,9 @@ pub enum Command {
         /// Name of the policy. Empty: Cairn's default policy.
         policy: String,
     },
-    /// Permits the formats of a feature level. A lower level than the current one has no effect.
+    /// Permits the formats of a feature level. A level below the current level has no effect.
     SetFeatureLevel {
-        /// The level. All members and feed subscribers support it.
+        /// The level, which all members and feed subscribers support.
         level: FeatureLevel,
     },
 }
@@ -89,25 +89,25 @@ pub enum RegisterOutcome {
     Registered {
         /// Id of the source.
         source: SourceId,
-        /// Its incarnation: the requested one if `resumed`.
+        /// The source's incarnation, which is the requested incarnation if `resumed`.
         incarnation: Incarnation,
-        /// Id of its worker.
+        /// Id of the source's worker.
         worker: WorkerId,
-        /// Ids of its holders, in the order of the registration.
+        /// Ids of the source's holders, in the order of the registration.
         holders: Vec<HolderId>,
         /// The last batch applied in this incarnation.
         seq: Seq,
         /// Whether the requested incarnation was resumed, with its blocks.
         resumed: bool,
     },
-    /// Another agent owns the source or its worker, and its lease is valid.
+    /// Another agent owns the source or its worker, and has a valid lease.
     HeldBy {
         /// Id of that agent.
         agent: String,
     },
     /// The registration is invalid or conflicts with the pool.
     Invalid {
-        /// What is wrong and how to correct it.
+        /// The problem and the remedy.
         reason: String,
     },
 }
@@ -117,10 +117,10 @@ pub enum RegisterOutcome {
 pub enum BatchOutcome {
     /// The batch was applied. Stores with an unknown anchor had no effect.
     Applied {
-        /// Indexes in `ops` of these stores. Send their chains again from the root.
+        /// Indexes in `ops` of the stores with an unknown anchor. Send their chains again from the root.
         unknown_anchors: Vec<u32>,
     },
-    /// The batch was already applied. It had no effect.
+    /// The batch was applied earlier, and had no effect this time.
     Duplicate,
     /// Earlier batches are missing. The batch had no effect.
     OutOfOrder {

@@ -1,5 +1,5 @@
-//! Digests of the blocks in a holder. They don't depend on the order of changes and are updated per key. Agents compute
-//! the same digests from their mirrors.
+//! Digests of the blocks in a holder. Digests don't depend on the order of changes and are updated per key. Agents
+//! compute the same digests from their mirrors.
 
 use cairn_blocks::BlockKey;
 
@@ -34,8 +34,8 @@ impl HolderDigest {
 
 /// The summand of one key in a digest.
 ///
-/// Keys are already uniformly distributed. The product of their halves ensures that different sets of keys with the
-/// same sum have different digests. It is a single 32-bit multiplication, which compilers can vectorise.
+/// Keys are already uniformly distributed. The product of a key's halves ensures that different sets of keys with the
+/// same sum have different digests. The product is a single 32-bit multiplication, which compilers can vectorise.
 #[inline]
 #[must_use]
 pub fn mix(key: BlockKey) -> u64 {

@@ -1,6 +1,6 @@
 //! The level of features that every member and every router of a cluster can read.
 
-/// A level of replicated formats. Nodes write a format only after the cluster has switched its level on, with
+/// A level of replicated formats. Nodes write a format only after the cluster has switched the format's level on, with
 /// [`crate::Command::SetFeatureLevel`]. So nodes of two releases can run side by side during an upgrade.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct FeatureLevel(pub u32);

@@ -4,7 +4,7 @@
     expect(unsafe_code, reason = "a prefetch instruction has no side effects and never faults")
 )]
 
-/// Prefetches the cache line that contains the start of a value, without waiting for it.
+/// Prefetches the cache line that contains the start of a value, without waiting.
 #[inline(always)]
 pub fn prefetch<T>(value: &T) {
     let place = std::ptr::from_ref(value);

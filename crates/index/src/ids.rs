@@ -15,7 +15,7 @@ pub struct SourceId(pub u32);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize, serde::Deserialize)]
 pub struct WorkerId(pub u32);
 
-/// A map with worker ids as keys. Routers read such maps many times per request. Their iteration order must not affect
+/// A map with worker ids as keys. Routers read such maps many times per request. The iteration order must not affect
 /// results.
 pub type ByWorker<T> = HashMap<WorkerId, T, BuildHasherDefault<IdHasher>>;
 
@@ -23,7 +23,7 @@ pub type ByWorker<T> = HashMap<WorkerId, T, BuildHasherDefault<IdHasher>>;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct HolderId(pub u32);
 
-/// Incarnation of a source: the log index of its registration, so it is unique.
+/// Incarnation of a source: the log index of the registration, which is unique.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Incarnation(pub u64);
 
@@ -31,7 +31,7 @@ pub struct Incarnation(pub u64);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Seq(pub u64);
 
-/// Multiplicative hasher for small integers. Cairn assigns the ids itself, so nobody can choose them to collide.
+/// Multiplicative hasher for small integers. Cairn assigns the ids, so nobody can choose colliding ids.
 #[derive(Clone, Default)]
 pub struct IdHasher(u64);
 

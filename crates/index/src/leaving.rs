@@ -1,15 +1,15 @@
 //! Drains that an agent asks for, by registering a worker with the parameter `leaving`.
 //!
-//! The state machine ignores the parameter, as earlier releases do. The leader writes the commands that follow from it. The stored
-//! registration shows whose drain it is: one of an agent ends when the worker registers without the parameter, and one of an
-//! operator doesn't.
+//! The state machine ignores the parameter, as earlier releases do. The leader writes the resulting commands. The
+//! stored registration shows who started a drain. An agent's drain ends when the worker registers without the
+//! parameter; an operator's drain continues.
 
 use crate::{Command, LeaseState, Registry, SourceSpec, WorkerId, WorkerSpec};
 
 const LEAVING: &str = "leaving";
 
 impl WorkerSpec {
-    /// Whether its agent wants the worker to drain.
+    /// Whether the agent wants the worker to drain.
     #[must_use]
     pub fn is_leaving(&self) -> bool {
         self.engine_kind.split(';').skip(1).any(|part| part.trim() == LEAVING)
@@ -22,8 +22,8 @@ impl WorkerSpec {
 }
 
 impl Registry {
-    /// The command that ends an agent's drain, if this registration does so. Commit it first: the registration overwrites whose
-    /// drain it was.
+    /// The command that ends an agent's drain, if this registration does so. Commit the command first, because the
+    /// registration overwrites the record of who started the drain.
     #[must_use]
     pub fn undrain_for(&self, spec: &SourceSpec) -> Option<Command> {
         let (id, known) = self.engines().find(|(_, known)| {

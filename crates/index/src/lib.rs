@@ -1,8 +1,8 @@
 //! The index: a deterministic state machine that records which cache holds which KV block.
 //!
-//! Index nodes apply commands to an [`IndexState`] in log order, after Raft committed them. Subscribers of the feed
-//! apply the same commands. Replicas with the same applied index have the same digest (INV-01). The state machine
-//! therefore reads no clock, uses no randomness, and its results never depend on the iteration order of a hash map.
+//! Index nodes apply committed commands to an [`IndexState`] in log order. Subscribers of the feed apply the same
+//! commands. Replicas with the same applied index have the same digest (INV-01). The state machine therefore reads no
+//! clock, uses no randomness, and its results never depend on the iteration order of a hash map.
 
 pub mod codec;
 mod command;

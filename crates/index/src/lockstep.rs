@@ -1,7 +1,7 @@
-//! What is known of whether a worker makes each step together with other data-parallel ranks.
+//! Whether a worker runs each step together with other data-parallel ranks (a DP group).
 //!
-//! It is registered as parameters of the engine's type, which the state machine and earlier releases ignore. Routers form the
-//! groups from it.
+//! These facts are registered as parameters of the engine's type, which the state machine and earlier releases ignore.
+//! Routers form the groups from the parameters.
 
 use std::fmt::Write;
 
@@ -14,25 +14,27 @@ const IS_ON: &str = "lockstep=";
 const GROUP: &str = "group=";
 const FIRST_RANK: &str = "first_rank=";
 const AUTO: &str = "auto";
-/// Words that are meant as a switch. As names, they would put all engines into one group.
+/// Words that are meant as a switch. As names, these words would put all engines into one group.
 const SWITCH_WORDS: &str = "yes no on off enable enabled disable disabled active inactive always never independent \
                             none null nil unset undefined unknown empty n/a default automatic detect";
 
 /// What a setting, the engine or its Pod says about one worker.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lockstep {
-    /// Whether it is in lockstep with the other ranks of its engine; `None` if nobody says.
+    /// Whether the worker is in lockstep with the engine's other ranks; `None` if unknown.
     pub is_on: Option<bool>,
-    /// Equal for the ranks of its engine. Empty: those behind its API server, unless the numbers of ranks show more.
+    /// The group's name, equal for all ranks of an engine. Empty: the group is the ranks behind the worker's API
+    /// server, unless the rank numbers show a larger group.
     pub group: String,
-    /// The engine's number for the first rank behind its API server. Above 0, the engine has further API servers.
+    /// The engine's number for the first rank behind the worker's API server. Above 0, the engine has further API
+    /// servers.
     pub first_rank: u32,
-    /// Whether the engine itself has shown that number. Otherwise, a 0 may be wrong. It matters only in a group with a name.
+    /// Whether the engine has reported `first_rank`. Otherwise, a 0 may be wrong. Matters only in a named group.
     pub is_numbered: bool,
 }
 
 impl Lockstep {
-    /// One of the `ranks` at `url`, of which each `together` successive ones are a group.
+    /// Describes `rank` of the `ranks` at `url`, where each run of `together` consecutive ranks is a group.
     #[must_use]
     pub fn of_rank(url: &str, rank: u32, ranks: u32, together: u32) -> Self {
         Self {
@@ -47,7 +49,7 @@ impl Lockstep {
 }
 
 impl WorkerSpec {
-    /// What its registration says about lockstep.
+    /// What the worker's registration says about lockstep.
     #[must_use]
     pub fn lockstep(&self) -> Lockstep {
         let first_rank = self.parameter(FIRST_RANK).and_then(|n| n.parse().ok());
@@ -81,12 +83,12 @@ impl WorkerSpec {
 /// The setting `lockstep` of an engine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum LockstepSetting {
-    /// What the engine, its model and its Pod say.
+    /// Detects lockstep from the engine, the model and the Pod.
     #[default]
     Auto,
-    /// Its ranks are in lockstep, or are independent.
+    /// The engine's ranks are in lockstep (`true`) or independent (`false`).
     Fixed(bool),
-    /// Its ranks are in lockstep with those of all API servers that have this name.
+    /// The engine's ranks are in lockstep with the ranks of all API servers that have this name.
     Named(String),
 }
 

@@ -17,7 +17,7 @@ pub enum Op {
         anchor_depth: Depth,
         /// The first `skip` keys only identify ancestors, which this holder doesn't hold.
         skip: u32,
-        /// Keys from depth `anchor_depth + 1` on. Each is the child of the one before. Never empty.
+        /// Keys from depth `anchor_depth + 1` on. Each key is the child of the previous key. Never empty.
         keys: Vec<BlockKey>,
     },
     /// Removes `count` adjacent blocks of one chain from a holder.
@@ -41,7 +41,7 @@ pub enum Op {
 }
 
 impl Op {
-    /// The block that must be located to apply this change: its holder, key and depth.
+    /// Holder, key and depth of the block that must be located to apply this change.
     #[must_use]
     pub fn block(&self) -> Option<(HolderId, BlockKey, Depth)> {
         match self {
@@ -67,7 +67,7 @@ pub enum SyncState {
 }
 
 impl SyncState {
-    /// Why the index may differ from the caches; `None` if it is exact.
+    /// Why the index may differ from the caches; `None` if the index is exact.
     #[must_use]
     pub fn reason(self) -> Option<DegradedReason> {
         match self {
@@ -89,15 +89,16 @@ pub enum DegradedReason {
     /// Events were lost and can't be replayed. Older blocks are unverified until the engine has replaced its complete
     /// cache.
     Gap,
-    /// Events were lost, and the agent is replaying them.
+    /// The agent is replaying lost events.
     Replaying,
-    /// The engine has several KV cache groups, and its events don't determine its cache hits. [`crate::Inexact`] says why.
+    /// The engine has several KV cache groups, and the events don't determine the cache hits. [`crate::Inexact`] says
+    /// why.
     Hybrid,
-    /// The engine is configured to publish events, but sends none while it serves requests.
+    /// The engine is configured to publish events, but sends none while serving requests.
     Silent,
-    /// The engine publishes no events. The content of its cache is estimated.
+    /// The engine publishes no events. The cache content is estimated.
     NoEvents,
-    /// The engine's block size, tokenizer or block hashes don't match its pool.
+    /// The engine's block size, tokenizer or block hashes don't match the pool.
     Mismatch,
     /// The lease of the source's agent expired.
     LeaseLapsed,
@@ -127,7 +128,7 @@ impl DegradedReason {
 pub struct Batch {
     /// The source.
     pub source: SourceId,
-    /// Its incarnation.
+    /// The source's incarnation.
     pub incarnation: Incarnation,
     /// Sequence number, without gaps within an incarnation.
     pub seq: Seq,

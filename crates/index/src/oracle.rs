@@ -1,6 +1,6 @@
-//! A reference model of [`crate::Residency`]: a map from each key to its block, with the set of its holders.
+//! A reference model of [`crate::Residency`]: a map from each key to a block and a set of holders.
 //!
-//! It is slow but simple. Tests and benchmarks compare the residency with it.
+//! The model is slow but simple. Tests and benchmarks compare the residency with the model.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! Computes how much of a prompt each worker can reuse from the caches that it can read.
+//! Computes how much of a prompt each worker can reuse from the caches within reach.
 
 use std::cell::Cell;
 
@@ -12,14 +12,14 @@ use crate::{EngineType, HolderId, Residency, ReuseRule, WorkerId};
 pub struct Query<'a> {
     /// Name of the pool that serves the prompt.
     pub pool: &'a str,
-    /// Keys of the prompt's full blocks, or of the first of them.
+    /// Keys of the prompt's full blocks, or a prefix of these keys.
     pub keys: &'a [BlockKey],
     /// Length of the prompt in tokens.
     pub prompt_tokens: u32,
     /// The pool's canonical block size, which `keys` are based on.
     pub block_size: BlockSize,
     /// Keys of the prompt's leading complete chunks ([`cairn_blocks::chunk_keys`]), for each rule in
-    /// [`crate::Registry::chunk_rules`]. Empty if the pool has no stores, or if the prompt can't be in them.
+    /// [`crate::Registry::chunk_rules`]. Empty if the pool has no stores, or if the prompt can't be in a store.
     pub chunks: &'a [Vec<BlockKey>],
 }
 
@@ -29,7 +29,7 @@ pub struct Query<'a> {
 pub struct Overlap {
     /// Tokens in the worker's own GPU cache.
     ///
-    /// An engine stops its GPU lookup at the first missing block and then queries its KV connector; so later GPU blocks
+    /// An engine stops the GPU lookup at the first missing block and then queries the KV connector; so later GPU blocks
     /// give no credit.
     pub gpu: u32,
     /// Additional tokens in the best CPU cache that the worker can read.
@@ -51,7 +51,7 @@ impl Overlap {
 pub struct WorkerOverlap {
     /// The worker.
     pub worker: WorkerId,
-    /// What it can reuse.
+    /// The tokens that the worker can reuse.
     pub overlap: Overlap,
 }
 
@@ -117,7 +117,7 @@ impl ReachTables {
     }
 }
 
-/// How much of a prompt is in each cache that several engines report.
+/// The prompt's cached prefix in each cache that several engines report.
 struct CommonPrefixes<'a> {
     residency: &'a Residency,
     keys: &'a [BlockKey],
@@ -125,13 +125,13 @@ struct CommonPrefixes<'a> {
     found: Vec<CommonPrefix>,
 }
 
-/// How much of a prompt is in one such cache.
+/// The prompt's cached prefix in one such cache.
 struct CommonPrefix {
     /// Length of the prefix in blocks.
     prefix: u32,
-    /// Depth of the last block that it has; `None` before it is needed.
+    /// Depth of the prompt's last block in the cache; `None` until needed.
     last: Option<u32>,
-    /// Depths after the prefix from which the cache was searched, with the depth that it reaches from there.
+    /// Memoised searches beyond the prefix: the starting depth, and the depth reached.
     later: Vec<(u32, u32)>,
 }
 
@@ -263,8 +263,8 @@ impl<'a> Prompt<'a> {
     /// The end of what vLLM's offloading connector loads from a CPU tier with the first `depth` blocks, when `have` tokens
     /// are on the GPU.
     ///
-    /// It loads whole chunks and never less than one, up to the end of the prompt. For EAGLE and MTP, it leaves out the last
-    /// one (`_lookup_complete_chunks` in vLLM's `offloading/scheduler.py`).
+    /// The connector loads whole chunks and never less than one, up to the end of the prompt. For EAGLE and MTP, the
+    /// last chunk is left out (`_lookup_complete_chunks` in vLLM's `offloading/scheduler.py`).
     fn offloaded_tokens(&self, depth: u32, chunk: u32, have: u32, rule: ReuseRule) -> u32 {
         let held = (depth.min(self.keys.len() as u32) * self.block_size).min(self.length);
         let mut end = held - held % chunk;
@@ -277,8 +277,8 @@ impl<'a> Prompt<'a> {
         end.min(self.tokens_max)
     }
 
-    /// The end of what an engine loads from the best of these stores. It looks for the chunks from the prompt's start, and loads
-    /// complete ones.
+    /// The end of what an engine loads from the best of these stores. The engine looks for the chunks from the prompt's
+    /// start, and loads complete chunks.
     fn chunk_tokens(&self, stores: &[ReachableHolder], held: &[u32]) -> u32 {
         let end = |store: &ReachableHolder| {
             let chunks = held.get(store.holder.0 as usize).copied().unwrap_or(0);
@@ -287,8 +287,8 @@ impl<'a> Prompt<'a> {
         stores.iter().map(end).max().unwrap_or(0)
     }
 
-    /// The largest number of tokens after the first `have` that a single cache can provide. `end` returns the end of what
-    /// an engine reads from a cache, by the number of blocks that the cache has and its fetch unit.
+    /// The largest number of tokens after the first `have` that a single cache can provide. `end` returns the end of
+    /// what an engine reads from a cache, by the cache's block count and fetch unit.
     fn additional_tokens(
         &self,
         residency: &Residency,
@@ -299,7 +299,7 @@ impl<'a> Prompt<'a> {
         end: impl Fn(u32, u32) -> u32,
     ) -> u32 {
         let mut best = have;
-        // A cache provides complete fetch units, so it also needs the earlier blocks of the unit that `have` ends in.
+        // A cache provides complete fetch units, and so also needs the earlier blocks of the unit that `have` ends in.
         let start = |unit: u32| (have - have % unit) / self.block_size;
         for &cache in &caches.common {
             let unit = common.caches[cache].fetch_unit;

@@ -8,12 +8,12 @@ use crate::{EngineType, HolderId, LeaseState, Reach, Registry, ReuseRule, Tier, 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReachableHolder {
     pub(crate) holder: HolderId,
-    /// For a store, the tokens in one of its chunks.
+    /// For a store, the tokens per chunk.
     pub(crate) fetch_unit: u32,
 }
 
-/// A cache that several engines use. Each reports what it stored there itself, so the cache has a block if one of these
-/// holders has it.
+/// A cache that several engines use. Each engine reports only its own writes, so the cache's content is the union of
+/// these holders.
 #[derive(Clone, Debug)]
 pub(crate) struct CommonCache {
     pub(crate) holders: Vec<HolderId>,
@@ -59,7 +59,7 @@ pub(crate) struct WorkerReach {
     pub(crate) outer: OuterTiers,
 }
 
-/// The workers of a pool, without its stores.
+/// The workers of a pool, without stores.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PoolReach {
     pub(crate) workers: Vec<WorkerReach>,
@@ -75,7 +75,7 @@ pub(crate) struct ReachTables {
     pools: BTreeMap<String, PoolReach>,
 }
 
-/// Caches that all workers of a pool can read, or those on one host.
+/// Caches that all workers of a pool or of one host can read.
 #[derive(Default)]
 struct Group {
     /// By tier and fetch unit.
@@ -163,7 +163,7 @@ impl TierReach {
     }
 }
 
-/// The caches with more than one reader, by pool and host. Those without a host are for the whole pool.
+/// The caches with more than one reader, by pool and host. Caches without a host are for the whole pool.
 fn read_groups(registry: &Registry) -> BTreeMap<(&str, Option<&str>), Group> {
     let mut groups: BTreeMap<(&str, Option<&str>), Group> = BTreeMap::new();
     for (&id, holder) in &registry.holders {
@@ -183,7 +183,7 @@ fn read_groups(registry: &Registry) -> BTreeMap<(&str, Option<&str>), Group> {
         if !worker.is_store() {
             group.common.entry((tier, fetch_unit)).or_default().push(id);
         } else if source.lease == LeaseState::Live {
-            // Nobody notices any more what a store without an agent evicts.
+            // Without an agent, a store's evictions go unreported.
             let store = ReachableHolder { holder: id, fetch_unit };
             group.stores.push((tier, store));
         }

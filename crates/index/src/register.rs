@@ -28,7 +28,7 @@ pub const RANKS_MAX: u32 = 65_536;
 pub const UNIT_TOKENS_MAX: u32 = 1 << 20;
 
 impl IndexState {
-    /// Registers a source. Resumes its current incarnation if possible, else creates a new one.
+    /// Registers a source. Resumes the current incarnation if possible, else creates a new incarnation.
     pub(crate) fn register(&mut self, at: LogIndex, spec: &SourceSpec, resume: Option<Incarnation>) -> RegisterOutcome {
         if let Err(reason) = check(spec).and_then(|()| self.check_against_state(spec)) {
             return RegisterOutcome::Invalid { reason };
@@ -166,7 +166,7 @@ impl IndexState {
         }
     }
 
-    /// Creates a new incarnation, after removing everything that belongs to the previous one.
+    /// Creates a new incarnation, after removing everything that belongs to the previous incarnation.
     fn begin(
         &mut self,
         at: LogIndex,
@@ -254,7 +254,7 @@ impl IndexState {
         }
     }
 
-    /// The smallest unused holder id. This keeps the ids dense.
+    /// The smallest unused holder id, which keeps the ids dense.
     fn free_holder(&self) -> HolderId {
         let mut id = 0;
         for used in self.registry.holders.keys() {
@@ -266,7 +266,8 @@ impl IndexState {
         HolderId(id)
     }
 
-    /// Removes a worker. Also removes its pool, if the pool has no other worker and no policy set by an operator.
+    /// Removes a worker. Also removes the worker's pool, if the pool has no other worker and no policy set by an
+    /// operator.
     fn drop_worker(&mut self, id: WorkerId) -> Option<Worker> {
         let worker = self.registry.workers.remove(&id)?;
         let pool = self.registry.pools.get(&worker.pool)?;
@@ -276,7 +277,7 @@ impl IndexState {
         Some(worker)
     }
 
-    /// Creates the pool of a registration, or adds to its description what the engine reports.
+    /// Creates the pool of a registration, or adds what the engine reports to the pool's description.
     fn widen_pool(&mut self, of: &SourceSpec) {
         let spec = &of.pool;
         let has_engines = self.registry.engines().any(|(_, worker)| worker.pool == spec.name);
@@ -299,7 +300,7 @@ impl IndexState {
             .values()
             .any(|worker| worker.is_store() && worker.pool == spec.name);
         if has_stores && !has_engines {
-            // Only the engines know which names their model has.
+            // Only the engines know the model's names.
             pool.spec = spec.clone();
             return;
         }

@@ -48,7 +48,7 @@ pub enum Reach {
 /// Workers that serve the same model with the same weights, tokenizer and canonical block size.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PoolSpec {
-    /// Unique name. It is part of every block key.
+    /// Unique name, which is part of every block key.
     pub name: String,
     /// Model names and aliases for requests. The first is the engine's own name for the model.
     pub models: Vec<String>,
@@ -60,7 +60,7 @@ pub struct PoolSpec {
     pub model_root: Option<String>,
 }
 
-/// Description of a worker, as registered by its agent.
+/// Description of a worker, as registered by the agent.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WorkerSpec {
     /// Base URL of the engine's HTTP API, without a trailing slash.
@@ -71,10 +71,10 @@ pub struct WorkerSpec {
     pub ranks: u32,
     /// Name of the host, which determines access to holders with [`Reach::Host`].
     pub host: String,
-    /// The part of a request that it can serve.
+    /// The part of a request that the worker can serve.
     pub role: Role,
-    /// Type of the engine: `vllm` or `sglang`. Parameters may follow, which [`ReuseRule`] describes. For a store, the program
-    /// that writes to it, with the [`ChunkRule`]: `lmcache; chunk=256; hash=builtin`.
+    /// Type of the engine: `vllm` or `sglang`. Parameters may follow, which [`ReuseRule`] describes. For a store, the
+    /// writing program, with the [`ChunkRule`]: `lmcache; chunk=256; hash=builtin`.
     pub engine_kind: String,
     /// The engine's own block size in tokens.
     pub engine_block_size: u32,
@@ -133,9 +133,9 @@ impl WorkerSpec {
 pub struct HolderSpec {
     /// Storage tier.
     pub tier: Tier,
-    /// Smallest unit that can be read from the cache, in tokens. It need not be a multiple of the block size.
+    /// Smallest unit that can be read from the cache, in tokens. The unit need not be a multiple of the block size.
     pub fetch_unit: u32,
-    /// The workers that can read it.
+    /// The workers that can read the cache.
     pub reach: Reach,
 }
 
@@ -144,9 +144,9 @@ pub struct HolderSpec {
 pub struct SourceSpec {
     /// Unique name, such as `http://10.0.0.5:8000#0`.
     pub name: String,
-    /// Id of the agent that owns the source. It stays the same when the agent restarts.
+    /// Id of the agent that owns the source. The id stays the same when the agent restarts.
     pub agent: String,
-    /// The pool of the worker. The registration creates it, or adds model names to it.
+    /// The pool of the worker. The registration creates the pool, or adds model names.
     pub pool: PoolSpec,
     /// The worker that the source belongs to.
     pub worker: WorkerSpec,
@@ -168,11 +168,11 @@ pub struct Pool {
 pub struct Worker {
     /// Description of the worker.
     pub spec: WorkerSpec,
-    /// Name of its pool.
+    /// Name of the worker's pool.
     pub pool: String,
-    /// The source that reports its blocks.
+    /// The source that reports the worker's blocks.
     pub source: SourceId,
-    /// Whether it drains. A draining worker gets no new requests.
+    /// Whether the worker drains. A draining worker gets no new requests.
     pub draining: bool,
 }
 
@@ -198,19 +198,19 @@ pub enum LeaseState {
 pub struct Source {
     /// Unique name.
     pub name: String,
-    /// Id of the agent that owns it.
+    /// Id of the agent that owns the source.
     pub agent: String,
-    /// Its current incarnation.
+    /// The current incarnation.
     pub incarnation: Incarnation,
     /// The last applied batch.
     pub seq: Seq,
-    /// Its worker.
+    /// The source's worker.
     pub worker: WorkerId,
-    /// Its holders, in the order of the registration.
+    /// The source's holders, in the order of the registration.
     pub holders: Vec<HolderId>,
     /// The sync state that the agent reported last.
     pub sync_state: SyncState,
-    /// State of its lease.
+    /// State of the agent's lease.
     pub lease: LeaseState,
 }
 
@@ -219,11 +219,11 @@ pub struct Source {
 pub struct Holder {
     /// Description of the holder.
     pub spec: HolderSpec,
-    /// The source that reports its blocks.
+    /// The source that reports the holder's blocks.
     pub source: SourceId,
 }
 
-/// The complete registry. It contains everything in the index except the blocks.
+/// The complete registry: everything in the index except the blocks.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Registry {
     /// Seed of the cluster's block keys, set once by [`crate::Command::InitCluster`].
@@ -251,7 +251,7 @@ impl Registry {
         engines.map(|(&id, worker)| (id, worker))
     }
 
-    /// The rules by which the stores of each pool name their chunks, for pools that have stores.
+    /// The chunk naming rules of the stores, for each pool that has stores.
     #[must_use]
     pub fn chunk_rules(&self) -> BTreeMap<&str, BTreeSet<ChunkRule>> {
         let mut rules: BTreeMap<&str, BTreeSet<ChunkRule>> = BTreeMap::new();

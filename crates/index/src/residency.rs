@@ -2,17 +2,18 @@
 //!
 //! The blocks form a forest of compressed radix trees. A node is a [`Segment`](segment::Segment): a contiguous range of
 //! one chain, shared by all chains that have this prefix. Segments are never split. A chain that diverges in the middle
-//! of a segment gets a child segment, attached at that offset, and a store past the end of a segment extends it.
+//! of a segment gets a child segment, attached at that offset, and a store past the end of a segment extends that
+//! segment.
 //!
-//! For each segment, a holder has one [`Coverage`](coverage::Coverage): the offset at which its held blocks end.
+//! For each segment, a holder has one [`Coverage`](coverage::Coverage): the offset at which the held blocks end.
 //! Missing blocks below that offset are recorded separately, per segment and holder, as [`Holes`].
 //!
 //! Only the first key of each segment is in a global map. Every other block is addressed by holder, depth and key. The
 //! lookup tries the segments that the holder changed last, then the segments whose coverage ends with that key, then
 //! all segments of the holder that reach that depth.
 //!
-//! A block stays while a holder has it or one of its descendants. Blocks that nobody needs are freed immediately and
-//! their memory is reused.
+//! A block stays while a holder has the block or a descendant. Blocks that nobody needs are freed immediately and their
+//! memory is reused.
 
 mod arena;
 mod bits;
@@ -55,7 +56,7 @@ pub enum Stored {
         /// Number of blocks that the holder didn't hold before.
         new_blocks: u32,
     },
-    /// Neither the holder nor its sibling caches hold the anchor at that depth. Send the chain again from its root.
+    /// Neither the holder nor its sibling caches hold the anchor at that depth. Send the chain again from the root.
     UnknownAnchor,
     /// One of the keys already starts a segment at another position. Nothing was stored.
     Refused,
@@ -90,7 +91,7 @@ pub struct Residency {
 /// State of one holder.
 #[derive(Clone)]
 struct HolderState {
-    /// The segments that this holder covers, by the last key of its coverage. For a segment in `moved`, the key is an
+    /// The segments that this holder covers, by the last key of the coverage. For a segment in `moved`, the key is an
     /// earlier one.
     segments: KeyTable,
     digest: HolderDigest,
@@ -167,7 +168,7 @@ impl Residency {
         self.holders[at].get_or_insert_with(HolderState::new);
     }
 
-    /// Removes a holder and its blocks, in time proportional to the number of its segments.
+    /// Removes a holder and its blocks, in time proportional to the holder's segment count.
     pub fn remove_holder(&mut self, holder: HolderId) {
         self.clear(holder);
         if let Some(slot) = self.holders.get_mut(holder.0 as usize) {
@@ -227,15 +228,15 @@ impl Residency {
         self.forest.mapped_bytes()
     }
 
-    /// Accounted size in bytes, which the memory limit applies to. It is equal on every replica, because it doesn't
+    /// Accounted size in bytes, which the memory limit applies to. The size is equal on every replica, and doesn't
     /// depend on the allocator or on spare capacity.
     #[must_use]
     pub fn weight(&self) -> u64 {
-        /// Bytes per chunk, with its entry in the segment's chunk list.
+        /// Bytes per chunk, including the entry in the segment's chunk list.
         const CHUNK: u64 = arena::CHUNK_KEYS as u64 * 8 + 4;
-        /// Bytes per segment, with its entry in the map of first keys.
+        /// Bytes per segment, including the entry in the map of first keys.
         const SEGMENT: u64 = size_of::<segment::Segment>() as u64 + 16;
-        /// Bytes per coverage, with its entry in the holder's table.
+        /// Bytes per coverage, including the entry in the holder's table.
         const COVERAGE: u64 = 8 + 16;
         /// Bytes per gap.
         const GAP: u64 = 16;

@@ -1,26 +1,27 @@
-//! How an engine reuses the prefixes that it has cached, where that isn't simply the longest one.
+//! Rules for engines that don't simply reuse the longest cached prefix.
 
 use std::fmt;
 
 /// Which part of a cached prefix an engine reuses.
 ///
-/// It is registered as parameters of the engine's type, such as `vllm; recomputes=16; sparse`. Releases that don't know
-/// them ignore them, so that nodes of two releases can run side by side.
+/// The rule is registered as parameters of the engine's type, such as `vllm; recomputes=16; sparse`. Releases ignore
+/// unknown parameters, so that nodes of two releases can run side by side.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ReuseRule {
     /// Tokens at the end of a cached prefix that the engine computes again: one block if vLLM speculates with EAGLE or
     /// MTP, else 0.
     pub recomputed_tokens: u32,
-    /// The GPU holder has only the blocks at which a hit can end, and each of them stands for the blocks before it. This is
-    /// so for models with window or state layers.
+    /// The GPU holder has only the blocks at which a hit can end, and each such block stands for its whole prefix.
+    /// Applies to models with window or state layers.
     pub sparse: bool,
-    /// The same holds for the worker's own holders outside of the GPU.
+    /// Like `sparse`, for the worker's own holders outside of the GPU.
     pub sparse_tiers: bool,
-    /// A hit on the GPU ends at a multiple of so many tokens; 0 if the holder's fetch unit says that.
+    /// Granularity of GPU hits, in tokens; 0 if the holder's fetch unit applies.
     pub unit: u32,
-    /// The agent needs the keys of so many tokens at the end of each prompt; 0 if it needs none.
+    /// Length in tokens of the prompt suffix whose keys the agent needs; 0 for none.
     pub end_tokens: u32,
-    /// The agent needs them together with the cached tokens of the response. Otherwise it needs them when the request is sent.
+    /// Whether the agent needs the suffix keys together with the response's cached token count, rather than when the
+    /// request is sent.
     pub checks_hits: bool,
 }
 
@@ -40,7 +41,7 @@ fn parameters(kind: &str) -> impl Iterator<Item = (&str, &str)> {
 }
 
 impl ReuseRule {
-    /// Reads the parameters of an engine's type. Ignores unknown ones.
+    /// Reads the parameters of an engine's type. Ignores unknown parameters.
     #[must_use]
     pub fn from_engine_kind(kind: &str) -> Self {
         let mut rule = Self::default();
@@ -60,7 +61,7 @@ impl ReuseRule {
 }
 
 impl fmt::Display for ReuseRule {
-    /// Writes the parameters as they follow an engine's type.
+    /// Writes the parameters as a suffix of an engine's type.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let numbers = [
             (RECOMPUTES, self.recomputed_tokens),
@@ -83,19 +84,19 @@ impl fmt::Display for ReuseRule {
 /// Why the hits of a worker with several cache groups aren't known exactly.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Inexact {
-    /// It has a group of this kind, whose rule Cairn doesn't know.
+    /// The engine has a group of this kind, whose rule Cairn doesn't know.
     UnknownGroup(Box<str>),
-    /// Its events don't say what a group needs.
+    /// The engine's events don't say what a group needs.
     UndescribedGroup,
     /// No group keeps all blocks of a prompt.
     NoFullAttention,
-    /// It computes the last block of each hit again, and its groups differ in what that means.
+    /// The engine computes the last block of each hit again, and the groups differ in what that means.
     DroppedBlock,
-    /// Its events lack its states or windows.
+    /// The engine's events omit states or windows.
     HiddenStates,
-    /// A KV connector doesn't say which groups it has stored.
+    /// A KV connector doesn't say which groups are stored.
     Connector,
-    /// Its hits can end inside of the pool's blocks.
+    /// The engine's hits can end inside of the pool's blocks.
     BlockSize,
     /// Whether a hit needs the blocks of a window group depends on the request, as with a DFlash or DSpark drafter.
     OptionalWindow,
@@ -116,7 +117,8 @@ impl Inexact {
         ("optional_window", Self::OptionalWindow),
     ];
 
-    /// For a kind of group as an engine names it. Keeps only characters that are safe in a parameter and on a terminal.
+    /// The cause for an unknown `kind` of group, as named by the engine. Keeps only characters that are safe in a
+    /// parameter and on a terminal.
     #[must_use]
     pub fn unknown_group(kind: &str) -> Self {
         let safe = kind.chars().filter(|c| c.is_ascii_alphanumeric() || *c == '_');
@@ -142,12 +144,12 @@ impl Inexact {
     }
 }
 
-/// What operators should know about an engine's cache. It is registered like a [`ReuseRule`].
+/// What operators should know about an engine's cache. The notes are registered like a [`ReuseRule`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct CacheNotes {
     /// Why the worker is [`crate::DegradedReason::Hybrid`].
     pub inexact: Option<Inexact>,
-    /// The size of the GPU cache that the engine names, if the agent has corrected it.
+    /// The GPU cache size that the engine reports, in tokens. Set only if the agent has corrected that size.
     pub named_tokens: Option<u64>,
 }
 
@@ -164,7 +166,7 @@ impl CacheNotes {
 }
 
 impl fmt::Display for CacheNotes {
-    /// Writes the parameters as they follow an engine's type.
+    /// Writes the parameters as a suffix of an engine's type.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(cause) = &self.inexact {
             write!(f, "; {INEXACT}={}", cause.name())?;

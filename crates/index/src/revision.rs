@@ -1,7 +1,7 @@
 //! The revision of an engine: everything that must be equal for one engine to use the KV blocks of another.
 //!
-//! It is a text for people, such as `vllm 0.35.0, model Qwen/Qwen3-8B, kv fp8`, and is only compared for equality. It is registered
-//! as a parameter of the engine's type, which earlier releases ignore.
+//! A revision is a text for people, such as `vllm 0.35.0, model Qwen/Qwen3-8B, kv fp8`, and is only compared for
+//! equality. The text is registered as a parameter of the engine's type, which earlier releases ignore.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ use crate::digest::scramble;
 use crate::{EngineType, Role, WorkerSpec};
 
 const PARAMETER: &str = "revision=";
-/// Characters of a value that are kept. With all parts, the engine's type stays below its limit of 1,024 bytes.
+/// Maximum characters kept per value. With all parts, the engine's type stays below the limit of 1,024 bytes.
 pub(crate) const VALUE_CHARS_MAX: usize = 120;
 
 /// What is known about an engine's revision. Empty parts are left out.
@@ -23,19 +23,20 @@ pub struct Revision {
     pub weights: String,
     /// How the KV cache is stored.
     pub kv: String,
-    /// The name that a user gave it.
+    /// The user's name for the revision.
     pub name: String,
 }
 
 impl Revision {
-    /// Joins the settings that are given, except those that say that the engine's default holds.
+    /// Joins the given settings, except values that stand for the engine's default.
     pub fn chosen<'a>(settings: impl IntoIterator<Item = Option<&'a str>>) -> String {
         let given = settings.into_iter().flatten();
         let chosen = given.filter(|value| !matches!(*value, "" | "auto" | "default" | "None"));
         chosen.collect::<Vec<_>>().join(" ")
     }
 
-    /// The text of a revision after its engine has loaded other weights. One that is only a name stays as it is.
+    /// The text of a revision after the engine has loaded other weights. A revision that is only a name stays
+    /// unchanged.
     #[must_use]
     pub fn with_weights(text: &str, model: &str, weights: String) -> String {
         let model = model.trim_end_matches('/').to_owned();
@@ -76,7 +77,7 @@ impl fmt::Display for Revision {
     }
 }
 
-/// A value without separators, of bounded length. If it had to be changed, a hash keeps it apart from others.
+/// A value without separators, of bounded length. A changed value gets a hash, to stay distinct from other values.
 pub(crate) fn plain(value: &str) -> String {
     let is_plain = |c: &char| (c.is_ascii_graphic() || *c == ' ') && !matches!(c, ';' | ',');
     let kept: String = value.trim().chars().filter(is_plain).take(VALUE_CHARS_MAX).collect();
@@ -88,7 +89,7 @@ pub(crate) fn plain(value: &str) -> String {
 }
 
 impl WorkerSpec {
-    /// The text of its revision; `None` if its agent doesn't say.
+    /// The text of the worker's revision; `None` if the agent reports none.
     #[must_use]
     pub fn revision(&self) -> Option<&str> {
         self.parameter(PARAMETER)
@@ -109,8 +110,8 @@ impl WorkerSpec {
     /// The field to which parameters are added.
     pub(crate) fn field_of_parameters(&mut self) -> &mut String {
         if (self.engine_type(), self.role) == (EngineType::Sglang, Role::Decode) {
-            // Routers of the first release would send whole requests to such a worker if its type had a parameter. No release
-            // reads its bootstrap address.
+            // Routers of the first release would send whole requests to such a worker if the engine type had a
+            // parameter. No release reads such a worker's bootstrap address.
             self.bootstrap.take_if(|address| !address.starts_with(';'));
             self.bootstrap.get_or_insert_default()
         } else {
@@ -118,7 +119,7 @@ impl WorkerSpec {
         }
     }
 
-    /// The description without its revision.
+    /// The description without the revision.
     #[must_use]
     pub fn without_revision(&self) -> Self {
         let without = |field: &String| {

@@ -13,7 +13,7 @@ use crate::{
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct StateDigest(pub u64);
 
-/// The index's view of one source, for comparison with the mirror of its agent.
+/// The index's view of one source, for comparison with the agent's mirror.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SourceAudit {
     /// The current incarnation.
@@ -117,8 +117,8 @@ impl IndexState {
         self.applied
     }
 
-    /// Digest of the registry, the sequence numbers and the blocks. It is equal on all replicas with the same applied
-    /// index (INV-01).
+    /// Digest of the registry, the sequence numbers and the blocks. The digest is equal on all replicas with the same
+    /// applied index (INV-01).
     ///
     /// Takes a few nanoseconds per source and holder.
     #[must_use]
@@ -140,7 +140,7 @@ impl IndexState {
 
     /// Computes how much of a prompt each worker of the pool can reuse.
     ///
-    /// Replaces the content of `out` with one entry per worker that serves requests, in ascending order of their ids,
+    /// Replaces the content of `out` with one entry per worker that serves requests, in ascending order of id,
     /// including workers without overlap. `out` is empty if the pool doesn't exist.
     pub fn overlap(&self, query: &Query<'_>, out: &mut Vec<WorkerOverlap>) {
         let reach = self.reach.get_or_init(|| ReachTables::new(&self.registry));
@@ -155,7 +155,7 @@ impl IndexState {
         reach.kept_tokens(&self.residency, query)
     }
 
-    /// The index's view of one source, for comparison with the mirror of its agent.
+    /// The index's view of one source, for comparison with the agent's mirror.
     #[must_use]
     pub fn audit(&self, source: SourceId) -> Option<SourceAudit> {
         let source = self.registry.sources.get(&source)?;
@@ -171,8 +171,7 @@ impl IndexState {
         })
     }
 
-    /// Must be called after each change of the registry, except for sequence numbers. Invalidates the values derived
-    /// from it.
+    /// Must be called after each change of the registry, except for sequence numbers. Invalidates the derived values.
     pub(crate) fn registry_changed(&mut self) {
         self.registry.version += 1;
         self.registry_digest = OnceLock::new();
@@ -286,7 +285,7 @@ impl IndexState {
 }
 
 impl crate::Source {
-    /// The sync state of the source, taking its lease into account: degraded if the lease expired, else as reported by
+    /// The sync state of the source, taking the lease into account: degraded if the lease expired, else as reported by
     /// the agent.
     #[must_use]
     pub fn effective_sync_state(&self) -> SyncState {

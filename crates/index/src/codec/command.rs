@@ -149,7 +149,8 @@ fn put_batch<W: Write>(out: &mut Encoder<'_, W>, batch: &Batch) -> io::Result<()
     Ok(())
 }
 
-/// Checks whether this build can decode a command, without decoding its content. A newer version may have written it.
+/// Checks whether this build can decode a command, without decoding the content. The command may come from a newer
+/// version.
 pub fn check_supported(bytes: &[u8]) -> Result<(), DecodeError> {
     let mut input = Decoder::new(bytes);
     check_version(&mut input)?;
@@ -192,7 +193,7 @@ pub(super) fn feature_level<R: Read>(input: &mut Decoder<R>) -> Result<FeatureLe
     })
 }
 
-/// Decodes a command. Fails if bytes remain after it.
+/// Decodes a command. Fails on trailing bytes.
 pub fn decode_command(bytes: &[u8]) -> Result<Command, DecodeError> {
     let mut input = Decoder::new(bytes);
     check_version(&mut input)?;

@@ -103,7 +103,8 @@ pub(super) fn put_registry<W: Write>(out: &mut Encoder<'_, W>, state: &IndexStat
     Ok(())
 }
 
-/// Reads a registry with positions; `has_level` says that a feature level follows it. Also returns the next free source id and worker id.
+/// Reads a registry with positions; `has_level` says that a feature level follows. Also returns the next free source id
+/// and worker id.
 pub(super) fn registry<R: Read>(input: &mut Decoder<R>, has_level: bool) -> Result<(Registry, u32, u32), DecodeError> {
     let mut registry = Registry::default();
     if input.flag("the cluster's seed")? {

@@ -8,8 +8,8 @@ use super::registry::{put_registry, registry};
 use super::wire::{DecodeError, Decoder, Encoder};
 use crate::{FeatureLevel, IndexState, LogIndex, Residency};
 
-/// Latest version of the snapshot format. Version 2 adds the feature level, version 3 stores. The cluster's feature level
-/// determines which one is written, so that all its members can read it.
+/// Latest version of the snapshot format. Version 2 adds the feature level, version 3 stores. The cluster's feature
+/// level determines which version is written, so that all members can read the snapshot.
 pub const SNAPSHOT_VERSION: u32 = 3;
 const FIRST_VERSION: u32 = 1;
 /// The first bytes of every snapshot.
@@ -36,7 +36,7 @@ pub fn encode_snapshot<W: Write>(state: &IndexState, to: &mut W) -> io::Result<(
     to.write_all(&sum.to_le_bytes())
 }
 
-/// Reads a snapshot and verifies its checksum and its state digest. `from` should be buffered.
+/// Reads a snapshot and verifies the checksum and the state digest. `from` should be buffered.
 pub fn decode_snapshot<R: Read>(from: R) -> Result<IndexState, DecodeError> {
     let mut input = Decoder::new(Hashing {
         inner: from,

@@ -50,7 +50,7 @@ pub enum DecodeError {
     /// A value is invalid.
     #[error("{0} is invalid")]
     Invalid(&'static str),
-    /// The snapshot's bytes don't match their checksum.
+    /// The snapshot's bytes don't match the checksum.
     #[error("the snapshot is corrupt: its checksum is {found:016x}, expected {written:016x}")]
     Checksum {
         /// Checksum of the bytes that were read.
@@ -265,5 +265,5 @@ impl<R: Read> Decoder<R> {
     }
 }
 
-/// Maximum number of keys to allocate memory for before they arrive (64 KiB).
+/// Maximum number of keys to allocate memory for in advance (64 KiB).
 const KEYS_PREALLOCATED_MAX: usize = 8192;

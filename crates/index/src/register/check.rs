@@ -1,9 +1,9 @@
-//! Validation of a registration on its own, without the state.
+//! The checks of a registration that need no state.
 
 use super::{ADAPTERS_MAX, HOLDERS_PER_SOURCE_MAX, MODELS_MAX, NAME_BYTES_MAX, RANKS_MAX, UNIT_TOKENS_MAX};
 use crate::{Reach, SourceSpec, Tier};
 
-/// Validates a registration on its own.
+/// Validates a registration without the state.
 pub(super) fn check(spec: &SourceSpec) -> Result<(), String> {
     let worker = &spec.worker;
     let required = [

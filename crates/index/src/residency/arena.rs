@@ -33,13 +33,13 @@ pub(super) struct ChunkId(pub u32);
 
 /// A growing set of chunks.
 pub(super) struct Arena {
-    /// Slab 0, on the heap. It grows up to the size of a huge page, so that small indexes stay small.
+    /// Slab 0, on the heap. This slab grows up to the size of a huge page, so that small indexes stay small.
     first: Vec<BlockKey>,
     /// Start addresses of the slabs after slab 0.
     bases: Vec<NonNull<BlockKey>>,
     /// The mappings that `bases` point into.
     regions: Vec<MmapMut>,
-    /// Number of chunks allocated so far, including those in `free`.
+    /// Number of chunks allocated so far, including the chunks in `free`.
     next: u32,
     free: Vec<ChunkId>,
 }
@@ -76,7 +76,7 @@ impl Arena {
         self.first.capacity() * 8 + self.mapped_bytes() + self.free.capacity() * 4 + self.bases.capacity() * 8
     }
 
-    /// Allocates a chunk. Its keys are unspecified.
+    /// Allocates a chunk with unspecified keys.
     pub(super) fn alloc(&mut self) -> ChunkId {
         if let Some(chunk) = self.free.pop() {
             return chunk;
@@ -141,7 +141,7 @@ impl Arena {
         unsafe { std::slice::from_raw_parts_mut(base.as_ptr().add(start), CHUNK_KEYS) }
     }
 
-    /// Adds a slab, and reserves a new region of address space if the last one is full.
+    /// Adds a slab, and reserves a new region of address space if the last region is full.
     fn add_slab(&mut self) {
         let within = self.bases.len() % REGION_SLABS;
         if within == 0 {
@@ -184,14 +184,14 @@ impl Clone for Arena {
         for from in &self.bases {
             copy.add_slab();
             let to = copy.bases[copy.bases.len() - 1];
-            // SAFETY: both slabs have SLAB_KEYS initialised keys, and only this copy has access to the new one.
+            // SAFETY: both slabs have SLAB_KEYS initialised keys, and only this copy has access to the new slab.
             unsafe { to.as_ptr().copy_from_nonoverlapping(from.as_ptr(), SLAB_KEYS) };
         }
         copy
     }
 }
 
-/// Returns the slab of a chunk and the chunk's index in it.
+/// Returns the slab of a chunk and the chunk's index in that slab.
 #[inline]
 fn locate(chunk: ChunkId) -> (usize, usize) {
     (chunk.0 as usize / SLAB_CHUNKS, chunk.0 as usize % SLAB_CHUNKS)

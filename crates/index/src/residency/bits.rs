@@ -1,4 +1,4 @@
-//! A growable bit set that tracks its number of gaps: maximal ranges of set bits.
+//! A growable bit set that tracks the number of gaps: maximal ranges of set bits.
 
 use crate::hint::prefetch;
 
@@ -67,7 +67,7 @@ impl Bits {
         self.change(start, end, |word, mask| word | mask);
     }
 
-    /// Sets one bit. Returns true if it was clear.
+    /// Sets one bit. Returns true if the bit was clear.
     #[inline]
     pub(super) fn set_one(&mut self, offset: u32) -> bool {
         if offset >= self.end() || offset == 0 {
@@ -156,8 +156,8 @@ impl Bits {
         }
     }
 
-    /// Clears the bits from `end` on and the set bits directly before it. Returns the offset after the last clear bit
-    /// below `end`, or 0 if there is none.
+    /// Clears the bits from `end` on and the set bits directly before `end`. Returns the offset after the last clear
+    /// bit below `end`, or 0 if there is none.
     pub(super) fn truncate(&mut self, end: u32) -> u32 {
         let mut words = end.div_ceil(WORD) as usize;
         if words > self.words.len() {

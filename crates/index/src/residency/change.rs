@@ -93,8 +93,8 @@ impl Residency {
         }
     }
 
-    /// Fast path for decoding: returns the holder's coverage if the keys extend the segment of its last store, and the
-    /// coverage reaches the end of that segment.
+    /// Fast path for decoding: returns the holder's coverage if the keys extend the segment of the holder's last store,
+    /// and the coverage reaches the end of that segment.
     #[inline]
     fn appendable(
         &self,
@@ -118,7 +118,7 @@ impl Residency {
         (coverage.end() == segment.len && is_new()).then_some(coverage)
     }
 
-    /// Appends keys to a segment and to the coverage that reaches its end. Returns the number of keys.
+    /// Appends keys to a segment and to the coverage that reaches the segment's end. Returns the number of keys.
     #[inline]
     fn append(&mut self, coverage: Coverage, id: SegmentId, keys: &[BlockKey]) -> u32 {
         let holder = coverage.holder();
@@ -329,7 +329,7 @@ impl Residency {
     }
 
     /// Fast path for eviction from the end of a chain: returns the segment of the holder's last removal if the blocks
-    /// are the last ones of that segment, and the holder covers the segment completely and keeps a part of it.
+    /// end that segment, and the holder covers the segment completely and keeps some blocks.
     fn removable_tail(&self, holder: HolderId, key: BlockKey, depth: u32, count: u32) -> Option<SegmentId> {
         let [stored, id] = self.state(holder)?.last;
         let segment = self.forest.segments.get(id.0 as usize)?;
@@ -337,7 +337,7 @@ impl Residency {
             return None;
         }
         let coverage = segment.coverages.find(holder)?;
-        // The general lookup tries the segment of the last store first, so it must not contain the block.
+        // The general lookup tries the segment of the last store first, so that segment must not contain the block.
         let is_first = stored == id || self.forest.position_of(stored, key, depth).is_none();
         (coverage.end() == segment.len && !coverage.holes() && is_first).then_some(id)
     }
@@ -373,8 +373,8 @@ impl Residency {
         if 0 < start && position.offset < coverage.end() {
             return self.remove_inside(holder, key, position, coverage);
         }
-        // The next removal probably concerns the parent block, which can be in another segment. Determine it first,
-        // because removing the range can free this segment.
+        // The next removal probably concerns the parent block, which can be in another segment. Determine that segment
+        // first, because removing the range can free this segment.
         let next = if start > 0 || segment.parent == SegmentId::NONE {
             position.segment
         } else {
@@ -422,7 +422,7 @@ impl Residency {
 
     /// Remembers a segment as the probable target of the holder's next removal.
     fn set_removal_cursor(&mut self, holder: HolderId, segment: SegmentId) {
-        // A cursor only refers to a segment that the holder covers, so it never outlives the segment.
+        // A cursor only refers to a segment that the holder covers, and so never outlives the segment.
         let covered = self.forest.get(segment).coverages.find(holder).is_some();
         if let Some(state) = self.state_mut(holder).filter(|_| covered) {
             state.last[Cursor::Removal as usize] = segment;
@@ -458,7 +458,7 @@ impl Residency {
                 removed += end - start;
                 sum = sum.wrapping_add(self.forest.mix(segment, start, end));
             });
-            // The end only moves if the range reaches it.
+            // Only a range that reaches the end moves the end.
             new_end = if end == old_end {
                 holes.truncate(old_end)
             } else {
@@ -511,7 +511,7 @@ impl Residency {
         removed
     }
 
-    /// Removes all blocks of a holder, in time proportional to the number of its segments.
+    /// Removes all blocks of a holder, in time proportional to the holder's segment count.
     pub fn clear(&mut self, holder: HolderId) {
         let Some(state) = self.state_mut(holder) else { return };
         let segments = std::mem::replace(state, super::HolderState::new()).segments;

@@ -1,4 +1,5 @@
-//! The coverages of one segment: how much of it each holder has, stored inline, as a sorted list, or as a dense array.
+//! The coverages of one segment: how much of the segment each holder has, stored inline, as a sorted list, or as a
+//! dense array.
 
 use super::dense::DenseCoverage;
 use crate::HolderId;
@@ -6,11 +7,11 @@ use crate::HolderId;
 /// How much of a segment one holder has: the offsets below `end`, except for holes, which are stored separately.
 ///
 /// The holder always has the block directly before `end`. The high half is the holder id, then come the [`HOLES`] flag
-/// and the end, so coverages sort by holder. A valid coverage is never 0, because its end is at least 1.
+/// and the end, so coverages sort by holder. A valid coverage is never 0, because the end is at least 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Coverage(u64);
 
-/// Flag in an end: the holder lacks blocks below it.
+/// Flag in an end: the holder lacks blocks below that end.
 pub(super) const HOLES: u32 = 1 << 31;
 
 impl Coverage {
@@ -21,13 +22,13 @@ impl Coverage {
         Self::from_flagged_end(holder, if holes { HOLES | end } else { end })
     }
 
-    /// Creates a coverage from an end with its [`HOLES`] flag.
+    /// Creates a coverage from an end with the [`HOLES`] flag.
     #[inline]
     pub(super) fn from_flagged_end(holder: HolderId, end: u32) -> Self {
         Self(u64::from(holder.0) << 32 | u64::from(end))
     }
 
-    /// The end with its [`HOLES`] flag.
+    /// The end with the [`HOLES`] flag.
     #[inline]
     pub(super) fn flagged_end(self) -> u32 {
         self.0 as u32
@@ -74,7 +75,7 @@ const _: () = assert!(
 
 /// Longest list that is searched linearly.
 const LINEAR: usize = 12;
-/// A list with at least this many entries becomes an array if its ids span at most [`DENSE_SPAN_PER_ENTRY`] ids per
+/// A list with at least this many entries becomes an array if the ids span at most [`DENSE_SPAN_PER_ENTRY`] ids per
 /// entry. The array is then no larger than the list.
 const DENSE_ENTRIES_MIN: usize = 8;
 const DENSE_SPAN_PER_ENTRY: usize = 2;

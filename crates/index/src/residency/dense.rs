@@ -56,8 +56,8 @@ impl DenseCoverage {
         self.0[HOLED] == 0
     }
 
-    /// Ends from the first holder on; 0 for holders without coverage. They include [`HOLES`] flags unless the array is
-    /// whole.
+    /// Ends from the first holder on; 0 for holders without coverage. The ends include [`HOLES`] flags unless the array
+    /// is whole.
     #[inline]
     pub(super) fn ends(&self) -> &[u32] {
         &self.0[ENDS..]
@@ -85,8 +85,8 @@ impl DenseCoverage {
         most as u32
     }
 
-    /// Inserts or replaces a coverage. Returns whether the holder had none, or `None` if its id is too far from the
-    /// others.
+    /// Inserts or replaces a coverage. Returns whether the holder had none, or `None` if the holder's id is too far
+    /// from the others.
     #[inline]
     pub(super) fn set(&mut self, coverage: Coverage) -> Option<bool> {
         let at = coverage.holder().0.wrapping_sub(self.first()) as usize;

@@ -1,4 +1,4 @@
-//! The forest of segments: their keys and their parent-child relations.
+//! The forest of segments, with keys and parent-child relations.
 
 use cairn_blocks::BlockKey;
 
@@ -37,7 +37,7 @@ pub(super) enum ChildLookup {
 
 /// Number of chunks to prefetch before their digests are summed.
 const CHUNKS_AHEAD: usize = 8;
-/// Number of keys compared per search step, so that their cache misses overlap.
+/// Number of keys compared per search step, so that the cache misses overlap.
 const PROBES: usize = 7;
 
 /// All segments and their keys.
@@ -210,7 +210,7 @@ impl SegmentForest {
                 let at = low + probe * step;
                 equal += usize::from(self.key(segment, offset + at as u32) == keys[at]);
             }
-            // Equality is monotone, so the number of equal probes shows where it ends.
+            // Equality is monotone, so the number of equal probes shows where the common prefix ends.
             if equal < PROBES {
                 high = low + (equal + 1) * step;
             }
@@ -316,7 +316,7 @@ impl SegmentForest {
     }
 
     /// Removes the keys at the end of a segment that no holder and no child needs. If none is left, frees the segment
-    /// and continues with its parent.
+    /// and continues with the parent.
     pub(super) fn trim(&mut self, id: SegmentId) {
         let mut id = id;
         loop {
@@ -425,7 +425,7 @@ impl SegmentForest {
         }
     }
 
-    /// The largest offset of a child, given that it is at most `most`.
+    /// The largest offset of a child, with `most` as a known upper bound.
     fn last_child(&self, parent: SegmentId, most: u32) -> u32 {
         let parent = self.get(parent);
         let (mut child, mut last) = (parent.first_child, 0);

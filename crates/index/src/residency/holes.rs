@@ -23,7 +23,7 @@ const FEW_GAPS: usize = 4;
 /// The missing offsets.
 #[derive(Clone, Debug)]
 pub(super) enum Holes {
-    /// Missing ranges `[start, end)`, in ascending order. They neither overlap nor touch.
+    /// Missing ranges `[start, end)`, in ascending order. The ranges neither overlap nor touch.
     Gaps(Vec<(u32, u32)>),
     /// One bit per offset.
     Bits(Bits),
@@ -135,7 +135,7 @@ impl Holes {
         }
     }
 
-    /// Marks one offset as missing. Returns true if it wasn't missing before.
+    /// Marks one offset as missing. Returns true if the offset wasn't missing before.
     #[inline]
     pub(super) fn add_one(&mut self, offset: u32) -> bool {
         match self {
@@ -167,7 +167,7 @@ impl Holes {
     }
 
     /// Removes all gaps from `end` on. Returns the new end of the coverage, which is lower than `end` if a gap touches
-    /// it.
+    /// `end`.
     pub(super) fn truncate(&mut self, end: u32) -> u32 {
         match self {
             Self::Bits(bits) => {
@@ -212,7 +212,7 @@ impl Holes {
 }
 
 fn add(gaps: &mut Vec<(u32, u32)>, start: u32, end: u32, newly: &mut impl FnMut(u32, u32)) {
-    // Gaps that touch or overlap the new one merge with it.
+    // Merge the new gap with all touching or overlapping gaps.
     let first = gaps.partition_point(|gap| gap.1 < start);
     let last = gaps.partition_point(|gap| gap.0 <= end);
     let mut at = start;

@@ -8,7 +8,8 @@
 #[cfg(target_os = "linux")]
 const PAGE: usize = 2 << 20;
 
-/// Requests huge pages for those that lie completely inside the array. Call it before the array is first written.
+/// Requests huge pages for the pages that lie completely inside the array. Call this function before the array is first
+/// written.
 #[cfg(target_os = "linux")]
 pub(super) fn advise_huge_pages<T>(array: &[T]) {
     let start = array.as_ptr().cast::<u8>();
@@ -17,7 +18,7 @@ pub(super) fn advise_huge_pages<T>(array: &[T]) {
     if bytes == 0 {
         return;
     }
-    // SAFETY: the range lies within the borrowed array, and this advice neither moves nor changes its contents. The
+    // SAFETY: the range lies within the borrowed array, and this advice neither moves nor changes the contents. The
     // result doesn't matter: without huge pages, lookups are slower but return the same results.
     unsafe { libc::madvise(start.add(skip).cast_mut().cast(), bytes, libc::MADV_HUGEPAGE) };
 }

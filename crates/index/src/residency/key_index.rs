@@ -1,18 +1,18 @@
-//! An optional index of all keys, which finds blocks inside segments. It exists only while it saves time.
+//! An optional index of all keys, which finds blocks inside segments. The index exists only while it saves time.
 //!
 //! Engines usually evict from the end of a chain and store at the end, and a holder's own table finds these blocks
 //! directly. For any other block, the lookup scans all segments of the holder. If this happens often, for example
 //! because an engine evicts at random, an index of all keys is faster.
 //!
-//! The index is built in small steps during such lookups. It contains only data derived from the segments, never
-//! changes the result of a lookup, and is dropped when it costs more than it saves.
+//! The index is built in small steps during such lookups. The index contains only data derived from the segments, never
+//! changes the result of a lookup, and is dropped when the cost exceeds the saving.
 
 use cairn_blocks::BlockKey;
 
 use super::segment::SegmentId;
 use super::segment_table::SegmentTable;
 
-/// Maximum number of keys in the index, which limits its size to 430 MiB.
+/// Maximum number of keys in the index, which limits the size to 430 MiB.
 const KEYS_MAX: u64 = 32 << 20;
 /// Number of keys that each lookup adds while the index is built.
 pub(super) const STEP_KEYS: u32 = 512;
@@ -20,13 +20,13 @@ pub(super) const STEP_KEYS: u32 = 512;
 /// added or removed key.
 const SCANNED_PER_CHANGE: u64 = 4;
 const SCANNED_MIN: u64 = 1 << 10;
-/// The index is dropped if it is used less than once per this many added or removed keys.
+/// The index is dropped if used less than once per this many added or removed keys.
 const CHANGES_PER_HIT_MAX: u64 = 32;
-/// Number of added or removed keys after which the use of the index is evaluated. If the index has more keys than that,
-/// its size applies instead, because rebuilding it would cost as much.
+/// Number of added or removed keys after which the use of the index is evaluated. A larger index uses its key count
+/// instead, because a rebuild costs one insertion per key.
 const WINDOW: u64 = 16 << 10;
 
-/// Number of keys to prefetch before the first one is written, so that cache misses overlap.
+/// Number of keys to prefetch before the first write, so that cache misses overlap.
 const PREFETCH_DISTANCE: usize = 32;
 
 /// Maps every key to the segments that contain it.
@@ -38,7 +38,7 @@ pub(super) struct KeyIndex {
     /// Whether the keys of all segments are in the table.
     complete: bool,
     started: bool,
-    /// Scanned segments before the table is started, and useful lookups in it afterwards.
+    /// Scanned segments before the table is started, and useful table lookups afterwards.
     uses: u64,
     /// Number of keys added and removed in the same period.
     changes: u64,
@@ -49,7 +49,7 @@ impl KeyIndex {
         self.table.bytes()
     }
 
-    /// The table, if it is complete.
+    /// The table, if complete.
     #[inline]
     pub(super) fn table(&self) -> Option<&SegmentTable> {
         self.complete.then_some(&self.table)
@@ -81,7 +81,7 @@ impl KeyIndex {
         if self.uses < SCANNED_MIN || self.uses < self.changes.saturating_mul(SCANNED_PER_CHANGE) {
             return false;
         }
-        // The table has a fixed size and is rebuilt if it becomes full. A larger one would cause more cache misses.
+        // The table has a fixed size and is rebuilt when full. A larger table would cause more cache misses.
         self.table = SegmentTable::with_capacity_for(known as usize);
         (self.started, self.uses, self.changes) = (true, 0, 0);
         true
@@ -103,7 +103,7 @@ impl KeyIndex {
         (self.uses, self.changes) = (0, 0);
     }
 
-    /// Adds keys of a segment. Drops the table and returns false if it has no capacity for them.
+    /// Adds keys of a segment. Drops the table and returns false if the keys don't fit.
     pub(super) fn insert_keys(&mut self, keys: &[BlockKey], segment: SegmentId) -> bool {
         if !self.table.has_capacity_for(keys.len()) || segment.0 > SegmentTable::SEGMENT_ID_MAX {
             self.reset();

@@ -12,7 +12,7 @@ const FIRST_SLOTS: usize = 8;
 /// A table with more slots per entry than this is halved.
 const SPARSE: usize = 16;
 
-/// Segments by 32 bits of their key, with linear probing and backward-shift deletion.
+/// Segments by 32 bits of the key, with linear probing and backward-shift deletion.
 ///
 /// An empty slot is 0. Otherwise the high half is the low half of the key, and the low half is the segment id plus one.
 #[derive(Clone, Default)]
@@ -67,7 +67,7 @@ impl KeyTable {
         self.place(u64::from(tag(key)) << 32 | u64::from(segment.0 + 1));
     }
 
-    /// Removes the entry with this key and segment. Panics if it doesn't exist.
+    /// Removes the entry with this key and segment. Panics if the entry doesn't exist.
     pub(super) fn remove(&mut self, key: BlockKey, segment: SegmentId) {
         let wanted = u64::from(tag(key)) << 32 | u64::from(segment.0 + 1);
         let mask = self.slots.len() - 1;
@@ -124,7 +124,7 @@ impl KeyTable {
     }
 
     /// Restores a table with exactly these entries in these slots. Returns `None` if no sequence of changes could have
-    /// produced it.
+    /// produced this layout.
     pub(super) fn with_entries(slots: usize, entries: &[(usize, BlockKey, SegmentId)]) -> Option<Self> {
         if !Self::plausible(slots, entries.len()) {
             return None;

@@ -10,8 +10,8 @@ use super::simd;
 use crate::HolderId;
 
 impl Residency {
-    /// Computes for each holder how many leading blocks of the chain `keys` it has without a gap. `out` is indexed by
-    /// holder id.
+    /// Computes how many leading blocks of the chain `keys` each holder has without a gap. `out` is indexed by holder
+    /// id.
     pub fn match_prefix(&self, keys: &[BlockKey], out: &mut Vec<u32>) {
         out.clear();
         let first = keys.first().and_then(|&first| self.forest.first(first));
@@ -34,8 +34,8 @@ impl Residency {
         }
     }
 
-    /// Sets each holder's depth to the number of the first `common` keys that it has in the first segment of a chain.
-    /// Returns false if no holder can have all of them.
+    /// Sets each holder's depth to the number of the first `common` keys that the holder has in the first segment of a
+    /// chain. Returns false if no holder can have all `common` keys.
     #[inline]
     fn begin(&self, id: SegmentId, segment: &Segment, common: u32, out: &mut Vec<u32>) -> bool {
         let holders = self.holders.len();
@@ -60,7 +60,7 @@ impl Residency {
     }
 
     /// Adds the number of the first `common` keys of this segment to the depth of each holder that has all blocks above
-    /// it. Returns true if one of the holders has all `common` keys.
+    /// the segment. Returns true if one of the holders has all `common` keys.
     #[inline(always)]
     fn deepen(&self, id: SegmentId, segment: &Segment, base: u32, common: u32, out: &mut [u32]) -> bool {
         if let Some(dense) = segment.coverages.dense().filter(|dense| dense.is_whole()) {
@@ -78,7 +78,7 @@ impl Residency {
 
     /// Adds to `held`, which is indexed by holder id, how many leading `chunks` each holder has.
     ///
-    /// Each chunk is a chain of its own with a single block. All holders with one of these chunks must have 0 before.
+    /// Each chunk is a separate chain with a single block. All holders with one of these chunks must have 0 before.
     #[inline(never)]
     pub fn match_chunks(&self, chunks: &[BlockKey], held: &mut Vec<u32>) {
         held.resize(self.holders.len(), 0);
@@ -127,7 +127,7 @@ impl Residency {
         }
     }
 
-    /// The greatest depth at which one holder has a block of the chain `keys`, whether or not it has the blocks above.
+    /// The greatest depth at which one holder has a block of the chain `keys`, with or without the blocks above.
     #[must_use]
     pub fn last_held(&self, holder: HolderId, keys: &[BlockKey]) -> Depth {
         self.last_held_by_any(&[holder], keys)
@@ -166,7 +166,7 @@ impl Residency {
         }
     }
 
-    /// The leading blocks of the chain `keys` that some holder has, or that lead to a block which one has.
+    /// The leading blocks of the chain `keys` that some holder has, or that lead to a held block.
     #[must_use]
     pub fn known_prefix(&self, keys: &[BlockKey]) -> Depth {
         let (mut base, mut next) = (0, keys.first().and_then(|&first| self.forest.first(first)));
@@ -205,7 +205,7 @@ impl Residency {
             && !(coverage.holes() && self.holes[&(position.segment, holder)].has(position.offset - 1))
     }
 
-    /// The position after a block, if the holder has it.
+    /// The position after a block that the holder has; `None` for other blocks.
     pub(super) fn locate(&mut self, holder: HolderId, key: BlockKey, depth: u32) -> Option<Position> {
         if self.reads_ahead()
             && let Some(found) = self.unique_position(key, depth)
@@ -217,10 +217,10 @@ impl Residency {
         self.search(holder, key, depth)
     }
 
-    /// Looks a block up in the index of all keys, whichever holders have it.
+    /// Looks a block up in the index of all keys, regardless of holder.
     ///
-    /// Returns `None` if the index isn't complete, or if it contains several matching positions. The caller must then
-    /// search the holder's own segments, so that replicas with and without the index choose the same position. Returns
+    /// Returns `None` if the index isn't complete or contains several matching positions. The caller must then search
+    /// the holder's own segments, so that replicas with and without the index choose the same position. Returns
     /// `Some(None)` if the block doesn't exist.
     #[inline]
     pub(super) fn unique_position(&self, key: BlockKey, depth: u32) -> Option<Option<Position>> {
@@ -234,8 +234,8 @@ impl Residency {
         (matches <= 1).then_some(found)
     }
 
-    /// Counts a use of the index of all keys, unless the block ends a coverage: the holder's own table would find that
-    /// one as quickly.
+    /// Counts a use of the index of all keys, unless the block ends a coverage: the holder's own table would find such
+    /// a block as quickly.
     #[inline]
     fn count_inside(&mut self, holder: HolderId, position: Position) {
         let segment = self.forest.get(position.segment);

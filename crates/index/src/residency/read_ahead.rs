@@ -1,4 +1,4 @@
-//! Prefetches the data that a batch of changes will access, so that their cache misses overlap.
+//! Prefetches the data that a batch of changes will access, so that the cache misses overlap.
 
 use cairn_blocks::{BlockKey, Depth};
 
@@ -8,7 +8,7 @@ use super::segment::SegmentId;
 use crate::hint::prefetch;
 use crate::{HolderId, Op};
 
-/// Number of changes to prefetch together. It is small enough that the data stays in the cache until it is used.
+/// Number of changes to prefetch together: few enough that the data stays in the cache until used.
 pub const READ_AHEAD: usize = 32;
 
 /// A block whose data is being prefetched.
@@ -17,7 +17,7 @@ struct Pending {
     key: BlockKey,
     segment: SegmentId,
     holder: HolderId,
-    /// The block's depth at first, then its offset in the segment.
+    /// The block's depth at first, then the offset in the segment.
     offset: u32,
 }
 
@@ -49,7 +49,7 @@ impl Residency {
     }
 
     /// Prefetches the data that a change accesses first: the segments that the holder changed last and, for a store,
-    /// the map entry of its first key.
+    /// the map entry of the first key.
     #[inline]
     fn prefetch_change(&self, holder: HolderId, first: Option<BlockKey>) {
         if let Some(key) = first {
@@ -74,12 +74,12 @@ impl Residency {
     /// this form.
     ///
     /// Only has an effect while the index of all keys exists, that is, while many changes concern blocks inside
-    /// segments. For changes at the ends of chains, it would cost more than it saves. Changes nothing.
+    /// segments. For changes at the ends of chains, prefetching would cost more than it saves. Changes nothing.
     pub fn read_ahead(&self, blocks: impl Iterator<Item = (HolderId, BlockKey, Depth)>) {
         let Some(table) = self.forest.key_index.table() else {
             return;
         };
-        // Each step reads what the step before it prefetched, so the cache misses of a step overlap.
+        // Each step reads what the previous step prefetched, so the cache misses of a step overlap.
         let mut batch = [Pending::default(); READ_AHEAD];
         let mut count = 0;
         for (pending, (holder, key, depth)) in batch.iter_mut().zip(blocks) {

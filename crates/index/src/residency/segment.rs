@@ -6,7 +6,7 @@ use smallvec::SmallVec;
 use super::arena::ChunkId;
 use super::coverage::CoverageSet;
 
-/// Index of a segment. It is reused after the segment is freed.
+/// Index of a segment. The index is reused after the segment is freed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(super) struct SegmentId(pub u32);
 
@@ -22,7 +22,7 @@ pub(super) struct Segment {
     pub head: BlockKey,
     /// Last key.
     pub last: BlockKey,
-    /// Depth of the block before the first one; 0 directly below a root.
+    /// Depth of the block before the segment's first block; 0 directly below a root.
     pub base: u32,
     /// Number of keys; 0 if this id is free.
     pub len: u32,

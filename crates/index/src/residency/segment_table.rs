@@ -12,16 +12,16 @@ const ENTRIES: usize = 15;
 /// Average number of entries per line at which the table counts as full. With more, many entries would overflow into
 /// other lines.
 const ENTRIES_WHEN_FULL: usize = 12;
-/// Average number of entries per line in a new table, so that it can more than double before it must be rebuilt.
+/// Average number of entries per line in a new table, so that the entries can more than double before a rebuild.
 const ENTRIES_AT_FIRST: usize = 5;
-/// Maximum distance in lines between an entry and its home line. Only keys chosen to collide reach it.
+/// Maximum distance in lines between an entry and its home line. Only keys chosen to collide reach this limit.
 const PROBED_LINES_MAX: usize = 1 << 10;
 /// Index in `tags` of the number of entries.
 const COUNT: usize = ENTRIES;
 /// Number of bits stored per segment id.
 const SEGMENT_ID_BITS: u32 = 24;
 
-/// One cache line. Its entries are contiguous from the front.
+/// One cache line. Entries are contiguous from the front.
 #[derive(Clone, Copy)]
 #[repr(align(64))]
 struct Line {
@@ -29,7 +29,7 @@ struct Line {
     tags: [u8; ENTRIES + 1],
     /// The low three bytes of the segment id, per entry.
     segments: [[u8; 3]; ENTRIES],
-    /// Number of entries that overflowed past this line into later ones.
+    /// Number of entries that overflowed past this line into later lines.
     overflow: [u8; 3],
 }
 
@@ -42,7 +42,7 @@ pub(super) struct SegmentTable {
     len: usize,
 }
 
-/// The home line of a key, and its tag.
+/// The home line and the tag of a key.
 #[derive(Clone, Copy)]
 struct Home {
     line: usize,
@@ -107,7 +107,7 @@ impl Line {
         true
     }
 
-    /// Removes an entry. Returns false if it isn't in this line.
+    /// Removes an entry. Returns false if the entry isn't in this line.
     #[inline(always)]
     fn remove(&mut self, tag: u8, segment: SegmentId) -> bool {
         let Some(at) = self.matches(tag).find(|at| self.segment(*at) == segment) else {
@@ -198,7 +198,7 @@ impl SegmentTable {
         }
     }
 
-    /// Adds an entry. The table must have capacity for it, and the segment id must be at most
+    /// Adds an entry. The table must have free capacity, and the segment id must be at most
     /// [`SegmentTable::SEGMENT_ID_MAX`].
     ///
     /// Returns false if no line near the home line has space. The table is then unusable.
@@ -217,7 +217,7 @@ impl SegmentTable {
         false
     }
 
-    /// Removes the entry with this key and segment. Panics if it doesn't exist.
+    /// Removes the entry with this key and segment. Panics if the entry doesn't exist.
     #[inline]
     pub(super) fn remove(&mut self, key: BlockKey, segment: SegmentId) {
         let Home { mut line, tag } = self.home(key);
@@ -264,7 +264,7 @@ mod tests {
         let mut there: Vec<(BlockKey, SegmentId)> = Vec::new();
         for step in 0..40_000u32 {
             if table.has_capacity_for(1) && (step / 900 % 2 == 0 || there.is_empty()) {
-                // Some keys occur several times, for the same segment or for different ones.
+                // Some keys occur several times, for the same segment or for different segments.
                 let spread = if rng.random_bool(0.5) { 3 } else { u64::MAX };
                 let new = (
                     BlockKey(rng.random_range(0..spread)),

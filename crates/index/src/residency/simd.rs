@@ -1,4 +1,4 @@
-//! Loops over the coverage ends of many holders, compiled for AVX2 where the processor supports it.
+//! Loops over the coverage ends of many holders, compiled for AVX2 where available.
 #![cfg_attr(
     target_arch = "x86_64",
     expect(
@@ -18,7 +18,7 @@ pub(super) fn begin(ends: &[u32], common: u32, out: &mut Vec<u32>) {
     portable::begin(ends, common, out);
 }
 
-/// Applies [`step`] to adjacent holders. Returns true if one of them has all `common` keys.
+/// Applies [`step`] to adjacent holders. Returns true if any holder has all `common` keys.
 #[inline]
 pub(super) fn deepen(ends: &[u32], base: u32, common: u32, depths: &mut [u32]) -> bool {
     #[cfg(target_arch = "x86_64")]
@@ -29,8 +29,8 @@ pub(super) fn deepen(ends: &[u32], base: u32, common: u32, depths: &mut [u32]) -
     portable::deepen(ends, base, common, depths)
 }
 
-/// If a holder has all blocks down to depth `base`, adds the part of the next `common` blocks that it has, given that
-/// it has the first `held` blocks of the segment. Returns true if that is all of them.
+/// If a holder has all blocks down to depth `base`, adds the holder's part of the next `common` blocks. `held` counts
+/// the holder's leading blocks in the segment. Returns true if all `common` blocks were added.
 ///
 /// Branch-free, because the condition is hard to predict for segments with many holders.
 #[inline(always)]

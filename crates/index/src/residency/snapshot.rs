@@ -1,7 +1,7 @@
 //! The residency's part of a snapshot: all segments with position, keys and coverages, parents before children.
 //!
-//! It includes the tables and cursors that locate a holder's blocks. A restored replica therefore behaves exactly like
-//! the original one, even if the keys from an agent contradict each other.
+//! The snapshot includes the tables and cursors that locate a holder's blocks. A restored replica therefore behaves
+//! exactly like the original, even if the keys from an agent contradict each other.
 
 use std::io::{self, Read, Write};
 
@@ -35,7 +35,7 @@ impl Residency {
             .try_for_each(|state| put_holder(out, state, &numbers))
     }
 
-    /// All segments, level by level: first those directly below a root, then the children of each in order.
+    /// All segments, level by level: first the segments directly below a root, then the children of each in order.
     fn parents_first(&self) -> Vec<SegmentId> {
         let ids = (0..self.forest.segments.len() as u32).map(SegmentId);
         let mut order: Vec<SegmentId> = ids

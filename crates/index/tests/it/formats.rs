@@ -1,4 +1,4 @@
-//! Golden files of the stored formats. `CAIRN_BLESS=1` writes them; a released file never changes.
+//! Golden files of the stored formats. `CAIRN_BLESS=1` writes the files; a released file never changes.
 
 use cairn_blocks::{BlockKey, ClusterSeed, Depth};
 use cairn_index::codec::{check_supported, decode_command, decode_snapshot, encode_command};

@@ -123,7 +123,7 @@ fn cpu_and_shared_holders_continue_the_gpu_prefix() {
     // GPU blocks after the first missing block don't count.
     push(&mut state, &source, 2, vec![part(gpu, 6..30)]);
     assert_eq!(one(&state, &keys(0..20), 321), (64, 80, 48));
-    // A missing block in the CPU tier ends its contribution. The shared store lacks the blocks that follow.
+    // A missing block in the CPU tier ends that tier's contribution. The shared store lacks the blocks that follow.
     push(
         &mut state,
         &source,
@@ -218,7 +218,7 @@ fn holder_reach_determines_which_workers_benefit() {
         });
         sources.push(register(&mut state, spec));
     }
-    // Workers 0 and 1 share a host. The CPU cache of worker 0 has a longer prefix than the one of worker 1.
+    // Workers 0 and 1 share a host. The CPU cache of worker 0 has a longer prefix than the cache of worker 1.
     push(&mut state, &sources[0], 1, vec![part(sources[0].holders[1], 0..6)]);
     push(&mut state, &sources[1], 1, vec![part(sources[1].holders[1], 0..2)]);
     push(&mut state, &sources[3], 1, vec![part(sources[3].holders[2], 0..9)]);
@@ -272,7 +272,8 @@ fn store_gives_credit_for_leading_complete_chunks() {
         let tokens = out.iter().map(|o| (o.overlap.gpu, o.overlap.cpu, o.overlap.shared));
         tokens.collect::<Vec<_>>()
     };
-    // The worker on host 1 has 80 tokens on its GPU and loads the rest of three chunks. The other one can't read the store.
+    // The worker on host 1 has 80 tokens on its GPU and loads the rest of three chunks. The other worker can't read the
+    // store.
     let all = [chunks.clone()];
     assert_eq!(credit(&state, 321, &all), [(80, 112, 0), (0, 0, 0)]);
     // The last token is always computed.
@@ -284,7 +285,7 @@ fn store_gives_credit_for_leading_complete_chunks() {
         [(80, 0, 0), (0, 0, 0)],
         "INV-14"
     );
-    // Nobody reports any more what the store evicts.
+    // The store's evictions are no longer reported.
     let (source, incarnation) = (store.source, store.incarnation);
     let at = LogIndex(state.applied().0 + 1);
     state.apply(at, &Command::LapseLease { source, incarnation });

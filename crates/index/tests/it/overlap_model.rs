@@ -51,7 +51,7 @@ fn random_store(rng: &mut SmallRng) -> SourceSpec {
     store_spec(n, CHUNKS[rng.random_range(0..CHUNKS.len())], tier, reach)
 }
 
-/// The key of a chunk. It ends within the first 12 blocks, which all lines share, or it belongs to one line.
+/// The key of a chunk. The chunk ends within the first 12 blocks, which all lines share, or belongs to one line.
 fn chunk_key(line: u64, tokens: u32, at: u32) -> BlockKey {
     let line = if (at + 1) * tokens <= 12 * 16 { 0 } else { line };
     let n = 1_000_000 * u64::from(tokens) + line * 1000 + u64::from(at);

@@ -52,7 +52,7 @@ impl World {
         world
     }
 
-    /// Generates `len` keys below `anchor`. `shape` determines where they branch off the main chain.
+    /// Generates `len` keys below `anchor`. `shape` determines where the keys branch off the main chain.
     fn grow(&mut self, anchor: BlockKey, depth: u32, len: u32, shape: u32) -> Vec<BlockKey> {
         let mut rng = SmallRng::seed_from_u64(u64::from(shape % 97));
         let branch_at = rng.random_range(0..len * 2);
@@ -68,7 +68,7 @@ impl World {
             .collect()
     }
 
-    /// The chain that ends with `key`, starting at its root.
+    /// The chain that ends with `key`, starting at the root.
     fn chain(&self, key: BlockKey) -> Vec<BlockKey> {
         let mut chain = Vec::new();
         let mut next = key;
@@ -102,12 +102,12 @@ impl World {
         let holder = HolderId(who % HOLDERS);
         let root = BlockKey(ROOTS[(c % 7 == 0) as usize]);
         match kind % KINDS {
-            // Store a chain from its root.
+            // Store a chain from the root.
             0 | 1 => {
                 let keys = self.grow(root, 0, 1 + a % 50, b);
                 self.store(holder, root, 0, 0, &keys)?;
             }
-            // Store a chain from its root, with ancestors that the holder lacks.
+            // Store a chain from the root, with ancestors that the holder lacks.
             2 => {
                 let keys = self.grow(root, 0, 1 + a % 50, b);
                 self.store(holder, root, 0, c % 40, &keys)?;
@@ -187,7 +187,7 @@ impl World {
             self.real.holder_blocks(holder),
             self.model.holder_blocks(holder),
         )?;
-        // Computing the model's digest is slow, so compare it only in some steps.
+        // Computing the model's digest is slow, so compare only in some steps.
         if c.is_multiple_of(8) {
             self.compare(holder)
         } else {
@@ -209,7 +209,7 @@ impl World {
             Some((key, _)) => self.chain(key),
             None => Vec::new(),
         };
-        // Truncate the chain at a random depth, then continue it differently.
+        // Truncate the chain at a random depth, then continue with different keys.
         keys.truncate(
             keys.len()
                 - if c.is_multiple_of(3) {
@@ -284,7 +284,7 @@ fn cases() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/cases")
 }
 
-/// Minimises a failing case by leaving out steps, then saves it.
+/// Minimises a failing case by leaving out steps, then saves the case.
 fn shrink_and_keep(mut steps: Vec<Step>) -> String {
     let mut size = steps.len() / 2;
     while size > 0 {

@@ -482,13 +482,13 @@ fn pool_of_a_store_takes_the_settings_of_its_engines() {
     engine.pool.models = vec!["other".into()];
     register(&mut state, engine.clone());
     assert_eq!(state.registry().pools["llama"].spec, engine.pool);
-    // The store comes back after the engine, with its own idea of the pool.
+    // The store registers again after the engine, with different pool settings.
     let again = store_spec(1, 256, Tier::Shared, Reach::Pool);
     let resumed = registered(outcome(&mut state, again, Some(store.incarnation)));
     assert!(resumed.resumed);
     assert_eq!(state.registry().pools["llama"].spec, engine.pool);
     assert_eq!(state.registry().chunk_rules()["llama"].len(), 1);
-    // Other chunks make its blocks worthless.
+    // A different chunk size invalidates the store's blocks.
     let other = store_spec(1, 512, Tier::Shared, Reach::Pool);
     assert!(!registered(outcome(&mut state, other, Some(store.incarnation))).resumed);
 }

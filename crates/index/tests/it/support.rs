@@ -20,7 +20,7 @@ pub fn spec(n: u32) -> SourceSpec {
     spec
 }
 
-/// A store with chunks of `tokens` tokens. Its content is separate from that of other stores.
+/// A store with chunks of `tokens` tokens, which shares no content with other stores.
 pub fn store_spec(n: u32, tokens: u32, tier: Tier, reach: Reach) -> SourceSpec {
     let url = format!("redis://10.0.1.{n}:6379");
     let mut spec = spec(n);
