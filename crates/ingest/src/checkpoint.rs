@@ -1,8 +1,8 @@
-//! Stores a source on disk, so that an agent can restart without losing what it knows of the engine.
+//! Stores a source on disk, so that an agent can restart without losing the mirror.
 //!
 //! Layout, little-endian: magic, version, length of the body, CRC-32 of the body, body. The body contains no salts, no
-//! adapter names and no tokens of complete canonical blocks: namespaces and blocks are stored as their keys. It does contain
-//! the tokens of a canonical block that the engine has only filled in part.
+//! adapter names and no tokens of complete canonical blocks: namespaces and blocks are stored as keys. The body does
+//! contain the tokens of a canonical block that the engine has only filled in part.
 
 mod bytes;
 mod parts;
@@ -13,7 +13,7 @@ use crate::{Millis, Source, SourceConfig};
 use bytes::{Reader, Writer};
 
 const MAGIC: [u8; 8] = *b"CAIRNCKP";
-/// Version of checkpoints without the part [`reuse`]. All releases can read it.
+/// Version of checkpoints without the part [`reuse`], which all releases can read.
 const FIRST_VERSION: u32 = 2;
 /// Version of checkpoints with the part [`reuse`], which few engines need.
 const REUSE_VERSION: u32 = 3;
@@ -23,7 +23,7 @@ const HEADER: usize = 8 + 4 + 8 + 4;
 /// Largest body that is read: the largest mirror at 64 bytes per block.
 const MAX_BODY: usize = 1 << 30;
 
-/// Why a checkpoint can't be used. The source must then start without one.
+/// Why a checkpoint can't be used. The source must then start without a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CheckpointError {
     /// The magic bytes are missing.
@@ -31,28 +31,28 @@ pub enum CheckpointError {
         "not a checkpoint of a source: remove the file, or check that no other program uses the agent's data directory"
     )]
     NotOne,
-    /// Another version wrote it.
+    /// Another version wrote the checkpoint.
     #[error(
         "the checkpoint has version {0}, but this agent reads versions {FIRST_VERSION} to {GROUPS_VERSION}: the source starts without it, \
          and learns its blocks from the engine again"
     )]
     Version(u32),
-    /// An earlier version wrote it, which didn't track the model's cache groups.
+    /// The checkpoint is from an earlier version that didn't track the model's cache groups.
     #[error(
         "the checkpoint lacks the sliding-window blocks of this model: the source starts without it, and learns its blocks \
          from the engine again"
     )]
     NoWindows,
-    /// Its length differs from the header, or exceeds the limit.
+    /// The checkpoint's length differs from the header, or exceeds the limit.
     #[error("the checkpoint's length doesn't match its header: the file is truncated or damaged, remove it")]
     Length,
-    /// Its bytes changed since it was written.
+    /// The checkpoint's bytes don't match the checksum.
     #[error("the checkpoint's checksum is wrong: the file is damaged, remove it")]
     Checksum,
     /// A field contradicts other fields.
     #[error("the checkpoint has an invalid value ({0}): remove the file")]
     Invalid(&'static str),
-    /// It was written with other settings, so its block keys are wrong.
+    /// The checkpoint was written with other settings, so the block keys are wrong.
     #[error(
         "the checkpoint was written for another {0}, so its block keys can't be used: the source starts without it"
     )]

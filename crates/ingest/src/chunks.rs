@@ -1,4 +1,4 @@
-//! Follows the chunks in one store, from its keys to batches for the index.
+//! Follows the chunks in one store, from the store's keys to batches for the index.
 //!
 //! An engine's KV connector stores a chunk under one key, or under one key for each worker and part. The index learns of a chunk
 //! while all these keys exist. Chunks are independent of each other: the index has each as a chain of one block.
@@ -14,12 +14,12 @@ use crate::outbox::{NextStep, Outbox, ReportedBlocks};
 use crate::{AuditOutcome, Effect, HolderAudit, Millis, Registration};
 use stored::StoredChunks;
 
-/// A chunk, as a store's keys name it.
+/// A chunk's identity in a store's keys.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct ChunkId {
     /// The first eight bytes of the chunk's hash, big endian.
     pub hash: u64,
-    /// Cache salt of the request that stored it, if the store separates chunks by it.
+    /// Cache salt of the request that stored the chunk, if the store separates chunks by salt.
     pub salt: Option<Arc<str>>,
 }
 
@@ -34,10 +34,10 @@ pub struct ChunkPart {
     pub count: u16,
 }
 
-/// What shows that a store sends events.
+/// The evidence that a store sends events.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum EventProof {
-    /// The settings of all its nodes.
+    /// The settings of all nodes of the store enable events.
     Settings,
     /// An event from each node whose settings can't be read. Other kinds of events may still be missing.
     Received,
@@ -50,7 +50,7 @@ pub enum EventProof {
 pub struct ChunkStats {
     /// Complete chunks.
     pub chunks: u64,
-    /// Keys of the store, also those of incomplete chunks.
+    /// Keys of the store, including the keys of incomplete chunks.
     pub keys: u64,
     /// Upper bound of the changes that aren't in a batch yet.
     pub outbox: u64,
@@ -73,7 +73,7 @@ pub struct ChunkSource {
 }
 
 impl ChunkSource {
-    /// A source for a store whose keys aren't known yet. It reports nothing before [`ChunkSource::end_listing`].
+    /// A source for a store whose keys aren't known yet. Nothing is reported before [`ChunkSource::end_listing`].
     #[must_use]
     pub fn new(pool: &str) -> Self {
         Self {
@@ -83,23 +83,25 @@ impl ChunkSource {
         }
     }
 
-    /// Starts a listing of all keys. Call it after subscribing to the store's events, so that no change is missed.
+    /// Starts a listing of all keys. Call this method after subscribing to the store's events, so that no change is
+    /// missed.
     pub fn begin_listing(&mut self) {
         self.stored.begin_listing();
     }
 
-    /// Starts a listing that should find no difference, so that the source keeps its state meanwhile. Pass on the events of all
-    /// changes that it may have seen before [`ChunkSource::end_listing`]: other differences show that events are missing.
+    /// Starts a listing that should find no difference, so that the source keeps the sync state meanwhile. Pass on the
+    /// events of all changes that the listing may have seen before [`ChunkSource::end_listing`]: other differences show
+    /// that events are missing.
     pub fn begin_comparison(&mut self) {
         self.stored.begin_comparison();
     }
 
-    /// Says what shows that the store sends events. At first, its settings do.
+    /// Sets the evidence that the store sends events. The initial value is `EventProof::Settings`.
     pub fn set_event_proof(&mut self, proof: EventProof) {
         self.stored.proof = proof;
     }
 
-    /// Says whether the chunks have other names than routers compute for their prompts.
+    /// Sets whether the chunks' names differ from the names that routers compute for the same prompts.
     pub fn set_mismatch(&mut self, is_mismatch: bool) {
         self.stored.is_mismatch = is_mismatch;
     }
@@ -109,7 +111,7 @@ impl ChunkSource {
         self.stored.listed(chunk, part);
     }
 
-    /// The listing is complete. Keys that it didn't find are gone.
+    /// The listing is complete. Keys missing from the listing are gone.
     pub fn end_listing(&mut self) {
         self.stored.end_listing();
     }
@@ -141,13 +143,13 @@ impl ChunkSource {
         self.outbox.registration()
     }
 
-    /// The index accepted a registration. `seed` is that of the cluster's block keys.
+    /// The index accepted a registration. `seed` is the seed of the cluster's block keys.
     pub fn registered(&mut self, registration: Registration, seed: ClusterSeed) {
         self.stored.set_keys(seed, &self.pool);
         self.outbox.registered(registration, &mut self.stored);
     }
 
-    /// The next batch to send, as [`crate::Source::next_batch`] returns it.
+    /// The next batch to send, like [`crate::Source::next_batch`].
     pub fn next_batch(&mut self) -> Option<&Batch> {
         let sync_state = self.stored.sync_state();
         self.outbox.next_batch(&mut self.stored, sync_state)
@@ -170,13 +172,13 @@ impl ChunkSource {
         self.outbox.resend();
     }
 
-    /// Compares what the index holds after batch `seq` with what was reported to it, and reports all chunks again if they
-    /// differ.
+    /// Compares what the index holds after batch `seq` with what was reported, and reports all chunks again on a
+    /// mismatch.
     pub fn audit(&mut self, now: Millis, seq: Seq, holders: &[HolderAudit]) -> AuditOutcome {
         self.outbox.audit(now, seq, holders, &mut self.stored)
     }
 
-    /// Number and digest of the chunks that the index holds once it has applied everything that was reported.
+    /// Number and digest of the chunks that the index holds after applying everything that was reported.
     #[must_use]
     pub fn reported(&self) -> HolderDigest {
         self.stored.known()[0]

@@ -5,8 +5,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::RefusalReason;
 
-/// The engine's own hash of a block. It only connects the events of one engine: no meaning is read from it, and hashes of
-/// different engines are never compared.
+/// The engine's own hash of a block. The hash is opaque and only connects the events of one engine: hashes of different
+/// engines are never compared.
 ///
 /// Integers keep their bits. Byte strings are hashed to 64 bits, the width that engines use by default.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, PartialOrd, Ord)]
@@ -29,7 +29,7 @@ impl EngineHash {
 /// Where a copy is stored, according to the engine.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub enum Medium {
-    /// GPU memory. Events without a medium mean this one.
+    /// GPU memory, which is also the default for events without a medium.
     #[default]
     Gpu,
     /// CPU memory of the engine's host.
@@ -94,7 +94,7 @@ impl SpecKind {
 /// One entry of a block's `extra_keys`.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub enum ExtraValue {
-    /// A bare value: a salt, an adapter name or a multimodal identity. The wire format doesn't distinguish them.
+    /// A bare value: a salt, an adapter name or a multimodal identity. The wire format doesn't distinguish the three.
     Bare(Box<str>),
     /// The value of a tuple: a multimodal identity with an offset.
     Tuple(Box<str>),
@@ -111,7 +111,7 @@ impl ExtraValue {
 }
 
 impl std::fmt::Debug for ExtraValue {
-    /// Omits the text, because it may be a salt.
+    /// Omits the text, which may be a salt.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Bare(_) => "Bare(..)",
@@ -134,7 +134,7 @@ pub struct BlockExtra {
 pub struct Stored {
     /// One hash per block, in the order of the chain.
     pub hashes: Vec<EngineHash>,
-    /// The block before the first one; `None` at the start of a prompt.
+    /// The parent of the first block; `None` at the start of a prompt.
     pub parent: Option<EngineHash>,
     /// Tokens of all blocks; empty if the engine omits them.
     pub tokens: Vec<Token>,
@@ -148,21 +148,22 @@ pub struct Stored {
     pub lora_id: Option<i64>,
     /// Extra keys, by ascending position. Blocks without extra keys have no entry.
     pub extra_keys: Vec<BlockExtra>,
-    /// Whether the event has the `extra_keys` field. Events of outer tiers lack it, and so the salt.
+    /// Whether the event has the `extra_keys` field. Events of outer tiers lack the field, and thus the salt.
     pub has_extra_keys: bool,
-    /// Whether each hash also covers the tokens after its block, as with EAGLE and MTP. Equal blocks can then have several.
+    /// Whether each hash also covers the tokens after its block, as with EAGLE and MTP. Equal blocks can then have
+    /// several hashes.
     pub has_lookahead: bool,
     /// Cache group.
     pub group: Option<u32>,
     /// Kind of that group.
     pub spec_kind: SpecKind,
-    /// The engine's name of that kind, if it is [`SpecKind::Other`].
+    /// The engine's name of the group's kind, for [`SpecKind::Other`].
     pub spec_name: Option<Box<str>>,
     /// Window of the group in tokens.
     pub sliding_window: Option<u32>,
-    /// Cache salt, from engines that send it as a separate field (SGLang).
+    /// Cache salt, from engines that have a separate field (SGLang).
     pub cache_salt: Option<Box<str>>,
-    /// Copies of each block after this event, if the engine sends them.
+    /// Copies of each block after this event, if the engine sends the counts.
     pub remaining_copies: Option<Vec<u32>>,
 }
 
@@ -189,9 +190,9 @@ pub struct Removed {
     pub medium: Medium,
     /// Cache group.
     pub group: Option<u32>,
-    /// Cache salt, if the engine sends it. It distinguishes equal hashes of two namespaces.
+    /// Cache salt, if the event has a salt. The salt distinguishes equal hashes of two namespaces.
     pub cache_salt: Option<Box<str>>,
-    /// Copies of each block after this event, if the engine sends them.
+    /// Copies of each block after this event, if the engine sends the counts.
     pub remaining_copies: Option<Vec<u32>>,
 }
 
@@ -225,7 +226,7 @@ pub struct EventBatch {
     pub content: u64,
     /// When the engine created the message, in Unix seconds.
     pub ts: f64,
-    /// Data-parallel rank in the message. The events belong to the rank of the connection, even if this one differs.
+    /// Data-parallel rank in the message. The events belong to the rank of the connection, even if this field differs.
     pub rank: Option<u32>,
     /// The changes, in order.
     pub events: Vec<EngineEvent>,

@@ -17,15 +17,15 @@ pub(crate) const MAX_GROUPS: u32 = u64::BITS;
 /// What a group must hold for a hit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Need {
-    /// All blocks before its end.
+    /// All blocks before the hit's end.
     Prefix,
-    /// The blocks in a window of so many tokens before its end.
+    /// The blocks in a window before the hit's end. The value is the window's length in tokens.
     Window(u32),
-    /// The state at its end.
+    /// The state at the hit's end.
     State,
 }
 
-/// The block size of a group with full attention, as its events show it.
+/// The block size of a group with full attention, learned from events.
 ///
 /// vLLM also publishes the *tail* of a prompt, which ends inside of a block. Such an event has one hash and a smaller size.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -36,7 +36,8 @@ pub struct GroupBlock {
 }
 
 impl GroupBlock {
-    /// Learns from a store on the GPU, and returns whether it is of a tail. `named` is the block size in the engine's metrics.
+    /// Learns from a store on the GPU, and returns whether the event stores a tail. `named` is the block size in the
+    /// engine's metrics.
     pub fn observe(&mut self, stored: &Stored, named: u32) -> bool {
         let size = stored.block_size;
         if stored.group.is_none() || stored.spec_kind != SpecKind::Full || size == 0 {
@@ -57,7 +58,7 @@ impl GroupBlock {
     }
 }
 
-/// A group besides the primary one.
+/// A non-primary cache group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Group {
     pub(crate) number: u32,
@@ -75,7 +76,7 @@ struct Class {
     groups: u64,
 }
 
-/// The least number of tokens that a hit along a chain of blocks must have to get past the missing ones.
+/// Minimum length, in tokens, of a hit that gets past the missing blocks of a chain.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct EarliestEnd(u32);
 
@@ -89,30 +90,30 @@ impl EarliestEnd {
 /// One block of the primary group, or the tail of a prompt.
 #[derive(Clone, Copy, Debug)]
 pub struct Place {
-    /// Tokens from the start of the prompt to its end.
+    /// Tokens from the start of the prompt to the end of this place.
     pub end: u32,
     /// Block size of the primary group.
     pub block: u32,
-    /// Whether it ends inside of a block.
+    /// Whether the place ends inside of a block.
     pub is_tail: bool,
     /// Blocks that the tier moves at once; 1 for the GPU.
     pub chunk_blocks: u32,
 }
 
-/// The groups of an engine besides its primary one.
+/// The non-primary cache groups of an engine.
 #[derive(Clone, Debug, Default)]
 pub struct HitRule {
     groups: Vec<Group>,
     classes: SmallVec<[Class; 4]>,
-    /// The engine drops the last block of a hit, and needs one more in each window.
+    /// The engine drops the last block of a hit, and needs one more block in each window.
     pub(crate) drops_last: bool,
-    /// The groups whose blocks a hit doesn't need, one bit each. It still ends where their blocks end.
+    /// The groups whose blocks a hit doesn't need, one bit each. A hit still ends at a block boundary of these groups.
     pub(crate) optional: u64,
 }
 
 impl HitRule {
-    /// Learns a group from one of its stores on the GPU. Returns whether the rule has changed, or `None` if the event doesn't say
-    /// what the group needs. `named` is the block size in the engine's metrics.
+    /// Learns a group from a store event on the GPU. Returns whether the rule has changed, or `None` if the event
+    /// doesn't say what the group needs. `named` is the block size in the engine's metrics.
     pub fn learn(&mut self, stored: &Stored, named: u32) -> Option<bool> {
         let number = stored.group.filter(|group| *group < MAX_GROUPS)?;
         let known = self.groups.iter().find(|group| group.number == number);
@@ -167,15 +168,16 @@ impl HitRule {
         self.classes.iter().all(|class| class.block == block)
     }
 
-    /// A hit that isn't a tail ends at a multiple of this, if the primary group has blocks of `block` tokens.
+    /// A hit that isn't a tail ends at a multiple of the returned token count, if the primary group has blocks of
+    /// `block` tokens.
     #[must_use]
     pub fn alignment(&self, block: u32) -> u32 {
         let sizes = self.classes.iter().map(|class| class.block.max(1));
         sizes.fold(block.max(1), |all, size| blocks_between(size, all).saturating_mul(size))
     }
 
-    /// Goes on from the block before `place`, for which `above` holds. A hit can end at `place` if the result is
-    /// [`EarliestEnd::ANY`], and the primary group has all blocks up to it.
+    /// Advances the rule to `place`; `above` is the result for the previous block. A hit can end at `place` if the
+    /// result is [`EarliestEnd::ANY`], and the primary group has all blocks up to `place`.
     ///
     /// `holders(size, back)` returns the groups, one bit each, that hold the block of `size` tokens which ends `back` such blocks
     /// before the end of `place`.
@@ -197,7 +199,8 @@ impl HitRule {
             } else if !end.is_multiple_of(size) {
                 Some(next)
             } else {
-                // No event names the chunks between two ends. They are stored and evicted together with the last one.
+                // No event names the chunks between two ends. These chunks are stored and evicted together with the
+                // last chunk.
                 let between = if chunk == 1 {
                     blocks_between(size, place.block)
                 } else {
@@ -212,7 +215,7 @@ impl HitRule {
     }
 }
 
-/// Blocks of `size` tokens from one place where they end together with blocks of `other` tokens to the next.
+/// Number of blocks of `size` tokens between two boundaries shared with blocks of `other` tokens.
 pub(crate) fn blocks_between(size: u32, other: u32) -> u32 {
     other.max(1) / greatest_common_divisor(size, other.max(1))
 }

@@ -1,15 +1,16 @@
 //! Turns the KV events of one engine rank into ordered batches of changes for the index.
 //!
-//! A [`Source`] follows one event stream. Its session puts messages in order and detects gaps and engine restarts. Its mirror
-//! maps engine hashes to block keys and counts copies. Its outbox sends the resulting changes in bounded batches.
+//! A [`Source`] follows one event stream. The session puts messages in order and detects gaps and engine restarts. The
+//! mirror maps engine hashes to block keys and counts copies. The outbox sends the resulting changes in bounded
+//! batches.
 //!
 //! The [`HitRule`] says where a hit can end in a model with several cache groups.
 //!
-//! A [`ChunkSource`] follows a store of KV chunks. It tracks which of the store's keys exist, and reports complete chunks through
-//! the same kind of outbox.
+//! A [`ChunkSource`] follows a store of KV chunks. The source tracks which of the store's keys exist, and reports
+//! complete chunks through the same kind of outbox.
 //!
-//! This crate does no I/O and reads no clock. The caller passes messages and the time to a [`Source`], carries out its
-//! [`Effect`]s, and sends its batches.
+//! This crate does no I/O and reads no clock. The caller passes messages and the time to a [`Source`], carries out the
+//! [`Effect`]s, and sends the batches.
 
 mod checkpoint;
 mod chunks;

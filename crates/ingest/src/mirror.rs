@@ -1,22 +1,24 @@
-//! What one engine rank holds, and what the index must learn of it.
+//! What one engine rank holds, and the changes to report to the index.
 //!
-//! Each part has its own state, and changes it only through its own methods:
+//! Each part owns its state, which only the part's methods change:
 //!
-//! - [`blocks`]: the tree of engine blocks. It resolves engine hashes, derives block keys, and counts copies per tier.
-//! - [`reports`]: the only way to the index. Whenever the copies of a block change, `Reports::update` compares the block with
-//!   what the index knows of it, and queues an op if they differ. A report of all blocks is the same comparison for each.
+//! - [`blocks`]: the tree of engine blocks, which resolves engine hashes, derives block keys, and counts copies per
+//!   tier.
+//! - [`reports`]: the only way to the index. Whenever the copies of a block change, `Reports::update` compares the
+//!   block with the reported state, and queues an op on a difference. A report of all blocks is the same comparison for
+//!   each block.
 //! - [`unverified`]: which blocks were held before events were lost, and whether the engine still has them.
-//! - [`quarantine`]: blocks whose parent or tokens aren't known yet. They are never attached to the root.
+//! - [`quarantine`]: blocks whose parent or tokens aren't known yet. Such blocks are never attached to the root.
 //! - [`orphans`]: finds the parents of these blocks with the keys of prompts.
-//! - [`inferred`]: blocks that the engine reused although no event announced them.
-//! - [`connector`]: blocks that a KV connector stores outside of the GPU, and whose removals it doesn't report.
+//! - [`inferred`]: blocks that the engine reused but never announced.
+//! - [`connector`]: blocks that a KV connector stores outside of the GPU, without reporting removals.
 //! - [`groups`]: which of the engine's cache groups counts.
 //! - [`ends`]: where a hit can end, in models with window or state layers. [`group_blocks`] has the blocks of these layers.
 //! - [`optional_windows`]: the window groups that a hit doesn't need.
 //! - [`tails`]: ends inside of a block, which only the keys of a prompt can place.
-//! - [`guessed`]: ends of an engine whose events lack its states.
+//! - [`guessed`]: ends of an engine whose events omit states.
 //! - [`cache_size`]: how much the GPU cache really keeps.
-//! - [`reuse`]: what stores show about the way in which the engine reuses its caches.
+//! - [`reuse`]: what store events show about the engine's cache reuse.
 //!
 //! [`Mirror`] applies the events to these parts ([`store`] and [`remove`]). All changes of copies go through
 //! `Mirror::set_copies`, so no other code has to think of the index.
@@ -70,7 +72,7 @@ use unverified::Unverified;
 
 /// GPU, CPU and shared.
 pub(crate) const TIERS: usize = 3;
-/// Blocks to reserve memory for in addition to the engine's capacity: roots, and evicted blocks with blocks below them.
+/// Blocks to reserve memory for in addition to the engine's capacity: roots, and evicted blocks with descendants.
 const SPARE_BLOCKS: u64 = 128;
 /// Least number of blocks that replace a cache of unknown size.
 const MIN_CAPACITY: u64 = 1_024;
@@ -104,11 +106,11 @@ pub(crate) struct MirrorStats {
     pub(crate) refuted: u64,
     /// Unverified blocks that were dropped after a full cache replacement.
     pub(crate) dropped: u64,
-    /// Blocks that wait for their parent or their tokens.
+    /// Blocks that wait for a parent or for tokens.
     pub(crate) quarantined: usize,
     /// Copies that are unverified.
     pub(crate) unverified: u64,
-    /// Blocks that can't be reported because more unreported ancestors precede them than fit in a batch.
+    /// Blocks that can't be reported because the unreported ancestors don't fit in a batch.
     pub(crate) unanchored: u64,
     /// Times that a report of all blocks replaced a queue of changes that had become too long.
     pub(crate) overflows: u64,
@@ -132,7 +134,7 @@ pub(crate) struct Mirror {
     size: CacheSize,
     learned: Learned,
     unremoved: Unremoved,
-    /// Blocks that the engine ever stored on the GPU: shows when its cache was fully replaced.
+    /// Blocks that the engine ever stored on the GPU: shows when the cache was fully replaced.
     gpu_stores: u64,
     /// Blocks were left out since [`Mirror::take_overflow`] because the mirror was full.
     overflow: bool,
@@ -178,7 +180,7 @@ impl Mirror {
         self.settle_ends();
     }
 
-    /// Takes in the end of a prompt that a router has sent to the engine.
+    /// Records the end of a prompt that a router has sent to the engine.
     pub(crate) fn observe_prompt(&mut self, prompt: PromptEnd) {
         match prompt.hit {
             Some((predicted, cached)) if self.ends.guesses.is_some() => self.check_hit(&prompt, predicted, cached),
@@ -235,7 +237,7 @@ impl Mirror {
         self.reports.start_over(&mut self.blocks);
     }
 
-    /// The engine restarted. The index drops the blocks of the old incarnation by itself.
+    /// The engine restarted. The index drops the blocks of the old incarnation automatically.
     pub(crate) fn restart(&mut self) {
         self.forget_blocks();
         self.reports.start(&mut self.blocks, &[], false);
@@ -276,7 +278,7 @@ impl Mirror {
         &self.learned
     }
 
-    /// Whether the engine may compute blocks again that its primary group holds.
+    /// Whether the engine may recompute blocks that the primary group holds.
     fn may_compute_any(&self) -> bool {
         self.blocks.is_sparse(0) || self.inexact().is_some()
     }
@@ -286,12 +288,12 @@ impl Mirror {
         self.gpu_stores
     }
 
-    /// Blocks on the GPU that aren't reported, because events that announced the blocks above them were lost.
+    /// Blocks on the GPU that aren't reported, because the events of ancestors were lost.
     pub(crate) fn orphans(&self) -> usize {
         self.quarantine.orphans()
     }
 
-    /// Blocks that the engine must store on the GPU to replace its whole cache.
+    /// Blocks that the engine must store on the GPU to replace the whole cache.
     pub(crate) fn cache_blocks(&self) -> u64 {
         let tokens = self.size.corrected.unwrap_or(self.named_tokens());
         match (self.config.capacity, u64::from(self.block_tokens())) {
@@ -301,7 +303,8 @@ impl Mirror {
         }
     }
 
-    /// The engine's block size; 0 if it is unknown. Single blocks of engines without groups prove nothing: some vary in size.
+    /// The engine's block size in tokens; 0 if unknown. Single blocks of engines without groups prove nothing: some
+    /// vary in size.
     fn block_tokens(&self) -> u32 {
         match self.groups.block.is_certain || self.groups.is_certain {
             true => self.groups.block.tokens,
@@ -309,12 +312,12 @@ impl Mirror {
         }
     }
 
-    /// The size that the engine names for its GPU cache; 0 if it is unknown.
+    /// The GPU cache size that the engine reports, in tokens; 0 if unknown.
     fn named_tokens(&self) -> u64 {
         self.config.capacity.saturating_mul(self.traits.block_tokens.into())
     }
 
-    /// Compares that size with what the cache holds. Call it only while all events are known.
+    /// Compares the reported size with what the cache holds. Call this method only while all events are known.
     #[inline]
     pub(crate) fn check_size(&mut self) {
         if self.named_tokens() > 0 {
@@ -328,7 +331,7 @@ impl Mirror {
         }
     }
 
-    /// The least number of tokens that the engine publishes at once, as far as its events have shown it.
+    /// The least number of tokens that the engine publishes at once, according to the events so far.
     pub(crate) fn stored_tokens(&self) -> u32 {
         self.ends.rule.alignment(self.block_tokens())
     }
@@ -365,7 +368,7 @@ impl Mirror {
         self.stats.refused.add(reason);
     }
 
-    /// Sets how many copies of a block a tier holds, and reports what that changes. Frees the block if nothing needs it.
+    /// Sets how many copies of a block a tier holds, and reports the change. Frees the block if unused.
     #[inline]
     fn set_copies(&mut self, slot: Slot, tier: usize, copies: u32) {
         if self.blocks.set_copies(slot, tier, copies) {

@@ -1,4 +1,4 @@
-//! Sends batches to the index: numbered without gaps, limited in number, and repeated until they are acknowledged.
+//! Sends batches to the index: numbered without gaps, limited in number, and repeated until acknowledged.
 
 use std::collections::VecDeque;
 
@@ -10,7 +10,8 @@ use crate::{AuditOutcome, HolderAudit, Millis, Registration};
 
 /// Most batches without an acknowledgement. At 20 ms per round trip, full batches carry 3 M keys/s.
 const MAX_WINDOW: usize = 16;
-/// Batches whose digests are kept for audits: the window, and those that are acknowledged while an audit's reply travels.
+/// Batches whose digests are kept for audits: the window, and batches that are acknowledged while an audit's reply
+/// travels.
 const MAX_AUDITABLE: usize = 4 * MAX_WINDOW;
 /// Shortest time between two full repairs after audits.
 const REPAIR_INTERVAL_MS: u64 = 10_000;
@@ -19,7 +20,7 @@ const REPAIR_INTERVAL_MS: u64 = 10_000;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum NextStep {
     Continue,
-    /// The index doesn't accept this incarnation any longer: register a new one.
+    /// The index doesn't accept this incarnation any longer: register a new incarnation.
     Reregister,
     /// Another incarnation is current: stop.
     Stop(Incarnation),
@@ -33,7 +34,7 @@ pub(crate) trait ReportedBlocks {
     fn start_reports(&mut self, holders: &[HolderId], clear: bool);
     /// Reports all blocks again, because the index has other keys than expected.
     fn repair(&mut self);
-    /// What the index holds, by holder, once it has applied everything that was reported.
+    /// What the index holds, by holder, after applying everything that was reported.
     fn known(&self) -> &[HolderDigest];
     /// Whether the index may lack a change that isn't in a batch yet.
     fn has_changes(&self) -> bool;
@@ -41,7 +42,7 @@ pub(crate) trait ReportedBlocks {
     fn backlog(&self) -> u64;
     /// The ops of the next batch.
     fn next_batch(&mut self) -> Changes;
-    /// Reports a chain down to `tail` again, because the index lacks a part of it.
+    /// Reports a chain down to `tail` again, because the index lacks a part of the chain.
     fn repeat_chain(&mut self, tail: Slot);
 }
 
@@ -76,7 +77,7 @@ pub(crate) struct Outbox {
 /// Counters of an outbox.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct OutboxStats {
-    /// Stores that the index couldn't apply because it lacks the block above.
+    /// Stores that the index couldn't apply because the anchor is unknown.
     pub(crate) unknown_anchors: u64,
     /// Audits that found a difference between the index and what was reported.
     pub(crate) mismatches: u64,
@@ -158,8 +159,8 @@ impl Outbox {
         self.registration = Some(registration);
     }
 
-    /// Compares what the index holds after batch `seq` with what was reported to it, and reports all blocks again if they
-    /// differ.
+    /// Compares what the index holds after batch `seq` with what was reported, and reports all blocks again on a
+    /// mismatch.
     pub(crate) fn audit(
         &mut self,
         now: Millis,
@@ -205,7 +206,7 @@ impl Outbox {
         self.window.get(self.unsent - 1).map(|s| &s.batch)
     }
 
-    /// Builds a batch of what changed since the last one.
+    /// Builds a batch of what changed since the last batch.
     fn build(&mut self, mirror: &mut impl ReportedBlocks, sync_state: SyncState) -> Option<Sent> {
         let registration = self.registration.as_ref()?;
         if self.window.len() >= MAX_WINDOW {
@@ -278,14 +279,14 @@ impl Outbox {
         NextStep::Continue
     }
 
-    /// Reports chains again of which the index lacks the upper part. `positions` are those of their ops in the batch.
+    /// Reports chains again of which the index lacks the upper part. `positions` index the chains' ops in the batch.
     fn repeat_chains(&mut self, seq: Seq, positions: &[u32], mirror: &mut impl ReportedBlocks) {
         let Some(sent) = self.window.iter().find(|s| s.batch.seq == seq) else {
             return;
         };
         for position in positions {
             self.stats.unknown_anchors += 1;
-            // The index lacks these blocks until it gets the chain again.
+            // The index lacks these blocks until the chain is sent again.
             self.auditable.clear();
             if let Some(Some(tail)) = sent.tails.get(*position as usize) {
                 mirror.repeat_chain(*tail);
@@ -305,7 +306,7 @@ impl Outbox {
         }
     }
 
-    /// Sends the whole window again: the index didn't receive it, or the connection broke.
+    /// Sends the whole window again: the index didn't receive the batches, or the connection broke.
     pub(crate) fn resend(&mut self) {
         self.stats.resent += self.unsent as u64;
         self.unsent = 0;

@@ -1,13 +1,13 @@
-//! Reasons why an engine's event, or a part of it, is rejected, and how often each occurred.
+//! Reasons why an engine's event is rejected in whole or in part, and how often each occurred.
 
-/// Why an event or a part of it was rejected.
+/// Why an event was rejected, in whole or in part.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum RefusalReason {
     /// The bytes aren't msgpack, or end too early.
     Malformed,
     /// The message isn't `[ts, [events], rank?]`.
     NotABatch,
-    /// Values are nested more deeply than any engine nests them.
+    /// Values are nested more deeply than in any engine's messages.
     TooDeep,
     /// A message, string, list or chain exceeds its limit.
     TooLarge,
@@ -27,15 +27,15 @@ pub enum RefusalReason {
     UnknownParent,
     /// Several blocks have the parent's hash.
     AmbiguousParent,
-    /// A block without tokens whose hash is unknown. It waits in the quarantine.
+    /// A block without tokens whose hash is unknown. The block waits in the quarantine.
     Unresolved,
     /// A removal of an unknown hash.
     UnknownHash,
-    /// A removal of a hash that several blocks have. Each of them loses a copy.
+    /// A removal of a hash that several blocks have. Each such block loses a copy.
     AmbiguousRemoval,
     /// Another block of this worker already has the hash.
     Collision,
-    /// The quarantine was full, so its oldest block was dropped.
+    /// The quarantine was full, so the oldest block was dropped.
     QuarantineFull,
     /// The mirror is full, so blocks are left out.
     MirrorFull,

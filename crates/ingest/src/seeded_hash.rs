@@ -1,7 +1,7 @@
 //! Hash maps with a cheap hash and a secret seed.
 //!
-//! Engine hashes and block keys are uniform already, but a hostile engine could choose hashes that share a place in a table.
-//! The order of entries differs between processes, so no result may depend on it.
+//! Engine hashes and block keys are uniform already, but a hostile engine could choose hashes that share a place in a
+//! table. The order of entries differs between processes, so no result may depend on that order.
 
 use std::hash::{BuildHasher, BuildHasherDefault, Hasher, RandomState};
 use std::sync::LazyLock;

@@ -18,14 +18,15 @@ const IDLE_POLL_MS: u64 = 1_000;
 /// Most replays for one gap. One may not be enough, because the engine can publish a message between a replay and the next
 /// live message.
 const MAX_ATTEMPTS: u32 = 3;
-/// Failed replays after which the gap is accepted. A restarting engine opens its sockets one by one, so some may fail.
+/// Failed replays after which the gap is accepted. A restarting engine opens sockets one by one, so some replays may
+/// fail.
 const MAX_FAILURES: u32 = 4;
 /// Pause after a failed replay.
 const RETRY_PAUSE_MS: u64 = 250;
 /// A replay without any message for this long has failed, even if the caller didn't report that.
 const REPLAY_TIMEOUT_MS: u64 = 15_000;
-/// For this long after a restart, the start time of the ended process may still be reported. It is read less often than events
-/// arrive.
+/// Milliseconds after a restart during which the start time of the ended process may still be reported. The start time
+/// is read less often than events arrive.
 const STALE_START_MS: u64 = 30_000;
 
 /// What the source must do next.
@@ -33,9 +34,9 @@ const STALE_START_MS: u64 = 30_000;
 pub(crate) enum Step {
     /// Apply the next message.
     Apply(EventBatch),
-    /// The engine restarted: forget all its blocks.
+    /// The engine restarted: forget all blocks.
     Restart,
-    /// Messages before the next one were lost, or may have been.
+    /// Messages before the next message were lost, or may have been.
     Gap {
         /// How many are known to be lost.
         lost: u64,
@@ -58,17 +59,17 @@ pub(crate) enum Step {
 enum Phase {
     /// There is no subscription.
     Disconnected,
-    /// They are applied at once.
+    /// Live messages are applied at once.
     Live,
-    /// They are buffered until a replay ends.
+    /// Live messages are buffered until a replay ends.
     Replaying {
-        /// The replay begins with the last applied message, to check that the engine still has it.
+        /// The replay begins with the last applied message, to check that the engine still has that message.
         verify: bool,
         /// Requests so far, this one included.
         attempts: u32,
         /// When the last message of the replay arrived.
         since: Millis,
-        /// The last request failed, and the next one is due at this time.
+        /// The last request failed, and the next request is due at this time.
         retry_at: Option<Millis>,
     },
 }
@@ -86,7 +87,7 @@ pub(crate) struct Session {
     /// Live messages that wait for a replay, by sequence number.
     buffer: BTreeMap<u64, EventBatch>,
     buffered_tokens: usize,
-    /// Replay requests that haven't ended. Only the end of the last one counts.
+    /// Replay requests that haven't ended. Only the end of the last request counts.
     outstanding: u32,
     /// The current replay has sent a message.
     has_reply: bool,
@@ -150,8 +151,8 @@ impl Session {
         self.buffer.len()
     }
 
-    /// What a checkpoint stores: the next sequence number, the last messages, the engine time of the last one, and the start
-    /// time of the engine's process.
+    /// What a checkpoint stores: the next sequence number, the last messages, the engine time of the last message, and
+    /// the start time of the engine's process.
     pub(crate) fn cursor(&self) -> (u64, &Recent, f64, Option<u64>) {
         (self.next, &self.recent, self.last_ts, self.process_start)
     }
@@ -173,7 +174,8 @@ impl Session {
     pub(crate) fn disconnected(&mut self) {
         self.clear_buffer();
         self.outstanding = 0;
-        // Their process may have ended with the connection, so the next start time says nothing about them.
+        // The process that sent the kept messages may have ended with the connection, so the next start time says
+        // nothing about these messages.
         self.unattributed = Unattributed::default();
         self.phase = Phase::Disconnected;
     }
@@ -194,7 +196,7 @@ impl Session {
         self.last_activity = now;
         match self.phase {
             Phase::Disconnected => {
-                // A message proves that the subscription exists, even if the caller didn't report it yet.
+                // A message proves that the subscription exists, even if the caller didn't report the subscription yet.
                 self.connected(now);
                 self.live(now, batch);
             }
@@ -226,7 +228,7 @@ impl Session {
             self.verified();
             self.apply(batch);
         } else if self.outstanding > 1 {
-            // It belongs to an older request. The newer one will bring the messages before it.
+            // The message belongs to an older replay request. The newer request will bring the earlier messages.
             self.buffer_message(batch);
         } else {
             self.skip_to(batch.seq);
@@ -248,7 +250,7 @@ impl Session {
         }
         let complete = end == ReplayEnd::Complete;
         if complete && self.unverified && !self.has_reply && self.phase != Phase::Disconnected {
-            // An engine always has its last message, so this one has started since.
+            // An engine can always replay its last message, so this engine has restarted.
             return self.restart(now);
         }
         let Phase::Replaying { verify, attempts, .. } = self.phase else {
@@ -343,7 +345,7 @@ impl Session {
         self.request_replay(verify);
     }
 
-    /// Requests all messages from the next one on, or, to verify the engine, from the last applied one on.
+    /// Requests all messages from the next message on, or, to verify the engine, from the last applied message on.
     fn request_replay(&mut self, verify: bool) {
         self.has_reply = false;
         self.outstanding += 1;
@@ -374,7 +376,8 @@ impl Session {
                 }
             }
             Some(_) => self.restart_with(now, batch),
-            // Its number is too old to compare the content. If it is newer than the last message, the engine restarted.
+            // The sequence number is too old to compare the content. If this message is newer than the last message,
+            // the engine restarted.
             None if batch.ts > self.last_ts && self.next > 0 => self.restart_with(now, batch),
             None => self.steps.push(Step::Refused(RefusalReason::Duplicate)),
         }
@@ -392,7 +395,7 @@ impl Session {
         }
     }
 
-    /// The engine restarted. Requests all its messages if there is a replay socket.
+    /// The engine restarted. Requests all messages if there is a replay socket.
     fn restart(&mut self, now: Millis) {
         self.steps.push(Step::Restart);
         self.next = 0;
@@ -435,7 +438,7 @@ impl Session {
         self.last_ts = batch.ts;
     }
 
-    /// Buffers a message until the replay has brought those before it.
+    /// Buffers a message until the replay has brought the earlier messages.
     fn buffer_message(&mut self, batch: EventBatch) {
         let tokens = batch.weight();
         if self.buffer.len() >= MAX_BUFFERED || self.buffered_tokens + tokens > MAX_BUFFERED_TOKENS {
@@ -462,7 +465,7 @@ impl Session {
         }
     }
 
-    /// Applies all buffered messages, although those between them are lost.
+    /// Applies all buffered messages, despite the gaps.
     fn accept_gaps(&mut self) {
         while let Some((&seq, _)) = self.buffer.first_key_value() {
             self.skip_to(seq);

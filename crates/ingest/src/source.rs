@@ -18,16 +18,18 @@ pub use reuse::{CacheTraits, EngineReuse, Hidden, PromptEnd};
 pub use stats::SourceStats;
 pub use terms::{AuditOutcome, Effect, HolderAudit, Registration, ReplayEnd, Served, SourceConfig};
 
-/// A rank is silent once it has computed this many prompt tokens that fill blocks without sending an event.
+/// Prompt tokens in full blocks that a rank must compute without an event to count as silent.
 const SILENT_TOKENS: u64 = 1_024;
 /// Minimum time without an event of a silent rank.
 const SILENT_MS: u64 = 10_000;
-/// After a block with an unknown parent, the source counts as exact again once the engine has replaced this part of its cache.
+/// After a block with an unknown parent, the source counts as exact again once the engine has replaced 1/`ORPHAN_GAP`
+/// of the cache.
 const ORPHAN_GAP: u64 = 16;
-/// Most effects in the queue. More means that the caller doesn't poll them.
+/// Most effects in the queue. More means that the caller doesn't poll.
 const MAX_EFFECTS: usize = 64;
 
-/// Problems that end once the engine has replaced its whole cache, each as the GPU store count at which it ends.
+/// Problems that end once the engine has replaced the whole cache, each as the GPU store count at which the problem
+/// ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Unknown {
     /// Events were lost for good.
@@ -50,7 +52,7 @@ pub struct Source {
     tentative_gap: bool,
     asleep: bool,
     silent: bool,
-    /// When the engine last sent an event or was seen idle, and its counters then.
+    /// When the engine last sent an event or was seen idle, and the engine's counters at that time.
     quiet_from: Option<(Millis, Served)>,
     effects: VecDeque<Effect>,
     counts: SourceStats,
@@ -102,17 +104,17 @@ impl Source {
         self.rank = Some(rank);
     }
 
-    /// Sets how many engine blocks the mirror keeps at most. While it leaves blocks out, the source is degraded.
+    /// Sets how many engine blocks the mirror keeps at most. While blocks are left out, the source is degraded.
     pub fn set_max_blocks(&mut self, blocks: usize) {
         self.mirror.set_max_blocks(blocks);
     }
 
-    /// Sets what the engine's API says about its caches.
+    /// Sets what the engine's API says about the caches.
     pub fn set_traits(&mut self, traits: CacheTraits) {
         self.mirror.set_traits(traits);
     }
 
-    /// The incarnation to resume in the next registration; `None` to begin a new one.
+    /// The incarnation to resume in the next registration; `None` to begin a new incarnation.
     #[must_use]
     pub fn resume(&self) -> Option<Incarnation> {
         self.outbox.registration().map(|r| r.incarnation)
@@ -148,8 +150,8 @@ impl Source {
         self.live_from(now, &mut batch);
     }
 
-    /// A live message arrived, whose buffers the caller wants to reuse. Takes it out of `batch` only if it can't be applied
-    /// at once.
+    /// A live message arrived, whose buffers the caller wants to reuse. Takes the message out of `batch` only if it
+    /// can't be applied at once.
     pub fn live_from(&mut self, now: Millis, batch: &mut EventBatch) {
         if self.session.accept_next(now, batch) {
             self.apply(batch);
@@ -171,20 +173,20 @@ impl Source {
         self.run_steps();
     }
 
-    /// Sets the start time of the engine's process, in any unit. Another value than before means that it restarted.
+    /// Sets the start time of the engine's process, in any unit. A changed value means that the engine restarted.
     pub fn process_started(&mut self, now: Millis, start: u64) {
         self.session.process_started(now, start);
         self.run_steps();
     }
 
-    /// Sets whether the engine sleeps. A sleeping engine has no cache, whether or not it sent an event about that.
+    /// Sets whether the engine sleeps. A sleeping engine has no cache, whether or not an event said so.
     pub fn asleep(&mut self, _now: Millis, asleep: bool) {
         self.asleep = asleep;
         self.purge_if_asleep();
     }
 
-    /// Sets the engine's counters. If it fills blocks while no event arrives, the rank is silent. A prompt that is in the cache up
-    /// to its last block fills none, so requests without events are no evidence.
+    /// Sets the engine's counters. If the engine fills blocks while no event arrives, the rank is silent. A prompt that
+    /// is in the cache up to the last block fills none, so requests without events are no evidence.
     pub fn served(&mut self, now: Millis, mut served: Served) {
         served.block_tokens = served.block_tokens.max(self.mirror.stored_tokens());
         let has_messages = self.session.cursor().0 > 0;
@@ -197,23 +199,24 @@ impl Source {
         if stored == 0 {
             self.quiet_from = Some((now, served));
         } else if stored >= SILENT_TOKENS + served.unfinished() && now.since(since) >= SILENT_MS {
-            // An engine with hidden states publishes a request's pages only when it ends.
+            // An engine with hidden states publishes a request's pages only when the request ends.
             self.silent |= served.in_progress == 0 || self.mirror.ends().guesses.is_none();
         }
     }
 
-    /// Takes in how many tokens the engine reused of a prompt with these block keys. Confirms or drops unverified blocks.
+    /// Records how many tokens the engine reused of a prompt with these block keys. Confirms or drops unverified
+    /// blocks.
     ///
-    /// With the root key of the prompt's namespace, it also learns blocks whose events were lost.
+    /// With the root key of the prompt's namespace, also learns blocks whose events were lost.
     pub fn cached_tokens(&mut self, root: Option<BlockKey>, keys: &[BlockKey], cached: u32) {
         // No events are missing otherwise.
         if self.unknown.gap_ends.is_some() && self.mirror.observe_cached(root, keys, cached) {
-            // The engine has replaced what it reused now only after as many stores again.
+            // The blocks that were just reused are gone only after another full cache replacement.
             self.unknown.gap_ends = Some(self.replaced_at());
         }
     }
 
-    /// Takes in the end of a prompt, for which the source's [`EngineReuse`] has asked.
+    /// Records the end of a prompt, for which the source's [`EngineReuse`] has asked.
     pub fn prompt_sent(&mut self, prompt: PromptEnd) {
         self.mirror.observe_prompt(prompt);
     }
@@ -223,7 +226,7 @@ impl Source {
         self.mirror.drop_missed(key);
     }
 
-    /// Checks timeouts. Call it about every 100 ms.
+    /// Checks timeouts. Call this method about every 100 ms.
     pub fn tick(&mut self, now: Millis) {
         self.session.tick(now);
         self.run_steps();
@@ -235,8 +238,8 @@ impl Source {
         self.effects.pop_front()
     }
 
-    /// The next batch to send, oldest first. `None` if nothing changed, too many batches are unacknowledged, or the source
-    /// isn't registered. Returns a batch again only if it has to be sent again.
+    /// The next batch to send, oldest first. `None` if nothing changed, too many batches are unacknowledged, or the
+    /// source isn't registered. Returns a batch again only for a retransmission.
     pub fn next_batch(&mut self, _now: Millis) -> Option<&Batch> {
         let sync_state = self.sync_state();
         self.outbox.next_batch(&mut self.mirror, sync_state)
@@ -259,8 +262,8 @@ impl Source {
         self.outbox.resend();
     }
 
-    /// Compares what the index holds after batch `seq` with what was reported to it, and reports all blocks again if they
-    /// differ.
+    /// Compares what the index holds after batch `seq` with what was reported, and reports all blocks again on a
+    /// mismatch.
     pub fn audit(&mut self, now: Millis, seq: Seq, holders: &[HolderAudit]) -> AuditOutcome {
         self.outbox.audit(now, seq, holders, &mut self.mirror)
     }
@@ -292,13 +295,13 @@ impl Source {
         SyncState::Degraded(reason)
     }
 
-    /// Number and digest of the blocks that the index holds once it has applied everything that was reported, by tier.
+    /// Number and digest of the blocks that the index holds after applying everything that was reported, by tier.
     #[must_use]
     pub fn reported(&self) -> Vec<HolderDigest> {
         self.mirror.known().to_vec()
     }
 
-    /// How the engine reuses its caches. If it changes, register the source again with a description that says it.
+    /// The engine's cache reuse. After a change, register the source again with an updated description.
     #[must_use]
     pub fn reuse(&self) -> EngineReuse {
         self.mirror.reuse()
@@ -369,7 +372,7 @@ impl Source {
                     }
                 }
                 Step::Gap { is_final: false, .. } => {
-                    // A known gap stays one.
+                    // A known gap stays a gap.
                     if self.unknown.gap_ends.is_none() {
                         self.tentative_gap = true;
                         self.begin_gap(false);
@@ -403,12 +406,12 @@ impl Source {
             self.counts.refused.add(*reason);
         }
         if batch.seq == 0 && self.unknown.gap_ends.is_some() {
-            // It is the engine's first message.
+            // This message is the engine's first.
             self.end_gap();
         }
         self.mirror.apply_all(&batch.events);
         if batch.events.contains(&EngineEvent::Cleared) {
-            // The engine holds no block from before, so nothing about it is unknown.
+            // The engine holds no block from before, so nothing about the cache is unknown.
             self.unknown = Unknown::default();
         }
         self.end_problems();
@@ -426,7 +429,7 @@ impl Source {
             self.tentative_gap = false;
         }
         if self.unknown.gap_ends.is_none() && self.mirror.orphans() > 0 {
-            // Routers now report what the engine reuses. If that shows more unknown blocks, it prolongs the gap.
+            // Routers now report what the engine reuses. If the reports show more unknown blocks, the gap lasts longer.
             self.unknown.gap_ends = Some(stores.saturating_add(self.mirror.cache_blocks() / ORPHAN_GAP + 1));
         }
         if self.mirror.take_overflow() {
@@ -436,7 +439,7 @@ impl Source {
         }
     }
 
-    /// The GPU store count at which the engine will have replaced all blocks that it holds now.
+    /// The GPU store count at which the engine will have replaced all currently cached blocks.
     fn replaced_at(&self) -> u64 {
         self.mirror.gpu_stores().saturating_add(self.mirror.cache_blocks())
     }

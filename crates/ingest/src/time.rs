@@ -1,4 +1,4 @@
-//! Time as a parameter: callers pass it in, and this crate never reads a clock.
+//! Time as a parameter: callers pass the time in, and this crate never reads a clock.
 
 /// Milliseconds on the caller's monotonic clock, from any origin.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]

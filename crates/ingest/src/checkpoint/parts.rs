@@ -35,7 +35,7 @@ fn tier_code(tier: Tier) -> u8 {
     }
 }
 
-/// Fails if the checkpoint was written with other settings, because all its block keys would be wrong.
+/// Fails if the checkpoint was written with other settings, because all block keys would be wrong.
 pub(super) fn check_identity(input: &mut Reader<'_>, config: &SourceConfig) -> Read<()> {
     if input.u64("seed")? != config.seed.0 {
         return Err(CheckpointError::Other("cluster seed"));
@@ -84,7 +84,7 @@ pub(super) fn read_session(input: &mut Reader<'_>, replay: bool, now: Millis) ->
     Ok(Session::resume(replay, now, next, recent, last_ts, process_start))
 }
 
-/// `has_changes` says whether the mirror has changes that aren't in a batch yet. They aren't stored.
+/// `has_changes` says whether the mirror has changes that aren't in a batch yet. Such changes aren't stored.
 pub(super) fn write_outbox(out: &mut Writer, outbox: &Outbox, has_changes: bool) {
     let registration = outbox.registration();
     out.u8(u8::from(registration.is_some()));
@@ -100,10 +100,10 @@ pub(super) fn write_outbox(out: &mut Writer, outbox: &Outbox, has_changes: bool)
     }
 }
 
-/// Greatest number of a batch in a checkpoint. No source comes near it, and later batches need numbers, too.
+/// Largest batch sequence number in a checkpoint. No source comes near this limit, which leaves room for later batches.
 const SEQ_MAX: u64 = u64::MAX >> 1;
 
-/// Returns the outbox, and whether changes were lost because no batch had them yet.
+/// Returns the outbox, and whether changes that weren't in a batch yet were lost.
 pub(super) fn read_outbox(input: &mut Reader<'_>) -> Read<(Outbox, bool)> {
     if !input.flag("registration")? {
         return Ok((Outbox::default(), false));
@@ -189,8 +189,8 @@ fn write_block(out: &mut Writer, blocks: &Blocks, slot: Slot, positions: &[u32])
     }
 }
 
-/// `holders` are those of a registration to which everything was reported. Also returns whether the checkpoint's version lacks blocks
-/// of the engine's cache groups.
+/// `holders` belong to a registration to which everything was reported. Also returns whether the checkpoint's version
+/// lacks blocks of the engine's cache groups.
 pub(super) fn read_mirror(
     input: &mut Reader<'_>,
     config: &SourceConfig,

@@ -1,4 +1,4 @@
-//! Writes and reads what a mirror knows of cache groups and of the engine's way to reuse its caches.
+//! Writes and reads what a mirror knows of cache groups and of cache reuse.
 
 use cairn_index::Inexact;
 
@@ -12,7 +12,7 @@ type Read<T> = Result<T, CheckpointError>;
 
 /// Version 3 has this window for groups that need all blocks of a prefix.
 const WHOLE_PREFIX: u32 = u32::MAX;
-/// And this one for groups with states.
+/// Version 3 has this window for groups with states.
 const STATE: u32 = 2;
 
 /// The earliest version that can store a mirror, so that earlier releases read the checkpoints of ordinary engines.

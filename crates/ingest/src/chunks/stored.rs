@@ -1,4 +1,4 @@
-//! The keys of a store, the chunks that they complete, and what the index must learn of them.
+//! The keys of a store, the complete chunks, and the changes to report to the index.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -17,7 +17,7 @@ const MAX_OPS: usize = 1 << 10;
 #[derive(Clone, Copy, Debug)]
 struct Key {
     part: ChunkPart,
-    /// Whether the current listing or an event since its begin has shown the key.
+    /// Whether the current listing or an event since the listing's start has shown the key.
     is_seen: bool,
 }
 
@@ -28,7 +28,7 @@ struct Chunk {
     keys: SmallVec<[Key; 1]>,
     /// Whether the keys of one layout are complete.
     is_complete: bool,
-    /// Whether the index has the chunk once it has applied all batches.
+    /// Whether the index has the chunk after applying all batches.
     is_reported: bool,
     /// Whether the chunk is in the queue.
     is_queued: bool,
@@ -62,7 +62,7 @@ struct Announcements {
 }
 
 impl Announcements {
-    /// A comparison has ended. One without a difference proves nothing unless there was such a change.
+    /// Records the end of a comparison. Finding no difference proves nothing unless a change of this kind occurred.
     fn compared(&mut self, differs: bool) {
         let has_event = std::mem::take(&mut self.has_event);
         self.are_missing = differs || self.are_missing && !has_event;
@@ -73,7 +73,7 @@ impl Announcements {
 #[derive(Debug)]
 struct Comparison {
     was_full: bool,
-    /// Keys that it found before any event named them.
+    /// Keys that the listing found before any event named them.
     unknown: Vec<(ChunkId, ChunkPart)>,
 }
 
@@ -102,12 +102,13 @@ pub(super) struct StoredChunks {
     must_clear: bool,
     /// Chunks that may differ from what the index has.
     queue: VecDeque<ChunkId>,
-    /// What the index holds once it has applied all batches.
+    /// What the index holds after applying all batches.
     known: HolderDigest,
 }
 
 impl StoredChunks {
-    /// Default limit of the chunks. With 100 bytes each, they take 800 MB. A store of 256 TB has as many chunks of 32 MB.
+    /// Default limit on the number of chunks: 800 MB of memory at 100 bytes each. That number covers a store of 256 TB
+    /// with chunks of 32 MB.
     pub(super) const MAX_CHUNKS: usize = 8 << 20;
 
     pub(super) fn new(max_chunks: usize) -> Self {

@@ -19,22 +19,22 @@ use node::{DETAILS, FREE, GHOST, LIMITED};
 pub(crate) use placement::Details;
 use placement::Placement;
 
-/// Position of a block in [`Blocks`]. It is reused after the block was freed.
+/// Position of a block in [`Blocks`]. A slot is reused after the block was freed.
 pub(crate) type Slot = u32;
 /// Most blocks in a mirror. Part of the checkpoint's format, like [`MAX_END`].
 pub(crate) const MAX_BLOCKS: usize = (1 << 24) - 2;
 /// Longest chain in tokens: 16.7 million.
 pub(crate) const MAX_END: u32 = (1 << 24) - 1;
-/// Most blocks that are kept although no tier holds them nor anything below them.
+/// Maximum number of ghost entries: blocks that are kept although no tier holds the block or a descendant.
 const MAX_GHOSTS: usize = 8 << 10;
 
-/// How many hashes ahead of their use the table and the blocks are loaded into the CPU cache.
+/// Prefetch distance for the table and the blocks, in hashes.
 pub(super) const AHEAD: usize = 16;
 
 /// A tree of engine blocks with a root for each namespace, and the copies that each tier holds.
 ///
-/// A block is freed once no tier holds it and no block is below it. Where outer tiers exist, it first stays for a while
-/// as a ghost entry, because a CPU copy may be announced after the GPU evicted the block, and without tokens.
+/// A block is freed once no tier holds it and no child is left. Where outer tiers exist, the block first stays for a
+/// while as a ghost entry, because a CPU copy may be announced after the GPU evicted the block, and without tokens.
 #[derive(Debug)]
 pub(crate) struct Blocks {
     block_size: BlockSize,
@@ -46,7 +46,7 @@ pub(crate) struct Blocks {
     /// How many blocks to reserve memory for, 0 if unknown.
     expected: usize,
     nodes: Vec<Node>,
-    /// Of the hashes in `by_hash`.
+    /// Seed of the hashes in `by_hash`.
     seed: u64,
     free: Vec<Slot>,
     by_hash: HashTable,
@@ -139,7 +139,7 @@ impl Blocks {
         self.nodes[slot as usize].set(flag, on);
     }
 
-    /// All blocks with this engine hash. More than one if chains of several namespaces share it, or if it collides.
+    /// All blocks with this engine hash. Several blocks match if namespaces share the hash, or after a collision.
     pub(super) fn with_hash(&self, hash: EngineHash) -> Vec<Slot> {
         let mut slots = Vec::new();
         self.by_hash.find(seeded_hash(hash.0, self.seed), |slot| {
@@ -176,8 +176,8 @@ impl Blocks {
         self.by_hash.prefetch(seeded_hash(hash.0, self.seed));
     }
 
-    /// Looks up at most [`AHEAD`] hashes at once, which takes hardly longer than one. Each result is the block with that hash
-    /// if [`Blocks::at`] confirms it.
+    /// Looks up at most [`AHEAD`] hashes at once, which takes hardly longer than one lookup. Each result is a candidate
+    /// that [`Blocks::at`] must confirm.
     #[inline]
     pub(super) fn locate(&self, hashes: &[EngineHash]) -> [Location; AHEAD] {
         let mut found = [Location::NONE; AHEAD];
@@ -190,7 +190,7 @@ impl Blocks {
         found
     }
 
-    /// The block at a location, if it has this engine hash. Its removal then needs no search.
+    /// The block at a location, if the engine hash matches. Removing the block then needs no search.
     #[inline]
     pub(super) fn at(&mut self, location: Location, hash: EngineHash) -> Option<Slot> {
         self.nodes
@@ -211,7 +211,7 @@ impl Blocks {
         }
     }
 
-    /// The root with this key, created if it doesn't exist.
+    /// The root with this key, created if missing.
     pub(super) fn root(&mut self, key: BlockKey) -> Slot {
         if let Some(slot) = self.roots.get(&key) {
             return *slot;
@@ -238,7 +238,7 @@ impl Blocks {
         node.key()
     }
 
-    /// `None` if exactly one canonical block ends in a block, at its end.
+    /// The details of an engine block; `None` if the block completes exactly one canonical block and ends there.
     #[inline]
     pub(crate) fn details(&self, slot: Slot) -> Option<&Details> {
         if self.get(slot).has(DETAILS) {
@@ -276,7 +276,7 @@ impl Blocks {
             && (tail(new) == 0 || known.map(|d| &d.tail) == new.map(|d| &d.tail))
     }
 
-    /// Adds a block without copies below its parent. `is_new` says that no other block has its hash.
+    /// Adds a block without copies below `parent`. `is_new` says that no other block has the hash.
     pub(super) fn insert(&mut self, hash: EngineHash, parent: Slot, place: Placement, is_new: bool) -> Slot {
         self.has_equal_hashes |= !is_new;
         self.reserve_one();
@@ -303,8 +303,8 @@ impl Blocks {
         slot
     }
 
-    /// Appends blocks that a tier holds below `parent`, which ends at a canonical boundary, until one has a known hash or
-    /// there are `max` blocks. Returns their number and the last one.
+    /// Appends blocks that a tier holds below `parent`, which ends at a canonical boundary, until a block has a known
+    /// hash or there are `max` blocks. Returns the count and the last block.
     ///
     /// Each block has the tokens of one canonical block. Nearly all blocks of an engine arrive this way.
     pub(super) fn append(
@@ -377,7 +377,7 @@ impl Blocks {
         (self.nodes.len() - 1) as Slot
     }
 
-    /// Grows the storage if one more block needs it.
+    /// Grows the storage if another block wouldn't fit.
     #[inline]
     fn reserve_one(&mut self) {
         let is_full = self.free.is_empty() && self.nodes.len() == self.nodes.capacity();
@@ -410,7 +410,7 @@ impl Blocks {
         first + self.extra_copies.get(&(slot, tier as u8)).copied().unwrap_or(0)
     }
 
-    /// Sets how many copies of a block a tier holds. Returns whether that changes if the tier holds the block.
+    /// Sets how many copies of a block a tier holds. Returns whether the block entered or left the tier.
     #[inline(always)]
     pub(crate) fn set_copies(&mut self, slot: Slot, tier: usize, copies: u32) -> bool {
         if copies > 1 || !self.extra_copies.is_empty() {
@@ -442,8 +442,8 @@ impl Blocks {
         }
     }
 
-    /// Whether a tier holds all engine blocks that the first canonical block ending in this one is made of.
-    /// `false` if no canonical block ends in it.
+    /// Whether a tier holds all engine blocks of the first canonical block that ends in `slot`. `false` if no canonical
+    /// block ends there.
     #[inline]
     pub(super) fn is_complete(&self, slot: Slot, tier: usize) -> bool {
         let node = self.get(slot);
@@ -467,7 +467,7 @@ impl Blocks {
         true
     }
 
-    /// Blocks below this one that share a canonical block with it, parents first.
+    /// Descendants that share a canonical block with `slot`, parents first.
     #[inline]
     pub(super) fn sharing_canonical_block(&self, slot: Slot) -> Vec<Slot> {
         if self.get(slot).has(DETAILS) {
@@ -492,7 +492,7 @@ impl Blocks {
         found
     }
 
-    /// Frees a block that is unused, or makes it a ghost entry; then frees those above it that only it kept.
+    /// Frees an unused block, or makes it a ghost entry. Then frees the ancestors that became unused.
     #[inline(always)]
     pub(super) fn release(&mut self, slot: Slot) {
         let mut next = Some(slot);
@@ -529,7 +529,8 @@ impl Blocks {
         }
     }
 
-    /// Frees a block that left the queue of ghost entries, unless it is in use again, and those that only it kept.
+    /// Frees a block that left the queue of ghost entries, unless it is in use again. Then frees the ancestors that
+    /// became unused.
     fn free_ghost(&mut self, slot: Slot) {
         self.set(slot, GHOST, false);
         let mut next = Some(slot);
@@ -538,7 +539,7 @@ impl Blocks {
         }
     }
 
-    /// Frees an unused block. Returns the block above it.
+    /// Frees an unused block. Returns the parent.
     #[inline(always)]
     fn free(&mut self, slot: Slot) -> Option<Slot> {
         let node = *self.get(slot);

@@ -1,10 +1,10 @@
-//! Corrects the size that an engine names for its GPU cache, if the blocks that it keeps contradict it.
+//! Corrects an engine's reported GPU cache size when the cached blocks contradict that size.
 //!
-//! The groups of a hybrid model share one pool of blocks, and older engines name only the number of these.
+//! The groups of a hybrid model share one pool of blocks, and older engines report only the pool's block count.
 
-/// The cache has held this share of the expected size, in quarters: the size is too small.
+/// The expected size is too small once the cache has held more than this many quarters of that size.
 const TOO_SMALL_QUARTERS: u64 = 5;
-/// A corrected size changes when it is off by this part. Each change is a new registration.
+/// A corrected size changes when the error reaches 1/`STEP_PARTS`. Each change is a new registration.
 const STEP_PARTS: u64 = 8;
 
 /// What a GPU cache has held and evicted, in tokens of the primary group.
@@ -17,8 +17,9 @@ pub(super) struct CacheSize {
 }
 
 impl CacheSize {
-    /// The cache holds `held` tokens, and the engine says that `named` fit. With the block size of its events, `expected` do.
-    /// `shows_running` says whether these include the blocks of running requests. Otherwise those may be what fills the cache.
+    /// Records that the cache holds `held` tokens. `named` is the reported capacity in tokens, and `expected` the
+    /// capacity at the block size of the events. `shows_running` says whether `held` includes the blocks of running
+    /// requests. If not, running requests may be what fills the cache.
     pub(super) fn observe(&mut self, named: u64, expected: u64, held: u64, shows_running: bool) {
         self.peak = self.peak.max(held);
         let size = if self.peak > (expected / 4).saturating_mul(TOO_SMALL_QUARTERS) {

@@ -1,11 +1,11 @@
-//! Blocks that a KV connector stores outside of the GPU and reports in its own way.
+//! Blocks that a KV connector stores outside of the GPU and reports differently from the engine.
 //!
-//! LMCache's in-process connector reports chunks of, say, 256 tokens with hashes of its own. They are placed by their tokens,
-//! so the index lists their blocks like any others. LMCache ignores salts and adapters, so all chunks are in the namespace
-//! without them.
+//! LMCache's in-process connector reports chunks of, say, 256 tokens with LMCache's own hashes. Chunks are placed by
+//! tokens, so the index lists a chunk's blocks like any others. LMCache ignores salts and adapters, so all chunks are
+//! in the namespace without salt and adapter.
 //!
-//! Some connectors, LMCache's and Mooncake's among them, report what they store and never what they remove. The blocks of
-//! such a tier are dropped when an engine misses them, or after the engine has stored many times its GPU cache there.
+//! Some connectors, such as LMCache's and Mooncake's, report stores but never removals. The blocks of such a tier are
+//! dropped when an engine misses them, or after the engine has stored many times the size of the GPU cache there.
 
 use std::collections::VecDeque;
 
@@ -74,7 +74,7 @@ impl Mirror {
         let hash = stored.hashes[0];
         let parent = match stored.parent {
             None => Some(self.blocks.root(self.root_key(stored))),
-            // LMCache names no valid parent if it stored the chunk before this one for an earlier prompt.
+            // LMCache names no valid parent if the previous chunk was stored for an earlier prompt.
             Some(parent) => self.blocks.only(parent).or_else(|| {
                 let mut previous = previous_chunk_hashes(hash.0, &stored.tokens);
                 previous.find_map(|hash| self.blocks.only(EngineHash(hash)))
@@ -109,7 +109,8 @@ impl Mirror {
         Some(slot)
     }
 
-    /// Drops the oldest blocks of tiers without reported removals, if the engine has stored more than they can have.
+    /// Drops the oldest blocks of tiers without reported removals, if the engine has stored more than such a tier can
+    /// hold.
     pub(super) fn limit_unremoved(&mut self, stored: &Stored, tier: usize) {
         if tier == 0 || self.unremoved.are_reported[tier] {
             return;
@@ -137,8 +138,8 @@ impl Mirror {
         }
     }
 
-    /// An engine lacked the block with this key, although the index listed it in a cache outside of the GPU. Only tiers without
-    /// reported removals can have lost it.
+    /// An engine lacked the block with this key, although the index listed it in a cache outside of the GPU. Only tiers
+    /// without reported removals can have lost the block.
     pub(crate) fn drop_missed(&mut self, key: BlockKey) {
         let has_lost = |tier: &usize| !self.unremoved.are_reported[*tier] && self.blocks.held(*tier) > 0;
         let tiers: SmallVec<[usize; TIERS]> = (1..TIERS).filter(has_lost).collect();

@@ -1,6 +1,7 @@
 //! Applies the [`HitRule`] to the tree, and marks the blocks at which a hit can end.
 //!
-//! The index learns only these ends, and of each only its last key. So a router needs to know nothing about cache groups.
+//! The index learns only these ends, and of each only the last key. So a router needs to know nothing about cache
+//! groups.
 
 use cairn_index::Inexact;
 use smallvec::SmallVec;
@@ -14,7 +15,7 @@ use crate::hit_rule::{EarliestEnd, HitRule, Place, blocks_between};
 use crate::seeded_hash::SeededMap;
 use crate::{EngineEvent, EngineHash, Medium, SpecKind, Stored};
 
-/// Children lists of at least this length are cleaned when their length doubles.
+/// Children lists of at least this length are cleaned when the length doubles.
 const MIN_CLEANED: usize = 8;
 
 /// The blocks of all other groups, and which blocks of the primary group end a hit.
@@ -22,7 +23,7 @@ const MIN_CLEANED: usize = 8;
 pub(crate) struct PrefixEnds {
     pub(crate) rule: HitRule,
     pub(crate) groups: GroupBlocks,
-    /// `Some` if the engine's events lack its states.
+    /// `Some` if the engine's events omit states.
     pub(crate) guesses: Option<Guesses>,
     pub(super) optional: OptionalWindows,
     /// By slot and tier.
@@ -61,7 +62,7 @@ impl PrefixEnds {
         };
     }
 
-    /// Whether the GPU holds a block below this one that isn't a tail.
+    /// Whether the GPU holds a child of `slot` that isn't a tail.
     pub(super) fn has_full_child(&self, blocks: &Blocks, slot: Slot) -> bool {
         let end = blocks.get(slot).end().saturating_add(self.sizes.block);
         let children = self.children.get(&slot).into_iter().flatten();
@@ -141,7 +142,7 @@ impl PrefixEnds {
         let has_state = self.guesses.is_none_or(|guesses| guesses.has_state(blocks.guess(slot)));
         let (mut earliest, mut ends) = ([EarliestEnd::NEVER; TIERS], 0);
         for tier in (0..TIERS).filter(|tier| blocks.is_sparse(*tier)) {
-            // vLLM searches the outer tiers from the end of its hit on the GPU. SGLang has one tree for all tiers.
+            // vLLM searches the outer tiers from the end of the hit on the GPU. SGLang has one tree for all tiers.
             let tiers = if self.guesses.is_some() { 0 } else { tier.min(1) }..=tier;
             if !tiers.clone().any(|tier| node.is_held(tier)) {
                 continue;
@@ -191,7 +192,7 @@ impl Mirror {
         }
     }
 
-    /// Applies a store of a group besides the primary one.
+    /// Applies a store of a non-primary group.
     pub(super) fn store_limit(&mut self, stored: &Stored, tier: usize) {
         if tier == 0 {
             let Some(has_changed) = self.ends.rule.learn(stored, self.traits.block_tokens) else {
@@ -203,7 +204,7 @@ impl Mirror {
         self.overflow |= !self.ends.groups.store(stored, tier, self.config.max_blocks);
     }
 
-    /// Places the blocks of a message that are smaller than those of the primary group, which the message has too.
+    /// Places the blocks of a message that are smaller than the primary group's blocks in the same message.
     pub(super) fn place_small_blocks(&mut self, events: &[EngineEvent]) {
         if self.ends.rule.is_empty() {
             return;
@@ -224,7 +225,8 @@ impl Mirror {
         self.ends.groups.sweep(self.unremoved.are_reported, is_known);
     }
 
-    /// Whether the engine drops the last block of each hit, and the rule doesn't say what that means for its groups.
+    /// Whether the engine drops the last block of each hit, and the rule doesn't say what that means for the cache
+    /// groups.
     fn drops_unknown_block(&self) -> bool {
         self.learned.recomputes && !self.ends.rule.allows_drops(self.groups.block.tokens)
     }

@@ -1,4 +1,5 @@
-//! The blocks of the cache groups besides the primary one, by hash. A hash names the end of a prefix, so it is equal in all groups.
+//! The blocks of the non-primary cache groups, by hash. A hash names the end of a prefix, and so is equal in all
+//! groups.
 
 use smallvec::SmallVec;
 
@@ -7,14 +8,14 @@ use crate::hit_rule::MAX_GROUPS;
 use crate::seeded_hash::SeededMap;
 use crate::{EngineHash, Removed, Stored};
 
-/// Entries that may be added before unused ones are removed, besides as many as were left the last time.
+/// Entries that may be added before the next sweep, in addition to the number that the last sweep left.
 const SPARE: usize = 4 << 10;
 
 /// The groups that hold a block in one tier, one bit each.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Holding {
     pub(crate) groups: u64,
-    /// Those that held it before events were lost, and didn't store it since.
+    /// The groups that held the block before events were lost, and haven't stored the block since.
     pub(crate) unverified: u64,
 }
 
@@ -25,8 +26,8 @@ pub(crate) struct GroupBlocks {
     pub(crate) holdings: [SeededMap<EngineHash, Holding>; TIERS],
     /// Copies beyond the first, by block, group and tier.
     pub(crate) extra_copies: SeededMap<(EngineHash, u32, u8), u32>,
-    /// For a block of the primary group and a smaller block size: the hashes of the blocks that end before its own end, the
-    /// nearest first.
+    /// For a block of the primary group and a smaller block size: the hashes of the smaller blocks that end before the
+    /// primary block's end, the nearest first.
     inner: SeededMap<(EngineHash, u32), Box<[EngineHash]>>,
     /// The blocks of the primary group whose list in `inner` has a hash. Prompts can diverge inside of a block.
     outer: SeededMap<EngineHash, SmallVec<[EngineHash; 1]>>,
@@ -37,7 +38,8 @@ pub(crate) struct GroupBlocks {
 }
 
 impl GroupBlocks {
-    /// The groups that hold a block in one of these tiers. It has `size` tokens, and ends `back` blocks before the one with `hash`.
+    /// The groups that hold a block in one of these tiers. The block has `size` tokens, and ends `back` blocks before
+    /// the block with `hash`.
     pub(super) fn holders(
         &self,
         hash: EngineHash,
@@ -57,7 +59,7 @@ impl GroupBlocks {
         !self.changed.is_empty()
     }
 
-    /// The hashes that changed, and those of the primary group's blocks that contain them.
+    /// The hashes that changed, and the hashes of the enclosing primary blocks.
     pub(super) fn take_changed(&mut self) -> Vec<EngineHash> {
         let mut changed = std::mem::take(&mut self.changed);
         let around = changed.iter().filter_map(|hash| self.outer.get(hash));
@@ -120,8 +122,8 @@ impl GroupBlocks {
 
     /// Finds the places of an event's blocks, of which up to `most` end between two blocks of the primary group.
     ///
-    /// An event lists only the blocks that the group keeps, without their positions. But the kept blocks form runs, and each run
-    /// ends together with a block of the primary group, which `is_primary` recognises.
+    /// An event lists only the blocks that the group keeps, without positions. But the kept blocks form runs, and each
+    /// run ends together with a block of the primary group, which `is_primary` recognises.
     pub(super) fn place(&mut self, stored: &Stored, most: usize, is_primary: impl Fn(EngineHash) -> bool) {
         for run in stored.hashes.split_inclusive(|hash| is_primary(*hash)) {
             if let Some((last, before)) = run.split_last().filter(|(last, _)| is_primary(**last)) {
@@ -131,7 +133,7 @@ impl GroupBlocks {
         }
     }
 
-    /// Sets the hashes before `hash`, unless as many are known.
+    /// Sets the hashes before `hash`, unless at least as many hashes are already known.
     pub(crate) fn add_inner(&mut self, hash: EngineHash, size: u32, inner: Box<[EngineHash]>) {
         if inner.len() <= self.inner.get(&(hash, size)).map_or(0, |known| known.len()) {
             return;

@@ -1,10 +1,10 @@
-//! Which of an engine's cache groups gives the blocks of a prefix: the first one with full attention.
+//! Which of an engine's cache groups gives the blocks of a prefix: the first group with full attention.
 //!
 //! The other groups limit where a hit can end, which [`super::ends`] tracks. With a group of an unknown kind, the worker's hits aren't
 //! known exactly.
 //!
-//! Some models have no full attention. Then the first group with a window counts. It has all blocks of prompts that aren't
-//! longer than the window.
+//! Some models have no full attention. Then the first group with a window counts. That group has all blocks of prompts
+//! that aren't longer than the window.
 
 use std::borrow::Cow;
 
@@ -13,7 +13,7 @@ use cairn_index::Inexact;
 use super::Mirror;
 use crate::{EngineEvent, GroupBlock, Medium, SpecKind, Stored};
 
-/// What the events of a source have shown about its cache groups.
+/// What the events of a source have shown about the cache groups.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Groups {
     /// The group that counts.
@@ -22,24 +22,24 @@ pub(crate) struct Groups {
     pub(crate) is_certain: bool,
     /// The block size of the primary group.
     pub(crate) block: GroupBlock,
-    /// Tails of prompts end at multiples of so many tokens; 0 if the engine has published none.
+    /// Granularity of prompt tails, in tokens; 0 if the engine has published no tail.
     pub(crate) tail_unit: u32,
     /// Why the rule for hits doesn't cover all groups.
     pub(crate) inexact: Option<Inexact>,
     /// Events of an outer tier name no group.
     pub(crate) has_connector: bool,
-    /// Other engines store blocks in an outer tier too, so this one's events show only a part of it.
+    /// Other engines store blocks in an outer tier too, so this engine's events show only a part of the tier.
     pub(crate) shares_tier: bool,
 }
 
-/// What to do with a store, because of its group.
+/// What to do with a store event, depending on the cache group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Verdict {
     Use,
     Ignore,
-    /// Use it to find where a prefix can end.
+    /// Use the event to find where a prefix can end.
     Limit,
-    /// Use it, and drop all blocks so far: they are of a group without full attention.
+    /// Use the event, and drop all earlier blocks, which belong to a group without full attention.
     UseInstead,
 }
 
@@ -85,7 +85,7 @@ impl Groups {
                 self.is_certain |= is_full;
                 Verdict::Use
             }
-            // Layers of a draft model can have full attention in a group of their own.
+            // Layers of a draft model can have full attention in a separate group.
             Some(_) if is_full && self.is_certain => Verdict::Limit,
             Some(_) => {
                 self.inexact.get_or_insert(Inexact::UndescribedGroup);
@@ -99,7 +99,7 @@ impl Groups {
         }
     }
 
-    /// What to do with a store in an outer tier. Such events may not name their group's kind.
+    /// What to do with a store in an outer tier. Such events may not name the group's kind.
     pub(super) fn judge_outer(&mut self, stored: &Stored) -> Verdict {
         self.has_connector |= stored.group.is_none();
         let is_other = stored.group.is_some() && self.primary.is_some() && stored.group != self.primary;
@@ -131,9 +131,9 @@ impl Groups {
 impl Mirror {
     /// The blocks of a store in a group with a window, if that group counts.
     ///
-    /// vLLM leaves out blocks with which no cached prefix can end. One is the last block of a prompt that fills it, because the
-    /// last token is always computed. The others are far before the end of a prompt that is longer than the window. Events
-    /// don't tell which these are.
+    /// vLLM leaves out blocks with which no cached prefix can end. One case is a prompt's last block if the prompt ends
+    /// at the block's end, because the last token is always computed. The other omitted blocks are far before the end
+    /// of a prompt that is longer than the window. Events don't tell which blocks are omitted.
     pub(super) fn kept_blocks<'a>(&mut self, stored: &'a Stored) -> Cow<'a, Stored> {
         let size = stored.block_size.max(1) as usize;
         let missing = (stored.tokens.len() / size).saturating_sub(stored.hashes.len());

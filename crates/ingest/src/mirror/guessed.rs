@@ -1,9 +1,11 @@
-//! Guesses where an engine has states or windows that its events lack, and corrects that with the cached tokens that it reports.
+//! Guesses the states or windows that an engine's events omit, and corrects the guesses with reported cached token
+//! counts.
 //!
-//! SGLang publishes only the pages of full attention. By default it keeps a state where a request ends, and where one branches off.
-//! A request that goes on from a state drops the earlier ones on its path, except at branches (`_evict_excess_path_states` in
-//! `unified_cache/components/mamba.py`). The events show these places: each request publishes one run of new pages. Other settings keep
-//! more, and a small pool of states keeps fewer. Only the responses show that.
+//! SGLang publishes only the pages of full attention. By default SGLang keeps a state where a request ends, and where a
+//! request branches off. A request that continues from a state drops the earlier states on the path, except at branches
+//! (`_evict_excess_path_states` in `unified_cache/components/mamba.py`). The events show these places: each request
+//! publishes one run of new pages. Other settings keep more, and a small pool of states keeps fewer. Only the responses
+//! show the difference.
 
 use super::Mirror;
 use super::blocks::{ROOT, Slot};
@@ -13,18 +15,19 @@ use crate::{Hidden, PromptEnd};
 const END: u8 = 1;
 /// A request branched off here, or the engine has reported a hit.
 const BRANCH: u8 = 1 << 1;
-/// A request ended here, and another one has gone on.
+/// A request ended here, and another request has continued from here.
 const PASSED: u8 = 1 << 2;
 /// The engine has lacked a state here.
 const DENIED: u8 = 1 << 3;
-/// It was passed, but only by the latest request on its path.
+/// Only the latest request on this path has continued from here.
 const PREVIOUS: u8 = 1 << 4;
 
 /// SGLang computes states at multiples of this many tokens (`mamba_cache_chunk_size`).
 const STATE_GRID: u32 = 64;
-/// This many more signs for than against a kind of place, or the reverse, decide.
+/// Net evidence, for or against, that decides whether the engine has states at a kind of place.
 const CERTAIN: i8 = 4;
-/// Tokens at the end of a prompt of which routers send the keys, besides one page. The last ones may not be cached.
+/// Length in tokens of the prompt suffix whose keys routers send, in addition to one page. The last tokens may not be
+/// cached.
 pub(super) const END_TOKENS: u32 = 512;
 
 /// Whether an engine has states at one kind of place.
@@ -41,7 +44,7 @@ impl Belief {
 
     /// Returns whether the belief has changed.
     fn add_sign(&mut self, is_for: bool) -> bool {
-        // Signs for it also arise when a prediction was made before the events of another request.
+        // Evidence for the belief also arises when a prediction was made before the events of another request.
         self.signs = (self.signs + if is_for { 1 } else { -2 }).clamp(-CERTAIN, CERTAIN);
         let has_changed = self.signs.abs() == CERTAIN && self.holds != (self.signs > 0);
         self.holds ^= has_changed;
@@ -52,11 +55,11 @@ impl Belief {
 /// What is known about an engine's states.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Guesses {
-    /// It keeps the state at the end of a request when another one goes on.
+    /// The engine keeps the state at the end of a request when another request continues from there.
     pub(crate) keeps_passed: Belief,
-    /// It can go on from any page.
+    /// The engine can continue from any page.
     pub(crate) keeps_all: Belief,
-    /// It has no state at a branch by the time that another request needs it.
+    /// The engine loses the state at a branch before another request needs that state.
     pub(crate) loses_branches: Belief,
     /// The last block of the run that the next event of this message may continue.
     run: Option<Slot>,
@@ -84,7 +87,8 @@ impl Guesses {
 }
 
 impl Mirror {
-    /// Sets whether the engine's events lack its states. Blocks that are known already get one at each leaf and each fork.
+    /// Sets whether the engine's events omit states. Blocks that are known already get a state at each leaf and each
+    /// fork.
     pub(super) fn set_guessed(&mut self, guesses: Option<Guesses>) {
         self.ends.guesses = guesses;
         self.settle_ends();
@@ -145,7 +149,7 @@ impl Mirror {
             .for_each(|guesses| guesses.run = Some(last));
     }
 
-    /// A request has gone on from `slot`, so the state from which the one before it went on is no longer protected.
+    /// A request has continued from `slot`, so the previous request's starting state is no longer protected.
     fn drop_previous(&mut self, mut slot: Slot) {
         while !self.blocks.get(slot).has(ROOT) {
             let marks = self.blocks.guess(slot);
@@ -165,7 +169,7 @@ impl Mirror {
         }
     }
 
-    /// Corrects the states along a prompt that the engine has served. The marks include those of that request.
+    /// Corrects the states along a prompt that the engine has served. The marks include that request's own marks.
     pub(super) fn check_hit(&mut self, prompt: &PromptEnd, predicted: u32, cached: u32) {
         let mut keys = prompt.keys.iter().rev();
         let Some(deepest) = keys.find_map(|key| self.key_index.find(&self.blocks, *key)) else {
@@ -193,7 +197,7 @@ impl Mirror {
         let (mut has_passed, mut has_any) = (false, false);
         if let Some(slot) = next.filter(|_| cached > predicted) {
             let marks = self.blocks.guess(slot);
-            // Otherwise the request has gone on from the end of one whose events came after the prediction.
+            // Otherwise the request has continued from the end of a request whose events came after the prediction.
             if has_own_start || marks != PASSED | PREVIOUS {
                 has_passed = marks & PASSED != 0;
                 let is_doubted = has_branch && self.ends.guesses.is_some_and(|guesses| guesses.loses_branches.holds);

@@ -1,8 +1,9 @@
-//! Blocks that the engine holds according to the cached tokens that it reports, although no event announced them.
+//! Blocks that no event announced, but that the engine holds according to reported cached token counts.
 //!
-//! The engine's names of these blocks are unknown, so the events that remove them can't be recognised. Engines evict the end
-//! of a chain first. So an inferred block counts as held while a block below it is, and the last one of a chain for as long
-//! as the engine needs to replace its cache. Once an event names an inferred block, it is a block like all others.
+//! The engine's hashes of these blocks are unknown, so removal events can't be recognised. Engines evict the end of a
+//! chain first. So an inferred block counts as held while a descendant is held. The last block of a chain counts as
+//! held for as long as the engine needs to replace the cache. Once an event names an inferred block, the block becomes
+//! an ordinary block.
 
 use std::collections::VecDeque;
 
@@ -19,13 +20,13 @@ use crate::{EngineHash, Stored};
 pub(super) struct Inferred {
     /// Inferred blocks that are held.
     count: usize,
-    /// How many blocks directly below an inferred one the GPU holds.
+    /// How many blocks directly below an inferred block the GPU holds.
     held_below: SeededMap<Slot, u32>,
-    /// Chains that end with an inferred block: the GPU store count at which the engine reused all of it.
+    /// Chains that end with an inferred block: the GPU store count at which the engine reused the whole chain.
     ends: SeededMap<BlockKey, u64>,
     /// The same, oldest first. Entries may be out of date.
     queue: VecDeque<(BlockKey, u64)>,
-    /// Blocks that may have lost what kept them.
+    /// Inferred blocks that may no longer count as held.
     loose: Vec<Slot>,
 }
 
@@ -61,7 +62,7 @@ impl Inferred {
         }
     }
 
-    /// A block isn't held any longer, or its name became known.
+    /// A block isn't held any longer, or the engine hash became known.
     fn forget(&mut self, slot: Slot, key: BlockKey) {
         self.count -= 1;
         self.held_below.remove(&slot);
@@ -97,8 +98,8 @@ impl Inferred {
 }
 
 impl Mirror {
-    /// Takes in that the engine reused a part of a prompt, whose namespace has this root key. Returns whether the last reused
-    /// block is an inferred one.
+    /// Records that the engine reused a part of a prompt, whose namespace has this root key. Returns whether the last
+    /// reused block is inferred.
     pub(super) fn infer(&mut self, root: BlockKey, prompt: Reused<'_>) -> bool {
         let keys = prompt.keys;
         let reused = (prompt.cached / prompt.size).min(keys.len());
@@ -116,7 +117,7 @@ impl Mirror {
                 self.confirm(slot);
             }
             self.resolve(anchor.hash);
-            // Engine blocks smaller than a canonical one, of which the named block is the last.
+            // Engine blocks smaller than a canonical block, of which the named block is the last.
             self.quarantine.take_chain(part);
         }
         let last = self.infer_chain(root, &keys[..reused]);
@@ -130,8 +131,8 @@ impl Mirror {
         is_inferred
     }
 
-    /// Inferred blocks are canonical ones. If the engine's are of another size, both kinds can have the same key, so keys must be
-    /// counted from then on.
+    /// Inferred blocks are canonical blocks. If the engine's blocks are of another size, both kinds can have the same
+    /// key, so keys must be counted from then on.
     #[inline]
     pub(super) fn count_equal_keys(&mut self) {
         if !self.inferred.is_empty() && self.blocks.has_details() && !self.reports.counts_all() {
@@ -139,8 +140,8 @@ impl Mirror {
         }
     }
 
-    /// Adds the blocks with these keys that are unknown, and returns the last one. `None` if there is none, if events show
-    /// that the engine has removed one since, or if the mirror is full.
+    /// Adds the blocks with these keys that are unknown, and returns the last block. `None` if there is none, if events
+    /// show that the engine has removed one of the blocks since, or if the mirror is full.
     fn infer_chain(&mut self, root: BlockKey, keys: &[BlockKey]) -> Option<Slot> {
         let mut known = keys.len();
         let mut last = None;
@@ -177,7 +178,7 @@ impl Mirror {
             self.unverified.mark(&mut self.blocks, slot, 0);
             last = slot;
         }
-        // This reports the blocks above as well.
+        // The update also reports the ancestors.
         self.reports.update(&mut self.blocks, last, 0);
         self.blocks.release(last);
         self.keep_end(last);
@@ -202,14 +203,14 @@ impl Mirror {
         let node = self.blocks.get(slot);
         if node.is_held(0) {
             self.inferred.forget(slot, node.key());
-            // The event that named it counts its copies.
+            // The event that named the block counts the copies.
             self.unverified.mark(&mut self.blocks, slot, 0);
         }
         self.blocks.rename(slot, hash);
         self.ends.touch(&self.blocks, slot);
     }
 
-    /// Names the inferred parent of an event's first block, if that block is known: the engine stored another copy of it.
+    /// Names the inferred parent of an event's first block, if that block is known: the engine stored another copy.
     pub(super) fn name_parent(&mut self, hash: EngineHash, stored: &Stored) -> Option<Slot> {
         if self.inferred.is_empty() {
             return None;
@@ -225,10 +226,10 @@ impl Mirror {
         })
     }
 
-    /// Drops inferred blocks after the reused ones of a prompt, unless a block below them is held.
+    /// Drops inferred blocks after the reused blocks of a prompt, unless a descendant is held.
     ///
-    /// Engines compute the last block of a prompt even if they hold it, so its absence proves nothing. Those that keep only a
-    /// window of some layers may compute any block again.
+    /// Engines compute the last block of a prompt even on a hit, so a miss there proves nothing. Engines that keep only
+    /// a window of some layers may compute any block again.
     fn refute_inferred(&mut self, keys: &[BlockKey], reused: usize) {
         if self.inferred.is_empty() || self.may_compute_any() || reused + 1 >= keys.len() {
             return;
@@ -255,13 +256,14 @@ impl Mirror {
         }
     }
 
-    /// Drops all inferred blocks without a held block below them: the engine has replaced its whole cache since it reused them.
+    /// Drops all inferred blocks without a held descendant: the engine has replaced the whole cache since the last
+    /// reuse.
     pub(super) fn drop_inferred_ends(&mut self) {
         self.inferred.expire(&self.blocks, u64::MAX);
         self.drop_loose();
     }
 
-    /// Finds the inferred blocks among those of a checkpoint.
+    /// Finds the inferred blocks in a checkpoint.
     pub(super) fn restore_inferred(&mut self) {
         let held = |slot: &Slot| self.blocks.get(*slot).is_held(0);
         let slots: Vec<Slot> = self.blocks.slots().into_iter().filter(held).collect();

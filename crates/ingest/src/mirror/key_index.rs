@@ -1,5 +1,5 @@
-//! Finds blocks by key. Only the reports of routers need this, so the index is built at the first search. It is freed when a
-//! source is exact again after lost events.
+//! Finds blocks by key. Only the reports of routers need such lookups, so the index is built at the first search. The
+//! index is freed when a source is exact again after lost events.
 
 use cairn_blocks::BlockKey;
 
@@ -9,7 +9,7 @@ use crate::seeded_hash::SeededMap;
 /// Blocks to add before outdated entries are removed, besides as many as there are blocks.
 const SPARE: usize = 1 << 10;
 
-/// The blocks that end where a canonical block ends, by their last key.
+/// The blocks that end where a canonical block ends, by last key.
 #[derive(Debug, Default)]
 pub(super) struct KeyIndex {
     /// Entries may be out of date.
@@ -17,7 +17,7 @@ pub(super) struct KeyIndex {
 }
 
 impl KeyIndex {
-    /// Frees the index. The next search builds it again.
+    /// Frees the index until the next search.
     pub(super) fn clear(&mut self) {
         self.slots = None;
     }
@@ -33,7 +33,7 @@ impl KeyIndex {
         is_current.then_some(slot)
     }
 
-    /// Adds a new block, and those directly above it, `count` in all.
+    /// Adds a new block and the nearest ancestors, `count` blocks in all.
     pub(super) fn add_chain(&mut self, blocks: &Blocks, last: Slot, count: usize) {
         let Some(slots) = &mut self.slots else { return };
         if slots.len() > 2 * blocks.len() + SPARE {

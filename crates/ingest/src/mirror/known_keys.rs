@@ -7,22 +7,22 @@ use super::TIERS;
 use super::blocks::{Blocks, Details, REPORTED, Slot};
 use crate::seeded_hash::SeededMap;
 
-/// Counts and digests of the keys that the index holds once it has applied all ops that were queued.
+/// Counts and digests of the keys that the index holds after applying all ops that were queued.
 ///
 /// Which blocks these are is marked in [`Blocks`] by [`REPORTED`].
 #[derive(Debug, Default)]
 pub(super) struct KnownKeys {
     digests: [HolderDigest; TIERS],
     /// How many reported blocks have a key, by tier. Only for blocks with [`super::blocks::Details`]: where an engine
-    /// block is larger than a canonical one, blocks that differ at their ends share their first keys.
+    /// block is larger than a canonical block, blocks that differ at the end share the first keys.
     shared: SeededMap<BlockKey, [u32; TIERS]>,
     /// Whether the keys of all blocks are counted in `shared`.
     counts_all: bool,
 }
 
 impl KnownKeys {
-    /// Nothing is known. `counts_all` is for engines that have several blocks with one key: events of older vLLM versions
-    /// lack the cache salt, so equal prompts with different salts differ only in their hashes.
+    /// Starts without keys. `counts_all` is for engines that have several blocks with one key: events of older vLLM
+    /// versions lack the cache salt, so equal prompts with different salts differ only in hash.
     pub(super) fn new(counts_all: bool) -> Self {
         Self {
             counts_all,
@@ -70,8 +70,8 @@ impl KnownKeys {
         }
     }
 
-    /// Removes the keys of a block, except for the first ones if other reported blocks have them as well. Returns the number
-    /// of removed keys, and the key above them.
+    /// Removes the keys of a block, except for leading keys that other reported blocks share. Returns the number of
+    /// removed keys, and the key above the removed range.
     #[inline(always)]
     pub(super) fn remove(&mut self, blocks: &mut Blocks, slot: Slot, tier: usize) -> (u32, BlockKey) {
         blocks.set(slot, REPORTED << tier, false);
@@ -90,7 +90,8 @@ impl KnownKeys {
         }
     }
 
-    /// Removes keys that other blocks may have as well. Returns how many no other block has, and the key above them.
+    /// Removes keys that other blocks may have as well. Returns how many no other block has, and the key above the
+    /// removed range.
     #[inline(never)]
     fn remove_counted(&mut self, keys: &[BlockKey], tier: usize, mut above: BlockKey) -> (u32, BlockKey) {
         let mut removed = 0;

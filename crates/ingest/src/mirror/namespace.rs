@@ -1,4 +1,4 @@
-//! Reads the namespace of a chain and the media of its blocks from an event's adapter, salt and extra keys.
+//! Reads the namespace of a chain and the media of the blocks from an event's adapter, salt and extra keys.
 
 use cairn_blocks::{BlockKey, Namespace};
 
@@ -30,11 +30,12 @@ impl Mirror {
         .root()
     }
 
-    /// The salt of a chain, if the event contains it.
+    /// The salt of a chain, if the event has a salt.
     ///
-    /// SGLang sends it in a field of its own. vLLM sends it as the last extra key of a prompt's first block, where it looks
-    /// like the identity of a medium that starts in that block. In a pool without media, such a key is the salt. In a pool
-    /// with media, it is the salt unless it looks like a content hash or appears in the next block as well.
+    /// SGLang sends the salt in a separate field. vLLM sends the salt as the last extra key of a prompt's first block,
+    /// where the salt looks like the identity of a medium that starts in that block. In a pool without media, such a
+    /// key is the salt. In a pool with media, the key is the salt unless it looks like a content hash or appears in the
+    /// next block as well.
     fn salt<'a>(&self, stored: &'a Stored) -> Option<&'a str> {
         if let Some(salt) = stored.cache_salt.as_deref() {
             return Some(salt);
@@ -60,7 +61,7 @@ impl Mirror {
         Some(last)
     }
 
-    /// Multimodal identities of one block of an event: its extra keys without adapter and salt.
+    /// Multimodal identities of one block of an event: the extra keys without adapter and salt.
     pub(super) fn identities<'a>(&self, stored: &'a Stored, block: usize) -> Vec<&'a str> {
         let Ok(at) = stored.extra_keys.binary_search_by_key(&block, |e| e.block as usize) else {
             return Vec::new();

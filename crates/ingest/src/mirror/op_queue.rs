@@ -49,7 +49,7 @@ pub(super) struct Removal {
     pub(super) key: BlockKey,
     /// Number of blocks.
     pub(super) count: u32,
-    /// The block above the first one.
+    /// The parent of the first block.
     pub(super) parent: Slot,
 }
 
@@ -119,8 +119,8 @@ impl OpQueue {
         self.push(Op::Clear { holder }, None, BlockKey(0));
     }
 
-    /// Keeps later changes out of the last op. Needed if the index may already have blocks that it stores: their removal must
-    /// then be sent.
+    /// Keeps later changes out of the last op. Needed if the index may already have blocks that the op stores: a
+    /// removal of these blocks must then be sent.
     pub(super) fn seal(&mut self) {
         self.is_sealed = true;
     }
@@ -164,8 +164,8 @@ impl OpQueue {
         }
     }
 
-    /// Adds a removal. Extends the last op if that removes the blocks right above or below. If the last op stores these
-    /// blocks, shortens it instead, down to `parent`: then the index never learns of them.
+    /// Adds a removal. Extends the last op if that op removes the blocks right above or below. If the last op stores
+    /// these blocks, shortens the op instead, down to `parent`: then the index never learns of the blocks.
     #[inline]
     pub(super) fn remove(&mut self, removal: Removal, depth: impl Fn() -> u32) {
         let Removal {

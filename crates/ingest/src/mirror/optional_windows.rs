@@ -1,17 +1,18 @@
-//! Recognizes the window groups that a hit doesn't need, such as those of DFlash and DSpark drafters.
+//! Recognizes the window groups that a hit doesn't need, such as the groups of DFlash and DSpark drafters.
 //!
-//! vLLM's events call a drafter's group `sliding_window`. But a hit needs only the window before the *request's* end, not the one before
-//! its own (`DFlashSlidingWindowManager`). The index knows no requests, so the rule leaves such a group out. A hit can then be
-//! shorter than predicted: by at most the window, or by more if the model has windows or states of its own.
+//! vLLM's events call a drafter's group `sliding_window`. But a hit needs only the window before the *request's* end,
+//! not the window before the hit's end (`DFlashSlidingWindowManager`). The index knows no requests, so the rule leaves
+//! such a group out. A hit can then be shorter than predicted: by at most the window, or by more if the main model has
+//! windows or states.
 
 use super::blocks::{ROOT, Slot};
 use super::{Mirror, TIERS};
 use crate::Stored;
 use crate::hit_rule::{Group, MAX_GROUPS, Need};
 
-/// A window is optional from this many more signs for that than against it, and until the signs are even again.
+/// Net evidence at which a window becomes optional. The window stays optional until the net evidence is back at 0.
 const CERTAIN: u8 = 2;
-/// Older signs are forgotten.
+/// Cap on the net evidence, so that old evidence is forgotten.
 const SIGNS_MAX: u8 = 8;
 
 /// What the starts of stores have shown about each group.
@@ -46,7 +47,7 @@ impl OptionalWindows {
 impl Mirror {
     /// The groups that the rule leaves out, one bit each.
     pub(super) fn optional_windows(&self) -> u64 {
-        // Events don't place the window before a tail. vLLM keeps it wherever it keeps a state.
+        // Events don't place the window before a tail. vLLM keeps that window with every state.
         if self.groups.tail_unit > 0 && self.ends.rule.allows_tails() {
             let windows = self.ends.rule.groups().iter();
             let windows = windows.filter(|group| matches!(group.need, Need::Window(_)));
@@ -55,7 +56,7 @@ impl Mirror {
         self.ends.optional.groups
     }
 
-    /// Learns from a store of the primary group on the GPU, before its blocks are added below `parent`.
+    /// Learns from a store of the primary group on the GPU, before the event's blocks are added below `parent`.
     #[inline]
     pub(super) fn learn_windows(&mut self, parent: Slot, stored: &Stored) {
         let has_all_events = self.unverified.len() == 0 && self.inferred.is_empty() && !self.overflow;
@@ -76,7 +77,8 @@ impl Mirror {
         self.ends.optional = optional;
     }
 
-    /// Whether no tier has a block of a group's window before the end of `last`. Checks only those that end with a primary block.
+    /// Whether no tier has a block of a group's window before the end of `last`. Checks only blocks that end with a
+    /// primary block.
     fn lacks_window(&self, last: Slot, group: Group, window: u32) -> bool {
         let (size, end) = (group.block.tokens, self.blocks.get(last).end());
         let above = |slot: &Slot| (!self.blocks.get(*slot).has(ROOT)).then(|| self.blocks.get(*slot).parent());

@@ -1,15 +1,15 @@
-//! Finds where blocks with an unknown parent belong, with the keys of the prompt that the engine computed them for.
+//! Places blocks with an unknown parent, using the keys of the prompt that produced the blocks.
 //!
-//! A key depends on the tokens of its block and on the key before it. So if a block's tokens lead from one key of the prompt
-//! to the next, the first one is the key of the block's parent.
+//! A key depends on the block's tokens and on the previous key. So if a block's tokens lead from one key of the prompt
+//! to the next, the first key belongs to the block's parent.
 
 use cairn_blocks::{BlockKey, Token, next_key};
 
 use super::quarantine::Quarantine;
 use crate::EngineHash;
 
-/// Most tokens that are compared with keys at once, in canonical blocks. Only engine blocks that straddle canonical ones
-/// need more than one.
+/// Most tokens that are compared with keys at once, in canonical blocks. Only engine blocks that straddle canonical
+/// blocks need more than one.
 const MAX_SPAN: usize = 64;
 
 /// A place in a prompt at which a canonical block ends, and the engine's name of the block that ends there.
@@ -61,8 +61,8 @@ impl Quarantine {
         found
     }
 
-    /// Compares the blocks from `head` downwards with the keys after the first `depth`. Returns the block that ends before
-    /// them, and how many keys fit; `None` if none does.
+    /// Compares the blocks from `head` downwards with the keys after the first `depth`. Returns the block that ends
+    /// before these keys, and how many keys fit; `None` if none does.
     fn follow_down(&self, head: EngineHash, prompt: Reused<'_>, depth: usize) -> Option<(EngineHash, usize)> {
         let Reused { keys, cached, size } = prompt;
         let first = self.origin(head)?;
@@ -102,8 +102,8 @@ impl Quarantine {
         (end > depth).then_some((anchor?, end - depth))
     }
 
-    /// Moves an anchor up to the first block that isn't in the quarantine, or as far as blocks end where canonical ones do.
-    /// `None` if a block's tokens contradict the prompt's keys.
+    /// Moves an anchor up to the first block that isn't in the quarantine, or as far as blocks end where canonical
+    /// blocks do. `None` if a block's tokens contradict the prompt's keys.
     fn follow_up(&self, mut anchor: Anchor, prompt: Reused<'_>) -> Option<Anchor> {
         let Reused { keys, size, .. } = prompt;
         // From the last token to the first.
@@ -118,7 +118,7 @@ impl Quarantine {
             if !tokens.len().is_multiple_of(size) {
                 continue;
             }
-            // A block that has a parent isn't the first one of a prompt.
+            // A block that has a parent isn't the first block of a prompt.
             let above = anchor
                 .depth
                 .checked_sub(tokens.len() / size)

@@ -1,4 +1,4 @@
-//! Blocks whose place in the tree isn't known yet: their parent is unknown, or they were announced without tokens.
+//! Blocks whose place in the tree isn't known yet: the parent is unknown, or the event had no tokens.
 
 use std::collections::VecDeque;
 
@@ -8,7 +8,7 @@ use super::TIERS;
 use crate::EngineHash;
 use crate::seeded_hash::SeededMap;
 
-/// Most blocks in the quarantine. With their tokens, they take about 16 MB. Blocks below a prefix that many prompts share must
+/// Most blocks in the quarantine: about 16 MB, including tokens. Blocks below a prefix that many prompts share must
 /// wait until a router reports the end of a request, which can take several seconds.
 const MAX_BLOCKS: usize = 64 << 10;
 /// Most tokens in the quarantine: 8 MiB.
@@ -42,7 +42,7 @@ pub(super) struct Waiting {
     pub(super) origin: Option<Origin>,
     /// By tier.
     pub(super) copies: [u32; TIERS],
-    /// Distinguishes it from an earlier block with the same hash in the queue.
+    /// Distinguishes this block from an earlier block with the same hash in the queue.
     ticket: u64,
 }
 
@@ -56,7 +56,7 @@ impl Waiting {
 #[derive(Debug, Default)]
 pub(super) struct Quarantine {
     blocks: SeededMap<EngineHash, Waiting>,
-    /// Blocks by their parent.
+    /// Blocks by parent.
     children: SeededMap<EngineHash, Vec<EngineHash>>,
     /// Oldest first. May contain blocks that have left.
     queue: VecDeque<(EngineHash, u64)>,
@@ -134,7 +134,7 @@ impl Quarantine {
             if waiting.origin.is_some() || origin.is_none() {
                 return 0;
             }
-            // Only its hash was known before.
+            // Only the block's hash was known before.
             all = waiting.copies;
             self.take(hash);
         } else {
@@ -203,7 +203,7 @@ impl Quarantine {
         Some(waiting)
     }
 
-    /// Takes out a block and all above it.
+    /// Takes out a block and all ancestors.
     pub(super) fn take_chain(&mut self, last: Option<EngineHash>) {
         let mut next = last;
         while let Some(waiting) = next.and_then(|hash| self.take(hash)) {
@@ -211,7 +211,7 @@ impl Quarantine {
         }
     }
 
-    /// The block below this one that was added last.
+    /// The most recently added child of `parent`.
     pub(super) fn newest_child(&self, parent: EngineHash) -> Option<EngineHash> {
         self.children.get(&parent)?.last().copied()
     }

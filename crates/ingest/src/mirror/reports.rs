@@ -16,9 +16,9 @@ const MAX_EXCESS_KEYS: usize = 2 * MAX_KEYS;
 /// Progress of a report of all blocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum FullReport {
-    /// It starts with the next batch. Until then nothing is queued.
+    /// The full report starts with the next batch. Until then nothing is queued.
     Due {
-        /// The index may have older blocks of this source, so its holders must be cleared first.
+        /// The index may have older blocks of this source, so the holders must be cleared first.
         clear: bool,
     },
     /// Blocks from this slot on weren't compared with the index yet.
@@ -28,8 +28,8 @@ enum FullReport {
 
 /// Reports changes to the index, block by block.
 ///
-/// [`Reports::update`] compares one block with what the index knows of it, and queues an op if they differ. Events call it
-/// for each block that they change, and a full report for every block. There is no other way to report a block.
+/// [`Reports::update`] compares one block with the reported state, and queues an op on a difference. Events call the
+/// method for each changed block, and a full report for every block. There is no other way to report a block.
 #[derive(Debug)]
 pub(super) struct Reports {
     /// By tier.
@@ -37,7 +37,7 @@ pub(super) struct Reports {
     full_report: FullReport,
     queue: OpQueue,
     known: KnownKeys,
-    /// Blocks that were left out because more ancestors that the index doesn't know precede them than fit in a batch.
+    /// Blocks that were left out because the unreported ancestors don't fit in a batch.
     unanchored: u64,
     /// Times that the queue became too long and was replaced by a full report.
     overflows: u64,
@@ -68,7 +68,7 @@ impl Reports {
                 }
             }
         }
-        // Older versions also wrote checkpoints with changes that they hadn't reported.
+        // Older versions also wrote checkpoints with unreported changes.
         for slot in blocks.slots() {
             tiers.clone().for_each(|tier| self.update(blocks, slot, tier));
         }
@@ -136,7 +136,7 @@ impl Reports {
         self.queue.len() as u64 + unreported
     }
 
-    /// What the index holds, by tier, once it has applied all batches and the queue.
+    /// What the index holds, by tier, after applying all batches and the queue.
     pub(super) fn known(&self) -> &[HolderDigest; TIERS] {
         self.known.digests()
     }
@@ -188,10 +188,11 @@ impl Reports {
         }
     }
 
-    /// Reports a block, with the blocks above it that the index doesn't know.
+    /// Reports a block, with the ancestors that the index doesn't know.
     #[inline(never)]
     fn store(&mut self, blocks: &mut Blocks, slot: Slot, tier: usize) {
-        // From `slot` upwards: first blocks that the tier holds, then those that only name the way. Counted in keys.
+        // From `slot` upwards: first blocks that the tier holds, then ancestors that only identify the path. Counted in
+        // keys.
         let is_sparse = blocks.is_sparse(tier);
         let mut held = if is_sparse { 1 } else { blocks.key_count(slot) };
         let mut named = blocks.key_count(slot) - held;
@@ -200,7 +201,7 @@ impl Reports {
         while !blocks.get(at).has(ROOT) {
             let node = *blocks.get(at);
             if named == 0 && node.is_only_held(tier) && !blocks.get(node.parent()).has_details() {
-                // Nearly all blocks are new, plain ones.
+                // Nearly all blocks are new and plain.
                 held += 1;
                 at = node.parent();
                 continue;
@@ -278,7 +279,7 @@ impl Reports {
         self.queue.remove(removal, || blocks.depth(slot));
     }
 
-    /// Reports a chain down to `tail` again, because the index lacks a part of it.
+    /// Reports a chain down to `tail` again, because the index lacks a part of the chain.
     pub(super) fn repeat_chain(&mut self, blocks: &mut Blocks, tail: Slot) {
         let mut chain = Vec::new();
         let mut next = tail;

@@ -1,4 +1,4 @@
-//! Learns from an engine's stores which part of its caches it reuses. Engines don't report these settings.
+//! Learns from an engine's stores which part of a cached prefix is reused. Engines don't report these settings.
 
 use cairn_index::{CacheNotes, ReuseRule};
 use smallvec::{SmallVec, smallvec};
@@ -9,17 +9,18 @@ use super::guessed::END_TOKENS;
 use crate::hit_rule::greatest_common_divisor;
 use crate::{EngineReuse, Medium, RefusalReason, Removed, Stored};
 
-/// This many more signs for than against a setting, or the reverse, decide.
+/// Net evidence, for or against, that decides a setting.
 const CERTAIN: i8 = 3;
-/// The size of a chunk is certain once it explains the ends of this many.
+/// Number of chunk ends that a chunk size must explain to count as certain.
 pub(crate) const CERTAIN_CHUNKS: u8 = 4;
 
 /// What the stores have shown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Learned {
-    /// Signs that the engine computes the last block of a cached prefix again, less those that it doesn't.
+    /// Net evidence that the engine recomputes the last block of a cached prefix: observations for, minus observations
+    /// against.
     pub(crate) signs: i8,
-    /// The signs were sufficient.
+    /// Whether the evidence for recomputing was sufficient.
     pub(crate) recomputes: bool,
     /// Tokens in a block.
     pub(crate) block_size: u32,
@@ -56,7 +57,7 @@ impl Learned {
         }
     }
 
-    /// Tokens that the engine moves to or from its CPU tier at once, if that is known and more than a block.
+    /// Tokens that the engine moves to or from the CPU tier at once, if known and more than a block.
     pub(crate) fn large_chunk(&self) -> Option<u32> {
         (self.chunks >= CERTAIN_CHUNKS && self.chunk > self.block_size).then_some(self.chunk)
     }
@@ -68,7 +69,7 @@ impl Learned {
 }
 
 impl Mirror {
-    /// How the engine reuses its caches, as far as its events have shown it.
+    /// The engine's cache reuse, according to the events so far.
     pub(crate) fn reuse(&self) -> EngineReuse {
         let (named, block) = (self.traits.block_tokens, self.block_tokens());
         let (sparse, checks_hits) = (self.blocks.is_sparse(0), self.ends.guesses.is_some());
@@ -104,8 +105,8 @@ impl Mirror {
     /// Learns from the start of a store on the GPU where the engine's cached prefix ended. The first `new` blocks of the event
     /// are stored already.
     ///
-    /// With EAGLE and MTP, vLLM drops the last block of every hit. It computes it again and stores a second copy. Other
-    /// engines continue right after the last cached block.
+    /// With EAGLE and MTP, vLLM drops the last block of every hit, recomputes the block, and stores a second copy.
+    /// Other engines continue right after the last cached block.
     #[inline]
     pub(super) fn learn_start(&mut self, parent: Slot, stored: &Stored, new: usize) {
         if new > 0 {
@@ -129,7 +130,7 @@ impl Mirror {
             }
             above = slot;
         }
-        // If all blocks are known, the prompt ended here, and its last token is always computed.
+        // If all blocks are known, the prompt ended here, and the last token is always computed.
         if last_end == 1 && known < stored.hashes.len() {
             self.add_sign(true, stored.block_size);
         } else if last_end == 0 && (known > 0 || self.blocks.get(parent).children() > 0) && self.is_single_copy(parent)
@@ -138,7 +139,7 @@ impl Mirror {
         }
     }
 
-    /// Whether the GPU has exactly one copy of a block. If the engine had computed it again, there would be two.
+    /// Whether the GPU has exactly one copy of a block. A recomputed block would have two copies.
     pub(super) fn is_single_copy(&self, slot: Slot) -> bool {
         !self.blocks.get(slot).has(ROOT) && self.blocks.copies(slot, 0) == 1
     }
@@ -148,7 +149,7 @@ impl Mirror {
         self.learned.add_sign(recomputes);
     }
 
-    /// Learns the size of a chunk from a store in vLLM's CPU tier: chunks end at multiples of it.
+    /// Learns the size of a chunk from a store in vLLM's CPU tier: chunks end at multiples of that size.
     pub(super) fn learn_chunk(&mut self, stored: &Stored) {
         let is_single_block = self.learned.chunk > 0 && self.learned.chunk == self.learned.block_size;
         let is_primary = stored.group.is_some() && self.groups.counts_removals_of(stored.group);
@@ -181,8 +182,8 @@ impl Mirror {
         }
     }
 
-    /// Assigns the blocks that the CPU tier already has to chunks of the size that was just learned. Drops them if they were
-    /// assigned to chunks of another size.
+    /// Assigns the blocks that the CPU tier already has to chunks of the size that was just learned. Drops blocks that
+    /// were assigned to chunks of another size.
     fn assign_chunks(&mut self, is_first: bool) {
         let Some(tier) = self.tier_of(Medium::Cpu).filter(|tier| self.blocks.held(*tier) > 0) else {
             return;
@@ -207,7 +208,7 @@ impl Mirror {
         tier > 0 && self.learned.names_last_only && self.learned.large_chunk().is_some()
     }
 
-    /// The blocks that an event means by `last`, the last one first: all of its chunk, or only this one.
+    /// The blocks that an event means by `last`, deepest first: the whole chunk, or only `last`.
     pub(super) fn blocks_meant(&self, last: Slot, tier: usize) -> SmallVec<[Slot; 4]> {
         let mut meant = smallvec![last];
         if !self.names_last_only(tier) {

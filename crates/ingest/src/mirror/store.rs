@@ -15,7 +15,7 @@ impl Mirror {
             return self.refuse(RefusalReason::NoHolder);
         };
         if stored.has_lookahead && !self.reports.counts_all() {
-            // Blocks with different hashes now have equal keys, and a key stays until the last of them is removed.
+            // Blocks with different hashes now have equal keys, and a key stays until the last such block is removed.
             self.reports.repair(&mut self.blocks);
         }
         let verdict = if tier == 0 {
@@ -68,7 +68,7 @@ impl Mirror {
         if self.is_foreign_chunk(stored, tier) {
             return self.store_foreign_chunk(stored, tier);
         }
-        // Events of outer tiers lack the salt, so the GPU's event for the same block is needed to know its namespace.
+        // Events of outer tiers lack the salt, so the GPU's event for the same block is needed to know the namespace.
         if !has_tokens || tier > 0 && !stored.has_extra_keys && stored.cache_salt.is_none() {
             if has_duplicate(&stored.hashes) {
                 return self.refuse(RefusalReason::DuplicateHash);
@@ -106,7 +106,7 @@ impl Mirror {
         }
         let mut found = self.blocks.with_hash(hash);
         if stored.cache_salt.is_some() || stored.adapter.is_some() {
-            // Several namespaces can have equal hashes. The event names the one it means.
+            // Several namespaces can have equal hashes. The event names the namespace.
             let root = self.root_key(stored);
             found.retain(|slot| self.blocks.root_key(*slot) == root);
         }
@@ -157,12 +157,12 @@ impl Mirror {
         }
     }
 
-    /// Appends the leading blocks of an event below `parent` as long as they are unknown. Returns their number and the last
-    /// one, which must be reported next: this reports the others as well.
+    /// Appends the leading unknown blocks of an event below `parent`. Returns the count and the last block, which must
+    /// be reported next: that report covers the other blocks as well.
     fn append_new(&mut self, parent: Slot, stored: &Stored, tier: usize) -> (usize, Slot) {
         let size = self.config.block_size.tokens();
         let above = self.blocks.get(parent);
-        // Then the index knows the block above the first one, so that the blocks can be reported together.
+        // If the index knows the parent, the blocks can be reported together.
         let is_anchored = above.has(ROOT) || above.has_anywhere(REPORTED);
         let is_plain = stored.block_size == size && above.end().is_multiple_of(size);
         if !is_plain || !is_anchored || !stored.extra_keys.is_empty() || stored.remaining_copies.is_some() {
@@ -185,8 +185,8 @@ impl Mirror {
         }
     }
 
-    /// Stores copies of blocks that the GPU's events described. Blocks with tokens are also placed below a known parent,
-    /// whose namespace they share. All others wait in the quarantine.
+    /// Stores copies of blocks that the GPU's events described. Blocks with tokens are also placed below a known
+    /// parent, in the parent's namespace. All others wait in the quarantine.
     fn store_known(&mut self, stored: &Stored, tier: usize) {
         let mut parent = stored.parent;
         for (i, hash) in stored.hashes.iter().enumerate() {
@@ -228,7 +228,7 @@ impl Mirror {
         self.set_copies(slot, tier, total.unwrap_or_else(|| known.saturating_add(more)));
     }
 
-    /// The block with this content below `parent`, inserted if it isn't there. `None` if that is impossible.
+    /// The block with this content below `parent`, inserted if missing. `None` if insertion is impossible.
     fn find_or_insert(
         &mut self,
         hash: EngineHash,
@@ -270,8 +270,8 @@ impl Mirror {
         Some(slot)
     }
 
-    /// Removes a block whose hash another block now has, if it isn't certain that the engine holds it. Returns whether no
-    /// tier holds it any longer.
+    /// Removes a block whose hash another block now has, unless the engine certainly holds the block. Returns whether
+    /// the block is now in no tier.
     fn displace(&mut self, slot: Slot) -> bool {
         for tier in 0..self.config.tiers.len() {
             if self.unverified.unmark(&mut self.blocks, slot, tier) {
@@ -282,7 +282,7 @@ impl Mirror {
         self.blocks.live(slot).is_none_or(|n| !n.is_held_anywhere())
     }
 
-    /// Puts an event's blocks into the quarantine, because their parent is unknown.
+    /// Puts an event's blocks into the quarantine, because the parent is unknown.
     fn quarantine_chain(&mut self, parent: EngineHash, stored: &Stored, tier: usize) {
         let mut above = parent;
         for (i, (hash, tokens)) in blocks_of(stored).enumerate() {
@@ -336,7 +336,8 @@ fn blocks_of(stored: &Stored) -> impl Iterator<Item = (EngineHash, &[Token])> {
     stored.hashes.iter().copied().zip(tokens)
 }
 
-/// The engine's own count of a block's copies after an event, if it sends one. A stored block has at least one.
+/// The engine's own count of a block's copies after an event, if the event has counts. A stored block has at least one
+/// copy.
 fn copies_after(stored: &Stored, at: usize) -> Option<u32> {
     let copies = *stored.remaining_copies.as_ref()?.get(at)?;
     Some(copies.max(1))
@@ -346,7 +347,7 @@ fn has_duplicate(hashes: &[EngineHash]) -> bool {
     if hashes.len() < 2 {
         return false;
     }
-    // An open-addressed table of positions, increased by one. It is at most half full.
+    // An open-addressed table of positions, increased by one. The table is at most half full.
     let seed = process_seed();
     let mut seen = vec![0u32; (2 * hashes.len()).next_power_of_two()];
     let mask = seen.len() - 1;

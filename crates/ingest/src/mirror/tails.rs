@@ -1,7 +1,8 @@
 //! Places the tails of prompts, which vLLM keeps with `--prefix-match-unit`.
 //!
-//! A tail ends inside of a block. Its event has only its last tokens, and a parent that no other event names. So a tail waits in the
-//! quarantine until the keys of a prompt fit these tokens. Routers send the last keys of each prompt to such an engine's agent.
+//! A tail ends inside of a block. The tail's event has only the last tokens, and a parent that no other event names. So
+//! a tail waits in the quarantine until the keys of a prompt fit these tokens. Routers send the last keys of each
+//! prompt to such an engine's agent.
 
 use std::collections::VecDeque;
 
@@ -11,17 +12,19 @@ use super::Mirror;
 use super::blocks::{Details, Slot};
 use crate::{EngineHash, PromptEnd, Stored};
 
-/// Most tails, and most prompts, that wait for each other: more than an engine has prompts that it hasn't computed.
+/// Maximum number of unmatched tails, and of unmatched prompts. An engine has fewer prompts than this waiting for
+/// prefill.
 const MAX_WAITING: usize = 512;
-/// A tail ends at one of the last so many multiples of its unit. The engine computes the last token, and hashes may look ahead.
+/// Number of unit boundaries, counted from a prompt's end, at which the tail can end. The engine computes the last
+/// token, and hashes may look ahead.
 const LAST_UNITS: usize = 2;
 
-/// Tails and prompts that haven't found each other, oldest first.
+/// Unmatched tails and prompts, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Tails {
     tails: VecDeque<(EngineHash, Box<[Token]>)>,
     prompts: VecDeque<PromptEnd>,
-    /// The last so many tails weren't compared with the prompts yet.
+    /// Number of tails, at the end of the queue, that weren't compared with the prompts yet.
     new: usize,
 }
 
@@ -79,7 +82,7 @@ impl Mirror {
         (self.tails.tails, self.tails.prompts) = (tails, prompts);
     }
 
-    /// Places the tail of a prompt, or keeps the prompt until its tail is published.
+    /// Places the tail of a prompt, or keeps the prompt until the tail is published.
     pub(super) fn await_tail(&mut self, prompt: PromptEnd) {
         let mut tails = std::mem::take(&mut self.tails.tails);
         match tails
@@ -92,7 +95,8 @@ impl Mirror {
         self.tails.tails = tails;
     }
 
-    /// Adds a tail to the tree if it ends with these `tokens` near the end of a prompt. Returns whether it does.
+    /// Adds a tail to the tree if the tail ends with these `tokens` near the end of a prompt. Returns whether the tail
+    /// matched.
     fn place_tail(&mut self, hash: EngineHash, tokens: &[Token], prompt: &PromptEnd) -> bool {
         let size = self.config.block_size.tokens() as usize;
         let unit = tokens.len() / size;

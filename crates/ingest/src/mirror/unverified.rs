@@ -1,4 +1,4 @@
-//! Blocks that were held before events were lost: kept until the engine shows whether it still has them.
+//! Blocks that were held before events were lost: kept until the engine confirms or refutes each block.
 
 use cairn_blocks::BlockKey;
 
@@ -40,8 +40,8 @@ impl Unverified {
 impl Mirror {
     /// Events were lost, so all copies are unverified from here on.
     ///
-    /// `for_good` says that no replay can bring the events back. Then blocks in the quarantine are dropped, because their
-    /// removals may be among the lost events.
+    /// `for_good` says that no replay can bring the events back. Then blocks in the quarantine are dropped, because
+    /// removals of these blocks may be among the lost events.
     pub(crate) fn distrust_all(&mut self, for_good: bool) {
         if for_good {
             self.quarantine.clear();
@@ -74,7 +74,7 @@ impl Mirror {
         self.unverified = Unverified::default();
     }
 
-    /// The engine holds an unverified block on its GPU: one copy is certain, whatever was counted before.
+    /// The engine holds an unverified block on the GPU: one copy is certain, whatever was counted before.
     pub(super) fn confirm(&mut self, slot: Slot) {
         // An inferred block stays unverified, because no event will remove it.
         if !self.blocks.get(slot).is_inferred() && self.unverified.unmark(&mut self.blocks, slot, 0) {
@@ -83,7 +83,7 @@ impl Mirror {
         }
     }
 
-    /// The engine computed a block below this one on its GPU, or reused it, so it held every block of the chain.
+    /// Confirms every block of a chain, because the engine reused `slot` or computed a child of `slot` on the GPU.
     pub(super) fn confirm_chain(&mut self, slot: Slot) {
         let mut next = slot;
         while self.blocks.get(next).has(UNVERIFIED | DROPPED) {
@@ -98,7 +98,7 @@ impl Mirror {
         }
     }
 
-    /// Drops all unverified copies: the engine has replaced its whole cache since.
+    /// Drops all unverified copies: the engine has replaced the whole cache since.
     pub(crate) fn drop_unverified(&mut self) {
         self.key_index.clear();
         self.drop_inferred_ends();
@@ -110,7 +110,7 @@ impl Mirror {
             for tier in 0..TIERS {
                 // An earlier iteration may have freed the block.
                 let node = self.blocks.live(slot).filter(|n| n.has(UNVERIFIED << tier));
-                // The blocks below an inferred one show that it is held.
+                // Descendants show that an inferred block is held.
                 if node.is_some_and(|n| !n.is_inferred()) {
                     if tier == 0 {
                         self.blocks.set(slot, DROPPED, true);
@@ -124,10 +124,11 @@ impl Mirror {
         self.unmark_all();
     }
 
-    /// Takes in how many tokens an engine reused of a prompt with these block keys: confirms unverified blocks within them, and
-    /// drops those after them. With the root key of the prompt's namespace, it also learns unknown blocks.
+    /// Records how many tokens an engine reused of a prompt with these block keys: confirms unverified blocks within
+    /// the reused prefix, and drops later unverified blocks. With the root key of the prompt's namespace, also learns
+    /// unknown blocks.
     ///
-    /// Engines compute the last block of a prompt even if they hold it, so its absence proves nothing. Returns whether the
+    /// Engines compute the last block of a prompt even on a hit, so a miss there proves nothing. Returns whether the
     /// engine holds blocks whose removal no event will show.
     pub(crate) fn observe_cached(&mut self, root: Option<BlockKey>, keys: &[BlockKey], cached: u32) -> bool {
         self.verify(keys, cached);
@@ -141,7 +142,8 @@ impl Mirror {
     fn verify(&mut self, keys: &[BlockKey], cached: u32) {
         let size = self.config.block_size.tokens();
         let prompt = (keys.len() as u32).saturating_mul(size);
-        // Engines also compute blocks that they hold: those that they always drop, and those without their window's blocks.
+        // Engines also recompute some cached blocks: the block that every hit drops, and blocks whose window is
+        // missing.
         let recomputed = self.learned.recomputed_tokens();
         let may_refute = !self.may_compute_any();
         for (key, end) in keys.iter().zip((1..).map(|i: u32| i.saturating_mul(size))) {

@@ -21,7 +21,7 @@ impl Recent {
         self.oldest = (self.oldest + 1) % MAX_RECENT;
     }
 
-    /// Content hash of a message, if it is remembered.
+    /// Content hash of a message, if remembered.
     pub(crate) fn content(&self, seq: u64) -> Option<u64> {
         let message = self.messages.iter().find(|(s, _)| *s == seq)?;
         Some(message.1)

@@ -1,11 +1,11 @@
-//! Messages of an engine without a replay socket, since the connection to it was made again. They may come from a new process, which
-//! only its start time shows.
+//! Messages of an engine without a replay socket, since the last reconnect. The messages may come from a new process,
+//! which only the process start time reveals.
 
 use crate::{EventBatch, Millis};
 
 /// After this time the start time would have shown a new process.
 const KEPT_MS: u64 = 10_000;
-/// Most messages that are kept, and most tokens in them: 32 MiB.
+/// Most messages that are kept, and most tokens in total: 32 MiB.
 const MAX_MESSAGES: usize = 4 << 10;
 const MAX_TOKENS: usize = 8 << 20;
 
@@ -14,13 +14,13 @@ const MAX_TOKENS: usize = 8 << 20;
 pub(crate) struct Unattributed {
     messages: Vec<EventBatch>,
     tokens: usize,
-    /// When the first one arrived.
+    /// When the first message arrived.
     since: Option<Millis>,
 }
 
 impl Unattributed {
-    /// Keeps a copy of a message. Returns `false`, and forgets all, once there are too many or they are old enough to belong to the
-    /// known process.
+    /// Keeps a copy of a message. Returns `false`, and forgets all, once the messages are too many, or old enough to
+    /// belong to the known process.
     pub(crate) fn keep(&mut self, now: Millis, batch: &EventBatch) -> bool {
         self.since.get_or_insert(now);
         self.tokens += batch.weight();
@@ -32,7 +32,8 @@ impl Unattributed {
         true
     }
 
-    /// Takes the messages, because a new process has just been noticed. None if they are too old to come from it.
+    /// Takes the messages, because a new process has just been noticed. Empty if the messages are too old to come from
+    /// that process.
     pub(crate) fn take(&mut self, now: Millis) -> Vec<EventBatch> {
         let kept = std::mem::take(self);
         if kept.is_old(now) { Vec::new() } else { kept.messages }

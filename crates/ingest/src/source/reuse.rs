@@ -1,4 +1,4 @@
-//! How an engine reuses its caches: what its API says, what routers report, and what its events have shown.
+//! How an engine reuses its caches: what the API says, what routers report, and what the events have shown.
 
 use cairn_blocks::BlockKey;
 use cairn_index::{CacheNotes, ReuseRule, SourceSpec, Tier};
@@ -6,25 +6,25 @@ use cairn_index::{CacheNotes, ReuseRule, SourceSpec, Tier};
 /// What an engine's API says about its caches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct CacheTraits {
-    /// Tokens in a block; 0 if unknown. It is the unit of [`crate::SourceConfig::capacity_blocks`].
+    /// Tokens in a block; 0 if unknown. The unit of [`crate::SourceConfig::capacity_blocks`].
     pub block_tokens: u32,
-    /// The engine names the size of its cache only in blocks. Each can hold a block of any group, also a larger one.
+    /// The engine reports the cache size only in blocks. Each can hold a block of any group, also a larger block.
     pub counts_blocks: bool,
     /// What a hit needs besides the blocks in the events.
     pub hidden: Hidden,
-    /// Other engines store blocks in its outer tiers too.
+    /// Other engines store blocks in this engine's outer tiers too.
     pub shares_tier: bool,
 }
 
 /// What an engine's events lack. A model with windows and states has the limits of states.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum Hidden {
-    /// They show all that a hit needs.
+    /// The events show all that a hit needs.
     #[default]
     Nothing,
-    /// Sliding windows, which stay until they are evicted.
+    /// Sliding windows, which stay until evicted.
     Windows,
-    /// Mamba states, which later requests on their path may drop.
+    /// Mamba states, which later requests on the same path may drop.
     States,
 }
 
@@ -37,7 +37,7 @@ pub struct PromptEnd {
     pub skipped: u32,
     /// Keys of the last full blocks.
     pub keys: Vec<BlockKey>,
-    /// The cached tokens that the router had predicted and that the engine has reported, if it has responded.
+    /// The cached tokens that the router had predicted and that the engine has reported, once the response has arrived.
     pub hit: Option<(u32, u32)>,
 }
 
@@ -47,7 +47,7 @@ impl PromptEnd {
         self.skipped as usize + self.keys.len()
     }
 
-    /// The key after so many blocks, if it is known.
+    /// The key after `depth` blocks, if known.
     pub(crate) fn key(&self, depth: usize) -> Option<BlockKey> {
         match depth {
             0 => Some(self.root),
@@ -56,22 +56,22 @@ impl PromptEnd {
     }
 }
 
-/// How an engine reuses its caches, as far as its events have shown it. The source's registration must say it, so that
-/// routers predict the cached tokens that the engine will report.
+/// How an engine reuses its caches, according to the events so far. The source's registration must include these facts,
+/// so that routers predict the cached tokens that the engine will report.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct EngineReuse {
-    /// Which part of a cached prefix it reuses.
+    /// Which part of a cached prefix the engine reuses.
     pub rule: ReuseRule,
-    /// Tokens that it moves to or from its CPU tier at once, if more than a block.
+    /// Tokens that the engine moves to or from the CPU tier at once, if more than a block.
     pub cpu_chunk: Option<u32>,
     /// What operators should know.
     pub notes: CacheNotes,
-    /// Tokens that fit into its GPU cache, if it names a wrong size.
+    /// Capacity of the GPU cache in tokens, if the engine reports a wrong size.
     pub capacity_tokens: Option<u64>,
 }
 
 impl EngineReuse {
-    /// Adds this to a source's description.
+    /// Adds these facts to a source's description.
     pub fn describe(&self, spec: &mut SourceSpec) {
         let worker = &mut spec.worker;
         worker.engine_kind = format!("{}{}{}", worker.engine_type().as_str(), self.rule, self.notes);

@@ -5,7 +5,7 @@ use crate::RefusalCounts;
 /// Counters and gauges of a source.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct SourceStats {
-    /// Events, or parts of them, that were rejected.
+    /// Events that were rejected, in whole or in part.
     pub refused: RefusalCounts,
     /// Messages that were applied.
     pub messages: u64,
@@ -35,9 +35,9 @@ pub struct SourceStats {
     pub unverified_confirmed: u64,
     /// Unverified copies that the engine turned out to lack.
     pub unverified_removed: u64,
-    /// Unverified copies that were dropped because the engine had replaced its whole cache.
+    /// Unverified copies that were dropped because the engine had replaced the whole cache.
     pub unverified_expired: u64,
-    /// Blocks in the quarantine, which wait for their parent or their tokens.
+    /// Blocks in the quarantine, which wait for a parent or for tokens.
     pub quarantined: u64,
     /// Blocks of outer tiers that a clear removed although the engine may still have them.
     pub cleared_outer: u64,
@@ -53,11 +53,11 @@ pub struct SourceStats {
     pub resent: u64,
     /// Times that a batch had to wait because too many were unacknowledged.
     pub window_full: u64,
-    /// Stores that the index couldn't apply because it lacks the block above.
+    /// Stores that the index couldn't apply because the anchor is unknown.
     pub unknown_anchors: u64,
     /// Times that all blocks were reported again.
     pub full_repairs: u64,
-    /// Blocks that weren't reported because more unreported ancestors precede them than fit in a batch.
+    /// Blocks that weren't reported because the unreported ancestors don't fit in a batch.
     pub unanchored: u64,
     /// Memory of the mirror, in bytes.
     pub mirror_bytes: u64,

@@ -1,4 +1,4 @@
-//! Settings of a source, and the types that its caller exchanges with it.
+//! Settings of a source, and the types of the source's interface.
 
 use cairn_blocks::{BlockSize, ClusterSeed};
 use cairn_index::{HolderId, Incarnation, Seq, SourceId, Tier};
@@ -14,7 +14,8 @@ pub struct SourceConfig {
     pub block_size: BlockSize,
     /// Tiers in the order of the registration's holders; the GPU is first. Events of other tiers are counted and ignored.
     pub tiers: Vec<Tier>,
-    /// Engine blocks that fit into the GPU cache, 0 if unknown. After as many stores, the engine has replaced its whole cache.
+    /// Engine blocks that fit into the GPU cache, 0 if unknown. After storing this number of blocks, the engine has
+    /// replaced the whole cache.
     pub capacity_blocks: u64,
     /// Whether prompts may contain media. Then a bare extra key of a first block may be a media identity instead of a salt.
     pub multimodal: bool,
@@ -25,8 +26,8 @@ pub struct SourceConfig {
 }
 
 impl SourceConfig {
-    /// Default limit of the engine blocks in a mirror: the cache of a small model on a GPU with 128 GB. At about 40 bytes per
-    /// block, they take 160 MB.
+    /// Default limit of the engine blocks in a mirror: the cache of a small model on a GPU with 128 GB. At about 40
+    /// bytes per block, a full mirror takes 160 MB.
     pub const MAX_BLOCKS: usize = 4 << 20;
 }
 
@@ -54,16 +55,17 @@ pub enum ReplayEnd {
     Failed,
 }
 
-/// What an engine rank has done since its start, by its own counters.
+/// An engine rank's own counters of the work done since startup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Served {
-    /// Prompt tokens that it has computed, without those found in its cache.
+    /// Prompt tokens that the rank has computed, excluding cache hits.
     pub computed_tokens: u64,
-    /// Prompts that it has finished computing.
+    /// Prompts that the rank has finished computing.
     pub prompts: u64,
-    /// Requests that it is working on.
+    /// Requests that the rank is working on.
     pub in_progress: u32,
-    /// Its block size in tokens. It may compute up to one token less per prompt without filling a block.
+    /// The engine's block size in tokens. Each prompt may have up to `block_tokens - 1` computed tokens that fill no
+    /// block.
     pub block_tokens: u32,
 }
 
@@ -88,8 +90,8 @@ impl Served {
 /// What the caller must do.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Effect {
-    /// Request all messages from `from` on from the engine's replay socket. Pass them to [`crate::Source::replayed`], then call
-    /// [`crate::Source::replay_ended`].
+    /// Request all messages from `from` on from the engine's replay socket. Pass the messages to
+    /// [`crate::Source::replayed`], then call [`crate::Source::replay_ended`].
     RequestReplay {
         /// Sequence number of the first message.
         from: u64,
@@ -120,7 +122,7 @@ pub struct HolderAudit {
 pub enum AuditOutcome {
     /// Index and mirror agree.
     Equal,
-    /// Changes are on their way to the index, so they can't be compared.
+    /// Changes are in flight, so index and mirror can't be compared.
     InFlight,
     /// Index and mirror differ. All blocks are reported again.
     Mismatch,

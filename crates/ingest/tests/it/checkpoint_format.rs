@@ -6,7 +6,7 @@ use cairn_index::{DegradedReason, SyncState};
 use cairn_ingest::{AuditOutcome, EngineEvent, ReplayEnd, Source, SpecKind, Stored};
 use cairn_testkit::rig::{self, Options, Rig, batch, offload, store, stored, tokens};
 
-/// A source with blocks that straddle canonical ones, copies in two tiers, a salted chain and unverified blocks.
+/// A source with blocks that straddle canonical blocks, copies in two tiers, a salted chain and unverified blocks.
 fn source() -> Rig {
     let mut rig = Rig::with_defaults();
     let salted = Stored {
@@ -74,7 +74,7 @@ fn with_windows(window_block: u32) -> Rig {
     rig
 }
 
-/// Restarts the agent of `rig` with a golden file, and registers it as an agent does.
+/// Restarts the agent of `rig` with a golden file, and registers the source as an agent does.
 fn restart_from(rig: &mut Rig, name: &str) {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("tests/golden")

@@ -2,7 +2,8 @@
 
 use cairn_ingest::{ChunkId, ChunkPart, ChunkSource, EventProof};
 
-/// The state after `steps`: `(` and `)` begin and end a comparison, `=1` lists chunk 1, and `+1` and `-1` are its events.
+/// The state after `steps`: `(` and `)` begin and end a comparison, `=1` lists chunk 1, and `+1` and `-1` are events
+/// for that chunk.
 fn state(steps: &str) -> &'static str {
     let mut source = ChunkSource::new("pool");
     source.set_event_proof(EventProof::Received);

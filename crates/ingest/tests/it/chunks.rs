@@ -14,7 +14,7 @@ use rand::{Rng, SeedableRng};
 const SEED: ClusterSeed = ClusterSeed(7);
 const POOL: &str = "pool";
 
-/// A key of the store: number of a chunk, and part of it.
+/// A key of the store: the chunk's number, and the part.
 type Key = (u64, ChunkPart);
 
 fn id(chunk: u64) -> ChunkId {
@@ -106,11 +106,11 @@ impl Rig {
     }
 }
 
-/// A store whose events arrive late, while its keys are listed in pages.
+/// A store whose events arrive late, while the keys are listed in pages.
 #[derive(Default)]
 struct Store {
     keys: BTreeSet<Key>,
-    /// Events on their way: the key, and whether it exists.
+    /// Events in flight: the key, and whether the key exists.
     events: VecDeque<(Key, bool)>,
 }
 
@@ -166,7 +166,7 @@ fn index_has_the_complete_chunks_after_any_history() {
                     .copied()
                     .filter(|(chunk, _)| chunk % pages == page)
                     .collect();
-                // The page arrives later than it was made.
+                // The store changes while the page is in flight.
                 for _ in 0..random.random_range(0..10) {
                     store.change(&mut random);
                     let most = random.random_range(0..4);

@@ -4,7 +4,7 @@ use cairn_blocks::{ChunkRule, Token};
 use cairn_ingest::{AuditOutcome, EngineEvent, Medium, RefusalReason, Stored};
 use cairn_testkit::rig::{Options, Rig, batch, hashes, keys, offload, remove, remove_from, store, tokens};
 
-/// An event as LMCache's in-process connector sends it for each chunk.
+/// The event that LMCache's in-process connector sends for each chunk.
 fn chunk(hash: u64, parent: Option<u64>, tokens: &[Token]) -> EngineEvent {
     EngineEvent::Stored(Stored {
         hashes: hashes(&[hash]),
@@ -50,7 +50,7 @@ fn missed_block_is_dropped_where_removals_are_not_reported() {
     rig.members[0].source.missed_block(keys(&prompt)[20]);
     rig.settle();
     assert_eq!(rig.hit(&prompt), (16, 256 - 16));
-    // It is stored again.
+    // The missed chunk is stored again.
     let rule: ChunkRule = "chunk=256; hash=builtin; seed=5".parse().unwrap();
     let names = rule.hashes(&prompt);
     rig.live(0, batch(4, vec![chunk(names[1], Some(0), &prompt[256..512])]));
@@ -88,7 +88,7 @@ fn restarted_agent_tells_chunks_from_blocks_with_the_same_key() {
             let checkpoint = rig.members[0].source.checkpoint();
             rig.restart_agent(&checkpoint);
         }
-        // After a lost event, a router reports what the engine still has on its GPU.
+        // After a lost event, a router reports what the engine still has on the GPU.
         rig.live(0, batch(3, Vec::new()));
         rig.members[0].source.cached_tokens(None, &keys(&prompt), 240);
         rig.settle();

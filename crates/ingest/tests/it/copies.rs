@@ -158,7 +158,7 @@ fn full_mirror_leaves_blocks_out_and_degrades_the_source() {
     assert_eq!(rig.hit(&prompt).0, 144, "nine blocks and the root");
     assert_eq!(rig.sync_state(0), SyncState::Degraded(DegradedReason::Bounded));
     assert_eq!(rig.refused(RefusalReason::MirrorFull), 1);
-    // The source is exact again once the engine has replaced its whole cache.
+    // The source is exact again once the engine has replaced the whole cache.
     rig.members[0].source.set_max_blocks(1_000);
     let list: Vec<u64> = (100..120).collect();
     rig.live(

@@ -76,7 +76,7 @@ fn removing_an_unsent_tail_shortens_the_queued_store() {
         panic!("{:?}", batches[0].ops)
     };
     assert_eq!(keys.len(), 30);
-    // The removal of unsent and sent blocks becomes one op for the sent ones.
+    // The removal of unsent and sent blocks becomes one op for the sent blocks.
     ack(&mut rig, &batches[0], &APPLIED);
     let below = store(&[77, 78], Some(1 << 32 | 29), &tokens(5, 32), 16);
     let gone = remove(&[78, 77, 1 << 32 | 29, 1 << 32 | 28, 1 << 32 | 27]);
@@ -146,7 +146,7 @@ fn chain_longer_than_a_batch_is_sent_completely_in_order() {
     }
     assert_eq!(depth, 10_000);
     batches.iter().for_each(|b| ack(&mut rig, b, &APPLIED));
-    // If the index lost the chain, all of it is sent again.
+    // If the index lost the chain, the whole chain is sent again.
     feed(
         &mut rig,
         1,

@@ -33,7 +33,7 @@ pub struct Engine {
     pub log: Vec<EventBatch>,
     /// Tokens that the last prompt reused.
     pub cached: u32,
-    /// For every block, the prompt's tokens up to its end.
+    /// For every block, the prompt's tokens up to the block's end.
     chains: BTreeMap<u64, Vec<Token>>,
 }
 
@@ -125,7 +125,7 @@ impl Engine {
         self.publish(events)
     }
 
-    /// Copies the blocks of the last step to the CPU, in any order, and evicts others for them.
+    /// Copies the blocks of the last step to the CPU, in any order, and evicts others to make room.
     fn offload_events(&mut self, rng: &mut SplitMix) -> Vec<EngineEvent> {
         let mut events = Vec::new();
         let mut fresh = std::mem::take(&mut self.to_offload);
@@ -193,9 +193,9 @@ impl Engine {
         Some(batch)
     }
 
-    /// Tokens of a prompt that the GPU holds, and those that the CPU holds after them, in whole canonical blocks.
+    /// Tokens of a prompt that the GPU holds, and the further tokens that the CPU holds, in whole canonical blocks.
     ///
-    /// A canonical block is held if all engine blocks of some chain that overlap it are.
+    /// A canonical block is held if all overlapping engine blocks of some chain are held.
     pub fn held_tokens(&self, prompt: &[Token], canonical: u32) -> (u32, u32) {
         let (size, canonical) = (self.block_size as usize, canonical as usize);
         let has = |held: &VecDeque<u64>, block: usize| {

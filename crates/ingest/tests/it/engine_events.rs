@@ -153,7 +153,7 @@ fn blocks_count_in_models_without_full_attention() {
             ..stored(list, parent, tokens, 16)
         })
     };
-    // The engine leaves out the last block of a prompt that fills it, and the answer.
+    // The engine leaves out the output, and a prompt's last block if the prompt fills that block.
     let answer = store(&[], Some(4), &tokens(500, 16));
     rig.live(0, batch(0, vec![store(&[1, 2, 3], None, &prompt[..64]), answer]));
     assert_eq!((rig.hit(&prompt), rig.sync_state(0)), ((48, 0), SyncState::Exact));
@@ -170,7 +170,7 @@ fn blocks_count_in_models_without_full_attention() {
     };
     rig.live(0, batch(2, vec![EngineEvent::Removed(removed)]));
     assert_eq!((rig.hit(&prompt), rig.sync_state(0)), ((64, 0), SyncState::Exact));
-    // It has only the end of a prompt that is longer than the window, and doesn't tell which blocks these are.
+    // The engine has only the end of a prompt that is longer than the window, and doesn't tell which blocks these are.
     let long = tokens(900, 256);
     rig.live(0, batch(3, vec![store(&[21, 22, 23, 24, 25, 26, 27, 28], None, &long)]));
     assert_eq!((rig.hit(&prompt), rig.hit(&long)), ((64, 0), (0, 0)));
@@ -437,7 +437,7 @@ fn one_token_pages_count_once_their_block_is_complete() {
         ),
     );
     assert_eq!((rig.hit(&branch), rig.hit(&prompt)), ((48, 0), (32, 0)));
-    // Without one of its pages, a canonical block is missing in all chains that contain it.
+    // A canonical block that lacks a page is missing in all chains.
     rig.live(0, batch(41, vec![remove(&[34])]));
     assert_eq!(rig.hit(&branch), (32, 0));
     rig.live(0, batch(42, vec![store(&[34], Some(33), &prompt[33..34], 1)]));

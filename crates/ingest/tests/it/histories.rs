@@ -55,7 +55,7 @@ impl World {
         }
     }
 
-    /// Lets the engine do something. Returns its message, if it sends one.
+    /// Performs a random engine action. Returns the resulting message, if any.
     fn step(&mut self) -> Option<EventBatch> {
         match self.rng.below(100) {
             0..=84 => {
@@ -67,7 +67,7 @@ impl World {
         }
     }
 
-    /// Delivers a live message. Every third time, its changes are sent to the index only with the next message.
+    /// Delivers a live message. Every third time, the changes are sent to the index only with the next message.
     fn deliver(&mut self, batch: EventBatch) {
         self.delivered += 1;
         if self.delivered.is_multiple_of(3) {
@@ -117,7 +117,7 @@ impl World {
             if shape.0.is_multiple_of(shape.1) || shape.1.is_multiple_of(shape.0) {
                 assert_eq!(hit.1, held.1, "seed {seed}, {} tokens, {shape:?}", prompt.len());
             } else {
-                // If engine blocks straddle canonical ones, the block after a partly held one isn't reported.
+                // If engine blocks straddle canonical blocks, the block after a partly held block isn't reported.
                 assert!(hit.1 <= held.1, "seed {seed}, {} tokens, {shape:?}", prompt.len());
             }
         }
@@ -202,7 +202,7 @@ fn random_histories_match_despite_faults() {
 }
 
 impl World {
-    /// Lets the stream idle until it has found lost messages.
+    /// Lets the stream idle until the source has found lost messages.
     fn quiet(&mut self) {
         for _ in 0..6 {
             while self.deliver_reply() {}

@@ -1,4 +1,5 @@
-//! The cache of a hybrid model, with the lookups and events of vLLM 0.36. It evicts any block of any group by chance.
+//! The cache of a hybrid model, with the lookups and events of vLLM 0.36. The cache evicts any block of any group at
+//! random.
 
 use std::collections::HashSet;
 
@@ -27,7 +28,7 @@ pub struct Engine {
     held: HashSet<(Medium, usize, EngineHash)>,
 }
 
-/// The hash of each prefix, by its length.
+/// The hash of each prefix, by length.
 fn hashes(prompt: &[Token]) -> Vec<EngineHash> {
     let mut all = vec![EngineHash(0)];
     for token in prompt {

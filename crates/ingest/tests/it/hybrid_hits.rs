@@ -17,7 +17,7 @@ use crate::hybrid_engine::{Engine, Group, Model};
 
 const HYBRID: SyncState = SyncState::Degraded(DegradedReason::Hybrid);
 
-/// A source with what its agent and a router do for it.
+/// A source, with stand-ins for the agent and a router.
 struct Worker {
     rig: Rig,
     api: SourceSpec,
@@ -116,7 +116,8 @@ fn next_prompt(rng: &mut SmallRng, earlier: &[Vec<Token>]) -> Vec<Token> {
     prompt
 }
 
-/// Each prediction must equal the engine's hit. With tails and a CPU tier it may be shorter, by 2 % of all prompts.
+/// Each prediction must equal the engine's hit. With tails and a CPU tier the prediction may be shorter, by 2 % of all
+/// prompts.
 fn check(groups: &[Group], unit: usize) {
     let block = groups.iter().find(|group| group.0 == Full).unwrap().1 as u32;
     for (seed, offloads) in (0..6).map(|seed| (seed, seed % 2 == 1)) {
@@ -225,7 +226,7 @@ fn window_is_optional_only_while_hits_go_without_it() {
     }
     assert_eq!(worker.predicted(&question(4, 480)).0, 480);
     assert_eq!(worker.inexact(), Some(Inexact::OptionalWindow));
-    // The engine computes the cached prefix again, as it does for a window of the model itself.
+    // The engine computes the cached prefix again, as for a window of the main model.
     for number in [4, 5] {
         worker.publish(with_window(&question(number, 480), 0));
     }
@@ -292,7 +293,7 @@ fn connector_without_groups_makes_a_hybrid_model_inexact() {
     );
 }
 
-/// SGLang's tree, in which a hit ends at a state. Its events have one page each, and no states.
+/// SGLang's tree, in which a hit ends at a state. The events have one page each, and no states.
 struct Sglang {
     worker: Worker,
     page: usize,
@@ -300,9 +301,9 @@ struct Sglang {
     keeps_all: bool,
     pages: HashSet<u64>,
     states: HashSet<u64>,
-    /// The ends of requests that no other has gone on from.
+    /// The ends of requests that no other request has continued from.
     leaves: HashSet<u64>,
-    /// Those that one request has gone on from.
+    /// The ends of requests that one other request has continued from.
     passed: HashSet<u64>,
 }
 
@@ -385,7 +386,7 @@ fn hidden_states_are_predicted_at_ends_and_branches() {
         let later = |first, turns: u32| [turn(60_000), tokens(first, 200 * turns)].concat();
         assert_eq!(engine.serve(&later(70_000, 1)), (1_472, 1_472));
         assert_eq!(engine.serve(&later(70_000, 2)), (1_664, 1_664));
-        // That turn has dropped the state of the one before the last.
+        // That turn has dropped the state of the turn before the last.
         assert_eq!(engine.serve(&later(80_000, 1)), (1_280, 1_280));
         assert_eq!(engine.serve(&later(90_000, 1)), (1_472, 1_472));
         assert_eq!(engine.worker.inexact(), Some(Inexact::HiddenStates));

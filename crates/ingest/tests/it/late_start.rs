@@ -1,5 +1,5 @@
-//! A source that starts after its engine, or loses events for good, learns the blocks that it missed from the cached
-//! tokens that the engine reports.
+//! A source that starts after its engine, or loses events for good, learns the missed blocks from the cached tokens
+//! that the engine reports.
 
 use std::collections::VecDeque;
 
@@ -12,7 +12,7 @@ use cairn_testkit::rig::{Options, Rig, batch, keys, remove, root, store, stored,
 
 const GAP: SyncState = SyncState::Degraded(DegradedReason::Gap);
 
-/// An engine without a replay socket, whose messages before the first one that arrives are lost.
+/// An engine without a replay socket, whose earliest messages are lost.
 fn late(capacity: u64, block_size: u32) -> Rig {
     let mut rig = Rig::new(&Options {
         capacity,
@@ -165,7 +165,7 @@ fn second_copy_of_a_known_block_names_its_parent() {
     rig.live(0, batch(1, vec![store(&[3], Some(2), &prompt[32..], 16)]));
     report(&mut rig, &prompt, 32);
     assert_eq!(rig.hit(&prompt), (48, 0));
-    // The engine computes the last block of a prompt again, although it holds it.
+    // The engine computes the last block of a prompt again, although the block is cached.
     rig.live(0, batch(2, vec![store(&[2], Some(1), &prompt[16..32], 16)]));
     let other: Vec<Token> = [&prompt[..16], &tokens(900, 16)].concat();
     rig.live(0, batch(3, vec![store(&[7], Some(1), &other[16..], 16)]));
@@ -205,7 +205,7 @@ struct World {
     canonical: u32,
 }
 
-/// Predicted tokens that the engine reused, those that it didn't reuse, and all that it reused.
+/// Predicted tokens that the engine reused, predicted tokens that weren't reused, and all reused tokens.
 #[derive(Clone, Copy, Default, Debug)]
 struct Score {
     right: u32,
@@ -236,7 +236,7 @@ impl World {
         (0..len).map(|_| self.rng.below(50_000) as Token).collect()
     }
 
-    /// Serves the next turn of a conversation. Its events are lost unless `connected`.
+    /// Serves the next turn of a conversation. The turn's events are lost unless `connected`.
     fn turn(&mut self, connected: bool, score: &mut Score) {
         let at = self.rng.below(12) as usize;
         if self.conversations[at].len() > 4_000 || self.rng.happens(10) {
@@ -315,7 +315,7 @@ fn late_source_soon_predicts_what_the_engine_reuses() {
         let label = format!("seed {seed}");
         let mut world = World::new(seed, (16, 16));
         learn(&mut world, seed % 2 == 1, &label);
-        // Once the engine has replaced everything that it held before, each block is known.
+        // Once the engine has replaced all earlier blocks, each block is known.
         for _ in 0..600 {
             if world.rig.sync_state(0) == SyncState::Exact {
                 break;

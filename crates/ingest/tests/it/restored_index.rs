@@ -1,4 +1,4 @@
-//! A source meets an index that has its sequence numbers from another history.
+//! A source meets an index whose sequence numbers for that source come from another history.
 
 use cairn_index::HolderId;
 use cairn_ingest::AuditOutcome;

@@ -32,7 +32,7 @@ pub fn reconnect(rig: &mut Rig) {
     rig.settle();
 }
 
-/// Lets every replay fail until the source stops requesting them. Returns the requests.
+/// Lets every replay fail until the source gives up. Returns the requests.
 pub fn fail_all(rig: &mut Rig) -> Vec<u64> {
     let mut asked = replays(rig);
     for _ in 0..8 {

@@ -1,4 +1,4 @@
-//! Finds slots by engine hash. A search usually reads one cache line, which can be loaded before it is needed.
+//! Finds slots by engine hash. A search usually reads one cache line, which can be prefetched.
 
 use super::Slot;
 
@@ -6,7 +6,7 @@ use super::Slot;
 const WIDTH: usize = 12;
 /// Average number of entries per bucket at which the table is full. One in ten buckets then has more than [`WIDTH`].
 const FULL: usize = 8;
-/// Entries whose hashes belong here, or to a full bucket before this one.
+/// Entries whose hashes belong here, or to an earlier, full bucket.
 #[derive(Clone, Copy, Debug, Default)]
 #[repr(C, align(64))]
 struct Bucket {
@@ -14,11 +14,11 @@ struct Bucket {
     tags: [u8; WIDTH],
     /// Number of entries that belong here or before, and are in a later bucket.
     overflow: u32,
-    /// Each entry's slot in the low bits, and another part of its hash in the others.
+    /// Each entry's slot in the low bits, and another part of the hash in the high bits.
     entries: [u32; WIDTH],
 }
 
-/// Bits of an entry that contain the slot; [`super::MAX_BLOCKS`] fits in them.
+/// Bits of an entry that contain the slot, enough for [`super::MAX_BLOCKS`].
 const SLOT_BITS: u32 = 24;
 
 #[inline]
@@ -26,7 +26,7 @@ fn entry(hash: u64, slot: Slot) -> u32 {
     (hash as u32 & !(u32::MAX >> (32 - SLOT_BITS))) | slot
 }
 
-/// The slot of an entry, if it may have this hash.
+/// The slot of an entry, if the entry may have this hash.
 #[inline]
 fn slot_of(found: u32, hash: u64) -> Option<Slot> {
     let slot = found ^ entry(hash, 0);
@@ -34,7 +34,7 @@ fn slot_of(found: u32, hash: u64) -> Option<Slot> {
 }
 
 impl Bucket {
-    /// Marks the entries that have this tag: bit 0 is the first one.
+    /// Marks the entries that have this tag: bit 0 is the first entry.
     #[cfg(target_arch = "x86_64")]
     #[expect(
         unsafe_code,
@@ -43,7 +43,8 @@ impl Bucket {
     #[inline]
     fn marks(&self, tag: u8) -> u32 {
         use std::arch::x86_64::{_mm_cmpeq_epi8, _mm_load_si128, _mm_movemask_epi8, _mm_set1_epi8};
-        // SAFETY: every x86-64 processor has SSE2. A bucket is aligned to 64 bytes and begins with 16 initialised ones.
+        // SAFETY: every x86-64 processor has SSE2. A bucket is aligned to 64 bytes and begins with 16 initialised
+        // bytes.
         let equal = unsafe {
             let tags = _mm_load_si128(std::ptr::from_ref(self).cast());
             _mm_movemask_epi8(_mm_cmpeq_epi8(tags, _mm_set1_epi8(tag.cast_signed())))
@@ -52,7 +53,7 @@ impl Bucket {
         equal.cast_unsigned() & ((1 << WIDTH) - 1)
     }
 
-    /// Marks the entries that have this tag: bit 0 is the first one.
+    /// Marks the entries that have this tag: bit 0 is the first entry.
     #[cfg(not(target_arch = "x86_64"))]
     #[inline]
     fn marks(&self, tag: u8) -> u32 {
@@ -105,7 +106,8 @@ impl HashTable {
         }
     }
 
-    /// The first entry with this hash for which `is_match` is true. It is called for each entry that may have the hash.
+    /// The first entry with this hash for which `is_match` is true. `is_match` is called for each entry that may have
+    /// the hash.
     #[inline]
     pub(super) fn find(&self, hash: u64, mut is_match: impl FnMut(Slot) -> bool) -> Option<Location> {
         let mut at = self.home(hash);
@@ -129,8 +131,8 @@ impl HashTable {
         }
     }
 
-    /// Adds an entry unless `is_same` is true for another one that may have the hash. Returns whether it was added.
-    /// [`HashTable::has_room`] must be true.
+    /// Adds an entry unless `is_same` is true for an existing entry that may have the hash. Returns whether the entry
+    /// was added. [`HashTable::has_room`] must be true.
     #[inline]
     pub(super) fn insert_new(&mut self, hash: u64, slot: Slot, is_same: impl FnMut(Slot) -> bool) -> bool {
         let at = self.home(hash);
@@ -168,7 +170,7 @@ impl HashTable {
         }
     }
 
-    /// Removes the entry of `slot`, which has this hash. `expected` is where it probably is.
+    /// Removes the entry of `slot`, which has this hash. `expected` is the entry's likely location.
     #[inline]
     pub(super) fn remove(&mut self, hash: u64, slot: Slot, expected: Location) {
         let found = if expected.slot == slot {
@@ -194,7 +196,7 @@ impl HashTable {
         self.len < self.buckets.len() * FULL
     }
 
-    /// Replaces all entries, and allocates space for `capacity` of them.
+    /// Replaces all entries, and allocates space for `capacity` entries.
     pub(super) fn rebuild(&mut self, capacity: usize, entries: impl Iterator<Item = (u64, Slot)>) {
         // The old buckets are freed first.
         self.buckets = Vec::new();

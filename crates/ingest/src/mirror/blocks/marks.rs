@@ -1,4 +1,4 @@
-//! Marks of the blocks of an engine whose hits can end only at some of them.
+//! Block marks, for an engine whose hits can end only at some blocks.
 
 use super::{Blocks, LIMITED, Slot};
 

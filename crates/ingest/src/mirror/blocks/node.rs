@@ -6,7 +6,7 @@ use super::super::TIERS;
 use super::Slot;
 use crate::EngineHash;
 
-// Flags with one bit per tier: shift them by the tier's position.
+// Flags with one bit per tier: shift a flag by the tier's position.
 
 /// The index knows that the tier holds this block.
 pub(crate) const REPORTED: u16 = 1;
@@ -21,19 +21,20 @@ const ANY_TIER: u16 = (1 << TIERS) - 1;
 pub(crate) const ROOT: u16 = 1 << 9;
 /// In the queue of ghost entries.
 pub(super) const GHOST: u16 = 1 << 10;
-/// The engine's hits can end only at some blocks, so the block's marks say what the index learns of it.
+/// The engine's hits can end only at some blocks, so the block's marks say what the index learns.
 pub(super) const LIMITED: u16 = 1 << 11;
 /// Has an entry in the table of [`super::Details`].
 pub(super) const DETAILS: u16 = 1 << 12;
-/// An unverified block that was dropped after a full cache replacement. If the engine stores a block below it, the
-/// engine held it all along.
+/// An unverified block that was dropped after a full cache replacement. If the engine stores a child of this block, the
+/// block was cached all along.
 pub(crate) const DROPPED: u16 = 1 << 13;
-/// A chunk of a KV connector with hashes of its own. Only outer tiers hold it, and GPU blocks have the same keys.
+/// A chunk of a KV connector with the connector's own hash. Only outer tiers hold chunks, and GPU blocks have the same
+/// keys.
 pub(crate) const CHUNK: u16 = 1 << 15;
 /// The slot is not in use.
 pub(super) const FREE: u16 = 1 << 14;
 
-/// Flags that a checkpoint stores. Their bit positions are part of its format.
+/// Flags that a checkpoint stores. The bit positions are part of the checkpoint format.
 pub(crate) const PERSISTED: u16 = (ANY_TIER * (REPORTED | UNVERIFIED)) | ROOT | DROPPED | CHUNK;
 
 /// Stands for the hash of a block with this key while the engine's own hash is unknown.
@@ -54,7 +55,7 @@ pub(crate) struct Node {
     pub(super) flags: u16,
 }
 
-// An agent keeps one of these per block of every engine that it watches.
+// An agent keeps one `Node` per block of every watched engine.
 const _: () = assert!(size_of::<Node>() == 28);
 
 impl Node {
@@ -106,7 +107,7 @@ impl Node {
         self.has(HELD << tier)
     }
 
-    /// Whether the block completes one canonical block, and nothing is known of it but that this tier holds it.
+    /// Whether the block completes one canonical block, and has no flag except `HELD` for this tier.
     pub(crate) fn is_only_held(&self, tier: usize) -> bool {
         self.flags == HELD << tier
     }
@@ -137,7 +138,7 @@ impl Node {
         self.set(HELD << tier, held);
     }
 
-    /// No tier holds it, and no block is below it.
+    /// Whether the block is in no tier and has no children.
     pub(super) fn is_unused(&self) -> bool {
         !self.is_held_anywhere() && self.children == 0
     }

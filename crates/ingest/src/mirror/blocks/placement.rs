@@ -15,7 +15,7 @@ pub(crate) struct Placement {
     pub(super) key: BlockKey,
     /// Tokens from the root to the end of the block.
     pub(super) end: u32,
-    /// `None` for a block that completes one canonical block and ends with it.
+    /// `None` for a block that completes one canonical block and ends there.
     pub(super) details: Option<Box<Details>>,
 }
 
@@ -47,7 +47,7 @@ impl Blocks {
     /// Places a block of `tokens` below `parent`. `None` if the chain would be longer than [`MAX_END`].
     ///
     /// The identities count for every canonical block that the engine block touches, because the engine doesn't say
-    /// where in its block a medium is. This can miss a hit, but never invents one.
+    /// where in the block a multimodal item is. This rule can miss a hit, but never invents one.
     pub(crate) fn place(&self, parent: Slot, tokens: &[Token], identities: &[&str]) -> Option<Placement> {
         let above = self.get(parent);
         let end = above.end().checked_add(u32::try_from(tokens.len()).ok()?)?;
@@ -91,7 +91,7 @@ impl Blocks {
         Some(Placement::new(key, end, details))
     }
 
-    /// Whether a canonical block ends where this one does.
+    /// Whether a canonical block ends where this engine block does.
     pub(crate) fn is_at_boundary(&self, slot: Slot) -> bool {
         self.get(slot).end().is_multiple_of(self.block_size.tokens())
     }
@@ -115,14 +115,14 @@ impl Blocks {
             .filter(|slot| is_plain && self.is_at(*slot, parent, place))
     }
 
-    /// Whether a block has the content of this place, though perhaps another parent: above an engine block that is larger than a
-    /// canonical one, there can be an inferred block for each canonical one.
+    /// Whether a block has the content of this place, though perhaps another parent: above an engine block that is
+    /// larger than a canonical block, there can be an inferred block for each canonical block.
     pub(crate) fn is_equal(&self, slot: Slot, place: &Placement) -> bool {
         let node = self.get(slot);
         node.key() == place.key && node.end() == place.end
     }
 
-    /// Whether the first of these new blocks below `parent` is an inferred one.
+    /// Whether the first of these new blocks below `parent` is inferred.
     pub(crate) fn begins_with_inferred(&self, parent: Slot, tokens: &[Token]) -> bool {
         let first = tokens.get(..self.block_size.tokens() as usize);
         first.is_some_and(|block| self.inferred(next_key(self.get(parent).key(), block, &[])).is_some())
@@ -135,7 +135,7 @@ impl Blocks {
         self.insert(placeholder(key), parent, Placement { key, end, details }, true)
     }
 
-    /// Gives a block the hash that the engine calls it by.
+    /// Sets a block's engine hash.
     pub(crate) fn rename(&mut self, slot: Slot, hash: EngineHash) {
         self.has_equal_hashes |= self.any(hash).is_some();
         let before = seeded_hash(self.get(slot).hash().0, self.seed);

@@ -8,7 +8,8 @@ use crate::mirror::op_queue::{MAX_KEYS, Removal, Span};
 const NAMED_KEYS: usize = MAX_KEYS / 2;
 
 impl Reports {
-    /// Names the blocks from `anchor` down to `lowest` to the index, which don't fit into one op with the block below them.
+    /// Names the blocks from `anchor` down to `lowest` to the index. Used when these ancestors don't fit into the op of
+    /// the block below.
     ///
     /// An op can only refer to a block that the holder has. So each op stores its last block, which must be removed again:
     /// returns these blocks and their removals.

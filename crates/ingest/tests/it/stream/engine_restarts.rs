@@ -93,7 +93,7 @@ fn restart_without_replay_counts_once_and_keeps_new_blocks() {
         batch_of_process(1, i, vec![store(&[100 + i], None, &prompt, 16)])
     };
     rig.live(0, new(0));
-    // The metrics are read less often than events arrive, so they still have the old process.
+    // The metrics are read less often than events arrive, and so still have the old process.
     rig.members[0].source.process_started(rig.now, 100);
     rig.live(0, new(1));
     rig.members[0].source.process_started(rig.now, 101);

@@ -1,4 +1,5 @@
-//! Events that are lost for good: the blocks from before are unverified until the engine shows whether it still has them.
+//! Events that are lost for good: the blocks from before are unverified until the engine confirms or refutes each
+//! block.
 
 use cairn_index::{DegradedReason, SyncState};
 use cairn_ingest::{AuditOutcome, EngineEvent, ReplayEnd};
@@ -89,7 +90,7 @@ fn block_below_dropped_blocks_restores_them() {
         );
     }
     assert_eq!(rig.hit(&tokens(0, 32)), (0, 0));
-    // The engine held the blocks all along. It sends no event when it reuses them.
+    // The engine held the blocks all along. A cache hit emits no event.
     rig.live(0, batch(11, vec![store(&[3], Some(2), &tokens(32, 16), 16)]));
     assert_eq!(rig.hit(&tokens(0, 48)), (48, 0));
     assert_eq!(rig.audit(0), AuditOutcome::Equal);
@@ -107,7 +108,7 @@ fn clear_after_lost_events_makes_the_source_exact() {
 fn lost_events_empty_the_quarantine() {
     let mut rig = rig();
     rig.live(0, batch(0, vec![store(&[2], Some(1), &tokens(16, 16), 16)]));
-    // The lost message contains its removal.
+    // The lost message contains the quarantined block's removal.
     rig.live(0, batch(2, Vec::new()));
     rig.replayed(0, batch(2, Vec::new()));
     rig.end_replay(ReplayEnd::Complete);

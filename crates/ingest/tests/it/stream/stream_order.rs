@@ -72,7 +72,7 @@ fn late_message_after_a_replay_is_ignored() {
     rig.members[0].source.connected(rig.now);
     rig.settle();
     assert_eq!(replays(&mut rig), [0]);
-    // The engine's replay buffer no longer has its first messages.
+    // The engine's replay buffer no longer has the first messages.
     rig.replayed(0, batch(1_000, vec![store(&[1], None, &tokens(0, 16), 16)]));
     rig.end_replay(ReplayEnd::Complete);
     rig.live(0, batch(1_001, vec![store(&[2], Some(1), &tokens(16, 16), 16)]));
