@@ -25,7 +25,7 @@ pub(crate) type Slot = u32;
 pub(crate) const MAX_BLOCKS: usize = (1 << 24) - 2;
 /// Longest chain in tokens: 16.7 million.
 pub(crate) const MAX_END: u32 = (1 << 24) - 1;
-/// Maximum number of ghost entries: blocks that are kept although no tier holds the block or a descendant.
+/// Maximum number of blocks that are kept although no tier holds the block or a descendant.
 const MAX_GHOSTS: usize = 8 << 10;
 
 /// Prefetch distance for the table and the blocks, in hashes.

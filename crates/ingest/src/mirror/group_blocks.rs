@@ -19,7 +19,7 @@ pub(crate) struct Holding {
     pub(crate) unverified: u64,
 }
 
-/// Which of these groups holds which block.
+/// Which non-primary group holds which block.
 #[derive(Debug, Default)]
 pub(crate) struct GroupBlocks {
     /// By tier.

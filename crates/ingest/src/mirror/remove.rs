@@ -59,8 +59,8 @@ impl Mirror {
         }
     }
 
-    /// Removes a copy of a hash that several blocks have. Picks the block with this salt. Without such a block, each
-    /// block loses a copy, because none is certain any longer.
+    /// Removes a copy of a hash that several blocks have. Picks the block with this salt. If several candidates remain,
+    /// each loses a copy, because none is certain any longer.
     fn remove_ambiguous(&mut self, mut holding: Vec<Slot>, tier: usize, left: Option<u32>, salt: Option<&str>) {
         if let Some(salt) = salt {
             let root = self.namespace_root("", salt);
