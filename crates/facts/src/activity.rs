@@ -20,17 +20,17 @@ pub fn health_path(engine_type: EngineType) -> &'static str {
 /// What a healthy engine does.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Activity {
-    /// It generates.
+    /// The engine generates tokens.
     #[default]
     Running,
-    /// It holds its requests, usually for seconds.
+    /// The engine holds requests, usually for seconds.
     Paused,
-    /// It has released its memory, perhaps for hours.
+    /// The engine has released its memory, perhaps for hours.
     Sleeping,
 }
 
 impl Activity {
-    /// `None` if the engine doesn't say. vLLM says it only in its development mode.
+    /// Reads the activity; `None` if the engine doesn't report any. vLLM reports the activity only in development mode.
     pub async fn read<A: Api>(api: &A, engine_type: EngineType) -> Option<Self> {
         match engine_type {
             EngineType::Vllm => {
@@ -44,7 +44,7 @@ impl Activity {
                 }
                 seen
             }
-            // A healthy engine is unready only while it is paused.
+            // A healthy engine is unready only while paused.
             EngineType::Sglang => match api.get(READY, &mut |_| ()).await {
                 Ok(()) => Some(Self::Running),
                 Err(error) => (A::status(&error) == Some(503)).then_some(Self::Paused),

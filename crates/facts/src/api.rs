@@ -7,7 +7,7 @@ pub trait Api: Sync {
     /// There is no complete response with status 200.
     type Error: std::fmt::Display + Send;
 
-    /// Passes the body of the response to `take` as it arrives. The implementation limits its time and size.
+    /// Passes the body of the response to `take` as it arrives. The implementation limits the response's time and size.
     fn get(
         &self,
         route: Route,
@@ -23,24 +23,24 @@ pub trait Api: Sync {
 pub struct Route {
     /// Path and query.
     pub path: &'static str,
-    /// What its response takes.
+    /// The cost of the route's response.
     pub effort: Effort,
 }
 
-/// What a response takes. A client chooses its limits by that.
+/// The cost of a response, by which a client chooses time and size limits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Effort {
-    /// The engine's server has it at hand.
+    /// The API server responds immediately, with a small body.
     Small,
-    /// The same, but it can have many MiB.
+    /// The API server responds immediately, but the body can have many MiB.
     Large,
     /// The engine answers between two scheduler steps, which can take many seconds.
     Scheduler,
-    /// The first response takes long. It isn't worth waiting for, because the next reading gets it at once.
+    /// The first response takes long. Waiting isn't worthwhile, because the next reading gets a response at once.
     SlowAtFirst,
 }
 
-/// Why a reading failed. A later one may succeed.
+/// Why a reading failed. A later reading may succeed.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError<E> {
     /// A request failed.
@@ -56,7 +56,7 @@ pub enum ReadError<E> {
     },
 }
 
-/// Whether a status says that the engine lacks a route: it is an older version, or the feature is disabled.
+/// Whether a status says that the engine lacks a route: the version is too old, or the feature is disabled.
 #[must_use]
 pub fn is_absent(status: u16) -> bool {
     matches!(status, 403 | 404 | 405 | 501)
@@ -91,7 +91,8 @@ pub(crate) fn lacks_route<A: Api>(error: &ReadError<A::Error>) -> bool {
     matches!(error, ReadError::Request(error) if A::status(error).is_some_and(is_absent))
 }
 
-/// Whether the engine is busy or away, so that the failure says nothing about the route. vLLM answers 503 while it changes its ranks.
+/// Whether the engine is busy or unavailable, so that the failure says nothing about the route. vLLM answers 503 while
+/// changing ranks.
 pub(crate) fn is_unanswered<A: Api>(error: &ReadError<A::Error>) -> bool {
     matches!(error, ReadError::Request(error) if matches!(A::status(error), None | Some(502..=504)))
 }

@@ -9,13 +9,14 @@ use crate::server_info::{ServerInfo, count};
 /// The KV cache of each rank.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CacheFacts {
-    /// Block (or page) size in tokens; 0 if it is unknown.
+    /// Block (or page) size in tokens; 0 if unknown.
     pub block_size: u32,
-    /// GPU blocks of that size; 0 if it is unknown.
+    /// GPU blocks of that size; 0 if unknown.
     pub blocks: u64,
-    /// Whether `blocks` is vLLM's own count, because it names no size in tokens. All cache groups share these blocks.
+    /// Whether `blocks` is vLLM's own count, because vLLM reports no size in tokens. All cache groups share these
+    /// blocks.
     pub counts_blocks: bool,
-    /// Data type and layout, if they aren't the engine's defaults.
+    /// Data type and layout, if different from the engine's defaults.
     pub layout: String,
     /// Who can read the CPU cache of the engine's KV connector.
     pub cpu_readers: CpuReaders,
@@ -23,20 +24,20 @@ pub struct CacheFacts {
     pub prefix_caching: Option<bool>,
     /// Algorithm of the block hashes.
     pub hash_algorithm: Option<String>,
-    /// Whether SGLang's model has layers with Mamba states, which its events don't describe. vLLM's events do.
+    /// Whether SGLang's model has layers with Mamba states, which SGLang's events don't describe. vLLM's events do.
     pub has_states: bool,
-    /// The same for layers with a sliding window.
+    /// Like `has_states`, for layers with a sliding window.
     pub has_windows: bool,
 }
 
 impl CacheFacts {
-    /// Tokens that fit into it; 0 if that is unknown.
+    /// Capacity of the cache in tokens; 0 if unknown.
     #[must_use]
     pub fn capacity_tokens(&self) -> u64 {
         self.blocks.saturating_mul(self.block_size.into())
     }
 
-    /// Whether the engine's hits depend on something that its events lack.
+    /// Whether the engine's hits depend on something that the events omit.
     #[must_use]
     pub fn hides_states(&self) -> bool {
         self.has_states || self.has_windows
@@ -56,7 +57,7 @@ impl CacheFacts {
         }
     }
 
-    /// Older versions show states and windows only in their metrics, and only while the cache holds some.
+    /// Older versions show states and windows only in the metrics, and only while the cache holds some.
     pub(crate) fn of_sglang(info: &ServerInfo, metrics: &EngineMetrics) -> Self {
         let (memory, ranks) = (info.get("memory_usage"), || metrics.ranks.values());
         let has_windows = match &memory["token_capacity_window"] {
@@ -71,7 +72,7 @@ impl CacheFacts {
         Self {
             block_size,
             blocks: info.get("max_total_num_tokens").as_u64().unwrap_or(0) / u64::from(block_size),
-            // A decode engine refuses a prefill engine that differs in one of these.
+            // A decode engine rejects a prefill engine that differs in one of these settings.
             layout: Revision::chosen([info.text("kv_cache_dtype"), page.as_deref()]),
             prefix_caching: info.get("disable_radix_cache").as_bool().map(|disabled| !disabled),
             has_states: info.get("uses_mamba_radix_cache") == true || ranks().any(|rank| rank.holds_states),

@@ -1,4 +1,4 @@
-//! Where an engine says that it publishes its KV events.
+//! The KV event sockets that an engine reports.
 
 use std::collections::BTreeMap;
 
@@ -18,17 +18,17 @@ pub enum Events {
     /// This version doesn't say.
     #[default]
     Unknown,
-    /// It publishes none.
+    /// The engine publishes no events.
     Off,
     /// The sockets of each rank; `None` for a rank that publishes nothing.
     ByRank(BTreeMap<u32, Option<Sockets>>),
-    /// The sockets of rank 0. Other ranks add their number to the ports.
+    /// The sockets of rank 0. Other ranks add the rank number to the ports.
     FromFirst(Sockets),
-    /// Its answer can't be used, for this reason.
+    /// The engine's response can't be used, for this reason.
     Invalid(String),
 }
 
-/// The event sockets of one rank, as the engine names them.
+/// The event sockets of one rank, as reported by the engine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sockets {
     /// Endpoint on which the engine publishes.
@@ -65,7 +65,7 @@ impl Events {
     pub(crate) fn of_sglang(info: &ServerInfo) -> Self {
         let config = match info.get("kv_events_config") {
             Value::Null => return Self::Off,
-            // SGLang reports the value of its command line flag: a string that holds JSON.
+            // SGLang reports the value of the command line flag: a string that holds JSON.
             Value::String(text) => match serde_json::from_str(text) {
                 Ok(config) => config,
                 Err(error) => {

@@ -1,12 +1,12 @@
-//! The addresses of an engine's further Pods, which have no API server. Its agent registers them as a parameter of its workers, which
-//! the index and earlier releases ignore. Routers then know whose drain such a Pod waits for.
+//! The addresses of an engine's further Pods, which have no API server. The agent registers the addresses as a worker
+//! parameter, which the index and earlier releases ignore. Routers then know whose drain such a Pod waits for.
 
 use std::net::IpAddr;
 
 use cairn_index::{EngineType, Role, WorkerSpec};
 
 const PARAMETER: &str = "followers=";
-/// The index accepts 1,024 bytes in a field. The agent adds short parameters after this one.
+/// The index accepts 1,024 bytes in a field. The agent adds short parameters after the addresses.
 const FIELD_BYTES_MAX: usize = 896;
 
 /// Adds as many of the addresses to a registration as fit.

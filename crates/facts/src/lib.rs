@@ -1,4 +1,4 @@
-//! Reads what an engine says about itself on its routes and its metrics page. Agents and routers use the same code.
+//! Reads facts from an engine's routes and metrics page. Agents and routers use the same code.
 //!
 //! The caller brings the HTTP client as an [`Api`]. Nothing is remembered here, not even that an engine lacks a route: callers
 //! repeat each reading while the engine runs.

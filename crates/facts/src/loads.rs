@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::api::{Api, Effort, ReadError, Route};
 use crate::metrics::{EngineMetrics, MAX_RANKS, RankMetrics};
 
-/// Unlike SGLang's metrics page, it needs no `--enable-metrics`.
+/// Unlike SGLang's metrics page, this route needs no `--enable-metrics`.
 const LOADS: Route = Route::new("/v1/loads?include=core", Effort::Small);
 
 /// The load of one rank.
@@ -20,9 +20,9 @@ pub struct Load {
     pub waiting: u32,
     /// Share of the KV cache that running requests use, 0 to 1.
     pub kv_usage: f32,
-    /// Tokens computed and generated since the engine started, if it counts them.
+    /// Tokens computed and generated since the engine started, if the engine has such a counter.
     pub processed_tokens: Option<u64>,
-    /// Tokens generated since the engine started, if it counts them after each step.
+    /// Tokens generated since the engine started, if the engine updates the count after each step.
     pub generated_tokens: Option<u64>,
 }
 
@@ -55,12 +55,12 @@ impl Loads {
         }))
     }
 
-    /// The load of one of so many `ranks`, as requests number them.
+    /// The load of `rank`, numbered as in requests. `ranks` is the number of ranks.
     #[must_use]
     pub fn of_rank(&self, rank: u32, ranks: u32) -> Option<Load> {
         match &self.0 {
             Reading::Metrics(metrics) => metrics.load(rank, ranks),
-            // A port of the Rust front end has one rank, under the engine's number for it.
+            // A port of the Rust front end has one rank, under the engine's own rank number.
             Reading::ByRank(loads) if (ranks, loads.len()) == (1, 1) => loads.values().next().copied(),
             Reading::ByRank(loads) => loads.get(&rank.into()).copied(),
         }
@@ -79,7 +79,7 @@ fn of_sglang(load: &Value) -> Option<(u64, Load)> {
 }
 
 impl EngineMetrics {
-    /// Asks a port of SGLang's Rust front end that has no metrics page for the load of its rank.
+    /// Queries the rank's load from a port of SGLang's Rust front end that has no metrics page.
     ///
     /// # Errors
     /// When the request fails.
@@ -101,8 +101,9 @@ impl EngineMetrics {
         })
     }
 
-    /// The load of one of so many `ranks`, as requests number them. It is that of the whole engine if the caller knows only one
-    /// rank, or the page doesn't distinguish them. `None` if the page has no ranks.
+    /// The load of `rank`, numbered as in requests. `ranks` is the number of ranks. Returns the load of the whole
+    /// engine if the caller knows only one rank, or the page doesn't distinguish ranks. `None` if the page has no
+    /// ranks.
     #[must_use]
     pub fn load(&self, rank: u32, ranks: u32) -> Option<Load> {
         let mut loads = self.ranks.values().map(|rank| Load {

@@ -15,24 +15,24 @@ const METRICS: Route = Route::new("/metrics", Effort::Large);
 /// Data-parallel ranks that are read per engine; samples of higher ranks are ignored.
 pub const MAX_RANKS: u32 = 256;
 
-/// Scheduler processes that are read per engine; samples of further ones are ignored. A rank has one process for each
-/// GPU if the engine shows them all.
+/// Scheduler processes that are read per engine; samples of further processes are ignored. A rank has one process for
+/// each GPU if the engine exports all schedulers.
 const MAX_PROCESSES: usize = 4096;
 
 /// Standard metric of Prometheus client libraries, the same for every engine type.
 const START_TIME: &str = "process_start_time_seconds";
 
-/// What the samples of a metric change. A metric can have several samples that differ in their other labels, so counts
-/// of parts are added up.
+/// What the samples of a metric change. A metric can have several samples that differ in other labels, so counts of
+/// parts are added up.
 #[derive(Clone, Copy)]
 enum Update {
     /// The metrics of the scheduler process that the sample belongs to.
     Process(fn(&mut RankMetrics, &Sample)),
-    /// Those of the engine as a whole: it doesn't say to which rank they belong.
+    /// The metrics of the whole engine, for samples that name no rank.
     Engine(fn(&mut RankMetrics, &Sample)),
 }
 
-/// A scheduler process. All processes of a rank schedule the same requests, so only the first one counts.
+/// A scheduler process. All processes of a rank schedule the same requests, so only the first process counts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Process {
     /// Data-parallel rank.
@@ -51,10 +51,10 @@ trait MetricNames: Sync {
     /// The process that a sample belongs to.
     fn process(&self, sample: &Sample) -> Process;
 
-    /// Derives the metrics of the ranks from all samples of a page. `engine` has those of the engine as a whole.
+    /// Derives the metrics of the ranks from all samples of a page. `engine` has the engine-wide metrics.
     fn complete(&self, ranks: &mut BTreeMap<u32, RankMetrics>, engine: &RankMetrics);
 
-    /// The needed names that a page with these lacks. `None`: there is no page.
+    /// The needed names that a page with these `names` lacks. `None`: there is no page.
     fn missing(&self, names: Option<&BTreeSet<&str>>) -> Vec<&'static str>;
 }
 
@@ -82,34 +82,33 @@ pub struct RankMetrics {
     pub prefix_hits: u64,
     /// Further prompt tokens that a KV connector has loaded since the engine started.
     pub external_hits: u64,
-    /// Whether requests reuse cached prefixes, if the engine reports it.
+    /// Whether requests reuse cached prefixes, if reported.
     pub prefix_caching: Option<bool>,
-    /// Algorithm of the block hashes, if the engine reports it.
+    /// Algorithm of the block hashes, if reported.
     pub hash_algorithm: Option<String>,
     /// Prompts computed since the engine started.
     pub prompts: u64,
-    /// Sum of the times that these prompts took, without their waits.
+    /// Total prefill time of these prompts in microseconds, excluding queueing.
     pub prefill_us: u64,
-    /// Tokens computed and generated since the engine started, if it counts them.
+    /// Tokens computed and generated since the engine started, if the engine has such a counter.
     pub processed_tokens: Option<u64>,
-    /// Tokens generated since the engine started, if it counts them after each step.
+    /// Tokens generated since the engine started, if the engine updates the count after each step.
     pub generated_tokens: Option<u64>,
     /// The slots for LoRA adapters.
     pub adapters: AdapterSlots,
-    /// The engine sleeps: its KV cache is empty or unavailable.
+    /// The engine sleeps: the KV cache is empty or unavailable.
     pub asleep: bool,
-    /// Engine block size in tokens, if the engine reports it. With decode context parallelism, the tokens of a block on
-    /// all GPUs.
+    /// Engine block size in tokens, if reported. With decode context parallelism, the tokens of a block on all GPUs.
     pub block_size: Option<u32>,
-    /// Number of KV blocks of that size, if the engine reports it.
+    /// Number of KV blocks of that size, if reported.
     pub blocks: Option<u64>,
-    /// Data type of the KV cache, if it isn't the engine's default.
+    /// Data type of the KV cache, if different from the engine's default.
     pub kv_layout: Option<String>,
     /// The cache holds Mamba states.
     pub(crate) holds_states: bool,
     /// The cache holds tokens of layers with a sliding window.
     pub(crate) holds_windows: bool,
-    /// Tokens that fit into the KV cache, if the engine reports it.
+    /// Tokens that fit into the KV cache, if reported.
     pub(crate) capacity_tokens: Option<u64>,
     /// Who can read the CPU cache of the engine's KV connector.
     pub cpu_readers: CpuReaders,
@@ -135,11 +134,11 @@ impl RankMetrics {
 /// The slots in which a rank runs LoRA adapters.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct AdapterSlots {
-    /// Their number; 0 if it is unknown.
+    /// Number of slots; 0 if unknown.
     pub slots: u32,
     /// Adapters that have running requests.
     pub running: Vec<String>,
-    /// Time of the sample that named them, in Unix seconds.
+    /// Time of the sample that named the running adapters, in Unix seconds.
     at: f64,
 }
 
@@ -179,7 +178,7 @@ struct Page {
 }
 
 impl EngineMetrics {
-    /// Asks an engine. `None` if it has no metrics page.
+    /// Reads an engine's metrics page; `None` if there is no such page.
     ///
     /// # Errors
     /// When the request fails.

@@ -21,16 +21,16 @@ pub struct Models {
     pub root: Option<String>,
     /// Maximum length of prompt and output together, in tokens.
     pub max_model_len: Option<u32>,
-    /// The engine type that calls itself the model's owner.
+    /// The engine type named as the model's owner.
     pub owner: Option<EngineType>,
 }
 
 /// A loaded LoRA adapter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Adapter {
-    /// Its name in requests.
+    /// The adapter's name in requests.
     pub name: String,
-    /// Its directory without a trailing slash; `None` if the engine doesn't name it.
+    /// The adapter's directory without a trailing slash; `None` if not reported.
     pub path: Option<String>,
 }
 

@@ -5,11 +5,11 @@ use cairn_index::{EngineType, Role};
 use crate::api::{Api, Effort, ReadError, Route};
 
 const MODEL_INFO: Route = Route::new("/model_info", Effort::Scheduler);
-/// Only vLLM's development mode has it.
+/// Only vLLM's development mode has this route.
 const WEIGHT_INFO: Route = Route::new("/weight_info", Effort::Scheduler);
 
-/// What an operator can change in a running engine. SGLang's `/server_info` keeps the values of the start. Older engines report
-/// none of it.
+/// What an operator can change in a running engine. SGLang's `/server_info` keeps the values of the start. Older
+/// engines report none of these values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Present {
     /// Directory or repository of the model.
@@ -24,7 +24,7 @@ impl Present {
     /// Asks an engine.
     ///
     /// # Errors
-    /// When the engine is busy or away. Its last answer then holds.
+    /// When the engine is busy or unavailable. The previous reading then holds.
     pub async fn read<A: Api>(api: &A, engine_type: EngineType) -> Result<Self, ReadError<A::Error>> {
         let route = match engine_type {
             EngineType::Vllm => WEIGHT_INFO,
@@ -38,8 +38,8 @@ impl Present {
         })
     }
 
-    /// The role of an engine that was given this one. After SGLang's `/pd_role_switch`, a setting or a Pod's label names the part
-    /// that the engine can't serve anymore.
+    /// The actual role of an engine whose configured role is `given`. After SGLang's `/pd_role_switch`, a setting or a
+    /// Pod's label names the part that the engine can't serve anymore.
     #[must_use]
     pub fn role_instead_of(&self, given: Role) -> Role {
         match (given, self.role) {

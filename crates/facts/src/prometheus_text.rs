@@ -1,6 +1,6 @@
-//! Parses selected metrics from a Prometheus text page while it arrives, in bounded memory.
+//! Parses selected metrics from a streamed Prometheus text page, in bounded memory.
 
-/// Longer lines are skipped and counted. The longest lines of engines, which hold their configuration as labels, have a
+/// Longer lines are skipped and counted. The longest lines of engines, which hold the configuration as labels, have a
 /// few KiB.
 pub const MAX_LINE_BYTES: usize = 64 << 10;
 /// Samples with more labels are skipped and counted.
@@ -11,7 +11,7 @@ pub const MAX_LABELS: usize = 64;
 pub struct Sample {
     /// Metric name.
     pub name: String,
-    /// Names and unescaped values of its labels, in page order.
+    /// Names and unescaped values of the labels, in page order.
     pub labels: Vec<(String, String)>,
     /// Sample value.
     pub value: f64,

@@ -1,4 +1,4 @@
-//! SGLang's `/server_info`: the arguments of its start, and the state of each rank's scheduler.
+//! SGLang's `/server_info`: the startup arguments, and the state of each rank's scheduler.
 
 use serde_json::Value;
 
@@ -18,7 +18,8 @@ impl ServerInfo {
         }
     }
 
-    /// A field of the response itself, of its `server_args`, of the first scheduler, or of the Rust front end. Null if none has it.
+    /// A field of the top level, of `server_args`, of the first scheduler, or of the Rust front end. Null if the field
+    /// is missing everywhere.
     pub(crate) fn get(&self, field: &str) -> &Value {
         let places = [
             &self.0,
@@ -30,13 +31,13 @@ impl ServerInfo {
         found.unwrap_or(&Value::Null)
     }
 
-    /// A field that can change while the engine runs. Only the schedulers have its present value, which may be null.
+    /// A field that can change while the engine runs. Only the schedulers have the current value, which may be null.
     pub(crate) fn live(&self, field: &str) -> &Value {
         let own = self.schedulers().first().and_then(|state| state.get(field));
         own.unwrap_or_else(|| self.get(field))
     }
 
-    /// What only the Rust front end reports; null for the Python one.
+    /// What only the Rust front end reports; null for the Python front end.
     pub(crate) fn deployment(&self) -> &Value {
         &self.0["deployment_info"]
     }

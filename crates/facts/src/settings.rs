@@ -1,4 +1,5 @@
-//! How an engine is set up. Most of it changes only with a restart, but ranks and slots also change while the engine runs.
+//! How an engine is set up. Most settings change only with a restart, but ranks and slots also change while the engine
+//! runs.
 
 mod sglang;
 mod vllm;
@@ -15,22 +16,23 @@ use crate::present::Present;
 use crate::server_info::ServerInfo;
 use crate::stepping::Stepping;
 
-/// The settings of one API server. Numbers are 0 if they are unknown.
+/// The settings of one API server. Numbers are 0 if unknown.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     /// Version of the engine, such as `0.32.0`.
     pub version: Option<String>,
-    /// Its `--revision`.
+    /// The engine's `--revision`.
     pub model_revision: Option<String>,
     /// Weights and role, if the engine's [`Present`] lacks them.
     pub fallback: Present,
     /// Maximum length of prompt and output together, in tokens.
     pub max_model_len: Option<u32>,
-    /// Its data-parallel ranks, as the engine numbers them. Behind an external load balancer, an API server has only some.
+    /// The API server's data-parallel ranks, in the engine's numbering. Behind an external load balancer, an API server
+    /// has only some ranks.
     pub ranks: BTreeSet<u32>,
     /// Number of all the engine's ranks, if this API server has only one of several: SGLang's Rust front end has a port for each.
     pub ranks_of_engine: Option<u32>,
-    /// Which of them step together.
+    /// Which ranks step together.
     pub stepping: Stepping,
     /// Whether this is SGLang's Rust front end.
     pub is_sglang_rust: bool,
@@ -40,21 +42,21 @@ pub struct Settings {
     pub max_batched_tokens: u32,
     /// The KV cache of each rank.
     pub cache: CacheFacts,
-    /// Where it publishes KV events.
+    /// Where the engine publishes KV events.
     pub events: Events,
     /// Port of the bootstrap server that an SGLang engine has as a prefill engine.
     pub bootstrap_port: Option<u16>,
-    /// Whether its streams have a usage event unless the client declines it.
+    /// Whether the engine's streams have a usage event unless the client opts out.
     pub has_default_usage: bool,
-    /// Whether it shortens every prompt that is too long.
+    /// Whether the engine truncates every prompt that is too long.
     pub truncates: bool,
     /// The last answer of vLLM's development mode.
     configuration: vllm::Configuration,
 }
 
 impl Settings {
-    /// Asks an engine. `metrics` is its metrics page, which SGLang doesn't need. `before` is the previous result: its facts hold
-    /// for a route that is slow to answer.
+    /// Queries an engine. `metrics` is the metrics page, which SGLang doesn't need. `before` is the previous result,
+    /// whose facts hold for a route that is slow to answer.
     ///
     /// # Errors
     /// When a request fails or a response can't be used.
@@ -72,10 +74,10 @@ impl Settings {
         }
     }
 
-    /// Asks vLLM for its version alone. The rest takes its metrics page, which is large.
+    /// Queries only vLLM's version. The other settings need the metrics page, which is large.
     ///
     /// # Errors
-    /// When the engine is busy or away.
+    /// When the engine is busy or unavailable.
     pub async fn read_version_of_vllm<A: Api>(api: &A) -> Result<Self, ReadError<A::Error>> {
         Ok(Self {
             version: vllm::version(api).await?,
@@ -83,7 +85,7 @@ impl Settings {
         })
     }
 
-    /// Fills the gaps in what the engine has reported as its present state.
+    /// Fills the gaps in the engine's reported state.
     #[must_use]
     pub fn complete(&self, present: &Present) -> Present {
         Present {
@@ -93,7 +95,7 @@ impl Settings {
         }
     }
 
-    /// The part of a [`Revision`] that names the weights, if they have this version.
+    /// The part of a [`Revision`] that names weights of this `version`.
     #[must_use]
     pub fn weights(&self, version: Option<&str>) -> String {
         Revision::chosen([self.model_revision.as_deref(), version])

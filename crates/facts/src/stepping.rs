@@ -5,41 +5,41 @@ use cairn_index::Lockstep;
 /// What an engine says about the steps of its ranks.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub enum Stepping {
-    /// It doesn't say.
+    /// The engine doesn't say.
     #[default]
     Unknown,
-    /// Each so many successive ranks step together. 1: all are independent.
+    /// Consecutive ranks step together in groups of this size. 1: all ranks are independent.
     Together(u32),
-    /// All its ranks step together. They may be behind several API servers.
+    /// All ranks of the engine step together, possibly behind several API servers.
     All {
-        /// Their number.
+        /// Number of ranks.
         ranks: u32,
-        /// Address of their coordinator; `None` if it is on the engine's own host.
+        /// Address of the DP coordinator; `None` if the coordinator is on the engine's own host.
         host: Option<String>,
-        /// Port of their coordinator.
+        /// Port of the DP coordinator.
         port: u32,
     },
 }
 
-/// An API server, as routers know it.
+/// An API server, as known to routers.
 #[derive(Clone, Copy, Debug)]
 pub struct Place<'a> {
-    /// Its URL.
+    /// The server's URL.
     pub url: &'a str,
     /// The host in that URL.
     pub host: &'a str,
-    /// The name of its Pod's group; empty if it has none.
+    /// Name of the group of the server's Pod; empty without a group.
     pub group: &'a str,
-    /// The number of its ranks.
+    /// Number of ranks behind the server.
     pub ranks: u32,
-    /// The engine's number for the first of them.
+    /// The engine's number for the server's first rank.
     pub first_rank: u32,
     /// Whether the engine has reported that number.
     pub is_numbered: bool,
 }
 
 impl Stepping {
-    /// What this means for one rank at `place`, as requests number it.
+    /// The lockstep facts of one rank at `place`. `rank` is numbered as in requests.
     #[must_use]
     pub fn lockstep(&self, place: Place<'_>, rank: u32) -> Lockstep {
         let together = |together| Lockstep::of_rank(place.url, rank, place.ranks, together);

@@ -21,8 +21,8 @@ impl MetricNames for Sglang {
         }
     }
 
-    /// Versions without `realtime_tokens_total` count prefix lookups for the engine as a whole, which is of use if it
-    /// has only one rank.
+    /// Versions without `realtime_tokens_total` count prefix lookups for the engine as a whole, which is of use only
+    /// with a single rank.
     fn complete(&self, ranks: &mut BTreeMap<u32, RankMetrics>, engine: &RankMetrics) {
         if ranks.is_empty() {
             ranks.insert(0, RankMetrics::default());
@@ -36,7 +36,7 @@ impl MetricNames for Sglang {
         }
     }
 
-    /// Its metrics appear with the first request, so only the page shows whether they are on.
+    /// SGLang's metrics appear with the first request, so only the page's existence shows whether metrics are enabled.
     fn missing(&self, names: Option<&BTreeSet<&str>>) -> Vec<&'static str> {
         match names {
             Some(_) => Vec::new(),
@@ -45,7 +45,7 @@ impl MetricNames for Sglang {
     }
 }
 
-/// SGLang has no counter of cache lookups: it looks up every prompt token.
+/// SGLang has no counter of cache lookups, but looks up every prompt token.
 const UPDATES: &[(&str, Update)] = &[
     (
         "sglang:num_running_reqs",

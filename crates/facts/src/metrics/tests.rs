@@ -1,4 +1,4 @@
-//! Pages as engines send them, with the labels of their releases.
+//! Metrics pages of real engines, with the labels of each release.
 
 use super::*;
 
@@ -48,7 +48,7 @@ fn connector_tells_who_can_read_its_cache() {
     assert_eq!(readers(mooncake), CpuReaders::Pool);
 }
 
-/// The labels are those of vLLM 0.32, whose API server adds up `num_gpu_blocks` of all its ranks.
+/// The labels are from vLLM 0.32, whose API server adds up `num_gpu_blocks` of all ranks.
 #[test]
 fn capacity_of_vllm_is_that_of_one_rank() {
     let check = |labels: &str, ranks: u32, expected: (u32, u64)| {
@@ -68,7 +68,7 @@ fn capacity_of_vllm_is_that_of_one_rank() {
     // Each block of `--decode-context-parallel-size 8` has 16 tokens on each of eight GPUs.
     let dcp = "block_size=\"16\",effective_attention_block_size=\"128\",kv_cache_size_tokens=\"256000\"";
     check(&format!("{dcp},num_gpu_blocks=\"4000\""), 2, (128, 2_000));
-    // Layers with sliding windows have blocks of their own, so fewer tokens fit.
+    // Layers with sliding windows have separate blocks, so fewer tokens fit.
     let hybrid = "block_size=\"16\",effective_attention_block_size=\"None\",kv_cache_size_tokens=\"48001\"";
     check(&format!("{hybrid},num_gpu_blocks=\"4000\""), 1, (16, 3_001));
     // DeepSeek V4 has blocks of up to 256 tokens, and older versions name the smallest.

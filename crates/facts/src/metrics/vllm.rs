@@ -23,13 +23,13 @@ impl MetricNames for Vllm {
         }
     }
 
-    /// An API server reports the blocks of all its ranks together, but the tokens that fit into one of them.
+    /// An API server reports the blocks of all ranks together, but the tokens that fit into one rank.
     fn complete(&self, ranks: &mut BTreeMap<u32, RankMetrics>, engine: &RankMetrics) {
         let servers = ranks.values().filter(|rank| rank.blocks.is_some()).count().max(1) as u64;
         let is_single = ranks.len() == 1;
         for rank in ranks.values_mut() {
             rank.adapters.slots = engine.adapters.slots;
-            // Ranks overwrite each other's list, and an abort leaves it as it is.
+            // Ranks overwrite each other's list, and an abort leaves the list unchanged.
             if is_single && rank.running > 0 {
                 rank.adapters.running.clone_from(&engine.adapters.running);
             }
@@ -39,7 +39,8 @@ impl MetricNames for Vllm {
                 .capacity_tokens
                 .zip(rank.block_size)
                 .map(|(tokens, size)| tokens.div_ceil(u64::from(size.max(1))));
-            // Models with several kinds of layers need several blocks for the same tokens, and their blocks differ in size.
+            // Models with several kinds of layers need several blocks for the same tokens, and the blocks differ in
+            // size.
             rank.blocks = holding_tokens.filter(|blocks| *blocks > 0).or(blocks);
         }
     }
@@ -108,7 +109,8 @@ const UPDATES: &[(&str, Update)] = &[
     ),
 ];
 
-/// The page keeps a sample for each list of adapters that ever ran. Its value is the time at which that list last held.
+/// The page keeps a sample for each list of adapters that ever ran. A sample's value is the time at which that list
+/// last held.
 fn read_adapters(engine: &mut RankMetrics, sample: &Sample) {
     if sample.value > engine.adapters.at {
         let names = sample.label("running_lora_adapters").unwrap_or_default().split(',');
@@ -142,8 +144,9 @@ fn read_cache_config(rank: &mut RankMetrics, sample: &Sample) {
     let number = |label: &str| sample.label(label).and_then(|value| value.parse::<u64>().ok());
     let block_size = number("effective_attention_block_size").or_else(|| number("block_size"));
     rank.block_size = block_size.and_then(|size| u32::try_from(size).ok());
-    // The Python front end reports the flags, and the Rust one what the engine has derived from them. Both can pair, so the revision
-    // has neither `kv_cache_layout` nor the format that DeepSeek's attention chooses for `fp8`.
+    // The Python front end reports the flags, and the Rust front end the values derived from the flags. Both can form a
+    // P/D pair, so the revision has neither `kv_cache_layout` nor the format that DeepSeek's attention chooses for
+    // `fp8`.
     let layout = Revision::chosen([sample
         .label("cache_dtype")
         .map(|dtype| dtype.trim_end_matches("_ds_mla"))]);

@@ -1,4 +1,4 @@
-//! The settings of SGLang, which are all in its `/server_info`.
+//! The settings of SGLang, which are all in `/server_info`.
 
 use serde_json::Value;
 
@@ -56,13 +56,13 @@ pub(super) fn settings(info: &ServerInfo, metrics: &EngineMetrics) -> Settings {
     }
 }
 
-/// The only rank that a port of the Rust front end serves. The rest of its response describes all ranks.
+/// The only rank that a port of the Rust front end serves. The rest of the response describes all ranks.
 fn own_rank(info: &ServerInfo) -> Option<u32> {
     let rank = u32::try_from(info.deployment()["dp_rank"].as_u64()?).ok();
     rank.filter(|rank| *rank < MAX_RANKS)
 }
 
-/// All ports of one engine get the same address: that at which its nodes meet, or on one node its first port.
+/// All ports of one engine get the same address: the nodes' rendezvous address or, on a single node, the first port.
 fn stepping_of_listeners(info: &ServerInfo, ranks: u32) -> Stepping {
     fn address(text: &Value) -> Option<(&str, u32)> {
         let (host, port) = text.as_str()?.rsplit_once(':')?;
@@ -79,15 +79,15 @@ fn stepping_of_listeners(info: &ServerInfo, ranks: u32) -> Stepping {
     }
 }
 
-/// Whether `/scale_elastic_ep` can change its ranks.
+/// Whether `/scale_elastic_ep` can change the engine's ranks.
 fn is_elastic(info: &ServerInfo) -> bool {
     info.get("effective_ep_size").is_number() && !info.schedulers().is_empty()
 }
 
-/// With data-parallel attention, `dp_size` can be 1 while each attention rank has a cache of its own.
+/// With data-parallel attention, `dp_size` can be 1 while each attention rank has a separate cache.
 fn ranks(info: &ServerInfo, metrics: &EngineMetrics) -> u32 {
     if is_elastic(info) {
-        // The arguments are those of the start, and removed ranks stay on the metrics page.
+        // The arguments date from startup, and removed ranks stay on the metrics page.
         return info.schedulers().len().try_into().unwrap_or(u32::MAX);
     }
     let sizes = [
@@ -100,7 +100,7 @@ fn ranks(info: &ServerInfo, metrics: &EngineMetrics) -> u32 {
     sizes.into_iter().flatten().max().unwrap_or(1)
 }
 
-/// The ranks that share their expert layers. Replicas from `dp_size` share nothing.
+/// The ranks that share expert layers. Replicas from `dp_size` share nothing.
 fn attention_ranks(info: &ServerInfo) -> u32 {
     let size = |field| info.count(field).filter(|size| *size > 1);
     let older = || size("dp_size").filter(|_| info.get("enable_dp_attention") == true);

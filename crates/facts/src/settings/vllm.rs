@@ -1,4 +1,5 @@
-//! The settings of vLLM: its metrics describe the cache, `/kv_event_sources` the ranks, and its development mode the rest.
+//! The settings of vLLM: the metrics describe the cache, `/kv_event_sources` the ranks, and the development mode the
+//! rest.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -14,7 +15,7 @@ use crate::server_info::count;
 use crate::stepping::Stepping;
 
 const VERSION: Route = Route::new("/version", Effort::Scheduler);
-/// Only the development mode has it. For its first response, vLLM examines its host.
+/// Only the development mode has this route. For the first response, vLLM examines the host.
 const SERVER_INFO: Route = Route::new("/server_info?config_format=json", Effort::SlowAtFirst);
 
 /// What is used of `vllm_config`.

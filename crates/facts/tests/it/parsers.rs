@@ -1,4 +1,4 @@
-//! Random input: valid pages are read as they were written, and damaged responses never cause a panic.
+//! Random input: valid pages are read back unchanged, and damaged responses never cause a panic.
 
 use cairn_facts::prometheus_text::{Reader, Sample};
 use cairn_facts::{Activity, Loads, MAX_RANKS, Models, Present};
@@ -22,7 +22,7 @@ fn metrics(parts: &[&[u8]]) -> (Vec<Sample>, u64) {
     (samples, skipped)
 }
 
-/// A metrics page, and the wanted samples in it.
+/// A metrics page, with the expected samples.
 fn random_page(random: &mut SmallRng) -> (String, Vec<Sample>) {
     const LETTERS: [char; 12] = [
         'a',

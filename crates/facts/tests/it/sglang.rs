@@ -26,14 +26,14 @@ fn slots_are_those_of_one_rank() {
             json!({"max_running_requests": 32, "dp_size": 4, "enable_dp_attention": true}),
             8,
         ),
-        // Each replica has all of them.
+        // Each replica has all slots.
         (json!({"max_running_requests": 32, "dp_size": 4}), 32),
         // Memory for Mamba states can allow fewer than the flag.
         (
             json!({"max_running_requests": 32, "attn_dp_size": 2, "internal_states": [state(7, None), state(6, None)]}),
             6,
         ),
-        // `/set_internal_state` has set a cap, and has lifted that of the start.
+        // `/set_internal_state` has set a cap, and has lifted the startup cap.
         (json!({"attn_dp_size": 2, "internal_states": [state(16, Some(8))]}), 4),
         (
             json!({"max_running_requests_cap": 8, "internal_states": [state(16, None)]}),

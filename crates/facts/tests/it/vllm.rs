@@ -1,4 +1,4 @@
-//! vLLM's `/kv_event_sources`, and the `/server_info` of its development mode.
+//! vLLM's `/kv_event_sources`, and the `/server_info` of the development mode.
 
 use cairn_facts::{Events, Place};
 use cairn_index::EngineType;
