@@ -1,7 +1,7 @@
 //! Keys of blocks for engines whose hashes can't be compared, such as vLLM with a random seed in each process.
 //!
-//! A key can't depend on the whole prefix: its first blocks may have been cached for days, and no event tells their tokens. So it
-//! is the hash of a block and of the few before it.
+//! A key can't depend on the whole prefix: the first blocks may have been cached for days, and no event tells their
+//! tokens. So a key is the hash of a block and of the few preceding blocks.
 
 use std::collections::HashMap;
 
@@ -10,9 +10,11 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::seeds::Seeds;
 
-/// Blocks in a key. With 16 tokens each, equal ones at equal positions in their blocks are rare in unrelated prompts.
+/// Number of blocks hashed into a key. With 16 tokens each, equal, equally aligned windows are rare in unrelated
+/// prompts.
 const WINDOW: usize = 4;
-/// Last blocks of an event after which another one may go on. The next turn can differ from the last block of a prompt.
+/// Number of final blocks of an event from which a later event may continue. The next turn can differ from the last
+/// block of a prompt.
 const ENDS: usize = 2;
 
 /// The hashes of the latest blocks of a chain, oldest first. `None` is a block that no event has shown.
@@ -27,7 +29,7 @@ pub(crate) struct Ends {
 }
 
 impl Ends {
-    /// Calls `take` with the engine's hash and the key of each block that has one.
+    /// Calls `take` with the engine's hash and the key of each block that has a key.
     pub(crate) fn keys(&mut self, worker: u32, stored: &Stored, mut take: impl FnMut(u64, u64)) {
         let size = stored.block_size as usize;
         if size == 0 || stored.tokens.len() != size * stored.hashes.len() {
@@ -56,7 +58,7 @@ impl Ends {
                 if std::mem::take(&mut is_beginning) {
                     self.seeds.compare(worker, hash.0, key);
                 }
-                // Text that repeats within a prompt is no copy of itself.
+                // Text that repeats within a prompt doesn't count as a duplicate.
                 let repeat = repeats.entry(key).and_modify(|count| *count += 1).or_default();
                 take(hash.0, xxh3_64_with_seed(&repeat.to_le_bytes(), key));
             }

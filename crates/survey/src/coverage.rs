@@ -11,13 +11,13 @@ const NAMES_MAX: usize = 10_000;
 
 struct Watched {
     worker: Worker,
-    /// When it was found, or last gave events or metrics.
+    /// When the worker was found, or last gave events or metrics.
     heard_s: f64,
     was_heard: bool,
     has_stored: bool,
-    /// It has computed whole blocks, and has never published one.
+    /// The worker has computed whole blocks, and has never published a block.
     is_silent: bool,
-    /// Tokens that it has stored since its counters were read.
+    /// Tokens that the worker has stored since the counters were read.
     stored: u64,
 }
 

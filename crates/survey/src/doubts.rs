@@ -1,14 +1,14 @@
-//! What a survey couldn't read or had to guess. Each doubt widens the range and adds its sentence, in one place.
+//! What a survey couldn't read or had to guess. Each doubt widens the range and adds a sentence, in one place.
 
 use crate::pool::{Period, Pool};
 use crate::problems::Problems;
 use crate::words::{amount, listed, percent};
 
-/// Smaller gaps get no sentence. They arise because events and metrics aren't read at the same moment.
+/// Smaller gaps get no sentence. Such gaps arise because events and metrics aren't read at the same moment.
 const NOTED_MIN: f64 = 0.03;
 /// Fewer events with stored blocks say nothing about a fleet.
 const STORES_MIN: u64 = 20;
-/// Without metrics, the range allows for so many stored tokens per computed one.
+/// Maximum ratio of stored to computed tokens that the range allows for when metrics are missing.
 const STORED_PER_COMPUTED_MAX: f64 = 10.0;
 
 /// The doubts about one pool.
@@ -77,7 +77,7 @@ impl Doubts {
             "Other engines of this model have another type or block size. Their prompts can't be compared with these.",
         );
         let read = |pool: &Pool| {
-            // Where metrics are missing, stored tokens stand for the computed ones.
+            // Where metrics are missing, stored tokens stand for computed tokens.
             let (computed, stored_meanwhile) = pool.computed_and_stored();
             computed + pool.stored_tokens() - stored_meanwhile
         };
@@ -85,7 +85,7 @@ impl Doubts {
         self.read *= read(pool) / all.sum::<f64>().max(1.0);
     }
 
-    /// Engines that gave no metrics either. One that never answered may belong to any pool.
+    /// Engines that gave no metrics either. An engine that never responded may belong to any pool.
     fn add_unknown_traffic(&mut self, pool: &Pool, pools: &[Pool], problems: &Problems, duration_s: f64) {
         let (blind_s, mut places) = pool.coverage.blind(duration_s);
         let (workers, ranks) = (pool.most_workers.max(1) as f64, pool.coverage.ranks());

@@ -1,6 +1,7 @@
 //! Which recomputed blocks of a model with window or state layers could have been a hit.
 //!
-//! A hit ends only where an earlier prompt ended or branched off. So blocks count as avoidable once their prompt reaches such a place.
+//! A hit ends only where an earlier prompt ended or branched off. So blocks count as avoidable once the prompt reaches
+//! such a place.
 
 use std::collections::{HashMap, HashSet};
 
@@ -12,11 +13,11 @@ use crate::reuse::Found;
 /// The cache groups of one worker.
 #[derive(Default)]
 pub(crate) struct Groups {
-    /// The first group with full attention. Others repeat its tokens.
+    /// The first group with full attention. Other groups repeat the same tokens.
     pub(crate) primary: Option<u32>,
     block: GroupBlock,
     rule: HitRule,
-    /// The block size in its metrics.
+    /// The block size in the worker's metrics.
     named_block: u32,
     pub(crate) hides_states: bool,
 }
@@ -48,10 +49,10 @@ impl Groups {
         is_full && stored.group == self.primary
     }
 
-    /// The blocks at which a hit can end because of this message. `None` if it can end at any block.
+    /// The blocks at which a hit can end because of this message. `None` if a hit can end at any block.
     pub(crate) fn ends_in(&mut self, events: &[EngineEvent]) -> Option<HashSet<EngineHash>> {
         if self.hides_states {
-            // Each request publishes one run of pages, from its branch to its end.
+            // Each request publishes one run of pages, from the branching point to the request's end.
             let firsts: HashSet<_> = gpu_stores(events).filter_map(|stored| stored.parent).collect();
             let lasts = gpu_stores(events).filter_map(|stored| stored.hashes.last().copied());
             return Some(&firsts ^ &lasts.collect::<HashSet<_>>());
@@ -71,7 +72,7 @@ impl Groups {
         }
         let mut ends = HashSet::new();
         for stored in gpu_stores(events).filter(|stored| stored.group == self.primary) {
-            // An event begins where the blocks of all groups do, and the request had what it needed there.
+            // An event begins at a block boundary of all groups, where the request had all needed blocks.
             let (mut earliest, block) = (EarliestEnd::ANY, stored.block_size);
             for (hash, blocks) in stored.hashes.iter().zip(1..) {
                 let place = Place {
@@ -94,14 +95,14 @@ impl Groups {
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Stretch {
     avoidable: Period,
-    /// Key of the last one that was cached before.
+    /// Key of the last block that was cached before.
     last_known: Option<u64>,
 }
 
 /// The places at which a hit could have ended, with perfect routing and a large cache.
 #[derive(Default)]
 pub(crate) struct HitEnds {
-    /// Their keys: the recent and the older ones.
+    /// The keys of these places, in two generations: recent and older.
     keys: [HashSet<u64>; 2],
     /// Stretches that a later event may continue, by worker and last hash.
     open: HashMap<(u32, EngineHash), Stretch>,

@@ -1,13 +1,13 @@
 //! Estimates from KV events how much of the prefill of a fleet was avoidable (ADR 22).
 //!
-//! A [`Survey`] takes [`Observation`]s, and gives a [`Report`] at any time. It does no I/O and reads no clock.
+//! A [`Survey`] takes [`Observation`]s, and gives a [`Report`] at any time. The crate does no I/O and reads no clock.
 //!
 //! | module | duty |
 //! |---|---|
 //! | `reuse` | where a block was when an engine computed it again |
 //! | `content` | keys of blocks, for engines whose hashes differ |
 //! | `hybrid` | where a hit could have ended, in models with window or state layers |
-//! | `seeds` | whether their hashes differ |
+//! | `seeds` | whether the engines' hashes differ |
 //! | `coverage` | traffic that no event has shown |
 //! | `problems` | places that can't be read |
 //! | `pool` | the counts of the workers of one model, over time |
@@ -58,7 +58,7 @@ impl Default for Survey {
 }
 
 impl Survey {
-    /// A survey that follows only a sample of the blocks once it would have more entries.
+    /// A survey that follows only a sample of the blocks once the tables would exceed `entries_max`.
     #[must_use]
     pub fn with_entries_max(entries_max: usize) -> Self {
         Self {
@@ -118,7 +118,7 @@ impl Survey {
         }
     }
 
-    /// Number of entries in its tables, with which its memory grows.
+    /// Number of table entries, which determines the survey's memory use.
     #[must_use]
     pub fn entries(&self) -> usize {
         self.entries

@@ -5,65 +5,65 @@ use cairn_ingest::EventBatch;
 /// One fact. The numbers identify workers.
 #[derive(Debug)]
 pub enum Observation {
-    /// A worker exists. This precedes all other facts about it.
+    /// A worker exists. This observation precedes all other facts about the worker.
     Found(u32, Worker),
-    /// It has published a message.
+    /// The worker has published a message.
     Events(u32, EventBatch),
-    /// Its counters have risen.
+    /// The worker's counters have risen.
     Counted(u32, Counters),
-    /// It has ended, and its cache with it.
+    /// The worker has ended, and the cache is lost.
     Gone(u32),
     /// An engine or the Kubernetes API was asked, and hasn't answered yet.
     Asked(String),
-    /// Nothing is known about the engines at this place, not even their model; with the cause and its remedy.
+    /// Nothing is known about the engines at this place, not even the model; with the cause and the remedy.
     Unreachable(String, String),
-    /// An engine has answered, but it or one of its workers gives no events to compare; with the cause and its remedy.
+    /// An engine has responded, but the engine or a worker gives no events to compare; with the cause and the remedy.
     Problem(String, String),
-    /// It can be read again.
+    /// The place can be read again.
     Solved(String),
 }
 
 /// One data-parallel rank of an engine.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Worker {
-    /// Base URL of its engine.
+    /// Base URL of the engine.
     pub url: String,
-    /// Its rank in that engine.
+    /// The worker's rank in the engine.
     pub rank: u32,
-    /// Name of its model.
+    /// Name of the model.
     pub model: String,
     /// `vllm` or `sglang`.
     pub engine: &'static str,
     /// Tokens in a block.
     pub block_tokens: u32,
-    /// Size of its GPU cache; 0 if it is unknown.
+    /// Size of the GPU cache in tokens; 0 if unknown.
     pub capacity_tokens: u64,
-    /// Whether its model has states or windows that its events lack.
+    /// Whether the model has states or windows that the events omit.
     pub hides_states: bool,
 }
 
 impl Worker {
-    /// The place of its own problems.
+    /// The name under which the worker's problems are listed.
     #[must_use]
     pub fn place(&self) -> String {
         format!("{}#{}", self.url, self.rank)
     }
 }
 
-/// What a worker has done between two readings of its metrics.
+/// What a worker has done between two readings of the metrics.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct Counters {
     /// Time between the readings.
     pub seconds: f64,
-    /// Whether its events were received meanwhile.
+    /// Whether the worker's events were received meanwhile.
     pub is_followed: bool,
     /// Number of prompts, or an upper bound.
     pub prompts: u64,
     /// Tokens of all prompts.
     pub prompt_tokens: u64,
-    /// Those that its cache didn't have.
+    /// Prompt tokens that missed the worker's cache.
     pub computed_tokens: u64,
-    /// Those of `computed_tokens` that it loaded from a tier or another engine instead.
+    /// The part of `computed_tokens` that the worker loaded from a tier or another engine instead.
     pub loaded_tokens: u64,
     /// Tokens of all outputs.
     pub generated_tokens: u64,

@@ -5,7 +5,7 @@ use cairn_page::Page;
 use crate::report::{PoolReport, Report, Saving};
 use crate::words::{amount, listed, percent, range, time};
 
-/// For readers who haven't run the survey themselves.
+/// Definitions for readers who haven't run the survey.
 const TERMS: [(&str, &str); 6] = [
     (
         "prefill",
@@ -44,12 +44,12 @@ pub enum Part {
     Doubts(Vec<String>),
     /// A paragraph.
     Text(String),
-    /// The cells of each row, and the share that it shows. The first row is the header.
+    /// The cells of each row, and the row's share. The first row is the header.
     Table(Vec<(Vec<String>, Option<f64>)>),
 }
 
 impl Report {
-    /// Its parts, in their order.
+    /// The report's parts, in order.
     #[must_use]
     pub fn parts(&self) -> Vec<Part> {
         let pools = self.pools.iter().flat_map(|pool| pool.parts(self.duration_s));
@@ -65,7 +65,7 @@ impl Report {
         pools.chain(nothing).chain(heading).chain(problems).collect()
     }
 
-    /// A page that needs no other file. It begins with `about`, which says how the survey ran.
+    /// A page that needs no other file. The page begins with `about`, which says how the survey ran.
     #[must_use]
     pub fn html(&self, about: &str) -> String {
         let mut page = Page::new("Cairn survey");

@@ -1,4 +1,4 @@
-//! Counts what the workers of one model have stored, and how much of it was avoidable.
+//! Counts what the workers of one model have stored, and how much was avoidable.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 
@@ -15,9 +15,9 @@ use crate::reuse::{Found, Reuse};
 const FREED: [f64; 3] = [0.5, 1.0, 1.25];
 /// Sizes of a tier, as multiples of all GPU caches.
 pub(crate) const TIERS: [u64; 4] = [2, 4, 8, 16];
-/// With more periods, two and two are joined.
+/// Maximum number of periods. Beyond this limit, neighbouring periods are merged in pairs.
 const PERIODS_MAX: usize = 240;
-/// Messages that are compared with each new one, to find an engine with two names.
+/// Messages that are compared with each new message, to find an engine with two names.
 const RECENT_MAX: usize = 32;
 /// Smaller blocks are SGLang's, whose hashes are equal in all engines.
 const CONTENT_BLOCK_MIN: u32 = 8;
@@ -33,7 +33,7 @@ pub(crate) struct Period {
     pub(crate) by_routing: [u64; FREED.len()],
     /// Avoidable with routing and each of [`TIERS`].
     pub(crate) by_tier: [u64; TIERS.len()],
-    /// Found by their content behind a new block, so their prefixes may differ.
+    /// Tokens matched by content after a new block, so the prefixes may differ.
     pub(crate) doubtful: u64,
 }
 
@@ -66,12 +66,12 @@ struct Event<'a> {
     capacity_tokens: u64,
     /// The memory that an even load would add for this worker.
     spare_tokens: f64,
-    /// The blocks at which a hit can end from now on; `None` if it can end at any.
+    /// The blocks at which a hit can end from now on; `None` if a hit can end at any block.
     ends: Option<&'a HashSet<EngineHash>>,
 }
 
 impl Method {
-    /// Counts a block that a worker has stored. Returns whether it is new.
+    /// Counts a block that a worker has stored. Returns whether the block is new.
     fn store(&mut self, event: Event<'_>, stretch: &mut Stretch, hash: u64, key: u64, is_doubtful: bool) -> bool {
         let found = self.reuse.store(event.worker, hash, key);
         self.known += event.block_tokens;
@@ -150,7 +150,7 @@ pub(crate) struct Pool {
     pub(crate) by_hash: Method,
     pub(crate) by_content: Method,
     ends: Ends,
-    /// Of all workers, and when it is halved next.
+    /// The load of all workers, and the time of the next halving.
     load: Load,
     next_half_s: f64,
     /// Length of a period.
@@ -162,7 +162,7 @@ pub(crate) struct Pool {
     /// Messages that were lost, or had events that can't be read.
     pub(crate) lost_messages: u64,
     pub(crate) has_tier: bool,
-    /// The hashes of the latest messages, which have a time in them, and their workers.
+    /// Hash and worker of the latest messages. Each hash covers the message's timestamp.
     recent: VecDeque<(u64, u32)>,
     pub(crate) has_twins: bool,
 }
@@ -264,7 +264,7 @@ impl Pool {
                 EngineEvent::Stored(_) => {}
             }
         }
-        // These may be older blocks than those of the events.
+        // The ends may be older than the blocks of the events.
         ends.iter()
             .flatten()
             .for_each(|end| self.by_hash.hit_ends.add(key_of(end.0)));
@@ -343,7 +343,7 @@ impl Pool {
         }
     }
 
-    /// Whether the events of a worker lack its states or windows.
+    /// Whether the events of a worker omit states or windows.
     pub(crate) fn hides_states(&self) -> bool {
         self.workers.values().any(|worker| worker.groups.hides_states)
     }
@@ -399,7 +399,7 @@ impl Pool {
     }
 }
 
-/// The hashes of old engines aren't uniform in their last bits.
+/// The hashes of old engines aren't uniform in the last bits.
 fn key_of(hash: u64) -> u64 {
     xxh3_64(&hash.to_le_bytes())
 }

@@ -16,7 +16,7 @@ const NO_ANSWER: &str = "no answer came before the survey ended; give it a longe
 /// A reason why engines can't be read.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Problem {
-    /// The cause and its remedy.
+    /// The cause and the remedy.
     pub problem: String,
     /// The engines, workers or Pods.
     pub places: Vec<String>,
@@ -25,7 +25,8 @@ pub struct Problem {
 #[derive(Default)]
 struct Place {
     problem: Option<String>,
-    /// Since when nothing is known about it, and the length of such times before.
+    /// Start of the current period without information about the place, and the total of earlier such periods, in
+    /// seconds.
     unknown_since_s: Option<f64>,
     unknown_s: f64,
 }

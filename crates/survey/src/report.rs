@@ -1,4 +1,4 @@
-//! The results of a survey. They hold only counts, and the names of models and engines.
+//! The results of a survey: only counts, and the names of models and engines.
 
 mod verdict;
 
@@ -18,7 +18,7 @@ const REACHED_MIN: f64 = 0.9;
 pub struct Report {
     /// Length of the survey.
     pub duration_s: f64,
-    /// By model; the one with the most prefill first.
+    /// By model; the model with the most prefill first.
     pub pools: Vec<PoolReport>,
     /// What couldn't be read.
     pub problems: Vec<Problem>,
@@ -27,15 +27,15 @@ pub struct Report {
 /// Prefill that was avoidable.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub struct Saving {
-    /// Its share of the computed tokens, on the workers whose events were received.
+    /// The avoidable share of the computed tokens, on the workers whose events were received.
     pub share: f64,
-    /// The lowest likely share on all workers of the model, including those that weren't read.
+    /// The lowest likely share on all workers of the model, including workers that weren't read.
     pub low: f64,
     /// The highest likely share.
     pub high: f64,
     /// `share` as tokens.
     pub tokens: u64,
-    /// `share` as time of one worker; `None` if the engines don't report the time of their prefills.
+    /// `share` as time of one worker; `None` if the engines don't report prefill time.
     pub engine_s: Option<f64>,
     /// `engine_s` as a share of all the time of these workers.
     pub engine_share: Option<f64>,
@@ -44,11 +44,11 @@ pub struct Saving {
 /// What routing and a tier would save together.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub struct TierSaving {
-    /// Size of the tier for the whole pool, as a multiple of its GPU caches.
+    /// Size of the tier for the whole pool, as a multiple of the pool's GPU caches.
     pub multiple: u64,
-    /// The same in tokens.
+    /// Size of the tier in tokens.
     pub size_tokens: u64,
-    /// The prefill that it avoids.
+    /// The prefill that routing and the tier avoid.
     #[serde(flatten)]
     pub saving: Saving,
 }
@@ -66,11 +66,11 @@ pub struct PoolReport {
     pub capacity_tokens: u64,
     /// Prompt tokens of the workers whose events were received; `None` without metrics.
     pub prompt_tokens: Option<u64>,
-    /// Those that they computed. Without metrics, all tokens that they stored, which includes outputs.
+    /// Prompt tokens that these workers computed. Without metrics, all stored tokens, including outputs.
     pub computed_tokens: u64,
-    /// Time that this took; `None` if the engines don't report it.
+    /// Prefill time of the computed tokens, in seconds; `None` if not reported.
     pub prefill_s: Option<f64>,
-    /// The same as a share of all the time of these workers.
+    /// `prefill_s` as a share of all the time of these workers.
     pub prefill_share: Option<f64>,
     /// Further prompt tokens that were computed, and for which no events were received.
     pub unread_tokens: u64,
@@ -78,7 +78,7 @@ pub struct PoolReport {
     pub understood: f64,
     /// `hashes` of the engines, or `content` if these differ between engines.
     pub compared_by: &'static str,
-    /// One in so many blocks was followed.
+    /// Sampling divisor: the survey followed one in `sample` blocks.
     pub sample: u64,
     /// What routing would save; `None` if no block was stored.
     pub routing: Option<Saving>,
@@ -86,7 +86,7 @@ pub struct PoolReport {
     pub tiers: Vec<TierSaving>,
     /// The conclusion.
     pub verdict: String,
-    /// What couldn't be read or had to be guessed. The ranges allow for it.
+    /// What couldn't be read or had to be guessed. The ranges allow for these gaps.
     pub notes: Vec<String>,
     /// What to do now.
     pub next_step: String,
@@ -96,7 +96,7 @@ impl PoolReport {
     pub(crate) fn of(pool: &Pool, doubts: &Doubts, duration_s: f64) -> Self {
         let (method, counted, stored) = (pool.method(), &pool.coverage.followed, pool.stored_tokens());
         let (computed, stored_meanwhile) = pool.computed_and_stored();
-        // Prompts that share a step each count its time.
+        // Prompts that share a step each count the step's time.
         let prefill_s = Some(counted.prefill_s.min(counted.seconds)).filter(|time| *time > 0.0);
         let prefill_share = prefill_s.map(|time| time / counted.seconds);
         // In the first third, most blocks that come again are from before the survey.
@@ -105,7 +105,7 @@ impl PoolReport {
         let periods = settled.unwrap_or(&method.periods);
         let known = method.known as f64 / stored.max(1.0);
         let saving = |avoidable: &dyn Fn(&Period) -> [u64; 3]| {
-            // Stored blocks include those of outputs, which aren't prefill.
+            // Stored blocks include output blocks, which aren't prefill.
             let [low, share, high] =
                 shares(periods, avoidable).map(|share| (share * stored_meanwhile / computed).clamp(0.0, 1.0));
             let (low, high) = doubts.widen(low * REACHED_MIN, high);
@@ -164,7 +164,8 @@ impl PoolReport {
     }
 }
 
-/// The lowest, expected and highest share of the stored tokens. The outer ones include two standard errors between parts of the time.
+/// The lowest, expected and highest share of the stored tokens. The bounds include two standard errors between parts of
+/// the time.
 fn shares(periods: &[Period], avoidable: &dyn Fn(&Period) -> [u64; 3]) -> [f64; 3] {
     let all = Period::sum(periods);
     let [low, share, high] = avoidable(&all).map(|tokens| tokens as f64 / all.stored as f64);

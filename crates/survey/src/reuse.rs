@@ -1,9 +1,10 @@
 //! Finds where a block was when a worker stored it: nowhere, on another worker, or evicted some time ago.
 //!
-//! Evicted blocks are ordered by the eviction of their last copy. So a block's place in that order is the memory that would have
-//! kept it. The engines' own evictions give the order, so it includes the cache hits, which have no event.
+//! Evicted blocks are ordered by the eviction of the last copy. So a block's place in that order is the memory that
+//! would have kept the block. The engines' own evictions give the order, which thus reflects the cache hits, which have
+//! no event.
 //!
-//! Large fleets are sampled by key. All copies of a block have one key, so the shares in a sample are those of all blocks.
+//! Large fleets are sampled by key. All copies of a block have one key, so the shares in a sample hold for all blocks.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -20,25 +21,25 @@ pub(crate) enum Found {
     New,
     /// On another worker.
     Elsewhere,
-    /// So many others were evicted after it.
+    /// Evicted. The value is the number of blocks that were evicted later.
     Evicted(u64),
 }
 
 #[derive(Clone, Copy)]
 enum Block {
-    /// By so many workers.
+    /// Cached. The value is the number of workers that hold the block.
     Held(u32),
-    /// With the number of its eviction.
+    /// Evicted. The value is the eviction's sequence number.
     Evicted(u32),
 }
 
 /// The sampled blocks of a pool.
 #[derive(Default)]
 pub(crate) struct Reuse {
-    /// Keys in the sample end in so many zero bits.
+    /// Number of trailing zero bits that a key needs to be in the sample.
     shift: u32,
     blocks: HashMap<u64, Block>,
-    /// For each worker, the key and the number of copies of each of its hashes.
+    /// For each worker, the key and the number of copies of each hash.
     workers: HashMap<u32, HashMap<u64, (u64, u32)>>,
     /// Sum of the sizes of these tables.
     copies: usize,
@@ -50,7 +51,7 @@ pub(crate) struct Reuse {
 }
 
 impl Reuse {
-    /// Blocks that one in the sample stands for.
+    /// Number of blocks that each sampled block stands for.
     pub(crate) fn weight(&self) -> u64 {
         1 << self.shift
     }
@@ -108,7 +109,7 @@ impl Reuse {
         }
     }
 
-    /// A worker has removed one copy. `key` is for a block from before the survey, if its hash tells the key.
+    /// A worker has removed one copy. `key` is for a block from before the survey, if the hash tells the key.
     pub(crate) fn remove(&mut self, worker: u32, hash: u64, key: Option<u64>) {
         if key.is_some_and(|key| !self.is_sampled(key)) {
             return;
@@ -127,7 +128,7 @@ impl Reuse {
         }
     }
 
-    /// A worker has lost its cache. No routing would have kept blocks that only it had.
+    /// A worker has lost its cache. No routing would have kept blocks that only this worker had.
     pub(crate) fn clear(&mut self, worker: u32) {
         for (key, _) in self.workers.remove(&worker).unwrap_or_default().into_values() {
             self.release(key);
@@ -184,7 +185,7 @@ impl Reuse {
 
     /// Halves the sample.
     pub(crate) fn shrink(&mut self) {
-        // Far more than any fleet needs. It keeps the weights from overflowing.
+        // The cap keeps the weights from overflowing, and is far above what any fleet needs.
         let shift = (self.shift + 1).min(24);
         let stays = |key: u64| shift > self.shift && key.trailing_zeros() >= shift;
         self.blocks.retain(|key, _| stays(*key));

@@ -1,7 +1,7 @@
 //! Finds out whether any workers of a pool give equal blocks different hashes.
 //!
-//! One equal hash proves that two workers hash alike. Different hashes prove less, because equal text may follow different
-//! prefixes. So they count only between workers that no chain of equal hashes connects.
+//! One equal hash proves that two workers hash alike. Different hashes prove less, because equal text may follow
+//! different prefixes. So differences count only between workers that no chain of equal hashes connects.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -16,7 +16,7 @@ pub(crate) struct Seeds {
     beginnings: HashMap<u64, (usize, u64)>,
     /// The present process of each worker.
     processes: HashMap<u32, usize>,
-    /// The group of each process. Those of one group hash alike.
+    /// The group of each process. Processes of one group hash alike.
     groups: Vec<usize>,
     differences: VecDeque<(usize, usize)>,
 }

@@ -6,7 +6,8 @@ use crate::words::{amount, percent, range};
 
 /// Smaller shares aren't worth a change.
 const SHARE_MIN: f64 = 0.05;
-/// If doubts widen a share by more, the verdict gives the range instead. It gives nothing if they widen it by most.
+/// Limits on how far doubts may widen a share. Above the first limit the verdict gives a range, and above the second no
+/// figure.
 const EXACT_WIDTH_MAX: f64 = 0.15;
 const USEFUL_WIDTH_MAX: f64 = 0.8;
 /// The verdict also gives a range that is wider than this for any reason, such as a very short survey.

@@ -1,4 +1,4 @@
-//! Whatever a survey can't read widens its range, and is named.
+//! Whatever a survey can't read widens the range, and is named.
 
 use cairn_survey::Observation::{Asked, Counted, Events, Found, Problem, Solved, Unreachable};
 use cairn_survey::{Counters, PoolReport, Survey};

@@ -16,7 +16,7 @@ const WARM: u32 = 1_000;
 #[derive(Clone, Copy)]
 pub struct Load {
     pub workers: u32,
-    /// Those that get requests.
+    /// Number of workers that get requests.
     pub used_workers: u32,
     pub capacity_blocks: usize,
     pub users: u32,
@@ -35,7 +35,7 @@ pub struct Cache {
 }
 
 impl Cache {
-    /// Serves a prompt, in which each number is a block. Returns the blocks that it computes, and its events.
+    /// Serves a prompt, in which each number is a block. Returns the number of computed blocks, and the events.
     pub fn serve(&mut self, prompt: &[u32], seed: u64, capacity: usize) -> (usize, EventBatch) {
         let chained = prompt.iter().scan(seed, |hash, block| {
             *hash = xxh3_64_with_seed(&block.to_le_bytes(), *hash);

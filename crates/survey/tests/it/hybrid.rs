@@ -12,8 +12,8 @@ enum Layers {
     HiddenStates,
 }
 
-/// The avoidable share if each of `workers` computes one prompt about each document. The prompts have 40 blocks in common, and
-/// `own` further ones.
+/// The avoidable share if each of `workers` computes one prompt about each document. The prompts have 40 blocks in
+/// common, and `own` further blocks.
 fn avoidable(layers: Layers, workers: u32, own: impl Fn(u32) -> u32) -> f64 {
     let mut survey = Survey::default();
     let mut caches: Vec<Cache> = (0..workers).map(|_| Cache::default()).collect();

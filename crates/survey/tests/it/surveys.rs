@@ -122,7 +122,7 @@ fn of_messages(message: impl Fn(u64) -> (u64, Stored)) -> PoolReport {
     survey.report(40.0).pools.remove(0)
 }
 
-/// Twenty blocks of the same text behind a first token of their own.
+/// Twenty blocks of the same text behind a unique first token.
 fn stamped(number: u64) -> Stored {
     Stored {
         hashes: (0..20).map(|block| EngineHash(100 * number + block)).collect(),
