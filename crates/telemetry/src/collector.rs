@@ -1,12 +1,13 @@
 //! Where traces go and which are sampled: the configuration first, then OpenTelemetry's environment variables.
 //!
-//! Platforms inject these variables for other programs, so a wrong one is a warning and never an error.
+//! Platforms inject these variables for other programs, so a wrong value is a warning and never an error.
 
 use opentelemetry_sdk::trace::Sampler;
 
 use crate::{ConfigWarning, InitError, TelemetryConfig};
 
-/// Variables of <https://opentelemetry.io/docs/specs/otel/protocol/exporter/>, the one for traces before the general one.
+/// Variables of <https://opentelemetry.io/docs/specs/otel/protocol/exporter/>. The variable for traces precedes the
+/// general variable.
 const ENDPOINTS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
 const PROTOCOLS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"];
 const AUTHORITIES: [&str; 2] = [
@@ -26,7 +27,7 @@ const HTTP_PATH: &str = "/v1/traces";
 /// Port on which collectors accept OTLP over HTTP.
 const HTTP_PORT: u16 = 4318;
 
-/// Returns the value of an environment variable; `None` if it is unset or empty.
+/// Returns the value of an environment variable; `None` if unset or empty.
 pub(crate) type Env<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Reads a variable of this process.
@@ -47,13 +48,13 @@ pub(crate) enum Protocol {
 /// The receiver of spans.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Collector {
-    /// The key or variable that names it.
+    /// The key or variable that names the collector.
     pub setting: &'static str,
-    /// Its URL, with the path if the protocol needs one.
+    /// The collector's URL, with the path if the protocol needs one.
     pub url: String,
     /// The protocol.
     pub protocol: Protocol,
-    /// PEM file with the authorities for an `https` URL; `None` for those of the system.
+    /// PEM file with the authorities for an `https` URL; `None` for the system's authorities.
     pub ca_file: Option<String>,
 }
 
@@ -96,7 +97,7 @@ impl Collector {
             Some(HTTP_PORT) => Protocol::Http,
             Some(_) | None => Protocol::Grpc,
         });
-        // The variable for traces has the whole URL, the general one the base of all signals.
+        // The variable for traces has the whole URL, the general variable the base of all signals.
         let is_base = setting == ENDPOINTS[1] || (setting != ENDPOINTS[0] && uri.path().trim_matches('/').is_empty());
         let path = match protocol {
             Protocol::Http if is_base => HTTP_PATH,
@@ -115,7 +116,7 @@ fn first(env: Env<'_>, names: [&'static str; 2]) -> Option<(&'static str, String
     names.into_iter().find_map(|name| Some((name, env(name)?)))
 }
 
-/// Completes `host:port`. Collectors that are named so rarely have TLS, but headers may have a key that needs it.
+/// Completes `host:port`. Collectors given without a scheme rarely have TLS, but headers may have a key that needs TLS.
 fn with_scheme(name: &str, endpoint: &str, env: Env<'_>) -> String {
     let uri = format!("http://{endpoint}").parse::<http::Uri>().ok();
     let Some(port) = uri.and_then(|uri| uri.port_u16()).filter(|_| !endpoint.contains("://")) else {
@@ -151,7 +152,7 @@ fn protocol(config: &TelemetryConfig, env: Env<'_>) -> Result<Option<Protocol>, 
     Ok(protocol)
 }
 
-/// Number of spans in one export. The SDK would accept 0, with which it exports nothing.
+/// Number of spans in one export. The SDK would accept 0, and then export nothing.
 pub(crate) fn batch_spans(env: Env<'_>) -> usize {
     const NAME: &str = "OTEL_BSP_MAX_EXPORT_BATCH_SIZE";
     let Some(text) = env(NAME) else { return BATCH_SPANS };
@@ -165,13 +166,13 @@ pub(crate) fn batch_spans(env: Env<'_>) -> usize {
 /// Which traces are exported.
 #[derive(Debug)]
 pub(crate) struct Sampling {
-    /// Samples traces at their start.
+    /// The head sampler, which decides when a trace starts.
     pub head: Sampler,
     /// Whether notable requests are exported although `head` didn't sample them.
     pub tail: bool,
 }
 
-/// The sampling by `sample_ratio` or, if that has its default, by `OTEL_TRACES_SAMPLER`.
+/// The sampling by `sample_ratio` or, if that setting has the default value, by `OTEL_TRACES_SAMPLER`.
 ///
 /// # Errors
 /// `sample_ratio` is invalid.

@@ -1,10 +1,10 @@
-//! The rules for the text of every configuration file: its encodings, and the warnings and errors that it gets.
+//! The rules for the text of every configuration file: encodings, warnings and errors.
 
 use toml::Value;
 
 use crate::ConfigWarning;
 
-/// Similarity from which a known key is suggested for an unknown one (Jaro-Winkler, 0 to 1).
+/// Similarity from which a known key is suggested for an unknown key (Jaro-Winkler, 0 to 1).
 const SIMILAR: f64 = 0.85;
 
 /// The text in a file's bytes. Windows PowerShell writes UTF-16.
@@ -48,7 +48,8 @@ pub fn warnings(text: &str) -> Vec<ConfigWarning> {
     found
 }
 
-/// Warns of paths in `value` that begin with `~`. They stay as they are, because data may be in a directory of that name.
+/// Warns of paths in `value` that begin with `~`. Such paths aren't expanded, because data may be in a directory of
+/// that name.
 fn home_paths(setting: &str, value: &Value, found: &mut Vec<ConfigWarning>) {
     let is_path = ["_dir", "_file", "tokenizer", "chat_template"]
         .iter()
@@ -131,7 +132,7 @@ pub fn explain(error: &toml::de::Error, text: &str, default: &str) -> Option<Str
     Some(message.replace(name, plain))
 }
 
-/// `unknown` is the rest of the parser's message: the key, and all keys that are possible at its place, also old names.
+/// `unknown` is the rest of the parser's message: the key, and all keys that are possible there, also old names.
 fn unknown_key(unknown: &str, default: &str) -> Option<String> {
     let mut names = unknown.split('`').step_by(2);
     let key = names.next()?;

@@ -1,17 +1,17 @@
 //! Wrong settings with which a process runs all the same, because an earlier release did or a platform injects them.
 //!
-//! Like its log, the list belongs to the process. Each role serves it in its status, `cairn doctor` repeats it, and
-//! `--check-config` fails unless it is empty.
+//! Like the log, the list belongs to the process. Each role serves the list in the status, `cairn doctor` repeats the
+//! warnings, and `--check-config` fails unless the list is empty.
 
 use std::fmt;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// Target of the log lines. The log filter doesn't apply to them, because it may be the wrong setting.
+/// Target of the log lines. The log filter doesn't apply to this target, because the filter may be the wrong setting.
 pub(crate) const TARGET: &str = "cairn::config";
 
-/// At most one for each setting.
+/// At most one warning for each setting.
 static WARNINGS: Mutex<Vec<ConfigWarning>> = Mutex::new(Vec::new());
 
 /// A wrong setting that doesn't end the process.
@@ -24,7 +24,7 @@ pub struct ConfigWarning {
     pub problem: String,
     /// What to change.
     pub remedy: String,
-    /// Whether it can cost requests or cache hits.
+    /// Whether the wrong setting can cost requests or cache hits.
     pub costly: bool,
 }
 
@@ -39,12 +39,13 @@ impl ConfigWarning {
         }
     }
 
-    /// Marks it as one that can cost requests or cache hits.
+    /// Marks the setting as able to cost requests or cache hits.
     pub fn costly(self) -> Self {
         Self { costly: true, ..self }
     }
 
-    /// Makes this the warning of its setting, and logs it if it is new. [`crate::init`] logs those from before it.
+    /// Records the setting's warning, and logs the warning if new. [`crate::init`] logs the warnings reported before
+    /// initialization.
     pub fn report(self) {
         let mut warnings = WARNINGS.lock();
         if !warnings.contains(&self) {

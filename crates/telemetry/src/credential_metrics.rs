@@ -18,8 +18,8 @@ type BySetting = Family<Setting, Gauge<i64, AtomicI64>>;
 /// Values by the name of a setting.
 type Values<T> = [(&'static str, T)];
 
-/// Registers the metrics. The returned function sets them: whether changed files are rejected, and by setting the number of
-/// tokens in force, and the Unix time in seconds at which certificates end.
+/// Registers the metrics. The returned function sets the values: whether changed files are rejected and, per setting,
+/// the number of valid tokens and the certificates' expiry in Unix seconds.
 pub fn credential_metrics(registry: &SharedRegistry) -> impl Fn(bool, &Values<usize>, &Values<u64>) + Send + use<> {
     let refused = Gauge::<i64, AtomicI64>::default();
     let (tokens, ends) = (BySetting::default(), BySetting::default());

@@ -66,7 +66,7 @@ pub(crate) fn exporter(collector: &Collector) -> Result<SpanExporter, InitError>
     built.map_err(|error| fault(error.into()))
 }
 
-/// The authorities in a PEM file, or those of the system.
+/// The authorities in a PEM file, or the system's authorities.
 fn authorities(file: Option<&str>) -> Result<RootCertStore, String> {
     if let Some(file) = file {
         let pem = std::fs::read(file).map_err(|error| format!("{file}: {error}"))?;
@@ -79,7 +79,7 @@ fn authorities(file: Option<&str>) -> Result<RootCertStore, String> {
     }
 }
 
-/// An HTTP client for the exporter's thread, which has no runtime of its own.
+/// An HTTP client for the exporter's thread, which has no runtime.
 #[derive(Debug)]
 struct HttpSender {
     client: Client,

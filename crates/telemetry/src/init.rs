@@ -19,10 +19,10 @@ use crate::exporter::exporter;
 use crate::tail_sampling::{TailProcessor, TailSampler};
 use crate::{ConfigWarning, LogFormat, TelemetryConfig, config_warning};
 
-/// Target of access log lines. The log filter doesn't apply to them.
+/// Target of access log lines. The log filter doesn't apply to this target.
 pub const ACCESS_LOG: &str = "cairn_router::access";
 /// Maximum number of spans that wait for export, for example while the collector is unreachable. The SDK drops and
-/// counts further ones.
+/// counts further spans.
 const SPAN_QUEUE_MAX: usize = 8_192;
 /// Interval between exports of finished spans.
 const SPAN_EXPORT_INTERVAL: Duration = Duration::from_millis(500);
@@ -44,13 +44,13 @@ pub enum InitError {
     /// The endpoint isn't a URL.
     #[error("telemetry.otlp_endpoint: `{endpoint}` is not an http or https URL; use one such as http://127.0.0.1:4317")]
     Endpoint {
-        /// Its value.
+        /// The configured endpoint.
         endpoint: String,
     },
     /// The protocol isn't supported.
     #[error("telemetry.otlp_protocol: `{name}` is not supported; use grpc or http/protobuf")]
     Protocol {
-        /// Its value.
+        /// The configured protocol.
         name: String,
     },
     /// The authorities for an `https` endpoint can't be used.
@@ -78,7 +78,7 @@ pub enum InitError {
     Twice(#[source] tracing_subscriber::util::TryInitError),
 }
 
-/// Keeps the span exporter running. Dropping it flushes and stops the exporter.
+/// Keeps the span exporter running. Dropping the guard flushes and stops the exporter.
 #[must_use = "traces stop when the guard is dropped"]
 pub struct Guard {
     provider: Option<SdkTracerProvider>,
@@ -107,7 +107,7 @@ impl Drop for Guard {
 
 /// Installs the log output (standard error) and, if there is an endpoint, the OTLP exporter.
 ///
-/// Exported spans have the service name `service`, unless the environment names another one, and the instance id
+/// Exported spans have the service name `service`, unless the environment names another service, and the instance id
 /// `instance`, which distinguishes processes of the same role. With an endpoint, call this inside a tokio runtime.
 pub fn init(service: &str, instance: &str, config: &TelemetryConfig) -> Result<Guard, InitError> {
     let filter = log_filter(&config.log)?;
@@ -130,8 +130,8 @@ pub fn init(service: &str, instance: &str, config: &TelemetryConfig) -> Result<G
             .with_target(false)
             .with_tracked_inactivity(false)
     });
-    // The log filter doesn't apply to traces: `sample_ratio` selects traces, `log` selects log lines. An absent layer needs a filter
-    // too; without one, it makes every request create its spans.
+    // The log filter doesn't apply to traces: `sample_ratio` selects traces, `log` selects log lines. An absent layer
+    // needs a filter too; otherwise every request creates spans.
     let is_traced = otel.is_some();
     let traced = tracing_subscriber::filter::filter_fn(move |meta| {
         is_traced
@@ -211,7 +211,7 @@ fn traces(service: &str, instance: &str, config: &TelemetryConfig) -> Result<Opt
     Ok(None)
 }
 
-/// Log filter that ignores spans. Log lines don't need them, and creating them would cost time in every request.
+/// Log filter that ignores spans. Log lines don't need spans, whose creation would cost time in every request.
 struct EventsOf(EnvFilter);
 
 impl<S: Subscriber> Filter<S> for EventsOf {
@@ -251,7 +251,8 @@ fn provider(
         Sampling { head, tail: true } => provider.with_sampler(TailSampler { head }),
         Sampling { head, tail: false } => provider.with_sampler(head),
     };
-    // The builder reads OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES, and its methods would override them.
+    // The builder reads OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES, and the builder's methods would override these
+    // values.
     let from_env = Resource::builder().build();
     let is_named = |key: &'static str| from_env.get(&opentelemetry::Key::from_static_str(key)).is_some();
     let mut resource = Resource::builder();

@@ -11,7 +11,7 @@ pub const LATENCY_SECONDS: [f64; 18] = [
     0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 15.0, 45.0, 120.0,
 ];
 
-/// The metrics registry of the process. Clones share it.
+/// The metrics registry of the process. Clones share the registry.
 #[derive(Clone, Default)]
 pub struct SharedRegistry(Arc<Mutex<Registry>>);
 

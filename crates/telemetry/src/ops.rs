@@ -1,4 +1,4 @@
-//! The metrics port of a process: `/metrics`, `/livez`, `/readyz` and, if the role provides it, `/status`.
+//! The metrics port of a process: `/metrics`, `/livez`, `/readyz` and, for some roles, `/status`.
 
 use std::convert::Infallible;
 use std::io;
@@ -32,7 +32,7 @@ const TEXT: &str = "text/plain; charset=utf-8";
 const LIVE: &str = "/livez";
 /// Probe: the role can do its work.
 const READY: &str = "/readyz";
-/// Query with which `/readyz` doesn't fail because engines are missing. Releases that don't know it answer as without it.
+/// Query with which `/readyz` doesn't fail because engines are missing. Older releases ignore the query.
 pub const WITHOUT_ENGINES: &str = "exclude=engines";
 /// The names of the probes in the first release.
 const LIVE_OLD: &str = "/live";
@@ -68,7 +68,7 @@ pub struct OpsState {
     pub before_scrape: Option<Box<dyn Fn() + Send + Sync>>,
 }
 
-/// A running metrics port. Dropping it closes the port.
+/// A running metrics port. Dropping the server closes the port.
 pub struct OpsServer {
     /// The address that is bound.
     pub addr: SocketAddr,
@@ -82,7 +82,7 @@ impl Drop for OpsServer {
 }
 
 /// Serves the metrics port on `addr`. With `guard`, the port requires TLS, and all endpoints except the probes `/livez`
-/// and `/readyz` require what it checks.
+/// and `/readyz` must pass the guard's check.
 pub async fn serve_ops(addr: SocketAddr, state: OpsState, guard: Option<OpsGuard>) -> io::Result<OpsServer> {
     let listener = TcpListener::bind(addr).await?;
     let addr = listener.local_addr()?;

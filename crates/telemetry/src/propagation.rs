@@ -25,14 +25,14 @@ impl TraceContext {
     #[must_use]
     pub fn generate(sampled: bool) -> Self {
         Self {
-            // 0 is invalid and practically never drawn. Replacing it is cheaper than drawing from a range without it.
+            // 0 is invalid and practically never drawn. Replacing 0 is cheaper than drawing from a nonzero range.
             trace_id: rand::random::<u128>().max(1),
             span_id: rand::random::<u64>().max(1),
             sampled,
         }
     }
 
-    /// Parses the value of a `traceparent` header. Returns `None` if it is malformed.
+    /// Parses the value of a `traceparent` header. Returns `None` if the value is malformed.
     #[must_use]
     pub fn parse(value: &str) -> Option<Self> {
         let bytes = value.as_bytes();
@@ -98,7 +98,7 @@ impl TraceContext {
     }
 }
 
-/// Reads the caller's trace context. Returns `None` if it is missing or malformed.
+/// Reads the caller's trace context. Returns `None` if the header is missing or malformed.
 #[must_use]
 pub fn extract(headers: &HeaderMap) -> Option<TraceContext> {
     headers.get(TRACEPARENT)?.to_str().ok().and_then(TraceContext::parse)
@@ -167,7 +167,7 @@ pub fn of_span(span: &Span) -> Option<TraceContext> {
     recorded(span).map(|(context, _)| context)
 }
 
-/// The context of `span`, and whether the span is recorded. That is the case if it is sampled, or if its request may turn
+/// The context of `span`, and whether the span is recorded. A span is recorded if sampled, or if the request may turn
 /// out to be notable. `None` if traces aren't exported.
 #[must_use]
 pub fn recorded(span: &Span) -> Option<(TraceContext, bool)> {

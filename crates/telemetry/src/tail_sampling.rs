@@ -1,7 +1,7 @@
 //! Decides at the end of a request whether its trace is exported.
 //!
-//! Requests that aren't sampled at their start are recorded all the same. Their spans wait here until the request's root
-//! span ends. They are exported if that span has the attribute [`NOTABLE`], and dropped otherwise.
+//! Requests that aren't sampled at the start are recorded all the same. The spans wait here until the request's root
+//! span ends. The trace is exported if the root span has the attribute [`NOTABLE`], and dropped otherwise.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -18,15 +18,15 @@ use parking_lot::Mutex;
 /// Attribute of a root span whose trace is always exported. The value says why.
 pub const NOTABLE: &str = "cairn.notable";
 
-/// Maximum number of attributes in waiting spans, also those of their events. With 100 bytes each, they take 50 MB.
+/// Maximum number of attributes in waiting spans, including event attributes: 50 MB at 100 bytes each.
 const WAITING_ATTRIBUTES_MAX: usize = 500_000;
-/// Maximum time that spans wait for the end of their request.
+/// Maximum time that spans wait for the end of the request.
 const WAITING_TIME_MAX: Duration = Duration::from_secs(900);
 
-/// Records traces that `head` doesn't sample, if their root is the server span of a request.
+/// Records traces that `head` doesn't sample, if the root is the server span of a request.
 #[derive(Clone, Debug)]
 pub(crate) struct TailSampler {
-    /// Samples traces at their start.
+    /// The head sampler, which decides when a trace starts.
     pub head: Sampler,
 }
 
@@ -49,7 +49,7 @@ impl ShouldSample for TailSampler {
         let parent = parent.as_ref().filter(|parent| parent.span_context().is_valid());
         let records = match (parent, head) {
             (Some(parent), _) if !parent.span_context().is_remote() => parent.is_recording(),
-            // The caller decided not to record its trace.
+            // The caller decided not to record the trace.
             (Some(_), Sampler::ParentBased(_)) => false,
             (Some(_) | None, _) => *span_kind == SpanKind::Server,
         };
@@ -60,7 +60,7 @@ impl ShouldSample for TailSampler {
     }
 }
 
-/// Passes sampled spans on to `next`, and others once their request turns out to be notable.
+/// Passes sampled spans on to `next`, and others once the request turns out to be notable.
 #[derive(Debug)]
 pub(crate) struct TailProcessor<P> {
     next: P,
@@ -83,7 +83,7 @@ impl<P: SpanProcessor> SpanProcessor for TailProcessor<P> {
 
     fn on_end(&self, mut span: SpanData) {
         for event in &mut span.events.events {
-            // `tracing` adds them to every event. They name modules of the source code.
+            // `tracing` adds `level` and `target` to every event. Targets name modules of the source code.
             event
                 .attributes
                 .retain(|attribute| !matches!(attribute.key.as_str(), "level" | "target"));
@@ -137,7 +137,7 @@ fn sampled(context: &SpanContext) -> SpanContext {
 #[derive(Debug, Default)]
 struct Waiting {
     traces: HashMap<TraceId, Vec<SpanData>>,
-    /// The traces by the end of their first span. Some may not wait any more.
+    /// The traces by the end of the first span. Some may not wait any more.
     order: VecDeque<(Instant, TraceId)>,
     attributes: usize,
 }
@@ -166,7 +166,7 @@ impl Waiting {
             let dropped = self.traces.remove(&oldest).unwrap_or_default();
             self.attributes -= dropped.iter().map(size).sum::<usize>();
         }
-        // A long request at the front would keep all finished ones after it in the list.
+        // A long request at the front would keep all later finished requests in the list.
         if self.order.len() > 2 * self.traces.len() + 1_024 {
             self.order.retain(|(_, trace)| self.traces.contains_key(trace));
         }
@@ -222,7 +222,7 @@ mod tests {
         }
     }
 
-    /// A provider that samples no trace at its start.
+    /// A provider whose head sampler samples nothing.
     fn provider() -> (SdkTracerProvider, Exported) {
         let exported = Exported::default();
         let head = Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(0.0)));
@@ -233,7 +233,7 @@ mod tests {
         (provider, exported)
     }
 
-    /// A request with two nested spans below its root.
+    /// A request with two nested spans below the root.
     fn request(provider: &SdkTracerProvider, kind: SpanKind, caller: &Context, notable: bool) {
         let tracer = provider.tracer("test");
         let root = tracer
