@@ -35,7 +35,7 @@ pub enum WireError {
     TooLong {
         /// Name of the field.
         field: &'static str,
-        /// Its length in bytes.
+        /// The text's length in bytes.
         len: usize,
         /// The limit in bytes.
         max: usize,

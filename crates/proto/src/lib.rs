@@ -1,7 +1,7 @@
 //! Generated gRPC types, and their conversion to and from the types of the index.
 //!
-//! Services convert requests with [`TryFrom`], which treats them as untrusted input: sizes are limited, and errors name
-//! the field. They convert replies with [`From`].
+//! Services convert requests with [`TryFrom`], which treats requests as untrusted input: sizes are limited, and errors
+//! name the field. Replies are converted with [`From`].
 
 mod convert;
 mod finding;

@@ -149,7 +149,7 @@ impl TryFrom<v1::Op> for Op {
 impl TryFrom<v1::Batch> for Batch {
     type Error = WireError;
 
-    /// Rejects data groups other than 0. `traceparent` is dropped; callers read it before.
+    /// Rejects data groups other than 0. `traceparent` is dropped; callers read that field first.
     fn try_from(batch: v1::Batch) -> Result<Self, WireError> {
         if batch.group != 0 {
             let reason = format!("data group {} doesn't exist; the only group is 0", batch.group);

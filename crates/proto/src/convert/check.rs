@@ -3,7 +3,7 @@
 use super::{WireError, count, limits};
 use crate::v1;
 
-/// Checks the number of batches and renewals in a push message. The conversion of each batch checks its content.
+/// Checks the number of batches and renewals in a push message. The conversion of each batch checks the content.
 ///
 /// # Errors
 /// [`WireError::TooMany`], with the field.
@@ -12,7 +12,7 @@ pub fn check_push(push: &v1::PushRequest) -> Result<(), WireError> {
     count("renew", push.renew.len(), limits::PUSH_RENEWALS_MAX)
 }
 
-/// Checks load reports and reservations before they are stored or relayed.
+/// Checks load reports and reservations before storing or relaying.
 ///
 /// # Errors
 /// [`WireError`], with the first invalid field.
@@ -45,7 +45,7 @@ fn check_name(field: &'static str, value: &str) -> Result<(), WireError> {
 /// Checks a report of reused blocks.
 ///
 /// # Errors
-/// [`WireError::TooMany`] if it has more keys than the longest prompt has blocks.
+/// [`WireError::TooMany`] if the report has more keys than the longest prompt has blocks.
 pub fn check_reused(reused: &v1::Reused) -> Result<(), WireError> {
     let end_keys = reused.end.as_ref().map_or(0, |end| end.keys.len());
     count("reused.end.keys", end_keys, limits::REUSED_KEYS_MAX)?;

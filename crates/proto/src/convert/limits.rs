@@ -1,4 +1,4 @@
-//! Size limits of messages. Senders split their data to stay below them, and receivers reject larger messages.
+//! Size limits of messages. Senders split data to stay within the limits, and receivers reject larger messages.
 
 /// Longest name, URL or path in bytes.
 pub const NAME_BYTES_MAX: usize = 1024;
@@ -11,7 +11,7 @@ pub const HOLDERS_MAX: usize = 16;
 /// Maximum number of operations of a batch. Together with [`BATCH_KEYS_MAX`], this keeps an encoded batch below 256
 /// KiB, the largest log entry.
 pub const BATCH_OPS_MAX: usize = 2048;
-/// Maximum number of block keys of a batch, over all its stores. They take up to half of the largest log entry.
+/// Maximum number of block keys of a batch, over all stores. The keys take up to half of the largest log entry.
 pub const BATCH_KEYS_MAX: usize = 16_384;
 /// Maximum number of batches in a push message.
 pub const PUSH_BATCHES_MAX: usize = 256;

@@ -79,7 +79,7 @@ impl TryFrom<v1::RegisterReply> for RegisterAnswer {
     }
 }
 
-/// The result of a batch, with its identity.
+/// The result of a batch, with the batch's identity.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BatchAnswer {
     /// Source of the batch.
