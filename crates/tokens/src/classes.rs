@@ -1,9 +1,9 @@
-//! The tokenizer classes of `transformers` 5. They take only vocabulary and merges from `tokenizer.json`, and split texts by rules
-//! of their own.
+//! The tokenizer classes of `transformers` 5. These classes take only vocabulary and merges from `tokenizer.json`, and
+//! split texts by rules of their own.
 
 use serde_json::{Map, Value, json};
 
-/// Model types for which `transformers` ignores the configured class and uses the file as it is.
+/// Model types for which `transformers` ignores the configured class and uses the file unchanged.
 const FILE_AS_IT_IS: [&str; 9] = [
     "deepseek",
     "ernie4_5",
@@ -19,7 +19,8 @@ const QWEN2: &str =
     r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
 const QWEN3_5: &str = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?[\p{L}\p{M}]+|\p{N}| ?[^\s\p{L}\p{M}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
 
-/// `tokenizer.json` with the normalizer and pre-tokenizer of the class in `config`; `None` if the file applies as it is.
+/// `tokenizer.json` with the normalizer and pre-tokenizer of the class in `config`; `None` if the file applies
+/// unchanged.
 pub(crate) fn rebuilt(tokenizer: &[u8], config: &Map<String, Value>, model_type: &str) -> Option<Vec<u8>> {
     let class = config.get("tokenizer_class")?.as_str()?.trim_end_matches("Fast");
     if config.contains_key("auto_map") || FILE_AS_IT_IS.iter().any(|name| model_type.starts_with(name)) {

@@ -4,25 +4,26 @@ use std::sync::Arc;
 
 use crate::{EncodeError, ModelTokens, Token};
 
-/// Most ids that wait for the end of a character. A model can generate invalid bytes for ever, and each id decodes all of them again.
+/// Most ids that wait for the end of a character. A model can generate invalid bytes for ever, and each id decodes all
+/// waiting ids again.
 const PENDING_MAX: usize = 32;
 
 /// The text of one id, or of the ids that share a character.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Piece {
-    /// The text. It ends in U+FFFD if its last bytes are no character.
+    /// The text, which ends in U+FFFD if the last bytes form no character.
     pub text: String,
     /// Number of ids.
     pub ids: usize,
-    /// Whether it is an added token other than white space, such as `</think>`.
+    /// Whether the piece is an added token other than white space, such as `</think>`.
     pub is_marker: bool,
 }
 
-/// Decodes the ids that follow a prompt. It never sees the prompt.
+/// Decodes the ids that follow a prompt, without access to the prompt.
 #[derive(Debug)]
 pub struct Detokenizer {
     tokens: Arc<ModelTokens>,
-    /// The ids of a word, and then those that wait. Without the word, some decoders would drop a leading space.
+    /// The ids of a word, and then the pending ids. Without the word, some decoders would drop a leading space.
     window: Vec<Token>,
     word_ids: usize,
     word_bytes: usize,
@@ -43,7 +44,7 @@ impl Detokenizer {
         })
     }
 
-    /// Reads an id. Returns the pieces that it completes.
+    /// Reads an id. Returns the completed pieces.
     ///
     /// # Errors
     /// [`EncodeError`], if the tokenizer fails.
@@ -58,7 +59,7 @@ impl Detokenizer {
         Ok(interrupted.into_iter().chain(self.piece(is_due, is_added)?))
     }
 
-    /// The waiting ids as a piece, if they end with a whole character or `is_due` is set.
+    /// The waiting ids as a piece, if the ids end with a whole character or `is_due` is set.
     fn piece(&mut self, is_due: bool, is_added: bool) -> Result<Option<Piece>, EncodeError> {
         let decoded = self.tokens.decode(&self.window, false)?;
         let text = decoded.get(self.word_bytes..).unwrap_or_default();

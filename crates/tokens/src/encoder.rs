@@ -14,7 +14,7 @@ use tokenizers::{AddedToken, Tokenizer};
 /// Which encoder is in use.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Pipeline {
-    /// The fast encoder, which was checked against the reference encoder when it was loaded.
+    /// The fast encoder, which was checked against the reference encoder at load time.
     Fast,
     /// The reference encoder.
     Reference {
@@ -23,7 +23,7 @@ pub enum Pipeline {
     },
 }
 
-/// The encoders, and the special tokens that they add to a prompt.
+/// The encoders, and the special tokens added to a prompt.
 pub(crate) struct Encoder {
     reference: Tokenizer,
     fast: Option<fastokens::Tokenizer>,
@@ -41,12 +41,12 @@ pub(crate) struct Encoder {
     pub entry_chars_max: usize,
 }
 
-/// Repeats of the check texts that are encoded while loading, so that the encoders build all their tables before the
-/// first request.
+/// Repeats of the check texts that are encoded while loading, so that the encoders build all tables before the first
+/// request.
 const WARM_UP_REPEATS: usize = 400;
 
 impl Encoder {
-    /// Creates the encoders of a tokenizer file, including the special tokens from its configuration.
+    /// Creates the encoders of a tokenizer file, including the special tokens from the configuration.
     pub fn new(files: &Files, fast: bool) -> Result<(Self, Splitter), String> {
         let mut reference = Tokenizer::from_bytes(&files.tokenizer).map_err(|e| e.to_string())?;
         reference.with_truncation(None).map_err(|e| e.to_string())?;
@@ -100,8 +100,8 @@ impl Encoder {
 
     /// Creates the fast encoder, and compares it with the reference encoder on fixed texts.
     fn build_fast(&self, file: Value, added: &[(Token, AddedToken)]) -> Result<fastokens::Tokenizer, String> {
-        // The reference encoder numbers added tokens consecutively, whatever ids the file gives; the fast one uses the
-        // ids of the file.
+        // The reference encoder numbers added tokens consecutively, whatever ids the file gives; the fast encoder uses
+        // the ids of the file.
         let listed = file["added_tokens"].as_array().into_iter().flatten();
         let moved = |token: &Value| {
             let id = token["content"]
@@ -130,7 +130,7 @@ impl Encoder {
         Ok(fast)
     }
 
-    /// Encodes a segment from the splitter, without the special tokens around it.
+    /// Encodes a segment from the splitter, without the surrounding special tokens.
     pub fn encode_segment(&self, text: &str) -> Result<Vec<Token>, EncodeError> {
         if let Some(fast) = self.fast.as_ref().filter(|_| !self.fast_failed.load(Ordering::Relaxed)) {
             match encode_fast(fast, text, self.in_segments) {
@@ -197,16 +197,16 @@ impl std::fmt::Debug for Encoder {
     }
 }
 
-/// Encodes a text with the fast encoder; `None` if it fails.
+/// Encodes a text with the fast encoder; `None` on failure.
 ///
-/// `fastokens` runs inputs of 64 KiB and more on a thread pool of its own, in addition to the router's threads. Most
+/// `fastokens` runs inputs of 64 KiB and more on a separate thread pool, in addition to the router's threads. Most
 /// texts are split into much smaller segments first.
 fn encode_fast(fast: &fastokens::Tokenizer, text: &str, added: AddedTokenPolicy) -> Option<Vec<Token>> {
     let encode = || fast.encode_with_policy(text, false, added);
     catch_unwind(AssertUnwindSafe(encode)).ok()?.ok()
 }
 
-/// Adds the tokens that `tokenizer_config.json` defines, as `transformers` does. Returns whether any of them were new.
+/// Adds the tokens that `tokenizer_config.json` defines, as `transformers` does. Returns whether any token was new.
 fn add_configured(reference: &mut Tokenizer, files: &Files) -> Result<bool, String> {
     let before = reference.get_added_tokens_decoder();
     reference

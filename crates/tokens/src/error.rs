@@ -18,7 +18,7 @@ pub enum LoadError {
     TooLarge {
         /// The file.
         path: PathBuf,
-        /// Its size in bytes.
+        /// The file's size in bytes.
         bytes: u64,
         /// The limit in bytes.
         limit: u64,
@@ -95,7 +95,7 @@ pub enum EncodeError {
     /// The tokenizer failed.
     #[error("the tokenizer failed: {reason}")]
     Tokenizer {
-        /// The reason; it never contains the text.
+        /// The reason, which never contains the text.
         reason: String,
     },
 }

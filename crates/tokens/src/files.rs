@@ -1,4 +1,4 @@
-//! Reads the files of a model directory that determine its tokens.
+//! Reads the files of a model directory that determine the token ids.
 
 use crate::error::LoadError;
 use serde_json::{Map, Value};
@@ -11,7 +11,7 @@ use tokenizers::AddedToken;
 const TOKENIZER_BYTES_MAX: u64 = 256 << 20;
 /// Maximum size of configuration files and templates.
 const CONFIG_BYTES_MAX: u64 = 16 << 20;
-/// Maximum number of named templates, in addition to the default one.
+/// Maximum number of named templates, in addition to the default template.
 const TEMPLATES_MAX: usize = 32;
 
 /// Names under which templates can use special tokens.
@@ -30,9 +30,9 @@ const NAMED_TOKENS: [&str; 7] = [
 pub(crate) struct Files {
     /// `tokenizer.json`.
     pub tokenizer: Vec<u8>,
-    /// Chat templates by name; a single one is named `default`.
+    /// Chat templates by name; a single template is named `default`.
     pub templates: BTreeMap<String, String>,
-    /// Special tokens by the name under which templates use them.
+    /// Special tokens by the name that templates use.
     pub named: Vec<(String, String)>,
     /// All special tokens in the configuration, in order.
     pub special: Vec<String>,
@@ -121,7 +121,7 @@ impl Files {
                 _ => {}
             }
         }
-        // Standard names come first, in the order in which `transformers` adds them.
+        // Standard names come first, in the order of `transformers`.
         self.named.sort_by_key(|(name, _)| {
             NAMED_TOKENS
                 .iter()

@@ -81,7 +81,7 @@ fn loops_over_content(nodes: &Nodes<'_>) -> Result<bool, UnsupportedTarget> {
     Ok(false)
 }
 
-/// Returns the variables of loops over `messages`, or over a variable assigned from it.
+/// Returns the variables of loops over `messages`, or over a variable assigned from `messages`.
 fn message_names<'t>(nodes: &Nodes<'t>) -> Result<Vec<&'t str>, UnsupportedTarget> {
     let mut lists: Vec<&str> = vec!["messages"];
     let mut seen: HashSet<&str> = HashSet::from(["messages"]);

@@ -1,5 +1,5 @@
-//! Renders chats in the Harmony format, as vLLM 0.32 does for models of the type `gpt_oss`. It doesn't use their chat
-//! template.
+//! Renders chats in the Harmony format, as vLLM 0.32 does for models of the type `gpt_oss`. vLLM ignores these models'
+//! chat template.
 //!
 //! A prompt is a sequence of marks (special tokens) and texts. Each text is encoded separately, and a special token that
 //! occurs in a text is encoded like any other text.

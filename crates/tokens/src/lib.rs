@@ -1,12 +1,12 @@
 //! Tokenization with Hugging Face tokenizers and chat templates, giving exactly the token ids that the engine computes.
 //!
-//! [`ModelTokens`] is the tokenizer and chat template of one model. It renders a request by the rules of one engine
+//! [`ModelTokens`] is the tokenizer and chat template of one model. A request is rendered by the rules of one engine
 //! ([`ChatRules`]): message content is flattened or kept as a list, tools get the engine's fields and order, and the
-//! template runs in an environment like that of `transformers`. It encodes the text as Python's `tokenizers` does. A
+//! template runs in an environment like that of `transformers`. The text is encoded as by Python's `tokenizers`. A
 //! prefix that was encoded before only costs a hash and a copy.
 //!
-//! This crate opens no socket and logs no prompt. Only the bounded segment cache keeps prompt text, and it never shows
-//! it.
+//! This crate opens no socket and logs no prompt. Only the bounded segment cache keeps prompt text, and never exposes
+//! that text.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, missing_docs))]
 

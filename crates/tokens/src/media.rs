@@ -1,8 +1,8 @@
-//! Finds the part of a rendered conversation that precedes its first media item.
+//! Finds the part of a rendered conversation that precedes the first media item.
 //!
 //! Engines replace each image, audio or video with as many tokens as the model's processor computes. Only the text
-//! before the first item is therefore known here. To find it, the conversation is rendered twice: unchanged, and with a
-//! marker in place of every media item. The two texts are equal up to the first item that the template shows.
+//! before the first item is therefore known here. To find that text, the conversation is rendered twice: unchanged, and
+//! with a marker in place of every media item. The two texts are equal up to the first item that the template shows.
 
 use crate::messages::MEDIA_MARK;
 

@@ -1,7 +1,8 @@
 //! Converts chat messages to the form that engines pass to the template: content is flattened or kept as parts, and
 //! tool arguments are parsed.
 //!
-//! This follows what vLLM 0.32 does to a chat request before rendering. Each rule was checked against its `/tokenize`.
+//! The conversion follows what vLLM 0.32 does to a chat request before rendering. Each rule was checked against vLLM's
+//! `/tokenize`.
 
 use crate::error::ChatError;
 use crate::format::ContentFormat;
@@ -11,8 +12,8 @@ use minijinja::Value as Jinja;
 use serde_json::{Map, Value as Json};
 use std::borrow::Cow;
 
-/// Marker that replaces media items when searching for the first one in a rendered text. It consists of private-use
-/// characters, so that it doesn't occur in real prompts.
+/// Marker that replaces media items when searching for the first item in a rendered text. The marker consists of
+/// private-use characters, which don't occur in real prompts.
 pub(crate) const MEDIA_MARK: &str = "\u{10FFFD}\u{F8FFE}media\u{F8FFE}\u{10FFFD}";
 
 /// Fields of a content part that the engine handles itself. All other fields are passed to the template.
@@ -37,11 +38,11 @@ const KNOWN_PART_FIELDS: &[&str] = &[
     "video_url",
 ];
 
-/// Start of a line that an Anthropic client adds to system prompts. It changes with every request, and engines remove
-/// it.
+/// Start of a line that an Anthropic client adds to system prompts. Engines remove the line, which changes with every
+/// request.
 const BILLING_HEADER: &str = "x-anthropic-billing-header";
 
-/// A message as the template receives it.
+/// A message as passed to the template.
 #[derive(Debug, Clone)]
 pub(crate) struct Message<'a> {
     pub role: &'a str,
@@ -49,7 +50,7 @@ pub(crate) struct Message<'a> {
     fields: Vec<(&'static str, Jinja)>,
 }
 
-/// Content of a message: one string, or parts for templates that loop over them.
+/// Content of a message: one string, or parts for templates that loop over parts.
 #[derive(Debug, Clone)]
 pub(crate) enum Content<'a> {
     Text(Cow<'a, str>),
@@ -243,7 +244,7 @@ fn read_message<'a>(message: &'a Json, format: ContentFormat, has_media: &mut bo
     })
 }
 
-/// Returns the content of a message as the template receives it, and whether it contains media.
+/// Returns the content of a message as passed to the template, and whether the content has media.
 fn content_of<'a>(role: &str, mut parts: Vec<Part<'a>>, format: ContentFormat) -> (Content<'a>, bool) {
     if role == "system" {
         strip_billing_header(&mut parts);
@@ -271,7 +272,7 @@ fn flatten(parts: Vec<Part<'_>>, media: bool) -> Cow<'_, str> {
     texts.reduce(|all, text| all + "\n" + text).unwrap_or_default()
 }
 
-/// Joins the content of a tool message into one string if all its parts are text, since most templates expect a string.
+/// Joins the content of a tool message into one string if all parts are text, since most templates expect a string.
 fn flatten_tool(content: Content<'_>) -> Content<'_> {
     match content {
         Content::Parts(parts) if parts.iter().all(|p| matches!(p.kind, PartKind::Text(_))) => {
@@ -373,7 +374,7 @@ fn strip_billing_header(parts: &mut Vec<Part<'_>>) {
     });
 }
 
-/// Returns the fields other than role and content, in the order in which the engine sets them.
+/// Returns the fields other than role and content, in the engine's order.
 fn read_fields(message: &Map<String, Json>, role: &str) -> Result<Vec<(&'static str, Jinja)>, ChatError> {
     let mut fields = Vec::new();
     if role == "assistant" {

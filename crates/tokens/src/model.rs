@@ -30,7 +30,7 @@ pub struct ModelTokens {
     cache: Option<SegmentCache>,
     mismatch_found: AtomicBool,
     templates: Templates,
-    /// For models whose prompts vLLM makes in the Harmony format: whether the vocabulary has its marks.
+    /// For models whose prompts vLLM makes in the Harmony format: whether the vocabulary has the format's marks.
     harmony: Option<Result<harmony::Marks, ()>>,
     /// See [`Self::effort_without_thinking`].
     effort_without_thinking: OnceLock<&'static str>,
@@ -41,7 +41,7 @@ pub struct ModelTokens {
     follows_class: bool,
 }
 
-/// The token ids of a prompt, or of its start.
+/// The token ids of a prompt, or of a prefix.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Prompt {
     /// The token ids.
@@ -55,7 +55,7 @@ pub struct Prompt {
 pub enum PromptEnd {
     /// At the end of the prompt.
     Whole,
-    /// Before the first image, audio or video, because only the engine knows its tokens.
+    /// Before the first image, audio or video, because only the engine knows the item's tokens.
     Media,
     /// Where the prompts of several requests begin to differ.
     Difference,
@@ -137,8 +137,7 @@ impl ModelTokens {
         })
     }
 
-    /// Encodes a text prompt as `/v1/completions` does. There, `add_special` is true unless the request sets it to
-    /// false.
+    /// Encodes a text prompt as `/v1/completions` does. There, `add_special` is true unless the request says otherwise.
     ///
     /// # Errors
     /// [`EncodeError`], if the text is too long or the tokenizer fails.
@@ -148,7 +147,7 @@ impl ModelTokens {
     }
 
     /// Encodes a text prompt within a budget. Before each segment that isn't cached, `keep_going` is called with the
-    /// number of bytes encoded so far; encoding stops if it returns `false`.
+    /// number of bytes encoded so far; encoding stops if the call returns `false`.
     ///
     /// # Errors
     /// As [`Self::encode_prompt`].
@@ -200,7 +199,7 @@ impl ModelTokens {
         })
     }
 
-    /// Appends the ids of `text`, using cached segments. Returns `false` if `keep_going` stopped it.
+    /// Appends the ids of `text`, using cached segments. Returns `false` if `keep_going` stopped the encoding.
     fn encode_segments(
         &self,
         text: &str,
@@ -244,7 +243,7 @@ impl ModelTokens {
         self.encoder.added.binary_search(&id).is_ok()
     }
 
-    /// Whether a text certainly has more than `tokens_max` tokens, judged by its length alone. Like engines, this
+    /// Whether a text certainly has more than `tokens_max` tokens, judged by length alone. Like engines, the check
     /// assumes that no token is longer than the longest vocabulary entry.
     pub fn surely_longer_than(&self, text: &str, tokens_max: usize) -> bool {
         let chars_max = self.chars_max(tokens_max);
@@ -286,13 +285,13 @@ impl ModelTokens {
         self.encoder.pipeline()
     }
 
-    /// Returns the counters of the segment cache; zero if it is off.
+    /// Returns the counters of the segment cache; zero if the cache is off.
     pub fn cache_stats(&self) -> CacheStats {
         self.cache.as_ref().map(SegmentCache::stats).unwrap_or_default()
     }
 
-    /// Compares the sampled encodings with the reference encoder. This is slow, so call it regularly from a background
-    /// thread. After the first difference, the fast encoder and the cache are no longer used.
+    /// Compares the sampled encodings with the reference encoder. The comparison is slow, so call this method regularly
+    /// from a background thread. After the first difference, the fast encoder and the cache are no longer used.
     pub fn run_samples(&self) -> SampleReport {
         while let Some((text, ids)) = self.samples.take() {
             let same = self

@@ -1,7 +1,8 @@
 //! JSON with the numbers that Python reads.
 //!
-//! `serde_json` reads some floats with an error in the last digit, and integers beyond 64 bits as floats. Its features for that
-//! would change every parser of the program, so the few texts with such numbers are read a second time here.
+//! `serde_json` reads some floats with an error in the last digit, and integers beyond 64 bits as floats. The crate's
+//! features for exact numbers would change every parser of the program, so the few texts with such numbers are read a
+//! second time here.
 
 use serde::de::{DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
@@ -59,7 +60,7 @@ fn has_float(value: &Value) -> bool {
     }
 }
 
-/// Builds a value, and takes each number from the rest of the valid text, where they have the same order.
+/// Builds a value, and takes each number from the rest of the valid text, where the numbers have the same order.
 struct Literals<'t>(&'t [u8]);
 
 impl Literals<'_> {

@@ -1,4 +1,4 @@
-//! Options for loading a tokenizer, including the limits on its work and memory.
+//! Options for loading a tokenizer, including the limits on work and memory.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -34,7 +34,7 @@ pub enum ContentFormatOption {
     OpenAi,
 }
 
-/// Options for loading a tokenizer. The defaults match an engine that runs with its defaults.
+/// Options for loading a tokenizer. The defaults match an engine with default settings.
 #[derive(Debug, Clone)]
 pub struct LoadOptions {
     /// Source of a chat template that replaces the model's own (vLLM's `--chat-template`).
@@ -67,8 +67,8 @@ pub(crate) const TEXT_BYTES_MAX: usize = 16 << 20;
 /// Size of the segment cache in bytes: enough for about 40,000 segments of 0.5 KiB with their ids.
 pub(crate) const CACHE_BYTES_MAX: usize = 64 << 20;
 /// Maximum work of one rendering, in template instructions. Real templates run tens of instructions per message. This
-/// limit allows conversations of many thousand messages, and about 256 MiB of intermediate text. It stops a malicious
-/// loop within a second.
+/// limit allows conversations of many thousand messages, and about 256 MiB of intermediate text. The limit stops a
+/// malicious loop within a second.
 pub(crate) const TEMPLATE_FUEL: u64 = 4_000_000;
 
 impl Default for LoadOptions {

@@ -1,4 +1,4 @@
-//! The fields of a chat request that determine its prompt.
+//! The fields of a chat request that determine the prompt.
 
 use crate::Token;
 use crate::error::ChatError;
@@ -8,14 +8,14 @@ use std::borrow::Cow;
 /// The engine whose rules make a prompt of a chat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum ChatRules {
-    /// vLLM 0.32. It renders models of the type `gpt_oss` in the Harmony format, and others with their chat template.
+    /// vLLM 0.32, which renders models of the type `gpt_oss` in the Harmony format, and others with the chat template.
     #[default]
     Vllm,
     /// SGLang 0.5.23, which uses the chat template for all models.
     Sglang,
 }
 
-/// The fields of a chat request that determine its prompt, borrowed from the parsed body.
+/// The fields of a chat request that determine the prompt, borrowed from the parsed body.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ChatRequest<'a> {
     /// The engine whose rules apply.
@@ -60,7 +60,7 @@ pub struct PlainMessage<'a> {
 pub struct Truncate {
     /// Number of tokens to keep.
     pub keep: usize,
-    /// Whether tokens are removed from the start of the prompt; otherwise from its end.
+    /// Whether tokens are removed from the start of the prompt; otherwise from the end.
     pub from_left: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Keeps a sample of served encodings, to compare them with the reference encoder in the background.
+//! Keeps a sample of served encodings, for comparison with the reference encoder in the background.
 
 use crate::Token;
 use parking_lot::Mutex;
@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const EVERY: u64 = 512;
 /// Maximum number of samples that wait for comparison; no further samples are taken while there are this many.
 const WAITING_MAX: usize = 8;
-/// Maximum length of a sampled text. Comparing a longer one would take more than a tenth of a second.
+/// Maximum length of a sampled text. Comparing a longer text would take more than a tenth of a second.
 const TEXT_BYTES_MAX: usize = 128 << 10;
 
 /// Results of the comparisons since the start.
@@ -17,7 +17,8 @@ const TEXT_BYTES_MAX: usize = 128 << 10;
 pub struct SampleReport {
     /// Number of compared encodings.
     pub compared: u64,
-    /// Number of encodings that differed. After the first one, the fast encoder and the cache are no longer used.
+    /// Number of encodings that differed. After the first difference, the fast encoder and the cache are no longer
+    /// used.
     pub different: u64,
 }
 

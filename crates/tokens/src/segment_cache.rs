@@ -1,7 +1,8 @@
 //! A bounded cache from text segments to their token ids.
 //!
-//! The oldest segment is evicted, unless it was used since it was last the oldest (second chance). A hit thus touches only its own
-//! entry. The cache is much larger than a CPU's, so each further place in memory would cost as much as encoding a word or two.
+//! Eviction uses the second-chance algorithm: the oldest segment is evicted unless used since the last pass. A hit thus
+//! touches only its own entry. The cache is much larger than a CPU's, so each further place in memory would cost as
+//! much as encoding a word or two.
 
 use crate::Token;
 use parking_lot::Mutex;
@@ -13,19 +14,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// threads.
 const SHARDS: usize = 16;
 
-/// Bytes per entry in addition to its text and ids: its places in the map and the queue, which both grow by doubling, and one
-/// allocation.
+/// Bytes per entry in addition to text and ids: the slots in the map and the queue, which both grow by doubling, and
+/// one allocation.
 const ENTRY_BYTES: usize = 128;
 
-/// A segment larger than 1/8 of its shard isn't cached, so that one large segment can't evict all others.
+/// A segment larger than 1/8 of a shard isn't cached, so that one large segment can't evict all others.
 const SEGMENT_SHARE: usize = 8;
 
 /// Counters since the start, and the current size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct CacheStats {
-    /// Lookups that found their segment.
+    /// Lookups that found the segment.
     pub hits: u64,
-    /// Lookups that didn't find their segment.
+    /// Lookups that didn't find the segment.
     pub misses: u64,
     /// Segments evicted to make room.
     pub evicted: u64,
@@ -56,13 +57,13 @@ struct Shard {
 
 #[derive(Debug)]
 struct Entry {
-    /// The text, and then its ids.
+    /// The text, and then the ids.
     data: Box<[u8]>,
     text_bytes: usize,
     was_used: bool,
 }
 
-/// Returns `u64` keys unchanged, because they are hashes already.
+/// Returns `u64` keys unchanged, because the keys are hashes already.
 #[derive(Debug, Default, Clone, Copy)]
 struct IdentityHasher(u64);
 
@@ -97,7 +98,7 @@ impl SegmentCache {
         (hash, &self.shards[(hash >> 60) as usize % SHARDS])
     }
 
-    /// If `text` is cached, appends its ids to `out` and returns `true`.
+    /// If `text` is cached, appends the ids to `out` and returns `true`.
     pub fn append(&self, text: &str, out: &mut Vec<Token>) -> bool {
         let (hash, shard) = self.shard_of(text);
         let mut shard = shard.lock();
@@ -114,7 +115,7 @@ impl SegmentCache {
         found.is_some()
     }
 
-    /// Caches the ids of `text`, unless another text has its hash.
+    /// Caches the ids of `text`, unless another text has the same hash.
     pub fn insert(&self, text: &str, ids: &[Token]) {
         let bytes = text.len() + size_of_val(ids);
         if bytes + ENTRY_BYTES > self.shard_bytes / SEGMENT_SHARE {

@@ -1,13 +1,13 @@
-//! Splits text into segments that can be encoded separately, so that the ids of the segments are exactly those of the
+//! Splits text into segments that can be encoded separately, so that the ids of the segments are exactly the ids of the
 //! whole text.
 //!
-//! There are two kinds of split points. Each is used only if the tokenizer file shows that it is exact:
+//! There are two kinds of split points. Each is used only if the tokenizer file shows that the split is exact:
 //!
 //! - Around added tokens, because tokenizers split these off before anything else.
 //! - Before a space that follows a character other than white space. There, no alternative of the known pre-tokenizer
 //!   patterns matches across the split, and no normalization combines characters.
 //!
-//! Where a segment ends depends only on the text from its start on, so equal prefixes give equal segments.
+//! Where a segment ends depends only on the text from the segment's start on, so equal prefixes give equal segments.
 
 use crate::Token;
 use aho_corasick::{AhoCorasick, MatchKind};
@@ -16,7 +16,7 @@ use std::collections::HashSet;
 use tokenizers::AddedToken;
 
 /// Minimum segment size: a segment ends at the first space after this many bytes. With smaller segments, a cached
-/// prefix costs more lookups (0.1 µs each). With larger ones, more text is encoded again after the point where two
+/// prefix costs more lookups (0.1 µs each). With larger segments, more text is encoded again after the point where two
 /// prompts differ.
 const SEGMENT_BYTES_MIN: usize = 512;
 
@@ -32,12 +32,12 @@ pub(crate) enum Segment<'a> {
 /// How text may be split at added tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum AddedTokenSplit {
-    /// Not at all, because the flags of a token look beyond its own text.
+    /// Not at all, because the flags of a token look beyond the token's text.
     Never,
     /// Before and after each token.
     Around,
-    /// Only before each token. The token stays with the text after it, because it may strip that text's white space or
-    /// prevent it from counting as the start of the prompt.
+    /// Only before each token. The token stays with the following text, because the token may strip that text's white
+    /// space or prevent that text from counting as the start of the prompt.
     Before,
 }
 
@@ -64,7 +64,7 @@ const SPACE_SAFE_PATTERNS: [&str; 4] = [
 ];
 
 impl Splitter {
-    /// Determines the split points from a tokenizer file and its added tokens.
+    /// Determines the split points from a tokenizer file and the added tokens.
     pub fn new(file: &Value, added: &[(Token, AddedToken)]) -> Self {
         let split = added_token_split(file, added);
         let at_spaces = split == AddedTokenSplit::Around && spaces_are_safe(file);
@@ -96,8 +96,8 @@ impl Splitter {
         self.split == AddedTokenSplit::Around
     }
 
-    /// Calls `each` for every segment in order, until it fails or returns `false`. Returns whether all segments were
-    /// processed.
+    /// Calls `each` for every segment in order, until a call fails or returns `false`. Returns whether all segments
+    /// were processed.
     pub fn for_each_segment<'a, E>(
         &self,
         text: &'a str,
@@ -146,9 +146,9 @@ impl Splitter {
             .find(|at| is_safe_split(text, *at))
     }
 
-    /// Cuts a text inside each special token that it contains, so that the parts are encoded like any other text. The
-    /// cuts are at places where pre-tokenizers for the Harmony format split anyway: between `<|` and the name. `None` if
-    /// a token has no such place.
+    /// Cuts a text inside each special token, so that the parts are encoded like any other text. The cuts are at places
+    /// where pre-tokenizers for the Harmony format split anyway: between `<|` and the name. `None` if a token has no
+    /// such place.
     pub fn without_added_tokens<'a>(&self, text: &'a str) -> Option<Vec<&'a str>> {
         let mut parts = Vec::new();
         let mut from = 0;
@@ -228,8 +228,8 @@ fn added_token_split(file: &Value, added: &[(Token, AddedToken)]) -> AddedTokenS
     }
 }
 
-/// Whether two occurrences of added tokens can overlap. This includes tokens that the tokenizer matches in its second
-/// pass, on normalized text, if they can lie inside or around a token of the first pass.
+/// Whether two occurrences of added tokens can overlap. The check includes tokens that the tokenizer matches in the
+/// second pass, on normalized text, if these tokens can lie inside or around a token of the first pass.
 fn overlap(added: &[(Token, AddedToken)]) -> bool {
     let boundaries = |s: &str| s.char_indices().map(|(at, _)| at).skip(1).collect::<Vec<_>>();
     let mut heads: HashSet<&str> = HashSet::new();

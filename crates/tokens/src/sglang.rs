@@ -1,7 +1,7 @@
 //! Renders chats as SGLang 0.5.23 does.
 //!
-//! SGLang passes validated request objects to the template: known fields in a fixed order, others dropped. Its rules
-//! differ from vLLM's in many places; each is described where it applies.
+//! SGLang passes validated request objects to the template: known fields in a fixed order, others dropped. SGLang's
+//! rules differ from vLLM's in many places; each is described where it applies.
 
 mod effort;
 mod messages;
@@ -50,7 +50,7 @@ pub(crate) fn render(templates: &Templates, request: &ChatRequest<'_>) -> Result
     })
 }
 
-/// Renders a conversation that consists only of roles and texts, with all options at their defaults.
+/// Renders a conversation that consists only of roles and texts, with default options.
 pub(crate) fn render_plain(templates: &Templates, messages: &[PlainMessage<'_>]) -> Result<String, ChatError> {
     let request = ChatRequest::default();
     let template = templates.choose(&request, false)?;
@@ -95,7 +95,7 @@ impl Scene<'_> {
     }
 }
 
-/// Adds the template's arguments: those of the request, then the defaults of the engine.
+/// Adds the template's arguments: the request's, then the engine's defaults.
 fn add_options<'r>(
     out: &mut Vec<(&'r str, Jinja)>,
     templates: &'r Templates,
@@ -137,7 +137,7 @@ fn add_options<'r>(
             .map(|level| ("reasoning_effort", crate::messages::to_jinja(&level))),
     );
     out.extend(given.into_iter().filter(|(name, _)| !CALL_ARGUMENTS.contains(name)));
-    // A chat completion has no option for it.
+    // A chat completion has no option for `add_generation_prompt`.
     out.push(("add_generation_prompt", true.into()));
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Small maps for templates. They find keys by linear search instead of hashing.
+//! Small maps for templates, which find keys by linear search instead of hashing.
 //!
 //! A message has two or three keys, and a prompt has about a dozen variables. Hashing keys with the standard library's
 //! keyed hash took a quarter of the rendering time.

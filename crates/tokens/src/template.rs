@@ -1,4 +1,4 @@
-//! A compiled chat template, in an environment that behaves like the one of Python's `transformers`.
+//! A compiled chat template, in an environment that behaves like the environment of Python's `transformers`.
 
 mod json;
 mod later_system;
@@ -22,7 +22,7 @@ use std::sync::{Arc, OnceLock};
 /// Maximum size of a template. Chat templates in use have 0.3 to 15 KiB.
 const TEMPLATE_BYTES_MAX: usize = 256 << 10;
 
-/// Name of the template in its environment. It has no file extension, so that nothing is HTML-escaped.
+/// Name of the template in the environment. The name has no file extension, so that nothing is HTML-escaped.
 const NAME: &str = "chat";
 
 /// A compiled template.
@@ -114,7 +114,7 @@ impl Template {
     }
 }
 
-/// Removes line breaks after tags and white space before them, as `transformers` does.
+/// Removes line breaks after tags and white space before tags, as `transformers` does.
 fn syntax() -> Result<SyntaxConfig, Error> {
     SyntaxConfig::builder().trim_blocks(true).lstrip_blocks(true).build()
 }
@@ -149,7 +149,7 @@ fn client_error(error: &Error) -> ChatError {
 struct Raised(String);
 
 fn raise_exception(message: Value) -> Result<Value, Error> {
-    /// Limits the message, because it may quote the request at length.
+    /// Limits the message, which may quote the request at length.
     const MESSAGE_CHARS_MAX: usize = 1_000;
     let message: String = message.to_string().chars().take(MESSAGE_CHARS_MAX).collect();
     Err(Error::new(ErrorKind::InvalidOperation, "raised by the template").with_source(Raised(message)))
@@ -182,7 +182,7 @@ fn prepare(source: &str) -> String {
     out
 }
 
-/// Parses `{%- generation -%}` or its end tag at the start of `tag`. Returns its replacement and its length.
+/// Parses `{%- generation -%}` or its end tag at the start of `tag`. Returns the replacement and the tag's length.
 fn generation_tag(tag: &str) -> Option<(String, usize)> {
     // Searched after the opening bracket: in `{%}`, both would share the percent sign.
     let end = 2 + tag[2..].find("%}")? + 2;

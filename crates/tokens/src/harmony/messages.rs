@@ -23,7 +23,7 @@ fn is_instruction(message: &Json) -> bool {
     message["role"] == "system" || message["role"] == "developer"
 }
 
-/// The texts of a content field, without anything between them. `None` if it has none.
+/// The texts of a content field, joined without a separator. `None` if the field has no text.
 fn joined_text(content: &Json) -> Option<String> {
     match content {
         Json::String(text) => Some(text.clone()),
@@ -129,7 +129,7 @@ fn assistant(message: &Json, reasoning: &str, out: &mut Pieces) -> Result<(), Ch
     Ok(())
 }
 
-/// The names of the called functions by the ids of the calls. The last one of several calls with the same id counts.
+/// The names of the called functions by the ids of the calls. The last of several calls with the same id counts.
 fn called_functions(messages: &[Json]) -> HashMap<Option<&str>, &str> {
     let calls = messages.iter().flat_map(tool_calls);
     calls

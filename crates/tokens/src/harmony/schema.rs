@@ -50,7 +50,7 @@ fn write_type(schema: &Json, indent: &str, depth: usize) -> Result<String, ChatE
     })
 }
 
-/// The type of a schema, with `null` if it is nullable.
+/// The type of a schema, with `null` if the schema is nullable.
 fn write_nullable(schema: &Json, indent: &str, depth: usize) -> Result<String, ChatError> {
     let mut text = write_type(schema, indent, depth - 1)?;
     if schema["nullable"] == true && !text.contains("null") {
@@ -82,7 +82,7 @@ fn push_comment(out: &mut String, comments: &[String]) {
     }
 }
 
-/// The default value of a property. A string has quotes unless it is one of an enumeration.
+/// The default value of a property. A string has quotes unless it belongs to an enumeration.
 fn default_of(schema: &Json) -> Option<String> {
     let default = schema.get("default")?;
     let enumerated = schema["enum"].as_array().is_some_and(|values| !values.is_empty());

@@ -8,8 +8,8 @@ use crate::harmony::{self, Marks, Piece};
 use crate::request::{ChatRequest, ChatRules, PlainMessage};
 use serde_json::{Map, Value, json};
 
-/// Called before each segment of a text that isn't cached, with the number of bytes encoded so far. Encoding stops if it
-/// returns `false`.
+/// Called before each segment of a text that isn't cached, with the number of bytes encoded so far. Encoding stops if
+/// the call returns `false`.
 type KeepGoing<'k> = Option<&'k mut dyn FnMut(usize) -> bool>;
 
 impl ModelTokens {
@@ -33,8 +33,8 @@ impl ModelTokens {
         self.chat(request, Some(keep_going))
     }
 
-    /// Encodes a conversation that consists only of roles and texts, with all options at their defaults. Gives the same
-    /// ids as [`Self::encode_chat`] for a fraction of the work.
+    /// Encodes a conversation that consists only of roles and texts, with default options. Gives the same ids as
+    /// [`Self::encode_chat`] for a fraction of the work.
     ///
     /// # Errors
     /// As [`Self::encode_chat`].
@@ -87,13 +87,14 @@ impl ModelTokens {
     /// The form in which an engine passes message content to the chat template.
     ///
     /// # Errors
-    /// [`ChatError::NoTemplate`] if the model has none, and [`ChatError::Template`] if it doesn't compile.
+    /// [`ChatError::NoTemplate`] if the model has no template, and [`ChatError::Template`] if the template doesn't
+    /// compile.
     pub fn content_format(&self, rules: ChatRules) -> Result<ContentFormat, ChatError> {
         self.templates.content_format(rules)
     }
 
-    /// Whether an engine passes system messages in the middle of a chat of `/v1/messages` to the chat template. Otherwise
-    /// it moves their texts to the start.
+    /// Whether an engine passes system messages in the middle of a chat of `/v1/messages` to the chat template.
+    /// Otherwise the engine moves these texts to the start.
     ///
     /// # Errors
     /// As [`Self::content_format`].
@@ -130,7 +131,7 @@ impl ModelTokens {
         })
     }
 
-    /// Whether an engine renders this model's chats in the Harmony format instead of its chat template.
+    /// Whether an engine renders this model's chats in the Harmony format instead of the chat template.
     pub fn uses_harmony(&self, rules: ChatRules) -> bool {
         rules == ChatRules::Vllm && self.harmony.is_some()
     }
@@ -224,7 +225,7 @@ impl Prompt {
         if same == self.ids.len() && same == other.ids.len() && self.end == other.end {
             return;
         }
-        // The last common token may still depend on the text after it.
+        // The last common token may still depend on the following text.
         self.ids.truncate(same.saturating_sub(1));
         if self.end != PromptEnd::Budget {
             self.end = PromptEnd::Difference;

@@ -10,7 +10,7 @@ use minijinja::Value as Jinja;
 use serde_json::{Map, Value as Json};
 use std::borrow::Cow;
 
-/// Roles besides `user`. They may be written in any case.
+/// Roles besides `user`, matched case-insensitively.
 const ROLES: [&str; 7] = [
     "system",
     "assistant",
@@ -32,7 +32,7 @@ pub(super) struct Messages<'a> {
 struct Message<'a> {
     role: Cow<'a, str>,
     content: Content<'a>,
-    /// Whether the content comes after the other fields, as it does if the client sent a list of parts.
+    /// Whether the content comes after the other fields, which is the case if the client sent a list of parts.
     content_last: bool,
     fields: Vec<(&'static str, Jinja)>,
 }
@@ -73,8 +73,8 @@ impl<'a> Messages<'a> {
         Ok(Self { list, has_media })
     }
 
-    /// Takes care of an assistant message at the end. If it is to be continued, it is removed, and its text returned:
-    /// SGLang appends it to the prompt. Otherwise it becomes a user message.
+    /// Handles a final assistant message. With `continued`, removes the message and returns the text, which SGLang
+    /// appends to the prompt. Otherwise the message becomes a user message.
     pub fn close(&mut self, continued: bool) -> Option<String> {
         let last = self.list.last().filter(|last| last.role == "assistant")?;
         let Content::Text(text) = &last.content else {
@@ -196,7 +196,7 @@ fn read_part<'a>(part: &'a Json, role: &str) -> Result<Option<Part<'a>>, ChatErr
     }))
 }
 
-/// Joins texts with spaces: all of them for a template that expects a string, and those of a tool's result for any.
+/// Joins texts with spaces: in all messages for a template that expects a string, and in tool results for any template.
 fn content_of<'a>(parts: Vec<Part<'a>>, role: &str, format: ContentFormat) -> Content<'a> {
     let all_text = parts.iter().all(|part| matches!(part, Part::Text(_)));
     if format == ContentFormat::OpenAi && !(role == "tool" && all_text) {
@@ -209,7 +209,7 @@ fn content_of<'a>(parts: Vec<Part<'a>>, role: &str, format: ContentFormat) -> Co
     Content::Text(texts.collect::<Vec<_>>().join(" ").into())
 }
 
-/// Returns the fields other than role and content, in SGLang's order. Fields that it doesn't know are dropped.
+/// Returns the fields other than role and content, in SGLang's order. Unknown fields are dropped.
 fn read_fields(message: &Map<String, Json>) -> Result<Vec<(&'static str, Jinja)>, ChatError> {
     const FIELDS: [&str; 7] = [
         "tool_call_id",

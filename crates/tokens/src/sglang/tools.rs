@@ -1,4 +1,4 @@
-//! The tools that SGLang shows to the model, with the fields and the order of its request objects.
+//! The tools that SGLang shows to the model, with the fields and the order of SGLang's request objects.
 
 use crate::error::ChatError;
 use crate::messages::to_jinja;
@@ -11,7 +11,7 @@ use std::collections::HashSet;
 /// Types that a JSON schema may name.
 const STANDARD_TYPES: [&str; 7] = ["null", "boolean", "object", "array", "number", "string", "integer"];
 
-/// Types of databases and programming languages, by the standard type that SGLang shows in their place.
+/// Types of databases and programming languages, by the standard type that SGLang shows instead.
 const OTHER_TYPES: [(&str, &[&str]); 6] = [
     (
         "string",
@@ -51,14 +51,15 @@ const TYPE_STARTS: [(&str, &[&str]); 4] = [
 /// Deepest schema that is read. SGLang rejects schemas that exceed Python's recursion limit.
 const DEPTH_MAX: usize = 128;
 
-/// A tool as the template receives it.
+/// A tool as passed to the template.
 pub(super) struct Tool {
     kind: Jinja,
     function: Jinja,
     defer_loading: Jinja,
 }
 
-/// The tools that the model sees: none if `tool_choice` is `none`, and only the named one if it names a function.
+/// The tools that the model sees: none if `tool_choice` is `none`, and only the named tool if `tool_choice` names a
+/// function.
 pub(super) fn shown(request: &ChatRequest<'_>) -> Result<Option<Vec<Tool>>, ChatError> {
     let tools = request.tools.unwrap_or_default();
     if tools.is_empty() || request.forbids_tools() {
@@ -107,7 +108,7 @@ impl Tool {
     }
 }
 
-/// The known fields in the client's order, then those that it left out. `strict` and `defer_loading` appear only if set.
+/// The known fields in the client's order, then the omitted fields. `strict` and `defer_loading` appear only if set.
 fn function_fields(function: &Map<String, Json>, outer_defer: Option<&Json>) -> Result<Jinja, ChatError> {
     let set = |name: &str| function.get(name).filter(|v| !v.is_null());
     let parameters = match set("parameters") {

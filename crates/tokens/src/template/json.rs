@@ -1,4 +1,4 @@
-//! The `tojson` filter as `transformers` defines it: Python's `json.dumps`, without HTML escapes.
+//! The `tojson` filter of `transformers`: Python's `json.dumps`, without HTML escapes.
 
 use minijinja::value::{Kwargs, ValueKind};
 use minijinja::{Error, ErrorKind, State, Value};

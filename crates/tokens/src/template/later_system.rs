@@ -1,7 +1,7 @@
 //! What a template does with a system message that isn't the first message.
 //!
-//! Clients of `/v1/messages` add such messages during a conversation. Engines render a small chat at their start to find
-//! out whether the template accepts them, and otherwise move their texts to the start of the conversation.
+//! Clients of `/v1/messages` add such messages during a conversation. Engines render a small chat at startup to find
+//! out whether the template accepts such messages, and otherwise move the texts to the start of the conversation.
 
 use super::NAME;
 use crate::small_map::mapping;
@@ -13,16 +13,16 @@ const LATER_TEXT: &str = "\u{10FFFD}later\u{10FFFD}";
 /// The result of rendering such a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LaterSystem {
-    /// Its text appears in the prompt.
+    /// The message's text appears in the prompt.
     Shown,
-    /// Its text is missing.
+    /// The message's text is missing.
     Dropped,
     /// The template fails.
     Rejected,
 }
 
-/// Renders a chat like the engines' own. It has no variables except the messages, and lacks the functions that
-/// `transformers` adds to Jinja, so templates that need them fail.
+/// Renders a chat like the engines' own. The rendering has no variables except the messages, and lacks the functions
+/// that `transformers` adds to Jinja, so templates that need these functions fail.
 pub(super) fn probe(environment: &Environment<'static>, source: &str) -> LaterSystem {
     // Only `transformers` knows these tags.
     if source.contains("endgeneration") {

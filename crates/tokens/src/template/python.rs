@@ -64,8 +64,8 @@ pub(super) fn install(environment: &mut Environment<'static>) {
     environment.add_test("callable", |v: &Value| v.kind() == ValueKind::Plain);
 }
 
-/// Python's `str` of a value that `minijinja` writes in another way: one with floats, or with invisible characters in a list or
-/// map. `None` for other values.
+/// Python's `str` of a value that `minijinja` writes in another way: a value with floats, or with invisible characters
+/// in a list or map. `None` for other values.
 fn python_text(value: &Value) -> Option<String> {
     /// Limits the work on values that a template has nested in themselves.
     const VALUES_MAX: usize = 65_536;

@@ -1,4 +1,4 @@
-//! The chat templates of a model: chooses the one for a request, collects its variables and renders it.
+//! The chat templates of a model: selection for a request, variables and rendering.
 
 use super::{LaterSystem, Template};
 use crate::error::{ChatError, LoadError};
@@ -19,11 +19,11 @@ use std::sync::Arc;
 /// Maximum number of compiled templates that came with requests. A client uses one or two.
 const REQUEST_TEMPLATES_MAX: usize = 16;
 
-/// Appended to the message that the model is to continue, to find the end of that message in the rendered text. Its
-/// last character is a space, which shows whether the template trimmed the message.
+/// Appended to the message that the model is to continue, to find the end of that message in the rendered text. The
+/// marker's last character is a space, which shows whether the template trimmed the message.
 const CONTINUE_MARK: &str = "\u{10FFFD}\u{F8FFE}continue\u{F8FFE}\u{10FFFD} ";
 
-/// Arguments of `transformers`' rendering call that it doesn't pass to the template.
+/// Arguments of `transformers`' rendering call that aren't passed to the template.
 pub(crate) const CALL_ARGUMENTS: [&str; 11] = [
     "chat_template",
     "tokenize",
@@ -41,7 +41,7 @@ pub(crate) const CALL_ARGUMENTS: [&str; 11] = [
 /// The chat templates of a model.
 #[derive(Debug)]
 pub(crate) struct Templates {
-    /// The model's own templates by name. If one doesn't compile, the reason is reported when a request needs it.
+    /// The model's own templates by name. A compile error is reported when a request needs that template.
     by_name: BTreeMap<String, Result<Arc<Template>, String>>,
     /// The template from the options, which replaces the model's own.
     configured: Option<Arc<Template>>,
@@ -129,7 +129,7 @@ impl Templates {
         request.tools.filter(|_| !excluded)
     }
 
-    /// Renders a conversation that consists only of roles and texts, with all options at their defaults.
+    /// Renders a conversation that consists only of roles and texts, with default options.
     pub fn render_plain(&self, rules: ChatRules, messages: &[PlainMessage<'_>]) -> Result<String, ChatError> {
         match rules {
             ChatRules::Vllm => self.render_plain_vllm(messages),
@@ -160,7 +160,7 @@ impl Templates {
         }
     }
 
-    /// Renders the model's own template with these variables, its special tokens and nothing else.
+    /// Renders the model's own template with these variables, the special tokens and nothing else.
     pub fn render_variables(&self, variables: &serde_json::Map<String, Json>) -> Result<String, ChatError> {
         let has_tools = variables.get("tools").is_some_and(|tools| !tools.is_null());
         let template = self.choose(&ChatRequest::default(), has_tools)?;
@@ -179,7 +179,7 @@ impl Templates {
     }
 
     /// Whether an engine passes system messages in the middle of a chat of `/v1/messages` to the model's own template.
-    /// Otherwise it moves their texts to the start.
+    /// Otherwise the engine moves these texts to the start.
     pub fn keeps_later_system(&self, rules: ChatRules) -> Result<bool, ChatError> {
         let of = |tools| {
             let template = self.choose(&ChatRequest::default(), tools)?;

@@ -318,7 +318,7 @@ fn shared_prefix_is_served_from_cache() {
         after.misses - before.misses <= 1,
         "the shared prefix was encoded again: {before:?} {after:?}"
     );
-    // This also holds if two prompts differ in the middle of a long text.
+    // The same holds if two prompts differ in the middle of a long text.
     let half = &system[..system.len() / 2];
     tokens
         .encode_prompt(&format!("{half} And now for something different."), false)

@@ -1,5 +1,5 @@
-//! Tests that chats of gpt-oss have the Harmony format that vLLM 0.32 makes. `tests/real/record_harmony.py` recorded it by
-//! calling vLLM's own code.
+//! Tests that chats of gpt-oss have the Harmony format that vLLM 0.32 makes. `tests/real/record_harmony.py` recorded
+//! the prompts by calling vLLM's own code.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 /// Marks of the Harmony format.
 const MARKS: [&str; 5] = ["<|start|>", "<|channel|>", "<|message|>", "<|end|>", "<|call|>"];
 
-/// The recorded chats, and options with the clock of the day when they were recorded.
+/// The recorded chats, and options with the clock of the recording day.
 fn read(recorded: &str) -> (Vec<Value>, LoadOptions) {
     let mut lines = recorded
         .lines()
@@ -28,7 +28,7 @@ fn read(recorded: &str) -> (Vec<Value>, LoadOptions) {
 /// A tokenizer with the marks of the Harmony format.
 fn harmony(options: LoadOptions, config: &Value) -> ModelTokens {
     let mut file: Value = serde_json::from_str(include_str!("../../assets/tokenizer.json")).unwrap();
-    // Like those of gpt-oss, all special tokens begin with `<|`.
+    // As in gpt-oss, all special tokens begin with `<|`.
     let added = file["added_tokens"].as_array_mut().unwrap();
     added.retain(|token| token["content"].as_str().unwrap().starts_with("<|"));
     let first = file["model"]["vocab"].as_object().unwrap().len();

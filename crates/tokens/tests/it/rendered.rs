@@ -1,4 +1,4 @@
-//! Tests that renderings match those of vLLM 0.32 for the same chats, recorded with `tests/real/test_tokens.py`.
+//! Tests that renderings match the output of vLLM 0.32 for the same chats, recorded with `tests/real/test_tokens.py`.
 
 use cairn_tokens::{ChatRequest, LoadOptions, ModelTokens, WallClock};
 use serde_json::Value;

@@ -1,4 +1,4 @@
-//! Tests that chats follow the rules of SGLang 0.5.23, which are in its `protocol.py` and `serving_chat.py`.
+//! Tests that chats follow the rules of SGLang 0.5.23, which are in `protocol.py` and `serving_chat.py`.
 
 use cairn_testkit::instructions;
 use cairn_tokens::{ChatRequest, ChatRules, LoadOptions, ModelTokens};
