@@ -29,8 +29,8 @@ pub struct Config {
     /// Whether that port uses TLS if `[security]` has a certificate. LMCache's adapter then needs `"tls_enable": true`.
     /// Without TLS, restrict who can reach the port.
     pub tls: bool,
-    /// Memory for values in MiB: stored ones and, up to an eighth, those that are being received or sent. The process needs
-    /// about 100 MiB more. That eighth is at most 1 GiB, and limits the size of a value (512 MiB at most).
+    /// Memory for values in MiB: stored values and, up to an eighth, values in transfer. The process needs about 100
+    /// MiB more. The eighth is at most 1 GiB, and limits the size of a value (512 MiB at most).
     pub memory_mib: u64,
     /// How long a value that `EXISTS` found is kept for the `GET` that follows. At most half of the memory can be reserved in
     /// this way; beyond that, `EXISTS` reports values as missing.
@@ -63,8 +63,8 @@ pub struct UserConfig {
     /// File with a password of at least 16 characters; two during a rotation, one a line. The first one is sent to siblings.
     #[schemars(example = "/etc/cairn/tier-password")]
     pub password_file: PathBuf,
-    /// Memory that only this user's values may use, and all that they may use, in MiB. Without it, the user shares the rest
-    /// with other users. One value may take half of it.
+    /// The user's quota in MiB: reserved for this user's values, and also their limit. Users without a quota share the
+    /// remaining memory. One value may take half of the quota.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(example = 1024)]
     pub memory_mib: Option<u64>,
@@ -131,7 +131,7 @@ impl Config {
     /// Checks all values. Opens no file and no connection.
     ///
     /// # Errors
-    /// Names the first invalid field and how to correct it.
+    /// Names the first invalid field and the remedy.
     pub fn validate(&self) -> Result<(), ConfigError> {
         for (name, value, min, max) in [
             ("memory_mib", self.memory_mib, MEMORY_MIB_MIN, MEMORY_MIB_MAX),

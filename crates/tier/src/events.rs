@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc;
 
-/// Events that wait for a subscriber. One that falls further behind is disconnected, so that it lists the keys again.
+/// Maximum number of queued events per subscriber. A subscriber that falls further behind is disconnected, and must
+/// list the keys again.
 const QUEUE_MAX: usize = 1 << 16;
 /// Maximum number of subscribers per user.
 pub const SUBSCRIBERS_MAX: usize = 64;
@@ -12,11 +13,11 @@ pub const SUBSCRIBERS_MAX: usize = 64;
 /// What happened to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Its value was stored.
+    /// The key's value was stored.
     Set,
-    /// It was deleted by a client.
+    /// A client deleted the key.
     Del,
-    /// It was removed to make space.
+    /// The key was removed to make space.
     Evicted,
 }
 
@@ -56,7 +57,7 @@ impl Subscribers {
         Some(receiver)
     }
 
-    /// Sends an event. Drops subscribers that have left or are too slow; the latter see the end of their events.
+    /// Sends an event. Drops subscribers that have left or are too slow; the latter see the end of the event stream.
     pub fn send(&mut self, change: Change, name: &Arc<[u8]>) {
         self.0.retain(|subscriber| {
             let name = name.clone();

@@ -1,4 +1,4 @@
-//! Bloom filters of a tier's keys. Siblings read them, so that they query only the hosts that may have a key.
+//! Bloom filters of a tier's keys. Siblings read the filters, and query only the hosts that may have a key.
 
 use std::time::{Duration, Instant};
 
@@ -8,13 +8,13 @@ use tokio::sync::Mutex;
 
 use crate::partition::{Partition, UserId};
 
-/// Share of missing keys for which a filter says that they may be there. It takes 9.6 bits per key.
+/// False-positive rate of a filter. This rate takes 9.6 bits per key.
 const FALSE_POSITIVES: f64 = 0.01;
 /// Largest filter that is accepted from a sibling: 50 million keys.
 pub const FILTER_BYTES_MAX: usize = 64 << 20;
 /// Number of hash functions of a filter with this rate, and some more.
 const HASHES_MAX: u32 = 32;
-/// A filter is used for at least this many times as long as it took to make it, so that large ones don't keep a CPU busy.
+/// Minimum ratio of a filter's lifetime to its build time, so that large filters don't keep a CPU busy.
 const USED_PER_MADE: u32 = 10;
 /// Names that are added between two pauses in which others may use the partition.
 const BATCH: usize = 4_096;
@@ -23,10 +23,10 @@ const BATCH: usize = 4_096;
 pub struct Filter(Bloom<[u8]>);
 
 impl Filter {
-    /// Reads a filter. `None`: it is damaged, or of another version.
+    /// Reads a filter. `None`: the filter is damaged, or of another version.
     pub fn read(bytes: Vec<u8>) -> Option<Self> {
         let bloom = Bloom::<[u8]>::from_bytes(bytes).ok()?;
-        // `is_empty` would say whether no key is in it.
+        // `is_empty` would say whether the filter has no keys.
         let bits = bloom.len();
         let valid = bits > 0 && (1..=HASHES_MAX).contains(&bloom.number_of_hash_functions());
         valid.then_some(Self(bloom))
@@ -38,16 +38,16 @@ impl Filter {
     }
 }
 
-/// The filter of a user's keys in this tier, made when a sibling requests it.
+/// The filter of a user's keys in this tier, built at a sibling's request.
 pub struct PublishedFilter {
-    /// How long a filter is used before it is made again.
+    /// How long a filter is used before a rebuild.
     age_max: Duration,
     current: Mutex<Option<Current>>,
 }
 
 struct Current {
     used_until: Instant,
-    /// The user's number of changes when it was made. It identifies the filter.
+    /// The user's change count at build time, which identifies the filter.
     changes: u64,
     bytes: Bytes,
 }

@@ -1,4 +1,4 @@
-//! The memory that this process may use: that of its host, or less in a container or a systemd service.
+//! The memory that this process may use: the host's memory, or less in a container or a systemd service.
 
 use std::path::{Path, PathBuf};
 

@@ -1,7 +1,7 @@
 //! Leases: a value that `EXISTS` found isn't evicted until `GET` has read it, or until the lease expires.
 //!
-//! LMCache's native client can't handle a missing value, but also looks up values that it never reads. So its expired leases are
-//! overdue: they go on until newer leases need the space.
+//! LMCache's native client can't handle a missing value, but also looks up values that it never reads. So that client's
+//! expired leases are overdue: such leases last until newer leases need the space.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
@@ -20,9 +20,9 @@ const BROKEN_MAX: usize = 1 << 16;
 struct Lease {
     expires: Duration,
     bytes: u64,
-    /// How many times it was found without being read.
+    /// How many times the value was found without being read.
     readers: u32,
-    /// How many of these readers are native clients that keep it after it has expired.
+    /// How many of these readers are native clients that keep the lease past expiry.
     native: u32,
 }
 
@@ -33,12 +33,12 @@ pub struct Leases {
     bytes_max: u64,
     /// Sum over the leases that haven't expired or are overdue.
     bytes: u64,
-    /// All leases, also expired ones whose value is still there.
+    /// All leases, also expired leases whose value is still there.
     by_key: HashMap<u64, Lease>,
     /// The leases that haven't expired.
     by_expiry: BTreeSet<(Duration, u64)>,
     overdue: BTreeSet<(Duration, u64)>,
-    /// For keys that were evicted before they were read: how many readers had found them.
+    /// Number of readers that had found a key, for keys evicted before the read.
     broken: HashMap<u64, u32>,
     broken_in_order: VecDeque<u64>,
 }
@@ -122,7 +122,7 @@ impl Leases {
     /// A reader got the value.
     pub fn read(&mut self, key: u64, client: Client) {
         let Some(lease) = self.by_key.get_mut(&key) else {
-            // It was evicted, and stored again before the reader came.
+            // The value was evicted, and stored again before the reader came.
             self.take_broken(key);
             return;
         };
@@ -141,7 +141,7 @@ impl Leases {
             .is_some_and(|lease| lease.expires > now || lease.native > 0 && lease.expires + OVERDUE_MAX > now)
     }
 
-    /// A value was evicted. Readers that found it and haven't read it are remembered.
+    /// A value was evicted. The value's pending readers are remembered.
     pub fn evicted(&mut self, key: u64) {
         let readers = self.end(key);
         if readers == 0 {
@@ -160,7 +160,7 @@ impl Leases {
         }
     }
 
-    /// Whether a reader had found the missing value of `key` before it was evicted. Forgets one reader.
+    /// Whether a reader had found the missing value of `key` before the eviction. Forgets one reader.
     pub fn take_broken(&mut self, key: u64) -> bool {
         let Some(readers) = self.broken.get_mut(&key) else {
             return false;
@@ -178,7 +178,7 @@ impl Leases {
         self.broken.remove(&key);
     }
 
-    /// Ends all leases of a value. Returns the number of its readers.
+    /// Ends all leases of a value. Returns the number of readers.
     fn end(&mut self, key: u64) -> u32 {
         let Some(lease) = self.by_key.remove(&key) else {
             return 0;

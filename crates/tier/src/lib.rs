@@ -1,8 +1,9 @@
 //! A CPU-memory block store for one host, used by engines through the protocol of Redis.
 //!
-//! `session` handles a client's connection, `resp` is its protocol. `tier` has the commands on keys: values are in a
-//! `partition`, whose [`retention`] decides which of them to keep and whose `leases` protect those that a client is about to
-//! read. `siblings` gets missing values from other hosts. `lmcache` recognises LMCache's keys and its native client.
+//! `session` handles a client's connection, `resp` is the protocol. `tier` has the commands on keys: values are in a
+//! `partition`, whose [`retention`] decides which values to keep and whose `leases` protect the values that a client is
+//! about to read. `siblings` gets missing values from other hosts. `lmcache` recognises LMCache's keys and native
+//! client.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, missing_docs))]
 

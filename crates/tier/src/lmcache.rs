@@ -1,20 +1,20 @@
-//! What the tier knows about LMCache: the forms of its keys, and its native client. ADR 10 says why it has to.
+//! What the tier knows about LMCache: the key formats and the native client. ADR 10 gives the reasons.
 
 use prometheus_client::metrics::gauge::Gauge;
 
-/// `redis://` stores a chunk as a pair of keys. It writes this one first, and reads it last.
+/// `redis://` stores a chunk as a pair of keys. The key with this suffix is written first and read last.
 const CONTENT: &[u8] = b"kv_bytes";
-/// The other key of a pair. It is the only one that LMCache looks up.
+/// Suffix of the other key of a pair. LMCache looks up only this key.
 const METADATA: &[u8] = b"metadata";
-/// Space that each pair has for its metadata. LMCache needs 8 bytes, and 20 for each group of layers.
+/// Space that each pair has for metadata. LMCache needs 8 bytes, and 20 for each group of layers.
 pub const METADATA_BYTES_MAX: usize = 1 << 10;
 
-/// The key with the content of a pair, if `name` is that of its metadata.
+/// The content key of a pair, if `name` is the metadata key.
 pub fn content_of(name: &[u8]) -> Option<Vec<u8>> {
     stem(name, METADATA).map(|stem| [stem, CONTENT].concat())
 }
 
-/// The key with the metadata of a pair, if `name` is that of its content.
+/// The metadata key of a pair, if `name` is the content key.
 pub fn metadata_of(name: &[u8]) -> Option<Vec<u8>> {
     stem(name, CONTENT).map(|stem| [stem, METADATA].concat())
 }
@@ -59,7 +59,8 @@ fn is_hex(field: &[u8]) -> bool {
 
 /// Who is at the other end of a connection.
 ///
-/// LMCache's native client parses no reply: it reads as many bytes as a successful one has. It never reconnects.
+/// LMCache's native client parses no reply, and reads as many bytes as a successful reply has. The client never
+/// reconnects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Client {
     /// A client that parses replies.
@@ -84,7 +85,7 @@ impl Client {
         }
     }
 
-    /// Whether it is LMCache's native client.
+    /// Whether the client is LMCache's native client.
     pub fn is_native(self) -> bool {
         self != Self::Ordinary
     }
@@ -92,14 +93,14 @@ impl Client {
 
 /// The open connections of LMCache's native client.
 pub struct NativeClients {
-    /// Those of [`Client::RespUrl`].
+    /// Connections of [`Client::RespUrl`].
     pub resp_url: Gauge,
-    /// Those of [`Client::RespAdapter`].
+    /// Connections of [`Client::RespAdapter`].
     pub resp_adapter: Gauge,
 }
 
 impl NativeClients {
-    /// Counts a connection, and warns if it is the only one of its kind.
+    /// Counts a connection, and warns if no other connection of that kind is open.
     pub fn opened(&self, client: Client) {
         let (open, problem) = match client {
             Client::Ordinary => return,

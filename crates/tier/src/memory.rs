@@ -1,5 +1,5 @@
-//! Memory for values. Large values are stored in equal pages that are reused: they don't fragment the heap, and needn't be
-//! cleared again.
+//! Memory for values. Large values are stored in equal pages that are reused. Pages don't fragment the heap, and
+//! needn't be cleared again.
 
 use std::fmt;
 use std::io::{IoSlice, IoSliceMut};
@@ -10,7 +10,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Size of a page. Values of real engines are multiples of it; others waste half a page on average.
+/// Size of a page in bytes. Values of real engines are multiples of this size; other values waste half a page on
+/// average.
 const PAGE: usize = 32 << 10;
 /// Largest value that the protocol permits. A reservation of [`Semaphore`] has at most 32 bits.
 pub const VALUE_BYTES_MAX: usize = 512 << 20;
@@ -19,7 +20,7 @@ const READ_PAGES_MAX: usize = 64;
 
 type Page = Box<[u8]>;
 
-/// The memory of all values: stored, being received, and deleted ones that are still being sent.
+/// The memory of all values: stored, being received, and deleted but still being sent.
 pub struct Memory {
     /// Total size in bytes.
     bytes: u64,
@@ -31,7 +32,7 @@ pub struct Memory {
 }
 
 impl Memory {
-    /// Memory of `bytes` in total. It is allocated when it is first used.
+    /// Memory of `bytes` in total, allocated on first use.
     pub fn new(bytes: u64) -> Arc<Self> {
         let permits = usize::try_from(bytes).unwrap_or(usize::MAX);
         Arc::new(Self {
@@ -72,8 +73,8 @@ impl Memory {
         }
     }
 
-    /// Memory for a value of `len` bytes, at most [`Memory::value_max`]. Waits while other values that are being received or
-    /// sent use all of it.
+    /// Memory for a value of `len` bytes, at most [`Memory::value_max`]. Waits while other values that are being
+    /// received or sent use all free memory.
     pub async fn reserve(self: &Arc<Self>, len: usize) -> Buffer {
         let bytes = Self::occupied(len);
         let permits = u32::try_from(bytes).unwrap_or(u32::MAX);
@@ -95,7 +96,8 @@ impl Memory {
         }
     }
 
-    /// Like [`Memory::reserve`], for a value of any length. `None`: it is too large, or no memory is free within `limit`.
+    /// Like [`Memory::reserve`], for a value of any length. `None`: the value is too large, or no memory is free within
+    /// `limit`.
     pub async fn reserve_within(self: &Arc<Self>, len: usize, limit: Duration) -> Option<Buffer> {
         if len > self.value_max() {
             return None;
@@ -209,7 +211,7 @@ impl Buffer {
         self.filled = (self.filled + count).min(self.value.len);
     }
 
-    /// Copies as many bytes as are missing from `bytes`, and returns their number.
+    /// Copies as many bytes as are missing from `bytes`, and returns the count.
     pub fn copy(&mut self, bytes: &[u8]) -> usize {
         let mut copied = 0;
         while copied < bytes.len() && self.missing() > 0 {
@@ -277,7 +279,7 @@ mod tests {
         let waiting = memory.reserve_within(PAGE, Duration::from_millis(20));
         assert!(waiting.await.is_none(), "more memory than configured");
         values.clear();
-        // Small values use the memory of large ones.
+        // Small values use the memory of large values.
         let mut small = Vec::new();
         for _ in 0..1_000 {
             small.push(memory.reserve(1_000).await);

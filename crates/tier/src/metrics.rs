@@ -15,13 +15,13 @@ use crate::store::Store;
 /// How a command on a key ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// `EXISTS` found a value and leased it.
+    /// `EXISTS` found and leased a value.
     Found,
     /// `EXISTS` got the value from a sibling.
     FoundOnSibling,
     /// `EXISTS` found no value.
     NotFound,
-    /// `EXISTS` reported a value as missing, because it can't be leased.
+    /// `EXISTS` reported a value as missing, because the value can't be leased.
     NoLease,
     /// `GET` sent a value.
     Sent,
@@ -35,7 +35,7 @@ pub enum Outcome {
     Stored,
     /// `SET` stored no value, because others are worth more.
     NotAdmitted,
-    /// `SET` was rejected, because the value has another length than the stored one, or is too large.
+    /// `SET` was rejected, because the value has another length than the stored value, or is too large.
     Rejected,
 }
 
@@ -102,14 +102,14 @@ pub struct Metrics {
     users: Vec<UserMetrics>,
     /// Open connections of clients.
     pub connections: Gauge,
-    /// Those of LMCache's native client.
+    /// Open connections of LMCache's native client.
     pub native: NativeClients,
     leases: Gauge,
     siblings: Family<StateLabel, Gauge>,
 }
 
 impl Metrics {
-    /// Creates all metrics and registers them.
+    /// Creates and registers all metrics.
     pub fn register(registry: &SharedRegistry, users: &[String], capacity: u64) -> Self {
         let commands = Family::<CommandLabels, Counter>::default();
         let received = Family::<UserLabel, Counter>::default();

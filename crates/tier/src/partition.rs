@@ -1,6 +1,7 @@
-//! The values that share a capacity: those of one user with a quota, or those of all users without one.
+//! The values that share a capacity: the values of one user with a quota, or of all users without a quota.
 //!
-//! The two keys of an LMCache pair are one entry, under the key of the content. So they are leased, evicted and deleted together.
+//! The two keys of an LMCache pair are one entry, under the key of the content. So both keys are leased, evicted and
+//! deleted together.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -18,11 +19,11 @@ use crate::lmcache::{self, Client, METADATA_BYTES_MAX};
 use crate::memory::{Memory, Value};
 use crate::retention::Retention;
 
-/// Memory per value beyond its content and its name: entry, retention, lease, allocator.
+/// Memory per value beyond content and name: entry, retention, lease, allocator.
 const ENTRY_BYTES: u64 = 320;
 /// Names that one step of a scan returns are at most this long in total, and one entry longer.
 const SCAN_BYTES_MAX: usize = 1 << 20;
-/// Hashes have 63 bits: they are the cursors of `SCAN`, and some clients read those as signed integers.
+/// Hashes have 63 bits: hashes are the cursors of `SCAN`, and some clients read cursors as signed integers.
 const HASH_MASK: u64 = u64::MAX >> 1;
 
 /// Number of a user in the configuration.
@@ -31,7 +32,7 @@ pub type UserId = u16;
 /// The result of reading a key.
 #[derive(Debug)]
 pub enum Read {
-    /// Its value.
+    /// The key's value.
     Found(Arc<Value>),
     /// There is no value.
     Missing,
@@ -53,11 +54,11 @@ pub enum Lookup {
 /// The result of storing a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stored {
-    /// It is stored, and leased if that was wanted.
+    /// The value is stored, and leased if requested.
     Kept,
-    /// It isn't stored: others are worth more, or too many are leased.
+    /// The value isn't stored: other values are worth more, or too many are leased.
     NotKept,
-    /// It isn't stored: the key has a value of this other length.
+    /// The value isn't stored: the key has a value of this other length.
     OtherLength(usize),
 }
 
@@ -66,7 +67,7 @@ pub enum Stored {
 pub struct Usage {
     /// Number of values.
     pub keys: u64,
-    /// Their memory with all overhead.
+    /// Memory of the values in bytes, including all overhead.
     pub bytes: u64,
     /// Values evicted since the start.
     pub evictions: u64,
@@ -78,10 +79,10 @@ struct Entry {
     user: UserId,
     name: Arc<[u8]>,
     value: Arc<Value>,
-    /// The other value of a pair, once it is stored.
+    /// The other value of a pair, once stored.
     metadata: Option<Arc<Value>>,
-    /// Whether an engine has sent a value of another length. With `resp://` it would misread this one. With `redis://` it goes on to
-    /// send metadata that doesn't describe this one.
+    /// Whether an engine has sent a value of another length. With `resp://`, that engine would misread the stored
+    /// value. With `redis://`, the engine then sends metadata that doesn't describe the stored value.
     disputed: bool,
 }
 
@@ -111,7 +112,7 @@ impl Entry {
 }
 
 struct State {
-    /// By hash, so that `SCAN` finds every key that stays while it runs.
+    /// By hash, so that `SCAN` finds every key that stays throughout the scan.
     entries: BTreeMap<u64, Entry>,
     retention: Retention,
     leases: Leases,
@@ -137,7 +138,7 @@ fn occupied(name: &[u8], value_len: usize) -> u64 {
 }
 
 impl Partition {
-    /// An empty partition of `capacity` bytes. At most half of it can be leased, each value for `lease`.
+    /// An empty partition of `capacity` bytes. At most half of the capacity can be leased, each value for `lease`.
     pub fn new(capacity: u64, lease: Duration, seed: u64) -> Self {
         Self {
             capacity,
@@ -157,7 +158,7 @@ impl Partition {
         self.capacity
     }
 
-    /// The largest value that a key can have. A larger one could never be leased, so `EXISTS` wouldn't find it.
+    /// The largest value that a key can have. A larger value could never be leased, so `EXISTS` wouldn't find it.
     pub fn value_max(&self, name: &[u8]) -> usize {
         match lmcache::content_of(name) {
             Some(_) => METADATA_BYTES_MAX,
@@ -178,7 +179,7 @@ impl Partition {
         }
     }
 
-    /// Reads a value, for `GET`. The lease of a pair ends when its content is read.
+    /// Reads a value, for `GET`. The lease of a pair ends when the content is read.
     pub fn read(&self, user: UserId, name: &[u8], client: Client, now: Duration) -> Read {
         let place = self.place(user, name);
         let key = place.key;
@@ -223,7 +224,7 @@ impl Partition {
         }
     }
 
-    /// The value of a key, if it is there. Not a use: no lease begins or ends.
+    /// The value of a key, if present. Not a use: no lease begins or ends.
     pub fn peek(&self, user: UserId, name: &[u8]) -> Option<Arc<Value>> {
         let place = self.place(user, name);
         self.state.lock().get(&place).map(|(_, value)| value.clone())
@@ -244,7 +245,7 @@ impl Partition {
         }
     }
 
-    /// Stores a value. It may be evicted at once, unless it is leased to a `reader` that looked for it.
+    /// Stores a value. The value may be evicted at once, unless leased to `reader`.
     pub fn store(&self, user: UserId, name: &[u8], value: Arc<Value>, reader: Option<Client>, now: Duration) -> Stored {
         let place = self.place(user, name);
         let (key, leased) = (place.key, reader.is_some());
@@ -279,8 +280,8 @@ impl Partition {
         usage.changes += 1;
         let mut evicted = Vec::new();
         let (entries, leases) = (&state.entries, &state.leases);
-        // Evicting a value that is being sent wouldn't free its memory. But a leased one must find space in any case: all others
-        // can be in use, and the partition would exceed its capacity.
+        // Evicting a value that is being sent wouldn't free memory. But a leased value must find space in any case: all
+        // others can be in use, and the partition would exceed the capacity.
         let is_sent = |other: u64| {
             let entry = entries.get(&other).filter(|_| !leased && other != key);
             entry.is_some_and(|entry| Arc::strong_count(&entry.value) > 1)
@@ -299,7 +300,7 @@ impl Partition {
         if admitted { Stored::Kept } else { Stored::NotKept }
     }
 
-    /// Deletes a value. Returns whether it was there.
+    /// Deletes a value. Returns whether the value existed.
     pub fn delete(&self, user: UserId, name: &[u8]) -> bool {
         let place = self.place(user, name);
         let state = &mut *self.state.lock();
@@ -317,7 +318,7 @@ impl Partition {
             .enumerate()
         {
             if visited >= count || bytes > SCAN_BYTES_MAX {
-                // It isn't 0, because at least one smaller hash was visited.
+                // The cursor isn't 0, because at least one smaller hash was visited.
                 return (*key, names);
             }
             if entry.user == user {

@@ -14,7 +14,7 @@ const ANONYMOUS_BYTES_MAX: usize = 4 << 10;
 const ARGUMENTS_MAX: usize = 64 << 10;
 /// Longest line with a count or length: a sign, 20 digits and the line end.
 const NUMBER_LINE_MAX: usize = 32;
-/// Longest command that isn't an array, as `nc` and health checks send it.
+/// Longest command that isn't an array, as sent by `nc` and health checks.
 const INLINE_MAX: usize = 256;
 
 /// Input that isn't RESP2. The connection can't be used any longer.
@@ -41,7 +41,7 @@ pub enum ProtocolError {
 pub enum Parsed {
     /// More input is needed.
     Incomplete,
-    /// A command with its arguments. Its name is the first one.
+    /// A command's name, followed by the arguments.
     Command(Vec<Bytes>),
     /// A command with an argument that is longer than [`ARGUMENT_BYTES_MAX`] and was skipped.
     TooLong(Vec<Bytes>),
@@ -67,7 +67,8 @@ enum Expected {
     Skipped(usize),
 }
 
-/// Splits a connection's input into commands. It keeps its place between two calls, so each byte is looked at once.
+/// Splits a connection's input into commands. The parser keeps the position between two calls, so each byte is looked
+/// at once.
 #[derive(Debug, Default)]
 pub struct Parser {
     expected: Expected,
@@ -171,7 +172,7 @@ impl Parser {
             self.too_long = true;
             return Ok(Expected::Skipped(len));
         }
-        // Every argument needs some memory of its own.
+        // Every argument needs memory beyond the content.
         self.bytes += len + size_of::<Bytes>();
         if self.bytes > max {
             return Err(ProtocolError::TooLarge { max });
@@ -179,7 +180,7 @@ impl Parser {
         Ok(Expected::Argument(len))
     }
 
-    /// Adds an argument; returns the command if it was the last one.
+    /// Adds an argument; returns the command after the last argument.
     fn push(&mut self, argument: Bytes) -> Option<Parsed> {
         self.arguments.push(argument);
         self.left -= 1;
@@ -208,7 +209,7 @@ pub fn line_end(input: &mut BytesMut) -> Result<(), ProtocolError> {
     Ok(())
 }
 
-/// Takes a line such as `*3` or `$1048576`; `None` if it is incomplete.
+/// Takes a line such as `*3` or `$1048576`; `None` if the line is incomplete.
 pub fn number(input: &mut BytesMut, max: usize, expected: &'static str) -> Result<Option<usize>, ProtocolError> {
     let malformed = ProtocolError::Malformed { expected };
     let line = &input[..input.len().min(NUMBER_LINE_MAX)];
@@ -263,7 +264,7 @@ fn inline(input: &mut BytesMut) -> Result<Option<Vec<Bytes>>, ProtocolError> {
 pub enum Protocol {
     /// The version at the start of a connection.
     Resp2 = 2,
-    /// It has types of its own for nil, maps and messages.
+    /// RESP3 has separate types for nil, maps and messages.
     Resp3 = 3,
 }
 
@@ -271,7 +272,7 @@ pub enum Protocol {
 pub trait Reply {
     /// A short text such as `OK`.
     fn status(&mut self, text: &str);
-    /// An error. Its first word is the code that clients look at.
+    /// An error. The first word is the code that clients look at.
     fn error(&mut self, text: &str);
     /// A number.
     fn integer(&mut self, value: i64);
@@ -279,7 +280,7 @@ pub trait Reply {
     fn bulk(&mut self, bytes: &[u8]);
     /// No value.
     fn nil(&mut self, protocol: Protocol);
-    /// The head of a map; `len` keys follow, each with its value.
+    /// The head of a map; `len` keys follow, each with a value.
     fn map(&mut self, len: usize, protocol: Protocol);
     /// The head of a message for a subscriber; `len` replies follow.
     fn message(&mut self, len: usize, protocol: Protocol);

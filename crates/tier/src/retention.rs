@@ -1,17 +1,21 @@
 //! Decides which values a store keeps.
 //!
-//! Most KV blocks are never read again, so that evicting the least recently used ones (LRU) wastes most of the memory. Three things say more:
+//! Most KV blocks are never read again, so that evicting the least recently used blocks (LRU) wastes most of the
+//! memory. Three signals predict reuse better:
 //!
-//! - **The turns of a conversation.** The longer a conversation is, the more likely it goes on. A key has as many turns as it had uses. A
-//!   new key that extends a known prompt takes over the turns of the key before it.
-//! - **The time since the last use.** `forecast` learns for each number of turns how likely the next use is, and when. It also
-//!   observes keys whose values are gone. The value with the fewest expected hits per time is evicted, which may be the new one.
-//! - **The order within a prompt.** A block is only useful with all blocks before it, so the end of a prompt is evicted first.
+//! - **The turns of a conversation.** The longer a conversation is, the more likely another turn is. A key has as many
+//!   turns as uses. A new key that extends a known prompt takes over the turns of the previous key.
+//! - **The time since the last use.** `forecast` learns for each number of turns how likely the next use is, and when.
+//!   The forecast also observes keys whose values are gone. The value with the fewest expected hits per time is
+//!   evicted, which may be the new value.
+//! - **The order within a prompt.** A block is only useful with all earlier blocks, so the end of a prompt is evicted
+//!   first.
 //!
 //! [`Retention`] also follows what each of the two methods would have kept, and evicts as LRU does while LRU would have more hits.
 //!
-//! It keeps no values itself. Keys are 64-bit hashes of names, sizes are bytes, and the time is a parameter. Operations take constant
-//! time, except for keys that are leased. A key needs about 110 bytes, also after its value is gone.
+//! This module holds no values. Keys are 64-bit hashes of names, sizes are bytes, and the time is a parameter.
+//! Operations take constant time, except for keys that are leased. A key needs about 110 bytes, also after the value is
+//! gone.
 
 mod forecast;
 mod keys;
@@ -37,17 +41,18 @@ const ONE_USE_MS: u64 = 250;
 const PAUSE_MS: u64 = 20;
 /// The longest burst. Many engines together may never pause.
 const BURST_MS: u64 = 1_000;
-/// Keys without a value that are remembered for each one with a value. On public traces, 2 learn too little and 32 no more.
+/// Ghost keys (remembered without a value) per kept value. On public traces, 2 is too few to learn from, and 32 gains
+/// nothing.
 const GONE_PER_KEPT: usize = 8;
 /// Keys without a value that are always remembered: more than the blocks of one prompt.
 const GONE_MIN: usize = 1 << 12;
 /// Most keys without a value: about 110 MB.
 const GONE_MAX: usize = 1 << 20;
-/// Capacity for each key without a value, so that small values don't need much more memory than they have.
+/// Bytes of capacity per ghost key, so that ghost keys add little memory to a store of small values.
 const CAPACITY_PER_GONE: u64 = 1 << 14;
-/// The hit rates of both methods are averages over so many uses for each kept value.
+/// Length of the window over which both methods' hit rates are averaged, in uses per kept value.
 const COMPARED_PER_KEPT: f64 = 4.0;
-/// The other method takes over when its hit rate is this much higher.
+/// Lead in hit rate at which the other method takes over.
 const LEAD_NEEDED: f64 = 0.003;
 
 /// Which values to keep.
@@ -59,7 +64,7 @@ pub struct Retention {
     kept: Selection<KEPT>,
     by_forecast: Selection<BY_FORECAST>,
     by_lru: Selection<BY_LRU>,
-    /// Keys without a value, in the order in which they lost it.
+    /// Keys without a value, ordered by when the value was removed.
     gone: List<KEPT>,
     forecast: Forecast,
     burst: Burst,
@@ -70,16 +75,16 @@ pub struct Retention {
     is_lru_better: bool,
 }
 
-/// Uses without a pause: usually those of one prompt.
+/// Uses without a pause: usually from one prompt.
 #[derive(Debug, Default)]
 struct Burst {
     began_ms: u64,
     last_ms: u64,
-    /// Uses of all keys when it began. All keys of a burst have the same age.
+    /// Uses of all keys when the burst began. All keys of a burst have the same age.
     began: u64,
     /// The key that was used last in this burst.
     previous: Option<u32>,
-    /// Whether a key wasn't in a selection. An engine can't use the keys after it.
+    /// Whether a key wasn't in a selection. An engine can't use keys after a miss.
     missed: [bool; keys::SELECTIONS],
 }
 
@@ -114,7 +119,7 @@ impl Retention {
         self.used(key, now);
     }
 
-    /// A value was deleted. Does nothing if it was evicted before.
+    /// A value was deleted. Does nothing for an evicted value.
     pub fn remove(&mut self, key: u64) {
         if let Some(slot) = self.slots.get(&key).copied()
             && self.keys[slot].selected[KEPT]
@@ -123,15 +128,15 @@ impl Retention {
         }
     }
 
-    /// A value was stored, or replaced by one of another size. Adds the keys to evict to `evict`, possibly the new key itself,
-    /// which then isn't admitted. It never adds a key for which `leased` is true; if those alone exceed the capacity, so does
-    /// [`Retention::bytes`].
+    /// A value was stored, or replaced by a value of another size. Adds the keys to evict to `evict`, possibly the new
+    /// key, which then isn't admitted. Never adds a key for which `leased` is true; if leased values alone exceed the
+    /// capacity, so does [`Retention::bytes`].
     pub fn insert(&mut self, key: u64, bytes: u64, now: Duration, leased: &dyn Fn(u64) -> bool, evict: &mut Vec<u64>) {
         self.advance(now);
         let slot = if let Some(slot) = self.slots.get(&key) {
             *slot
         } else {
-            // Nobody looked for it, so it belongs to no prompt.
+            // The key had no lookup, and so belongs to no prompt.
             self.begin_burst();
             self.remember(key)
         };
@@ -178,7 +183,7 @@ impl Retention {
         }
     }
 
-    /// Counts a use of a key, whether its value is kept or not.
+    /// Counts a use of a key, whether the value is kept or not.
     fn used(&mut self, key: u64, now: Duration) {
         self.advance(now);
         let slot = if let Some(slot) = self.slots.get(&key).copied() {
@@ -206,7 +211,7 @@ impl Retention {
             self.keys[slot].counted_ms = now_ms;
         }
         if counts && key.selected[KEPT] && key.bytes <= self.capacity {
-            // A method that had evicted it would get it again now.
+            // A method that had evicted the value would get the value again now.
             self.enter(slot, [true; keys::SELECTIONS]);
             self.evict_compared(slot);
         } else {
@@ -214,7 +219,7 @@ impl Retention {
         }
     }
 
-    /// Compares the methods. Only hits without a miss before them count, since an engine can't use the others.
+    /// Compares the methods. Only hits before the first miss count, since an engine can't use the others.
     fn compare(&mut self, selected: [bool; keys::SELECTIONS]) {
         for (missed, selected) in self.burst.missed.iter_mut().zip(selected) {
             *missed |= !selected;
@@ -231,8 +236,8 @@ impl Retention {
     fn remember(&mut self, hash: u64) -> u32 {
         self.uses += 1;
         self.compare([false; keys::SELECTIONS]);
-        // A key that is the only one after another continues its conversation. After a prefix that many prompts share, each key begins
-        // a conversation of its own.
+        // A key's only successor continues the conversation. After a prefix that many prompts share, each key begins a
+        // new conversation.
         let turns = self.burst.previous.map_or(1, |previous| {
             let previous = &mut self.keys[previous];
             previous.branches = previous.branches.saturating_add(1);
@@ -262,7 +267,8 @@ impl Retention {
         }
     }
 
-    /// Takes a key out of all lists and sums, so that it can change. It has to [enter](Self::enter) them again or be freed.
+    /// Takes a key out of all lists and sums before a change. The key has to [enter](Self::enter) the lists again or be
+    /// freed.
     fn leave(&mut self, slot: u32) {
         let key = self.keys[slot];
         let keys = &mut self.keys;

@@ -31,7 +31,7 @@ use crate::wire::Socket;
 
 /// Maximum number of clients. An engine has some ten connections per GPU.
 const CONNECTIONS_MAX: usize = 10_000;
-/// Memory that the process needs in addition to its values.
+/// Memory that the process needs in addition to the values.
 const OVERHEAD_MIB: u64 = 100;
 /// Maximum time for a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -60,7 +60,7 @@ pub enum StartError {
     Listen {
         /// The configured address.
         address: SocketAddr,
-        /// The configuration field that holds it.
+        /// The configuration field that holds the address.
         field: &'static str,
         /// The cause.
         source: io::Error,
@@ -89,7 +89,7 @@ pub fn start(config: Config) -> Pin<Box<dyn Future<Output = Result<Running, Star
     Box::pin(open(config))
 }
 
-/// Checks a configuration and the files that it names. Opens no port and writes nothing.
+/// Checks a configuration and the referenced files. Opens no port and writes nothing.
 ///
 /// # Errors
 /// As [`start`].
@@ -249,13 +249,13 @@ async fn serve(tier: Arc<Tier>, stream: TcpStream, id: i64) -> io::Result<()> {
 }
 
 impl Running {
-    /// Waits until the tier is stopped. It never stops on its own.
+    /// Waits until the tier is stopped. The tier never stops on its own.
     pub async fn wait(&mut self) {
         self.stop.cancelled().await;
     }
 
-    /// Closes the ports, then all connections. Engines that use `resp://` get time to read what they have found, because they take a
-    /// closed connection for a value.
+    /// Closes the ports, then all connections. Engines that use `resp://` get time to read leased values, because that
+    /// client mistakes a closed connection for a value.
     pub async fn stop(self) {
         self.tier.draining.store(true, Ordering::Relaxed);
         self.stop_accepting.cancel();

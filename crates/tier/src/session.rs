@@ -20,9 +20,9 @@ use crate::tier::Tier;
 use crate::users::DEFAULT_USER;
 use crate::wire::{Socket, Wire};
 
-/// How long a client may take for the next part of a value or a reply. It holds memory meanwhile.
+/// How long a client may take for the next part of a value or a reply. The transfer holds memory meanwhile.
 const STALL_MAX: Duration = Duration::from_secs(30);
-/// Largest value that is read from a client without a password, only to reject it.
+/// Largest value that is read from a client without a password, only to reject the command.
 const ANONYMOUS_VALUE_MAX: usize = 1 << 20;
 /// Maximum number of keys that one `SCAN` looks at.
 const SCAN_MAX: usize = 10_000;
@@ -92,7 +92,7 @@ impl Session {
             let client = Client::by_first_key(name);
             self.tier.metrics.native.opened(client);
             if client == Client::RespUrl {
-                // The tier must never close this connection. TCP's keepalive ends it if the host is gone.
+                // The tier must never close this connection. TCP's keepalive ends the connection if the host is gone.
                 self.wire.stall_max = Duration::MAX;
             }
             client
@@ -172,8 +172,8 @@ impl Session {
             }
         };
         match stored {
-            // After an error, the native client misreads all further replies. LMCache's other clients in an engine reuse the buffers of
-            // the whole batch, while they are still sending them.
+            // After an error, the native client misreads all further replies. LMCache's other clients in an engine
+            // reuse the buffers of the whole batch while still sending.
             Err(error) if !client.is_native() && !lmcache::is_from_engine(name) => {
                 self.wire.output.error(&error.to_string())
             }

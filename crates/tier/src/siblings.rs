@@ -1,7 +1,7 @@
 //! The tiers of other hosts. A value that is missing here is taken from a sibling that has it.
 //!
-//! Each sibling publishes a filter of its keys, so only those that may have a key get a request. One that doesn't respond is left out
-//! until it does.
+//! Each sibling publishes a filter of its keys, so only siblings that may have a key get a request. An unresponsive
+//! sibling is skipped until it responds again.
 
 mod peer;
 
@@ -25,11 +25,11 @@ use crate::memory::{Memory, VALUE_BYTES_MAX, Value};
 use crate::partition::UserId;
 use crate::users::Users;
 
-/// Maximum number of siblings. Each one reads the filters of all others.
+/// Maximum number of siblings. Each sibling reads the filters of all others.
 const PEERS_MAX: usize = 1_024;
 /// Longest wait for the addresses of a name.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A sibling that fails again and again is tried after up to two to this power intervals.
+/// Largest backoff exponent: a failing sibling is retried after at most 2^`BACKOFF_MAX` intervals.
 const BACKOFF_MAX: u32 = 3;
 
 /// All siblings.
@@ -71,7 +71,7 @@ impl Siblings {
         }
     }
 
-    /// Number of known siblings, and of those that respond.
+    /// Number of known siblings, and of responsive siblings.
     pub fn count(&self) -> (usize, usize) {
         let (peers, unresolved) = (self.peers.read(), self.unresolved.read().len());
         let up = peers.iter().filter(|peer| peer.live().is_some()).count();
@@ -129,7 +129,7 @@ impl Siblings {
         None
     }
 
-    /// Gets a value that the sibling itself has. The error is [`io::ErrorKind::OutOfMemory`] if this tier has no space for it.
+    /// Gets a value that the sibling itself has. The error is [`io::ErrorKind::OutOfMemory`] if this tier has no space.
     async fn get(&self, peer: &Peer, live: &Live, user: UserId, name: &[u8]) -> io::Result<Option<Value>> {
         let mut connection = self.connection(peer, live, user).await?;
         connection.send(&[b"CAIRN.GET", name]).await?;
@@ -262,7 +262,7 @@ impl Siblings {
     }
 }
 
-/// What identifies a sibling's process, the version of its filter, and the filter unless that version is `known`.
+/// What identifies a sibling's process, the filter's version, and the filter unless that version is `known`.
 async fn filter(connection: &mut Client, known: Option<u64>) -> io::Result<(Vec<u8>, u64, Vec<u8>)> {
     let known = known.map(|version| version.to_string()).unwrap_or_default();
     connection.send(&[b"CAIRN.FILTER", known.as_bytes()]).await?;

@@ -1,4 +1,4 @@
-//! All values of the tier: its memory, and which partition each user's values are in.
+//! All values of the tier: the memory, and which partition each user's values are in.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use crate::partition::{Partition, UserId};
 
 /// The values of all users.
 pub struct Store {
-    /// Their memory.
+    /// The memory of all values.
     pub memory: Arc<Memory>,
     partitions: Vec<Partition>,
     /// Index of each user's partition.
@@ -18,7 +18,7 @@ pub struct Store {
 }
 
 impl Store {
-    /// An empty store. Users with a quota get a partition of their own, the others share one.
+    /// An empty store. Users with a quota get a separate partition each, the others share one.
     pub fn new(config: &Config) -> Self {
         let memory = Memory::new(config.memory_mib << 20);
         let lease = Duration::from_millis(config.lease_ms);
@@ -55,7 +55,7 @@ impl Store {
         &self.partitions[self.by_user[usize::from(user)]]
     }
 
-    /// Whether a user shares its partition with others.
+    /// Whether a user has a quota, and thus a separate partition.
     pub fn has_quota(&self, user: UserId) -> bool {
         self.by_user[usize::from(user)] > 0
     }

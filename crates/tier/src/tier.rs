@@ -22,7 +22,7 @@ pub struct Tier {
     pub store: Store,
     /// The users.
     pub users: Arc<Users>,
-    /// Certificate of the port for engines. `None`: it doesn't use TLS.
+    /// Certificate of the port for engines. `None`: the port doesn't use TLS.
     pub tls: Option<Credentials>,
     /// The tiers of other hosts.
     pub siblings: Arc<Siblings>,
@@ -30,7 +30,7 @@ pub struct Tier {
     pub filters: Vec<PublishedFilter>,
     /// Metrics.
     pub metrics: Metrics,
-    /// The port for engines, as `INFO` reports it.
+    /// The port for engines, as reported by `INFO`.
     pub port: u16,
     /// Whether the tier is about to stop, and so leases no more values.
     pub draining: AtomicBool,
@@ -55,7 +55,7 @@ pub enum SetError {
         "ERR the value has {len} bytes, but this tier stores at most {max}; raise memory_mib, or store smaller chunks"
     )]
     TooLarge {
-        /// Its length.
+        /// Length of the value in bytes.
         len: usize,
         /// The limit.
         max: usize,
@@ -77,7 +77,7 @@ impl Tier {
         let outcome = match lookup {
             Lookup::Leased => Outcome::Found,
             Lookup::NoLease => Outcome::NoLease,
-            // The value is fetched now, because the sibling may be gone when the client reads it.
+            // The value is fetched now, because the sibling may be gone when the client reads.
             Lookup::Missing => match self.copy(user, name, Some(client)).await {
                 None => Outcome::NotFound,
                 Some((_, Stored::Kept)) => Outcome::FoundOnSibling,
@@ -102,7 +102,8 @@ impl Tier {
         value.inspect(|value| self.metrics.sent(user, value.len()))
     }
 
-    /// Gets a value from a sibling and stores it, with a lease for `reader`. The metadata of a pair comes only with its content.
+    /// Gets a value from a sibling and stores it, with a lease for `reader`. The metadata of a pair comes only with the
+    /// content.
     async fn copy(&self, user: UserId, name: &[u8], reader: Option<Client>) -> Option<(Arc<Value>, Stored)> {
         let keep = |name: &[u8], value: Value, reader| {
             let value = Arc::new(value);
@@ -124,7 +125,7 @@ impl Tier {
         (stored == Stored::Kept).then(|| keep(name, metadata, None))
     }
 
-    /// Whether a value of `len` bytes may be stored. Checked before it is received.
+    /// Whether a value of `len` bytes may be stored. Checked before the value is received.
     ///
     /// # Errors
     /// Says why not.
@@ -154,7 +155,7 @@ impl Tier {
     /// `SET`: stores a received value.
     ///
     /// # Errors
-    /// Another client has stored a value of another length since it was checked.
+    /// Another client has stored a value of another length since the check.
     pub fn set(&self, user: UserId, name: &[u8], value: Value) -> Result<(), SetError> {
         let new = value.len();
         self.metrics.received(user, new);

@@ -53,13 +53,13 @@ impl CredentialFiles for PasswordFile {
     }
 }
 
-/// All users. Without configured ones, everybody is the user `default`.
+/// All users. Without configured users, everybody is the user `default`.
 pub struct Users {
     users: Vec<User>,
 }
 
 impl Users {
-    /// Reads the passwords, and again when their files change, as long as `credentials` are watched.
+    /// Reads the passwords, and again when the files change, as long as `credentials` are watched.
     ///
     /// # Errors
     /// Names the user whose file can't be used.
@@ -102,21 +102,21 @@ impl Users {
     pub fn authenticate(&self, name: &[u8], password: &[u8]) -> Option<UserId> {
         let user = self.users.iter().position(|user| user.name.as_bytes() == name)?;
         let passwords = self.users[user].passwords.current();
-        // Compares all, so that the time doesn't reveal which one is similar.
+        // Compares all passwords, so that the time doesn't reveal which password is similar.
         let found = passwords
             .iter()
             .fold(false, |found, known| found | equals_secret(known, password));
         found.then(|| UserId::try_from(user).ok())?
     }
 
-    /// The name and the password with which siblings admit a user; `None` if they need none.
+    /// The name and the password with which siblings admit a user; `None` if siblings need no password.
     pub fn credentials(&self, user: UserId) -> Option<(String, Box<[u8]>)> {
         let user = self.users.get(usize::from(user))?;
         Some((user.name.clone(), user.passwords.current().first()?.clone()))
     }
 }
 
-/// Reads a password file. The error doesn't show its content.
+/// Reads a password file. The error doesn't show the content.
 fn read(path: &Path) -> Result<Passwords, String> {
     let failed = |error: std::io::Error| format!("can't read {}: {error}", path.display());
     if std::fs::metadata(path).map_err(failed)?.len() > FILE_BYTES_MAX {

@@ -1,4 +1,4 @@
-//! The connection of a client. Large values are read straight into their memory, and written from there.
+//! The connection of a client. Large values are read straight into value memory, and written from there.
 
 use std::io::{self, IoSlice};
 use std::time::Duration;
@@ -53,7 +53,7 @@ impl Wire {
         }
     }
 
-    /// Receives a value that fills `buffer`, and the line end behind it.
+    /// Receives a value that fills `buffer`, and the following line end.
     pub async fn receive_value(&mut self, mut buffer: Buffer) -> io::Result<Value> {
         let copied = buffer.copy(&self.input);
         self.input.advance(copied);
@@ -75,7 +75,7 @@ impl Wire {
         resp::line_end(&mut self.input).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
     }
 
-    /// Receives a value of `len` bytes and the line end behind it, and keeps nothing.
+    /// Receives a value of `len` bytes and the following line end, and keeps nothing.
     pub async fn skip_value(&mut self, len: usize) -> io::Result<()> {
         let mut left = len;
         loop {
@@ -100,7 +100,7 @@ impl Wire {
         Ok(())
     }
 
-    /// Sends the output if there is much of it.
+    /// Sends the output if the buffer is full.
     pub async fn flush_if_full(&mut self) -> io::Result<()> {
         if self.output.len() > OUTPUT_BYTES_MAX {
             self.flush().await?;

@@ -1,20 +1,21 @@
-//! Learns from all uses how likely a key is used again, by the turns of its conversation and the time since its last use.
+//! Learns from all uses how likely a key is used again, by the turns of the conversation and the time since the last
+//! use.
 //!
-//! It is a life table, as actuaries use it: uses again, divided by the time that keys of the same class and age waited. Time is
-//! counted in uses of all keys, so that nothing ages while there is no traffic.
+//! The forecast is an actuarial life table: reuses, divided by the time that keys of the same class and age waited.
+//! Time is counted in uses of all keys, so that nothing ages while there is no traffic.
 
-/// Classes of keys: conversations with one turn, two, and so on. The last class has all longer ones.
+/// Classes of keys: conversations with one turn, two, and so on. The last class has all longer conversations.
 pub(super) const CLASSES: usize = 5;
 /// Ranges of ages: two for each doubling, up to 2^28 uses.
 const AGES: usize = 56;
 /// Weight of the assumption before there are observations, in uses.
 const ASSUMED_USES: f64 = 5.0;
-/// Assumed probability that a key is used before its age has doubled. Only its order of magnitude matters.
+/// Assumed probability that a key is used before its age has doubled. Only the order of magnitude matters.
 const ASSUMED_RATE: f64 = 0.3;
-/// An older group of keys is merged with the next if both began within this part of their age.
+/// An older group of keys is merged with the next if both began within 1/`MERGED_PART` of their age.
 const MERGED_PART: u64 = 8;
 
-/// Keys of one age that wait for their next use, by class.
+/// Keys of one age that wait for the next use, by class.
 #[derive(Debug)]
 struct Group {
     began: u64,
@@ -26,7 +27,7 @@ type Table = [[f64; AGES]; CLASSES];
 #[derive(Debug)]
 pub(super) struct Forecast {
     groups: Vec<Group>,
-    /// Uses again, by class and age.
+    /// Reuses, by class and age.
     used: Table,
     /// Time that keys waited, by class and age.
     waited: Table,
@@ -57,7 +58,7 @@ impl Default for Forecast {
 }
 
 impl Forecast {
-    /// A key begins to wait for its next use.
+    /// A key begins to wait for the next use.
     pub fn begin(&mut self, class: usize, at: u64) {
         self.group(at).waiting[class] += 1;
     }
@@ -78,7 +79,8 @@ impl Forecast {
         &mut self.groups[after.max(1) - 1]
     }
 
-    /// Expected hits per time of keeping a value, at best: keys with low chances soon, but good ones later, rank by the latter.
+    /// Expected hits per time of keeping a value, at best: keys with low chances soon, but good chances later, rank by
+    /// the latter.
     pub fn worth(&self, class: usize, age: u64) -> f64 {
         let (here, age_here) = (range(age), age as f64 + 0.5);
         let other = if age_here < middle(here) {
@@ -94,7 +96,7 @@ impl Forecast {
         worth[here] + (worth[other] - worth[here]) * part.clamp(0.0, 1.0)
     }
 
-    /// Counts the time until `now`. A store of `kept` values calls it after each use; most calls do nothing.
+    /// Counts the time until `now`. A store of `kept` values calls this method after each use; most calls do nothing.
     pub fn advance(&mut self, now: u64, kept: u64) {
         let step = (kept / 128).max(64);
         if now < self.counted_until + step {
@@ -102,7 +104,7 @@ impl Forecast {
         }
         let ends = self.ends(now);
         for (group, end) in self.groups.iter().zip(ends) {
-            // On average, the keys of a group began to wait in the middle of its time.
+            // On average, the keys of a group began to wait in the middle of the group's interval.
             let began = u64::midpoint(group.began, end);
             let (youngest, oldest) = (self.counted_until.saturating_sub(began), now.saturating_sub(began));
             for at in range(youngest)..=range(oldest) {
@@ -131,7 +133,7 @@ impl Forecast {
         }
     }
 
-    /// Where each group ends: where the next one begins.
+    /// Where each group ends: where the next group begins.
     fn ends(&self, now: u64) -> Vec<u64> {
         let later = self.groups.iter().skip(1).map(|group| group.began);
         later.chain([now + 1]).collect()
@@ -155,7 +157,7 @@ impl Forecast {
     }
 
     fn rank(&mut self) {
-        // Where a class has few observations, the class with one turn less stands in for it. The first one starts with a
+        // Where a class has few observations, the class with one turn less stands in. The first class starts with a
         // probability that falls with age, which evicts the least recently used values.
         let mut rates: [f64; AGES] = std::array::from_fn(|age| ASSUMED_RATE / middle(age));
         for class in 0..CLASSES {
@@ -166,7 +168,7 @@ impl Forecast {
                 reused[age] = 1.0 - (-rates[age] * (start(age + 1) - start(age))).exp();
             }
             for from in 0..AGES {
-                // Keep the value until some age: expected hits and time, and the best ratio of them.
+                // Keep the value until some age: expected hits and time, and the best ratio of the two.
                 let (mut left, mut hits, mut time, mut best) = (1.0, 0.0, 0.0, 0.0_f64);
                 for age in from..AGES {
                     hits += left * reused[age];

@@ -15,15 +15,15 @@ pub(super) const SELECTIONS: usize = 3;
 pub(super) struct Key {
     pub hash: u64,
     pub bytes: u64,
-    /// Uses of all keys when this one was last used.
+    /// Uses of all keys when this key was last used.
     pub used_at: u64,
     /// Time of the last use that counted, in milliseconds.
     pub counted_ms: u64,
-    /// Requests of its conversation so far, as far as they are known.
+    /// Known requests of the key's conversation so far.
     pub turns: u32,
-    /// Keys that were first seen right after this one.
+    /// Keys that were first seen right after this key.
     pub branches: u32,
-    /// The selections that it is in.
+    /// The selections that contain the key.
     pub selected: [bool; SELECTIONS],
     links: [Links; SELECTIONS],
 }
@@ -54,7 +54,7 @@ impl Key {
         }
     }
 
-    /// The number of turns, as the forecast groups them.
+    /// The forecast's class for the key's number of turns.
     pub fn class(&self) -> usize {
         (self.turns as usize).clamp(1, CLASSES) - 1
     }
@@ -97,8 +97,8 @@ impl IndexMut<u32> for Keys {
     }
 }
 
-/// Keys from the one to evict first to the one to evict last. Of the keys in a burst, those used last come first: they are the ends
-/// of prompts, which are worth nothing without their beginning.
+/// Keys in eviction order. Within a burst, the keys used last come first, because the end of a prompt is worthless
+/// without the beginning.
 #[derive(Debug)]
 pub(super) struct List<const N: usize> {
     oldest: u32,

@@ -1,4 +1,4 @@
-//! Values that fit into a capacity, and which of them to evict next.
+//! Values that fit into a capacity, and which value to evict next.
 
 use super::forecast::{CLASSES, Forecast};
 use super::keys::{Key, Keys, List};
@@ -9,13 +9,13 @@ const LEASED_SKIPPED: usize = 64;
 /// How values are compared.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Order<'a> {
-    /// The least recently used one is evicted first.
+    /// The least recently used value is evicted first.
     LeastRecent,
-    /// The one with the fewest expected hits per time is evicted first, which may be the new one.
+    /// The value with the fewest expected hits per time is evicted first, which may be the new value.
     Forecast(&'a Forecast),
 }
 
-/// A selection of all known keys. `N` is its number: a key can be in several.
+/// A selection of all known keys. `N` is the selection's number: a key can be in several.
 #[derive(Debug, Default)]
 pub(super) struct Selection<const N: usize> {
     /// By class, and then by the time of the last use.
@@ -45,7 +45,8 @@ impl<const N: usize> Selection<N> {
         self.lists[keys[slot].class()].remove(keys, slot);
     }
 
-    /// The key to evict next, if one isn't leased. `uses` is the present time, and `new` the key that was stored last.
+    /// The key to evict next, unless all keys are leased. `uses` is the present time, and `new` the key that was stored
+    /// last.
     pub fn worst(
         &mut self,
         keys: &mut Keys,
@@ -63,7 +64,7 @@ impl<const N: usize> Selection<N> {
             for list in &mut self.lists {
                 if let Some(slot) = oldest(list, keys, most_skipped, leased) {
                     let worth = worth(&keys[slot]);
-                    // Of equal ones, the one with fewer turns: it is nearer to the end of a prompt.
+                    // A tie goes to the key with fewer turns, which is nearer to the end of a prompt.
                     if worst.is_none_or(|(least, _)| worth < least) {
                         worst = Some((worth, slot));
                     }
@@ -83,7 +84,8 @@ impl<const N: usize> Selection<N> {
     }
 }
 
-/// The oldest key that isn't leased. Leased ones will be read soon: they go to the other end, where they are in nobody's way.
+/// The oldest key that isn't leased. Leased keys will be read soon, and move to the other end of the list, so later
+/// searches skip fewer keys.
 fn oldest<const N: usize>(
     list: &mut List<N>,
     keys: &mut Keys,

@@ -9,7 +9,7 @@ use crate::partition::UserId;
 use crate::pattern;
 use crate::resp::{Protocol, Reply};
 
-/// The version of Redis whose commands these are. Some clients look at it.
+/// The version of Redis whose commands these are. Some clients check the version.
 const REDIS_VERSION: &str = "7.0.0";
 
 fn is(argument: &Bytes, word: &str) -> bool {

@@ -1,4 +1,4 @@
-//! What a connection has subscribed to, and the messages for it.
+//! What a connection has subscribed to, and the resulting messages.
 
 use std::sync::Arc;
 

@@ -2,15 +2,15 @@
 
 /// A command.
 pub struct Command {
-    /// Its name in lower case.
+    /// The command's name in lower case.
     pub name: &'static str,
-    /// Number of arguments with the name; negative: at least so many.
+    /// Number of arguments including the name; `-n` means at least `n`.
     arity: i64,
     /// Flags that clients know from Redis.
     flags: &'static [&'static str],
     /// Positions of the first and the last key; 0: none.
     keys: (i64, i64),
-    /// Whether a client may use it before it has authenticated.
+    /// Whether a client may use the command before authenticating.
     pub open: bool,
 }
 
@@ -72,7 +72,7 @@ impl Command {
             .find(|command| command.name.as_bytes().eq_ignore_ascii_case(name))
     }
 
-    /// Whether it takes this number of arguments, with the name.
+    /// Whether the command takes this number of arguments, with the name.
     pub fn takes(&self, count: usize) -> bool {
         let count = i64::try_from(count).unwrap_or(i64::MAX);
         if self.arity < 0 {
@@ -82,7 +82,7 @@ impl Command {
         }
     }
 
-    /// Describes it as `COMMAND` does.
+    /// Describes the command as `COMMAND` does.
     pub fn describe(&self, output: &mut bytes::BytesMut) {
         use crate::resp::Reply;
         output.array(7);

@@ -1,4 +1,4 @@
-//! One sibling: whether it responds, which keys it may have, and the connections to it.
+//! One sibling's health, key filters and connections.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,17 +16,17 @@ use crate::partition::UserId;
 /// Unused connections that are kept.
 const IDLE_MAX: usize = 16;
 
-/// The state of a sibling since it responded first, until it fails.
+/// The state of a sibling from the first response until a failure.
 pub struct Live {
-    /// Filter and its version by user.
+    /// Filter and version by user.
     filters: Vec<RwLock<Option<(u64, Filter)>>>,
     idle: Mutex<Vec<(UserId, Client)>>,
-    /// Cancelled when the sibling fails, so that nobody waits for it any longer.
+    /// Cancelled when the sibling fails, to end all waits.
     pub failed: CancellationToken,
 }
 
 impl Live {
-    /// A sibling that responds. Its keys aren't known yet.
+    /// A responsive sibling whose keys aren't known yet.
     pub fn new(users: usize) -> Arc<Self> {
         Arc::new(Self {
             filters: (0..users).map(|_| RwLock::default()).collect(),
@@ -72,9 +72,9 @@ impl Live {
 
 /// A sibling.
 pub struct Peer {
-    /// Its address.
+    /// The sibling's address.
     pub address: SocketAddr,
-    /// Its name in the configuration.
+    /// The sibling's name in the configuration.
     pub host: String,
     live: RwLock<Option<Arc<Live>>>,
     problem: Mutex<Option<String>>,
@@ -93,12 +93,12 @@ impl Peer {
         }
     }
 
-    /// Its state, if it responds.
+    /// The sibling's state; `None` while unresponsive.
     pub fn live(&self) -> Option<Arc<Live>> {
         self.live.read().clone()
     }
 
-    /// Its state, if it responds and may have a key.
+    /// The sibling's state, if the sibling responds and may have the key.
     pub fn live_with(&self, user: UserId, name: &[u8]) -> Option<Arc<Live>> {
         let live = self.live.read();
         live.as_ref().filter(|live| live.may_have(user, name)).cloned()
@@ -117,7 +117,7 @@ impl Peer {
         self.failures.store(0, Ordering::Relaxed);
     }
 
-    /// The sibling failed. Nobody queries it until it responds again.
+    /// The sibling failed, and gets no queries until it responds again.
     pub fn fail(&self, failed: Option<&Arc<Live>>, error: &io::Error) {
         {
             let mut live = self.live.write();
@@ -143,7 +143,7 @@ impl Peer {
         self.failures.load(Ordering::Relaxed)
     }
 
-    /// Why it doesn't respond.
+    /// Why the sibling doesn't respond.
     pub fn problem(&self) -> Option<String> {
         self.problem.lock().clone()
     }
