@@ -2,8 +2,7 @@
 //! metadata.
 //!
 //! Integers are little-endian with a fixed width, byte strings have a length prefix, and every stored value begins with
-//! a version byte. Readers accept untrusted input: they check each length against the remaining bytes before they
-//! allocate.
+//! a version byte. Readers accept untrusted input, and check each length against the remaining bytes before allocating.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +13,7 @@ use crate::types::{Entry, LogId, Membership, Payload, Peer, SnapshotMeta, Stored
 
 /// Version of all encodings in this file.
 const VERSION: u8 = 1;
-/// Maximum number of members of a membership, over all its configurations.
+/// Maximum number of members of a membership, over all configurations.
 pub(crate) const MEMBERS_MAX: usize = 64;
 /// Longest address of a member in bytes.
 pub(crate) const ADDRESS_BYTES_MAX: usize = 1024;

@@ -44,7 +44,7 @@ pub use view::{MemberView, NodeView, ViewCursor};
 
 /// Maximum number of entries of one append message. Entries aim at 64 KiB, so the limit on bytes takes effect first.
 pub(crate) const PAYLOAD_ENTRIES_MAX: u64 = 256;
-/// Largest command in bytes. The log adds less than 64 bytes to it.
+/// Largest command in bytes. The log adds less than 64 bytes of framing.
 pub const COMMAND_BYTES_MAX: usize = VALUE_BYTES_MAX - 64;
 /// How long [`Consensus::close`] waits for other handles.
 pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -60,7 +60,7 @@ pub struct Options {
     pub cluster: String,
     /// Id of this node; never 0.
     pub node: u64,
-    /// Random number that identifies the data directory if it is new.
+    /// Random number that identifies a new data directory.
     pub store_if_new: u64,
     /// Interval of the leader's heartbeats; also the time limit of one append message.
     pub heartbeat: Duration,
@@ -69,7 +69,7 @@ pub struct Options {
     pub election: Duration,
     /// When snapshots are taken and how much log is kept.
     pub retention: Retention,
-    /// When the node stops accepting writes because of its disk.
+    /// The disk limits at which the node stops accepting writes.
     pub disk: DiskLimits,
     /// How often a node with a full disk checks for free space.
     pub full_disk_retry: Duration,
@@ -134,10 +134,10 @@ pub enum OpenError {
     /// The settings are invalid, or the data doesn't permit this.
     #[error("{0}")]
     Settings(String),
-    /// The caller decided against it.
+    /// The caller's check rejected the operation.
     #[error("{0}")]
     Refused(String),
-    /// Raft failed during its start.
+    /// Raft failed during startup.
     #[error("Raft didn't start: {0}")]
     Core(String),
 }
@@ -175,7 +175,7 @@ pub enum ProposeError {
     /// The command doesn't fit into a log entry.
     #[error("the command has {len} bytes, but a log entry has space for {COMMAND_BYTES_MAX}")]
     TooLarge {
-        /// Its length in bytes.
+        /// The command's length in bytes.
         len: usize,
     },
 }
@@ -183,7 +183,7 @@ pub enum ProposeError {
 /// A committed and applied command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Committed {
-    /// Its log position.
+    /// The command's log position.
     pub index: u64,
     /// The reply of the state machine.
     pub reply: Reply,
@@ -218,7 +218,7 @@ impl Pending {
     }
 }
 
-/// One member of the replicated group; clones share it.
+/// One member of the replicated group; clones share the state.
 #[derive(Clone)]
 pub struct Consensus {
     inner: Arc<Inner>,
@@ -258,9 +258,9 @@ struct Inner {
     handing_over: watch::Sender<bool>,
     /// Has a clone for each command that was proposed and isn't answered yet.
     proposed: Arc<()>,
-    /// Why the node accepts no writes although its disk has space left.
+    /// Why the node accepts no writes although the disk has space left.
     disk_alarm: watch::Sender<Option<String>>,
-    /// Why this version can't follow the cluster, if it has rejected the last entries.
+    /// Why this version can't follow the cluster, if the node has rejected the last entries.
     outdated: watch::Sender<Option<String>>,
 }
 
@@ -279,7 +279,7 @@ impl Inner {
 }
 
 impl Consensus {
-    /// Opens the data directory and starts Raft. A node with a new directory waits until it is initialised or added.
+    /// Opens the data directory and starts Raft. A node with a new directory waits until initialised or added.
     ///
     /// # Errors
     /// [`OpenError`], with cause and remedy.
@@ -339,7 +339,7 @@ impl Consensus {
         metrics.last_log_index.is_some() || metrics.current_term > 0
     }
 
-    /// Forms the group; call it on one new member. Has no effect on a member that is initialised.
+    /// Forms the group; call this method on one new member. Has no effect on a member that is initialised.
     ///
     /// # Errors
     /// The reason why openraft rejects the members.
@@ -353,7 +353,7 @@ impl Consensus {
     /// Proposes an encoded command. Commands proposed by one task keep their order in the log.
     ///
     /// # Errors
-    /// [`ProposeError::Stopped`] if Raft has stopped on this node, or while its disk alarm is raised;
+    /// [`ProposeError::Stopped`] if Raft has stopped on this node, or while the disk alarm is raised;
     /// [`ProposeError::TooLarge`] above [`COMMAND_BYTES_MAX`].
     pub async fn propose(&self, command: Bytes) -> Result<Pending, ProposeError> {
         // Raft ends if the log refuses an entry.
@@ -386,14 +386,14 @@ impl Consensus {
         read(&self.inner.machine.shared.replica.read().state)
     }
 
-    /// Milliseconds since this node last knew that a majority followed its leader; a day if it never did.
+    /// Milliseconds since this node last knew that a majority followed the leader; a day if never.
     #[must_use]
     pub fn quorum_age_ms(&self) -> u64 {
         self.inner.contact.quorum_age_ms()
     }
 
-    /// Milliseconds since the latest moment at which this node is known to have had all committed entries; a day if it
-    /// never did. A read is at most this old.
+    /// Milliseconds since the latest moment at which this node is known to have had all committed entries; a day if
+    /// never. A read is at most this old.
     #[must_use]
     pub fn read_age_ms(&self) -> u64 {
         let view = self.view();
@@ -403,7 +403,7 @@ impl Consensus {
         self.inner.contact.read_age_ms(view.applied)
     }
 
-    /// Why the node accepts no writes although its disk has space left; `None` if it does.
+    /// Why the node accepts no writes although the disk has space left; `None` if writes are accepted.
     #[must_use]
     pub fn disk_alarm(&self) -> Option<String> {
         self.inner.disk_alarm.borrow().clone()
@@ -421,7 +421,7 @@ impl Consensus {
         self.inner.machine.shared.snapshot_stall_us.load(Ordering::Relaxed)
     }
 
-    /// Why the last snapshot build failed; `None` if it succeeded. Failed builds are repeated.
+    /// Why the last snapshot build failed; `None` after a success. Failed builds are repeated.
     #[must_use]
     pub fn snapshot_error(&self) -> Option<String> {
         self.inner.machine.shared.build_error.lock().clone()
@@ -433,7 +433,7 @@ impl Consensus {
         self.inner.machine.shared.failed_builds.load(Ordering::Relaxed)
     }
 
-    /// Requests a snapshot, and returns before it is built.
+    /// Requests a snapshot, and returns without waiting for the build.
     ///
     /// # Errors
     /// [`ProposeError::Stopped`] if Raft has stopped on this node.

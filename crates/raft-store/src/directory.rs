@@ -1,4 +1,4 @@
-//! The data directory: its owner, its lock and its free space.
+//! The data directory: owner, lock and free space.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, Write};
@@ -26,20 +26,20 @@ pub struct Identity {
     pub cluster: String,
     /// Id of the node.
     pub node: u64,
-    /// Random number that identifies the directory, chosen when it was created.
+    /// Random number that identifies the directory, chosen at creation.
     pub store: u64,
 }
 
 /// Why a data directory can't be used.
 #[derive(Debug, thiserror::Error)]
 pub enum DirectoryError {
-    /// Another process uses it.
+    /// Another process uses the directory.
     #[error("data_dir {} is in use by another process; stop that process or configure another directory", dir.display())]
     Locked {
         /// The directory.
         dir: PathBuf,
     },
-    /// It can't be read or written.
+    /// The directory can't be read or written.
     #[error("data_dir {}: permission denied ({path}); make the user that runs this node its owner", dir.display())]
     Permission {
         /// The directory.
@@ -63,7 +63,7 @@ pub enum DirectoryError {
         /// Bytes needed.
         need: u64,
     },
-    /// It belongs to another cluster or node.
+    /// The directory belongs to another cluster or node.
     #[error(
         "data_dir {} belongs to {what} {found:?}, but this node is configured as {wanted:?}; correct the configuration or \
          use another directory",
@@ -79,7 +79,7 @@ pub enum DirectoryError {
         /// The configured value.
         wanted: String,
     },
-    /// A newer version wrote it.
+    /// A newer version wrote the directory.
     #[error(
         "data_dir {} has format {found}, but this version supports only {FORMAT}; start the newer version again, the data is \
          unchanged",
@@ -88,10 +88,10 @@ pub enum DirectoryError {
     Newer {
         /// The directory.
         dir: PathBuf,
-        /// Its format.
+        /// The directory's format version.
         found: u32,
     },
-    /// Its identity file is damaged.
+    /// The identity file is damaged.
     #[error("data_dir {}: {IDENTITY} {problem}; {REPLACE_DATA}", dir.display())]
     Damaged {
         /// The directory.
@@ -112,7 +112,7 @@ pub enum DirectoryError {
     },
 }
 
-/// A locked data directory; dropping it releases the lock.
+/// A locked data directory; dropping this value releases the lock.
 #[derive(Debug)]
 pub struct DataDir {
     dir: PathBuf,
@@ -122,7 +122,7 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Opens or creates the data directory of a node; `store` identifies it if it is new.
+    /// Opens or creates the data directory of a node; `store` identifies a new directory.
     ///
     /// # Errors
     /// [`DirectoryError`], with cause and remedy.
@@ -175,13 +175,13 @@ impl DataDir {
         })
     }
 
-    /// The node that owns it.
+    /// The node that owns the directory.
     #[must_use]
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// Whether this call created it.
+    /// Whether `open` created the directory.
     #[must_use]
     pub fn is_fresh(&self) -> bool {
         self.fresh

@@ -54,7 +54,7 @@ pub enum EngineError {
     /// A value above [`VALUE_BYTES_MAX`].
     #[error("a log value of {len} bytes is over the limit of {VALUE_BYTES_MAX}")]
     TooLarge {
-        /// Its length in bytes.
+        /// The value's length in bytes.
         len: usize,
     },
     /// An earlier write failed, so that no further write is accepted.
@@ -80,13 +80,13 @@ impl EngineError {
 
 /// The log of one Raft group on disk: records in order, and a few named values.
 ///
-/// Readers see a write when the call returns. It is on disk when `done` is called, or when the call returns if there is
-/// no `done`. Only one thread at a time changes records; reads and named values may come from any thread.
+/// Readers see a write when the call returns. The write is on disk when `done` is called, or when the call returns if
+/// there is no `done`. Only one thread at a time changes records; reads and named values may come from any thread.
 pub trait LogEngine: Send + Sync + 'static {
     /// Finishes a purge that a crash interrupted, then checks every value and that no record is missing.
     ///
-    /// `purged` is the last purged position. Records up to it can be on disk again after a crash; they are removed.
-    /// Called once after opening, before any other method that reads or writes records.
+    /// `purged` is the last purged position. Records up to that position can be on disk again after a crash, and are
+    /// removed. Called once after opening, before any other method that reads or writes records.
     fn recover(&self, purged: Option<u64>) -> Result<(), EngineError>;
 
     /// First and last log position; `None` for an empty log.
@@ -98,7 +98,7 @@ pub trait LogEngine: Send + Sync + 'static {
     /// Appends consecutive records.
     fn append(&self, records: &[Record], done: Done);
 
-    /// Removes the record `from` and all later ones.
+    /// Removes the record `from` and all later records.
     fn truncate(&self, from: u64) -> Result<(), EngineError>;
 
     /// Sets a named value and removes all records up to and including `upto`.
@@ -109,7 +109,7 @@ pub trait LogEngine: Send + Sync + 'static {
     /// Sets a named value.
     fn put(&self, name: &str, value: &[u8], done: Done);
 
-    /// Sets a named value without waiting for the disk. A crash may undo it.
+    /// Sets a named value without waiting for the disk. A crash may undo the write.
     fn put_lazily(&self, name: &str, value: &[u8]) -> Result<(), EngineError>;
 
     /// Reads a named value.

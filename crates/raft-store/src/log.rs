@@ -18,15 +18,15 @@ use crate::types::{Entry, LogId, StorageError, TypeConfig, Vote};
 const VOTE: &str = "vote";
 const COMMITTED: &str = "committed";
 const PURGED: &str = "purged";
-/// Size of the cache of decoded entries in bytes. Replication and apply read from it instead of from disk. It holds two seconds
-/// of a thousand busy workers' changes.
+/// Size of the cache of decoded entries in bytes. Replication and apply read from the cache instead of from disk. The
+/// cache holds two seconds of a thousand busy workers' changes.
 const CACHE_BYTES_MAX: usize = 8 << 20;
 /// Bytes of entries in one append message, well below the message size limit of the transport.
 const READ_BYTES_MAX: usize = 2 << 20;
-/// Memory that a cached entry takes in addition to its command, in bytes.
+/// Memory that a cached entry takes in addition to the command, in bytes.
 const ENTRY_BYTES: usize = 96;
 
-/// The log of one Raft group; clones share it.
+/// The log of one Raft group; clones share the state.
 #[derive(Clone)]
 pub struct LogStore {
     shared: Arc<Shared>,
@@ -74,7 +74,7 @@ impl Shared {
 struct PurgeLimit {
     /// Last log position that the snapshot on disk covers; `None`: nothing limits purges.
     covered: Option<u64>,
-    /// A purge beyond `covered`, done once a snapshot covers it.
+    /// A purge beyond `covered`, done once a snapshot covers that position.
     waiting: Option<LogId>,
 }
 
@@ -179,7 +179,7 @@ impl LogStore {
 
     /// Reports that the snapshot on disk covers the log up to `index`. From the first call on, purges wait for that.
     ///
-    /// Blocks while it does a purge that waited for this snapshot.
+    /// Blocks while performing a purge that waited for this snapshot.
     pub(crate) fn snapshot_on_disk(&self, index: u64) -> Result<(), EngineError> {
         let due = {
             let mut purge = self.shared.purge.lock();
@@ -242,7 +242,7 @@ impl LogStore {
         decode().map(Some).map_err(|error: CodecError| read_failed(&error))
     }
 
-    /// Entries of `from..to`, up to `bytes_max` bytes and at least one; from the cache if they are there.
+    /// Entries of `from..to`, up to `bytes_max` bytes and at least one; from the cache if possible.
     fn entries(&self, from: u64, to: u64, bytes_max: usize) -> Result<Vec<Entry>, StorageError> {
         if let Some(found) = self.shared.cache.lock().read(from, to, bytes_max) {
             return Ok(found);

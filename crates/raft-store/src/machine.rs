@@ -25,9 +25,9 @@ use crate::types::{Applied, Entry, LogId, SnapshotFile, SnapshotMeta, StorageErr
 /// One applied log entry.
 #[derive(Clone, Debug)]
 pub struct AppliedEntry<'a> {
-    /// Its log position.
+    /// The entry's log position.
     pub index: u64,
-    /// The encoded command, the decoded command and its reply; `None` for entries without a command.
+    /// The encoded command, the decoded command and the reply; `None` for entries without a command.
     pub command: Option<(&'a Bytes, &'a Command, &'a Reply)>,
     /// Digest of the state after this entry.
     pub digest: u64,
@@ -41,7 +41,7 @@ pub trait Observer: Send + Sync + 'static {
     fn installed(&self, index: u64, digest: u64);
 }
 
-/// The state with the log position up to which it is applied.
+/// The state with the last applied log position.
 #[derive(Default)]
 pub(crate) struct Replica {
     pub(crate) state: IndexState,
@@ -52,7 +52,7 @@ pub(crate) struct Replica {
 pub(crate) struct Shared {
     pub(crate) replica: RwLock<Replica>,
     current: Mutex<Option<(SnapshotMeta, PathBuf)>>,
-    /// Held while a snapshot becomes the current one: a build and an installation can end at the same time.
+    /// Held while a snapshot becomes current: a build and an installation can end at the same time.
     publishing: Mutex<()>,
     /// The log whose purges wait for snapshots of this state machine.
     log: Mutex<WeakLog>,
@@ -65,7 +65,7 @@ pub(crate) struct Shared {
     next_file: AtomicU64,
     /// Longest time that a snapshot blocked writes, in microseconds.
     pub(crate) snapshot_stall_us: AtomicU64,
-    /// Why the last snapshot build failed; `None` if it succeeded.
+    /// Why the last snapshot build failed; `None` after a success.
     pub(crate) build_error: Mutex<Option<String>>,
     pub(crate) failed_builds: AtomicU64,
 }
@@ -83,7 +83,7 @@ pub struct StateFile {
     pub file: File,
 }
 
-/// The state machine; clones share it.
+/// The state machine; clones share the state.
 #[derive(Clone)]
 pub struct Machine {
     pub(crate) shared: Arc<Shared>,
@@ -241,7 +241,7 @@ impl Machine {
         }
     }
 
-    /// Makes a written snapshot the current one, unless a newer one was installed during the build. Returns the current
+    /// Makes a written snapshot current, unless a newer snapshot was installed during the build. Returns the current
     /// snapshot.
     fn publish(&self, written: Written) -> Result<(SnapshotMeta, PathBuf), SnapshotError> {
         let Written { path, file, meta } = written;
@@ -260,7 +260,7 @@ impl Machine {
         Ok((meta, published))
     }
 
-    /// Records the current snapshot and does a purge of the log that waited for it.
+    /// Records the current snapshot and performs any log purge that was waiting.
     fn set_current(&self, meta: &SnapshotMeta, path: &Path) -> Result<(), SnapshotError> {
         *self.shared.current.lock() = Some((meta.clone(), path.to_owned()));
         let log = self.shared.log.lock().upgrade();
@@ -270,7 +270,7 @@ impl Machine {
         }
     }
 
-    /// Loads a received snapshot, makes it the current one and replaces the state. Blocks on the disk.
+    /// Loads a received snapshot, makes it current and replaces the state. Blocks on the disk.
     fn install(&self, wanted: &SnapshotMeta, received: &Path) -> Result<(), SnapshotError> {
         let shared = &self.shared;
         let loaded = load(received)?;
@@ -295,8 +295,8 @@ impl Machine {
             std::mem::replace(&mut replica.state, loaded.state)
         };
         shared.observer.installed(index, digest);
-        // The purge that this starts fails if the disk is full. Raft then starts again with this state, so it must already be
-        // that of the snapshot.
+        // The purge that `set_current` starts fails if the disk is full. Raft then restarts with the state in memory,
+        // which must already equal the snapshot.
         self.set_current(wanted, &path)?;
         drop(publishing);
         // Freed outside the locks: a large state takes long.
@@ -304,8 +304,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Writes the current state for a feed subscriber, into an unlinked file that disappears when it is closed. Blocks
-    /// on the disk.
+    /// Writes the current state for a feed subscriber, into an unlinked file that disappears when closed. Blocks on the
+    /// disk.
     pub(crate) fn export(&self) -> Result<StateFile, SnapshotError> {
         let shared = &self.shared;
         let (path, mut file) = shared.snapshots.create(self.next_file())?;
@@ -414,7 +414,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for Machine {
-    /// Builds a snapshot. A failure isn't returned, because openraft would end, and the node with it.
+    /// Builds a snapshot. A failure isn't returned, because openraft and the node would end.
     ///
     /// The result is then the current snapshot, which openraft ignores. The log is kept, and the build is requested
     /// again.

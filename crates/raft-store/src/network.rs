@@ -21,13 +21,13 @@ use crate::wire::{self, Envelope};
 
 /// Size of a snapshot chunk.
 const CHUNK_BYTES: usize = 1 << 20;
-/// Snapshot chunks that are read from disk before the transport needs them.
+/// Snapshot chunks that are read from disk ahead of the transport.
 const CHUNKS_AHEAD: usize = 2;
 /// A request without a reply is sent again after this time. Longer than any disk should take to store the entries.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
-/// A snapshot transfer without progress for this long is given up. There is no limit on its total time.
+/// A snapshot transfer without progress for this long is given up. There is no limit on the total time.
 const STALLED_AFTER: Duration = Duration::from_secs(30);
-/// The slowest rate at which a peer may load a snapshot that it has received.
+/// The slowest rate at which a peer may load a received snapshot.
 const LOADED_BYTES_PER_S: u64 = 4 << 20;
 /// First and longest pause before an unreachable peer is contacted again.
 const BACKOFF_FIRST: Duration = Duration::from_millis(200);
@@ -124,7 +124,7 @@ struct PendingAppend {
 /// A connection to one peer, for one term of this node as leader.
 ///
 /// openraft drops an append request that takes longer than a heartbeat interval, and sends the entries again together
-/// with new ones. A peer whose disk is slower than that would never acknowledge anything. The connection therefore
+/// with new entries. A peer whose disk is slower than that would never acknowledge anything. The connection therefore
 /// waits for the dropped request at the next call, and reports the entries that the peer has stored.
 pub(crate) struct Connection {
     transport: Arc<dyn PeerTransport>,
@@ -183,7 +183,7 @@ impl Connection {
         }
     }
 
-    /// Waits for the reply to the pending request, if there is one, and returns it with the request's last entry.
+    /// Waits for the reply to the pending request, if any, and returns the reply with the request's last entry.
     async fn pending_reply(&mut self) -> Option<(Option<LogId>, Result<Bytes, TransportError>)> {
         let pending = self.pending.get_mut();
         let request = pending.as_mut()?;
@@ -242,7 +242,7 @@ impl RaftNetwork<TypeConfig> for Connection {
             .filter(|stored| Some(*stored) > request.prev_log_id && Some(*stored) <= last)
         {
             // openraft counts a reply as a sign of life from the moment of this call, so the late reply itself can't be
-            // returned. A request without entries gets a new one, and the peer needs no disk for it.
+            // returned. A request without entries gets a fresh reply, and the peer needs no disk access.
             let confirm = AppendEntriesRequest {
                 vote: request.vote,
                 prev_log_id: Some(stored),
@@ -281,7 +281,7 @@ impl RaftNetwork<TypeConfig> for Connection {
             let len = file.metadata().await?.len();
             Ok::<_, std::io::Error>((file, len))
         };
-        // A newer snapshot may have replaced the file in the meantime. openraft then retries with the newer one.
+        // A newer snapshot may have replaced the file in the meantime. openraft then retries with the newer file.
         let (mut file, len) = opened
             .await
             .map_err(|error| StreamingError::Network(NetworkError::new(&error)))?;

@@ -42,7 +42,7 @@ pub enum SnapshotError {
         #[source]
         source: io::Error,
     },
-    /// The snapshot is on disk, but the log that it replaces can't be purged.
+    /// The snapshot is on disk, but the replaced log can't be purged.
     #[error("can't purge the log after a snapshot")]
     Purge(#[source] EngineError),
     /// The content differs from what was written.
@@ -53,7 +53,7 @@ pub enum SnapshotError {
         /// What was found.
         what: String,
     },
-    /// A newer version wrote it.
+    /// A newer version wrote the file.
     #[error("snapshot {} is from a newer version: {what}; start that version again, the data is unchanged", path.display())]
     Newer {
         /// The file.
@@ -74,7 +74,7 @@ impl SnapshotError {
     }
 }
 
-/// The directory with the current snapshot and with temporary files of new ones.
+/// The directory with the current snapshot and with temporary files of new snapshots.
 #[derive(Clone, Debug)]
 pub struct SnapshotDir {
     dir: PathBuf,
@@ -91,7 +91,7 @@ impl SnapshotDir {
     /// Opens a directory, and removes the temporary files that a crash left.
     ///
     /// # Errors
-    /// It can't be listed.
+    /// The directory can't be listed.
     pub fn open(dir: PathBuf) -> io::Result<Self> {
         for entry in std::fs::read_dir(&dir)? {
             let path = entry?.path();
@@ -220,10 +220,10 @@ pub(crate) fn snapshot_id(index: u64, term: u64, node: u64) -> String {
     format!("{index:020}-{term:020}-{node}")
 }
 
-/// Syncs a file every few megabytes while it is written.
+/// Syncs a file every few megabytes while writing.
 ///
-/// A flush of the log waits for other dirty pages of the file system too. Without these syncs it could wait for a whole
-/// snapshot.
+/// A flush of the log waits for other dirty pages of the file system too. Without these syncs the flush could wait for
+/// a whole snapshot.
 struct SyncedWriter<'a> {
     file: &'a mut File,
     unsynced: usize,

@@ -17,15 +17,15 @@ pub enum Encoded {
     Entry,
     /// A request with log entries.
     Append,
-    /// Its reply.
+    /// The reply to an append request.
     AppendReply,
     /// A request for a vote.
     Vote,
-    /// Its reply.
+    /// The reply to a vote request.
     VoteReply,
     /// The start of a snapshot.
     SnapshotHeader,
-    /// Its reply.
+    /// The reply to a snapshot.
     SnapshotReply,
 }
 
@@ -42,7 +42,7 @@ impl Encoded {
     ];
 }
 
-/// Decodes a value and encodes it again.
+/// Decodes and re-encodes a value.
 ///
 /// # Errors
 /// When the value can't be decoded.

@@ -6,10 +6,10 @@ use cairn_index::Reply;
 /// Address and data directory of a member, as stored in the replicated membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Peer {
-    /// Address at which other nodes reach it, `host:port`.
+    /// Address at which other nodes reach the member, `host:port`.
     pub address: String,
-    /// Random number that identifies its data directory. A node that lost its directory gets another number, so that it
-    /// can't vote under its old id.
+    /// Random number that identifies the member's data directory. A node that lost its directory gets another number,
+    /// and so can't vote under the old id.
     pub store: u64,
 }
 

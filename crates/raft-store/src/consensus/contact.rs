@@ -16,7 +16,7 @@ const NEVER_MS: u64 = 86_400_000;
 const TICK: Duration = Duration::from_millis(150);
 /// A longer gap between two ticks means that the process was stopped or got no CPU.
 const PAUSE: Duration = Duration::from_millis(600);
-/// Messages are ignored for this long after a pause: they may have waited in a buffer during the pause.
+/// Messages are ignored for this long after a pause: a message may have waited in a buffer during the pause.
 const QUARANTINE: Duration = Duration::from_millis(500);
 
 /// The last moment at which a majority is known to have followed the current leader.
@@ -31,7 +31,8 @@ struct State {
     leader_heard: Instant,
     /// Latest moment at which this node is known to have had all committed entries.
     complete: Option<Instant>,
-    /// Last entry that was committed at a later moment. The node was complete at that moment once it has applied it.
+    /// Last entry that was committed at a later moment. After applying that entry, the node counts as complete as of
+    /// that moment.
     committed: Option<(u64, Instant)>,
 }
 
@@ -47,7 +48,7 @@ impl State {
         }
     }
 
-    /// Takes in a message of the leader: entries up to `committed` were committed when a quorum was last known.
+    /// Records a message of the leader: entries up to `committed` were committed when a quorum was last known.
     fn committed(&mut self, committed: u64, applied: u64, quorum_age_ms: u64, now: Instant) {
         self.update_complete(applied);
         if self.committed.is_none()
@@ -112,7 +113,7 @@ impl Contact {
         self.state.lock().leader_heard
     }
 
-    /// Records that the leader has committed entries up to `committed`. This node has applied them up to `applied`.
+    /// Records that the leader has committed entries up to `committed`. This node has applied entries up to `applied`.
     pub(crate) fn committed(&self, committed: u64, applied: u64, quorum_age_ms: u64) {
         let mut state = self.state.lock();
         state.committed(committed, applied, quorum_age_ms, Instant::now());
@@ -178,7 +179,7 @@ mod tests {
         let mut state = State::new(start);
         state.quorum_known(40, at(100));
         assert_eq!(state.last, Some(at(60)));
-        // The process stops for five seconds. Right after that it reads a message from before the pause.
+        // The process stops for five seconds, and then reads a message from before the pause.
         state.quorum_known(40, at(5_100));
         state.tick(at(5_150));
         state.quorum_known(40, at(5_300));
@@ -198,7 +199,8 @@ mod tests {
         let mut state = State::new(start);
         state.committed(50, 10, 0, at(100));
         assert_eq!(state.complete, None, "40 entries are missing");
-        // Under load the newest entries are always missing, so the older moment is kept until it is reached.
+        // Under load the newest entries are always missing, so the older moment is kept until the node has caught up
+        // with that moment.
         state.committed(90, 40, 0, at(200));
         state.committed(99, 60, 20, at(300));
         assert_eq!(state.complete, Some(at(100)));

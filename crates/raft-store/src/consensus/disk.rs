@@ -1,4 +1,4 @@
-//! Raises an alarm before the disk is full, and makes the node reject writes until it is cleared.
+//! Raises an alarm before the disk is full, and makes the node reject writes until the alarm is cleared.
 
 use std::path::Path;
 use std::sync::Weak;
@@ -10,10 +10,10 @@ use crate::directory::{FREE_BYTES_MIN, free_bytes};
 
 /// How often the disk is checked.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// A raised alarm is cleared once this share of the limit is free again, so that it doesn't flicker.
+/// A raised alarm is cleared once this share of the limit is free again (hysteresis).
 const CLEARED_AT: f64 = 0.1;
 
-/// When a node stops accepting writes because of its disk.
+/// The disk limits at which a node stops accepting writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskLimits {
     /// Free space in bytes that a start needs, and below which writes are rejected.

@@ -1,7 +1,7 @@
-//! Elections: a follower stands only if a majority misses the leader as well, and a leader hands over before it stops.
+//! Elections: a follower stands only if a majority misses the leader as well, and a leader hands over before stopping.
 //!
-//! openraft's own election timer is off. It has no pre-vote, so a node that was cut off would return with a higher term
-//! and depose a healthy leader.
+//! openraft's own election timer is off. That timer has no pre-vote, so a node that was cut off would return with a
+//! higher term and depose a healthy leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -26,14 +26,14 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(1500);
 const CHECK_EVERY: Duration = Duration::from_millis(2);
 /// Time limit of one message about an election.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(300);
-/// How often the pause after a lost election doubles. Members of the first release have no pre-vote, so a node stands although it
-/// can't win. It must then be quiet for long enough that they catch up with its term.
+/// How often the pause after a lost election doubles. Members of the first release have no pre-vote, so a node stands
+/// although it can't win. The node must then stay quiet until these members have caught up with the term.
 const DOUBLINGS_MAX: u32 = 5;
 /// A log position that no log reaches.
 const NOWHERE: u64 = u64::MAX / 2;
 
-/// A follower grants votes once it has not heard from the leader for this long: the election timeout, less the time
-/// between two heartbeats, because the candidate may have missed the last one.
+/// A follower grants votes after hearing nothing from the leader for this long: the election timeout, less the time
+/// between two heartbeats, because the candidate may have missed the last heartbeat.
 pub(super) fn leader_lease(heartbeat: Duration, election: Duration) -> Duration {
     election.saturating_sub(heartbeat * 3 / 2).max(heartbeat * 5 / 4)
 }
@@ -179,7 +179,7 @@ impl Inner {
             let Ok((id, Ok(reply))) = reply else { continue };
             let agrees = match reply {
                 Ok(reply) => wire::vote_reply(reply).is_ok_and(|reply| reply.vote_granted),
-                // A member of an older version has no such call. It decides when it gets the vote request.
+                // A member of an older version has no such call, and decides on the vote request.
                 Err(TransportError::Unsupported) => true,
                 Err(TransportError::Unreachable(_) | TransportError::Rejected(_)) => false,
             };
@@ -190,7 +190,7 @@ impl Inner {
         granted
     }
 
-    /// Waits for a leader of this term or a later one. `None` if there is none in time.
+    /// Waits for a leader of this or a later term. `None` if there is none in time.
     async fn wait_for_leader(&self, term: u64, limit: Duration) -> Option<u64> {
         let mut metrics = self.raft().metrics();
         let known = metrics.wait_for(|metrics| metrics.current_term >= term && metrics.current_leader.is_some());
@@ -204,10 +204,10 @@ impl Inner {
         log.get_log_state().await.ok().map(|state| state.last_log_id)
     }
 
-    /// Ends the lease of the current leader on the other voters, so that they can vote at once.
+    /// Ends the lease of the current leader on the other voters, who then can vote at once.
     ///
-    /// openraft rejects votes while that lease runs. A message with a newer vote that isn't committed ends it. The voters
-    /// change nothing else, because no log has the position that the message continues from.
+    /// openraft rejects votes while that lease runs. A message with a newer vote that isn't committed ends the lease.
+    /// The voters change nothing else, because no log has the position that the message continues from.
     async fn end_leases(&self, electorate: &Electorate, term: u64) {
         let request = AppendEntriesRequest {
             vote: Vote::new(term, self.options.node),
@@ -258,7 +258,7 @@ impl Consensus {
         Ok(wire::put_vote_reply(&reply))
     }
 
-    /// Handles the leader's request to take over from it; returns the encoded reply once this node leads or has failed.
+    /// Handles the leader's request to take over; returns the encoded reply once this node leads or has failed.
     ///
     /// # Errors
     /// [`ReceiveError`] if the message is invalid or doesn't come from the leader, or if Raft has stopped.
@@ -303,7 +303,7 @@ impl Consensus {
     }
 
     async fn try_hand_over(&self, may_lead: impl Fn(u64) -> bool) -> bool {
-        // A command that is still on its way would make this log longer than the successor's.
+        // A command that is still in flight would make this log longer than the successor's.
         while Arc::strong_count(&self.inner.proposed) > 1 {
             tokio::time::sleep(CHECK_EVERY).await;
         }
@@ -348,7 +348,7 @@ impl Consensus {
         }
     }
 
-    /// Waits until this node knows the new leader, so that it can send its clients there.
+    /// Waits until this node knows the new leader, so that clients can be sent there.
     async fn wait_for_successor(&self) {
         let mut metrics = self.inner.raft().metrics();
         let node = self.inner.options.node;

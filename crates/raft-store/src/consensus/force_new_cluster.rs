@@ -17,7 +17,7 @@ impl Observer for Nobody {
     fn installed(&self, _index: u64, _digest: u64) {}
 }
 
-/// Makes a stopped node the only member of its cluster and keeps its log. Works on any node, even on a removed one.
+/// Makes a stopped node the only member of the cluster and keeps the log. Works on any node, even on a removed node.
 ///
 /// Entries that only the lost nodes had are lost. Other remaining nodes must be added again with empty data
 /// directories.

@@ -1,4 +1,4 @@
-//! Membership changes. A joining node is a learner first, and becomes a voter once it has caught up.
+//! Membership changes. A joining node is a learner first, and becomes a voter after catching up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -33,7 +33,7 @@ pub enum ChangeError {
     /// Another change isn't finished.
     #[error("another membership change is in progress; try again when it is finished")]
     InProgress,
-    /// The joining node made no progress; it stays a learner.
+    /// The joining node made no progress and stays a learner.
     #[error(
         "node {id} received nothing for {waited:?} and stays a learner; check that it runs and is reachable at its address"
     )]
@@ -94,8 +94,8 @@ impl Consensus {
         })
     }
 
-    /// Adds a node as a learner, waits until it has caught up, and makes it a voter. Gives up after `timeout` without
-    /// progress.
+    /// Adds a node as a learner, waits until the node has caught up, and promotes the node to a voter. Gives up after
+    /// `timeout` without progress.
     ///
     /// # Errors
     /// [`ChangeError`]. Fails if the id already belongs to a member with another address or data directory.

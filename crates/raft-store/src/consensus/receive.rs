@@ -21,13 +21,13 @@ const SNAPSHOT_BYTES_MAX: u64 = 16 << 30;
 /// Why a message from a peer is rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum ReceiveError {
-    /// It can't be decoded.
+    /// The message can't be decoded.
     #[error("can't decode the message: {0}")]
     Unreadable(String),
-    /// It comes from another cluster.
+    /// The message comes from another cluster.
     #[error("the message comes from another cluster; correct `cluster` or the addresses in `initial_members`")]
     OtherCluster,
-    /// It is addressed to another node.
+    /// The message is addressed to another node.
     #[error(
         "the message is addressed to node {wanted}, but this is node {node}; correct the addresses in `initial_members`"
     )]
@@ -37,7 +37,7 @@ pub enum ReceiveError {
         /// This node.
         node: u64,
     },
-    /// It is addressed to an earlier data directory of this node.
+    /// The message is addressed to an earlier data directory of this node.
     #[error(
         "node {node} became a member with another data directory; start it with that one, or with an empty one to join again"
     )]
@@ -115,7 +115,7 @@ impl Consensus {
         Ok(wire::put_append_reply(&reply))
     }
 
-    /// Rejects entries that this version can't apply, so that the node continues and only lags behind until it is upgraded.
+    /// Rejects entries that this version can't apply, so that the node continues and only lags behind until upgraded.
     fn check_supported(&self, request: &AppendEntriesRequest<TypeConfig>) -> Result<(), ReceiveError> {
         let unsupported = request.entries.iter().find_map(|entry| match &entry.payload {
             EntryPayload::Normal(payload) => Some((entry.log_id.index, codec::check_supported(&payload.0).err()?)),
@@ -191,7 +191,8 @@ impl Consensus {
     }
 }
 
-/// A partly received file, removed on drop. Installing the snapshot renames it, so that nothing is left to remove.
+/// A partly received file, removed on drop. Installing the snapshot renames the file, so that nothing is left to
+/// remove.
 struct Part(PathBuf);
 
 impl Drop for Part {

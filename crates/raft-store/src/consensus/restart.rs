@@ -1,7 +1,7 @@
 //! Restarts Raft on this node after a full disk stopped it.
 //!
 //! After a failed write neither the log database nor openraft can continue. The replicated state stays in memory, so
-//! that reads go on. Once there is space, the log is opened again and Raft starts with it.
+//! that reads go on. Once there is space, the log is opened again and Raft restarts.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};

@@ -11,11 +11,11 @@ use crate::directory::DataDir;
 use crate::snapshot::{SnapshotDir, SnapshotError, snapshot_id, write_to};
 use crate::types::{LogId, Membership, Peer, SnapshotMeta, StoredMembership, Vote};
 
-/// Term of the restored state. The first election starts a later one.
+/// Term of the restored state. The first election starts a later term.
 const TERM: u64 = 1;
 
-/// Writes `state` into the empty data directory of a node, which is then the only member of a new cluster. Others join it
-/// with empty directories.
+/// Writes `state` into the empty data directory of a node, which is then the only member of a new cluster. Other nodes
+/// join with empty directories.
 ///
 /// # Errors
 /// As [`super::Consensus::open`]; also for a directory with data.

@@ -14,10 +14,10 @@ pub struct Retention {
     pub snapshot_after_bytes: u64,
     /// A snapshot is taken after this many entries.
     pub snapshot_after_entries: u64,
-    /// Newer log is kept, so that a member can catch up from the log after a short outage. Without it, every restart of
-    /// a member causes a snapshot transfer.
+    /// How long the log is kept, so that a member can catch up from the log after a short outage. Otherwise, every
+    /// restart of a member causes a snapshot transfer.
     pub keep_log_for: Duration,
-    /// Above this size in bytes, the oldest log is purged even if it is newer than `keep_log_for`.
+    /// Above this size in bytes, the oldest log is purged even if newer than `keep_log_for`.
     pub keep_log_bytes_max: u64,
     /// How often the schedule is checked.
     pub check_every: Duration,
@@ -45,7 +45,7 @@ struct Sample {
     appended: u64,
 }
 
-/// The last entry to purge: the snapshot covers it, and it is old enough or beyond the size limit.
+/// The last entry to purge: covered by the snapshot, and old enough or beyond the size limit.
 fn purge_upto(samples: &VecDeque<Sample>, retention: &Retention, now: Instant, appended: u64, snapshot: u64) -> u64 {
     let old = samples.iter().take_while(|sample| {
         now.duration_since(sample.at) >= retention.keep_log_for
@@ -58,7 +58,7 @@ fn purge_upto(samples: &VecDeque<Sample>, retention: &Retention, now: Instant, a
 #[derive(Default)]
 struct History {
     samples: VecDeque<Sample>,
-    /// Position of the newest snapshot, and the bytes appended when it was first seen.
+    /// Position of the newest snapshot, and the bytes appended when that snapshot was first seen.
     at_snapshot: (u64, u64),
     requested: Option<Instant>,
 }
@@ -72,7 +72,7 @@ pub(super) async fn run(retention: Retention, member: Weak<Inner>) {
         let state = inner.run_state.borrow().clone();
         match state {
             RunState::Running => check(&retention, &inner, &mut history).await,
-            // The log will be opened again, and counts its bytes from 0 then.
+            // The log will be opened again, and the byte count restarts at 0.
             RunState::DiskFull(_) => history = History::default(),
             RunState::Stopped(_) => return,
         }
@@ -119,7 +119,7 @@ async fn check(retention: &Retention, inner: &Inner, history: &mut History) {
     if upto > purged {
         let _ = raft.trigger().purge_log(upto).await;
     }
-    // Of the samples up to the purge position, only the last one is needed.
+    // Of the samples up to the purge position, only the last is needed.
     while samples.len() > 2 && samples[1].applied <= upto {
         samples.pop_front();
     }

@@ -15,7 +15,7 @@ pub struct MemberView {
     pub id: u64,
     /// Address and data directory.
     pub peer: Peer,
-    /// Whether it votes.
+    /// Whether the member votes.
     pub voter: bool,
 }
 
@@ -44,12 +44,11 @@ pub struct NodeView {
     pub members: Vec<MemberView>,
     /// On the leader: last entry that each member is known to have stored.
     pub matched: BTreeMap<u64, u64>,
-    /// Why this node doesn't follow the log at the moment, if it continues later: the disk is full, or the leader has a newer
-    /// version.
+    /// Why this node temporarily doesn't follow the log: the disk is full, or the leader has a newer version.
     pub paused: Option<String>,
     /// Whether a full disk is the reason.
     pub is_disk_full: bool,
-    /// Why Raft has ended for good, if it has.
+    /// Why Raft has ended for good; `None` otherwise.
     pub stopped: Option<String>,
 }
 
@@ -132,7 +131,7 @@ impl Consensus {
         tokio::select! {
             changed = metrics.changed() => {
                 if changed.is_err() {
-                    // Raft has ended; the run state shows whether it starts again, with other metrics.
+                    // Raft has ended; the run state shows whether Raft starts again, with other metrics.
                     seen.metrics = None;
                     return run_state.changed().await.is_ok();
                 }

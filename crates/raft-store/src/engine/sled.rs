@@ -1,8 +1,8 @@
 //! The log in a sled 0.34 database, used in a way that lost no data in simulated power cuts.
 //!
-//! One database, one tree of records, one flusher thread, large segments, no background flush. sled's `flush` only writes the data
-//! out (`sync_file_range`), so each flush is followed by an `fdatasync` of `<dir>/db`. Values are stored in small
-//! parts, because sled moves large ones to files that it never syncs. Every value has a checksum.
+//! One database, one tree of records, one flusher thread, large segments, no background flush. sled's `flush` only
+//! writes the data out (`sync_file_range`), so each flush is followed by an `fdatasync` of `<dir>/db`. Values are
+//! stored in small parts, because sled moves large values to files that are never synced. Every value has a checksum.
 //!
 //! With plain `flush()`, sled 0.34 lost acknowledged entries in 60 of 60 simulated power cuts; do not use the sled 1.0
 //! alphas.
@@ -31,15 +31,15 @@ use super::{Done, EngineError, LogEngine, Record, VALUE_BYTES_MAX};
 /// Size of a database segment. Existing databases can't be opened with another value.
 const SEGMENT_BYTES: usize = 8 << 20;
 /// Size of sled's page cache. Small, because [`LogStore`](crate::log::LogStore) caches the entries that are usually
-/// read. sled needs [`Eviction`] to keep to it.
+/// read. sled needs [`Eviction`] to keep to this size.
 const CACHE_BYTES: u64 = 2 << 20;
 /// Maximum number of writes that wait for a flush. openraft waits for each append, so there are few.
 const FLUSHES_MAX: usize = 1024;
 /// Records that are removed in one atomic batch.
 const REMOVALS_PER_BATCH: usize = 4096;
-/// Their size in bytes. Their pages are in memory until the batch ends.
+/// Maximum size of one batch of removed records, in bytes. The records' pages stay in memory until the batch ends.
 const REMOVAL_BYTES_PER_BATCH: usize = 4 << 20;
-/// Every stored value begins with its CRC-32.
+/// Every stored value begins with a CRC-32.
 const CRC_BYTES: usize = 4;
 /// How long to wait for the lock of a database that this process has just closed.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -48,10 +48,10 @@ const LOCK_RETRY: Duration = Duration::from_millis(20);
 
 /// Longest part of a record under one key.
 ///
-/// sled writes a tree leaf of more than a quarter of a segment (2 MiB) to a file of its own, which it never syncs. A
+/// sled writes a tree leaf of more than a quarter of a segment (2 MiB) to a separate file, which is never synced. A
 /// leaf has at most 16 keys, and up to 3 more after a merge, so leaves of parts stay below 1.3 MiB.
 ///
-/// The first leaf is the most likely one: it also has the named values, and sled writes it again after ten changes.
+/// The first leaf is most at risk: that leaf also has the named values, and sled rewrites the leaf after ten changes.
 const PART_BYTES: usize = 64 << 10;
 
 /// First byte of a record's key; the big-endian log position follows.
@@ -61,7 +61,7 @@ const PART: u8 = 2;
 /// First byte of a named value's key; the name follows.
 const NAMED: u8 = 0;
 
-/// A key with its value.
+/// A key-value pair.
 type Pair = sled::Result<(IVec, IVec)>;
 
 /// The log of one Raft group in a sled database.
@@ -90,7 +90,7 @@ fn open_when_free(config: &sled::Config) -> sled::Result<sled::Db> {
 }
 
 impl SledEngine {
-    /// Opens the database in `dir`, or creates it. Call [`LogEngine::recover`] before any other method.
+    /// Opens or creates the database in `dir`. Call [`LogEngine::recover`] before any other method.
     ///
     /// # Errors
     /// [`EngineError`], with cause and remedy.
@@ -190,7 +190,7 @@ impl SledEngine {
             .flatten()
     }
 
-    /// Joins the parts of a record and verifies its checksum.
+    /// Joins the parts of a record and verifies the checksum.
     fn open_record(&self, index: u64, first: &[u8]) -> Result<Bytes, EngineError> {
         let mut whole = Cow::Borrowed(first);
         for part in self.later_parts(index, first) {
@@ -200,7 +200,7 @@ impl SledEngine {
         self.open_value(&whole, || format!("record {index}"))
     }
 
-    /// Must follow every write or read of records, so that their pages leave the memory again.
+    /// Must follow every write or read of records, so that the pages leave the memory again.
     fn loaded(&self, bytes: usize) -> Result<(), EngineError> {
         let evicted = self.eviction.after_loading(bytes);
         evicted.map_err(|error| translate(&self.dir, &error))
@@ -234,7 +234,8 @@ impl SledEngine {
         }
     }
 
-    /// Removes the first of some consecutive records with all their parts, in one atomic batch. Returns whether there were any.
+    /// Removes the first of some consecutive records with all parts, in one atomic batch. Returns whether there were
+    /// any.
     fn remove_batch(&self, records: impl Iterator<Item = Pair>) -> Result<bool, EngineError> {
         let (mut batch, mut bytes) = (Batch::default(), 0);
         for pair in records.take(REMOVALS_PER_BATCH) {
@@ -272,7 +273,7 @@ impl SledEngine {
 impl Drop for SledEngine {
     fn drop(&mut self) {
         drop(self.flushes.lock().take());
-        // The callback of a flush can have the last reference. Its thread ends by itself then.
+        // The callback of a flush can have the last reference. The flusher thread then ends without a join.
         let is_other = |flusher: &JoinHandle<()>| flusher.thread().id() != std::thread::current().id();
         if let Some(flusher) = self.flusher.lock().take().filter(is_other) {
             let _ = flusher.join();
@@ -369,7 +370,7 @@ impl LogEngine for SledEngine {
         // The purge position must be on disk before the first record is removed.
         self.flush_now()?;
         self.remove_upto(upto)?;
-        // Without this flush a crash brings the records back, below a gap once new ones were appended.
+        // Without this flush a crash brings the records back, below a gap once new records were appended.
         self.flush_now()
     }
 
@@ -402,7 +403,7 @@ impl LogEngine for SledEngine {
     }
 }
 
-/// Makes all queued writes durable with one flush and calls their callbacks. Ends when the engine is dropped.
+/// Makes all queued writes durable with one flush and calls the callbacks. Ends when the engine is dropped.
 fn flush_loop(dir: &Path, db: &Db, file: &File, waiting: &Receiver<Done>) {
     let mut failed: Option<EngineError> = None;
     let mut synced = HashSet::new();
@@ -431,7 +432,7 @@ fn flush_loop(dir: &Path, db: &Db, file: &File, waiting: &Receiver<Done>) {
 /// Syncs the files in which sled keeps large leaves, since sled doesn't.
 ///
 /// Only records that an older version stored in one piece make leaves that large. `synced` has the names of files that
-/// were synced before; sled never changes a file once it is written.
+/// were synced before; sled never changes a written file.
 fn sync_blobs(dir: &Path, synced: &mut HashSet<OsString>) -> io::Result<()> {
     let blobs = dir.join("blobs");
     let mut present = HashSet::new();
@@ -440,7 +441,7 @@ fn sync_blobs(dir: &Path, synced: &mut HashSet<OsString>) -> io::Result<()> {
         if !synced.contains(&entry.file_name()) {
             match File::open(entry.path()) {
                 Ok(file) => file.sync_all()?,
-                // sled removed it meanwhile.
+                // sled removed the file meanwhile.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 Err(error) => return Err(error),
             }

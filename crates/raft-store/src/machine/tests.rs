@@ -59,7 +59,7 @@ async fn older_received_snapshot_leaves_the_current_one() {
     assert_eq!(open(own.path()).snapshot_index(), Some(5));
 }
 
-/// openraft purges the log of a follower before it has installed the snapshot that replaces the log.
+/// openraft purges the log of a follower before installing the snapshot that replaces the log.
 #[tokio::test]
 async fn log_is_kept_until_the_snapshot_is_installed() {
     let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());

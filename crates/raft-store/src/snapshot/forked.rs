@@ -34,7 +34,7 @@ pub(super) struct Writer {
     ended: bool,
 }
 
-/// Forks a child that runs `write` on `file`, with the memory as it is now.
+/// Forks a child that runs `write` on `file`, with a copy-on-write view of the current memory.
 pub(super) fn spawn(file: &File, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<Writer> {
     let parent = std::process::id();
     let number = file.as_raw_fd();
@@ -121,7 +121,7 @@ impl Writer {
         }
     }
 
-    /// Exit status of the child; `None` while it runs.
+    /// Exit status of the child; `None` while the child runs.
     fn poll(&mut self, options: libc::c_int) -> io::Result<Option<libc::c_int>> {
         let mut status = 0;
         loop {

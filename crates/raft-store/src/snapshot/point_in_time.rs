@@ -13,11 +13,11 @@ use crate::machine::Replica;
 /// few milliseconds, less than a fork.
 pub(crate) const FORK_FROM_BYTES: u64 = 8 << 20;
 
-/// Writes the replica as it is at one instant to `file`. Returns what `describe` read at that instant, and how long
-/// writes to the replica were blocked.
+/// Writes the replica as of one instant to `file`. Returns what `describe` read at that instant, and how long writes to
+/// the replica were blocked.
 ///
-/// From `fork_from` bytes on, a forked process writes the state without copying it. If the fork fails, the state is
-/// copied, which takes longer and needs as much memory again.
+/// From `fork_from` bytes on, a forked process writes the state without a copy. If the fork fails, the state is copied,
+/// which takes longer and needs as much memory again.
 pub(crate) fn write_point_in_time<T>(
     replica: &RwLock<Replica>,
     fork_from: u64,

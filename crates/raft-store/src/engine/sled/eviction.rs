@@ -4,22 +4,22 @@
 //! after each 64 accesses, and never its latest page. So the cache keeps several hundred leaves, which are hundreds of MiB if
 //! the records are large.
 //!
-//! The database therefore has a second tree of tiny leaves, which spread over all shards. Reading one of them often enough
-//! makes its shard evict the log's leaves. These reads go round the tree, as the hand of a clock cache does. The tree holds no
-//! data, and releases without this module ignore it.
+//! The database therefore has a second tree of tiny leaves, which spread over all shards. Reading such a leaf often
+//! enough makes that leaf's shard evict the log's leaves. These reads go round the tree, as the hand of a clock cache
+//! does. The tree holds no data, and releases without this module ignore the tree.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use sled::{Db, Tree};
 
 const SHARDS: usize = 256;
-/// Accesses after which a shard has certainly evicted: its queue of 64, and one that finds the queue full.
+/// Accesses after which a shard has certainly evicted: 64 to fill the queue, and another that finds the queue full.
 const ACCESSES: usize = 65;
 /// Keys in a leaf after inserts in ascending order.
 const KEYS_PER_LEAF: usize = 9;
 /// More than one for each shard, because page numbers in an existing database aren't consecutive.
 const LEAVES: usize = 2 * SHARDS;
-/// One more shard evicts after this number of bytes, so all of them do within 4 MiB.
+/// One more shard evicts after this number of bytes, so all shards do within 4 MiB.
 const STEP_BYTES: usize = (4 << 20) / SHARDS;
 
 /// Evicts pages as fast as the log loads them.
@@ -29,7 +29,7 @@ pub(super) struct Eviction {
 }
 
 impl Eviction {
-    /// Opens the tree of tiny leaves, and fills it if it is new or a crash has left it incomplete.
+    /// Opens the tree of tiny leaves, and fills a tree that is new, or incomplete after a crash.
     pub(super) fn open(db: &Db) -> sled::Result<Self> {
         let hand = db.open_tree("eviction")?;
         let keys = LEAVES * KEYS_PER_LEAF;
@@ -58,8 +58,8 @@ impl Eviction {
     }
 }
 
-/// Frees the pages and write buffers that sled has discarded on this thread. Otherwise each thread collects 64 of them first,
-/// and a write buffer has the size of a segment.
+/// Frees the pages and write buffers that sled has discarded on this thread. Otherwise each thread collects 64 objects
+/// first, and a write buffer has the size of a segment.
 pub(super) fn free_garbage() {
     sled::crossbeam_pin().flush();
 }
