@@ -1,4 +1,5 @@
-//! `cairn bench chat`: sends steady multi-turn chat traffic to routers that run already. `cairn up --load` runs it too.
+//! `cairn bench chat`: sends steady multi-turn chat traffic to routers that run already. `cairn up --load` runs this
+//! benchmark too.
 
 mod conversations;
 
@@ -23,7 +24,7 @@ use self::conversations::{Conversations, Turn};
 use crate::live::load::{FAILURES_PRINTED, Response, Sender};
 use crate::live::text::Words;
 
-/// A slower response is given up. With [`RATE_MAX`], this bounds the open requests and their memory.
+/// A slower response is given up. With [`RATE_MAX`], this limit bounds the open requests and their memory.
 const RESPONSE_TIME_MAX: Duration = Duration::from_secs(60);
 const RATE_MAX: f64 = 200.0;
 
@@ -84,7 +85,7 @@ struct Totals {
     within_slos: Option<u64>,
 }
 
-/// Sends the traffic, and prints what became of it.
+/// Sends the traffic, and prints the results.
 pub fn run(args: &ChatBenchArgs) -> anyhow::Result<()> {
     let duration = Duration::from_micros(args.duration.0);
     let turns = Conversations::new(args.seed, args.rate).take_while(|turn| args.end_with_stdin || turn.at < duration);

@@ -59,7 +59,7 @@ pub struct ClusterBenchArgs {
     json: bool,
 }
 
-/// Runs the benchmark and prints its results.
+/// Runs the benchmark and prints the results.
 pub fn run(args: &ClusterBenchArgs) -> anyhow::Result<()> {
     let parent = args.dir.clone().unwrap_or_else(std::env::temp_dir);
     let dir = tempfile::Builder::new()
@@ -102,7 +102,7 @@ pub fn run(args: &ClusterBenchArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The results of an interrupted benchmark as JSON, without those that weren't measured.
+/// The results of an interrupted benchmark as JSON, without the figures that weren't measured.
 fn measured_only(report: &Report) -> Value {
     let mut results = json!(report);
     if let Some(results) = results.as_object_mut() {

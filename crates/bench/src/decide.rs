@@ -36,7 +36,7 @@ pub struct DecideBenchArgs {
     json: bool,
 }
 
-/// Runs the benchmark and prints its results.
+/// Runs the benchmark and prints the results.
 pub fn run(args: &DecideBenchArgs) -> anyhow::Result<()> {
     let mut rows = Vec::new();
     let interrupt = Interrupt::watch()?;

@@ -1,4 +1,4 @@
-//! Reads a streamed response of the OpenAI API: when its first token arrived, and its usage.
+//! Reads a streamed response of the OpenAI API: the arrival of the first token, and the usage.
 
 use serde_json::Value;
 
@@ -20,8 +20,8 @@ pub struct Usage {
 }
 
 impl Events {
-    /// Adds the next bytes. Returns whether they complete the first token's event. Routers may send keep-alive comments and the
-    /// role long before it.
+    /// Adds the next bytes. Returns whether the bytes complete the first token's event. Routers may send keep-alive
+    /// comments and the role long before that event.
     pub fn push(&mut self, data: &[u8]) -> bool {
         self.text.extend_from_slice(data);
         while !self.has_token
@@ -47,7 +47,7 @@ impl Events {
         })
     }
 
-    /// Whether the stream has its regular end.
+    /// Whether the stream ended with `[DONE]`.
     pub fn is_complete(&self) -> bool {
         self.text.trim_ascii_end().ends_with(b"[DONE]")
     }

@@ -1,5 +1,5 @@
-//! `cairn bench`: benchmarks of Cairn itself. They start Cairn's roles as processes and measure them from outside, or run the
-//! core libraries in this process.
+//! `cairn bench`: benchmarks of Cairn itself. The benchmarks start Cairn's roles as processes and measure them from
+//! outside, or run the core libraries in this process.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -45,7 +45,7 @@ pub enum BenchCommand {
     Failover(cluster::FailoverBenchArgs),
 }
 
-/// Runs one benchmark and prints its results.
+/// Runs one benchmark and prints the results.
 ///
 /// # Errors
 /// If a process can't be started, stops responding or returns a wrong result.
@@ -63,7 +63,8 @@ pub fn run(command: BenchCommand) -> anyhow::Result<()> {
     }
 }
 
-/// A port on loopback that no other process gets until this one exits. A server may take minutes before it listens.
+/// A port on loopback that no other process gets until this process exits. A server may take minutes to start
+/// listening.
 fn free_port() -> anyhow::Result<u16> {
     let held = HeldPort::hold(0).context("no free port on loopback")?;
     Ok(ManuallyDrop::new(held).port())

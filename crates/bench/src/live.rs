@@ -41,7 +41,7 @@ use clap::builder::ArgPredicate;
 
 use self::engines::{EngineArgs, Engines};
 
-/// Interval at which agents read the load of their engines; the replay simulates the same one.
+/// Interval at which agents read engine load; the replay simulates the same interval.
 const LOAD_INTERVAL_MS: u64 = 500;
 /// Maximum number of live runs per policy.
 const RUNS_MAX: u32 = 20;
@@ -65,10 +65,11 @@ pub struct LiveBenchArgs {
     capacity: capacity::CapacityArgs,
     #[command(flatten)]
     engine: EngineArgs,
-    /// Routing policies to measure [default: kv,prefix,random; with --compare kv,round-robin; for capacity kv]. For capacity, each
-    /// may have options, as in kv:routers=2 or kv:no-queue:gate=28. With a gate, the client limits its open conversations to that number.
-    /// With kv:envoy, requests go through the program envoy and the routers' endpoint pickers; with kv:envoy=metadata, in Istio's style.
-    /// kv:target=MS:tpot=MS sets the TTFT and TPOT SLOs of the routers, as the default does with --slo-tpot. With kv:program=FILE, they are another build.
+    /// Routing policies to measure [default: kv,prefix,random; with --compare kv,round-robin; for capacity kv]. For
+    /// capacity, each may have options, as in kv:routers=2 or kv:no-queue:gate=28. With a gate, the client limits its
+    /// open conversations to that number. With kv:envoy, requests go through the program envoy and the routers'
+    /// endpoint pickers; with kv:envoy=metadata, in Istio's style. kv:target=MS:tpot=MS sets the TTFT and TPOT SLOs of
+    /// the routers, as the default does with --slo-tpot. With kv:program=FILE, the routers run that build.
     #[arg(long, value_name = "A,B,...")]
     policies: Option<String>,
     /// Number of engines. A data-parallel (DP) group in --timing is one engine.
@@ -128,7 +129,7 @@ impl LiveBenchArgs {
     }
 }
 
-/// Runs the benchmark and prints its results.
+/// Runs the benchmark and prints the results.
 pub fn run(args: &LiveBenchArgs) -> anyhow::Result<()> {
     if !args.speed.is_finite() || args.speed <= 0.0 {
         bail!("--speed is {}; use a number above 0", args.speed);

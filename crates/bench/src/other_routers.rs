@@ -1,4 +1,4 @@
-//! Other public routers to compare with, each installed from PyPI into a virtual environment of its own.
+//! Other public routers to compare with, each installed from PyPI into a separate virtual environment.
 
 pub mod dynamo;
 mod process;
@@ -19,21 +19,21 @@ use crate::{free_port, version};
 /// How to install and start another router.
 #[derive(Debug, PartialEq)]
 pub struct OtherRouter {
-    /// Name in the results, and of its environment.
+    /// Name in the results, and of the virtual environment.
     pub name: &'static str,
     /// The settings that a comparison tries, as `POLICY[:option=value...]`. The first is the router's cache-aware default.
     pub settings: &'static [&'static str],
-    /// The settings that a measurement of capacity tries. docs/bench.md says how they were chosen.
+    /// The settings that a measurement of capacity tries. docs/bench.md says how the settings were chosen.
     pub overload_settings: &'static [&'static str],
     python: &'static str,
     /// PyPI packages, in the versions that the settings are for.
     packages: &'static str,
-    /// Commands that start it and that print its version. Their programs are in the environment.
+    /// Commands that start the router and print the version. The programs are in the environment.
     launch: &'static [&'static str],
     version: &'static [&'static str],
-    /// The name that the program prints before its version.
+    /// The name that the program prints before the version.
     calls_itself: &'static str,
-    /// The option that names the number of an engine's ranks, if the router can choose among those of vLLM.
+    /// The option that names the number of an engine's ranks, if the router can choose among vLLM's ranks.
     ranks_option: Option<&'static str>,
 }
 
@@ -41,14 +41,15 @@ pub struct OtherRouter {
 pub const OTHER_ROUTERS: [&OtherRouter; 4] = [
     &OtherRouter {
         name: "sglang-router",
-        // By default, a request follows a match of 30 % of its prompt until its engine has 64 requests more than others.
+        // By default, a request follows a match of 30 % of the prompt until that engine has 64 requests more than
+        // others.
         settings: &[
             "cache_aware",
             "cache_aware:balance-abs-threshold=8",
             "cache_aware:cache-threshold=0.7:balance-abs-threshold=16",
             "power_of_two",
         ],
-        // Its queue limits concurrent requests, and served fewer.
+        // The router's queue is left out: by limiting concurrency, the queue served fewer requests.
         overload_settings: &[
             "cache_aware:cache-threshold=0.7:balance-abs-threshold=16",
             "manual:assignment-mode=min_group",
@@ -69,7 +70,7 @@ pub const OTHER_ROUTERS: [&OtherRouter; 4] = [
             "cache_aware:cache-threshold=0.7",
             "least_load",
         ],
-        // Its queue limits concurrent requests, and served fewer.
+        // The router's queue is left out: by limiting concurrency, the queue served fewer requests.
         overload_settings: &[
             "cache_aware:cache-threshold=0.7:disable-worker-overload-protection",
             "cache_aware:sticky-sessions",
@@ -99,7 +100,7 @@ pub const OTHER_ROUTERS: [&OtherRouter; 4] = [
         python: "python3",
         packages: "vllm-router==0.1.17",
         launch: &["vllm-router"],
-        // It has no --version.
+        // The program has no --version.
         version: &[
             "python",
             "-c",
@@ -111,7 +112,7 @@ pub const OTHER_ROUTERS: [&OtherRouter; 4] = [
     DYNAMO,
 ];
 
-/// Dynamo's frontend. It needs engines with KV events.
+/// Dynamo's frontend, which needs engines with KV events.
 pub const DYNAMO: &OtherRouter = &OtherRouter {
     name: "dynamo",
     settings: &[
@@ -139,16 +140,16 @@ const KV_AWARE: &str = "kv_aware";
 /// A router that was found in its environment.
 #[derive(Clone, Debug)]
 pub struct Installed {
-    /// Which one.
+    /// The router's description.
     pub router: &'static OtherRouter,
-    /// Name and version, as the program reports them.
+    /// Name and version, as reported by the program.
     pub version: String,
     bin: PathBuf,
 }
 
 impl OtherRouter {
-    /// Finds the router in the environment `dir/NAME`, or else in the environment `dir`, and checks that it is the right program:
-    /// the package `sglang-router` also installs a script named `smg`.
+    /// Finds the router in the environment `dir/NAME`, or else in the environment `dir`, and checks the program's
+    /// identity: the package `sglang-router` also installs a script named `smg`.
     pub fn find(&'static self, dir: &Path) -> anyhow::Result<Installed> {
         let (name, own) = (self.name, dir.join(self.name));
         let (python, venv, packages) = (self.python, own.display(), self.packages);
@@ -171,7 +172,7 @@ impl OtherRouter {
         })
     }
 
-    /// The argument that makes it choose among so many ranks of each engine; `None` for one rank.
+    /// The argument that makes the router choose among each engine's `ranks` ranks; `None` for one rank.
     fn by_rank(&self, ranks: u32) -> anyhow::Result<Option<String>> {
         match self.ranks_option {
             _ if ranks == 1 => Ok(None),
@@ -185,7 +186,8 @@ impl OtherRouter {
 }
 
 impl Installed {
-    /// Starts the router with a `setting` in front of `engines`. `model` is their configuration, if they publish KV events.
+    /// Starts the router with a `setting` in front of `engines`. `model` is the engines' configuration, if they publish
+    /// KV events.
     pub async fn start(
         &self,
         setting: &str,
@@ -239,7 +241,7 @@ async fn event_options(engines: &[String], model: &ModelConfig) -> anyhow::Resul
             let sockets = (0..model.timing.ranks).map(|rank| sources[rank.to_string()][field].as_str());
             let sockets: Option<Vec<&str>> = sockets.collect();
             let sockets = sockets.with_context(|| format!("{engine} lists no {field} for its KV events"))?;
-            // vLLM reports the wildcard on which it listens.
+            // vLLM reports the wildcard listen address.
             options.push(format!(
                 "{option}={engine}={}",
                 sockets.join(",").replace('*', "127.0.0.1")

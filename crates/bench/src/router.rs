@@ -124,7 +124,7 @@ fn only(text: &str) -> Result<Only, String> {
     }
 }
 
-/// Runs the benchmark and prints its results.
+/// Runs the benchmark and prints the results.
 pub fn run(args: RouterBenchArgs) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -147,7 +147,7 @@ pub fn run(args: RouterBenchArgs) -> anyhow::Result<()> {
     interrupt.check()
 }
 
-/// Adds each result as soon as it is complete: a row to `runs`, everything else to `extra`.
+/// Adds each result once complete: a row to `runs`, everything else to `extra`.
 async fn measure(
     args: &RouterBenchArgs,
     runs: &mut Vec<Value>,
@@ -177,7 +177,7 @@ async fn measure(
         runs.extend(rows::measure(&setup, shape, requests, 0, calibration, &progress).await?);
     }
     if args.wants_paced() {
-        // Stop the first set of routers before starting the next: idle ones use CPU too.
+        // Stop the first set of routers before starting the next: idle routers use CPU too.
         drop(setup);
         setup = Setup::start(args, &others, CHUNK_GAP).await?;
         let shape = Shape {
@@ -198,7 +198,7 @@ async fn measure(
     Ok(())
 }
 
-/// The mock engines, and all measured routers in front of them.
+/// The mock engines, and all measured routers in front.
 struct Setup {
     engines: mock::Mocks,
     targets: Vec<Target>,

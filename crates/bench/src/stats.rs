@@ -9,7 +9,7 @@ pub fn percentile(values: &[Duration], p: f64) -> Duration {
     cairn_numbers::quantile_of_sorted(&sorted, p).unwrap_or_default()
 }
 
-/// The middle value, or the upper of the two middle ones; NaN if there are none.
+/// The middle value, or the upper of the two middle values; NaN if there are none.
 pub fn median(values: Vec<f64>) -> f64 {
     cairn_numbers::median(values).unwrap_or(f64::NAN)
 }

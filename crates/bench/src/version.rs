@@ -1,4 +1,4 @@
-//! The versions that measured programs report. Cairn's includes its commit and build profile.
+//! The versions that measured programs report. Cairn's version includes the commit and build profile.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,7 +7,7 @@ use anyhow::{Context, bail};
 use cairn_cli::output;
 use serde::Serialize;
 
-/// The first line that `program` prints when it runs with `args`.
+/// The first line that `program` prints when run with `args`.
 pub fn reported(program: &Path, args: &[&str]) -> anyhow::Result<String> {
     let name = program.display();
     let output = Command::new(program)

@@ -12,13 +12,14 @@ use serde_json::{Value, json};
 
 use crate::live::text::Words;
 
-/// A conversation begins with a document. Each turn adds a question, and the next one also has its output. `cairn up --load` is
-/// calibrated for these lengths in tokens.
+/// A conversation begins with a document. Each turn adds a question, and the next turn also includes the previous
+/// output. `cairn up --load` is calibrated for these lengths in tokens.
 const DOCUMENT: RangeInclusive<u32> = 800..=2_400;
 const QUESTION: RangeInclusive<u32> = 20..=100;
 const OUTPUT: RangeInclusive<u32> = 30..=90;
 const TURNS: RangeInclusive<u32> = 3..=7;
-/// Seconds from one turn to the next. Conversations are short, so that a slice of a trial inherits few of them.
+/// Seconds from one turn to the next. Conversations are short, so that a slice of a trial inherits few open
+/// conversations.
 const GAP_S: RangeInclusive<f64> = 3.0..=6.0;
 /// Tokens per block id in a trace.
 const BLOCK: u32 = 16;
@@ -26,16 +27,16 @@ const BLOCK: u32 = 16;
 /// One request.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Turn {
-    /// When it is due after the start.
+    /// When the turn is due, relative to the start.
     pub at: Duration,
     /// Determines the conversation's text.
     pub conversation: u32,
-    /// Tokens of its messages. The user's and the assistant's alternate.
+    /// Length of each message in tokens. User and assistant messages alternate.
     messages: Vec<u32>,
     output: u32,
 }
 
-/// All turns in the order of their times. Conversations begin as a Poisson process.
+/// All turns in time order. Conversations begin as a Poisson process.
 pub struct Conversations {
     random: SmallRng,
     mean_gap_s: f64,
@@ -45,7 +46,7 @@ pub struct Conversations {
 }
 
 impl Conversations {
-    /// Traffic of `rate` requests per second. It reaches that rate once the first conversations end.
+    /// Traffic of `rate` requests per second. The rate is reached once the first conversations end.
     pub fn new(seed: u64, rate: f64) -> Self {
         Self {
             random: SmallRng::seed_from_u64(seed),
@@ -110,7 +111,7 @@ impl Turn {
     /// The request as a line of a Mooncake trace, without the tokens of the chat template.
     pub fn trace_line(&self) -> Value {
         let tokens: u32 = self.messages.iter().sum();
-        // A block is named by its end, so the last one, which isn't full, differs from that of the next turn.
+        // A block is named by its end, so the last block, which isn't full, differs from the next turn's block.
         let ends = (1..=tokens.div_ceil(BLOCK)).map(|block| tokens.min(block * BLOCK));
         let ids: Vec<u64> = ends
             .map(|end| u64::from(self.conversation) << 16 | u64::from(end))

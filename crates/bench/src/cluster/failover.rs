@@ -1,4 +1,4 @@
-//! `cairn bench failover`: how long an index of three nodes accepts no writes when its leader is killed or stopped.
+//! `cairn bench failover`: how long an index of three nodes accepts no writes when the leader is killed or stopped.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -39,7 +39,7 @@ pub struct FailoverBenchArgs {
     json: bool,
 }
 
-/// Runs the benchmark and prints its results.
+/// Runs the benchmark and prints the results.
 pub fn run(args: &FailoverBenchArgs) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
@@ -53,7 +53,7 @@ pub fn run(args: &FailoverBenchArgs) -> anyhow::Result<()> {
     if args.json {
         let value = |gaps: &Vec<Duration>| {
             let [p50, p95, max] = summary(gaps);
-            // An interrupted benchmark may have none.
+            // An interrupted benchmark may have no measurements.
             (!gaps.is_empty()).then(|| json!({"p50_ms": p50, "p95_ms": p95, "max_ms": max}))
         };
         let report = json!({"rounds": gaps[1].len(), "killed": value(&gaps[0]), "stopped": value(&gaps[1])});

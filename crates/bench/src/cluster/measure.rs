@@ -1,7 +1,7 @@
 //! The measurements: full rate, visibility at a fixed rate, a follower's restart, a new view and a trace.
 //!
 //! Each index node is a process; the sources and the view have one thread each in this process. Nodes are measured from
-//! outside: over gRPC, by their metrics, and by what the operating system reports about their CPU and memory.
+//! outside: over gRPC, by metrics, and by what the operating system reports about CPU and memory.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -28,7 +28,7 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// rate if that is lower.
 const HALF_TARGET_RATE: f64 = 1e6;
 
-/// Ops of several sources: for each source, its batches in order.
+/// Ops of several sources: for each source, the batches in order.
 pub type SourceBatches = Vec<Vec<Vec<Op>>>;
 
 /// Parameters of the benchmark.
@@ -55,12 +55,12 @@ pub struct Options {
 /// Results, under the names that the JSON output has.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct Report {
-    /// Block changes (stored or removed) per second at full rate, until every node has applied them.
+    /// Block changes (stored or removed) per second at full rate, until applied on every node.
     pub changes_per_s: f64,
     /// Rate of the visibility measurement: half the target rate, or half the reached rate if that is lower.
     pub visible_at_changes_per_s: f64,
-    /// Median time from when a batch is due until a router's view has applied it, at that rate, while each node takes a
-    /// snapshot.
+    /// Median time from when a batch is due until a router's view has applied the batch, at that rate, while each node
+    /// takes a snapshot.
     pub visible_p50_ms: f64,
     /// 99th percentile of the same.
     pub visible_p99_ms: f64,
@@ -74,7 +74,7 @@ pub struct Report {
     pub trace_changes: Option<u64>,
     /// Bytes of log commands per block change of the trace.
     pub trace_bytes_per_change: Option<f64>,
-    /// Block changes of the trace per second, until every node has applied them.
+    /// Block changes of the trace per second, until applied on every node.
     pub trace_changes_per_s: Option<f64>,
     /// CPU time of all nodes together per block change, at full rate.
     pub node_cpu_ns_per_change: f64,
@@ -89,9 +89,9 @@ pub struct Report {
     pub slowdown: f64,
     /// Blocks in the index during the measurements.
     pub memberships: u64,
-    /// Longest time from the request for a snapshot until it is on disk.
+    /// Longest time from the request for a snapshot until the file is on disk.
     pub snapshot_s_max: f64,
-    /// Highest memory use of a node during its snapshot, including pages copied by its writer, relative to before.
+    /// Highest memory use of a node during a snapshot, including pages copied by the writer, relative to before.
     pub snapshot_rss_ratio: f64,
     /// Most memory that a node uses with these blocks, before the measurements.
     pub node_memory_bytes: u64,
@@ -101,11 +101,11 @@ pub struct Report {
     pub view_cold_start_s: f64,
     /// The same while block changes arrive at `visible_at_changes_per_s`.
     pub view_cold_start_under_load_s: f64,
-    /// Time until a killed node responds after its restart: it loads its snapshot and log.
+    /// Time until a killed node responds after a restart, which includes loading snapshot and log.
     pub restore_s: Option<f64>,
     /// How long that node was down.
     pub away_s: Option<f64>,
-    /// Time until it has caught up with the leader after its restart, while writes continue.
+    /// Time until that node has caught up with the leader after the restart, while writes continue.
     pub catch_up_s: Option<f64>,
 }
 
@@ -118,7 +118,7 @@ pub struct Shared {
     pub acked_changes: AtomicU64,
     /// Block changes that the view received.
     pub view_changes: AtomicU64,
-    /// Bytes of their commands.
+    /// Bytes of the commands that the view received.
     pub view_bytes: AtomicU64,
     /// Last log index that the view applied.
     pub view_applied: AtomicU64,
@@ -128,12 +128,12 @@ pub struct Shared {
     pub view_cpu_ns: AtomicU64,
     /// When each batch, by source and sequence number, was due; filled only while pushing at a fixed rate.
     pub due: Mutex<HashMap<(u32, u64), Instant>>,
-    /// Times from when a batch was due until it was in the view.
+    /// Times from when a batch was due until the batch was in the view.
     pub delays: Mutex<Vec<Duration>>,
 }
 
 impl Shared {
-    /// Block changes that the view received, and the bytes of their commands.
+    /// Block changes that the view received, and the bytes of the commands.
     fn received(&self) -> (u64, u64) {
         (
             self.view_changes.load(Ordering::Relaxed),
@@ -142,10 +142,10 @@ impl Shared {
     }
 }
 
-/// Number of steps of [`measure`] without the optional ones, for the progress bar.
+/// Number of steps of [`measure`] without the optional steps, for the progress bar.
 const STEPS: u64 = 6;
 
-/// Runs all measurements, and writes the results to `report` as soon as they are known.
+/// Runs all measurements, and writes each result to `report` at once.
 pub async fn measure(options: Options, report: &mut Report) -> anyhow::Result<()> {
     let progress = Progress::new("measuring", STEPS);
     let mut nodes = Nodes::start(&options).await?;

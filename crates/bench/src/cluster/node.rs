@@ -19,7 +19,7 @@ use super::measure::{POLL_INTERVAL, STEP_TIMEOUT};
 /// Longest wait for a busy node's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A node. Its process is killed when this is dropped.
+/// A node, whose process is killed on drop.
 pub struct Node {
     id: u64,
     config: PathBuf,
@@ -33,21 +33,22 @@ pub struct Node {
 /// Raft state of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeState {
-    /// It is the leader.
+    /// Whether the node is the leader.
     pub is_leader: bool,
-    /// Last log index that it applied.
+    /// Last log index that the node applied.
     pub applied: u64,
-    /// Digest of its index's contents.
+    /// Digest of the node's index contents.
     pub digest: u64,
 }
 
 impl Node {
-    /// Where the node keeps its data.
+    /// The node's data directory.
     pub fn data_dir(&self) -> PathBuf {
         self.config.with_extension("")
     }
 
-    /// Writes the configuration to `dir` and starts the process; `ports` are those for gRPC and for metrics in `config`.
+    /// Writes the configuration to `dir` and starts the process; `ports` are the ports for gRPC and for metrics in
+    /// `config`.
     pub fn start(id: u64, dir: &Path, config: &str, ports: [HeldPort; 2]) -> anyhow::Result<Self> {
         let path = dir.join(format!("node-{id}.toml"));
         std::fs::write(&path, config).with_context(|| format!("cannot write {}", path.display()))?;
@@ -64,7 +65,7 @@ impl Node {
         Ok(node)
     }
 
-    /// Starts the process on the node's data, without waiting until it is ready.
+    /// Starts the process on the node's data, without waiting for readiness.
     pub fn spawn(&mut self) -> anyhow::Result<()> {
         let log = self.config.with_extension("log");
         let log = File::options()
@@ -94,7 +95,7 @@ impl Node {
         }
     }
 
-    /// Signals the process to stop, and doesn't wait for it.
+    /// Signals the process to stop, without waiting.
     pub fn terminate(&self) -> anyhow::Result<()> {
         let process = self.process.as_ref().context("the node doesn't run")?;
         kill_process(Pid::from_child(process), Signal::TERM).context("cannot stop a node")
@@ -105,12 +106,12 @@ impl Node {
         self.ports[0].address()
     }
 
-    /// Process id, while it runs.
+    /// Process id, while the node runs.
     pub fn pid(&self) -> Option<u32> {
         self.process.as_ref().map(Child::id)
     }
 
-    /// Its Raft state; `None` if it doesn't respond.
+    /// The node's Raft state; `None` without a response.
     pub async fn state(&self) -> Option<NodeState> {
         let request = v1::ProbeRequest {
             cluster: "bench".to_owned(),
@@ -140,7 +141,7 @@ impl Node {
         Ok(())
     }
 
-    /// Waits until its readiness probe succeeds.
+    /// Waits until the node's readiness probe succeeds.
     pub async fn wait_until_ready(&self) -> anyhow::Result<()> {
         let start = Instant::now();
         while !self
@@ -168,7 +169,7 @@ impl Node {
             .with_context(|| format!("node {} has no metric {name}", self.id))
     }
 
-    /// Response of its metrics port, including the head.
+    /// Response of the node's metrics port, including the head.
     async fn get(&self, path: &str) -> std::io::Result<String> {
         let request = async {
             let mut stream = TcpStream::connect(self.ports[1].address()).await?;

@@ -13,26 +13,27 @@ use super::measure::{Options, POLL_INTERVAL, STEP_TIMEOUT, Shared};
 use super::node::Node;
 use super::process_stats;
 
-/// A restarted follower has caught up when it is at most this many log entries behind: as many are always in flight to it.
+/// Maximum lag, in log entries, at which a restarted follower counts as caught up. This number of entries is always in
+/// flight.
 const CAUGHT_UP_ENTRIES: u64 = 16;
-/// Election timeout. It is long, because the load shares the cores with the nodes and may delay heartbeats.
+/// Election timeout. The timeout is long, because the load shares the cores with the nodes and may delay heartbeats.
 const ELECTION_TIMEOUT_MS: u64 = 5_000;
-/// Lease of a source. It is longer than any pause between measurements, so that no lease expires during one.
+/// Lease of a source: longer than any pause between measurements, so that no lease expires during a pause.
 const LEASE_MS: u32 = 300_000;
 
-/// The nodes. One of them is the leader during the whole benchmark.
+/// The nodes. The same node is the leader during the whole benchmark.
 pub struct Nodes {
     nodes: Vec<Node>,
     leader: usize,
 }
 
 impl Nodes {
-    /// Starts all nodes and waits until they have a leader and are ready.
+    /// Starts all nodes and waits until a leader is elected and all are ready.
     pub async fn start(options: &Options) -> anyhow::Result<Self> {
         Self::start_in(&options.dir, options.nodes, ELECTION_TIMEOUT_MS).await
     }
 
-    /// Starts `count` nodes with their data in `dir`.
+    /// Starts `count` nodes with data in `dir`.
     pub async fn start_in(dir: &Path, count: usize, election_timeout_ms: u64) -> anyhow::Result<Self> {
         let reserve = || HeldPort::hold(0).context("no free port");
         let ports: Vec<[HeldPort; 2]> = (0..count)
@@ -110,7 +111,7 @@ impl Nodes {
         self.nodes[self.leader].address()
     }
 
-    /// gRPC address of the node that serves the view: a follower if there is one, but not the one that is restarted.
+    /// gRPC address of the node that serves the view: a follower if possible, but not the restarted follower.
     pub fn view_address(&self) -> SocketAddr {
         self.nodes[(self.leader + 1) % self.nodes.len()].address()
     }
@@ -141,7 +142,7 @@ impl Nodes {
         sizes.max().unwrap_or(0)
     }
 
-    /// Waits until all nodes and the view have applied the same log entries, and checks that their contents are equal.
+    /// Waits until all nodes and the view have applied the same log entries, and checks that the contents are equal.
     pub async fn wait_until_equal(&self, shared: &Shared) -> anyhow::Result<()> {
         let start = Instant::now();
         // (applied log index, digest) of each node, and of the view.
@@ -184,8 +185,8 @@ impl Nodes {
         bail!("the view did not catch up within {STEP_TIMEOUT:?}")
     }
 
-    /// Takes a snapshot on each node in turn. Returns the longest duration in seconds, and the highest memory use of a node
-    /// relative to before its snapshot.
+    /// Takes a snapshot on each node in turn. Returns the longest duration in seconds, and the highest memory use of a
+    /// node relative to before the snapshot.
     pub async fn take_snapshots(&self) -> anyhow::Result<(f64, f64)> {
         let (mut longest_s, mut memory_ratio) = (0f64, 1f64);
         for node in &self.nodes {
@@ -208,8 +209,8 @@ impl Nodes {
         Ok(longest_us as f64 / 1e3)
     }
 
-    /// Kills a follower and restarts it after `downtime`. Returns the times from the restart until it responds, and until it
-    /// has caught up with the leader.
+    /// Kills a follower and restarts it after `downtime`. Returns the times from the restart until the follower
+    /// responds, and until the follower has caught up with the leader.
     pub async fn restart_follower(&mut self, downtime: Duration) -> anyhow::Result<(Duration, Duration)> {
         let follower = (self.leader + 2) % self.nodes.len();
         self.nodes[follower].kill();

@@ -14,7 +14,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(25);
 /// Iterations of the calibration loop: about a millisecond.
 const CALIBRATION_ITERATIONS: u64 = 500_000;
 
-/// CPU time of all threads of a process; zero if the system doesn't report it.
+/// CPU time of all threads of a process; zero if unavailable.
 pub fn cpu_of(pid: u32) -> Duration {
     let line = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     // Fields 14 and 15 are user and system time in clock ticks. Field 2, the name in parentheses, may contain spaces.
@@ -33,7 +33,7 @@ pub fn thread_cpu() -> Duration {
     Duration::new(time.tv_sec.unsigned_abs(), u32::try_from(time.tv_nsec).unwrap_or(0))
 }
 
-/// A thread that runs a fixed loop again and again, and compares its wall time with its CPU time.
+/// A thread that runs a fixed loop again and again, and compares wall time with CPU time.
 pub struct Slowdown {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<f64>,
@@ -68,7 +68,7 @@ impl Slowdown {
     }
 }
 
-/// Resident memory of a process, plus the pages that its child processes copied; 0 if the system doesn't report it.
+/// Resident memory of a process, plus the pages that child processes copied; 0 if unavailable.
 pub fn memory_bytes(pid: u32) -> u64 {
     let own = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let mut kib = field_kib(&own, "VmRSS:");
@@ -101,7 +101,7 @@ fn field_kib(text: &str, name: &str) -> u64 {
         .unwrap_or(0)
 }
 
-/// Runs `work` and returns its result, with the highest memory use of a process meanwhile relative to before.
+/// Runs `work` and returns the result, with the highest memory use of a process meanwhile relative to before.
 pub async fn memory_growth<T>(pid: u32, work: impl Future<Output = T>) -> (T, f64) {
     let before = memory_bytes(pid).max(1);
     let stop = Arc::new(AtomicBool::new(false));

@@ -1,4 +1,4 @@
-//! One source of block changes: registers with the index and pushes its batches within a window, as an agent does.
+//! One source of block changes: registers with the index and pushes batches within a window, as an agent does.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,8 +24,8 @@ pub const POOL: &str = "bench";
 /// What the sources push.
 #[derive(Clone)]
 pub enum Content {
-    /// Generated chains of `blocks` blocks. Each source keeps the newest `kept` chains and removes older ones, like a full
-    /// cache.
+    /// Generated chains of `blocks` blocks. Each source keeps the newest `kept` chains and removes older chains, like a
+    /// full cache.
     Chains { blocks: usize, kept: u64 },
     /// The batches of a trace.
     Trace(Arc<SourceBatches>),
@@ -43,13 +43,13 @@ pub struct PushOptions {
     pub interval: Option<Duration>,
 }
 
-/// One source, with its registration and position in its stream.
+/// One source, with registration and stream position.
 pub struct Source {
     /// Number among the sources of the same name.
     pub number: usize,
     name: &'static str,
     registration: Option<Registration>,
-    /// Batches sent so far; the sequence number of the last one.
+    /// Batches sent so far; the sequence number of the last batch.
     sent: u64,
 }
 
@@ -94,7 +94,7 @@ fn key(source: u32, seq: u64, block: u64) -> u64 {
     cairn_numbers::mix((u64::from(source) << 44) ^ (seq << 20) ^ block)
 }
 
-/// Registers one source, so that its pool exists.
+/// Registers one source, so that the pool exists.
 pub async fn register_one(channel: &AuthChannel) -> anyhow::Result<()> {
     let mut client = v1::ingest_client::IngestClient::new(channel.clone());
     Source::new("failover", 0).register(&mut client).await.map(|_| ())
@@ -214,10 +214,10 @@ impl Content {
         }
     }
 
-    /// Block changes of a batch of chains. Those of a trace are counted by the view instead.
+    /// Block changes of a batch of chains. The changes of a trace are counted by the view instead.
     fn changes(&self, seq: u64) -> u64 {
         match self {
-            // Each chain beyond the kept ones replaces an older one.
+            // Once `kept` chains are stored, each new chain replaces an older chain.
             Self::Chains { blocks, kept } => *blocks as u64 * if seq > *kept { 2 } else { 1 },
             Self::Trace(_) => 0,
         }
@@ -246,7 +246,7 @@ fn with_holder(mut op: Op, new: HolderId) -> Op {
     op
 }
 
-/// Stores a new chain, and removes the oldest one if there are too many.
+/// Stores a new chain, and removes the oldest chain if there are too many.
 fn chain_ops(blocks: u64, kept: u64, registration: Registration, seq: u64) -> Vec<v1::Op> {
     let Registration { source, holder, .. } = registration;
     let mut ops = Vec::with_capacity(2);

@@ -23,13 +23,13 @@ const CAPACITY: u32 = 16_384;
 const BLOCK_TOKENS: u32 = 16;
 /// Blocks of one prefill step: 8,192 tokens.
 const STEP_BLOCKS: usize = 512;
-/// Share of requests that go to the engine with the longest cached prefix; the others go to a random one, as with load
-/// balancing.
+/// Share of requests that go to the engine with the longest cached prefix; the others go to a random engine, as with
+/// load balancing.
 const PREFIX_ROUTED: f64 = 0.7;
-/// Makes the hashes of output blocks differ from those of prompts.
+/// Makes the hashes of output blocks differ from prompt hashes.
 const OUTPUT_SALT: u64 = 0x5bd1_e995_9e37_79b9;
 
-/// Time of all events: the result doesn't depend on it.
+/// Time of all events, which doesn't affect the result.
 const NOW: Millis = Millis(1);
 
 /// Reads a trace; returns the batches of each engine's source.
@@ -47,7 +47,7 @@ pub fn source_batches(path: &Path) -> anyhow::Result<SourceBatches> {
         let prompt = chain.len();
         let output = u64::from(row.output / BLOCK_TOKENS);
         chain.extend((0..output).map(|i| EngineHash(output_hash(index as u64, i))));
-        // An engine rejects a request that is longer than its cache.
+        // An engine rejects a request that is longer than the cache.
         if prompt == 0 || chain.len() > CAPACITY as usize {
             continue;
         }
@@ -65,14 +65,14 @@ pub fn source_batches(path: &Path) -> anyhow::Result<SourceBatches> {
     Ok(engines.into_iter().map(|engine| engine.batches).collect())
 }
 
-/// Hash of the output block `i` of a request; no other request has it.
+/// Hash of the output block `i` of a request, unique to that request.
 fn output_hash(request: u64, i: u64) -> u64 {
     ((request + 1).wrapping_mul(OUTPUT_SALT) ^ i)
         .wrapping_mul(0xbf58_476d_1ce4_e5b9)
         .rotate_left(29)
 }
 
-/// The cache of one engine, and the agent's processing of its events.
+/// The cache of one engine, and the agent's processing of the events.
 struct Engine {
     pool: BlockPool,
     source: Source,
@@ -200,7 +200,7 @@ impl Engine {
     }
 }
 
-/// Tokens of a block, derived from its hash.
+/// Tokens of a block, derived from the block's hash.
 fn tokens(hash: &EngineHash) -> [Token; BLOCK_TOKENS as usize] {
     std::array::from_fn(|i| (hash.0.rotate_left(i as u32 * 4) as Token) & 0x1_ffff)
 }

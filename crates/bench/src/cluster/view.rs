@@ -1,4 +1,4 @@
-//! A router's view of the index: it follows the feed, applies each entry and records when a batch becomes visible.
+//! A router's view of the index, which follows the feed, applies each entry and records when a batch becomes visible.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use v1::feed_frame::Frame;
 use super::measure::Shared;
 use super::process_stats;
 
-/// Starts a view on a thread of its own; it stops when the guard is dropped.
+/// Starts a view on a separate thread. The view stops when the guard is dropped.
 #[must_use]
 pub fn start(address: SocketAddr, shared: Arc<Shared>) -> DropGuard {
     let stop = CancellationToken::new();

@@ -1,7 +1,7 @@
 //! Times the dispatch of waiting requests, and decisions without a queue on the same fleet.
 //!
-//! Time is virtual. Each worker computes one prompt after the other, and a new request arrives for each one that is sent. With
-//! targets, each response runs for some seconds after its first token, so that long prompts wait for slack.
+//! Time is virtual. Each worker computes one prompt after the other, and a new request arrives for each request that is
+//! sent. With targets, each response runs for some seconds after the first token, so that long prompts wait for slack.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
@@ -24,7 +24,7 @@ use super::workload::{self, POOL, PROMPTS, chain_root};
 const KNOWN_TOKENS: usize = 4_000;
 const NEW_TOKENS_MAX: usize = 8_000;
 const TENANTS: usize = 16;
-/// With targets: those of each request, and the real time for each of its tokens.
+/// With SLOs: the TTFT and TPOT SLOs of each request, and the actual time per output token.
 const TARGETS: [Micros; 2] = [Micros::from_ms(10_000), Micros::from_ms(50)];
 const TOKEN: Micros = Micros::from_ms(40);
 const OUTPUT_TOKENS: u32 = 100;
@@ -36,13 +36,13 @@ pub struct Dispatch {
     pub workers: u32,
     /// Requests that wait all the time.
     pub queued: usize,
-    /// Whether they have latency targets.
+    /// Whether the requests have SLOs.
     pub has_targets: bool,
     /// Block keys, overlap, choice and reservation, without a queue.
     pub decision_us: f64,
-    /// All looks at the queue, overlaps and choices, also those that send nothing, and the reservation.
+    /// All queue scans, overlaps and choices, including scans that dispatch nothing, and the reservation.
     pub dispatch_us: f64,
-    /// Choices, also those after which a request waits further.
+    /// Number of choices, including choices that leave the request queued.
     pub choices: f64,
 }
 
@@ -54,12 +54,12 @@ struct Fleet {
     now: Micros,
     arrived: usize,
     waiting: BTreeMap<QueueId, Chain>,
-    /// When each worker has computed what it was sent, and the ends of those prefills.
+    /// When each worker finishes the assigned prefills, and the end time of each prefill.
     busy_until: BTreeMap<WorkerId, Micros>,
     ends: BinaryHeap<Reverse<(Micros, u64)>>,
     tickets: BTreeMap<u64, Ticket>,
     has_targets: bool,
-    /// The responses that run, with their ends.
+    /// The running responses, with end times.
     running: VecDeque<(Micros, Ticket)>,
 }
 
@@ -156,7 +156,7 @@ impl Fleet {
         self.tickets.insert(choice.ordinal, sent.ticket);
     }
 
-    /// Goes on to the next first token, or to the next look at the queue.
+    /// Advances to the next first token, or to the next queue scan.
     fn advance(&mut self) {
         self.now = self.now.plus(DISPATCH_INTERVAL);
         if let Some(&Reverse((end, ordinal))) = self.ends.peek().filter(|next| next.0.0 <= self.now) {

@@ -16,7 +16,7 @@ use super::workload::{RegisteredSource, chain_root};
 const ENTRY_INTERVAL: Duration = Duration::from_millis(5);
 /// Sources with changes in one log entry.
 const SOURCES_PER_ENTRY: u64 = 8;
-/// Chains that each source keeps; it removes its oldest chain for each new one.
+/// Chains that each source keeps. Each new chain replaces the oldest.
 const CHAINS_KEPT: u64 = 4;
 /// Longest wait for [`Feed::wait_until_steady`].
 const STEADY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -25,7 +25,7 @@ const STEADY_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct Feed {
     shared: Arc<Shared>,
     thread: JoinHandle<()>,
-    /// It applies changes at all.
+    /// Whether the feed applies any changes.
     enabled: bool,
 }
 
@@ -79,7 +79,8 @@ impl Feed {
 }
 
 impl Shared {
-    /// Applies one log entry per [`ENTRY_INTERVAL`], in which some sources each store one chain and remove an old one.
+    /// Applies one log entry per [`ENTRY_INTERVAL`], in which some sources each store one chain and remove an old
+    /// chain.
     fn apply_entries(&self, sources: &[RegisteredSource], mut log_index: LogIndex, changes_per_s: f64) {
         let per_entry = SOURCES_PER_ENTRY.min(sources.len() as u64).max(1);
         let blocks = (changes_per_s * ENTRY_INTERVAL.as_secs_f64() / (2.0 * per_entry as f64)) as u64;

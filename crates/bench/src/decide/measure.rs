@@ -165,7 +165,7 @@ mod tests {
         let options = Options {
             tokens: 8_000,
             workers: 8,
-            // They take a tenth of a second, in which the feed's thread gets CPU time on a busy machine, too.
+            // The decisions take a tenth of a second, in which the feed's thread gets CPU time on a busy machine, too.
             decisions: 400,
             feed_changes_per_s: 100_000.0,
         };

@@ -1,4 +1,4 @@
-//! Prompts, and an index in which every worker caches prefixes of some of them.
+//! Prompts, and an index in which every worker caches prefixes of some prompts.
 
 use anyhow::{Context, bail};
 use cairn_blocks::{BlockKey, BlockSize, Chain, ClusterSeed, Depth, Namespace, Token};
@@ -26,7 +26,7 @@ pub struct RegisteredSource {
     pub holder: HolderId,
 }
 
-/// The prompt with number `n`: the shared prefix, then tokens of its own.
+/// The prompt with number `n`: the shared prefix, then unique tokens.
 pub fn prompt(n: u32, tokens: usize) -> Vec<Token> {
     let token = |i: usize| {
         if i < SHARED_TOKENS {
@@ -50,7 +50,7 @@ pub fn chain_root() -> BlockKey {
     .root()
 }
 
-/// An index with `workers` workers, their sources, and the index of its last log entry.
+/// An index with `workers` workers, their sources, and the index of the last log entry.
 pub fn index(workers: u32, prompts: &[Vec<Token>]) -> anyhow::Result<(IndexState, Vec<RegisteredSource>, LogIndex)> {
     let chains: Vec<Chain> = prompts
         .iter()

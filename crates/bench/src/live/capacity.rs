@@ -70,7 +70,8 @@ pub struct CapacityArgs {
     /// Make each session of the trace a tenant of Cairn, and report the waits of each.
     #[arg(long, requires = "capacity")]
     tenants: bool,
-    /// Add each measurement to this file as a line of JSON, and skip those that it has. So an interrupted command can be continued.
+    /// Add each measurement to this file as a line of JSON, and skip measurements that the file already has. So an
+    /// interrupted command can be continued.
     #[arg(long, value_name = "FILE", requires = "capacity")]
     results: Option<PathBuf>,
     /// Draw the goodput against the number of users, as SVG.
@@ -89,7 +90,7 @@ type Point = (Arc<Traffic>, Conditions);
 /// A router with its number of engines.
 type Entrant<'a> = (&'a Target<'a>, u32);
 
-/// Runs the measurements and prints their results.
+/// Runs the measurements and prints the results.
 pub fn run(args: &LiveBenchArgs, engines: &Arc<Engines>) -> anyhow::Result<()> {
     let (capacity, compare) = (&args.capacity, &args.compare);
     let fleet = side_by_side::fleet(args, engines)?;
@@ -111,7 +112,7 @@ pub fn run(args: &LiveBenchArgs, engines: &Arc<Engines>) -> anyhow::Result<()> {
     let rounds = targets::rounds(&targets);
     let session = Session::new()?;
     let interrupt = &session.interrupt;
-    // Measures each target with its number of engines, unless the results have that run.
+    // Measures each target with the given number of engines, unless the results have that run.
     let complete = |results: &mut Results, run: u32, (traffic, first): &Point, round: &[Entrant<'_>]| {
         let is_missing =
             |(target, count): &Entrant<'_>| results.of(&first.with_engines(*count), target).count() < run as usize;

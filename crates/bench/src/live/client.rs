@@ -1,5 +1,5 @@
-//! The client of all measurements. It notes each request when it is due, so that no wait is lost: at the client's gate,
-//! in a router's queue, in an engine, between two attempts, or at the end of the run.
+//! The client of all measurements. Each request is logged when due, so that no wait is lost: at the client's gate, in a
+//! router's queue, in an engine, between two attempts, or at the end of the run.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,9 +21,9 @@ use super::traffic::Traffic;
 use crate::live::cluster::api_key;
 use crate::live::load::{self, FAILURES_PRINTED, Rejection, in_session};
 
-/// Pause before another attempt, unless the response asks for a longer one.
+/// Pause before another attempt, unless the response asks for a longer pause.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// The statuses with which routers refuse a request for overload. 529 is Dynamo's.
+/// The statuses with which routers reject a request for overload. 529 is Dynamo's.
 const REFUSALS: [u16; 4] = [408, 429, 503, 529];
 
 /// Time that the last request of a load has, if that is sent only once.
@@ -32,26 +32,26 @@ const LAST_RESPONSE: Duration = Duration::from_secs(300);
 /// What to send, where and when.
 pub struct Plan {
     pub traffic: Arc<Traffic>,
-    /// Base URLs; requests go to them in turn.
+    /// Base URLs, used in turn.
     pub routers: Vec<String>,
-    /// 0: every request is sent at its recorded time.
+    /// Number of closed-loop users. 0: every request is sent at the recorded time.
     pub users: u32,
     pub start: Instant,
     pub duration: Duration,
-    /// Further time for the requests that were sent at their recorded times.
+    /// Further time for the requests that were sent at the recorded times.
     pub grace: Duration,
     /// Most conversations that go on at the same time.
     pub gate: Option<u32>,
     /// Whether requests name their conversation in headers.
     pub names_sessions: bool,
-    /// Whether a request is repeated until it is served.
+    /// Whether a request is repeated until served.
     pub repeats: bool,
-    /// Each request is a step of it.
+    /// The progress bar, with one step per request.
     pub progress: Option<Arc<Progress>>,
 }
 
 impl Plan {
-    /// Sends each request once, at its recorded time.
+    /// Sends each request once, at the recorded time.
     pub fn once(traffic: &Arc<Traffic>, routers: Vec<String>, start: Instant, progress: &Arc<Progress>) -> Self {
         let last = traffic.trace.rows.last().map(|row| traffic.time(row.at));
         Self {
@@ -72,13 +72,13 @@ impl Plan {
 /// What became of one request. Times count from the start.
 #[derive(Clone, Debug, Default)]
 pub struct Record {
-    /// Its tenant, or else its place in the conversation.
+    /// The request's tenant, or else the position in the conversation.
     pub group: String,
     pub due: Duration,
     pub first_token: Option<Duration>,
-    /// Prompt tokens and cached ones, once the response is complete.
+    /// Prompt tokens and cached tokens, once the response is complete.
     pub usage: Option<(u64, u64)>,
-    /// When the response was complete, and its time per output token.
+    /// When the response was complete, and the TPOT.
     pub end: Option<Duration>,
     pub tpot_ms: Option<f64>,
     pub output_tokens: u64,
@@ -88,12 +88,12 @@ pub struct Record {
 #[derive(Clone, Debug, Default)]
 pub struct Log {
     pub records: Vec<Record>,
-    /// Attempts that were refused for overload, and those that failed otherwise.
+    /// Attempts that were rejected for overload, and attempts that failed otherwise.
     pub refusals: u64,
     pub errors: u64,
     /// Whether a user found no conversation left.
     pub ran_out: bool,
-    /// The longest delay of a request after its recorded time.
+    /// The longest delay of a request after the recorded time.
     pub behind: Duration,
     /// When the run ended.
     pub end: Duration,
@@ -165,7 +165,7 @@ impl Run {
         self.conversations.lock().begin()
     }
 
-    /// Sends each request at its recorded time.
+    /// Sends each request at the recorded time.
     async fn send_as_recorded(self: &Arc<Self>) {
         let (plan, mut pending) = (&self.plan, JoinSet::new());
         let times = plan.traffic.trace.rows.iter().map(|row| plan.traffic.time(row.at));
@@ -190,7 +190,7 @@ impl Run {
         self.serve(row, session, record, body).await;
     }
 
-    /// Notes that a request is due; returns the index of its record.
+    /// Notes that a request is due; returns the record's index.
     fn note(&self, row: usize, place: &str) -> usize {
         let traffic = &self.plan.traffic;
         let group = traffic.tenant(row).map_or(place, |tenant| &traffic.tenants()[tenant]);
@@ -246,7 +246,7 @@ impl Run {
         in_session(request, self.plan.names_sessions.then_some(session as u64))
     }
 
-    /// Counts a failed attempt; returns the pause before the next one.
+    /// Counts a failed attempt; returns the pause before the next attempt.
     fn fail(&self, record: usize, error: &anyhow::Error) -> Duration {
         let mut log = self.log.lock();
         log.records[record].first_token = None;
@@ -278,7 +278,8 @@ mod tests {
 
     const STREAM: &str = "data: {\"choices\":[{\"delta\":{\"content\":\"a\"}}],\"usage\":{\"prompt_tokens\":7}}\n\n";
 
-    /// A router that answers with these statuses and then with 200. Returns its URL, and the conversation of each request.
+    /// A router that answers with these statuses and then with 200. Returns the URL, and the conversation of each
+    /// request.
     async fn router(statuses: &'static [u16]) -> (String, Arc<Mutex<Vec<String>>>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (url, seen) = (
@@ -305,7 +306,7 @@ mod tests {
         (url, seen)
     }
 
-    /// The first `conversations` of 20 turns each, with hardly any pauses. The users have joined when it starts.
+    /// The first `conversations` of 20 turns each, with hardly any pauses. The users have joined when the run starts.
     fn plan(url: String, conversations: u32, users: u32, duration: Duration) -> Plan {
         let mut trace = synthetic("overload", 0).unwrap();
         trace.rows.retain(|row| row.session <= conversations);

@@ -26,14 +26,14 @@ use crate::free_port;
 use crate::other_routers::{Installed, RouterProcess};
 use crate::router::MODEL;
 
-/// Longest wait until every router can reach every engine and knows its cache.
+/// Longest wait until every router can reach every engine and knows every cache.
 const SERVING_TIMEOUT: Duration = Duration::from_secs(120);
 /// Interval between two status requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time that a process has for a graceful shutdown.
 const STOP_GRACE: Duration = Duration::from_secs(10);
 
-/// Most tokens of an answer without a limit of its own; the greatest value that an engine accepts.
+/// Maximum output tokens of a request that sets no limit; the greatest value that an engine accepts.
 const OUTPUT_TOKENS_MAX: u32 = 1 << 20;
 
 /// What is in front of the engines.
@@ -42,9 +42,9 @@ pub enum Front<'a> {
     Cairn(Setting),
     /// Another router.
     Other {
-        /// Which one.
+        /// The router's installation.
         router: Installed,
-        /// Its policy and options.
+        /// The router's policy and options.
         setting: &'a str,
     },
 }
@@ -57,7 +57,7 @@ pub struct Shape {
     routers: u32,
     model: ModelConfig,
     timing: Timing,
-    /// Number of Cairn's tenants. Their keys come from [`api_key`].
+    /// Number of Cairn's tenants. The API keys come from [`api_key`].
     pub tenants: usize,
 }
 
@@ -104,7 +104,7 @@ impl Shape {
     }
 }
 
-/// A running cluster. Its processes are killed when this is dropped.
+/// A running cluster, whose processes are killed on drop.
 pub struct Cluster {
     /// Base URLs of the routers.
     pub routers: Vec<String>,
@@ -158,7 +158,7 @@ impl Cluster {
         }
     }
 
-    /// Starts all engines at the same time; returns their URLs.
+    /// Starts all engines at the same time; returns the URLs.
     async fn start_engines(&mut self, shape: &Shape) -> anyhow::Result<Vec<String>> {
         if let Some(paced) = &shape.kind.paced {
             let timing = shape.kind.timing_file(&shape.timing)?;
@@ -202,7 +202,7 @@ impl Cluster {
         self.spawn("agent", "agent", &agent).await?;
         let (policy, has_queue, tenants) = (setting.policy, setting.has_queue, self.tenants(shape)?);
         let mut targets = format!("target_ttft_ms = {}\n", setting.target_ms);
-        // Earlier releases don't know this one.
+        // Earlier releases don't know `target_tpot_ms`.
         targets.extend((setting.tpot_ms > 0).then(|| format!("target_tpot_ms = {}\n", setting.tpot_ms)));
         for number in 1..=setting.routers.unwrap_or(shape.routers) {
             let picker_port = setting.envoy.map(|_| free_port()).transpose()?;
@@ -231,7 +231,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Writes the tenants' keys; returns their sections of a router's configuration.
+    /// Writes the tenants' keys; returns the tenant sections of a router's configuration.
     fn tenants(&self, shape: &Shape) -> anyhow::Result<String> {
         let mut sections = String::new();
         for tenant in 0..shape.tenants {
@@ -247,7 +247,7 @@ impl Cluster {
         Ok(sections)
     }
 
-    /// Starts one process; returns its URL, which is empty for roles without an HTTP API.
+    /// Starts one process; returns the URL, which is empty for roles without an HTTP API.
     async fn spawn(&mut self, role: &'static str, name: &str, config: &str) -> anyhow::Result<String> {
         let (process, url) = start(self.dir.path(), role, name.to_owned(), config).await?;
         self.processes.push(process);
@@ -294,14 +294,14 @@ impl Cluster {
     }
 }
 
-/// Starts one process; also returns its URL, which is empty for roles without an HTTP API.
+/// Starts one process; also returns the URL, which is empty for roles without an HTTP API.
 async fn start(dir: &Path, role: &'static str, name: String, config: &str) -> anyhow::Result<(RoleProcess, String)> {
     let process = RoleProcess::start(RoleSpec::write(dir, &name, role, config)?).await?;
     let url = process.ready["http"].as_str().unwrap_or_default().to_owned();
     Ok((process, url))
 }
 
-/// Whether a router can use all ranks of an engine, and knows the exact state of their caches.
+/// Whether a router can use all ranks of an engine, and knows the exact state of the caches.
 fn serves(status: &Value, engine: &str, ranks: u32) -> bool {
     let workers = status["workers"].as_array().map_or(&[][..], Vec::as_slice);
     let is_ready =

@@ -63,12 +63,12 @@ pub struct CompareArgs {
         conflicts_with = "capacity"
     )]
     utilization: f64,
-    /// Measure one router after the other instead of all at the same time. It takes longer and needs fewer CPUs.
+    /// Measure one router after the other instead of all at the same time. Takes longer and needs fewer CPUs.
     #[arg(long)]
     pub one_by_one: bool,
 }
 
-/// Runs the comparison and prints its results.
+/// Runs the comparison and prints the results.
 pub fn run(args: &LiveBenchArgs, engines: &Arc<Engines>) -> anyhow::Result<()> {
     let compare = &args.compare;
     if !(0.01..=2.0).contains(&compare.utilization) {

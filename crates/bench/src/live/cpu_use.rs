@@ -7,7 +7,7 @@ use anyhow::Context;
 
 /// Interval of the samples.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// If the CPUs are busier than this in a tenth of the time, processes wait for a CPU and times to first token include it.
+/// If the CPUs are busier than this in a tenth of the time, processes wait for a CPU and TTFT includes that wait.
 const TOO_BUSY: f64 = 0.8;
 
 /// Share of the time that the CPUs are busy, in each interval. Time that a virtual machine waits for its host counts as busy.

@@ -12,14 +12,15 @@ use super::paced::{Kind, Paced};
 /// The key of a curve in a timing file.
 const CURVE: &str = "by_tokens";
 
-/// Arguments of `cairn bench live` for the engines. Reports contain those that were given.
+/// Arguments of `cairn bench live` for the engines. Reports contain the arguments that were given.
 #[derive(Args, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineArgs {
     /// Run real engines whose forward pass is a sleep, instead of simulated ones. tests/paced/setup.sh of the source code installs them.
     #[arg(long, value_name = "ENGINE")]
     #[serde(skip_serializing_if = "Option::is_none")]
     paced: Option<Kind>,
-    /// Costs of the engines, as for `cairn replay`. They may name a DP group, drafts and the default cache size. With --paced, a file may have a curve.
+    /// Costs of the engines, as for `cairn replay`. The costs may name a DP group, drafts and the default cache size.
+    /// With --paced, a file may have a curve.
     #[arg(long, value_name = "PROFILE|FILE")]
     #[serde(skip_serializing_if = "Option::is_none")]
     timing: Option<String>,
@@ -46,10 +47,10 @@ impl EngineArgs {
 /// The engines of all runs of a command.
 #[derive(Default)]
 pub struct Engines {
-    /// `None`: they are simulated.
+    /// `None`: the engines are simulated.
     pub paced: Option<Paced>,
     timing: Option<Timing>,
-    /// Tokens of a step, and its seconds without attention.
+    /// The cost curve: tokens in a step, and the step's duration in seconds without attention.
     curve: Option<Vec<(u32, f64)>>,
     capacity_tokens: Option<u64>,
     max_num_seqs: Option<u32>,

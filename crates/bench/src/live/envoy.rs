@@ -28,7 +28,7 @@ const METADATA_OPTIONS: &str = "
                         receiving_namespaces: {untyped: [envoy.lb]}
                         forwarding_namespaces: {untyped: [envoy.lb]}";
 
-/// The engines' cluster for [`Style::Metadata`], up to its endpoints.
+/// The engines' cluster for [`Style::Metadata`], up to the endpoints.
 const KNOWN_ENGINES: &str = r#"
       circuit_breakers: *limits
       load_balancing_policy:
@@ -50,7 +50,7 @@ const KNOWN_ENGINES: &str = r#"
           - lb_endpoints:
 "#;
 
-/// A running Envoy. It is killed when this is dropped.
+/// A running Envoy, killed on drop.
 pub struct Envoy {
     /// Base URL for clients.
     pub url: String,
@@ -58,7 +58,8 @@ pub struct Envoy {
 }
 
 impl Envoy {
-    /// Starts the program `envoy`, and waits until the picker at `picker_port` answers through it. `engines` are URLs on loopback.
+    /// Starts the program `envoy`, and waits until the picker at `picker_port` answers through Envoy. `engines` are
+    /// URLs on loopback.
     pub async fn start(
         dir: &Path,
         style: Style,

@@ -1,4 +1,5 @@
-//! `cairn bench live --trace`: compares the hit rates of real router and engine processes with those of `cairn replay`.
+//! `cairn bench live --trace`: compares the hit rates of real router and engine processes with the predictions of
+//! `cairn replay`.
 
 use std::sync::Arc;
 
@@ -21,7 +22,7 @@ use super::side_by_side::Session;
 use super::traffic::{COMPLETIONS, Traffic};
 use super::{LOAD_INTERVAL_MS, LiveBenchArgs, prompts, targets};
 
-/// Seeds of the replay; its results are means over them.
+/// Number of replay seeds; results are means over the seeds.
 const REPLAY_SEEDS: u64 = 5;
 /// Default number of routers, and of KV tokens that an engine's cache holds, without `--compare`.
 const ROUTERS: u32 = 2;
@@ -44,7 +45,7 @@ struct Row {
     replayed_e2e_ms: Option<Latency>,
     live_e2e_ms: Option<Latency>,
     failed: u64,
-    /// Longest delay between the time at which a request was due and its sending.
+    /// Longest delay between a request's due time and the actual sending.
     behind_ms_max: f64,
 }
 

@@ -1,4 +1,4 @@
-//! Sends a request, and reads its times and how many prompt tokens were cached.
+//! Sends a request, and reads the latencies and how many prompt tokens were cached.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ pub const FAILURES_PRINTED: u64 = 3;
 pub struct Response {
     pub prompt_tokens: u64,
     pub cached_tokens: u64,
-    /// Time per output token; `None` if it reports less than two.
+    /// Time per output token; `None` if the response reports fewer than two tokens.
     pub tpot_ms: Option<f64>,
     pub output_tokens: u64,
     pub first_token: Duration,
@@ -39,13 +39,13 @@ pub struct Rejection {
     text: String,
 }
 
-/// A request: when it is due after the start, and its body.
+/// A request's due time, relative to the start, and body.
 pub type TimedRequest = (Duration, Bytes);
 
 /// The headers by which vLLM's router, SMG and sglang-router, and Dynamo can recognise a conversation.
 const SESSION_HEADERS: [&str; 3] = ["x-session-id", "x-smg-routing-key", "x-dynamo-session-id"];
 
-/// Names a request's conversation, if it has one.
+/// Names a request's conversation, if any.
 pub fn in_session(request: request::Builder, session: Option<u64>) -> request::Builder {
     let headers = session
         .into_iter()
@@ -58,15 +58,15 @@ pub fn in_session(request: request::Builder, session: Option<u64>) -> request::B
 /// Where and how requests are sent.
 pub struct Sender {
     pub client: Client,
-    /// They get the requests in turn.
+    /// The URLs, used in turn.
     pub urls: Vec<String>,
     pub authorization: Option<HeaderValue>,
     pub response_time_max: Duration,
 }
 
 impl Sender {
-    /// Sends `requests`, ordered by time and each with its conversation, and passes each result to `ended`. Returns the longest
-    /// delay of a request after it was due.
+    /// Sends `requests`, ordered by time and each with a conversation, and passes each result to `ended`. Returns the
+    /// longest delay of a request past the due time.
     pub async fn send_all(
         &self,
         requests: impl Iterator<Item = (TimedRequest, Option<u64>)>,
@@ -95,7 +95,7 @@ impl Sender {
     }
 }
 
-/// Sends a request, and reads its stream for at most `time`. An error may be a [`Rejection`].
+/// Sends a request, and reads the stream for at most `time`. An error may be a [`Rejection`].
 pub async fn send(
     client: &Client,
     request: request::Builder,

@@ -10,7 +10,7 @@ pub struct Outcome {
     prompt_tokens: u64,
     cached_tokens: u64,
     pub first_token_ms: Vec<f64>,
-    /// Times per output token, and from sending a request to the end of its response.
+    /// Times per output token, and from sending a request to the end of the response.
     pub tpot_ms: Vec<f64>,
     pub e2e_ms: Vec<f64>,
     pub failed: u64,

@@ -1,4 +1,4 @@
-//! Paced engines: real vLLM or SGLang, whose forward pass is a sleep. `paced/launcher.py` forks them.
+//! Paced engines: real vLLM or SGLang, whose forward pass is a sleep. `paced/launcher.py` forks the engines.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -33,12 +33,12 @@ const SCRIPTS: [(&str, &str); 7] = [
 const START_TIMEOUT: Duration = Duration::from_secs(900);
 /// Interval between two health checks of an engine that is starting.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Limits of one such check. SGLang generates a token for it.
+/// Limits of one such check. SGLang generates a token for each check.
 const HEALTH_LIMITS: Limits = Limits {
     time: Duration::from_secs(60),
     bytes: 1 << 16,
 };
-/// Tokens that an engine accepts beyond the longest request. SGLang keeps a few of its context for itself.
+/// Tokens that an engine accepts beyond the longest request. SGLang reserves a few tokens of the context.
 const SPARE_TOKENS: u32 = 64;
 
 /// An engine that can be paced.
@@ -50,7 +50,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Its name in a report.
+    /// The engine's name in a report.
     pub fn label(self) -> &'static str {
         match self {
             Self::Vllm => "paced vLLM",
@@ -58,7 +58,7 @@ impl Kind {
         }
     }
 
-    /// Checks that it can have the ranks, stages and drafts of `timing`.
+    /// Checks that the engine can have the ranks, stages and drafts of `timing`.
     pub fn check(self, timing: &Timing) -> anyhow::Result<()> {
         ensure!(
             timing.stages == 1,
@@ -81,7 +81,8 @@ impl Kind {
     }
 }
 
-/// An installed engine. Its launcher starts with the first engines and serves all runs, because imports take most of a start.
+/// An installed engine. The launcher starts with the first engines and serves all runs, because imports take most of a
+/// start.
 pub struct Paced {
     kind: Kind,
     installation: PathBuf,
@@ -108,7 +109,7 @@ impl Paced {
         })
     }
 
-    /// Starts engines with empty caches, and waits until they serve. `timing` is the text of their timing file.
+    /// Starts engines with empty caches, and waits until all serve. `timing` is the text of the timing file.
     pub async fn start(
         &self,
         count: u32,
@@ -148,11 +149,11 @@ impl Paced {
     }
 }
 
-/// A running engine. Its processes are killed when this is dropped.
+/// A running engine, whose processes are killed on drop.
 pub struct PacedEngine {
     /// Base URL.
     pub url: String,
-    /// Of its first process and its process group.
+    /// Id of the engine's first process, and of the process group.
     pid: Pid,
     log: PathBuf,
 }
@@ -179,7 +180,7 @@ impl PacedEngine {
         }
     }
 
-    /// The launcher doesn't reap its engines, so one that has exited is a zombie.
+    /// The launcher doesn't reap engines, so an exited engine is a zombie.
     fn has_exited(&self) -> bool {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid.as_raw_nonzero()));
         status.ok().is_none_or(|status| status.contains("State:\tZ"))
@@ -188,12 +189,13 @@ impl PacedEngine {
 
 impl Drop for PacedEngine {
     fn drop(&mut self) {
-        // Fails if all of its processes have exited.
+        // Fails if all processes of the group have exited.
         let _ = kill_process_group(self.pid, Signal::KILL);
     }
 }
 
-/// The process that forks engines. It exits with them when its input closes, so none can outlive this process.
+/// The process that forks engines. The launcher and the engines exit when the launcher's input closes, so no engine can
+/// outlive this process.
 struct Launcher {
     requests: ChildStdin,
     replies: Lines<BufReader<ChildStdout>>,

@@ -1,4 +1,4 @@
-//! How a router has spread its requests over data-parallel ranks, by the engines' own counters.
+//! How a router has spread requests over data-parallel ranks, by the engines' own counters.
 
 use std::time::Duration;
 

@@ -18,19 +18,20 @@ const TARGET_MS_MAX: u32 = 3_600_000;
 /// A policy and options, given as `POLICY[:no-queue][:envoy[=metadata]][:routers=N][:gate=N][:target=MS][:tpot=MS][:program=FILE]`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Setting {
-    /// As it was given.
+    /// The setting as given on the command line.
     pub name: String,
     pub policy: &'static str,
     pub has_queue: bool,
     /// Set if each router is the endpoint picker of an Envoy, which carries the requests.
     pub envoy: Option<Style>,
-    /// Number of routers, if it differs from the other settings'.
+    /// Number of routers, if different from the other settings'.
     pub routers: Option<u32>,
-    /// The client keeps only so many conversations going. That shows what a router can reach by holding back the others.
+    /// Maximum number of conversations that the client runs at once. The gate shows what a router could reach with
+    /// admission control.
     pub gate: Option<u32>,
-    /// The queue's target for the time to first token; 0 for none.
+    /// The queue's TTFT SLO; 0 for none.
     pub target_ms: u32,
-    /// The same for each later token.
+    /// The queue's TPOT SLO; 0 for none.
     pub tpot_ms: u32,
     /// Another build of Cairn for the routers, such as an earlier release.
     pub program: Option<PathBuf>,

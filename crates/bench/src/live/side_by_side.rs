@@ -1,4 +1,5 @@
-//! The measurement behind all reports: it runs several routers at the same time, each in front of its own engines with empty caches.
+//! The measurement behind all reports: runs several routers at the same time, each in front of its own engines with
+//! empty caches.
 
 use std::time::Duration;
 
@@ -20,17 +21,17 @@ use super::targets::Target;
 
 /// Engines accept at least this length, for the request that shows whether a router serves.
 pub const FIRST_REQUEST_TOKENS: u32 = 2_200;
-/// Default cache size of each engine in KV tokens. A run has the traffic of ten minutes in one, so caches are a tenth of those of
-/// large models on GPUs.
+/// Default cache size of each engine in KV tokens. A run has the traffic of ten minutes in one minute, so caches are a
+/// tenth of the size for large models on GPUs.
 const CAPACITY_TOKENS: u64 = 64_000;
 /// Tokens per engine block, the default of vLLM.
 const BLOCK_SIZE: u32 = 16;
 /// Time between the last router's start and the first request. Some routers serve before they know all engines.
 const SETTLE: Duration = Duration::from_secs(2);
-/// Delay of each router's requests after those of the router before it, so that equal requests don't wait for the same CPU.
+/// Delay of each router's requests after the previous router's, so that equal requests don't wait for the same CPU.
 const STAGGER: Duration = Duration::from_millis(5);
 
-/// The fleet behind each router. By default, its engines compute 5,000 prompt tokens per second, such as those of a large model on
+/// The fleet behind each router. By default, the engines compute 5,000 prompt tokens per second, like a large model on
 /// few GPUs.
 pub fn fleet(args: &LiveBenchArgs, engines: &Engines) -> anyhow::Result<Options> {
     let options = Options {
@@ -53,7 +54,7 @@ pub fn fleet(args: &LiveBenchArgs, engines: &Engines) -> anyhow::Result<Options>
 
 /// What one target has done.
 pub struct Run {
-    /// The log of its client.
+    /// The log of the target's client.
     pub client: Log,
     /// See [`Cluster::requests_by_rank`].
     pub requests_by_rank: Vec<u64>,
@@ -93,7 +94,7 @@ impl Session {
             .transpose()
     }
 
-    /// Prints a report as JSON or with `print`. Then it fails if the command was interrupted.
+    /// Prints a report as JSON or with `print`. Then fails if the command was interrupted.
     pub fn report<R: Serialize>(&self, args: &LiveBenchArgs, report: &R, print: impl Fn(&R)) -> anyhow::Result<()> {
         if args.json {
             crate::version::print_json(report)?;

@@ -1,4 +1,4 @@
-//! The routers and settings of a comparison, and which of them run at the same time.
+//! The routers and settings of a comparison, and which targets run at the same time.
 
 use std::path::Path;
 use std::str::FromStr;
@@ -33,15 +33,16 @@ impl FromStr for Compared {
 /// A router with one setting.
 pub struct Target<'a> {
     pub name: String,
-    /// Its row in the summary, which shows the best of the targets that share it. Each policy of Cairn has its own.
+    /// The target's row in the summary, which shows the best target of each row. Each policy of Cairn has a separate
+    /// row.
     pub row: String,
-    /// As the program reports it.
+    /// The version that the program reports.
     pub version: String,
     pub front: Front<'a>,
 }
 
-/// Cairn with each of its `own` settings, and the routers that are installed in `dir` with the given setting or the `usual` ones.
-/// For Dynamo, this starts the command again in a network of its own.
+/// Cairn with each of the `own` settings, and the routers that are installed in `dir` with the given setting or the
+/// `usual` settings. For Dynamo, starts the command again in a separate network namespace.
 pub fn all<'a>(
     own: Vec<Setting>,
     others: &'a [Compared],

@@ -32,7 +32,8 @@ impl Words {
         Ok(Self(words))
     }
 
-    /// The request `index` as a streamed chat. Its prompt is `factor` times as long as recorded, its output `speed` times shorter.
+    /// The request `index` as a streamed chat. The prompt is `factor` times as long as recorded, the output `speed`
+    /// times shorter.
     pub fn chat(&self, trace: &Trace, index: usize, factor: f64, speed: f64, is_streamed: bool) -> Bytes {
         let mut body = json!({
             "model": MODEL,

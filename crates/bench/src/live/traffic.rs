@@ -1,4 +1,4 @@
-//! The requests of a trace, scaled in length and time. Bodies are made when they are sent.
+//! The requests of a trace, scaled in length and time. Bodies are made when sent.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ pub const COMPLETIONS: &str = "/v1/completions";
 
 /// A trace, and how it is sent.
 pub struct Traffic {
-    /// With its recorded times and lengths.
+    /// The trace, with the recorded times and lengths.
     pub trace: Arc<Trace>,
     pub conversations: Conversations,
     pub path: &'static str,
@@ -35,7 +35,7 @@ pub struct Traffic {
 }
 
 impl Traffic {
-    /// A trace whose times stay as they are.
+    /// A trace with unchanged times.
     pub fn new(trace: Arc<Trace>, path: &'static str, body: impl Fn(usize) -> Bytes + Send + Sync + 'static) -> Self {
         Self {
             conversations: Conversations::of(&trace),
@@ -48,7 +48,7 @@ impl Traffic {
         }
     }
 
-    /// Chats at a `speed`. `prompt_tokens` is the mean length of the prompts, if it isn't the recorded one.
+    /// Chats at a `speed`. `prompt_tokens` is the mean length of the prompts; `None` keeps the recorded lengths.
     pub fn of_chats(trace: Trace, speed: f64, prompt_tokens: Option<u32>, is_streamed: bool) -> anyhow::Result<Self> {
         let factor = prompt_tokens.map_or(1.0, |tokens| f64::from(tokens) / recorded_mean(&trace));
         let (trace, words) = (Arc::new(trace), Words::embedded()?);

@@ -1,4 +1,5 @@
-//! What NVIDIA Dynamo needs beyond other routers: workers in its own runtime, a model's files, and a network of its own.
+//! What NVIDIA Dynamo needs beyond other routers: workers in Dynamo's runtime, a model's files, and a separate network
+//! namespace.
 
 use std::os::unix::process::CommandExt;
 use std::path::Path;

@@ -14,7 +14,7 @@ use crate::router::wait_until_serving;
 /// Longest wait for the first response.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// A process that serves requests. It is killed when this is dropped.
+/// A process that serves requests, killed on drop.
 pub struct RouterProcess {
     /// Base URL.
     pub url: String,
@@ -25,7 +25,8 @@ pub struct RouterProcess {
 }
 
 impl RouterProcess {
-    /// Runs `command` with a free `--port`, and waits until it serves requests. Its log is in `dir`, which is kept if it doesn't.
+    /// Runs `command` with a free `--port`, and waits until the process serves requests. The log is in `dir`, which is
+    /// kept after a failed start.
     pub async fn start(name: &str, mut command: Command, dir: TempDir) -> anyhow::Result<Self> {
         let (port, path) = (free_port()?, dir.path().join("router.log"));
         let log = std::fs::File::create(&path).with_context(|| format!("cannot write {}", path.display()))?;

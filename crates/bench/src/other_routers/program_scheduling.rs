@@ -1,4 +1,4 @@
-//! The queue for agents in vLLM's router. It is no policy there, and takes its settings as JSON.
+//! The queue for agents in vLLM's router. The queue is no policy there, and takes settings as JSON.
 
 use cairn_fleet::engine_model::ModelConfig;
 use serde_json::{Value, json};
@@ -6,10 +6,11 @@ use serde_json::{Value, json};
 /// Stands for the policy in a setting.
 pub const POLICY: &str = "program";
 
-/// The router's arguments. They have the engines' cache size and costs, and `options` such as `global_queue=false` go on top.
+/// The router's arguments: the engines' cache size and costs. `options` such as `global_queue=false` take precedence.
 pub fn arguments<'a>(model: &ModelConfig, options: impl Iterator<Item = &'a str>) -> [String; 3] {
     let timing = &model.timing;
-    // Its model has one token in each step, and one rank. A rank's sequence stands for one on each rank, which all use the experts.
+    // The router's cost model has one token in each step, and one rank. A rank's sequence stands for a sequence on each
+    // rank, which all use the experts.
     let per_token = |step_s: f64| step_s / timing.accepted;
     let sequence_s = timing.decode_sequence_s + timing.expert_token_s * f64::from(timing.ranks);
     let mut config = json!({

@@ -23,7 +23,7 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest wait until the router knows the prefixes.
 const VISIBLE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The registered sources. Their leases expire after this is dropped.
+/// The registered sources, whose leases expire after this value is dropped.
 pub struct CachedPrefixes {
     renewing: tokio::task::JoinHandle<()>,
 }
@@ -35,7 +35,7 @@ impl Drop for CachedPrefixes {
 }
 
 impl CachedPrefixes {
-    /// Registers one source per engine, and distributes the shared prefixes over them.
+    /// Registers one source per engine, and distributes the shared prefixes over the sources.
     pub async fn register(index: &str, engines: &[String]) -> anyhow::Result<Self> {
         let credentials = Security::default()
             .load()
@@ -62,7 +62,7 @@ impl CachedPrefixes {
                     .step_by(sources.len())
                     .map(|(root, keys)| store(source.holders[0], *root, keys)),
             );
-            // The number of keys per batch is limited, so each prefix gets a batch of its own.
+            // The number of keys per batch is limited, so each prefix gets a separate batch.
             for (seq, op) in ops.into_iter().enumerate() {
                 batches.push(v1::Batch {
                     source: source.source,
@@ -173,7 +173,8 @@ fn store(holder: u32, root: BlockKey, keys: &[BlockKey]) -> v1::Op {
     }
 }
 
-/// For each shared system message: the root of its chain, and the keys of the blocks that all prompts with it share.
+/// For each shared system message: the root of the chain, and the keys of the blocks that all prompts with that message
+/// share.
 fn shared_prefixes(seed: ClusterSeed) -> anyhow::Result<Vec<(BlockKey, Vec<BlockKey>)>> {
     let tokens = ModelTokens::embedded()?;
     let root = Namespace {

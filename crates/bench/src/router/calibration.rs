@@ -1,4 +1,4 @@
-//! A fixed loop that runs before each round: its times show how busy the machine was.
+//! A fixed loop that runs before each round. The loop's times show how busy the machine was.
 
 use std::time::Instant;
 

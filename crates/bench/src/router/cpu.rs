@@ -9,7 +9,7 @@ pub fn of_process(pid: u32) -> anyhow::Result<Duration> {
     let dir = format!("/proc/{pid}/task");
     let mut total = 0u64;
     for task in std::fs::read_dir(&dir).with_context(|| format!("cannot read {dir}; the process may have exited"))? {
-        // Fails if the thread has exited since it was listed.
+        // Fails if the thread has exited since the listing.
         let Ok(text) = std::fs::read_to_string(task?.path().join("schedstat")) else {
             continue;
         };

@@ -1,5 +1,5 @@
-//! Closed-loop client: a fixed number of connections, each with one request at a time. It uses bare connections, because a
-//! pool would add its own microseconds and decide on their number.
+//! Closed-loop client: a fixed number of connections, each with one request at a time. The client uses bare
+//! connections, because a pool would add microseconds and choose the number of connections.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,7 @@ use crate::events::Events;
 /// Longest wait for one response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// One kind of request, and the number of connections that send it.
+/// One kind of request, and the number of sending connections.
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
     /// Prompt length in bytes.

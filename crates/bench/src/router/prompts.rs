@@ -60,12 +60,12 @@ const WORDS: [&str; 48] = [
     "again",
 ];
 
-/// Whether a prompt shares a prefix with earlier ones.
+/// Whether a prompt shares a prefix with earlier prompts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Sharing {
-    /// It starts with one of the [`SYSTEM_MESSAGES`] shared system messages.
+    /// The prompt starts with one of the [`SYSTEM_MESSAGES`] shared system messages.
     Shared,
-    /// All of its text is new.
+    /// The whole prompt is new.
     Unique,
 }
 

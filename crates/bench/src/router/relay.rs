@@ -1,4 +1,4 @@
-//! A plain TCP relay as a lower bound: the cost of forwarding bytes without parsing or routing them.
+//! A plain TCP relay as a lower bound: the cost of forwarding bytes without parsing or routing.
 
 use std::net::{Ipv4Addr, SocketAddr};
 

@@ -1,5 +1,5 @@
 //! Measures one kind of request through every router, and directly. All take turns in several rounds, so that a
-//! temporary slowdown of the machine affects all of them; results are medians over the rounds.
+//! temporary slowdown of the machine affects all routers; results are medians over the rounds.
 
 use std::time::Duration;
 

@@ -14,7 +14,7 @@ use crate::other_routers::{Installed, RouterProcess};
 /// Longest wait for the first response of Cairn's router.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A running router. Its processes are killed when this is dropped.
+/// A running router, whose processes are killed on drop.
 pub struct Target {
     /// Name in the results.
     pub name: &'static str,

@@ -1,4 +1,4 @@
-//! Connections that send SET or GET, each on a thread of its own.
+//! Connections that send SET or GET, each on a separate thread.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -95,7 +95,7 @@ impl Client {
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
         Ok(Self {
-            // Only for the first line of a reply; larger reads bypass it.
+            // Only for the first line of a reply; larger reads bypass the buffer.
             stream: BufReader::with_capacity(64, stream),
             value: vec![b'v'; value_bytes],
         })

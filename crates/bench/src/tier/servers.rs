@@ -1,4 +1,4 @@
-//! The measured servers, each a process of its own on loopback.
+//! The measured servers, each a separate process on loopback.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::Path;
@@ -20,11 +20,11 @@ enum Process {
 
 /// A running server, stopped when this is dropped.
 pub struct Server {
-    /// Its program.
+    /// Name of the server's program.
     pub name: String,
-    /// As the program reports it.
+    /// The version that the program reports.
     pub version: String,
-    /// Where it listens.
+    /// The listen address.
     pub address: SocketAddr,
     process: Process,
 }
@@ -73,7 +73,7 @@ impl Server {
                 bail!("{program} exited with {status}");
             }
             if Instant::now() > deadline {
-                // Fails if it has exited meanwhile.
+                // Fails if the process has exited meanwhile.
                 let _ = child.kill();
                 bail!("{program} doesn't accept connections on {address}");
             }
@@ -104,7 +104,7 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         if let Process::Other(child) = &mut self.process {
-            // Fails if it has exited already.
+            // Fails if the process has exited already.
             let _ = child.kill();
             let _ = child.wait();
         }

@@ -2,7 +2,7 @@
 
 use super::report::{Entry, Report};
 
-/// Width of a panel, and the edges of the plot in it.
+/// Width of a panel, and the edges of the plot inside.
 const PANEL: f64 = 420.0;
 const LEFT: f64 = 48.0;
 const RIGHT: f64 = 396.0;
@@ -11,7 +11,7 @@ const BOTTOM: f64 = 308.0;
 const HEIGHT: f64 = 356.0;
 /// Width of a letter of the legend, at most.
 const LETTER: f64 = 7.5;
-/// Colours that show on white and on black. Each has its own marker, for readers who cannot tell them apart.
+/// Colours that show on white and on black. Each has a distinct marker, for readers who cannot tell the colours apart.
 const LINES: [(&str, &str); 6] = [
     ("#2f81f7", "m-4.5 0a4.5 4.5 0 1 0 9 0a4.5 4.5 0 1 0-9 0"),
     ("#009e73", "m-3.5-3.5h7v7h-7z"),
@@ -20,7 +20,7 @@ const LINES: [(&str, &str); 6] = [
     ("#d55e00", "m0 5l4.5-8h-9z"),
     ("#8b949e", "m-5-2h10v4h-10z"),
 ];
-/// The chart has a background of its own, so it is also legible on a page that doesn't follow the reader's colour scheme.
+/// The chart has an opaque background, and so is also legible on a page that doesn't follow the reader's colour scheme.
 const STYLE: &str = "text{font:13px system-ui,sans-serif;fill:#1f2328}.title{font-size:15px;font-weight:600}\
     .minor{font-size:12px;fill:#59636e}rect{fill:#fff}.grid{stroke:#d1d9e0}\
     @media(prefers-color-scheme:dark){text{fill:#f0f6fc}.minor{fill:#9198a1}rect{fill:#0d1117}.grid{stroke:#3d444d}}";
@@ -76,7 +76,7 @@ fn panel(entries: &[&Entry], routers: &[&str]) -> String {
     let steps = (most(rps) / step).ceil();
     let x = |value: f64| LEFT + (RIGHT - LEFT) * value / most(users);
     let y = |value: f64| BOTTOM - (BOTTOM - TOP) * value / (steps * step);
-    // The file's name without its endings.
+    // The file's name without extensions.
     let name = entries[0].run.conditions.load.split('.').next().unwrap_or_default();
     let mut parts = vec![
         text(LEFT, TOP - 14.0, "start", "", &name.replace('_', " ")),
@@ -104,7 +104,7 @@ fn step(most: f64) -> f64 {
     steps.into_iter().find(|step| 6.0 * step >= most).unwrap_or(most)
 }
 
-/// The line of the router with this number, and its markers.
+/// The line of the router with this number, with markers.
 fn line(number: usize, points: &[(f64, f64)]) -> String {
     let (colour, marker) = LINES[number % LINES.len()];
     let width = if number == 0 { 3.0 } else { 1.75 };

@@ -21,7 +21,7 @@ pub struct Conditions {
     pub prompt_tokens_mean: u32,
     pub speed_percent: u64,
     pub tenants: usize,
-    /// 0: requests arrive at their recorded times.
+    /// Number of closed-loop users. 0: requests arrive at the recorded times.
     pub users: u32,
     pub engines: u32,
     #[serde(flatten)]
@@ -49,7 +49,7 @@ impl Conditions {
         }
     }
 
-    /// Whether a complete response has met the targets. One that isn't streamed has the time of both together.
+    /// Whether a complete response has met the SLOs. A response that isn't streamed has the time of both SLOs together.
     fn are_met(&self, record: &Record, wait: Duration) -> bool {
         let later_us =
             u64::from(self.no_stream) * self.slo_tpot_us.saturating_mul(record.output_tokens.saturating_sub(1));
@@ -74,7 +74,7 @@ pub struct Measurement {
     #[serde(flatten)]
     pub conditions: Conditions,
     pub router: String,
-    /// As the program reports it.
+    /// The version that the program reports.
     pub version: String,
     #[serde(flatten)]
     pub figures: Figures,
@@ -104,23 +104,25 @@ impl Measurement {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Figures {
     pub seconds: f64,
-    /// Requests that were due, those with a complete response, and those without a first token at the end.
+    /// Request counts: due, served completely, and still without a first token at the end.
     pub requests: usize,
     pub served: usize,
     pub unanswered: usize,
     pub goodput: Goodput,
     /// Share of the served prompt tokens that were cached.
     pub hit: f64,
-    /// Mean number of requests that wait for their first token. Unlike a percentile, it shows a few very long waits in full.
+    /// Mean number of requests that wait for a first token. Unlike a percentile, the mean shows a few very long waits
+    /// in full.
     pub waiting_mean: f64,
-    /// The same for the two halves of the time. They are about equal if the waits are steady.
+    /// `waiting_mean` for each half of the run. The two values are about equal in a steady state.
     #[serde(default)]
     pub waiting_by_half: [f64; 2],
-    /// Times to the first token, by group of requests. Unanswered ones count with their wait until the end.
+    /// TTFT by group of requests. For an unanswered request, the wait until the end of the run counts.
     pub ttft_ms: BTreeMap<String, Waits>,
     /// Times per output token of the served requests; `None` if none has two tokens.
     pub tpot_ms: Option<Waits>,
-    /// Times until responses were complete. Incomplete ones count with their time until the end. Earlier versions' results lack it.
+    /// End-to-end latencies. For an incomplete response, the time until the end of the run counts. Missing in results
+    /// of earlier versions.
     pub e2e_ms: Option<Waits>,
     pub refusals: u64,
     pub errors: u64,
@@ -135,7 +137,7 @@ pub struct Goodput {
     pub rps: f64,
     /// Share of all requests that were due.
     pub request_share: f64,
-    /// Their prompt tokens per second. Serving only short prompts doesn't raise this.
+    /// Prompt tokens per second of these requests. Serving only short prompts doesn't raise this rate.
     pub prompt_tokens_per_s: f64,
 }
 
@@ -234,7 +236,7 @@ mod tests {
             records: vec![
                 record("later", 1, Some(3), Some((100, 80))),
                 record("later", 1, Some(4), Some((300, 20))),
-                // Cut off after its first token; held back for the whole run; due just before the end.
+                // Cut off after the first token; held back for the whole run; due just before the end.
                 record("later", 8, Some(9), None),
                 record("first", 0, None, None),
                 record("first", 9, None, None),

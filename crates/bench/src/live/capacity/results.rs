@@ -1,4 +1,4 @@
-//! The measurements so far, and the file that keeps them.
+//! The measurements so far, and the results file.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -12,7 +12,7 @@ use crate::live::targets::Target;
 /// Most bytes that are read of the file; 100,000 measurements fit.
 const BYTES_MAX: u64 = 128 << 20;
 
-/// All measurements, also those of earlier commands.
+/// All measurements, including the results of earlier commands.
 #[derive(Default)]
 pub struct Results {
     all: Vec<Measurement>,
@@ -20,7 +20,7 @@ pub struct Results {
 }
 
 impl Results {
-    /// Reads the file, or creates it.
+    /// Reads or creates the file.
     pub fn open(path: Option<&Path>) -> anyhow::Result<Self> {
         let Some(path) = path else { return Ok(Self::default()) };
         let (name, mut text) = (path.display(), String::new());

@@ -11,17 +11,17 @@ use crate::live::{ENGINES_MAX, markdown};
 
 /// The share of the requests that have to meet the targets.
 pub const SHARE: f64 = 0.95;
-/// Misses fall with about this power of the number of engines. It only chooses the next run.
+/// Misses fall with about this power of the number of engines. The exponent only chooses the next run.
 const MISSES_POWER: f64 = 3.0;
 
-/// What is known of the need of one router, with its best setting.
+/// What is known about the number of engines that one router needs with the best setting.
 #[derive(Serialize)]
 pub struct Need {
     load: String,
     router: String,
     /// Interpolated; `None` until there are runs on both sides.
     engines: Option<f64>,
-    /// The median share in time, by number of engines.
+    /// The median SLO attainment, by number of engines.
     shares: Shares,
     /// Whether no run has waited for a CPU.
     is_reliable: bool,
@@ -31,7 +31,7 @@ pub struct Need {
 struct Shares(BTreeMap<u32, f64>);
 
 impl Shares {
-    /// The smallest fleet that is enough, and the largest one below it.
+    /// The smallest fleet that is enough, and the next smaller fleet that was measured.
     fn bounds(&self) -> [Option<(u32, f64)>; 2] {
         let mut all = self.0.iter().map(|(engines, share)| (*engines, *share));
         let enough = all.clone().find(|(_, share)| *share >= SHARE);
@@ -51,7 +51,7 @@ impl Shares {
         }
     }
 
-    /// The fleet to try next. The search ends when its bounds differ by one engine, or by a fifth.
+    /// The fleet to try next. The search ends when the bounds differ by one engine, or by a fifth.
     fn next(&self) -> Option<u32> {
         let guess = |(engines, share): (u32, f64)| {
             f64::from(engines) * ((1.0 - share) / (1.0 - SHARE)).powf(1.0 / MISSES_POWER).clamp(0.6, 2.0)

@@ -126,9 +126,9 @@ struct RouterReport {
     router: String,
     #[serde(skip)]
     row: String,
-    /// As the program reports it.
+    /// The version that the program reports.
     version: String,
-    /// Whether it is the router's setting with the fewest errors, and among those with the lowest p50.
+    /// Whether this setting is the router's best: fewest errors, then lowest TTFT p50.
     best: bool,
     hit: Spread,
     ttft_ms: Percentiles,
@@ -169,7 +169,7 @@ impl Report {
         }
     }
 
-    /// One table per load with all settings, and a summary with the best ones.
+    /// One table per load with all settings, and a summary with the best settings.
     pub fn to_markdown(&self) -> String {
         let (engines, capacity, runs) = (self.engines, self.capacity_tokens, self.runs);
         let label = self.engine.label();
@@ -271,7 +271,7 @@ impl RouterReport {
     fn all(runs: &[Runs]) -> Vec<Self> {
         let mut all: Vec<Self> = runs.iter().map(Self::new).collect();
         for at in 0..all.len() {
-            // Failed requests have no time, so a setting that rejects the slow ones would look quick.
+            // Failed requests have no time, so a setting that rejects slow requests would look quick.
             let rank = |at: usize| (all[at].errors, all[at].ttft_ms.p50.median, at);
             let is_beaten = (0..all.len()).any(|other| all[other].row == all[at].row && rank(other) < rank(at));
             all[at].best = !is_beaten;

@@ -10,9 +10,9 @@ use serde::Serialize;
 use crate::live::text::{self, Words};
 use crate::live::traffic::{CHAT, Traffic};
 
-/// Longest run. Requests that are due later are sent in the same minute, as those of further users.
+/// Longest run. Requests that are due later are sent in the same minute, as if from further users.
 const RUN: Micros = Micros(60_000_000);
-/// Greatest mean length of the prompts. Longer ones would need more CPU than engines, routers and client may use.
+/// Greatest mean length of the prompts. Longer prompts would need more CPU than engines, routers and client may use.
 const MEAN_TOKENS_MAX: f64 = 8_000.0;
 
 /// What is sent, for the report.
@@ -46,7 +46,7 @@ impl Workload {
         within_one_run(&mut trace);
         let work = Work::new(&trace, options);
         let factor = work.length_factor(utilization);
-        // All routers get the same bodies, so they are made once.
+        // All routers get the same bodies, which are made once.
         let bodies = Vec::from_iter((0..trace.rows.len()).map(|row| words.chat(&trace, row, factor, speed, true)));
         let trace = Arc::new(trace);
         Self {
@@ -96,7 +96,7 @@ impl Work {
         self.prompts.iter().map(|(_, all)| f64::from(*all)).sum::<f64>() / self.prompts.len() as f64
     }
 
-    /// Share of the engines' time that prompts need if their lengths are multiplied by `factor`.
+    /// Share of the engines' time that prompts need if all lengths are multiplied by `factor`.
     fn utilization(&self, factor: f64) -> f64 {
         let seconds = self.prompts.iter().map(|(cached, all)| {
             let (cached, all) = (f64::from(*cached) * factor, f64::from(*all) * factor);
@@ -107,7 +107,8 @@ impl Work {
         seconds.sum::<f64>() / self.engine_seconds
     }
 
-    /// The factor that gives this utilization, found by bisection, or the one that gives the greatest permitted mean length.
+    /// The factor that gives this utilization, found by bisection, or the factor that gives the greatest permitted mean
+    /// length.
     fn length_factor(&self, utilization: f64) -> f64 {
         let (mut low, mut high) = (0.0, MEAN_TOKENS_MAX / self.mean_tokens());
         if self.utilization(high) <= utilization {
@@ -142,7 +143,7 @@ mod tests {
         assert!((load.facts.ideal_utilization - 0.3).abs() < 0.01, "{:?}", load.facts);
         let longer = open(300, 0.2);
         assert!(longer.facts.length_factor < load.facts.length_factor);
-        // 1,500 requests take 75 s; the last ones are sent with the first.
+        // 1,500 requests take 75 s; the last requests are sent with the first.
         let folded = open(1_500, 0.3);
         assert!(folded.traffic.trace.rows.is_sorted_by_key(|row| row.at));
         assert!(folded.facts.seconds <= RUN.as_seconds());
