@@ -1,4 +1,4 @@
-//! The HTTP endpoints: routing, authentication and the types that they share.
+//! The HTTP endpoints: routing, authentication and shared types.
 
 mod cache;
 mod control;
@@ -26,7 +26,7 @@ use serde_json::json;
 use crate::engine::{Engine, Faults};
 use crate::http::{ApiError, Reply, json_reply, ok, reply};
 
-/// The engine stopped or restarted while it served the request. The connection is closed without a response.
+/// The engine stopped or restarted while serving the request. The connection is closed without a response.
 #[derive(Debug, thiserror::Error)]
 #[error("the engine stopped while it served the request")]
 pub(crate) struct EngineStopped;
@@ -180,7 +180,7 @@ async fn route(engine: &Arc<Engine>, call: &Call) -> Result<Reply, Failure> {
     }
 }
 
-/// SGLang's response when its queue is full. A stream has status 200 by then.
+/// SGLang's response when the queue is full. A stream has status 200 by then.
 fn queue_full(call: &Call) -> Reply {
     let error = json!({"object": "error", "message": "The request queue is full.", "type": "SERVICE_UNAVAILABLE",
         "param": null, "code": 503});
@@ -206,8 +206,8 @@ fn unknown(call: &Call) -> Reply {
     json_reply(StatusCode::NOT_FOUND, &json!({"detail": "Not Found"}))
 }
 
-/// Checks the engine's key, if it has one. vLLM requires it for its API, and SGLang for everything except health checks and
-/// metrics. In a test cluster, other hosts need it for metrics, too.
+/// Checks the engine's key, if set. vLLM requires the key for the API, and SGLang for everything except health checks
+/// and metrics. In a test cluster, other hosts need the key for metrics, too.
 fn authenticate(engine: &Engine, call: &Call) -> Result<(), ApiError> {
     const HEALTH: [&str; 7] = [
         "/health",

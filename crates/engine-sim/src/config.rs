@@ -61,8 +61,8 @@ pub struct Config {
     /// Number of data-parallel ranks. Each has its own cache and event stream. Unset: the `ranks` of the costs in `[timing]`, or 1.
     #[schemars(example = 8)]
     pub ranks: Option<u32>,
-    /// Whether they make each step together, as in a mixture of experts (MoE). Unset: they do if the costs have `ranks`, or if
-    /// `events.event_format` is SGLang's.
+    /// Whether the ranks make each step together, as in a mixture of experts (MoE). Unset: true if the costs have
+    /// `ranks`, or if `events.event_format` is SGLang's.
     #[schemars(example = true)]
     pub lockstep: Option<bool>,
     /// Whether `/server_info` shows the parallel configuration, as in vLLM with `VLLM_SERVER_DEV_MODE=1`. SGLang always has that route.
@@ -112,7 +112,8 @@ pub struct CacheConfig {
     pub cpu_chunk_blocks: u32,
     /// Whether requests reuse cached prefixes.
     pub prefix_caching: bool,
-    /// Whether the engine speculates with EAGLE or MTP. It then computes the last block of every cached prefix again.
+    /// Whether the engine speculates with EAGLE or MTP. The engine then computes the last block of every cached prefix
+    /// again.
     pub eagle: bool,
     /// Window of the model's sliding-window layers in tokens; 0 if it has none.
     pub sliding_window: u32,
@@ -249,7 +250,7 @@ fn field(field: &'static str, value: impl ToString, range: &'static str) -> Conf
 }
 
 impl Config {
-    /// Parses and validates TOML. Missing fields get their defaults.
+    /// Parses and validates TOML. Missing fields get default values.
     pub fn from_toml(text: &str) -> Result<Self, ConfigError> {
         let config: Self = toml::from_str(text).map_err(Box::new)?;
         config.validate()?;
@@ -347,7 +348,8 @@ impl Config {
         Ok(())
     }
 
-    /// Path of the model directory, as engines report it. For the built-in tokenizer this is a name that routers know.
+    /// Path of the model directory, as reported by engines. For the built-in tokenizer this is a name that routers
+    /// know.
     #[must_use]
     pub fn model_root(&self) -> String {
         self.tokenizer
@@ -409,8 +411,8 @@ mod tests {
 
     use super::*;
 
-    /// Checks that a field can be set under its `old` and its `new` name. `file`
-    /// returns a configuration file that uses the given name.
+    /// Checks that a field can be set under the `old` and the `new` name. `file` returns a configuration file that uses
+    /// the given name.
     fn check_alias(old: &str, new: &str, file: impl Fn(&str) -> String) {
         let config = Config::from_toml(&file(old)).unwrap();
         assert_eq!(config, Config::from_toml(&file(new)).unwrap());

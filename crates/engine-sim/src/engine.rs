@@ -45,7 +45,7 @@ pub(crate) enum Hang {
     None = 0,
     /// The scheduler hangs. Endpoints that need no computation still respond.
     Core = 1,
-    /// The whole engine hangs. It accepts connections and never responds.
+    /// The whole engine hangs: connections are accepted, but get no response.
     All = 2,
 }
 
@@ -54,7 +54,7 @@ pub(crate) enum Hang {
 pub(crate) struct Faults {
     /// Number of requests still to reject with status 503. Negative: all, until changed.
     pub(crate) unavailable: AtomicI64,
-    /// Number of requests still to reject as SGLang does when its queue is full. Negative: all, until changed.
+    /// Number of requests still to reject as SGLang does when the queue is full. Negative: all, until changed.
     pub(crate) queue_full: AtomicI64,
     /// Time in ms by which health checks are answered late.
     pub(crate) health_delay_ms: AtomicUsize,
@@ -64,7 +64,7 @@ pub(crate) struct Faults {
     pub(crate) cut_after: AtomicUsize,
     /// Whether connections are closed without a response, as if the process were down.
     pub(crate) down: AtomicBool,
-    /// The paths that aren't sound, by the port of their prefill engine's side channel; `None` stands for all others.
+    /// The faulty transfer paths, by the port of the prefill engine's side channel; `None` stands for all others.
     pub(crate) paths: Mutex<BTreeMap<Option<u16>, Link>>,
     hang: AtomicU8,
 }
@@ -184,7 +184,7 @@ impl Engine {
     /// Sends a command to every rank.
     pub(crate) async fn broadcast(&self, command: impl Fn() -> Command) {
         for rank in &self.incarnation().ranks {
-            // Sending fails only if a restart replaced the rank; the new rank starts with its own defaults.
+            // Sending fails only if a restart replaced the rank; the new rank starts with the defaults.
             let _ = rank.send(command()).await;
         }
     }
@@ -214,7 +214,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Unloads an adapter. Returns `false` if it isn't loaded.
+    /// Unloads an adapter. Returns `false` if the adapter isn't loaded.
     pub(crate) fn unload_adapter(&self, name: &str) -> bool {
         let mut adapters = self.adapters.write();
         let before = adapters.len();

@@ -17,7 +17,7 @@ const REQUEST_EDGES: &[f64] = &[
     1920.0, 7680.0,
 ];
 
-/// The histograms of one rank, in seconds. Clones share their counts.
+/// The histograms of one rank, in seconds. Clones share the counts.
 #[derive(Clone, Debug)]
 pub(crate) struct Histograms {
     pub(crate) first_token: Histogram,

@@ -1,8 +1,8 @@
 //! A simulated vLLM-compatible inference engine, based on the engine model of `cairn-fleet`.
 //!
-//! One process simulates one engine. It has OpenAI endpoints, load and cache metrics, KV events over ZMQ in the format
-//! of a selectable engine version, prefill/decode transfers and fault injection. [`cairn_fleet::engine_model`]
-//! provides cache and timing; this crate runs it in real time.
+//! One process simulates one engine, with OpenAI endpoints, load and cache metrics, KV events over ZMQ in the format of
+//! a selectable engine version, prefill/decode transfers and fault injection. [`cairn_fleet::engine_model`] provides
+//! cache and timing; this crate runs that model in real time.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, missing_docs))]
 

@@ -1,4 +1,4 @@
-//! A data-parallel rank: the handle by which endpoints reach its engine model and its event publisher.
+//! A data-parallel rank: the handle by which endpoints reach the rank's engine model and event publisher.
 
 mod scheduler;
 mod task;
@@ -17,7 +17,7 @@ use crate::transfer::RemoteKv;
 pub(crate) use scheduler::RankSetup;
 pub(crate) use task::spawn;
 
-/// Capacity of a task's command queue. Senders wait while it is full.
+/// Capacity of a task's command queue. Senders wait while the queue is full.
 const COMMANDS_MAX: usize = 4_096;
 
 /// A command to the task of a rank.
@@ -97,9 +97,9 @@ pub(crate) struct Snapshot {
 /// Handle to a rank.
 #[derive(Clone)]
 pub(crate) struct Rank {
-    /// Leads to its task, which ranks in lockstep share.
+    /// The command queue of the rank's task, which ranks in lockstep share.
     commands: mpsc::Sender<(usize, Command)>,
-    /// Its position in that task.
+    /// The rank's position in that task.
     at: usize,
     /// Number of requests in progress. New requests go to the rank with the fewest.
     pub(crate) in_flight: Arc<AtomicUsize>,
@@ -137,7 +137,7 @@ impl Rank {
     }
 }
 
-/// Cancels its request when dropped, unless the request finished.
+/// Cancels a request when dropped, unless the request finished.
 pub(crate) struct CancelOnDrop {
     rank: Rank,
     id: RequestId,

@@ -35,7 +35,7 @@ pub enum StartError {
     Listen {
         /// The configured address.
         address: SocketAddr,
-        /// The configuration field that holds it.
+        /// The configuration field that holds the address.
         field: &'static str,
         /// The cause.
         source: io::Error,
@@ -76,12 +76,12 @@ pub struct Running {
 
 /// Starts an engine.
 pub fn start(config: Config) -> Pin<Box<dyn Future<Output = Result<Running, StartError>> + Send>> {
-    // Boxed, so that this crate compiles the future once; otherwise every binary that starts an engine compiles it
-    // again.
+    // Boxed, so that this crate compiles the future once; otherwise every binary that starts an engine compiles the
+    // future again.
     Box::pin(open(config))
 }
 
-/// Checks a configuration and the files that it names. Opens no port and writes nothing.
+/// Checks a configuration and the referenced files. Opens no port and writes nothing.
 ///
 /// # Errors
 /// As [`start`].
@@ -174,7 +174,7 @@ impl Running {
         endpoints.collect()
     }
 
-    /// Waits until the engine is shut down. It never stops on its own.
+    /// Waits until the engine is shut down. The engine never stops on its own.
     pub async fn wait(&mut self) {
         self.shutdown.cancelled().await;
     }

@@ -22,9 +22,9 @@ use crate::api::{self, Call, EngineStopped};
 use crate::engine::{Engine, Hang};
 use crate::http::{ApiError, Reply};
 
-/// Maximum number of open connections. Further ones wait in the listener's backlog.
+/// Maximum number of open connections. Further connections wait in the listener's backlog.
 const CONNECTIONS_MAX: usize = 16_384;
-/// Maximum body size in bytes. It is above a router's default, because real engines have no limit.
+/// Maximum body size in bytes. The limit is above a router's default, because real engines have no limit.
 const BODY_BYTES_MAX: usize = 128 << 20;
 /// Time to receive a request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,11 +1,11 @@
-//! Generates output text. It depends only on the prompt, so that every engine gives the same output for a prompt.
+//! Generates output text, which depends only on the prompt, so that every engine gives the same output for a prompt.
 
 use std::sync::Arc;
 
 use cairn_blocks::{BlockKey, Token, next_key};
 use cairn_tokens::{EncodeError, ModelTokens};
 
-/// Vocabulary of the output. Each word is tokenized once, with its leading space, so the text of the tokens is the text
+/// Vocabulary of the output. Each word is tokenized once, with a leading space, so the text of the tokens is the text
 /// of the words.
 const WORDS: [&str; 48] = [
     "stone", "path", "river", "hill", "cloud", "morning", "signal", "lantern", "bridge", "valley", "harbour", "garden",
@@ -21,7 +21,7 @@ const SENTENCE_WORDS: usize = 11;
 pub(crate) struct TextGenerator {
     /// Token ids of each word with a leading space.
     words: Vec<Vec<Token>>,
-    /// Token ids of each word without it, for the first word of a chat response.
+    /// Token ids of each word without the space, for the first word of a chat response.
     first_words: Vec<Vec<Token>>,
     period: Vec<Token>,
     tokens_min: u32,
@@ -37,7 +37,7 @@ pub(crate) struct Limits {
     pub(crate) min_tokens: u32,
     /// Generate until the maximum, as `ignore_eos` requests.
     pub(crate) ignore_eos: bool,
-    /// Start without a space, as chat responses do. A text completion continues after the last word of its prompt.
+    /// Start without a space, as chat responses do. A text completion continues after the last word of the prompt.
     pub(crate) omit_leading_space: bool,
 }
 
@@ -57,8 +57,8 @@ impl TextGenerator {
         })
     }
 
-    /// Returns the output for `prompt` and whether `limits` truncated it. Different values of `choice` give different
-    /// outputs.
+    /// Returns the output for `prompt` and whether `limits` truncated the output. Different values of `choice` give
+    /// different outputs.
     pub(crate) fn generate(&self, prompt: &[Token], choice: u32, limits: Limits) -> (Arc<[Token]>, bool) {
         let mut random = cairn_numbers::SplitMix(next_key(BlockKey(u64::from(choice)), prompt, &["answer"]).0);
         let mut draw = || random.draw();

@@ -1,7 +1,7 @@
-//! The side channel between engines: a decode engine pulls KV blocks from the prefill engine that its request names.
+//! The side channel between engines: a decode engine pulls KV blocks from the prefill engine that the request names.
 //!
 //! Each connection carries one request and one response, each a line of JSON. A pull fails if the engine restarted
-//! since the prefill, if the blocks were pulled before, or if their timeout passed.
+//! since the prefill, if the blocks were pulled before, or if the timeout passed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::rank::Command;
 const PULL_TIMEOUT: Duration = Duration::from_millis(800);
 /// Maximum length of a request or response in bytes.
 const LINE_BYTES_MAX: u64 = 4_096;
-/// Maximum number of open connections. Further ones wait in the listener's backlog.
+/// Maximum number of open connections. Further connections wait in the listener's backlog.
 const CONNECTIONS_MAX: usize = 256;
 
 /// The blocks that a decode request pulls.

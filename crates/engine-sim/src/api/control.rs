@@ -1,4 +1,4 @@
-//! `/sim/...`: fault injection. Only loopback connections may use it.
+//! `/sim/...`: fault injection. Only loopback connections may use these routes.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -93,7 +93,7 @@ pub(super) async fn handle(engine: &Arc<Engine>, call: &Call) -> Result<Reply, F
     Ok(json_reply(StatusCode::OK, &json!({"ok": true})))
 }
 
-/// Reads a fault counter. `null` means -1: the fault applies until it is cleared. A missing field means 1.
+/// Reads a fault counter. `null` means -1: the fault applies until cleared. A missing field means 1.
 fn count(fields: &Fields<'_>, name: &'static str) -> Result<i64, ApiError> {
     match fields.0.get(name) {
         Some(Value::Null) => Ok(-1),

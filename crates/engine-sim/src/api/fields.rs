@@ -29,7 +29,7 @@ pub(crate) fn object(body: &[u8]) -> Result<Map<String, Value>, ApiError> {
 }
 
 impl<'a> Fields<'a> {
-    /// The value of a field. `None` if it is missing or null.
+    /// The value of a field. `None` if missing or null.
     pub(crate) fn get(&self, name: &str) -> Option<&'a Value> {
         self.0.get(name).filter(|value| !value.is_null())
     }

@@ -42,7 +42,7 @@ pub(crate) struct Generation {
 
 /// One choice of the response.
 pub(crate) struct Choice {
-    /// Index of its prompt.
+    /// Index of the choice's prompt.
     pub(crate) prompt: usize,
     pub(crate) tokens: Vec<Token>,
     pub(crate) finish: Option<Finish>,
@@ -87,8 +87,8 @@ pub(crate) async fn text(engine: &Arc<Engine>, call: &Call) -> Result<Reply, Fai
     respond(release_if_rejected(transfer, started.await)?).await
 }
 
-/// If a decode request was rejected, informs the prefill engine that its blocks aren't needed. As in vLLM, this happens only
-/// if the body was valid: an invalid one is rejected before anybody looks at its transfer parameters.
+/// If a decode request was rejected, informs the prefill engine that the blocks aren't needed. As in vLLM, this happens
+/// only if the body was valid: an invalid body is rejected before the transfer parameters are read.
 fn release_if_rejected<T>(transfer: Transfer, started: Result<T, Failure>) -> Result<T, Failure> {
     if let (Err(Failure::Api(_)), Transfer::Decode { remote, .. }) = (&started, transfer) {
         tokio::spawn(async move {
@@ -207,7 +207,8 @@ async fn start_choice(
     })
 }
 
-/// Submits a request to a rank. Its outputs arrive in `outputs` together with `choice`. Dropping the guard cancels it.
+/// Submits a request to a rank. The outputs arrive in `outputs` together with `choice`. Dropping the guard cancels the
+/// request.
 pub(super) async fn submit(
     rank: &Rank,
     request: Request,
@@ -393,7 +394,7 @@ pub(crate) fn finish_reason(finish: Option<&Finish>) -> Option<&'static str> {
 }
 
 impl Generation {
-    /// Token usage so far. Each prompt counts once, whatever its number of choices.
+    /// Token usage so far. Each prompt counts once, whatever the number of choices.
     pub(crate) fn usage(&self) -> Value {
         let prompt: usize = self.prompts.iter().map(|prompt| prompt.len()).sum();
         let completion: usize = self.choices.iter().map(|choice| choice.tokens.len()).sum();

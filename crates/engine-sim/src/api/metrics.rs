@@ -26,7 +26,7 @@ pub(super) async fn page(engine: &Engine) -> Result<String, Failure> {
     let model = ("model_name", escaped(&config.model));
     let sglang = config.events.event_format.is_sglang();
     let mut page = Page::default();
-    // Several processes answer for SGLang and for vLLM with several ranks, and their common page lacks this.
+    // Several processes answer for SGLang and for vLLM with several ranks, and their common page lacks the start time.
     if !sglang && snapshots.len() == 1 {
         let help = "Start time of the process since unix epoch in seconds.";
         page.number("process_start_time_seconds", help, incarnation.started);
@@ -54,7 +54,7 @@ pub(super) async fn page(engine: &Engine) -> Result<String, Failure> {
                 ("block_size", cache.block_size.to_string()),
                 ("enable_prefix_caching", caching.into()),
                 ("engine", rank.to_string()),
-                // As in vLLM, the tokens are those of one rank and the blocks those of all ranks.
+                // As in vLLM, the token count is per rank, and the block count covers all ranks.
                 ("kv_cache_size_tokens", tokens.to_string()),
                 ("num_gpu_blocks", (blocks * snapshots.len() as u64).to_string()),
                 ("prefix_caching_hash_algo", "simulated".into()),
@@ -77,7 +77,7 @@ pub(super) async fn page(engine: &Engine) -> Result<String, Failure> {
         );
     }
     if sglang {
-        // These come from the HTTP server's process, which doesn't distinguish ranks.
+        // These metrics come from the HTTP server's process, which doesn't distinguish ranks.
         page.labels = vec![("is_streaming", "False".into()), model.clone()];
         let prompts = snapshots.iter().map(|s| s.counters.prompt_tokens).sum();
         page.count("sglang:prompt_tokens_total", "Prompt tokens.", prompts);
@@ -195,7 +195,7 @@ type Labels = Vec<(Text, String)>;
 
 #[derive(Debug)]
 enum Value {
-    /// A counter if its name ends with `_total`, otherwise a gauge.
+    /// A counter if the name ends with `_total`, otherwise a gauge.
     Number(f64),
     Histogram(Histogram),
 }

@@ -53,7 +53,7 @@ fn sglang_chat(
     Ok(ids)
 }
 
-/// `cairn-tokens` renders chats for vLLM. Its tests compare it with recordings of vLLM.
+/// `cairn-tokens` renders chats for vLLM. That crate's tests compare the results with recordings of vLLM.
 fn vllm_chat(engine: &Engine, body: Map<String, Value>) -> Result<Vec<Token>, ApiError> {
     let body = Value::Object(body);
     let request = ChatRequest::from_body(&body).map_err(|error| ApiError::bad(error.to_string()))?;

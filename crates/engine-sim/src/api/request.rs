@@ -1,4 +1,4 @@
-//! Parameters of a generation request, without its prompt.
+//! Parameters of a generation request, without the prompt.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::engine::Engine;
 use crate::http::ApiError;
 use crate::transfer::RemoteKv;
 
-/// Maximum number of choices per request, over all its prompts.
+/// Maximum number of choices per request, over all prompts.
 pub(crate) const CHOICES_MAX: usize = 1_024;
 /// vLLM's default `max_tokens` of text completions.
 const TEXT_TOKENS_DEFAULT: u32 = 16;
@@ -32,7 +32,7 @@ pub(crate) enum Transfer {
     None,
     /// Prefill request: keep the blocks for a decode engine.
     Prefill,
-    /// Decode request: pull the blocks from a prefill engine. `tokens` is their number of tokens, if known.
+    /// Decode request: pull the blocks from a prefill engine. `tokens` is the number of tokens to pull, if known.
     Decode { remote: RemoteKv, tokens: Option<u32> },
 }
 
@@ -51,7 +51,7 @@ pub(crate) struct GenerationParams {
     pub(crate) include_usage: bool,
     /// Whether each event has the usage of its choice so far.
     pub(crate) continuous_usage: bool,
-    /// Least number of tokens in an event, except in the first and the last one.
+    /// Least number of tokens in an event, except in the first and the last event.
     pub(crate) stream_interval: usize,
     pub(crate) return_token_ids: bool,
     pub(crate) echo: bool,
@@ -73,7 +73,7 @@ impl GenerationParams {
             .get("stream_options")
             .is_some_and(|options| options["include_usage"] == false);
         let (include_usage, continuous_usage) = (option("include_usage")?, option("continuous_usage_stats")?);
-        // Only vLLM needs both options, and only its requests can have a longer interval.
+        // Only vLLM needs both options, and only vLLM's requests can have a longer interval.
         let is_sglang = engine.config.events.event_format.is_sglang();
         let continuous_usage = continuous_usage && (include_usage || is_sglang);
         let interval = if is_sglang {
@@ -117,14 +117,14 @@ impl GenerationParams {
         })
     }
 
-    /// Resolves the model's name. Engines do so after they have validated the whole body.
+    /// Resolves the model's name. Engines do so after validating the whole body.
     pub(crate) fn resolve_model(&mut self, engine: &Engine, body: &Map<String, Value>) -> Result<(), ApiError> {
         (self.model, self.adapter) = model(engine, &Fields(body))?;
         Ok(())
     }
 }
 
-/// Resolves the model name. Returns the name and, unless it is the base model, the adapter.
+/// Resolves the model name. Returns the name and, except for the base model, the adapter.
 pub(crate) fn model(engine: &Engine, fields: &Fields<'_>) -> Result<(String, Option<Arc<str>>), ApiError> {
     let base = &engine.config.model;
     match fields.text("model")? {
@@ -142,7 +142,7 @@ pub(crate) fn model(engine: &Engine, fields: &Fields<'_>) -> Result<(String, Opt
     }
 }
 
-/// Validates sampling fields as real engines do. They have no effect here.
+/// Validates sampling fields as real engines do. The fields have no effect here.
 fn check_sampling(fields: &Fields<'_>) -> Result<(), ApiError> {
     for (name, low, high) in [
         ("temperature", 0.0, f64::MAX),

@@ -1,4 +1,4 @@
-//! `/server_info`: the arguments and state that SGLang reports, and vLLM in its development mode.
+//! `/server_info`: the arguments and state that SGLang reports, and vLLM in development mode.
 
 use http::StatusCode;
 use serde_json::json;

@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 
 use crate::http::ApiError;
 
-/// Fields of a message that isn't a user's, in the order in which SGLang declares them.
+/// Fields of a message that isn't a user's, in SGLang's declaration order.
 const MESSAGE_FIELDS: [&str; 9] = [
     "role",
     "content",
@@ -29,7 +29,8 @@ pub(super) struct Chat {
     pub appended: String,
 }
 
-/// Prepares the chat of a body. `add_generation_prompt` is only set by `/tokenize`, which then leaves messages as they are.
+/// Prepares the chat of a body. `add_generation_prompt` is only set by `/tokenize`, which then leaves messages
+/// unchanged.
 pub(super) fn prepare(
     body: &Map<String, Value>,
     format: ContentFormat,
@@ -165,7 +166,7 @@ fn tools(body: &Map<String, Value>) -> Result<Value, ApiError> {
     Ok(dumped.into())
 }
 
-/// A tool with all declared fields. Those of its function keep the order in which the client sent them.
+/// A tool with all declared fields. The function's fields keep the client's order.
 fn tool(tool: &Value) -> Value {
     let sent = tool["function"].as_object().cloned().unwrap_or_default();
     let mut function = Map::new();

@@ -13,7 +13,7 @@ use super::request::Kind;
 use crate::engine::{Faults, Hang};
 use crate::http::StreamAborted;
 
-/// The body of a streamed response. Dropping it cancels its requests.
+/// The body of a streamed response. Dropping the body cancels the requests.
 pub(crate) struct EventStream {
     generation: Generation,
     decoded: Vec<DecodePosition>,
@@ -26,8 +26,8 @@ pub(crate) struct EventStream {
 /// Position of the incremental detokenizer in the tokens of one choice. Text that ends inside a character is held back.
 #[derive(Default)]
 struct DecodePosition {
-    /// First token of the decoded window. It precedes `sent`, because the text of a token depends on the tokens before
-    /// it.
+    /// First token of the decoded window. The window starts before `sent`, because the text of a token depends on the
+    /// preceding tokens.
     window: usize,
     /// Number of tokens whose text was sent.
     sent: usize,

@@ -33,7 +33,7 @@ pub struct TimingConfig {
 }
 
 impl TimingConfig {
-    /// The costs, once [`Config::with_file_read`] has put those of a file in their place.
+    /// The costs, once [`Config::with_file_read`] has loaded any costs file.
     pub(crate) fn costs(&self) -> Timing {
         self.custom.unwrap_or(self.profile.timing)
     }
@@ -45,7 +45,7 @@ fn read(path: &Path) -> Result<TimingFile, Box<dyn std::error::Error + Send + Sy
 }
 
 impl Config {
-    /// The same configuration with the content of `timing.file` instead of its path, validated.
+    /// The same configuration with the content of `timing.file` instead of the path, validated.
     pub(crate) fn with_file_read(mut self) -> Result<Self, ConfigError> {
         let origin = if self.timing.file.is_some() {
             "timing.file"
@@ -74,7 +74,7 @@ impl Config {
         self.ranks.unwrap_or(self.timing.costs().ranks)
     }
 
-    /// Whether it has several ranks that make each step together.
+    /// Whether the engine has several ranks that make each step together.
     #[must_use]
     pub fn is_lockstep(&self) -> bool {
         let usual = self.timing.costs().ranks > 1 || self.events.event_format.is_sglang();

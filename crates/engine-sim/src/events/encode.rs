@@ -28,7 +28,7 @@ pub struct Encoder {
     sliding_window: u32,
     /// Blocks per chunk of the host-memory tier.
     cpu_chunk: usize,
-    /// Adapter names in the order of their first event. The index plus 1 is the adapter id, as in vLLM.
+    /// Adapter names in order of first appearance. The index plus 1 is the adapter id, as in vLLM.
     adapters: Vec<String>,
 }
 
@@ -90,7 +90,7 @@ impl Encoder {
         medium == Medium::Cpu && !self.self_describing && !self.format.is_sglang()
     }
 
-    /// Encodes one batch. `unix_s` is its timestamp in Unix seconds.
+    /// Encodes one batch. `unix_s` is the timestamp in Unix seconds.
     pub fn batch(&mut self, unix_s: f64, events: &[CacheEvent]) -> Vec<u8> {
         let mut out = Vec::with_capacity(64 + events.len() * 64);
         array(&mut out, 3);
@@ -254,7 +254,7 @@ impl Encoder {
         let mut fields = 5 + u32::from(vllm) + u32::from(extra) + u32::from(kind) + u32::from(window.is_some());
         fields += u32::from(salt.is_some()) + u32::from(name) + if dynamo { 0 } else { 2 };
         if self.format == EventFormat::Vllm0_33 {
-            // vLLM 0.33 chooses the map header by the number of declared fields, which exceeds 15, not of those
+            // vLLM 0.33 chooses the map header by the number of declared fields, which exceeds 15, not of the fields
             // written.
             out.extend_from_slice(&[MAP_16, 0, fields as u8]);
         } else {
@@ -391,7 +391,7 @@ impl Encoder {
         at as u64 + 1
     }
 
-    /// The hashes that events name: all, or the last one of each chunk.
+    /// The hashes that events name: all, or the last hash of each chunk.
     fn published(&self, hashes: &[EngineHash], medium: Medium) -> Vec<EngineHash> {
         if self.is_placeholder(medium) {
             return hashes

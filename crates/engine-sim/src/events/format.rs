@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// An engine version whose event format can be simulated. Each variant says what changed from the one before.
+/// An engine version whose event format can be simulated. Each variant says what changed from the previous version.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub enum EventFormat {
     /// Events are arrays: hashes, parent, tokens, block size, adapter id.
@@ -51,7 +51,7 @@ pub enum EventFormat {
     /// Adds a lookahead-tokens field, absent by default.
     #[serde(rename = "vllm-0.33")]
     Vllm0_33,
-    /// SGLang: maps with signed hashes. The salt is a field of its own.
+    /// SGLang: maps with signed hashes. The salt is a separate field.
     #[serde(rename = "sglang-0.5.23")]
     Sglang0_5_23,
     /// Dynamo's mocker: vLLM's maps without adapter and medium.
@@ -81,7 +81,7 @@ impl EventFormat {
         EventFormat::Dynamo1_6_1,
     ];
 
-    /// Whether events are maps. If false, they are arrays.
+    /// Whether events are maps rather than arrays.
     #[must_use]
     pub fn is_map(self) -> bool {
         self >= EventFormat::Vllm0_24
@@ -99,7 +99,7 @@ impl EventFormat {
         (EventFormat::Vllm0_31..=EventFormat::Vllm0_33).contains(&self)
     }
 
-    /// Whether events say which cache group they belong to, and its window.
+    /// Whether events name the cache group and the group's window.
     #[must_use]
     pub fn has_window_groups(self) -> bool {
         (EventFormat::Vllm0_22..=EventFormat::Vllm0_33).contains(&self)

@@ -1,5 +1,5 @@
-//! Event sockets for other hosts. Their protocol has no authentication, so the gate before a socket admits only hosts that have
-//! sent the engine's key over HTTP. Loopback connections don't need it.
+//! Event sockets for other hosts. The sockets' protocol has no authentication, so the gate before a socket admits only
+//! hosts that have sent the engine's key over HTTP. Loopback connections don't need the key.
 
 use std::collections::HashSet;
 use std::io;

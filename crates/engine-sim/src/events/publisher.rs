@@ -29,7 +29,7 @@ const CONNECT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Parameters of one rank's publisher that aren't in the configuration.
 pub(crate) struct PublisherSetup {
-    /// Endpoint of the live stream. After a restart it has the port that was bound before.
+    /// Endpoint of the live stream. After a restart the endpoint has the port that was bound before.
     pub(crate) endpoint: String,
     /// Endpoint of the replay socket. `None`: no replay.
     pub(crate) replay_endpoint: Option<String>,
@@ -159,7 +159,7 @@ impl Publisher {
         Ok(())
     }
 
-    /// Assigns the next sequence number to a batch, stores it for replay and sends it.
+    /// Assigns the next sequence number to a batch, which is then stored for replay and sent.
     pub(crate) fn publish(&mut self, events: &[CacheEvent]) {
         let payload = Bytes::from(self.encoder.batch(unix_seconds(), events));
         let seq = self.seq;
@@ -182,7 +182,7 @@ impl Publisher {
     }
 }
 
-/// Opens the live socket and starts its sending task. Returns the endpoint with the port that was bound.
+/// Opens the live socket and starts the sending task. Returns the endpoint with the port that was bound.
 async fn open_live(
     bind_it: bool,
     endpoint: &str,

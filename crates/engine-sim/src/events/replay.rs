@@ -1,4 +1,4 @@
-//! The replay buffer of a rank and the socket that serves it.
+//! The replay buffer and the replay socket of a rank.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use zeromq::{RouterSocket, SocketRecv, SocketSend, ZmqMessage};
 
-/// Time to send one message of a reply. If a client takes longer, it gets no further messages of this reply.
+/// Time to send one message of a reply. A slower client gets no further messages of this reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Sequence number that marks the end of a reply.
 const END: [u8; 8] = [0xff; 8];
@@ -30,7 +30,7 @@ impl ReplayBuffer {
         }
     }
 
-    /// Adds a batch. A full buffer drops its oldest batch.
+    /// Adds a batch. A full buffer drops the oldest batch.
     pub fn push(&self, seq: u64, payload: Bytes) {
         let mut batches = self.batches.lock();
         if batches.len() >= self.capacity {
@@ -50,13 +50,13 @@ impl ReplayBuffer {
             .collect()
     }
 
-    /// Removes all batches, as if newer ones had displaced them.
+    /// Removes all batches, as if displaced by newer batches.
     pub fn clear(&self) {
         self.batches.lock().clear();
     }
 }
 
-/// Serves replay requests until its task is cancelled.
+/// Serves replay requests until the task is cancelled.
 ///
 /// A request is `[peer, empty, seq]`. The reply is one message per batch and an end marker. `topic` is `Some` for
 /// engine versions whose replies include the topic frame.
@@ -70,7 +70,7 @@ pub(super) async fn serve(mut socket: RouterSocket, buffer: ReplayBuffer, topic:
             tracing::debug!("ignored a replay request without an 8-byte sequence number");
             continue;
         };
-        // A DEALER socket may omit the delimiter. The reply then omits it too.
+        // A DEALER socket may omit the delimiter. The reply then has none either.
         let delimiter = between.first().cloned();
         let head = |tail: Vec<Bytes>| {
             let frames = [Some(peer.clone()), delimiter.clone()]

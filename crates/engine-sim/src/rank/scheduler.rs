@@ -1,4 +1,4 @@
-//! The engine model of a rank, with its clients and its event publisher.
+//! The engine model of a rank, with clients and event publisher.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,10 +16,10 @@ use crate::transfer;
 pub(crate) struct RankSetup {
     pub(crate) model: ModelConfig,
     pub(crate) events: Option<Publisher>,
-    /// Whether a reopened live socket binds its endpoint (`true`) or connects to it.
+    /// Whether a reopened live socket binds (`true`) or connects.
     pub(crate) bind_events: bool,
     pub(crate) losses: Arc<Losses>,
-    /// Whether a request computes its prompt after a failed transfer.
+    /// Whether a request computes the prompt after a failed transfer.
     pub(crate) recomputes: bool,
 }
 
@@ -45,7 +45,7 @@ impl AsMut<EngineModel> for Scheduler {
 }
 
 impl Scheduler {
-    /// The rank at position `at` of the task that gets `commands`, and its handle.
+    /// The rank at position `at` of the task that gets `commands`, and the rank's handle.
     pub(super) fn new(
         setup: RankSetup,
         pace: f64,
@@ -94,7 +94,7 @@ impl Scheduler {
             return;
         };
         if let Some(remote) = client.remote.take() {
-            // The local cache had all blocks, so no transfer started. Pull anyway, so that the prefill engine frees its
+            // The local cache had all blocks, so no transfer started. Pull anyway, so that the prefill engine frees the
             // blocks.
             tokio::spawn(async move {
                 if let Err(error) = transfer::pull(&remote, Duration::ZERO).await {
@@ -126,7 +126,7 @@ impl Scheduler {
             self.histograms.request.observe(span(output.at));
         }
         let (id, choice, last) = (output.id, client.choice, output.finish.is_some());
-        // Sending fails if the client disconnected; the guard of its request cancels the request.
+        // Sending fails if the client disconnected; the guard cancels the request.
         let _ = client.outputs.send((choice, output));
         if last {
             self.clients.waiting.remove(&id);

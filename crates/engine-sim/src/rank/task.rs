@@ -1,4 +1,5 @@
-//! The task of one rank, or of all ranks in lockstep. It runs their models in real time and sleeps until the next command or step.
+//! The task of one rank, or of all ranks in lockstep. The task runs the models in real time and sleeps until the next
+//! command or step.
 
 use std::time::Duration;
 
@@ -87,7 +88,7 @@ impl Task {
         self.started + self.skipped + Duration::from_secs_f64(at.as_seconds() / self.pace) + Duration::from_micros(1)
     }
 
-    /// Runs the models up to the current time and delivers what they produced.
+    /// Runs the models up to the current time and delivers the outputs.
     fn advance(&mut self) {
         if self.paused.is_some() {
             return;
