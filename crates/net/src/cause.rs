@@ -41,13 +41,14 @@ pub fn cause_of(status: &tonic::Status) -> String {
     }
 }
 
-/// Whether the response came from an HTTP server without gRPC. tonic can't read it, and makes the status itself.
+/// Whether the response came from an HTTP server without gRPC. tonic can't read such a response, and makes the status
+/// itself.
 #[must_use]
 pub fn is_from_http_server(status: &tonic::Status) -> bool {
     status.message().contains("while receiving response with status")
 }
 
-/// Why a port can't be opened, and what to do. `setting` has its address.
+/// Why a port can't be opened, and what to do. `setting` names the setting with the address.
 #[must_use]
 pub fn why_not_listening(error: &io::Error, setting: &str) -> String {
     match error.kind() {

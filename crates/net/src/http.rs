@@ -21,7 +21,8 @@ use connector::{Connector, Proxies};
 
 /// Idle connections are closed after this time, because uvicorn, the server of most engines, closes them after 5 s.
 const POOL_IDLE: Duration = Duration::from_secs(4);
-/// Interval and number of keepalive packets. They end a long response, such as a watch, whose server has vanished.
+/// Interval and number of keepalive packets. Keepalive ends a long response, such as a watch, whose server has
+/// vanished.
 const KEEPALIVE: Duration = Duration::from_secs(5);
 const KEEPALIVE_RETRIES: u32 = 4;
 
@@ -54,7 +55,7 @@ pub enum Error {
     TooLarge(usize),
 }
 
-/// A client for HTTP/1.1 with and without TLS. Clones share its connections.
+/// A client for HTTP/1.1 with and without TLS. Clones share the connections.
 #[derive(Clone, Debug)]
 pub struct Client {
     client: legacy::Client<HttpsConnector<Connector>, Full<Bytes>>,
@@ -68,7 +69,8 @@ impl Client {
         Self::through(Proxies::default(), tls, connect_timeout)
     }
 
-    /// The same for hosts on the internet. It follows `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY`.
+    /// Like `new`, for hosts on the internet. The client follows `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and
+    /// `NO_PROXY`.
     #[must_use]
     pub fn with_proxies(tls: Arc<ClientConfig>, connect_timeout: Option<Duration>) -> Self {
         Self::through(Proxies::of_environment(), tls, connect_timeout)
@@ -100,7 +102,7 @@ impl Client {
         Self::new(tls::trusting(RootCertStore::empty()).with_no_client_auth().into(), None)
     }
 
-    /// Sends a request, and waits for the head of its response. No status is an error.
+    /// Sends a request, and waits for the response head. Any HTTP status counts as success.
     pub async fn send(&self, request: request::Builder, body: Bytes, limits: Limits) -> Result<Response, Error> {
         let mut request = request.body(Full::new(body)).map_err(Error::Invalid)?;
         // In a tunnel, the server would get this header.
@@ -141,9 +143,9 @@ impl Client {
 /// A response whose body is still to be read.
 #[derive(Debug)]
 pub struct Response {
-    /// Its status.
+    /// The HTTP status.
     pub status: StatusCode,
-    /// Its headers.
+    /// The response headers.
     pub headers: HeaderMap,
     body: Incoming,
     limits: Limits,
@@ -158,7 +160,7 @@ impl Response {
         Some(self.headers.get(header::DATE)?.to_str().ok()?.to_owned())
     }
 
-    /// Waits for the next part of the body; `None` at its end.
+    /// Waits for the next part of the body; `None` at the end.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, Error> {
         let data = match timeout_at(self.deadline, self.body.frame()).await {
             // Trailers are the last frame.
@@ -187,7 +189,8 @@ impl Response {
 /// Whether the server may close the connection just after this response, without `connection: close`. uvicorn does so after an
 /// unhandled exception, and llama.cpp after each stream.
 ///
-/// Clients must not reuse such a connection. Repeating the next request isn't safe, because one that crashes its engine fails in the same way.
+/// Clients must not reuse such a connection. Repeating the next request isn't safe, because a request that crashes the
+/// engine fails in the same way.
 #[must_use]
 pub fn closes_unannounced(response: &http::Response<Incoming>) -> bool {
     let is_stream = response.body().size_hint().exact().is_none();

@@ -1,4 +1,4 @@
-//! How a process finds the Kubernetes API, and names its objects.
+//! How a process finds the Kubernetes API, and names API objects.
 
 use std::net::IpAddr;
 
@@ -7,7 +7,7 @@ use http::Uri;
 /// Directory in which Kubernetes puts the credentials of a Pod's service account.
 pub const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
-/// URL of the API server, without a trailing slash: the configured one, or if that is empty, the one that Kubernetes names to each Pod.
+/// URL of the API server, without a trailing slash: `configured` or, if empty, the URL that Kubernetes gives each Pod.
 #[must_use]
 pub fn server_url(configured: &str) -> Option<String> {
     if !configured.is_empty() {

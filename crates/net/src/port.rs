@@ -7,10 +7,10 @@ use tokio::net::TcpSocket;
 
 /// A loopback port that the operating system assigns to no other process while this exists.
 ///
-/// The process that uses the port can listen on it, stop and listen on it again. In between, connections are refused as
-/// usual. On Linux, a socket that is bound but doesn't listen achieves this: the port isn't picked as a free port, and
-/// only listeners with `SO_REUSEADDR` can bind it, which tokio, hyper and Go set. Other systems would reject such a
-/// listener, so there the port was only free when it was chosen.
+/// The process that uses the port can listen, stop and listen again. In between, connections are refused as usual. On
+/// Linux, a socket that is bound but doesn't listen achieves this: the port isn't picked as a free port, and binding
+/// needs `SO_REUSEADDR`, which tokio, hyper and Go set. Other systems would reject such a listener, so there the port
+/// was only free when chosen.
 #[derive(Debug)]
 pub struct HeldPort {
     address: SocketAddr,
@@ -18,7 +18,7 @@ pub struct HeldPort {
 }
 
 impl HeldPort {
-    /// Reserves `port`, or any free port if it is 0.
+    /// Reserves `port`, or any free port for 0.
     ///
     /// # Errors
     /// A process already listens on the port, or no port is free.

@@ -1,7 +1,7 @@
-//! The client for the protocol of Redis: agents follow stores with it, and tiers read from their siblings.
+//! The client for the protocol of Redis, with which agents follow stores and tiers read from siblings.
 //!
-//! A general client would buffer events without a limit while its caller is busy, and couldn't receive a large value straight into
-//! the caller's memory.
+//! A general client would buffer events without a limit while the caller is busy, and couldn't receive a large value
+//! straight into the caller's memory.
 
 mod resp;
 
@@ -25,10 +25,10 @@ pub use resp::{Value, decode};
 const READ_BYTES: usize = 16 << 10;
 /// Longest line with the length of a value.
 const LENGTH_LINE_MAX: usize = 32;
-/// Time without data after which the kernel checks whether the other side still exists, and interval of its checks.
+/// Time without data after which the kernel checks whether the other side still exists, and interval of these checks.
 const KEEPALIVE: Duration = Duration::from_secs(5);
 
-/// A connection to a server. After an error, it is of no use.
+/// A connection to a server. After an error, the connection is unusable.
 pub struct Client {
     socket: Socket,
     input: BytesMut,
@@ -63,7 +63,7 @@ impl Client {
         })
     }
 
-    /// Sends a command and waits for its reply, which may be a [`Value::Error`].
+    /// Sends a command and waits for the reply, which may be a [`Value::Error`].
     pub async fn call(&mut self, command: &[&[u8]]) -> io::Result<Value> {
         self.send(command).await?;
         self.reply(resp::TEXT_BYTES_MAX).await
@@ -98,8 +98,8 @@ impl Client {
         self.reply(resp::TEXT_BYTES_MAX).await
     }
 
-    /// Waits for the length of a value of up to `max` bytes; `None` if there is no value. Call [`Client::value_part`] for its
-    /// bytes, and then [`Client::value_end`].
+    /// Waits for the length of a value of up to `max` bytes; `None` if there is no value. Call [`Client::value_part`]
+    /// for the bytes, and then [`Client::value_end`].
     pub async fn value_length(&mut self, max: usize) -> io::Result<Option<usize>> {
         while self.input.len() < LENGTH_LINE_MAX && !self.input.contains(&b'\n') {
             within(self.stall_max, self.receive()).await?;
@@ -111,7 +111,8 @@ impl Client {
         Err(self.reply(0).await?.unexpected("a value"))
     }
 
-    /// Receives at least one byte of a value, and returns their number. `slices` must not reach beyond its end.
+    /// Receives at least one byte of a value, and returns the byte count. `slices` must not reach beyond the value's
+    /// end.
     pub async fn value_part(&mut self, slices: &mut [IoSliceMut<'_>]) -> io::Result<usize> {
         if self.input.is_empty() {
             return self.socket.receive_into(slices, self.stall_max).await;
@@ -140,7 +141,7 @@ impl Client {
 }
 
 impl Value {
-    /// The error for this reply in place of the `expected` one. It has the server's message, if there is one.
+    /// The error for this reply in place of the `expected` reply, with the server's message if any.
     pub fn unexpected(&self, expected: &str) -> io::Error {
         match self {
             Self::Error(message) => io::Error::other(message.clone()),

@@ -1,8 +1,8 @@
 //! Tokens and TLS, loaded from files and used for every port of every role.
 //!
 //! Outside loopback, both are required to open a port or to connect to one. [`Security::check_bind`] and
-//! [`Credentials::client_channel`] check that, and their errors name the missing settings. [`Credentials::watch`] reads the
-//! files again when they change, so everything here gets the current content when it needs it, and keeps no copy of its own.
+//! [`Credentials::client_channel`] check that, and the errors name the missing settings. [`Credentials::watch`] reads
+//! changed files again, so all code here fetches the current content on demand, and keeps no copy.
 
 mod accept;
 mod access;
@@ -148,7 +148,7 @@ pub enum SecurityError {
     /// A file can't be read.
     #[error("[security] {setting}: can't read {}; check the path and its permissions", path.display())]
     Read {
-        /// The setting that names it.
+        /// The setting that names the file.
         setting: &'static str,
         /// The file.
         path: PathBuf,
@@ -159,7 +159,7 @@ pub enum SecurityError {
     /// The content of a file is invalid.
     #[error("[security] {setting}: {} {problem}", path.display())]
     Content {
-        /// The setting that names it.
+        /// The setting that names the file.
         setting: &'static str,
         /// The file.
         path: PathBuf,
@@ -169,9 +169,9 @@ pub enum SecurityError {
     /// An invalid address.
     #[error("`{address}` isn't a valid address ({problem}); use host:port")]
     Address {
-        /// The address as it was configured.
+        /// The address as configured.
         address: String,
-        /// What is wrong with it.
+        /// What is wrong with the address.
         problem: String,
     },
     /// The TLS files don't work together.

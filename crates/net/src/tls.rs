@@ -16,7 +16,7 @@ pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, &'static
     }
 }
 
-/// The authorities in a PEM file, with errors as those of [`certificates`].
+/// The authorities in a PEM file, with the same errors as [`certificates`].
 pub fn authorities(pem: &[u8]) -> Result<RootCertStore, &'static str> {
     let mut roots = RootCertStore::empty();
     // Bundles may have certificates that rustls can't use. The others count.
@@ -26,7 +26,8 @@ pub fn authorities(pem: &[u8]) -> Result<RootCertStore, &'static str> {
     }
 }
 
-/// Like [`authorities`]. With `may_lack`, a file without any gives a warning and trusts nobody, so that a role can start with it.
+/// Like [`authorities`]. With `may_lack`, a file without any gives a warning and trusts nobody, so that a role can
+/// still start.
 pub fn authorities_or_none(path: &Path, pem: &[u8], may_lack: bool) -> Result<RootCertStore, &'static str> {
     match authorities(pem) {
         Err(fault) if may_lack => {
@@ -45,7 +46,7 @@ pub fn trusting(roots: impl Into<Arc<RootCertStore>>) -> ConfigBuilder<ClientCon
         .with_root_certificates(roots)
 }
 
-/// The settings of a gRPC server with a new certificate for `name` that it signs itself. They allow TLS 1.2 and 1.3.
+/// The settings of a gRPC server with a new self-signed certificate for `name`. The settings allow TLS 1.2 and 1.3.
 pub fn self_signed(name: &str) -> Result<Arc<ServerConfig>, rustls::Error> {
     let made = rcgen::generate_simple_self_signed([name.to_owned()]);
     let made = made.map_err(|error| rustls::Error::General(error.to_string()))?;

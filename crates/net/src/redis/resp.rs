@@ -6,7 +6,7 @@ use bytes::{Buf, BytesMut};
 pub(super) const TEXT_BYTES_MAX: usize = 1 << 20;
 /// Largest number of elements of a list. A page of a listing has some thousand keys.
 const ELEMENTS_MAX: usize = 1 << 17;
-/// Largest reply, without its longest text.
+/// Largest reply, without the longest text.
 const REPLY_BYTES_MAX: usize = 15 << 20;
 /// Deepest nesting of lists. The slots of a cluster have four levels.
 const DEPTH_MAX: u32 = 8;
@@ -27,7 +27,7 @@ pub enum Value {
 }
 
 impl Value {
-    /// The text, if it is one.
+    /// The text; `None` for other types.
     pub fn text(&self) -> Option<&[u8]> {
         match self {
             Self::Text(text) => Some(text),
@@ -35,7 +35,7 @@ impl Value {
         }
     }
 
-    /// The elements, if it is a list.
+    /// The elements of a list; `None` for other types.
     pub fn list(&self) -> Option<&[Value]> {
         match self {
             Self::List(list) => Some(list),
@@ -44,10 +44,10 @@ impl Value {
     }
 }
 
-/// Takes the next reply from the buffer; `None` if it isn't complete yet.
+/// Takes the next reply from the buffer; `None` if the reply isn't complete yet.
 ///
 /// # Errors
-/// What is wrong with it. The connection is of no use then.
+/// What is wrong with the reply. The connection is unusable then.
 pub fn decode(buffer: &mut BytesMut) -> Result<Option<Value>, &'static str> {
     decode_up_to(buffer, TEXT_BYTES_MAX)
 }
@@ -89,7 +89,7 @@ impl<'a> Reader<'a> {
             b'+' => Ok(Value::Text(line.to_vec())),
             b'-' => {
                 let mut message = String::from_utf8_lossy(line).into_owned();
-                // Redis repeats the arguments of a command that it doesn't know, such as the password after a disabled AUTH.
+                // Redis repeats the arguments of an unknown command, such as the password after a disabled AUTH.
                 message.truncate(message.find(", with args").unwrap_or(message.len()));
                 Ok(Value::Error(message))
             }

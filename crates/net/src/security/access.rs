@@ -25,8 +25,8 @@ pub struct Guarded<S> {
 }
 
 impl Credentials {
-    /// Wraps a service of an index node, so that it rejects calls without a token that admits them. Without a cluster token,
-    /// it accepts all calls.
+    /// Wraps a service of an index node, to reject calls that the sent token doesn't admit. Without a cluster token,
+    /// all calls are accepted.
     pub fn guard<S>(&self, service: S) -> Guarded<S> {
         Guarded {
             service,
@@ -34,7 +34,7 @@ impl Credentials {
         }
     }
 
-    /// Checks a call of `service` (`Admin`) by its `authorization` header.
+    /// Checks a call of `service` (`Admin`) by the `authorization` header.
     fn admit(&self, service: &str, call: &str, authorization: Option<&[u8]>) -> Result<(), Status> {
         let loaded = self.loaded();
         if loaded.tokens[Caller::IndexNode as usize].is_none() {
@@ -46,7 +46,7 @@ impl Credentials {
             ));
         };
         let sent = bearer(authorization).unwrap_or_default();
-        // Compares with all tokens before it decides, so that the time doesn't reveal which one is similar.
+        // Compares with all tokens before deciding, so that the time doesn't reveal which token is similar.
         let known = Caller::ALL.map(|caller| {
             let tokens = &loaded.tokens[caller as usize];
             tokens

@@ -1,11 +1,11 @@
-//! Who calls an index node, and which calls each of them may make.
+//! Who calls an index node, and which calls each caller may make.
 
 use super::{Security, SecurityError};
 
-/// A kind of caller with a token of its own.
+/// A kind of caller with a separate token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Caller {
-    /// Index nodes, and everything else that has the cluster token. It admits every call.
+    /// Index nodes, and everything else that has the cluster token, which admits every call.
     IndexNode,
     /// Agents.
     Agent,
@@ -16,7 +16,7 @@ pub enum Caller {
 }
 
 impl Caller {
-    /// All callers. The one with all rights is first.
+    /// All callers. The caller with all rights is first.
     pub(super) const ALL: [Self; 4] = [Self::IndexNode, Self::Agent, Self::Router, Self::Operator];
 
     /// The setting that names the caller's token file.
@@ -30,7 +30,7 @@ impl Caller {
         }
     }
 
-    /// Whose token it is, for messages.
+    /// The name of the caller's token, for messages.
     pub(super) fn token_name(self) -> &'static str {
         match self {
             Self::IndexNode => "cluster token",

@@ -12,7 +12,7 @@ use super::{ClientAuth, Credentials, SecurityError, rule};
 
 /// Time limit for a TCP connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time limit for a TCP connection and its TLS handshake.
+/// Time limit for a TCP connection and the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval of HTTP/2 keepalive pings. A connection without a reply within [`KEEPALIVE_TIMEOUT`] is closed.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
@@ -27,11 +27,11 @@ const STREAMS_PER_CONNECTION_MAX: u32 = 1024;
 pub type AuthChannel = InterceptedService<Channel, ClientAuth>;
 
 impl Credentials {
-    /// A channel to an address: `host:port` or a URL. The scheme of the URL is ignored; the TLS settings decide. It connects
-    /// at the first call, and again after the connection was lost.
+    /// A channel to an address: `host:port` or a URL. The scheme of the URL is ignored; the TLS settings decide. The
+    /// channel connects at the first call, and again after the connection was lost.
     ///
     /// # Errors
-    /// The address is invalid, or it is outside loopback and a setting is missing. Needs a tokio runtime.
+    /// The address is invalid, or is outside loopback and a setting is missing. Needs a tokio runtime.
     pub fn client_channel(&self, address: &str) -> Result<AuthChannel, SecurityError> {
         let bare = self.checked(address)?;
         let problem = |problem: String| SecurityError::Address {
@@ -62,7 +62,7 @@ impl Credentials {
     /// Checks an address as [`Credentials::client_channel`] does, for errors at start instead of at the first call.
     ///
     /// # Errors
-    /// The address is invalid, or it is outside loopback and a setting is missing.
+    /// The address is invalid, or is outside loopback and a setting is missing.
     pub fn check_address(&self, address: &str) -> Result<(), SecurityError> {
         self.checked(address).map(|_| ())
     }
@@ -89,7 +89,7 @@ impl Credentials {
         Ok(bare)
     }
 
-    /// A gRPC server builder with keepalive. Its services need [`Credentials::guard`], and its connections come from
+    /// A gRPC server builder with keepalive. Services need [`Credentials::guard`], and connections come from
     /// [`Credentials::incoming`].
     #[must_use]
     pub fn server_builder(&self) -> Server {

@@ -18,7 +18,8 @@ use super::tls::ClientTls;
 use super::{Credentials, handshake_error};
 use crate::Socket;
 
-/// How long a server that requested a certificate may take to reject it. It normally responds within a round trip.
+/// How long a server that requested a certificate may take to reject the certificate. A server normally responds within
+/// a round trip.
 const REFUSAL_TIME: Duration = Duration::from_millis(500);
 
 /// Opens the connections of a channel.
@@ -78,8 +79,9 @@ async fn handshake(tls: &ClientTls, host: &str, stream: TcpStream) -> io::Result
     let name = ServerName::try_from(host).map_err(io::Error::other)?;
     let mut stream = TlsConnector::from(tls.config.clone()).connect(name, stream).await?;
     if tls.own_cert.was_requested() {
-        // With TLS 1.3, a server checks the client's certificate after the client has finished its part. Its first bytes
-        // say whether it accepts the connection; calls would only report that the connection was lost.
+        // With TLS 1.3, a server checks the client's certificate after the client has finished the handshake. The
+        // server's first bytes show whether the connection is accepted; calls would only report that the connection was
+        // lost.
         if let Ok(first) = tokio::time::timeout(REFUSAL_TIME, stream.fill_buf()).await
             && first?.is_empty()
         {

@@ -15,7 +15,7 @@ use super::tls::Tls;
 use super::token::Tokens;
 use super::{Caller, CredentialFiles, Reloaded, Security, SecurityError};
 
-/// The current tokens and certificates of a process. Clones share them.
+/// The current tokens and certificates of a process. Clones share the state.
 #[derive(Clone)]
 pub struct Credentials {
     pub(super) shared: Arc<Shared>,
@@ -44,7 +44,7 @@ pub(super) struct Shared {
     pub(super) failed_connections: LogLimit,
 }
 
-/// The files in [`Security`], as `caller` uses them.
+/// The files in [`Security`], as used by `caller`.
 pub(super) struct SecurityFiles {
     security: Security,
     caller: Caller,
@@ -147,7 +147,8 @@ impl Credentials {
         self.shared.files.current()
     }
 
-    /// Lets [`Credentials::watch`] also read these files again when they change, until the last clone of `files` is dropped.
+    /// Lets [`Credentials::watch`] also read these files again after a change, until the last clone of `files` is
+    /// dropped.
     pub fn watch_files<F: CredentialFiles>(&self, files: &Reloaded<F>) {
         let files: Arc<dyn Reload> = files.0.clone();
         self.shared.others.lock().push(Arc::downgrade(&files));
@@ -184,7 +185,7 @@ impl Credentials {
 }
 
 impl Shared {
-    /// All files that are read again when they change.
+    /// All files that are read again after a change.
     pub(super) fn watched(&self) -> Vec<Arc<dyn Reload>> {
         let mut others = self.others.lock();
         others.retain(|files| files.strong_count() > 0);

@@ -1,4 +1,4 @@
-//! When certificates end: those in files, and those of servers.
+//! Expiry times of certificates, in files and on servers.
 
 use std::time::Duration;
 
@@ -39,9 +39,10 @@ impl Credentials {
     }
 }
 
-/// The Unix time in seconds at which a certificate ends; `None` if rustls can't read it.
+/// The Unix time in seconds at which a certificate expires; `None` if rustls can't read the certificate.
 pub(super) fn end_of(certificate: &CertificateDer<'_>) -> Option<u64> {
-    // rustls reports this time only when it rejects an expired certificate, and at this time every certificate has expired.
+    // rustls reports this time only when rejecting an expired certificate, and at this time every certificate has
+    // expired.
     let last = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
     match refusal(certificate, last)? {
         CertificateError::ExpiredContext { not_after, .. } => Some(not_after.as_secs()),
@@ -49,7 +50,7 @@ pub(super) fn end_of(certificate: &CertificateDer<'_>) -> Option<u64> {
     }
 }
 
-/// Why a certificate isn't valid at the moment, if its dates are the reason.
+/// Why a certificate isn't valid at the moment, if the dates are the reason.
 pub(super) fn problem_now(certificate: &CertificateDer<'_>) -> Option<String> {
     let days = |from: UnixTime, to: UnixTime| to.as_secs().saturating_sub(from.as_secs()) / 86_400;
     match refusal(certificate, UnixTime::now())? {
@@ -64,7 +65,8 @@ pub(super) fn problem_now(certificate: &CertificateDer<'_>) -> Option<String> {
     }
 }
 
-/// Why rustls rejects a certificate at `time`. It checks the dates before anything else, so authorities aren't needed.
+/// Why rustls rejects a certificate at `time`. The dates are checked before anything else, so authorities aren't
+/// needed.
 fn refusal(certificate: &CertificateDer<'_>, time: UnixTime) -> Option<CertificateError> {
     let parsed = ParsedCertificate::try_from(certificate).ok()?;
     let algorithms = default_provider().signature_verification_algorithms.all;
@@ -74,13 +76,13 @@ fn refusal(certificate: &CertificateDer<'_>, time: UnixTime) -> Option<Certifica
     }
 }
 
-/// When a certificate chain ends: with the first of its certificates.
+/// When a certificate chain expires: with the earliest certificate.
 pub(super) fn end_of_chain(chain: &[CertificateDer<'_>]) -> Option<u64> {
     chain.iter().filter_map(end_of).min()
 }
 
-/// When a file of authorities ends: with the last of them. The new authority and the old one are both in it during a
-/// replacement.
+/// When a file of authorities expires: with the latest certificate. During a rotation, the file has both the old and
+/// the new authority.
 pub(super) fn end_of_authorities(authorities: &[CertificateDer<'_>]) -> Option<u64> {
     authorities.iter().filter_map(end_of).max()
 }

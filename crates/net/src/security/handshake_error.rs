@@ -31,7 +31,8 @@ pub(super) fn of_client(error: &io::Error) -> String {
     }
 }
 
-/// The reason why a client of this host was disconnected; `None` if it closed the connection itself, as port checks do.
+/// The reason why a client of this host was disconnected; `None` if the client closed the connection itself, as port
+/// checks do.
 pub(super) fn of_server(error: &io::Error) -> Option<String> {
     Some(match tls_error(error)? {
         Error::NoCertificatesPresented => {

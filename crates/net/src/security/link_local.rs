@@ -1,4 +1,5 @@
-//! Detects link-local addresses. No engine has one, and on cloud hosts they belong to services that return credentials.
+//! Detects link-local addresses. No engine has one, and on cloud hosts such addresses belong to services that return
+//! credentials.
 
 use std::net::IpAddr;
 

@@ -18,7 +18,8 @@ struct State {
 }
 
 impl LogLimit {
-    /// `None` if the message must be left out, otherwise the number of messages that were left out before it.
+    /// `None` if the message must be left out, otherwise the number of messages that were left out since the last
+    /// logged message.
     pub(super) fn take(&self) -> Option<u64> {
         let mut state = self.0.lock();
         if state.last.is_some_and(|last| last.elapsed() < INTERVAL) {

@@ -10,8 +10,8 @@ use super::{Caller, Credentials, SecurityError};
 
 /// Returns the TLS configuration for the next connection.
 pub type CurrentTls = Box<dyn Fn() -> Arc<ServerConfig> + Send + Sync>;
-/// Checks a request by its `authorization` header, and by whether the client has a valid certificate. The error says what is
-/// missing.
+/// Checks a request by the `authorization` header, and by whether the client has a valid certificate. The error says
+/// what is missing.
 pub type Admits = Box<dyn Fn(Option<&[u8]>, bool) -> Result<(), &'static str> + Send + Sync>;
 
 impl Credentials {

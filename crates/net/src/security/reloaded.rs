@@ -8,11 +8,11 @@ use parking_lot::Mutex;
 
 use super::with_cause;
 
-/// Files with credentials, and what is made of them.
+/// Files with credentials, and the value parsed from the files.
 pub trait CredentialFiles: Send + Sync + 'static {
     /// The content of the files.
     type Content: Clone + PartialEq + Send;
-    /// What is made of it.
+    /// The value parsed from the content.
     type Value: Send + Sync;
     /// Why the files can't be used. The message names the file and the remedy, and doesn't show the content.
     type Error: std::error::Error;
@@ -23,7 +23,7 @@ pub trait CredentialFiles: Send + Sync + 'static {
     /// A file can't be read.
     fn read(&self) -> Result<Self::Content, Self::Error>;
 
-    /// Makes the value. It is used if this succeeds.
+    /// Parses the content. On success, the value takes effect.
     ///
     /// # Errors
     /// The content is invalid.
@@ -38,13 +38,13 @@ pub trait CredentialFiles: Send + Sync + 'static {
     }
 }
 
-/// Number of successive reads with different content after which the last one is used. A file that never rests must not hold up the
-/// others.
+/// Number of successive reads with different content after which the latest content is used. A file that keeps changing
+/// must not hold up the others.
 const UNSETTLED_MAX: u32 = 10;
 
-/// The value of the last valid content of some files. Clones share it.
+/// The value of the last valid content of some files. Clones share the value.
 ///
-/// [`Credentials::watch_files`](super::Credentials::watch_files) reads the files again when they change. Without it,
+/// [`Credentials::watch_files`](super::Credentials::watch_files) reads changed files again. For unwatched files,
 /// [`Reloaded::read_again`] does.
 pub struct Reloaded<F: CredentialFiles>(pub(super) Arc<State<F>>);
 
@@ -64,7 +64,7 @@ pub(super) struct State<F: CredentialFiles> {
 struct Seen<C> {
     /// What the value was made of.
     used: C,
-    /// What was read last, or why it couldn't be read.
+    /// What was read last, or why the read failed.
     latest: Result<C, String>,
     /// Number of successive reads that found the files changing.
     unsettled: u32,
@@ -77,11 +77,11 @@ struct Seen<C> {
 pub(super) enum Reread {
     /// There is nothing new.
     Unchanged,
-    /// The files have just changed. A process may still be writing them.
+    /// The files have just changed. A process may still be writing.
     Unsettled,
-    /// The new content is in force. The text says what it is.
+    /// The new content is in force. The text describes the content.
     Loaded(String),
-    /// The new content is invalid, and the old one stays in force. Returned once for each problem.
+    /// The new content is invalid, and the old content stays in force. Returned once for each problem.
     Refused(String),
 }
 
@@ -101,7 +101,7 @@ impl Reread {
 
 /// Files of any kind that can be read again.
 pub(super) trait Reload: Send + Sync {
-    /// Reads the files again and uses their content if it is valid. Without `at_once`, a change must be found twice.
+    /// Reads the files again and uses valid content. Without `at_once`, a change must be found twice.
     fn reread(&self, at_once: bool) -> Reread;
 
     /// The problems of the changed files that aren't used.
@@ -171,7 +171,7 @@ impl<F: CredentialFiles> Reloaded<F> {
     /// Reads the files for the first time.
     ///
     /// # Errors
-    /// The files can't be read, or their content is invalid.
+    /// The files can't be read, or the content is invalid.
     pub fn load(files: F) -> Result<Self, F::Error> {
         let content = files.read()?;
         let value = files.parse(&content)?;
@@ -193,8 +193,8 @@ impl<F: CredentialFiles> Reloaded<F> {
         self.0.current()
     }
 
-    /// Reads the files again, because a server has rejected what they contained. Invalid content is logged once, and the old
-    /// value stays in force.
+    /// Reads the files again, because a server has rejected the old content. Invalid content is logged once, and the
+    /// old value stays in force.
     pub fn read_again(&self) {
         self.0.reread(true).log();
     }

@@ -6,7 +6,7 @@ use std::path::Path;
 /// Reads a file with a password, a key or certificates.
 ///
 /// Editors and shells of Windows write a byte order mark or UTF-16, which would become a part of the password. This
-/// returns the same text as plain UTF-8, and any other content unchanged.
+/// function returns the same text as plain UTF-8, and any other content unchanged.
 ///
 /// # Errors
 /// The error of the operating system.
@@ -14,7 +14,7 @@ pub fn read_text_file(path: &Path) -> io::Result<Vec<u8>> {
     std::fs::read(path).map(plain)
 }
 
-/// A token or key without white space at its ends, such as the no-break space of a copy from a web page.
+/// A token or key without surrounding white space, such as the no-break space of a copy from a web page.
 #[must_use]
 pub fn trim_secret(secret: &[u8]) -> &[u8] {
     std::str::from_utf8(secret).map_or(secret.trim_ascii(), |text| text.trim().as_bytes())

@@ -21,9 +21,9 @@ use crate::tls::{authorities_or_none, certificates, trusting};
 pub(super) struct Tls {
     /// `None`: ports don't use TLS.
     pub(super) server: Option<ServerTls>,
-    /// For gRPC channels. `None`: they don't use TLS.
+    /// For gRPC channels. `None`: channels don't use TLS.
     pub(super) client: Option<ClientTls>,
-    /// For `https` engines. Without authorities, all their certificates are rejected.
+    /// For `https` engines. Without authorities, all engine certificates are rejected.
     pub(super) engines: Arc<ClientConfig>,
     /// The Unix time in seconds at which the certificates of a setting end.
     pub(super) ends: Vec<(&'static str, u64)>,
@@ -60,7 +60,8 @@ impl Tls {
     /// Makes the configurations.
     ///
     /// # Errors
-    /// [`SecurityError::Content`] if a file has no certificate or key, [`SecurityError::Tls`] if they don't fit together.
+    /// [`SecurityError::Content`] if a file has no certificate or key, [`SecurityError::Tls`] if certificate and key
+    /// don't fit together.
     pub(super) fn new(security: &Security, files: &Files, is_start: bool) -> Result<Self, SecurityError> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let key = own_key(security, files, &provider)?;

@@ -1,4 +1,4 @@
-//! Tokens, and the files that hold them.
+//! Tokens and token files.
 
 use std::fmt;
 use std::path::Path;
@@ -7,7 +7,7 @@ use tonic::metadata::{Ascii, MetadataValue};
 
 use super::{Caller, SecurityError, TOKEN_BYTES_MIN, TOKENS_MAX};
 
-/// The tokens of one file, one a line. Their debug output hides them.
+/// The tokens of one file, one a line. `Debug` hides the tokens.
 #[derive(Clone, Default)]
 pub(super) struct Tokens(Vec<Box<[u8]>>);
 
@@ -97,7 +97,8 @@ pub(super) fn bearer(header: &[u8]) -> Option<&[u8]> {
     scheme.eq_ignore_ascii_case(b"bearer ").then_some(token)
 }
 
-/// Compares a secret with received bytes. The time depends only on the lengths, so it reveals nothing about the secret.
+/// Compares a secret with received bytes. The time depends only on the lengths, and so reveals nothing about the
+/// secret.
 #[must_use]
 pub fn equals_secret(secret: &[u8], sent: &[u8]) -> bool {
     let mut difference = secret.len() ^ sent.len();

@@ -18,12 +18,12 @@ const SETTLE_TIME: Duration = Duration::from_millis(300);
 type BySetting<T> = [(&'static str, T)];
 
 impl Credentials {
-    /// Reads the files again when their content changes, and at SIGHUP, for as long as a clone of these credentials exists.
-    /// Invalid content is logged once, and the old one stays in force. The same applies to the files of
+    /// Reads the files again when the content changes, and at SIGHUP, for as long as a clone of these credentials
+    /// exists. Invalid content is logged once, and the old content stays in force. The same applies to the files of
     /// [`Credentials::watch_files`].
     ///
-    /// `report` is called immediately and after each change. Its arguments are whether changed files are rejected, the number of
-    /// tokens in force, and the Unix time in seconds at which certificates end. Needs a tokio runtime.
+    /// `report` is called immediately and after each change. The arguments are whether changed files are rejected, the
+    /// number of tokens in force, and the Unix time in seconds at which certificates end. Needs a tokio runtime.
     pub fn watch(&self, report: impl Fn(bool, &BySetting<usize>, &BySetting<u64>) + Send + 'static) {
         self.shared.report(&report);
         let hangup = signal(SignalKind::hangup()).inspect_err(
