@@ -1,8 +1,8 @@
-//! Keeps the addresses of members up to date: a node whose address changed informs the others, and the leader records it.
+//! Keeps the addresses of members up to date: a node whose address changed informs the others, and the leader records
+//! the address.
 //!
-//! Members are identified by their data directories, not by their addresses. So a node that moved is found again as soon
-//! as it can reach one other member, and a cluster whose nodes all moved needs only their new addresses in
-//! `initial_members`.
+//! Members are identified by data directory, not by address. So a node that moved is found again as soon as it can
+//! reach one other member, and a cluster whose nodes all moved needs only the new addresses in `initial_members`.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -19,7 +19,8 @@ use crate::node::{NO_CONTACT_MS, Node};
 /// How often addresses are checked.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// Checks after which a learner asks to become a voter. Until then, the call that added it may still do that.
+/// Checks after which a learner asks to become a voter. Until then, the call that added the learner may still complete
+/// the promotion.
 const CHECKS_AS_LEARNER: u32 = 5;
 
 /// Runs until the node stops. Returns an error if another cluster of the same name is older than this node's.
@@ -66,11 +67,11 @@ pub(crate) async fn run(node: Weak<Node>) -> Result<(), BootstrapError> {
     }
 }
 
-/// The address at which others reach this node. `recorded` is the one in the membership, and `advertised` the configured one, or
-/// the one that the node listens on.
+/// The address at which others reach this node. `recorded` is the address in the membership. `advertised` is the
+/// configured address, or else the listen address.
 ///
-/// A listener knows neither the name of its host, for which the certificate may be, nor any address if it accepts connections at
-/// all of them. So what an operator wrote in `cairn members add` stays, unless the node clearly moved.
+/// A listener knows neither the host name, which the certificate may require, nor a reachable address when bound to a
+/// wildcard. So what an operator wrote in `cairn members add` stays, unless the node clearly moved.
 fn own_address<'a>(advertised: &'a str, is_configured: bool, recorded: Option<&'a str>) -> &'a str {
     let Some(recorded) = recorded.filter(|_| !is_configured) else {
         return advertised;
@@ -113,8 +114,8 @@ async fn announce(node: &Node, view: &NodeView, own_address: &str) -> Result<(),
 
 /// Fails if `reply` comes from a cluster of the same name that this node's cluster must give way to.
 ///
-/// The first member forms a cluster alone if no other one has started. If it had lost its data and the others were only
-/// down, theirs is the older cluster.
+/// The first member forms a cluster alone if no other member has started. If the first member had lost its data and the
+/// others were only down, the others have the older cluster.
 fn check_other_cluster(
     view: &NodeView,
     own_store: u64,

@@ -25,17 +25,17 @@ const ENTRY_BYTES_MAX: usize = 192 << 10;
 const WAITING_MAX: usize = 1024;
 /// Maximum number of entries that are proposed but not applied: two for each step from the leader's disk to the reply.
 const IN_FLIGHT_MAX: usize = 8;
-/// This many of them are a backlog.
+/// Number of in-flight entries that counts as a backlog.
 const BACKLOG: usize = 2;
 /// Maximum number of trace links of the span of an entry.
 const LINKS_MAX: usize = 32;
 
-/// The result of a batch, for the stream that it arrived on.
+/// The result of a batch, for the originating stream.
 #[derive(Debug)]
 pub(crate) enum Outcome {
     /// The index applied or rejected the batch, at this log position.
     Processed(BatchAnswer, u64),
-    /// It is unknown whether the batch is committed. The stream must end.
+    /// The batch may or may not be committed. The stream must end.
     Failed(ProposeError),
 }
 
@@ -53,7 +53,7 @@ pub(crate) struct Batcher {
     sender: mpsc::Sender<Submission>,
 }
 
-/// A proposed entry with the batches in it.
+/// A proposed entry with its batches.
 struct Proposed {
     pending: Result<Pending, ProposeError>,
     replies: Vec<(BatchAnswer, mpsc::OwnedPermit<Outcome>)>,
@@ -63,7 +63,7 @@ struct Proposed {
 }
 
 impl Batcher {
-    /// Starts the tasks that group batches and send replies. They end when the last handle is dropped.
+    /// Starts the tasks that group batches and send replies. The tasks end when the last handle is dropped.
     pub(crate) fn start(consensus: Consensus, window: Duration, metrics: Metrics) -> Self {
         let (sender, waiting) = mpsc::channel(WAITING_MAX);
         let (proposed, committing) = mpsc::channel(IN_FLIGHT_MAX);
@@ -118,7 +118,7 @@ async fn group_batches(
     }
 }
 
-/// Collects the batches of one entry: those that arrive within `window`, up to `limit` bytes.
+/// Collects the batches of one entry, which arrive within `window`, up to `limit` bytes.
 async fn fill(
     first: Submission,
     limit: usize,

@@ -1,10 +1,10 @@
-//! Bootstraps a new node: it forms a cluster with the other new members, or joins the running one.
+//! Bootstraps a new node, which forms a cluster with the other new members, or joins the running cluster.
 //!
-//! The membership contains the data directory of each member, not only its id. The member with the lowest id creates the
-//! cluster: at once if every configured member has replied, or after [`FORM_AFTER`] if the others haven't started yet.
-//! Members that start later join by themselves. So the nodes can start in any order, also each after the one before it is
-//! ready. A member that lost its data joins in the same way; without its log it can't vote a second time in a term,
-//! because its new data directory is another member.
+//! The membership contains the data directory of each member, not only the id. The member with the lowest id creates
+//! the cluster: at once if every configured member has replied, or after [`FORM_AFTER`] if the others haven't started
+//! yet. Members that start later join automatically. So the nodes can start in any order, also each after the previous
+//! node is ready. A member that lost its data joins in the same way; the member can't vote a second time in a term,
+//! because the new data directory is another member.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -23,10 +23,10 @@ use crate::peers::{PROBE_TIMEOUT, Peers};
 
 /// Interval at which the other members are queried.
 const QUERY_INTERVAL: Duration = Duration::from_millis(200);
-/// Queries before the first log message about waiting, and between two of them.
+/// Queries before the first log message about waiting, and between two such messages.
 const QUERIES_BEFORE_LOG_MESSAGE: u32 = 15;
 const QUERIES_PER_LOG_MESSAGE: u32 = 150;
-/// How long the first member waits for members that haven't started, before it creates the cluster without them.
+/// How long the first member waits for members that haven't started, before creating the cluster without them.
 const FORM_AFTER: Duration = Duration::from_secs(5);
 /// Time limit of a request to join. The leader sends a snapshot meanwhile.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
@@ -34,7 +34,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
 /// Why a new node can't become a member, or a member can't continue.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum BootstrapError {
-    /// It was a member at another address and lost its data.
+    /// The node was a member at another address and lost its data.
     #[error(
         "node {node} is a member of the running cluster {cluster:?} at {address}, but this node at another address has an \
          empty data_dir. If its log is lost, run `cairn members remove {node}`, then start this node again; else correct \
@@ -45,7 +45,7 @@ pub enum BootstrapError {
         node: u64,
         /// The cluster.
         cluster: String,
-        /// Its address in the membership.
+        /// The node's address in the membership.
         address: String,
     },
     /// This node created a cluster while the members of an older one were down.
@@ -70,7 +70,7 @@ pub enum BootstrapError {
     Duplicate {
         /// This node.
         node: u64,
-        /// Its address.
+        /// The node's address.
         address: String,
     },
     /// Another node runs at a member's address.
@@ -85,7 +85,7 @@ pub enum BootstrapError {
         wanted: u64,
         /// Id of the node at this address.
         found: u64,
-        /// Its cluster.
+        /// The cluster of the node at this address.
         cluster: String,
     },
     /// Raft rejects the initial members.
@@ -102,9 +102,9 @@ enum ProbeResult {
     NotStarted(String),
     /// The member is new, too.
     New(Peer),
-    /// The cluster runs and this node is a member. The leader will contact it.
+    /// The cluster runs and this node is a member. The leader will contact this node.
     Member,
-    /// The cluster runs without this node, or with its lost data directory.
+    /// The cluster runs without this node, or with this node's lost data directory.
     MayJoin,
 }
 
@@ -138,7 +138,7 @@ fn evaluate(
             cluster: probe.cluster,
             address: member.address.clone(),
         }),
-        // A member that has just restarted may not have loaded its membership yet.
+        // A member that has just restarted may not have loaded the membership yet.
         None if probe.members.is_empty() || config.join => Ok(ProbeResult::Unknown("it is starting".to_owned())),
         None => Ok(ProbeResult::MayJoin),
     }
@@ -157,7 +157,8 @@ async fn why_not_started(address: &str) -> Option<String> {
     tokio::time::timeout(PROBE_TIMEOUT, connecting).await.ok()?
 }
 
-/// Fails if another process with this node's id replies at its address. It would join instead of this node.
+/// Fails if another process with this node's id replies at this node's address. That process would join instead of this
+/// node.
 async fn check_own_address(config: &Config, own: &Peer, peers: &Peers) -> Result<(), BootstrapError> {
     match peers.probe(&own.address, &config.cluster).await {
         Ok(reply) if reply.node == config.node_id && reply.store != own.store => Err(BootstrapError::Duplicate {
@@ -189,8 +190,8 @@ fn describe(config: &Config, missing: &BTreeMap<u64, String>) -> String {
     }
 }
 
-/// Waits until this node is a member of a cluster: creates it if that is its task, or joins it. Returns immediately for a
-/// node with data.
+/// Waits until this node is a member of a cluster, by creating or joining the cluster. Returns immediately for a node
+/// with data.
 pub(crate) async fn run(node: &Node) -> Result<(), BootstrapError> {
     let waited = become_member(node).await;
     node.waits_for.lock().clear();
@@ -288,8 +289,8 @@ async fn become_member(node: &Node) -> Result<(), BootstrapError> {
     Ok(())
 }
 
-/// Requests that the node at `address` makes this node, which has the address `own`, a voter of the running cluster. The caller
-/// repeats it until that is done.
+/// Requests that the node at `address` makes this node, which has the address `own`, a voter of the running cluster.
+/// The caller repeats the request until the node is a voter.
 pub(crate) async fn join(config: &Config, peers: &Peers, address: &str, own: &str) -> Result<(), String> {
     let request = v1::AddMemberRequest {
         id: config.node_id,
@@ -303,7 +304,7 @@ pub(crate) async fn join(config: &Config, peers: &Peers, address: &str, own: &st
     }
 }
 
-/// Writes the first log entry of a new cluster, with its name and its key seed, while this node is the leader.
+/// Writes the first log entry of a new cluster, with the name and the key seed, while this node is the leader.
 pub(crate) async fn init_cluster(node: std::sync::Weak<Node>) {
     loop {
         let Some(node) = node.upgrade() else { return };

@@ -25,10 +25,10 @@ const CLUSTER_BYTES_MAX: usize = 128;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct InitialMember {
-    /// Its node id.
+    /// The member's node id.
     #[schemars(example = 1)]
     pub id: u64,
-    /// Address at which other nodes reach it: `host:port`.
+    /// Address at which other nodes reach the member: `host:port`.
     #[schemars(example = "127.0.0.1:7400")]
     pub address: String,
 }
@@ -61,8 +61,9 @@ pub struct Config {
     pub lmcache_listen: Option<SocketAddr>,
     /// `--chunk-size` and `--hash-algorithm` of LMCache's servers.
     pub lmcache_chunks: String,
-    /// The members of the cluster, including this node; empty for a cluster of one node. They form the cluster in any order of
-    /// starting, and find each other here if their addresses changed. A node that isn't a member yet joins the running cluster.
+    /// The members of the cluster, including this node; empty for a cluster of one node. The members form the cluster
+    /// in any order of starting, and find each other here if their addresses changed. A node that isn't a member yet
+    /// joins the running cluster.
     #[serde(alias = "peers")]
     pub initial_members: Vec<InitialMember>,
     /// A new node waits until `cairn members add` adds it to a running cluster, instead of forming or joining one.
@@ -98,7 +99,7 @@ pub struct Config {
     pub min_free_disk_mib: u64,
     /// The node accepts no writes when its data directory has this size, in MiB; 0: no limit.
     pub disk_quota_mib: u64,
-    /// The node is ready while its reads lack nothing that was committed earlier than this, in milliseconds.
+    /// The node is ready while its reads lag behind the committed log by at most this time, in milliseconds.
     pub max_read_lag_ms: u64,
     /// New formats are written once all members and routers have supported them for this long, in seconds. Until then, the
     /// previous release can be started again.
@@ -153,7 +154,7 @@ pub enum ConfigError {
         /// The problem and the remedy.
         problem: String,
     },
-    /// Invalid security settings, or an address that needs them.
+    /// Invalid security settings, or an address that needs such settings.
     #[error(transparent)]
     Security(#[from] SecurityError),
 }
@@ -180,12 +181,12 @@ fn host(address: &str) -> &str {
     host.trim_start_matches('[').trim_end_matches(']')
 }
 
-/// Whether the host of an address is `0.0.0.0` or `::`. That means every host, so it doesn't lead from one host to another.
+/// Whether the host of an address is `0.0.0.0` or `::`. Such a wildcard doesn't lead from one host to another.
 pub(crate) fn is_unspecified(address: &str) -> bool {
     host(address).parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified())
 }
 
-/// Whether an address always leads to the host on which it is used.
+/// Whether an address always leads to the local host.
 pub(crate) fn is_on_this_host(address: &str) -> bool {
     let host = host(address);
     let is_local = |ip: IpAddr| ip.is_loopback() || ip.is_unspecified();
@@ -243,7 +244,7 @@ impl Config {
 
     /// Warns of wrong settings with which the node runs.
     pub fn tolerate(&self) {
-        // If all members have such an address, they are on one host.
+        // If all members have such an address, all are on one host.
         let has_hosts = self
             .initial_members
             .iter()
@@ -499,7 +500,7 @@ mod tests {
         "#;
         let parse = |text| toml::from_str::<Config>(text).unwrap();
         assert_eq!(parse(old), parse(new));
-        // Each setting differs from its default, so that no name is ignored.
+        // Each setting differs from the default, so that no name is ignored.
         let table = |config: &Config| toml::Table::try_from(config).unwrap();
         let (parsed, default) = (table(&parse(old)), table(&Config::default()));
         for name in toml::from_str::<toml::Table>(new).unwrap().keys() {

@@ -1,4 +1,4 @@
-//! Hands leadership to another node while the disk alarm of this one is raised, so that writes go on.
+//! Hands leadership to another node while this node's disk alarm is raised, so that writes go on.
 
 use std::collections::BTreeSet;
 use std::sync::Weak;

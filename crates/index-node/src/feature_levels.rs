@@ -20,7 +20,7 @@ pub(crate) struct Subscribers {
     next: AtomicU64,
 }
 
-/// A connected subscriber; dropping it removes the subscriber.
+/// A connected subscriber; dropping this guard removes the subscriber.
 pub(crate) struct Subscribed {
     node: Weak<Node>,
     id: u64,
@@ -44,8 +44,8 @@ impl Subscribers {
         }
     }
 
-    /// The highest level that this node and all its subscribers support, and the subscriber that supports the least, if
-    /// that is less than the node does.
+    /// The highest level that this node and all subscribers support, and the subscriber that supports the least, if
+    /// below the node's own level.
     pub(crate) fn supported(&self) -> (FeatureLevel, Option<String>) {
         let levels = self.levels.lock();
         match levels.values().min_by_key(|(_, level)| *level) {
@@ -57,14 +57,14 @@ impl Subscribers {
 
 /// What the members support.
 pub(crate) struct Support {
-    /// The highest level that all of them support. [`FeatureLevel::FIRST`] if one doesn't reply.
+    /// The highest level that all members support. [`FeatureLevel::FIRST`] if a member doesn't reply.
     pub(crate) level: FeatureLevel,
     /// Who supports less than this node.
     pub(crate) held_back_by: Vec<String>,
 }
 
 impl Node {
-    /// Queries all members for the level that they and their subscribers support.
+    /// Queries all members for the level that members and subscribers support.
     pub(crate) async fn supported_level(&self) -> Support {
         let view = self.consensus.view();
         let probes = view

@@ -1,6 +1,6 @@
 //! Keeps the last applied entries in memory, in one bounded buffer for all feed subscribers.
 //!
-//! The node stores only the position of each subscriber, so that a slow one needs no memory of its own. A subscriber
+//! The node stores only the position of each subscriber, so that a slow subscriber needs no extra memory. A subscriber
 //! that falls behind the buffer is disconnected, and starts again from a snapshot.
 
 use std::collections::VecDeque;
@@ -16,10 +16,10 @@ const BUFFER_BYTES_MIN: usize = 16 << 20;
 const BUFFER_BYTES_MAX: usize = 64 << 20;
 /// Size of a block in a snapshot, in bytes.
 const SNAPSHOT_BYTES_PER_BLOCK: usize = 8;
-/// Memory that an entry takes in addition to its command, in bytes.
+/// Memory that an entry takes in addition to the command, in bytes.
 const ENTRY_BYTES: usize = 128;
 
-/// An applied entry, as it is sent to subscribers.
+/// An applied entry, as sent to subscribers.
 #[derive(Clone, Debug)]
 pub(crate) struct FeedEntry {
     pub(crate) index: u64,
@@ -154,7 +154,7 @@ impl FeedLog {
             let mut buffer = self.buffer.lock();
             let last = buffer.entries.back().map_or(buffer.floor.0, |last| last.index);
             if last + 1 != index {
-                // The entry doesn't follow the buffered ones: it is the first one after a start.
+                // The first entry after a start doesn't follow the buffered entries.
                 buffer.entries.clear();
                 buffer.bytes = 0;
                 buffer.epoch += u64::from(last != 0);

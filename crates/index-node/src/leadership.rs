@@ -15,7 +15,7 @@ const ISOLATED_AFTER_TIMEOUTS: u32 = 2;
 /// Checks of the contact per election timeout.
 const CHECKS_PER_TIMEOUT: u32 = 5;
 
-/// The leader, as this node knows it.
+/// The leader, as known to this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Leadership {
     pub(crate) term: u64,
@@ -23,9 +23,9 @@ pub(crate) struct Leadership {
     pub(crate) leads: bool,
     /// Id and address of the leader, if known.
     pub(crate) leader: Option<(u64, String)>,
-    /// Why this node can't serve writes at the moment, although it continues: no contact to a majority, or a full disk.
+    /// Why this node temporarily can't serve writes: no contact to a majority, or a full disk.
     pub(crate) blocked: Option<String>,
-    /// Why Raft has ended on this node, if it has.
+    /// Why Raft has ended on this node; `None` while Raft runs.
     pub(crate) stopped: Option<String>,
 }
 
@@ -47,8 +47,8 @@ impl Leadership {
 
 /// Detects that this node is a leader without contact to a majority.
 ///
-/// Raft's leader doesn't notice that. Without this check it would accept batches that never commit, until the network
-/// recovers.
+/// Raft's leader doesn't notice isolation. Without this check the leader would accept batches that never commit, until
+/// the network recovers.
 struct Isolation {
     limit: Duration,
     /// Term in which this node leads, and since when.
@@ -114,7 +114,7 @@ pub(crate) fn watch(consensus: Consensus, peers: Peers, election: Duration) -> w
     tokio::spawn(async move {
         let mut cursor = ViewCursor::default();
         loop {
-            // Losing contact changes nothing in the view, so it is checked regularly.
+            // Losing contact changes nothing in the view, so contact is checked regularly.
             let changed = tokio::time::timeout(election / CHECKS_PER_TIMEOUT, consensus.changed(&mut cursor)).await;
             let latest = current(&consensus, &peers, &mut isolation);
             sender.send_if_modified(|known| {

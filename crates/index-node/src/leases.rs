@@ -1,7 +1,7 @@
 //! Leases of sources. The leader measures how long each agent is silent, and writes each expiry to the log.
 //!
-//! Batches and renewals of an agent renew its leases. Each lease starts again after an election, after a pause of this
-//! process and after a time without quorum, because the node couldn't receive any message then.
+//! Batches and renewals of an agent renew the agent's leases. Each lease starts again after an election, after a pause
+//! of this process and after a time without quorum, because the node couldn't receive any message then.
 
 use std::collections::HashMap;
 use std::sync::Weak;
@@ -65,7 +65,7 @@ impl Leases {
         self.last_message.lock().clear();
     }
 
-    /// The changes that are due. Starts a full period for new sources, and forgets removed ones.
+    /// The changes that are due. Starts a full period for new sources, and forgets removed sources.
     fn check(&self, node: &Node, now: Instant) -> Vec<Command> {
         let period = Duration::from_millis(node.config.lease_ms.into());
         let grace = Duration::from_millis(node.config.lease_grace_ms.into());

@@ -1,10 +1,10 @@
 //! Index node: replicates the index through Raft, and serves ingest, the feed, load reports and administration over
 //! gRPC.
 //!
-//! Path of a batch: `service::ingest` receives it from an agent, or forwards it to the leader. `batcher` groups batches
-//! into a log entry. `cairn_raft_store` commits and applies the entry, and `feed_log` keeps it for `service::feed`.
-//! `leases` expires silent agents. `lmcache` serves LMCache's coordinator API. `load_sync` and `load_relay` distribute load
-//! reports and reservations, which are not in the log.
+//! Path of a batch: `service::ingest` receives the batch from an agent, or forwards the batch to the leader. `batcher`
+//! groups batches into a log entry. `cairn_raft_store` commits and applies the entry, and `feed_log` keeps the entry
+//! for `service::feed`. `leases` expires silent agents. `lmcache` serves LMCache's coordinator API. `load_sync` and
+//! `load_relay` distribute load reports and reservations, which are not in the log.
 
 mod addresses;
 mod batcher;

@@ -1,7 +1,8 @@
 //! LMCache's coordinator API, so that unmodified LMCache servers report their caches to the index.
 //!
-//! `server` has the HTTP port. `coordinator` knows the instances, and `events` commits what their events change: `translate` and
-//! `stream` say what that is, without I/O. `link` forwards to the leader. `lookup` answers which stores have a chunk.
+//! `server` has the HTTP port. `coordinator` knows the instances, and `events` commits what the events change:
+//! `translate` and `stream` compute the changes, without I/O. `link` forwards to the leader. `lookup` answers which
+//! stores have a chunk.
 
 mod coordinator;
 mod events;
@@ -26,7 +27,7 @@ use crate::node::Node;
 use crate::service::Service;
 use coordinator::Coordinator;
 
-/// Opens the port, and serves it until the node stops. Returns its address.
+/// Opens and serves the port until the node stops. Returns the bound address.
 pub(crate) async fn start(
     address: SocketAddr,
     rule: ChunkRule,

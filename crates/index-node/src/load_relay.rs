@@ -1,5 +1,5 @@
-//! Sends load reports and reservations from clients of this node to every other node. The other nodes don't relay them
-//! again.
+//! Sends load reports and reservations from clients of this node to every other node. The other nodes don't relay the
+//! frames again.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -18,7 +18,7 @@ use crate::peers::Peers;
 
 /// How often the relays are adapted to the membership.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Frames are collected for this long before they are sent in one message.
+/// Frames are collected for this long before being sent in one message.
 const COLLECT_FOR: Duration = Duration::from_millis(5);
 /// Maximum number of frames in one message.
 const FRAMES_MAX: usize = 1_024;

@@ -1,7 +1,7 @@
 //! Keeps the latest load report of each engine and the reservations of each router, and sends them to feed subscribers.
 //!
 //! This ephemeral state isn't in the log. Each frame is complete and has a version `(boot, n)`: the next frame makes up
-//! for a lost one, and older versions are ignored. Frames of silent senders expire.
+//! for a lost frame, and older versions are ignored. Frames of silent senders expire.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -12,18 +12,18 @@ use cairn_proto::v1::{Finding, LockstepGroup, PoolEngine, Reused, RouterNotes, S
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
-/// Reservations of a router expire this long after its last frame.
+/// Reservations of a router expire this long after the router's last frame.
 const ROUTER_TTL: Duration = Duration::from_secs(1);
 /// A load report expires after this time. Agents send one at least every second.
 const LOAD_TTL: Duration = Duration::from_secs(10);
-/// Findings of a router expire after this time. It repeats them every two seconds.
+/// Findings of a router expire after this time. Routers repeat findings every two seconds.
 const FINDINGS_TTL: Duration = Duration::from_secs(6);
 /// Maximum number of findings in a status.
 const FINDINGS_MAX: usize = 1_000;
 /// Maximum number of engines and routers whose frames are kept.
 const LOADS_MAX: usize = 65_536;
 const ROUTERS_MAX: usize = 1_024;
-/// Maximum number of groups of frames that wait for a slow receiver. Above that, it misses the oldest ones.
+/// Maximum number of groups of frames that wait for a slow receiver. Above that, the receiver misses the oldest groups.
 const BACKLOG: usize = 1_024;
 
 /// Frames that arrived together.
@@ -55,7 +55,7 @@ pub(crate) struct Counts {
     pub(crate) full: usize,
 }
 
-/// The kept frames, and the channels to those who receive new ones.
+/// The kept frames, and the channels that distribute new frames.
 pub(crate) struct LoadHub {
     table: Mutex<Table>,
     feed: broadcast::Sender<Group>,
@@ -77,8 +77,8 @@ impl Default for LoadHub {
 }
 
 impl LoadHub {
-    /// Accepts validated frames. Sends the new ones to all feed subscribers and, unless another node relayed them, to
-    /// the other nodes.
+    /// Accepts validated frames. Sends new frames to all feed subscribers and, unless relayed by another node, to the
+    /// other nodes.
     pub(crate) fn publish(&self, frames: SoftFrames) -> Counts {
         let now = Instant::now();
         let mut counts = Counts::default();
@@ -114,7 +114,7 @@ impl LoadHub {
         counts
     }
 
-    /// Returns the kept frames, and a receiver for all later ones.
+    /// Returns the kept frames, and a receiver for all later frames.
     pub(crate) fn subscribe(&self) -> (Vec<SoftFrame>, broadcast::Receiver<Group>) {
         let table = self.table.lock();
         let receiver = self.feed.subscribe();
@@ -127,7 +127,7 @@ impl LoadHub {
         (frames, receiver)
     }
 
-    /// The sources whose engines don't answer their agents, or say that they can't serve.
+    /// The sources whose engines are unresponsive or report being unhealthy.
     pub(crate) fn unreachable_sources(&self) -> HashSet<String> {
         let table = self.table.lock();
         let unreachable = |kept: &Entry| matches!(&kept.frame.frame, Some(Frame::Load(load)) if !load.healthy);

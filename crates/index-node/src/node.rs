@@ -32,7 +32,7 @@ const CATCH_UP_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a call waits for its command to commit.
 pub(crate) const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time without contact to a majority after which a node assumes that the leader can't reach it.
+/// Time without contact to a majority after which a node counts as cut off from the leader.
 pub(crate) const NO_CONTACT_MS: u64 = 5_000;
 
 /// One index node.
@@ -49,11 +49,11 @@ pub(crate) struct Node {
     pub(crate) leases: Leases,
     pub(crate) metrics: Metrics,
     pub(crate) starvation: Mutex<Starvation>,
-    /// Whether `config.advertise` was configured. Otherwise it is only the address that this node listens on.
+    /// Whether `config.advertise` was configured. Otherwise the value is only the address that this node listens on.
     pub(crate) has_configured_address: bool,
-    /// What this node waits for before it is a member of a cluster. Empty for a member.
+    /// What this node waits for before becoming a member of a cluster. Empty for a member.
     pub(crate) waits_for: Mutex<String>,
-    /// Why the leader's messages are for another data directory of this node, if they are.
+    /// The error, if the leader's messages are addressed to another data directory of this node.
     pub(crate) other_directory: OnceLock<String>,
     /// Cancelled when the node stops; open streams end then.
     pub(crate) stopping: CancellationToken,
@@ -73,7 +73,7 @@ impl Node {
         let (begun, logged) = (Instant::now(), self.consensus.view().last_log);
         loop {
             let applied = self.feed.applied();
-            // A new leader has a quorum before it has applied the entries of earlier terms.
+            // A new leader has a quorum before applying the entries of earlier terms.
             let is_complete = u128::from(self.consensus.read_age_ms()) <= begun.elapsed().as_millis()
                 && (applied >= logged || !self.consensus.view().leads);
             if is_complete || enough.is_some_and(|entry| applied >= entry) {
@@ -128,7 +128,7 @@ impl Node {
         }
     }
 
-    /// Proposes a command and waits for its reply.
+    /// Proposes a command and waits for the reply.
     pub(crate) async fn commit(&self, command: &Command) -> Result<Committed, Status> {
         let bytes = Bytes::from(codec::encode_command(command));
         let proposed = async { self.consensus.propose(bytes).await?.wait().await };
@@ -164,18 +164,18 @@ impl Node {
         }
     }
 
-    /// Why this node isn't a member of a cluster yet; `None` if it is one.
+    /// Why this node isn't a member of a cluster yet; `None` for a member.
     fn waiting(&self) -> Option<String> {
         if self.consensus.is_initialised() {
-            // The call by which it joined may still run.
+            // The join call may still run.
             return None;
         }
         let waits_for = self.waits_for.lock();
         (!waits_for.is_empty()).then(|| format!("it isn't a member of a cluster yet, and waits for {waits_for}"))
     }
 
-    /// Says once that this node can't follow its cluster, if a message for another data directory isn't just a late one from before
-    /// it joined.
+    /// Logs once that this node can't follow the cluster, if a message for another data directory isn't just a late
+    /// message from before the join.
     pub(crate) fn check_directory(&self, error: &ReceiveError) {
         let has_no_contact = self.consensus.quorum_age_ms() > NO_CONTACT_MS;
         if self.consensus.is_initialised() && has_no_contact && self.other_directory.set(error.to_string()).is_ok() {

@@ -1,4 +1,4 @@
-//! gRPC channels to other nodes, and the transport of Raft messages over them.
+//! gRPC channels to other nodes, and the transport of Raft messages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,12 +17,12 @@ use tonic::{Code, Request, Status};
 pub(crate) const RAFT_BYTES_MAX: usize = 16 << 20;
 /// Time limit of a probe.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
-/// Metadata key that marks a call forwarded by another node, so that it isn't forwarded again.
+/// Metadata key that marks a call forwarded by another node, to prevent further forwarding.
 pub(crate) const FORWARDED: &str = "cairn-forwarded";
 /// Maximum number of cached channels. Addresses come from the membership and from operators.
 const CHANNELS_MAX: usize = 256;
 
-/// Channels by address. They connect at the first call, and again after an error.
+/// Channels by address. A channel connects at the first call, and again after an error.
 #[derive(Clone)]
 pub(crate) struct Peers {
     credentials: Arc<Credentials>,
@@ -40,7 +40,7 @@ impl Peers {
         }
     }
 
-    /// Returns the channel to an address, and creates it if needed.
+    /// Returns the channel to an address, created if needed.
     pub(crate) fn channel(&self, address: &str) -> Result<AuthChannel, SecurityError> {
         if let Some(channel) = self.channels.get(address) {
             return Ok(channel.clone());
@@ -84,7 +84,7 @@ impl Peers {
         moved.unwrap_or_else(|| peer.address.clone())
     }
 
-    /// Remembers the address at which the member with this data directory was reached, or that it announced.
+    /// Remembers the address at which the member with this data directory was reached, or that the member announced.
     pub(crate) fn learn(&self, store: u64, address: &str) {
         self.moved.insert(store, address.to_owned());
     }
@@ -94,7 +94,7 @@ impl Peers {
         self.probe_as(address, cluster, None).await
     }
 
-    /// Like [`Peers::probe`], and sends the node the current address of this one.
+    /// Like [`Peers::probe`], and also sends this node's current address.
     pub(crate) async fn announce(
         &self,
         address: &str,

@@ -1,4 +1,4 @@
-//! Checks before a node forms a new cluster by itself: the other members must have lost their majority.
+//! Checks before a node forms a new cluster by itself: the other members must have lost the majority.
 
 use cairn_proto::v1;
 use cairn_raft_store::MemberView;
@@ -6,7 +6,7 @@ use cairn_raft_store::MemberView;
 use crate::config::{Config, bare_address};
 use crate::peers::Peers;
 
-/// Attempts to reach each member. A busy one may not reply in the time of one probe.
+/// Attempts to reach each member. A busy member may not reply in the time of one probe.
 const PROBES: usize = 5;
 
 /// Fails if the members that reply have a majority, alone or together with this node. A second cluster would take
@@ -25,7 +25,7 @@ pub(crate) async fn check_majority_is_lost(
         .filter(|member| member.id != config.node_id)
         .map(|member| member.peer.address.clone())
         .collect();
-    // Members that moved, and those that joined after this node was stopped.
+    // Members that moved, and members that joined after this node was stopped.
     let listed = config
         .initial_members
         .iter()
@@ -47,7 +47,7 @@ pub(crate) async fn check_majority_is_lost(
         .flatten()
         .filter(|reply| reply.cluster == config.cluster && reply.initialised)
         .collect();
-    // The one that has applied most knows the latest membership.
+    // The member that has applied most knows the latest membership.
     let latest = replies
         .iter()
         .max_by_key(|reply| reply.member.as_ref().map_or(0, |member| member.applied_index));

@@ -63,7 +63,7 @@ pub enum StartError {
     /// The data directory, the log or the snapshot can't be used.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// The node can't become a member of its cluster.
+    /// The node can't become a member of the cluster.
     #[error(transparent)]
     Bootstrap(#[from] BootstrapError),
     /// The gRPC server ended.
@@ -89,7 +89,7 @@ pub struct Running {
     _ops: Option<OpsServer>,
 }
 
-/// Starts an index node. It accepts connections when this returns, and is ready once a leader is known.
+/// Starts an index node. The node accepts connections when this returns, and is ready once a leader is known.
 ///
 /// # Errors
 /// [`StartError`], with cause and remedy.
@@ -110,8 +110,8 @@ async fn open(config: Config) -> Result<Running, StartError> {
     start_on(config, listener).await
 }
 
-/// Makes a stopped node the only member of its cluster and keeps its data. For clusters that lost a majority for good: the other
-/// members are queried first.
+/// Makes a stopped node the only member of the cluster and keeps the data. For clusters that lost a majority for good:
+/// the other members are queried first.
 ///
 /// # Errors
 /// [`StartError`], with cause and remedy.
@@ -360,7 +360,7 @@ impl Running {
     /// Whether the node can serve agents and routers.
     ///
     /// # Errors
-    /// The reason why it can't.
+    /// The reason why the node isn't ready.
     pub fn ready(&self) -> Result<(), String> {
         self.node.ready()
     }

@@ -12,7 +12,7 @@ use crate::node::Node;
 const TICK: Duration = Duration::from_millis(100);
 /// How long an election is remembered.
 const WINDOW: Duration = Duration::from_secs(300);
-/// An election follows from a stall if it comes within this many election timeouts.
+/// Maximum time from a stall to an election that is attributed to the stall, in election timeouts.
 const CAUSE_TIMEOUTS: u32 = 3;
 
 /// The recent elections that followed a stall of this node.
@@ -20,14 +20,15 @@ const CAUSE_TIMEOUTS: u32 = 3;
 pub(crate) struct Starvation {
     /// The term at the last tick; 0 until the node has joined.
     term: u64,
-    /// When the last stall ended, and its length.
+    /// End time and length of the last stall.
     stall: Option<(Instant, Duration)>,
-    /// When each election was seen, and the length of its stall. At most one for each tick of the window.
+    /// When each election was seen, and the length of the preceding stall. At most one for each tick of the window.
     elections: VecDeque<(Instant, Duration)>,
 }
 
 impl Starvation {
-    /// Records a tick. `stall` is its delay, if that is enough to miss a heartbeat. Returns the stall that caused an election.
+    /// Records a tick. `stall` is the tick's delay, if long enough to miss a heartbeat. Returns the stall that caused
+    /// an election.
     fn tick(&mut self, now: Instant, stall: Option<Duration>, term: u64, election: Duration) -> Option<Duration> {
         self.elections.retain(|(at, _)| now - *at < WINDOW);
         self.stall = stall.map(|stall| (now, stall)).or(self.stall);

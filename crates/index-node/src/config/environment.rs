@@ -68,7 +68,7 @@ impl Config {
     }
 }
 
-/// The value of a variable, if it is set and valid.
+/// The value of a variable, if set and valid.
 fn parsed<T>(
     variable: impl Fn(&str) -> Option<String>,
     name: &str,

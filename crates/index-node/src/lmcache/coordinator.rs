@@ -1,7 +1,8 @@
 //! The instances of LMCache's server.
 //!
-//! Any index node can handle any request. What must survive this node is in the index: the sources, and in the names of L1
-//! sources the incarnation of the instance. This node remembers the number of an instance's last batch, to notice lost ones.
+//! Any index node can handle any request. What must survive this node is in the index: the sources, and in the names of
+//! L1 sources the incarnation of the instance. This node remembers the number of an instance's last batch, to notice
+//! lost batches.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,7 +32,7 @@ pub(super) struct Instance {
     /// In seconds since the Unix epoch.
     registered_at: f64,
     last_message: Mutex<Instant>,
-    /// Locked while events are applied, so that they stay in order. An instance keeps it when it registers again.
+    /// Locked while events are applied, to preserve the order. The stream survives a new registration of the instance.
     pub(super) stream: Arc<tokio::sync::Mutex<Stream>>,
 }
 
@@ -42,7 +43,7 @@ pub(super) struct Stream {
     pub(super) sources: Sources,
     /// Whether the last events weren't committed, or only in part.
     pub(super) has_failed: bool,
-    /// A run of which the index has missed events, so that its new sources aren't exact.
+    /// A run of which the index has missed events, so that the run's new sources aren't exact.
     pub(super) incomplete_run: Option<u64>,
 }
 
@@ -63,7 +64,7 @@ impl Coordinator {
         }
     }
 
-    /// Adds an instance or replaces its registration.
+    /// Adds an instance or replaces the registration.
     pub(super) fn register(&self, mut registration: Registration) -> Result<Registered, Status> {
         if registration.instance_id.is_empty() {
             registration.instance_id = format!("mp-{:032x}", rand::random::<u128>());
@@ -101,14 +102,14 @@ impl Coordinator {
         self.live().values().map(entry).collect()
     }
 
-    /// The instances on this node, without those that fell silent.
+    /// The instances on this node, without silent instances.
     fn live(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Instance>>> {
         let mut instances = self.instances.lock();
         instances.retain(|_, instance| instance.last_message.lock().elapsed() < INSTANCE_TIMEOUT);
         instances
     }
 
-    /// Renews the leases of an instance. Returns `false` if it has to register first.
+    /// Renews the leases of an instance. Returns `false` if the instance has to register first.
     pub(super) async fn heartbeat(&self, id: &str) -> Result<bool, Status> {
         let Some(instance) = self.find(id) else {
             return Ok(false);
@@ -126,7 +127,8 @@ impl Coordinator {
         Ok(true)
     }
 
-    /// Removes an instance. Its L1 has gone with its process. An L2 is removed when its lease expires, unless the instance returns.
+    /// Removes an instance. The L1 has gone with the process. An L2 is removed when the lease expires, unless the
+    /// instance returns.
     pub(super) async fn deregister(&self, id: &str) -> Result<(), Status> {
         let Some(instance) = self.find(id) else { return Ok(()) };
         let mut stream = instance.stream.lock().await;
@@ -141,7 +143,7 @@ impl Coordinator {
         Ok(())
     }
 
-    /// The instance, also if it has registered with another node.
+    /// The instance, even if registered with another node.
     pub(super) fn find(&self, id: &str) -> Option<Arc<Instance>> {
         if let Some(instance) = self.instances.lock().get(id) {
             *instance.last_message.lock() = Instant::now();
@@ -161,7 +163,8 @@ impl Coordinator {
         Some(instance.clone())
     }
 
-    /// Updates the sources of an instance from the index. Returns `false` if another node has changed them since this one did.
+    /// Updates the sources of an instance from the index. Returns `false` if another node has changed the sources since
+    /// this node's last change.
     pub(super) fn refresh(&self, id: &str, stream: &mut Stream) -> bool {
         let is_current = self.service.node.consensus.read(|state| {
             let registry = state.registry();

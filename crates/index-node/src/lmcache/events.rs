@@ -32,7 +32,7 @@ struct Work {
 /// An L2 that evicts chunks without telling LMCache.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Redis {
-    /// An agent reports its chunks, so LMCache's events are left out.
+    /// An agent reports the store's chunks, so LMCache's events are left out.
     Followed,
     /// LMCache's events are all that the index has.
     Unfollowed,
@@ -65,7 +65,7 @@ impl Work {
 }
 
 impl Coordinator {
-    /// Applies event batches. Returns once the index has committed them.
+    /// Applies event batches. Returns once the index has committed the changes.
     pub(super) async fn apply(&self, batches: &[EventBatch]) -> Result<EventsResult, Status> {
         let mut result = EventsResult::default();
         for of_instance in batches.chunk_by(|one, next| one.instance_id == next.instance_id) {
@@ -97,7 +97,7 @@ impl Coordinator {
         let committed = self.commit(&instance.registration, &mut stream, work, seed).await;
         stream.has_failed = committed.is_err();
         if let Err(status) = committed {
-            // If LMCache doesn't send these batches again, the next one shows a gap.
+            // If LMCache doesn't send these batches again, the next batch shows a gap.
             stream.position = before;
             return Err(status);
         }
@@ -199,8 +199,9 @@ impl Coordinator {
         Redis::Unfollowed
     }
 
-    /// LMCache reports an access to the L1 for all chunks of a request, also for those that only passed through it from the L2. So an
-    /// access adds a chunk only if its store may have been lost, and if no agent knows it from the L2.
+    /// LMCache reports an access to the L1 for all chunks of a request, also for chunks that only passed through from
+    /// the L2. So an access adds a chunk only if the store event may have been lost, and if no agent knows the chunk
+    /// from the L2.
     fn credible(
         &self,
         of: &Registration,
@@ -292,7 +293,7 @@ impl Coordinator {
         ))
     }
 
-    /// The source of a cache and pool. Registers it if needed; `None` if that isn't possible yet.
+    /// The source of a cache and pool, registered if needed; `None` if that isn't possible yet.
     async fn source(
         &self,
         of: &Registration,
@@ -302,7 +303,7 @@ impl Coordinator {
         if let Some(source) = stream.sources.get(key) {
             return Ok(Some(*source));
         }
-        // Another node may have registered it.
+        // Another node may have registered the source.
         self.service.node.catch_up(None).await?;
         let node = &self.service.node;
         let (known, pool, host) = node.consensus.read(|state| {

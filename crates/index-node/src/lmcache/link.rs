@@ -27,7 +27,7 @@ pub(super) async fn register(service: &Service, spec: SourceSpec) -> Result<Regi
     }
 }
 
-/// Removes a source. Does nothing if it doesn't exist.
+/// Removes a source. Does nothing for an unknown source.
 pub(super) async fn remove(service: &Service, source: SourceId, incarnation: Incarnation) -> Result<(), Status> {
     use v1::ingest_server::Ingest;
     let request = v1::RemoveRequest {
@@ -42,8 +42,8 @@ pub(super) async fn remove(service: &Service, source: SourceId, incarnation: Inc
     }
 }
 
-/// Sends batches, and renews leases. Returns the outcome of each batch, in order, once all are committed. After an error, any of them
-/// may be.
+/// Sends batches, and renews leases. Returns the outcome of each batch, in order, once all are committed. After an
+/// error, any batch may have been committed.
 pub(super) async fn push(
     service: &Service,
     batches: Vec<Batch>,

@@ -9,7 +9,7 @@ use super::messages::{CacheTier, KeyPlacements, Lookup, LookupResult, ObjectKey,
 use super::names::{self, Cache};
 use super::registry::pool_of;
 
-/// Largest number of tokens and of workers in a request, as LMCache limits them.
+/// Largest number of tokens and of workers in a request, as in LMCache.
 const TOKENS_MAX: usize = 1_000_000;
 const WORKERS_MAX: u64 = 255;
 /// Most keys in a response; a prompt of a million tokens has 31,000 for eight workers. Each takes about 300 bytes.
@@ -79,7 +79,7 @@ fn keys_of(rule: ChunkRule, request: &Lookup) -> Result<(usize, Vec<ObjectKey>),
     Ok((hashes.len(), keys.collect()))
 }
 
-/// The stores that have a key; `None` if its model or hash is unknown.
+/// The stores that have a key; `None` if the model or hash is unknown.
 fn placements(index: &IndexState, key: &ObjectKey, depths: &mut Vec<u32>) -> Option<Vec<Placement>> {
     let registry = index.registry();
     let pool = pool_of(registry, &key.model_name)?;

@@ -16,17 +16,17 @@ pub struct Registration {
     /// Id of the instance; empty: the index generates one.
     #[serde(default)]
     pub instance_id: String,
-    /// Address of its host.
+    /// Address of the instance's host.
     pub ip: String,
-    /// Port of its HTTP server.
+    /// Port of the instance's HTTP server.
     pub http_port: u16,
-    /// Anything.
+    /// Arbitrary metadata.
     #[serde(default)]
     pub metadata: BTreeMap<String, String>,
-    /// Where other instances get chunks from it; empty: nowhere.
+    /// Where other instances get chunks from this instance; empty: nowhere.
     #[serde(default)]
     pub p2p_advertised_url: String,
-    /// Port for their requests.
+    /// Port for requests of other instances.
     #[serde(default)]
     pub mq_port: u16,
 }
@@ -36,7 +36,7 @@ pub struct Registration {
 pub struct Registered {
     /// Id of the instance.
     pub instance_id: String,
-    /// Whether it was registered before.
+    /// Whether the instance was registered before.
     pub re_registered: bool,
 }
 
@@ -45,11 +45,11 @@ pub struct Registered {
 pub struct InstanceEntry {
     /// Id of the instance.
     pub instance_id: String,
-    /// Address of its host.
+    /// Address of the instance's host.
     pub ip: String,
-    /// Port of its HTTP server.
+    /// Port of the instance's HTTP server.
     pub http_port: u16,
-    /// When it registered, in seconds since the Unix epoch.
+    /// When the instance registered, in seconds since the Unix epoch.
     pub registration_time: f64,
     /// As registered.
     pub metadata: BTreeMap<String, String>,
@@ -62,14 +62,14 @@ pub struct InstanceEntry {
 /// Body of `PUT /config/chunk-size`, and the response.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChunkSize {
-    /// Tokens in a chunk, as the server has agreed with its first engine.
+    /// Tokens in a chunk, as the server has agreed with the first engine.
     pub chunk_size: NonZeroU32,
 }
 
 /// Body of `POST /events`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct Events {
-    /// In the order in which each instance made them.
+    /// The batches, in each instance's order.
     #[serde(default)]
     pub batches: Vec<EventBatch>,
 }
@@ -89,11 +89,11 @@ pub struct EventsResult {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum EventType {
-    /// They were stored.
+    /// The keys were stored.
     Store,
-    /// They were removed.
+    /// The keys were removed.
     Delete,
-    /// They were read.
+    /// The keys were read.
     Access,
     /// The batch declares a capacity and has no keys.
     Config,
@@ -105,7 +105,7 @@ pub enum EventType {
 pub enum CacheTier {
     /// CPU memory of the instance.
     L1,
-    /// A store behind it.
+    /// A store behind the L1.
     L2,
 }
 
@@ -128,13 +128,13 @@ pub struct EventBatch {
     /// Whether several instances use the store.
     #[serde(default)]
     pub shared: bool,
-    /// Of an L2: the type of its adapter.
+    /// The adapter type of an L2.
     #[serde(default)]
     pub backend: String,
 }
 
 impl EventBatch {
-    /// Whether the keys are in a tier, Valkey or Redis. These evict values without telling LMCache.
+    /// Whether the keys are in a tier, Valkey or Redis. These stores evict values without telling LMCache.
     pub(super) fn is_of_redis(&self) -> bool {
         self.tier == CacheTier::L2 && matches!(&*self.backend, "valkey" | "resp")
     }
@@ -148,7 +148,7 @@ pub struct EventEntry {
     /// The chunk's tokens; empty if unknown.
     #[serde(default)]
     pub token_ids: Vec<u32>,
-    /// Position of the first one in its prompt; -1 if unknown.
+    /// Position of the first token in the prompt; -1 if unknown.
     #[serde(default = "unknown_offset")]
     pub token_offset: i64,
 }
@@ -162,9 +162,9 @@ fn unknown_offset() -> i64 {
 pub struct ObjectKey {
     /// Hash of the chunk.
     pub chunk_hash_hex: String,
-    /// The model, as the engine's `--model` names it.
+    /// The model, as named by the engine's `--model`.
     pub model_name: String,
-    /// Number of workers, of this one, and both on this host, in 8 bits each.
+    /// Four 8-bit fields: the worker count and this worker's number, then both values for this host.
     pub kv_rank: u64,
     /// Number of the group of layers.
     #[serde(default)]
@@ -175,7 +175,7 @@ pub struct ObjectKey {
 }
 
 impl ObjectKey {
-    /// The first eight bytes of the chunk's hash, big endian; `None` if it isn't one.
+    /// The first eight bytes of the chunk's hash, big endian; `None` for an invalid hash.
     #[must_use]
     pub fn hash(&self) -> Option<u64> {
         // The hash is written as bytes, so there is no sign.
@@ -196,7 +196,7 @@ pub struct Lookup {
     /// The keys.
     #[serde(default)]
     pub keys: Vec<ObjectKey>,
-    /// A prompt from its first token on.
+    /// A prompt from the first token on.
     #[serde(default)]
     pub token_ids: Vec<u32>,
     /// The model.
@@ -228,7 +228,7 @@ pub struct LookupResult {
 pub struct KeyPlacements {
     /// The key.
     pub key: ObjectKey,
-    /// The stores that have it.
+    /// The stores that have the key.
     pub placements: Vec<Placement>,
     /// The index keeps no tokens.
     pub token_ids: [u32; 0],
@@ -241,7 +241,7 @@ pub struct KeyPlacements {
 pub struct Placement {
     /// Id of the instance, or the URL of another store.
     pub instance_id: String,
-    /// Its incarnation; 0 if it outlives restarts.
+    /// The store's incarnation; 0 for a store that outlives restarts.
     pub incarnation: u64,
     /// The tier.
     pub tier: CacheTier,
@@ -249,14 +249,14 @@ pub struct Placement {
     pub backend: &'static str,
     /// Unknown, so 0.
     pub size_bytes: u64,
-    /// Whether all engines can read it.
+    /// Whether all engines can read the store.
     pub shared: bool,
 }
 
-/// Checks the id of an instance. It is a part of URLs and of names in the index.
+/// Checks the id of an instance, which becomes part of URLs and of names in the index.
 ///
 /// # Errors
-/// What is wrong with it.
+/// What is wrong with the id.
 pub fn check_instance(id: &str) -> Result<(), &'static str> {
     if id.is_empty() || id.len() > INSTANCE_BYTES_MAX {
         return Err("instance_id must have 1 to 256 bytes");

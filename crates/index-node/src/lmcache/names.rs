@@ -9,12 +9,12 @@ const SCHEME: &str = "lmcache://";
 /// A cache of an instance.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Cache {
-    /// CPU memory of the instance. It is empty after a restart, so the name has the instance's incarnation.
+    /// CPU memory of the instance. The L1 is empty after a restart, so the name has the instance's incarnation.
     L1 {
         /// The instance's incarnation.
         run: u64,
     },
-    /// A store that only this instance uses. It outlives restarts.
+    /// A store that only this instance uses, and that outlives restarts.
     L2,
     /// A store that several instances use.
     SharedL2,
@@ -47,7 +47,7 @@ impl Cache {
     }
 }
 
-/// Instance and cache of a source; `None` if it isn't one of LMCache's.
+/// Instance and cache of a source; `None` for a source that isn't LMCache's.
 pub(super) fn parse(source: &str) -> Option<(&str, Cache)> {
     let (instance, rest) = source.strip_prefix(SCHEME)?.split_once('/')?;
     let (cache, _) = rest.split_once('#')?;

@@ -1,4 +1,4 @@
-//! What the index knows of LMCache's instances, and of the models and hosts that their events name.
+//! What the index knows of LMCache's instances, and of the models and hosts that the events name.
 
 use std::collections::BTreeMap;
 
@@ -50,7 +50,7 @@ pub(super) fn sources(registry: &Registry, instance: &str) -> Sources {
     found
 }
 
-/// The registration of an instance, as far as the index has it: for a node that didn't receive it.
+/// The registration of an instance, reconstructed from the index, for a node that didn't receive the original.
 pub(super) fn registration(registry: &Registry, instance: &str) -> Option<Registration> {
     let source = registry
         .sources
@@ -76,7 +76,7 @@ fn host_and_port(url: &str) -> Option<(&str, u16)> {
     Some((host.trim_start_matches('[').trim_end_matches(']'), port.parse().ok()?))
 }
 
-/// The pool whose engines run a model. `model` is the value of their option `--model`.
+/// The pool whose engines run a model. `model` is the value of the engines' option `--model`.
 pub(super) fn pool_of<'r>(registry: &'r Registry, model: &str) -> Option<&'r PoolSpec> {
     let pools = || registry.pools.values().map(|pool| &pool.spec);
     let by_root = pools().find(|pool| pool.model_root.as_deref() == Some(model));

@@ -33,12 +33,12 @@ const CONNECTIONS_MAX: usize = 4096;
 const BODY_BYTES_MAX: usize = 64 << 20;
 /// Longest metadata of an instance in bytes. LMCache sends none.
 const METADATA_BYTES_MAX: usize = 16 << 10;
-/// Largest sum of the bodies that are read or handled at the same time. They wait while the index has no majority.
+/// Largest sum of the bodies that are read or handled at the same time. Bodies wait while the index has no majority.
 const BODIES_BYTES_MAX: usize = 256 << 20;
 /// Time to finish a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time to receive the next request head. LMCache closes unused connections after 5 seconds. The server must not do that first, because
-/// it would lose events that are on their way.
+/// Time to receive the next request head. LMCache closes unused connections after 5 seconds. The server must not do
+/// that first, because events in flight would be lost.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time to receive a body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -110,7 +110,7 @@ pub(super) async fn serve(
 async fn connection(port: Arc<Port>, stream: impl AsyncRead + AsyncWrite + Unpin) {
     let service = service_fn(move |request| {
         let port = port.clone();
-        // A task of its own, because LMCache closes the connection after 2 seconds and doesn't repeat the request.
+        // A separate task, because LMCache closes the connection after 2 seconds and doesn't repeat the request.
         let handling = tokio::spawn(async move { handle(&port, request).await });
         async move {
             let reply = handling
@@ -192,7 +192,7 @@ async fn route(port: &Port, method: &Method, path: &str, request: Request<Incomi
         }
         ("PUT", ["config", "chunk-size"]) => {
             let (size, _memory) = body::<ChunkSize>(port, request).await?;
-            // An error would keep the server's engines from starting, although they work without the index.
+            // An error would keep the server's engines from starting, although engines work without the index.
             if size.chunk_size.get() != coordinator.rule.tokens {
                 coordinator.log_once(format!(
                     "routers can't use the chunks of an LMCache server: they have {} tokens, not {}; correct lmcache_chunks",
@@ -262,7 +262,7 @@ fn check_events(events: &Events) -> Result<(), Status> {
     Ok(())
 }
 
-/// Reads a JSON body. The permits stand for its memory.
+/// Reads a JSON body. The permits stand for the body's memory.
 async fn body<T: DeserializeOwned>(
     port: &Port,
     request: Request<Incoming>,

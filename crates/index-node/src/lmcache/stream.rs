@@ -1,4 +1,4 @@
-//! The order of an instance's event batches, and the ops that follow from them.
+//! The order of an instance's event batches, and the resulting ops.
 
 use cairn_blocks::{BlockKey, Depth};
 use cairn_index::{DegradedReason, HolderId, Op, SyncState};
@@ -9,11 +9,11 @@ const OPS_MAX: usize = 1024;
 /// What happened to a chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ChangeKind {
-    /// It was stored.
+    /// The chunk was stored.
     Add,
-    /// It was removed.
+    /// The chunk was removed.
     Remove,
-    /// A request has used it.
+    /// A request has used the chunk.
     Confirm,
 }
 
@@ -27,15 +27,15 @@ pub(super) struct Change {
 /// What to do with an event batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Admission {
-    /// Apply it.
+    /// Apply the batch.
     Next,
-    /// Apply it, but batches before it are missing. LMCache can't send them again.
+    /// Apply the batch, although earlier batches are missing. LMCache can't resend batches.
     AfterGap,
-    /// The instance has restarted: its L1 is empty. Apply the batch.
+    /// The instance has restarted: the L1 is empty. Apply the batch.
     Restarted,
-    /// It was applied before.
+    /// The batch was applied before.
     Duplicate,
-    /// It is from an earlier run.
+    /// The batch is from an earlier run.
     Stale,
 }
 
@@ -49,8 +49,8 @@ pub(super) struct Position {
 }
 
 impl Position {
-    /// Moves to the place before the first batch that this node sees, so that the next one shows a gap if this one fails. Returns
-    /// whether the place was unknown.
+    /// Moves to the place before the first batch that this node sees, so that the next batch shows a gap if the first
+    /// fails. Returns whether the place was unknown.
     pub(super) fn begin(&mut self, run: u64, seq: u64) -> bool {
         let is_unknown = self.seq.is_none() && run >= self.run;
         if is_unknown {
@@ -60,7 +60,7 @@ impl Position {
         is_unknown
     }
 
-    /// Decides what to do with a batch, and moves on to it.
+    /// Decides what to do with a batch, and advances the position.
     pub(super) fn admit(&mut self, run: u64, seq: u64) -> Admission {
         let admission = match (run.cmp(&self.run), self.seq) {
             (std::cmp::Ordering::Less, _) => return Admission::Stale,
@@ -76,8 +76,8 @@ impl Position {
 
 /// The ops for changes in one holder, in groups for one batch each. `is_held` says whether the index has a chunk there.
 ///
-/// After a gap, an L1 starts again without chunks, since their removal may have been missed: those in use return with the
-/// next read. An L2 keeps its chunks, because it has many and removes few.
+/// After a gap, an L1 starts again without chunks, since removals may have been missed: chunks in use return with the
+/// next read. An L2 keeps the chunks, because an L2 has many and removes few.
 pub(super) fn ops(
     holder: HolderId,
     root: BlockKey,
@@ -107,7 +107,7 @@ pub(super) fn ops(
                     depth: Depth(1),
                     count: 1,
                 };
-                // Each part of a chunk is removed on its own.
+                // Each part of a chunk is removed separately.
                 if ops.last() != Some(&remove) {
                     ops.push(remove);
                 }

@@ -1,8 +1,8 @@
 //! Translates LMCache's events to changes of the index.
 //!
-//! LMCache stores a chunk in parts: one for each worker and group of layers. The index has the chunk once the part of the last
-//! worker on the host is stored, and until any part is removed. LMCache removes the parts of a chunk at nearly the same time, and
-//! reads all of them. So reads of that part also show chunks whose store was lost.
+//! LMCache stores a chunk in parts: one for each worker and group of layers. The index has the chunk once the part of
+//! the last worker on the host is stored, and until any part is removed. LMCache removes the parts of a chunk at nearly
+//! the same time, and reads all parts. So reads of that part also show chunks whose store was lost.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ pub(super) struct Translated {
     pub(super) changes: BTreeMap<String, Vec<Change>>,
     /// Models that no pool serves.
     pub(super) unknown_models: Vec<String>,
-    /// What contradicts the configured chunk rule, and how to correct it.
+    /// What contradicts the configured chunk rule, and the remedy.
     pub(super) mismatch: Option<String>,
 }
 
@@ -63,7 +63,8 @@ pub(super) fn translate(
     translated
 }
 
-/// Compares a chunk with the rule. Only the hash of a prompt's first chunk can be computed from its tokens alone.
+/// Compares a chunk with the rule. Only the hash of a prompt's first chunk can be computed from the chunk's tokens
+/// alone.
 fn mismatch(rule: ChunkRule, tokens: &[u32], offset: i64, hash: u64) -> Option<String> {
     let remedy = "set lmcache_chunks as the LMCache servers have --chunk-size and --hash-algorithm";
     if tokens.len() != rule.tokens as usize {

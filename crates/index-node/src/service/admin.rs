@@ -12,7 +12,7 @@ use super::{Service, unknown_pool};
 use crate::node::Target;
 use crate::peers::{FORWARDED, forwarded};
 
-/// How long a follower waits for the leader's status before it replies with its own.
+/// How long a follower waits for the leader's status before replying with the local status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit of a snapshot: enough for a hundred million block locations on a slow disk.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -245,7 +245,8 @@ impl Service {
         }
     }
 
-    /// The status of a member, and whether it knows this node as a member. One that is behind this node may not know it yet.
+    /// The status of a member, and whether that member knows this node as a member. A lagging member may not know this
+    /// node yet.
     async fn member_status(&self, member: &MemberView, own: u64) -> (v1::Member, bool) {
         if member.id == own {
             return (self.node.own_member(), true);
@@ -383,7 +384,7 @@ impl Service {
     }
 }
 
-/// Why a source is degraded; empty if it is exact.
+/// Why a source is degraded; empty if exact.
 fn reason_name(source: &Source) -> &'static str {
     let reason = source.effective_sync_state().reason();
     reason.map_or("", DegradedReason::as_str)

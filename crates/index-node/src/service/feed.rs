@@ -27,7 +27,7 @@ const FRAME_BYTES: usize = 512 << 10;
 const FRAMES_QUEUED_MAX: usize = 4;
 /// A subscriber that accepts no frame for this long is disconnected.
 const SUBSCRIBER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Load reports and reservations are collected for this long before they are sent.
+/// Load reports and reservations are collected for this long before being sent.
 const LOADS_COLLECT_FOR: Duration = Duration::from_millis(10);
 /// Maximum number of load reports and reservations in one feed frame.
 const LOADS_PER_FRAME: usize = 1_024;
@@ -117,8 +117,8 @@ impl v1::feed_server::Feed for Service {
 }
 
 impl Service {
-    /// Waits until this node has the subscriber's last entry, or knows that the cluster never committed it. So a
-    /// subscriber gets a snapshot that is older than its state only if it followed another history (ADR 11).
+    /// Waits until this node has the subscriber's last entry, or knows that the cluster never committed that entry. So
+    /// a subscriber gets a snapshot that is older than its state only after following another history (ADR 11).
     async fn reach_subscriber(&self, request: &v1::FollowRequest) -> Result<(), Status> {
         let node = &self.node;
         let is_ahead = || request.applied_index > node.feed.applied();
@@ -161,7 +161,7 @@ impl Subscriber {
             Err(end) => end,
         };
         if let Some(status) = status {
-            // Doesn't wait: a stalled subscriber would never accept it.
+            // Doesn't wait: a stalled subscriber would never accept the status.
             let _ = self.frames.try_send(Err(status));
         }
         self.node.metrics.subscribers.dec();
@@ -257,13 +257,14 @@ impl Subscriber {
         }
     }
 
-    /// Whether a frame is the subscriber's own, which it would only decode and drop. Notes may come from its earlier run.
+    /// Whether a frame is the subscriber's own, which the subscriber would only decode and drop. Notes may come from an
+    /// earlier run.
     fn has_sent(&self, frame: &v1::SoftFrame) -> bool {
         let is_own = |router: &v1::RouterFrame| router.router == self.name && router.notes.is_none();
         matches!(&frame.frame, Some(v1::soft_frame::Frame::Router(router)) if is_own(router))
     }
 
-    /// Sends the state at entry `oldest` or a later one.
+    /// Sends the state at entry `oldest` or later.
     async fn send_snapshot(&mut self, oldest: u64) -> Result<(), End> {
         let node = self.node.clone();
         let snapshot = node

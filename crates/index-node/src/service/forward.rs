@@ -10,10 +10,10 @@ use crate::leadership::Leadership;
 use crate::peers::forwarded;
 
 impl Service {
-    /// Forwards a push stream to the leader. Ends it with UNAVAILABLE when leadership changes.
+    /// Forwards a push stream to the leader. Ends the stream with UNAVAILABLE when leadership changes.
     ///
-    /// The agent then sends everything after its last acknowledgement again. The index ignores duplicates by their
-    /// sequence numbers.
+    /// The agent then sends everything after the last acknowledgement again. The index ignores duplicates by sequence
+    /// number.
     pub(super) async fn forward_push(
         &self,
         address: &str,
@@ -22,7 +22,7 @@ impl Service {
         let node = self.node.clone();
         let initial = node.current_leadership();
         let mut client = node.peers.ingest(address)?;
-        // An error of the agent's stream ends the forwarded one. The leader then ends its replies.
+        // An error of the agent's stream ends the forwarded stream. The leader then ends the replies.
         let requests = requests.map_while(Result::ok);
         let replies = client.push(forwarded(requests)).await?.into_inner();
         let leadership = node.leadership.clone();
@@ -32,7 +32,8 @@ impl Service {
     }
 }
 
-/// Waits until the leader isn't the one of `initial` anymore. Returns the status that ends streams which depend on it.
+/// Waits until the leader differs from the leader in `initial`. Returns the status that ends streams which depend on
+/// the old leader.
 pub(super) async fn leadership_changed(
     mut leadership: tokio::sync::watch::Receiver<Leadership>,
     initial: Leadership,
@@ -49,7 +50,7 @@ pub(super) async fn leadership_changed(
     }
 }
 
-/// Forwards the leader's replies until its stream ends or `changed` completes.
+/// Forwards the leader's replies until the stream ends or `changed` completes.
 fn forward_replies(
     mut replies: Streaming<v1::PushReply>,
     changed: impl Future<Output = Status> + Send + 'static,

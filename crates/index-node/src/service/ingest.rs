@@ -92,7 +92,7 @@ fn audit(state: &cairn_index::IndexState, lease: &v1::Lease) -> v1::SourceAudit 
     audit
 }
 
-/// Why a registration doesn't fit into a log entry. Only names of adapters can take so much space.
+/// Why a registration doesn't fit into a log entry. Only names of adapters can exceed the limit.
 fn too_large(registration: &Command) -> Option<String> {
     let len = codec::encode_command(registration).len();
     (len > COMMAND_BYTES_MAX).then(|| {
@@ -104,7 +104,7 @@ fn too_large(registration: &Command) -> Option<String> {
 }
 
 impl Service {
-    /// Removes the sources of an agent, except those of the engines that it still serves.
+    /// Removes the sources of an agent, except the sources of the engines in `served`.
     async fn remove_unserved(&self, agent: &str, served: &[String]) -> Result<Response<v1::RemoveReply>, Status> {
         let served: BTreeSet<&str> = served.iter().map(|url| url.trim_end_matches('/')).collect();
         let unserved: Vec<Command> = self.node.consensus.read(|state| {
@@ -127,7 +127,7 @@ impl Service {
         Ok(Response::new(v1::RemoveReply { drains: true }))
     }
 
-    /// The seed of the cluster's block keys. Waits for it if the cluster is new.
+    /// The seed of the cluster's block keys. Waits if the cluster is new.
     pub(crate) async fn seed(&self) -> Result<ClusterSeed, Status> {
         let mut applied = self.node.feed.watch();
         let known = async {
@@ -164,7 +164,8 @@ impl Service {
         ))
     }
 
-    /// Commits a registration, and ends or starts the drain that its agent asks for. After a failure, the agent registers again.
+    /// Commits a registration, and ends or starts the drain that the agent asks for. After a failure, the agent
+    /// registers again.
     async fn commit_registration(
         &self,
         undrain: Option<Command>,

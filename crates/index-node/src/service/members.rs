@@ -24,7 +24,7 @@ fn change_failed(error: &ChangeError) -> Status {
 }
 
 impl Service {
-    /// Queries a joining node, and checks its id, its cluster and that it has no data unless it is already a member.
+    /// Queries a joining node, and checks the id and the cluster. The node must have no data, unless already a member.
     async fn joining_node(&self, id: u64, address: &str) -> Result<Peer, Status> {
         if id == 0 {
             return Err(Status::invalid_argument("`id` is 0; use 1 or more"));
@@ -89,7 +89,7 @@ impl Service {
     pub(super) async fn add(&self, id: u64, address: &str) -> Result<Response<v1::MembersReply>, Status> {
         let peer = self.joining_node(id, address).await?;
         let known = self.node.consensus.view().member(id).map(|member| member.peer.clone());
-        // The same address has another data directory, so the old one is lost.
+        // The same address has another data directory, so the old directory is lost.
         if known.is_some_and(|known| known.address == peer.address && known.store != peer.store) {
             tracing::warn!(id, "a member lost its data; replacing it with an empty one");
             let removed = self.node.consensus.remove_member(id).await;

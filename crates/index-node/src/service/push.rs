@@ -25,12 +25,12 @@ const REPLIES_QUEUED_MAX: usize = 16;
 /// Maximum number of acknowledgements in one message.
 const ACKS_PER_REPLY: usize = 256;
 
-/// The sources whose leases a stream renews. Their agent gets the reports of reused blocks.
+/// The sources whose leases a stream renews. The stream's agent gets the reports of reused blocks.
 type OwnedSources = Arc<Mutex<BTreeSet<SourceId>>>;
 
 impl Service {
-    /// Serves a push stream on this node. Ends it with UNAVAILABLE when this node loses leadership or contact to a
-    /// majority.
+    /// Serves a push stream on this node. Ends the stream with UNAVAILABLE when this node loses leadership or contact
+    /// to a majority.
     pub(super) fn push_local(&self, requests: Streaming<v1::PushRequest>) -> Replies<v1::PushReply> {
         let (replies, stream) = mpsc::channel(REPLIES_QUEUED_MAX);
         let (outcomes, processed) = mpsc::channel(BATCHES_IN_PROGRESS_MAX);
@@ -103,7 +103,7 @@ async fn read(
     Ok(())
 }
 
-/// A batch renews the lease of its source, unless it has an outdated incarnation.
+/// A batch renews the source's lease, unless the incarnation is outdated.
 fn renew_by_batch(node: &Node, answer: &BatchAnswer) {
     match &answer.outcome {
         BatchOutcome::Applied { .. } | BatchOutcome::Duplicate | BatchOutcome::OutOfOrder { .. } => {
@@ -113,7 +113,7 @@ fn renew_by_batch(node: &Node, answer: &BatchAnswer) {
     }
 }
 
-/// Renews leases. Returns an answer for each lease with an unknown source or an outdated incarnation, so that its agent
+/// Renews leases. Returns an answer for each lease with an unknown source or an outdated incarnation, so that the agent
 /// stops.
 fn renew_leases(node: &Node, leases: &[v1::Lease]) -> Vec<BatchAnswer> {
     if leases.is_empty() {
@@ -175,7 +175,7 @@ async fn write(
             report = reports.recv() => {
                 let report = match report {
                     Ok(report) => for_this_agent(&node, &owned, &report),
-                    // Without the report, a block stays unverified until the engine has replaced its whole cache.
+                    // Without the report, a block stays unverified until the engine has replaced the whole cache.
                     Err(RecvError::Lagged(_) | RecvError::Closed) => None,
                 };
                 if let Some(report) = report {
