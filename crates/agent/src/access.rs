@@ -27,7 +27,8 @@ pub(crate) struct AccessFiles<T> {
 }
 
 impl<T: Send + Sync + 'static> AccessFiles<T> {
-    /// Reads the files. `make` gets the secret and the TLS settings; its error says what is wrong with the secret.
+    /// Reads the files. `make` gets the secret and the TLS settings, and returns an error that says what is wrong with
+    /// the secret.
     pub(crate) fn load(
         secret: Option<&Path>,
         authorities: Option<&Path>,

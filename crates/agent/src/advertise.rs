@@ -1,7 +1,7 @@
-//! Determines the URL at which routers reach an engine. The engine is registered under it.
+//! Determines the URL at which routers reach an engine. The engine is registered under that URL.
 //!
-//! A loopback address means another engine on every host, so it is only used if the index is on loopback, too: then everything runs
-//! on this machine.
+//! A loopback address means another engine on every host, and so is only used if the index is on loopback, too: then
+//! everything runs on this machine.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -42,7 +42,7 @@ pub struct Advertiser {
     configured: String,
     /// Host and port of each configured index node.
     index: Vec<(String, u16)>,
-    /// This host's own addresses towards the index, once they are known. Empty if the whole index is on loopback.
+    /// This host's own addresses towards the index, once known. Empty if the whole index is on loopback.
     own: OnceCell<Vec<IpAddr>>,
 }
 
@@ -89,7 +89,8 @@ impl Advertiser {
         }
     }
 
-    /// Like [`Advertiser::url`] for a running engine. One that listens on loopback only keeps its URL, with a warning.
+    /// Like [`Advertiser::url`] for a running engine. An engine that listens on loopback only keeps its URL, with a
+    /// warning.
     ///
     /// # Errors
     /// As [`Advertiser::url`].
@@ -110,8 +111,8 @@ impl Advertiser {
         Ok(advertised)
     }
 
-    /// This host's addresses on the routes to the index nodes; none if all of these are on loopback. The error says why they
-    /// aren't known.
+    /// This host's addresses on the routes to the index nodes; none if all of these are on loopback. The error says why
+    /// the addresses aren't known.
     async fn find_own(&self) -> Result<Vec<IpAddr>, String> {
         let mut own = Vec::new();
         let mut problem = None;
@@ -151,13 +152,13 @@ fn source_address(to: SocketAddr) -> io::Result<IpAddr> {
     Ok(socket.local_addr()?.ip())
 }
 
-/// The host of a URL, as it is written before a port: an IPv6 address is in brackets.
+/// The host of a URL, as written before a port: an IPv6 address is in brackets.
 #[must_use]
 pub fn host(url: &str) -> Option<String> {
     Url::parse(url).ok()?.host_str().map(str::to_owned)
 }
 
-/// The parsed URL and its address, if only processes on this host can connect to it.
+/// The parsed URL and address, if only processes on this host can connect there.
 fn on_loopback(url: &str) -> Option<(Url, IpAddr)> {
     let url = Url::parse(url).ok()?;
     let host = bare_host(&url)?;
@@ -182,7 +183,8 @@ fn with_host(mut url: Url, host: &str) -> String {
     url.as_str().trim_end_matches('/').to_owned()
 }
 
-/// Whether a connection to `url` is refused. A firewall may drop those from a host to itself, so silence is no evidence.
+/// Whether a connection to `url` is refused. A firewall may drop packets from a host to itself, so silence is no
+/// evidence.
 async fn refuses(url: &str) -> bool {
     let address = Url::parse(url)
         .ok()

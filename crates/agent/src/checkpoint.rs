@@ -74,10 +74,10 @@ impl CheckpointFile {
         }
     }
 
-    /// Reads the file; `None` if it doesn't exist.
+    /// Reads the file; `None` if missing.
     ///
     /// # Errors
-    /// When the file can't be read or its content can't be used.
+    /// When the file can't be read or the content can't be used.
     pub fn read(&self) -> Result<Option<Checkpoint>, CheckpointError> {
         let io = |source| CheckpointError::Io {
             path: self.path.clone(),
@@ -152,7 +152,7 @@ fn file_name(name: &str) -> String {
     format!("{:016x}.ckpt", xxh3_64(name.as_bytes()))
 }
 
-/// Deletes the checkpoints of all engines except those at the URLs in `engines`.
+/// Deletes the checkpoints of all engines except the engines at the URLs in `engines`.
 pub fn retain(directory: &Path, engines: &BTreeSet<String>) {
     let ranks = engines
         .iter()

@@ -1,4 +1,4 @@
-//! The agent's configuration: its engines, index nodes, intervals and limits.
+//! The agent's configuration: engines, index nodes, intervals and limits.
 
 mod engine;
 mod kubernetes;
@@ -39,8 +39,8 @@ pub struct Config {
     /// The engines whose events and load the agent reports. `url` is enough: the agent reads the rest from the engine.
     #[serde(rename = "engine")]
     pub engines: Vec<EngineConfig>,
-    /// Stores of KV chunks that engines write to through LMCache: `cairn tier`, Redis or Valkey, also as a cluster. One agent
-    /// is enough for each store. It needs the store's keyspace events: `notify-keyspace-events E$gxe`.
+    /// Stores of KV chunks that engines write to through LMCache: `cairn tier`, Redis or Valkey, also as a cluster. One
+    /// agent is enough for each store. The agent needs the store's keyspace events: `notify-keyspace-events E$gxe`.
     #[serde(rename = "store", skip_serializing_if = "Vec::is_empty")]
     pub stores: Vec<StoreConfig>,
     /// Finds engines among the Pods of a Kubernetes cluster. The section alone is enough in a Pod whose service account may
@@ -73,7 +73,7 @@ pub struct Identity {
     pub advertise: String,
 }
 
-/// The `[poll]` section: intervals in milliseconds. The names without `_interval` are older ones.
+/// The `[poll]` section: intervals in milliseconds. The names without `_interval` are older aliases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Poll {
@@ -180,7 +180,7 @@ impl Config {
     /// Checks all values. Opens no file and no connection.
     ///
     /// # Errors
-    /// Names the first invalid field and how to correct it.
+    /// Names the first invalid field and the remedy.
     pub fn validate(&self) -> Result<(), ConfigError> {
         if self.data_dir.as_os_str().is_empty() {
             return Err(field(
@@ -269,7 +269,8 @@ impl Config {
         Ok(())
     }
 
-    /// Checks that the files of stores and Pods can be read. A running agent needs them only later, and tries again.
+    /// Checks that the files of stores and Pods can be read. A running agent needs these files only later, and tries
+    /// again.
     pub(crate) fn check_late_files(&self) -> Result<(), ConfigError> {
         let stores = self.stores.iter().flat_map(|store| {
             [
@@ -292,7 +293,7 @@ impl Config {
         Ok(())
     }
 
-    /// Gives the common API key to the engines without one of their own.
+    /// Gives the common API key to the engines without a key.
     pub(crate) fn apply_engine_api_key(&mut self) {
         let pods = self.kubernetes.iter_mut().map(|kubernetes| &mut kubernetes.engine);
         for engine in self.engines.iter_mut().chain(pods) {
@@ -302,7 +303,7 @@ impl Config {
         }
     }
 
-    /// Engines that connect to the same endpoint of the agent need different topics: nothing else identifies them.
+    /// Engines that connect to the same endpoint of the agent need different topics: nothing else identifies an engine.
     fn validate_bound_topics(&self) -> Result<(), ConfigError> {
         let mut taken = std::collections::BTreeSet::new();
         for (i, engine) in self.engines.iter().enumerate() {

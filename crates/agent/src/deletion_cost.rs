@@ -1,4 +1,4 @@
-//! Tells Kubernetes what the removal of each Pod would lose, so that a `ReplicaSet` removes the cheapest one.
+//! Tells Kubernetes what the removal of each Pod would lose, so that a `ReplicaSet` removes the cheapest Pod.
 //!
 //! The cost is the prompt tokens that the Pod's engines have lately found in their caches per minute, plus a fixed amount for each
 //! open request.
@@ -14,9 +14,9 @@ use crate::status::StatusBoard;
 
 /// An open request counts like this many reused tokens per minute: a short conversation.
 const REQUEST_TOKENS: f64 = 2_000.0;
-/// Reuse counts half after this time. Most conversations that go on do so within it.
+/// Half-life of past reuse. Most conversations that continue do so within this time.
 const HALF_LIFE: Duration = Duration::from_secs(120);
-/// A cost is written only if it differs from the Pod's by more than this share, and by more than [`CHANGE_MIN`].
+/// Minimum relative change for which a Pod's cost is rewritten. The change must also exceed [`CHANGE_MIN`].
 const CHANGE_SHARE: f64 = 0.2;
 const CHANGE_MIN: f64 = 500.0;
 /// Pause after each write, so that an agent with many Pods sends no burst.
@@ -28,7 +28,7 @@ const OUT_OF_SERVICE: i32 = -1;
 struct Recent {
     at: Instant,
     last: EngineUse,
-    /// Reused tokens and the minutes in which they were counted. Both fade at the same rate.
+    /// Reused tokens and the minutes observed. Both fade at the same rate.
     tokens: f64,
     minutes: f64,
 }
@@ -51,7 +51,7 @@ impl Recent {
     )]
     fn cost(&mut self, now: Instant, reading: EngineUse) -> i32 {
         let passed = now.duration_since(self.at);
-        // The counter falls when the engine restarts, and its cache is gone then.
+        // The counter falls when the engine restarts, and the cache is gone then.
         let new = reading.reused_tokens.checked_sub(self.last.reused_tokens);
         let kept = new.map_or(0.0, |_| 0.5_f64.powf(passed.div_duration_f64(HALF_LIFE)));
         self.tokens = self.tokens * kept + new.unwrap_or(reading.reused_tokens) as f64;
@@ -107,7 +107,8 @@ impl DeletionCosts {
         }
     }
 
-    /// The Pods whose annotations are out of date, with their costs. A Pod keeps its cost until it has two readings.
+    /// The Pods whose annotations are out of date, with the new costs. A Pod needs two readings before the cost
+    /// changes.
     fn changes(&mut self, now: Instant) -> Vec<(EnginePod, i32)> {
         let (mut before, mut changes) = (std::mem::take(&mut self.recent), Vec::new());
         for pod in self.pods.all() {

@@ -1,4 +1,4 @@
-//! Discovers what an engine is: combines what the engine reports with its configuration.
+//! Discovers what an engine is: combines what the engine reports with the configuration.
 
 pub mod kubernetes;
 mod sources;
@@ -13,21 +13,21 @@ use crate::zmtp::InvalidEndpoint;
 
 pub use sources::{EventSource, EventSources};
 
-/// Engine block size in tokens if neither the engine nor the configuration gives it: vLLM's default on GPUs.
+/// Engine block size in tokens if neither the engine nor the configuration gives a size: vLLM's default on GPUs.
 const DEFAULT_BLOCK_SIZE: u32 = 16;
 
 /// Everything that discovery finds out about one engine.
 #[derive(Clone, PartialEq, Debug)]
 pub struct EngineFacts {
-    /// Whose protocols are used with it.
+    /// The engine type whose protocols are used.
     pub engine_type: EngineType,
-    /// Whether it only has OpenAI's API: neither the engine nor the configuration names a type or KV events.
+    /// Whether the engine only has OpenAI's API: neither the engine nor the configuration names a type or KV events.
     pub is_generic: bool,
     /// Names of the base model; the first is the model's own name, the others are aliases.
     pub models: Vec<String>,
     /// Loaded adapters.
     pub adapters: Vec<String>,
-    /// Model directory or repository, as the engine reports it.
+    /// Model directory or repository, as reported by the engine.
     pub model_root: Option<String>,
     /// What must be equal in engines that exchange KV blocks.
     pub revision: Revision,
@@ -35,13 +35,13 @@ pub struct EngineFacts {
     pub max_model_len: Option<u32>,
     /// Engine block (or page) size in tokens.
     pub block_size: u32,
-    /// The part of a request that it serves.
+    /// The part of a request that the engine serves.
     pub role: Role,
-    /// Its settings as it reports them, without the configuration.
+    /// The settings that the engine reports, without the configuration.
     pub settings: Settings,
-    /// Needed metrics that it lacks.
+    /// Needed metrics that the engine lacks.
     pub missing_metrics: Vec<&'static str>,
-    /// The lowest rank on its metrics page; `None` without metrics.
+    /// The lowest rank on the engine's metrics page; `None` without metrics.
     pub first_rank_seen: Option<u32>,
     /// Event sockets by rank.
     pub events: EventSources,
@@ -52,7 +52,7 @@ pub struct EngineFacts {
 }
 
 impl EngineFacts {
-    /// Its type, as operators see it.
+    /// The engine's type, as shown to operators.
     #[must_use]
     pub fn name(&self) -> &'static str {
         name_of(self.engine_type, self.is_generic)
@@ -72,7 +72,7 @@ impl EngineFacts {
         self.events.first_key_value().map_or(0, |(first, _)| *first)
     }
 
-    /// What is registered for one rank, as requests number it. `advertised` is the engine's URL for routers.
+    /// What is registered for one rank, numbered as in requests. `advertised` is the engine's URL for routers.
     #[must_use]
     pub fn lockstep(&self, config: &EngineConfig, advertised: &str, rank: u32) -> Lockstep {
         let lists_sockets = config.events == EventsConfig::Auto && self.events.values().any(Option::is_some);

@@ -1,4 +1,4 @@
-//! The task of one engine: discovers its settings, runs one source per rank, and reports its load and health.
+//! The task of one engine: discovers the settings, runs one source per rank, and reports load and health.
 
 mod liveness;
 mod ranks;
@@ -48,11 +48,11 @@ pub struct EngineContext {
     pub load: LoadPublisher,
     /// Finds the URLs at which routers reach the engines.
     pub advertiser: Arc<Advertiser>,
-    /// The addresses of the engine's further Pods. Each discovery registers them.
+    /// The addresses of the engine's further Pods, registered at each discovery.
     pub followers: Arc<parking_lot::Mutex<Vec<std::net::IpAddr>>>,
 }
 
-/// Runs the task of one engine until `stop` is cancelled. Returns the names of its sources.
+/// Runs the task of one engine until `stop` is cancelled. Returns the names of the engine's sources.
 pub async fn run(
     config: EngineConfig,
     http: EngineHttp,
@@ -86,14 +86,15 @@ struct EngineTask {
     ranks: Ranks,
     /// Result of the last successful discovery.
     found: Option<Found>,
-    /// The running discovery. It doesn't delay the load reports, because it can take as long as a scheduler step.
+    /// The running discovery. A discovery can take as long as a scheduler step, and runs separately so that load
+    /// reports aren't delayed.
     discovery: Option<AbortOnDropHandle<Result<Found, DiscoveryError>>>,
     next_discovery: Instant,
     backoff: Backoff,
     ticks: Interval,
     /// Whether the engine responds.
     up: bool,
-    /// Whether the last attempt to connect to it failed.
+    /// Whether the last attempt to connect to the engine failed.
     is_unreachable: bool,
     liveness: Liveness,
     /// Number of load reports so far.
@@ -182,12 +183,12 @@ impl EngineTask {
             }
         };
         self.liveness.answered(Instant::now(), events);
-        // The engine has just answered, so a missing response to this request only means that it is busy.
+        // The engine has just answered, so a missing response to this request only means that the engine is busy.
         let is_answer = |error: &EngineHttpError| matches!(error, EngineHttpError::Status { .. });
         let fault = health.err().filter(|error| is_answer(error) && !error.is_absent());
         if !self.up {
             tracing::info!(engine = %self.label.engine, "engine is up");
-            // It may have restarted with other settings.
+            // The engine may have restarted with other settings.
             self.next_discovery = Instant::now();
         }
         self.up = true;
@@ -279,7 +280,7 @@ impl EngineTask {
                 let lacks_api =
                     self.is_unreachable || matches!(&error, DiscoveryError::Http { source, .. } if source.is_absent());
                 if lacks_api && self.config.is_follower && self.found.is_none() {
-                    // Its leader serves the requests, so this is no fault.
+                    // The Pod's leader serves the requests, so this is no fault.
                     return self.context.board.drop_engine(&self.label.engine);
                 }
                 let text = error.to_string();
@@ -358,7 +359,7 @@ pub(crate) async fn reject_link_local(http: &EngineHttp, config: &EngineConfig) 
     if config.allow_link_local || http.host().parse::<std::net::IpAddr>().is_ok() {
         return Ok(());
     }
-    // If the name doesn't resolve, the first request reports it.
+    // If the name doesn't resolve, the first request reports the error.
     let Ok(addresses) = tokio::net::lookup_host((http.host(), 0)).await else {
         return Ok(());
     };

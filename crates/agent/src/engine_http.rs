@@ -19,10 +19,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const SCHEDULER_TIMEOUT: Duration = Duration::from_secs(25);
 /// Maximum size of a JSON response. `/server_info`, which lists every flag, has some tens of KiB.
 const MAX_JSON_BYTES: usize = 4 << 20;
-/// Maximum size of a metrics page. Those of large engines have about 1 MiB.
+/// Maximum size of a metrics page. Pages of large engines have about 1 MiB.
 const MAX_PAGE_BYTES: usize = 32 << 20;
 
-/// Why a request to an engine failed, or why no client could be made for it.
+/// Why a request to an engine failed, or why no client could be made.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineHttpError {
     /// The URL is invalid.
@@ -71,7 +71,7 @@ fn remedy(status: StatusCode) -> &'static str {
 }
 
 impl EngineHttpError {
-    /// The engine lacks this route: it is an older version, or the feature is disabled.
+    /// The engine lacks this route: the version is too old, or the feature is disabled.
     #[must_use]
     pub fn is_absent(&self) -> bool {
         matches!(self, Self::Status { status, .. } if cairn_facts::is_absent(status.as_u16()))
@@ -89,7 +89,7 @@ impl EngineHttpError {
         )
     }
 
-    /// The engine listens, but didn't answer in time or closed the connection early. It may be busy.
+    /// The engine listens, but didn't answer in time or closed the connection early. The engine may be busy.
     #[must_use]
     pub fn is_late(&self) -> bool {
         matches!(self, Self::Failed { cause, .. } if matches!(cause, Error::Timeout(_) | Error::Broken(_)))
@@ -122,7 +122,7 @@ pub struct EngineHttp {
 }
 
 impl EngineHttp {
-    /// Makes a client for the engine at `url`. The files hold its API key and the CA certificate for https.
+    /// Makes a client for the engine at `url`. The files hold the API key and the CA certificate for https.
     ///
     /// # Errors
     /// When the URL or a file is invalid.
@@ -143,7 +143,7 @@ impl EngineHttp {
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         let had_key = AtomicBool::new(false);
         let access = AccessFiles::load(api_key_file, ca_file, move |key, tls| {
-            // An engine without a key may have an empty file. One that becomes empty is probably being replaced.
+            // An engine without a key may have an empty file. A file that becomes empty is probably being replaced.
             let key = key.map(trim_secret).filter(|key| !key.is_empty());
             if had_key.fetch_or(key.is_some(), Ordering::Relaxed) && key.is_none() {
                 return Err("it is empty; write the engine's --api-key into it");
@@ -216,7 +216,7 @@ impl EngineHttp {
         self.date(path).await.map(drop)
     }
 
-    /// Sends a request and passes the chunks of its response to `take`. Returns the response's `date` header.
+    /// Sends a request and passes the chunks of the response to `take`. Returns the response's `date` header.
     async fn send(
         &self,
         call: Call<'_>,

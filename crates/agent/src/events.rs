@@ -16,7 +16,7 @@ pub use bound_sockets::BoundSockets;
 pub use replay::{ReplayClient, ReplayEvent};
 pub use subscriber::connect;
 
-/// Maximum number of messages that wait for a source. Their size is limited separately.
+/// Maximum number of messages that wait for a source. The total size is limited separately.
 const QUEUE_MESSAGES: usize = 4096;
 /// The size limit is counted in units of this many bytes, because a semaphore takes 32-bit numbers.
 const SIZE_UNIT: usize = 1024;
@@ -34,7 +34,7 @@ pub enum SocketEvent {
     Lost(ZmtpError),
 }
 
-/// One message that isn't decoded yet. It counts towards the size limit until it is dropped.
+/// One message that isn't decoded yet. The message counts towards the size limit until dropped.
 #[derive(Debug)]
 pub struct RawMessage {
     /// The frames of the message.
@@ -42,10 +42,10 @@ pub struct RawMessage {
     _size: OwnedSemaphorePermit,
 }
 
-/// Receives the messages of one engine rank. Dropping it ends the subscription.
+/// Receives the messages of one engine rank. Dropping this value ends the subscription.
 pub struct Subscription {
     events: mpsc::Receiver<SocketEvent>,
-    // Dropping it stops the socket's task or detaches the source from a bound socket.
+    // Dropping the guard stops the socket's task or detaches the source from a bound socket.
     _guard: Box<dyn Send + Sync>,
 }
 
@@ -78,8 +78,8 @@ impl EventSender {
         (Self { events, free, capacity }, receiver)
     }
 
-    /// Passes a message on, after waiting until it fits into the size limit. Returns `false` if the source no longer
-    /// exists.
+    /// Passes a message on, after waiting until the message fits into the size limit. Returns `false` if the source no
+    /// longer exists.
     async fn message(&self, frames: Vec<Bytes>) -> bool {
         let bytes: usize = frames.iter().map(Bytes::len).sum();
         let units = u32::try_from(bytes / SIZE_UNIT + 1)

@@ -1,4 +1,4 @@
-//! The agent's data directory, its persistent id and its host name.
+//! The agent's data directory, persistent id and host name.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
@@ -33,10 +33,10 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Creates the directory if it doesn't exist, and locks it.
+    /// Creates the directory if missing, and takes the lock.
     ///
     /// # Errors
-    /// When it can't be written to, or another agent uses it.
+    /// When the directory can't be written to, or is locked by another agent.
     pub fn open(path: &Path) -> Result<Self, DataDirError> {
         let io = |source| DataDirError::Io {
             path: path.to_owned(),

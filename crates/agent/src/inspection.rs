@@ -1,4 +1,4 @@
-//! An engine's settings as its HTTP API reports them, for tools that check engines from outside.
+//! An engine's settings as reported by the HTTP API, for tools that check engines from outside.
 
 mod block_watch;
 
@@ -25,19 +25,19 @@ pub enum InspectError {
     /// A file of the engine's settings can't be used, or a request failed.
     #[error(transparent)]
     Http(#[from] EngineHttpError),
-    /// The engine doesn't say what it is.
+    /// Discovery of the engine's settings failed.
     #[error(transparent)]
     Discovery(#[from] DiscoveryError),
 }
 
-/// The event sockets of one rank, as the engine reports them.
+/// The event sockets of one rank, as reported by the engine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EventSockets {
     /// Endpoint on which the engine publishes.
     pub endpoint: String,
     /// Endpoint of the replay socket; `None` if lost events can't be replayed.
     pub replay: Option<String>,
-    /// Topic of its messages.
+    /// Topic of the rank's messages.
     pub topic: String,
 }
 
@@ -46,18 +46,18 @@ pub struct EventSockets {
 pub enum Events {
     /// At these sockets.
     At(EventSockets),
-    /// It doesn't.
+    /// The rank publishes no events.
     Off,
-    /// This version of the engine doesn't report it.
+    /// This version of the engine doesn't report event sockets.
     Unknown,
 }
 
 /// The settings that an engine reports.
 #[derive(Clone, Debug)]
 pub struct Inspection {
-    /// Whose protocols are used with it.
+    /// The engine type whose protocols are used.
     pub engine_type: EngineType,
-    /// Whether it only has OpenAI's API, so that no flag of vLLM or SGLang applies.
+    /// Whether the engine only has OpenAI's API, so that no flag of vLLM or SGLang applies.
     pub is_generic: bool,
     /// Version, such as `0.32.0`.
     pub version: Option<String>,
@@ -86,8 +86,8 @@ pub struct EngineClient {
 }
 
 impl EngineClient {
-    /// Makes a client for an engine with these settings. The type is detected, and the event sockets are those that the engine
-    /// reports.
+    /// Makes a client for an engine with these settings. The type is detected, and the event sockets are read from the
+    /// engine.
     ///
     /// # Errors
     /// When a setting or a file is invalid.
@@ -130,7 +130,7 @@ impl EngineClient {
             hash_algorithm: settings.cache.hash_algorithm,
             missing_metrics: facts.missing_metrics,
             config_warnings: self.http.json("/version").await.unwrap_or_default()["config_warnings"].clone(),
-            // Last, so that it is current.
+            // Read last, so that the date is current.
             date: self.http.date("/v1/models").await?,
         })
     }

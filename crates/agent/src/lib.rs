@@ -1,12 +1,11 @@
 //! Agent: reads the KV events and the load of its host's engines and reports both to the index.
 //!
-//! The engines are configured or found in Kubernetes (`discovery::kubernetes`, `pod_engines`, `deletion_cost`). One task per engine
-//! (`engine`) discovers its settings (`discovery`) and its URL for routers (`advertise`), and polls its load.
-//! `cairn-facts` reads the engine's responses. `inspection` reads the same for `cairn doctor`, and `observer` for `cairn survey`.
-//! One task per engine rank (`source`) receives the rank's
-//! events (`events`), decodes them (`wire`), passes them to the ingest core and executes the effects that the core returns. One
-//! task per store (`store`) follows the KV chunks in it. One task (`uplink`) keeps a stream to an index node. All queues between
-//! the tasks are bounded.
+//! The engines are configured or found in Kubernetes (`discovery::kubernetes`, `pod_engines`, `deletion_cost`). One
+//! task per engine (`engine`) discovers the settings (`discovery`) and the URL for routers (`advertise`), and polls the
+//! load. `cairn-facts` reads the engine's responses. `inspection` reads the same for `cairn doctor`, and `observer` for
+//! `cairn survey`. One task per engine rank (`source`) receives the rank's events (`events`), decodes them (`wire`),
+//! feeds the ingest core and executes the effects that the core returns. One task per store (`store`) follows the
+//! store's KV chunks. One task (`uplink`) keeps a stream to an index node. All queues between the tasks are bounded.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, missing_docs))]
 

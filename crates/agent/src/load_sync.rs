@@ -1,4 +1,4 @@
-//! Sends load reports to an index node: the latest of each source. They don't go through the Raft log.
+//! Sends load reports to an index node: the latest of each source. Load reports don't go through the Raft log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use tonic::Status;
 use crate::clock::Backoff;
 use crate::nodes::IndexNodes;
 
-/// Messages between this task and the transport. The queue is short because a newer report replaces a waiting one.
+/// Messages between this task and the transport. The queue is short because a newer report replaces a waiting report.
 const QUEUE_MESSAGES: usize = 2;
 /// Minimum interval between equal reports of an idle engine. Each report wakes every router and index node. Routers use
-/// a report for 3 s and index nodes keep it for 10 s, so reports can't be much rarer.
+/// a report for 3 s and index nodes for 10 s, so reports can't be much rarer.
 const UNCHANGED_INTERVAL: Duration = Duration::from_millis(900);
 /// Reports that arrive within this time share a message: all engines are polled at the same moment. Each report carries
 /// its age, so the delay does no harm.
@@ -41,8 +41,8 @@ struct Reports {
 }
 
 impl Reports {
-    /// Accepts a report for sending. Returns `false` if it is dropped: the engine is idle, and an equal report was
-    /// accepted within [`UNCHANGED_INTERVAL`].
+    /// Accepts a report for sending. Returns `false` if the report is dropped: the engine is idle, and an equal report
+    /// was accepted within [`UNCHANGED_INTERVAL`].
     fn put(&mut self, now: Instant, report: v1::LoadReport) -> bool {
         let idle = report.running == 0 && report.waiting == 0;
         let unchanged = self.accepted.get(&report.source).is_some_and(|(at, last)| {
@@ -61,10 +61,10 @@ impl Reports {
     }
 }
 
-/// How much some engines are used, by their last reports.
+/// How much some engines are used, according to the last reports.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct EngineUse {
-    /// Prompt tokens that they have found in their caches since they started.
+    /// Prompt tokens that were cache hits since the engines started.
     pub reused_tokens: u64,
     /// Running and waiting requests.
     pub requests: u64,
@@ -78,7 +78,7 @@ pub struct LoadPublisher {
 }
 
 impl LoadPublisher {
-    /// Starts the background task. It sends to the current node of `nodes`.
+    /// Starts the background task, which sends to the current node of `nodes`.
     #[must_use]
     pub fn start(nodes: Arc<IndexNodes>) -> Self {
         let pending = Arc::new(Pending::default());
@@ -89,14 +89,14 @@ impl LoadPublisher {
         }
     }
 
-    /// Sends a report, in place of an earlier one of the same source that is still waiting.
+    /// Sends a report, in place of an earlier report of the same source that is still waiting.
     pub fn report(&self, report: v1::LoadReport) {
         if self.pending.reports.lock().put(Instant::now(), report) {
             self.pending.changed.notify_one();
         }
     }
 
-    /// The use of the engines at these URLs together; `None` without a report, or if one of them isn't healthy.
+    /// The use of the engines at these URLs together; `None` without a report, or if any engine isn't healthy.
     pub fn use_of<'a>(&self, engines: impl Iterator<Item = &'a str>) -> Option<EngineUse> {
         let (reports, mut sum) = (self.pending.reports.lock(), None);
         // A source is named `URL#RANK`, and `$` follows `#`.
@@ -130,7 +130,7 @@ async fn run(nodes: Arc<IndexNodes>, pending: Arc<Pending>) {
         let started = Instant::now();
         let failure = loop {
             tokio::select! {
-                // The push stream has found that the node has failed, perhaps one that still accepts load reports.
+                // The push stream has found that the node has failed, although the node may still accept load reports.
                 () = nodes.switched_from(&node) => break None,
                 result = &mut call => {
                     break Some(result.err().unwrap_or_else(|| Status::unavailable("the node closed the stream")));

@@ -1,5 +1,5 @@
-//! All metrics of the agent, with their names, help texts and labels. The number of label values is bounded: sources
-//! and engines come from the configuration or are forgotten with their Pod, and the others are fixed sets.
+//! All metrics of the agent, with names, help texts and labels. The number of label values is bounded: sources and
+//! engines come from the configuration or are forgotten with their Pod, and the others are fixed sets.
 
 use std::sync::atomic::AtomicU64;
 
@@ -45,7 +45,7 @@ pub struct PodStateLabel {
 pub enum CheckpointResult {
     /// The checkpoint is on disk.
     Written,
-    /// It is larger than `limits.max_checkpoint_bytes` and wasn't written.
+    /// The checkpoint is larger than `limits.max_checkpoint_bytes` and wasn't written.
     TooLarge,
     /// The file couldn't be written.
     Failed,
@@ -54,7 +54,7 @@ pub enum CheckpointResult {
 /// Label of the checkpoint counter.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct CheckpointLabel {
-    /// How the attempt to write it ended.
+    /// The result of the write.
     pub result: CheckpointResult,
 }
 
@@ -71,7 +71,7 @@ pub struct Metrics {
     pub events: Counters<SourceLabel>,
     /// Events and messages that were rejected, by reason.
     pub rejected: Counters<RejectionLabel>,
-    /// Messages skipped before decoding because their frames are invalid or too large.
+    /// Messages skipped before decoding because the frames are invalid or too large.
     pub skipped: Counters<SourceLabel>,
     /// Gaps in the event stream that a replay couldn't fill.
     pub gaps: Counters<SourceLabel>,
@@ -81,7 +81,7 @@ pub struct Metrics {
     pub restarts: Counters<SourceLabel>,
     /// Blocks from before a gap in the event stream that the engine may have evicted since.
     pub unverified_blocks: Gauges<SourceLabel>,
-    /// Blocks that wait until their parent block is known.
+    /// Blocks that wait until the parent block is known.
     pub quarantined: Gauges<SourceLabel>,
     /// Engine blocks that the agent tracks, over all tiers.
     pub mirror_blocks: Gauges<SourceLabel>,
@@ -89,7 +89,7 @@ pub struct Metrics {
     pub mirror_bytes: Gauges<SourceLabel>,
     /// Event messages that were lost and couldn't be replayed.
     pub lost_messages: Counters<SourceLabel>,
-    /// Messages that name another rank than the one to which their socket belongs.
+    /// Messages that name another rank than the socket's rank.
     pub rank_mismatches: Counters<SourceLabel>,
     /// Batches sent to the index again.
     pub resent: Counters<SourceLabel>,
@@ -101,7 +101,7 @@ pub struct Metrics {
     pub unverified_confirmed: Counters<SourceLabel>,
     /// Unverified blocks that the engine had evicted.
     pub unverified_removed: Counters<SourceLabel>,
-    /// Unverified blocks dropped because the engine has replaced its whole cache since the gap.
+    /// Unverified blocks dropped because the engine has replaced the whole cache since the gap.
     pub unverified_expired: Counters<SourceLabel>,
     /// Changes that are in no batch yet.
     pub pending_changes: Gauges<SourceLabel>,
@@ -119,7 +119,7 @@ pub struct Metrics {
     pub index_mismatches: Counters<SourceLabel>,
     /// Checkpoints that couldn't be used at the start of a source.
     pub rejected_checkpoints: Counters<SourceLabel>,
-    /// Checkpoints by result of writing them.
+    /// Checkpoints by write result.
     pub checkpoints: Counters<CheckpointLabel>,
     /// 1 if the engine responds.
     pub engine_up: Gauges<EngineLabel>,
@@ -144,7 +144,7 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Creates all metrics and registers them.
+    /// Creates and registers all metrics.
     #[must_use]
     pub fn register(registry: &SharedRegistry) -> Self {
         let m = Self::default();

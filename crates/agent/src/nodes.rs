@@ -1,4 +1,4 @@
-//! The index nodes known to the agent. It uses one at a time and switches to another one after a failure.
+//! The index nodes known to the agent. The agent uses one node at a time and switches after a failure.
 
 use cairn_net::security::{AuthChannel, Credentials, SecurityError};
 use cairn_proto::limits::MESSAGE_BYTES_MAX;
@@ -10,7 +10,7 @@ use tonic::Status;
 
 /// gRPC metadata key with which a node names the leader's address in an error.
 const LEADER_HINT: &str = "cairn-leader";
-/// Maximum number of known nodes: the configured ones plus those that other nodes named as leader.
+/// Maximum number of known nodes: the configured nodes plus the addresses that other nodes named as leader.
 const MAX_NODES: usize = 128;
 
 struct Node {
@@ -18,7 +18,7 @@ struct Node {
     channel: AuthChannel,
 }
 
-/// All known nodes and the current one, shared by all connections to the index.
+/// All known nodes and the current node, shared by all connections to the index.
 pub struct IndexNodes {
     credentials: Credentials,
     nodes: RwLock<Vec<Node>>,
@@ -26,7 +26,7 @@ pub struct IndexNodes {
     current: watch::Sender<usize>,
 }
 
-/// The node that was the current one when [`IndexNodes::current`] was called.
+/// The node that was current when [`IndexNodes::current`] was called.
 #[derive(Clone)]
 pub struct IndexNode {
     /// Position in the list of nodes.
@@ -71,8 +71,8 @@ impl IndexNodes {
         }
     }
 
-    /// Reports a failed call to `node`. The current node becomes the leader that `status` names, otherwise the next one
-    /// in the list.
+    /// Reports a failed call to `node`. The current node becomes the leader that `status` names, otherwise the next
+    /// node in the list.
     pub fn failed(&self, node: &IndexNode, status: &Status) {
         let hint = status
             .metadata()
@@ -82,7 +82,7 @@ impl IndexNodes {
         let next = hint.and_then(|hint| self.position_of(hint));
         let count = self.nodes.read().len();
         let next = next.unwrap_or((node.position + 1) % count);
-        // If another task has already switched, its choice stays.
+        // If another task has already switched, that choice stays.
         self.current.send_if_modified(|current| {
             let switches = *current == node.position && next != node.position;
             if switches {
@@ -92,7 +92,7 @@ impl IndexNodes {
         });
     }
 
-    /// Waits until another node than `node` is the current one.
+    /// Waits until another node than `node` is current.
     pub async fn switched_from(&self, node: &IndexNode) {
         // The sender lives as long as `self`, so this can't fail.
         let _ = self

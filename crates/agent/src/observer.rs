@@ -1,4 +1,5 @@
-//! Reads the events and metrics of engines for `cairn survey`. It needs no index, and sends only GET requests.
+//! Reads the events and metrics of engines for `cairn survey`. The observer needs no index, and sends only GET
+//! requests.
 
 mod engine;
 
@@ -35,7 +36,8 @@ pub enum ObserveError {
     Kubernetes(#[from] KubernetesError),
 }
 
-/// Follows `engines`, and those in the Pods of `kubernetes`. After `stop`, it reads the metrics once more and closes the channel.
+/// Follows `engines`, and the engines in the Pods of `kubernetes`. After `stop`, reads the metrics once more and closes
+/// the channel.
 ///
 /// # Errors
 /// When a setting or a file is invalid. Engines and the API server needn't be reachable yet.

@@ -1,8 +1,8 @@
 //! Runs one task for each engine of a Pod, and reports to the index which engines this agent no longer serves.
 //!
-//! A Pod that isn't ready is removed from the index, so routers send it nothing new. The requests that it already has aren't
-//! affected. The engines of a Pod that is terminating or has the label for it are leaving: they stay registered, and drain.
-//! So are those of a leader in a `LeaderWorkerSet` if one of its followers is.
+//! A Pod that isn't ready is removed from the index, so routers send it nothing new. Open requests aren't affected. The
+//! engines of a Pod that is terminating or has the drain label are leaving: they stay registered, and drain. The
+//! engines of a `LeaderWorkerSet` leader are also leaving if any follower is.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -27,17 +27,17 @@ use crate::status::{KubernetesStatus, PodStatus};
 /// Interval at which everything is compared again, in case a call failed or a task ended.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// After an engine has stopped, the list of served engines is sent to the index again for this long: a registration of
-/// that engine may still have been on its way.
+/// that engine may still have been in flight.
 const REPEAT_FOR: Duration = Duration::from_secs(5);
-/// Time that a `preStop` hook gets to ask for its hand-over. Conversations whose turn fell between the drain and that request would
-/// lose their caches.
+/// Time that a `preStop` hook gets to ask for a hand-over. Conversations whose turn fell between the drain and that
+/// request would lose their caches.
 const HOOK_START: Duration = Duration::from_secs(2);
 
 /// The running tasks of all Pods.
 pub struct PodEngines {
     context: SourceContext,
     engine_context: EngineContext,
-    /// The engines that are in the configuration, by URL. They have tasks of their own.
+    /// The engines that are in the configuration, by URL. These engines have separate tasks.
     configured: BTreeMap<String, EngineConfig>,
     running: BTreeMap<String, PodEngine>,
     groups: GroupWatches,
@@ -47,7 +47,7 @@ pub struct PodEngines {
     problems: BTreeMap<String, String>,
     /// The advice that holds and has been logged.
     notes: BTreeSet<String>,
-    /// URLs of all engines at the last check; `None` before the first one.
+    /// URLs of all engines at the last check; `None` before the first check.
     known: Option<BTreeSet<String>>,
     /// Until when the list of served engines is sent to the index; `None` if there is nothing to send.
     report_until: Option<Instant>,
@@ -57,13 +57,13 @@ pub struct PodEngines {
 struct Wanted {
     pod: Found,
     is_leaving: bool,
-    /// Whether it is being deleted, and its hook asks for a hand-over.
+    /// Whether the Pod is being deleted, and the hook asks for a hand-over.
     hands_over: bool,
-    /// The addresses of its Pod's followers.
+    /// The addresses of the Pod's followers.
     followers: Vec<IpAddr>,
 }
 
-/// An engine in a Pod. Its task starts again if any of this changes.
+/// An engine in a Pod. The engine's task starts again if any field changes.
 #[derive(Clone, PartialEq)]
 struct Found {
     /// Namespace and name of the Pod.
@@ -77,7 +77,7 @@ struct PodEngine {
     pod: Found,
     leaving: Arc<AtomicBool>,
     followers: Arc<Mutex<Vec<IpAddr>>>,
-    /// When the hook of its deletion will have started.
+    /// When the Pod's `preStop` hook will have started.
     hook_started: Option<Instant>,
     stop: CancellationToken,
     /// Returns the names of the engine's sources.
@@ -130,7 +130,7 @@ impl PodEngines {
         self.stop_unwanted(&BTreeMap::new()).await;
     }
 
-    /// Notes the terminating Pods' engines that accept no connection any more. Kubernetes doesn't start them again.
+    /// Notes the terminating Pods' engines that accept no connection any more. Kubernetes doesn't restart such engines.
     fn note_ended(&mut self, table: &PodTable) {
         let (status, before) = (self.context.board.engines(), std::mem::take(&mut self.ended));
         for pod in table.pods().filter(|pod| pod.state == PodState::Terminating) {
@@ -146,7 +146,7 @@ impl PodEngines {
     /// The engines that belong into the index, by URL.
     fn wanted(&self, table: &PodTable) -> BTreeMap<String, Wanted> {
         let mut wanted = BTreeMap::new();
-        // A new Pod may already have the address of a terminating one. The later state wins.
+        // A new Pod may already have the address of a terminating Pod. The later state wins.
         for state in [PodState::Terminating, PodState::Draining, PodState::Ready] {
             for pod in table.pods().filter(|pod| pod.state == state) {
                 let followers = self.groups.followers_of(pod, table);
@@ -241,8 +241,8 @@ impl PodEngines {
         replaced
     }
 
-    /// Reports to the index which engines this agent serves, so that it removes all others, if that is due. Returns whether
-    /// the index drains leaving engines, if it has answered.
+    /// Reports to the index which engines this agent serves, so that all others are removed. Sends only when a report
+    /// is due. Returns whether the index drains leaving engines, after a reply.
     async fn report_engines(&mut self, wanted: &BTreeMap<String, Wanted>, replaced: &BTreeSet<String>) -> Option<bool> {
         // During an upgrade, the answer changes with the leader.
         if self.report_until.is_none() && !wanted.values().any(|engine| engine.is_leaving) {
@@ -252,7 +252,7 @@ impl PodEngines {
         let (leaving, mut served): (Vec<String>, Vec<String>) = kept.partition(|url| wanted[url].is_leaving);
         for engine in self.configured.values() {
             match self.engine_context.advertiser.url(engine).await {
-                // One that listens on loopback only is registered at its own URL.
+                // An engine that listens on loopback only is registered at its own URL.
                 Ok(url) => served.extend(BTreeSet::from([url, engine.url.trim_end_matches('/').to_owned()])),
                 // The index may have this engine from an earlier run.
                 Err(_) => return None,
@@ -332,7 +332,7 @@ impl PodEngines {
         })
     }
 
-    /// Removes what is kept in memory per engine, so that it doesn't grow with every new Pod.
+    /// Removes what is kept in memory per engine, so that memory doesn't grow with every new Pod.
     fn forget_engine(&self, url: &str, sources: &[String]) {
         self.context.metrics.forget_engine(url);
         self.context.board.drop_engine(url);
@@ -342,7 +342,7 @@ impl PodEngines {
         }
     }
 
-    /// Deletes the checkpoints of Pods that don't exist any more. Those of Pods that aren't ready are kept.
+    /// Deletes the checkpoints of Pods that don't exist any more. Checkpoints of Pods that aren't ready are kept.
     fn forget_checkpoints(&mut self, table: &PodTable) {
         let pods = table.pods().filter(|pod| pod.state != PodState::Ended);
         let mut known: BTreeSet<String> = pods
@@ -356,7 +356,7 @@ impl PodEngines {
         self.known = Some(known);
     }
 
-    /// Logs once why there is no engine, or why a ready Pod has fewer than it might.
+    /// Logs once why there is no engine, or why a ready Pod may have undiscovered engines.
     fn log_notes(&mut self, table: &PodTable) {
         let ready = table.pods().filter(|pod| pod.state == PodState::Ready);
         let note = |pod: &EnginePod| {

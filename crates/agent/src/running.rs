@@ -58,7 +58,7 @@ pub enum StartError {
     },
 }
 
-/// A running agent. Use [`Running::stop`] to end it: a drop doesn't write the last checkpoints.
+/// A running agent. Use [`Running::stop`] to end the agent: a drop doesn't write the last checkpoints.
 pub struct Running {
     /// Address of the metrics port, which also serves `/livez`, `/readyz` and `/status`.
     pub ops: SocketAddr,
@@ -82,7 +82,7 @@ pub fn start(config: Config) -> Pin<Box<dyn Future<Output = Result<Running, Star
     Box::pin(open(config))
 }
 
-/// Checks a configuration and the files that it names. Opens no port and writes nothing.
+/// Checks a configuration and the referenced files. Opens no port and writes nothing.
 ///
 /// # Errors
 /// As [`start`].
@@ -99,7 +99,7 @@ pub fn check(mut config: Config) -> Result<(), StartError> {
     Ok(config.check_late_files()?)
 }
 
-/// Validates and completes the configuration. Returns whether it has engines.
+/// Validates and completes the configuration. Returns whether there are engines.
 fn prepare(config: &mut Config) -> Result<bool, StartError> {
     config.validate()?;
     config.apply_engine_api_key();
@@ -116,8 +116,8 @@ fn prepare(config: &mut Config) -> Result<bool, StartError> {
 
 async fn open(mut config: Config) -> Result<Running, StartError> {
     let has_engines = prepare(&mut config)?;
-    // A Pod's own name changes with every update. The node's name is the same for the next agent there, so that it takes
-    // over the engines at once.
+    // A Pod's own name changes with every update. The node's name is the same for the next agent there, which thus
+    // takes over the engines at once.
     let node = config
         .kubernetes
         .as_ref()
@@ -294,7 +294,7 @@ impl Running {
         std::future::pending().await
     }
 
-    /// Stops all tasks after they have written their last checkpoints, and closes the metrics port.
+    /// Stops all tasks after the last checkpoints are written, and closes the metrics port.
     pub async fn stop(mut self) {
         self.stop.cancel();
         while self.engines.join_next().await.is_some() {}

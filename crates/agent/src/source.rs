@@ -34,19 +34,19 @@ use description::Description;
 use event_reader::EventReader;
 use registration::{IndexReply, RegisterResult, SourceRegistration};
 
-/// How often the core checks its timeouts.
+/// How often the core checks timeouts.
 const TICK: Duration = Duration::from_millis(100);
 /// Ticks between two updates of metrics and status.
 const PUBLISH_TICKS: u32 = 3;
 /// Maximum number of messages that are applied before batches are sent and effects are executed.
 const MESSAGES_PER_TURN: usize = 256;
 
-/// The fixed settings of a source. If one changes, a new task replaces the old one.
+/// The fixed settings of a source. If a setting changes, a new task replaces the old task.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SourcePlan {
     /// Name, unique in the cluster.
     pub name: String,
-    /// Name of its checkpoint, unique on this host. It doesn't depend on the host's address.
+    /// Name of the source's checkpoint, unique on this host. The name doesn't depend on the host's address.
     pub local_name: String,
     /// Data-parallel rank that the engine's messages name.
     pub rank: u32,
@@ -64,18 +64,18 @@ pub struct SourcePlan {
     pub events: Option<EventSource>,
 }
 
-/// State of the engine, which its task passes to the source.
+/// State of the engine, which the engine's task passes to the source.
 #[derive(Clone, Debug)]
 pub struct EngineView {
-    /// The description to register. It changes when adapters are loaded or unloaded.
+    /// The description to register, which changes when adapters are loaded or unloaded.
     pub spec: Arc<SourceSpec>,
-    /// Identifies the engine's process: its start time as bits, only compared for equality.
+    /// Identifies the engine's process: the start time as bits, only compared for equality.
     pub start: Option<u64>,
     /// Whether the engine is in sleep mode.
     pub asleep: bool,
-    /// What it says about its caches.
+    /// The cache properties that the engine reports.
     pub traits: CacheTraits,
-    /// What the rank has done since its start.
+    /// What the rank has done since startup.
     pub served: Served,
 }
 
@@ -100,7 +100,7 @@ pub struct SourceContext {
     pub models: ModelPools,
     /// Notified when the index has given a source another id than before.
     pub renumbered: Arc<Notify>,
-    /// Whether the engine has to drain. The engine of each Pod has its own.
+    /// Whether the engine has to drain. The engine of each Pod has a separate flag.
     pub leaving: Arc<AtomicBool>,
     /// Directory of checkpoints.
     pub checkpoints: std::path::PathBuf,
@@ -189,7 +189,7 @@ impl SourceTask {
                 input = self.reader.next() => {
                     if let Some(core) = &mut self.core {
                         // The core requests a replay of an idle engine every second. Without a message in the response,
-                        // a new checkpoint would equal the last one.
+                        // a new checkpoint would equal the previous checkpoint.
                         self.dirty |= self.reader.apply(core, input, &self.context, &self.label, MESSAGES_PER_TURN);
                     }
                 }
@@ -229,7 +229,7 @@ impl SourceTask {
         self.remove_from_status();
     }
 
-    /// Executes the core's effects, sends its batches, and registers the source if it isn't registered.
+    /// Executes the core's effects, sends the batches, and registers the source if needed.
     fn execute_effects(&mut self) {
         let now = self.context.clock.now();
         if let Some(core) = &mut self.core {
@@ -375,7 +375,7 @@ impl SourceTask {
         }
     }
 
-    /// The current description of the source. If it has changed, the source registers again.
+    /// The current description of the source. After a change, the source registers again.
     fn describe(&mut self) -> Arc<SourceSpec> {
         let reuse = self.core.as_ref().map(Source::reuse).unwrap_or_default();
         let is_leaving = self.context.leaving.load(Ordering::Relaxed);

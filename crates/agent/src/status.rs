@@ -15,7 +15,7 @@ pub struct EngineStatus {
     pub advertised: Option<String>,
     /// Whether the engine responds.
     pub up: bool,
-    /// Whether it accepts no connection.
+    /// Whether the engine accepts no connection.
     #[serde(skip)]
     pub is_unreachable: bool,
     /// Whether the engine is in sleep mode.
@@ -72,7 +72,7 @@ pub struct SourceStatus {
 pub struct StoreStatus {
     /// Whether the store's changes arrive.
     pub up: bool,
-    /// Number of its nodes: 1, or the primaries of a cluster.
+    /// Number of the store's nodes: 1, or the primaries of a cluster.
     pub nodes: usize,
     /// The chunks by pool.
     pub pools: BTreeMap<String, StorePoolStatus>,
@@ -80,7 +80,7 @@ pub struct StoreStatus {
     pub ignored_keys: u64,
     /// Some of the models that no engine of this agent serves.
     pub unknown_models: Vec<String>,
-    /// Only `cairn tier` counts them.
+    /// Connections of LMCache's native client, which only `cairn tier` counts.
     pub unsafe_clients: Option<UnsafeClients>,
     /// The current problem; `None` if there is none.
     #[serde(rename = "trouble")]
@@ -99,11 +99,11 @@ pub struct UnsafeClients {
 /// State of the chunks that a store has for one pool.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct StorePoolStatus {
-    /// As in [`SourceStatus`]. `held` means that another agent reports them.
+    /// As in [`SourceStatus`]. `held` means that another agent reports the chunks.
     pub state: &'static str,
     /// Whether the index knows exactly which chunks there are, apart from `pending` changes.
     pub exact: bool,
-    /// Why it doesn't.
+    /// Why the index isn't exact.
     pub reason: Option<&'static str>,
     /// Number of complete chunks.
     pub chunks: u64,
@@ -123,12 +123,12 @@ pub struct PodStatus {
     pub state: &'static str,
     /// URL of the Pod's first engine.
     pub engine: Option<String>,
-    /// URLs of all its engines.
+    /// URLs of all engines of the Pod.
     pub engines: Vec<String>,
     /// Advice if the Pod may have more engines.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
-    /// Why the engine can't be used; `None` if it can.
+    /// Why the engine can't be used; `None` if usable.
     #[serde(rename = "trouble")]
     pub last_error: Option<String>,
 }
@@ -165,12 +165,12 @@ struct Board {
     deletion_cost_trouble: Option<String>,
 }
 
-/// The state of the whole agent, updated by its tasks; cheap to clone.
+/// The state of the whole agent, updated by all tasks; cheap to clone.
 #[derive(Clone, Default)]
 pub struct StatusBoard(Arc<Mutex<Board>>);
 
 impl StatusBoard {
-    /// A board without engines and sources. With `kubernetes`, the agent isn't ready until it knows the Pods.
+    /// A board without engines and sources. With `kubernetes`, the agent isn't ready until the Pods are known.
     #[must_use]
     pub fn new(agent: &str, host: &str, kubernetes: bool) -> Self {
         let board = Board {
@@ -197,7 +197,7 @@ impl StatusBoard {
         self.0.lock().kubernetes = Some(status);
     }
 
-    /// Records why the deletion costs of Pods can't be set, or that they can.
+    /// Records why the deletion costs of Pods can't be set; `None` clears the problem.
     pub fn deletion_cost_problem(&self, problem: Option<String>) {
         self.0.lock().deletion_cost_trouble = problem;
     }
@@ -207,7 +207,7 @@ impl StatusBoard {
         change(self.0.lock().sources.entry(name.to_owned()).or_default());
     }
 
-    /// Number of event messages that these sources have received from their engine since it started.
+    /// Number of event messages that these sources have received since the engine started.
     #[must_use]
     pub fn event_messages<'a>(&self, names: impl Iterator<Item = &'a str>) -> u64 {
         let board = self.0.lock();

@@ -1,12 +1,12 @@
 //! Follows the KV chunks in one store, which engines write to through LMCache: `cairn tier`, Redis or Valkey.
 //!
-//! A session (`session`) passes on the store's keyspace events, and a listing of all keys. `pools` finds the pool of each key:
-//! `key` reads the model's name in it, and [`ModelPools`] has the pools of the agent's engines. The chunks of a pool are one
-//! source of the index (`reports`). After a lost connection, a new session lists all keys again, and the index gets the difference.
-//! Regular listings find the changes that no event announced.
+//! A session (`session`) passes on the store's keyspace events, and a listing of all keys. `pools` finds the pool of
+//! each key: `key` reads the model's name from the key, and [`ModelPools`] has the pools of the agent's engines. The
+//! chunks of a pool are one source of the index (`reports`). After a lost connection, a new session lists all keys
+//! again, and the index gets the difference. Regular listings find the changes that no event announced.
 //!
-//! If several agents follow the same store, the first one that registers a source reports it. The others close their session and
-//! wait until its lease expires.
+//! If several agents follow the same store, the first agent to register a source does the reporting. The others close
+//! their session and wait until that agent's lease expires.
 
 mod cluster;
 mod connection;
@@ -39,19 +39,20 @@ use session::{Message, Session};
 /// Delays between sessions.
 const RETRY_FIRST: Duration = Duration::from_millis(200);
 const RETRY_LAST: Duration = Duration::from_secs(5);
-/// A store that can't be reached for this long counts as empty: engines can't read it either.
+/// A store that can't be reached for this long counts as empty: engines can't read the store either.
 const GONE_AFTER: Duration = Duration::from_secs(10);
-/// The number of keys is checked regularly. After this many consecutive checks that find too few, all keys are listed again. One
-/// isn't enough, because events of removed keys may be on their way.
+/// The number of keys is checked regularly. After this many consecutive checks that find too few, all keys are listed
+/// again. One check isn't enough, because events of removed keys may be in flight.
 const SHORT_CHECKS: u32 = 2;
 /// Keys per second that regular listings read on average: two pages, whatever the size of the store.
 const LISTED_KEYS_PER_S: u64 = 2_000;
-/// Directory for the checkpoints of stores. They have their own, because those of engines are deleted with their Pods.
+/// Directory for the checkpoints of stores. The directory is separate, because checkpoints of engines are deleted with
+/// their Pods.
 const CHECKPOINTS: &str = "stores";
 const PARTIAL: &str = "only one node of the cluster is followed, because it rejects CLUSTER SLOTS; allow the agent's user that \
                        command, and restart the agent";
 
-/// Reads the unsafe clients of a tier once; `None` if the store doesn't count them.
+/// Reads the unsafe clients of a tier once; `None` if the store doesn't count such clients.
 ///
 /// # Errors
 /// Why the store can't be read.
@@ -65,8 +66,8 @@ pub async fn read_unsafe_clients(config: &StoreConfig) -> Result<Option<UnsafeCl
     read.await.map_err(|error| error.to_string())
 }
 
-/// Runs the task of one store until `stop` is cancelled. With `only_stores`, the agent has no engines, and a pool has the name of
-/// its model.
+/// Runs the task of one store until `stop` is cancelled. With `only_stores`, the agent has no engines, and a pool is
+/// named after the model.
 pub async fn run(
     config: StoreConfig,
     context: SourceContext,
@@ -109,7 +110,7 @@ struct Follower {
     name: String,
     address: StoreAddress,
     nodes: KnownNodes,
-    /// The password and certificate authorities, once they could be read.
+    /// The password and certificate authorities, once read.
     files: Option<Reloaded<AccessFiles<Access>>>,
     pools: StorePools,
     /// When the last session ended.
@@ -148,7 +149,7 @@ impl Follower {
         }
     }
 
-    /// Follows the store until the connection fails. Returns `Ok` once other agents report all its pools.
+    /// Follows the store until the connection fails. Returns `Ok` once other agents report all pools.
     async fn follow_session(&mut self, backoff: &mut Backoff) -> Result<(), StoreError> {
         self.advertise().await?;
         let access = self.access()?;

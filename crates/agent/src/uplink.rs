@@ -23,24 +23,24 @@ use crate::clock::Backoff;
 use crate::metrics::Metrics;
 use crate::nodes::{IndexNode, IndexNodes};
 
-/// Timeout of a call. After it, the next call goes to another node. Elections take less time.
+/// Timeout of a call. After a timeout, the next call goes to another node. Elections take less time.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// Longest timeout of a registration. Each attempt gets twice the time of the one before, because a registration needs
-/// a commit, and an index with very slow disks can't finish that in [`CALL_TIMEOUT`].
+/// Longest timeout of a registration. Each attempt gets twice the time of the previous attempt, because a registration
+/// needs a commit, and an index with very slow disks can't finish that in [`CALL_TIMEOUT`].
 const REGISTER_TIMEOUT_MAX: Duration = Duration::from_secs(24);
 /// Maximum number of batches that wait for the stream. Each has at most 256 KiB.
 const QUEUE_BATCHES: usize = 256;
-/// Maximum number of messages that wait for one source. It has far fewer batches without an acknowledgement.
+/// Maximum number of messages that wait for one source. A source has far fewer batches without an acknowledgement.
 const QUEUE_MESSAGES: usize = 4096;
 
 /// A batch to send.
 pub struct OutgoingBatch {
-    /// Number of the stream for which the source sent the batch. On a later stream it is dropped, because the source
-    /// sends it again there.
+    /// Number of the stream for which the source sent the batch. On a later stream the batch is dropped, because the
+    /// source sends it again there.
     pub stream: u64,
     /// The block changes to send.
     pub batch: Batch,
-    /// `traceparent` of the batch's span; empty if it isn't sampled.
+    /// `traceparent` of the batch's span; empty if not sampled.
     pub traceparent: String,
 }
 
@@ -56,9 +56,9 @@ pub enum IndexMessage {
         /// What the index did with the batch.
         outcome: BatchOutcome,
     },
-    /// How much of a prompt the engine found in its cache, as a router has read in the engine's response.
+    /// How much of a prompt was cached, as a router has read in the engine's response.
     CachedPrefix {
-        /// Root key of the prompt's namespace, if the router sent it.
+        /// Root key of the prompt's namespace, if sent by the router.
         root: Option<BlockKey>,
         /// The prompt's block keys, from the first block on.
         keys: Vec<BlockKey>,
@@ -73,7 +73,7 @@ pub enum IndexMessage {
     Audit {
         /// Incarnation of the source.
         incarnation: Incarnation,
-        /// Sequence number of the last batch that they include.
+        /// Sequence number of the last batch that the digests include.
         seq: Seq,
         /// One entry per holder.
         holders: Vec<HolderAudit>,
@@ -83,7 +83,7 @@ pub enum IndexMessage {
 /// State of the stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct StreamState {
-    /// Number of the current or last stream, counted from 1; 0 before the first one.
+    /// Number of the current or last stream, counted from 1; 0 before the first stream.
     pub number: u64,
     /// Whether the stream is open.
     pub up: bool,
@@ -99,7 +99,7 @@ struct Shared {
     nodes: Arc<IndexNodes>,
     metrics: Metrics,
     sources: DashMap<SourceId, AttachedSource>,
-    /// Length of a lease in milliseconds, as the index reports it; 0 until the first registration.
+    /// Length of a lease in milliseconds, as reported by the index; 0 until the first registration.
     lease_ms: std::sync::atomic::AtomicU32,
 }
 
@@ -157,7 +157,7 @@ impl Uplink {
         }
     }
 
-    /// The state of the stream, for reading and for waiting until it changes.
+    /// The state of the stream, for reading and for waiting for changes.
     #[must_use]
     pub fn state(&self) -> watch::Receiver<StreamState> {
         self.state.clone()
@@ -181,10 +181,10 @@ impl Uplink {
         Backoff::new(CALL_TIMEOUT, REGISTER_TIMEOUT_MAX)
     }
 
-    /// Registers a source: in the incarnation `resume` if the index still knows it, otherwise in a new one.
+    /// Registers a source: in the incarnation `resume` if still known to the index, otherwise in a new incarnation.
     ///
     /// # Errors
-    /// When the current node fails. The next call goes to another one.
+    /// When the current node fails. The next call goes to another node.
     pub async fn register(
         &self,
         spec: SourceSpec,
@@ -234,7 +234,7 @@ impl Uplink {
     /// Removes a source and its blocks from the index.
     ///
     /// # Errors
-    /// When the current node fails. The next call goes to another one.
+    /// When the current node fails. The next call goes to another node.
     pub async fn remove(&self, source: SourceId, incarnation: Incarnation) -> Result<(), CallError> {
         let node = self.shared.nodes.current();
         let request = v1::RemoveRequest {
@@ -245,11 +245,11 @@ impl Uplink {
         self.send_remove(node, request).await.map(drop)
     }
 
-    /// Removes all sources of this agent from the index, except those of the engines at the URLs in `served` and `leaving`. Returns
-    /// whether the index drains leaving engines. An earlier release removes them instead.
+    /// Removes all sources of this agent from the index, except the sources of engines at the URLs in `served` and
+    /// `leaving`. Returns whether the index drains leaving engines. An earlier release removes such engines instead.
     ///
     /// # Errors
-    /// When the current node fails. The next call goes to another one.
+    /// When the current node fails. The next call goes to another node.
     pub async fn remove_unserved(
         &self,
         agent: &str,
@@ -269,8 +269,8 @@ impl Uplink {
     async fn send_remove(&self, node: IndexNode, request: v1::RemoveRequest) -> Result<bool, CallError> {
         match timeout(CALL_TIMEOUT, node.ingest().remove(request)).await {
             Ok(Ok(reply)) => Ok(reply.into_inner().drains),
-            // The source is removed already. Index nodes of the first release also return this if no source is named; they
-            // remove engines when their leases expire.
+            // The source is removed already. Index nodes of the first release also return this if no source is named,
+            // and remove engines when the leases expire.
             Ok(Err(status)) if status.code() == tonic::Code::NotFound => Ok(false),
             Ok(Err(status)) => Err(self.call_failed(node, status)),
             Err(_) => Err(self.call_failed(node, timed_out())),
@@ -290,7 +290,7 @@ fn timed_out() -> Status {
     Status::deadline_exceeded("no reply in time")
 }
 
-/// Keeps a source attached to the stream. Dropping it detaches the source.
+/// Keeps a source attached to the stream. Dropping the guard detaches the source.
 pub struct SourceGuard {
     shared: Arc<Shared>,
     source: SourceId,
@@ -340,7 +340,7 @@ async fn audit(shared: Arc<Shared>, interval: Duration) {
         for part in leases.chunks(limits::AUDIT_SOURCES_MAX) {
             let node = shared.nodes.current();
             let request = v1::AuditRequest { sources: part.to_vec() };
-            // The stream detects a failed node, too, and then switches to another one.
+            // The stream detects a failed node, too, and then switches to another node.
             let Ok(Ok(reply)) = timeout(CALL_TIMEOUT, node.ingest().audit(request)).await else {
                 continue;
             };

@@ -1,7 +1,7 @@
 //! Decodes engines' event messages: ZeroMQ frames and msgpack payloads of all supported vLLM and SGLang versions.
 //! Malformed and malicious input is rejected within fixed time and memory limits.
 
-// Never decode pickle from an engine: it can run code.
+// Never decode pickle from an engine: unpickling can run code.
 
 mod cursor;
 mod event;
@@ -108,7 +108,7 @@ fn read_seq(frame: &[u8]) -> Result<u64, FrameError> {
 /// Decodes the payload of one message.
 ///
 /// Invalid events are rejected one by one, and the others are kept. An invalid message gives a batch without events:
-/// its sequence number still counts, otherwise there would seem to be a gap. Sizes, counts and nesting depth are
+/// the sequence number still counts, otherwise there would seem to be a gap. Sizes, counts and nesting depth are
 /// checked before any allocation.
 #[must_use]
 pub fn decode(seq: u64, payload: &[u8]) -> EventBatch {

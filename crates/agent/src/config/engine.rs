@@ -51,8 +51,9 @@ pub struct EngineConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(example = 1)]
     pub ranks: Option<u32>,
-    /// Hosts of the data-parallel ranks, if they run on several: one for each rank, or one for each group of as many successive
-    /// ranks. Their event sockets are there. Empty: all ranks run on the host in `url`.
+    /// Hosts of the data-parallel ranks, if the ranks run on several hosts: one entry per rank, or per equally large
+    /// group of successive ranks. The ranks' event sockets are on these hosts. Empty: all ranks run on the host in
+    /// `url`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(example = ["10.0.0.9", "10.0.0.10"])]
     pub rank_hosts: Vec<String>,
@@ -61,10 +62,10 @@ pub struct EngineConfig {
     #[serde(default)]
     #[schemars(with = "serde_json::Value")]
     pub lockstep: LockstepSetting,
-    /// The group of a `LeaderWorkerSet` that its Pod belongs to; empty if there is none.
+    /// The group of a `LeaderWorkerSet` that the engine's Pod belongs to; empty if there is none.
     #[serde(skip)]
     pub pod_group: String,
-    /// Whether its Pod is a follower in that group, and so may have no API server.
+    /// Whether the engine's Pod is a follower in that group, and so may have no API server.
     #[serde(skip)]
     pub is_follower: bool,
     /// Whether prompts may contain images or other media.
@@ -83,8 +84,8 @@ pub struct EngineConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(example = "10.0.0.5:8998")]
     pub bootstrap: Option<String>,
-    /// Most requests that each rank runs at once: vLLM's `--max-num-seqs`. Without it, SGLang reports its number, and routers
-    /// learn that of vLLM when it is first reached.
+    /// Most requests that each rank runs at once: vLLM's `--max-num-seqs`. If unset, SGLang reports the limit, and
+    /// routers learn vLLM's limit when an engine first reaches it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(example = 256)]
     pub max_num_seqs: Option<u32>,
@@ -155,7 +156,7 @@ pub enum RoleConfig {
 }
 
 impl RoleConfig {
-    /// The role to register for an engine that reports this one.
+    /// The role to register for an engine that reports the role `reported`.
     #[must_use]
     pub fn resolve(self, reported: Option<Role>) -> Role {
         match self {
@@ -169,7 +170,7 @@ impl RoleConfig {
     }
 }
 
-/// Where an engine publishes its KV events.
+/// Where an engine publishes KV events.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum EventsConfig {
     /// The engine's API reports the event sockets.
@@ -192,7 +193,7 @@ pub struct EventsAt {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(example = "tcp://127.0.0.1:5657")]
     pub replay_endpoint: Option<String>,
-    /// Topic of the engine's messages. It identifies the engine if several connect to the same endpoint.
+    /// Topic of the engine's messages. The topic identifies the engine if several connect to the same endpoint.
     #[serde(default)]
     pub topic: String,
     /// The agent listens and the engine connects.
@@ -241,7 +242,7 @@ impl<'de> Deserialize<'de> for EventsConfig {
 }
 
 impl EngineConfig {
-    /// The engine at `url`, with all other settings at their defaults.
+    /// The engine at `url`, with default settings.
     #[must_use]
     pub fn at(url: &str) -> Self {
         Self {

@@ -8,7 +8,7 @@ use cairn_telemetry::ConfigWarning;
 use super::{Config, EngineConfig};
 
 impl Config {
-    /// Warns of wrong settings with which the agent runs, and corrects those that it can.
+    /// Warns of wrong settings with which the agent runs, and corrects the settings where possible.
     pub fn tolerate(&mut self) {
         warn_of_empty_key("engine_api_key_file", self.engine_api_key_file.as_deref());
         if let Some(kubernetes) = &self.kubernetes {
@@ -33,7 +33,7 @@ impl Config {
 impl EngineConfig {
     fn url_before_v1(&self) -> Option<&str> {
         let base = self.url.trim_end_matches('/').strip_suffix("/v1")?;
-        // In `http://v1`, it is the host.
+        // In `http://v1`, `v1` is the host.
         (!base.ends_with(":/")).then_some(base)
     }
 }
@@ -59,7 +59,7 @@ fn warn_of_empty_key(setting: &str, file: Option<&Path>) {
     }
 }
 
-/// `None` for a pipe, which can be read only once, and for an unreadable file, which is an error where it is used.
+/// `None` for a pipe, which can be read only once, and for an unreadable file, which is an error at the point of use.
 fn text(file: Option<&Path>) -> Option<String> {
     let content = read_text_file(file.filter(|file| file.is_file())?).ok()?;
     Some(String::from_utf8_lossy(&content).into_owned())

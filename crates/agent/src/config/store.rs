@@ -55,12 +55,12 @@ pub struct StoreConfig {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum StoreReach {
-    /// Those of this host if the store has a loopback address, otherwise all of the pool.
+    /// The engines of this host if the store has a loopback address, otherwise all engines of the pool.
     #[default]
     Auto,
-    /// Those of this host.
+    /// The engines of this host.
     Host,
-    /// All of the pool.
+    /// All engines of the pool.
     Pool,
 }
 
@@ -69,7 +69,7 @@ fn default_chunks() -> String {
     "chunk=256; hash=builtin".to_owned()
 }
 
-/// Where a store is, from its valid URL.
+/// Where a store is, from a valid URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreAddress {
     /// Host name or IP address, without brackets.
@@ -123,7 +123,7 @@ impl StoreAddress {
 }
 
 impl StoreConfig {
-    /// The store at `url`, with all other settings at their defaults.
+    /// The store at `url`, with default settings.
     #[must_use]
     pub fn at(url: &str) -> Self {
         Self {
@@ -156,7 +156,7 @@ impl StoreConfig {
             .map_err(|error: cairn_blocks::InvalidChunkRule| error.to_string())
     }
 
-    /// Block size of a pool of which the index knows no engine yet. Its engines replace it.
+    /// Block size of a pool of which the index knows no engine yet. The pool's engines replace this value.
     pub(crate) const BLOCK_SIZE: BlockSize = BlockSize::DEFAULT;
 
     /// Checks all values. `section` is where the store is configured, for error messages.

@@ -17,7 +17,7 @@ pub struct EventSource {
     pub endpoint: Endpoint,
     /// The engine's replay socket.
     pub replay: Option<Endpoint>,
-    /// Topic of the engine's messages. It identifies the engine if several connect to the same endpoint.
+    /// Topic of the engine's messages. The topic identifies the engine if several connect to the same endpoint.
     pub topic: String,
     /// The agent listens and the engine connects.
     pub bind: bool,
@@ -229,10 +229,10 @@ mod tests {
 
     #[test]
     fn ranks_on_other_hosts_are_followed_there() {
-        // With `tcp://*:0`, each rank reports the address and port that it listens on.
+        // With `tcp://*:0`, each rank reports the bound address and port.
         let own = ["tcp://10.0.0.7:40001", "tcp://10.0.0.8:40002"];
         assert_eq!(shown(by_rank(own.map(|at| sockets(at, None))), 2, &[]).unwrap(), own);
-        // With a fixed port, it reports no address.
+        // With a fixed port, a rank reports no address.
         let fixed = by_rank(["tcp://*:5557", "tcp://*:5558"].map(|at| sockets(at, None)));
         let expected = ["tcp://10.0.0.7:5557", "tcp://10.0.0.8:5558"];
         assert_eq!(shown(fixed, 2, &["10.0.0.7", "10.0.0.8"]).unwrap(), expected);

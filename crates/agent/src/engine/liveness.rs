@@ -1,4 +1,4 @@
-//! Whether an engine is alive although a request for its metrics failed.
+//! Whether an engine is alive although a metrics request failed.
 
 use std::time::Duration;
 
@@ -6,8 +6,8 @@ use tokio::time::Instant;
 
 use crate::engine_http::EngineHttpError;
 
-/// An engine that neither answers nor publishes an event for this long is down. A long scheduler step or a large request can block
-/// its API for some seconds.
+/// An engine that neither answers nor publishes an event for this long is down. A long scheduler step or a large
+/// request can block the API for some seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(6);
 
 /// The last signs of life of one engine.
@@ -26,7 +26,7 @@ impl Liveness {
         }
     }
 
-    /// The engine answered a request. `events` is the number of its event messages so far.
+    /// The engine answered a request. `events` is the number of event messages so far.
     pub(super) fn answered(&mut self, now: Instant, events: u64) {
         (self.last_sign, self.events) = (now, events);
     }

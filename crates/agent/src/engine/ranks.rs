@@ -1,4 +1,4 @@
-//! The ranks of one engine: runs a source for each, registers it, and passes it the engine's metrics.
+//! The ranks of one engine: runs and registers a source for each rank, and passes on the engine's metrics.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -62,7 +62,7 @@ impl Ranks {
         self.running.values().map(|rank| rank.plan.name.as_str())
     }
 
-    /// Starts, updates and stops sources so that they match what the engine is. `advertised` is its URL for routers.
+    /// Starts, updates and stops sources to match the engine's facts. `advertised` is the engine's URL for routers.
     pub(super) async fn adopt(&mut self, facts: &EngineFacts, advertised: &str) {
         let Ok(block_size) = BlockSize::new(self.config.block_size) else {
             return;
@@ -73,7 +73,7 @@ impl Ranks {
         };
         let start = facts.start_time.map(f64::to_bits);
         for (&rank, events) in &facts.events {
-            // As the engine numbers it in requests.
+            // The rank's number in requests.
             let number = rank - facts.first_rank();
             let plan = SourcePlan {
                 name: source_name(advertised, number),
@@ -101,7 +101,7 @@ impl Ranks {
             match self.running.get(&rank) {
                 Some(present) if present.plan == plan && !present.task.is_finished() => {
                     present.view.send_if_modified(|view| {
-                        // Older versions of SGLang show their states only while they hold some.
+                        // Older versions of SGLang show states only while the cache holds some.
                         if view.start == start {
                             traits.hidden = traits.hidden.max(view.traits.hidden);
                         }
@@ -209,11 +209,11 @@ impl Ranks {
         spec
     }
 
-    /// Passes the engine's metrics to the sources. Returns those of each rank, by name of its source.
+    /// Passes the engine's metrics to the sources. Returns each rank's metrics by source name.
     pub(super) fn update(&self, facts: &EngineFacts, metrics: &EngineMetrics) -> Vec<(String, RankMetrics)> {
         let is_counted = match facts.engine_type {
             EngineType::Vllm => true,
-            // It counts the prompts of all ranks together, which says nothing about a single one.
+            // SGLang counts the prompts of all ranks together, which says nothing about a single rank.
             EngineType::Sglang => self.running.len() == 1 && facts.settings.ranks_of_engine.is_none(),
         };
         let start = metrics.start_time.map(f64::to_bits);
@@ -239,7 +239,7 @@ impl Ranks {
         self.running.iter().map(of_rank).collect()
     }
 
-    /// Stops the source of a rank that the engine no longer has, and removes it from the index.
+    /// Stops the source of a rank that the engine no longer has, and removes the source from the index.
     async fn remove(&self, rank: Rank) {
         let name = rank.plan.name.clone();
         let sources = self.context.board.sources();

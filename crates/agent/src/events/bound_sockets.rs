@@ -1,4 +1,5 @@
-//! Event sockets on which the agent listens. Several engines can connect to one socket; their topics identify them.
+//! Event sockets on which the agent listens. Several engines can connect to one socket; the topic identifies each
+//! engine.
 
 use std::collections::HashMap;
 use std::io;
@@ -20,7 +21,7 @@ use crate::zmtp::{Connection, Endpoint, Item, SocketType, ZmtpError, set_tcp_opt
 const MAX_CONNECTIONS: usize = 1024;
 /// Maximum number of topics per connection. Engines use one.
 const MAX_TOPICS_PER_CONNECTION: usize = 64;
-/// Pause after a failed accept. Without it, a lack of file descriptors would make the loop spin.
+/// Pause after a failed accept. Otherwise, a lack of file descriptors would make the loop spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// All sockets on which the agent listens; cheap to clone.
@@ -105,7 +106,7 @@ struct Route {
     sender: EventSender,
     /// The connection from which the last message with this topic came.
     connection: Option<u64>,
-    /// Whether the source considers its engine connected.
+    /// Whether the source considers the engine connected.
     is_up: bool,
 }
 
@@ -191,7 +192,7 @@ async fn accept(listener: Listener, shared: Arc<Shared>) {
     }
 }
 
-/// Passes the messages of one connection to the sources with their topics.
+/// Passes the messages of one connection to the sources with matching topics.
 async fn serve(mut connection: Connection, id: u64, shared: &Shared) {
     if connection.subscribe(b"").await.is_err() {
         return;
@@ -202,7 +203,7 @@ async fn serve(mut connection: Connection, id: u64, shared: &Shared) {
         let frames = match connection.next().await {
             Ok(Item::Message(frames)) => frames,
             Ok(Item::Oversized { .. }) => {
-                // Its topic is unknown. The source notices the gap in the sequence numbers.
+                // The message's topic is unknown. The source notices the gap in the sequence numbers.
                 shared.unknown_topic_messages.fetch_add(1, Ordering::Relaxed);
                 continue;
             }
@@ -235,7 +236,7 @@ async fn serve(mut connection: Connection, id: u64, shared: &Shared) {
 }
 
 impl Shared {
-    /// The source for messages of `topic`, and whether the last one came from another connection than `id`.
+    /// The source for messages of `topic`, and whether the last message came from another connection than `id`.
     fn route(&self, topic: &Bytes, id: u64) -> Option<(EventSender, bool)> {
         let mut routes = self.routes.lock();
         let route = routes.get_mut(topic)?;
@@ -245,7 +246,7 @@ impl Shared {
         Some((route.sender.clone(), is_new_connection))
     }
 
-    /// Marks the source of `topic` as disconnected, unless it has received messages from a newer connection.
+    /// Marks the source of `topic` as disconnected, unless the source has received messages from a newer connection.
     fn disconnect(&self, topic: &Bytes, id: u64) -> Option<EventSender> {
         let mut routes = self.routes.lock();
         let route = routes.get_mut(topic).filter(|route| route.connection == Some(id))?;
@@ -254,8 +255,8 @@ impl Shared {
         Some(route.sender.clone())
     }
 
-    /// Informs all disconnected sources that an engine has connected. Its topic is unknown until its first message, so it
-    /// may be any of theirs.
+    /// Informs all disconnected sources that an engine has connected. The topic is unknown until the first message, so
+    /// the engine may belong to any of these sources.
     async fn announce_connection(&self) {
         let senders: Vec<EventSender> = {
             let mut routes = self.routes.lock();

@@ -11,10 +11,10 @@ use crate::config::Limits;
 use crate::wire::{self, ReplayFrames};
 use crate::zmtp::{Connection, Endpoint, Item, SocketType, ZmtpError};
 
-/// Maximum time between two messages of a replay. Engines send them between scheduler steps.
+/// Maximum time between two messages of a replay. Engines send replays between scheduler steps.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Messages that can wait for the source: as many as engines keep for replays. An engine drops messages that don't fit
-/// into its own socket's queue, so the agent must always read quickly.
+/// into the socket's queue, so the agent must always read quickly.
 const QUEUE_MESSAGES: usize = 10_000;
 /// Maximum number of messages in one replay: ten times as many as engines keep.
 const MAX_MESSAGES: usize = 100_000;
@@ -39,7 +39,7 @@ pub enum ReplayEvent {
     Failed(ZmtpError),
 }
 
-/// Client for one replay socket. Dropping it closes the connection.
+/// Client for one replay socket. Dropping the client closes the connection.
 pub struct ReplayClient {
     requests: mpsc::Sender<u64>,
     events: mpsc::Receiver<ReplayEvent>,
@@ -47,7 +47,7 @@ pub struct ReplayClient {
 }
 
 impl ReplayClient {
-    /// Makes a client for the socket at `endpoint`. It connects at the first request.
+    /// Makes a client for the socket at `endpoint`. The client connects at the first request.
     #[must_use]
     pub fn new(endpoint: Endpoint, limits: Limits) -> Self {
         let (requests, waiting) = mpsc::channel(QUEUE_REQUESTS);
@@ -112,7 +112,7 @@ fn is_lost(error: &ZmtpError) -> bool {
     matches!(error, ZmtpError::Io(_) | ZmtpError::Closed)
 }
 
-/// Requests one replay and passes its messages on until the end marker.
+/// Requests one replay and passes the messages on until the end marker.
 async fn replay(
     endpoint: &Endpoint,
     max_message_bytes: usize,
@@ -135,7 +135,7 @@ async fn replay(
             Item::Message(frames) => match wire::replay_frames(frames) {
                 Ok(ReplayFrames::End) => return Ok(()),
                 Ok(ReplayFrames::Batch { seq, .. }) => {
-                    // The payload is the last frame. Cloning it copies no bytes.
+                    // The payload is the last frame. Cloning copies no bytes.
                     ReplayEvent::Message {
                         seq,
                         payload: frames.last().cloned().unwrap_or_default(),

@@ -52,7 +52,7 @@ async fn run(endpoint: Endpoint, max_message_bytes: usize, sender: EventSender) 
     }
 }
 
-/// Passes messages on until the connection fails, and returns its error; `None` if the source no longer exists.
+/// Passes messages on until the connection fails, and returns the error; `None` if the source no longer exists.
 async fn read(connection: &mut Connection, sender: &EventSender) -> Option<crate::zmtp::ZmtpError> {
     if !sender.event(SocketEvent::Connected).await {
         return None;

@@ -1,4 +1,4 @@
-//! Reads an engine's own hash of a block from its KV events.
+//! Reads an engine's own hash of a block from KV events.
 
 use std::time::Duration;
 
@@ -31,7 +31,8 @@ impl BlockWatch {
         }
     }
 
-    /// The hash of the first block of a prompt that begins with `tokens`. `None` if no event about it arrives within `limit`.
+    /// The hash of the first block of a prompt that begins with `tokens`. `None` if no event about that block arrives
+    /// within `limit`.
     pub async fn first_hash(mut self, tokens: &[u32], limit: Duration) -> Option<u64> {
         let search = async {
             loop {

@@ -1,4 +1,4 @@
-//! Observes one engine: finds its ranks, subscribes to their events, and reads their counters.
+//! Observes one engine: finds the ranks, subscribes to events, and reads counters.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -37,7 +37,7 @@ pub(super) struct Context {
 
 impl Context {
     pub(super) async fn send(&self, observation: Observation) {
-        // It fails only when the survey has ended.
+        // Sending fails only when the survey has ended.
         let _ = self.sender.send(observation).await;
     }
 
@@ -63,7 +63,7 @@ struct Rank {
     _events: Option<AbortOnDropHandle<()>>,
 }
 
-/// Observes an engine until the context stops, also across its restarts.
+/// Observes an engine until the context stops, also across restarts.
 pub(super) async fn follow(http: EngineHttp, config: EngineConfig, context: Context) {
     context.send(Observation::Asked(http.base().into())).await;
     while !context.stop.is_cancelled() {
@@ -154,7 +154,7 @@ async fn follow_process(http: &EngineHttp, config: &EngineConfig, facts: &Engine
     if let Some(problem) = shown_by_metrics(facts, last.as_ref().map(|(_, page)| page)) {
         context.report(http.base(), Some(problem)).await;
     }
-    // A discovery can take as long as a scheduler step, so it doesn't delay the counters.
+    // A discovery can take as long as a scheduler step, and runs separately so that the counters aren't delayed.
     let changed = AbortOnDropHandle::new(tokio::spawn(until_changed(http.clone(), config.clone(), facts.clone())));
     let mut goes_on = true;
     while goes_on && !changed.is_finished() {
@@ -169,7 +169,7 @@ async fn follow_process(http: &EngineHttp, config: &EngineConfig, facts: &Engine
             let (Some((at, before)), Some(now)) = (&last, page.ranks.get(&rank.rank)) else {
                 continue;
             };
-            // SGLang's metrics appear with its first request.
+            // SGLang's metrics appear with the first request.
             let before = before.ranks.get(&rank.rank).cloned().unwrap_or_default();
             let counters = rise(&before, now, at.elapsed(), rank.is_connected.load(Ordering::Relaxed));
             context.send(Observation::Counted(rank.id, counters)).await;
@@ -263,7 +263,7 @@ async fn forward_events(id: u32, place: String, endpoint: Endpoint, is_connected
                 is_connected.store(true, Ordering::Relaxed);
                 context.report(&place, None).await;
             }
-            // The engine has stopped. What it computes without a connection counts as not understood.
+            // The engine has stopped. Tokens computed without a connection count as not understood.
             SocketEvent::Lost(_) if is_connected.swap(false, Ordering::Relaxed) => {}
             SocketEvent::Lost(error) => {
                 let problem = format!(

@@ -1,4 +1,4 @@
-//! Sends a source's batches to the index, with a trace span for some of them, and publishes the core's statistics as
+//! Sends a source's batches to the index, with a trace span for some batches, and publishes the core's statistics as
 //! metrics.
 
 use cairn_index::{Batch, DegradedReason, Incarnation, Seq};
@@ -22,7 +22,7 @@ pub(crate) struct BatchWriter {
     sent: u64,
     /// The newest batch that was sent.
     pub(crate) last_batch: Option<(Incarnation, Seq)>,
-    /// The batch whose span stays open until it is acknowledged.
+    /// The batch whose span stays open until the acknowledgement.
     traced: Option<(Incarnation, Seq, Span)>,
     totals: Totals,
 }
@@ -107,7 +107,7 @@ impl BatchWriter {
         }
     }
 
-    /// Ends the span of an acknowledged batch, if it has one.
+    /// Ends the span of an acknowledged batch, if any.
     pub(crate) fn acked(&mut self, incarnation: Incarnation, seq: Seq, outcome: &'static str) {
         let traced = self.traced.take_if(|(i, s, _)| *i == incarnation && *s == seq);
         if let Some((_, _, span)) = traced {

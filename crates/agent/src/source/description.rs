@@ -1,21 +1,22 @@
-//! The description with which a source registers: what the engine's API says, what its events have shown, and whether it leaves.
+//! The description with which a source registers: what the engine's API says, what the events have shown, and whether
+//! the engine is leaving.
 
 use std::sync::Arc;
 
 use cairn_index::SourceSpec;
 use cairn_ingest::EngineReuse;
 
-/// How the engine reuses its caches, and whether it leaves.
+/// The engine's cache reuse, and whether the engine is leaving.
 type Additions = (EngineReuse, bool);
 
-/// Keeps the last description, so that it is built only when something changes.
+/// Keeps the last description, to rebuild only when something changes.
 #[derive(Default)]
 pub(super) struct Description {
     last: Option<(Arc<SourceSpec>, Additions, Arc<SourceSpec>)>,
 }
 
 impl Description {
-    /// The description of an engine with this API and this way to reuse its caches.
+    /// The description of an engine with this API and this cache reuse.
     pub(super) fn of(&mut self, api: &Arc<SourceSpec>, reuse: EngineReuse, is_leaving: bool) -> Arc<SourceSpec> {
         if let Some((old, additions, spec)) = &self.last
             && Arc::ptr_eq(old, api)
@@ -27,7 +28,7 @@ impl Description {
         if reuse != EngineReuse::default() {
             let spec = Arc::make_mut(&mut spec);
             reuse.describe(spec);
-            // That has replaced the parameters of the engine's type.
+            // `describe` has replaced the parameters of the engine's type.
             if let Some((_, parameters)) = api.worker.engine_kind.split_once(';') {
                 spec.worker.engine_kind = format!("{};{parameters}", spec.worker.engine_kind);
             }

@@ -22,7 +22,7 @@ pub(super) enum Input {
 }
 
 impl Input {
-    /// Whether it contains events of the engine.
+    /// Whether the input contains events of the engine.
     fn is_message(&self) -> bool {
         matches!(
             self,
@@ -109,7 +109,7 @@ impl EventReader {
             live, binding, replay, ..
         } = self;
         tokio::select! {
-            // Replayed messages first: they are older than the live ones.
+            // Replayed messages come first, being older than live messages.
             biased;
             Some(event) = async { match replay { Some(replay) => replay.next().await, None => std::future::pending().await } } => Input::Replay(event),
             event = async { match live { Some(live) => live.next().await, None => std::future::pending().await } } => match event {
@@ -122,8 +122,8 @@ impl EventReader {
         }
     }
 
-    /// Passes `first` and the inputs that have already arrived after it to the core, at most `limit` in total. Returns
-    /// whether any of them was a message with events.
+    /// Passes `first` and the further inputs that have already arrived to the core, at most `limit` in total. Returns
+    /// whether any input was a message with events.
     pub(super) fn apply(
         &mut self,
         core: &mut Source,
@@ -173,7 +173,7 @@ impl EventReader {
                 tracing::debug!(source = %label.source, "event socket connected");
                 self.connected = true;
                 self.last_error = None;
-                // What an earlier request still gets must not be mistaken for the reply to the next one.
+                // What an earlier request still gets must not be mistaken for the reply to the next request.
                 let replay = self.events.as_ref().and_then(|events| events.replay.clone());
                 self.replay = replay.map(|endpoint| ReplayClient::new(endpoint, self.limits));
                 core.connected(now);

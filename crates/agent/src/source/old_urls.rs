@@ -1,7 +1,7 @@
-//! Removes what the index has under URLs that this agent advertised earlier, so that it has no worker twice.
+//! Removes what the index has under URLs that this agent advertised earlier, so that no worker is listed twice.
 //!
-//! The request names the agent and its URLs. It can't name the id that a source had before: a restored or rebuilt index
-//! gives the same id and incarnation to other sources.
+//! The request names the agent and its URLs. The request can't name the id that a source had before: a restored or
+//! rebuilt index gives the same id and incarnation to other sources.
 
 use tokio_util::sync::CancellationToken;
 

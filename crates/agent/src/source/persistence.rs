@@ -1,4 +1,4 @@
-//! Restores a source from its checkpoint, and writes new ones.
+//! Restores a source from its checkpoint, and writes new checkpoints.
 
 use std::time::Duration;
 

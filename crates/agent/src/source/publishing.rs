@@ -1,4 +1,4 @@
-//! Shows the state of a source in its metrics, in the status and in the log.
+//! Shows the state of a source in the metrics, in the status and in the log.
 
 use std::time::Duration;
 
@@ -45,8 +45,8 @@ impl SourceTask {
         }
     }
 
-    /// Updates the progress in the status immediately. Tests and tools use it to wait until a view has caught up with
-    /// an engine.
+    /// Updates the progress in the status immediately. Tests and tools use the progress to wait until a view has caught
+    /// up with an engine.
     pub(super) fn show_progress(&mut self) {
         let Some(core) = &self.core else { return };
         let (engine_seq, outbox) = core.progress();

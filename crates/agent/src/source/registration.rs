@@ -1,5 +1,5 @@
-//! Keeps one source registered with the index: registers it, resumes after a lost connection, and retries if the index
-//! rejects it.
+//! Keeps one source registered with the index: registers, resumes after a lost connection, and retries after a
+//! rejection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,9 +17,9 @@ use crate::uplink::{CallError, IndexMessage, SourceGuard, StreamState, Uplink};
 /// Delays between attempts if the call fails.
 const RETRY_FIRST: Duration = Duration::from_millis(50);
 const RETRY_LAST: Duration = Duration::from_secs(2);
-/// Delay if another agent owns the source. Short, because its lease may expire soon.
+/// Delay if another agent owns the source. Short, because that agent's lease may expire soon.
 const RETRY_HELD: Duration = Duration::from_millis(500);
-/// Delay after another agent has taken over the source. Long enough for that agent to renew its lease first.
+/// Delay after another agent has taken over the source. Long enough for that agent to renew the lease first.
 const RETRY_FENCED: Duration = Duration::from_secs(5);
 /// Delay if the registration contradicts the pool. Only a change by the operator or another engine configuration can
 /// help.
@@ -27,7 +27,7 @@ const RETRY_INVALID: Duration = Duration::from_secs(10);
 
 /// A reply of the index to this source.
 pub(crate) enum IndexReply {
-    /// Result of a registration; `None` if its task panicked.
+    /// Result of a registration; `None` if the task panicked.
     Registration(Option<RegisterResult>),
     /// A message on the stream.
     Message(IndexMessage),
@@ -50,7 +50,7 @@ pub(crate) struct SourceRegistration {
     /// Timeouts of the next attempts.
     timeouts: Backoff,
     stream: StreamState,
-    /// Result of the last successful registration. It stays while the stream is down.
+    /// Result of the last successful registration, kept while the stream is down.
     registered: Option<(SourceId, Incarnation)>,
     /// Receives this source's messages while the guard exists.
     messages: Option<(SourceGuard, mpsc::Receiver<IndexMessage>)>,
@@ -83,7 +83,7 @@ impl SourceRegistration {
         matches!(self.phase, Phase::Registered)
     }
 
-    /// The state as the status page names it, with the registration if it is valid now.
+    /// The state as named on the status page, with the registration if valid now.
     pub(crate) fn state(&self) -> (&'static str, Option<(SourceId, Incarnation)>) {
         (self.state, self.registered.filter(|_| self.is_registered()))
     }
@@ -108,8 +108,8 @@ impl SourceRegistration {
         self.register_again();
     }
 
-    /// Another agent has taken over the source. This agent sends nothing for it, and tries to register again later in
-    /// case the other agent's lease expires.
+    /// Another agent has taken over the source. This agent sends nothing for the source, and tries to register again
+    /// later in case the other agent's lease expires.
     pub(crate) fn fenced(&mut self) {
         self.start_new_incarnation();
         self.phase = Phase::Waiting(Instant::now() + RETRY_FENCED);
@@ -117,7 +117,7 @@ impl SourceRegistration {
         self.last_error = Some("another agent has taken over this source".to_owned());
     }
 
-    /// Registers again, in the same incarnation, if the description has changed. Returns whether it has: batches
+    /// Registers again, in the same incarnation, if the description has changed. Returns `true` after a change: batches
     /// without an acknowledgement must then be sent again.
     pub(crate) fn spec_changed(&mut self, spec: &Arc<SourceSpec>) -> bool {
         let changed = self.is_registered() && self.registered_spec.as_ref().is_some_and(|old| old != spec);
@@ -142,8 +142,8 @@ impl SourceRegistration {
         if let Phase::Registering(call) = &self.phase {
             call.abort();
         }
-        // The index may start a new incarnation before its reply arrives here, and then report the old one as fenced.
-        // That message must not arrive: it would look as if another agent had taken over.
+        // The index may start a new incarnation before the reply arrives here, and then report the old incarnation as
+        // fenced. That message must not arrive, or the source would seem taken over by another agent.
         self.messages = None;
         self.phase = Phase::Waiting(Instant::now());
         self.state = "unregistered";
@@ -187,7 +187,7 @@ impl SourceRegistration {
         self.messages.as_mut()?.1.try_recv().ok()
     }
 
-    /// Processes the result of a registration. If it succeeded, returns the registration for the core and the cluster's
+    /// Processes the result of a registration. On success, returns the registration for the core and the cluster's
     /// seed.
     pub(crate) fn finish(
         &mut self,

@@ -1,4 +1,4 @@
-//! Finds the nodes of a store. For a cluster, any of its nodes will do when the configured one has failed.
+//! Finds the nodes of a store. For a cluster, any node will do when the configured node has failed.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -12,7 +12,7 @@ use super::connection::{Access, Connection, StoreError};
 use crate::checkpoint::CheckpointFile;
 use crate::config::StoreAddress;
 
-/// Nodes that are remembered, and queried at the same time. Primaries come first, and a cluster needs most of them.
+/// Nodes that are remembered, and queried at the same time. Primaries come first, and a cluster needs most primaries.
 const KNOWN_MAX: usize = 64;
 /// Largest file of remembered nodes.
 const FILE_BYTES_MAX: u64 = 64 << 10;
@@ -23,22 +23,23 @@ pub struct Node {
     pub is_replica: bool,
     pub host: String,
     pub port: u16,
-    /// Its id in a cluster.
+    /// The node's id in a cluster.
     id: String,
 }
 
-/// The nodes of a store, according to one of them.
+/// The nodes of a store, according to one node.
 pub struct Topology {
     pub nodes: BTreeSet<Node>,
     /// The connection to that node.
     pub connection: Connection,
-    /// Its reply about the slots; `None` if the store isn't a cluster.
+    /// That node's reply about the slots; `None` if the store isn't a cluster.
     pub slots: Option<Value>,
-    /// It is a node of a cluster, but doesn't name the others.
+    /// Whether the node belongs to a cluster, but doesn't name the other nodes.
     pub is_partial: bool,
 }
 
-/// The last known nodes of a cluster. They are kept on disk, because the agent may start while the configured node is down.
+/// The last known nodes of a cluster. The list is kept on disk, because the agent may start while the configured node
+/// is down.
 pub struct KnownNodes {
     nodes: Vec<Node>,
     file: CheckpointFile,
@@ -59,10 +60,10 @@ impl KnownNodes {
         }
     }
 
-    /// Queries the configured node, and the others if it fails.
+    /// Queries the configured node, and the others if that query fails.
     ///
     /// # Errors
-    /// That of the configured node, if no node can be used.
+    /// The error of the configured node, if no node can be used.
     pub async fn topology(&mut self, access: &Access, address: &StoreAddress) -> Result<Topology, StoreError> {
         let topology = match query(access.clone(), address.host.clone(), address.port).await {
             Ok(topology) => topology,
@@ -131,7 +132,7 @@ pub async fn slots(connection: &mut Connection) -> Result<Option<Value>, StoreEr
     if slots.is_none() {
         return Ok(None);
     }
-    // A node that is cut off from the others says so too, and its slots may be outdated.
+    // A node that is cut off from the others also reports a failed cluster, and its slots may be outdated.
     let info = connection.fields(&[b"CLUSTER", b"INFO"]).await?;
     if info.get("cluster_state").is_some_and(|state| state == "fail") {
         return Err(connection.invalid("the cluster is down; `redis-cli cluster nodes` shows the failed nodes"));

@@ -15,7 +15,7 @@ use crate::access::{AccessFiles, FileError};
 use crate::config::{StoreAddress, StoreConfig};
 use crate::status::UnsafeClients;
 
-/// Time limit for a connection with its handshake, and for a reply.
+/// Time limit for a connection including the handshake, and for a reply.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a store can't be followed at the moment.
@@ -58,14 +58,14 @@ pub enum StoreError {
     EventsOff {
         /// Host and port.
         node: String,
-        /// Its host.
+        /// The node's host.
         host: String,
-        /// Its port.
+        /// The node's port.
         port: u16,
         /// The setting.
         wanted: &'static str,
     },
-    /// The slots of a cluster have moved between its nodes.
+    /// The slots of a cluster have moved between nodes.
     #[error("the slots of the cluster have moved; listing its keys again")]
     SlotsMoved,
 }
@@ -140,7 +140,7 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Sends a command and waits for its reply.
+    /// Sends a command and waits for the reply.
     ///
     /// # Errors
     /// [`StoreError`], [`StoreError::Rejected`] if the store replies with an error.
@@ -179,7 +179,7 @@ impl Connection {
             .collect())
     }
 
-    /// The unsafe clients of a tier; `None` if the store doesn't count them.
+    /// The unsafe clients of a tier; `None` if the store doesn't count such clients.
     pub async fn unsafe_clients(&mut self) -> Result<Option<UnsafeClients>, StoreError> {
         let info = self.fields(&[b"INFO", b"clients"]).await?;
         let count = |name: &str| info.get(name)?.parse().ok();
@@ -187,7 +187,7 @@ impl Connection {
         Ok(counts.map(|(resp_url, resp_adapter)| UnsafeClients { resp_url, resp_adapter }))
     }
 
-    /// Sends a command without waiting for its reply.
+    /// Sends a command without waiting for the reply.
     pub async fn send(&mut self, arguments: &[&[u8]]) -> Result<(), StoreError> {
         self.client.send(arguments).await.map_err(|error| self.failed(error))
     }

@@ -2,9 +2,9 @@
 //!
 //! There are two forms (LMCache 0.5.6, `lmcache/utils.py` and `v1/distributed/l2_adapters`):
 //!
-//! - from an engine's process: `MODEL@WORKERS@WORKER@HASH@TYPE`, with `@LAYER` if it stores each layer on its own, and
-//!   `@TAG%VALUE` for the tags of a request. The connector for `redis://` writes two values for each chunk, whose keys end in
-//!   `kv_bytes` and `metadata`; the connectors for `resp://` and `valkey://` write one.
+//! - from an engine's process: `MODEL@WORKERS@WORKER@HASH@TYPE`, with `@LAYER` if each layer is stored separately, and
+//!   `@TAG%VALUE` for the tags of a request. The connector for `redis://` writes two values for each chunk, whose keys
+//!   end in `kv_bytes` and `metadata`; the connectors for `resp://` and `valkey://` write one.
 //! - from a multiprocess server: `MODEL@RANK@GROUP@HASH`, with `@SALT` for the cache salt of a request, and `PREFIX@` if one is
 //!   configured.
 
@@ -23,7 +23,7 @@ const DIGEST_DIGITS: usize = 64;
 /// What a key says about its value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StoreKey<'a> {
-    /// The model, as the engine's `--model` names it.
+    /// The model, as named by the engine's `--model`.
     pub model: &'a str,
     /// The first eight bytes of the chunk's hash, big endian.
     pub hash: u64,
@@ -38,7 +38,7 @@ pub struct StoreKey<'a> {
     form: Form,
 }
 
-/// Who wrote a key, and how it has the hash.
+/// Who wrote a key, and the form of the hash.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Form {
     Engine,
@@ -47,7 +47,8 @@ enum Form {
 }
 
 impl StoreKey<'_> {
-    /// The default hash function of the key's writer with its name, if the `configured` one can't have made the key.
+    /// The default hash function of the key's writer with the function's name, if the `configured` function can't have
+    /// made the key.
     pub(super) fn other_hash(&self, configured: ChunkHash) -> Option<(ChunkHash, &'static str)> {
         match (self.form, configured) {
             (Form::ServerWithDigest, ChunkHash::Builtin { .. }) => Some((ChunkHash::Blake3, "blake3")),
@@ -82,7 +83,7 @@ pub fn parse(key: &[u8]) -> Result<StoreKey<'_>, Unused> {
         .unwrap_or(Err(Unused::Foreign))
 }
 
-/// A key that an engine's process wrote; `None` if it has another form.
+/// A key that an engine's process wrote; `None` for another form.
 fn from_engine(key: &str) -> Option<Result<StoreKey<'_>, Unused>> {
     let (key, value, values) = match (key.strip_suffix("kv_bytes"), key.strip_suffix("metadata")) {
         (Some(key), _) => (key, 0, 2),
@@ -118,7 +119,7 @@ fn from_engine(key: &str) -> Option<Result<StoreKey<'_>, Unused>> {
     }))
 }
 
-/// A key that a multiprocess server wrote; `None` if it has another form.
+/// A key that a multiprocess server wrote; `None` for another form.
 fn from_server(key: &str) -> Option<Result<StoreKey<'_>, Unused>> {
     let mut fields = key.split('@');
     let first = fields.next()?;
@@ -165,7 +166,7 @@ fn rank(text: &str) -> Option<(u16, u16)> {
     (worker < workers).then_some((worker, workers))
 }
 
-/// A number without sign or leading zeros, as Python writes it.
+/// A number without sign or leading zeros, as written by Python.
 fn decimal(text: &str) -> Option<u16> {
     let is_plain = text.bytes().all(|byte| byte.is_ascii_digit()) && (text.len() == 1 || !text.starts_with('0'));
     text.parse().ok().filter(|_| is_plain)

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use cairn_index::PoolSpec;
 use tokio::sync::watch;
 
-/// Pools by name, as the engines have registered them; cheap to clone.
+/// Pools by name, as registered by the engines; cheap to clone.
 #[derive(Clone, Debug)]
 pub struct ModelPools(Arc<watch::Sender<BTreeMap<String, PoolSpec>>>);
 
@@ -17,7 +17,7 @@ impl Default for ModelPools {
 }
 
 impl ModelPools {
-    /// Adds the pool of an engine, or replaces its description.
+    /// Adds the pool of an engine, or replaces the description.
     pub fn learn(&self, pool: &PoolSpec) {
         self.0.send_if_modified(|pools| {
             let is_new = pools.get(&pool.name) != Some(pool);
@@ -28,7 +28,8 @@ impl ModelPools {
         });
     }
 
-    /// The pool whose engines run a model. `model` is the value of their option `--model`, which a KV connector uses in its keys.
+    /// The pool whose engines run a model. `model` is the value of the engines' option `--model`, which a KV connector
+    /// uses in keys.
     #[must_use]
     pub fn find(&self, model: &str) -> Option<PoolSpec> {
         let pools = self.0.borrow();

@@ -1,4 +1,4 @@
-//! The chunks in a store, by pool: finds the pool of each key, and runs the task that reports it.
+//! The chunks in a store, by pool: finds the pool of each key, and runs a reporting task per pool.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,7 +27,7 @@ const MAX_UNKNOWN_MODELS: usize = 8;
 struct Pool {
     name: String,
     chunks: Arc<SharedChunks>,
-    /// Hashes of the layouts, by their number.
+    /// Hashes of the layouts, by number.
     layouts: Vec<u64>,
 }
 
@@ -48,15 +48,15 @@ pub(super) struct StorePools {
     engine_context: EngineContext,
     /// The store's name in status and logs.
     name: String,
-    /// The store's URL as other hosts know it.
+    /// The store's URL as known to other hosts.
     pub(super) advertised: String,
     /// Whether only engines of this host can read the store.
     is_local: bool,
-    /// The agent has no engines, and a pool has the name of its model.
+    /// The agent has no engines, and a pool is named after the model.
     only_stores: bool,
-    /// The pool of each model that a key has named; `None` if no engine of this agent serves it.
+    /// The pool of each model that a key has named; `None` if no engine of this agent serves the model.
     models: BTreeMap<String, Option<PoolSpec>>,
-    /// By the name of the pool. Chunks with another hash function than the configured one are apart, as `POOL@HASH`.
+    /// By the name of the pool. Chunks with another hash function than configured are apart, as `POOL@HASH`.
     pools: BTreeMap<String, Pool>,
     /// Names of the pools that another agent reports.
     held: watch::Sender<BTreeSet<String>>,
@@ -131,7 +131,7 @@ impl StorePools {
         }
     }
 
-    /// Says what shows that the store sends events.
+    /// Sets the evidence that the store sends events.
     pub(super) fn set_proof(&mut self, proof: EventProof) {
         self.proof = proof;
         for pool in self.pools.values() {
@@ -173,7 +173,7 @@ impl StorePools {
         });
     }
 
-    /// Whether more keys are known than the store has. `sizes` are the numbers of its nodes, as far as they are known.
+    /// Whether more keys are known than the store has. `sizes` are the key counts of the nodes, where known.
     pub(super) fn has_more_than(&self, sizes: &[Option<u64>]) -> bool {
         let known: u64 = self.pools.values().map(|pool| pool.chunks.stats().keys).sum();
         let sizes: Option<Vec<u64>> = sizes.iter().copied().collect();
@@ -207,7 +207,7 @@ impl StorePools {
         let _ = self.held.subscribe().wait_for(|held| held.len() < pools).await;
     }
 
-    /// The connection to the store is lost. With `is_gone`, engines can't read it either.
+    /// The connection to the store is lost. With `is_gone`, engines can't read the store either.
     pub(super) fn lost(&self, is_gone: bool) {
         for pool in self.pools.values() {
             pool.chunks.change(|chunks| {
@@ -256,7 +256,7 @@ impl StorePools {
         pool.chunks.change(|chunks| change(chunks, &chunk, part));
     }
 
-    /// The pool of a key's model. Starts its task if it is new.
+    /// The pool of a key's model. Starts the task of a new pool.
     fn pool_of(&mut self, key: &StoreKey<'_>) -> Option<&mut Pool> {
         if !self.models.contains_key(key.model) {
             // Each model needs a pool, so this limit is only reached by models without one.
@@ -330,7 +330,7 @@ impl StorePools {
         );
     }
 
-    /// The registration of a pool's chunks. Each pool has a URL of its own, because a worker belongs to one pool.
+    /// The registration of a pool's chunks. Each pool has a separate URL, because a worker belongs to one pool.
     fn spec(&self, name: &str, pool: PoolSpec, rule: ChunkRule) -> SourceSpec {
         let host = &self.engine_context.host;
         let base = registered_url(&self.advertised, self.is_local, &self.config, host);
@@ -367,8 +367,9 @@ impl StorePools {
     }
 }
 
-/// The URL under which a store is registered. A name can mean another store on each host, as that of a Kubernetes Service whose
-/// traffic stays on its node does. So the URL of a store for one host names that host, unless it has the host's own address.
+/// The URL under which a store is registered. A name can mean another store on each host, like a Kubernetes Service
+/// with node-local traffic. So the URL of a store for one host names that host, unless the URL has the host's own
+/// address.
 fn registered_url(advertised: &str, is_local: bool, config: &StoreConfig, host: &str) -> String {
     let is_own_address = config.address().is_ok_and(|address| address.is_loopback());
     if is_local && !is_own_address {

@@ -1,4 +1,4 @@
-//! Reports the chunks of one pool in a store to the index: registers the source, sends its batches and handles the replies.
+//! Reports the chunks of one pool in a store to the index: registers the source, sends batches and handles the replies.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::uplink::{IndexMessage, StreamState};
 /// How often batches that had to wait are tried again, and the status is updated.
 const TICK: Duration = Duration::from_millis(100);
 
-/// The chunks of one pool. The follower changes them, and the task of the pool reports them.
+/// The chunks of one pool, changed by the follower and reported by the pool's task.
 pub struct SharedChunks {
     chunks: Mutex<ChunkSource>,
     changed: Notify,
@@ -54,7 +54,7 @@ impl SharedChunks {
 /// The task of one pool.
 pub struct PoolReports {
     store: String,
-    /// Name of the chunks among those of the store.
+    /// Name of this set of chunks within the store.
     name: String,
     spec: Arc<SourceSpec>,
     chunks: Arc<SharedChunks>,
@@ -62,7 +62,7 @@ pub struct PoolReports {
     label: SourceLabel,
     registration: SourceRegistration,
     writer: BatchWriter,
-    /// Keeps the incarnation, so that the next agent on this host continues it.
+    /// Keeps the incarnation, so that the next agent on this host can resume.
     checkpoint: CheckpointFile,
     resume: Option<Incarnation>,
     /// Names of the pools that another agent reports.
@@ -72,7 +72,7 @@ pub struct PoolReports {
 }
 
 impl PoolReports {
-    /// The reports of `chunks` as the source `spec`. `store` and `name` are their place in the status. `held` gets the
+    /// The reports of `chunks` as the source `spec`. `store` and `name` locate the entry in the status. `held` gets the
     /// names of pools that another agent reports.
     pub fn new(
         store: &str,
@@ -217,7 +217,7 @@ impl PoolReports {
                         self.context.metrics.index_mismatches.get_or_create(&self.label).inc();
                     }
                 }
-                // Routers report whether the store has the chunks of their prompts under the names that they compute.
+                // Routers report whether the store has the chunks of prompts under the computed names.
                 IndexMessage::CachedPrefix { .. } => self.chunks.change(|chunks| chunks.set_mismatch(false)),
                 IndexMessage::MissedBlock(_) => self.chunks.change(|chunks| chunks.set_mismatch(true)),
                 IndexMessage::Prompt(_) => {}

@@ -1,4 +1,4 @@
-//! One session with a store: subscribes to the events of all its nodes, lists their keys, and passes both on.
+//! One session with a store: subscribes to the events of all nodes, lists the keys, and passes both on.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -33,7 +33,7 @@ pub enum Message {
     Removed(Vec<u8>),
     /// Keys that a listing found.
     Listed(Vec<Vec<u8>>),
-    /// The listing of a node is complete, and so are the events up to its end.
+    /// The listing of a node is complete, and so are the events up to the listing's end.
     ListingEnded,
     /// The node at this position has announced a write for the first time.
     FirstEvent(usize),
@@ -41,9 +41,9 @@ pub enum Message {
     Checked {
         /// Position of the node.
         node: usize,
-        /// Number of its keys, also those that aren't chunks.
+        /// Number of keys on the node, including keys that aren't chunks.
         keys: u64,
-        /// Its unsafe clients, if it counts them.
+        /// The node's unsafe clients, if counted.
         clients: Option<UnsafeClients>,
     },
 }
@@ -51,7 +51,7 @@ pub enum Message {
 /// A task of a session ends only with an error.
 type Ended = Result<Infallible, StoreError>;
 
-/// A session. Dropping it closes all connections.
+/// The connections to a store, which close on drop.
 pub struct Session {
     messages: mpsc::Receiver<Message>,
     /// One sender for each node.
@@ -126,7 +126,7 @@ impl Session {
         self.unproven.remove(&node);
     }
 
-    /// What shows that all nodes send events.
+    /// The evidence that all nodes send events.
     pub fn proof(&self) -> EventProof {
         match (self.has_settings, self.unproven.is_empty()) {
             (true, _) => EventProof::Settings,
@@ -159,7 +159,7 @@ impl Session {
     }
 }
 
-/// Fails if the node's setting turns events off. `false` if it can't be read, as on many managed stores.
+/// Fails if the node's setting turns events off. `false` if the setting can't be read, as on many managed stores.
 async fn check_events(connection: &mut Connection, node: &Node) -> Result<bool, StoreError> {
     let setting = connection
         .call_if_allowed(&[b"CONFIG", b"GET", b"notify-keyspace-events"])
@@ -181,7 +181,8 @@ async fn check_events(connection: &mut Connection, node: &Node) -> Result<bool, 
 
 /// Passes on the events of a node, and the end of each listing that `listed` reports.
 ///
-/// The reply to a `PING` follows the events of all changes that the listing has seen. It also shows that the connection works.
+/// The reply to a `PING` follows the events of all changes that the listing has seen. The reply also shows that the
+/// connection works.
 async fn read_events(
     mut connection: Connection,
     node: usize,
@@ -237,7 +238,7 @@ fn message(event: Value) -> Option<Message> {
     }
 }
 
-/// The connection to a node on which it gets commands.
+/// The command connection to a node.
 struct Commands {
     connection: Connection,
     node: Node,

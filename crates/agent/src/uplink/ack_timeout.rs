@@ -5,18 +5,18 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Timeout at normal latencies. With a lease of 10 s, the default, it leaves enough time to renew all leases at another
-/// node.
+/// Timeout at normal latencies. With a lease of 10 s, the default, this timeout leaves enough time to renew all leases
+/// at another node.
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// Longest timeout, for an index whose disks are very slow.
 const TIMEOUT_MAX: Duration = Duration::from_secs(30);
 /// The timeout is at least this many times the latency of the last acknowledgement, so that a slow index isn't mistaken
-/// for one that has failed.
+/// for a failed index.
 const LATENCY_FACTOR: u32 = 3;
 /// The normal timeout is at most this fraction of a lease.
 const TIMEOUTS_PER_LEASE: u32 = 3;
 
-/// Measures how long batches wait for their acknowledgements. Acknowledgements arrive in the order of the batches.
+/// Measures how long batches wait for acknowledgements. Acknowledgements arrive in the order of the batches.
 #[derive(Debug)]
 pub(super) struct AckTimeout {
     /// When the batches without an acknowledgement were sent, oldest first.

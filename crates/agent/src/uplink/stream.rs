@@ -1,5 +1,5 @@
-//! Keeps a push stream to an index node open. It carries batches and lease renewals to the node, and acknowledgements
-//! back.
+//! Keeps a push stream to an index node open. The stream carries batches and lease renewals to the node, and
+//! acknowledgements back.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,12 +20,13 @@ use super::{CALL_TIMEOUT, IndexMessage, OutgoingBatch, Shared, StreamState, time
 use crate::clock::Backoff;
 use crate::nodes::IndexNode;
 
-/// Maximum number of messages that wait for the transport. It is small, so that backpressure reaches the sources.
+/// Maximum number of messages that wait for the transport. The queue is small, so that backpressure reaches the
+/// sources.
 const QUEUE_PUSHES: usize = 8;
-/// Maximum number of batches per message. Such a message has some hundred KiB at most, so that it doesn't delay lease
+/// Maximum number of batches per message. Such a message has some hundred KiB at most, and so doesn't delay lease
 /// renewals.
 const BATCHES_PER_PUSH: usize = 32;
-/// Length of a lease until the index reports it.
+/// Length of a lease until the index reports the real length.
 const LEASE_DEFAULT: Duration = Duration::from_secs(3);
 /// Number of renewals per lease. A lease stays valid if two in succession are lost.
 const RENEWALS_PER_LEASE: u32 = 4;
@@ -35,7 +36,7 @@ const RECONNECT_LAST: Duration = Duration::from_secs(2);
 /// Time without a stream after which an operator should know. An election takes less.
 const OUTAGE: Duration = Duration::from_secs(5);
 
-/// Opens a stream, uses it until it fails, and starts again with the next node.
+/// Opens and uses a stream until a failure, and starts again with the next node.
 pub(super) async fn run(
     shared: Arc<Shared>,
     mut queue: mpsc::Receiver<OutgoingBatch>,
@@ -43,15 +44,15 @@ pub(super) async fn run(
 ) {
     let mut backoff = Backoff::new(RECONNECT_FIRST, RECONNECT_LAST);
     let mut acks = AckTimeout::new();
-    // Why a node rejected the agent last. Each reason is logged once, since only an operator can change it.
+    // Why a node rejected the agent last. Each reason is logged once, since only an operator can fix the cause.
     let mut rejection = String::new();
     // Since when there is no stream; `None` once that is logged.
     let mut lost = Some(Instant::now());
     loop {
         let node = shared.nodes.current();
         let (pushes, messages) = mpsc::channel(QUEUE_PUSHES);
-        // The first message makes the node respond to the call. It also renews leases that may be about to expire
-        // because there was no stream.
+        // The first message makes the node respond to the call. That message also renews leases that may be about to
+        // expire because there was no stream.
         let _ = pushes.try_send(v1::PushRequest {
             batches: Vec::new(),
             renew: renewals(&shared),
@@ -156,7 +157,7 @@ async fn serve(
                 return Status::deadline_exceeded("no acknowledgement in time");
             }
             _ = renew.tick() => {
-                // If the queue is full, this renewal is skipped. The next one is still in time.
+                // If the queue is full, this renewal is skipped. The next renewal is still in time.
                 let _ = pushes.try_send(v1::PushRequest { batches: Vec::new(), renew: renewals(shared) });
                 let current = self::lease(shared);
                 if current != lease {
@@ -176,7 +177,7 @@ fn renewal_ticks(lease: Duration) -> tokio::time::Interval {
     ticks
 }
 
-/// Adds a batch to the next message, unless it was meant for an earlier stream.
+/// Adds a batch to the next message, unless meant for an earlier stream.
 fn add_batch(waiting: &mut VecDeque<v1::Batch>, number: u64, outgoing: OutgoingBatch) {
     if outgoing.stream == number {
         let mut batch = v1::Batch::from(outgoing.batch);
@@ -208,7 +209,8 @@ fn deliver_reply(shared: &Shared, reply: v1::PushReply) -> Result<(), Status> {
             outcome,
         };
         if !shared.deliver(source, incarnation, message) {
-            // Without this acknowledgement the source would wait forever. On a new stream it sends its batches again.
+            // Without this acknowledgement the source would wait forever. On a new stream the source sends the batches
+            // again.
             return Err(Status::resource_exhausted(
                 "a source processes its acknowledgements too slowly",
             ));
@@ -233,7 +235,7 @@ fn deliver_reply(shared: &Shared, reply: v1::PushReply) -> Result<(), Status> {
             },
             (key, _) => IndexMessage::MissedBlock(BlockKey(key)),
         };
-        // A busy source may miss this message. Its unverified blocks are dropped later in any case.
+        // A busy source may miss this message. Unverified blocks are dropped later in any case.
         shared.deliver(SourceId(reused.source), Incarnation(reused.incarnation), message);
     }
     Ok(())

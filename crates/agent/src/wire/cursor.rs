@@ -1,5 +1,5 @@
-//! A msgpack reader over borrowed bytes. It builds no tree, allocates only for token lists, and checks every length
-//! against the remaining bytes.
+//! A msgpack reader over borrowed bytes. The reader builds no tree, allocates only for token lists, and checks every
+//! length against the remaining bytes.
 
 use cairn_ingest::RefusalReason;
 
@@ -65,8 +65,8 @@ impl<'a> Cursor<'a> {
         Ok(bytes.iter().fold(0usize, |n, b| n << 8 | usize::from(*b)))
     }
 
-    /// Rejects a container of `n` elements if the remaining bytes can't hold them. Each element has at least
-    /// `bytes_each` bytes.
+    /// Rejects a container of `n` elements if the remaining bytes are too few. Each element has at least `bytes_each`
+    /// bytes.
     fn counted(&self, n: usize, bytes_each: usize) -> Read<usize> {
         if n.saturating_mul(bytes_each) > self.left() {
             Err(RefusalReason::Malformed)
@@ -158,7 +158,7 @@ impl<'a> Cursor<'a> {
         Ok(Value::Extension)
     }
 
-    /// Skips one value. Fails if it is nested too deeply.
+    /// Skips one value. Fails if the value is nested too deeply.
     pub(super) fn skip(&mut self) -> Read<()> {
         let mut open = [0usize; MAX_DEPTH];
         let mut depth = 0;
@@ -196,7 +196,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Skips one value of any depth in constant memory, to continue with the event after a rejected one.
+    /// Skips one value of any depth in constant memory, to continue with the event after a rejected event.
     pub(super) fn resync(&mut self) -> Read<()> {
         let mut pending = 1usize;
         while pending > 0 {
@@ -232,7 +232,7 @@ impl<'a> Cursor<'a> {
         Ok(())
     }
 
-    /// Reads `n` token ids. They are most of every message, so this has a fast path for the usual encodings.
+    /// Reads `n` token ids. Token ids are most of every message, so there is a fast path for the usual encodings.
     pub(super) fn tokens(&mut self, n: usize) -> Read<Vec<u32>> {
         let mut tokens = Vec::with_capacity(n);
         for _ in 0..n {

@@ -1,4 +1,4 @@
-//! Decodes one event. Depending on the engine version it is a positional array or a map with field names.
+//! Decodes one event. Depending on the engine version an event is a positional array or a map with field names.
 
 use cairn_ingest::{BlockExtra, EngineEvent, EngineHash, ExtraValue, Medium, RefusalReason, Removed, SpecKind, Stored};
 use xxhash_rust::xxh3::xxh3_128;
@@ -13,7 +13,7 @@ const MAX_HASHES: usize = 1 << 20;
 const MAX_EXTRAS: usize = 1 << 16;
 /// Maximum length of an adapter name, cache salt or multimodal identity in bytes.
 const MAX_TEXT: usize = 16 << 10;
-/// Maximum size of an engine block in tokens. Hybrid models pad their blocks to some thousands.
+/// Maximum size of an engine block in tokens. Hybrid models pad blocks to some thousands.
 const MAX_BLOCK_SIZE: u64 = 1 << 16;
 
 type Read<T> = Result<T, RefusalReason>;
@@ -252,7 +252,7 @@ fn tokens(cursor: &mut Cursor<'_>, budget: &mut Budget) -> Read<Option<Vec<u32>>
     cursor.tokens(n).map(Some)
 }
 
-/// SGLang with EAGLE sends each token together with the one after it.
+/// SGLang with EAGLE sends each token together with the next token.
 fn first_of_pairs(cursor: &mut Cursor<'_>, n: usize) -> Read<Vec<u32>> {
     let mut tokens = Vec::with_capacity(n);
     for _ in 0..n {
@@ -357,7 +357,7 @@ fn extra_value(cursor: &mut Cursor<'_>, budget: &mut Budget) -> Read<Option<Extr
     Ok(scalar_text(value)?.map(if bare { ExtraValue::Bare } else { ExtraValue::Tuple }))
 }
 
-/// A scalar as text: numbers in decimal, raw bytes as their hash.
+/// A scalar as text: numbers in decimal, raw bytes as a hash.
 fn scalar_text(value: Value<'_>) -> Read<Option<Box<str>>> {
     Ok(match value {
         Value::Text(text) => Some(owned(text)?),

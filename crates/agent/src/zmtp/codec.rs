@@ -9,7 +9,7 @@ use super::ZmtpError;
 pub const MAX_FRAMES_PER_MESSAGE: usize = 8;
 /// A longer command ends the connection. Commands consist of a name and small properties.
 pub const MAX_COMMAND_BYTES: usize = 4096;
-/// A message that is too large is skipped up to this size in bytes. A larger one ends the connection.
+/// A message that is too large is skipped up to this size in bytes. A larger message ends the connection.
 pub const MAX_SKIPPED_BYTES: u64 = 256 << 20;
 
 const FLAG_MORE: u8 = 1;

@@ -1,4 +1,4 @@
-//! A ZMTP connection after its handshake.
+//! A ZMTP connection after the handshake.
 
 use std::time::Duration;
 
@@ -17,8 +17,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Free space in the buffer before each read, in bytes.
 const READ_CHUNK: usize = 64 << 10;
 const GREETING_BYTES: usize = 64;
-/// After this time without data, the operating system checks that the peer's host still has the connection. A host that vanishes
-/// doesn't close it, and an idle engine sends nothing.
+/// After this time without data, the operating system checks that the peer's host still has the connection. A host that
+/// vanishes doesn't close connections, and an idle engine sends nothing.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(5);
 /// Interval between the checks, and how many may fail.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
@@ -107,8 +107,8 @@ impl Connection {
         if theirs[0] != 0xff {
             return Err(ZmtpError::NotZmtp(theirs[0]));
         }
-        // A peer with an older protocol version sends its version and then waits, so it must be checked before reading
-        // on.
+        // A peer with an older protocol version sends its version and then waits, so the version must be checked before
+        // reading on.
         stream.read_exact(&mut theirs[1..11]).await.map_err(closed_early)?;
         if theirs[10] < 3 {
             return Err(ZmtpError::OldPeer(theirs[10]));
@@ -157,7 +157,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Waits for the next message, and replies to heartbeats in the meantime. It is cancel safe: no data is lost.
+    /// Waits for the next message, and replies to heartbeats in the meantime. Cancel safe: no data is lost.
     ///
     /// # Errors
     /// When the connection is lost or the peer violates the protocol. The connection must be dropped.

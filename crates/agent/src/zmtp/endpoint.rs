@@ -103,7 +103,7 @@ impl Endpoint {
         }
     }
 
-    /// Whether only processes on this machine can connect to it.
+    /// Whether only processes on this machine can connect to the endpoint.
     #[must_use]
     pub fn is_loopback(&self) -> bool {
         match self {
