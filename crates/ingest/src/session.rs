@@ -15,8 +15,8 @@ const MAX_BUFFERED: usize = 16 << 10;
 const MAX_BUFFERED_TOKENS: usize = 8 << 20;
 /// An idle stream requests a replay this often, because nothing follows a lost last message that would reveal the gap.
 const IDLE_POLL_MS: u64 = 1_000;
-/// Most replays for one gap. One may not be enough, because the engine can publish a message between a replay and the next
-/// live message.
+/// Most replays for one gap. One replay may not be enough, because the engine can publish a message between a replay
+/// and the next live message.
 const MAX_ATTEMPTS: u32 = 3;
 /// Failed replays after which the gap is accepted. A restarting engine opens sockets one by one, so some replays may
 /// fail.
@@ -238,7 +238,6 @@ impl Session {
         self.drain_buffer();
     }
 
-    /// A replay ended.
     pub(crate) fn replay_ended(&mut self, now: Millis, end: ReplayEnd) {
         self.last_activity = now;
         self.outstanding = match end {

@@ -131,9 +131,9 @@ impl Groups {
 impl Mirror {
     /// The blocks of a store in a group with a window, if that group counts.
     ///
-    /// vLLM leaves out blocks with which no cached prefix can end. One case is a prompt's last block if the prompt ends
-    /// at the block's end, because the last token is always computed. The other omitted blocks are far before the end
-    /// of a prompt that is longer than the window. Events don't tell which blocks are omitted.
+    /// vLLM leaves out blocks with which no cached prefix can end. One such block is the last block of a block-aligned
+    /// prompt, because the last token is always computed. The other omitted blocks are far before the end of a prompt
+    /// that is longer than the window. Events don't tell which blocks are omitted.
     pub(super) fn kept_blocks<'a>(&mut self, stored: &'a Stored) -> Cow<'a, Stored> {
         let size = stored.block_size.max(1) as usize;
         let missing = (stored.tokens.len() / size).saturating_sub(stored.hashes.len());

@@ -153,7 +153,7 @@ impl Mirror {
     fn drop_previous(&mut self, mut slot: Slot) {
         while !self.blocks.get(slot).has(ROOT) {
             let marks = self.blocks.guess(slot);
-            // The request that made such a mark has done this for the blocks above.
+            // The request that made such a mark has already cleared `PREVIOUS` on the ancestors.
             if marks & (PASSED | BRANCH) != 0 && marks & END == 0 {
                 return self.set_marks(slot, marks & !PREVIOUS);
             }

@@ -24,7 +24,7 @@ pub(super) struct Inferred {
     held_below: SeededMap<Slot, u32>,
     /// Chains that end with an inferred block: the GPU store count at which the engine reused the whole chain.
     ends: SeededMap<BlockKey, u64>,
-    /// The same, oldest first. Entries may be out of date.
+    /// The entries of `ends`, oldest first. Some may be out of date.
     queue: VecDeque<(BlockKey, u64)>,
     /// Inferred blocks that may no longer count as held.
     loose: Vec<Slot>,

@@ -9,7 +9,7 @@ const KEPT_MS: u64 = 10_000;
 const MAX_MESSAGES: usize = 4 << 10;
 const MAX_TOKENS: usize = 8 << 20;
 
-/// Copies of these messages, oldest first.
+/// Copies of the unattributed messages, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct Unattributed {
     messages: Vec<EventBatch>,
