@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 
 /// Start of a string that stands for an integer beyond 64 bits.
 const LONG_MARK: &str = "\0integer:";
-/// The same in JSON text.
+/// `LONG_MARK` as written in JSON text.
 const LONG_MARK_IN_TEXT: &str = "\"\\u0000integer:";
 
 /// Parses JSON for a chat. An integer beyond 64 bits becomes a marked string, which templates and [`json_text`] take for a number.

@@ -59,7 +59,8 @@ impl<'a> Messages<'a> {
         Self::not_empty(list, has_media)
     }
 
-    /// Converts messages that consist only of roles and texts. These stay texts, also for templates that accept lists.
+    /// Converts messages that consist only of roles and texts. The content stays a string, also for templates that
+    /// accept lists.
     pub fn plain(messages: &'a [PlainMessage<'a>]) -> Result<Self, ChatError> {
         let read = |message: &'a PlainMessage<'a>| Ok(Message::of_text(role(&message.role)?, message.content.as_ref()));
         let list = messages.iter().map(read).collect::<Result<Vec<_>, ChatError>>()?;
