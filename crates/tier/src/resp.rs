@@ -8,7 +8,7 @@ use crate::memory::VALUE_BYTES_MAX;
 pub const ARGUMENT_BYTES_MAX: usize = 64 << 10;
 /// Maximum size of a command without the value of `SET`.
 const COMMAND_BYTES_MAX: usize = 1 << 20;
-/// The same before a client has authenticated.
+/// Maximum size of a command, in bytes, before the client has authenticated.
 const ANONYMOUS_BYTES_MAX: usize = 4 << 10;
 /// Maximum number of arguments.
 const ARGUMENTS_MAX: usize = 64 << 10;
@@ -247,7 +247,7 @@ fn inline(input: &mut BytesMut) -> Result<Option<Vec<Bytes>>, ProtocolError> {
         .split(u8::is_ascii_whitespace)
         .filter(|word| !word.is_empty());
     let words: Vec<Bytes> = words.map(Bytes::copy_from_slice).collect();
-    // A web page can make a browser send any line to a port on loopback. These two do no harm.
+    // A web page can make a browser send any line to a port on loopback. These two commands do no harm.
     if let Some(command) = words.first()
         && !(command.eq_ignore_ascii_case(b"PING") || command.eq_ignore_ascii_case(b"QUIT"))
     {
@@ -276,7 +276,7 @@ pub trait Reply {
     fn error(&mut self, text: &str);
     /// A number.
     fn integer(&mut self, value: i64);
-    /// Bytes.
+    /// A bulk string.
     fn bulk(&mut self, bytes: &[u8]);
     /// No value.
     fn nil(&mut self, protocol: Protocol);

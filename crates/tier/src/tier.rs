@@ -20,7 +20,6 @@ pub struct Tier {
     pub instance: String,
     /// The values.
     pub store: Store,
-    /// The users.
     pub users: Arc<Users>,
     /// Certificate of the port for engines. `None`: the port doesn't use TLS.
     pub tls: Option<Credentials>,
@@ -28,7 +27,6 @@ pub struct Tier {
     pub siblings: Arc<Siblings>,
     /// The filter of each user's keys.
     pub filters: Vec<PublishedFilter>,
-    /// Metrics.
     pub metrics: Metrics,
     /// The port for engines, as reported by `INFO`.
     pub port: u16,
@@ -63,7 +61,6 @@ pub enum SetError {
 }
 
 impl Tier {
-    /// The values of a user.
     pub fn values(&self, user: UserId) -> &Partition {
         self.store.of(user)
     }

@@ -1,6 +1,5 @@
 //! The commands of the tier.
 
-/// A command.
 pub struct Command {
     /// The command's name in lower case.
     pub name: &'static str,
