@@ -49,7 +49,7 @@ pub const OTHER_ROUTERS: [&OtherRouter; 4] = [
             "cache_aware:cache-threshold=0.7:balance-abs-threshold=16",
             "power_of_two",
         ],
-        // The router's queue is left out: by limiting concurrency, the queue served fewer requests.
+        // These settings omit the router's queue, which limits concurrency and served fewer requests.
         overload_settings: &[
             "cache_aware:cache-threshold=0.7:balance-abs-threshold=16",
             "manual:assignment-mode=min_group",
@@ -70,7 +70,7 @@ pub const OTHER_ROUTERS: [&OtherRouter; 4] = [
             "cache_aware:cache-threshold=0.7",
             "least_load",
         ],
-        // The router's queue is left out: by limiting concurrency, the queue served fewer requests.
+        // These settings omit the router's queue, which limits concurrency and served fewer requests.
         overload_settings: &[
             "cache_aware:cache-threshold=0.7:disable-worker-overload-protection",
             "cache_aware:sticky-sessions",

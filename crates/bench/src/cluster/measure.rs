@@ -99,7 +99,7 @@ pub struct Report {
     pub node_disk_bytes: u64,
     /// Time until a new view has loaded the index and caught up.
     pub view_cold_start_s: f64,
-    /// The same while block changes arrive at `visible_at_changes_per_s`.
+    /// `view_cold_start_s` while block changes arrive at `visible_at_changes_per_s`.
     pub view_cold_start_under_load_s: f64,
     /// Time until a killed node responds after a restart, which includes loading snapshot and log.
     pub restore_s: Option<f64>,

@@ -131,7 +131,6 @@ impl Prompts {
         }
     }
 
-    /// The next body.
     pub fn next_body(&mut self) -> Vec<u8> {
         let new;
         let system = match self.sharing {
