@@ -201,7 +201,7 @@ pub struct AdapterConfig {
     /// Model name that requests use for the adapter.
     #[schemars(example = &"sql")]
     pub name: String,
-    /// Path of its weights. The simulator reports the path and never reads it.
+    /// Path of the adapter's weights. The simulator only reports the path.
     #[serde(default)]
     pub path: String,
 }

@@ -1,7 +1,7 @@
 //! The template variables of a chat, as SGLang 0.5.23 makes them from a request.
 //!
-//! This follows SGLang's `protocol.py` and `serving_chat.py` and shares no code with the router, so that tests of the
-//! router find wrong assumptions about SGLang.
+//! This module follows SGLang's `protocol.py` and `serving_chat.py` and shares no code with the router, so that tests
+//! of the router find wrong assumptions about SGLang.
 
 use cairn_tokens::ContentFormat;
 use serde_json::{Map, Value, json};
