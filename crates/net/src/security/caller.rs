@@ -77,7 +77,6 @@ impl Caller {
 }
 
 impl Security {
-    /// The token file of a caller.
     pub(super) fn token_file(&self, caller: Caller) -> Option<&std::path::Path> {
         match caller {
             Caller::IndexNode => self.cluster_token_file.as_deref(),

@@ -37,7 +37,7 @@ pub(super) struct ServerTls {
     pub(super) metrics: Arc<ServerConfig>,
     /// HTTP/1.1 for clients that aren't part of Cairn.
     pub(super) http: Arc<ServerConfig>,
-    /// The same, also with HTTP/2.
+    /// Like `http`, also with HTTP/2.
     pub(super) http2: Arc<ServerConfig>,
 }
 
