@@ -19,7 +19,8 @@ use crate::metrics::Metrics;
 
 /// Estimated size in bytes at which an entry is complete. The first release can't read log entries above 64 KiB.
 const ENTRY_BYTES_TARGET: usize = (64 << 10) - 256;
-/// The same while there is a backlog, from feature level 1 on. A batch has at most 184 KiB, so an entry stays below 256 KiB.
+/// The entry size in bytes while there is a backlog, from feature level 1 on. A batch has at most 184 KiB, so an entry
+/// stays below 256 KiB.
 const ENTRY_BYTES_MAX: usize = 192 << 10;
 /// Maximum number of batches that wait for an entry. Above that, streams stop reading, which slows the agents down.
 const WAITING_MAX: usize = 1024;

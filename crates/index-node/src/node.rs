@@ -223,7 +223,7 @@ impl Node {
             return Err(waiting);
         }
         let (age, limit) = (self.consensus.read_age_ms(), self.config.max_read_lag_ms);
-        // This cause comes before its effects below.
+        // Report this cause first, because the checks below would only show the effects.
         if let Some(reason) = self.other_directory.get().filter(|_| age > limit) {
             return Err(reason.clone());
         }
