@@ -17,7 +17,7 @@ use crate::nodes::IndexNodes;
 /// Messages between this task and the transport. The queue is short because a newer report replaces a waiting report.
 const QUEUE_MESSAGES: usize = 2;
 /// Minimum interval between equal reports of an idle engine. Each report wakes every router and index node. Routers use
-/// a report for 3 s and index nodes for 10 s, so reports can't be much rarer.
+/// a report for 3 s and index nodes keep it for 10 s, so reports can't be much rarer.
 const UNCHANGED_INTERVAL: Duration = Duration::from_millis(900);
 /// Reports that arrive within this time share a message: all engines are polled at the same moment. Each report carries
 /// its age, so the delay does no harm.

@@ -57,8 +57,8 @@ pub struct EngineConfig {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(example = ["10.0.0.9", "10.0.0.10"])]
     pub rank_hosts: Vec<String>,
-    /// Whether its ranks are a data-parallel (DP) group, as in a mixture of experts (MoE): `true`, `false`, or the name of a
-    /// group that has several API servers. `auto`: what the engine, its model and its Pod say.
+    /// Whether the engine's ranks are a data-parallel (DP) group, as in a mixture of experts (MoE): `true`, `false`, or
+    /// the name of a group that has several API servers. `auto`: what the engine, the model and the Pod say.
     #[serde(default)]
     #[schemars(with = "serde_json::Value")]
     pub lockstep: LockstepSetting,

@@ -40,7 +40,6 @@ enum Listing {
     Comparison,
 }
 
-/// The pools of a store.
 pub(super) struct StorePools {
     config: StoreConfig,
     rule: ChunkRule,
