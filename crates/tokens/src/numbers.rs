@@ -1,14 +1,15 @@
 //! JSON with the numbers that Python reads.
 //!
-//! `serde_json` reads some floats with an error in the last digit, and integers beyond 64 bits as floats. Its features for that
-//! would change every parser of the program, so the few texts with such numbers are read a second time here.
+//! `serde_json` reads some floats with an error in the last digit, and integers beyond 64 bits as floats. The crate's
+//! features for exact numbers would change every parser of the program, so the few texts with such numbers are read a
+//! second time here.
 
 use serde::de::{DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
 /// Start of a string that stands for an integer beyond 64 bits.
 const LONG_MARK: &str = "\0integer:";
-/// The same in JSON text.
+/// `LONG_MARK` as written in JSON text.
 const LONG_MARK_IN_TEXT: &str = "\"\\u0000integer:";
 
 /// Parses JSON for a chat. An integer beyond 64 bits becomes a marked string, which templates and [`json_text`] take for a number.
@@ -59,7 +60,7 @@ fn has_float(value: &Value) -> bool {
     }
 }
 
-/// Builds a value, and takes each number from the rest of the valid text, where they have the same order.
+/// Builds a value, and takes each number from the rest of the valid text, where the numbers have the same order.
 struct Literals<'t>(&'t [u8]);
 
 impl Literals<'_> {

@@ -21,9 +21,9 @@ use crate::tls::{authorities_or_none, certificates, trusting};
 pub(super) struct Tls {
     /// `None`: ports don't use TLS.
     pub(super) server: Option<ServerTls>,
-    /// For gRPC channels. `None`: they don't use TLS.
+    /// For gRPC channels. `None`: channels don't use TLS.
     pub(super) client: Option<ClientTls>,
-    /// For `https` engines. Without authorities, all their certificates are rejected.
+    /// For `https` engines. Without authorities, all engine certificates are rejected.
     pub(super) engines: Arc<ClientConfig>,
     /// The content of `tls_ca_file`.
     pub(super) authorities: Arc<RootCertStore>,
@@ -39,7 +39,7 @@ pub(super) struct ServerTls {
     pub(super) metrics: Arc<ServerConfig>,
     /// HTTP/1.1 for clients that aren't part of Cairn.
     pub(super) http: Arc<ServerConfig>,
-    /// The same, also with HTTP/2.
+    /// Like `http`, also with HTTP/2.
     pub(super) http2: Arc<ServerConfig>,
 }
 
@@ -62,7 +62,8 @@ impl Tls {
     /// Makes the configurations.
     ///
     /// # Errors
-    /// [`SecurityError::Content`] if a file has no certificate or key, [`SecurityError::Tls`] if they don't fit together.
+    /// [`SecurityError::Content`] if a file has no certificate or key, [`SecurityError::Tls`] if certificate and key
+    /// don't fit together.
     pub(super) fn new(security: &Security, files: &Files, is_start: bool) -> Result<Self, SecurityError> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let key = own_key(security, files, &provider)?;
