@@ -115,6 +115,9 @@ pub struct Config {
     /// (decode).
     #[serde(alias = "split")]
     pub disaggregation: bool,
+    /// Whether the router learns the speeds of engines and KV transfers from measured times. Turn it off only in tests with mock
+    /// engines: the router then assumes fixed speeds, and finds no slow engine.
+    pub learn_speeds: bool,
     /// Maximum time in ms for running requests to finish when the router is stopped.
     pub drain_grace_ms: u64,
     /// When requests wait in the router.
@@ -213,7 +216,7 @@ pub struct TenantConfig {
     #[serde(default)]
     #[schemars(example = "/etc/cairn/team-a.secret")]
     pub secret_file: Option<PathBuf>,
-    /// Its share of the engines' time while requests wait, relative to other tenants.
+    /// The tenant's share of the engines' time while requests wait, relative to other tenants.
     #[serde(default = "one")]
     pub weight: u32,
     /// The highest number of a class that its requests get (see `queue.classes`).
@@ -278,6 +281,7 @@ impl Default for Config {
             tokenize_budget_ms: 50,
             tokenize_budget_us_per_kib: 400,
             disaggregation: true,
+            learn_speeds: true,
             drain_grace_ms: 30_000,
             security: cairn_net::security::Security::default(),
             telemetry: TelemetryConfig::default(),

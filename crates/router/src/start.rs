@@ -270,6 +270,7 @@ fn configured(mut routing: Routing, config: &Config) -> Result<Routing, PolicyEr
         config.queue.enabled.then(|| queue::settings::limits(config)),
     ))?;
     routing.configure(Setting::Training(config.training.enabled))?;
+    routing.configure(Setting::LearnSpeeds(config.learn_speeds))?;
     for pool in &config.pool {
         routing.configure(Setting::PoolTargets(&pool.name, config.targets_of(&pool.name)))?;
     }

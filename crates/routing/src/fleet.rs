@@ -43,12 +43,12 @@ pub(crate) type Recent = DecayingSum<58>;
 #[derive(Debug)]
 pub(crate) struct WorkerState {
     pub(crate) facts: WorkerFacts,
-    /// The speeds of its role, with its own factor.
+    /// The speeds of the worker's role, scaled by the worker's own factor.
     pub(crate) speeds: Speeds,
     pub(crate) counters: EngineCounters,
-    /// Sequence slots, as named, learned or shown by its peers; 0 if they are unknown.
+    /// Sequence slots, as named, learned or shown by other workers of the role; 0 if unknown.
     pub(crate) slots: u32,
-    /// The share of a prefill's time that pauses its responses. The rest is for further steps, in which they continue.
+    /// The share of a prefill's time that stalls running responses. The rest is for further steps, in which responses continue.
     pause_share: f64,
     pub(crate) circuit_breaker: CircuitBreaker,
     pub(crate) suspicion: Suspicion,
@@ -70,20 +70,20 @@ pub(crate) struct WorkerState {
     pub(crate) cached_since: Micros,
     /// Like `prediction_error`, for tokens that were only expected because the conversation was here before.
     pub(crate) conversation_error: PredictionError,
-    /// The classes and SLOs of the expected responses for which it keeps room.
+    /// The classes and SLOs of the expected responses for which the worker reserves capacity.
     expected: SmallVec<[(i32, Micros); 1]>,
     pub(crate) highest_class: expected::HighestClass,
 }
 
 impl WorkerState {
-    /// Call when its facts have changed. Once the health checks know that the engine is dead, they decide when it is back.
+    /// Call when the worker's facts have changed. Once the health checks know that the engine is dead, they decide when it is back.
     pub(crate) fn on_facts(&mut self) {
         if self.fails_checks() && std::mem::take(&mut self.suspicion.is_dead) {
             self.circuit_breaker.on_success();
         }
     }
 
-    /// Whether it is healthy, awake and not draining.
+    /// Whether the worker is healthy, awake and not draining.
     pub(crate) fn is_usable(&self) -> bool {
         self.facts.healthy && !self.facts.draining && !self.facts.asleep
     }
@@ -92,7 +92,7 @@ impl WorkerState {
         !self.facts.healthy || self.facts.fails_checks
     }
 
-    /// Its steps at this load. `work_rate` is its recent prefill work for each microsecond.
+    /// The worker's batch at this load. `work_rate` is the recent prefill work per microsecond.
     pub(crate) fn batch(&self, speeds: &Speeds, load: &Load, work_rate: f64) -> Batch {
         let work_rate = work_rate * self.pause_share;
         Batch::of(speeds, load, work_rate, self.slots, self.facts.capacity_tokens)
@@ -113,7 +113,7 @@ struct Pool {
     /// Slots of the pool's workers, sorted by worker id.
     slots: Vec<Slot>,
     utilization: Utilization,
-    /// The utilization of its DP groups.
+    /// The utilization of the pool's DP groups.
     group_utilization: Utilization,
     model: PoolModel,
     gate: Gate,
@@ -132,6 +132,8 @@ pub(crate) struct Fleet {
     retired: Vec<(Micros, Slot)>,
     /// The progress of removed workers that requests still wait for.
     departed: BTreeMap<WorkerId, Progress>,
+    /// Whether measured times are ignored, so that all workers keep the default speeds.
+    pub(crate) has_fixed_speeds: bool,
 }
 
 impl Fleet {
@@ -209,7 +211,7 @@ impl Fleet {
         self.pools.get(pool).map_or(&[], |pool| &pool.slots)
     }
 
-    /// The workers of a pool that take requests. Those that can't compute prompts don't count.
+    /// The workers of a pool that take requests and can compute prompts.
     pub(crate) fn supply(&self, pool: &str) -> Supply {
         self.supply_of(pool, self.pool(pool))
     }
@@ -377,7 +379,7 @@ impl Fleet {
         }
     }
 
-    /// Removes a worker. Its reservations stay until they are released.
+    /// Removes a worker, but keeps its reservations until they are released.
     pub(crate) fn remove(&mut self, now: Micros, worker: WorkerId) -> Option<Slot> {
         let slot = self.by_id.remove(&worker)?;
         if let Some(state) = self.slots[slot.at()].take() {

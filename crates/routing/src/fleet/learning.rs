@@ -75,7 +75,7 @@ fn response_sample(progressed: &Progressed, output: u32, speeds: &Speeds) -> Opt
     };
     let first_tokens = first_work * f64::from(demand.new_tokens) / demand.new_work.max(1) as f64;
     let steps = later_steps + trips * (1.0 + first_tokens / STEP_TOKENS as f64);
-    // Later prompts delay it by at most one step for each token. Some engines have larger steps. In a group, the prompts of other
+    // Later prompts delay the response by at most one step for each token. Some engines have larger steps. In a group, the prompts of other
     // ranks also delay the steps of its prefill, and the one that it waits for.
     let delayed_steps = if span.expert_tokens > 0.0 {
         steps + trips
@@ -188,7 +188,7 @@ impl Fleet {
         true
     }
 
-    /// Learns from an engine's report. The ledger has applied it.
+    /// Learns from an engine's report, which the ledger has already applied.
     pub(crate) fn observe_report(&mut self, now: Micros, slot: Slot, report: &LoadReport, ledger: &mut Ledger) {
         let Some((state, pool)) = self.with_pool(slot) else {
             return;
@@ -252,9 +252,15 @@ impl Fleet {
         if span.had_unseen_work {
             self.observe_nothing(slot);
         }
+        let has_fixed_speeds = self.has_fixed_speeds;
         let Some((state, pool)) = self.with_pool(slot) else {
             return;
         };
+        if has_fixed_speeds {
+            // The time of a usual response still follows the response lengths and the load.
+            pool.model.has_news = true;
+            return;
+        }
         let (model, factor) = (&mut pool.model, state.pace.factor);
         let is_doubtful = span.had_unseen_work || pool.trial.is_rival;
         if is_doubtful && model.role(state.facts.role).observations >= BETTER_THAN_NOTHING {

@@ -31,7 +31,7 @@ impl Fleet {
         self.paths(&self.by_id(worker)?.facts.pool)
     }
 
-    /// The paths that a pair's belongs to; `None` if one of its workers has left.
+    /// The paths of a pair's pool; `None` if either worker has left.
     pub(crate) fn paths_mut(&mut self, (prefill, decode): Pair) -> Option<&mut Paths> {
         let state = self.slots[self.slot(prefill).and(self.slot(decode))?.at()].as_ref()?;
         self.pools.get_mut(&state.facts.pool).map(|pool| &mut pool.paths)
@@ -79,8 +79,10 @@ impl Fleet {
             },
             prefill_us: (state.facts.decode_serves_whole).then(|| prefill_us(speeds, tokens, prompt_tokens)),
         };
-        if let Some(paths) = self.paths_mut(pair) {
-            paths.on_transfer(now, pair, transfer);
+        match (self.has_fixed_speeds, self.paths_mut(pair)) {
+            (false, Some(paths)) => paths.on_transfer(now, pair, transfer),
+            (true, Some(paths)) => paths.on_success(now, pair, tokens),
+            (_, None) => {}
         }
     }
 

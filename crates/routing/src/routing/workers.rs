@@ -11,7 +11,7 @@ use crate::{
 /// A setting that can change while a router runs.
 #[derive(Clone, Debug)]
 pub enum Setting<'a> {
-    /// Turns the queue on or off. Without it, the waiting requests all go, in their order.
+    /// Turns the queue on or off. `None` dispatches all waiting requests, in their order.
     Queue(Option<QueueLimits>),
     /// Sizes a pool for other SLOs than those of the queue.
     PoolTargets(&'a str, Targets),
@@ -21,37 +21,39 @@ pub enum Setting<'a> {
     TimeLimits(TimeLimits),
     /// Whether the view of the index is up to date.
     View(ViewState),
-    /// Whether waiting requests end when all engines abort theirs. It holds for the requests that are sent afterwards.
+    /// Whether waiting requests end when all engines abort theirs. The setting applies to the requests that are sent afterwards.
     Training(bool),
+    /// Whether measured times change the speeds of workers and KV transfers. On by default.
+    LearnSpeeds(bool),
 }
 
 /// What a router learns about a worker. Routing ignores the events of unknown workers, except for their facts.
 pub enum WorkerEvent<'a> {
-    /// It is new, or has other facts. Its load stays as it is.
+    /// The worker is new, or has other facts. The load is kept.
     Facts(WorkerFacts),
-    /// Some of its facts have changed. Its id and its pool stay as they are.
+    /// Some facts have changed, but neither the id nor the pool.
     Changed(&'a dyn Fn(&mut WorkerFacts)),
-    /// It has left the fleet. Its requests in flight still have to end.
+    /// The worker has left the fleet. Requests in flight still have to end.
     Removed,
-    /// Its engine has restarted, was reset or went to sleep.
+    /// The engine has restarted, was reset or went to sleep.
     CacheLost,
-    /// Its engine has reported its load.
+    /// The engine has reported its load.
     Load(LoadReport),
-    /// Its counters, also as the answer to [`crate::Inquiry::Counters`].
+    /// The engine's counters, also as the reply to [`crate::Inquiry::Counters`].
     Counters {
-        /// Their values.
+        /// The values of the counters.
         counters: Counters,
-        /// The time since they were read.
+        /// The time since the counters were read.
         age: Micros,
     },
-    /// Its adapter slots.
+    /// The engine has reported its adapter slots.
     AdapterSlots {
-        /// Their number.
+        /// The number of slots.
         slots: u32,
-        /// The adapters that run in them.
+        /// The adapters that occupy a slot.
         running: &'a [String],
     },
-    /// It shows progress that no request of this router shows, such as a KV event.
+    /// The worker shows progress that no request of this router shows, such as a KV event.
     Progress,
     /// The answer to [`crate::Inquiry::Probe`].
     Probed(Probed),
@@ -74,6 +76,7 @@ impl Routing {
             Setting::TimeLimits(limits) => self.health.limits = limits,
             Setting::View(view) => self.caches.view = view,
             Setting::Training(is_on) => self.aborts.is_on = is_on,
+            Setting::LearnSpeeds(is_on) => self.fleet.has_fixed_speeds = !is_on,
         }
         Ok(())
     }
