@@ -80,7 +80,7 @@ impl Agent {
         }
     }
 
-    /// Discards the connection to the index. Its new number discards replies to earlier messages.
+    /// Discards the connection to the index. Replies to earlier messages have the old connection number, and are dropped.
     pub(crate) fn reset_connection(&mut self) {
         self.conn += 1;
         self.ready = false;

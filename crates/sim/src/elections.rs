@@ -43,7 +43,7 @@ impl Simulation {
         self.maybe_elect();
     }
 
-    /// Restarts a node from its last snapshot. It then applies the log entries after it.
+    /// Restarts a node from its last snapshot. The node then applies the later log entries.
     pub(crate) fn node_revive(&mut self, node: usize, generation: Generation) {
         let process = &mut self.cluster.nodes[node];
         if process.generation != generation || process.up {

@@ -265,7 +265,7 @@ impl Simulation {
         };
     }
 
-    /// Crashes the process. Its requests get `end`, or nothing until the next start.
+    /// Crashes an engine. Open requests get `end`, or nothing until the next start.
     pub(crate) fn engine_crash(&mut self, engine: usize, end: Option<Observed>) {
         if !self.engines[engine].up {
             return;

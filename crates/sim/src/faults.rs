@@ -103,7 +103,7 @@ impl Simulation {
         self.restart_agent(agent);
     }
 
-    /// Suspends an agent process. It then continues without noticing the pause.
+    /// Suspends an agent process. The agent later continues without noticing the pause.
     fn hang_agent(&mut self, agent: usize) {
         let span = self.rng.range(200_000, 6_000_000);
         self.agents[agent].paused_until = self.now + span;

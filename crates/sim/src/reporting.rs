@@ -25,7 +25,7 @@ impl Simulation {
         let process = &mut self.agents[agent];
         let Some(source) = process.source.as_ref() else { return };
         let resume = source.resume();
-        // Like a real agent, it sends no batches until it has the reply. That names the last batch before the registration.
+        // Like a real agent, this one sends no batches before the reply, which names the last batch before the registration.
         (process.registering, process.ready) = (Some(self.now), false);
         let message = ToNode::Register {
             from: FromAgent {

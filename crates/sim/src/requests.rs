@@ -37,7 +37,7 @@ pub(crate) enum Kind {
 pub(crate) enum Stage {
     /// The client is about to send it, for the first time or again.
     Waiting,
-    /// It is this call of the fleet.
+    /// The request is open, as the fleet's call with this id.
     Open(usize),
     /// Completed.
     Completed,
@@ -259,7 +259,7 @@ impl Simulation {
         })
     }
 
-    /// Those of them for which the router must have a reservation.
+    /// The open calls for which a router must have a reservation.
     pub(crate) fn reserving_calls(&self, router: usize) -> impl Iterator<Item = usize> {
         let is_sent =
             |call: &&cairn_fleet::Call| matches!(call.state, State::Running(_)) || self.in_transit.contains(&call.id);

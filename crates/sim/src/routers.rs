@@ -80,7 +80,7 @@ impl Simulation {
         self.after(TICK_US, Event::RouterTick { router, generation });
     }
 
-    /// Kills the process. Its connections break and its state is lost.
+    /// Kills a router, which loses its connections and its state.
     pub(crate) fn router_crash(&mut self, router: usize) {
         if !self.routers[router].up {
             return;

@@ -164,7 +164,7 @@ impl Simulation {
         self.rng.range(50, self.plan.delay_us_max)
     }
 
-    /// Sends a message on an ordered connection. It arrives after all earlier messages on it.
+    /// Sends a message on an ordered connection, behind all earlier messages.
     pub(crate) fn send(&mut self, link: Link, from: usize, to: usize, conn: u64, event: Event) {
         let due = self.now + self.delay();
         let last = self.fifo.entry((link as u8, from, to, conn)).or_insert(0);

@@ -19,7 +19,7 @@ use rand::{Rng, SeedableRng};
 
 const BLOCK: u32 = 16;
 const NOW: Millis = Millis(1_000);
-/// A window that needs one block. Such layers cache like those of Mamba, so their events say that they are.
+/// A window that needs one block. Layers with this window cache like Mamba layers, and their events name them as Mamba.
 const STATE: u32 = 2;
 
 /// An engine whose events reach an index through a source.

@@ -46,7 +46,7 @@ fn options(kinds: &[EngineKind]) -> Options {
     }
 }
 
-/// A row of 65 output tokens, whose prompt has so many `blocks` of a text.
+/// A row of 65 output tokens, whose prompt is the first `blocks` blocks of a text.
 fn row(at_ms: u64, text: u64, blocks: u64, mut recorded: Value) -> Value {
     (recorded["outcome"], recorded["stream"]) = (json!("served"), json!(true));
     let ids = Vec::from_iter((0..blocks).map(|block| 1_000 * text + block));
@@ -146,7 +146,7 @@ fn cached_tokens_show_answers_and_warm_caches() {
     let one = options(&[kind(1, EngineRole::Both, 1)]);
     let turn = |at_s: u64, text, blocks, cached: u32| row(1_000 * at_s, text, blocks, json!({"cached_tokens": cached}));
     for (second, third) in [(14 * 16, 24 * 16), (10 * 16, 20 * 16)] {
-        // The third turn went to an engine without the conversation. It repeats the answer if the second one did.
+        // The third turn went to an engine without the conversation. The third prompt contains the previous output if the second prompt did.
         let rows = [turn(0, 1, 10, 0), turn(9, 1, 20, second), turn(19, 1, 30, 0)];
         for (block_size, unit) in [(16, 16), (8, 16), (32, 32)] {
             let found = cached(

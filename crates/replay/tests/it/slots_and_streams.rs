@@ -34,7 +34,7 @@ fn options(engines: u32) -> Options {
 
 #[test]
 fn requests_wait_for_a_slot() {
-    // Each takes a second.
+    // Each request takes a second.
     let trace = trace([(0, 100, 100); 6]);
     let last_ms = |max_num_seqs| {
         run(
@@ -74,7 +74,7 @@ fn router_holds_requests_back_for_slots_that_it_knows() {
     assert!(queued(true) > queued(false), "{} {}", queued(true), queued(false));
 }
 
-/// Whether the router believes that a prefill of 30 ms is over, `after_ms` after its start. It expects a far longer one.
+/// Whether the router believes that a prefill of 30 ms is over, `after_ms` after its start. The router expects a far longer prefill.
 ///
 /// The other engine decodes a longer context. `least-tokens` counts that as less than the prefill, but more than its decoding.
 fn is_prefill_over(streamed: bool, after_ms: u32) -> bool {

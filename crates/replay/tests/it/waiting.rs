@@ -8,7 +8,7 @@ use cairn_testkit::instructions;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-/// So many requests within some seconds. Prompts have 500 to 40,000 tokens, and responses 30 to 900.
+/// `count` requests at even intervals within `seconds`. Prompts have 500 to 40,000 tokens, and responses 30 to 900.
 fn requests(count: usize, seconds: usize) -> Trace {
     let mut random = SmallRng::seed_from_u64(3);
     let row = |at: usize| {

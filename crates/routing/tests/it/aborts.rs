@@ -14,7 +14,7 @@ const NONE: fn(WorkerId) -> Reuse = |_| Reuse::default();
 /// Workers 0 and 1 are in the first pool, 2 and 3 in the second.
 const POOLS: [&str; 2] = ["a", "b"];
 
-/// A trainer's router. Its rollouts run until the test ends them.
+/// A trainer's router. Rollouts run until the test ends them.
 struct Job {
     routing: Routing,
     now: Micros,
@@ -72,7 +72,7 @@ impl Job {
         }
     }
 
-    /// Does the router's tasks for so many milliseconds, each at its time. All engines make progress.
+    /// Does the router's tasks for `ms` milliseconds, each at its time. All engines make progress.
     fn pass(&mut self, ms: u64) {
         let end = self.now.plus(Micros::from_ms(ms));
         while self.routing.poll_timeout() <= end {

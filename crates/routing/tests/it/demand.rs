@@ -50,7 +50,7 @@ fn times() -> impl Iterator<Item = (u64, Micros)> {
     (0..300).map(|number| (number, Micros::from_ms(200 * number + 1)))
 }
 
-/// They take 140 ms each, and workers should be 85 % busy.
+/// Each request takes 140 ms, and workers should be 85 % busy.
 #[track_caller]
 fn assert_needs_all_requests(routing: &mut Routing) {
     let workers = routing

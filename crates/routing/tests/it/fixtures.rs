@@ -84,7 +84,7 @@ pub fn keep(ticket: Ticket) {
     let _ = ticket;
 }
 
-/// The end of a complete response with so many tokens.
+/// The end of a complete response with `tokens` output tokens.
 pub fn served(tokens: u32) -> Ended {
     Ended {
         output_tokens: Some(tokens),
@@ -94,7 +94,7 @@ pub fn served(tokens: u32) -> Ended {
 
 /// Short forms of the events that many tests need.
 pub trait Drive {
-    /// What a request would get. It counts as no decision.
+    /// The decision that a request would get. The router's state doesn't change.
     fn choose(
         &mut self,
         now: Micros,

@@ -11,7 +11,7 @@ use crate::fixtures::{Drive, POOL, core, keep, ms, request, whole};
 const NONE: fn(WorkerId) -> Reuse = |_| Reuse::default();
 const REQUEST: Fingerprint = Fingerprint(7);
 
-/// Engines with so many ranks. Workers are numbered in this order.
+/// One engine for each rank count in `sizes`. Workers are numbered in this order.
 fn engines(sizes: &[u32], lockstep: bool) -> Routing {
     let ranks = (100..)
         .zip(sizes)

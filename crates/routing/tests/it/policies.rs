@@ -433,7 +433,7 @@ fn chwbl_keeps_every_worker_within_its_load_limit() {
     }
 }
 
-/// A router whose pool has `policy`, after `requests` requests. These are the same whatever the policy: some are still in
+/// A router whose pool has `policy`, after `requests` requests. Every policy gets the same requests: some are still in
 /// flight, and each worker has cached other prefixes.
 fn with_history(policy: PolicyConfig, requests: u32) -> Routing {
     let mut routing = core(9, &workers(4));

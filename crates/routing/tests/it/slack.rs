@@ -10,7 +10,7 @@ use crate::fixtures::{Drive, cold, core, ms, request, with_targets, workers};
 
 const LONG: u32 = 30_000;
 
-/// Starts three responses on worker 0 or 1. Their steps take 16 ms.
+/// Starts three responses on worker 0 or 1. A step takes 16 ms.
 pub fn start(routing: &mut Routing, at_ms: u64, worker: u32, streamed: bool) -> Vec<Ticket> {
     let facts = RequestFacts {
         excluded: &[WorkerId(1 - worker)],

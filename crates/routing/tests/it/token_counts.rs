@@ -21,7 +21,7 @@ fn targets() -> Claim {
     }
 }
 
-/// What a stream has shown when the engine has generated so many tokens.
+/// Maps the number of generated tokens to what the stream has shown.
 type Stream = fn(u32) -> Shown;
 
 fn sent(events: u32, tokens: u32, bytes_per_token: u32) -> Shown {
@@ -40,7 +40,8 @@ fn joined<const N: u32>(tokens: u32) -> Shown {
 const PLAIN: Stream = joined::<1>;
 const DIGITS: Stream = |tokens| sent(tokens, tokens, 1);
 const HIDDEN_REASONING: Stream = |tokens| sent(tokens.saturating_sub(70), tokens.saturating_sub(70), 5);
-/// It begins at a look. A later start loses the tokens up to the next look, until the text continues.
+/// A held tool call that begins just as the router samples the stream. With a later start, the tokens up to the next sample
+/// would be missed until the text continues.
 const HELD_CALL: Stream = |tokens| PLAIN(if tokens < 300 { tokens.min(21) } else { tokens });
 
 /// A router with one worker, whose steps take [`STEP_MS`].
@@ -50,7 +51,7 @@ struct Bench {
 }
 
 impl Bench {
-    /// It has learned from responses like these.
+    /// A router that has learned from responses with this kind of stream.
     fn after(stream: Stream) -> Self {
         let mut bench = Self {
             routing: core(1, &workers(1)),

@@ -8,7 +8,7 @@ use crate::fixtures::{Drive, core, keys, request, workers};
 const DONE: Ending = Ending::Done { cached_tokens: None };
 const PREFILL_US: f64 = 1.4e6;
 
-/// Serves a prompt on one of four workers. Its first token comes after this `share` of the usual time, and after `report`.
+/// Serves a prompt on one of four workers. The first token comes after this `share` of the usual time, and after `report`.
 fn serve(routing: &mut Routing, now: &mut Micros, worker: u32, share: f64, report: Option<&LoadReport>) {
     let excluded: Vec<WorkerId> = (0..4).filter(|other| *other != worker).map(WorkerId).collect();
     let facts = RequestFacts {
@@ -38,7 +38,7 @@ fn worker_that_seemed_fast_is_like_its_peers_once_its_memory_is_crowded() {
         own < usual
     };
     (0..100).for_each(|at| serve(&mut routing, &mut now, at % 4, 1.0, None));
-    // These find more in the cache than the router knows of.
+    // These requests find more in the cache than the router knows of.
     (0..4).for_each(|_| serve(&mut routing, &mut now, 0, 0.1, None));
     assert!(is_faster(&routing));
 

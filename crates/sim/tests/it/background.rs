@@ -7,7 +7,7 @@ use crate::world::{Request, Settings, World, keys, seconds};
 
 const TOKEN: Micros = Micros::from_ms(30);
 
-/// The share of the interactive responses that keep their pace, and the number of batch requests that were served.
+/// The share of the interactive responses that meet the TPOT SLO, and the number of batch requests that were served.
 fn run(routers: usize, [tokens, output]: [u32; 2], tpot_slo: Option<Micros>) -> (f64, usize) {
     let mut world = World::new(&Settings {
         routers,

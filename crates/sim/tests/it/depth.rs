@@ -23,7 +23,7 @@ struct Case {
     routers: usize,
     /// The prefill work that arrives, as a share of what all stages and ranks can do.
     load: f64,
-    /// The sequence slots that the worker is said to have.
+    /// The worker's configured sequence slots; 0 for unknown.
     named_slots: u32,
 }
 
@@ -124,7 +124,7 @@ impl Bench {
         quantile(ttfts, 0.9).unwrap()
     }
 
-    /// The prompt tokens that were computed in the last seconds.
+    /// The prompt tokens that were computed in the last `span_s` seconds.
     fn computed(&self, span_s: u64) -> f64 {
         let from = self.world.now.since(seconds(span_s));
         let done = self.world.calls.iter().filter(|call| call.first_token > Some(from));
@@ -260,7 +260,7 @@ fn ordinary_engine_rarely_has_a_prompt_more() {
     }));
 }
 
-/// Its first probe looks like a gain, because the engine has compiled its kernels just before. So can the second one.
+/// The engine has just compiled its kernels, so the first probe looks like a gain. The second probe can too.
 #[test]
 fn engine_that_was_slow_at_first_does_not_stay_deep() {
     judge([6, 8, 10, 12].map(|slow_s| {

@@ -21,7 +21,7 @@ fn client(arrivals: Arrivals) -> Client {
     }
 }
 
-/// All engines fail this `share` of its requests.
+/// A client of which every engine fails this `share` of the requests.
 fn broken_client(status: u16, share: f64, per_s: f64) -> Client {
     Client {
         errors: Some((status, share)),
@@ -113,7 +113,7 @@ fn requests_get_past_several_hung_engines() {
     at_most(late(world, 30), 0);
 }
 
-/// Its client repeats it after each timeout, and the health checks of its victims pass.
+/// The client repeats the request after each timeout, and the hung engines pass their health checks.
 #[test]
 fn request_that_hangs_engines_is_stopped() {
     let world = &mut fleet(10);
@@ -238,6 +238,6 @@ fn one_pause_is_no_lasting_slowdown() {
         world.engines[0].hangs = (seconds(20)..Micros::from_ms(22_500)).contains(&world.now);
         findings += usize::from(world.routers[0].status(world.now).condition(WorkerId(0)).stays_slow);
     });
-    // There are 200 looks in a second.
+    // The condition is sampled 200 times per second.
     at_most(findings, 20);
 }

@@ -125,7 +125,7 @@ fn equal_prompts_are_computed_by_few_workers() {
             world.run(Micros::from_ms(gap));
         }
         assert!(world.settles_within(seconds(60)));
-        // Those that come after the first prefill join large batches, which pays for one more copy.
+        // Requests that arrive after the first prefill join large batches, which pays for one more copy.
         assert!(
             cold(&world).values().sum::<u32>() <= if gap < 50 { 2 } else { 3 },
             "{gap} ms apart: {:?}",

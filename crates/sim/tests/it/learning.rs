@@ -239,7 +239,7 @@ fn speeds_of_busy_groups_are_learned_from_short_streams() {
     learns([1.5, 1.45, 1.5], change, |_| 1.0);
 }
 
-/// Slows the first engines down. The limits, with and without streams, are for the mean number of requests that those
+/// Slows the first engines down. The limits, with and without streams, are for the mean number of requests that the slow engines
 /// get from then on, and for the mean seconds until the first one counts as slow.
 fn reaction(slow: usize, factor: f64, from_s: u64, limits: [[f64; 2]; 2]) {
     judge([true, false].into_iter().zip(limits).map(|(streamed, limits)| {

@@ -77,7 +77,7 @@ fn finish(world: &mut World) {
     assert!(world.settles_within(seconds(600)), "requests starve");
 }
 
-/// Lets time pass until a call is sent. `act` runs after each look at the queue.
+/// Lets time pass until a call is sent. `act` runs once per dispatch interval.
 fn run_until_sent(world: &mut World, id: usize, mut act: impl FnMut(&mut World)) {
     while world.calls[id].sent.is_none() {
         act(world);

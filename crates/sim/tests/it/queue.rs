@@ -18,7 +18,7 @@ struct User {
     turns_left: u32,
     adapter: &'static str,
     claim: Claim,
-    /// When it sends its next request, unless it waits for a `call`.
+    /// The time of the user's next request, unless a `call` is open.
     due: Micros,
     call: Option<usize>,
 }

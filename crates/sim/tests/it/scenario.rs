@@ -39,7 +39,7 @@ pub struct Engines {
     pub serves_whole: bool,
     pub names_slots: bool,
     pub names_capacity: bool,
-    /// 0 if routers don't know it.
+    /// The context limit in tokens; 0 if routers don't know the limit.
     pub max_model_len: u32,
     pub adapters: &'static [&'static str],
 }
@@ -77,14 +77,14 @@ impl Engines {
 }
 
 impl Scenario {
-    /// Its routers and engines, before any request.
+    /// The scenario's routers and engines, before any request.
     pub fn world(&self) -> World {
         let mut world = World::new(&self.settings);
         self.engines.iter().for_each(|engines| engines.add_to(&mut world));
         world
     }
 
-    /// Lets its clients and its operator act on a world. `look` sees that after the arrivals and after each tick.
+    /// Lets the clients and the operator act on a world. `look` sees the world after the arrivals and after each tick.
     pub fn play(&self, world: &mut World, mut look: impl FnMut(&mut World, &Operator<'_>)) {
         let (mut operator, mut senders) = (Operator::new(self, world.now), Senders::new(self, world.now));
         let end = world.now.plus(self.duration);
@@ -97,7 +97,7 @@ impl Scenario {
         }
     }
 
-    /// Plays it in its own world.
+    /// Plays the scenario in a new world.
     pub fn run(&self, look: impl FnMut(&mut World, &Operator<'_>)) -> World {
         let mut world = self.world();
         self.play(&mut world, look);

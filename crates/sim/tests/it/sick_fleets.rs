@@ -177,7 +177,7 @@ fn healthy_engines_are_never_avoided() {
 #[test]
 fn long_prefills_and_responses_of_a_quarter_of_an_hour_are_never_cut() {
     for has_agents in [true, false] {
-        // Its prefill takes a minute.
+        // The prefill takes a minute.
         let client = Client {
             streamed: false,
             limit: Limit::None,

@@ -192,7 +192,7 @@ fn extreme_claim(dice: &mut Dice) -> Claim {
     }
 }
 
-/// The last engine restarts with a much slower or faster model, and with other slots. It may then belong to another pool.
+/// The last engine restarts with a much slower or faster model, and with other slots. The engine may then belong to another pool.
 fn change_model(world: &mut World, plan: &Plan, dice: &mut Dice) {
     let (last, mut config) = (world.engines.len() - plan.ranks as usize, plan.engine());
     let factor = dice.pick(&[0.1, 4.0]);

@@ -13,17 +13,17 @@ const LEAD_MAX_S: f64 = 60.0;
 #[derive(Default)]
 pub struct Accounts {
     tenants: BTreeMap<u64, Account>,
-    /// The least that a waiting tenant has used. A tenant can't save up time while it sends nothing, so it begins there.
+    /// The least engine time that a waiting tenant has used. An idle tenant earns no credit, and restarts at this level.
     level_s: f64,
 }
 
 #[derive(Clone, Copy, Default)]
 struct Account {
     waiting: u32,
-    /// The time of its requests that have ended, and of those that still run.
+    /// Engine time of the tenant's ended requests, and of its running requests.
     ended_s: f64,
     running_s: f64,
-    /// The time of those that were running after its last turn.
+    /// Engine time of the requests that were running after the tenant's last dispatch.
     last_turn_s: f64,
 }
 
@@ -57,7 +57,7 @@ impl Accounts {
     /// How much more a `tenant` has used than its `rival`. A running request may have been charged in full, or not at all.
     pub fn lead_s(&self, tenant: u64, rival: u64) -> f64 {
         let [own, theirs] = [tenant, rival].map(|tenant| self.of(tenant));
-        // A router's estimates drift away from these accounts. It may have seen both as even at the tenant's last turn.
+        // A router's estimates drift away from these accounts. The router may have seen both tenants as even at the last dispatch.
         let lead_s = own.ended_s + own.running_s - theirs.ended_s;
         lead_s.max(own.last_turn_s).min(LEAD_MAX_S)
     }

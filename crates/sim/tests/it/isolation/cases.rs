@@ -64,14 +64,14 @@ fn later_turn_leaves_the_memory_to_a_higher_class() {
     let world = &mut world_with(&FLEET);
     send(world, request(0, 1, 3_000, 2), 2);
     send(world, request(10, 2, 11_500, 500), 2);
-    // A new router first holds it for a few seconds.
+    // A new router first holds this request for a few seconds.
     let waiting = send(world, request(10, 3, 5_000, 2), 5);
     let turn = send(world, request(0, 1, 3_100, 2), 30);
     let [waiting, turn] = [waiting, turn].map(|id| world.calls[id].sent.unwrap());
     assert!(waiting <= turn, "{waiting:?}, {turn:?}");
 }
 
-/// Whether a short prompt keeps its place before a `later` one, behind more long prompts than a look passes over.
+/// Whether a short prompt keeps its place before a `later` one, behind more long prompts than a queue scan passes over.
 fn keeps_its_place_behind_a_long_queue(later: Request) -> bool {
     let world = &mut world_with(&FLEET);
     send(world, request(10, 1, 11_500, 500), 2);
@@ -93,7 +93,7 @@ fn end_of_a_hold_passes_nobody_behind_a_long_queue() {
 
 #[test]
 fn lower_class_passes_nobody_behind_a_long_queue() {
-    // It is too short to begin a conversation, so it has another lane.
+    // The prompt is too short to begin a conversation, so it waits in another lane.
     assert!(keeps_its_place_behind_a_long_queue(request(0, 3, BLOCK - 1, 2)));
 }
 
@@ -120,7 +120,7 @@ fn slow_steps_make_no_prompt_a_long_one() {
 fn clients_that_leave_early_do_not_enlarge_the_overdue_share() {
     let world = &mut world_with(&Fleet { slots: 2, ..FLEET });
     let low: Vec<_> = (0..100).map(|text| send(world, request(0, text, 50, 50), 0)).collect();
-    // They keep the engine busy, but use a small part of what the router expects.
+    // These requests keep the engine busy, but use a small part of what the router expects.
     let impatient = |text| Request {
         timeout: Some(Micros::from_ms(300)),
         ..request(10, text, 50, 200)

@@ -8,7 +8,7 @@ use crate::scenario::{Arrivals, Change, Client, Dice, Fault, Limit, Scenario, St
 use crate::world::{Settings, seconds};
 
 const CLASSES: [i32; 3] = [-10, 0, 10];
-/// Targets for each token have random numbers of their own, so that a change to them leaves the rest of each world as it is.
+/// TPOT SLOs have random numbers of their own, so that a change to them leaves the rest of each world as it is.
 const TARGET_STREAM: u64 = 1 << 63;
 
 impl Plan {
@@ -212,7 +212,7 @@ fn draw_claims(dice: &mut Dice, settings: &Settings, clients: &mut [Client]) {
     }
 }
 
-/// Each class has the pool's target for each token, or one of its own, or none. A lower class may have the tighter one.
+/// Each class has the pool's TPOT SLO, or one of its own, or none. A lower class may have the tighter one.
 fn draw_token_targets(dice: &mut Dice, settings: &Settings, clients: &mut [Client]) {
     let (of_pool, has_own) = (settings.queue.unwrap().targets.output_token, dice.chance(0.4));
     for class in CLASSES {

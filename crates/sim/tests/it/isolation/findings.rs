@@ -11,7 +11,7 @@ const NEAR: f64 = 0.7;
 pub enum Rule {
     /// No request passes one that ranks before it and could use the same worker.
     Order,
-    /// Overdue requests may do so, with a tenth of the engines' time.
+    /// Overdue requests may go out of order, with a tenth of the engines' time.
     OverdueShare,
     /// A tenant that always has requests waiting gets as much engine time for its weight as any other of its class.
     FairShare,
@@ -102,7 +102,7 @@ impl Findings {
         broken.map(|(rule, Finding { broken, first, .. })| format!("{rule:?} broken {broken} times, first at {first}"))
     }
 
-    /// The bounds that held, but not by much. Many of them mean that other seeds will break one.
+    /// The bounds that held, but not by much. Many near misses suggest that other seeds will break the bound.
     pub fn near_misses(&self) -> impl Iterator<Item = String> {
         let near = (self.0.iter()).filter(|(_, finding)| finding.broken == 0 && finding.nearest.0 > NEAR);
         near.map(|(rule, Finding { nearest, .. })| {

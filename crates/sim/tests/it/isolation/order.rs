@@ -31,7 +31,7 @@ pub struct Order {
 struct Pass {
     call: usize,
     may_be_overdue: bool,
-    /// One that ranks before it and could have used that engine, and why it ranks so.
+    /// A waiting call that ranks higher and could have used that engine, and the reason for its rank.
     passed: Option<(usize, &'static str)>,
 }
 
@@ -115,11 +115,11 @@ impl Order {
     }
 }
 
-/// The engine time that the `overdue` requests may take within a window. It is a share of the engines' time, whether `all` requests
+/// The engine time that the `overdue` requests may take within a window. The limit is a share of the engines' time, whether `all` requests
 /// together use that or not.
 pub fn overdue_max_s(plan: &Plan, all: &Usage, overdue: &[&Call], window: &Range<Micros>) -> f64 {
     let engines_s = plan.workers_until(window.end) as f64 * window.end.since(window.start).ms() / 1e3;
-    // No router knows the length of a response before it ends. It pays for those that were still running in a later window.
+    // No router knows the length of a response before it ends. Responses that are still running are charged to a later window.
     let sent = overdue.iter().map(|call| call.waited_until());
     let last = sent.filter(|at| window.contains(at)).max();
     let running = overdue.iter().copied().filter(|call| call.ended > last);

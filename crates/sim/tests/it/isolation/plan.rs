@@ -26,7 +26,7 @@ pub struct Fleet {
     pub shape: Shape,
     pub scarce: Scarce,
     pub engines: usize,
-    /// So many of the first engines have the adapter.
+    /// The number of engines with the adapter, which come first.
     pub with_adapter: usize,
     pub slots: u32,
     /// Whether engines say how many slots they have.
@@ -46,7 +46,7 @@ pub enum Scarce {
     Anything,
 }
 
-/// A light client sends a short request after each pause, whatever happens. The users of others wait for their responses.
+/// A light client sends a short request after each pause, whatever happens. The users of a heavy client wait for their responses.
 pub fn is_light(client: &Client) -> bool {
     matches!(client.arrivals, Arrivals::Steady { .. })
 }
@@ -66,7 +66,7 @@ impl Plan {
         (self.fleet.engines + self.changes.iter().filter(has_joined).count()) * self.fleet.shape.ranks as usize
     }
 
-    /// Whether a higher class has a target for each token.
+    /// Whether a higher class has a TPOT SLO.
     pub fn has_token_target_above(&self, class: i32) -> bool {
         let mut claims = self.clients.iter().map(|client| &client.claim);
         claims.any(|claim| claim.class > class && claim.tpot_slo.is_some())

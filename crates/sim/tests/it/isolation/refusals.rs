@@ -63,7 +63,7 @@ pub fn check(
     }
 }
 
-/// Why a full queue shouldn't have refused a call. Those that have left `later` in the same tick were still in the queue then.
+/// Why a full queue shouldn't have refused a call. Calls that have left `later` in the same tick were still in the queue then.
 fn objection_to_full(plan: &Plan, world: &World, call: &Call, later: &[usize]) -> Option<String> {
     let (limits, claim) = (plan.settings.queue.unwrap(), &call.request.claim);
     if !limits.refuses {

@@ -47,7 +47,7 @@ impl Usage {
 /// Checks the shares of tenants.
 #[derive(Default)]
 pub struct Shares {
-    /// The calls that went to a draining engine. It only continues its conversations, so no other tenant could have used it.
+    /// The calls that went to a draining engine. A draining engine only continues its conversations, so no other tenant could have used it.
     on_draining: BTreeSet<usize>,
 }
 

@@ -103,7 +103,7 @@ impl Waits {
             return Some((Rule::IdleEngine, idle));
         }
         if !is_short {
-            // Its own class counts too, because a long prompt may wait for the slack of that.
+            // A long prompt may also wait for the slack of its own class.
             let has_no_reason =
                 !plan.has_token_target_above(class - 1) && fits_everywhere(plan, world, with_room, call);
             return Some((Rule::Slack, usable().take_while(|_| has_no_reason).next()?));
@@ -192,7 +192,7 @@ pub fn is_as_good_as_any(world: &World, engine: &Engine, call: &Call) -> bool {
     }
 }
 
-/// The longest wait ends a hold, whatever the router says. It doesn't let a call pass others that are still held.
+/// The longest wait ends a hold, whatever the router says. Even then, a call can't pass others that are still held.
 fn may_be_held(world: &World, call: &Call) -> bool {
     let is_held = |other: &Call| {
         let claim = &other.request.claim;
@@ -206,7 +206,7 @@ fn may_be_held(world: &World, call: &Call) -> bool {
 /// Whether an engine would begin a short prompt with its next step, and routers can know that.
 fn has_room(plan: &Plan, world: &World, engine: &Engine) -> bool {
     let gauges = engine.model.gauges();
-    // Without a stream, no router sees the first token. It has to assume that the prefill lasts as long as it has estimated.
+    // Without a stream, no router sees the first token. Routers then assume that the prefill takes the estimated time.
     let is_past_prefill = |call: &Call| {
         call.generated > 0 && (call.request.streamed || world.now >= call.waited_until().plus(call.estimate.ttft()))
     };

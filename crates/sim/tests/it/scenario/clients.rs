@@ -89,14 +89,14 @@ impl Limit {
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Client {
     pub claim: Claim,
-    /// `None` if it uses any router.
+    /// The router that gets all requests; `None` for a random router each time.
     pub router: Option<usize>,
     pub start: Micros,
     pub arrivals: Arrivals,
-    /// Leading tokens that its prompts take from one of these documents, the first to the last. Other clients may use those too.
+    /// The length of a shared prefix in tokens, and the inclusive range of document ids that supply it. Clients can share documents.
     pub shared: u32,
     pub documents: [u64; 2],
-    /// The least and the most tokens of a first prompt after those, and of a response.
+    /// The least and the most tokens of a first prompt after the shared prefix, and of a response.
     pub prompt: [u32; 2],
     pub output: [u32; 2],
     pub texts: Texts,
@@ -105,10 +105,10 @@ pub struct Client {
     pub choices: u32,
     pub limit: Limit,
     pub streamed: bool,
-    /// It closes its streams after this percentage, and any request after the timeout.
+    /// The client closes a stream after this percentage of the output, and any request after the timeout.
     pub reads_percent: Option<u32>,
     pub timeout: Option<Micros>,
-    /// Each request has one of them.
+    /// Each request uses one of these adapters; "" is the base model.
     pub adapters: &'static [&'static str],
     /// See [`Request::errors`].
     pub errors: Option<(u16, f64)>,
@@ -153,13 +153,13 @@ impl Client {
         self.shared + self.prompt[1]
     }
 
-    /// Whether its prompts have no prefix in common.
+    /// Whether the client's prompts have no prefix in common.
     pub fn is_unique(&self) -> bool {
         self.texts == Texts::Unique && self.shared == 0
     }
 }
 
-/// The users of a scenario. Their requests have the positions of their clients as `client`.
+/// The users of a scenario. A request's `client` is the position of its client in the scenario.
 pub struct Senders(Vec<Sender>);
 
 impl Senders {
@@ -203,7 +203,7 @@ struct Prompt {
     document: u64,
     text: u64,
     tokens: u32,
-    /// The turns of its conversation so far; 0 before the first request.
+    /// The turns of the conversation so far; 0 before the first request.
     turn: u32,
 }
 

@@ -13,7 +13,7 @@ use crate::world::{TICK, World, seconds};
 const GRACE: Micros = seconds(30);
 const ROLL_DRAIN: Micros = seconds(10);
 
-/// Engines are named by their first ranks. One that is stopping or sick ignores further stops and faults.
+/// Engines are named by their first ranks. An engine that is stopping or sick ignores further stops and faults.
 #[derive(Clone, Debug)]
 pub enum Change {
     /// One more engine like the scenario's last one starts.
@@ -36,7 +36,7 @@ pub enum Change {
         aborts: bool,
         is_reported: bool,
     },
-    /// It goes on with new weights.
+    /// A paused engine resumes with new weights.
     Resume {
         engine: usize,
         flushes: bool,
@@ -48,11 +48,11 @@ pub enum Change {
 #[derive(Clone, Copy, Debug)]
 pub enum Stop {
     Kill,
-    /// It closes its port, and finishes its requests.
+    /// The engine closes its port, and finishes its requests.
     Terminate,
-    /// Somebody waits for its hand-over, for at most this number of seconds.
+    /// The operator waits for the engine's hand-over, for at most this number of seconds.
     Drain(u64),
-    /// It drains for ten seconds without a hand-over, and comes back with this `max_model_len`.
+    /// The engine drains for ten seconds without a hand-over, and comes back with this `max_model_len`.
     Roll(u32),
 }
 
@@ -67,11 +67,11 @@ pub enum Fault {
     Reject,
     /// This share of the requests gets status 500.
     Fail(f64),
-    /// It hangs for 8 of every 20 seconds.
+    /// The engine hangs for 8 of every 20 seconds.
     FlapHang,
-    /// It is down for 5 of every 25 seconds.
+    /// The engine is down for 5 of every 25 seconds.
     FlapCrash,
-    /// It serves, and health checks fail.
+    /// The engine serves, and health checks fail.
     FailChecks,
 }
 
@@ -200,7 +200,7 @@ impl<'a> Operator<'a> {
                     }
                     Stop::Roll(_) => true,
                 };
-                // Each question keeps the hand-over of its rank going.
+                // Each query keeps the hand-over of its rank going.
                 if ranks.filter(is_busy).count() == 0 || now >= until {
                     self.note_stop(world, engine);
                     world.kill(engine);

@@ -89,12 +89,12 @@ impl Sample<'_> {
         self.quantile(quantile, |call| self.until(call, call.ended))
     }
 
-    /// A quantile of the mean times for each later token of a stream.
+    /// A quantile of the streams' TPOT.
     pub fn token_s(&self, quantile: f64) -> f64 {
         self.quantile(quantile, |call| self.pace_s(call, 0.0))
     }
 
-    /// The share of the streams that needed at most `limit_s` for each later token, apart from the pauses that are `excused_s`.
+    /// The share of the streams with a TPOT of at most `limit_s`, apart from the pauses that are `excused_s`.
     pub fn share_in_pace(&self, limit_s: f64, excused_s: impl Fn(&Call) -> f64) -> f64 {
         let in_pace = |call: &&Call| self.pace_s(call, excused_s(call)) <= limit_s;
         self.admitted().filter(in_pace).count() as f64 / self.admitted().count().max(1) as f64

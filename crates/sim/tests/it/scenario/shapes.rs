@@ -1,6 +1,6 @@
 //! The engines of large clusters in random worlds: ranks in lockstep, pipelines and speculation.
 //!
-//! They have seeds of their own, and random numbers of their own within a seed. So the worlds of other seeds don't depend on them.
+//! Shapes have their own seeds and their own random numbers, so a change here leaves the worlds of other seeds as they are.
 
 use std::ops::Range;
 
@@ -8,13 +8,13 @@ use cairn_fleet::engine_model::Timing;
 
 use super::Dice;
 
-/// Seeds from here on have such engines.
+/// The first seed whose engines have a shape.
 const FIRST_SEED: u64 = 1_000_000;
-/// Each so many ordinary seeds bring one of those along.
+/// The number of ordinary seeds for each seed with a shape.
 const ONE_IN: u64 = 5;
 const STREAM: u64 = 1 << 62;
 
-/// These seeds. Ordinary ones bring some with shapes along.
+/// The `seeds`, and one seed with a shape for every [`ONE_IN`] ordinary ones.
 pub fn with_shapes(seeds: Range<u64>) -> Vec<u64> {
     let (first, count) = (seeds.start, seeds.end - seeds.start);
     let along = if first < FIRST_SEED { count / ONE_IN } else { 0 };
@@ -60,7 +60,7 @@ impl Shape {
         }
     }
 
-    /// The costs of such an engine. A sequence with its drafts takes as much of a rank's own time as a plain one.
+    /// The costs of an engine with this shape. A sequence with its drafts takes as much of a rank's own time as a plain one.
     pub fn apply(self, plain: Timing) -> Timing {
         Timing {
             ranks: self.ranks,

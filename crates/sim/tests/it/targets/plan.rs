@@ -11,7 +11,7 @@ use crate::scenario::{Arrivals, Client, Dice, Limit, Run};
 use crate::world::{Settings, seconds};
 
 const DURATION: Micros = seconds(80);
-/// Time to compute the shared prefix. It is longer than the shortest deadline.
+/// Seconds to compute the shared prefix, which is longer than the shortest deadline.
 const SHARED_S: f64 = 4.0;
 
 /// What a client does.
@@ -23,7 +23,7 @@ pub enum Kind {
     Stream,
     /// Sends a long prompt now and then.
     Prompts,
-    /// Has so many users with short prompts that steps take about twice as long.
+    /// Has enough users with short prompts to double the step time.
     Flood,
     /// Has enough users with long prompts to keep all engines computing them.
     LongFlood,
@@ -269,7 +269,7 @@ fn classes(dice: &mut Dice, has_deadline: bool) -> Vec<(i32, &'static [Kind])> {
     numbers.iter().copied().zip(kinds).collect()
 }
 
-/// A class's targets for the first token and for each later one. Any class can have any, but floods often have none.
+/// A class's TTFT and TPOT SLOs in ms. Any class can have any, but floods often have none.
 fn targets_ms(dice: &mut Dice, kind: Kind, token_s: f64) -> [u64; 2] {
     let has_none = match kind {
         Kind::Flood | Kind::LongFlood | Kind::Documents => dice.chance(0.45),

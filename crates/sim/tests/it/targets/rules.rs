@@ -104,7 +104,7 @@ fn twin_for(rule: Rule, plan: &Plan, client: usize) -> Option<Plan> {
     let (kind, claim) = (plan.kinds[client], plan.clients[client].claim);
     let all = || plan.kinds.iter().zip(&plan.clients);
     let higher = || all().filter(|(kind, other)| other.claim.class > claim.class && **kind != Kind::Rare);
-    // Such a client gets only what is left, and that may be little.
+    // A client below a class with a TPOT SLO gets only what is left, and that may be little.
     let yields = higher().any(|(_, other)| other.claim.tpot_slo.is_some());
     let without_targets = |client: &mut Client| (client.claim.ttft_slo, client.claim.tpot_slo) = (None, None);
     let change_lower = |change: &dyn Fn(&mut Client)| {
@@ -118,7 +118,7 @@ fn twin_for(rule: Rule, plan: &Plan, client: usize) -> Option<Plan> {
         _ if kind == Kind::Rare => None,
         Rule::LowerTargets => (!yields).then(|| change_lower(&without_targets)),
         Rule::Pace => {
-            // Higher classes may spend its slack, and so may the long prompts of its own class.
+            // Higher classes may spend the client's slack, and so may the long prompts of its own class.
             let mut rivals = all().filter(|(_, other)| other.claim.class >= claim.class);
             let is_calm = rivals.all(|(kind, _)| matches!(kind, Kind::Streams | Kind::Rare | Kind::Peak));
             (is_calm && claim.tpot_slo.is_some()).then(|| change_lower(&|other| other.arrivals = Arrivals::NONE))
@@ -141,8 +141,8 @@ fn twin_for(rule: Rule, plan: &Plan, client: usize) -> Option<Plan> {
     }
 }
 
-/// Chance decides whether a request meets a long prompt on its engine, so the median may differ by half of one. It also decides whether
-/// a long prompt waits for the slack of its own class. That takes up to eight times its prefill, for as long as both share an engine.
+/// Chance decides whether a request meets a long prompt on its engine, so the median may differ by half of one. Chance also decides whether
+/// a long prompt waits for the slack of its own class. That wait takes up to eight times its prefill, for as long as both share an engine.
 /// A user who waits longer also sends fewer requests.
 fn is_no_worse_off(plan: &Plan, client: usize, own: &Sample<'_>, twin: &Sample<'_>) -> Verdict {
     let prefill_s = |client: &Client| prefill_s(&plan.engine.timing, client.prompt[1]);
@@ -171,7 +171,7 @@ fn is_no_worse_off(plan: &Plan, client: usize, own: &Sample<'_>, twin: &Sample<'
     Some((holds, figures))
 }
 
-/// Applies if nearly all responses of the twin have a tenth of their target to spare. Overdue requests may take another tenth. They
+/// Applies if nearly all responses of the twin have a tenth of their target to spare. Overdue requests may take another tenth, but
 /// take it in whole prefills, which no response can catch up with, so those are excused.
 fn keeps_pace(plan: &Plan, run: &Run, own: &Sample<'_>, twin: &Sample<'_>) -> Verdict {
     let claim = twin.calls[0].request.claim;
@@ -194,7 +194,7 @@ fn keeps_pace(plan: &Plan, run: &Run, own: &Sample<'_>, twin: &Sample<'_>) -> Ve
         });
         pauses.map(|(.., prefill_s)| *prefill_s).fold(0.0, f64::max)
     };
-    // Routers that have seen only steady batches can't tell an empty step from the sequences in it. They may err for a minute.
+    // Routers that have seen only steady batches can't tell an empty step from the sequences in it. The error can last for a minute.
     let error = if plan.is_taught { 1.0 } else { 1.25 };
     let share = own.share_in_pace(error * target_s / 0.9, excused_s);
     let [own_ms, twin_ms] = [own, twin].map(|calls| 1e3 * calls.token_s(0.5));

@@ -22,7 +22,7 @@ pub fn engine(step_base_s: f64, decode_sequence_s: f64, prefill_token_s: f64) ->
     }
 }
 
-/// A claim with targets in milliseconds for the first token and for each later one; 0 for none.
+/// A claim with TTFT and TPOT SLOs in ms; 0 for none.
 pub fn claim(class: i32, [first_ms, token_ms]: [u64; 2]) -> Claim {
     let target = |ms| (ms > 0).then(|| Micros::from_ms(ms));
     Claim {
