@@ -2,7 +2,7 @@
 
 use crate::text::grouped;
 
-/// The range of the values has at most so many steps, so that the labels fit on a phone.
+/// The range of the values has at most this many steps, so that the labels fit on a phone.
 const STEPS_MAX: f64 = 5.0;
 
 /// How an axis places its values, none of which is negative.
@@ -24,6 +24,8 @@ pub struct Axis {
     pub(crate) title: String,
     pub(crate) scale: Scale,
     pub(crate) marks: Vec<(f64, String)>,
+    /// The shaded ranges, and their name in the key.
+    pub(crate) shaded: (Vec<(f64, f64)>, String),
 }
 
 impl Axis {
@@ -34,6 +36,7 @@ impl Axis {
             title: title.into(),
             scale,
             marks: Vec::new(),
+            shaded: Default::default(),
         }
     }
 
@@ -41,6 +44,13 @@ impl Axis {
     #[must_use]
     pub fn mark(mut self, value: f64, label: &str) -> Self {
         self.marks.push((value, label.into()));
+        self
+    }
+
+    /// Shades these ranges of a horizontal axis. The key explains them with `label`.
+    #[must_use]
+    pub fn shade(mut self, ranges: impl Iterator<Item = (f64, f64)>, label: &str) -> Self {
+        self.shaded = (ranges.collect(), label.into());
         self
     }
 

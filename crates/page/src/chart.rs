@@ -24,7 +24,7 @@ pub struct Chart {
 pub struct Series {
     /// Its name in the key.
     pub name: String,
-    /// Its points as (x, y). Those that aren't finite are left out.
+    /// The points as (x, y). Points that aren't finite are left out.
     pub points: Vec<(f64, f64)>,
 }
 
@@ -62,6 +62,18 @@ impl Chart {
                 "<svg viewBox=\"0 0 100 100\" preserveAspectRatio=\"none\">{line} points=\"{places}\"/></svg>{dots}"
             );
             key += &format!("<span><svg aria-hidden=\"true\">{line} points=\"0,5 28,5\"/></svg>{name}</span>");
+        }
+        let (shaded, label) = &self.x.shaded;
+        for (from, to) in shaded {
+            let [left, right] = [from, to].map(|value| x.place(*value).clamp(0.0, 100.0));
+            svg += &format!(
+                "<rect class=\"shade\" x=\"{left:.2}%\" width=\"{:.2}%\" height=\"100%\"/>",
+                right - left
+            );
+        }
+        if !shaded.is_empty() {
+            let sample = "<svg aria-hidden=\"true\"><rect class=\"shade\" width=\"28\" height=\"10\"/></svg>";
+            key += &format!("<span>{sample}{}</span>", escape(label));
         }
         Some(format!(
             "<figure>{}<svg role=\"img\" aria-label=\"{}\">{svg}</svg><div class=\"key\">{key}</div></figure>",
