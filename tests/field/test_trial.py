@@ -25,10 +25,13 @@ LONG = "--duration", "1h", "--slice", "10m", *CAIRN_FIRST
 
 
 class Trial:
+    """`against` is the rival, or the trial that this standby run follows."""
+
     def __init__(self, bed, routers, against, *options):
         self.file = bed.folder / f"trial-{time.monotonic_ns()}.json"
         urls = ",".join(router.url for router in routers)
-        self.process = bed.start(self.file.stem, ["trial", "--router", urls, "--against", against, "-o", str(self.file), *SLOS, *options])
+        step = ("--standby", str(against.file)) if isinstance(against, Trial) else ("--against", against, *SLOS)
+        self.process = bed.start(self.file.stem, ["trial", "--router", urls, *step, "-o", str(self.file), *options])
 
     def report(self):
         # The command first creates an empty file and removes it, to see whether it can write there.
@@ -66,7 +69,7 @@ def error_of(bed, router, *options):
     return done.stderr
 
 
-def test_cairn_beats_a_failing_router_without_its_spare_engine(today):
+def test_cairn_beats_a_failing_router_and_then_serves_alone(today):
     engines, numbers, other = by_name(3), itertools.count(), OtherRouter()
     other.respond = lambda request: other.complete(request) if next(numbers) % 2 else ERROR
     _, routers = cluster(today, engines, 2, pass_through_url=other.url, policy="pass-through")
@@ -79,7 +82,20 @@ def test_cairn_beats_a_failing_router_without_its_spare_engine(today):
     assert "on 2 routers" in trial.process.text()
     assert report["verdict"] == "better" and report["difference"]["low"] < 0.5 < report["difference"]["high"], report
     assert report["sentence"].startswith("On 2 of your 3 engines, Cairn met the SLOs for 100")
-    assert report["saving"] == {"engines": 1, "gpus": 8, "monthly": 11_680} and "$11,680" in html.read_text()
+    assert report["saving"] is None and "11,680" not in html.read_text() and f"--standby {trial.file}" in trial.process.text()
+    for options, remedy in [(("--duration", "20s"), "from 24 s to 7 days"), (("-o", str(trial.file)), "would overwrite")]:
+        assert remedy in error_of(today, routers[0], "--standby", str(trial.file), *options)
+    assert "is no JSON report" in error_of(today, routers[0], "--standby", str(html))
+
+    # Twice the clients reach the trial's load on a busy machine too.
+    with steady_clients([router.url for router in routers] * 4):
+        report = Trial(today, routers[:1], trial, "--duration", "24s", "--html", str(html)).finish()
+        assert report["saving"] == {"engines": 1, "gpus": 8, "monthly": 11_680}, report["conclusion"]
+        assert "$11,680" in html.read_text() and f"on standby: {engines[2].url}" in html.read_text()
+        for engine in engines[:2]:
+            engine.routes["/v1/completions"] = lambda _: ERROR
+        report = Trial(today, routers[:1], trial).finish(1)
+    assert (report["verdict"], report["saving"], report["standby"]["duration_ms"]) == ("stopped", None, 86_400_000)
     assert engines[0].completions() and not engines[2].completions()
     assert not any(pool_of(router)["in_trial"] for router in routers)
 
@@ -128,7 +144,7 @@ def test_trial_stops_below_its_floor(today):
     with steady_clients([router.url] * 2):
         trial = Trial(today, [router], other.url, "--spare", "1", "--floor", "90%", *LONG)
         report = trial.finish(1)
-    assert report["verdict"] == "stopped" and report["elapsed_ms"] < 60_000 and report["saving"] is None
+    assert report["verdict"] == "stopped" and report["elapsed_ms"] < 30_000 and report["ending"]["cause"]["kind"] == "failures"
     assert "The floor was 90" in trial.process.text() and router.complete({"model": "m", "prompt": "a"}).status == 200
 
 
@@ -143,7 +159,7 @@ def test_death_of_the_other_router_ends_the_trial_and_fails_no_request(today):
     assert set(statuses) == {200} and report["verdict"] == "undecided" and "didn't respond" in report["ending"]["cause"]
 
 
-def test_restarted_router_and_changed_fleet_are_named_and_left_out(today):
+def test_pairs_count_again_after_a_restart_and_a_lost_engine(today):
     engines, port = by_name(3), Port()
     index, [router] = cluster(today, engines)
     second = today.router_of(index, engines, name="second", listen=str(port))
@@ -154,14 +170,17 @@ def test_restarted_router_and_changed_fleet_are_named_and_left_out(today):
         second = today.router_of(index, engines, name="second", listen=str(port))
         wait_until("it takes part again", lambda: pool_of(second)["in_trial"] and "router second" in trial.reasons())
         today.run("drain", engines[0].url, "--index", index)
-        wait_until("the change shows", lambda: "more or fewer engines" in trial.reasons())
         # The spare engine takes the place of the drained one.
-        pairs = len(trial.report()["pairs"])
-        wait_until("further pairs", lambda: len(trial.report()["pairs"]) > pairs + 1)
+        wait_until("most pairs that count have two engines", lambda: trial.report()["design"]["engines"] == 2)
         trial.process.signal(signal.SIGINT)
         report = trial.finish(1)
-    assert set(statuses) == {200} and not any(pair["counts"] for pair in report["pairs"][pairs:])
+    assert set(statuses) == {200} and report["sentence"].startswith("On your 2 engines")
     port.release()
+
+
+def test_trial_ends_once_it_cannot_reach_a_verdict(today):
+    report = Trial(today, [today.router(by_name(2))], "random", "--duration", "24s", "--slice", "3s").finish(1)
+    assert report["elapsed_ms"] < 24_000 and "a side had no requests" in report["ending"]["cause"]
 
 
 @pytest.mark.skipif(not RELEASES, reason="set CAIRN_RELEASES to a directory with the program cairn-403a90e")

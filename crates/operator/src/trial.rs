@@ -1,4 +1,5 @@
 //! `cairn trial`: lets Cairn and a rival take turns on a running fleet, and reports which one met the SLOs more often.
+//! With `--standby`, Cairn has all turns.
 //!
 //! The command holds a lease at each router, and `cairn-trial` has the statistics (ADR 37).
 
@@ -17,7 +18,7 @@ use cairn_cli::interrupt::Interrupt;
 use cairn_cli::output::counted;
 use cairn_cli::{block_on, output};
 use cairn_router::trial::{Page, Poll};
-use cairn_trial::{Ending, Report};
+use cairn_trial::{Report, Trial, TrialState};
 
 pub use self::args::TrialArgs;
 use self::experiment::Experiment;
@@ -37,6 +38,7 @@ const WATCH_MS_MAX: u64 = 120_000;
 /// Runs the command.
 pub fn run(args: &TrialArgs) -> anyhow::Result<()> {
     args.check()?;
+    let standby = args.standby_run()?;
     let mut session = Session {
         args,
         routers: Routers::new(&args.access, args.access.routers(&args.router)?),
@@ -46,15 +48,19 @@ pub fn run(args: &TrialArgs) -> anyhow::Result<()> {
         started: Instant::now(),
         poll: Poll {
             id: rand::random(),
-            pool: args.pool.clone(),
-            against: args.against.clone(),
-            slos_ms: args.slos_ms(),
+            pool: standby
+                .as_ref()
+                .map(|run| run.design().pool.clone())
+                .or(args.pool.clone()),
+            against: args.against().into(),
+            slos_ms: args.slos_ms(standby.as_ref()),
             now_ms: 0,
             turns: Vec::new(),
             spare: Vec::new(),
             received: None,
             is_last: false,
         },
+        standby,
     };
     let report = block_on(session.run())?;
     let saved = session.files.save(&report);
@@ -64,12 +70,19 @@ pub fn run(args: &TrialArgs) -> anyhow::Result<()> {
     }
     saved?;
     output::note(format!("saved in {}", session.files.names()));
-    match report.ending {
-        Ending::Complete | Ending::Running => Ok(()),
-        Ending::Stopped(stop) => {
+    if report.standby_reference.is_some() && report.standby.is_none() {
+        let routers = String::from_iter(args.router.iter().map(|url| format!(" --router {url}")));
+        let file = session.files.json_path().display();
+        output::note(format!(
+            "next: cairn trial{routers} --standby {file} --html standby.html"
+        ));
+    }
+    match report.last_state() {
+        TrialState::Complete | TrialState::Running => Ok(()),
+        TrialState::Stopped(stop) => {
             bail!("the trial has stopped, and the routers are back at their configuration. {stop}")
         }
-        Ending::Interrupted(cause) => bail!("the trial was interrupted: {cause}"),
+        TrialState::Interrupted(cause) => bail!("the trial was interrupted: {cause}"),
     }
 }
 
@@ -83,6 +96,8 @@ struct Session<'a> {
     started: Instant,
     /// The next poll.
     poll: Poll,
+    /// The run of `--standby`, until it begins.
+    standby: Option<Trial>,
 }
 
 impl Session<'_> {
@@ -90,7 +105,7 @@ impl Session<'_> {
         let mut experiment = self.prepare().await;
         let ending = match &mut experiment {
             Ok(experiment) => self.take_turns(experiment).await,
-            Err(_) => Ending::Running,
+            Err(_) => TrialState::Running,
         };
         // A router that misses this ends its lease by itself.
         (self.poll.turns, self.poll.is_last) = (Vec::new(), true);
@@ -107,11 +122,13 @@ impl Session<'_> {
         round.check_all_responded()?;
         let first: Page = round.pages.first().context("name a router with --router")?.clone();
         self.poll.pool = Some(first.pool.clone());
-        self.args.design(&first)?;
-        fleet::Fleet::new(&first, self.args.spare)?;
-        let watch_ms = match self.args.slice {
-            Some(_) => WATCH_MS_MIN,
-            None => (self.args.duration_ms() / WATCHED_ONE_IN).clamp(WATCH_MS_MIN, WATCH_MS_MAX),
+        if self.standby.is_none() {
+            self.args.design(&first)?;
+            fleet::Fleet::new(&first, self.args.spare)?;
+        }
+        let watch_ms = match self.args.slice.is_some() || self.standby.is_some() {
+            true => WATCH_MS_MIN,
+            false => (self.args.duration_ms() / WATCHED_ONE_IN).clamp(WATCH_MS_MIN, WATCH_MS_MAX),
         };
         output::note(format!(
             "watching the traffic of {} for {} s",
@@ -129,7 +146,10 @@ impl Session<'_> {
                 self.routers.check_complete(&round, &self.parts)?;
             }
         }
-        let experiment = Experiment::new(self.args, &round, &watched, &self.parts, self.now_ms())?;
+        let experiment = match self.standby.take() {
+            Some(run) => Experiment::standby(run, &round, &watched, self.now_ms())?,
+            None => Experiment::new(self.args, &round, &watched, &self.parts, self.now_ms())?,
+        };
         output::note(experiment.plan_in_words(&counted(self.parts.count() as u64, "router")));
         output::note(format!(
             "the results so far go to {}; Ctrl-C ends the trial",
@@ -138,7 +158,7 @@ impl Session<'_> {
         Ok(experiment)
     }
 
-    async fn take_turns(&mut self, experiment: &mut Experiment) -> Ending {
+    async fn take_turns(&mut self, experiment: &mut Experiment) -> TrialState {
         loop {
             (self.poll.turns, self.poll.spare) = (experiment.turns(self.now_ms()), experiment.spare());
             let round = self.round().await;
@@ -148,8 +168,15 @@ impl Session<'_> {
                 return ending;
             }
             if self.files.is_due().await {
-                let report = experiment.report(&self.parts, now_ms, &Ending::Running);
+                let report = experiment.report(&self.parts, now_ms, &TrialState::Running);
                 experiment.tell_progress(&report);
+                // The pairs of a router that has only missed this poll will count again.
+                if let Some(cause) = report
+                    .dead_end()
+                    .filter(|_| self.parts.unheard(now_ms).next().is_none())
+                {
+                    return TrialState::Interrupted(cause);
+                }
                 self.files.start_saving(report);
             }
             self.pause().await;

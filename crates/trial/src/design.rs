@@ -11,7 +11,7 @@ const MARGIN: f64 = 0.02;
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Design {
-    /// The pool's name. It may be empty.
+    /// The pool's name, which may be empty.
     pub pool: String,
     /// The rival's policy or address.
     pub rival: String,
@@ -55,7 +55,7 @@ pub struct Slo {
 pub struct Forecast {
     /// The engines that the plan gives Cairn.
     pub engines: u32,
-    /// Its SLO attainment on them.
+    /// Cairn's SLO attainment on these engines.
     pub attainment: f64,
 }
 
@@ -75,7 +75,9 @@ impl Design {
         self.margin.unwrap_or(MARGIN)
     }
 
-    pub(crate) fn cairn_engines(&self) -> u32 {
+    /// The engines that Cairn uses.
+    #[must_use]
+    pub fn cairn_engines(&self) -> u32 {
         self.engines.saturating_sub(self.spare)
     }
 }

@@ -4,9 +4,9 @@ use cairn_page::{Axis, Chart, Page, Scale, Series, grouped, milliseconds, percen
 use serde_json::{Value, json};
 
 use crate::histogram::Percentiles;
-use crate::report::{Group, Report, Sides};
+use crate::report::{Group, PairResult, Report, Sides};
 use crate::tally::Summary;
-use crate::words::{counted, range, slo_words, span};
+use crate::words::{counted, range, slo_sentence, slo_words, span};
 
 type Table = Vec<Vec<String>>;
 
@@ -17,9 +17,14 @@ impl Report {
     /// For a terminal.
     #[must_use]
     pub fn text(&self) -> String {
-        let mut parts = vec![self.sentence(), self.conclusions().join("\n")];
+        let mut parts = vec![self.headlines().join("\n\n")];
+        parts.extend(self.explanations().reduce(|a, b| a + "\n" + &b));
         let warnings = self.warnings().into_iter().map(|warning| format!("- {warning}"));
         parts.extend(warnings.reduce(|a, b| a + "\n" + &b));
+        parts.extend(
+            self.earlier_trial_words()
+                .map(|words| format!("The trial before the standby run:\n{words}")),
+        );
         parts.extend(self.tables().iter().map(|(_, table)| aligned(table)));
         let settings = self
             .settings()
@@ -43,20 +48,24 @@ impl Report {
     /// A page that needs no other file.
     #[must_use]
     pub fn html(&self) -> String {
-        let title = if self.design.simulated {
-            "Simulated trial"
-        } else {
-            "Trial"
+        let title = match (self.design.simulated, &self.standby) {
+            (true, _) => "Simulated trial",
+            (false, Some(_)) => "Standby run",
+            (false, None) => "Trial",
         };
         let mut page = Page::new(&format!("{title}: Cairn against {}", self.design.rival));
-        page.verdict(&self.sentence());
-        page.verdict(&self.conclusion());
-        for text in self.saving_words().into_iter().chain(self.forecast_words()) {
-            page.text(&text);
-        }
+        self.headlines().iter().for_each(|text| page.verdict(text));
+        self.explanations().for_each(|text| page.text(&text));
         page.doubts(&self.warnings());
+        if let Some(standby) = &self.standby {
+            page.heading("The standby run");
+            standby.charts().iter().for_each(|chart| page.chart(chart));
+        }
         if !self.pairs.is_empty() {
-            page.heading("The slices");
+            page.heading("The trial's slices");
+            if let Some(words) = self.earlier_trial_words() {
+                page.text(&words);
+            }
             let mut attainment = Axis::new("SLO attainment in each slice", Scale::Percent);
             if let Some(floor) = self.design.floor {
                 attainment = attainment.mark(100.0 * floor, "floor");
@@ -64,7 +73,7 @@ impl Report {
             page.chart(&self.chart(attainment, |side| Some(100.0 * side.attainment?)));
             let ttft = Axis::new("TTFT p90 in each slice, in ms", Scale::Linear);
             page.chart(&self.chart(ttft, |side| Some(side.ttft_ms?.p90)));
-            let counted_s = (self.schedule.slice_ms() - self.schedule.warm_up_ms()) as f64 / 1e3;
+            let counted_s = self.schedule.counted_ms() as f64 / 1e3;
             let load = Axis::new("Requests per second in each slice", Scale::Linear);
             page.chart(&self.chart(load, |side| {
                 (side.requests > 0).then(|| side.requests as f64 / counted_s)
@@ -84,9 +93,25 @@ impl Report {
         page.finish()
     }
 
-    fn conclusions(&self) -> Vec<String> {
-        let all = [Some(self.conclusion()), self.saving_words(), self.forecast_words()];
-        all.into_iter().flatten().collect()
+    /// The result and the verdict of the last step.
+    fn headlines(&self) -> [String; 2] {
+        let of_standby = self.standby.as_ref().map(|standby| standby.sentence(self));
+        [of_standby.unwrap_or_else(|| self.sentence()), self.conclusion()]
+    }
+
+    fn explanations(&self) -> impl Iterator<Item = String> {
+        let all = [
+            slo_sentence(self.design.slo()),
+            self.saving_words(),
+            self.next_step_words(),
+            self.forecast_words(),
+        ];
+        all.into_iter().flatten()
+    }
+
+    fn earlier_trial_words(&self) -> Option<String> {
+        let standby = self.standby.as_ref()?;
+        Some(format!("{} {}", self.sentence(), standby.trial_conclusion))
     }
 
     fn rival_label(&self) -> &str {
@@ -104,11 +129,15 @@ impl Report {
                 .filter_map(|pair| Some((pair.number as f64, value(side(&pair.sides))?)))
                 .collect(),
         };
+        let is_dropped =
+            |pair: &&PairResult| !pair.counts && pair.number as u64 <= self.elapsed_ms / self.schedule.pair_ms();
+        let dropped = self.pairs.iter().filter(is_dropped).map(|pair| pair.number as f64);
         Chart {
             x: Axis::new(
                 &format!("pair of slices, {} each", span(self.schedule.pair_ms())),
                 Scale::Count,
-            ),
+            )
+            .shade(dropped.map(|at| (at - 0.5, at + 0.5)), "dropped pair"),
             y,
             series: vec![
                 series("Cairn", |sides| &sides.cairn),

@@ -3,7 +3,7 @@
 //! Each side's attainment is the share of all its requests, so a busy slice weighs more than a quiet one. Requests of one slice aren't
 //! independent, but pairs nearly are. So the variance comes from leaving out one pair at a time (the jackknife).
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::tally::Count;
 
@@ -17,7 +17,7 @@ const POWER: f64 = 0.842;
 const PAIRS_ADVISED_MAX: usize = 100_000;
 
 /// Cairn's SLO attainment minus the rival's, as shares, with its 95 % interval.
-#[derive(Clone, Copy, PartialEq, Debug, Serialize)]
+#[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Interval {
     /// The measured difference.
     pub value: f64,
@@ -27,11 +27,11 @@ pub struct Interval {
     pub high: f64,
 }
 
-/// A weighted sum of shares, and its standard error.
+/// A value that the pairs estimate, and its standard error.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Estimate {
     pub(crate) value: f64,
-    error: f64,
+    pub(crate) error: f64,
     pairs: usize,
 }
 
@@ -68,6 +68,29 @@ impl Estimate {
             error: jackknife.max(independent.sum()).sqrt(),
             pairs: pairs.len(),
         })
+    }
+
+    /// The mean of one value for each pair, without the `trimmed` share at each end (Tukey and McLaughlin's trimmed t-test).
+    /// `None` unless two finite values remain.
+    pub(crate) fn mean(values: impl Iterator<Item = f64>, trimmed: f64) -> Option<Self> {
+        let mut all = Vec::from_iter(values.filter(|value| value.is_finite()));
+        all.sort_by(f64::total_cmp);
+        let cut = (trimmed * all.len() as f64) as usize;
+        let kept @ [low, .., high] = &all[cut..all.len() - cut] else {
+            return None;
+        };
+        let winsorized = || all.iter().map(|value| value.clamp(*low, *high));
+        let (centre, count) = (winsorized().sum::<f64>() / all.len() as f64, kept.len() as f64);
+        let squares: f64 = winsorized().map(|value| (value - centre).powi(2)).sum();
+        Some(Self {
+            value: kept.iter().sum::<f64>() / count,
+            error: (squares / (count - 1.0) / count).sqrt(),
+            pairs: kept.len(),
+        })
+    }
+
+    pub(crate) fn is_above_zero(&self) -> bool {
+        self.value > self.half_width()
     }
 
     fn half_width(&self) -> f64 {

@@ -11,7 +11,7 @@ const VALUE_MIN: f64 = 0.1;
 const VALUE_MAX: f64 = 1e9;
 
 /// Percentiles of a time.
-#[derive(Clone, Copy, PartialEq, Debug, Serialize)]
+#[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Percentiles {
     /// The median.
     pub p50: f64,

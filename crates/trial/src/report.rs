@@ -1,6 +1,7 @@
 //! The figures of a trial.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
@@ -8,9 +9,12 @@ use crate::design::Design;
 use crate::estimate::{Estimate, Interval};
 use crate::floor::Stop;
 use crate::schedule::{Schedule, Side};
+use crate::standby::StandbyResult;
+use crate::standby::reference::StandbyReference;
 use crate::tally::{Count, Slice, Summary, Tally};
 use crate::trial::{Pair, Trial};
 use crate::verdict::{self, Obstacle, PAIRS_MIN, Verdict};
+use crate::veto::{self, Veto};
 
 /// The hours of a month: a twelfth of a year.
 pub const MONTH_HOURS: f64 = 730.0;
@@ -18,16 +22,21 @@ pub const MONTH_HOURS: f64 = 730.0;
 const PENDING_ONE_IN: u64 = 50;
 /// A pair is dropped if more than one request in this many ran on the wrong side.
 const OFF_SCHEDULE_ONE_IN: u64 = 20;
+/// A pair is dropped if one slice had less than this share of the other's engines. Smaller changes hit both sides alike, because the
+/// order is random.
+const ENGINES_SHARE_MIN: f64 = 0.9;
+/// A cause that has dropped [`PAIRS_MIN`] pairs in a row, for at least this time, is unlikely to end by itself.
+const LASTING_MS: u64 = 60_000;
 /// Long prompts are at least one in this many.
 const LONG_ONE_IN: u64 = 20;
 
 /// Whether and how a trial has ended.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "state", content = "cause")]
-pub enum Ending {
-    /// It hasn't ended.
+pub enum TrialState {
+    /// The trial hasn't ended.
     Running,
-    /// All its slices have run.
+    /// All slices have run.
     Complete,
     /// Cairn's side fell below the floor.
     Stopped(Stop),
@@ -36,23 +45,29 @@ pub enum Ending {
 }
 
 /// The result of a trial. All shares are from 0 to 1, and all figures but `pairs` come from the pairs that count.
-#[derive(Clone, PartialEq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Report {
-    /// The result.
+    /// The result, which includes that of the standby run.
     pub verdict: Verdict,
-    /// Why it is undecided.
+    /// Why the verdict is undecided.
     pub obstacle: Option<Obstacle>,
     /// How much longer a trial would have to be for a verdict, if the figures stay as they are.
     pub longer_ms: Option<u64>,
     /// Whether and how the trial has ended.
-    pub ending: Ending,
+    pub ending: TrialState,
     /// The time that its slices have run.
     pub elapsed_ms: u64,
     /// Cairn's SLO attainment minus the rival's.
     pub difference: Option<Interval>,
     /// The loss that still counts as "as good".
     pub margin: f64,
-    /// What the verdict allows to save.
+    /// The evidence that rules out a verdict for Cairn.
+    pub vetoes: Vec<Veto>,
+    /// Set if a standby run may follow the trial.
+    pub standby_reference: Option<StandbyReference>,
+    /// The standby run that has followed the trial.
+    pub standby: Option<StandbyResult>,
+    /// The saving that the standby run has confirmed.
     pub saving: Option<Saving>,
     /// Set if the difference changes in the course of a slice.
     pub carry_over: Option<CarryOver>,
@@ -72,14 +87,14 @@ pub struct Report {
     pub pairs: Vec<PairResult>,
     /// What the program that ran the trial has noted.
     pub notes: Vec<String>,
-    /// The settings.
+    /// The settings, with the median number of engines.
     pub design: Design,
     /// The schedule.
     pub schedule: Schedule,
 }
 
 /// A value for each side.
-#[derive(Clone, Copy, PartialEq, Debug, Serialize)]
+#[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Sides<T> {
     /// Cairn's.
     pub cairn: T,
@@ -97,7 +112,7 @@ impl<T> Sides<T> {
 }
 
 /// A part of the requests.
-#[derive(Clone, PartialEq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Group {
     /// The priority class, or the length of the prompts.
     pub name: String,
@@ -109,7 +124,7 @@ pub struct Group {
 }
 
 /// The difference in the two halves of the time that counts in each slice.
-#[derive(Clone, Copy, PartialEq, Debug, Serialize)]
+#[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct CarryOver {
     /// Soon after a switch.
     pub early: Interval,
@@ -118,7 +133,7 @@ pub struct CarryOver {
 }
 
 /// What the spare engines cost.
-#[derive(Clone, Copy, PartialEq, Debug, Serialize)]
+#[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Saving {
     /// The spare engines.
     pub engines: u32,
@@ -129,7 +144,7 @@ pub struct Saving {
 }
 
 /// Pairs that don't count.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Exclusion {
     /// Their numbers, from 1.
     pub pairs: Vec<usize>,
@@ -138,7 +153,7 @@ pub struct Exclusion {
 }
 
 /// One pair of slices, without their warm-ups.
-#[derive(Clone, PartialEq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct PairResult {
     /// Its number, from 1.
     pub number: usize,
@@ -162,12 +177,16 @@ impl Pair {
 
     fn exclusion(&self) -> Option<&str> {
         let is_mixed = self.sum(|slice| slice.off_schedule) * OFF_SCHEDULE_ONE_IN > self.requests();
-        (self.excluded.as_deref()).or(is_mixed.then_some("routers didn't follow the schedule"))
+        let engines = self.slices[0].engines().zip(self.slices[1].engines());
+        let is_uneven = engines.is_some_and(|(a, b)| a.min(b) < ENGINES_SHARE_MIN * a.max(b));
+        (self.excluded.as_deref())
+            .or(is_mixed.then_some("routers didn't follow the schedule"))
+            .or(is_uneven.then_some("the pool had more engines in one slice than in the other"))
     }
 }
 
 impl Report {
-    pub(crate) fn new(trial: &Trial, now_ms: u64, ending: &Ending) -> Self {
+    pub(crate) fn new(trial: &Trial, now_ms: u64, ending: &TrialState) -> Self {
         let schedule = trial.schedule;
         let elapsed_ms = now_ms.min(schedule.duration_ms());
         let (mut counted, mut pairs, mut pairs_pending) = (Vec::new(), Vec::new(), 0);
@@ -201,6 +220,9 @@ impl Report {
             elapsed_ms,
             difference: estimate.map(|estimate| estimate.interval()),
             margin: trial.design.margin(),
+            vetoes: Vec::new(),
+            standby_reference: None,
+            standby: None,
             saving: None,
             carry_over: carry_over(&counted),
             all,
@@ -211,16 +233,73 @@ impl Report {
             excluded,
             pairs,
             notes: trial.notes.clone(),
-            design: trial.design.clone(),
+            design: trial.design_during(counted.iter().copied()),
             schedule,
         };
         match verdict::decide(&report) {
             Ok(verdict) => report.verdict = verdict,
             Err(obstacle) => report.obstacle = Some(obstacle),
         }
+        // A longer trial would narrow a wide interval, but not lift a veto.
+        if report.verdict.is_for_cairn() || report.obstacle == Some(Obstacle::WideInterval) {
+            report.vetoes = veto::find(&report, &trial.log);
+        }
+        if let Some(veto) = report.vetoes.first() {
+            (report.verdict, report.obstacle) = (Verdict::Undecided, Some(veto.obstacle));
+        }
         report.longer_ms = report.longer_ms(estimate);
-        report.saving = report.saving();
+        // A standby run must carry the trial's peak, so it settles that veto.
+        let is_promising = report.verdict.is_for_cairn() || report.obstacle == Some(Obstacle::UnseenLoad);
+        if is_promising && report.design.spare > 0 && !verdict::most_requests_miss(&report) {
+            report.standby_reference = StandbyReference::new(&report, &trial.log);
+        }
         report
+    }
+
+    /// The state of the standby run, or else that of the trial.
+    #[must_use]
+    pub fn last_state(&self) -> &TrialState {
+        self.standby.as_ref().map_or(&self.ending, |standby| &standby.ending)
+    }
+
+    /// Says why a running trial won't reach a verdict, as the text of [`TrialState::Interrupted`].
+    #[must_use]
+    pub fn dead_end(&self) -> Option<String> {
+        if let Some(standby) = &self.standby {
+            return standby.dead_end();
+        }
+        let (planned, pair_ms) = (self.schedule.pairs(), self.schedule.pair_ms());
+        let over = self.pairs.get(..(self.elapsed_ms / pair_ms) as usize)?;
+        let dropped = |pair: &PairResult| {
+            self.excluded
+                .iter()
+                .find(|exclusion| exclusion.pairs.contains(&pair.number))
+        };
+        let is_lost = |pair: &&PairResult| {
+            dropped(pair).is_some() || pair.sides.cairn.requests.min(pair.sides.rival.requests) == 0
+        };
+        let lost = over.iter().filter(is_lost).count();
+        // Traffic that has paused may return, unlike traffic that never came.
+        let in_a_row = over
+            .iter()
+            .rev()
+            .take_while(|pair| lost == over.len() || dropped(pair).is_some())
+            .count();
+        let is_lasting = in_a_row >= PAIRS_MIN && in_a_row as u64 * pair_ms >= LASTING_MS;
+        // A trial that has enough pairs gets its verdict at the end, and one that was planned without them needs none.
+        let needs_pairs = planned >= PAIRS_MIN && over.len() < planned && over.len() - lost < PAIRS_MIN;
+        let reason =
+            dropped(over.iter().rfind(is_lost)?).map_or("a side had no requests", |exclusion| &exclusion.reason);
+        (needs_pairs && (is_lasting || planned - lost < PAIRS_MIN))
+            .then(|| format!("too few pairs count for a verdict, because {reason}"))
+    }
+
+    /// The time after the warm-up of a side's slice, in each pair that counts.
+    pub(crate) fn counted_times(&self, side: Side) -> impl Iterator<Item = Range<u64>> {
+        self.pairs.iter().filter(|pair| pair.counts).map(move |pair| {
+            let end_ms = (2 * pair.number as u64 - u64::from(pair.first == side)) * self.schedule.slice_ms();
+            end_ms - self.schedule.counted_ms()..end_ms
+        })
     }
 
     fn longer_ms(&self, estimate: Option<Estimate>) -> Option<u64> {
@@ -235,16 +314,6 @@ impl Report {
         };
         let more = needed.max(PAIRS_MIN).saturating_sub(self.pairs_counted).max(1);
         Some((more as u64).saturating_mul(self.schedule.pair_ms()))
-    }
-
-    fn saving(&self) -> Option<Saving> {
-        let design = &self.design;
-        let gpus = f64::from(design.spare) * design.gpus_per_engine.unwrap_or(1.0);
-        (self.verdict.is_for_cairn() && design.spare > 0 && !verdict::most_requests_miss(self)).then(|| Saving {
-            engines: design.spare,
-            gpus: design.gpus_per_engine.map(|_| gpus),
-            monthly: design.gpu_hour_price.map(|price| (price * MONTH_HOURS * gpus).round()),
-        })
     }
 }
 

@@ -60,9 +60,9 @@ pub struct Request {
 pub(crate) enum Judgement {
     Met,
     Missed,
-    /// It is done, and no SLO applies to what was measured.
+    /// The request is done, and no SLO applies to what was measured.
     Unchecked,
-    /// It is open, and in time so far.
+    /// The request is open, and in time so far.
     Pending,
 }
 

@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 /// A trial keeps histograms for each slice, so their number has a limit.
 pub(crate) const PAIRS_MAX: u64 = 1_000;
 const SLICE_MS_MIN: u64 = 100;
+/// A standby run drops time in whole pairs, so its pairs are short.
+const STANDBY_PAIR_MS: u64 = 10_000;
 
 /// An automatic slice leaves at least this many pairs. With fewer, Student's quantile widens the interval quickly.
 const PAIRS_WANTED_MIN: u64 = 8;
@@ -55,6 +57,8 @@ pub struct Schedule {
     seed: u64,
     slice_ms: u64,
     duration_ms: u64,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_standby: bool,
 }
 
 #[derive(Deserialize)]
@@ -62,13 +66,18 @@ struct Unchecked {
     seed: u64,
     slice_ms: u64,
     duration_ms: u64,
+    #[serde(default)]
+    is_standby: bool,
 }
 
 impl TryFrom<Unchecked> for Schedule {
     type Error = InvalidSchedule;
 
     fn try_from(fields: Unchecked) -> Result<Self, Self::Error> {
-        Self::new(fields.seed, fields.slice_ms, fields.duration_ms)
+        Ok(Self {
+            is_standby: fields.is_standby,
+            ..Self::new(fields.seed, fields.slice_ms, fields.duration_ms)?
+        })
     }
 }
 
@@ -84,9 +93,25 @@ impl Schedule {
                 seed,
                 slice_ms,
                 duration_ms: pairs * 2 * slice_ms,
+                is_standby: false,
             }),
             pairs => Err(InvalidSchedule::ManyPairs(pairs)),
         }
+    }
+
+    /// A schedule in which Cairn has all slices.
+    pub(crate) fn standby(duration_ms: u64) -> Result<Self, InvalidSchedule> {
+        let pairs = (duration_ms / STANDBY_PAIR_MS).clamp(1, PAIRS_MAX);
+        Ok(Self {
+            is_standby: true,
+            ..Self::new(0, duration_ms / pairs / 2, duration_ms)?
+        })
+    }
+
+    /// Whether this is a standby run, in which Cairn has all slices.
+    #[must_use]
+    pub fn is_standby(&self) -> bool {
+        self.is_standby
     }
 
     /// The number of the slice at this time, from 0, and its side. `None` after the end.
@@ -94,7 +119,7 @@ impl Schedule {
     pub fn slice_at(&self, ms: u64) -> Option<(usize, Side)> {
         let slice = (ms < self.duration_ms).then(|| ms / self.slice_ms)?;
         let cairn_is_second = mix(mix(self.seed).wrapping_add(slice / 2)) >> 63;
-        let is_cairn = slice % 2 == cairn_is_second;
+        let is_cairn = self.is_standby || slice % 2 == cairn_is_second;
         Some((slice as usize, if is_cairn { Side::Cairn } else { Side::Rival }))
     }
 
@@ -126,6 +151,11 @@ impl Schedule {
     #[must_use]
     pub fn warm_up_ms(&self) -> u64 {
         self.slice_ms / 4
+    }
+
+    /// The length of a slice without its warm-up.
+    pub(crate) fn counted_ms(&self) -> u64 {
+        self.slice_ms - self.warm_up_ms()
     }
 
     pub(crate) fn pair_ms(&self) -> u64 {

@@ -64,13 +64,13 @@ impl Sum for Count {
 }
 
 /// What one side did with some requests.
-#[derive(Clone, PartialEq, Debug, Serialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Summary {
     /// The requests that count.
     pub requests: u64,
-    /// Those within their SLOs.
+    /// The requests within their SLOs.
     pub met: u64,
-    /// Their share.
+    /// The SLO attainment: `met` divided by `requests`.
     pub attainment: Option<f64>,
     /// Requests that were rejected or ended with an error.
     pub failed: u64,
@@ -179,9 +179,17 @@ pub(crate) struct Slice {
     pub(crate) off_schedule: u64,
     /// Open requests that may still meet their SLOs.
     pub(crate) pending: u64,
+    /// How often the engines were counted, and the sum of these counts.
+    pub(crate) engine_samples: [u64; 2],
 }
 
 impl Slice {
+    /// The mean number of engines that took requests.
+    pub(crate) fn engines(&self) -> Option<f64> {
+        let [samples, sum] = self.engine_samples;
+        (samples > 0).then(|| sum as f64 / samples as f64)
+    }
+
     pub(crate) fn count(&self) -> Count {
         self.halves[0] + self.halves[1]
     }

@@ -4,12 +4,15 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use crate::activity::ActivityLog;
 use crate::design::Design;
 use crate::floor::{Stop, Watch};
 use crate::histogram::Histogram;
-use crate::report::{Ending, Report};
+use crate::report::{Report, TrialState};
 use crate::request::{Judgement, Outcome, Request};
 use crate::schedule::{Schedule, Side};
+use crate::standby::StandbyState;
+use crate::standby::reference::StandbyReference;
 use crate::tally::{Count, Slice};
 
 /// Further priority classes share one row.
@@ -27,6 +30,9 @@ pub struct Trial {
     pub(crate) schedule: Schedule,
     pub(crate) pairs: Vec<Pair>,
     pub(crate) notes: Vec<String>,
+    pub(crate) log: ActivityLog,
+    /// `None` unless this is a standby run.
+    pub(crate) standby: Option<Box<StandbyState>>,
     classes: BTreeSet<String>,
     outputs: Histogram,
     watch: Watch,
@@ -49,19 +55,21 @@ impl Trial {
             schedule,
             pairs: vec![Pair::default(); schedule.pairs()],
             notes: Vec::new(),
+            log: ActivityLog::new(&schedule),
+            standby: None,
             classes: BTreeSet::new(),
             outputs: Histogram::default(),
             watch: Watch::default(),
         }
     }
 
-    /// Its settings.
+    /// The settings.
     #[must_use]
     pub fn design(&self) -> &Design {
         &self.design
     }
 
-    /// Its schedule.
+    /// The schedule.
     #[must_use]
     pub fn schedule(&self) -> &Schedule {
         &self.schedule
@@ -82,6 +90,29 @@ impl Trial {
         self.watch.add_rival(0, 0, request, judgement);
     }
 
+    /// Notes how many of the pool's engines take requests, spare ones included. Call it about once a second.
+    pub fn observe_engines(&mut self, now_ms: u64, engines: u32) {
+        if let Some((number, side)) = self.schedule.slice_at(now_ms) {
+            let [samples, sum] = &mut self.pairs[number / 2].slices[usize::from(side == Side::Rival)].engine_samples;
+            *samples += 1;
+            *sum += u64::from(engines);
+        }
+    }
+
+    /// The design with the median size that the fleet had in these pairs. Cairn's number of engines stays, if they exist.
+    pub(crate) fn design_during<'a>(&self, pairs: impl IntoIterator<Item = &'a Pair>) -> Design {
+        let sizes = pairs
+            .into_iter()
+            .flat_map(|pair| &pair.slices)
+            .filter_map(Slice::engines);
+        let engines = cairn_numbers::median(sizes).map_or(self.design.engines, |engines| engines.round() as u32);
+        Design {
+            engines,
+            spare: engines.saturating_sub(self.design.cairn_engines()),
+            ..self.design.clone()
+        }
+    }
+
     /// Drops the pairs that overlap this time, both ends included. The report names them with their first reason.
     pub fn exclude(&mut self, from_ms: u64, to_ms: u64, reason: &str) {
         let overlapping = from_ms / self.schedule.pair_ms()..=to_ms / self.schedule.pair_ms();
@@ -99,24 +130,48 @@ impl Trial {
         }
     }
 
-    /// Says whether the trial must stop, because Cairn's side is clearly below the floor. `open` are all requests that haven't ended.
+    /// Says whether the trial must stop, because Cairn's side harms the traffic. `open` are all requests that haven't ended.
     #[must_use]
     pub fn check_floor(&self, now_ms: u64, open: &[Request]) -> Option<Stop> {
         let mut watch = self.watch.clone();
         for (request, judgement) in self.judged(open) {
             watch.add(&self.schedule, request, judgement);
         }
-        watch.check(&self.schedule, self.design.floor, now_ms)
+        (watch.check(&self.schedule, self.design.floor, now_ms)).or_else(|| self.check_overload(now_ms, open))
+    }
+
+    /// In a standby run, no slice of the rival ends a backlog. So waits and throughput can stop it too.
+    fn check_overload(&self, now_ms: u64, open: &[Request]) -> Option<Stop> {
+        let standby = self
+            .standby
+            .as_ref()
+            .filter(|_| now_ms <= self.schedule.duration_ms())?;
+        let mut recent = self.log.excerpt(StandbyReference::watched_time(now_ms));
+        for (request, judgement) in self.judged(open) {
+            recent.add(request, judgement);
+        }
+        let (cause, window) = standby.reference.find_overload(&recent, now_ms)?;
+        Some(Stop {
+            cause,
+            at_ms: now_ms,
+            floor: self.design.floor?,
+            attainment: window.count.share().unwrap_or(0.0),
+            requests: window.count.requests,
+            window_ms: window.length_ms,
+        })
     }
 
     /// The result so far. `open` are all requests that haven't ended. A pair counts when it is over and its requests can be judged.
     #[must_use]
-    pub fn report(&self, now_ms: u64, ending: &Ending, open: &[Request]) -> Report {
+    pub fn report(&self, now_ms: u64, ending: &TrialState, open: &[Request]) -> Report {
         let mut trial = self.clone();
         for (request, judgement) in self.judged(open) {
             trial.count(request, judgement);
         }
-        Report::new(&trial, now_ms, ending)
+        match &trial.standby {
+            Some(standby) => standby.report(&trial, now_ms, ending),
+            None => Report::new(&trial, now_ms, ending),
+        }
     }
 
     fn judged<'a>(&self, open: &'a [Request]) -> impl Iterator<Item = (&'a Request, Judgement)> {
@@ -139,6 +194,13 @@ impl Trial {
     }
 
     fn count(&mut self, request: &Request, judgement: Judgement) {
+        self.log.add(request, judgement);
+        if let Some(standby) = &mut self.standby {
+            if request.arrival_ms < self.schedule.duration_ms() {
+                standby.tally.add(request, judgement);
+            }
+            return;
+        }
         let (slice_ms, warm_up_ms) = (self.schedule.slice_ms(), self.schedule.warm_up_ms());
         let Some(((number, side), counted_ms)) =
             (self.schedule.slice_at(request.arrival_ms)).zip((request.arrival_ms % slice_ms).checked_sub(warm_up_ms))

@@ -3,12 +3,12 @@
 use serde::{Deserialize, Serialize};
 
 use crate::estimate::Interval;
-use crate::report::{Ending, Report};
+use crate::report::{Report, TrialState};
 
 /// A verdict needs this many pairs in which both sides had requests.
 pub const PAIRS_MIN: usize = 4;
 /// Below this SLO attainment, a fleet is overloaded or its SLOs are out of reach. Being as good as that proves nothing.
-const ATTAINMENT_MIN: f64 = 0.5;
+pub(crate) const ATTAINMENT_MIN: f64 = 0.5;
 
 /// The result of a trial.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -16,9 +16,9 @@ const ATTAINMENT_MIN: f64 = 0.5;
 pub enum Verdict {
     /// Cairn's SLO attainment is higher.
     Better,
-    /// It is lower by less than the margin, if at all (non-inferiority).
+    /// Cairn's SLO attainment is lower by less than the margin, if at all (non-inferiority).
     AsGood,
-    /// It is lower, and perhaps by more than the margin.
+    /// Cairn's SLO attainment is lower, and perhaps by more than the margin.
     Worse,
     /// The trial doesn't tell. [`Report::obstacle`] says why.
     Undecided,
@@ -27,10 +27,10 @@ pub enum Verdict {
 }
 
 /// Why a trial is undecided.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Obstacle {
-    /// It hasn't run to its end. Whoever ends a trial when it looks good finds gains that don't exist.
+    /// The trial hasn't run to its end. Whoever ends a trial when it looks good finds gains that don't exist.
     Unfinished,
     /// Too few pairs count.
     FewPairs,
@@ -42,16 +42,26 @@ pub enum Obstacle {
     MostRequestsMiss,
     /// No SLO applied to most requests.
     NoSlo,
+    /// Cairn served fewer requests, because clients waited longer for its responses.
+    LessWork,
+    /// A backlog grew during Cairn's slices.
+    GrowingWaits,
+    /// Cairn was behind in pairs that don't count.
+    BadDroppedPairs,
+    /// Cairn wasn't measured at the trial's highest load.
+    UnseenLoad,
+    /// The spare engines may have served requests during much of a standby run.
+    NotAlone,
 }
 
 impl Verdict {
-    /// Whether Cairn can do without the spare engines.
+    /// Whether Cairn was at least as good as the rival.
     #[must_use]
     pub fn is_for_cairn(self) -> bool {
         matches!(self, Self::Better | Self::AsGood)
     }
 
-    fn of(interval: Interval, margin: f64) -> Self {
+    pub(crate) fn of(interval: Interval, margin: f64) -> Self {
         match interval {
             Interval { low, .. } if low > 0.0 => Self::Better,
             Interval { low, .. } if low > -margin => Self::AsGood,
@@ -66,11 +76,13 @@ pub(crate) fn decide(report: &Report) -> Result<Verdict, Obstacle> {
     let interval = report.difference.filter(|_| report.pairs_counted >= PAIRS_MIN);
     let verdict = interval.map(|interval| Verdict::of(interval, report.margin));
     let verdict = match (&report.ending, verdict) {
-        (Ending::Stopped(_), _) => return Ok(Verdict::Stopped),
-        (Ending::Complete | Ending::Interrupted(_), Some(Verdict::Worse)) => return Ok(Verdict::Worse),
-        (Ending::Running | Ending::Interrupted(_), _) => return Err(Obstacle::Unfinished),
-        (Ending::Complete, _) if report.elapsed_ms < report.schedule.duration_ms() => return Err(Obstacle::Unfinished),
-        (Ending::Complete, verdict) => verdict.ok_or(Obstacle::FewPairs)?,
+        (TrialState::Stopped(_), _) => return Ok(Verdict::Stopped),
+        (TrialState::Complete | TrialState::Interrupted(_), Some(Verdict::Worse)) => return Ok(Verdict::Worse),
+        (TrialState::Running | TrialState::Interrupted(_), _) => return Err(Obstacle::Unfinished),
+        (TrialState::Complete, _) if report.elapsed_ms < report.schedule.duration_ms() => {
+            return Err(Obstacle::Unfinished);
+        }
+        (TrialState::Complete, verdict) => verdict.ok_or(Obstacle::FewPairs)?,
     };
     let cairn = &report.all.cairn;
     // If Cairn's lead shrinks during the slices, their later halves are nearer to the truth.

@@ -4,14 +4,15 @@ use cairn_page::{grouped, milliseconds, percent};
 
 use crate::design::Slo;
 use crate::estimate::Interval;
-use crate::report::{Ending, MONTH_HOURS, Report};
+use crate::report::{MONTH_HOURS, Report, TrialState};
 use crate::verdict::{Obstacle, PAIRS_MIN, Verdict};
 
 /// A p99 is worth a warning if Cairn's is this many times the rival's.
 const SLOWER_TAIL: f64 = 2.0;
 
 /// A length of time, in at most two units.
-pub(crate) fn span(ms: u64) -> String {
+#[must_use]
+pub fn span(ms: u64) -> String {
     let two = |large: u64, unit: &str, small: u64, small_unit: &str| match small {
         0 => format!("{} {unit}", grouped(large)),
         _ => format!("{large} {unit} {small} {small_unit}"),
@@ -32,6 +33,15 @@ pub(crate) fn points(share: f64) -> String {
         points if points < 0.0 => format!("−{:.1}", -points),
         points if points > 0.0 => format!("+{points:.1}"),
         _ => "0.0".into(),
+    }
+}
+
+/// A rate or a mean count, with about three digits.
+pub(crate) fn rate(value: f64) -> String {
+    match value {
+        ..10.0 => format!("{value:.2}"),
+        ..100.0 => format!("{value:.1}"),
+        _ => grouped(value.round() as u64),
     }
 }
 
@@ -66,6 +76,25 @@ pub(crate) fn slo_words(slo: Slo) -> String {
     let limits = [("TTFT", slo.ttft_ms), ("TPOT", slo.tpot_ms)].into_iter();
     let words = limits.filter_map(|(name, ms)| Some(format!("{name} {}", milliseconds(ms?))));
     words.reduce(|a, b| format!("{a}, {b}")).unwrap_or("none".into())
+}
+
+/// The SLOs for a reader who doesn't know their abbreviations.
+pub(crate) fn slo_sentence(slo: Slo) -> Option<String> {
+    let time = |ms: f64| {
+        if ms < 1e3 {
+            format!("{ms} ms")
+        } else {
+            format!("{} s", ms / 1e3)
+        }
+    };
+    let first = slo
+        .ttft_ms
+        .map(|ms| format!("its first token arrives within {}", time(ms)));
+    let later = slo
+        .tpot_ms
+        .map(|ms| format!("its later tokens take at most {} each on average", time(ms)));
+    let limits = first.into_iter().chain(later).reduce(|a, b| format!("{a}, and {b}"))?;
+    Some(format!("A request meets the SLOs if {limits}."))
 }
 
 impl Report {
@@ -103,9 +132,12 @@ impl Report {
     /// The verdict, with its reason or the next step.
     #[must_use]
     pub fn conclusion(&self) -> String {
+        if let Some(standby) = &self.standby {
+            return standby.conclusion.clone();
+        }
         let (rival, margin) = (self.rival_name(), self.margin_words());
         match (self.verdict, &self.ending) {
-            (_, Ending::Stopped(stop)) => format!("Stopped after {}. {stop}", span(stop.at_ms)),
+            (_, TrialState::Stopped(stop)) => format!("Stopped after {}. {stop}", span(stop.at_ms)),
             (Verdict::Better, _) => format!("Cairn is better than {rival}."),
             (Verdict::AsGood, _) if self.difference.is_some_and(|interval| interval.high < 0.0) => {
                 format!("Cairn is slightly behind {rival}, but within the margin of {margin}.")
@@ -140,7 +172,7 @@ impl Report {
         });
         let longer = longer.unwrap_or_default();
         match (self.obstacle.unwrap_or(Obstacle::Unfinished), &self.ending) {
-            (Obstacle::Unfinished, Ending::Interrupted(cause)) => format!(
+            (Obstacle::Unfinished, TrialState::Interrupted(cause)) => format!(
                 "The trial was interrupted after {elapsed}: {}. Only a complete trial can decide for Cairn.",
                 cause.trim_end_matches('.')
             ),
@@ -160,10 +192,27 @@ impl Report {
             (Obstacle::MostRequestsMiss, _) => {
                 "Most requests miss the SLOs, so the comparison says little. Check the SLOs, and whether the fleet is overloaded.".into()
             }
+            (Obstacle::LessWork | Obstacle::GrowingWaits | Obstacle::BadDroppedPairs | Obstacle::UnseenLoad | Obstacle::NotAlone, _) => {
+                Vec::from_iter(self.vetoes.iter().map(|veto| veto.reason.as_str())).join(" ")
+            }
             (Obstacle::NoSlo, _) => {
                 "No SLO applied to most requests. Set a TTFT SLO and a TPOT SLO; responses that aren't streamed need both.".into()
             }
         }
+    }
+
+    /// What follows a verdict for Cairn, or a veto.
+    pub(crate) fn next_step_words(&self) -> Option<String> {
+        let words = match &self.standby_reference {
+            _ if self.standby.is_some() || self.design.spare == 0 => return None,
+            Some(_) => {
+                "Keep all engines for now: slices can't show that fewer hold for a day. Next, let Cairn serve alone through your busiest \
+                 hours, with `cairn trial --standby` and this trial's JSON report."
+            }
+            None if self.vetoes.is_empty() => return None,
+            None => "Keep the engines, or try fewer spare ones.",
+        };
+        Some(words.into())
     }
 
     pub(crate) fn saving_words(&self) -> Option<String> {
@@ -202,8 +251,9 @@ impl Report {
     pub fn warnings(&self) -> Vec<String> {
         let mut all = Vec::new();
         if self.design.simulated {
-            all.push("The engines are simulated. Only a trial on your GPUs proves a saving.".into());
+            all.push("The engines are simulated. Only a trial and a standby run on your GPUs prove a saving.".into());
         }
+        all.extend(self.standby.iter().flat_map(|standby| standby.warnings(self)));
         all.extend(self.carry_over_words());
         all.extend(self.price_words());
         for exclusion in &self.excluded {

@@ -22,7 +22,7 @@ fn rehearsal_gives_text_json_and_a_page() {
     let sentence = json["sentence"].as_str().unwrap();
     assert_contains!(sentence, "On 6 of 8 simulated engines, Cairn met the SLOs for");
     for document in [run(&words(&line, &[])), std::fs::read_to_string(page).unwrap()] {
-        assert_contains!(document, sentence);
+        assert_contains!(document, sentence, "Cairn served alone on 6 simulated engines");
         assert_contains!(document, "2 engines with 8 GPUs, or 14,600EUR in a month");
     }
 }

@@ -7,7 +7,9 @@ use std::collections::VecDeque;
 use anyhow::Context;
 use cairn_cli::output;
 use cairn_router::trial::{self as wire, LEASE_MS, Turn};
-use cairn_trial::{Design, Ending, Outcome, PAIRS_MIN, Report, Request, Schedule, Side, Slo, Trial, slice_length_ms};
+use cairn_trial::{
+    Design, Outcome, PAIRS_MIN, Report, Request, Schedule, Side, Slo, Trial, TrialState, slice_length_ms,
+};
 
 use super::TrialArgs;
 use super::fleet::Fleet;
@@ -73,15 +75,29 @@ impl Experiment {
             ));
         }
         let mut trial = Trial::new(design, schedule);
+        args.slo_notes(page).iter().for_each(|note| trial.note(note));
+        if args.spare > 0 {
+            trial.note(&format!(
+                "The spare engines at the trial's start: {}.",
+                fleet.spare_names()
+            ));
+        }
+        Ok(Self::start(trial, fleet, watched, now_ms))
+    }
+
+    /// Like [`Self::new`], for a standby run.
+    pub fn standby(run: Trial, round: &Round, watched: &Watched, now_ms: u64) -> anyhow::Result<Self> {
+        let page = round.pages.first().context("no router has responded")?;
+        let fleet = Fleet::standby(page, run.design().cairn_engines())?;
+        Ok(Self::start(run, fleet, watched, now_ms))
+    }
+
+    fn start(mut trial: Trial, fleet: Fleet, watched: &Watched, now_ms: u64) -> Self {
         for request in &watched.kept {
             trial.observe_before(&converted(request, 0, Side::Rival, trial.design()));
         }
-        args.slo_notes(page).iter().for_each(|note| trial.note(note));
-        if args.spare > 0 {
-            let names = Vec::from_iter(fleet.spare().iter().map(|engine| engine.name.as_str()));
-            trial.note(&format!("The spare engines at the start: {}.", names.join(", ")));
-        }
-        Ok(Self {
+        let schedule = *trial.schedule();
+        Self {
             trial,
             fleet,
             zero_ms: now_ms + LEAD_MS,
@@ -89,13 +105,22 @@ impl Experiment {
             rescues_ms: VecDeque::new(),
             heard_ms: now_ms,
             in_flight: [0.0; 3],
-            settled_ms: now_ms + slice_ms,
+            settled_ms: now_ms + schedule.slice_ms(),
             told: Default::default(),
-        })
+        }
     }
 
     pub fn plan_in_words(&self, routers: &str) -> String {
         let (design, schedule) = (self.trial.design(), self.trial.schedule());
+        if schedule.is_standby() {
+            return format!(
+                "Cairn serves alone for {} on {routers} and {}. The floor is {}. On standby: {}",
+                cairn_trial::span(schedule.duration_ms()),
+                output::counted(design.cairn_engines(), "engine"),
+                design.floor_words(),
+                self.fleet.spare_names()
+            );
+        }
         format!(
             "{} pairs of slices of {} s on {routers}: Cairn on {} of {} engines against {}. The floor is {}",
             schedule.pairs(),
@@ -148,8 +173,8 @@ impl Experiment {
         let Some(page) = round.pages.first() else { return };
         self.heard_ms = now_ms;
         self.fleet.follow(&page.engines);
-        if !self.fleet.is_like(&page.engines) {
-            self.exclude(now_ms, now_ms, "the pool had more or fewer engines than at the start");
+        if let Some(elapsed_ms) = now_ms.checked_sub(self.zero_ms) {
+            self.trial.observe_engines(elapsed_ms, page.engines.len() as u32);
         }
         if now_ms < self.settled_ms {
             return;
@@ -196,42 +221,47 @@ impl Experiment {
         };
         self.trial.exclude(from_ms, to_ms, reason);
         if !self.told.0.iter().any(|told| told == reason) {
-            output::note(format!("warning: this pair of slices won't count, because {reason}"));
+            let part = if self.trial.schedule().is_standby() {
+                "time"
+            } else {
+                "pair of slices"
+            };
+            output::note(format!("warning: this {part} won't count, because {reason}"));
             self.told.0.push(reason.into());
         }
     }
 
     /// `None` while the trial goes on.
-    pub fn ending(&self, parts: &Parts, now_ms: u64) -> Option<Ending> {
+    pub fn ending(&self, parts: &Parts, now_ms: u64) -> Option<TrialState> {
         let (schedule, open) = (self.trial.schedule(), self.open(parts));
         let elapsed_ms = now_ms.saturating_sub(self.zero_ms);
         if let Some(stop) = self.trial.check_floor(elapsed_ms, &open) {
-            return Some(Ending::Stopped(stop));
+            return Some(TrialState::Stopped(stop));
         }
         if self.rescues_ms.len() >= RESCUE_ROUNDS_ENDING {
             let cause = format!(
                 "{} didn't respond, so Cairn has routed its requests",
                 self.trial.design().rival
             );
-            return Some(Ending::Interrupted(cause));
+            return Some(TrialState::Interrupted(cause));
         }
         if now_ms > self.heard_ms + SILENCE_MS_MAX {
-            return Some(Ending::Interrupted("no router has responded for 30 s".into()));
+            return Some(TrialState::Interrupted("no router has responded for 30 s".into()));
         }
         let after_ms = elapsed_ms.checked_sub(schedule.duration_ms())?;
-        (open.is_empty() || after_ms >= schedule.slice_ms().max(FINISH_MS_MIN)).then_some(Ending::Complete)
+        (open.is_empty() || after_ms >= schedule.slice_ms().max(FINISH_MS_MIN)).then_some(TrialState::Complete)
     }
 
     /// The ending if the user ends the trial now.
-    pub fn interrupted(&self, now_ms: u64) -> Ending {
+    pub fn interrupted(&self, now_ms: u64) -> TrialState {
         match now_ms >= self.zero_ms + self.trial.schedule().duration_ms() {
-            true => Ending::Complete,
-            false => Ending::Interrupted("the command was ended".into()),
+            true => TrialState::Complete,
+            false => TrialState::Interrupted("the command was ended".into()),
         }
     }
 
     /// `now_ms` is the time of the latest round.
-    pub fn report(&self, parts: &Parts, now_ms: u64, ending: &Ending) -> Report {
+    pub fn report(&self, parts: &Parts, now_ms: u64, ending: &TrialState) -> Report {
         let (mut trial, pair_ms) = (self.trial.clone(), 2 * self.trial.schedule().slice_ms());
         for (from_ms, reason) in parts.unheard(now_ms) {
             trial.exclude(
@@ -251,10 +281,19 @@ impl Experiment {
         let [rounds, own, other] = self.in_flight;
         if other > rounds.max(OTHER_TRAFFIC_SHARE * own) {
             trial.note(&format!(
-                "About {:.0} % of the engines' requests bypassed Cairn. They may have used the spare engines, so the saving is too \
-                 high. Send all traffic to Cairn's routers.",
+                "About {:.0} % of the engines' requests bypassed Cairn. They may have used the spare engines, so Cairn looks too \
+                 good. Send all traffic to Cairn's routers.",
                 100.0 * other / (own + other)
             ));
+            if trial.schedule().is_standby() {
+                trial.exclude(0, u64::MAX, "requests bypassed its routers");
+            }
+        }
+        if trial.schedule().is_standby() {
+            if !self.fleet.spare().is_empty() {
+                trial.note(&format!("The engines on standby: {}.", self.fleet.spare_names()));
+            }
+            return trial.report(now_ms.saturating_sub(self.zero_ms), ending, &self.open(parts));
         }
         let mut report = trial.report(now_ms.saturating_sub(self.zero_ms), ending, &self.open(parts));
         let left_out = report.pairs.iter().filter(|pair| !pair.counts);
@@ -272,8 +311,18 @@ impl Experiment {
         report
     }
 
-    /// Prints the pairs that have ended since the last call.
+    /// Prints the pairs that have ended since the last call, or each tenth of a standby run.
     pub fn tell_progress(&mut self, report: &Report) {
+        if let Some(standby) = &report.standby {
+            let (tenths, all) = ((10 * standby.elapsed_ms / standby.duration_ms) as usize, &standby.all);
+            if std::mem::replace(&mut self.told.1, tenths) < tenths {
+                output::note(format!(
+                    "{tenths}0 % done: {} of {} requests were within the SLOs",
+                    all.met, all.requests
+                ));
+            }
+            return;
+        }
         let (told, all) = (self.told.1, report.schedule.pairs());
         for pair in report.pairs.iter().filter(|pair| pair.counts && pair.number > told) {
             let [cairn, rival] =

@@ -25,30 +25,39 @@ pub struct Files {
 #[derive(Clone)]
 struct Paths {
     html: Option<PathBuf>,
-    json: Option<PathBuf>,
+    /// A standby run needs this file, so every trial writes it.
+    json: PathBuf,
 }
 
 impl Files {
     /// Fails if a file can't be written.
     pub fn new(args: &TrialArgs) -> anyhow::Result<Self> {
         let now_s = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-        let default = args.html.is_none().then(|| format!("trial-{now_s}.json").into());
+        let default = args
+            .html
+            .clone()
+            .unwrap_or_default()
+            .with_file_name(format!("trial-{now_s}.json"));
         let paths = Paths {
             html: args.html.clone(),
-            json: args.output.clone().or(default),
+            json: args.output.clone().unwrap_or(default),
         };
         ensure!(
-            paths.html != paths.json,
+            paths.html.as_ref() != Some(&paths.json),
             "--html and --output name the same file; name two"
         );
-        for (option, path) in [("--html", &paths.html), ("--output", &paths.json)] {
+        for (option, path) in [("--html", paths.html.as_ref()), ("--output", Some(&paths.json))] {
             let Some(path) = path else { continue };
             ensure!(
                 !path.metadata().is_ok_and(|file| !file.is_file()),
                 "{option} {} is no regular file, but the trial replaces it repeatedly; name a file",
                 path.display()
             );
-            output_file::protect(option, path, args.access.config_path().into_iter())?;
+            output_file::protect(
+                option,
+                path,
+                args.access.config_path().into_iter().chain(args.standby.as_deref()),
+            )?;
             output_file::check(option, path)?;
             output_file::check(option, &draft_of(path))?;
         }
@@ -59,8 +68,12 @@ impl Files {
         })
     }
 
+    pub fn json_path(&self) -> &Path {
+        &self.paths.json
+    }
+
     pub fn names(&self) -> String {
-        let paths = self.paths.html.iter().chain(&self.paths.json);
+        let paths = self.paths.html.iter().chain([&self.paths.json]);
         Vec::from_iter(paths.map(|path| path.display().to_string())).join(" and ")
     }
 
@@ -97,7 +110,7 @@ impl Files {
 impl Paths {
     fn save(&self, report: &Report) -> anyhow::Result<()> {
         let html = self.html.iter().map(|path| (path, report.html()));
-        let json = self.json.iter().map(|path| (path, format!("{:#}\n", report.json())));
+        let json = [(&self.json, format!("{:#}\n", report.json()))];
         html.chain(json).try_for_each(|(path, text)| {
             replace(path, &text).with_context(|| format!("cannot write {}", path.display()))
         })

@@ -1,4 +1,4 @@
-//! Chooses the spare engines, and notices when the fleet isn't the one that the trial began with.
+//! Chooses the spare engines, while engines start and stop.
 
 use anyhow::{Context, ensure};
 use cairn_cli::output::counted;
@@ -6,8 +6,8 @@ use cairn_router::trial::{Engine, Page};
 
 /// The engines of a trial.
 pub struct Fleet {
-    /// Role and ranks of each engine at the start, sorted.
-    shape: Vec<(bool, u32)>,
+    /// In a standby run, no spare engine replaces a failed one, because the smaller fleet won't have any.
+    is_standby: bool,
     /// The prefill engines and the other engines that Cairn's side uses.
     used: [usize; 2],
     spare: Vec<Engine>,
@@ -30,7 +30,7 @@ impl Fleet {
             )
         })?;
         let mut fleet = Self {
-            shape: shape(&page.engines),
+            is_standby: false,
             used,
             spare: Vec::new(),
         };
@@ -38,19 +38,34 @@ impl Fleet {
         Ok(fleet)
     }
 
-    /// Keeps the number of Cairn's engines: a spare one replaces one that has failed.
+    /// The fleet of a standby run, in which Cairn has the `used` engines of its trial.
+    pub fn standby(page: &Page, used: u32) -> anyhow::Result<Self> {
+        let engines = page.engines.len() as u32;
+        ensure!(
+            engines > used,
+            "no engine would be on standby: Cairn had {used} in the trial, and {} now has {engines}; start the spare engines",
+            page.pool
+        );
+        Ok(Self {
+            is_standby: true,
+            ..Self::new(page, engines - used)?
+        })
+    }
+
+    /// Keeps the number of Cairn's engines: a new or spare one replaces one that has failed.
     pub fn follow(&mut self, engines: &[Engine]) {
         let of_role = |(role, used): (bool, usize)| {
             let mut engines = Vec::from_iter(of_role(engines, role));
-            engines.sort_by_key(|engine| self.spare.iter().any(|spare| spare.id == engine.id));
-            engines.into_iter().skip(used).cloned()
+            let is_spare = |engine: &&Engine| self.spare.iter().any(|spare| spare.id == engine.id);
+            engines.sort_by_cached_key(is_spare);
+            let usable = engines.partition_point(|engine| !(self.is_standby && is_spare(engine)));
+            engines.into_iter().skip(used.min(usable)).cloned()
         };
         self.spare = [true, false].into_iter().zip(self.used).flat_map(of_role).collect();
     }
 
-    /// Whether these are as many engines as at the start, with the same roles and ranks.
-    pub fn is_like(&self, engines: &[Engine]) -> bool {
-        shape(engines) == self.shape
+    pub fn spare_names(&self) -> String {
+        Vec::from_iter(self.spare.iter().map(|engine| engine.name.as_str())).join(", ")
     }
 
     pub fn spare(&self) -> &[Engine] {
@@ -60,12 +75,6 @@ impl Fleet {
 
 fn of_role(engines: &[Engine], is_prefill: bool) -> impl Iterator<Item = &Engine> {
     engines.iter().filter(move |engine| engine.is_prefill == is_prefill)
-}
-
-fn shape(engines: &[Engine]) -> Vec<(bool, u32)> {
-    let mut shape = Vec::from_iter(engines.iter().map(|engine| (engine.is_prefill, engine.ranks)));
-    shape.sort_unstable();
-    shape
 }
 
 /// Takes each spare engine from the role that then has the most for its demand. Without a known demand, the roles keep their ratio.
@@ -101,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn spare_engine_replaces_one_that_has_failed() {
+    fn spare_engine_replaces_a_failed_one_except_on_standby() {
         let engines = |ids: &[u64]| {
             let engine = |&id: &u64| Engine {
                 id,
@@ -112,19 +121,18 @@ mod tests {
             };
             Vec::from_iter(ids.iter().map(engine))
         };
-        let mut fleet = Fleet {
-            shape: shape(&engines(&[1, 2, 3, 4])),
-            used: [0, 2],
-            spare: Vec::new(),
+        let spare_over_time = |is_standby| {
+            let mut fleet = Fleet {
+                is_standby,
+                used: [0, 2],
+                spare: Vec::new(),
+            };
+            [&[1, 2, 3, 4][..], &[2, 3, 4], &[2, 3, 4, 5], &[2], &[2, 3, 4, 5]].map(|ids| {
+                fleet.follow(&engines(ids));
+                Vec::from_iter(fleet.spare().iter().map(|engine| engine.id))
+            })
         };
-        let mut spare_of = |ids: &[u64]| {
-            fleet.follow(&engines(ids));
-            let spare = Vec::from_iter(fleet.spare().iter().map(|engine| engine.id));
-            (spare, fleet.is_like(&engines(ids)))
-        };
-        assert_eq!(spare_of(&[1, 2, 3, 4]), (vec![3, 4], true));
-        assert_eq!(spare_of(&[2, 3, 4]), (vec![4], false));
-        assert_eq!(spare_of(&[2]), (vec![], false));
-        assert_eq!(spare_of(&[2, 3, 4, 5]), (vec![4, 5], true));
+        assert_eq!(spare_over_time(false), [&[3, 4][..], &[4], &[5, 4], &[], &[4, 5]]);
+        assert_eq!(spare_over_time(true), [&[3, 4][..], &[3, 4], &[3, 4], &[], &[4, 5]]);
     }
 }

@@ -2,11 +2,14 @@
 //!
 //! A part is one unbroken lease. A router that restarts, or whose lease lapses, begins a new one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_router::trial::{Engine, LEASE_MS, Page, Request, Router};
 
 use super::routers::Polled;
+
+/// Single engines restart all the time. A pair is only dropped if several do at once, and more than one in this many.
+const RESTARTS_ONE_IN: usize = 10;
 
 /// The parts that are running.
 #[derive(Default)]
@@ -107,9 +110,14 @@ impl Parts {
             round.gaps.push((part.unknown_from_ms(), reason));
         }
         if page.engines != part.engines {
-            // Routers need a moment to notice a failure.
-            let reason = "an engine or its agent has started, stopped or failed a health check".to_owned();
-            round.gaps.push((part.heard_ms.saturating_sub(LEASE_MS), reason));
+            let key = |engine: &Engine| (engine.id, engine.incarnation);
+            let running = BTreeSet::from_iter(page.engines.iter().map(key));
+            let lost = part.engines.iter().filter(|engine| !running.contains(&key(engine)));
+            if lost.count() > (part.engines.len() / RESTARTS_ONE_IN).max(1) {
+                // Routers need a moment to notice a failure.
+                let reason = "many engines or their agents have stopped or restarted at once".to_owned();
+                round.gaps.push((part.heard_ms.saturating_sub(LEASE_MS), reason));
+            }
             part.engines.clone_from(&page.engines);
         }
         let (known, end) = (
@@ -199,6 +207,26 @@ mod tests {
         let twice = vec![polled(1, 0, &[10, 11, 12], &[]), polled(1, 0, &[10, 11], &[])];
         assert_eq!(ended(twice, 2_000), [11, 12]);
         assert_eq!(ended(vec![polled(1, 2, &[12, 13], &[])], 3_000), [13]);
+    }
+
+    #[test]
+    fn only_many_engine_restarts_at_once_leave_a_gap() {
+        for (engines, restarts, gaps) in [(3, 1, 0), (3, 2, 1), (300, 8, 0), (300, 40, 1)] {
+            let mut parts = Parts::default();
+            let [_, round] = [(0, 1_000), (restarts, 2_000)].map(|(restarts, now_ms)| {
+                let engine = |id| Engine {
+                    id,
+                    name: String::new(),
+                    is_prefill: false,
+                    ranks: 1,
+                    incarnation: u64::from(id < restarts),
+                };
+                let mut polled = polled(1, 0, &[], &[]);
+                polled.page.as_mut().unwrap().engines = (0..engines).map(engine).collect();
+                parts.add(vec![polled], now_ms)
+            });
+            assert_eq!(round.gaps.len(), gaps, "{restarts} of {engines}");
+        }
     }
 
     #[test]

@@ -19,7 +19,7 @@ pub struct TrialArgs {
     /// Rehearse `cairn trial`: kv and this policy take turns on the fleet. Needs --slo-ttft or --slo-tpot, which kv also routes by.
     #[arg(long, value_name = "POLICY", conflicts_with_all = ["advise", "compare", "policies", "tune", "seeds", "autoscale"])]
     trial_against: Option<String>,
-    /// Engines that kv leaves unused in its slices. Default: 0.
+    /// Engines that kv leaves unused in its slices, and in the standby run after a good trial. Default: 0.
     #[arg(long, value_name = "N", requires = "trial_against")]
     trial_spare: Option<u32>,
     /// Length of a slice, such as 2m. Default: chosen from the traffic.
@@ -55,6 +55,7 @@ impl TrialArgs {
             slice: self.trial_slice,
             lead_in: None,
             seed: self.trial_seed.unwrap_or(1),
+            has_standby: true,
         }))
     }
 }
@@ -72,7 +73,8 @@ impl Replay<'_> {
         if let Some(price) = &costs.price {
             (design.gpu_hour_price, design.currency) = (Some(price.amount), price.currency());
         }
-        let (progress, mut before) = (Progress::new("simulating", trace.rows.len() as u64).logged(), 0);
+        let runs = if design.spare > 0 { 2 } else { 1 };
+        let (progress, mut before) = (Progress::new("simulating", runs * trace.rows.len() as u64).logged(), 0);
         let report = rehearse(trace, &rehearsal, &options, &mut |done| {
             progress.add(done.saturating_sub(std::mem::replace(&mut before, done)) as u64);
             match self.simulator.interrupt.is_requested() {

@@ -2,6 +2,8 @@
 //!
 //! As in a live router, a request gets its side when it arrives, and keeps it while it waits. Cairn's requests name the policy `kv` and
 //! exclude the spare engines. So those engines keep their caches and their running requests.
+//!
+//! The standby run replays the same trace, as if the next day had the same traffic.
 
 use std::ops::{ControlFlow, Range};
 
@@ -10,7 +12,8 @@ use cairn_fleet::engine_model::Micros;
 use cairn_index::WorkerId;
 use cairn_routing::PolicyConfig;
 use cairn_trial::{
-    Design, Ending, InvalidSchedule, Outcome, Report, Schedule, Side, Stop, Traffic, Trial, slice_length_ms,
+    Design, InvalidSchedule, InvalidStandby, Outcome, Report, Schedule, Side, Stop, Traffic, Trial, TrialState,
+    slice_length_ms,
 };
 
 use super::{Conversations, ReplayError, Simulation};
@@ -34,6 +37,8 @@ pub struct Rehearsal {
     pub lead_in: Option<Micros>,
     /// Seeds the order of the slices, and the routers.
     pub seed: u64,
+    /// Whether the standby run follows, if the trial allows one.
+    pub has_standby: bool,
 }
 
 /// Why a trial can't be rehearsed.
@@ -58,9 +63,13 @@ pub enum InvalidRehearsal {
         /// What is wrong with them.
         source: InvalidSchedule,
     },
+    /// The standby run can't follow the trial.
+    #[error(transparent)]
+    Standby(#[from] InvalidStandby),
 }
 
-/// Runs the trial until the trace ends, the floor stops it, or `progress` breaks. `progress` gets the number of requests so far.
+/// Runs the trial until the trace ends, the floor stops it, or `progress` breaks. `progress` gets the number of requests so far,
+/// which starts again at 0 for the standby run.
 pub fn rehearse(
     trace: &Trace,
     rehearsal: &Rehearsal,
@@ -68,11 +77,23 @@ pub fn rehearse(
     progress: &mut dyn FnMut(usize) -> ControlFlow<()>,
 ) -> Result<Report, ReplayError> {
     let options = &super::checked(trace, &rehearsal.rival, options)?;
-    let mut simulation = Simulation::new(trace, &rehearsal.rival, rehearsal.seed, options);
-    simulation.turns = Some(Turns::new(trace, rehearsal, options)?);
-    simulation.start();
-    simulation.run(progress);
-    Ok(simulation.trial_report())
+    let mut simulate = |turns: Turns| {
+        let mut simulation = Simulation::new(trace, &rehearsal.rival, rehearsal.seed, options);
+        simulation.turns = Some(turns);
+        simulation.start();
+        simulation.run(progress);
+        simulation.trial_report()
+    };
+    let report = simulate(Turns::new(trace, rehearsal, options)?);
+    if !rehearsal.has_standby || report.standby_reference.is_none() {
+        return Ok(report);
+    }
+    let standby = Trial::standby(&report, report.schedule.duration_ms(), None);
+    Ok(simulate(Turns {
+        trial: standby.map_err(InvalidRehearsal::from)?,
+        traffic: None,
+        ..Turns::new(trace, rehearsal, options)?
+    }))
 }
 
 /// The state of a rehearsal.
@@ -221,7 +242,12 @@ impl Simulation<'_> {
         let now = self.world.now;
         if self.turns.as_ref().is_some_and(|turns| turns.side_at(now).is_some()) {
             let open = self.open_requests();
+            // The scenario's first change stops an engine, and its second one brings it back.
+            let is_one_down = self.options.scenario == Scenario::Restart && self.changes.len() == 1;
             if let Some(turns) = &mut self.turns {
+                turns
+                    .trial
+                    .observe_engines(turns.ms(now), self.options.engines - u32::from(is_one_down));
                 turns.stop = turns.trial.check_floor(turns.ms(now), &open);
             }
         }
@@ -230,17 +256,18 @@ impl Simulation<'_> {
     fn trial_report(mut self) -> Report {
         let open = self.open_requests();
         let mut turns = self.turns.take().expect("a rehearsal has turns");
-        if let Some((first, last)) = self.changes.first().zip(self.changes.last()) {
-            let (from_ms, to_ms) = (turns.ms(*first), turns.ms(*last));
-            turns.trial.exclude(from_ms, to_ms, "the fleet changed");
+        if let Some(at) = self.changes.first().filter(|_| self.options.scenario == Scenario::Cold) {
+            turns
+                .trial
+                .exclude(turns.ms(*at), turns.ms(*at), "all engines restarted");
         }
         let (now_ms, ending) = match turns.stop.take() {
-            Some(stop) => (stop.at_ms, Ending::Stopped(stop)),
+            Some(stop) => (stop.at_ms, TrialState::Stopped(stop)),
             None if self.unfinished > 0 => (
                 turns.ms(self.world.now),
-                Ending::Interrupted("the replay was ended".into()),
+                TrialState::Interrupted("the replay was ended".into()),
             ),
-            None => (turns.duration_ms, Ending::Complete),
+            None => (turns.duration_ms, TrialState::Complete),
         };
         turns.trial.report(now_ms, &ending, &open)
     }

@@ -16,6 +16,7 @@ mod targets;
 mod trace_fields;
 mod trace_files;
 mod trial_accuracy;
+mod trial_advice;
 mod trials;
 mod waiting;
 mod whole_responses;

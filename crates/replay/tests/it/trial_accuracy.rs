@@ -194,6 +194,7 @@ impl Case {
                 slice: None,
                 lead_in: Some(self.lead_in),
                 seed,
+                has_standby: false,
             };
             let options = self.options.resized(engines);
             rehearse(&self.trace, &rehearsal, &options, &mut |_| ControlFlow::Continue(())).unwrap()

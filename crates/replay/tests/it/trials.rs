@@ -6,7 +6,7 @@ use cairn_fleet::engine_model::Micros;
 use cairn_replay::trace::{Trace, synthetic};
 use cairn_replay::{Options, Rehearsal, ReplayError, Scenario, rehearse, run};
 use cairn_routing::PolicyConfig;
-use cairn_trial::{Design, Ending, Report, Side, Verdict};
+use cairn_trial::{Design, Report, Side, TrialState, Verdict};
 
 /// Ten minutes with four requests a second.
 fn trace() -> Trace {
@@ -38,6 +38,7 @@ fn against(rival: &str, spare: u32) -> Rehearsal {
         slice: None,
         lead_in: None,
         seed: 1,
+        has_standby: false,
     }
 }
 
@@ -96,21 +97,21 @@ fn floor_stops_an_overloaded_side_within_a_minute() {
     rehearsal.slice = Some(Micros::from_ms(100_000));
     let report = report(&rehearsal, &options).unwrap();
     assert!(
-        matches!(&report.ending, Ending::Stopped(stop) if stop.at_ms % 100_000 <= 60_000),
+        matches!(&report.ending, TrialState::Stopped(stop) if stop.at_ms % 100_000 <= 60_000),
         "{}",
         report.text()
     );
 }
 
 #[test]
-fn restart_of_an_engine_excludes_its_pairs() {
+fn restart_in_a_small_fleet_drops_only_uneven_pairs() {
     let options = Options {
         scenario: Scenario::Restart,
         engine_start: Some(Micros::from_ms(60_000)),
         ..options(4)
     };
     let report = report(&against("lmetric", 0), &options).unwrap();
-    assert_eq!(report.excluded[0].reason, "the fleet changed");
+    assert!(report.excluded[0].reason.contains("more engines in one slice") && report.excluded[0].pairs.len() <= 2);
     assert_eq!(
         report.pairs_counted + report.excluded[0].pairs.len(),
         report.schedule.pairs()
@@ -128,7 +129,7 @@ fn trial_runs_with_pd_users_routers_and_whole_responses() {
         ..options(6)
     };
     let report = report(&against("lmetric", 3), &options).unwrap();
-    assert_eq!(report.ending, Ending::Complete);
+    assert_eq!(report.ending, TrialState::Complete);
     let cairn = report.all.cairn;
     assert!(
         cairn.requests > 100 && cairn.not_streamed == cairn.requests,
@@ -146,6 +147,6 @@ fn interrupted_rehearsal_is_undecided() {
         }
     };
     let report = rehearse(&trace(), &against("random", 0), &options(2), &mut stop_late).unwrap();
-    assert!(matches!(report.ending, Ending::Interrupted(_)) && report.pairs_counted >= 4);
+    assert!(matches!(report.ending, TrialState::Interrupted(_)) && report.pairs_counted >= 4);
     assert_eq!(report.verdict, Verdict::Undecided);
 }

@@ -1,6 +1,6 @@
 //! Which requests and pairs count, and as what.
 
-use cairn_trial::{Ending, Outcome, Request, Side, Slo, Trial};
+use cairn_trial::{Outcome, Request, Side, Slo, Trial, TrialState};
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
@@ -90,7 +90,11 @@ fn pair_waits_until_its_requests_can_be_judged() {
     let mut hanging = request(&trial, end_ms - 1_000, false);
     (hanging.ttft_ms, hanging.end_to_end_ms) = (None, f64::MAX);
     let at = |now_ms| {
-        let report = trial.report(now_ms, &Ending::Running, &vec![open(&hanging, now_ms).unwrap(); 100]);
+        let report = trial.report(
+            now_ms,
+            &TrialState::Running,
+            &vec![open(&hanging, now_ms).unwrap(); 100],
+        );
         let missed = [report.all.cairn, report.all.rival].map(|side| side.requests - side.met);
         (report.pairs_counted, report.pairs_pending, missed[0] + missed[1])
     };
@@ -180,6 +184,6 @@ fn absurd_values_give_a_report() {
         }
     }
     let _ = trial.check_floor(u64::MAX, &open);
-    let report = trial.report(u64::MAX, &Ending::Complete, &open);
+    let report = trial.report(u64::MAX, &TrialState::Complete, &open);
     assert!(report.pairs_counted > 0 && !(report.text() + &report.html()).contains("NaN"));
 }

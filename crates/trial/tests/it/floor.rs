@@ -64,6 +64,23 @@ fn any_failure_stops_the_first_slice_within_a_minute() {
 }
 
 #[test]
+fn outage_stops_within_seconds_but_a_burst_does_not() {
+    let failing = |floor, first, fails: fn(u64) -> bool| {
+        stop_s(trial(floor, first, 300), 10, |one| {
+            if fails(one.arrival_ms) {
+                (one.outcome, one.ttft_ms, one.end_to_end_ms) = (Outcome::Failed, None, 5.0);
+            }
+        })
+    };
+    assert_eq!(failing(None, Side::Cairn, |_| true), Some(1));
+    assert_eq!(failing(None, Side::Rival, |ms| ms >= 300_000), Some(301));
+    assert_eq!(failing(None, Side::Cairn, |ms| ms >= 100_000), Some(103));
+    assert_eq!(failing(None, Side::Cairn, |ms| ms / 2_000 == 50), None);
+    assert_eq!(failing(None, Side::Cairn, |ms| ms % 500 == 0), None);
+    assert_eq!(failing(Some(0.0), Side::Cairn, |_| true), None);
+}
+
+#[test]
 fn late_collapse_stops_within_a_minute() {
     let mut random = SmallRng::seed_from_u64(1);
     let stop = stop_s(trial(None, Side::Rival, 300), 5, |one| {

@@ -4,6 +4,8 @@
 mod counting;
 mod floor;
 mod schedule;
+mod standby;
 mod statistics;
 mod support;
 mod verdicts;
+mod vetoes;

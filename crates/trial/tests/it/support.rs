@@ -1,6 +1,6 @@
 //! Trials with made-up requests.
 
-use cairn_trial::{Design, Ending, Outcome, Report, Request, Schedule, Side, Trial};
+use cairn_trial::{Design, Forecast, Outcome, Report, Request, Schedule, Side, Trial, TrialState};
 
 pub const SLICE_MS: u64 = 60_000;
 
@@ -17,13 +17,31 @@ pub fn design() -> Design {
     }
 }
 
+pub fn priced() -> Design {
+    Design {
+        gpus_per_engine: Some(4.0),
+        gpu_hour_price: Some(2.5),
+        currency: ("$".into(), String::new()),
+        forecast: Some(Forecast {
+            engines: 9,
+            attainment: 0.96,
+        }),
+        ..design()
+    }
+}
+
 pub fn trial(design: Design, seed: u64, pairs: u64) -> Trial {
     Trial::new(design, Schedule::new(seed, SLICE_MS, 2 * pairs * SLICE_MS).unwrap())
 }
 
 /// A complete stream on the scheduled side.
 pub fn request(trial: &Trial, arrival_ms: u64, is_in_time: bool) -> Request {
-    let ttft_ms = if is_in_time { 500.0 } else { 12_000.0 };
+    waiting(trial, arrival_ms, if is_in_time { 500 } else { 12_000 })
+}
+
+/// Like [`request`], with this TTFT.
+pub fn waiting(trial: &Trial, arrival_ms: u64, ttft_ms: u64) -> Request {
+    let ttft_ms = ttft_ms as f64;
     Request {
         arrival_ms,
         side: side_at(trial, arrival_ms),
@@ -75,5 +93,5 @@ pub fn steady(design: Design, pairs: u64, cairn: u64, rival: u64) -> Trial {
 }
 
 pub fn complete(trial: &Trial) -> Report {
-    trial.report(trial.schedule().duration_ms(), &Ending::Complete, &[])
+    trial.report(trial.schedule().duration_ms(), &TrialState::Complete, &[])
 }

@@ -1,25 +1,12 @@
 //! What a report concludes, and how it says so.
 
-use cairn_trial::{Design, Ending, Forecast, Obstacle, Side, Stop, Verdict};
+use cairn_trial::{Design, Obstacle, Side, Stop, StopCause, Trial, TrialState, Verdict};
 
-use crate::support::{SLICE_MS, complete, design, filled, request, steady, trial};
-
-fn priced() -> Design {
-    Design {
-        gpus_per_engine: Some(4.0),
-        gpu_hour_price: Some(2.5),
-        currency: ("$".into(), String::new()),
-        forecast: Some(Forecast {
-            engines: 9,
-            attainment: 0.96,
-        }),
-        ..design()
-    }
-}
+use crate::support::{SLICE_MS, complete, design, filled, priced, request, steady, trial};
 
 #[test]
-fn verdict_follows_the_interval_and_saving_the_verdict() {
-    for (cairn, rival, verdict, obstacle, saves) in [
+fn verdict_follows_the_interval_and_claims_no_saving() {
+    for (cairn, rival, verdict, obstacle, allows_standby) in [
         (97, 90, Verdict::Better, None, true),
         (95, 95, Verdict::AsGood, None, true),
         (98, 99, Verdict::AsGood, None, true),
@@ -35,9 +22,11 @@ fn verdict_follows_the_interval_and_saving_the_verdict() {
             (verdict, obstacle),
             "{cairn} {rival}"
         );
+        assert!(report.saving.is_none() && !report.html().contains("$21,900") && !report.text().contains("remove"));
+        let standby = Trial::standby(&report, 16 * SLICE_MS, None);
         assert_eq!(
-            (report.saving.is_some(), report.html().contains("$21,900")),
-            (saves, saves)
+            [standby.is_ok(), report.text().contains("--standby")],
+            [allows_standby; 2]
         );
     }
 }
@@ -52,7 +41,7 @@ fn text_page_and_json_have_the_sentence() {
         for part in [
             sentence,
             "Cairn is as good as your router, within a margin of 2 points.",
-            "Cairn saves 3 engines with 12 GPUs, or $21,900 in a month",
+            "its first token arrives within 10 s, and its later tokens take at most 25 ms each",
             "The plan forecast an SLO attainment of 96.0 % on 9 engines. The trial measured 95.0 % on 9.",
             "end-to-end p99",
             "25.0 %",
@@ -62,13 +51,14 @@ fn text_page_and_json_have_the_sentence() {
     }
     let json = report.json();
     assert!(json["sentence"] == sentence && json["verdict"] == "as_good" && json["ending"]["state"] == "complete");
-    assert!(json["all"]["cairn"]["attainment"] == 0.95 && json["saving"]["monthly"] == 21_900.0);
+    assert!(json["all"]["cairn"]["attainment"] == 0.95 && json["saving"].is_null());
 }
 
 #[test]
 fn unfinished_trial_never_decides_for_cairn() {
     let trial = steady(priced(), 8, 100, 60);
     let stop = Stop {
+        cause: StopCause::Attainment,
         at_ms: 15 * SLICE_MS,
         floor: 0.9,
         attainment: 0.2,
@@ -76,26 +66,26 @@ fn unfinished_trial_never_decides_for_cairn() {
         window_ms: 36_000,
     };
     for (ending, verdict, words) in [
-        (Ending::Running, Verdict::Undecided, "after 15 min of 16 min"),
+        (TrialState::Running, Verdict::Undecided, "after 15 min of 16 min"),
         (
-            Ending::Interrupted("Ctrl-C".into()),
+            TrialState::Interrupted("Ctrl-C".into()),
             Verdict::Undecided,
             "interrupted after 15 min: Ctrl-C.",
         ),
         (
-            Ending::Stopped(stop),
+            TrialState::Stopped(stop),
             Verdict::Stopped,
             "at most 20.0 % of 700 requests. The floor was 90.0 %.",
         ),
     ] {
         let report = trial.report(15 * SLICE_MS, &ending, &[]);
         assert_eq!(
-            (report.verdict, report.saving, report.pairs_counted),
+            (report.verdict, report.standby_reference.as_ref(), report.pairs_counted),
             (verdict, None, 7)
         );
         assert!(report.conclusion().contains(words), "{}", report.conclusion());
     }
-    let early = trial.report(3 * SLICE_MS * 4, &Ending::Complete, &[]);
+    let early = trial.report(3 * SLICE_MS * 4, &TrialState::Complete, &[]);
     assert_eq!(early.verdict, Verdict::Undecided);
 }
 
@@ -140,7 +130,10 @@ fn trial_without_slos_saves_nothing() {
         ..design()
     };
     let report = complete(&steady(design, 8, 10, 100));
-    assert_eq!((report.obstacle, report.saving), (Some(Obstacle::NoSlo), None));
+    assert_eq!(
+        (report.obstacle, report.standby_reference),
+        (Some(Obstacle::NoSlo), None)
+    );
 }
 
 #[test]

@@ -126,7 +126,7 @@ impl Forecast {
             "your fleet"
         };
         let remedy = match self.trial {
-            Some(_) => "Confirm it with the trial below before you remove engines.",
+            Some(_) => "Confirm it with the trial below and its standby run before you remove engines.",
             None => "No trial can confirm it yet, because the replay has changed the traffic.",
         };
         ((live - engines) * FAR_SMALLER_PARTS >= live).then(|| {
