@@ -48,7 +48,11 @@ def measure(load, engines, policy, seed):
     work, unbounded = prompts(seed)
     before = hits(engines)
     started = time.monotonic()
-    done = load.run(work, policy)
+    done = []
+    # Without these waits, the second use of a prefix can overtake its first use on a slow engine, or the events of that use.
+    for at in range(0, len(work), APART):
+        done += load.run(work[at:at + APART], policy)
+        load.events.settle()
     seconds = time.monotonic() - started
     wait_until("the engines' counters to settle", lambda: sum(e.metric("vllm:num_requests_running") for e in engines) == 0)
     hit = hits(engines) - before

@@ -7,7 +7,7 @@ use cairn_fleet::engine_model::{Profile, Timing};
 use cairn_testkit::assert_contains;
 use serde_json::{Value, json};
 
-use crate::support::{cairn, items, roles, run_error, run_json, words};
+use crate::support::{RoleProcess, cairn, items, roles, run, run_error, run_json, words};
 
 /// Runs `cairn calibrate`, which must succeed; returns its standard output and standard error.
 fn calibrate(url: &str, options: &str) -> (String, String) {
@@ -19,6 +19,7 @@ fn calibrate(url: &str, options: &str) -> (String, String) {
 
 /// The engine only sleeps, and long prompts take it seconds. A busy machine adds far less than that.
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn forecast_for_long_contexts_is_within_a_quarter() {
     let (profile, speed): (Profile, f64) = ("qwen3-32b-bf16-2xh100".parse().unwrap(), 3.0);
     let folder = tempfile::tempdir().unwrap();
@@ -149,4 +150,45 @@ fn costs_that_explain_too_little_are_written_with_a_warning() {
     let (_, errors) = calibrate(&url, &format!("calibrate --repeat 1 --output {}", file.display()));
     assert_contains!(errors, "explain only", "no two requests decoded at the same time");
     assert!(file.exists());
+}
+
+#[test]
+#[ignore = "needs an idle CPU, because it measures times"]
+fn fitted_costs_are_those_of_the_engine_needs_idle_cpu() {
+    let folder = tempfile::tempdir().unwrap();
+    let costs = [
+        ("step_base_s", 0.01, 0.5),
+        ("prefill_token_s", 8e-5, 0.2),
+        ("prefill_pair_s", 2e-8, 0.4),
+        ("decode_sequence_s", 2e-3, 0.5),
+        ("decode_context_s", 2e-6, f64::INFINITY),
+    ];
+    let own = costs
+        .map(|(name, seconds, _)| format!("{name} = {seconds:e}"))
+        .join(", ");
+    let config = format!(
+        "listen = \"127.0.0.1:0\"\n[timing]\ncustom = {{ {own}, host_load_base_s = 0.001, host_load_token_s = 6.6e-6, \
+         transfer_base_s = 0.003, transfer_token_s = 3.3e-6 }}\n[events]\nenabled = false\n"
+    );
+    let engine = RoleProcess::start(folder.path(), "engine", "engine", &config);
+    // The median of three samples leaves out one that a stall has delayed.
+    let calibrate = "calibrate --repeat 3 --max-prompt-tokens 4096 --json";
+    let fitted = run_json(&words(calibrate, &["--engine", &engine.url()]));
+    for (name, known, within) in costs {
+        let found = fitted["timing"][name].as_f64().unwrap();
+        assert!((found / known - 1.0).abs() < within, "{name} is {found}, not {known}");
+    }
+}
+
+#[test]
+fn replay_accepts_the_costs_that_calibrate_fitted() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("timing.json").display().to_string();
+    let (_engine, url) = roles::engine(folder.path(), "engine", "max_model_len = 1088\n");
+    run(&words("calibrate --repeat 1 --engine", &[&url, "--output", &file]));
+    let replay = "replay --trace synthetic:sagemaker-8k --requests 20 --seeds 1 --json";
+    let args = words(replay, &["--timing", &file]);
+    run(&args);
+    std::fs::write(&file, "{\"step_base_s\": 1}").unwrap();
+    assert_contains!(run_error(&args), "--timing", "cairn calibrate --output");
 }

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use cairn_testkit::{assert_contains, env_or, eventually_blocking, free_port, write_file};
+use cairn_testkit::{assert_contains, eventually_blocking, free_port, write_file};
 
 use crate::support::{RoleProcess, cairn, run, run_error, run_json, with_input, words};
 
@@ -307,39 +307,4 @@ fn replay_advise_reports_limits_and_best_parameters() {
     assert!((1_024..=65_536).contains(&of("prefix_length")) && (1..=1_024).contains(&of("concurrency_threshold")));
     assert!(advice["now"]["hit"].as_f64().unwrap() <= advice["oracle_hit"].as_f64().unwrap() + 1e-9);
     assert_contains!(printed, "for the first time", "PrefixLength", "one more engine");
-}
-
-#[test]
-fn replay_accepts_the_costs_that_calibrate_fitted() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("timing.json").display().to_string();
-    // A busy machine adds to all measured times. That matters less for a slower engine.
-    let slower = if env_or("NEXTEST_ATTEMPT", 1) == 1 { 1.0 } else { 4.0 };
-    let costs = [
-        ("step_base_s", 0.01, 0.5),
-        ("prefill_token_s", 8e-5, 0.2),
-        ("prefill_pair_s", 2e-8, 0.4),
-        ("decode_sequence_s", 2e-3, 0.5),
-        ("decode_context_s", 2e-6, f64::INFINITY),
-    ]
-    .map(|(name, seconds, within)| (name, seconds * slower, within));
-    let own = costs
-        .map(|(name, seconds, _)| format!("{name} = {seconds:e}"))
-        .join(", ");
-    let config = format!(
-        "listen = \"127.0.0.1:0\"\n[timing]\ncustom = {{ {own}, host_load_base_s = 0.001, host_load_token_s = 6.6e-6, \
-         transfer_base_s = 0.003, transfer_token_s = 3.3e-6 }}\n[events]\nenabled = false\n"
-    );
-    let engine = RoleProcess::start(folder.path(), "engine", "engine", &config);
-    let calibrate = "calibrate --repeat 1 --max-prompt-tokens 4096 --json";
-    let fitted = run_json(&words(calibrate, &["--engine", &engine.url(), "--output", &file]));
-    for (name, known, within) in costs {
-        let found = fitted["timing"][name].as_f64().unwrap();
-        assert!((found / known - 1.0).abs() < within, "{name} is {found}, not {known}");
-    }
-    let replay = "replay --trace synthetic:sagemaker-8k --requests 20 --seeds 1 --json";
-    let args = words(replay, &["--timing", &file]);
-    run(&args);
-    std::fs::write(&file, "{\"step_base_s\": 1}").unwrap();
-    assert_contains!(run_error(&args), "--timing", "cairn calibrate --output");
 }

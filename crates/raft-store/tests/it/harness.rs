@@ -127,6 +127,8 @@ pub struct Group {
     pub network: Arc<Network>,
     /// Limits of members that are started later.
     pub disk: DiskLimits,
+    /// The election timeout of a member, by its id.
+    pub election: fn(u64) -> Duration,
     pub dir: tempfile::TempDir,
 }
 
@@ -138,6 +140,7 @@ impl Group {
                 free_bytes_min: 0,
                 quota_bytes: None,
             },
+            election: |_| HEARTBEAT * 20,
             dir: tempfile::tempdir().unwrap(),
         }
     }
@@ -157,7 +160,7 @@ impl Group {
     pub fn options(&self, id: u64) -> Options {
         Options {
             heartbeat: HEARTBEAT,
-            election: HEARTBEAT * 20,
+            election: (self.election)(id),
             disk: self.disk,
             full_disk_retry: Duration::from_millis(200),
             retention: Retention {

@@ -3,21 +3,24 @@
 use std::sync::atomic::Ordering;
 
 use cairn_raft_store::{ChangeError, Consensus, DiskLimits, ProposeError};
-use cairn_testkit::{bounded, eventually};
+use cairn_testkit::{HANG, bounded, eventually};
 
 use crate::harness::{Group, HEARTBEAT, command, commit};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn returning_follower_does_not_depose_the_leader() {
-    let group = Group::new();
+    let mut group = Group::new();
+    // Only the follower loses patience, so a stall of the machine causes no election.
+    let follower = 2;
+    group.election = |id| if id == 2 { HEARTBEAT * 6 } else { HANG };
     let members = group.start_all(3).await;
     let leader = &members[0];
     commit(leader).await;
     let term = leader.view().term;
-    let follower = members[1].identity().node;
+    assert_eq!(members[1].identity().node, follower);
     group.network.cut_off.lock().insert(follower);
     // Long enough for several elections of the follower alone.
-    tokio::time::sleep(HEARTBEAT * 100).await;
+    tokio::time::sleep(HEARTBEAT * 40).await;
     commit(leader).await;
     let committed = leader.view().applied;
     assert!(members[1].read_age_ms() > 1_000, "the follower knows that it is behind");
