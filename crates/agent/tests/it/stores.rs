@@ -67,6 +67,7 @@ fn is_exact(store: &StoreStatus) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs redis-server"]
 async fn listing_and_events_keep_the_index_up_to_date_needs_redis() {
     let (redis, index, dir) = (Redis::with_events(), index().await, tempfile::tempdir().unwrap());
     redis.call_all((0..30).flat_map(two_values));

@@ -226,6 +226,7 @@ fn lose_batches(engine: &str, batches: u64, from_replay: bool) {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn lost_events_are_replayed_or_reported_as_degraded() {
     let cluster = Cluster::up(&["--sim-speed", "0"]);
     let engine = cluster.engine(0);

@@ -6,6 +6,7 @@ mod fake_index;
 mod faulty_events;
 mod recovery;
 
+use cairn_testkit::free_port;
 use serde_json::Value;
 
 use crate::support::{cairn, words};
@@ -19,7 +20,12 @@ pub struct Report {
 impl Report {
     /// Runs `cairn doctor --json ARGS`.
     pub fn of(args: &[&str]) -> Self {
-        let output = cairn(&words("doctor --json", args)).output().unwrap();
+        // Without `--router`, the command would otherwise read whatever listens on the default port.
+        let no_router = format!("http://127.0.0.1:{}", free_port());
+        let output = cairn(&words("doctor --json", args))
+            .env("CAIRN_ROUTER", no_router)
+            .output()
+            .unwrap();
         let errors = String::from_utf8_lossy(&output.stderr);
         Self {
             code: output.status.code().unwrap(),

@@ -84,6 +84,7 @@ fn day_leads_with_the_fleet_of_its_peak() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn plan_has_gpus_money_and_the_need_over_time() {
     let day = Traffic::with_peak();
     let page = day.file("plan.html");
@@ -128,6 +129,7 @@ fn plan_has_gpus_money_and_the_need_over_time() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn hopeless_fleets_are_given_up() {
     let report = Traffic::new(20, |_| 4.0).json("--policies kv --engines 2");
     let need = &report["sizing"][0];

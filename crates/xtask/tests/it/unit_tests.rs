@@ -86,6 +86,25 @@ fn targets_that_cargo_does_not_test_have_no_tests() {
     );
 }
 
+/// The machines of CI have all tools, so no run there would show a missing `#[ignore]`.
+#[test]
+fn tests_that_need_a_tool_or_input_are_ignored() {
+    let needs = "captures data idle_cpu jaeger netns prometheus redis releases valgrind";
+    let endings: Vec<String> = needs.split(' ').map(|need| format!("_needs_{need}() {{")).collect();
+    let mut found = 0;
+    for file in rust_files(Path::new("..")) {
+        let text = std::fs::read_to_string(&file).unwrap();
+        for item in text
+            .split("\n\n")
+            .filter(|item| endings.iter().any(|ending| item.contains(ending)))
+        {
+            assert!(item.contains("#[ignore"), "{file:?} lacks #[ignore] in:\n{item}");
+            found += 1;
+        }
+    }
+    assert!(found > 0);
+}
+
 #[test]
 fn binary_crate_stays_small() {
     let binary = targets().into_iter().find(|target| target["name"] == "cairn").unwrap();
