@@ -1,4 +1,7 @@
-//! Finds the commit and the build profile for `--version`. No other crate knows them, so a new commit recompiles only this one.
+//! Finds the commit and the build profile for `--version`.
+//!
+//! A commit alone causes no new build, because linking a release takes minutes. So the program names the commit that was checked out
+//! when its sources were last compiled. Packages set `CAIRN_COMMIT`.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -8,6 +11,8 @@ use std::process::Command;
 const ARCHIVED: &str = "$Format:%H$";
 /// The repository, from this crate's directory.
 const ROOT: &str = "../..";
+/// Crates, and folders of crates, that aren't part of the program.
+const NOT_IN_PROGRAM: [&str; 6] = ["examples", "features", "sim", "testkit", "tests", "xtask"];
 
 fn main() {
     println!("cargo::rerun-if-env-changed=CAIRN_COMMIT");
@@ -25,16 +30,20 @@ fn checked_out() -> Option<String> {
     if !Path::new(ROOT).join(".git").exists() {
         return None;
     }
-    let branch = git(&["rev-parse", "--symbolic-full-name", "HEAD"])?;
-    for name in ["HEAD", "reftable", &branch] {
-        let path = Path::new(ROOT).join(git(&["rev-parse", "--git-path", name])?);
-        // Cargo takes a missing file for a changed one. A packed branch gets a file with its next commit.
-        let mut candidates = path.ancestors().take(name.split('/').count());
-        if let Some(watched) = candidates.find(|path| path.exists()) {
-            println!("cargo::rerun-if-changed={}", watched.display());
-        }
+    let crates = parts_of_program(&Path::new(ROOT).join("crates"));
+    let manifests = ["Cargo.toml", "Cargo.lock"].map(|name| Path::new(ROOT).join(name));
+    for path in crates.iter().flat_map(|path| parts_of_program(path)).chain(manifests) {
+        println!("cargo::rerun-if-changed={}", path.display());
     }
     git(&["rev-parse", "HEAD"])
+}
+
+fn parts_of_program(folder: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+    entries
+        .map(|entry| entry.path())
+        .filter(|path| !NOT_IN_PROGRAM.iter().any(|name| path.ends_with(name)))
+        .collect()
 }
 
 fn git(args: &[&str]) -> Option<String> {

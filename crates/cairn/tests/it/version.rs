@@ -21,7 +21,11 @@ fn version_names_commit_and_profile() {
     let commit = line.strip_prefix(&format!("cairn {VERSION} (")).expect(&line);
     let commit = commit.strip_suffix(&format!(", {profile})\n")).expect(&line);
     if Path::new(ROOT).join(".git").exists() && option_env!("CAIRN_COMMIT").is_none() {
-        assert_eq!(commit, &printed("git", &["rev-parse", "HEAD"])[..7]);
+        // Later commits may have left the sources as they were. `crates/xtask/tests/it/commit.rs` tests which commit it is.
+        assert!(
+            commit.len() == 7 && commit.chars().all(|digit| digit.is_ascii_hexdigit()),
+            "{line}"
+        );
     }
 }
 
