@@ -1,21 +1,31 @@
-"""Options, retries and fixtures of all Python suites."""
+"""Options and fixtures of all Python suites, and their isolation from the caller."""
 
 import contextlib
 import os
+import signal
+from pathlib import Path
 
 import pytest
 
-# Routers download the tokenizer of a model whose name looks like one on Hugging Face. A test that wants that sets this to 0.
-os.environ["HF_HUB_OFFLINE"] = "1"
+# Tests with these markers run only with --soak.
+SOAK_MARKERS = "soak", "figures", "old_release"
+# The tests in these files download something, so they keep the caller's proxies.
+DOWNLOADING = "test_lint.py", "test_continuation.py", "test_hub_models.py"
 
-# The only tests that run again after a failure, each with the reason.
-RETRIED = {
-    "test_hit_rate_is_predicted_and_near_the_best": "requests run concurrently, so one can overtake the events of another",
-    "test_replay_predicts_hit_rates": "if an engine gets no CPU for a while, kv moves its prefixes to others",
-    "test_engine_with_a_full_cache_gets_few_prompts[4ebd320]": "the fault shows only while requests overlap",
-    "test_burst_of_one_prompt_is_computed_by_few_engines[4ebd320]": "a busy machine sends the burst too slowly to show the fault",
-    "test_burst_of_one_prompt_is_computed_by_few_engines[today]": "if engines get no CPU, their queues justify more copies",
-}
+
+def isolate():
+    """Keeps the caller's variables and ignored signals from the tests. Returns the removed variables."""
+    # `nohup` and background jobs ignore these signals. Child processes inherit that, but they don't inherit a handler.
+    for number in signal.SIGHUP, signal.SIGINT, signal.SIGQUIT:
+        if signal.getsignal(number) == signal.SIG_IGN:
+            signal.signal(number, lambda *_: None)
+    # Routers download the tokenizer of a model whose name looks like one on Hugging Face. A test that wants that sets this to 0.
+    os.environ["HF_HUB_OFFLINE"] = "1"
+    prefixes = tuple(filter(None, Path(__file__).with_name("environment.txt").read_text().splitlines()))
+    return {name: os.environ.pop(name) for name in list(os.environ) if name.upper().startswith(prefixes)}
+
+
+PROXIES = {name.lower(): value for name, value in isolate().items() if name.upper().endswith("_PROXY")}
 
 
 def pytest_addoption(parser):
@@ -24,13 +34,20 @@ def pytest_addoption(parser):
 
 
 def pytest_collection_modifyitems(config, items):
-    for item in items:
-        if item.get_closest_marker("flaky"):
-            raise pytest.UsageError(f"{item.nodeid} is marked as flaky: list it in RETRIED with the reason instead")
-        if item.name in RETRIED:
-            item.add_marker(pytest.mark.flaky(reruns=1))
-        if item.get_closest_marker("soak") and not config.getoption("soak"):
-            item.add_marker(pytest.mark.skip(reason="a long test: `cargo xtask soak` runs it"))
+    if not config.getoption("soak"):
+        long = [item for item in items if any(map(item.get_closest_marker, SOAK_MARKERS))]
+        config.hook.pytest_deselected(items=long)
+        items[:] = [item for item in items if item not in long]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def proxies_for_downloads(request):
+    with pytest.MonkeyPatch.context() as patch:
+        if PROXIES and request.path.name in DOWNLOADING:
+            for name, value in PROXIES.items():
+                patch.setenv(name, value)
+            patch.setenv("no_proxy", "localhost,127.0.0.1", prepend=",")
+        yield
 
 
 @pytest.fixture(scope="module")

@@ -6,6 +6,11 @@ on:
   pull_request:
   schedule:
     - cron: "0 2 * * 0"
+  # Start this before each release: it runs the soak.
+  workflow_dispatch:
+    inputs:
+      parts:
+        description: Parts of the soak, separated by spaces; empty for all
 
 permissions:
   contents: read
@@ -19,7 +24,6 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 330
     env:
-      PROPTEST_RNG_SEED: "1"
       RUSTUP_TOOLCHAIN: "1.95.0"
     steps:
       - uses: actions/checkout@v5
@@ -52,17 +56,35 @@ jobs:
         if: ${{ !cancelled() }}
         env:
           CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUNNER: sudo --preserve-env
-          HF_HUB_OFFLINE: "1"
-        run: cargo nextest run --cargo-profile quick --workspace --no-fail-fast --run-ignored all needs_netns
-      - if: github.event_name == 'schedule'
+        run: cargo xtask test -- --ignored needs_netns
+      - if: github.event_name == 'workflow_dispatch'
+        env:
+          PARTS: ${{ inputs.parts }}
         run: |
           python -m venv target/peers-venv/sglang-router
           target/peers-venv/sglang-router/bin/pip install --only-binary :all: sglang-router==0.3.2 aiohttp
-          CAIRN_CHURN_HOURS=0.5 cargo xtask soak
+          CAIRN_CHURN_HOURS=0.5 xargs cargo xtask soak <<< "$PARTS"
+      - if: always() && github.event_name == 'workflow_dispatch'
+        uses: actions/upload-artifact@v4
+        with:
+          name: soak
+          path: tests/soak.txt
+
+  # What a newcomer types, on a machine without nextest or fixtures.
+  newcomer:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        command: [cargo xtask test, cargo test --workspace]
+    steps:
+      - uses: actions/checkout@v5
+      - run: ${{ matrix.command }}
 
   # With the whole day of the memory test, the soak would exceed the time limit of a job.
   memory:
-    if: github.event_name == 'schedule'
+    if: github.event_name == 'workflow_dispatch' && inputs.parts == ''
     runs-on: ubuntu-24.04
     timeout-minutes: 330
     steps:
@@ -71,7 +93,7 @@ jobs:
         with:
           python-version: "3.11"
       - uses: Swatinem/rust-cache@v2
-      - run: cargo xtask verify field -- --soak -k levels_off_in_a_day
+      - run: cargo xtask soak memory
 
   newest-vllm:
     if: github.event_name == 'schedule'

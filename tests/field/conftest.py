@@ -1,4 +1,4 @@
-"""Scenarios of real fleets. One that is about a fault of a release must pass today and fail an assertion with that release."""
+"""Scenarios of real fleets. One that is about a fault of a release must pass today. In the soak, that release must fail it."""
 
 import os
 from pathlib import Path
@@ -12,6 +12,7 @@ RELEASES = os.environ.get("CAIRN_RELEASES")
 
 def today_and(release):
     must_fail = [
+        pytest.mark.old_release,
         pytest.mark.skipif(not RELEASES, reason=f"set CAIRN_RELEASES to a directory with the program cairn-{release}"),
         pytest.mark.xfail(raises=AssertionError, strict=True, reason=f"release {release} has this fault"),
     ]

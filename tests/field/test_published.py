@@ -9,6 +9,7 @@ import random
 import statistics
 import subprocess
 
+import pytest
 from testkit import HANG_SECONDS, ROOT, cairn_binary
 
 # Requests per second, and seconds. The first stage warms the caches.
@@ -40,7 +41,8 @@ def requests():
             now += draw.expovariate(rate) + (0.001 if number == 0 else 0)
 
 
-def test_replay_finds_the_published_collapse(tmp_path):
+@pytest.mark.parametrize("with_manual", [False, pytest.param(True, marks=pytest.mark.figures)])
+def test_replay_finds_the_published_collapse(tmp_path, with_manual):
     (tmp_path / "t").write_text("".join(json.dumps(row) + "\n" for row in requests()))
     options = f"{FLEET} --policies {','.join(MEASURED)} --seeds 1 --threads 1 --window-s {WINDOW_S} --json".split()
     runs = json.loads(subprocess.check_output([cairn_binary(), "replay", "--trace", tmp_path / "t", *options], timeout=HANG_SECONDS))[
@@ -53,6 +55,11 @@ def test_replay_finds_the_published_collapse(tmp_path):
 
     saturated, unsaturated = ([100 * (ours / real - 1) for real, ours in every if (real > SATURATED_S) == side] for side in (True, False))
     assert max(map(abs, saturated)) <= 35
+    if with_manual:
+        assert_manual_has(pairs, saturated, unsaturated)
+
+
+def assert_manual_has(pairs, saturated, unsaturated):
     expected = [
         f"off by {min(saturated):+.0f} to {max(saturated):+.0f} %, with a median of {statistics.median(saturated):+.0f} %",
         f"{-max(unsaturated):.0f} to {-min(unsaturated):.0f} % too short",

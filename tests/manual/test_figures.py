@@ -22,6 +22,7 @@ def replay(arguments):
     return json.loads(subprocess.check_output(["nice", cairn_binary(), "replay", *arguments, "--threads", "1", "--json"], cwd=data))
 
 
+@pytest.mark.figures
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_figures_are_current(page):
     written = page.read_text()

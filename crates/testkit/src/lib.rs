@@ -4,6 +4,7 @@
 //!   complexity with [`instructions`] and [`heap`].
 //! - A test that needs a program or data has `#[ignore = "needs X"]`, and `needs_x` in its name. `cargo xtask verify` runs it if X
 //!   is present; otherwise it is reported as skipped.
+//! - A program that uses this crate starts without the variables in `tests/environment.txt`.
 #![allow(clippy::unwrap_used, clippy::print_stderr, missing_docs)]
 
 pub mod damage;
@@ -16,6 +17,7 @@ pub mod http;
 pub mod index;
 mod inputs;
 pub mod instructions;
+mod isolation;
 pub mod metrics;
 pub mod ops;
 #[cfg(feature = "mocks")]

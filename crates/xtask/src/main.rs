@@ -1,12 +1,16 @@
-//! Developer tasks. `cargo xtask fix` changes source files; the other tasks don't.
+//! Developer tasks. `cargo xtask fix` changes source files, and `soak` records its results; the other tasks change no tracked file.
 
+mod check;
+mod failures;
 mod links;
 mod package;
+mod rust_tests;
 mod soak;
 mod step;
 mod tools;
 mod verify;
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use clap::{Parser, Subcommand};
@@ -21,12 +25,20 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Task {
-    /// Install test dependencies and run all checks: format, links, lints, tests, docs, real clients and real engines
+    /// Run the Rust tests that need nothing but Rust and a C compiler
+    Test(rust_tests::TestArgs),
+    /// Build `cairn` as the tests do, and run it
+    Run {
+        /// Arguments of `cairn`
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        args: Vec<OsString>,
+    },
+    /// Install tools and run the checks of CI: Rust tests, lints, field tests, real engines, browser and Kubernetes
     Verify(verify::VerifyArgs),
     /// Apply automatic lint fixes and format the code
     Fix,
-    /// Run the long tests: simulation, crash tests, fault tests under load
-    Soak,
+    /// Run the long tests: seed searches, crash tests, figures, old releases and the index comparison
+    Soak(soak::SoakArgs),
     /// Install the Helm chart on a Kubernetes cluster, and test upgrades and faults
     Kube {
         /// Tests to run: request, network, objects, scaling, upgrades, lost_index, engines (default: all)
@@ -41,9 +53,11 @@ enum Task {
 fn main() -> anyhow::Result<()> {
     let root = root();
     match Cli::parse().task {
+        Task::Test(args) => rust_tests::test(&root, &args),
+        Task::Run { args } => rust_tests::run(&root, &args),
         Task::Verify(args) => verify::run(&root, &args),
         Task::Fix => verify::fix(&root),
-        Task::Soak => soak::run(&root),
+        Task::Soak(args) => soak::run(&root, &args),
         Task::Kube { tests } => verify::kube(&root, &tests),
         Task::Links => links::check(&root),
         Task::Package(args) => package::run(&root, &args),

@@ -70,8 +70,15 @@ pub fn run(root: &Path, args: &PackageArgs) -> anyhow::Result<()> {
 /// Compiles the program as it is released, without symbols.
 fn compile(root: &Path) -> anyhow::Result<PathBuf> {
     let mut build = cargo(root, &["build", "--release", "--locked", "--package", "cairn"]);
+    build.envs(commit_variable(root));
     execute(build.env("CARGO_PROFILE_RELEASE_STRIP", "symbols"))?;
     Ok(crate::tools::target(root).join("release/cairn"))
+}
+
+/// Makes a package name the commit that is checked out, even if an earlier build had the same sources.
+fn commit_variable(root: &Path) -> Option<(&'static str, String)> {
+    let given = std::env::var("CAIRN_COMMIT").ok().filter(|commit| !commit.is_empty());
+    Some(("CAIRN_COMMIT", given.or_else(|| crate::tools::commit(root))?))
 }
 
 /// Runs a command that must succeed.

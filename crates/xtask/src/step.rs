@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 
+use crate::failures::Failures;
+
 /// The summary repeats this many lines of the messages with which a step's tests failed.
 const MESSAGE_LINES_MAX: usize = 40;
 
@@ -26,6 +28,8 @@ pub struct Step {
     messages: Vec<String>,
     /// The last line announced a panic, so the next one has its message.
     has_panicked: bool,
+    /// The tests whose failure alone made the last command fail.
+    failed_tests: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -39,20 +43,45 @@ enum Status {
 impl Steps {
     /// Runs a step. If it fails, so does the summary.
     pub fn run(&self, name: &str, work: impl FnOnce(&mut Step) -> anyhow::Result<()>) {
-        say(&format!("==> {name}"));
-        let started = Instant::now();
-        let mut step = Step {
-            name: name.to_owned(),
-            ..Step::default()
-        };
-        if let Err(error) = work(&mut step) {
-            step.status = Status::Failed;
-            step.notes.push(format!("{error:#}"));
-            step.notes.append(&mut step.messages);
-        }
-        step.took = started.elapsed();
-        say(&format!("<== {name}: {:?}", step.status));
+        let step = Step::perform(name, work);
         self.done().push(step);
+    }
+
+    /// Runs the failed tests of a step again. If they pass, so does the step, and the summary lists them with their first failure.
+    pub fn repeat(&self, name: &str, work: impl FnOnce(&mut Step) -> anyhow::Result<()>) {
+        let again = Step::perform(&format!("{name}, failed tests alone"), work);
+        for step in self.done().iter_mut().filter(|step| step.name == name) {
+            step.took += again.took;
+            step.notes
+                .extend(again.notes.iter().map(|note| format!("alone: {note}")));
+            if again.status == Status::Passed {
+                step.status = Status::Passed;
+                step.notes
+                    .extend(step.failed_tests.iter().map(|test| format!("FLAKY {test}")));
+            }
+        }
+    }
+
+    /// The tests whose failure alone made this step fail.
+    pub fn failed_tests(&self, name: &str) -> Vec<String> {
+        let done = self.done();
+        let step = done.iter().find(|step| step.name == name);
+        step.map(|step| step.failed_tests.clone()).unwrap_or_default()
+    }
+
+    /// The result of a step in one line.
+    pub fn result(&self, name: &str) -> String {
+        let done = self.done();
+        let Some(step) = done.iter().find(|step| step.name == name) else {
+            return "not run".to_owned();
+        };
+        let mut result = format!("{:?} in {} s", step.status, step.took.as_secs());
+        for (mark, remark) in [("FLAKY", ", with flaky tests"), ("SKIPPED", ", with skips")] {
+            if step.status == Status::Passed && step.notes.iter().any(|note| note.starts_with(mark)) {
+                result += remark;
+            }
+        }
+        result
     }
 
     /// Whether this step failed or was skipped.
@@ -88,6 +117,23 @@ impl Steps {
 }
 
 impl Step {
+    fn perform(name: &str, work: impl FnOnce(&mut Self) -> anyhow::Result<()>) -> Self {
+        say(&format!("==> {name}"));
+        let started = Instant::now();
+        let mut step = Self {
+            name: name.to_owned(),
+            ..Self::default()
+        };
+        if let Err(error) = work(&mut step) {
+            step.status = Status::Failed;
+            step.notes.push(format!("{error:#}"));
+            step.notes.append(&mut step.messages);
+        }
+        step.took = started.elapsed();
+        say(&format!("<== {name}: {:?}", step.status));
+        step
+    }
+
     /// Runs a command that must succeed. Each line of its output begins with the step's name.
     pub fn run(&mut self, command: &mut Command) -> anyhow::Result<()> {
         let program = command.get_program().display().to_string();
@@ -96,10 +142,14 @@ impl Step {
         let mut child = command.spawn().with_context(|| format!("starting {program}"))?;
         // The output ends only once `command` no longer holds the pipe.
         command.stdout(Stdio::null()).stderr(Stdio::null());
+        let mut failures = Failures::default();
         for line in BufReader::new(output).split(b'\n') {
-            self.print(&String::from_utf8_lossy(&line?));
+            let line = String::from_utf8_lossy(&line?).into_owned();
+            failures.read(&line);
+            self.print(&line);
         }
         let status = child.wait()?;
+        self.failed_tests = failures.into_tests(status);
         ensure!(status.success(), "{status}");
         Ok(())
     }
@@ -131,15 +181,7 @@ impl Step {
         if is_pytest_count && !text.contains(" passed") {
             self.status = Status::Skipped;
         }
-        let marks = [
-            "SKIPPED",
-            "FAIL",
-            "ERROR tests",
-            "RERUN",
-            "FLAKY",
-            "TIMEOUT [",
-            "Summary [",
-        ];
+        let marks = ["SKIPPED", "FAIL", "ERROR tests", "TIMEOUT [", "Summary ["];
         let is_notable = is_pytest_count || marks.iter().any(|mark| text.starts_with(mark));
         if is_notable && !self.notes.iter().any(|note| note == text) {
             self.notes.push(text.to_owned());
@@ -191,6 +233,22 @@ mod tests {
             ["SKIPPED [1] no helm", "2 passed, 1 skipped in 1s"]
         );
         assert!(steps.summary().is_err());
+    }
+
+    #[test]
+    fn repeated_test_must_pass_and_is_then_listed() {
+        let fails = "echo '= short test summary info ='; echo 'FAILED t.py::a'; echo '= 1 failed ='; exit 1";
+        for (again, passes) in [
+            ("echo '= 1 passed ='", true),
+            ("echo '= 1 skipped ='", false),
+            (fails, false),
+        ] {
+            let steps = Steps::default();
+            steps.run("suite", |step| step.run(Command::new("sh").args(["-c", fails])));
+            steps.repeat("suite", |step| step.run(Command::new("sh").args(["-c", again])));
+            assert_eq!(steps.summary().is_ok(), passes, "{again}");
+            assert_eq!(steps.done()[0].notes.contains(&"FLAKY t.py::a".to_owned()), passes);
+        }
     }
 
     #[test]

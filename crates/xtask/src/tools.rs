@@ -11,10 +11,11 @@ pub fn command(root: &Path, line: &str) -> Command {
     let mut words = line.split_whitespace();
     let mut command = Command::new(words.next().unwrap_or_default());
     command.current_dir(root).args(words).env("PATH", search_path());
-    // Cargo keeps what it has built, with or without the wrapper.
-    if env::var_os("RUSTC_WRAPPER").is_none() && (line.contains("cargo test ") || line.contains("cargo nextest ")) {
+    let builds = matches!(line.split(' ').nth(1), Some("build" | "test" | "nextest"));
+    if env::var_os("RUSTC_WRAPPER").is_none() && builds && line.contains("profile quick") {
         command.env("RUSTC_WRAPPER", root.join("tests/rustc_for_tests.sh"));
     }
+    command.envs(prometheus().map(|path| ("PROMETHEUS_BIN", path)));
     // `cargo run` sets these for xtask. Build scripts that watch them would run again after each build outside of xtask.
     for (name, _) in env::vars_os() {
         if ["CARGO_PKG_", "CARGO_MANIFEST_"]
@@ -39,19 +40,29 @@ pub fn pytest(root: &Path, args: &str) -> Command {
     command
 }
 
-/// nextest for the tests that match `filter`. Those with `needs_X` in their name are skipped if this machine lacks X.
-pub fn nextest(root: &Path, step: &mut Step, filter: &str) -> Command {
+/// The standard output of a command, if the command succeeds.
+pub fn output(root: &Path, line: &str) -> Option<String> {
+    let output = command(root, line).output().ok()?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    output.status.success().then(|| text.trim().to_owned())
+}
+
+/// The commit that is checked out.
+pub fn commit(root: &Path) -> Option<String> {
+    // Sources without `.git` may be inside another project's repository.
+    output(root, "git rev-parse --short=7 HEAD").filter(|_| root.join(".git").exists())
+}
+
+/// Narrows a filter of nextest: tests with `needs_X` in their name are skipped if this machine lacks X.
+pub fn skip_unmet_needs(root: &Path, step: &mut Step, filter: &str) -> String {
     let is_set = |name| env::var_os(name).is_some_and(|value| !value.is_empty());
-    let works = |line| command(root, line).output().is_ok_and(|output| output.status.success());
-    let prometheus = env::var_os("PROMETHEUS_BIN")
-        .map(PathBuf::from)
-        .or_else(|| find("prometheus"));
+    let works = |line| output(root, line).is_some();
     let needs = [
         ("captures", is_set("CAIRN_CAPTURES"), "set CAIRN_CAPTURES"),
         ("data", is_set("CAIRN_DATA"), "set CAIRN_DATA"),
         ("releases", is_set("CAIRN_RELEASES"), "set CAIRN_RELEASES"),
         ("jaeger", is_set("JAEGER_BIN"), "set JAEGER_BIN"),
-        ("prometheus", prometheus.is_some(), "set PROMETHEUS_BIN"),
+        ("prometheus", prometheus().is_some(), "set PROMETHEUS_BIN"),
         ("redis", find("redis-server").is_some(), "install redis-server"),
         ("valgrind", find("valgrind").is_some(), "install valgrind"),
         ("netns", works("unshare --net ip link"), "run as root, with iproute2"),
@@ -61,16 +72,7 @@ pub fn nextest(root: &Path, step: &mut Step, filter: &str) -> Command {
         step.print(&format!("SKIPPED tests named needs_{need}: {remedy}"));
         filter += &format!(" - test(needs_{need})");
     }
-    // `--workspace` keeps the features of dependencies. Testing one package would recompile them.
-    let mut run = command(
-        root,
-        "cargo nextest run --cargo-profile quick --workspace --no-fail-fast --color never",
-    );
-    run.args(["--run-ignored", "all", "-E", &filter]);
-    // Routers download the tokenizer of a model whose name looks like one on Hugging Face.
-    run.env("HF_HUB_OFFLINE", "1");
-    run.envs(prometheus.map(|path| ("PROMETHEUS_BIN", path)));
-    run
+    filter
 }
 
 /// Cargo's target directory.
@@ -86,7 +88,13 @@ fn search_path() -> String {
     format!("{}:{}/bin", env::var("PATH").unwrap_or_default(), cache().display())
 }
 
-fn find(program: &str) -> Option<PathBuf> {
+fn prometheus() -> Option<PathBuf> {
+    let given = env::var_os("PROMETHEUS_BIN").map(PathBuf::from);
+    given.or_else(|| find("prometheus"))
+}
+
+/// The path of an installed program.
+pub fn find(program: &str) -> Option<PathBuf> {
     env::split_paths(&search_path())
         .map(|folder| folder.join(program))
         .find(|path| path.is_file())

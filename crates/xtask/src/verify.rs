@@ -5,10 +5,11 @@ use std::path::Path;
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 
-use self::Action::{Cargo, Install, Links, Nextest, Pytest};
-use crate::links;
-use crate::step::{Step, Steps};
-use crate::tools::{command, nextest, pytest, target};
+use crate::check::Action::{IgnoredRustTests, Install, Links, Pytest, Run, RustTests};
+use crate::check::{Check, Runner};
+use crate::rust_tests::BUILD;
+use crate::step::Steps;
+use crate::tools::command;
 
 /// Arguments of `cargo xtask verify`.
 #[derive(Args, Default)]
@@ -19,79 +20,90 @@ pub struct VerifyArgs {
     /// Skip the steps that need Python packages
     #[arg(long)]
     no_python: bool,
-    /// Further arguments for pytest or nextest, after `--`
+    /// Further arguments for pytest or nextest, after `--`. With these, no failed test is repeated
     #[arg(last = true)]
     runner_args: Vec<String>,
 }
 
-enum Action {
-    /// Uses only the CPU time that tests leave, unless it builds the program that they wait for.
-    Cargo(&'static str),
-    Install(&'static str),
-    Pytest(&'static str),
-    Nextest,
-    Links,
-}
-
-/// A step's name, all earlier steps that it needs, and its work.
-type Check = (&'static str, &'static [&'static str], Action);
-
-/// Stages run one after the other. The lists in a stage run side by side.
+/// Stages run one after the other. The lists in a stage run side by side. No test on real time shares a stage with the compiler.
 #[rustfmt::skip]
 const STAGES: &[&[&[Check]]] = &[
     &[
         &[
-            ("format", &[], Cargo("fmt --all --check")),
-            ("links", &[], Links),
-            // With `--examples`, dependencies get the features that tests use, and are compiled once.
-            ("build", &[], Cargo("build --profile quick --workspace --bin cairn --examples")),
+            ("build-tests", &[], Run("cargo test --profile quick --workspace --no-run")),
+            ("build", &[], Run(BUILD)),
         ],
         &[
+            ("format", &[], Run("cargo fmt --all --check")),
+            ("links", &[], Links),
             ("install-nextest", &[], Install("tests/setup.sh rust")),
             ("install", &[], Install("tests/setup.sh")),
-            ("scripts", &["install"], Pytest("tests/lint")),
-            ("manual", &["install"], Pytest("tests/manual/test_site.py")),
-            ("deploy", &["install"], Pytest("tests/deploy tests/kube/test_chart.py")),
             ("install-vllm", &["install"], Install("tests/real/setup.sh")),
             ("install-lmcache", &["install", "install-vllm"], Install("tests/lmcache/setup.sh")),
             ("install-sglang", &["install", "install-vllm"], Install("tests/paced/setup.sh")),
         ],
     ],
+    &[&[
+        ("tests", &["install-nextest", "build-tests"], RustTests),
+        ("ignored-tests", &["install-nextest", "build-tests"], IgnoredRustTests),
+    ]],
     &[
         &[
-            ("build-tests", &["build"], Cargo("test --profile quick --workspace --no-run")),
-            ("clippy", &[], Cargo("clippy --profile quick --workspace --all-targets --features cairn-fuzz/targets -- -D warnings")),
-            ("docs", &[], Cargo("doc --profile quick --workspace --no-deps --quiet")),
-            ("doc-tests", &["build"], Cargo("test --profile quick --workspace --doc --quiet")),
-            ("comparison", &[], Cargo("check --profile quick --locked --manifest-path tests/comparison/Cargo.toml")),
-            ("figures", &["install", "build"], Pytest("tests/manual/test_figures.py")),
+            ("clippy", &[], Run("cargo clippy --profile quick --workspace --all-targets --features cairn-fuzz/targets -- -D warnings")),
+            ("docs", &[], Run("cargo doc --profile quick --workspace --no-deps --quiet")),
+            ("doc-tests", &["build"], Run("cargo test --profile quick --workspace --doc --quiet")),
         ],
         &[
-            ("console", &["install", "build"], Pytest("tests/console")),
-            ("kube", &["install", "build"], Pytest("tests/kube/test_cluster.py tests/kube/test_procedures.py tests/kube/test_rollout.py")),
-            ("gateway", &["install", "build"], Pytest("tests/gateway -n 2 --dist loadfile")),
-            ("clients", &["install", "build"], Pytest("tests/clients")),
-            ("lmcache", &["install", "install-vllm", "install-lmcache", "build"], Pytest("tests/lmcache -n 2 --dist loadfile")),
+            ("scripts", &["install"], Pytest("tests/lint")),
+            ("deploy", &["install"], Pytest("tests/deploy tests/kube/test_chart.py")),
         ],
+    ],
+    // These lists take about equally long.
+    &[
         &[
             ("field", &["install", "build"], Pytest("tests/field -n 8 --dist worksteal")),
+            ("lmcache", &["install", "install-vllm", "install-lmcache", "build"], Pytest("tests/lmcache -n 2 --dist loadfile")),
+            ("gateway", &["install", "build"], Pytest("tests/gateway -n 2 --dist loadfile")),
+        ],
+        &[
+            ("kube", &["install", "build"], Pytest("tests/kube/test_cluster.py tests/kube/test_procedures.py tests/kube/test_rollout.py")),
             ("real", &["install", "install-vllm", "build"], Pytest("tests/real")),
         ],
-        &[("paced", &["install", "install-vllm", "install-sglang", "build"], Pytest("tests/paced"))],
+        &[
+            ("paced", &["install", "install-vllm", "install-sglang", "build"], Pytest("tests/paced")),
+            ("console", &["install", "build"], Pytest("tests/console")),
+            ("clients", &["install", "build"], Pytest("tests/clients")),
+            ("manual", &["install"], Pytest("tests/manual")),
+        ],
     ],
-    &[&[("tests", &["install-nextest", "build", "build-tests"], Nextest)]],
+    &[ON_REQUEST],
 ];
+
+/// These steps belong to the soak, and run here only if they are named.
+#[rustfmt::skip]
+const ON_REQUEST: &[Check] = &[
+    ("install-mooncake", &["install", "install-vllm"], Install("tests/real/setup_mooncake.sh")),
+    ("comparison", &[], Run("cargo check --profile quick --locked --manifest-path tests/comparison/Cargo.toml")),
+    FIGURES,
+];
+
+/// Compares the manual's figures with replays.
+pub const FIGURES: Check = (
+    "figures",
+    &["install", "build"],
+    Pytest("tests/manual tests/field --soak -m figures"),
+);
 
 /// `cargo xtask verify`: runs the chosen steps. A failure stops only the steps that need the failed one.
 pub fn run(root: &Path, args: &VerifyArgs) -> anyhow::Result<()> {
-    let steps = Steps::default();
+    let runner = Runner::new(root, &args.runner_args);
     let run_list = |list: &[Check]| {
-        for (name, needs, action) in list.iter().filter(|check| args.selects(check.0)) {
-            steps.run(name, |step| match needs.iter().find(|need| steps.is_missing(need)) {
-                Some(need) => step.skip(&format!("needs the step `{need}`")),
-                None if args.no_python && *name == "install" => step.skip("--no-python"),
-                None => perform(root, action, args, step),
-            });
+        for check in list.iter().filter(|check| args.selects(check.0)) {
+            if args.no_python && check.0 == "install" {
+                runner.steps.run(check.0, |step| step.skip("--no-python"));
+            } else {
+                runner.run(check);
+            }
         }
     };
     for stage in STAGES {
@@ -100,8 +112,11 @@ pub fn run(root: &Path, args: &VerifyArgs) -> anyhow::Result<()> {
                 scope.spawn(|| run_list(list));
             }
         });
+        for check in stage.iter().copied().flatten() {
+            runner.repeat_failed(check);
+        }
     }
-    steps.summary()
+    runner.steps.summary()
 }
 
 /// `cargo xtask kube`: tests the Helm chart. `tests` selects among the tests on the cluster.
@@ -125,35 +140,16 @@ pub fn fix(root: &Path) -> anyhow::Result<()> {
 
 impl VerifyArgs {
     fn selects(&self, name: &str) -> bool {
-        let is_named = |name: &str| self.steps.is_empty() || self.steps.iter().any(|step| step == name);
+        let is_default = |name: &str| self.steps.is_empty() && ON_REQUEST.iter().all(|check| check.0 != name);
+        let is_named = |name: &str| is_default(name) || self.steps.iter().any(|step| step == name);
         let is_given = name == "build" && std::env::var_os("CAIRN_BIN").is_some();
         is_named(name) || (!is_given && checks().any(|(other, needs, _)| is_named(other) && needs.contains(&name)))
     }
 }
 
-fn checks() -> impl Iterator<Item = &'static Check> {
+/// All steps, each after those that it needs.
+pub fn checks() -> impl Iterator<Item = &'static Check> {
     STAGES.iter().copied().flatten().copied().flatten()
-}
-
-fn perform(root: &Path, action: &Action, args: &VerifyArgs, step: &mut Step) -> anyhow::Result<()> {
-    match action {
-        Cargo(line) => {
-            let niceness = if line.starts_with("build ") { 0 } else { 19 };
-            let mut cargo = command(root, &format!("nice -n {niceness} cargo {line}"));
-            step.run(
-                cargo
-                    .env("RUSTDOCFLAGS", "-D warnings")
-                    .env("CARGO_TARGET_DIR", target(root)),
-            )
-        }
-        Install(script) => step.install(&mut command(root, &format!("bash {script}"))),
-        Pytest(line) => step.run(pytest(root, line).args(&args.runner_args)),
-        Nextest => {
-            let mut tests = nextest(root, step, "all()");
-            step.run(tests.args(&args.runner_args))
-        }
-        Links => links::check(root),
-    }
 }
 
 #[cfg(test)]
@@ -174,6 +170,27 @@ mod tests {
     }
 
     #[test]
+    fn steps_of_the_soak_run_only_if_named() {
+        let named = VerifyArgs {
+            steps: vec!["figures".into()],
+            ..VerifyArgs::default()
+        };
+        assert!(named.selects("figures") && !VerifyArgs::default().selects("figures"));
+    }
+
+    #[test]
+    fn only_tests_without_a_clock_run_next_to_the_compiler() {
+        for stage in STAGES.iter().filter(|stage| stage.len() > 1) {
+            let steps = || stage.iter().copied().flatten();
+            if steps().any(|step| matches!(step.2, Run(_))) {
+                for (name, ..) in steps().filter(|step| matches!(step.2, Pytest(_) | RustTests | IgnoredRustTests)) {
+                    assert!(["scripts", "deploy"].contains(name), "{name}");
+                }
+            }
+        }
+    }
+
+    #[test]
     fn every_python_test_file_belongs_to_a_step() {
         let files = command(&crate::root(), "find tests -name test_*.py")
             .output()
@@ -183,7 +200,9 @@ mod tests {
         for file in String::from_utf8(files).unwrap().lines() {
             let covers = |line: &str| line.split(' ').any(|path| Path::new(file).starts_with(path));
             assert!(
-                checks().any(|check| matches!(check.2, Pytest(line) if covers(line))),
+                checks()
+                    .any(|check| VerifyArgs::default().selects(check.0)
+                        && matches!(check.2, Pytest(line) if covers(line))),
                 "{file}"
             );
         }

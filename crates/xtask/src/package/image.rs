@@ -7,7 +7,7 @@ use std::process::Command;
 use anyhow::Context;
 
 use super::tree::Tree;
-use super::{execute, output_of};
+use super::{commit_variable, execute};
 
 /// Programs that build images, the preferred one first.
 const BUILDERS: [&str; 3] = ["buildah", "podman", "docker"];
@@ -27,11 +27,8 @@ pub fn build(root: &Path, program: Option<&Path>, tool_args: &[OsString]) -> any
         let tree = Tree::new(root.join("target/image"))?;
         tree.copy(program, "cairn", 0o755)?;
         command.args(["--build-arg", "PROGRAM=target/image/cairn"]);
-    } else if let Ok(commit) = output_of(&mut crate::tools::command(root, "git rev-parse --short=7 HEAD")) {
-        command.arg(format!(
-            "--build-arg=CAIRN_COMMIT={}",
-            String::from_utf8_lossy(&commit).trim()
-        ));
+    } else if let Some((variable, commit)) = commit_variable(root) {
+        command.arg(format!("--build-arg={variable}={commit}"));
     }
     execute(command.args(tool_args).arg("."))?;
     Ok(tag)

@@ -8,7 +8,7 @@ use std::process::Command;
 use anyhow::Context;
 
 use super::tree::Tree;
-use super::{execute, output_of};
+use super::{commit_variable, execute, output_of};
 use crate::step::cargo;
 
 const MATURIN_VERSION: &str = "1.16.0";
@@ -19,6 +19,7 @@ pub fn build(root: &Path, program: Option<&Path>, output: &Path, tool_args: &[Os
     let mut command = Command::new(maturin()?);
     command
         .current_dir(root)
+        .envs(commit_variable(root))
         .args(["build", "--out"])
         .arg(wheels.root())
         .args(tool_args);

@@ -187,6 +187,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "cairn-telemetry",
         ],
     ),
+    ("cairn-features", &[]),
     ("cairn-fuzz", &["*"]),
     ("cairn-testkit", &["*"]),
     ("xtask", &[]),
@@ -323,27 +324,31 @@ fn openraft_and_sled_are_confined_to_raft_crates() {
     );
 }
 
+/// Each library that `cargo tree` lists with these options, with its version and features.
+fn built(options: &str) -> BTreeSet<String> {
+    let mut args = vec!["tree", "--locked", "--prefix", "none", "--format", "{p} {f}"];
+    args.extend(options.split(' '));
+    let tree = cargo(&args);
+    tree.lines()
+        .map(|line| line.trim_end_matches(" (*)").to_owned())
+        .collect()
+}
+
+#[test]
+fn features_crate_has_the_features_of_the_workspace() {
+    let (alone, all) = (built("-p cairn-features"), built("--workspace"));
+    let twice: Vec<&String> = alone.difference(&all).collect();
+    assert!(
+        twice.is_empty(),
+        "add what gives these more features to crates/features/Cargo.toml: {twice:#?}"
+    );
+}
+
 /// If tests enable more features of a library than programs do, cargo compiles it and its dependents twice.
 #[test]
 fn tests_and_programs_use_equal_library_features() {
-    let built = |edges: &str| -> BTreeSet<String> {
-        let tree = cargo(&[
-            "tree",
-            "--workspace",
-            "--locked",
-            "--edges",
-            edges,
-            "--prefix",
-            "none",
-            "--format",
-            "{p} {f}",
-        ]);
-        tree.lines()
-            .map(|line| line.trim_end_matches(" (*)").to_owned())
-            .collect()
-    };
-    let program = built("normal,build");
-    let tests = built("normal,build,dev");
+    let program = built("--workspace --edges normal,build");
+    let tests = built("--workspace --edges normal,build,dev");
     // Ignore libraries that only tests use: they are compiled once.
     let name = |line: &str| line.split(' ').take(2).collect::<Vec<_>>().join(" ");
     let used: BTreeSet<String> = program.iter().map(|line| name(line)).collect();

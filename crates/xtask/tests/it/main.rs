@@ -1,6 +1,7 @@
 //! The integration tests of the crate, in one program.
 #![allow(clippy::unwrap_used, missing_docs)]
 
+mod commit;
 mod layers;
 mod profiles;
 mod unit_tests;

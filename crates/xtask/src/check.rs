@@ -1,0 +1,129 @@
+//! One step of `verify` or part of the soak: what it needs, and how it runs.
+
+use std::path::Path;
+use std::process::Command;
+
+use crate::step::{Step, Steps};
+use crate::tools::{command, pytest, skip_unmet_needs, target};
+use crate::{links, rust_tests};
+
+/// More failed tests than this in one step are no accident, so none of them is repeated.
+const REPEATED_MAX: usize = 5;
+
+/// A step's name, all earlier steps that it needs, and its work.
+pub type Check = (&'static str, &'static [&'static str], Action);
+
+/// The work of a step.
+pub enum Action {
+    /// A command line.
+    Run(&'static str),
+    /// A script that installs tools.
+    Install(&'static str),
+    /// Arguments of pytest.
+    Pytest(&'static str),
+    /// The tests of `cargo xtask test`.
+    RustTests,
+    /// The ignored Rust tests, as far as this machine has what they need.
+    IgnoredRustTests,
+    /// Rust tests that a variable makes longer: package, module, variable and value. nextest fails if it finds no such test.
+    Longer(&'static str, &'static str, &'static str, &'static str),
+    /// A command line, and its last argument: a trace in `CAIRN_DATA`.
+    OnTrace(&'static str, &'static str),
+    /// The links in Markdown files.
+    Links,
+}
+
+/// Runs checks, and collects their results.
+pub struct Runner<'a> {
+    pub root: &'a Path,
+    /// Further arguments for pytest or nextest.
+    pub args: &'a [String],
+    pub steps: Steps,
+}
+
+impl<'a> Runner<'a> {
+    pub fn new(root: &'a Path, args: &'a [String]) -> Self {
+        let steps = Steps::default();
+        Self { root, args, steps }
+    }
+
+    /// Runs a check, or skips it if a step that it needs didn't pass.
+    pub fn run(&self, (name, needs, action): &Check) {
+        let missing = needs.iter().find(|need| self.steps.is_missing(need));
+        self.steps.run(name, |step| match missing {
+            Some(need) => step.skip(&format!("needs the step `{need}`")),
+            None => self.perform(name, action, step),
+        });
+    }
+
+    /// Runs the failed tests of a check once more, one at a time. No other check may run meanwhile.
+    pub fn repeat_failed(&self, (name, _, action): &Check) {
+        let failed = self.steps.failed_tests(name);
+        // An argument such as `-x` may have kept tests from running.
+        if !self.args.is_empty() || !(1..=REPEATED_MAX).contains(&failed.len()) {
+            return;
+        }
+        match action {
+            Action::Pytest(line) => self.steps.repeat(name, |step| {
+                let alone = ["-n", "0", "--last-failed", "--last-failed-no-failures", "none"];
+                step.run(self.pytest(name, line).args(alone))
+            }),
+            Action::RustTests | Action::IgnoredRustTests => self.steps.repeat(name, |step| {
+                let mut tests = self.nextest(None, "all", &nextest_filter(&failed));
+                step.run(tests.args(["--test-threads", "1"]))
+            }),
+            Action::Run(_) | Action::Install(_) | Action::Longer(..) | Action::OnTrace(..) | Action::Links => {}
+        }
+    }
+
+    fn perform(&self, name: &str, action: &Action, step: &mut Step) -> anyhow::Result<()> {
+        let root = self.root;
+        match action {
+            Action::Run(line) => {
+                let mut run = command(root, line);
+                run.env("RUSTDOCFLAGS", "-D warnings");
+                step.run(run.env("CARGO_TARGET_DIR", target(root)))
+            }
+            Action::Install(script) => step.install(&mut command(root, &format!("bash {script}"))),
+            Action::Pytest(line) => step.run(self.pytest(name, line).arg("--cache-clear").args(self.args)),
+            Action::RustTests => step.run(self.nextest(None, "default", "all()").args(self.args)),
+            Action::IgnoredRustTests => {
+                let filter = skip_unmet_needs(root, step, "all()");
+                step.run(self.nextest(None, "only", &filter).args(self.args))
+            }
+            Action::Longer(package, module, variable, value) => {
+                let filter = format!("binary_id({package}::it) & test(/(^|::){module}::/)");
+                let mut tests = self.nextest(Some(package), "all", &skip_unmet_needs(root, step, &filter));
+                tests.args(["--profile", "soak", "--success-output", "immediate"]);
+                step.run(tests.env(variable, value).args(self.args))
+            }
+            Action::OnTrace(line, trace) => match std::env::var_os("CAIRN_DATA") {
+                Some(data) => step.run(command(root, line).arg(Path::new(&data).join(trace))),
+                None => step.skip("set CAIRN_DATA"),
+            },
+            Action::Links => links::check(root),
+        }
+    }
+
+    /// pytest remembers failed tests in its cache, so each step has a cache of its own.
+    fn pytest(&self, name: &str, line: &str) -> Command {
+        let cache = target(self.root).join("pytest-steps").join(name);
+        let mut tests = pytest(self.root, line);
+        tests.arg(format!("--override-ini=cache_dir={}", cache.display()));
+        tests
+    }
+
+    fn nextest(&self, package: Option<&str>, ignored: &str, filter: &str) -> Command {
+        let mut tests = rust_tests::nextest(self.root, package);
+        tests.args(["--color", "never", "--final-status-level", "fail"]);
+        tests.args(["--run-ignored", ignored, "-E", filter]);
+        tests
+    }
+}
+
+/// The filter for exactly these tests. Each is the id of a test program, a space and a name.
+fn nextest_filter(tests: &[String]) -> String {
+    let filters = tests.iter().filter_map(|test| test.split_once(' '));
+    let filters = filters.map(|(program, name)| format!("(binary_id(={program}) & test(={name}))"));
+    filters.collect::<Vec<_>>().join(" | ")
+}
