@@ -103,7 +103,7 @@ def test_outage_in_pass_through_serves_only_known_callers(today):
     assert router.complete({**BODY, "model": "alias"}, GOOD).status == 502 and client.get(f"{router.url}/v1/models").status == 200
 
 
-@pytest.mark.parametrize("status", [401, 400, 429])
+@pytest.mark.parametrize("status", [401, 400, 429, 500])
 def test_revoked_key_stops_working_in_cairns_turn(today, status):
     engine, other = MockEngine(), Gateway(denial=rejection(status))
     router = today.router([engine], policy=PASS, pass_through_url=other.url)

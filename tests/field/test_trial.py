@@ -71,8 +71,8 @@ def error_of(bed, router, *options):
 
 def test_cairn_beats_a_failing_router_and_then_serves_alone(today):
     engines, numbers, other = by_name(3), itertools.count(), OtherRouter()
-    other.respond = lambda request: other.complete(request) if next(numbers) % 2 else ERROR
-    _, routers = cluster(today, engines, 2, pass_through_url=other.url, policy="pass-through")
+    other.respond = lambda request: other.complete(request) if next(numbers) % 2 else Reply(503)
+    _, routers = cluster(today, engines, 2, pass_through_url=other.url, policy="pass-through", pass_through_checks_keys=False)
     html = today.folder / "trial.html"
     with steady_clients([router.url for router in routers] * 2):
         # The first router names the second one.

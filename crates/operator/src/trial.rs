@@ -4,10 +4,12 @@
 //! The command holds a lease at each router, and `cairn-trial` has the statistics (ADR 37).
 
 mod args;
+mod changes;
 mod experiment;
 mod files;
 mod fleet;
 mod parts;
+mod rejections;
 mod routers;
 mod watched;
 
@@ -146,10 +148,11 @@ impl Session<'_> {
                 self.routers.check_complete(&round, &self.parts)?;
             }
         }
-        let experiment = match self.standby.take() {
+        let mut experiment = match self.standby.take() {
             Some(run) => Experiment::standby(run, &round, &watched, self.now_ms())?,
             None => Experiment::new(self.args, &round, &watched, &self.parts, self.now_ms())?,
         };
+        experiment.confirm_changes(&round, self.args.accept_changes)?;
         output::note(experiment.plan_in_words(&counted(self.parts.count() as u64, "router")));
         output::note(format!(
             "the results so far go to {}; Ctrl-C ends the trial",

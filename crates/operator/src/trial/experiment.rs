@@ -12,8 +12,10 @@ use cairn_trial::{
 };
 
 use super::TrialArgs;
+use super::changes::Changes;
 use super::fleet::Fleet;
 use super::parts::{Parts, Round};
+use super::rejections::Rejections;
 use super::watched::Watched;
 
 /// The first slice begins this long after the schedule is made, so that all routers have it by then.
@@ -37,6 +39,8 @@ const OTHER_TRAFFIC_SHARE: f64 = 0.25;
 pub struct Experiment {
     trial: Trial,
     fleet: Fleet,
+    changes: Changes,
+    rejections: Rejections,
     /// The start of the first slice.
     zero_ms: u64,
     /// For each pair, its requests and the crossovers among them.
@@ -100,6 +104,8 @@ impl Experiment {
         Self {
             trial,
             fleet,
+            changes: Changes::default(),
+            rejections: Rejections::default(),
             zero_ms: now_ms + LEAD_MS,
             crossovers: vec![[0; 2]; schedule.pairs()],
             rescues_ms: VecDeque::new(),
@@ -108,6 +114,12 @@ impl Experiment {
             settled_ms: now_ms + schedule.slice_ms(),
             told: Default::default(),
         }
+    }
+
+    /// Names what would change for clients. Fails if the run shouldn't begin.
+    pub fn confirm_changes(&mut self, round: &Round, are_accepted: bool) -> anyhow::Result<()> {
+        self.changes.add(&round.pages);
+        self.changes.confirm(are_accepted, self.trial.schedule().is_standby())
     }
 
     pub fn plan_in_words(&self, routers: &str) -> String {
@@ -169,6 +181,7 @@ impl Experiment {
                 self.exclude(now_ms, now_ms, &format!("{url} didn't take part"));
             }
         }
+        self.changes.add(&round.pages);
         self.follow_rescues(round.rescued, now_ms);
         let Some(page) = round.pages.first() else { return };
         self.heard_ms = now_ms;
@@ -186,7 +199,9 @@ impl Experiment {
     }
 
     fn observe(&mut self, request: &wire::Request) {
-        let Some(counted) = self.counted(request) else { return };
+        let Some(counted) = self.counted(request).filter(|_| self.rejections.count(request)) else {
+            return;
+        };
         let pair = self
             .trial
             .schedule()
@@ -275,8 +290,17 @@ impl Experiment {
             .filter(|(_, [all, crossed])| crossed * CROSSOVER_ONE_IN > *all)
         {
             let reason = "many requests couldn't go to their side: they came through a gateway, continued a stored response, \
-                          needed a spare engine, or the other router didn't respond";
+                          needed a spare engine, or the other router didn't respond or approve their clients";
             trial.exclude(pair * pair_ms, pair * pair_ms, reason);
+        }
+        self.changes.notes().for_each(|note| trial.note(&note));
+        if let count @ 1.. = self.rejections.left_out {
+            trial.note(&format!(
+                "Requests that the other router rejected, and that count for neither side: {count}."
+            ));
+        }
+        if trial.schedule().is_standby() && self.changes.may_use_spare_engines() {
+            trial.exclude(0, u64::MAX, "requests for other names or paths passed through");
         }
         let [rounds, own, other] = self.in_flight;
         if other > rounds.max(OTHER_TRAFFIC_SHARE * own) {

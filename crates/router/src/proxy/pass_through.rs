@@ -289,7 +289,9 @@ impl Passing<'_> {
             }
             (None, None) => {}
         }
-        let rejection = sighting::rejection(self.router, caller, status, response.headers())?;
+        let is_stranger = || self.check.is_some() && !self.router.approvals.is_approved(caller, now);
+        let rejection = sighting::rejection(self.router, caller, status, response.headers())
+            .or_else(|| (status == StatusCode::INTERNAL_SERVER_ERROR && is_stranger()).then_some(Rejection::Request))?;
         if rejection == Rejection::Request && is_valid {
             note(Duty::RejectsRequests, status.as_str());
         }

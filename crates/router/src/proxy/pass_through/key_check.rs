@@ -18,9 +18,12 @@ use crate::fleet::other_routers::caller::Caller;
 use crate::pipeline::send::engine_request::EngineRequest;
 use crate::pipeline::send::headers::REQUEST_ID;
 use crate::pipeline::track::reader::{Expected, ResponseReader};
+use crate::trial::Rejection;
 
 /// A check that takes longer has no result.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// These statuses say nothing about the caller. Any other may reject a key: LiteLLM without a database uses 400 and 500.
+const OUTAGE_STATUSES: [u16; 3] = [502, 503, 504];
 /// Largest response: an embedding of the largest models has a tenth of this size.
 const RESPONSE_BYTES_MAX: usize = 2 << 20;
 
@@ -68,14 +71,19 @@ impl KeyCheck<'_> {
                 .ok()?
                 .ok()?
                 .into_parts();
-            if let Some(rejection) = sighting::rejection(&router, caller, head.status, &head.headers) {
-                router.approvals.rejected(caller, rejection.is_denial(), Instant::now());
-            }
+            let rejection = sighting::rejection(&router, caller, head.status, &head.headers);
             let mut reader = ResponseReader::new(Expected::ANYTHING, head.status, &head.headers);
-            let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await.ok()?;
-            reader.push(body.to_bytes());
+            let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
+            reader.push(body.unwrap_or_default().to_bytes());
             reader.end(End::Complete);
-            is_of_a_model(&reader).then(|| router.approvals.served(caller, sent))
+            if is_of_a_model(&reader) {
+                router.approvals.served(caller, sent);
+            } else if !OUTAGE_STATUSES.contains(&head.status.as_u16()) {
+                router
+                    .approvals
+                    .rejected(caller, rejection == Some(Rejection::Caller), Instant::now());
+            }
+            Some(())
         }
     }
 

@@ -1,0 +1,83 @@
+//! What Cairn's turns change for clients, as all routers have reported during one run.
+
+use std::collections::BTreeMap;
+
+use cairn_router::trial::{ClientChange, Page};
+
+use crate::client_changes;
+
+/// Findings about requests that always pass through, and so may reach the spare engines.
+const UNCOUNTED: [&str; 2] = ["switch_models", "switch_paths"];
+
+/// The latest change of each kind.
+#[derive(Default)]
+pub struct Changes {
+    by_check: BTreeMap<String, ClientChange>,
+    are_accepted: bool,
+}
+
+impl Changes {
+    pub fn add(&mut self, pages: &[Page]) {
+        for page in pages {
+            let outdated = (page.changes.is_none() && page.rival_url.is_some()).then(|| ClientChange {
+                check: "release".into(),
+                is_immediate: true,
+                problem: format!(
+                    "Router {} has release 0.6.0, which bypasses the other router's API keys",
+                    page.router
+                ),
+                remedy: "upgrade it".into(),
+            });
+            for change in page.changes.iter().flatten().chain(&outdated) {
+                let known = self
+                    .by_check
+                    .entry(change.check.clone())
+                    .or_insert_with(|| change.clone());
+                if change.is_immediate || !known.is_immediate {
+                    known.clone_from(change);
+                }
+            }
+        }
+    }
+
+    /// Prints the changes. Fails if the run shouldn't begin.
+    pub fn confirm(&mut self, are_accepted: bool, is_standby: bool) -> anyhow::Result<()> {
+        self.are_accepted = are_accepted;
+        client_changes::confirm(&Vec::from_iter(self.by_check.values().cloned()), are_accepted)?;
+        anyhow::ensure!(
+            !(is_standby && self.may_use_spare_engines()),
+            "the requests that pass through may use the engines on standby. Follow the notes above, or add --accept-changes if other \
+             engines serve those requests"
+        );
+        Ok(())
+    }
+
+    /// Whether requests outside of the run may reach its spare engines.
+    pub fn may_use_spare_engines(&self) -> bool {
+        !self.are_accepted && UNCOUNTED.iter().any(|check| self.by_check.contains_key(*check))
+    }
+
+    pub fn notes(&self) -> impl Iterator<Item = String> {
+        self.by_check.values().map(client_changes::in_words)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn alias_stops_only_a_standby_run() {
+        let alias = ClientChange {
+            check: "switch_models".into(),
+            is_immediate: false,
+            problem: String::new(),
+            remedy: String::new(),
+        };
+        let mut changes = Changes::default();
+        changes.by_check.insert(alias.check.clone(), alias);
+        let begins = [(false, false), (false, true), (true, true)]
+            .map(|(accepts, is_standby)| changes.confirm(accepts, is_standby).is_ok());
+        assert_eq!(begins, [true, false, true]);
+    }
+}
