@@ -12,21 +12,21 @@ use crate::config::Config;
 use crate::fleet::cluster::Cluster;
 use crate::fleet::load_sync::LoadSync;
 use crate::fleet::on_demand::OnDemand;
+use crate::fleet::routing_core::RoutingCore;
 use crate::front::Front;
-use crate::front::read_body::{BodyLimits, BodyReader};
 use crate::metrics::Metrics;
 use crate::operator::Operator;
 use crate::pipeline::admit::Admission;
 use crate::pipeline::choose::Chooser;
-use crate::pipeline::choose::routing_core::RoutingCore;
 use crate::pipeline::prepare::Preparer;
 use crate::pipeline::track::Tracker;
 use crate::pipeline::waiting_room::WaitingRoom;
 use crate::proxy::Proxy;
-use crate::proxy::upstream::Upstream;
+use crate::proxy::read_body::{BodyLimits, BodyReader};
 use crate::tokenize::Budget;
 use crate::tokenize::from_engine::EngineTokenizer;
 use crate::tokenize::pools::Tokenizers;
+use crate::upstream::Upstream;
 
 /// Builds the front end and all other parts of a router that knows no engine yet. `name` is the router's name in the
 /// cluster.

@@ -7,10 +7,10 @@ use cairn_routing::{DISPATCH_INTERVAL, Task};
 
 use crate::fleet::cluster::Cluster;
 use crate::fleet::examine::Examiner;
+use crate::fleet::routing_core::RoutingCore;
 use crate::fleet::watch::Inquirer;
-use crate::pipeline::choose::routing_core::RoutingCore;
 use crate::pipeline::waiting_room::WaitingRoom;
-use crate::proxy::upstream::Upstream;
+use crate::upstream::Upstream;
 
 /// Number of the routing core's tasks after which others get the thread.
 const TASKS_IN_A_ROW: usize = 64;

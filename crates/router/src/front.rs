@@ -7,9 +7,6 @@ pub(crate) mod listener;
 pub(crate) mod long_wait;
 pub(crate) mod models;
 pub(crate) mod origin_form;
-pub(crate) mod read_body;
-pub(crate) mod response;
-pub(crate) mod routes;
 pub(crate) mod trainer;
 
 use std::sync::Arc;
@@ -20,7 +17,7 @@ use crate::operator::Operator;
 use crate::pipeline::admit::Admission;
 use crate::pipeline::waiting_room::WaitingRoom;
 use crate::proxy::Proxy;
-use read_body::BodyReader;
+use crate::proxy::read_body::BodyReader;
 
 /// State shared by all client connections.
 pub(crate) struct Front {

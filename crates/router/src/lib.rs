@@ -1,9 +1,35 @@
 //! The router: an HTTP proxy that sends each request to the inference engine with the best cache hit and load.
 //!
-//! `front` receives a request, `pipeline` decides about it stage by stage, and `proxy` carries it to engines and back.
-//! `picker` leads the requests of a gateway through the same pipeline, and leaves the carrying to the gateway.
-//! `fleet` knows the engines, `tokenize` their token ids, and `operator` answers operators. `assemble` gives each part what it
-//! needs. The rules themselves are those of `cairn-routing`, on data of `cairn-index`; this crate adds sockets, clocks and tasks.
+//! The rules are those of `cairn-routing`, on data of `cairn-index`. This crate adds sockets, clocks and tasks.
+//!
+//! Each module imports only from the modules above it in this table.
+//!
+//! | Module | Job |
+//! |---|---|
+//! | `runtime` | I/O threads and timers |
+//! | `config` | the settings |
+//! | `record` | the messages of `cairn record` |
+//! | `trial` | the messages of `cairn trial` |
+//! | `body` | reads and edits the bodies of requests |
+//! | `metrics` | counters, and their history |
+//! | `error` | error responses |
+//! | `headers` | which headers are forwarded |
+//! | `output` | reads responses |
+//! | `upstream` | the HTTP client for engines |
+//! | `access` | tenants, operators and the engines' keys |
+//! | `model_files` | finds and downloads the files of a model |
+//! | `fleet` | engines, pools, other routers and the routing core |
+//! | `tokenize` | the token ids of prompts |
+//! | `pipeline` | decides about a request, stage by stage |
+//! | `proxy` | carries requests to engines or to another router, and responses back |
+//! | `registry` | rebuilds the fleet when the index or an engine changes |
+//! | `operator` | status, findings, console and the other operator paths |
+//! | `driver` | polls the routing core |
+//! | `front` | the clients' port |
+//! | `picker` | the gateways' port |
+//! | `assemble` | connects the parts |
+//! | `start` | starts and stops a router |
+//! | `testing` | private parsers, for tests and fuzzers |
 
 #![cfg_attr(test, allow(clippy::unwrap_used, missing_docs))]
 
@@ -15,18 +41,23 @@ mod driver;
 mod error;
 mod fleet;
 mod front;
+mod headers;
 mod metrics;
+mod model_files;
 mod operator;
+mod output;
 mod picker;
 mod pipeline;
 mod proxy;
 pub mod record;
+mod registry;
 mod runtime;
 mod start;
 #[doc(hidden)]
 pub mod testing;
 mod tokenize;
 pub mod trial;
+mod upstream;
 
 pub use config::{
     Config, ConfigError, EngineConfig, PASS_THROUGH, PickerConfig, PickerTls, PoolConfig, QueueConfig, TenantConfig,

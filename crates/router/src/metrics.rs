@@ -3,6 +3,7 @@
 pub(crate) mod exits;
 pub(crate) mod features;
 pub(crate) mod history;
+pub(crate) mod interruption;
 mod latency;
 pub(crate) mod queue;
 pub(crate) mod queue_history;
@@ -22,9 +23,9 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Metric, Registry};
 
+use crate::metrics::interruption::Interruption;
 pub(crate) use crate::metrics::queue::PoolLabel;
 use crate::metrics::savings::Savings;
-use crate::pipeline::track::interruption::Interruption;
 
 /// Label of metrics by cache tier.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]

@@ -20,16 +20,16 @@ use crate::config::Config;
 use crate::fleet::cluster::Cluster;
 use crate::fleet::load_sync::LoadSync;
 use crate::fleet::pool::Pool;
-use crate::front::read_body::BodyReader;
+use crate::fleet::routing_core::RoutingCore;
 use crate::metrics::Metrics;
 use crate::metrics::history::History;
 use crate::pipeline::admit::Admission;
-use crate::pipeline::choose::routing_core::RoutingCore;
 use crate::pipeline::choose::{Chooser, policies};
 use crate::pipeline::prepare::Preparer;
 use crate::pipeline::track::recordings::Recordings;
 use crate::pipeline::waiting_room::WaitingRoom;
-use crate::proxy::upstream::Upstream;
+use crate::proxy::read_body::BodyReader;
+use crate::upstream::Upstream;
 
 /// The parts that the operator endpoints show or use.
 pub(crate) struct Operator {

@@ -4,11 +4,13 @@ pub(crate) mod continuation;
 mod copy;
 pub(crate) mod forward;
 pub(crate) mod pass_through;
+pub(crate) mod read_body;
 pub(crate) mod relay;
+pub(crate) mod response;
+pub(crate) mod routes;
 pub(crate) mod split;
 mod state;
 pub(crate) mod upload;
-pub(crate) mod upstream;
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -25,24 +27,24 @@ use crate::error::ApiError;
 use crate::fleet::Fleet;
 use crate::fleet::edit_tests::is_refusal;
 use crate::fleet::examine::survives;
-use crate::front::routes::{Route, route};
 use crate::metrics::Reason;
+use crate::metrics::interruption::Interruption;
 use crate::pipeline::aborts::answer::aborted;
 use crate::pipeline::choose::decision::{Unsent, refused};
 use crate::pipeline::choose::{Cause, Chosen};
 use crate::pipeline::prepare::Prepared;
 use crate::pipeline::send::Attempt;
 use crate::pipeline::track::Exchange;
-use crate::pipeline::track::interruption::Interruption;
 use crate::pipeline::track::response::{ResponseHead, TrackedResponse};
 use crate::pipeline::track::watch::Watch;
+use crate::proxy::routes::{Route, route};
+use crate::upstream::UpstreamError;
 use continuation::Continuation;
 use continuation::standby::Eligible;
 use forward::{Outcome, Recipient, ending_of, outcome, status_of};
 use relay::Relay;
 pub(crate) use state::Proxy;
 use upload::Upload;
-use upstream::UpstreamError;
 
 /// An attempt that was refused or has failed.
 struct Unserved<'a> {

@@ -19,7 +19,7 @@ use crate::access::tenants::Tenants;
 use crate::assemble::assemble;
 use crate::config::{Config, ConfigError, TenantConfig};
 use crate::driver::Driver;
-use crate::fleet::registry;
+use crate::fleet::routing_core::RoutingCore;
 use crate::fleet::view::{FeedSubscriber, LoadSink};
 use crate::front::Front;
 use crate::front::listener::{self, Shutdown};
@@ -27,8 +27,8 @@ use crate::operator::readiness::{ready, ready_without_engines};
 use crate::operator::{Operator, console, endpoints};
 use crate::picker::objectives::Classes;
 use crate::picker::server::{Port, Server};
-use crate::pipeline::choose::routing_core::RoutingCore;
 use crate::pipeline::queue;
+use crate::registry;
 use crate::runtime::io_threads::IoThreads;
 use crate::tokenize::{hub, samples};
 

@@ -9,13 +9,13 @@ use http::{HeaderMap, HeaderValue, header};
 
 use crate::body::form;
 use crate::body::{Chat, EditPlan, Endpoint, Fields, PromptInput, ScannedBody, edit};
-use crate::fleet::registry;
-use crate::pipeline::track::interruption::Interruption;
-use crate::pipeline::track::recorder::Recorder;
-use crate::pipeline::track::sse::{SseReader, StreamFormat};
+use crate::metrics::interruption::Interruption;
+use crate::output::recorder::Recorder;
+use crate::output::sse::{SseReader, StreamFormat};
 use crate::proxy::continuation::cut::Cut;
 use crate::proxy::continuation::joiner::{Flow, Joiner};
 use crate::proxy::continuation::options::Options;
+use crate::registry;
 
 /// The fields that routing reads from a request body.
 #[derive(Clone, Debug, Default, PartialEq)]

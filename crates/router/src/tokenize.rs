@@ -2,10 +2,8 @@
 
 mod audit;
 pub(crate) mod engine_check;
-pub(crate) mod experts;
 mod find;
 pub(crate) mod from_engine;
-pub(crate) mod hub;
 mod input;
 mod kinds;
 pub(crate) mod pools;
@@ -26,11 +24,12 @@ use tokio::sync::Semaphore;
 
 use crate::config::PoolConfig;
 use crate::error::ApiError;
+use crate::model_files::Sources;
 
+use crate::model_files::hub::Hub;
 pub(crate) use audit::Check;
 use audit::{Audit, Source};
 use find::{Place, load, locate, options_of};
-use hub::Hub;
 pub(crate) use input::{EncodeInput, start_of};
 pub(crate) use kinds::Kind;
 use kinds::Kinds;
@@ -65,9 +64,6 @@ pub(crate) struct PoolTokenizer {
     ns_per_kib: AtomicU64,
     blocking: Arc<Semaphore>,
 }
-
-/// Where a tokenizer is searched: the configured directory, the engines' model root, the model names.
-pub(crate) type Sources = (String, Option<String>, Vec<String>);
 
 /// The last search for a tokenizer and the last comparison with the engines.
 #[derive(Default)]

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use cairn_net::security::Credentials;
 use http::{HeaderMap, HeaderName, header};
 
-use crate::pipeline::send::headers::bearer_token;
+use crate::headers::bearer_token;
 
 /// Header for the operator token if the request needs `authorization` for the engine's API key.
 const OPERATOR_HEADER: &str = "x-cairn-operator";

@@ -11,7 +11,7 @@ use cairn_net::security::{Credentials, Reloaded, equals_secret};
 
 use crate::config::TenantConfig;
 use crate::error::ApiError;
-use crate::pipeline::send::headers::{API_KEY, bearer_token};
+use crate::headers::{API_KEY, bearer_token};
 use files::TenantFiles;
 use roster::{KeyHash, hash, hmac};
 

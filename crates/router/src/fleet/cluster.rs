@@ -19,9 +19,9 @@ use crate::fleet::other_routers::OtherRouters;
 use crate::fleet::routers::Routers;
 use crate::fleet::store_check::StoreCheck;
 use crate::fleet::view::View;
-use crate::proxy::upstream::Upstream;
+use crate::model_files::experts::Experts;
 use crate::runtime::fresh::Fresh;
-use crate::tokenize::experts::Experts;
+use crate::upstream::Upstream;
 
 /// Shortest time between two readings that requests cause, and what each engine adds in a large fleet.
 const READ_INTERVAL: Duration = Duration::from_millis(250);

@@ -14,8 +14,8 @@ use crate::body::Endpoint;
 use crate::fleet::edits::Edit;
 use crate::fleet::engine_api::EngineApi;
 use crate::fleet::engines::Engine;
-use crate::fleet::trial::{Trial, USAGE};
-use crate::proxy::upstream::Upstream;
+use crate::fleet::probe::{Probe, USAGE};
+use crate::upstream::Upstream;
 
 /// Engines validate a request before scheduling. A probe that isn't rejected within this time counts as accepted.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,7 +39,7 @@ pub(crate) fn names_rank(message: &[u8]) -> bool {
 }
 
 /// Tests the `edits` that have no recent test. `like` is a probe for the worker that has rejected a request.
-pub(crate) async fn test(engine: &Engine, upstream: &Upstream, like: Trial, edits: &[Edit], names_rank: bool) {
+pub(crate) async fn test(engine: &Engine, upstream: &Upstream, like: Probe, edits: &[Edit], names_rank: bool) {
     // A test that ends while this call waits for the lock is recent enough.
     let asked = Instant::now();
     let needs_test = |edit: &&Edit| engine.edits.needs_test(asked, **edit, names_rank);
@@ -69,14 +69,14 @@ pub(crate) async fn test_refused(engine: &Engine, upstream: &Upstream) {
 }
 
 /// A probe with one edit.
-fn with_edit(engine: &Engine, endpoint: Option<Endpoint>, edit: Edit) -> Trial {
+fn with_edit(engine: &Engine, endpoint: Option<Endpoint>, edit: Edit) -> Probe {
     let (rank, member) = match edit {
         Edit::Rank(rank) => (Some(engine.edits.own_number(rank)), None),
         Edit::Usage => (None, Some(USAGE)),
         Edit::Priority => (None, Some(("priority", "1"))),
         Edit::Salt => (None, Some(("cache_salt", "\"cairn\""))),
     };
-    Trial {
+    Probe {
         endpoint,
         is_streamed: edit == Edit::Usage,
         rank,
@@ -90,7 +90,7 @@ pub(crate) async fn find_first_rank(engine: &Engine, upstream: &Upstream) {
     if engine.engine_type() != EngineType::Vllm || lowest_rank(engine, upstream).await.is_none() {
         return;
     }
-    let like = Trial {
+    let like = Probe {
         endpoint: Some(Endpoint::Completions),
         is_streamed: false,
         rank: None,
@@ -99,14 +99,14 @@ pub(crate) async fn find_first_rank(engine: &Engine, upstream: &Upstream) {
     test(engine, upstream, like, &[Edit::Rank(0)], false).await;
 }
 
-async fn test_one(engine: &Engine, upstream: &Upstream, like: Trial, edit: Edit) {
-    let refusal = async |trial: Trial| {
+async fn test_one(engine: &Engine, upstream: &Upstream, like: Probe, edit: Edit) {
+    let refusal = async |trial: Probe| {
         let (observed, body) = trial.send(engine, upstream, TIMEOUT).await;
         let status = observed.error.or(observed.status)?;
         is_refusal(status, &body).then(|| String::from_utf8_lossy(&body).chars().take(MESSAGE_CHARS).collect())
     };
     let edited = with_edit(engine, like.endpoint, edit);
-    let with = |rank, member| Trial { rank, member, ..edited };
+    let with = |rank, member| Probe { rank, member, ..edited };
     let mut message: Option<String> = refusal(edited).await;
     if message.is_some() && refusal(with(None, None)).await.is_some() {
         message = None;

@@ -6,7 +6,7 @@ use cairn_facts::{Api, Effort, Route};
 
 use crate::fleet::engines::Engine;
 use crate::fleet::own_requests::{NoResponse, get};
-use crate::proxy::upstream::Upstream;
+use crate::upstream::Upstream;
 
 /// Longest wait for a route whose first response is slow. Health checks wait meanwhile.
 const SLOW_ROUTE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -24,8 +24,8 @@ use crate::fleet::common_pauses::CommonPauses;
 use crate::fleet::edits::Edits;
 use crate::fleet::pause::Pause;
 use crate::fleet::transfers::Transfers;
-use crate::proxy::upstream::Origin;
 use crate::runtime::fresh::Fresh;
+use crate::upstream::Origin;
 
 /// An adapter on one engine.
 #[derive(Clone, Debug, PartialEq, Eq)]

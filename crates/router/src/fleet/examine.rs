@@ -13,9 +13,9 @@ use crate::fleet::edits::Edit;
 use crate::fleet::engines::Engine;
 use crate::fleet::own_requests::{NoResponse, get};
 use crate::fleet::pool::Worker;
-use crate::fleet::trial::{Trial, USAGE};
-use crate::pipeline::choose::routing_core::RoutingCore;
-use crate::proxy::upstream::Upstream;
+use crate::fleet::probe::{Probe, USAGE};
+use crate::fleet::routing_core::RoutingCore;
+use crate::upstream::Upstream;
 
 /// Time for which aborted requests share the finding that the engine is still alive.
 const SURVIVAL_KNOWN_FOR: Duration = Duration::from_millis(50);
@@ -78,7 +78,7 @@ pub(crate) async fn survives(fleet: &Fleet, engine: &Engine, upstream: &Upstream
         if engine.engine_type() == EngineType::Vllm
             && let Ok((StatusCode::NOT_FOUND, _)) = get(engine, upstream, "/is_paused", TEST_TIMEOUT).await
         {
-            let trial = Trial {
+            let trial = Probe {
                 endpoint: Some(crate::body::Endpoint::Completions),
                 is_streamed: false,
                 rank: None,
@@ -108,9 +108,9 @@ async fn check(engine: &Engine, upstream: &Upstream) -> Liveness {
 async fn test(worker: &Worker, upstream: &Upstream) -> Ending {
     let engine = &worker.engine;
     let (endpoint, is_streamed) = engine.last_failed();
-    let trial = Trial {
+    let trial = Probe {
         member: (is_streamed && engine.edits.allows(Edit::Usage)).then_some(USAGE),
-        ..Trial::like(worker, endpoint, is_streamed)
+        ..Probe::like(worker, endpoint, is_streamed)
     };
     let (observed, _) = trial.send(engine, upstream, TEST_TIMEOUT).await;
     match observed.status == Some(StatusCode::NOT_IMPLEMENTED.as_u16()) {

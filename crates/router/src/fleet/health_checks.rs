@@ -17,7 +17,7 @@ use crate::fleet::engine_api::EngineApi;
 use crate::fleet::engines::{CheckFailure, Engine, Engines, Health};
 use crate::fleet::own_requests::{NoResponse, get};
 use crate::fleet::properties::{read_fingerprint, read_models, read_settings};
-use crate::proxy::upstream::Upstream;
+use crate::upstream::Upstream;
 
 /// A check that takes longer has failed. An engine's server answers late while reading long prompts.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(4);

@@ -28,9 +28,9 @@ use crate::fleet::Fleet;
 use crate::fleet::cluster::Cluster;
 use crate::fleet::common_pauses::{LONG_PREFILL_TOKENS, Reading};
 use crate::fleet::pool::Worker;
+use crate::fleet::routing_core::RoutingCore;
 use crate::fleet::view::LoadSink;
 use crate::metrics::{Metrics, Reason};
-use crate::pipeline::choose::routing_core::RoutingCore;
 
 /// Shortest time between two frames.
 const FRAME_INTERVAL: Duration = Duration::from_millis(50);

@@ -15,8 +15,8 @@ use crate::fleet::cluster::Cluster;
 use crate::fleet::engine_api::EngineApi;
 use crate::fleet::engines::Engine;
 use crate::fleet::pool::Worker;
-use crate::pipeline::choose::routing_core::RoutingCore;
-use crate::proxy::upstream::Upstream;
+use crate::fleet::routing_core::RoutingCore;
+use crate::upstream::Upstream;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(2);

@@ -25,8 +25,8 @@ use crate::fleet::Fleet;
 use crate::fleet::cluster::Cluster;
 use crate::fleet::own_requests::{NoResponse, send};
 use crate::fleet::pool::{Pool, Worker};
-use crate::fleet::trial::Trial;
-use crate::proxy::upstream::Upstream;
+use crate::fleet::probe::Probe;
+use crate::upstream::Upstream;
 
 /// Number of engines per pool and role that the router queries for an unknown name. During a rollout, not all have a
 /// resolver.
@@ -203,9 +203,9 @@ impl OnDemand {
             return Found::Pending;
         };
         let engine = &worker.engine;
-        let trial = Trial {
+        let trial = Probe {
             rank: None,
-            ..Trial::like(worker, demand.endpoint, false)
+            ..Probe::like(worker, demand.endpoint, false)
         };
         let (mut request, _) = trial.request(engine, Some(&demand.name));
         if let Key::OfClient(key) = &demand.key {

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use crate::config::Config;
-use crate::proxy::upstream::Origin;
+use crate::upstream::Origin;
 use approvals::Approvals;
 use duties::Duties;
 use liveness::Liveness;

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use http::{Method, Request, StatusCode};
 use http_body_util::{BodyExt, Full, Limited};
 
+use crate::fleet::engine_request::EngineRequest;
 use crate::fleet::engines::Engine;
-use crate::pipeline::send::engine_request::EngineRequest;
-use crate::proxy::upstream::{RequestBody, Upstream, UpstreamError};
+use crate::upstream::{RequestBody, Upstream, UpstreamError};
 
 /// Largest accepted response: a million token ids.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;

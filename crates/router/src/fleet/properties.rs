@@ -10,10 +10,10 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::fleet::engine_api::{EngineApi, RouteError};
+use crate::fleet::engine_request::EngineRequest;
 use crate::fleet::engines::{Engine, Loaded, Served};
 use crate::fleet::own_requests::send;
-use crate::pipeline::send::engine_request::EngineRequest;
-use crate::proxy::upstream::Upstream;
+use crate::upstream::Upstream;
 
 /// Longest time for one request.
 const TIMEOUT: Duration = Duration::from_secs(4);

@@ -15,9 +15,9 @@ use crate::fleet::cluster::Cluster;
 use crate::fleet::engine_api::EngineApi;
 use crate::fleet::engines::Health;
 use crate::fleet::pool::Worker;
-use crate::fleet::trial::Trial;
-use crate::pipeline::choose::routing_core::RoutingCore;
-use crate::proxy::upstream::Upstream;
+use crate::fleet::probe::Probe;
+use crate::fleet::routing_core::RoutingCore;
+use crate::upstream::Upstream;
 
 /// Time after which a probe is given up, and the next probe is sent.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(25);
@@ -111,7 +111,7 @@ async fn read_counters(worker: &Worker, upstream: &Upstream) -> Option<Counters>
 
 /// Lets a worker generate one token.
 async fn probe(worker: &Worker, upstream: &Upstream) -> Probed {
-    let mut trial = Trial::like(worker, Endpoint::Completions, false);
+    let mut trial = Probe::like(worker, Endpoint::Completions, false);
     // SGLang's own check doesn't wait in the queue, but passes on the output of any rank. A busy rank shows progress by
     // counters.
     if worker.engine.engine_type() == EngineType::Sglang

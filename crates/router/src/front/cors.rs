@@ -2,7 +2,7 @@
 
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 
-use crate::front::response::{self, ResponseBody};
+use crate::proxy::response::{self, ResponseBody};
 
 /// Time in seconds for which a browser remembers the answer to a preflight request; more than most accept.
 const MAX_AGE_S: u32 = 7_200;

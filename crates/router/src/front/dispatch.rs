@@ -17,17 +17,17 @@ use crate::front::cors;
 use crate::front::long_wait::{self, Begun};
 use crate::front::models;
 use crate::front::origin_form::to_origin_form;
-use crate::front::read_body::discard;
-use crate::front::response::{self, ResponseBody};
-use crate::front::routes::{CHECKS, Route, route, with_v1};
+use crate::headers::{REQUEST_ID, add_forwarded_for, forwarded_for, request_id};
 use crate::operator::readiness::{ready, ready_without_engines};
 use crate::operator::{adapters, endpoints};
 use crate::pipeline::prepare::RequestHead;
-use crate::pipeline::send::headers::{REQUEST_ID, add_forwarded_for, forwarded_for, request_id};
 use crate::pipeline::track::Exchange;
 use crate::pipeline::track::journal::Ended;
 use crate::pipeline::waiting_room::Entered;
 use crate::proxy::pass_through::Server;
+use crate::proxy::read_body::discard;
+use crate::proxy::response::{self, ResponseBody};
+use crate::proxy::routes::{CHECKS, Route, route, with_v1};
 use crate::proxy::upload::Upload;
 
 /// State shared by the requests of a connection.

@@ -18,14 +18,14 @@ use tracing::Instrument;
 use crate::body::Endpoint;
 use crate::config::Config;
 use crate::error::ApiError;
-use crate::front::response::{Events, ResponseBody};
+use crate::output::error_event::error_event;
+use crate::output::sse::StreamFormat;
 use crate::pipeline::queue::claim::timeout_of;
 use crate::pipeline::track::Exchange;
-use crate::pipeline::track::error_event::error_event;
-use crate::pipeline::track::sse::StreamFormat;
 use crate::pipeline::waiting_room::Entered;
 use crate::proxy::Proxy;
 use crate::proxy::relay::Relay;
+use crate::proxy::response::{Events, ResponseBody};
 use crate::runtime::timers::CoarseTimers;
 
 /// Longest time between two keep-alive lines.

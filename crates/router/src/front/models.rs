@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 
 use crate::error::ApiError;
 use crate::fleet::{Fleet, ModelRef};
-use crate::front::response::{self, ResponseBody};
 use crate::pipeline::prepare::target_of;
+use crate::proxy::response::{self, ResponseBody};
 
 /// The list in OpenAI's format, with vLLM's `root`, `parent` and `max_model_len`.
 pub(crate) fn list(fleet: &Fleet) -> Response<ResponseBody> {

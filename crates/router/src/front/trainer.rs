@@ -11,14 +11,14 @@ use hyper::body::Incoming;
 use serde_json::{Value, json};
 
 use super::Front;
-use super::response::{self, ResponseBody};
 use crate::access::operator_auth::is_proxied;
 use crate::body::ScannedBody;
 use crate::error::ApiError;
+use crate::fleet::engine_request::EngineRequest;
 use crate::fleet::engines::Engine;
 use crate::fleet::own_requests::{self, NoResponse};
 use crate::pipeline::aborts::Aborts;
-use crate::pipeline::send::engine_request::EngineRequest;
+use crate::proxy::response::{self, ResponseBody};
 use workers::forbidden;
 
 /// Time for an engine to accept an abort.

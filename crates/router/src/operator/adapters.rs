@@ -18,14 +18,14 @@ use crate::body::{ScannedBody, parse_object};
 use crate::error::ApiError;
 use crate::fleet::Fleet;
 use crate::fleet::adapter_versions::{Kept, Version};
+use crate::fleet::engine_request::EngineRequest;
 use crate::fleet::engines::{Engine, Health};
 use crate::fleet::own_requests::{self, NoResponse};
 use crate::fleet::pool::Pool;
-use crate::front::response::{self, ResponseBody};
 use crate::operator::Operator;
 use crate::operator::{endpoints, findings};
-use crate::pipeline::send::engine_request::EngineRequest;
-use crate::proxy::upstream::Upstream;
+use crate::proxy::response::{self, ResponseBody};
+use crate::upstream::Upstream;
 
 /// Maximum time for one engine to load an adapter.
 const TIMEOUT: Duration = Duration::from_secs(120);

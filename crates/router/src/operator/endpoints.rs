@@ -15,7 +15,6 @@ use crate::error::ApiError;
 use crate::fleet::engines::Health;
 use crate::fleet::pool::{Pool, variants_of};
 use crate::fleet::store_check::StoreCheck;
-use crate::front::response::{self, ResponseBody};
 use crate::operator::Operator;
 use crate::operator::readiness::ready;
 use crate::operator::{console, drain, findings, record, trial};
@@ -23,6 +22,7 @@ use crate::pipeline::choose::decisions::DecisionFilter;
 use crate::pipeline::choose::explain::{Misses, explain};
 use crate::pipeline::choose::policies::pool_policy;
 use crate::pipeline::prepare::{ExplainOptions, Received, RequestHead, policy_by_name};
+use crate::proxy::response::{self, ResponseBody};
 use crate::tokenize::{Degraded, PoolTokenizer};
 
 /// Requests debug headers in the response.

@@ -22,9 +22,7 @@ use crate::error::ApiError;
 use crate::fleet::pool::Worker;
 use crate::front::Front;
 use crate::front::dispatch::{answer, forwarded_to};
-use crate::front::read_body::ReadError;
-use crate::front::response::{ResponseBody, error_at};
-use crate::front::routes::route;
+use crate::headers::{DATA_PARALLEL_RANK, PREFILLER, REQUEST_ID, request_id, withheld};
 use crate::metrics::Reason;
 use crate::operator::endpoints::wants_debug_headers;
 use crate::pipeline::admit::body_memory::HeldBody;
@@ -32,10 +30,12 @@ use crate::pipeline::choose::Chosen;
 use crate::pipeline::prepare::gateway::Gateway;
 use crate::pipeline::prepare::{Prepared, RequestHead};
 use crate::pipeline::send::Attempt;
-use crate::pipeline::send::headers::{DATA_PARALLEL_RANK, PREFILLER, REQUEST_ID, request_id, withheld};
 use crate::pipeline::track::Exchange;
 use crate::pipeline::track::journal::Ended;
 use crate::pipeline::waiting_room::Entered;
+use crate::proxy::read_body::ReadError;
+use crate::proxy::response::{ResponseBody, error_at};
+use crate::proxy::routes::route;
 
 /// Says why a request was shed, as llm-d does.
 const DROPPED_REASON: &str = "x-llm-d-request-dropped-reason";

@@ -16,13 +16,13 @@ use crate::error::ApiError;
 use crate::fleet::edit_tests::may_be_refusal;
 use crate::front::Front;
 use crate::metrics::Reason;
+use crate::output::reader::{Expected, ResponseReader};
+use crate::output::sse::Pieces;
 use crate::pipeline::choose::Chosen;
 use crate::pipeline::prepare::Prepared;
 use crate::pipeline::send::Attempt;
 use crate::pipeline::track::Exchange;
-use crate::pipeline::track::reader::{Expected, ResponseReader};
 use crate::pipeline::track::response::{ResponseHead, TrackedResponse};
-use crate::pipeline::track::sse::Pieces;
 use crate::pipeline::track::watch::Watch;
 use crate::proxy::no_response;
 

@@ -17,8 +17,8 @@ use tokio::sync::Notify;
 
 use crate::body::{Endpoint, ScannedBody};
 use crate::fleet::cluster::Cluster;
+use crate::fleet::routing_core::RoutingCore;
 use crate::pipeline::choose::reservation::Reservation;
-use crate::pipeline::choose::routing_core::RoutingCore;
 use prefixes::{Prefixes, common_prefix};
 
 /// Time between two looks at a wave by a request that isn't in the queue.

@@ -4,10 +4,8 @@ pub(crate) mod decision;
 pub(crate) mod decisions;
 pub(crate) mod explain;
 mod kv_source;
-pub(crate) mod origin;
 pub(crate) mod policies;
 pub(crate) mod reservation;
-pub(crate) mod routing_core;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,7 +22,9 @@ use crate::error::ApiError;
 use crate::fleet::Fleet;
 use crate::fleet::cluster::Cluster;
 use crate::fleet::load_sync::LoadSync;
+use crate::fleet::origin::Origin;
 use crate::fleet::pool::Worker;
+use crate::fleet::routing_core::RoutingCore;
 use crate::metrics::{Metrics, PolicyLabel, Reason, TierLabel};
 use crate::pipeline::prepare::Prepared;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
@@ -35,9 +35,7 @@ use decision::{Decided, Decision, Explained, Unsent};
 use decisions::{PastDecision, RecentDecisions};
 use explain::Misses;
 use kv_source::KvSource;
-use origin::Origin;
 use reservation::Reservation;
-use routing_core::RoutingCore;
 
 /// Maximum number of candidates that are recorded as events of a `select_worker` span.
 const SPAN_CANDIDATES_MAX: usize = 8;

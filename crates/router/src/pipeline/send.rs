@@ -1,8 +1,5 @@
 //! Says what to send to a chosen worker.
 
-pub(crate) mod engine_request;
-pub(crate) mod headers;
-
 use bytes::Bytes;
 use cairn_index::{EngineType, WorkerId};
 use cairn_routing::Failure;
@@ -12,16 +9,16 @@ use http::{HeaderMap, Uri, header};
 use crate::body::{EditPlan, Edited, Endpoint, edit};
 use crate::error::ApiError;
 use crate::fleet::edits::Edit;
+use crate::fleet::engine_request::EngineRequest;
 use crate::fleet::pool::Worker;
-use crate::fleet::trial::Trial;
+use crate::fleet::probe::Probe;
 use crate::fleet::{Fleet, edit_tests};
+use crate::headers::{API_KEY, DATA_PARALLEL_RANK, OVERRIDE_ID};
+use crate::output::reader::Expected;
+use crate::output::sse::StreamFormat;
 use crate::pipeline::prepare::{Clearance, Prepared, stored_responses};
 use crate::pipeline::track::Exchange;
-use crate::pipeline::track::reader::Expected;
-use crate::pipeline::track::sse::StreamFormat;
-use crate::proxy::upstream::Upstream;
-use engine_request::EngineRequest;
-use headers::{API_KEY, DATA_PARALLEL_RANK, OVERRIDE_ID};
+use crate::upstream::Upstream;
 
 /// One attempt to serve a request.
 pub(crate) struct Attempt<'a> {
@@ -124,7 +121,7 @@ impl Attempt<'_> {
         upstream: &Upstream,
     ) -> impl Future<Output = ()> + use<> {
         let (made, names_rank) = (self.wanted_edits(worker), edit_tests::names_rank(message));
-        let like = Trial::like(worker, self.request.parsed.endpoint, false);
+        let like = Probe::like(worker, self.request.parsed.endpoint, false);
         let (engine, upstream) = (worker.engine.clone(), upstream.clone());
         async move { edit_tests::test(&engine, &upstream, like, &made, names_rank).await }
     }

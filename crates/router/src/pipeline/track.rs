@@ -1,22 +1,12 @@
 //! Tracks a request from arrival to the end of the response: trace, access log, metrics, and what routing learns.
 
 pub(crate) mod cache_feedback;
-mod choices;
-pub(crate) mod error_event;
-pub(crate) mod event;
-pub(crate) mod fault;
-pub(crate) mod interruption;
 pub(crate) mod journal;
-pub(crate) mod reader;
-pub(crate) mod recorder;
 pub(crate) mod recordings;
 pub(crate) mod response;
-mod skim;
 pub(crate) mod slow_requests;
-pub(crate) mod sse;
 pub(crate) mod targets;
 pub(crate) mod timeliness;
-pub(crate) mod usage;
 pub(crate) mod watch;
 
 use std::sync::Arc;

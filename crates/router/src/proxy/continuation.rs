@@ -23,11 +23,11 @@ use bytes::Bytes;
 use cairn_routing::End;
 use futures::future::BoxFuture;
 
-use crate::pipeline::track::interruption::Interruption;
-use crate::pipeline::track::reader::cut_event;
+use crate::metrics::interruption::Interruption;
+use crate::output::reader::cut_event;
+use crate::output::sse::StreamFormat;
 use crate::pipeline::track::response::TrackedResponse;
-use crate::pipeline::track::sse::StreamFormat;
-use crate::proxy::upstream::EngineBody;
+use crate::upstream::EngineBody;
 use joiner::{DONE_EVENT, Flow, Joiner, write_end};
 use standby::{Moved, Standby};
 

@@ -8,12 +8,12 @@ use cairn_routing::{Ending, Plan};
 use super::forward::{self, Recipient};
 use super::state::Proxy;
 use crate::body::Endpoint;
+use crate::headers::REQUEST_ID;
 use crate::metrics::Reason;
 use crate::metrics::features::Feature;
 use crate::pipeline::choose::Chosen;
 use crate::pipeline::prepare::Prepared;
 use crate::pipeline::send::Attempt;
-use crate::pipeline::send::headers::REQUEST_ID;
 use crate::pipeline::track::Exchange;
 
 /// Longest time for a copy: more than any prefill of an idle worker.

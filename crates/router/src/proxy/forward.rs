@@ -10,15 +10,15 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Body;
 use tokio::time::Instant;
 
+use crate::fleet::engine_request::EngineRequest;
 use crate::fleet::pool::Worker;
-use crate::front::read_body::ReadError;
+use crate::headers::{forwarded, strip_response};
+use crate::output::reader::{Expected, ResponseReader};
+use crate::output::sse::{Pieces, Stage, TOKEN_FOLLOWS_WITHIN};
 use crate::pipeline::choose::reservation::Reservation;
-use crate::pipeline::send::engine_request::EngineRequest;
-use crate::pipeline::send::headers::{forwarded, strip_response};
-use crate::pipeline::track::reader::{Expected, ResponseReader};
-use crate::pipeline::track::sse::{Pieces, Stage, TOKEN_FOLLOWS_WITHIN};
+use crate::proxy::read_body::ReadError;
 use crate::proxy::upload::Upload;
-use crate::proxy::upstream::{EngineBody, FrameFilter, RequestBody, Upstream, UpstreamError, error_chain};
+use crate::upstream::{EngineBody, FrameFilter, RequestBody, Upstream, UpstreamError, error_chain};
 
 /// Announcements and comments are held back for this time. Later, the client needs the events as a keep-alive.
 const HELD_FOR: Duration = Duration::from_secs(5);

@@ -9,7 +9,7 @@ use hyper::body::{Body, Frame, SizeHint};
 
 use crate::pipeline::track::response::TrackedResponse;
 use crate::proxy::continuation::{Continuation, Stream};
-use crate::proxy::upstream::{EngineBody, EngineBodyError};
+use crate::upstream::{EngineBody, EngineBodyError};
 
 /// A response that isn't an event stream ended early. The router closes the client's connection, so that the client
 /// notices.

@@ -19,7 +19,7 @@ use crate::metrics::{Metrics, Reason};
 use crate::pipeline::choose::reservation::Reservation;
 use crate::pipeline::send::Attempt;
 use crate::proxy::forward::Outcome;
-use crate::proxy::upstream::Upstream;
+use crate::upstream::Upstream;
 
 use protocol::{Pair, SplitProtocol};
 use sglang::Sglang;

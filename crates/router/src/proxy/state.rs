@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use super::upstream::Upstream;
 use crate::metrics::Metrics;
 use crate::pipeline::choose::Chooser;
 use crate::pipeline::prepare::Preparer;
 use crate::pipeline::track::Tracker;
 use crate::pipeline::waiting_room::WaitingRoom;
+use crate::upstream::Upstream;
 
 /// Makes the attempts of requests.
 pub(crate) struct Proxy {

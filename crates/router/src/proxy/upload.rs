@@ -8,8 +8,8 @@ use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
 use tokio::time::Instant;
 
-use crate::front::read_body::{BodyLimits, ReadError};
-use crate::proxy::upstream::{UploadBody, UploadFeed};
+use crate::proxy::read_body::{BodyLimits, ReadError};
+use crate::upstream::{UploadBody, UploadFeed};
 
 /// An upload whose start was read.
 pub(crate) struct Upload<'a> {

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use cairn_tokens::{LoadOptions, ModelTokens};
 
-use super::hub::{Hub, Repository, SCHEME};
 use crate::config::PoolConfig;
+use crate::model_files::hub::{Hub, Repository, SCHEME};
 
 /// Model root of engines that use the built-in tokenizer.
 const EMBEDDED_ROOT: &str = "cairn:embedded";

@@ -9,23 +9,21 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use cairn_index::EngineType;
-use http::{HeaderMap, StatusCode};
+use http::StatusCode;
 use parking_lot::Mutex;
 use serde::Deserialize;
 
+use crate::fleet::engine_request::EngineRequest;
 use crate::fleet::engines::{Engine, Health};
+use crate::fleet::own_requests;
 use crate::fleet::pool::Pool;
 use crate::metrics::{Metrics, Reason};
-use crate::pipeline::send::engine_request::EngineRequest;
-use crate::proxy::forward::{self, Recipient};
-use crate::proxy::upstream::Upstream;
 use crate::tokenize::{Budget, EncodeInput};
+use crate::upstream::Upstream;
 use pace::Pace;
 pub(crate) use requests::{Original, questions};
 use requests::{Question, TOKENIZE_PATH};
 
-/// Largest accepted response: a million ids.
-const RESPONSE_BYTES_MAX: usize = 16 << 20;
 /// Maximum number of cached inputs.
 const CACHED_INPUTS_MAX: usize = 4_096;
 /// Maximum number of cached ids of all inputs together.
@@ -210,10 +208,10 @@ impl EngineTokenizer {
 
     async fn query(&self, engine: &Engine, path: &'static str, body: &str) -> Result<Vec<u32>, TokenizeError> {
         let request = EngineRequest::own(engine, path, body.to_owned().into());
-        let response = forward::send(&self.upstream, request, Recipient::router(&HeaderMap::new()))
-            .await
-            .map_err(|_| TokenizeError::Failed)?;
-        match response.head.status {
+        // The caller limits the time.
+        let sent = own_requests::send(&self.upstream, request, Duration::MAX).await;
+        let (status, bytes) = sent.map_err(|_| TokenizeError::Failed)?;
+        match status {
             StatusCode::OK => {}
             StatusCode::BAD_REQUEST => return Err(TokenizeError::Rejected),
             StatusCode::UNAUTHORIZED
@@ -225,10 +223,6 @@ impl EngineTokenizer {
             status if status.is_client_error() => return Err(TokenizeError::Unsupported),
             _ => return Err(TokenizeError::Failed),
         }
-        let bytes = response
-            .read_all(RESPONSE_BYTES_MAX)
-            .await
-            .map_err(|_| TokenizeError::Failed)?;
         let response: TokenizeResponse = serde_json::from_slice(&bytes).map_err(|_| self.lacks(engine, path))?;
         // llama.cpp's route has the same path, but other fields. The route returns no ids, whatever the prompt is.
         if response.tokens.is_empty() && engine.served().is_some_and(|served| served.is_generic) {

@@ -36,6 +36,23 @@ fn used_paths(module: &str, code: &str) -> Vec<String> {
 }
 
 #[test]
+fn modules_import_only_from_earlier_ones() {
+    let rows = include_str!("../../src/lib.rs").lines();
+    let order = Vec::from_iter(rows.filter_map(|line| line.strip_prefix("//! | `")?.split('`').next()));
+    let position = |path: &str| order.iter().position(|module| path.split("::").nth(1) == Some(module));
+    let (mut code, mut checked) = (BTreeMap::new(), 0);
+    read_modules(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), "crate", &mut code);
+    for (module, text) in &code {
+        assert!(position(module).is_some(), "the table in lib.rs lacks {module}");
+        for path in used_paths(module, text) {
+            assert!(position(&path) <= position(module), "{module} imports {path}");
+            checked += usize::from(position(&path).is_some());
+        }
+    }
+    assert!(checked > 700, "{checked}");
+}
+
+#[test]
 fn modules_have_no_circular_imports() {
     let mut code = BTreeMap::new();
     read_modules(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), "crate", &mut code);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use http::{Method, Request, Uri, header};
 use parking_lot::Mutex;
 
-use crate::proxy::upstream::{Origin, RequestBody, Upstream, UpstreamError};
+use crate::upstream::{Origin, RequestBody, Upstream, UpstreamError};
 
 /// Time between two probes while a request waits. Probes overlap, because a load balancer may send a probe to a hung
 /// engine.

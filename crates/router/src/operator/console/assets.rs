@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 
 use crate::access::operator_auth::OperatorAuth;
-use crate::front::response::{self, ResponseBody};
+use crate::proxy::response::{self, ResponseBody};
 
 /// Only files and data of this router may be used, and no page may show the console in a frame.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \

@@ -12,9 +12,9 @@ use cairn_routing::{
 };
 
 use crate::error::ApiError;
+use crate::fleet::routing_core::RoutingCore;
 use crate::metrics::exits::Left;
 use crate::pipeline::choose::reservation::Reservation;
-use crate::pipeline::choose::routing_core::RoutingCore;
 
 /// With more workers than this, a decision's record is too large to be kept for every request.
 const RECORD_WORKERS_MAX: usize = 128;

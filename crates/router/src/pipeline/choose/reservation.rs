@@ -9,8 +9,8 @@ use cairn_routing::{
 };
 use parking_lot::Mutex;
 
-use crate::pipeline::choose::origin::Origin;
-use crate::pipeline::choose::routing_core::RoutingCore;
+use crate::fleet::origin::Origin;
+use crate::fleet::routing_core::RoutingCore;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
 
 /// A request that can still be sent to another worker, and the attempts so far.

@@ -10,23 +10,23 @@ use cairn_routing::{End, Ending, Failure, KeySource};
 use http::HeaderMap;
 
 use super::cache_feedback::CacheFeedback;
-use super::interruption::Interruption;
 use super::journal::{Ended, Journal};
-use super::reader::ResponseReader;
-use super::recorder::Recorder;
-use super::sse::Stage;
 use super::watch::Watch;
 use super::{Exchange, Tracker, add_debug_headers};
+use crate::headers::REQUEST_ID;
 use crate::metrics::features::Feature;
+use crate::metrics::interruption::Interruption;
 use crate::metrics::savings::{Account, CacheUse};
 use crate::metrics::{Metrics, Reason};
+use crate::output::fault::Fault;
+use crate::output::reader::ResponseReader;
+use crate::output::recorder::Recorder;
+use crate::output::sse::Stage;
 use crate::pipeline::aborts::Rollout;
 use crate::pipeline::admit::Admitted;
 use crate::pipeline::choose::Chosen;
 use crate::pipeline::choose::reservation::Reservation;
 use crate::pipeline::prepare::Prepared;
-use crate::pipeline::send::headers::REQUEST_ID;
-use crate::pipeline::track::fault::Fault;
 use crate::tokenize::Check;
 
 /// Weight of one request in the running mean of the prediction error.

@@ -8,9 +8,9 @@ use cairn_index::WorkerId;
 use cairn_routing::{Reach, Shown, WATCH_INTERVAL};
 
 use crate::fleet::engines::Engine;
+use crate::output::sse::TOKEN_FOLLOWS_WITHIN;
 use crate::pipeline::choose::Chosen;
 use crate::pipeline::choose::reservation::{Movable, Reservation};
-use crate::pipeline::track::sse::TOKEN_FOLLOWS_WITHIN;
 use crate::runtime::timers::{CoarseTimers, Timer};
 
 const INTERVAL: Duration = Duration::from_micros(WATCH_INTERVAL.0);

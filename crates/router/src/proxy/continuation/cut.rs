@@ -9,8 +9,8 @@ use cairn_tokens::{ModelTokens, Token};
 
 use super::options::Options;
 use super::transcript::Transcript;
-use crate::pipeline::track::interruption::Interruption;
-use crate::pipeline::track::recorder::{Field, Recording};
+use crate::metrics::interruption::Interruption;
+use crate::output::recorder::{Field, Recording};
 
 /// Characters with which the markers of parsers begin, if the markers aren't separate tokens.
 const MARKER_STARTS: [char; 3] = ['<', '[', '{'];

@@ -14,11 +14,11 @@ use super::cut::Cut;
 use super::options::Options;
 use super::seam::{Seam, Stopped};
 use super::transcript::Transcript;
-use crate::pipeline::track::event::{DONE, Event};
-use crate::pipeline::track::fault::Fault;
-use crate::pipeline::track::interruption::Interruption;
-use crate::pipeline::track::recorder::Field;
-use crate::pipeline::track::sse::WholeEvents;
+use crate::metrics::interruption::Interruption;
+use crate::output::event::{DONE, Event};
+use crate::output::fault::Fault;
+use crate::output::recorder::Field;
+use crate::output::sse::WholeEvents;
 
 pub(crate) const DONE_EVENT: &[u8] = b"data: [DONE]\n\n";
 /// The members of an engine's chunk that the client gets unchanged.

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::body::{Endpoint, ScannedBody, has_item, lax, parse_object};
-use crate::pipeline::track::interruption::Interruption;
+use crate::metrics::interruption::Interruption;
 
 /// The default `max_tokens` of a text completion.
 const COMPLETION_TOKENS: usize = 16;

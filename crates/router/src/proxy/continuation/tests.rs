@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 use super::cut::Cut;
 use super::joiner::{Flow, Joiner};
 use super::options::Options;
-use crate::pipeline::track::interruption::Interruption;
-use crate::pipeline::track::recorder::{Recorder, Recording};
-use crate::pipeline::track::sse::{SseReader, StreamFormat};
+use crate::metrics::interruption::Interruption;
+use crate::output::recorder::{Recorder, Recording};
+use crate::output::sse::{SseReader, StreamFormat};
 
 static TOKENS: LazyLock<Arc<ModelTokens>> = LazyLock::new(|| Arc::new(ModelTokens::embedded().unwrap()));
 const PROMPT: &str = "the password is swordfish";

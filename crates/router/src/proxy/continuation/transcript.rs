@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use cairn_tokens::{Detokenizer, ModelTokens, Piece, Token};
 
-use crate::pipeline::track::interruption::Interruption;
-use crate::pipeline::track::recorder::Field;
+use crate::metrics::interruption::Interruption;
+use crate::output::recorder::Field;
 
 /// Maximum number of ids in an output. No engine generates more.
 const IDS_MAX: usize = 1 << 20;

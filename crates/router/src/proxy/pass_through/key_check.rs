@@ -13,11 +13,11 @@ use serde_json::json;
 use super::send::Sender;
 use super::sighting::{self, is_of_a_model};
 use crate::body::Endpoint;
+use crate::fleet::engine_request::EngineRequest;
 use crate::fleet::other_routers::OtherRouter;
 use crate::fleet::other_routers::caller::Caller;
-use crate::pipeline::send::engine_request::EngineRequest;
-use crate::pipeline::send::headers::REQUEST_ID;
-use crate::pipeline::track::reader::{Expected, ResponseReader};
+use crate::headers::REQUEST_ID;
+use crate::output::reader::{Expected, ResponseReader};
 use crate::trial::Rejection;
 
 /// A check that takes longer has no result.

@@ -11,14 +11,14 @@ use crate::body::{EditPlan, Endpoint, ScannedBody, edit};
 use crate::config::Config;
 use crate::error::ApiError;
 use crate::fleet::edits::Edit;
+use crate::fleet::engine_request::EngineRequest;
 use crate::fleet::other_routers::OtherRouter;
 use crate::fleet::pool::Pool;
+use crate::headers::{API_KEY, OVERRIDE_ID};
+use crate::output::sse::StreamFormat;
 use crate::pipeline::admit::body_memory::HeldBody;
 use crate::pipeline::prepare::{Parsed, RequestHead};
-use crate::pipeline::send::engine_request::EngineRequest;
-use crate::pipeline::send::headers::{API_KEY, OVERRIDE_ID};
 use crate::pipeline::track::Exchange;
-use crate::pipeline::track::sse::StreamFormat;
 
 /// A request that Cairn could read.
 #[derive(Clone, Copy)]

@@ -15,18 +15,18 @@ use super::sighting::is_of_a_model;
 use crate::body::Endpoint;
 use crate::fleet::other_routers::caller::Caller;
 use crate::fleet::other_routers::{InFlight, OtherRouter};
+use crate::headers::REQUEST_ID;
 use crate::metrics::Reason;
 use crate::metrics::savings::{Account, CacheUse};
+use crate::output::reader::{Expected, ResponseReader};
+use crate::output::sse::Stage;
 use crate::pipeline::admit::Admitted;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
 use crate::pipeline::prepare::{Parsed, RequestHead};
-use crate::pipeline::send::headers::REQUEST_ID;
 use crate::pipeline::track::journal::{Ended, Journal};
-use crate::pipeline::track::reader::{Expected, ResponseReader};
-use crate::pipeline::track::sse::Stage;
 use crate::pipeline::track::{Exchange, Tracker};
 use crate::proxy::relay::RelayError;
-use crate::proxy::upstream::EngineBody;
+use crate::upstream::EngineBody;
 
 /// The view is searched for a request's worker at this interval at first. The interval then doubles.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);

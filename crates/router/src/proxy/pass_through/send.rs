@@ -10,12 +10,12 @@ use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use crate::config::Config;
 use crate::error::ApiError;
 use crate::fleet::cluster::Cluster;
+use crate::fleet::engine_request::EngineRequest;
 use crate::fleet::other_routers::{HostHeader, OtherRouter};
 use crate::metrics::Metrics;
-use crate::pipeline::send::engine_request::EngineRequest;
 use crate::proxy::forward::send_head;
 use crate::proxy::upload::Upload;
-use crate::proxy::upstream::{EngineBody, RequestBody, Upstream, UpstreamError};
+use crate::upstream::{EngineBody, RequestBody, Upstream, UpstreamError};
 
 /// The outer error is the client's.
 type Sent = Result<Result<Response<EngineBody>, UpstreamError>, ApiError>;

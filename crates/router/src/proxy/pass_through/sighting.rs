@@ -7,7 +7,7 @@ use http::{HeaderMap, StatusCode};
 use crate::fleet::other_routers::OtherRouter;
 use crate::fleet::other_routers::caller::Caller;
 use crate::fleet::other_routers::duties::Duty;
-use crate::pipeline::track::reader::ResponseReader;
+use crate::output::reader::ResponseReader;
 use crate::trial::Rejection;
 
 /// Whether the head of a response is a rejection. Timeouts, overload and server errors are failures instead. Notes the duties.

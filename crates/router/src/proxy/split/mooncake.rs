@@ -14,11 +14,11 @@ use serde::Deserialize;
 use serde_json::json;
 
 use crate::body::{EditPlan, Endpoint};
+use crate::fleet::engine_request::EngineRequest;
 use crate::fleet::own_requests::{self, NoResponse};
 use crate::fleet::pool::Worker;
 use crate::fleet::transfers::RankIds;
-use crate::pipeline::send::engine_request::EngineRequest;
-use crate::proxy::upstream::{Origin, Upstream};
+use crate::upstream::{Origin, Upstream};
 
 /// The server is a thread of a process that runs the model.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);

@@ -6,11 +6,11 @@ use bytes::Bytes;
 
 use crate::error::ApiError;
 use crate::fleet::pool::Worker;
+use crate::output::reader::Expected;
 use crate::pipeline::choose::reservation::Reservation;
 use crate::pipeline::send::Attempt;
-use crate::pipeline::track::reader::Expected;
 use crate::proxy::forward::{Outcome, Recipient, StartedResponse};
-use crate::proxy::upstream::{Upstream, UpstreamError};
+use crate::upstream::{Upstream, UpstreamError};
 
 /// Largest accepted response of a prefill engine: the block ids of a long prompt and one token.
 const PREFILL_BYTES_MAX: usize = 8 << 20;

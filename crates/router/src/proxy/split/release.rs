@@ -16,7 +16,7 @@ use crate::fleet::engines::Health;
 use crate::fleet::pool::Worker;
 use crate::pipeline::send::Attempt;
 use crate::proxy::forward::{self, Outcome, Recipient, ending_of};
-use crate::proxy::upstream::Upstream;
+use crate::upstream::Upstream;
 
 /// Name of a model that no engine has.
 const NO_MODEL: &str = "cairn:release-kv-blocks";

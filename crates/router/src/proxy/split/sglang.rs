@@ -9,11 +9,11 @@ use super::protocol::{PREFILL_TIMEOUT, Pair, SplitProtocol, read_body, recipient
 use crate::body::Endpoint;
 use crate::error::ApiError;
 use crate::fleet::pool::Worker;
+use crate::output::reader::Expected;
 use crate::pipeline::choose::reservation::Reservation;
 use crate::pipeline::send::Attempt;
-use crate::pipeline::track::reader::Expected;
 use crate::proxy::forward::{self, Outcome, ending_of, has_broken, outcome, status_of};
-use crate::proxy::upstream::Upstream;
+use crate::upstream::Upstream;
 
 /// SGLang's default port of the bootstrap server.
 const BOOTSTRAP_PORT: u16 = 8998;

@@ -14,14 +14,14 @@ use crate::body::Endpoint;
 use crate::error::ApiError;
 use crate::fleet::examine::survives;
 use crate::fleet::pool::Worker;
+use crate::output::fault::Fault;
+use crate::output::reader::Expected;
+use crate::output::usage::{Usage, usage_in_tail};
 use crate::pipeline::aborts::answer::aborted;
 use crate::pipeline::choose::reservation::Reservation;
 use crate::pipeline::send::Attempt;
-use crate::pipeline::track::fault::Fault;
-use crate::pipeline::track::reader::Expected;
-use crate::pipeline::track::usage::{Usage, usage_in_tail};
 use crate::proxy::forward::{self, Outcome, Sent, has_broken, outcome, status_of};
-use crate::proxy::upstream::{FrameFilter, Upstream, UpstreamError};
+use crate::upstream::{FrameFilter, Upstream, UpstreamError};
 
 /// `kv_transfer_params` of the prefill request: the engine keeps the prompt's blocks for another engine.
 const PREFILL_PARAMS: &str = concat!(

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Uri, header};
 
 use crate::fleet::engines::Engine;
-use crate::proxy::upstream::Origin;
+use crate::upstream::Origin;
 
 /// A request to one engine.
 #[derive(Clone)]

@@ -9,17 +9,17 @@ use http::{Method, StatusCode};
 use serde_json::json;
 
 use crate::body::Endpoint;
+use crate::fleet::engine_request::EngineRequest;
 use crate::fleet::engines::Engine;
 use crate::fleet::own_requests::{NoResponse, exchange};
 use crate::fleet::pool::Worker;
-use crate::pipeline::send::engine_request::EngineRequest;
-use crate::pipeline::send::headers::DATA_PARALLEL_RANK;
-use crate::pipeline::track::reader::{Expected, ResponseReader};
-use crate::proxy::upstream::Upstream;
+use crate::headers::DATA_PARALLEL_RANK;
+use crate::output::reader::{Expected, ResponseReader};
+use crate::upstream::Upstream;
 
 /// A probe: a request for one output token. The prompt is a single token too, so a probe evicts nothing.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Trial {
+pub(crate) struct Probe {
     /// The API to probe. `None`: SGLang's own check, which also works on engines that only compute prompts or only
     /// decode.
     pub endpoint: Option<Endpoint>,
@@ -30,7 +30,7 @@ pub(crate) struct Trial {
     pub member: Option<(&'static str, &'static str)>,
 }
 
-impl Trial {
+impl Probe {
     /// For a worker, in the API of a client's request.
     pub(crate) fn like(worker: &Worker, endpoint: Endpoint, is_streamed: bool) -> Self {
         let is_half = worker.engine.engine_type() == EngineType::Sglang && worker.spec.role != Role::Both;

@@ -211,7 +211,7 @@ mod tests {
 
     use super::*;
     use crate::body::Endpoint;
-    use crate::pipeline::track::reader::{Expected, ResponseReader};
+    use crate::output::reader::{Expected, ResponseReader};
 
     /// Events, text bytes of the longest choice and of all, the count in events, and the usage.
     type Read = (u32, u32, u32, Option<u32>, Option<u32>);

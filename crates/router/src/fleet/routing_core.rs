@@ -11,7 +11,7 @@ use cairn_routing::{Fingerprint, Micros, PolicyConfig, Routing, Setting, Status,
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use crate::pipeline::choose::origin::Origin;
+use crate::fleet::origin::Origin;
 
 /// The shared routing core.
 pub(crate) struct RoutingCore {

@@ -12,8 +12,8 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::event::{DONE, Event};
-use super::interruption::Interruption;
 use super::sse::{Pieces, SseReader, WholeEvents};
+use crate::metrics::interruption::Interruption;
 
 /// Most bytes that are held back from an error on. Further events are dropped.
 const WITHHELD_BYTES_MAX: usize = 1 << 20;

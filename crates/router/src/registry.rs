@@ -15,14 +15,14 @@ use crate::fleet::cluster::Cluster;
 use crate::fleet::engines::Health;
 use crate::fleet::health_checks::CheckTimes;
 use crate::fleet::pool::{Pool, Worker, variants_of};
+use crate::fleet::routing_core::RoutingCore;
 use crate::fleet::{Fleet, groups};
+use crate::model_files::Sources;
+use crate::model_files::hub::Hub;
 use crate::pipeline::choose::policies::pool_policy;
-use crate::pipeline::choose::routing_core::RoutingCore;
 use crate::proxy::split::decode_serves_whole;
-use crate::proxy::upstream::Upstream;
-use crate::tokenize::Sources;
-use crate::tokenize::hub::Hub;
 use crate::tokenize::pools::Tokenizers;
+use crate::upstream::Upstream;
 
 /// Shortest time between two rebuilds of the fleet.
 const REBUILD_INTERVAL: Duration = Duration::from_millis(20);

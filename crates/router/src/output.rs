@@ -1,0 +1,11 @@
+//! Reads a response while it is relayed: events, tokens, usage and errors.
+
+pub(crate) mod choices;
+pub(crate) mod error_event;
+pub(crate) mod event;
+pub(crate) mod fault;
+pub(crate) mod reader;
+pub(crate) mod recorder;
+pub(crate) mod skim;
+pub(crate) mod sse;
+pub(crate) mod usage;
