@@ -5,7 +5,7 @@ use cairn_index::WorkerId;
 use cairn_numbers::{median, quantile};
 use cairn_routing::{Micros, QueueLimits};
 
-use crate::scenario::{Dice, judge};
+use crate::scenario::{Dice, judge, seeds};
 use crate::world::{Request, Settings, World, keys, seconds};
 
 const TOKEN_S: f64 = 200e-6;
@@ -25,6 +25,8 @@ struct Case {
     load: f64,
     /// The worker's configured sequence slots; 0 for unknown.
     named_slots: u32,
+    /// Whether arrivals are a Poisson process. Otherwise, they have even intervals.
+    is_poisson: bool,
 }
 
 const CASE: Case = Case {
@@ -36,6 +38,7 @@ const CASE: Case = Case {
     routers: 1,
     load: 0.6,
     named_slots: 0,
+    is_poisson: false,
 };
 
 fn deep(case: Case) -> [Case; DEEP.len()] {
@@ -55,7 +58,7 @@ fn model(stages: u32) -> ModelConfig {
     }
 }
 
-/// One worker, and prompts at even intervals.
+/// One worker, and the arrivals of its prompts.
 struct Bench {
     case: Case,
     world: World,
@@ -100,7 +103,8 @@ impl Bench {
                     ..Request::default()
                 };
                 world.send(self.dice.within(0..case.routers), request);
-                self.next_arrival = self.next_arrival.plus(gap);
+                let gaps = if case.is_poisson { self.dice.exponential() } else { 1.0 };
+                self.next_arrival = self.next_arrival.plus(Micros((gaps * gap.0 as f64) as u64));
             }
             world.run(Micros::from_ms(20));
             let running = world.engines.iter().flat_map(|rank| &rank.calls);
@@ -185,6 +189,35 @@ fn depth_is_found_soon() {
     });
     let mean = ratios.iter().sum::<f64>() / ratios.len() as f64;
     assert!(mean < 2.2, "{ratios:.2?}");
+}
+
+/// Bursts and gaps disturb the probes. All requests count, including those that wait until the depth is found.
+#[test]
+fn depth_is_found_with_random_arrivals() {
+    let seeds = seeds("DEPTH", 0..9);
+    judge(
+        deep(Case {
+            is_poisson: true,
+            ..CASE
+        })
+        .map(|case| {
+            let ratios = Vec::from_iter(seeds.iter().map(|seed| {
+                let [queued, direct] = [true, false].map(|has_queue| {
+                    let bench = Bench {
+                        dice: Dice::new(*seed),
+                        ..Bench::new(case, has_queue)
+                    };
+                    bench.play(60).p90_from(0)
+                });
+                queued / direct
+            }));
+            let [p50, p75] = [0.5, 0.75].map(|at| quantile(ratios.iter().copied(), at).unwrap());
+            (
+                p50 < 2.6 && p75 < 3.5,
+                format!("{case:?}: TTFT p90 relative to no queue: {ratios:.2?}"),
+            )
+        }),
+    );
 }
 
 #[test]

@@ -2,8 +2,8 @@
 
 use cairn_sim::{Bug, Plan, run};
 
-/// Number of seeds within which a bug must be detected.
-const SEEDS_MAX: u64 = 400;
+/// Number of seeds within which a bug must be detected. The search ends at the first hit, so a high limit costs nothing.
+const SEEDS_MAX: u64 = 2_000;
 
 /// Invariants that a bug may violate first: its own, or that of a consequence.
 fn expected(bug: Bug) -> &'static [&'static str] {

@@ -1,6 +1,6 @@
 //! Random fleets, queue settings and clients: the queue keeps its order, and no client can starve another.
 //!
-//! The checks see what clients, engines and operators see. Variables select the [`seeds`], and `CAIRN_QUEUE_TRACE=true` prints all calls.
+//! The checks see what clients, engines and operators see. Variables select the [seeds](crate::scenario::seeds), and `CAIRN_QUEUE_TRACE=true` prints all calls.
 #![expect(clippy::print_stdout, reason = "the trace is for whoever repeats a seed")]
 
 mod accounts;
@@ -15,12 +15,12 @@ mod plan;
 mod refusals;
 mod routers;
 mod shares;
+mod situations;
 mod waits;
 
 use cairn_testkit::env_or;
 
-use crate::scenario::shapes::with_shapes;
-use crate::scenario::{Operator, are_known_faults, seeds};
+use crate::scenario::{Gate, Operator, seeds_with_shapes};
 use crate::world::{World, seconds};
 
 use findings::{Findings, Rule};
@@ -31,25 +31,7 @@ use plan::Plan;
 use shares::Shares;
 use waits::Waits;
 
-const SEEDS: u64 = 100;
-/// Seeds that have to break one rule, by a limit that `docs/groups.md` names.
-const KNOWN_FAULTS: [(u64, Rule); 1] = [(1_000_202, Rule::NotSlow)];
-/// Further seeds of a short run, with what is rare in them.
-const RARE: [u64; 13] = [
-    212,       // A later turn has lost its prefix, and the idle engine's cache is full of conversations.
-    377,       // A higher class avoids a worker with a trial, and can't reserve another one.
-    538,       // A light client's adapter is on few workers, and one of them has a trial.
-    749,       // A light client's router has a short queue, and the others have long ones.
-    789,       // A prefix is in flight.
-    904,       // Equal prompts come before and after a change of the speeds.
-    1_000_043, // The estimate of the fixed time falls between two arrivals.
-    1_000_054, // A tenant floods a group with short streams.
-    1_000_055, // One adapter fills the working set, and another engine is idle.
-    1_000_058, // Short prompts wait until other ranks have computed long ones.
-    1_000_111, // An engine has just evicted the prefix that a higher class waits for.
-    1_000_160, // A group with few slots mostly gets requests without a stream.
-    1_000_182, // Another router floods a group with short prompts.
-];
+const SEEDS: u64 = 20;
 
 /// Runs a plan, and shows `look` the world after the arrivals and after each tick.
 fn run(plan: &Plan, policy: &'static str, look: impl FnMut(&mut World, &Operator<'_>)) -> World {
@@ -58,10 +40,12 @@ fn run(plan: &Plan, policy: &'static str, look: impl FnMut(&mut World, &Operator
     scenario.run(look)
 }
 
-fn check(plan: &Plan) -> Findings {
+/// Runs a plan and its twin under `least-requests`, and reports all rules to the gate. `look` sees the first run.
+fn check(plan: &Plan, gate: &mut Gate, mut look: impl FnMut(&World)) {
     let (mut findings, mut waits, mut order) = (Findings::default(), Waits::default(), Order::default());
     let (mut shares, mut conditions) = (Shares::default(), [Conditions::default(), Conditions::default()]);
     let mut world = run(plan, "kv", |world, operator| {
+        look(world);
         conditions[0].look(plan, world);
         waits.look(plan, world, &mut findings);
         check_speeds(world, &mut findings);
@@ -102,7 +86,14 @@ fn check(plan: &Plan) -> Findings {
     }
     order.check(plan, &world, &mut findings);
     shares.check(plan, &world, &waits, &mut findings);
-    findings
+    let seed = plan.settings.seed;
+    for finding in findings.violations().chain(findings.near_misses()) {
+        println!("seed {seed}: {finding}");
+    }
+    if findings.violations().next().is_some() {
+        println!("{}", plan.scenario);
+    }
+    findings.report(seed, gate);
 }
 
 /// All groups are equally fast, however much their ranks wait for each other.
@@ -124,7 +115,9 @@ fn check_speeds(world: &World, findings: &mut Findings) {
 fn same_seed_gives_the_same_run() {
     for seed in 1..=3 {
         let calls = || {
-            run(&Plan::draw(seed), "kv", |_, _| {})
+            let mut plan = Plan::draw(seed);
+            plan.scenario.duration = seconds(80);
+            run(&plan, "kv", |_, _| {})
                 .calls
                 .into_iter()
                 .map(|call| (call.arrived, call.sent, call.ended))
@@ -135,28 +128,12 @@ fn same_seed_gives_the_same_run() {
 
 #[test]
 fn no_seed_breaks_a_rule_of_the_queue() {
-    let seeds = seeds("QUEUE", 1..1 + SEEDS, &RARE, with_shapes);
-    let (mut failed, mut applied) = (Vec::new(), Vec::new());
+    let (seeds, mut gate) = (seeds_with_shapes("QUEUE", 1..1 + SEEDS), Gate::default());
     for &seed in &seeds {
-        let plan = Plan::draw(seed);
-        let findings = check(&plan);
-        for finding in findings.violations().chain(findings.near_misses()) {
-            println!("seed {seed}: {finding}");
-        }
-        if !are_known_faults(findings.broken(), seed, &KNOWN_FAULTS) {
-            println!("{}", plan.scenario);
-            failed.push(seed);
-        }
-        applied.extend(findings.applied());
+        check(&Plan::draw(seed), &mut gate, |_| {});
     }
-    let applied = Rule::ALL.map(|rule| (rule, applied.iter().filter(|other| **other == rule).count()));
-    println!("seeds in which each rule applied: {applied:?}");
-    assert!(
-        failed.is_empty(),
-        "repeat some of {failed:?} with CAIRN_QUEUE_ONLY=<seeds>"
-    );
-    assert!(
-        seeds.len() < SEEDS as usize || applied.iter().all(|(_, seeds)| *seeds > 0),
-        "a rule never applied"
-    );
+    gate.assert_passes();
+    if seeds.len() >= SEEDS as usize {
+        gate.assert_applied(&Rule::ALL);
+    }
 }

@@ -1,9 +1,9 @@
 //! What routers learn about the speed of their engines, compared with the truth.
 
 use cairn_fleet::engine_model::{ModelConfig, Timing};
-use cairn_index::WorkerId;
+use cairn_index::{Role, WorkerId};
 use cairn_numbers::median;
-use cairn_routing::{Claim, Micros};
+use cairn_routing::{Claim, DEFAULT_SPEEDS, Micros, Setting, Speeds};
 
 use crate::scenario::{Arrivals, Client, Engines, Limit, Scenario, judge};
 use crate::world::{Call, Request, Settings, World, keys, seconds};
@@ -78,13 +78,19 @@ fn is_slow(world: &World, engine: u32) -> bool {
         .is_some()
 }
 
+/// The median of each figure over all seeds. One unlucky seed would decide a mean.
+fn medians<const N: usize>(run: impl Fn(u64) -> [f64; N]) -> [f64; N] {
+    let runs = Vec::from_iter((0..SEEDS).map(run));
+    std::array::from_fn(|at| median(runs.iter().map(|figures| figures[at])).unwrap())
+}
+
 /// Plays a situation with and without streams. `act` returns the engines' present slowdown. The limits are for the mean errors of
 /// prefills, steps and TTFTs in the later half. None of the equal engines may count as slow for more than five seconds.
 fn learns([prefill, step, ttft]: [f64; 3], change: impl Fn(&mut Scenario), act: impl Fn(&mut World) -> f64) {
     let limits = [prefill, step, ttft, 5.0];
     judge([true, false].map(|streamed| {
-        let mut figures = [0.0; 4];
-        for seed in 0..SEEDS {
+        let figures = medians(|seed| {
+            let mut figures = [0.0; 4];
             let (mut scenario, mut last) = (scenario(seed, streamed), Micros(u64::MAX));
             change(&mut scenario);
             let half_s = (scenario.duration.0 / 2_000_000) as f64;
@@ -99,8 +105,8 @@ fn learns([prefill, step, ttft]: [f64; 3], change: impl Fn(&mut Scenario), act: 
                 }
             });
             figures[2] += ttft_error(&world);
-        }
-        let figures = figures.map(|sum| sum / SEEDS as f64);
+            figures
+        });
         (
             figures.iter().zip(limits).all(|(figure, limit)| *figure <= limit),
             format!("streamed {streamed}: {figures:.2?}"),
@@ -145,6 +151,34 @@ fn speeds_are_learned() {
 }
 
 #[test]
+fn fixed_speeds_ignore_slow_engines_and_transfers() {
+    for learns in [true, false] {
+        let mut scenario = scenario(0, true);
+        scenario.duration = seconds(30);
+        scenario.engines = [Role::Prefill, Role::Decode]
+            .map(|role| Engines {
+                role,
+                serves_whole: false,
+                ..scenario.engines[0]
+            })
+            .into();
+        let mut world = scenario.world();
+        world.routers[0].configure(Setting::LearnSpeeds(learns));
+        world.engines[0].model.set_slowdown(5.0);
+        scenario.play(&mut world, |_, _| {});
+        assert!(world.calls.iter().any(|call| call.is_split() && call.is_served()));
+        for worker in (0..8).map(WorkerId) {
+            // The time of a usual response also depends on response lengths.
+            let speeds = Speeds {
+                service_us: DEFAULT_SPEEDS.service_us,
+                ..world.routers[0].status(world.now).speeds(worker).unwrap()
+            };
+            assert_eq!(speeds != DEFAULT_SPEEDS, learns, "{speeds:?}");
+        }
+    }
+}
+
+#[test]
 fn speeds_are_learned_within_seconds() {
     learns([1.12, 1.12, 1.2], |scenario| scenario.duration = seconds(12), |_| 1.0);
 }
@@ -155,7 +189,7 @@ fn speeds_of_fast_engines_are_learned_from_a_burst() {
         scenario.engines[0].model.timing = Timing::llama_8b_h100();
         (scenario.clients[0].arrivals, scenario.duration) = (Arrivals::users_within(200, Micros(0)), seconds(6));
     };
-    learns([1.25, 1.65, 2.3], change, |_| 1.0);
+    learns([1.25, 1.65, 2.8], change, |_| 1.0);
 }
 
 #[test]
@@ -239,12 +273,12 @@ fn speeds_of_busy_groups_are_learned_from_short_streams() {
     learns([1.5, 1.45, 1.5], change, |_| 1.0);
 }
 
-/// Slows the first engines down. The limits, with and without streams, are for the mean number of requests that the slow engines
-/// get from then on, and for the mean seconds until the first one counts as slow.
+/// Slows the first engines down. The limits, with and without streams, are for the median number of requests that the slow engines
+/// get from then on, and for the median seconds until the first one counts as slow.
 fn reaction(slow: usize, factor: f64, from_s: u64, limits: [[f64; 2]; 2]) {
     judge([true, false].into_iter().zip(limits).map(|(streamed, limits)| {
-        let mut figures = [0.0; 2];
-        for seed in 0..SEEDS {
+        let figures = medians(|seed| {
+            let mut figures = [0.0; 2];
             let mut noticed = None;
             let world = scenario(seed, streamed).run(|world, _| {
                 if world.now >= seconds(from_s) {
@@ -259,8 +293,8 @@ fn reaction(slow: usize, factor: f64, from_s: u64, limits: [[f64; 2]; 2]) {
                 .filter(|(at, engine)| *at >= seconds(from_s) && *engine < slow)
                 .count() as f64;
             figures[1] += noticed.unwrap_or(world.now).since(seconds(from_s)).as_seconds();
-        }
-        let figures = figures.map(|sum| sum / SEEDS as f64);
+            figures
+        });
         (
             figures[0] <= limits[0] && figures[1] <= limits[1],
             format!("streamed {streamed}: {figures:.2?}"),

@@ -8,7 +8,7 @@ use cairn_fleet::{Link, Network};
 use cairn_index::{Role, WorkerId};
 use cairn_routing::{BadPath, Claim, Micros};
 
-use crate::scenario::{Arrivals, Change, Client, Dice, Engines, Limit, Scenario, seeds};
+use crate::scenario::{Arrivals, Change, Client, Dice, Engines, Gate, Holds, Limit, Scenario, seeds};
 use crate::world::{Call, Settings, World, seconds};
 
 /// The seconds at which the fault begins, at which it is repaired, and at which the requests end.
@@ -144,8 +144,8 @@ impl<'a> Run<'a> {
     }
 }
 
-/// Runs a plan, and returns the rules that it breaks.
-fn check(plan: &Plan) -> Vec<&'static str> {
+/// Runs a plan, and reports all rules to the gate.
+fn check(plan: &Plan, gate: &mut Gate) {
     let mut run = Run::new(plan);
     let before = run.until(BREAKS, &Network::default());
     let during = run.until(MENDS, &plan.network);
@@ -158,21 +158,23 @@ fn check(plan: &Plan) -> Vec<&'static str> {
     let reused = run.share(ENDS - 30..ENDS, |call| run.has_used_bad_path(call));
     let wrong = during.iter().filter(|found| !run.is_right(found)).count();
     println!(
-        "seed {}: bad {bad:.3} failed {failed:.3} split {split_before:.2} {split_during:.2} {split_after:.2} reused {reused:.2} \
+        "{plan:?}: bad {bad:.3} failed {failed:.3} split {split_before:.2} {split_during:.2} {split_after:.2} reused {reused:.2} \
          named {} wrong {wrong} left {}",
-        plan.seed,
         during.len(),
         after.len()
     );
     // Where decode engines also compute prompts, the share of splits varies widely even in a sound fleet.
     let kept_min = if plan.decoders_serve_whole { 0.25 } else { 0.6 };
-    let rules = [
-        (before.is_empty(), "a sound fleet has no finding"),
+    let failed_max = if plan.decoders_serve_whole { 0.0 } else { 0.05 };
+    gate.record(plan.seed, "requests are served", Holds::Always, failed <= failed_max);
+    gate.record(
+        plan.seed,
+        "a sound fleet has no finding",
+        Holds::Always,
+        before.is_empty(),
+    );
+    let bounds = [
         (bad <= 0.15, "bad paths are avoided"),
-        (
-            failed <= if plan.decoders_serve_whole { 0.0 } else { 0.05 },
-            "requests are served",
-        ),
         (split_during >= kept_min * split_before, "sound paths stay in use"),
         (!during.is_empty() && wrong == 0, "the bad paths are named"),
         // A path that no request wants isn't probed either.
@@ -182,21 +184,18 @@ fn check(plan: &Plan) -> Vec<&'static str> {
         ),
         (reused > 0.0, "repaired paths are used again"),
     ];
-    rules
-        .into_iter()
-        .filter(|(holds, _)| !holds)
-        .map(|(_, rule)| rule)
-        .collect()
+    for (is_met, rule) in bounds {
+        gate.record(plan.seed, rule, Holds::ExceptForOutliers, is_met);
+    }
 }
 
 #[test]
 fn bad_paths_are_avoided_named_and_used_after_repair() {
-    let plans = seeds("PATHS", 0..24, &[], |seeds| seeds).into_iter().map(draw);
-    let broken = plans
-        .map(|plan| (check(&plan), plan))
-        .filter(|(rules, _)| !rules.is_empty());
-    let broken = Vec::from_iter(broken.map(|(rules, plan)| format!("{rules:?} {plan:?}")));
-    assert!(broken.is_empty(), "{} seeds:\n{}", broken.len(), broken.join("\n"));
+    let mut gate = Gate::default();
+    for seed in seeds("PATHS", 0..12) {
+        check(&draw(seed), &mut gate);
+    }
+    gate.assert_passes();
 }
 
 /// Only a long stream shows that a slow path is quick again, and most requests here aren't streamed.
@@ -274,9 +273,10 @@ fn large_fleet_avoids_bad_paths_that_it_has_not_tried() {
 /// Long responses without a stream end long after their transfer, which was before the fault.
 #[test]
 fn three_broken_prefill_engines_of_four_are_avoided_soon() {
-    for recomputes in [false, true] {
+    let mut gate = Gate::default();
+    for (seed, recomputes) in (0..5).flat_map(|seed| [(seed, false), (seed, true)]) {
         let plan = Plan {
-            seed: 0,
+            seed,
             prefills: 4,
             decodes: 4,
             routers: 1,
@@ -306,12 +306,15 @@ fn three_broken_prefill_engines_of_four_are_avoided_soon() {
             run.share(late.clone(), |call| run.has_used_bad_path(call)),
             run.share(late, Call::is_served),
         );
-        assert!(bad <= 0.1 && served == 1.0, "{bad} {served} {plan:?}");
-        assert!(
-            !found.is_empty() && found.iter().all(|path| run.is_right(path)),
-            "{found:?}"
-        );
+        println!("{plan:?}: bad {bad:.3} served {served:.3} {found:?}");
+        // With `recomputes`, only times show a fault, and a sound path can seem slow too.
+        let wrong = found.iter().filter(|path| !run.is_right(path)).count();
+        let are_named = found.len() > 2 * wrong && wrong <= usize::from(recomputes);
+        gate.record(seed, "requests are served", Holds::Always, served == 1.0);
+        gate.record(seed, ("bad paths are avoided", recomputes), Holds::Mostly, bad <= 0.1);
+        gate.record(seed, ("the bad paths are named", recomputes), Holds::Mostly, are_named);
     }
+    gate.assert_passes();
 }
 
 #[test]

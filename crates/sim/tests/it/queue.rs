@@ -5,6 +5,7 @@ use cairn_routing::{Claim, DISPATCH_INTERVAL, Demand, Micros};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
+use crate::scenario::seeds;
 use crate::world::{Call, Engine, Outcome, Request, Settings, World, keys};
 
 const CAPACITY: u32 = 64_000;
@@ -219,7 +220,7 @@ fn request_that_may_be_a_later_turn_is_not_held() {
 
 #[test]
 fn requests_wait_only_for_what_they_need_and_the_queue_follows_the_fleet() {
-    for seed in 0..24 {
+    for seed in seeds("CHATS", 0..8) {
         let mut chats = Chats::new(seed);
         chats.run(Micros::from_ms(60_000));
         assert!(

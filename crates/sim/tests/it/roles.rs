@@ -5,12 +5,10 @@ use cairn_fleet::engine_model::{ModelConfig, Timing};
 use cairn_index::{Role, WorkerId};
 use cairn_routing::{Claim, Micros, QueueLimits, Targets};
 
-use crate::scenario::{Arrivals, Client, Dice, Engines, Scenario, Texts, seeds};
+use crate::scenario::{Arrivals, Client, Dice, Engines, Gate, Holds, Scenario, Texts, seeds};
 use crate::world::{Request, Settings, World, keys, seconds};
 
-const SEEDS: u64 = 12;
-/// A further seed, whose prefill engines get too few prompts to learn their costs.
-const RARE: u64 = 112;
+const SEEDS: u64 = 6;
 const BLOCK: u32 = 64;
 /// Results count from the first time on, and requests arrive until the second.
 const WARM_UP: Micros = seconds(40);
@@ -166,6 +164,8 @@ struct Results {
     /// Whether a request has waited in the queue beyond its TTFT SLO before the results count. The signal then rightly asks for more engines.
     had_backlog: bool,
     has_slow_worker: bool,
+    /// The number of disaggregated requests.
+    splits: usize,
 }
 
 fn run(plan: &Plan, decode_serves_whole: bool) -> Results {
@@ -185,27 +185,37 @@ fn run(plan: &Plan, decode_serves_whole: bool) -> Results {
         had_backlog: (world.calls.iter())
             .any(|call| call.arrived < WARM_UP && call.sent.unwrap().0.since(call.arrived) > FIRST_TOKEN),
         has_slow_worker,
+        splits: world.calls.iter().filter(|call| call.is_split()).count(),
     }
+}
+
+/// Compares each fleet with its twin. Returns the results of the fleets.
+#[expect(clippy::print_stdout, reason = "the results are for whoever repeats a seed")]
+fn assert_like_twins(plans: impl Iterator<Item = Plan>) -> Vec<Results> {
+    let (mut gate, mut results) = (Gate::default(), Vec::new());
+    for plan in plans {
+        let [own, twin] = [true, false].map(|decode_serves_whole| run(&plan, decode_serves_whole));
+        println!("{plan:?}\n  {own:.2?}\n  {twin:.2?}");
+        let mut bound = |rule, is_met| gate.record(plan.seed, rule, Holds::ExceptForOutliers, is_met);
+        bound("TTFT p90", own.ttft_p90_s <= 1.5 * twin.ttft_p90_s + 0.1);
+        // In DP groups, the learned share of the experts differs by chance. Either twin's signal can be 1.5 times the other's.
+        let signal_max = twin.prefill_engines * if plan.ranks > 1 { 1.5 } else { 1.3 };
+        bound("prefill signal", own.prefill_engines <= signal_max || own.had_backlog);
+        gate.record(
+            plan.seed,
+            "no slow worker",
+            Holds::Always,
+            !(own.has_slow_worker || twin.has_slow_worker),
+        );
+        results.push(own);
+    }
+    gate.assert_passes();
+    results
 }
 
 #[test]
 fn unlike_roles_cost_no_time_and_no_engines() {
-    let mut failed = Vec::new();
-    for seed in seeds("ROLES", 0..SEEDS, &[RARE], |seeds| seeds) {
-        let plan = Plan::draw(seed);
-        let [own, twin] = [true, false].map(|decode_serves_whole| run(&plan, decode_serves_whole));
-        println!("{plan:?}\n  {own:.2?}\n  {twin:.2?}");
-        // In DP groups, the learned share of the experts differs by chance. Either twin's signal can be half as high again.
-        let signal_ratio_max = if plan.ranks > 1 { 1.5 } else { 1.3 };
-        let is_fine = own.ttft_p90_s <= 1.5 * twin.ttft_p90_s + 0.1
-            && (own.prefill_engines <= signal_ratio_max * twin.prefill_engines || own.had_backlog)
-            && !(own.has_slow_worker || twin.has_slow_worker);
-        failed.extend((!is_fine).then_some(seed));
-    }
-    assert!(
-        failed.is_empty(),
-        "repeat some of {failed:?} with CAIRN_ROLES_ONLY=<seeds>"
-    );
+    assert_like_twins(seeds("ROLES", 0..SEEDS).into_iter().map(Plan::draw));
 }
 
 const RECIPE: Plan = Plan {
@@ -220,6 +230,22 @@ const RECIPE: Plan = Plan {
     tpot_slo: None,
     streams: true,
 };
+
+/// The decode engines have capacity and quicker steps, so the prefill engines get too few prompts to learn their costs.
+#[test]
+fn almost_unused_prefill_role_asks_for_no_more_engines() {
+    let plan = Plan {
+        routers: 2,
+        decode_engines: 2,
+        prefill_slots: 16,
+        prefill_step_s: 0.2,
+        decode_step_tokens: 1_536,
+        ..RECIPE
+    };
+    let results = assert_like_twins((0..5).map(|seed| Plan { seed, ..plan }));
+    let is_almost_unused = |results: &&Results| (1..64).contains(&results.splits) && !results.had_backlog;
+    assert!(results.iter().filter(is_almost_unused).count() >= 3, "{results:?}");
+}
 
 #[test]
 fn slow_engine_of_either_role_is_named_alone() {

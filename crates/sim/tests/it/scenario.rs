@@ -4,6 +4,7 @@
 
 mod clients;
 mod dice;
+mod gate;
 mod operator;
 mod run;
 pub mod shapes;
@@ -15,7 +16,8 @@ use cairn_routing::Micros;
 use crate::world::{Settings, World};
 use clients::Senders;
 pub use clients::{Arrivals, Client, Limit, Texts};
-pub use dice::{Dice, are_known_faults, seeds};
+pub use dice::{Dice, seeds, seeds_with_shapes};
+pub use gate::{Gate, Holds};
 pub use operator::{Change, Fault, Operator, Stop};
 pub use run::{Run, Sample, judge};
 

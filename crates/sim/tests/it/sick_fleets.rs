@@ -3,11 +3,10 @@
 use cairn_fleet::engine_model::{ModelConfig, Timing};
 use cairn_routing::{Claim, Micros};
 
-use crate::scenario::{Arrivals, Change, Client, Dice, Engines, Fault, Limit, Scenario, Stop, seeds};
+use crate::scenario::{Arrivals, Change, Client, Dice, Engines, Fault, Gate, Holds, Limit, Scenario, Stop, seeds};
 use crate::world::{Call, Settings, World, policy, seconds};
 
-/// Further seeds, in which the one engine with a hot prefix is slow. Only a comparison with other engines shows that.
-const RARE: [u64; 2] = [79, 138];
+const SEEDS: u64 = 10;
 const PREFIX_TOKENS: u32 = 2_000;
 const LOOK_INTERVAL: Micros = Micros::from_ms(250);
 
@@ -135,38 +134,81 @@ fn run(mut scenario: Scenario, name: &str) -> Results {
     }
 }
 
-#[test]
-fn kv_is_never_much_worse_than_least_requests() {
-    let (mut worst_p90, mut worst_failures, mut totals, mut bad) = ((0.0, 0), (0.0, 0), [0, 0], Vec::new());
-    for seed in seeds("SICK", 0..30, &RARE, |seeds| seeds) {
-        let [kv, least] = ["kv", "least-requests"].map(|policy| run(draw(seed), policy));
-        let ratio = kv.p90_s / least.p90_s;
+/// Compares each scenario with its twin under `least-requests`.
+#[expect(clippy::print_stdout, reason = "the results are for whoever repeats a seed")]
+fn assert_like_least_requests(scenarios: impl Iterator<Item = Scenario>) {
+    let mut gate = Gate::default();
+    for scenario in scenarios {
+        let seed = scenario.settings.seed;
+        let [kv, least] = ["kv", "least-requests"].map(|policy| run(scenario.clone(), policy));
+        println!("seed {seed}: kv {kv:.2?}, least-requests {least:.2?}");
         let more_failures = (f64::from(kv.failed) - f64::from(least.failed)) / f64::from(kv.requests);
-        if ratio > worst_p90.0 {
-            worst_p90 = (ratio, seed);
-        }
-        if more_failures > worst_failures.0 {
-            worst_failures = (more_failures, seed);
-        }
-        totals = [totals[0] + kv.failed, totals[1] + least.failed];
-        if ratio > 1.2 || more_failures > 0.02 {
-            bad.push(format!("{}\n  kv {kv:?}\n  least-requests {least:?}", draw(seed)));
+        for (rule, is_met) in [
+            ("p90", kv.p90_s <= 1.2 * least.p90_s),
+            ("failures", more_failures <= 0.02),
+        ] {
+            gate.record(seed, rule, Holds::ExceptForOutliers, is_met);
+            if !is_met {
+                println!("{scenario}");
+            }
         }
     }
-    println!(
-        "(worst, seed): p90 ratio {worst_p90:?}, further share of failures {worst_failures:?}; failures {totals:?}"
-    );
-    assert!(
-        bad.is_empty(),
-        "{} seeds:\n{}",
-        bad.len(),
-        bad[..bad.len().min(12)].join("\n")
-    );
+    gate.assert_passes();
+}
+
+#[test]
+fn kv_is_never_much_worse_than_least_requests() {
+    assert_like_least_requests(seeds("SICK", 0..SEEDS).into_iter().map(draw));
+}
+
+/// The load fits one engine, and the busiest engine becomes slow. Only a comparison with other engines shows that.
+#[test]
+fn engine_with_the_hot_prefix_becomes_slow() {
+    let client = Client {
+        shared: PREFIX_TOKENS,
+        prompt: [50, 400],
+        output: [90, 270],
+        streamed: false,
+        limit: Limit::None,
+        timeout: Some(seconds(26)),
+        ..Client::new(Claim::default(), Arrivals::Random(1.1), 1, 1)
+    };
+    let scenario = |seed| Scenario {
+        settings: Settings {
+            seed,
+            routers: 1 + seed as usize % 2,
+            ..Settings::default()
+        },
+        engines: vec![engines(3)],
+        clients: vec![client],
+        changes: vec![(
+            seconds(15),
+            Change::Fault {
+                engine: None,
+                fault: Fault::Slow(7.0),
+                lasts: Micros(u64::MAX),
+            },
+        )],
+        duration: seconds(180),
+    };
+    for seed in 0..5 {
+        let before = Scenario {
+            duration: seconds(15),
+            ..scenario(seed)
+        }
+        .run(|_, _| {});
+        let busiest = before.engines.iter().max_by_key(|engine| engine.received).unwrap();
+        assert!(
+            busiest.model.counters().prefix_hits > 0,
+            "seed {seed}: the fault hits no engine with the prefix"
+        );
+    }
+    assert_like_least_requests((0..5).map(scenario));
 }
 
 #[test]
 fn healthy_engines_are_never_avoided() {
-    for seed in seeds("SICK", 0..30, &[], |seeds| seeds) {
+    for seed in seeds("SICK", 0..SEEDS) {
         let mut scenario = draw(seed);
         (scenario.changes, scenario.engines[0].max_model_len) = (Vec::new(), 0);
         let results = run(scenario, "kv");

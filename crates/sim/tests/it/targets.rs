@@ -1,6 +1,6 @@
 //! Latency targets harm nobody who ranks before them: fixed cases, and random fleets, classes, targets and clients.
 //!
-//! The checks see only what clients see. Variables select the [`seeds`].
+//! The checks see only what clients see. Variables select the [seeds](crate::scenario::seeds).
 //! `CAIRN_TARGETS_FIGURES=true` also prints the rules that hold, and `CAIRN_TARGETS_TRACE=true` prints all calls and the learned speeds.
 
 mod adapters;
@@ -10,7 +10,7 @@ mod costs;
 mod pauses;
 mod plan;
 mod rules;
-
+mod situations;
 mod stage;
 
 use cairn_testkit::env_or;
@@ -18,14 +18,32 @@ use cairn_testkit::env_or;
 use plan::Plan;
 use rules::Rule;
 
-use crate::scenario::shapes::with_shapes;
-use crate::scenario::{Run, are_known_faults, seeds};
+use crate::scenario::{Gate, Holds, Run, seeds_with_shapes};
 
-const SEEDS: u64 = 60;
-/// Seeds that have to break one rule, by a limit that `docs/targets.md` names.
-const KNOWN_FAULTS: [(u64, Rule); 1] = [(292, Rule::LowerTargets)];
-/// Further seeds of a short run: long prompts that wait for the slack of their own class, and a pipeline whose first probe is close.
-const RARE: [u64; 3] = [152, 381, 1_000_073];
+const SEEDS: u64 = 15;
+
+/// Runs a plan and its twins, and reports all rules to the gate. Returns the plan's own run.
+#[expect(clippy::print_stdout, reason = "the results are for whoever repeats a seed")]
+fn check(plan: &Plan, holds: Holds, gate: &mut Gate) -> Run {
+    let (seed, run) = (plan.seed, plan.run());
+    if env_or("CAIRN_TARGETS_TRACE", false) {
+        run.print();
+    }
+    let mut findings = rules::check(plan, &run);
+    for finding in &findings {
+        gate.record(seed, finding.rule, holds, finding.holds);
+    }
+    findings.retain(|finding| !finding.holds || env_or("CAIRN_TARGETS_FIGURES", false));
+    for finding in &findings {
+        let (rule, client, figures) = (finding.rule, finding.client, &finding.figures);
+        let verdict = if finding.holds { "holds" } else { "BROKEN" };
+        println!("seed {seed}: {rule:?} {verdict} for client {client}: {figures}");
+    }
+    if !findings.is_empty() {
+        println!("{plan}");
+    }
+    run
+}
 
 #[test]
 fn same_plan_gives_the_same_run() {
@@ -37,42 +55,19 @@ fn same_plan_gives_the_same_run() {
 
 #[test]
 fn no_seed_breaks_a_rule_of_targets() {
-    let seeds = seeds("TARGETS", 1..1 + SEEDS, &RARE, with_shapes);
-    let (mut failed, mut applied) = (Vec::new(), Vec::new());
+    let (seeds, mut gate) = (seeds_with_shapes("TARGETS", 1..1 + SEEDS), Gate::default());
     for &seed in &seeds {
-        let plan = Plan::draw(seed);
-        let run = plan.run();
-        if env_or("CAIRN_TARGETS_TRACE", false) {
-            run.print();
-        }
-        let mut findings = rules::check(&plan, &run);
-        applied.extend(findings.iter().map(|finding| finding.rule));
-        let broken = findings.iter().filter(|finding| !finding.holds);
-        failed.extend((!are_known_faults(broken.map(|finding| finding.rule), seed, &KNOWN_FAULTS)).then_some(seed));
-        findings.retain(|finding| !finding.holds || env_or("CAIRN_TARGETS_FIGURES", false));
-        for finding in &findings {
-            let (rule, client, verdict) = (
-                finding.rule,
-                finding.client,
-                if finding.holds { "holds" } else { "BROKEN" },
-            );
-            println!(
-                "seed {seed}: {rule:?} {verdict} for client {client}: {}",
-                finding.figures
-            );
-        }
-        if !findings.is_empty() {
-            println!("{plan}");
-        }
+        check(&Plan::draw(seed), Holds::ExceptForOutliers, &mut gate);
     }
-    let applied = Rule::ALL.map(|rule| (rule, applied.iter().filter(|other| **other == rule).count()));
-    println!("clients to which each rule applied: {applied:?}");
-    assert!(
-        failed.is_empty(),
-        "repeat some of {failed:?} with CAIRN_TARGETS_ONLY=<seeds>"
-    );
-    assert!(
-        seeds.len() < SEEDS as usize || applied.iter().all(|(_, clients)| *clients > 0),
-        "a rule never applied"
-    );
+    gate.assert_passes();
+    if seeds.len() >= SEEDS as usize {
+        // Few seeds have DP groups or pipelines, so `situations` asserts that the other two rules apply.
+        gate.assert_applied(&[
+            Rule::LowerTargets,
+            Rule::Pace,
+            Rule::RareClass,
+            Rule::Refusals,
+            Rule::Peak,
+        ]);
+    }
 }

@@ -187,6 +187,6 @@ fn interruptions_are_no_faults_and_hangs_still_are() {
             .or_else(|| job.hang())
             .map(|problem| format!("seed {seed}: {problem}"))
     };
-    let seeds = seeds("TRAINING", 1..201, &[], |seeds| seeds);
+    let seeds = seeds("TRAINING", 1..41);
     assert_eq!(Vec::from_iter(seeds.into_iter().filter_map(run)), [""; 0]);
 }

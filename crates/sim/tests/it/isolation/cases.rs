@@ -71,6 +71,30 @@ fn later_turn_leaves_the_memory_to_a_higher_class() {
     assert!(waiting <= turn, "{waiting:?}, {turn:?}");
 }
 
+/// The light tenant has half of its own router's queue, but only a small share of all waiting requests.
+#[test]
+fn light_tenant_is_not_held_next_to_another_long_queue() {
+    let world = &mut World::new(&Settings {
+        routers: 2,
+        ..Settings::default()
+    });
+    FLEET.all().iter().for_each(|engines| engines.add_to(world));
+    // A new router holds further conversations once first turns fill half of the cache.
+    send(world, request(0, 1, 11_500, 500), 2);
+    for text in 100..112 {
+        world.send(1, request(0, text, 5_000, 2));
+    }
+    let rival = send(world, request(0, 2, 5_000, 2), 1);
+    assert!(world.is_held(&world.calls[rival]) && world.waiting(1).count() >= 10);
+    let [long, short] = [5_000, 200].map(|tokens| {
+        let mut light = request(0, tokens.into(), tokens, 2);
+        (light.claim.tenant, light.claim.owner) = (1, 1);
+        send(world, light, 0)
+    });
+    assert!(world.is_held(&world.calls[long]));
+    assert!(!world.is_held(&world.calls[short]));
+}
+
 /// Whether a short prompt keeps its place before a `later` one, behind more long prompts than a queue scan passes over.
 fn keeps_its_place_behind_a_long_queue(later: Request) -> bool {
     let world = &mut world_with(&FLEET);

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use cairn_routing::Micros;
 
+use crate::scenario::{Gate, Holds};
+
 /// A run is reported if it uses more than this share of a bound.
 const NEAR: f64 = 0.7;
 
@@ -56,6 +58,23 @@ impl Rule {
         Self::NoSpin,
         Self::AllEnd,
     ];
+
+    /// Rules that rest on a router's estimates or on a twin run have outliers.
+    fn holds(self) -> Holds {
+        match self {
+            Self::OverdueShare | Self::FairShare | Self::LightClient | Self::NotSlow => Holds::ExceptForOutliers,
+            Self::Order
+            | Self::IdleEngine
+            | Self::Reservation
+            | Self::Slack
+            | Self::Deadline
+            | Self::FullQueue
+            | Self::Quarantine
+            | Self::NoWorker
+            | Self::NoSpin
+            | Self::AllEnd => Holds::Always,
+        }
+    }
 }
 
 /// What a run has shown about each rule that applied.
@@ -89,12 +108,10 @@ impl Findings {
         }
     }
 
-    pub fn applied(&self) -> impl Iterator<Item = Rule> {
-        self.0.keys().copied()
-    }
-
-    pub fn broken(&self) -> impl Iterator<Item = Rule> {
-        self.applied().filter(|rule| self.0[rule].broken > 0)
+    pub fn report(&self, seed: u64, gate: &mut Gate) {
+        for (rule, finding) in &self.0 {
+            gate.record(seed, rule, rule.holds(), finding.broken == 0);
+        }
     }
 
     pub fn violations(&self) -> impl Iterator<Item = String> {

@@ -229,7 +229,7 @@ impl Sender {
                 Arrivals::Users { pause, .. } => Next::After(id, draw(pause)),
                 Arrivals::Steady { pause, .. } => Next::At(due.plus(draw(pause))),
                 Arrivals::Random(per_s) => {
-                    let gap_s = -f64::ln(1.0 - self.dice.within(0.0..1.0)) / per_s;
+                    let gap_s = self.dice.exponential() / per_s;
                     Next::At(due.plus(Micros::from_seconds(gap_s)))
                 }
                 Arrivals::Burst(count, interval) if self.sent < count => Next::At(due.plus(interval)),

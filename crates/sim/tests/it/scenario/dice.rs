@@ -1,6 +1,5 @@
 //! The seeds of a simulation, and the choices that follow from one.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 
 use cairn_testkit::env_or;
@@ -8,28 +7,27 @@ use rand::distr::uniform::{SampleRange, SampleUniform};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-/// The `usual` seeds and the `rare` ones, which show something that few seeds do.
+/// The seeds of a simulation: the `usual` ones, unless the environment selects others.
 ///
 /// `CAIRN_<name>_FIRST` and `CAIRN_<name>_SEEDS` select another range, and `CAIRN_<name>_ONLY=7,19` selects single seeds.
-pub fn seeds<I: IntoIterator<Item = u64>>(
-    name: &str,
-    usual: Range<u64>,
-    rare: &[u64],
-    expand: impl Fn(Range<u64>) -> I,
-) -> Vec<u64> {
-    let first = env_or(&format!("CAIRN_{name}_FIRST"), usual.start);
-    let range = first..first + env_or(&format!("CAIRN_{name}_SEEDS"), usual.end - usual.start);
-    match env_or(&format!("CAIRN_{name}_ONLY"), String::new()).as_str() {
-        "" if range == usual => expand(range).into_iter().chain(rare.iter().copied()).collect(),
-        "" => expand(range).into_iter().collect(),
-        list => list.split(',').map(|seed| seed.trim().parse().unwrap()).collect(),
-    }
+pub fn seeds(name: &str, usual: Range<u64>) -> Vec<u64> {
+    select(name, usual, Vec::from_iter)
 }
 
-/// Whether a seed has broken exactly the rules that `known` lists for it. So a fault that is fixed has to leave that list.
-pub fn are_known_faults<R: Ord + Copy>(broken: impl Iterator<Item = R>, seed: u64, known: &[(u64, R)]) -> bool {
-    let known = known.iter().filter(|fault| fault.0 == seed).map(|fault| fault.1);
-    broken.collect::<BTreeSet<_>>() == known.collect()
+/// Like [`seeds`], but a range also gets seeds with DP groups, pipelines and speculation.
+pub fn seeds_with_shapes(name: &str, usual: Range<u64>) -> Vec<u64> {
+    select(name, usual, super::shapes::with_shapes)
+}
+
+#[expect(clippy::print_stdout, reason = "a failed test shows how to repeat a seed")]
+fn select(name: &str, usual: Range<u64>, expand: fn(Range<u64>) -> Vec<u64>) -> Vec<u64> {
+    println!("CAIRN_{name}_ONLY=<seed> repeats one seed");
+    let first = env_or(&format!("CAIRN_{name}_FIRST"), usual.start);
+    let count = env_or(&format!("CAIRN_{name}_SEEDS"), usual.end - usual.start);
+    match env_or(&format!("CAIRN_{name}_ONLY"), String::new()).as_str() {
+        "" => expand(first..first + count),
+        list => list.split(',').map(|seed| seed.trim().parse().unwrap()).collect(),
+    }
 }
 
 pub struct Dice(SmallRng);
@@ -57,6 +55,11 @@ impl Dice {
 
     pub fn maybe<T: Copy>(&mut self, probability: f64, values: &[T]) -> Option<T> {
         self.chance(probability).then(|| self.pick(values))
+    }
+
+    /// The gap between two arrivals of a Poisson process, in mean gaps.
+    pub fn exponential(&mut self) -> f64 {
+        -f64::ln(1.0 - self.within(0.0..1.0))
     }
 
     /// A number of tokens. Each doubling is as likely as the next.

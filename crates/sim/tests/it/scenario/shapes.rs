@@ -29,7 +29,7 @@ pub struct Shape {
     pub drafts: u32,
     pub accepted: f64,
     /// The experts' time for a token, relative to a rank's own time for a prompt token.
-    experts: f64,
+    pub experts: f64,
 }
 
 impl Shape {

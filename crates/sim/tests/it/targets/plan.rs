@@ -41,7 +41,7 @@ pub enum Kind {
 
 #[derive(Clone, PartialEq, Debug)]
 pub struct Plan {
-    seed: u64,
+    pub seed: u64,
     routers: usize,
     engines: usize,
     pub engine: ModelConfig,
@@ -132,6 +132,38 @@ impl Plan {
                 plan.clients.push(client);
             }
         }
+        plan
+    }
+
+    /// A fleet with two routers, which the clients use in turn. The seed decides only the details of the clients.
+    pub fn with_clients(
+        seed: u64,
+        engines: usize,
+        prefill_token_s: f64,
+        shape: Shape,
+        clients: &[(Kind, Claim)],
+    ) -> Self {
+        let mut plan = Self {
+            seed,
+            shape,
+            has_queue: true,
+            routers: 2,
+            engines,
+            engine: ModelConfig {
+                gpu_blocks: 24_000,
+                ..engine(0.03, 0.0005, prefill_token_s)
+            },
+            is_taught: true,
+            kinds: clients.iter().map(|(kind, _)| *kind).collect(),
+            clients: Vec::new(),
+        };
+        plan.engine.timing = shape.apply(plan.engine.timing);
+        let dice = &mut Dice::new(seed);
+        plan.clients = clients
+            .iter()
+            .enumerate()
+            .map(|(at, (kind, claim))| plan.client(dice, *kind, *claim).through(at % 2))
+            .collect();
         plan
     }
 
