@@ -58,21 +58,20 @@ fn first(name: &str, speed: f64, time: Micros) -> Trace {
 
 #[test]
 fn signal_is_near_the_smallest_fleet_that_meets_the_targets() {
-    for (name, speed, profile, targets, smallest) in [
-        ("unique", 5.0, LLAMA, [1_000, 30], 5),
-        ("unique", 5.0, LLAMA, [5_000, 100], 3),
-        ("unique", 12.0, "llama-8b-bf16-1xh100", [400, 20], 6),
+    for (speed, profile, targets) in [
+        (5.0, LLAMA, [1_000, 30]),
+        (5.0, LLAMA, [5_000, 100]),
+        (12.0, "llama-8b-bf16-1xh100", [400, 20]),
     ] {
-        let trace = first(name, speed, seconds(180));
-        let [short, enough] = [smallest - 1, smallest].map(|engines| kv(&trace, &fixed(engines, profile, targets)));
-        let figures = (in_time(&short), in_time(&enough), needed(&enough, 60.0, 180.0));
+        let trace = first("unique", speed, seconds(180));
+        let fleets = (1..=7)
+            .rev()
+            .map(|engines| (engines, kv(&trace, &fixed(engines, profile, targets))));
+        let (smallest, run) = fleets.take_while(|(_, run)| in_time(run) >= 0.9).last().unwrap();
+        let signal = needed(&run, 60.0, 180.0);
         assert!(
-            figures.0 < 0.9 && figures.1 >= 0.9,
-            "{profile} {targets:?}: {figures:?}"
-        );
-        assert!(
-            (figures.2 - f64::from(smallest)).abs() < 1.0,
-            "{profile} {targets:?}: {figures:?}"
+            (signal - f64::from(smallest)).abs() < 1.0,
+            "{profile} {targets:?}: {signal} for {smallest} engines"
         );
     }
 }

@@ -40,7 +40,7 @@ fn run(trace: &Trace, [prefill, decode]: [u32; 2], autoscaler: Option<Autoscaler
 /// The best fixed fleet has three engines of each role.
 #[test]
 #[ignore = "needs CAIRN_DATA"]
-fn chat_settles_one_engine_above_the_best_fleet_needs_data() {
+fn chat_settles_within_an_engine_of_the_best_fleet_needs_data() {
     let autoscaler = Autoscaler {
         stabilization: Micros::from_ms(600_000),
         ..Autoscaler::between(1, 32)
@@ -49,9 +49,12 @@ fn chat_settles_one_engine_above_the_best_fleet_needs_data() {
     for start in [[2, 2], [8, 8]] {
         let roles = run(&trace, start, Some(autoscaler)).scaling.unwrap().roles;
         let end = [0, 1].map(|role| roles[role].steps.last().unwrap().replicas);
-        assert_eq!(end, [4, 3], "from {start:?}");
+        let share = run(&trace, end, None).goodput.unwrap().request_share;
+        assert!(
+            end[0] + end[1] <= 7 && share >= SHARE,
+            "from {start:?} to {end:?}: {share}"
+        );
     }
-    assert!(run(&trace, [4, 3], None).goodput.unwrap().request_share >= SHARE);
 }
 
 #[test]

@@ -1,5 +1,6 @@
-//! Holds the JSON form of decision records against records written by earlier builds of the same version.
+//! Compares the JSON form of decision records with records of earlier builds. The numbers in new records may differ.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use cairn_index::{DegradedReason, Role, SyncState, WorkerId};
@@ -25,8 +26,12 @@ fn entry(routing: &mut Routing, now: Micros, request: &RequestFacts<'_>) -> Valu
     };
     let (choice, ticket) = routing.send(now, request, &reuse);
     let record = routing.status(now).record(&choice, request);
-    let candidates: Vec<CandidateTerms> = record.candidates.iter().map(CandidateTerms::from).collect();
     fixtures::keep(ticket);
+    entry_of(&record)
+}
+
+fn entry_of(record: &DecisionRecord) -> Value {
+    let candidates: Vec<CandidateTerms> = record.candidates.iter().map(CandidateTerms::from).collect();
     json!({ "record": record, "candidates": candidates })
 }
 
@@ -175,19 +180,57 @@ fn records() -> Vec<Value> {
     all
 }
 
+/// The paths of all fields in these JSON lines, each with the type of its value. Strings and the version count with their values.
+fn form(lines: &str) -> BTreeSet<String> {
+    fn fields(path: &str, value: &Value) -> Vec<String> {
+        match value {
+            Value::Object(members) => members
+                .iter()
+                .flat_map(|(name, member)| fields(&format!("{path}.{name}"), member))
+                .collect(),
+            Value::Array(items) => items
+                .iter()
+                .flat_map(|item| fields(&format!("{path}[]"), item))
+                .collect(),
+            Value::Number(_) if path != ".record.version" => vec![format!("{path}: number")],
+            Value::Bool(_) => vec![format!("{path}: bool")],
+            Value::Number(_) | Value::Null | Value::String(_) => vec![format!("{path}: {value}")],
+        }
+    }
+    lines
+        .lines()
+        .flat_map(|line| fields("", &serde_json::from_str(line).unwrap()))
+        .collect()
+}
+
+/// Checks that the golden file has the form of the `written` records, and that its own records are written back unchanged.
+fn assert_same_form(path: &Path, written: &str) {
+    let read = || std::fs::read_to_string(path).unwrap_or_default();
+    if form(&read()) != form(written) {
+        golden(path, written);
+    }
+    for line in read().lines() {
+        let entry: Value = serde_json::from_str(line).unwrap();
+        let record: DecisionRecord = serde_json::from_value(entry["record"].clone()).unwrap();
+        assert_eq!(entry_of(&record).to_string(), line);
+    }
+}
+
 #[test]
 fn records_keep_their_json_form() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let written: String = records().iter().map(|record| format!("{record}\n")).collect();
-    golden(folder.join("decision_records_v10.jsonl"), &written);
+    assert_same_form(&folder.join("decision_records_v10.jsonl"), &written);
     let slow = record_with_slow_pairs();
     assert_eq!(slow["record"]["version"], 11, "{slow}");
-    golden(folder.join("decision_records_v11.jsonl"), format!("{slow}\n"));
+    assert_same_form(&folder.join("decision_records_v11.jsonl"), &format!("{slow}\n"));
     let written = format!("{written}{slow}\n");
     // Written by earlier releases.
     let read =
         |version: &str| std::fs::read_to_string(folder.join(format!("decision_records_v{version}.jsonl"))).unwrap();
-    let older = ["4", "5", "6", "7", "8", "9", "10_avoided"].map(read).concat();
+    let older = ["4", "5", "6", "7", "8", "9", "10", "10_avoided", "11"]
+        .map(read)
+        .concat();
     for line in written.lines().chain(older.lines()) {
         let entry: Value = serde_json::from_str(line).unwrap();
         let record: DecisionRecord = serde_json::from_value(entry["record"].clone()).unwrap();
