@@ -77,7 +77,7 @@ def start(bed: Testbed, fleets: dict[str, tuple[Layout, int]]) -> list[Router]:
     bed.agent(index, followed, poll={"load_interval_ms": 1_000, "checkpoint_interval_ms": 60_000, "audit_interval_ms": 60_000})
     pools = [{"name": model, "policy": layout.policy} for model, (layout, _) in fleets.items()]
     queue = {"target_ttft_ms": TTFT_MS, "target_tpot_ms": TPOT_MS}
-    routers = [bed.router_of(index, engines, check_interval_ms=5_000, pool=pools, queue=queue) for _ in range(2)]
+    routers = [bed.router_of(index, engines, check_interval_ms=5_000, pool=pools, queue=queue, learn_speeds=True) for _ in range(2)]
     wait_until("the routers know all ranks", lambda: all(len(router.status()["workers"]) == ranks for router in routers))
     return routers
 

@@ -124,7 +124,7 @@ def test_host_of_images_that_fails_every_first_download_counts_against_no_engine
 @pytest.mark.parametrize("is_streamed", [True, False])
 def test_engine_that_answers_without_tokens_is_avoided_and_teaches_nothing(today, path, is_streamed):
     sick = FaultyEngine(lambda _, request: answer(request, 0))
-    router = today.router([sick, FaultyEngine()], policy="round-robin")
+    router = today.router([sick, FaultyEngine()], policy="round-robin", learn_speeds=True)
 
     def is_reported():
         response = ask(router, f"text {random.random()}", path, stream=is_streamed)

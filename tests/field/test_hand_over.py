@@ -39,7 +39,7 @@ def copies(routers):
 def test_conversations_move_to_an_empty_engine_without_a_miss(today):
     index = today.index()
     old = engine_with_agent(today, index)
-    routers = [today.router_of(index, [old]) for _ in range(2)]
+    routers = [today.router_of(index, [old], learn_speeds=True) for _ in range(2)]
     in_turn = itertools.cycle(routers)
 
     def send(body):

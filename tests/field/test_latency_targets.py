@@ -15,7 +15,7 @@ RELEASES = os.environ.get("CAIRN_RELEASES")
 def test_router_sizes_a_pool_for_its_targets_and_names_one_out_of_reach(today):
     # No machine makes a step of 40 ms meet the target.
     engine = today.engine(timing=SLOW_STEPS)
-    router = today.cluster([engine], queue={"target_ttft_ms": 60_000, "target_tpot_ms": 1}, drain_grace_ms=0)
+    router = today.cluster([engine], queue={"target_ttft_ms": 60_000, "target_tpot_ms": 1}, drain_grace_ms=0, learn_speeds=True)
 
     def queue():
         return router.status()["pools"][0]["queue"]

@@ -77,7 +77,7 @@ def test_setting_names_the_slots(today):
 
 def test_requests_without_a_stream_do_not_wait_on_one_rank(today):
     engine = today.engine(ranks=4, timing=SLOW_STEPS, scheduler={"max_num_seqs": 8})
-    router = today.cluster([engine], drain_grace_ms=0)
+    router = today.cluster([engine], drain_grace_ms=0, learn_speeds=True)
     today.eventually("all ranks are known", 0, lambda: len(router.status()["workers"]) == 4)
     prefix = tokens(1, 12_000)
     with users(router, 28, lambda: request(40, 60, False, prefix), gap=0.1):
@@ -86,7 +86,7 @@ def test_requests_without_a_stream_do_not_wait_on_one_rank(today):
 
 def test_slower_engine_gets_fewer_requests_without_a_stream(today):
     engines = [today.engine(timing={"speed": speed}) for speed in (1.0, 1.0, 0.2)]
-    router = today.cluster(engines)
+    router = today.cluster(engines, learn_speeds=True)
     with users(router, 4, lambda: request(2_500, 30, False)):
         today.eventually("the slow engine is found", 0, lambda: slow(router) == [engines[2].url])
         before = len(decisions(router))
@@ -96,7 +96,7 @@ def test_slower_engine_gets_fewer_requests_without_a_stream(today):
 
 def test_engine_with_long_contexts_is_not_slow_and_is_used_afterwards(today):
     timing = {"custom": STEPS | LOADS | {"step_base_s": 0.02, "prefill_token_s": 2e-5, "decode_context_s": 6e-7}}
-    router = today.cluster([today.engine(timing=timing), today.engine(timing=timing)])
+    router = today.cluster([today.engine(timing=timing), today.engine(timing=timing)], learn_speeds=True)
     prefix = tokens(1, 30_000)
     for body in [request(500, 20), request(500, 20), request(50, 1, prefix=prefix)]:
         assert router.complete(body).status == 200
@@ -112,7 +112,7 @@ def test_engine_with_long_contexts_is_not_slow_and_is_used_afterwards(today):
 
 def test_demand_names_the_role_that_is_short(today):
     engines = [today.engine(timing={"speed": 0.3}) for _ in range(3)]
-    router = today.cluster(engines, [{"role": role} for role in ("prefill", "decode", "decode")], drain_grace_ms=0)
+    router = today.cluster(engines, [{"role": role} for role in ("prefill", "decode", "decode")], drain_grace_ms=0, learn_speeds=True)
 
     def is_named():
         needed = series(router, "cairn_router_engines_needed_by_role")
@@ -124,7 +124,7 @@ def test_demand_names_the_role_that_is_short(today):
 
 
 def test_predicted_and_real_times_are_shown(today):
-    router = today.cluster([today.engine(timing=SLOW_STEPS)])
+    router = today.cluster([today.engine(timing=SLOW_STEPS)], learn_speeds=True)
     assert router.complete(request(1_000, 6)).status == 200
     decision = today.eventually("the response has ended", 0, lambda: next(filter(lambda each: each["real"], last(router)), None))
     real = decision["real"]

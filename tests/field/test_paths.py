@@ -33,7 +33,7 @@ def test_broken_path_is_named_until_it_is_repaired(today: Testbed, recompute: bo
     prefill, decode = (today.engine(timing=TIMING, transfer={"recompute": recompute}) for _ in range(2))
     index = today.index()
     today.agent(index, [{"url": prefill.url, "role": "prefill"}, {"url": decode.url, "role": "decode"}])
-    router = today.router_of(index, [prefill, decode])
+    router = today.router_of(index, [prefill, decode], learn_speeds=recompute)
     today.eventually("a request is disaggregated", 0, lambda: send_cached_on(router, prefill))
     assert not found(router, check)
 

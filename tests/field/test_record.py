@@ -22,7 +22,7 @@ def request(seed, length=160, **more):
 
 
 def router_of(bed, *engines, **settings):
-    return bed.router(engines, policy="round-robin", drain_grace_ms=0, **settings)
+    return bed.router(engines, policy="round-robin", drain_grace_ms=0, learn_speeds=True, **settings)
 
 
 def poll(router, key=1, **more):

@@ -116,7 +116,7 @@ def test_late_health_checks_never_empty_a_pool(today, delay_ms):
 
 def test_slow_engine_is_found_without_streams(today):
     engines = [today.engine(timing={"speed": 0.5}) for _ in range(3)]
-    router = today.cluster(engines)
+    router = today.cluster(engines, learn_speeds=True)
     slow = holder_of_system_prompt(today, router, engines)
     slow.control("/sim/slow", {"factor": 4})
     urls = at_a_rate(60, 0.2, lambda number: served_by(router, request(number, max_tokens=40)))
@@ -126,7 +126,7 @@ def test_slow_engine_is_found_without_streams(today):
 
 def test_prompts_leave_a_slow_decode_engine_without_streams(today):
     engines = [today.engine(timing={"speed": 0.1 if at == 0 else 1.0}, transfer={"enabled": True}) for at in range(5)]
-    router = today.router(engines, ["decode"] + ["prefill"] * 4)
+    router = today.router(engines, ["decode"] + ["prefill"] * 4, learn_speeds=True)
     at_a_rate(56, 0.3, lambda number: served_by(router, request(0, prompt=tokens(number, 4_000))))
     decisions = get(f"{router.url}/cairn/decisions?summary=true&limit=16").json()["decisions"]
     assert sum(decision["decode"] is not None for decision in decisions) >= 12, decisions

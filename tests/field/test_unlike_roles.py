@@ -14,7 +14,7 @@ def test_decode_engines_with_small_steps_get_no_long_prompts(today):
         for step_tokens, slots in [(8_192, 8), (64, 64), (64, 64), (64, 64)]
     ]
     roles = [{"role": role} for role in ("prefill", "decode", "decode", "decode")]
-    router = today.cluster(engines, roles, queue={"target_ttft_ms": 3_000, "target_tpot_ms": 50}, drain_grace_ms=0)
+    router = today.cluster(engines, roles, queue={"target_ttft_ms": 3_000, "target_tpot_ms": 50}, drain_grace_ms=0, learn_speeds=True)
 
     def knows_step_size():
         # The prompt takes 4.2 s in steps of 64 tokens, and 0.4 s in one step.

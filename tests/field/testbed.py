@@ -77,7 +77,7 @@ class Router:
         return all(engine.url in fit for engine in engines)
 
     def knows_loads(self, engines: Sequence[Engine]) -> bool:
-        """Whether it has a fresh load report from each rank of these engines."""
+        """Whether the router has a fresh load report from each rank of these engines."""
         ranks = tuple(f"{engine.url}#" for engine in engines)
         workers = client.get(f"{self.url}/cairn/fleet").json()["workers"]
         return all(worker["kv_usage"] is not None for worker in workers if worker["worker"].startswith(ranks))
@@ -88,7 +88,7 @@ class Router:
 
 
 class Testbed:
-    """The processes of one scenario. Leaving it ends them."""
+    """The processes of one scenario. All end with the `with` block."""
 
     def __init__(self, program: pathlib.Path, today: pathlib.Path, folder: pathlib.Path) -> None:
         self.program = program
@@ -150,8 +150,11 @@ class Testbed:
         return self._router({"engine": sections, **settings}, engines if wait else ())
 
     def _router(self, settings: Settings, engines: Sequence[Engine]) -> Router:
-        defaults = {"listen": "127.0.0.1:0", "check_interval_ms": CHECK_MS}
-        router = Router(self._role(self.program, "router", {**defaults, **settings}))
+        # Most engines here take no time, so a router would learn only the machine's noise. A test of learning sets `learn_speeds`.
+        config = {"listen": "127.0.0.1:0", "check_interval_ms": CHECK_MS, "learn_speeds": False, **settings}
+        if self.program != self.today:
+            del config["learn_speeds"]  # Releases up to 0.6.0 reject this key, and always learn.
+        router = Router(self._role(self.program, "router", config))
         if engines:
             router.wait_for(engines)
         return router
