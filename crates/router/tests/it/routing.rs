@@ -199,16 +199,14 @@ async fn router_starts_with_saved_engines_without_an_index() {
 
 #[tokio::test]
 async fn burst_of_one_cold_prefix_uses_at_most_two_workers() {
-    let cluster = TestCluster::start(4).await;
-    for engine in &cluster.engines {
-        engine.set(Mode::Hold { after: 0 });
-    }
-    let routers = [cluster.router().await, cluster.router().await];
     for (round, n) in [(0u32, 1usize), (1, 2)] {
+        // Each round has new routers. Used ones would have learned speeds from how long the test held their responses.
+        let cluster = TestCluster::start(4).await;
         for engine in &cluster.engines {
+            engine.set(Mode::Hold { after: 0 });
             engine.hold();
         }
-        let before = cluster.counts();
+        let routers = [cluster.router().await, cluster.router().await];
         let mut requests = Vec::new();
         for i in 0..16u32 {
             let mut prompt = tokens(50 + round, 3000);
@@ -226,16 +224,11 @@ async fn burst_of_one_cold_prefix_uses_at_most_two_workers() {
             }
         }
         eventually("all requests to reach an engine", async || {
-            cluster.counts().iter().sum::<usize>() == before.iter().sum::<usize>() + 16
+            cluster.counts().iter().sum::<usize>() == 16
         })
         .await;
-        let hit = cluster
-            .counts()
-            .iter()
-            .zip(&before)
-            .filter(|(now, then)| now > then)
-            .count();
-        assert!(hit <= 2, "round {round}: {:?} after {before:?}", cluster.counts());
+        let hit = cluster.counts().iter().filter(|count| **count > 0).count();
+        assert!(hit <= 2, "round {round}: {:?}", cluster.counts());
         for engine in &cluster.engines {
             engine.release();
         }
