@@ -16,7 +16,7 @@ cairn-blocks | cairn-index | cairn-ingest | cairn-numbers) ;;
 cairn*)
     if [[ -n ${CAIRN_INCREMENTAL_DIR:-} && " $* " != *" incremental="* ]]; then
         flags+=(-C "incremental=$CAIRN_INCREMENTAL_DIR" -C codegen-units=256)
-        # Without `lto=off`, rustc inlines across the codegen units of a crate. Simulations need that.
+        # Without `lto=off`, rustc inlines across the codegen units of a crate. Simulations spend their time in these crates.
         [[ " $* " != *" opt-level=3 "* ]] || set -- "${@/#lto=off/embed-bitcode=no}"
     fi
     ;;
