@@ -231,7 +231,7 @@ impl Watch {
                     floor,
                     attainment,
                     requests: count.requests,
-                    window_ms: (run[run.len() - 1].0 - run[0].0 + 1) * 1_000,
+                    window_ms: now_ms.min((run[run.len() - 1].0 - run[0].0 + 1) * 1_000),
                 })
             })
     }

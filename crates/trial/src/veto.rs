@@ -23,6 +23,8 @@ const CLOSED_LOOP_ERROR: f64 = 0.6;
 const GROWTH_MAX: f64 = 1.15;
 /// Cairn has a backlog if its wait for a first token is this many times the rival's whole response time.
 const BACKLOG_RESPONSES: f64 = 2.0;
+/// A backlog has more than these requests. With fewer, a long wait is only a slow prefill.
+const BACKLOG_MIN: f64 = 4.0;
 /// Loads are compared in the whole counted time of a slice, in half of it, and in a quarter.
 const PEAK_PARTS: [u64; 3] = [1, 2, 4];
 
@@ -92,16 +94,28 @@ fn growing_waits(report: &Report, log: &ActivityLog) -> Option<String> {
     // A rising load shows on both sides.
     let common = median(rival.iter().map(log_growth))?.max(0.0);
     let growth = Estimate::mean(cairn.iter().map(|slice| log_growth(slice) - common), 0.0)?;
-    // A long queue varies too much for a test of significance on a few slices.
-    let has_backlog = median(cairn.iter().map(|[_, late]| late.wait_ms()))?
-        > BACKLOG_RESPONSES * median(rival.iter().map(|[_, late]| late.response_ms()))?;
-    (growth.value > GROWTH_MAX.ln() && (growth.is_above_zero() || has_backlog)).then(|| {
-        let [early, late] = [0, 1].map(|at| rate(cairn.iter().map(|slice| slice[at]).sum::<Activity>().in_flight()));
+    let grows = growth.value > GROWTH_MAX.ln();
+    // A long queue varies too much for a test of significance on a few slices, so its length is evidence too.
+    let at_end = |slices: &[[Activity; 2]], of: fn(&Activity) -> f64| median(slices.iter().map(|[_, late]| of(late)));
+    let (waiting, wait_ms) = (at_end(&cairn, Activity::waiting)?, at_end(&cairn, Activity::wait_ms)?);
+    let has_backlog = waiting > BACKLOG_MIN && wait_ms > BACKLOG_RESPONSES * at_end(&rival, Activity::response_ms)?;
+    // Without streams, slow decoding looks like a queue.
+    let shows_waits = 2 * report.all.cairn.not_streamed < report.all.cairn.requests;
+    let evidence = if has_backlog && (shows_waits || grows) {
+        let rival_ms = milliseconds(at_end(&rival, Activity::wait_ms)?);
         format!(
-            "Waits grow in Cairn's slices: {early} requests are in flight after the warm-up, and {late} at the end. Without the other \
-             side's slices, that backlog may never drain."
+            "at their end, requests wait {} for a first token, against {rival_ms}",
+            milliseconds(wait_ms)
         )
-    })
+    } else if grows && growth.is_above_zero() {
+        let [early, late] = [0, 1].map(|at| rate(cairn.iter().map(|slice| slice[at]).sum::<Activity>().in_flight()));
+        format!("{early} requests are in flight after the warm-up, and {late} at the end")
+    } else {
+        return None;
+    };
+    Some(format!(
+        "Waits grow in Cairn's slices: {evidence}. Without the other side's slices, that backlog may never drain."
+    ))
 }
 
 /// A dropped pair can't speak for Cairn, but the verdict must survive those that speak against it.

@@ -40,6 +40,12 @@ fn waits_that_grow_within_the_slo_veto() {
 }
 
 #[test]
+fn backlog_that_builds_in_the_warm_up_vetoes() {
+    let report = in_time(|side, _| (100, if side == Side::Cairn { 8_000 } else { 500 }));
+    assert_eq!(report.obstacle, Some(Obstacle::GrowingWaits));
+}
+
+#[test]
 fn peak_vetoes_unless_cairn_was_measured_in_it() {
     assert_eq!(side_at(&trial(design(), 1, 8), 0), Side::Cairn);
     let unseen = Some(Obstacle::UnseenLoad);
