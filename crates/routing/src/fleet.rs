@@ -1,4 +1,4 @@
-//! The workers that a router knows, with their facts and what it has learned about them.
+//! The workers that a router knows, with reported facts and learned state.
 
 mod expected;
 mod failed_ranks;
@@ -55,11 +55,11 @@ pub(crate) struct WorkerState {
     pub(crate) prediction_error: PredictionError,
     pub(crate) contradictions: Contradictions,
     pub(crate) recent_work: Recent,
-    /// Number of prefills.
+    /// Number of recent prefills.
     pub(crate) recent_prefills: Recent,
     /// Ordinal of the last decision that chose the worker.
     pub(crate) last_chosen: Option<u64>,
-    /// Ordinal of the last decision that chose any rank of its group.
+    /// Ordinal of the last decision that chose any rank of the worker's DP group.
     pub(crate) group_chosen: Option<u64>,
     pub(crate) progress: Progress,
     pub(crate) pace: Pace,
@@ -103,11 +103,10 @@ impl WorkerState {
     }
 }
 
-/// Limits the capacity that an engine reports to far more than any has, so that no sum can overflow.
+/// Limits the capacity that an engine reports to far more than any engine has, so that no sum can overflow.
 const MAX_CAPACITY_TOKENS: u64 = 1 << 40;
 
-/// The workers that serve one model, and what is known about their engines. Pools outlive their workers, since later workers are
-/// alike.
+/// The workers that serve a model, and the learned state. A pool outlives its workers, since later workers are similar.
 #[derive(Debug, Default)]
 struct Pool {
     /// Slots of the pool's workers, sorted by worker id.
@@ -128,7 +127,7 @@ pub(crate) struct Fleet {
     slots: Vec<Option<WorkerState>>,
     by_id: ByWorker<Slot>,
     pools: BTreeMap<String, Pool>,
-    /// Slots of removed workers, with the time of their removal.
+    /// Slots of removed workers, with the time of removal.
     retired: Vec<(Micros, Slot)>,
     /// The progress of removed workers that requests still wait for.
     departed: BTreeMap<WorkerId, Progress>,
@@ -162,7 +161,7 @@ impl Fleet {
         self.get_mut(slot)
     }
 
-    /// The progress of a worker, also of a removed one while requests wait for it.
+    /// The progress of a worker, including a removed worker that still has requests.
     pub(crate) fn progress(&mut self, worker: WorkerId) -> Option<&mut Progress> {
         match self.slot(worker) {
             Some(slot) => self.get_mut(slot).map(|state| &mut state.progress),
@@ -170,7 +169,7 @@ impl Fleet {
         }
     }
 
-    /// A request no longer waits for a worker. `was_answered`: the engine ended it, even if with an error.
+    /// A request no longer waits for a worker. `was_answered`: the engine ended the request, even if with an error.
     pub(crate) fn stop_awaiting(&mut self, now: Micros, worker: WorkerId, was_answered: bool) {
         if let Some(state) = self.by_id_mut(worker) {
             let service_us = state.speeds.service_us;
@@ -290,7 +289,7 @@ impl Fleet {
             .filter_map(|(at, w)| w.as_ref().map(|w| (Slot(at as u32), w)))
     }
 
-    /// Adds a worker or replaces its facts. A known worker keeps its load, speeds and faults when it registers again.
+    /// Adds a worker or replaces its facts. A known worker keeps its load, speeds and faults on registering again.
     pub(crate) fn set(&mut self, now: Micros, mut facts: WorkerFacts, ledger: &mut Ledger) {
         facts.adapters.sort_unstable();
         facts.capacity_tokens = facts.capacity_tokens.min(MAX_CAPACITY_TOKENS);
@@ -353,7 +352,7 @@ impl Fleet {
         }
     }
 
-    /// Returns an unused slot. A slot is reused once frames of other routers can't refer to its former worker any more.
+    /// Returns an unused slot. A slot is reused once frames of other routers can't refer to the former worker any more.
     fn free_slot(&mut self, now: Micros, ledger: &mut Ledger) -> Slot {
         let unused =
             |&(since, slot): &(Micros, Slot)| now.since(since).0 > 2 * FRAME_TTL.0 && ledger.own_requests(slot) == 0;

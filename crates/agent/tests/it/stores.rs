@@ -1,4 +1,4 @@
-//! The agent follows real Redis servers that have keys as LMCache writes them.
+//! The agent follows real Redis servers that have keys in LMCache's format.
 
 mod needs_redis;
 
@@ -16,7 +16,7 @@ use crate::redis::{EVENTS, Redis};
 
 const MODEL: &str = "org/model";
 
-/// The values of a chunk, as the connector for `redis://` writes them.
+/// The values of a chunk, in the format of the connector for `redis://`.
 fn two_values(chunk: u64) -> [Vec<String>; 2] {
     ["kv_bytes", "metadata"].map(|value| set(&format!("{MODEL}@1@0@{chunk:x}@bfloat16{value}")))
 }
@@ -25,7 +25,7 @@ fn set(key: &str) -> Vec<String> {
     vec!["SET".to_owned(), key.to_owned(), "value".to_owned()]
 }
 
-/// The key of a chunk, as the connector for `resp://` writes it.
+/// The key of a chunk, in the format of the connector for `resp://`.
 fn one_value(chunk: u64) -> String {
     format!("{MODEL}@1@0@{chunk:x}@bfloat16")
 }
@@ -175,7 +175,7 @@ async fn lost_connections_and_restarts_are_made_up_for_needs_redis() {
     let (_, resume, resumed) = index.world.lock().registrations.last().unwrap().clone();
     assert!(resume.is_some() && resumed);
 
-    // What nobody can read isn't credited.
+    // The chunks of an unreachable store aren't credited.
     redis.stop();
     until_chunks(&index, &url, 0).await;
     let store = status(&again);
@@ -222,7 +222,7 @@ async fn hundred_thousand_keys_are_listed_and_evicted_needs_redis() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs redis-server"]
 async fn all_primaries_of_a_cluster_are_followed_needs_redis() {
-    // The port between the nodes is that of the clients plus 10,000, unless it is configured.
+    // The cluster bus port is the client port plus 10,000, unless configured.
     let bus: Vec<HeldPort> = (0..2).map(|_| HeldPort::hold(0).unwrap()).collect();
     let start = |bus: &HeldPort| {
         let port = bus.address().port().to_string();
@@ -250,7 +250,7 @@ async fn all_primaries_of_a_cluster_are_followed_needs_redis() {
     let (index, dir) = (index().await, tempfile::tempdir().unwrap());
     let agent = follow(&index, &nodes[0].url(), dir.path(), "one").await;
     eventually("both nodes", async || status(&agent).nodes == 2).await;
-    // Each key belongs to one of the nodes, and the other one rejects it.
+    // Each key belongs to a single node, and is rejected by the other node.
     let stored = nodes.iter().map(|node| {
         let replies = node.call_all((0..100).map(|chunk| set(&one_value(chunk))));
         replies.iter().filter(|reply| **reply == ok()).count()

@@ -138,7 +138,8 @@ fn wait_for_all_members(cluster: &Cluster) {
     });
 }
 
-/// Kills a process of the cluster, found by its configuration file, since it may have been restarted with another pid.
+/// Kills a process of the cluster, found by the configuration file, since the process may have been restarted with
+/// another pid.
 fn crash(cluster: &Cluster, name: &str) {
     let data = cluster.ready["data"].as_str().unwrap();
     let config = format!("{data}/config/{name}.toml");
@@ -194,7 +195,7 @@ fn dropped(engine: &str) -> Option<u64> {
 /// Number of the next new prompt.
 static NEXT_PROMPT: AtomicU64 = AtomicU64::new(0);
 
-/// Makes an engine drop `batches` event batches; with `from_replay` it can't replay them either.
+/// Makes an engine drop `batches` event batches; with `from_replay` the batches can't be replayed either.
 fn lose_batches(engine: &str, batches: u64, from_replay: bool) {
     let before = dropped(engine).unwrap();
     let (status, body) = post(
@@ -239,7 +240,8 @@ fn lost_events_are_replayed_or_reported_as_degraded() {
     (0..OWN_PROMPTS).for_each(|n| send_long_prompt(&engine, 3_000 + n));
     wait_until_exact(&cluster);
     if soak() {
-        // This loss evicts those prompts. Their next events would verify them before any response can, so they are cached again first.
+        // This loss evicts the earlier prompts. New events would verify the blocks before any response can, so the
+        // prompts are cached again first.
         lose_batches(&engine, 50_000, true);
         (0..OWN_PROMPTS).for_each(|n| send_long_prompt(&engine, 3_000 + n));
     }
@@ -248,8 +250,8 @@ fn lost_events_are_replayed_or_reported_as_degraded() {
     let summary = load.stop();
     assert!(summary.failures.is_empty(), "{:?}", summary.failures);
 
-    // No router can know that the engine has evicted a shared prefix during the loss, until a request misses it. Two such misses
-    // are over 1 % of the next load, so they happen here.
+    // No router can know that the engine has evicted a shared prefix during the loss, until a request misses the
+    // prefix. Two such misses are over 1 % of the next load, so the misses happen here.
     for s in 0..PREFIXES {
         let first_use = chat(&prose(s + 1_000, 320), "another question", false);
         assert_eq!(post(&format!("{engine}/v1/chat/completions"), &first_use).0, 200);
@@ -266,8 +268,8 @@ fn lost_events_are_replayed_or_reported_as_degraded() {
         predicted <= cached * 1.01,
         "predicted {predicted} cached tokens, engines reported {cached}"
     );
-    // The cached tokens that engines report verify blocks, long before the whole cache is replaced. After a long loss, routers
-    // distrust this engine's hits and may avoid it. So it is the only one left for the prompts that it had.
+    // The cached tokens that engines report verify blocks, long before the whole cache is replaced. After a long loss,
+    // routers distrust this engine's hits and may avoid the engine. So all other engines are drained.
     for other in 1..4 {
         support::run(&["drain", &cluster.engine(other), "--index", &cluster.index()]);
     }
@@ -290,7 +292,7 @@ fn send_long_prompt(to: &str, n: u64) {
     assert_eq!(post(&format!("{to}/v1/completions"), &body).0, 200);
 }
 
-/// Sends new prompts until they have replaced the whole cache of the engine; then every worker must be exact again.
+/// Sends new prompts until the engine's whole cache is replaced; then every worker must be exact again.
 fn replace_cache_until_exact(cluster: &Cluster, engine: &str) {
     let mut n = 0u64;
     eventually_blocking("the worker is exact after its cache was replaced", || {

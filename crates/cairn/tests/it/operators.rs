@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::support::{cairn, words};
 
-/// What `cairn doctor` found.
+/// The result of `cairn doctor`.
 pub struct Report {
     pub code: i32,
     pub json: Value,
@@ -33,7 +33,7 @@ impl Report {
         }
     }
 
-    /// The faults at a place, each with the name of its check and what to change.
+    /// The faults at a place, each with the name of the check and what to change.
     pub fn at(&self, place: &str) -> Vec<(&str, &str)> {
         let findings = self.json["findings"].as_array().unwrap().iter();
         let here = findings.filter(|finding| {

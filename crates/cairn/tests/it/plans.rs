@@ -1,4 +1,4 @@
-//! Plans for traffic with a peak, and `cairn up` with what they advise.
+//! Plans for traffic with a peak, and `cairn up` with the advised settings.
 
 use std::fmt::Write as _;
 
@@ -8,7 +8,7 @@ use tempfile::TempDir;
 
 use crate::support::{Cluster, get_json, items, run, run_error, words};
 
-/// Slow engines, which keep the traces small. One serves a prompt of 1,000 tokens in about 4 s.
+/// Slow engines, which keep the traces small. An engine serves a prompt of 1,000 tokens in about 4 s.
 const COSTS: &str = r#"{"step_base_s": 0.2, "prefill_token_s": 0.0033, "prefill_pair_s": 0, "decode_sequence_s": 0.001,
     "decode_context_s": 0, "tokens": 40000}"#;
 
@@ -73,7 +73,8 @@ fn day_leads_with_the_fleet_of_its_peak() {
         &format!("least-requests needs {} engines", engines(peak))
     );
 
-    // The number for all requests is the smallest that serves them, and that of the peak is the need of its load.
+    // The number for all requests is the smallest that serves the whole trace, and the number for the peak matches the
+    // peak's load.
     let share = |engines: u64| {
         day.json(&format!("{options} --no-sizing --engines {engines}"))["runs"][0]["goodput"]["request_share"].as_f64()
     };

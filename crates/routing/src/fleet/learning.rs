@@ -1,4 +1,4 @@
-//! Turns what the ledger has measured into observations of the model, and gives each worker its speeds.
+//! Turns the ledger's measurements into observations for the model, and updates each worker's speeds.
 
 use cairn_index::{Role, WorkerId};
 
@@ -14,11 +14,11 @@ use crate::{LoadReport, Micros, Speeds};
 const BETTER_THAN_NOTHING: u32 = 64;
 /// Error of any time that a router measures.
 const CLOCK_NOISE_US: f64 = 2_000.0;
-/// Short prompts of other routers can pause a group for this long, and be over before a router hears of them.
+/// Longest stall of a DP group by other routers' short prompts, which can end before this router gets a frame.
 const UNSEEN_PAUSE_US: f64 = 300_000.0;
 /// A group's meter only estimates in which step a prefill ran. Streams with fewer steps would make prefills seem several times cheaper.
 const GROUP_STEPS_MIN: f64 = 4.0;
-/// A request that has taken this multiple of its estimate says that its worker is slow, even before it ends.
+/// A running request counts as evidence of a slow worker after this multiple of the estimated time.
 pub(crate) const OVERDUE_FACTOR: f64 = 3.0;
 
 /// The work of a span's prefills, in tokens at zero context.
@@ -26,7 +26,7 @@ fn work_of(span: &Span, speeds: &Speeds) -> f64 {
     span.prefill_tokens + span.prefill_pairs / f64::from(speeds.attention_tokens)
 }
 
-/// The work of a step that is full of a prompt like those of the span.
+/// The prefill work of a full step at the span's mean context length.
 fn step_work(span: &Span, speeds: &Speeds) -> f64 {
     speeds.work(STEP_TOKENS as u32, (span.context / span.sequences.max(1.0)) as u32) as f64
 }
@@ -53,7 +53,7 @@ fn sample_of(span: &Span, trips: f64, steps: f64, doubtful_work: f64, speeds: &S
     }
 }
 
-/// The observation of a response that has generated `output` tokens; `None` if it has had too few steps.
+/// The observation of a response that has generated `output` tokens; `None` with too few steps.
 fn response_sample(progressed: &Progressed, output: u32, speeds: &Speeds) -> Option<Sample> {
     let Progressed {
         span,
@@ -119,7 +119,8 @@ impl Fleet {
         Some(&mut pool.model)
     }
 
-    /// Learns from prefills that were seen to end. `fetch_us` is the estimated time of the last one's fetch from another tier.
+    /// Learns from prefills that were seen to end. `fetch_us` is the estimated time of the last prefill's fetch from
+    /// another tier.
     pub(crate) fn observe_prefills(
         &mut self,
         now: Micros,
@@ -162,7 +163,8 @@ impl Fleet {
         }
     }
 
-    /// Counts a request against its worker if it hasn't ended although `output` tokens are long overdue. Returns whether it did.
+    /// Records a running request as a slow observation if `output` tokens are long overdue. Returns whether the request
+    /// was recorded.
     pub(crate) fn observe_overdue(
         &mut self,
         now: Micros,
@@ -206,7 +208,7 @@ impl Fleet {
         if state.counters.slots != before {
             pool.model.role_mut(state.facts.role).slots = state.counters.slots;
         }
-        // A window is too short to tell whether a prefill was within it. So only pure decoding counts.
+        // A window is too short to tell whether a prefill was inside. So only pure decoding counts.
         let is_pure = |span: &Span| {
             let load = ledger.load(now, slot);
             span.prefill_tokens < 1.0
@@ -221,13 +223,14 @@ impl Fleet {
         self.sample_use(now, slot, ledger);
     }
 
-    /// Takes a worker's slots from its facts, else from its counters, else from the workers of its role unless it has run more.
+    /// Sets a worker's sequence slots: the declared number, else the inferred number, else the role's number unless the
+    /// worker has run more sequences.
     pub(crate) fn update_slots(&mut self, worker: WorkerId, ledger: &mut Ledger) {
         let Some(slot) = self.slot(worker) else { return };
         let Some((state, pool)) = self.with_pool(slot) else {
             return;
         };
-        // Requests without steps after their prefill wait for prefills, however few of them run at once.
+        // Requests without decode steps wait for prefills, not for slots, however few requests run at once.
         let has_later_steps = pool.model.lengths.running().is_none_or(|tokens| tokens >= 2.0);
         let learns = has_later_steps && state.facts.role != Role::Prefill;
         let (named, of_role) = (state.facts.max_num_seqs, pool.model.role(state.facts.role).slots);
@@ -241,7 +244,7 @@ impl Fleet {
         ledger.set_slots(slot, state.slots);
     }
 
-    /// Notes that a time on a worker says nothing about its pace.
+    /// Records that a time on a worker couldn't be measured.
     pub(crate) fn observe_nothing(&mut self, slot: Slot) {
         if let Some((state, pool)) = self.with_pool(slot) {
             pool.model.has_news |= state.pace.on_unmeasured();
@@ -281,7 +284,7 @@ impl Fleet {
         }
     }
 
-    /// The ranks of a group have one pace. Nothing shows which of them the others wait for.
+    /// The ranks of a DP group share a pace, because the router can't tell which rank is the straggler.
     fn observe_pace(&mut self, now: Micros, slot: Slot, mut sample: Sample, ledger: &Ledger) {
         let Some((state, pool)) = self.with_pool(slot) else {
             return;
@@ -300,7 +303,7 @@ impl Fleet {
         }
     }
 
-    /// Gives all workers of a pool their speeds, if there is something new and the last time isn't too recent.
+    /// Updates the speeds of a pool's workers, if there are new observations and an update is due.
     pub(crate) fn update_speeds(&mut self, now: Micros, name: &str, ledger: &Ledger) {
         if let Some(Pool { model, slots, .. }) = self.pools.get_mut(name).filter(|pool| pool.model.is_due(now)) {
             model.update(now, slots, &mut self.slots, ledger);

@@ -1,4 +1,4 @@
-//! Connects the transfers of requests with the [`Paths`] of their pools.
+//! Reports KV transfers to each pool's [`Paths`].
 
 use cairn_index::{Role, WorkerId};
 
@@ -9,7 +9,7 @@ use crate::model::paths::{Pair, Paths, Transfer};
 use crate::model::speeds::time_us;
 use crate::{Micros, Speeds};
 
-/// What a decode worker had done when a transfer began.
+/// A decode worker's state at the start of a transfer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TransferStart {
     pub(crate) reading: Reading,
@@ -41,7 +41,7 @@ impl Fleet {
         self.pools.values_mut().for_each(|pool| pool.paths.forget(worker));
     }
 
-    /// Brings a pool's paths up to date, and gives its decode workers the usual time of a transfer.
+    /// Brings a pool's paths up to date, and gives the decode workers the usual time of a transfer.
     pub(crate) fn update_paths(&mut self, now: Micros, pool: &str) {
         let Some(pool) = self.pools.get_mut(pool) else { return };
         if pool.paths.update(now) {

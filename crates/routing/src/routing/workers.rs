@@ -13,7 +13,7 @@ use crate::{
 pub enum Setting<'a> {
     /// Turns the queue on or off. `None` dispatches all waiting requests, in their order.
     Queue(Option<QueueLimits>),
-    /// Sizes a pool for other SLOs than those of the queue.
+    /// The SLOs for which a pool is sized, in place of the queue's default SLOs.
     PoolTargets(&'a str, Targets),
     /// The policy of a pool; `None` for the default policy.
     PoolPolicy(&'a str, Option<PolicyConfig>),
@@ -27,7 +27,7 @@ pub enum Setting<'a> {
     LearnSpeeds(bool),
 }
 
-/// What a router learns about a worker. Routing ignores the events of unknown workers, except for their facts.
+/// An event of a worker. For an unknown worker, routing ignores all events except `Facts`.
 pub enum WorkerEvent<'a> {
     /// The worker is new, or has other facts. The load is kept.
     Facts(WorkerFacts),
@@ -59,12 +59,12 @@ pub enum WorkerEvent<'a> {
     Probed(Probed),
     /// The answer to [`crate::Examination::Check`].
     Checked(Liveness),
-    /// The answer to [`crate::Examination::Test`]. A test that got no answer in time is [`Ending::Cancelled`].
+    /// The answer to [`crate::Examination::Test`]. A test that timed out is [`Ending::Cancelled`].
     Tested(Ending),
 }
 
 impl Routing {
-    /// Changes a setting. Only a policy can be invalid; the pool then keeps its previous one.
+    /// Changes a setting. Only a policy can be invalid; the pool then keeps the previous policy.
     pub fn configure(&mut self, setting: Setting<'_>) -> Result<(), PolicyError> {
         match setting {
             Setting::Queue(limits) => {

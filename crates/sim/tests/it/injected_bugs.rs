@@ -1,11 +1,11 @@
-//! Injects deliberate bugs and tests that the simulation detects each of them.
+//! Injects deliberate bugs and tests that the simulation detects each bug.
 
 use cairn_sim::{Bug, Plan, run};
 
 /// Number of seeds within which a bug must be detected. The search ends at the first hit, so a high limit costs nothing.
 const SEEDS_MAX: u64 = 2_000;
 
-/// Invariants that a bug may violate first: its own, or that of a consequence.
+/// Invariants that a bug may violate first: the bug's own, or that of a consequence.
 fn expected(bug: Bug) -> &'static [&'static str] {
     match bug {
         Bug::NodeSkipsCommand => &["INV-01"],

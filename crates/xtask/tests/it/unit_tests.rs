@@ -1,4 +1,4 @@
-//! Tests that every unit test runs, and that logic stays where unit tests can reach it.
+//! Tests that every unit test runs, and that logic stays within reach of unit tests.
 
 use std::path::{Path, PathBuf};
 
@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::layers::metadata;
 
-/// The binary has about 180 lines: two for each subcommand, their help, and the allocator.
+/// The binary has about 180 lines: two for each subcommand, the help, and the allocator.
 const BINARY_LINES_MAX: usize = 250;
 
 /// The targets of all crates in the workspace.
@@ -26,8 +26,8 @@ fn rust_files(path: &Path) -> Vec<PathBuf> {
     }
 }
 
-/// The files of a target. One with `main.rs` or `lib.rs` owns that directory. Any other owns its file and the modules
-/// that it declares.
+/// The files of a target. A target with `main.rs` or `lib.rs` owns that directory. Any other owns the root file and the
+/// declared modules.
 fn sources(target: &Value) -> Vec<PathBuf> {
     let root = Path::new(target["src_path"].as_str().unwrap());
     let directory = root.parent().unwrap();

@@ -1,4 +1,4 @@
-//! What one operator command prints, the others accept.
+//! Each operator command accepts the names that the other commands print.
 
 use std::process::Stdio;
 
@@ -137,7 +137,7 @@ fn options_environment_and_configuration_file_are_the_same_for_all() {
 #[test]
 #[ignore = "needs root and network namespaces"]
 fn index_node_on_this_host_is_found_needs_netns() {
-    // The default ports are free on a host of its own.
+    // The default ports are free on a separate host.
     let (hosts, folder) = (Hosts::create("defaults", 1), tempfile::tempdir().unwrap());
     let status = |succeeds: bool| {
         let output = hosts.output(0, CAIRN, &["status", "--json"]);

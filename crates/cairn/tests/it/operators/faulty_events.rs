@@ -75,7 +75,7 @@ fn lost_events_and_another_chat_template_are_explained() {
     let router = router.url();
 
     let fleet = ["--index", &index, "--router", &router, "--agent", &agent];
-    // A rank counts as silent if it computes prompts for ten seconds without an event.
+    // A rank counts as silent after computing prompts for ten seconds without an event.
     let mut seeds = 0..;
     let report = eventually_blocking("the silent rank and the router are found", || {
         load_second_rank(&silent, seeds.next()?);
@@ -100,7 +100,7 @@ fn lost_events_and_another_chat_template_are_explained() {
         "the other rank has no traffic"
     );
 
-    // The agent's configuration file is enough on its host.
+    // The agent's configuration file is enough on the agent's host.
     let file = at.join("agent.toml");
     let local = Report::of(&["--config", file.to_str().unwrap()]);
     assert_eq!(local.at(&format!("{off}#0"))[0].0, "events_off");

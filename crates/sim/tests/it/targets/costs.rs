@@ -7,7 +7,8 @@ use super::stage::{cache_shared_prefix, claim, engine, fleet, serve, teach};
 use crate::scenario::{Arrivals, Client, Limit, Run, Texts, judge};
 use crate::world::{Settings, seconds};
 
-/// Eight turns take 0.25 s on the engine with their prefix, where six short streams run. On the other one, they would take 4 s.
+/// Eight turns take 0.25 s on the engine with the cached prefix, where six short streams run. On the other engine, the
+/// turns would take 4 s.
 fn cached_turns(name: &str, [turns, streams]: [Claim; 2], routers: usize) -> (bool, String) {
     let with_deadline = |claim| Claim {
         deadline: Some(Micros::from_ms(2_500)),
@@ -84,7 +85,7 @@ fn peak_sacrifices_no_responses() {
     }));
 }
 
-/// The turns that four engines serve in 32 s, and the p99 of their first tokens. Conversations have three turns and no pauses.
+/// The turns that four engines serve in 32 s, and the TTFT p99. Conversations have three turns and no pauses.
 fn conversations(users: u32, routers: usize, queue: Option<QueueLimits>) -> (usize, f64) {
     let settings = Settings {
         routers,
@@ -117,8 +118,8 @@ fn queue_keeps_the_throughput_of_conversations() {
     judge([(48, 1), (32, 1), (48, 2)].map(|(users, routers)| {
         let [on, off] = [Some(QueueLimits::default()), None].map(|queue| conversations(users, routers, queue));
         let figures = format!("{users} users, {routers} routers: served and p99 {on:.2?}, and {off:.2?} without queue");
-        // Short turns go first, so first turns may wait somewhat longer than without the queue. With two routers, the p99 depends
-        // on whether the users happen to begin their conversations together.
+        // Short turns go first, so first turns may wait somewhat longer than without the queue. With two routers, the
+        // p99 depends on whether the users happen to begin conversations together.
         let is_prompt = routers > 1 || on.1 <= 2.0 * off.1 + 1.0;
         (10 * on.0 >= 9 * off.0 && is_prompt, figures)
     }));
