@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use cairn_index::{Role, WorkerId};
 use cairn_routing::{
-    Action, Attempts, BreakerState, Claim, Decision, Demand, Ended, Ending, Examination, FrameOutcome, Inquiry, Micros,
-    QueueId, Reach, Refusal, RequestEvent, RequestFacts, ResponseEvent, ReuseByWorker, RouterFrame, Routing,
-    RoutingConfig, Setting, Shown, Status, Task, Ticket, Verdict, WaitReason, Waiting, WorkerEvent, WorkerFacts,
+    Action, AttemptReport, AttemptResult, Attempts, BreakerState, Claim, Decision, Demand, Examination, FrameOutcome,
+    Inquiry, Micros, QueueId, Reach, Refusal, RequestEvent, RequestFacts, ResponseEvent, ReuseByWorker, RouterFrame,
+    Routing, RoutingConfig, Setting, Shown, Status, Task, Ticket, Verdict, WaitReason, Waiting, WorkerEvent,
+    WorkerFacts,
 };
 
 use crate::engine_model::hash::LookupMap;
@@ -314,7 +315,7 @@ impl Router {
 
     /// The attempt of a request has ended. Returns whether [`Occasion::Retry`] has to follow; if not, the router has forgotten the
     /// request. Only a failure of a request that is `repeatable` and that blames a worker can lead to a retry.
-    pub fn end_attempt(&mut self, now: Micros, id: usize, ended: Ended, repeatable: bool) -> bool {
+    pub fn end_attempt(&mut self, now: Micros, id: usize, ended: AttemptReport, repeatable: bool) -> bool {
         let Some(mut open) = self.open.remove(&(id as u64)) else {
             return false;
         };
@@ -324,11 +325,13 @@ impl Router {
         }
         // A copy teaches nothing, and its failure blames no engine.
         let ended = match ended.ending {
-            Ending::Done { .. } if open.is_copy => Ending::Done { cached_tokens: None }.into(),
-            Ending::Failed(_) if open.is_copy => Ending::Refused.into(),
-            Ending::Done { .. } | Ending::Failed(_) | Ending::Cancelled | Ending::Interrupted | Ending::Refused => {
-                ended
-            }
+            AttemptResult::Done { .. } if open.is_copy => AttemptResult::Done { cached_tokens: None }.into(),
+            AttemptResult::Failed(_) if open.is_copy => AttemptResult::Refused.into(),
+            AttemptResult::Done { .. }
+            | AttemptResult::Failed(_)
+            | AttemptResult::Cancelled
+            | AttemptResult::Interrupted
+            | AttemptResult::Refused => ended,
         };
         let retried = ended
             .blamed
@@ -347,9 +350,9 @@ impl Router {
 
     /// The client of a request has left, wherever the request is.
     pub fn cancel(&mut self, now: Micros, id: usize, shown: Shown) {
-        let ended = Ended {
+        let ended = AttemptReport {
             shown,
-            ..Ending::Cancelled.into()
+            ..AttemptResult::Cancelled.into()
         };
         self.end_attempt(now, id, ended, false);
     }

@@ -19,7 +19,7 @@ use std::task::{Poll, ready};
 use std::time::Instant;
 
 use cairn_index::WorkerId;
-use cairn_routing::{Attempts, Ending, Failure, Plan, Refusal, Shown};
+use cairn_routing::{AttemptResult, Attempts, Failure, Plan, Refusal, Shown};
 use http::{HeaderValue, Response, StatusCode, header};
 use tracing::Instrument;
 
@@ -83,15 +83,15 @@ impl Proxy {
             };
             let can_repeat = !upload.as_ref().is_some_and(Upload::has_begun);
             let ending = ending_of(&outcome.sent);
-            let mut failure = ending.and_then(Ending::failure);
-            if ending == Some(Ending::Interrupted) {
+            let mut failure = ending.and_then(AttemptResult::failure);
+            if ending == Some(AttemptResult::Interrupted) {
                 exchange
                     .rollout
                     .iter()
                     .for_each(|rollout| rollout.on_aborted(outcome.worker, &chosen.reservation));
                 failure = Box::pin(self.cause_of_abort(&chosen.fleet, outcome.worker)).await;
             }
-            if ending == Some(Ending::Refused) || failure.is_some() {
+            if ending == Some(AttemptResult::Refused) || failure.is_some() {
                 let unserved = Unserved {
                     outcome: &outcome,
                     failure,
@@ -176,11 +176,11 @@ impl Proxy {
     ) -> Result<Option<Chosen>, ApiError> {
         let worker = unserved.outcome.worker;
         let (failure, reason) = if self.has_model_elsewhere(request, unserved.outcome).await {
-            chosen.reservation.finish(Ending::Refused, Some(worker));
+            chosen.reservation.finish(AttemptResult::Refused, Some(worker));
             attempts.excluded.push(worker);
             (None, "model_moved")
         } else if self.has_corrected_edits(request, chosen, &unserved, exchange).await {
-            chosen.reservation.finish(Ending::Refused, Some(worker));
+            chosen.reservation.finish(AttemptResult::Refused, Some(worker));
             (None, "edit")
         } else if let Some(failure) = unserved.failure {
             log_failure(unserved.outcome, failure, chosen, exchange);

@@ -76,7 +76,7 @@ pub use model::lengths::Length;
 pub use plan::Plan;
 
 pub use health::circuit_breaker::{BreakerState, CircuitBreaker};
-pub use health::outcome::{Cause, End, Ending, Failure, Observed};
+pub use health::outcome::{AttemptResult, Cause, ExchangeEnd, Failure, Observed};
 pub use health::progress::{Counters, Inquiry, Probed};
 pub use health::quarantine::{Death, MAX_FRAME_DEATHS};
 pub use health::retry_budget::{RETRY_FLOOR, RETRY_PERCENT};
@@ -96,9 +96,9 @@ pub use queue::limits::{Occupancy, QueueLimits};
 pub use queue::outcome::{Exit, QueueId, Refusal, WaitReason};
 pub use queue::{DISPATCH_INTERVAL, fit::Fit, fit::Obstacle, scan::Waiting};
 pub use routing::{
-    Action, CONFIRMATION_TTL, Condition, Ended, MAX_FRAME_KEYS, MAX_FRAME_PREFIXES, Reach, RequestEvent, ResponseEvent,
-    Routing, RoutingConfig, Sent, Setting, Shown, Status, Task, Ticket, TimeLimits, Verdict, WATCH_INTERVAL,
-    WorkerEvent,
+    Action, AttemptReport, CONFIRMATION_TTL, Condition, MAX_FRAME_KEYS, MAX_FRAME_PREFIXES, Reach, RequestEvent,
+    ResponseEvent, Routing, RoutingConfig, Sent, Setting, Shown, Status, Task, Ticket, TimeLimits, Verdict,
+    WATCH_INTERVAL, WorkerEvent,
 };
 pub use scaling::demand::{Demand, IN_USE_FOR};
 pub use scaling::sizing::Sizing;

@@ -41,7 +41,7 @@ pub use blame::TimeLimits;
 pub use frames::{MAX_FRAME_KEYS, MAX_FRAME_PREFIXES};
 pub use request_lifecycle::CONFIRMATION_TTL;
 pub use requests::{Action, RequestEvent, Sent};
-pub use responses::{Ended, ResponseEvent};
+pub use responses::{AttemptReport, ResponseEvent};
 pub use status::Status;
 pub use tasks::Task;
 use tasks::Timers;

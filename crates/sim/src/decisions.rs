@@ -3,7 +3,7 @@
 use cairn_blocks::{BlockKey, Chain, Namespace};
 use cairn_fleet::{Occasion, Step, Text};
 use cairn_index::{IndexState, Query, WorkerId, WorkerOverlap};
-use cairn_routing::{Decision, Ending, Observed, Refusal, WorkerEvent};
+use cairn_routing::{AttemptResult, Decision, Observed, Refusal, WorkerEvent};
 
 use crate::model::Event;
 use crate::plan::Bug;
@@ -71,7 +71,7 @@ impl Simulation {
         let has_failed =
             matches!(occasion, Occasion::Retry) && self.requests[call.request.client].kind == Kind::FailsEverywhere;
         if self.plan.bug == Some(Bug::FailureIsProof) && has_failed {
-            let failed = Observed::with_status(500).ending().unwrap_or(Ending::Refused);
+            let failed = Observed::with_status(500).ending().unwrap_or(AttemptResult::Refused);
             let worker = WorkerId(call.prefill_engine as u32);
             self.fleet.routers[call.router].on_worker(now, worker, WorkerEvent::Tested(failed));
         }

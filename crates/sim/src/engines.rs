@@ -9,7 +9,7 @@ use cairn_fleet::engine_model::{
 use cairn_fleet::{State, Step};
 use cairn_ingest::{EngineEvent, EngineHash, EventBatch, Medium, Removed, Stored};
 use cairn_numbers::SplitMix;
-use cairn_routing::{End, Observed};
+use cairn_routing::{ExchangeEnd, Observed};
 
 use crate::model::{Event, Generation, ReplayResponse};
 use crate::plan::{Bug, Plan};
@@ -261,7 +261,7 @@ impl Simulation {
         self.fleet.engines[engine].fixed_answer = match process.up {
             true => (self.now < process.empty_until).then_some(empty),
             false if self.plan.has_sidecars => Some(Observed::with_status(503)),
-            false => Some(Observed::without_response(End::Unreachable)),
+            false => Some(Observed::without_response(ExchangeEnd::Unreachable)),
         };
     }
 
@@ -297,7 +297,7 @@ impl Simulation {
     fn end_calls(&mut self, engine: usize, end: Observed) {
         for call in self.fleet.engines[engine].calls.clone() {
             let has_begun = self.fleet.calls[call].first_byte.is_some();
-            let is_replaced = end.end == Some(End::Cut) && self.plan.has_sidecars && !has_begun;
+            let is_replaced = end.end == Some(ExchangeEnd::Cut) && self.plan.has_sidecars && !has_begun;
             self.fleet
                 .interrupt(call, if is_replaced { Observed::with_status(503) } else { end });
         }
@@ -308,7 +308,7 @@ impl Simulation {
         if self.engines[engine].generation != generation || self.engines[engine].up {
             return;
         }
-        self.end_calls(engine, Observed::without_response(End::Cut));
+        self.end_calls(engine, Observed::without_response(ExchangeEnd::Cut));
         self.fleet.reset(engine, model(&self.plan, engine, &mut self.rng));
         self.set_running(engine, true);
         let process = &mut self.engines[engine];

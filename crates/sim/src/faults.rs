@@ -1,6 +1,6 @@
 //! The faults that the simulation injects, and the recovery at the end of a run.
 
-use cairn_routing::{End, Observed};
+use cairn_routing::{ExchangeEnd, Observed};
 
 use crate::agents::Agent;
 use crate::agents::{engine_url, source_name};
@@ -45,7 +45,7 @@ impl Simulation {
         if !self.engines[engine].up {
             return;
         }
-        self.engine_crash(engine, Some(Observed::without_response(End::Cut)));
+        self.engine_crash(engine, Some(Observed::without_response(ExchangeEnd::Cut)));
         let (generation, span) = (self.engines[engine].generation, self.rng.range(50_000, 1_500_000));
         self.after(span, Event::EngineRevive { engine, generation });
     }
@@ -74,7 +74,7 @@ impl Simulation {
         if self.engines[engine].generation != generation {
             return;
         }
-        let ends = [Observed::with_status(500), Observed::without_response(End::Cut)];
+        let ends = [Observed::with_status(500), Observed::without_response(ExchangeEnd::Cut)];
         let end = ends[self.rng.index(2)];
         // A router that has crashed since it sent the request can't learn of this death.
         let mut calls = self.fleet.engines[engine].calls.iter();
@@ -206,7 +206,7 @@ impl Simulation {
             return;
         }
         self.record("engine is removed", &[engine as u64]);
-        self.engine_crash(engine, Some(Observed::without_response(End::Cut)));
+        self.engine_crash(engine, Some(Observed::without_response(ExchangeEnd::Cut)));
         for agent in 0..self.agents.len() {
             if self.agents[agent].engine == engine && self.agents[agent].up {
                 self.agents[agent].checkpoint = None;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use cairn_fleet::{Outcome, State, Text};
-use cairn_routing::{Claim, Ending, Refusal};
+use cairn_routing::{AttemptResult, Claim, Refusal};
 
 use crate::model::Event;
 use crate::plan::Bug;
@@ -247,7 +247,7 @@ impl Simulation {
         }
         if self.plan.bug == Some(Bug::DoubleRelease) {
             let (now, twin) = (self.us(), self.reserving_calls(router).next());
-            twin.map(|twin| self.fleet.routers[router].end_attempt(now, twin, Ending::Cancelled.into(), false));
+            twin.map(|twin| self.fleet.routers[router].end_attempt(now, twin, AttemptResult::Cancelled.into(), false));
         }
     }
 

@@ -22,13 +22,13 @@ type Window = [Option<u64>; WINDOW];
 
 /// The ends of recent events, by worker and hash.
 #[derive(Default)]
-pub(crate) struct Ends {
+pub(crate) struct EventTails {
     recent: HashMap<(u32, u64), Window>,
     older: HashMap<(u32, u64), Window>,
     pub(crate) seeds: Seeds,
 }
 
-impl Ends {
+impl EventTails {
     /// Calls `take` with the engine's hash and the key of each block that has a key.
     pub(crate) fn keys(&mut self, worker: u32, stored: &Stored, mut take: impl FnMut(u64, u64)) {
         let size = stored.block_size as usize;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashSet, VecDeque};
 use cairn_ingest::{EngineEvent, EngineHash, EventBatch, Medium, Stored};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::content::Ends;
+use crate::content::EventTails;
 use crate::coverage::Coverage;
 use crate::hybrid::{Groups, HitEnds, Stretch};
 use crate::observation::{Counters, Worker};
@@ -149,7 +149,7 @@ pub(crate) struct Pool {
     pub(crate) most_workers: usize,
     pub(crate) by_hash: Method,
     pub(crate) by_content: Method,
-    ends: Ends,
+    ends: EventTails,
     /// The load of all workers, and the time of the next halving.
     load: Load,
     next_half_s: f64,

@@ -49,14 +49,14 @@ pub enum Message {
 }
 
 /// A task of a session ends only with an error.
-type Ended = Result<Infallible, StoreError>;
+type UntilError = Result<Infallible, StoreError>;
 
 /// The connections to a store, which close on drop.
 pub struct Session {
     messages: mpsc::Receiver<Message>,
     /// One sender for each node.
     list_again: Vec<mpsc::Sender<()>>,
-    tasks: JoinSet<Ended>,
+    tasks: JoinSet<UntilError>,
     /// Whether the settings of all nodes can be read.
     has_settings: bool,
     /// Nodes whose settings can't be read, and that have sent no event yet.
@@ -188,7 +188,7 @@ async fn read_events(
     node: usize,
     mut listed: mpsc::Receiver<()>,
     messages: mpsc::Sender<Message>,
-) -> Ended {
+) -> UntilError {
     let (mut awaits_reply, mut is_first) = (false, true);
     loop {
         let value = if awaits_reply {
@@ -251,7 +251,7 @@ struct Commands {
 
 impl Commands {
     /// Lists all keys, then checks the node until another listing is wanted.
-    async fn run(mut self, mut wanted: mpsc::Receiver<()>, ended: mpsc::Sender<()>) -> Ended {
+    async fn run(mut self, mut wanted: mpsc::Receiver<()>, ended: mpsc::Sender<()>) -> UntilError {
         let mut ticks = interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -310,7 +310,7 @@ fn page_of(page: Value) -> Option<(Vec<u8>, Vec<Vec<u8>>)> {
 }
 
 /// Ends when the slots have changed.
-async fn watch_slots(mut connection: Connection, known: Value) -> Ended {
+async fn watch_slots(mut connection: Connection, known: Value) -> UntilError {
     while slots(&mut connection).await?.as_ref() == Some(&known) {
         tokio::time::sleep(CHECK_INTERVAL).await;
     }

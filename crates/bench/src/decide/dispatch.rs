@@ -11,8 +11,8 @@ use anyhow::bail;
 use cairn_blocks::{BlockSize, Chain, Token};
 use cairn_index::{IndexState, Query, WorkerId, WorkerOverlap};
 use cairn_routing::{
-    Action, Claim, DISPATCH_INTERVAL, Ending, Micros, QueueId, RequestEvent, RequestFacts, ResponseEvent, Routing,
-    Sent, Setting, Task, Ticket,
+    Action, AttemptResult, Claim, DISPATCH_INTERVAL, Micros, QueueId, RequestEvent, RequestFacts, ResponseEvent,
+    Routing, Sent, Setting, Task, Ticket,
 };
 use rustix::time::{ClockId, clock_gettime};
 use serde::Serialize;
@@ -172,7 +172,7 @@ impl Fleet {
         while self.running.front().is_some_and(|(end, _)| *end <= self.now)
             && let Some((_, ticket)) = self.running.pop_front()
         {
-            let ended = Ending::Done { cached_tokens: None }.into();
+            let ended = AttemptResult::Done { cached_tokens: None }.into();
             self.routing.handle_end(self.now, ticket, ended);
         }
     }

@@ -7,8 +7,8 @@ use anyhow::anyhow;
 use cairn_blocks::{BlockSize, Chain, Token};
 use cairn_index::{IndexState, Query, WorkerOverlap};
 use cairn_routing::{
-    Action, Ending, Micros, RequestEvent, RequestFacts, ResponseEvent, RouterName, Routing, RoutingConfig, WorkerEvent,
-    WorkerFacts,
+    Action, AttemptResult, Micros, RequestEvent, RequestFacts, ResponseEvent, RouterName, Routing, RoutingConfig,
+    WorkerEvent, WorkerFacts,
 };
 use parking_lot::RwLock;
 use serde::Serialize;
@@ -148,7 +148,7 @@ fn decide_all(
             && let Some(mut ticket) = open.pop_front()
         {
             routing.handle_response(now, &mut ticket, ResponseEvent::FirstToken);
-            let ending = Ending::Done { cached_tokens: Some(0) };
+            let ending = AttemptResult::Done { cached_tokens: Some(0) };
             routing.handle_end(now, ticket, ending.into());
         }
         std::thread::sleep(DECISION_PAUSE);

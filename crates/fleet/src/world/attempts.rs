@@ -3,7 +3,9 @@
 //! In a disaggregated attempt, a prefill engine computes the prompt and holds the blocks. A decode engine then pulls
 //! the blocks and generates the output.
 
-use cairn_routing::{Cause, End, Ended, Ending, Failure, Micros, Observed, ResponseEvent, WorkerEvent};
+use cairn_routing::{
+    AttemptReport, AttemptResult, Cause, ExchangeEnd, Failure, Micros, Observed, ResponseEvent, WorkerEvent,
+};
 
 use super::sequences::Siblings;
 use super::{Event, Fetch, World};
@@ -191,10 +193,10 @@ impl World {
         let cached_tokens = call.cached.get_or_insert(finish.cached).total();
         call.first_byte.get_or_insert(self.now);
         (call.generated, call.output_steps) = (finish.output_tokens, finish.output_steps);
-        let done = Ending::Done {
+        let done = AttemptResult::Done {
             cached_tokens: Some(cached_tokens),
         };
-        let ended = Ended {
+        let ended = AttemptReport {
             output_tokens: Some(call.generated + call.siblings.generated)
                 .filter(|_| !self.engines[call.decode_engine].omits_usage),
             shown: call.shown(),
@@ -216,15 +218,19 @@ impl World {
             router.on_response(self.now, id, ResponseEvent::Aborted);
         }
         // A gateway doesn't tell the picker why a stream ends early.
-        let is_unexplained = router.is_picker && call.first_byte.is_some() && observed.end == Some(End::Cut);
-        let ending = if is_unexplained { Ending::Interrupted } else { ending };
-        let ended = Ended {
+        let is_unexplained = router.is_picker && call.first_byte.is_some() && observed.end == Some(ExchangeEnd::Cut);
+        let ending = if is_unexplained {
+            AttemptResult::Interrupted
+        } else {
+            ending
+        };
+        let ended = AttemptReport {
             blamed,
             shown,
             ..ending.into()
         };
         let is_retried = router.end_attempt(self.now, id, ended, call.first_byte.is_none());
-        if let (Some(worker), Ending::Failed(Failure::Unreachable)) = (blamed, ending) {
+        if let (Some(worker), AttemptResult::Failed(Failure::Unreachable)) = (blamed, ending) {
             router.on_worker(self.now, worker, WorkerEvent::Changed(&|facts| facts.healthy = false));
         }
         if is_retried {

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use cairn_index::Role;
-use cairn_routing::{End, Observed, Setting, WorkerEvent, WorkerFacts};
+use cairn_routing::{ExchangeEnd, Observed, Setting, WorkerEvent, WorkerFacts};
 
 use super::{Fetch, World, new_router};
 use crate::engine_model::ModelConfig;
@@ -113,7 +113,7 @@ impl World {
         let status = self.engines[engine].errors.map(|(status, _)| status);
         self.fail_all(
             calls,
-            status.map_or(Observed::without_response(End::Cut), Observed::with_status),
+            status.map_or(Observed::without_response(ExchangeEnd::Cut), Observed::with_status),
         );
     }
 

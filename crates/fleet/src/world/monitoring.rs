@@ -2,8 +2,8 @@
 
 use cairn_index::WorkerId;
 use cairn_routing::{
-    End, Ending, Examination, FrameOutcome, Inquiry, Liveness, Micros, Observed, Probed, Reach, WATCH_INTERVAL,
-    WorkerEvent,
+    AttemptResult, Examination, ExchangeEnd, FrameOutcome, Inquiry, Liveness, Micros, Observed, Probed, Reach,
+    WATCH_INTERVAL, WorkerEvent,
 };
 
 use super::{Event, FRAME_INTERVAL, TICK, World};
@@ -74,7 +74,7 @@ impl World {
             self.routers[call.router].gives_up(self.now, (*id, call.shown()), movable.as_ref(), &reach)
         });
         for id in watched {
-            self.fail(id, Observed::without_response(End::GivenUp));
+            self.fail(id, Observed::without_response(ExchangeEnd::GivenUp));
         }
         self.schedule_watch();
     }
@@ -115,7 +115,9 @@ impl World {
             let event = match examination {
                 Examination::Check if engine.facts.healthy => WorkerEvent::Checked(Liveness::Alive),
                 Examination::Check => WorkerEvent::Checked(Liveness::Dead),
-                Examination::Test if hangs && engine.fixed_answer.is_none() => WorkerEvent::Tested(Ending::Cancelled),
+                Examination::Test if hangs && engine.fixed_answer.is_none() => {
+                    WorkerEvent::Tested(AttemptResult::Cancelled)
+                }
                 Examination::Test => {
                     let status = if engine.is_full() { QUEUE_FULL } else { 200 };
                     let observed = engine.next_error(None).unwrap_or(Observed::with_status(status));

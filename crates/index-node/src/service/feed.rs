@@ -151,13 +151,13 @@ struct Subscriber {
 }
 
 /// The end of a stream, with the status that is sent to the subscriber, if any.
-struct End(Option<Status>);
+struct Disconnect(Option<Status>);
 
 impl Subscriber {
     async fn run(mut self, index: u64, digest: u64) {
         self.node.metrics.subscribers.inc();
-        let End(status) = match self.serve(index, digest).await {
-            Ok(()) => End(None),
+        let Disconnect(status) = match self.serve(index, digest).await {
+            Ok(()) => Disconnect(None),
             Err(end) => end,
         };
         if let Some(status) = status {
@@ -167,7 +167,7 @@ impl Subscriber {
         self.node.metrics.subscribers.dec();
     }
 
-    async fn send(&self, frame: Frame) -> Result<(), End> {
+    async fn send(&self, frame: Frame) -> Result<(), Disconnect> {
         let frame = v1::FeedFrame {
             applied_index: self.position,
             quorum_age_ms: self.node.consensus.quorum_age_ms(),
@@ -175,21 +175,21 @@ impl Subscriber {
         };
         match tokio::time::timeout(SUBSCRIBER_TIMEOUT, self.frames.send(Ok(frame))).await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) => Err(End(None)),
+            Ok(Err(_)) => Err(Disconnect(None)),
             Err(_) => Err(self.disconnect("stalled")),
         }
     }
 
     /// Ends the stream for a reason that the subscriber can solve by subscribing again.
-    fn disconnect(&self, reason: &'static str) -> End {
+    fn disconnect(&self, reason: &'static str) -> Disconnect {
         Metrics::count(&self.node.metrics.disconnects, reason);
         tracing::info!(subscriber = self.name, reason, "disconnecting a feed subscriber");
-        End(Some(Status::aborted(format!(
+        Disconnect(Some(Status::aborted(format!(
             "disconnected ({reason}): subscribe again from the last applied entry"
         ))))
     }
 
-    async fn serve(&mut self, index: u64, digest: u64) -> Result<(), End> {
+    async fn serve(&mut self, index: u64, digest: u64) -> Result<(), Disconnect> {
         let node = self.node.clone();
         let epoch = node.feed.epoch();
         let mut applied = node.feed.watch();
@@ -237,7 +237,7 @@ impl Subscriber {
             }
             tokio::select! {
                 () = node.stopping.cancelled() => {
-                    return Err(End(Some(Status::unavailable("this node is stopping; subscribe to another one"))));
+                    return Err(Disconnect(Some(Status::unavailable("this node is stopping; subscribe to another one"))));
                 }
                 () = self.frames.closed() => return Ok(()),
                 changed = applied.changed() => {
@@ -265,13 +265,13 @@ impl Subscriber {
     }
 
     /// Sends the state at entry `oldest` or later.
-    async fn send_snapshot(&mut self, oldest: u64) -> Result<(), End> {
+    async fn send_snapshot(&mut self, oldest: u64) -> Result<(), Disconnect> {
         let node = self.node.clone();
         let snapshot = node
             .snapshots
             .get(&node.consensus, |index| index >= oldest && node.feed.reaches(index))
             .await;
-        let failed = |error: String| End(Some(Status::internal(format!("can't create a snapshot: {error}"))));
+        let failed = |error: String| Disconnect(Some(Status::internal(format!("can't create a snapshot: {error}"))));
         let snapshot = snapshot.map_err(failed)?;
         node.metrics.snapshots_sent.inc();
         self.position = snapshot.state.index;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use cairn_facts::EngineMetrics;
 use cairn_index::EngineType;
-use cairn_routing::{Ending, Failure};
+use cairn_routing::{AttemptResult, Failure};
 use memchr::memmem;
 
 use crate::body::Endpoint;
@@ -56,7 +56,7 @@ pub(crate) async fn test_refused(engine: &Engine, upstream: &Upstream) {
     let test = |(edit, endpoint)| async move {
         let (observed, _) = with_edit(engine, endpoint, edit).send(engine, upstream, TIMEOUT).await;
         let is_served = observed.error.or(observed.status) == Some(200);
-        if is_served || observed.ending() == Some(Ending::Failed(Failure::Stalled)) {
+        if is_served || observed.ending() == Some(AttemptResult::Failed(Failure::Stalled)) {
             tracing::info!(
                 engine = engine.url,
                 ?edit,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_index::{EngineType, WorkerId};
-use cairn_routing::{Ending, Examination, Liveness, WorkerEvent};
+use cairn_routing::{AttemptResult, Examination, Liveness, WorkerEvent};
 use http::StatusCode;
 use tokio::task::JoinSet;
 
@@ -105,7 +105,7 @@ async fn check(engine: &Engine, upstream: &Upstream) -> Liveness {
     }
 }
 
-async fn test(worker: &Worker, upstream: &Upstream) -> Ending {
+async fn test(worker: &Worker, upstream: &Upstream) -> AttemptResult {
     let engine = &worker.engine;
     let (endpoint, is_streamed) = engine.last_failed();
     let trial = Probe {
@@ -114,7 +114,7 @@ async fn test(worker: &Worker, upstream: &Upstream) -> Ending {
     };
     let (observed, _) = trial.send(engine, upstream, TEST_TIMEOUT).await;
     match observed.status == Some(StatusCode::NOT_IMPLEMENTED.as_u16()) {
-        true => Ending::Refused,
-        false => observed.ending().unwrap_or(Ending::Cancelled),
+        true => AttemptResult::Refused,
+        false => observed.ending().unwrap_or(AttemptResult::Cancelled),
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cairn_index::{EngineType, Role};
-use cairn_routing::{End, Observed};
+use cairn_routing::{ExchangeEnd, Observed};
 use http::{Method, StatusCode};
 use serde_json::json;
 
@@ -49,14 +49,14 @@ impl Probe {
             Ok((head, body)) => {
                 let mut reader = ResponseReader::new(expected, head.status, &head.headers);
                 reader.push(body.clone());
-                reader.end(End::Complete);
+                reader.end(ExchangeEnd::Complete);
                 match self.endpoint.is_none() && head.status == StatusCode::SERVICE_UNAVAILABLE {
-                    true => (Observed::without_response(End::GivenUp), body),
+                    true => (Observed::without_response(ExchangeEnd::GivenUp), body),
                     false => (reader.observed(), body),
                 }
             }
-            Err(NoResponse::Silence(_)) => (Observed::without_response(End::GivenUp), Bytes::new()),
-            Err(NoResponse::Refusal(_)) => (Observed::without_response(End::Cut), Bytes::new()),
+            Err(NoResponse::Silence(_)) => (Observed::without_response(ExchangeEnd::GivenUp), Bytes::new()),
+            Err(NoResponse::Refusal(_)) => (Observed::without_response(ExchangeEnd::Cut), Bytes::new()),
         }
     }
 

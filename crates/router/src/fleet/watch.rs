@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use cairn_facts::{Activity, EngineMetrics};
 use cairn_index::{EngineType, WorkerId};
-use cairn_routing::{Counters, Ending, Failure, Inquiry, Micros, Probed, WATCH_INTERVAL, WorkerEvent};
+use cairn_routing::{AttemptResult, Counters, Failure, Inquiry, Micros, Probed, WATCH_INTERVAL, WorkerEvent};
 use tokio::task::JoinSet;
 
 use crate::body::Endpoint;
@@ -121,8 +121,8 @@ async fn probe(worker: &Worker, upstream: &Upstream) -> Probed {
     }
     loop {
         match trial.send(&worker.engine, upstream, PROBE_TIMEOUT).await.0.ending() {
-            Some(Ending::Done { .. }) => return Probed::Served,
-            Some(Ending::Failed(Failure::Stalled)) => {}
+            Some(AttemptResult::Done { .. }) => return Probed::Served,
+            Some(AttemptResult::Failed(Failure::Stalled)) => {}
             Some(_) | None => return Probed::Refused,
         }
         // After SGLang's own check has failed, the engine looks paused until a check passes. A paused engine gets no

@@ -22,7 +22,7 @@ use crate::operator::readiness::{ready, ready_without_engines};
 use crate::operator::{adapters, endpoints};
 use crate::pipeline::prepare::RequestHead;
 use crate::pipeline::track::Exchange;
-use crate::pipeline::track::journal::Ended;
+use crate::pipeline::track::journal::RequestSummary;
 use crate::pipeline::waiting_room::Entered;
 use crate::proxy::pass_through::Server;
 use crate::proxy::read_body::discard;
@@ -199,9 +199,9 @@ async fn forward(
             Server::Cairn(clearance) if route.reaches_an_engine() => head.clearance = clearance,
             Server::Cairn(_) => {
                 let response = answer(front, route, &head.method, &head.uri);
-                exchange.journal.end(Ended {
+                exchange.journal.end(RequestSummary {
                     status: response.status().as_u16(),
-                    ..Ended::default()
+                    ..RequestSummary::default()
                 });
                 return Ok(Forwarded::Response(response));
             }

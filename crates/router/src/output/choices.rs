@@ -206,7 +206,7 @@ fn string_at(json: &[u8]) -> &[u8] {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use cairn_routing::End;
+    use cairn_routing::ExchangeEnd;
     use http::{HeaderMap, StatusCode, header};
 
     use super::*;
@@ -230,7 +230,7 @@ mod tests {
             parts.flat_map(|part| reader.push(part)).collect::<Vec<u8>>(),
             body.as_bytes()
         );
-        reader.end(End::Complete);
+        reader.end(ExchangeEnd::Complete);
         let (shown, usage) = (reader.shown(), reader.observed().output_tokens);
         (
             shown.events,

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 use bytes::Bytes;
-use cairn_routing::{End, Ending, Failure, Micros, Observed, Shown};
+use cairn_routing::{AttemptResult, ExchangeEnd, Failure, Micros, Observed, Shown};
 use http::{HeaderMap, StatusCode, header};
 
 use super::choices::Choices;
@@ -44,7 +44,7 @@ pub(crate) struct ResponseReader {
     content: Content,
     /// Reads the events first, if the router has asked for token ids.
     pub recorder: Option<Box<Recorder>>,
-    end: Option<End>,
+    end: Option<ExchangeEnd>,
 }
 
 enum Content {
@@ -121,7 +121,7 @@ impl ResponseReader {
 
     /// The body has ended. Returns the last bytes for the client: a stream that is incomplete gets an error event. Only the first
     /// call counts.
-    pub(crate) fn end(&mut self, mut end: End) -> Bytes {
+    pub(crate) fn end(&mut self, mut end: ExchangeEnd) -> Bytes {
         if self.end.is_some() {
             return Bytes::new();
         }
@@ -136,15 +136,19 @@ impl ResponseReader {
                     last.add(recorder.end(events));
                 }
                 let before = (events.next_number, events.in_long_event);
-                let rest = (end == End::Complete).then(|| events.finish());
+                let rest = (end == ExchangeEnd::Complete).then(|| events.finish());
                 let has_error = events.fault.as_ref().is_some_and(|fault| fault.body.is_some());
                 if events.is_done() || has_error {
                     last.add(rest.unwrap_or_default());
-                    end = End::Complete;
-                } else if end != End::ClientGone {
+                    end = ExchangeEnd::Complete;
+                } else if end != ExchangeEnd::ClientGone {
                     last.add(Bytes::from_static(if before.1 { b"\n\n" } else { b"" }));
                     last.add(cut_event(StreamFormat::of(self.expected.endpoint), before.0));
-                    end = if end == End::Complete { End::Cut } else { end };
+                    end = if end == ExchangeEnd::Complete {
+                        ExchangeEnd::Cut
+                    } else {
+                        end
+                    };
                 }
             }
         }
@@ -166,7 +170,7 @@ impl ResponseReader {
             Content::Events(events) => (
                 events.stage == Stage::Output,
                 None,
-                self.end.or(events.is_done().then_some(End::Complete)),
+                self.end.or(events.is_done().then_some(ExchangeEnd::Complete)),
             ),
             Content::Whole(tail) => (
                 tail.bytes > 0 && output_tokens.is_none(),
@@ -192,13 +196,13 @@ impl ResponseReader {
     /// How the response has ended, as a metric's label, and whether that is a failure. An error status counts with the head.
     pub(crate) fn end_reason(&self) -> (&'static str, bool) {
         let observed = self.observed();
-        match (observed.ending().and_then(Ending::failure), observed.end) {
+        match (observed.ending().and_then(AttemptResult::failure), observed.end) {
             _ if observed.error.is_some() => ("failed", true),
             _ if observed.is_aborted => ("aborted", false),
             (Some(Failure::Empty), _) => ("empty", true),
-            (_, Some(End::Cut | End::GivenUp | End::Unreachable)) => ("upstream_cut", true),
-            (_, Some(End::ClientGone) | None) => ("client_gone", false),
-            (_, Some(End::Complete)) => ("done", false),
+            (_, Some(ExchangeEnd::Cut | ExchangeEnd::GivenUp | ExchangeEnd::Unreachable)) => ("upstream_cut", true),
+            (_, Some(ExchangeEnd::ClientGone) | None) => ("client_gone", false),
+            (_, Some(ExchangeEnd::Complete)) => ("done", false),
         }
     }
 

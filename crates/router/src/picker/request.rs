@@ -31,7 +31,7 @@ use crate::pipeline::prepare::gateway::Gateway;
 use crate::pipeline::prepare::{Prepared, RequestHead};
 use crate::pipeline::send::Attempt;
 use crate::pipeline::track::Exchange;
-use crate::pipeline::track::journal::Ended;
+use crate::pipeline::track::journal::RequestSummary;
 use crate::pipeline::waiting_room::Entered;
 use crate::proxy::read_body::ReadError;
 use crate::proxy::response::{ResponseBody, error_at};
@@ -143,10 +143,10 @@ impl Picker {
             Ok(()) => Ok(()),
             Err(Stop::Ended(status)) => Err(status),
             Err(Stop::Answered(head)) => {
-                exchange.journal.end(Ended {
+                exchange.journal.end(RequestSummary {
                     status: head.response()?.0.as_u16(),
                     error: Some("gateway_answered"),
-                    ..Ended::default()
+                    ..RequestSummary::default()
                 });
                 response::pass(stream, &head).await
             }

@@ -6,7 +6,7 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use cairn_index::WorkerId;
-use cairn_routing::{End, Ending, Failure, Observed, Plan, Shown};
+use cairn_routing::{AttemptResult, ExchangeEnd, Failure, Observed, Plan, Shown};
 use http::{HeaderMap, StatusCode, header};
 use tonic::Status;
 
@@ -113,8 +113,8 @@ async fn await_head(stream: &mut Stream, chosen: &Chosen, watch: &mut Watch) -> 
             biased;
             part = stream.next() => part?,
             worker = poll_fn(|cx| watch.poll_given_up(cx, &chosen.reservation, Shown::default())) => {
-                let ending = Observed::without_response(End::GivenUp).ending();
-                chosen.reservation.finish(ending.unwrap_or(Ending::Cancelled), Some(worker));
+                let ending = Observed::without_response(ExchangeEnd::GivenUp).ending();
+                chosen.reservation.finish(ending.unwrap_or(AttemptResult::Cancelled), Some(worker));
                 return Ok(None);
             }
         };
@@ -178,7 +178,7 @@ fn responder(
         }
         return Some(picked.id);
     };
-    chosen.reservation.finish(Ending::Cancelled, None);
+    chosen.reservation.finish(AttemptResult::Cancelled, None);
     exchange.journal.retry("gateway");
     let retries = &front.proxy.metrics.retries;
     retries.get_or_create(&Reason { reason: "gateway" }).inc();
@@ -204,7 +204,7 @@ async fn relay(stream: &mut Stream, head: &Head, mut tracked: Option<TrackedResp
         tracked.as_mut().map(|tracked| tracked.end(how)).unwrap_or_default()
     };
     if head.is_last {
-        end(&mut tracked, End::Complete);
+        end(&mut tracked, ExchangeEnd::Complete);
         return Ok(());
     }
     let is_duplex = stream.modes.1 == Mode::Duplex;
@@ -227,13 +227,13 @@ async fn relay(stream: &mut Stream, head: &Head, mut tracked: Option<TrackedResp
                 if is_last {
                     let mut all = Pieces::default();
                     all.add(data);
-                    all.add(end(&mut tracked, End::Complete));
+                    all.add(end(&mut tracked, ExchangeEnd::Complete));
                     return stream.send_body(Side::Response, Bytes::from(all), true).await;
                 }
                 stream.send_body(Side::Response, data, false).await?;
             }
             Some((Side::Response, Part::Trailers)) => {
-                let last = end(&mut tracked, End::Complete);
+                let last = end(&mut tracked, ExchangeEnd::Complete);
                 if is_duplex {
                     stream.send_body(Side::Response, last, false).await?;
                 }
@@ -243,7 +243,7 @@ async fn relay(stream: &mut Stream, head: &Head, mut tracked: Option<TrackedResp
             Some((Side::Request, Part::Body { .. } | Part::Trailers)) => {}
             Some((_, Part::Head(_))) => return Err(out_of_order()),
             None => {
-                let error_event = end(&mut tracked, End::GivenUp);
+                let error_event = end(&mut tracked, ExchangeEnd::GivenUp);
                 if is_duplex && !error_event.is_empty() {
                     return stream.send_body(Side::Response, error_event, true).await;
                 }

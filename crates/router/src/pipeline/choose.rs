@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use cairn_index::{WorkerId, WorkerOverlap};
 use cairn_routing::{
-    Attempts, CandidateTerms, Choice, DecisionRecord, Ending, Failure, KeySource, Plan, PolicyConfig, RequestEvent,
-    RequestFacts, Retry, WaitReason,
+    AttemptResult, Attempts, CandidateTerms, Choice, DecisionRecord, Failure, KeySource, Plan, PolicyConfig,
+    RequestEvent, RequestFacts, Retry, WaitReason,
 };
 
 use crate::body::Endpoint;
@@ -268,7 +268,7 @@ impl Chooser {
     /// Ends an attempt that failed at `worker`. Excludes that worker, or all ranks of the engine if the other ranks
     /// would fail too.
     pub(crate) fn failed(&self, chosen: &Chosen, worker: WorkerId, failure: Failure, attempts: &mut Attempts) {
-        chosen.reservation.finish(Ending::Failed(failure), Some(worker));
+        chosen.reservation.finish(AttemptResult::Failed(failure), Some(worker));
         attempts.record_plan(chosen.choice.plan);
         self.exclude(&chosen.fleet, worker, failure, attempts);
     }

@@ -27,7 +27,7 @@ use crate::metrics::{Metrics, PoolLabel, Reason, RequestLabels, status_class};
 use crate::pipeline::aborts::Rollout;
 use crate::pipeline::admit::Admitted;
 use crate::pipeline::prepare::RequestHead;
-use crate::pipeline::track::journal::{Arrival, Ended, Journal, Slow, Wanted};
+use crate::pipeline::track::journal::{Arrival, Journal, RequestSummary, Slow, Wanted};
 use crate::pipeline::track::targets::TargetedRequest;
 use crate::runtime::timers::CoarseTimers;
 
@@ -126,10 +126,10 @@ impl Tracker {
     /// Ends a request with an error from the router.
     pub(crate) fn reject(&self, exchange: &mut Exchange, endpoint: Option<Endpoint>, error: &ApiError) {
         exchange.journal.timeliness.failed(error.status);
-        exchange.journal.end(Ended {
+        exchange.journal.end(RequestSummary {
             status: error.status.as_u16(),
             error: Some(error.code),
-            ..Ended::default()
+            ..RequestSummary::default()
         });
         if let Some(pool) = error.pool.as_deref() {
             self.metrics.no_engine.get_or_create(&PoolLabel::of(pool)).inc();

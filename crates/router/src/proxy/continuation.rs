@@ -20,7 +20,7 @@ mod transcript;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use cairn_routing::End;
+use cairn_routing::ExchangeEnd;
 use futures::future::BoxFuture;
 
 use crate::metrics::interruption::Interruption;
@@ -82,7 +82,7 @@ impl Stream<'_> {
     }
 
     /// The engine's body has ended. Returns the client's next bytes.
-    pub(crate) fn end(&mut self, end: End) -> Bytes {
+    pub(crate) fn end(&mut self, end: ExchangeEnd) -> Bytes {
         *self.upstream = None;
         let mut last = self.tracked.close(end);
         match self.continuation.take() {
@@ -141,7 +141,7 @@ impl Stream<'_> {
                 let last = std::mem::take(last);
                 *self.continuation = None;
                 self.tracked.set_interruption(interruption);
-                self.tracked.end(End::Cut);
+                self.tracked.end(ExchangeEnd::Cut);
                 last
             }
         }))
@@ -155,7 +155,7 @@ impl Stream<'_> {
         let first = self.pass(response.first);
         match self.upstream {
             Some(_) => first,
-            None => [first, self.end(End::Complete)].concat().into(),
+            None => [first, self.end(ExchangeEnd::Complete)].concat().into(),
         }
     }
 }

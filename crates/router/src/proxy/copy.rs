@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cairn_index::EngineType;
-use cairn_routing::{Ending, Plan};
+use cairn_routing::{AttemptResult, Plan};
 
 use super::forward::{self, Recipient};
 use super::state::Proxy;
@@ -64,12 +64,12 @@ impl Proxy {
             };
             // A failure blames no engine: clients' own requests show soon enough whether the engine has a fault.
             let (ending, reason) = match tokio::time::timeout(TIMEOUT, computed).await {
-                Ok(Some(_)) => (Ending::Done { cached_tokens: None }, "done"),
-                Ok(None) | Err(_) => (Ending::Refused, "failed"),
+                Ok(Some(_)) => (AttemptResult::Done { cached_tokens: None }, "done"),
+                Ok(None) | Err(_) => (AttemptResult::Refused, "failed"),
             };
             reservation.finish(ending, None);
             copies.get_or_create(&Reason { reason }).inc();
-            features.count(Feature::HandOver, ending != Ending::Refused);
+            features.count(Feature::HandOver, ending != AttemptResult::Refused);
             drop(span);
         });
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cairn_index::WorkerId;
-use cairn_routing::{End, Ending, Failure};
+use cairn_routing::{AttemptResult, ExchangeEnd, Failure};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Body;
@@ -47,7 +47,7 @@ pub(crate) fn outcome(worker: &Worker, sent: Sent) -> Outcome {
 }
 
 /// How an attempt ends, if the start of the response shows that.
-pub(crate) fn ending_of(sent: &Sent) -> Option<Ending> {
+pub(crate) fn ending_of(sent: &Sent) -> Option<AttemptResult> {
     match sent {
         Ok(response) => response.reader.observed().ending(),
         Err(error) => error.observed().ending(),
@@ -58,13 +58,15 @@ pub(crate) fn ending_of(sent: &Sent) -> Option<Ending> {
 pub(crate) fn status_of(sent: &Sent) -> Result<u16, Failure> {
     match sent {
         Ok(response) => Ok(response.head.status.as_u16()),
-        Err(_) => Err(ending_of(sent).and_then(Ending::failure).unwrap_or(Failure::Broken)),
+        Err(_) => Err(ending_of(sent)
+            .and_then(AttemptResult::failure)
+            .unwrap_or(Failure::Broken)),
     }
 }
 
 /// Whether an engine took a request on and then failed, as opposed to rejecting the request or not being reached.
 pub(crate) fn has_broken(sent: &Sent) -> bool {
-    let failure = ending_of(sent).and_then(Ending::failure);
+    let failure = ending_of(sent).and_then(AttemptResult::failure);
     matches!(failure, Some(Failure::Broken | Failure::Errored | Failure::Empty))
 }
 
@@ -145,7 +147,7 @@ impl StartedResponse {
             let has_ended = data.as_ref().is_none_or(|data| Some(data.len() as u64) == self.length);
             held.add(data.map(|data| self.reader.push(data)).unwrap_or_default());
             if has_ended {
-                held.add(self.reader.end(End::Complete));
+                held.add(self.reader.end(ExchangeEnd::Complete));
                 self.rest = None;
             }
             let is_decided = || self.reader.stage() == Stage::Output || self.reader.observed().ending().is_some();
@@ -176,7 +178,7 @@ impl StartedResponse {
         self.reader = ResponseReader::new(expected, head.status, &head.headers);
         (self.length, self.rest) = (Some(body.len() as u64), None);
         self.first = self.reader.push(body);
-        self.reader.end(End::Complete);
+        self.reader.end(ExchangeEnd::Complete);
     }
 }
 

@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use cairn_routing::End;
+use cairn_routing::ExchangeEnd;
 use hyper::body::{Body, Frame, SizeHint};
 
 use crate::pipeline::track::response::TrackedResponse;
@@ -32,7 +32,7 @@ pub(crate) struct Relay {
 }
 
 impl Relay {
-    fn end(&mut self, end: End) -> Bytes {
+    fn end(&mut self, end: ExchangeEnd) -> Bytes {
         if self.continuation.is_some() {
             return self.stream().end(end);
         }
@@ -66,15 +66,15 @@ impl Relay {
                     Some(_) => self.stream().pass(data),
                 })));
             }
-            Poll::Ready(None) => (End::Complete, None),
-            Poll::Ready(Some(Err(error))) => (End::Cut, Some(error)),
+            Poll::Ready(None) => (ExchangeEnd::Complete, None),
+            Poll::Ready(Some(Err(error))) => (ExchangeEnd::Cut, Some(error)),
             Poll::Pending => {
                 ready!(self.tracked.poll_given_up(cx));
-                (End::GivenUp, None)
+                (ExchangeEnd::GivenUp, None)
             }
         };
         let last = self.end(end);
-        Poll::Ready(Some(match end == End::Complete || self.tracked.has_events() {
+        Poll::Ready(Some(match end == ExchangeEnd::Complete || self.tracked.has_events() {
             true => Ok(last),
             false => Err(RelayError(error)),
         }))
@@ -92,7 +92,7 @@ impl Body for Relay {
                 this.length = this.length.map(|left| left.saturating_sub(data.len() as u64));
                 // A response with a known length ends with the last byte: the server doesn't poll the body again.
                 if this.length == Some(0) {
-                    this.end(End::Complete);
+                    this.end(ExchangeEnd::Complete);
                 }
                 return Poll::Ready(Some(Ok(Frame::data(data))));
             }

@@ -1,6 +1,6 @@
 //! Why an engine sent no response.
 
-use cairn_routing::{End, Observed};
+use cairn_routing::{ExchangeEnd, Observed};
 
 /// A request that got no response.
 #[derive(Debug)]
@@ -25,9 +25,9 @@ impl UpstreamError {
     /// The observations of the attempt.
     pub(crate) fn observed(&self) -> Observed {
         Observed::without_response(match self {
-            Self::Connect(_) => End::Unreachable,
-            Self::Broken(_) => End::Cut,
-            Self::Stalled => End::GivenUp,
+            Self::Connect(_) => ExchangeEnd::Unreachable,
+            Self::Broken(_) => ExchangeEnd::Cut,
+            Self::Stalled => ExchangeEnd::GivenUp,
         })
     }
 }

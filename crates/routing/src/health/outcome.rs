@@ -6,15 +6,15 @@ use crate::{Length, Micros};
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Outcome {
     pub(crate) at: Micros,
-    pub(crate) ending: Ending,
-    pub(crate) by: EndedBy,
+    pub(crate) ending: AttemptResult,
+    pub(crate) by: Initiator,
     /// The output tokens and engine time used; estimated if the engine reported no usage.
     pub(crate) length: Length,
     pub(crate) engine_us: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum EndedBy {
+pub(crate) enum Initiator {
     Client,
     Engine,
     Unknown,
@@ -42,7 +42,7 @@ pub struct Observed {
     /// The engine's number of cached prompt tokens.
     pub cached_tokens: Option<u32>,
     /// How the exchange ended; `None` while still open.
-    pub end: Option<End>,
+    pub end: Option<ExchangeEnd>,
 }
 
 /// A cause that an error message names, and that the status alone doesn't show.
@@ -60,7 +60,7 @@ pub enum Cause {
 
 /// How the exchange with an engine ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum End {
+pub enum ExchangeEnd {
     /// The engine sent the whole response.
     Complete,
     /// The engine accepted no connection.
@@ -75,7 +75,7 @@ pub enum End {
 
 /// The classified outcome of an attempt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Ending {
+pub enum AttemptResult {
     /// The engine served the request. The model learns speeds only from this outcome.
     Done {
         /// `cached_tokens` from the engine's usage report; `None` if not reported.
@@ -126,7 +126,7 @@ pub enum Failure {
 impl Observed {
     /// An attempt that ended without a response.
     #[must_use]
-    pub fn without_response(end: End) -> Self {
+    pub fn without_response(end: ExchangeEnd) -> Self {
         Self {
             end: Some(end),
             ..Self::default()
@@ -138,14 +138,14 @@ impl Observed {
     pub fn with_status(status: u16) -> Self {
         Self {
             status: Some(status),
-            ..Self::without_response(End::Complete)
+            ..Self::without_response(ExchangeEnd::Complete)
         }
     }
 
     /// Classifies the attempt; `None` while the exchange is open without an error. An error counts however the exchange
     /// ends, because most clients disconnect after an error.
     #[must_use]
-    pub fn ending(&self) -> Option<Ending> {
+    pub fn ending(&self) -> Option<AttemptResult> {
         let status = self.status.filter(|status| !(200..300).contains(status));
         let failure = match (status.or(self.error), self.cause) {
             (Some(502 | 503), Some(Cause::NoConnection)) => Failure::Unreachable,
@@ -155,22 +155,22 @@ impl Observed {
             },
             (Some(400), Some(Cause::TooLong)) => Failure::TooLong,
             (Some(404), _) => Failure::NotFound,
-            (Some(400..500), _) => return Some(Ending::Refused),
+            (Some(400..500), _) => return Some(AttemptResult::Refused),
             (Some(_), _) => Failure::Errored,
-            (None, _) if self.is_aborted => return Some(Ending::Interrupted),
+            (None, _) if self.is_aborted => return Some(AttemptResult::Interrupted),
             (None, _) => match self.end? {
-                End::Unreachable => Failure::Unreachable,
-                End::Cut => Failure::Broken,
-                End::GivenUp => Failure::Stalled,
-                End::ClientGone => return Some(Ending::Cancelled),
-                End::Complete if self.is_empty() => Failure::Empty,
-                End::Complete => {
+                ExchangeEnd::Unreachable => Failure::Unreachable,
+                ExchangeEnd::Cut => Failure::Broken,
+                ExchangeEnd::GivenUp => Failure::Stalled,
+                ExchangeEnd::ClientGone => return Some(AttemptResult::Cancelled),
+                ExchangeEnd::Complete if self.is_empty() => Failure::Empty,
+                ExchangeEnd::Complete => {
                     let cached_tokens = self.cached_tokens;
-                    return Some(Ending::Done { cached_tokens });
+                    return Some(AttemptResult::Done { cached_tokens });
                 }
             },
         };
-        Some(Ending::Failed(failure))
+        Some(AttemptResult::Failed(failure))
     }
 
     /// Whether expected output is missing. Even a model that stops at once generates a token, which engines count.
@@ -179,7 +179,7 @@ impl Observed {
     }
 }
 
-impl Ending {
+impl AttemptResult {
     /// How the attempt failed, if another engine might serve the request.
     #[must_use]
     pub fn failure(self) -> Option<Failure> {
@@ -204,7 +204,7 @@ mod tests {
 
     #[test]
     fn head_events_and_end_decide() {
-        let (ok, failed) = (Observed::with_status(200), Ending::Failed);
+        let (ok, failed) = (Observed::with_status(200), AttemptResult::Failed);
         let answer = Observed {
             expects_output: true,
             ..ok
@@ -224,7 +224,7 @@ mod tests {
             ..answer
         };
         let (done, overloaded) = (
-            Ending::Done { cached_tokens: None },
+            AttemptResult::Done { cached_tokens: None },
             failed(Failure::Overloaded { after: None }),
         );
         for (observed, ending) in [
@@ -232,20 +232,26 @@ mod tests {
             (counted(1), done),
             (counted(0), failed(Failure::Empty)),
             (answer, failed(Failure::Empty)),
-            (event(500, Some(End::Complete)), failed(Failure::Errored)),
-            (event(500, Some(End::ClientGone)), failed(Failure::Errored)),
+            (event(500, Some(ExchangeEnd::Complete)), failed(Failure::Errored)),
+            (event(500, Some(ExchangeEnd::ClientGone)), failed(Failure::Errored)),
             (event(503, None), overloaded),
-            (event(400, None), Ending::Refused),
-            (Observed::with_status(422), Ending::Refused),
+            (event(400, None), AttemptResult::Refused),
+            (Observed::with_status(422), AttemptResult::Refused),
             (Observed::with_status(404), failed(Failure::NotFound)),
             (Observed::with_status(502), failed(Failure::Errored)),
             (said(400, Cause::TooLong), failed(Failure::TooLong)),
             (said(400, Cause::Overload), overloaded),
             (said(503, Cause::NoConnection), failed(Failure::Unreachable)),
             (said(500, Cause::NoConnection), failed(Failure::Errored)),
-            (Observed::without_response(End::Cut), failed(Failure::Broken)),
-            (Observed::without_response(End::GivenUp), failed(Failure::Stalled)),
-            (Observed::without_response(End::ClientGone), Ending::Cancelled),
+            (Observed::without_response(ExchangeEnd::Cut), failed(Failure::Broken)),
+            (
+                Observed::without_response(ExchangeEnd::GivenUp),
+                failed(Failure::Stalled),
+            ),
+            (
+                Observed::without_response(ExchangeEnd::ClientGone),
+                AttemptResult::Cancelled,
+            ),
         ] {
             assert_eq!(observed.ending(), Some(ending), "{observed:?}");
         }

@@ -12,7 +12,7 @@ use cairn_index::WorkerId;
 
 use super::transfer::UsualTransfer;
 use crate::{DEFAULT_SPEEDS, Micros, RequestFacts, Speeds};
-use ends::Ends;
+use ends::PathsByWorker;
 
 /// A prefill worker and a decode worker.
 pub(crate) type Pair = (WorkerId, WorkerId);
@@ -114,7 +114,7 @@ impl Path {
 pub(crate) struct Paths {
     pub(crate) usual: UsualTransfer,
     known: BTreeMap<Pair, Path>,
-    ends: Ends,
+    ends: PathsByWorker,
     /// When `ends` was computed, and whether there were transfers since.
     updated: Micros,
     has_news: bool,
@@ -271,7 +271,7 @@ impl Paths {
             return false;
         }
         self.known.retain(|_, path| now.since(path.at) < MEMORY);
-        (self.ends, self.updated, self.has_news) = (Ends::of(&self.known), now, false);
+        (self.ends, self.updated, self.has_news) = (PathsByWorker::of(&self.known), now, false);
         true
     }
 

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use cairn_index::WorkerId;
 
 use crate::fleet::{Fleet, WorkerState};
-use crate::health::outcome::{EndedBy, Outcome};
+use crate::health::outcome::{Initiator, Outcome};
 use crate::health::quarantine::{Incident, Kind, Quarantine};
-use crate::{Ending, Failure, Micros, Plan, Ticket};
+use crate::{AttemptResult, Failure, Micros, Plan, Ticket};
 
 /// Stall time after which a worker counts as dead for the requests that were there when the stall began. A compilation
 /// takes less.
@@ -41,23 +41,23 @@ pub(crate) struct Health {
 }
 
 impl WorkerState {
-    pub(crate) fn on_tested(&mut self, now: Micros, ending: Ending, may_eject: bool) {
+    pub(crate) fn on_tested(&mut self, now: Micros, ending: AttemptResult, may_eject: bool) {
         let (suspicion, breaker) = (&mut self.suspicion, &mut self.circuit_breaker);
-        suspicion.on_tested(matches!(ending, Ending::Done { .. }));
+        suspicion.on_tested(matches!(ending, AttemptResult::Done { .. }));
         match ending {
             // The health checks decide when the worker is back.
             _ if !self.facts.healthy => breaker.on_neutral(),
-            Ending::Failed(Failure::Broken | Failure::Errored | Failure::Empty) => {
+            AttemptResult::Failed(Failure::Broken | Failure::Errored | Failure::Empty) => {
                 breaker.on_failure();
                 breaker.on_proof(now, may_eject);
             }
             // The response comes from a dead engine's proxy, and the check has already opened the breaker.
-            Ending::Failed(Failure::Overloaded { .. }) if suspicion.is_dead => {}
-            Ending::Failed(Failure::Overloaded { after }) => {
+            AttemptResult::Failed(Failure::Overloaded { .. }) if suspicion.is_dead => {}
+            AttemptResult::Failed(Failure::Overloaded { after }) => {
                 suspicion.on_overload_tested(now, true);
                 breaker.on_backpressure(now, after);
             }
-            Ending::Done { .. } => {
+            AttemptResult::Done { .. } => {
                 breaker.on_neutral();
                 if breaker.has_rejected(now) || suspicion.overload(now).is_some() {
                     suspicion.on_overload_tested(now, false);
@@ -66,10 +66,10 @@ impl WorkerState {
                     breaker.on_no_overload();
                 }
             }
-            Ending::Cancelled
-            | Ending::Interrupted
-            | Ending::Refused
-            | Ending::Failed(
+            AttemptResult::Cancelled
+            | AttemptResult::Interrupted
+            | AttemptResult::Refused
+            | AttemptResult::Failed(
                 Failure::Unreachable | Failure::NotFound | Failure::TooLong | Failure::Stalled | Failure::Paused,
             ) => {
                 breaker.on_neutral();
@@ -79,14 +79,14 @@ impl WorkerState {
 }
 
 impl Health {
-    /// `blamed` is as in [`crate::Ended`].
+    /// `blamed` is as in [`crate::AttemptReport`].
     pub(crate) fn judge(&mut self, fleet: &mut Fleet, ticket: &Ticket, outcome: &Outcome, blamed: Option<WorkerId>) {
         let (now, ending) = (outcome.at, outcome.ending);
         let (worker, other) = match (ticket.plan(), blamed) {
             (_, Some(worker)) | (Plan::Whole { worker }, None) => (worker, None),
             (Plan::Split { prefill, decode }, None) => (decode, (ticket.awaited.worker == prefill).then_some(prefill)),
         };
-        if let Ending::Done { .. } = ending {
+        if let AttemptResult::Done { .. } = ending {
             return self.on_served(now, fleet, ticket, worker);
         }
         let is_alone = other.is_none() && !ticket.has_failed_transfer;
@@ -119,25 +119,27 @@ impl Health {
     /// `is_alone`: the ending can't come from the other worker of a split, or from the transfer path.
     fn on_unserved(&mut self, fleet: &mut Fleet, ticket: &Ticket, outcome: &Outcome, worker: WorkerId, is_alone: bool) {
         let (now, ending) = (outcome.at, outcome.ending);
-        let may_eject = ending == Ending::Failed(Failure::Unreachable) && fleet.may_eject(now, worker);
+        let may_eject = ending == AttemptResult::Failed(Failure::Unreachable) && fleet.may_eject(now, worker);
         let Some(state) = fleet.by_id_mut(worker) else {
             return;
         };
         let (suspicion, breaker) = (&mut state.suspicion, &mut state.circuit_breaker);
         let kind = match ending {
-            Ending::Done { .. } | Ending::Refused | Ending::Failed(Failure::NotFound | Failure::TooLong) => {
+            AttemptResult::Done { .. }
+            | AttemptResult::Refused
+            | AttemptResult::Failed(Failure::NotFound | Failure::TooLong) => {
                 return breaker.on_success();
             }
-            Ending::Failed(Failure::Unreachable) if is_alone => return breaker.on_fault(now, may_eject),
+            AttemptResult::Failed(Failure::Unreachable) if is_alone => return breaker.on_fault(now, may_eject),
             // A stalled worker is avoided until it shows progress, and no longer.
-            Ending::Failed(Failure::Stalled | Failure::Paused) => return breaker.on_neutral(),
-            _ if outcome.by == EndedBy::Client => return breaker.on_neutral(),
-            Ending::Cancelled | Ending::Interrupted => {
+            AttemptResult::Failed(Failure::Stalled | Failure::Paused) => return breaker.on_neutral(),
+            _ if outcome.by == Initiator::Client => return breaker.on_neutral(),
+            AttemptResult::Cancelled | AttemptResult::Interrupted => {
                 breaker.on_neutral();
                 suspicion.check();
                 Kind::Interrupted
             }
-            Ending::Failed(Failure::Overloaded { after }) => {
+            AttemptResult::Failed(Failure::Overloaded { after }) => {
                 // Engines also reject single requests, for example by priority.
                 let is_believed = after.is_some() || suspicion.overload(now) != Some(false);
                 match is_alone && is_believed && !suspicion.is_dead {
@@ -147,7 +149,7 @@ impl Health {
                 suspicion.on_failure(true);
                 Kind::Ended
             }
-            Ending::Failed(Failure::Unreachable | Failure::Broken | Failure::Errored | Failure::Empty) => {
+            AttemptResult::Failed(Failure::Unreachable | Failure::Broken | Failure::Errored | Failure::Empty) => {
                 breaker.on_failure();
                 suspicion.on_failure(false);
                 if is_alone && !ticket.fetches {

@@ -7,11 +7,11 @@ use super::ticket::{Awaited, Ticket};
 use crate::choice::risk::RequestSlos;
 use crate::fleet::paths::TransferStart;
 use crate::health::attempts::Spare;
-use crate::health::outcome::{EndedBy, Outcome};
+use crate::health::outcome::{Initiator, Outcome};
 use crate::load::ledger::Progressed;
 use crate::queue::reservations::QueueReservations;
 use crate::units::Sequences;
-use crate::{Ending, Failure, Micros, Phase, Plan, Reason, RequestFacts, Slot, Turn};
+use crate::{AttemptResult, Failure, Micros, Phase, Plan, Reason, RequestFacts, Slot, Turn};
 
 /// Lifetime of a speculative prefix after the request's first token. The blocks exist by then, and the view catches up
 /// within a few hundred milliseconds.
@@ -182,8 +182,8 @@ impl Routing {
             return;
         };
         let usual = model.lengths.usual().map_or(0, |tokens| tokens as u32);
-        let is_done = matches!(outcome.ending, Ending::Done { .. });
-        let is_left = outcome.by != EndedBy::Engine;
+        let is_done = matches!(outcome.ending, AttemptResult::Done { .. });
+        let is_left = outcome.by != Initiator::Engine;
         let (progress, total) = (ticket.progress, outcome.length.total);
         if (is_done || is_left) && (ticket.usage.is_some() || progress.shown.events > 0) {
             model
@@ -262,7 +262,7 @@ impl Routing {
 
     /// Releases a request. `blamed` is the worker that the ending comes from. With `None`, that is the worker that sends the
     /// response, or either worker of a split whose prefill wasn't seen to end.
-    pub(super) fn finish(&mut self, now: Micros, mut ticket: Ticket, ending: Ending, blamed: Option<WorkerId>) {
+    pub(super) fn finish(&mut self, now: Micros, mut ticket: Ticket, ending: AttemptResult, blamed: Option<WorkerId>) {
         let (prefill_worker, decode_worker) = ticket.plan.workers();
         self.catch_up(now);
         let slot = self.ledger.slot_of(ticket.prefill);
@@ -277,7 +277,7 @@ impl Routing {
         if let Some(dispatch) = &ticket.dispatch {
             self.queues.of(&dispatch.pool).settle(now, dispatch, outcome.engine_us);
         }
-        let was_answered = outcome.by == EndedBy::Engine && ending != Ending::Failed(Failure::Stalled);
+        let was_answered = outcome.by == Initiator::Engine && ending != AttemptResult::Failed(Failure::Stalled);
         self.fleet.stop_awaiting(now, awaited, was_answered);
         if let Some(turn) = ticket.turn {
             self.report_turn(now, Turn::later(turn.mark, turn.worker, Phase::Ended));
@@ -288,7 +288,7 @@ impl Routing {
                 state.adapter_slots.on_ended(adapter);
             }
         }
-        if was_waiting && matches!(ending, Ending::Done { .. }) {
+        if was_waiting && matches!(ending, AttemptResult::Done { .. }) {
             self.assume_first_token(now, &mut ticket);
         }
         if ticket.prefill_done.is_none() {
@@ -298,24 +298,24 @@ impl Routing {
             self.ledger.release(now, decode);
         }
         let is_computed = match ending {
-            Ending::Done { .. } => true,
-            Ending::Cancelled | Ending::Interrupted => !was_waiting,
-            Ending::Refused | Ending::Failed(_) => ticket.first_token.is_some(),
+            AttemptResult::Done { .. } => true,
+            AttemptResult::Cancelled | AttemptResult::Interrupted => !was_waiting,
+            AttemptResult::Refused | AttemptResult::Failed(_) => ticket.first_token.is_some(),
         };
         if !is_computed && ticket.prefill_done.is_none() {
             ticket.speculative.inspect(|id| self.caches.speculative.withdraw(*id));
             ticket.approximate.inspect(|id| self.caches.approximate.withdraw(*id));
         }
-        if ticket.first_token.is_none() && matches!(ending, Ending::Done { .. }) {
+        if ticket.first_token.is_none() && matches!(ending, AttemptResult::Done { .. }) {
             self.transfer_worked(now, &ticket, None);
         } else if ticket.first_token.is_none()
-            && ending == Ending::Failed(Failure::Errored)
+            && ending == AttemptResult::Failed(Failure::Errored)
             && blamed != Some(prefill_worker)
         {
             self.transfer_failed(now, &mut ticket);
         }
         self.health.judge(&mut self.fleet, &ticket, &outcome, blamed);
-        if let Ending::Done { cached_tokens } = ending {
+        if let AttemptResult::Done { cached_tokens } = ending {
             self.on_progress(now, decode_worker.unwrap_or(prefill_worker));
             self.on_adapter_output(decode_worker.unwrap_or(prefill_worker), &ticket);
             self.compare_prediction(slot, prefill_worker, &ticket, cached_tokens);

@@ -3,7 +3,7 @@
 use cairn_index::WorkerId;
 
 use super::{Routing, Shown, Ticket};
-use crate::{Attempts, Ending, Load, Micros, Reach, RequestFacts, Times, Verdict, WATCH_INTERVAL};
+use crate::{AttemptResult, Attempts, Load, Micros, Reach, RequestFacts, Times, Verdict, WATCH_INTERVAL};
 
 /// An event of an open request. A repeated event counts once.
 pub enum ResponseEvent<'a> {
@@ -35,9 +35,9 @@ pub enum ResponseEvent<'a> {
 
 /// The end of an attempt.
 #[derive(Clone, Copy, Debug)]
-pub struct Ended {
+pub struct AttemptReport {
     /// The classified outcome.
-    pub ending: Ending,
+    pub ending: AttemptResult,
     /// The worker that the ending comes from. With `None`, that is the worker that sends the response, or either worker of a split
     /// whose prefill wasn't seen to end.
     pub blamed: Option<WorkerId>,
@@ -47,8 +47,8 @@ pub struct Ended {
     pub shown: Shown,
 }
 
-impl From<Ending> for Ended {
-    fn from(ending: Ending) -> Self {
+impl From<AttemptResult> for AttemptReport {
+    fn from(ending: AttemptResult) -> Self {
         Self {
             ending,
             blamed: None,
@@ -84,9 +84,9 @@ impl Routing {
     }
 
     /// Releases a request. Returns the real times of the response.
-    pub fn handle_end(&mut self, now: Micros, mut ticket: Ticket, ended: Ended) -> Times {
+    pub fn handle_end(&mut self, now: Micros, mut ticket: Ticket, ended: AttemptReport) -> Times {
         (ticket.usage, ticket.progress.shown) = (ended.output_tokens, ended.shown);
-        let (times, is_served) = (ticket.times(now), matches!(ended.ending, Ending::Done { .. }));
+        let (times, is_served) = (ticket.times(now), matches!(ended.ending, AttemptResult::Done { .. }));
         if let Some(dispatch) = ticket
             .dispatch
             .as_ref()

@@ -5,12 +5,12 @@ use cairn_index::WorkerId;
 use super::token_count::{Shown, TokenCount};
 use crate::cache::overlay::OverlayId;
 use crate::fleet::{OVERDUE_FACTOR, paths::TransferStart};
-use crate::health::outcome::{EndedBy, Outcome};
+use crate::health::outcome::{Initiator, Outcome};
 use crate::load::adapter_slots::Adapter;
 use crate::load::ledger::ReservationId;
 use crate::model::speeds::time_us;
 use crate::queue::pool::Dispatch;
-use crate::{Ending, Fingerprint, Length, Micros, Plan, Speeds, Times, Turn};
+use crate::{AttemptResult, Fingerprint, Length, Micros, Plan, Speeds, Times, Turn};
 
 /// A response that isn't streamed takes at most this time on an engine that has closed its port.
 const UNSEEN_RESPONSE_MAX: Micros = Micros::from_ms(900_000);
@@ -134,12 +134,12 @@ impl Ticket {
     }
 
     /// The outcome of the request, on a worker with these `speeds` and this number of `running` requests.
-    pub(super) fn outcome(&self, at: Micros, ending: Ending, speeds: &Speeds, running: u32) -> Outcome {
+    pub(super) fn outcome(&self, at: Micros, ending: AttemptResult, speeds: &Speeds, running: u32) -> Outcome {
         let (by, cached) = match ending {
-            Ending::Done { cached_tokens } => (EndedBy::Engine, cached_tokens),
-            Ending::Refused | Ending::Failed(_) => (EndedBy::Engine, None),
-            Ending::Cancelled => (EndedBy::Client, None),
-            Ending::Interrupted => (EndedBy::Unknown, None),
+            AttemptResult::Done { cached_tokens } => (Initiator::Engine, cached_tokens),
+            AttemptResult::Refused | AttemptResult::Failed(_) => (Initiator::Engine, None),
+            AttemptResult::Cancelled => (Initiator::Client, None),
+            AttemptResult::Interrupted => (Initiator::Unknown, None),
         };
         let unseen = (!self.is_streamed).then(|| self.sent.plus(self.ttft));
         let generating = at.since(self.first_token.or(unseen).unwrap_or(at));
@@ -149,7 +149,7 @@ impl Ticket {
         // A parser may have held tokens back. The time is less exact than what a stream has shown.
         let most = if self.max_output > 0 { self.max_output } else { u32::MAX };
         let longest = most.min(if shown.events > 0 { by_time / 2 } else { by_time });
-        if self.usage.is_none() && ending != Ending::Refused && longest > length.longest {
+        if self.usage.is_none() && ending != AttemptResult::Refused && longest > length.longest {
             let total = longest.saturating_mul(sequences);
             length = Length { longest, total };
         }

@@ -4,8 +4,8 @@ use cairn_index::WorkerId;
 
 use super::{Routing, Ticket};
 use crate::{
-    Attempts, BreakerState, Condition, Counters, Ending, Examination, Failure, Fingerprint, Inquiry, Liveness, Micros,
-    Probed, Reach, RequestFacts, Retry, RetryBudget, Verdict,
+    AttemptResult, Attempts, BreakerState, Condition, Counters, Examination, Failure, Fingerprint, Inquiry, Liveness,
+    Micros, Probed, Reach, RequestFacts, Retry, RetryBudget, Verdict,
 };
 
 impl Routing {
@@ -52,12 +52,12 @@ impl Routing {
         }
     }
 
-    /// Call at the end of a test. A test that timed out is [`Ending::Cancelled`].
-    pub(super) fn on_tested(&mut self, now: Micros, worker: WorkerId, ending: Ending) {
+    /// Call at the end of a test. A test that timed out is [`AttemptResult::Cancelled`].
+    pub(super) fn on_tested(&mut self, now: Micros, worker: WorkerId, ending: AttemptResult) {
         let may_eject = self.fleet.may_eject(now, worker);
         if let Some(state) = self.fleet.by_id_mut(worker) {
             state.on_tested(now, ending, may_eject);
-            if state.facts.healthy && matches!(ending, Ending::Done { .. }) {
+            if state.facts.healthy && matches!(ending, AttemptResult::Done { .. }) {
                 self.on_progress(now, worker);
             }
         }

@@ -4,7 +4,7 @@ use cairn_index::WorkerId;
 
 use super::Routing;
 use crate::{
-    Counters, Ending, Liveness, LoadReport, Micros, PolicyConfig, PolicyError, Probed, QueueLimits, Targets,
+    AttemptResult, Counters, Liveness, LoadReport, Micros, PolicyConfig, PolicyError, Probed, QueueLimits, Targets,
     TimeLimits, ViewState, WorkerFacts,
 };
 
@@ -59,8 +59,8 @@ pub enum WorkerEvent<'a> {
     Probed(Probed),
     /// The answer to [`crate::Examination::Check`].
     Checked(Liveness),
-    /// The answer to [`crate::Examination::Test`]. A test that timed out is [`Ending::Cancelled`].
-    Tested(Ending),
+    /// The answer to [`crate::Examination::Test`]. A test that timed out is [`AttemptResult::Cancelled`].
+    Tested(AttemptResult),
 }
 
 impl Routing {

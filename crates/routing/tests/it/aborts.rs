@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use cairn_index::WorkerId;
 use cairn_routing::{
-    Action, Claim, Ending, Micros, QueueId, RequestEvent, RequestFacts, ResponseEvent, Reuse, Routing, Setting, Task,
-    Ticket, WorkerEvent, WorkerFacts,
+    Action, AttemptResult, Claim, Micros, QueueId, RequestEvent, RequestFacts, ResponseEvent, Reuse, Routing, Setting,
+    Task, Ticket, WorkerEvent, WorkerFacts,
 };
 
 use crate::fixtures::{Drive, core, request, served, whole};
@@ -105,7 +105,7 @@ impl Job {
             self.routing
                 .handle_response(self.now, &mut ticket, ResponseEvent::Aborted);
         }
-        self.routing.end(self.now, ticket, Ending::Interrupted);
+        self.routing.end(self.now, ticket, AttemptResult::Interrupted);
         self.fill_slots(engine);
     }
 

@@ -2,7 +2,9 @@
 
 use crate::fixtures::{self, Drive, core, ms, request, workers};
 use cairn_index::{Role, WorkerId};
-use cairn_routing::{Ended, Ending, Failure, Micros, Plan, Reason, RequestFacts, ResponseEvent, Reuse, WorkerFacts};
+use cairn_routing::{
+    AttemptReport, AttemptResult, Failure, Micros, Plan, Reason, RequestFacts, ResponseEvent, Reuse, WorkerFacts,
+};
 
 const NONE: fn(WorkerId) -> Reuse = |_| Reuse::default();
 
@@ -64,11 +66,11 @@ fn split_releases_both_workers_for_every_outcome() {
         facts.decode_serves_whole = false;
     }
     for ending in [
-        Ending::Done { cached_tokens: Some(0) },
-        Ending::Cancelled,
-        Ending::Failed(Failure::Unreachable),
-        Ending::Failed(Failure::Overloaded { after: None }),
-        Ending::Refused,
+        AttemptResult::Done { cached_tokens: Some(0) },
+        AttemptResult::Cancelled,
+        AttemptResult::Failed(Failure::Unreachable),
+        AttemptResult::Failed(Failure::Overloaded { after: None }),
+        AttemptResult::Refused,
     ] {
         for stage in 0..3 {
             let mut routing = core(1, &fleet);
@@ -95,7 +97,7 @@ fn split_releases_both_workers_for_every_outcome() {
             routing.handle_end(
                 ms(3),
                 ticket,
-                Ended {
+                AttemptReport {
                     blamed,
                     ..ending.into()
                 },
@@ -130,7 +132,7 @@ fn pair_with_failing_transfers_is_avoided_for_a_while() {
         avoided.insert(prefill);
         let mut ticket = routing.send(now, &facts, &NONE).1;
         routing.handle_response(now, &mut ticket, ResponseEvent::TransferFailed);
-        routing.end(now, ticket, Ending::Cancelled);
+        routing.end(now, ticket, AttemptResult::Cancelled);
     }
     assert_eq!(avoided.len(), 2, "both prefill workers were tried");
     let at = whole_at.expect("a decode worker serves the whole request once both pairs are avoided");
@@ -172,7 +174,11 @@ fn splits_with(routing: &mut cairn_routing::Routing, rounds: std::ops::Range<u64
         let prefilled = now.plus(ms(1_300));
         routing.handle_response(prefilled, &mut ticket, ResponseEvent::PrefillDone);
         routing.handle_response(prefilled.plus(transfer), &mut ticket, ResponseEvent::FirstToken);
-        routing.end(prefilled.plus(ms(6_000)), ticket, Ending::Done { cached_tokens: None });
+        routing.end(
+            prefilled.plus(ms(6_000)),
+            ticket,
+            AttemptResult::Done { cached_tokens: None },
+        );
         true
     };
     rounds.map(split).collect()

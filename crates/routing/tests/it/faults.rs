@@ -7,8 +7,8 @@ use crate::fixtures;
 use crate::fixtures::{Drive, POOL, core, keys, ms, request, whole, workers};
 use cairn_index::{DegradedReason, Role, SyncState, WorkerId};
 use cairn_routing::{
-    BreakerState, Ending, Failure, IneligibleReason, KeySource, LoadReport, Micros, RequestFacts, ResponseEvent, Reuse,
-    Setting, ViewState, WorkerEvent, WorkerFacts,
+    AttemptResult, BreakerState, Failure, IneligibleReason, KeySource, LoadReport, Micros, RequestFacts, ResponseEvent,
+    Reuse, Setting, ViewState, WorkerEvent, WorkerFacts,
 };
 
 const NONE: fn(WorkerId) -> Reuse = |_| Reuse::default();
@@ -26,26 +26,26 @@ fn aborts_at_every_stage_leave_no_load() {
         };
         let (_, mut ticket) = routing.send(ms(i), &request, &NONE);
         match i % 5 {
-            0 => routing.end(ms(i), ticket, Ending::Cancelled),
+            0 => routing.end(ms(i), ticket, AttemptResult::Cancelled),
             1 => {
                 routing.handle_response(ms(i + 1), &mut ticket, ResponseEvent::FirstToken);
-                routing.end(ms(i + 2), ticket, Ending::Cancelled);
+                routing.end(ms(i + 2), ticket, AttemptResult::Cancelled);
             }
             2 => queued.push(ticket),
             3 => {
                 routing.handle_response(ms(i + 1), &mut ticket, ResponseEvent::FirstToken);
                 routing.handle_response(ms(i + 2), &mut ticket, ResponseEvent::FirstToken);
-                routing.end(ms(i + 2), ticket, Ending::Failed(Failure::Unreachable));
+                routing.end(ms(i + 2), ticket, AttemptResult::Failed(Failure::Unreachable));
                 for w in 0..4 {
                     routing.register(ms(i), WorkerFacts::new(WorkerId(w), POOL));
                 }
             }
-            _ => routing.end(ms(i), ticket, Ending::Done { cached_tokens: Some(0) }),
+            _ => routing.end(ms(i), ticket, AttemptResult::Done { cached_tokens: Some(0) }),
         }
     }
     assert_eq!(routing.status(Micros(0)).reservations(), 200);
     for ticket in queued {
-        routing.end(ms(2_000), ticket, Ending::Cancelled);
+        routing.end(ms(2_000), ticket, AttemptResult::Cancelled);
     }
     assert_eq!(routing.status(Micros(0)).reservations(), 0);
     for w in 0..4 {
@@ -90,7 +90,7 @@ fn expired_reports_never_make_load_negative() {
         }),
     );
     for (worker, ticket) in held {
-        routing.end(ms(60_000), ticket, Ending::Cancelled);
+        routing.end(ms(60_000), ticket, AttemptResult::Cancelled);
         assert!(routing.status(ms(60_000)).load(worker).in_flight() < 20);
     }
     let mut share = [0u32; 4];
@@ -202,7 +202,7 @@ fn missing_cached_tokens_are_corrected_in_twenty_requests() {
         routing.end(
             now.plus(ms(40)),
             ticket,
-            Ending::Done {
+            AttemptResult::Done {
                 cached_tokens: Some(400),
             },
         );
@@ -221,7 +221,7 @@ fn faults_open_the_breaker_and_backpressure_pauses() {
     };
     for i in 0..3 {
         let (_, ticket) = routing.send(ms(i), &only_first, &NONE);
-        routing.end(ms(i), ticket, Ending::Failed(Failure::Unreachable));
+        routing.end(ms(i), ticket, AttemptResult::Failed(Failure::Unreachable));
     }
     assert_eq!(routing.status(ms(3)).breaker(WorkerId(0)), Some(BreakerState::Open));
     for i in 0..10 {
@@ -242,7 +242,7 @@ fn faults_open_the_breaker_and_backpressure_pauses() {
     routing.end(
         ms(5_000),
         ticket,
-        Ending::Failed(Failure::Overloaded { after: Some(ms(2_000)) }),
+        AttemptResult::Failed(Failure::Overloaded { after: Some(ms(2_000)) }),
     );
     assert_eq!(
         routing.status(ms(6_999)).breaker(WorkerId(1)),
@@ -268,7 +268,7 @@ fn removed_worker_leaves_no_load_or_prefixes() {
     routing.handle_worker(ms(1), removed, WorkerEvent::Removed);
     assert_eq!(routing.status(ms(1)).load(removed).in_flight(), 0);
     routing.register(ms(10_000), WorkerFacts::new(WorkerId(9), POOL));
-    routing.end(ms(10_001), ticket, Ending::Done { cached_tokens: Some(0) });
+    routing.end(ms(10_001), ticket, AttemptResult::Done { cached_tokens: Some(0) });
     assert_eq!(routing.status(ms(10_001)).load(WorkerId(9)).in_flight(), 0);
     assert_eq!(routing.status(Micros(0)).reservations(), 0);
     let next = routing.choose(ms(10_002), &facts, &NONE).unwrap();
@@ -295,7 +295,7 @@ fn cache_is_estimated_without_events_or_view() {
         };
         let (first, mut ticket) = routing.send(ms(0), &facts, &NONE);
         routing.handle_response(ms(200), &mut ticket, ResponseEvent::FirstToken);
-        routing.end(ms(300), ticket, Ending::Done { cached_tokens: Some(0) });
+        routing.end(ms(300), ticket, AttemptResult::Done { cached_tokens: Some(0) });
         for i in 1..20 {
             let again = routing.choose(ms(i * 20_000), &facts, &NONE).unwrap();
             assert_eq!(again.plan, first.plan);
@@ -324,7 +324,7 @@ fn equal_text_finds_its_cache_without_tokenizer() {
             ..Reuse::default()
         });
         routing.handle_response(now.plus(ms(100)), &mut ticket, ResponseEvent::FirstToken);
-        routing.end(now.plus(ms(200)), ticket, Ending::Done { cached_tokens: None });
+        routing.end(now.plus(ms(200)), ticket, AttemptResult::Done { cached_tokens: None });
         (whole(&choice), choice.predicted.gpu)
     };
     let system = "you are a helpful assistant who answers in verse; ".repeat(80);
@@ -353,7 +353,7 @@ fn assumed_first_token_ends_prefill_without_learning() {
         before,
         "speeds aren't learned from an assumed first token"
     );
-    routing.end(due.plus(ms(9_000)), ticket, Ending::Done { cached_tokens: None });
+    routing.end(due.plus(ms(9_000)), ticket, AttemptResult::Done { cached_tokens: None });
     assert_eq!(routing.status(due.plus(ms(9_000))).load(WorkerId(0)).in_flight(), 0);
 }
 
@@ -369,7 +369,7 @@ fn prompts_that_end_in_one_step_teach_the_true_speed() {
         for mut ticket in tickets {
             now = now.plus(Micros(300));
             routing.handle_response(now, &mut ticket, ResponseEvent::FirstToken);
-            routing.end(now, ticket, Ending::Done { cached_tokens: None });
+            routing.end(now, ticket, AttemptResult::Done { cached_tokens: None });
         }
     }
     let learned = routing

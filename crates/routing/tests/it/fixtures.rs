@@ -3,8 +3,9 @@
 use cairn_blocks::BlockKey;
 use cairn_index::WorkerId;
 use cairn_routing::{
-    Action, Choice, ChoiceError, Claim, Decision, Ended, Ending, Micros, Plan, RequestEvent, RequestFacts, Reuse,
-    ReuseByWorker, RouterName, Routing, RoutingConfig, Sent, Task, Ticket, Waiting, WorkerEvent, WorkerFacts,
+    Action, AttemptReport, AttemptResult, Choice, ChoiceError, Claim, Decision, Micros, Plan, RequestEvent,
+    RequestFacts, Reuse, ReuseByWorker, RouterName, Routing, RoutingConfig, Sent, Task, Ticket, Waiting, WorkerEvent,
+    WorkerFacts,
 };
 
 pub const POOL: &str = "pool";
@@ -85,10 +86,10 @@ pub fn keep(ticket: Ticket) {
 }
 
 /// The end of a complete response with `tokens` output tokens.
-pub fn served(tokens: u32) -> Ended {
-    Ended {
+pub fn served(tokens: u32) -> AttemptReport {
+    AttemptReport {
         output_tokens: Some(tokens),
-        ..Ending::Done { cached_tokens: None }.into()
+        ..AttemptResult::Done { cached_tokens: None }.into()
     }
 }
 
@@ -110,10 +111,10 @@ pub trait Drive {
     /// Makes a decision that counts, and leaves no load.
     fn send_and_cancel(&mut self, now: Micros, request: &RequestFacts<'_>, reuse: &impl ReuseByWorker) -> Decision {
         let (decision, ticket) = self.send(now, request, reuse);
-        self.end(now, ticket, Ending::Cancelled);
+        self.end(now, ticket, AttemptResult::Cancelled);
         decision
     }
-    fn end(&mut self, now: Micros, ticket: Ticket, ending: Ending);
+    fn end(&mut self, now: Micros, ticket: Ticket, ending: AttemptResult);
     fn register(&mut self, now: Micros, facts: WorkerFacts);
     fn change(&mut self, worker: WorkerId, change: impl Fn(&mut WorkerFacts));
     /// Polls until a request has its turn, and ignores the other tasks.
@@ -137,7 +138,7 @@ impl Drive for Routing {
         }
     }
 
-    fn end(&mut self, now: Micros, ticket: Ticket, ending: Ending) {
+    fn end(&mut self, now: Micros, ticket: Ticket, ending: AttemptResult) {
         self.handle_end(now, ticket, ending.into());
     }
 

@@ -2,8 +2,8 @@
 
 use cairn_index::WorkerId;
 use cairn_routing::{
-    BreakerState, Counters, Ending, Failure, Fingerprint, Inquiry, Probed, RequestFacts, ResponseEvent, Reuse, Routing,
-    Task, Ticket, WorkerEvent, WorkerFacts,
+    AttemptResult, BreakerState, Counters, Failure, Fingerprint, Inquiry, Probed, RequestFacts, ResponseEvent, Reuse,
+    Routing, Task, Ticket, WorkerEvent, WorkerFacts,
 };
 
 use crate::fixtures::{Drive, POOL, core, keep, ms, request, whole};
@@ -46,7 +46,7 @@ fn look(routing: &mut Routing, at_ms: u64) -> Vec<u32> {
 }
 
 fn die(routing: &mut Routing, at_ms: u64, worker: u32, ticket: Ticket) {
-    routing.end(ms(at_ms), ticket, Ending::Failed(Failure::Broken));
+    routing.end(ms(at_ms), ticket, AttemptResult::Failed(Failure::Broken));
     routing.change(WorkerId(worker), |facts| facts.healthy = false);
 }
 
@@ -176,17 +176,17 @@ fn large_group_is_ejected_as_one_engine() {
             // Failures among successes are only a share of failures.
             for _ in 0..16 {
                 let ticket = send_to(&mut routing, 0, worker, 100);
-                routing.end(ms(0), ticket, Ending::Done { cached_tokens: None });
+                routing.end(ms(0), ticket, AttemptResult::Done { cached_tokens: None });
             }
             for _ in 0..8 {
                 let ticket = send_to(&mut routing, 0, worker, 100);
-                routing.end(ms(0), ticket, Ending::Failed(Failure::Unreachable));
+                routing.end(ms(0), ticket, AttemptResult::Failed(Failure::Unreachable));
                 if routing.status(ms(0)).breaker(WorkerId(worker)) == Some(BreakerState::Open) {
                     open += 1;
                     break;
                 }
                 let ticket = send_to(&mut routing, 0, worker, 100);
-                routing.end(ms(0), ticket, Ending::Done { cached_tokens: None });
+                routing.end(ms(0), ticket, AttemptResult::Done { cached_tokens: None });
             }
         }
         open

@@ -3,8 +3,8 @@
 
 use cairn_index::WorkerId;
 use cairn_routing::{
-    Action, Claim, Counters, Ending, Fit, Micros, Obstacle, Reach, RequestEvent, RequestFacts, ResponseEvent, Reuse,
-    RouterName, Routing, Sent, Shown, Ticket, WorkerEvent, WorkerFacts,
+    Action, AttemptResult, Claim, Counters, Fit, Micros, Obstacle, Reach, RequestEvent, RequestFacts, ResponseEvent,
+    Reuse, RouterName, Routing, Sent, Shown, Ticket, WorkerEvent, WorkerFacts,
 };
 
 use crate::fixtures::{Drive, cold, core, ms, request, with_targets, workers};
@@ -125,7 +125,7 @@ fn first_tokens_that_wait_for_a_siblings_steps_make_no_group_slow() {
     for at_ms in (0..20_000).step_by(1_000) {
         let mut ticket = send(&mut routing, at_ms, at_ms as u32 / 1_000 % 8, 100, RequestEvent::Light);
         routing.handle_response(ms(at_ms + 27), &mut ticket, ResponseEvent::FirstToken);
-        routing.end(ms(at_ms + 30), ticket, Ending::Cancelled);
+        routing.end(ms(at_ms + 30), ticket, AttemptResult::Cancelled);
     }
     let _long = send(&mut routing, 20_000, 0, LONG, RequestEvent::Light);
     let mut short = [1, 2, 3].map(|rank| send(&mut routing, 20_100, rank, 40, RequestEvent::Light));

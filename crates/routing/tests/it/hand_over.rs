@@ -2,13 +2,13 @@
 
 use cairn_blocks::BlockKey;
 use cairn_index::WorkerId;
-use cairn_routing::{DrainPhase, Ending, Micros, Plan, RequestFacts, Reuse, Routing, WorkerFacts};
+use cairn_routing::{AttemptResult, DrainPhase, Micros, Plan, RequestFacts, Reuse, Routing, WorkerFacts};
 
 use crate::fixtures::{Drive, keep, keys, named, request, whole, workers};
 
 const LEAVING: WorkerId = WorkerId(0);
 const TOKENS: u32 = 4_096;
-const DONE: Ending = Ending::Done { cached_tokens: None };
+const DONE: AttemptResult = AttemptResult::Done { cached_tokens: None };
 
 fn at(seconds: u64) -> Micros {
     Micros::from_ms(seconds * 1_000)

@@ -32,7 +32,7 @@ fn cold_prompts_use_all_idle_prefill_workers() {
         let took = Micros::from_ms(250 + u64::from(prefill.0) * 3);
         routing.handle_response(now.plus(took), &mut ticket, ResponseEvent::PrefillDone);
         routing.handle_response(now.plus(took), &mut ticket, ResponseEvent::FirstToken);
-        let done = cairn_routing::Ending::Done { cached_tokens: None };
+        let done = cairn_routing::AttemptResult::Done { cached_tokens: None };
         routing.end(now.plus(Micros::from_ms(1_000)), ticket, done);
     }
     assert!(
@@ -75,7 +75,7 @@ fn failed_request_removes_its_speculative_prefix() {
     routing.end(
         Micros(1),
         ticket,
-        cairn_routing::Ending::Failed(cairn_routing::Failure::Unreachable),
+        cairn_routing::AttemptResult::Failed(cairn_routing::Failure::Unreachable),
     );
     let third = routing.choose(Micros(2), &facts, &nothing).unwrap();
     assert_eq!(third.speculative_tokens, 0);

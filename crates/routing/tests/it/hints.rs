@@ -1,7 +1,7 @@
 //! A request that waits for one worker gets few further decisions, and still goes as soon as that worker has room.
 
 use cairn_index::WorkerId;
-use cairn_routing::{Action, Claim, DISPATCH_INTERVAL, Ending, Micros, RequestEvent, Reuse, Routing, Ticket};
+use cairn_routing::{Action, AttemptResult, Claim, DISPATCH_INTERVAL, Micros, RequestEvent, Reuse, Routing, Ticket};
 
 use crate::fixtures::{Drive, core, request, workers};
 
@@ -43,7 +43,7 @@ fn deep_queue_gets_few_decisions() {
 
     assert!(sent.iter().all(|ticket| ticket.predicted() > 0) && sent.len() < 5);
     for ticket in sent.drain(..) {
-        routing.end(at(100), ticket, Ending::Done { cached_tokens: None });
+        routing.end(at(100), ticket, AttemptResult::Done { cached_tokens: None });
     }
     dispatch(&mut routing, at(100), &mut sent);
     assert!(!sent.is_empty(), "the worker has room, and gets no request");

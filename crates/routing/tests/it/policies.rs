@@ -10,8 +10,8 @@ use crate::fixtures::{Drive, POOL, core, request, whole, workers};
 use cairn_index::WorkerId;
 use cairn_routing::policy::Prefix;
 use cairn_routing::{
-    ChoiceError, Ending, Failure, IneligibleReason, Micros, Plan, PolicyConfig, PolicyError, Reason, RequestFacts,
-    ResponseEvent, Reuse, Routing, Setting,
+    AttemptResult, ChoiceError, Failure, IneligibleReason, Micros, Plan, PolicyConfig, PolicyError, Reason,
+    RequestFacts, ResponseEvent, Reuse, Routing, Setting,
 };
 
 const NONE: fn(WorkerId) -> Reuse = |_| Reuse::default();
@@ -58,7 +58,7 @@ fn failing_workers_are_used_as_last_resort() {
         for _ in 0..40 {
             let request = facts(policy, b"t");
             let (_, ticket) = routing.send(Micros(0), &request, &NONE);
-            routing.end(Micros(0), ticket, Ending::Failed(Failure::Unreachable));
+            routing.end(Micros(0), ticket, AttemptResult::Failed(Failure::Unreachable));
         }
         let choice = routing.choose(Micros(1), &facts(policy, b"t"), &NONE).unwrap();
         assert_eq!(choice.reason, Reason::LastResort, "{policy}");
@@ -142,7 +142,7 @@ fn sequential_requests_are_spread_evenly() {
                 let (choice, mut ticket) = routing.send(now, &request, &NONE);
                 let at = now.plus(choice.terms.ttft());
                 routing.handle_response(at, &mut ticket, ResponseEvent::FirstToken);
-                routing.end(at, ticket, Ending::Done { cached_tokens: Some(0) });
+                routing.end(at, ticket, AttemptResult::Done { cached_tokens: Some(0) });
                 share[whole(&choice).0 as usize] += 1;
             }
             let (low, high) = (n / 4 * 4 / 5, n / 4 * 6 / 5);
@@ -175,7 +175,7 @@ fn concurrent_requests_are_spread_by_load_aware_policies() {
         }
         assert!(share.iter().all(|s| (20..=30).contains(s)), "{policy}: {share:?}");
         for ticket in tickets {
-            routing.end(Micros(1), ticket, Ending::Cancelled);
+            routing.end(Micros(1), ticket, AttemptResult::Cancelled);
         }
         assert_eq!(routing.status(Micros(0)).reservations(), 0);
     });
@@ -242,7 +242,7 @@ fn records_reproduce_every_decision() {
                 routing.end(
                     Micros::from_ms(i * 7 + 6),
                     ticket,
-                    Ending::Done { cached_tokens: Some(8) },
+                    AttemptResult::Done { cached_tokens: Some(8) },
                 );
             } else {
                 fixtures::keep(ticket);
@@ -446,7 +446,7 @@ fn with_history(policy: PolicyConfig, requests: u32) -> Routing {
         if n % 3 == 0 {
             fixtures::keep(ticket);
         } else {
-            let ending = Ending::Done { cached_tokens: None };
+            let ending = AttemptResult::Done { cached_tokens: None };
             routing.end(now.plus(Micros(9_000)), ticket, ending);
         }
     }

@@ -3,7 +3,7 @@
 use crate::fixtures::{Drive, core, keys, request, served, whole, workers};
 use cairn_blocks::BlockKey;
 use cairn_index::{Role, WorkerId};
-use cairn_routing::{Ending, Micros, RequestFacts, ResponseEvent, Reuse, Routing, Ticket, WorkerFacts};
+use cairn_routing::{AttemptResult, Micros, RequestFacts, ResponseEvent, Reuse, Routing, Ticket, WorkerFacts};
 
 const PREFIX_BLOCKS: u64 = 80;
 const PROMPT: u32 = 1_320;
@@ -28,7 +28,7 @@ fn run_burst(facts: &[WorkerFacts], gap: Micros, requests: u64) -> (Vec<(WorkerI
         while let Some(at) = running.iter().position(|(end, _)| *end <= now) {
             let (end, mut ticket) = running.remove(at);
             routing.handle_response(end, &mut ticket, ResponseEvent::FirstToken);
-            routing.end(end, ticket, Ending::Done { cached_tokens: None });
+            routing.end(end, ticket, AttemptResult::Done { cached_tokens: None });
         }
         let prompt = prompt(i);
         let facts = RequestFacts {

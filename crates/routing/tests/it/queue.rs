@@ -2,8 +2,8 @@
 
 use cairn_index::{WorkerId, WorkerOverlap};
 use cairn_routing::{
-    Action, Claim, Ended, Ending, Fit, IneligibleReason, Micros, Obstacle, RequestEvent, RequestFacts, ResponseEvent,
-    Routing, Sent, Shown,
+    Action, AttemptReport, AttemptResult, Claim, Fit, IneligibleReason, Micros, Obstacle, RequestEvent, RequestFacts,
+    ResponseEvent, Routing, Sent, Shown,
 };
 
 use crate::fixtures::{Drive, core, keep, request, served, workers};
@@ -114,9 +114,9 @@ fn tenant_pays_for_retries_and_for_responses_that_it_leaves() {
                 routing.handle_end(
                     now,
                     ticket,
-                    Ended {
+                    AttemptReport {
                         shown: Shown::of_events(events),
-                        ..Ending::Cancelled.into()
+                        ..AttemptResult::Cancelled.into()
                     },
                 );
             }
@@ -133,12 +133,12 @@ fn tenant_pays_for_retries_and_for_responses_that_it_leaves() {
 fn tenant_pays_only_for_the_time_that_its_choices_can_have_taken() {
     // The other tenant has one complete response of 3.2 s.
     for (choices, ending, seconds, has_used_more) in [
-        (1, Ending::Refused, 10, false),
-        (20_000, Ending::Refused, 10, false),
-        (u32::MAX, Ending::Refused, 1, false),
-        (20_000, Ending::Cancelled, 1, false),
-        (u32::MAX, Ending::Done { cached_tokens: None }, 1, false),
-        (20_000, Ending::Cancelled, 60, true),
+        (1, AttemptResult::Refused, 10, false),
+        (20_000, AttemptResult::Refused, 10, false),
+        (u32::MAX, AttemptResult::Refused, 1, false),
+        (20_000, AttemptResult::Cancelled, 1, false),
+        (u32::MAX, AttemptResult::Done { cached_tokens: None }, 1, false),
+        (20_000, AttemptResult::Cancelled, 60, true),
     ] {
         let (routing, mut now) = (&mut core(1, &workers(1)), Micros(1));
         for (tenant, choices, time_ms, ended) in

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use cairn_index::{DegradedReason, Role, SyncState, WorkerId};
 use cairn_routing::{
-    CandidateTerms, DecisionRecord, Ending, Failure, IneligibleReason, KeySource, LoadReport, Micros, PolicyConfig,
-    RequestFacts, ResponseEvent, Reuse, Routing, Setting, WorkerEvent, WorkerFacts,
+    AttemptResult, CandidateTerms, DecisionRecord, Failure, IneligibleReason, KeySource, LoadReport, Micros,
+    PolicyConfig, RequestFacts, ResponseEvent, Reuse, Routing, Setting, WorkerEvent, WorkerFacts,
 };
 use cairn_testkit::golden;
 use rand::rngs::SmallRng;
@@ -52,8 +52,11 @@ fn ineligible_workers() -> Routing {
     let mut routing = core(7, &fleet);
     let outcomes = [
         (5, None),
-        (6, Some(Ending::Failed(Failure::Unreachable))),
-        (7, Some(Ending::Failed(Failure::Overloaded { after: Some(ms(5_000)) }))),
+        (6, Some(AttemptResult::Failed(Failure::Unreachable))),
+        (
+            7,
+            Some(AttemptResult::Failed(Failure::Overloaded { after: Some(ms(5_000)) })),
+        ),
     ];
     for (worker, ending) in outcomes {
         let excluded: Vec<WorkerId> = (0..10).filter(|w| *w != worker).map(WorkerId).collect();
@@ -105,7 +108,7 @@ fn fail_transfers(routing: &mut Routing, request: &RequestFacts<'_>) {
         let (_, mut ticket) = routing.send(ms(2 + i), request, &|_: WorkerId| Reuse::default());
         routing.handle_response(ms(2 + i), &mut ticket, ResponseEvent::TransferFailed);
         routing.handle_response(ms(2 + i), &mut ticket, ResponseEvent::TransferFailed);
-        routing.end(ms(2 + i), ticket, Ending::Cancelled);
+        routing.end(ms(2 + i), ticket, AttemptResult::Cancelled);
     }
 }
 
@@ -125,7 +128,7 @@ fn record_with_slow_pairs() -> Value {
         let (_, mut ticket) = routing.send(ms(at), &one_pair, &|_: WorkerId| Reuse::default());
         routing.handle_response(ms(at + 1_300), &mut ticket, ResponseEvent::PrefillDone);
         routing.handle_response(ms(at + 1_300 + transfer_ms), &mut ticket, ResponseEvent::FirstToken);
-        routing.end(ms(at + 1_300 + transfer_ms), ticket, Ending::Cancelled);
+        routing.end(ms(at + 1_300 + transfer_ms), ticket, AttemptResult::Cancelled);
     }
     entry(&mut routing, ms(13_900), &facts)
 }

@@ -2,8 +2,8 @@
 
 use cairn_index::WorkerId;
 use cairn_routing::{
-    Action, Attempts, Claim, Ending, Examination, Failure, Liveness, Micros, RETRY_FLOOR, RequestEvent, RequestFacts,
-    Retry, Reuse, Routing, Task, WorkerEvent,
+    Action, AttemptResult, Attempts, Claim, Examination, Failure, Liveness, Micros, RETRY_FLOOR, RequestEvent,
+    RequestFacts, Retry, Reuse, Routing, Task, WorkerEvent,
 };
 
 use crate::fixtures::{Drive, core, request, whole, workers};
@@ -56,7 +56,7 @@ fn retry_after_an_error_waits_for_the_check_that_poll_asks_for() {
     };
     let (_, ticket) = routing.send(NOW, &first, &NONE);
     assert!(routing.poll_timeout() > NOW);
-    routing.end(NOW, ticket, Ending::Failed(Failure::Errored));
+    routing.end(NOW, ticket, AttemptResult::Failed(Failure::Errored));
     let attempts = &mut after(Failure::Errored);
     let Action::Later(later) = retry(&mut routing, NOW, &request(10), attempts) else {
         panic!("the retry didn't wait")

@@ -2,8 +2,8 @@
 
 use cairn_index::WorkerId;
 use cairn_routing::{
-    Action, Claim, Ending, Fit, Obstacle, Reach, RequestEvent, RequestFacts, ResponseEvent, Reuse, RouterName, Routing,
-    Sent, Shown, Ticket,
+    Action, AttemptResult, Claim, Fit, Obstacle, Reach, RequestEvent, RequestFacts, ResponseEvent, Reuse, RouterName,
+    Routing, Sent, Shown, Ticket,
 };
 
 use crate::fixtures::{Drive, cold, core, ms, request, with_targets, workers};
@@ -118,7 +118,7 @@ fn harmful_prompt_waits_only_within_its_own_target() {
     }
     assert!(!waits(&mut routing, 65_000, LONG, background), "they have gained slack");
     for ticket in tickets.into_iter().chain(start(&mut routing, 65_000, 0, true)) {
-        routing.end(ms(65_000), ticket, Ending::Cancelled);
+        routing.end(ms(65_000), ticket, AttemptResult::Cancelled);
     }
     assert!(!waits(&mut routing, 65_000, LONG, with_targets()), "they have ended");
 }

@@ -2,8 +2,8 @@
 
 use cairn_index::WorkerId;
 use cairn_routing::{
-    Action, Claim, Ended, Ending, Fit, LoadReport, Micros, Reach, RequestEvent, RequestFacts, ResponseEvent, Reuse,
-    Routing, Sent, Shown, Ticket, WorkerEvent,
+    Action, AttemptReport, AttemptResult, Claim, Fit, LoadReport, Micros, Reach, RequestEvent, RequestFacts,
+    ResponseEvent, Reuse, Routing, Sent, Shown, Ticket, WorkerEvent,
 };
 
 use crate::fixtures::{core, request, served, workers};
@@ -60,7 +60,7 @@ impl Bench {
         for _ in 0..32 {
             let mut ticket = bench.start(stream, &request(10));
             bench.run(&mut ticket, stream, 1..401);
-            let ended = Ended {
+            let ended = AttemptReport {
                 shown: stream(401),
                 ..served(401)
             };
@@ -207,7 +207,9 @@ fn choices_share_their_steps_and_count_as_the_engine_counts_them() {
         let step_us = speeds.step_us + 8 * speeds.sequence_ns / 1_000;
         assert!((54_000..66_000).contains(&step_us), "{prompts} prompts: {speeds:?}");
         let ticket = bench.start(PLAIN, &facts);
-        bench.routing.handle_end(bench.now, ticket, Ending::Cancelled.into());
+        bench
+            .routing
+            .handle_end(bench.now, ticket, AttemptResult::Cancelled.into());
         assert_eq!(bench.routing.status(bench.now).load(WORKER).own, Default::default());
     }
 }
@@ -248,7 +250,9 @@ fn choices_that_have_ended_are_no_load() {
         );
     }
     for ticket in tickets {
-        bench.routing.handle_end(bench.now, ticket, Ending::Cancelled.into());
+        bench
+            .routing
+            .handle_end(bench.now, ticket, AttemptResult::Cancelled.into());
     }
     assert_eq!(bench.routing.status(bench.now).load(WORKER).own, Default::default());
 }

@@ -1,11 +1,13 @@
 //! Observations that look like something else, and must not mislead a router for long.
 
 use cairn_index::WorkerId;
-use cairn_routing::{Ending, LoadReport, Micros, Phase, RequestFacts, ResponseEvent, Reuse, Routing, WorkerEvent};
+use cairn_routing::{
+    AttemptResult, LoadReport, Micros, Phase, RequestFacts, ResponseEvent, Reuse, Routing, WorkerEvent,
+};
 
 use crate::fixtures::{Drive, core, keys, request, workers};
 
-const DONE: Ending = Ending::Done { cached_tokens: None };
+const DONE: AttemptResult = AttemptResult::Done { cached_tokens: None };
 const PREFILL_US: f64 = 1.4e6;
 
 /// Serves a prompt on one of four workers. The first token comes after this `share` of the usual time, and after `report`.
@@ -67,7 +69,7 @@ fn short_prompts_that_differ_only_at_their_end_have_lost_nothing() {
                 ..Reuse::default()
             };
             let (_, ticket) = routing.send(now, &facts, &reuse);
-            routing.end(now, ticket, Ending::Cancelled);
+            routing.end(now, ticket, AttemptResult::Cancelled);
         }
         let turns = routing.frame(Micros::from_ms(2_000)).turns;
         let last = turns.iter().rfind(|turn| turn.phase == Phase::Started).unwrap();
@@ -103,7 +105,7 @@ fn prompt_that_misses_a_state_or_a_large_block_has_lost_nothing() {
                 ..Reuse::default()
             };
             let (_, ticket) = routing.send(now, &facts, &reuse);
-            routing.end(now, ticket, Ending::Cancelled);
+            routing.end(now, ticket, AttemptResult::Cancelled);
         }
         let turns = routing.frame(Micros::from_ms(2_000)).turns;
         let last = turns.iter().rfind(|turn| turn.phase == Phase::Started).unwrap();

@@ -14,7 +14,7 @@ use cairn_fleet::{Occasion, Router, Settings, Step};
 use cairn_index::{HolderId, Overlap, Residency, Stored as Outcome, Tier, WorkerId, WorkerOverlap};
 use cairn_ingest::{EngineEvent, EngineHash, EventBatch, Millis, Removed, ReplayEnd, Source, Stored};
 use cairn_routing::{
-    Claim, Ending, Micros, RequestFacts, ResponseEvent, RouterName, RoutingConfig, WorkerEvent, WorkerFacts,
+    AttemptResult, Claim, Micros, RequestFacts, ResponseEvent, RouterName, RoutingConfig, WorkerEvent, WorkerFacts,
 };
 use cairn_testkit::instructions::{Counter, counting};
 use cairn_testkit::{SplitMix, env_or, metric, rig, sources};
@@ -247,7 +247,12 @@ fn choose(counter: &mut Counter) -> (u64, u64) {
             assert!(matches!(step, Step::Send(..)));
             if let Some(earlier) = i.checked_sub(64) {
                 router.on_response(now, earlier, ResponseEvent::FirstToken);
-                router.end_attempt(now, earlier, Ending::Done { cached_tokens: Some(0) }.into(), false);
+                router.end_attempt(
+                    now,
+                    earlier,
+                    AttemptResult::Done { cached_tokens: Some(0) }.into(),
+                    false,
+                );
             }
         }
         400

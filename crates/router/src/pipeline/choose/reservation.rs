@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use cairn_index::WorkerId;
 use cairn_routing::{
-    Attempts, Ended, Ending, Length, Micros, Plan, Reach, ResponseEvent, Shown, Speeds, Ticket, Times, Verdict,
+    AttemptReport, AttemptResult, Attempts, Length, Micros, Plan, Reach, ResponseEvent, Shown, Speeds, Ticket, Times,
+    Verdict,
 };
 use parking_lot::Mutex;
 
@@ -152,15 +153,15 @@ impl Reservation {
 
     /// Releases the reservation, once. `blamed` is the worker that caused the ending. Returns the learned speeds of the
     /// worker that computed the prompt.
-    pub(crate) fn finish(&self, ending: Ending, blamed: Option<WorkerId>) -> Option<Speeds> {
+    pub(crate) fn finish(&self, ending: AttemptResult, blamed: Option<WorkerId>) -> Option<Speeds> {
         let ticket = self.ticket.lock().take()?;
         let (Plan::Whole { worker } | Plan::Split { prefill: worker, .. }) = ticket.plan();
         let ending = match (ending, &self.origin) {
-            (Ending::Cancelled, Some(origin)) if origin.has_gateway => Ending::Interrupted,
+            (AttemptResult::Cancelled, Some(origin)) if origin.has_gateway => AttemptResult::Interrupted,
             _ => ending,
         };
-        let (usage, is_done) = (*self.usage.lock(), matches!(ending, Ending::Done { .. }));
-        let ended = Ended {
+        let (usage, is_done) = (*self.usage.lock(), matches!(ending, AttemptResult::Done { .. }));
+        let ended = AttemptReport {
             ending,
             blamed,
             output_tokens: usage.output_tokens,
@@ -192,6 +193,6 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.finish(Ending::Cancelled, None);
+        self.finish(AttemptResult::Cancelled, None);
     }
 }

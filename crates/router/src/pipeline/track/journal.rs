@@ -89,7 +89,7 @@ pub(crate) struct Arrival<'a> {
 
 /// How a request ended.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Ended {
+pub(crate) struct RequestSummary {
     /// Status of the response.
     pub status: u16,
     /// Code of the router's own error, or how the response broke.
@@ -261,7 +261,7 @@ impl Journal {
     }
 
     /// Completes the root span and writes the access log line.
-    pub(crate) fn end(&mut self, ended: Ended) {
+    pub(crate) fn end(&mut self, ended: RequestSummary) {
         if let Some(followed) = self.followed.take() {
             followed.end(ended.outcome(), ended.fate(), ended.prefilled, ended.cached_tokens);
         }
@@ -300,15 +300,15 @@ impl Journal {
 
 impl Drop for Journal {
     fn drop(&mut self) {
-        self.end(Ended {
+        self.end(RequestSummary {
             status: CLIENT_GONE,
             error: Some("client_gone"),
-            ..Ended::default()
+            ..RequestSummary::default()
         });
     }
 }
 
-impl Ended {
+impl RequestSummary {
     pub(super) fn outcome(&self) -> Outcome {
         match (self.status, self.output_tokens) {
             (429 | CLIENT_GONE, _) => Outcome::Unknown,
@@ -374,7 +374,12 @@ fn integer(value: u64) -> i64 {
 
 impl Entries {
     /// Why the trace is exported in any case.
-    fn notable(&self, duration: Duration, ended: Ended, outcome: Option<TargetOutcome>) -> Option<&'static str> {
+    fn notable(
+        &self,
+        duration: Duration,
+        ended: RequestSummary,
+        outcome: Option<TargetOutcome>,
+    ) -> Option<&'static str> {
         // Both windows get every request, even a request that is notable for another reason.
         let takes_long = self.slow.duration.add(micros(duration));
         let starts_late = self
@@ -401,7 +406,7 @@ impl Entries {
 
     /// The root span's attributes: Cairn's own, and the attributes from OpenTelemetry's conventions for HTTP servers
     /// and for generative AI.
-    fn attributes(&self, ended: Ended, notable: Option<&'static str>) -> Vec<KeyValue> {
+    fn attributes(&self, ended: RequestSummary, notable: Option<&'static str>) -> Vec<KeyValue> {
         let text = |key: &'static str, value: Option<&str>| value.map(|value| KeyValue::new(key, value.to_owned()));
         let label = |key: &'static str, value: Option<&'static str>| value.map(|value| KeyValue::new(key, value));
         let number = |key: &'static str, value: Option<u64>| value.map(|value| KeyValue::new(key, integer(value)));
@@ -462,7 +467,7 @@ impl Entries {
     }
 
     /// Writes the access log line. `cairn replay` reads the line's times and token counts.
-    fn log(&self, duration: Duration, ended: Ended, targeted: Option<&TargetedRequest>) {
+    fn log(&self, duration: Duration, ended: RequestSummary, targeted: Option<&TargetedRequest>) {
         let [target_ttft_ms, target_tpot_ms] = targeted.map(TargetedRequest::targets_ms).unwrap_or_default();
         let arrived_at = DateTime::<Utc>::from(self.arrived_at).to_rfc3339_opts(SecondsFormat::Micros, true);
         let account = self.account.as_ref();

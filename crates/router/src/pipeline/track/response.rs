@@ -6,11 +6,11 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use cairn_index::WorkerId;
-use cairn_routing::{End, Ending, Failure, KeySource};
+use cairn_routing::{AttemptResult, ExchangeEnd, Failure, KeySource};
 use http::HeaderMap;
 
 use super::cache_feedback::CacheFeedback;
-use super::journal::{Ended, Journal};
+use super::journal::{Journal, RequestSummary};
 use super::watch::Watch;
 use super::{Exchange, Tracker, add_debug_headers};
 use crate::headers::REQUEST_ID;
@@ -187,7 +187,7 @@ impl TrackedResponse {
 
     /// The engine's body has ended. Returns the last bytes for the client. Records the outcome and releases what the request
     /// holds; only the first call counts.
-    pub(crate) fn end(&mut self, end: End) -> Bytes {
+    pub(crate) fn end(&mut self, end: ExchangeEnd) -> Bytes {
         let last = self.reader.end(end);
         if let Some(reservation) = self.reservation.take() {
             self.record(&reservation);
@@ -205,13 +205,13 @@ impl TrackedResponse {
     }
 
     /// Like [`TrackedResponse::end`], but records nothing yet, because another engine may continue.
-    pub(crate) fn close(&mut self, end: End) -> Bytes {
+    pub(crate) fn close(&mut self, end: ExchangeEnd) -> Bytes {
         self.reader.end(end)
     }
 
     /// How the engine has failed to send the whole response.
     pub(crate) fn failure(&self) -> Option<Failure> {
-        let failure = self.reader.observed().ending().and_then(Ending::failure);
+        let failure = self.reader.observed().ending().and_then(AttemptResult::failure);
         failure.filter(|failure| *failure != Failure::Empty)
     }
 
@@ -232,7 +232,10 @@ impl TrackedResponse {
     pub(crate) fn release(&self, failure: Option<Failure>) {
         if let Some(reservation) = &self.reservation {
             reservation.set_output(self.reader.shown(), None);
-            reservation.finish(failure.map_or(Ending::Interrupted, Ending::Failed), self.worker);
+            reservation.finish(
+                failure.map_or(AttemptResult::Interrupted, AttemptResult::Failed),
+                self.worker,
+            );
         }
     }
 
@@ -255,7 +258,7 @@ impl TrackedResponse {
     /// streams.
     pub(crate) fn end_early(&mut self, last_event: &'static [u8]) {
         self.chunk([b"\n\n", last_event].concat().into());
-        self.end(End::Complete);
+        self.end(ExchangeEnd::Complete);
     }
 
     /// Ends a continued response with an error.
@@ -263,16 +266,16 @@ impl TrackedResponse {
         self.set_interruption(interruption);
         // An engine is only blamed for failures of its own.
         if let Some(reservation) = self.reservation.as_ref().filter(|_| self.failure().is_none()) {
-            reservation.finish(Ending::Cancelled, None);
+            reservation.finish(AttemptResult::Cancelled, None);
         }
-        self.end(End::Cut);
+        self.end(ExchangeEnd::Cut);
     }
 
     fn record(&mut self, reservation: &Reservation) {
         if self.stage == Stage::Opened
             && matches!(
                 self.reader.observed().ending(),
-                Some(Ending::Done { .. } | Ending::Cancelled)
+                Some(AttemptResult::Done { .. } | AttemptResult::Cancelled)
             )
         {
             self.note_first_token();
@@ -293,7 +296,7 @@ impl TrackedResponse {
         let ending = observed
             .ending()
             .filter(|ending| !is_given_up || ending.failure().is_some());
-        let ending = ending.unwrap_or(Ending::Cancelled);
+        let ending = ending.unwrap_or(AttemptResult::Cancelled);
         let is_aborted = self.note_abort_of(reservation);
         let (reason, has_failed) = match self.reader.end_reason() {
             (_, false) if is_given_up && !is_aborted => ("failed", true),
@@ -316,7 +319,9 @@ impl TrackedResponse {
         // A stream that breaks off may have had the usage of the start, or of one choice.
         let (shown, counted) = (
             self.reader.shown(),
-            observed.output_tokens.filter(|_| observed.end == Some(End::Complete)),
+            observed
+                .output_tokens
+                .filter(|_| observed.end == Some(ExchangeEnd::Complete)),
         );
         let length = reservation
             .set_output(shown, counted)
@@ -325,7 +330,7 @@ impl TrackedResponse {
         if has_failed || !status.is_success() {
             self.journal.timeliness.failed(status);
         }
-        if let Ending::Done { .. } = ending {
+        if let AttemptResult::Done { .. } = ending {
             let tokens = length.map(|length| length.longest.saturating_add(self.carried.unwrap_or(0)));
             self.tracker.served(
                 &self.journal,
@@ -337,7 +342,7 @@ impl TrackedResponse {
         } else if self.first_token.is_none() && shown.events > 0 {
             self.journal.timeliness.left_after_unseen_token();
         }
-        self.journal.end(Ended {
+        self.journal.end(RequestSummary {
             status: observed
                 .error
                 .filter(|_| !observed.has_output)
@@ -351,13 +356,13 @@ impl TrackedResponse {
             prefilled: reservation.prefilled(),
         });
         let predicted = reservation.predicted();
-        if let (Ending::Done { .. }, Some(check), Some(usage)) = (ending, &self.check, &usage) {
+        if let (AttemptResult::Done { .. }, Some(check), Some(usage)) = (ending, &self.check, &usage) {
             // A prediction lacks at most the blocks of the previous answer, unless ids or events are wrong.
             let expected = predicted.saturating_add(self.block_tokens).saturating_mul(2);
             let is_surprise = self.comparable && cached_tokens.is_some_and(|cached| cached > expected);
             check.finish(usage.whole_prompt(), is_surprise);
         }
-        if let (Ending::Done { .. }, Some(cached)) = (ending, cached_tokens) {
+        if let (AttemptResult::Done { .. }, Some(cached)) = (ending, cached_tokens) {
             if self.comparable {
                 record_prediction(metrics, predicted, cached.into(), self.prompt_tokens);
             }
@@ -366,7 +371,7 @@ impl TrackedResponse {
             }
         }
         let speeds = reservation.finish(ending, self.worker.filter(|_| !self.is_of_sidecar));
-        if let (Ending::Done { .. }, Some(account)) = (ending, &self.account) {
+        if let (AttemptResult::Done { .. }, Some(account)) = (ending, &self.account) {
             account.add(CacheUse {
                 prompt_tokens: self.prompt_tokens,
                 reported: if self.uses_cache { cached } else { Some(0) },
@@ -380,7 +385,7 @@ impl TrackedResponse {
 
 impl Drop for TrackedResponse {
     fn drop(&mut self) {
-        self.end(End::ClientGone);
+        self.end(ExchangeEnd::ClientGone);
     }
 }
 

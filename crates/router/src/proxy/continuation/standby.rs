@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cairn_index::{EngineType, WorkerId};
-use cairn_routing::{Attempts, Ending, Failure, Refusal, Retry};
+use cairn_routing::{AttemptResult, Attempts, Failure, Refusal, Retry};
 use cairn_tokens::ModelTokens;
 use prometheus_client::metrics::gauge::Gauge;
 use tracing::Instrument;
@@ -227,7 +227,7 @@ impl Standby {
             };
             let Outcome { worker, sent } = outcome.map_err(|_| Interruption::NoEngine)?;
             match (ending_of(&sent), sent) {
-                (Some(Ending::Failed(failure)), _) => {
+                (Some(AttemptResult::Failed(failure)), _) => {
                     proxy.chooser.failed(&chosen, worker, failure, &mut attempts);
                 }
                 (_, Ok(response)) if response.reader.has_events() => {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use cairn_routing::End;
+use cairn_routing::ExchangeEnd;
 use http::{HeaderMap, HeaderValue, Method, Uri, header};
 use http_body_util::{BodyExt, Limited};
 use serde_json::json;
@@ -75,7 +75,7 @@ impl KeyCheck<'_> {
             let mut reader = ResponseReader::new(Expected::ANYTHING, head.status, &head.headers);
             let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
             reader.push(body.unwrap_or_default().to_bytes());
-            reader.end(End::Complete);
+            reader.end(ExchangeEnd::Complete);
             if is_of_a_model(&reader) {
                 router.approvals.served(caller, sent);
             } else if !OUTAGE_STATUSES.contains(&head.status.as_u16()) {

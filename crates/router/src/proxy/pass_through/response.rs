@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use cairn_index::WorkerOverlap;
-use cairn_routing::{End, Ending};
+use cairn_routing::{AttemptResult, ExchangeEnd};
 use http::{Response, header};
 use hyper::body::{Body, Frame, SizeHint};
 
@@ -23,7 +23,7 @@ use crate::output::sse::Stage;
 use crate::pipeline::admit::Admitted;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
 use crate::pipeline::prepare::{Parsed, RequestHead};
-use crate::pipeline::track::journal::{Ended, Journal};
+use crate::pipeline::track::journal::{Journal, RequestSummary};
 use crate::pipeline::track::{Exchange, Tracker};
 use crate::proxy::relay::RelayError;
 use crate::upstream::EngineBody;
@@ -131,7 +131,7 @@ impl PassedResponse {
             counted: Some((exchange.admitted.take(), in_flight)),
         });
         if body.length == Some(0) {
-            body.end(End::Complete);
+            body.end(ExchangeEnd::Complete);
         }
         Response::from_parts(head, body)
     }
@@ -147,7 +147,7 @@ impl PassedResponse {
         self.length = self.length.map(|left| left.saturating_sub(data.len() as u64));
         // The server doesn't poll a body again after the last byte of the announced length.
         if self.length == Some(0) {
-            self.end(End::Complete);
+            self.end(ExchangeEnd::Complete);
         }
         if self.is_filtered { filtered } else { data }
     }
@@ -182,7 +182,7 @@ impl PassedResponse {
     }
 
     /// Returns the last bytes for the client. Only the first call counts.
-    fn end(&mut self, end: End) -> Bytes {
+    fn end(&mut self, end: ExchangeEnd) -> Bytes {
         self.upstream = None;
         let last = self.reader.end(end);
         if self.counted.take().is_some() {
@@ -198,13 +198,15 @@ impl PassedResponse {
         let metrics = &self.tracker.metrics;
         metrics.responses_ended.inc(&Reason { reason });
         metrics.failed.inc_by(u64::from(has_failed));
-        let counted = observed.output_tokens.filter(|_| observed.end == Some(End::Complete));
+        let counted = observed
+            .output_tokens
+            .filter(|_| observed.end == Some(ExchangeEnd::Complete));
         let streamed = shown.tokens.unwrap_or(shown.events);
         let cached_tokens = observed.cached_tokens.map(u64::from);
         if has_failed || !status.is_success() {
             self.journal.timeliness.failed(status);
         }
-        if let Some(Ending::Done { .. }) = observed.ending() {
+        if let Some(AttemptResult::Done { .. }) = observed.ending() {
             self.note_first_token();
             let longest = counted.map(|total| streamed.clamp(total.div_ceil(self.sequences), total));
             let longest = longest.or((streamed > 0).then_some(streamed));
@@ -221,7 +223,7 @@ impl PassedResponse {
             }
         }
         self.find_worker(true);
-        self.journal.end(Ended {
+        self.journal.end(RequestSummary {
             status: observed
                 .error
                 .filter(|_| !observed.has_output)
@@ -231,7 +233,7 @@ impl PassedResponse {
             output_tokens: observed.output_tokens.map(u64::from),
             estimated_tokens: u64::from(streamed) * u64::from(self.sequences),
             cached_tokens,
-            ..Ended::default()
+            ..RequestSummary::default()
         });
     }
 }
@@ -246,9 +248,9 @@ impl Body for PassedResponse {
             let data = match ready!(Pin::new(upstream).poll_frame(cx)) {
                 // Trailers aren't relayed.
                 Some(Ok(frame)) => frame.into_data().map(|data| this.chunk(data)).unwrap_or_default(),
-                None => this.end(End::Complete),
+                None => this.end(ExchangeEnd::Complete),
                 Some(Err(error)) => {
-                    this.end(End::Cut);
+                    this.end(ExchangeEnd::Cut);
                     return Poll::Ready(Some(Err(RelayError(Some(error)))));
                 }
             };
@@ -270,6 +272,6 @@ impl Body for PassedResponse {
 
 impl Drop for PassedResponse {
     fn drop(&mut self) {
-        self.end(End::ClientGone);
+        self.end(ExchangeEnd::ClientGone);
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cairn_index::Role;
-use cairn_routing::{Ending, Failure};
+use cairn_routing::{AttemptResult, Failure};
 use http::{Method, Uri};
 
 use crate::fleet::Fleet;
@@ -59,19 +59,19 @@ pub(super) fn release_if_unused(
     blocks: &Blocks,
     outcome: &Outcome,
 ) {
-    let messenger =
-        match ending_of(&outcome.sent) {
-            Some(
-                Ending::Refused | Ending::Failed(Failure::Overloaded { .. } | Failure::NotFound | Failure::TooLong),
-            ) if blocks.outlive(outcome) => decode,
-            Some(Ending::Failed(Failure::Unreachable)) => match other_decode_worker(attempt.fleet, decode) {
-                Some(other) => other,
-                // The blocks stay until the prefill engine's timeout.
-                None => return,
-            },
-            // The engine may have fetched or released the blocks, which then belong to other requests.
-            Some(_) | None => return,
-        };
+    let messenger = match ending_of(&outcome.sent) {
+        Some(
+            AttemptResult::Refused
+            | AttemptResult::Failed(Failure::Overloaded { .. } | Failure::NotFound | Failure::TooLong),
+        ) if blocks.outlive(outcome) => decode,
+        Some(AttemptResult::Failed(Failure::Unreachable)) => match other_decode_worker(attempt.fleet, decode) {
+            Some(other) => other,
+            // The blocks stay until the prefill engine's timeout.
+            None => return,
+        },
+        // The engine may have fetched or released the blocks, which then belong to other requests.
+        Some(_) | None => return,
+    };
     let params = blocks.params();
     let body = format!(r#"{{"model":"{NO_MODEL}","prompt":[0],"max_tokens":1,"kv_transfer_params":{params}}}"#);
     let mut request = attempt.engine_request(messenger, &tracing::Span::none(), Bytes::from(body));

@@ -1,7 +1,7 @@
 //! SGLang's protocol: both engines get the same request at the same time. The engines find each other through the
 //! prefill engine's bootstrap server, by a number that the router gives to both (`bootstrap_room`).
 
-use cairn_routing::{Ending, Failure};
+use cairn_routing::{AttemptResult, Failure};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use tracing::Instrument;
 
@@ -137,7 +137,7 @@ async fn run_both(
                     }
                     sent => {
                         // The prefill engine sends the blocks, and so may be the first to report a failed transfer.
-                        if ending_of(&sent) == Some(Ending::Failed(Failure::Errored)) {
+                        if ending_of(&sent) == Some(AttemptResult::Failed(Failure::Errored)) {
                             reservation.transfer_failed();
                         }
                         return Ok(outcome(prefill, sent));

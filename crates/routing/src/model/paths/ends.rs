@@ -14,7 +14,7 @@ const TOKENS: u32 = 4_096;
 
 /// The known paths of one worker.
 #[derive(Clone, Copy, Debug, Default)]
-struct PathEnd {
+struct WorkerPaths {
     is_prefill: bool,
     paths: u64,
     /// Total transfer time of the bad paths.
@@ -26,7 +26,7 @@ struct PathEnd {
     least: Option<Trouble>,
 }
 
-impl PathEnd {
+impl WorkerPaths {
     fn trouble(&self) -> Option<Trouble> {
         let count = self.blamed;
         (self.least.filter(|_| count >= BAD_PATHS_MIN)).map(|least| Trouble { count, ..least })
@@ -35,17 +35,17 @@ impl PathEnd {
 
 /// The summary of each worker's paths; empty while all known paths are sound.
 #[derive(Debug, Default)]
-pub(super) struct Ends {
-    ends: ByWorker<PathEnd>,
+pub(super) struct PathsByWorker {
+    ends: ByWorker<WorkerPaths>,
     has_sound_path: bool,
 }
 
-impl Ends {
+impl PathsByWorker {
     pub(super) fn of(known: &BTreeMap<Pair, Path>) -> Self {
         if known.values().all(|path| path.trouble.is_none()) {
             return Self::default();
         }
-        let mut ends = ByWorker::<PathEnd>::default();
+        let mut ends = ByWorker::<WorkerPaths>::default();
         for (&(prefill, decode), path) in known {
             for worker in [prefill, decode] {
                 let end = ends.entry(worker).or_default();
@@ -84,7 +84,7 @@ impl Ends {
     }
 
     pub(super) fn is_cut_off(&self, worker: WorkerId) -> bool {
-        let is_cut_off = |end: &PathEnd| end.trouble().is_some() || (end.worked.is_none() && end.bad_us > 0);
+        let is_cut_off = |end: &WorkerPaths| end.trouble().is_some() || (end.worked.is_none() && end.bad_us > 0);
         self.ends.get(&worker).is_some_and(is_cut_off)
     }
 
