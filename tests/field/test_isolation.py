@@ -104,7 +104,7 @@ def router_for(bed, *engines, **queue):
 
 def fill(send, router, engine, **more):
     """One request takes the engine's slot, and another one waits there. Further ones have to wait in the router."""
-    # The router learns the engine's speed. Until then, it assumes that a response takes 10 s.
+    # The router learns the usual response length. Until then, it assumes that a response takes 10 s.
     for _ in range(12):
         router.complete(request(max_tokens=4, **more))
     send(router, request(HOLDER, **more)).getresponse().readline()

@@ -5,7 +5,7 @@ use crate::text::{element, escape};
 
 /// Number of colours in the style sheet.
 const COLOURS: usize = 8;
-/// Patterns of lines. They keep a line visible below an equal one, and on paper.
+/// Line patterns keep a line visible below an equal one, and on paper.
 const DASHES: [&str; 6] = ["none", "9 4", "2 4", "12 5 2 5", "5 8", "16 3"];
 
 /// A line chart with a key.
@@ -13,7 +13,7 @@ const DASHES: [&str; 6] = ["none", "9 4", "2 4", "12 5 2 5", "5 8", "16 3"];
 pub struct Chart {
     /// The horizontal axis. If it has counts, each point gets a dot.
     pub x: Axis,
-    /// The vertical axis. Its title is that of the chart.
+    /// The vertical axis, whose title is also the chart's.
     pub y: Axis,
     /// The lines.
     pub series: Vec<Series>,
@@ -22,7 +22,7 @@ pub struct Chart {
 /// A line of a chart.
 #[derive(Debug)]
 pub struct Series {
-    /// Its name in the key.
+    /// The name in the key.
     pub name: String,
     /// The points as (x, y). Points that aren't finite are left out.
     pub points: Vec<(f64, f64)>,

@@ -453,7 +453,7 @@ pub struct Reused {
     #[prost(message, optional, tag = "8")]
     pub end: ::core::option::Option<PromptEnd>,
 }
-/// The end of a prompt that a router sent to an engine with window or state layers. Its events don't show all places where a hit can end.
+/// The end of a prompt that a router sent to an engine with window or state layers. That engine's events don't show all places where a hit can end.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PromptEnd {
     /// number of blocks before `keys`
@@ -735,7 +735,7 @@ pub struct WorkerReservation {
     /// the same for the others, once they run
     #[prost(uint64, tag = "9")]
     pub coming_tokens: u64,
-    /// Its responses that would miss their targets, in 1/10000: with steps that take 1/16 longer, and after pauses of 1/16, 1/8 ... 32 s.
+    /// Running responses that would miss their targets, in 1/10000: with steps that take 1/16 longer, and after pauses of 1/16, 1/8 ... 32 s.
     #[prost(uint32, repeated, tag = "10")]
     pub harm: ::prost::alloc::vec::Vec<u32>,
     /// the same by class, the highest first; if it is empty, `harm` is that of class 0
@@ -2202,7 +2202,7 @@ pub mod soft_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Agents and routers publish to one node. It relays the frames to the other nodes (`relayed`), and every node sends
+        /// Agents and routers publish to one node. That node relays the frames to the other nodes (`relayed`), and every node sends
         /// them to its feed subscribers.
         pub async fn publish(
             &mut self,
@@ -2238,7 +2238,7 @@ pub mod soft_server {
     /// Generated trait containing gRPC methods that should be implemented for use with SoftServer.
     #[async_trait]
     pub trait Soft: std::marker::Send + std::marker::Sync + 'static {
-        /// Agents and routers publish to one node. It relays the frames to the other nodes (`relayed`), and every node sends
+        /// Agents and routers publish to one node. That node relays the frames to the other nodes (`relayed`), and every node sends
         /// them to its feed subscribers.
         async fn publish(
             &self,

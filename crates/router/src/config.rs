@@ -107,7 +107,7 @@ pub struct Config {
     /// Time in ms between two health checks of an engine.
     #[serde(alias = "check_interval_ms")]
     pub health_check_interval_ms: u64,
-    /// Time in ms without progress after which an engine that answers nothing, or has closed its port, is given up. Its open
+    /// Time in ms without progress after which an engine that answers nothing, or has closed its port, is given up. Open
     /// requests are then retried or ended. 0: only the limit for hung engines ends them.
     pub frozen_after_ms: u64,
     /// Time in ms for which a request is refused after it was on two engines when they died. 0: none is refused.

@@ -23,6 +23,7 @@ use crate::fleet::routing_core::RoutingCore;
 use crate::fleet::view::{FeedSubscriber, LoadSink};
 use crate::front::Front;
 use crate::front::listener::{self, Shutdown};
+use crate::model_files::hub;
 use crate::operator::readiness::{ready, ready_without_engines};
 use crate::operator::{Operator, console, endpoints};
 use crate::picker::objectives::Classes;
@@ -30,7 +31,7 @@ use crate::picker::server::{Port, Server};
 use crate::pipeline::queue;
 use crate::registry;
 use crate::runtime::io_threads::IoThreads;
-use crate::tokenize::{hub, samples};
+use crate::tokenize::samples;
 
 /// Maximum time for connections to close after the drain.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -65,7 +65,7 @@ pub fn child_process(module: &str) -> Command {
     command
 }
 
-/// A loopback port that no other process gets until this one exits. It refuses connections until a server listens on it.
+/// A loopback port that no other process gets until this one exits. Connections are refused until a server listens.
 pub fn free_port() -> u16 {
     std::mem::ManuallyDrop::new(cairn_net::HeldPort::hold(0).unwrap()).port()
 }

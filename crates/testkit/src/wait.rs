@@ -91,7 +91,7 @@ pub async fn with_frozen_clock<F: Future>(what: &str, future: F) -> F::Output {
     output
 }
 
-/// The pause before the next check. It grows, so that long waits leave the CPU to other tests.
+/// The pause before the next check. Pauses grow, so that long waits leave the CPU to other tests.
 #[track_caller]
 fn pause(waited: Duration, what: &str, state: &str) -> Duration {
     assert!(waited < HANG, "not within {HANG:?}: {what}{state}");

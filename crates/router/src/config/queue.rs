@@ -20,7 +20,7 @@ const SHORT_WAIT_MS: u64 = 20_000;
 pub struct QueueConfig {
     /// Whether requests wait in the router. If not, each goes to an engine at once.
     pub enabled: bool,
-    /// Number of waiting requests with which the queue is full. Their bodies may take half of `body_memory_bytes`. One tenant may have three quarters of
+    /// Number of waiting requests with which the queue is full. Waiting bodies may take half of `body_memory_bytes`. One tenant may have three quarters of
     /// both.
     pub max_requests: usize,
     /// Whether a full queue refuses the request that ranks last, with status 429. If not, further requests wait in order too, and
@@ -32,10 +32,10 @@ pub struct QueueConfig {
     /// SLO for a response's mean time per output token (TPOT), in ms. Requests go where they make the fewest responses miss it, and
     /// long prompts may wait for that. `cairn_router_engines_needed` sizes the pool for it. 0: no SLO.
     pub target_tpot_ms: u64,
-    /// SLO attainment to size the pool for, from 0.01 to 1. It changes only `cairn_router_engines_needed`.
+    /// SLO attainment to size the pool for, from 0.01 to 1. Changes only `cairn_router_engines_needed`.
     #[schemars(with = "f64")]
     pub target_share: TargetShare,
-    /// SLOs by the name of a priority class, such as `{ batch = { target_ttft_ms = 0, target_tpot_ms = 0 } }`. They replace those of the pool.
+    /// SLOs by the name of a priority class, such as `{ batch = { target_ttft_ms = 0, target_tpot_ms = 0 } }`. These SLOs replace the pool's.
     #[schemars(with = "serde_json::Value")]
     pub class_targets: BTreeMap<String, TargetsConfig>,
     /// Time in ms within which a request needs its first token. One that can't have it gets status 429. 0: no deadline.

@@ -39,7 +39,7 @@ pub(super) fn form(pool: &mut Pool, has_experts: Option<bool>) {
 }
 
 /// Whether the groups of a pool depend on whether the model has experts.
-pub(super) fn depend_on_model(pool: &Pool) -> bool {
+pub(crate) fn depend_on_model(pool: &Pool) -> bool {
     pool.workers.iter().any(|worker| {
         let has_siblings = worker.spec.ranks > 1 || worker.lockstep.first_rank > 0;
         is_vllm(worker) && has_siblings && worker.lockstep.is_on.is_none()

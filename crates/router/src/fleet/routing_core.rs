@@ -19,15 +19,15 @@ pub(crate) struct RoutingCore {
     started: Instant,
     state: Mutex<State>,
     /// Evaluated for each request, but never used to route.
-    pub(super) shadow_policy: Option<PolicyConfig>,
+    pub(crate) shadow_policy: Option<PolicyConfig>,
     /// Notified when this router's reservations changed.
     reservations_changed: Notify,
     /// Notified when the driver has to poll sooner than planned.
     task_due: Notify,
     /// Where the requests came from that the routing core suspects of killing engines.
-    pub(super) suspects: Mutex<HashMap<Fingerprint, Arc<Origin>>>,
+    pub(crate) suspects: Mutex<HashMap<Fingerprint, Arc<Origin>>>,
     /// Time in µs from which the next large record may be made.
-    pub(super) next_large_record: AtomicU64,
+    pub(crate) next_large_record: AtomicU64,
 }
 
 impl RoutingCore {

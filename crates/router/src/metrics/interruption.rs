@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn each_has_its_own_documented_label() {
-        let page = include_str!("../../../../../docs/failures.md");
+        let page = include_str!("../../../../docs/failures.md");
         for (interruption, label) in Interruption::ALL {
             assert_eq!(interruption.as_str(), label);
             assert!(page.contains(&format!("| `{label}` |")), "{label}");

@@ -120,7 +120,7 @@ async fn await_head(stream: &mut Stream, chosen: &Chosen, watch: &mut Watch) -> 
         };
         match part {
             (Side::Response, Part::Head(head)) => return Ok(Some(head)),
-            // They follow the reply to a buffered body.
+            // Trailers follow the reply to a buffered body.
             (Side::Request, Part::Trailers) => stream.send(Side::Request, Reply::Trailers).await?,
             _ => return Err(out_of_order()),
         }

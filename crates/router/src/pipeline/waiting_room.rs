@@ -380,7 +380,7 @@ impl WaitingRoom {
         exchange.targets = Some(request);
     }
 
-    /// Offers a request to the routing core. It has `waited` for an engine.
+    /// Offers a request to the routing core. `waited` is the request's wait for an engine.
     async fn offer(&self, request: Received, waited: Option<Waited>, exchange: &mut Exchange) -> Offered {
         let (options, journal) = (ExplainOptions::default(), Some(&mut exchange.journal));
         let mut request = match self.preparer.prepare(request, &options, journal).await {

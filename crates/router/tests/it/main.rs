@@ -41,6 +41,7 @@ pub fn config_for(urls: impl Iterator<Item = String>) -> Config {
         health_check_interval_ms: 100,
         // On a busy machine, the default would route some prompts without their tokens.
         tokenize_budget_ms: 5_000,
+        learn_speeds: false,
         engine: urls.map(engine).collect(),
         ..Config::default()
     }

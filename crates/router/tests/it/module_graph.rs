@@ -1,4 +1,4 @@
-//! The crate's modules have no import cycles.
+//! The crate's modules have the order of the table in `lib.rs`, and no import cycles.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -193,7 +193,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("xtask", &[]),
 ];
 
-/// Core libraries. They are sans-IO.
+/// The sans-IO core libraries.
 const CORES: [&str; 11] = [
     "cairn-trial",
     "cairn-facts",
@@ -289,7 +289,7 @@ fn learned_model_and_mocks_are_independent_of_the_fleet() {
     for name in ["cairn-routing", "cairn-testkit"] {
         let mut packages = metadata["packages"].as_array().unwrap().iter();
         let own = &packages.find(|package| package["name"] == name).unwrap()["dependencies"];
-        // They include those of its tests.
+        // The list includes the dependencies of tests.
         let own = own.as_array().unwrap().iter();
         let mut open: Vec<&str> = own.map(|dependency| dependency["name"].as_str().unwrap()).collect();
         let mut reached = BTreeSet::new();
