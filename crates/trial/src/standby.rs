@@ -181,6 +181,10 @@ impl StandbyState {
             (None, spare) => {
                 let advice = match spare {
                     0 => "No spare engine is left".into(),
+                    _ if run.design.simulated => format!(
+                        "A live run would now advise removing {}",
+                        counted(spare.into(), "engine")
+                    ),
                     _ => format!("You can remove {}", counted(spare.into(), "engine")),
                 };
                 let words = format!("Cairn has carried the trial's load alone. {advice}.");
