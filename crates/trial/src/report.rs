@@ -137,16 +137,16 @@ pub struct CarryOver {
 pub struct Saving {
     /// The spare engines.
     pub engines: u32,
-    /// Their GPUs, if those of an engine are known.
+    /// The saved GPUs, if the GPUs per engine are known.
     pub gpus: Option<f64>,
-    /// Their price for a month. If the GPUs are unknown, it is that of one GPU for each engine.
+    /// The saved money per month. If the GPUs are unknown, each engine counts as one GPU.
     pub monthly: Option<f64>,
 }
 
 /// Pairs that don't count.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Exclusion {
-    /// Their numbers, from 1.
+    /// The numbers of the pairs, from 1.
     pub pairs: Vec<usize>,
     /// Why.
     pub reason: String,
@@ -155,7 +155,7 @@ pub struct Exclusion {
 /// One pair of slices, without their warm-ups.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct PairResult {
-    /// Its number, from 1.
+    /// The number of the pair, from 1.
     pub number: usize,
     /// The side that went first.
     pub first: Side,

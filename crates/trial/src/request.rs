@@ -47,11 +47,11 @@ pub struct Request {
     pub prompt_tokens: u64,
     /// The prompt tokens that the engine found in its cache, if it says so.
     pub cached_tokens: Option<u64>,
-    /// Its output tokens so far, or 0 if they are unknown.
+    /// Output tokens so far; 0 if unknown.
     pub output_tokens: u64,
-    /// Its priority class.
+    /// The name of the priority class.
     pub class: Option<String>,
-    /// Its own SLOs, if its class or its headers replace those of the trial.
+    /// SLOs from the class or the headers, which replace the SLOs of the trial.
     pub slo: Option<Slo>,
 }
 

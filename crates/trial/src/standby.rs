@@ -1,6 +1,6 @@
 //! The standby run: after a trial, Cairn serves alone while the spare engines keep running. Only this step confirms a saving.
 //!
-//! A standby run is a [`Trial`] in which Cairn has all slices. Its report is that of the trial before it, with a new verdict.
+//! A standby run is a [`Trial`] in which Cairn has all slices. The run repeats the report of the preceding trial, with a new verdict.
 
 mod document;
 pub(crate) mod reference;
@@ -48,14 +48,14 @@ pub enum InvalidStandby {
     Schedule(#[from] InvalidSchedule),
 }
 
-/// The result of a standby run. Its verdict and its saving are those of the [`Report`].
+/// The result of a standby run. Verdict and saving are in the [`Report`].
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct StandbyResult {
     /// Whether and how the run has ended.
     pub ending: TrialState,
     /// The time that it has run.
     pub elapsed_ms: u64,
-    /// Its planned length.
+    /// The planned length of the run, in ms.
     pub duration_ms: u64,
     /// The time in which Cairn may not have served alone.
     pub dropped_ms: u64,
@@ -84,7 +84,7 @@ pub struct StandbyResult {
 /// A part of a standby run.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct StandbyPeriod {
-    /// Its start and end.
+    /// Start and end of the period.
     pub time_ms: Range<u64>,
     /// Whether Cairn served alone throughout.
     pub counts: bool,

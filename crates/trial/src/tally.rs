@@ -76,11 +76,11 @@ pub struct Summary {
     pub failed: u64,
     /// Requests whose client left.
     pub abandoned: u64,
-    /// Requests that haven't ended. They are judged by their progress.
+    /// Requests that haven't ended, judged by their progress.
     pub open: u64,
-    /// Complete responses without a TTFT. They are judged by their end-to-end time.
+    /// Complete responses without a TTFT, judged by their end-to-end time.
     pub not_streamed: u64,
-    /// Complete responses to which no SLO applied. They count as met.
+    /// Complete responses to which no SLO applied, counted as met.
     pub unchecked: u64,
     /// The share of cached prompt tokens, where engines reported them.
     pub cached_share: Option<f64>,

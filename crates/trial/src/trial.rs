@@ -1,4 +1,4 @@
-//! The state of a trial. Its size doesn't grow with the number of requests.
+//! The state of a trial, whose size doesn't grow with the number of requests.
 
 use std::collections::BTreeSet;
 
@@ -82,7 +82,7 @@ impl Trial {
         self.count(&request, judgement);
     }
 
-    /// Learns from a request that ended shortly before the trial; its arrival and side are ignored. It isn't in the result.
+    /// Learns from a request that ended shortly before the trial; its arrival and side are ignored. The result leaves the request out.
     ///
     /// Such requests stand in for the rival's while the floor has none, so pass those that were watched to choose the slices.
     pub fn observe_before(&mut self, request: &Request) {

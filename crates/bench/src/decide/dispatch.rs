@@ -238,6 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "slow; `cargo xtask verify` runs it"]
     fn long_queue_needs_few_choices_for_each_request() {
         for (workers, has_targets) in [(1_000, false), (256, true)] {
             let dispatch = measure(workers, 2_000, 500, has_targets).unwrap();

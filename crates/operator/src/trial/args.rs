@@ -72,7 +72,7 @@ pub struct TrialArgs {
     /// Base URL of a router [default: http://127.0.0.1:8080]; repeat for more. Routers with an index name each other.
     #[arg(long, value_name = "URL", env = "CAIRN_ROUTER", value_delimiter = ',')]
     pub(super) router: Vec<String>,
-    /// Write the report as a web page. It is rewritten every few seconds.
+    /// Write the report as a web page, and rewrite it every few seconds.
     #[arg(long, value_name = "FILE")]
     pub(super) html: Option<PathBuf>,
     /// Write the report as JSON, in the same way [default: trial-TIME.json, next to the page].

@@ -196,7 +196,7 @@ impl Course {
             Part::Text(format!(
                 "This is the need of {name}. The busiest time and up to two quieter ones were simulated, and the others follow from their load."
             )),
-            Part::Chart(chart),
+            Part::Chart(Box::new(chart)),
             Part::Table(table),
         ];
         parts.extend(self.scaled.iter().map(|scaled| {

@@ -18,7 +18,7 @@ pub enum Part {
     Table(Vec<Vec<String>>),
     Code(String),
     /// A chart, shown only on the HTML page.
-    Chart(Chart),
+    Chart(Box<Chart>),
 }
 
 impl Part {

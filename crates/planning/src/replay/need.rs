@@ -218,7 +218,7 @@ pub fn parts_with_savings(
     }));
     parts.push(Part::Table(table(needs, present, options.engines, assumptions, costs)));
     parts.extend(costs.basis().map(Part::Text));
-    parts.push(Part::Chart(chart));
+    parts.push(Part::Chart(Box::new(chart)));
     parts
 }
 

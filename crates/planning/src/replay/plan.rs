@@ -263,7 +263,7 @@ fn against_present(best: &Need, present: &Need, costs: &Costs) -> Vec<String> {
     };
     let saving = Saving::against_need(best, present, costs).map(|saving| {
         format!(
-            "So the change saves {}: {}.",
+            "So the change would save {}: {}.",
             counted(saving.engines, "engine"),
             saving.words(costs)
         )

@@ -91,7 +91,7 @@ fn chat(end_ms: u64) -> Trace {
     copies.trace()
 }
 
-/// Sessions of Claude Code, drawn at random. They begin three times as often as in the file.
+/// Sessions of Claude Code, drawn at random. Sessions begin three times as often as in the file.
 fn agents(end_ms: u64) -> Trace {
     let (source, mut random) = (data("claudecode_60min_b512.jsonl.gz"), SmallRng::seed_from_u64(1));
     let mut sessions = vec![Vec::new(); source.sessions.len()];

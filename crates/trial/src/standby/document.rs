@@ -6,7 +6,7 @@ use super::{StandbyPeriod, StandbyResult};
 use crate::report::Report;
 use crate::words::{counted, span};
 
-/// A run of this length has had the daily peak. Its slices may end a moment before the full day.
+/// A run of this length has had the daily peak. The slices may end a moment before the full day.
 const DAY_MS: u64 = 86_000_000;
 /// Responses that are this many times slower than in the trial are worth a warning.
 const SLOWDOWN_MAX: f64 = 1.25;

@@ -6,7 +6,7 @@ use crate::support::{SLICE_MS, complete, open, priced, steady, waiting};
 
 const TRIAL_MS: u64 = 8 * SLICE_MS;
 
-/// The trial has 20 requests a second, with a TTFT of 0.5 s. Its report goes through JSON, as with `cairn trial --standby`.
+/// The trial has 20 requests a second, with a TTFT of 0.5 s. The report goes through JSON, as with `cairn trial --standby`.
 fn standby() -> Trial {
     let report = serde_json::from_value(complete(&steady(priced(), 4, 100, 100)).json()).unwrap();
     Trial::standby(&report, 2 * TRIAL_MS, None).unwrap()

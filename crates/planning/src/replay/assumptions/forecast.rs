@@ -1,6 +1,6 @@
 //! A fleet that is smaller than the live one, and the trial that would confirm it.
 //!
-//! A recording shows the engines only at the load that they had. Their costs in larger batches, and their caches under more
+//! A recording shows the engines only at the load that they had. Costs in larger batches, and caches under more
 //! pressure, are extrapolated.
 
 use cairn_cli::output::counted;
