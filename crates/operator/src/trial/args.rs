@@ -83,6 +83,9 @@ pub struct TrialArgs {
     /// Print JSON.
     #[arg(long)]
     pub(super) json: bool,
+    /// Begin although clients would notice a change, such as quotas that miss the requests of Cairn.
+    #[arg(long)]
+    pub(super) accept_changes: bool,
 }
 
 fn ms(Micros(us): Micros) -> u64 {
