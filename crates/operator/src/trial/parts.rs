@@ -174,6 +174,7 @@ mod tests {
             arrivals.iter().map(request).collect()
         };
         let page = Page {
+            changes: None,
             router: "a".into(),
             part,
             pool: "m".into(),
