@@ -144,10 +144,10 @@ def needed(router):
 
 
 def test_pool_scales_from_zero_under_a_stream_that_is_kept_alive(today):
-    router, index = at_zero(today)
+    router, index = at_zero(today, keep_alive_after_ms=3_000)
     today.eventually("the pool is known", 0, lambda: needed(router) == 0)
     response = send(router, request(1, 100)).getresponse()
-    assert (response.status, response.readline()[:1], needed(router)) == (200, b":", 1)
+    assert (response.status, response.readline()[:1], needed(router)) == (200, b" ", 1)
     today.agent(index, [{"url": today.engine().url}])
     assert b"[DONE]" in response.read()
     # The request took next to no time, and the pool must not shrink to zero at once.

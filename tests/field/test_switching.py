@@ -120,20 +120,24 @@ def test_rejections_are_no_misses_of_the_rival(today, status):
     router = today.router(by_name(2), policy=PASS, pass_through_url=other.url, pass_through_checks_keys=False)
     with steady_clients([router.url] * 2), steady_clients([router.url], lambda: {**BODY, "prompt": "forbidden"}):
         report = Trial(today, [router], other.url, "--duration", "8s", "--slice", "1s", "--accept-changes").finish()
-    assert report["verdict"] != "better" and report["sides"]["rival"]["met"] == report["sides"]["rival"]["requests"] > 0, report
+    assert report["verdict"] != "better" and report["all"]["rival"]["met"] == report["all"]["rival"]["requests"] > 0, report
     assert f"status {status}" in str(report["warnings"])
 
 
 def test_approved_callers_get_the_engines_key(today):
     engine, other = LockedEngine(), Gateway()
-    router = today.router([engine], pass_through_url=other.url, pass_through_checks_keys=True, engine_api_key_file=key_file(today, ENGINE_KEY))
+    router = today.router(
+        [engine], pass_through_url=other.url, pass_through_checks_keys=True, engine_api_key_file=key_file(today, ENGINE_KEY)
+    )
     until_cairn_routes(router, engine, GOOD)
     assert router.complete(BODY).status == 401 and not [each for each in other.seen if ENGINE_KEY in str(each.headers)]
 
 
 def test_trial_does_not_start_without_the_engines_key(today):
     other, key = OtherRouter(), key_file(today, ENGINE_KEY)
-    router = today.router([LockedEngine()], policy=PASS, pass_through_url=other.url, pass_through_checks_keys=False, engine_api_key_file=key)
+    router = today.router(
+        [LockedEngine()], policy=PASS, pass_through_url=other.url, pass_through_checks_keys=False, engine_api_key_file=key
+    )
     assert router.complete(BODY, GOOD).status == 200
     error = error_of(today, router, "--against", other.url, *SLOS)
     assert "adds the engines' API key" in error and "pass_through_checks_keys = true" in error
@@ -171,10 +175,42 @@ def test_aliases_and_paths_outlast_the_switch_and_are_named(today):
     assert client.post(f"{router.url}/openai/deployments/m/completions", BODY, GOOD).status == 200
     assert client.post(f"{router.url}/sleep/now", BODY, {**GOOD, "origin": "https://chat.example"}).status == 404
     assert not engine.completions() and "/sleep/now" not in {each.path for each in other.seen}
-    for check, named in [("models", ": alias."), ("paths", "/key, /openai."), ("lost_paths", "/sleep,"), ("origins", "https://chat.example")]:
+    for check, named in [
+        ("models", ": alias."),
+        ("paths", "/key, /openai."),
+        ("lost_paths", "/sleep,"),
+        ("origins", "https://chat.example"),
+    ]:
         assert named in finding(router, f"switch_{check}")["problem"]
     engine.models["alias"] = None
     wait_until("the engines have the alias", lambda: "switch_models" not in checks(router))
+
+
+def test_alias_of_a_pool_looks_the_same_from_both_routers(today):
+    engine, other, body = MockEngine(), Gateway(), {**BODY, "model": "alias"}
+    index, router = fleet(today, [engine], other, policy=PASS, pool=[{"name": "m", "aliases": ["alias"]}])
+    passed = router.complete(body, GOOD).body
+    switch(today, index, [router], "kv")
+    assert router.complete(body, GOOD).body == passed and [each.json()["model"] for each in engine.completions()] == ["m"]
+    assert router.complete(body).status == 401 and "switch_models" not in checks(router)
+    engine.routes["/v1/completions"] = lambda _: events({"model": "m", **text("a")}, {"model": "m", **text("b", "length")})
+    assert router.complete({**body, "stream": True}, GOOD).body.count(b'"model": "alias"') == 2
+
+
+def test_drain_and_findings_name_what_only_the_other_router_does(today):
+    engines, other = by_name(2), OtherRouter(lambda _: Reply(200, text("a"), {"x-cost": "1"}))
+    index, router = fleet(today, engines, other, policy=PASS)
+    assert router.complete(BODY).status == 200 and "x-cost" in finding(router, "switch_headers")["problem"]
+    drain = today.start("drain", ["drain", engines[0].url, "--wait", "--index", index, "--router", router.url])
+    assert drain.wait() == 0 and "take the engine out of that router" in drain.text()
+
+
+def test_tenant_keys_in_headers_of_azure_and_litellm_reach_no_engine(today):
+    engine, key = MockEngine(), "t" * 32
+    router = today.router([engine], tenant=[{"name": "a", "api_key_file": key_file(today, key)}])
+    sent = {"api-key": key}, {"x-litellm-api-key": f"Bearer {key}", **GOOD}, {"api-key": "wrong"}
+    assert [router.complete(BODY, headers).status for headers in sent] == [200, 200, 401]
+    assert not [each for each in engine.seen if key in str(each.headers)]
 
 
 def test_paths_without_v1_work_with_both_routers(today):
@@ -187,7 +223,9 @@ def test_paths_without_v1_work_with_both_routers(today):
 def test_tenants_can_keep_the_keys_of_the_other_router(today):
     key = {"authorization": f"Bearer {'t' * 32}"}
     engine, other = MockEngine(), Gateway(lambda request: request.headers["authorization"] == key["authorization"])
-    router = switched(today, engine, other, pass_through_checks_keys=True, tenant=[{"name": "a", "api_key_file": key_file(today, "t" * 32)}])
+    router = switched(
+        today, engine, other, pass_through_checks_keys=True, tenant=[{"name": "a", "api_key_file": key_file(today, "t" * 32)}]
+    )
     until_cairn_routes(router, engine, key)
     assert [router.complete({**BODY, "model": "alias"}, headers).status for headers in (key, GOOD)] == [200, 401]
 

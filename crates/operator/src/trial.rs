@@ -23,6 +23,7 @@ use cairn_router::trial::{Page, Poll};
 use cairn_trial::{Report, Trial, TrialState};
 
 pub use self::args::TrialArgs;
+use self::changes::Changes;
 use self::experiment::Experiment;
 use self::files::Files;
 use self::parts::{Parts, Round};
@@ -138,7 +139,8 @@ impl Session<'_> {
             watch_ms / 1_000
         ));
         let mut watched = Watched::default();
-        while self.now_ms() < watch_ms {
+        // A change that prevents the run ends the wait.
+        while self.now_ms() < watch_ms && (self.args.accept_changes || !changes::has_immediate(&round.pages)) {
             self.pause().await;
             ensure!(!self.interrupt.is_requested(), "interrupted before the trial began");
             round = self.round().await;
@@ -148,11 +150,14 @@ impl Session<'_> {
                 self.routers.check_complete(&round, &self.parts)?;
             }
         }
+        let mut changes = Changes::default();
+        changes.add(&round.pages);
+        changes.confirm(self.args.accept_changes, self.standby.is_some())?;
         let mut experiment = match self.standby.take() {
             Some(run) => Experiment::standby(run, &round, &watched, self.now_ms())?,
             None => Experiment::new(self.args, &round, &watched, &self.parts, self.now_ms())?,
         };
-        experiment.confirm_changes(&round, self.args.accept_changes)?;
+        experiment.changes = changes;
         output::note(experiment.plan_in_words(&counted(self.parts.count() as u64, "router")));
         output::note(format!(
             "the results so far go to {}; Ctrl-C ends the trial",

@@ -434,6 +434,10 @@ mod tests {
         check("pass_through_host = \"http://a\"", "pass_through_host");
         check("pass_through_paths = [\"/a\", \"\"]", "pass_through_paths[1]");
         check("pass_through_checks_keys = true", "pass_through_checks_keys");
+        check(
+            "pool = [{ name = 'p', aliases = ['a'] }, { name = 'q', aliases = ['a'] }]",
+            "pool[1].aliases",
+        );
         check("max_body_bytes = 3", "max_body_bytes");
         check(
             "cors_origins = [\"https://a.example\", \"a.example\"]",

@@ -60,6 +60,8 @@ pub(crate) struct Fleet {
     /// The fleet reflects everything that was known at this time.
     built: Option<std::time::Instant>,
     pub is_training: bool,
+    /// The names that only the configuration defines.
+    pub aliases: BTreeSet<String>,
     by_model: HashMap<String, ModelRef>,
     by_source: HashMap<String, WorkerId>,
     by_worker: ByWorker<(usize, usize)>,
@@ -68,6 +70,7 @@ pub(crate) struct Fleet {
 }
 
 /// The pools and the adapter that a model name refers to.
+#[derive(Clone)]
 pub(crate) struct ModelRef {
     /// Position of the pool in [`Fleet::pools`].
     pub pool: usize,
@@ -87,6 +90,7 @@ impl Default for Fleet {
             known: HashMap::new(),
             built: None,
             is_training: false,
+            aliases: BTreeSet::new(),
             by_model: HashMap::new(),
             by_source: HashMap::new(),
             by_worker: ByWorker::default(),
@@ -251,6 +255,18 @@ impl Fleet {
         fleet.index_models();
         fleet.index_workers();
         (fleet, added)
+    }
+
+    /// Lets `alias` stand for `name`. A name that engines serve keeps its meaning.
+    fn add_alias(&mut self, alias: &str, name: &str) {
+        if self.by_model.contains_key(alias) {
+            return;
+        }
+        self.aliases.insert(alias.to_owned());
+        self.known.insert(alias.to_owned(), name.to_owned());
+        if let Some(to) = self.by_model.get(name).cloned() {
+            self.by_model.insert(alias.to_owned(), to);
+        }
     }
 
     fn index_workers(&mut self) {

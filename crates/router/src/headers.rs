@@ -17,6 +17,11 @@ const CORS_PREFIX: &str = "access-control-";
 pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 /// The API key that Anthropic's clients send.
 pub(crate) const API_KEY: HeaderName = HeaderName::from_static("x-api-key");
+/// Further headers with a tenant's key, as clients of Azure and LiteLLM send them.
+pub(crate) static FURTHER_KEYS: [HeaderName; 2] = [
+    HeaderName::from_static("api-key"),
+    HeaderName::from_static("x-litellm-api-key"),
+];
 
 /// Headers that apply to one connection only (RFC 9110, section 7.6.1).
 static HOP_BY_HOP: [HeaderName; 8] = [

@@ -4,6 +4,7 @@ pub(crate) mod choices;
 pub(crate) mod error_event;
 pub(crate) mod event;
 pub(crate) mod fault;
+pub(crate) mod model_name;
 pub(crate) mod reader;
 pub(crate) mod recorder;
 pub(crate) mod skim;

@@ -29,6 +29,7 @@ use crate::fleet::edit_tests::is_refusal;
 use crate::fleet::examine::survives;
 use crate::metrics::Reason;
 use crate::metrics::interruption::Interruption;
+use crate::output::model_name::ModelName;
 use crate::pipeline::aborts::answer::aborted;
 use crate::pipeline::choose::decision::{Unsent, refused};
 use crate::pipeline::choose::{Cause, Chosen};
@@ -41,7 +42,7 @@ use crate::proxy::routes::{Route, route};
 use crate::upstream::UpstreamError;
 use continuation::Continuation;
 use continuation::standby::Eligible;
-use forward::{Outcome, Recipient, ending_of, outcome, status_of};
+use forward::{Outcome, Recipient, StartedResponse, ending_of, outcome, status_of};
 use relay::Relay;
 pub(crate) use state::Proxy;
 use upload::Upload;
@@ -125,6 +126,7 @@ impl Proxy {
                         .keep(self, request, exchange, outcome.worker, attempts)
                         .map(Box::new),
                 });
+            let alias = alias_of(request, &chosen.fleet, &mut response);
             let head = ResponseHead {
                 worker: Some(outcome.worker),
                 is_of_sidecar: false,
@@ -138,6 +140,7 @@ impl Proxy {
                 length: response.length,
                 tracked: TrackedResponse::new(&self.tracker, exchange, request, chosen, head),
                 continuation: None,
+                alias,
             };
             if let Some(standby) = standby {
                 relay
@@ -343,6 +346,24 @@ impl Proxy {
         })
         .await
     }
+}
+
+/// Renames the model in the response, if the client has requested an alias. The length then changes.
+fn alias_of(request: &Prepared, fleet: &Fleet, response: &mut StartedResponse) -> Option<ModelName> {
+    let alias = request
+        .parsed
+        .model
+        .as_deref()
+        .filter(|name| fleet.aliases.contains(*name))?;
+    let (headers, has_events) = (&mut response.head.headers, response.reader.has_events());
+    let is_json = headers
+        .get(header::CONTENT_TYPE)?
+        .as_bytes()
+        .starts_with(b"application/json");
+    (is_json || has_events).then(|| {
+        headers.remove(header::CONTENT_LENGTH);
+        ModelName::new(alias, has_events)
+    })
 }
 
 fn log_failure(outcome: &Outcome, failure: Failure, chosen: &Chosen, exchange: &Exchange) {

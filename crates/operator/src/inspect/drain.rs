@@ -93,6 +93,9 @@ async fn drain(args: DrainArgs) -> anyhow::Result<()> {
         (None, true) => "accepts new requests",
         (None, false) => "is draining: it gets no new requests",
     };
+    if let Some(waiter) = &waiter {
+        waiter.warn_of_other_router().await;
+    }
     if args.json {
         output::line(
             json!({"workers": workers, "draining": !args.undo || group.is_some(), "group": group.map(|group| &group.name),
@@ -165,6 +168,23 @@ impl<'a> Waiter<'a> {
         let router = &self.routers[failures % self.routers.len()];
         let url = format!("{router}/cairn/drain?engine={}&seconds={seconds}", self.name);
         self.args.access.access.request(Method::POST, &url, Bytes::new()).await
+    }
+
+    /// Another router knows nothing of the drain. The drain itself has succeeded, so a failed request is no error.
+    async fn warn_of_other_router(&self) {
+        let url = format!("{}/cairn/status", self.routers[0]);
+        let status = self
+            .args
+            .access
+            .access
+            .request(Method::GET, &url, Bytes::new())
+            .await
+            .unwrap_or_default();
+        let mut findings = status["findings"].as_array().into_iter().flatten();
+        if let Some(found) = findings.find(|found| found["check"] == "drain_bypassed") {
+            let [problem, change] = ["problem", "change"].map(|key| found[key].as_str().unwrap_or_default());
+            output::note(format!("warning: {problem}; {change}"));
+        }
     }
 
     async fn wait(&self) -> anyhow::Result<()> {

@@ -46,8 +46,8 @@ impl Changes {
         client_changes::confirm(&Vec::from_iter(self.by_check.values().cloned()), are_accepted)?;
         anyhow::ensure!(
             !(is_standby && self.may_use_spare_engines()),
-            "the requests that pass through may use the engines on standby. Follow the notes above, or add --accept-changes if other \
-             engines serve those requests"
+            "in the last day, requests for models or paths that Cairn lacks have passed through, and such requests may use the engines on \
+             standby. The notes above name them. Add --accept-changes if they have stopped, or don't reach this pool's engines"
         );
         Ok(())
     }
@@ -60,6 +60,14 @@ impl Changes {
     pub fn notes(&self) -> impl Iterator<Item = String> {
         self.by_check.values().map(client_changes::in_words)
     }
+}
+
+/// Whether clients would notice a change at once.
+pub fn has_immediate(pages: &[Page]) -> bool {
+    pages
+        .iter()
+        .flat_map(|page| page.changes.iter().flatten())
+        .any(|change| change.is_immediate)
 }
 
 #[cfg(test)]

@@ -39,7 +39,7 @@ const OTHER_TRAFFIC_SHARE: f64 = 0.25;
 pub struct Experiment {
     trial: Trial,
     fleet: Fleet,
-    changes: Changes,
+    pub changes: Changes,
     rejections: Rejections,
     /// The start of the first slice.
     zero_ms: u64,
@@ -114,12 +114,6 @@ impl Experiment {
             settled_ms: now_ms + schedule.slice_ms(),
             told: Default::default(),
         }
-    }
-
-    /// Names what would change for clients. Fails if the run shouldn't begin.
-    pub fn confirm_changes(&mut self, round: &Round, are_accepted: bool) -> anyhow::Result<()> {
-        self.changes.add(&round.pages);
-        self.changes.confirm(are_accepted, self.trial.schedule().is_standby())
     }
 
     pub fn plan_in_words(&self, routers: &str) -> String {
@@ -295,8 +289,13 @@ impl Experiment {
         }
         self.changes.notes().for_each(|note| trial.note(&note));
         if let count @ 1.. = self.rejections.left_out {
+            let run = if trial.schedule().is_standby() {
+                "standby run"
+            } else {
+                "trial"
+            };
             trial.note(&format!(
-                "Requests that the other router rejected, and that count for neither side: {count}."
+                "Requests that the other router rejected in the {run}, and that don't count: {count}."
             ));
         }
         if trial.schedule().is_standby() && self.changes.may_use_spare_engines() {

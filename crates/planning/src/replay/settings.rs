@@ -186,7 +186,7 @@ fn up(choice: &Choice, point: &Point) -> Step {
             _ => " --role decode",
         };
     }
-    let mut place = "With `cairn up`, save the router's lines as router.toml. This command replaces the agents' lines (use your URLs)".to_owned();
+    let mut place = "With `cairn up`, add the router's lines to router.toml. This command replaces the agents' lines (use your URLs)".to_owned();
     place.extend((options.engines_per_host > 1).then_some(". It takes all engines for those of one host"));
     step("up", place, text)
 }

@@ -11,7 +11,7 @@ use cairn_net::security::{Credentials, Reloaded, equals_secret};
 
 use crate::config::TenantConfig;
 use crate::error::ApiError;
-use crate::headers::{API_KEY, bearer_token};
+use crate::headers::{API_KEY, FURTHER_KEYS, bearer_token};
 use files::TenantFiles;
 use roster::{KeyHash, hash, hmac};
 
@@ -58,7 +58,15 @@ impl Tenants {
             return Ok((client_salt.unwrap_or_default().to_string(), None));
         };
         // Some clients of Anthropic's API send both headers, and only one is meant.
-        let sent = [bearer_token(headers), headers.get(API_KEY).map(|key| key.as_bytes())];
+        let further = FURTHER_KEYS
+            .iter()
+            .find_map(|name| headers.get(name))
+            .map(http::HeaderValue::as_bytes);
+        let further = further.map(|key| key.strip_prefix(b"Bearer ").unwrap_or(key));
+        let sent = [
+            bearer_token(headers),
+            headers.get(API_KEY).map(|key| key.as_bytes()).or(further),
+        ];
         let sent = sent.map(|key| hash(key.unwrap_or_default()));
         let mut found = None;
         // Compares all, so that the duration doesn't reveal which tenant has a similar key.

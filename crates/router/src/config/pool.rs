@@ -21,6 +21,8 @@ pub struct PoolConfig {
     /// The pool's name.
     #[schemars(example = "my-model")]
     pub name: String,
+    /// Further names of the model in JSON bodies and `/v1/models`. Responses repeat the alias, except behind a gateway.
+    pub aliases: Vec<String>,
     /// Directory with `tokenizer.json` and `tokenizer_config.json`, or `hf://owner/name` with an optional `@revision`; empty to
     /// search for it.
     pub tokenizer: String,

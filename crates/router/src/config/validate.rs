@@ -117,7 +117,7 @@ impl Config {
             return wrong(field, format!("has the same port as {other}; choose another one"));
         }
         if let Err(error) = PolicyConfig::by_name(routing_policy(&self.policy)) {
-            return wrong("policy", error.to_string());
+            return wrong("policy", format!("{error}. There is also {PASS_THROUGH}"));
         }
         if let Err(error) = PolicyConfig::from_label(&self.shadow_policy) {
             return wrong("shadow_policy", error.to_string());
@@ -181,7 +181,18 @@ impl Config {
                 );
             }
         }
+        let mut names = std::collections::HashSet::<&String>::from_iter(self.pool.iter().map(|pool| &pool.name));
         for (i, pool) in self.pool.iter().enumerate() {
+            if let Some(alias) = pool
+                .aliases
+                .iter()
+                .find(|alias| alias.trim().is_empty() || !names.insert(alias))
+            {
+                return wrong(
+                    &format!("pool[{i}].aliases"),
+                    format!("{alias:?} is empty or in use; give each name to one pool, once"),
+                );
+            }
             if pool.name.is_empty() {
                 return wrong(
                     &format!("pool[{i}].name"),

@@ -105,6 +105,9 @@ impl Cluster {
         fleet.known = self.memory.names(crate::runtime::now_ms(), names);
         let configured = config.pool.iter().map(|pool| (pool.name.clone(), pool.name.clone()));
         fleet.known.extend(configured);
+        for pool in &config.pool {
+            pool.aliases.iter().for_each(|alias| fleet.add_alias(alias, &pool.name));
+        }
         self.engines
             .retain(|url| fleet.workers().any(|(_, worker)| worker.engine.url == url));
         (fleet, added)

@@ -13,7 +13,7 @@ use crate::fleet::engine_request::EngineRequest;
 use crate::fleet::pool::Worker;
 use crate::fleet::probe::Probe;
 use crate::fleet::{Fleet, edit_tests};
-use crate::headers::{API_KEY, DATA_PARALLEL_RANK, OVERRIDE_ID};
+use crate::headers::{API_KEY, DATA_PARALLEL_RANK, FURTHER_KEYS, OVERRIDE_ID};
 use crate::output::reader::Expected;
 use crate::output::sse::StreamFormat;
 use crate::pipeline::prepare::{Clearance, Prepared, stored_responses};
@@ -200,6 +200,12 @@ impl Attempt<'_> {
         if self.request.parsed.tenant.is_some() {
             // The client's key identified the tenant, and isn't the engine's.
             remove.extend([header::AUTHORIZATION, API_KEY, OVERRIDE_ID]);
+            remove.extend(
+                FURTHER_KEYS
+                    .iter()
+                    .filter(|name| head.headers.contains_key(*name))
+                    .cloned(),
+            );
         }
         if self.request.parsed.tenant.is_some() || head.clearance == Clearance::Approved {
             set.extend(worker.engine.key.header().map(|key| (header::AUTHORIZATION, key)));

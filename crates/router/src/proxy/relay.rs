@@ -7,6 +7,7 @@ use bytes::Bytes;
 use cairn_routing::ExchangeEnd;
 use hyper::body::{Body, Frame, SizeHint};
 
+use crate::output::model_name::ModelName;
 use crate::pipeline::track::response::TrackedResponse;
 use crate::proxy::continuation::{Continuation, Stream};
 use crate::upstream::{EngineBody, EngineBodyError};
@@ -29,6 +30,8 @@ pub(crate) struct Relay {
     pub tracked: TrackedResponse,
     /// `None` unless another engine may continue the stream, or does.
     pub continuation: Option<Continuation>,
+    /// `None` unless the client has requested an alias.
+    pub alias: Option<ModelName>,
 }
 
 impl Relay {
@@ -94,6 +97,10 @@ impl Body for Relay {
                 if this.length == Some(0) {
                     this.end(ExchangeEnd::Complete);
                 }
+                let data = match &mut this.alias {
+                    Some(alias) => alias.push(&data),
+                    None => data,
+                };
                 return Poll::Ready(Some(Ok(Frame::data(data))));
             }
         }
@@ -105,6 +112,8 @@ impl Body for Relay {
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.length.map_or_else(SizeHint::default, SizeHint::with_exact)
+        self.length
+            .filter(|_| self.alias.is_none())
+            .map_or_else(SizeHint::default, SizeHint::with_exact)
     }
 }

@@ -24,6 +24,8 @@ pub(crate) enum Duty {
     RejectsRequests,
     /// The other router served a request that lacked the engines' key.
     AddsEngineKey,
+    /// A response had a header that engines don't send. Examples are names.
+    AddsHeader,
     /// The other router served a model that no engine has. Examples are names.
     ServesModel,
     /// The other router served a path that Cairn doesn't have. Examples are first segments.

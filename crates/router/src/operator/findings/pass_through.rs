@@ -3,7 +3,7 @@
 use super::list::{Findings, WARNING};
 use crate::fleet::pool::Pool;
 use crate::operator::Operator;
-use crate::pipeline::choose::policies::passes_through;
+use crate::pipeline::choose::policies::{is_behind_other_router, passes_through};
 
 pub(super) fn check(operator: &Operator, pool: &Pool, findings: &mut Findings) {
     let Some(other) = operator.cluster.other_routers.of(Some(&pool.name)) else {
@@ -21,6 +21,15 @@ pub(super) fn check(operator: &Operator, pool: &Pool, findings: &mut Findings) {
         }
         return;
     };
+    if is_behind_other_router(&operator.config, Some(pool)) && pool.workers.iter().any(|worker| worker.draining) {
+        let problem = format!("an engine drains, but {} may still send requests there", other.url);
+        findings.add(
+            WARNING,
+            "drain_bypassed",
+            problem,
+            "take the engine out of that router before you stop the engine",
+        );
+    }
     if let Some(reason) = other.failure() {
         let routed = match operator.preparer.needs_approval(pool) {
             true => "only those of clients that it had served before",

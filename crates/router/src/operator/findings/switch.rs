@@ -74,7 +74,7 @@ impl Switch<'_> {
             ),
             (true, false) => (
                 false,
-                "Cairn serves only the clients that it approves. Its budgets and usage logs miss the requests that Cairn routes",
+                "Cairn serves only the clients that this router approves. That router's budgets and usage logs miss the requests that Cairn routes",
                 "before you remove pass_through_url, give each key a [[tenant]], or move that router in front of Cairn",
             ),
         };
@@ -111,6 +111,15 @@ impl Switch<'_> {
                 change,
             );
         }
+        if let Some(names) = self.seen(Duty::AddsHeader) {
+            let fact = format!("adds response headers such as {names}, which the responses that Cairn routes lack");
+            self.add(
+                "switch_headers",
+                false,
+                &fact,
+                "if clients read them, move that router in front of Cairn",
+            );
+        }
         if let Some(statuses) = self.seen(Duty::RejectsRequests) {
             let fact = format!(
                 "has rejected requests that seem valid (status {statuses}). Cairn would skip any rules about their content"
@@ -130,8 +139,8 @@ impl Switch<'_> {
         let Some(names) = listed(&names) else { return };
         let (effect, change) = match self.stays_behind {
             true => (
-                "always pass through, and trials leave them out",
-                "add each alias to the engines' --served-model-name. For hosted models, keep that router",
+                "always pass through, and recordings and trials leave them out",
+                "list each alias in `aliases` of its [[pool]]. For hosted models, keep that router",
             ),
             false => (
                 "would get status 404 after `cairn policy`",
@@ -145,7 +154,7 @@ impl Switch<'_> {
     fn paths_and_origins(&mut self) {
         if let Some(paths) = self.seen(Duty::ServesPath) {
             let fact = format!("serves paths that Cairn doesn't have, below {paths}. Trials leave their requests out");
-            let change = "keep policy = \"pass-through\" in the configuration until those clients use Cairn's paths";
+            let change = "move those clients to Cairn's paths, before the configuration stops saying pass-through";
             self.add("switch_paths", !self.stays_behind, &fact, change);
         }
         if let Some(paths) = self.seen(Duty::MayServePath) {

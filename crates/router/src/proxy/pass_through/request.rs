@@ -14,7 +14,7 @@ use crate::fleet::edits::Edit;
 use crate::fleet::engine_request::EngineRequest;
 use crate::fleet::other_routers::OtherRouter;
 use crate::fleet::pool::Pool;
-use crate::headers::{API_KEY, OVERRIDE_ID};
+use crate::headers::{API_KEY, FURTHER_KEYS, OVERRIDE_ID};
 use crate::output::sse::StreamFormat;
 use crate::pipeline::admit::body_memory::HeldBody;
 use crate::pipeline::prepare::{Parsed, RequestHead};
@@ -58,6 +58,7 @@ pub(super) fn build(
     request.remove.extend(is_tenant.then_some(OVERRIDE_ID));
     if is_tenant && !config.other_router_checks_keys() {
         request.remove.extend([header::AUTHORIZATION, API_KEY]);
+        request.remove.extend(FURTHER_KEYS.clone());
         let key = engines().find_map(|engine| engine.key.header());
         request.set.extend(key.map(|key| (header::AUTHORIZATION, key)));
     }

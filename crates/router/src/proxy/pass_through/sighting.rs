@@ -28,6 +28,10 @@ pub(super) fn rejection(
     if status.is_success() && caller.has_key {
         note(Duty::TakesKeys, "");
     }
+    let mut names = headers.keys().map(http::HeaderName::as_str);
+    if let Some(added) = names.find(|name| name.starts_with("x-") && *name != "x-request-id") {
+        note(Duty::AddsHeader, added);
+    }
     match status.as_u16() {
         // Gateways redirect to a login page.
         302 | 303 | 401..=403 | 407 => {
