@@ -133,6 +133,13 @@ def test_approved_callers_get_the_engines_key(today):
     assert router.complete(BODY).status == 401 and not [each for each in other.seen if ENGINE_KEY in str(each.headers)]
 
 
+def test_policy_of_a_pool_does_not_end_explicit_key_checks(today):
+    engine, pools = MockEngine(), [{"name": "m", "policy": "kv"}]
+    router = today.router([engine], pass_through_url=Gateway().url, pass_through_checks_keys=True, pool=pools)
+    assert router.complete(BODY).status == 401
+    until_cairn_routes(router, engine, GOOD)
+
+
 def test_trial_does_not_start_without_the_engines_key(today):
     other, key = OtherRouter(), key_file(today, ENGINE_KEY)
     router = today.router(
@@ -191,7 +198,8 @@ def test_alias_of_a_pool_looks_the_same_from_both_routers(today):
     index, router = fleet(today, [engine], other, policy=PASS, pool=[{"name": "m", "aliases": ["alias"]}])
     passed = router.complete(body, GOOD).body
     switch(today, index, [router], "kv")
-    assert router.complete(body, GOOD).body == passed and [each.json()["model"] for each in engine.completions()] == ["m"]
+    wait_until("Cairn gives the same response", lambda: router.complete(body, GOOD).body == passed and engine.completions())
+    assert [each.json()["model"] for each in engine.completions()] == ["m"]
     assert router.complete(body).status == 401 and "switch_models" not in checks(router)
     engine.routes["/v1/completions"] = lambda _: events({"model": "m", **text("a")}, {"model": "m", **text("b", "length")})
     assert router.complete({**body, "stream": True}, GOOD).body.count(b'"model": "alias"') == 2

@@ -24,10 +24,8 @@ pub(crate) fn is_behind_other_router(config: &Config, pool: Option<&Pool>) -> bo
 /// Whether [`is_behind_other_router`] holds under any policy of the cluster.
 pub(crate) fn stays_behind_other_router(config: &Config, pool: Option<&Pool>) -> bool {
     let own = pool.and_then(|pool| config.pool.iter().find(|own| own.name == pool.name));
-    match own.filter(|own| !own.policy.is_empty()) {
-        Some(own) => own.policy == PASS_THROUGH,
-        None => config.policy == PASS_THROUGH || config.pass_through_checks_keys == Some(true),
-    }
+    let policy = own.map(|own| &own.policy).filter(|policy| !policy.is_empty());
+    config.pass_through_checks_keys == Some(true) || policy.unwrap_or(&config.policy) == PASS_THROUGH
 }
 
 /// The policy under `[[pool]]`, else the cluster's, else the router's default.
