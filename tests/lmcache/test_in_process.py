@@ -8,7 +8,7 @@ CHUNKS = 8
 pytestmark = pytest.mark.parametrize("scheme", ["resp", "redis", "valkey"])
 
 
-@pytest.fixture(scope="module", params=VERSIONS)
+@pytest.fixture(scope="module", params=[*(pytest.param(older, marks=pytest.mark.soak) for older in VERSIONS[:-1]), VERSIONS[-1]])
 def engine(request, start):
     return start(KvEngine(request.param))
 

@@ -13,7 +13,7 @@ from processes import MODEL, Process, free_ports
 from testkit import HANG_SECONDS, cairn_binary, wait_until
 
 SEED = int(os.environ.get("CAIRN_SEED", "1"))
-CHUNK, CHUNKS_WANTED = 256, 10_000
+CHUNK = 256
 SET_UPS = [
     pytest.param((version, store), id=f"{version}-{name}", marks=marks)
     for name, store, marks in [("tier", FaultyTier, []), ("redis", FaultyRedis, [pytest.mark.soak])]
@@ -110,7 +110,8 @@ def sigkill(fleet, prompt, skip):
     outage(fleet, prompt, skip, fleet.tier.stop)
 
 
-def test_loads_are_right_or_misses_under_faults_and_caching_resumes(fleet):
+@pytest.mark.parametrize("chunks_wanted", [2_000, pytest.param(10_000, marks=pytest.mark.soak)])
+def test_loads_are_right_or_misses_under_faults_and_caching_resumes(fleet, chunks_wanted):
     rng, prompts, loaded = random.Random(SEED), [], 0
     faults = [late_load, eviction, rejected_set] * 2 + [sigterm, sigkill]
     rng.shuffle(faults)
@@ -119,7 +120,7 @@ def test_loads_are_right_or_misses_under_faults_and_caching_resumes(fleet):
         print(f"seed {SEED}: {fault.__name__} at chunk {skip} of {chunks}, after {loaded} loaded chunks")
         prompts.append(cache_new_prompt(fleet, chunks))
         fault(fleet, prompts[-1], skip)
-        while loaded < CHUNKS_WANTED * step // len(plan):
+        while loaded < chunks_wanted * step // len(plan):
             prompts.append(cache_new_prompt(fleet, rng.randint(16, 32)))
             loaded += prompts[-1][1] + sum(fleet.engine.load(*prompt) for prompt in rng.choices(prompts[-16:], k=8))
     assert fleet.server.alive()

@@ -89,13 +89,14 @@ def test_engines_listen_only_on_loopback(fleet):
         assert all(address.is_loopback for address in addresses), addresses
 
 
+@pytest.mark.soak
 def test_engine_that_cannot_start_shows_its_log(kind, tmp_path):
     with pytest.raises(RuntimeError, match="(?s)engine-1 exited.*--no-such-flag"):
         Fleet(kind, [dataclasses.replace(deployment(PROFILE), arguments=["--no-such-flag"])], tmp_path)
 
 
 def bench_live(tmp_path, *arguments):
-    """Runs it on two conversations of five turns. Each prompt extends the one before it by 512 tokens."""
+    """Runs `cairn bench live` on two conversations of five turns. Each prompt extends the one before it by 512 tokens."""
     rows = [
         {"timestamp": (2 * turn + user) * 300, "input_length": (turn + 2) * 512, "output_length": 4,
          "hash_ids": [user * 100 + at for at in range(turn + 2)]}
@@ -107,15 +108,16 @@ def bench_live(tmp_path, *arguments):
     return json.loads(subprocess.check_output(command))
 
 
-def test_bench_live_reports_the_engines_hits(kind, tmp_path):
-    installation(kind)
+@pytest.mark.parametrize("engine", ["vllm", pytest.param("sglang", marks=pytest.mark.soak)])
+def test_bench_live_reports_the_engines_hits(engine, tmp_path):
+    installation(engine)
     timing = tmp_path / "curve.json"
     timing.write_text(json.dumps(deployment(PROFILE).timing | {"by_tokens": [[1, 0.05], [8192, 0.1]]}))
     # With one slot, a prompt is computed only after those before it are cached.
     options = ["--timing", timing, "--capacity-tokens", "20000", "--max-num-seqs", "1", "--policies", "kv"]
-    report = bench_live(tmp_path, "--paced", kind, *options)
+    report = bench_live(tmp_path, "--paced", engine, *options)
     (row,) = report["policies"]
-    assert (report["paced"], report["speed"], row["failed"]) == (kind, 1, 0)
+    assert (report["paced"], report["speed"], row["failed"]) == (engine, 1, 0)
     assert row["live_hit"] == pytest.approx(report["oracle_hit"], abs=0.02)
     assert row["live_e2e_ms"]["p50"] >= 4 * 50
 

@@ -64,7 +64,8 @@ def prompts(seed):
         yield earlier[-1]
 
 
-@pytest.mark.parametrize("arguments", [sliding_window, *(pytest.param(each, marks=pytest.mark.soak) for each in (only_windows, eagle))])
+@pytest.mark.soak
+@pytest.mark.parametrize("arguments", [sliding_window, only_windows, eagle])
 def test_predictions_equal_reports(start, tmp_path, arguments):
     need_vllm()
     engine = start(Engine("engine", tmp_path, arguments=arguments(tmp_path))).wait()

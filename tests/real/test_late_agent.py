@@ -5,7 +5,7 @@ router. After 45 such requests, the router must predict at least 95 % of the cac
 most 1 % more.
 """
 
-
+import pytest
 from events import Events
 from load import tokens
 from processes import MODEL, Cluster, Engine, call_json, metric, wait_until
@@ -37,6 +37,7 @@ class Conversations:
         return cached
 
 
+@pytest.mark.soak
 def test_late_agent_learns_cached_blocks(start, tmp_path):
     engine = start(Engine("engine", tmp_path, buffer_steps=BUFFER_STEPS, one_layer=True)).wait()
     conversations = Conversations()

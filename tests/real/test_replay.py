@@ -13,6 +13,7 @@ import random
 import subprocess
 import time
 
+import pytest
 from load import Load, empty, tokens
 from processes import BLOCK, Cluster, Engine, cairn_binary, call, wait_until
 
@@ -109,6 +110,7 @@ def fleet(directory, one_layer):
         yield Load(cluster.wait(), None)  # no event tracking: this test has no audits
 
 
+@pytest.mark.soak
 def test_replay_predicts_hit_rates(tmp_path):
     work = prompts(1, GROUPS)
     # Only the choices of `kv` depend on how long a prefill takes.

@@ -120,7 +120,8 @@ def mixed_load(test: Test, engines: list[Engine]) -> list[str]:
     return problems
 
 
-@pytest.mark.parametrize("program", ["cairn", pytest.param("redis-server", marks=pytest.mark.soak)])
+@pytest.mark.soak
+@pytest.mark.parametrize("program", ["cairn", "redis-server"])
 def test_loads_from_the_store_are_predicted(start, tmp_path, program):
     store, port = start_store(program, tmp_path)
     start(store)
