@@ -24,4 +24,4 @@ exec unshare --mount bash -c '
         CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \
         CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER="qemu-aarch64 -L /usr/aarch64-linux-gnu" \
         cargo test --manifest-path /source/Cargo.toml --locked --profile quick --target aarch64-unknown-linux-gnu --no-fail-fast --lib \
-        --tests -p cairn-blocks -p cairn-index -p cairn-ingest -- --skip a_million_random_changes'
+        --tests -p cairn-blocks -p cairn-index -p cairn-ingest'

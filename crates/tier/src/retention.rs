@@ -332,6 +332,7 @@ mod tests {
 
     /// Conversations among prompts that never come back: LRU loses the conversations.
     #[test]
+    #[ignore = "slow; `cargo xtask verify` runs it"]
     fn forecast_takes_over_when_it_would_have_more_hits() {
         let mut retention = Retention::new(200);
         (retention.is_lru_better, retention.lead) = (true, -0.1);

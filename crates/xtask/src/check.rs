@@ -10,6 +10,9 @@ use crate::{links, rust_tests};
 /// More failed tests than this in one step are no accident, so none of them is repeated.
 const REPEATED_MAX: usize = 5;
 
+/// The filter for the ignored Rust tests that only the soak runs: long searches and measurements.
+const SOAK_ONLY: &str = "test(/^trial_accuracy::|::advice_meets_its_targets_|::waits_for_slack_cost_|needs_idle_cpu/)";
+
 /// A step's name, all earlier steps that it needs, and its work.
 pub type Check = (&'static str, &'static [&'static str], Action);
 
@@ -23,8 +26,10 @@ pub enum Action {
     Pytest(&'static str),
     /// The tests of `cargo xtask test`.
     RustTests,
-    /// The ignored Rust tests, as far as this machine has what they need.
+    /// The ignored Rust tests without those of the soak, as far as this machine has what they need.
     IgnoredRustTests,
+    /// The other ignored Rust tests.
+    SoakRustTests,
     /// Rust tests that a variable makes longer: package, module, variable and value. nextest fails if it finds no such test.
     Longer(&'static str, &'static str, &'static str, &'static str),
     /// A command line, and its last argument: a trace in `CAIRN_DATA`.
@@ -68,7 +73,7 @@ impl<'a> Runner<'a> {
                 let alone = ["-n", "0", "--last-failed", "--last-failed-no-failures", "none"];
                 step.run(self.pytest(name, line).args(alone))
             }),
-            Action::RustTests | Action::IgnoredRustTests => self.steps.repeat(name, |step| {
+            Action::RustTests | Action::IgnoredRustTests | Action::SoakRustTests => self.steps.repeat(name, |step| {
                 let mut tests = self.nextest(None, "all", &nextest_filter(&failed));
                 step.run(tests.args(["--test-threads", "1"]))
             }),
@@ -87,10 +92,8 @@ impl<'a> Runner<'a> {
             Action::Install(script) => step.install(&mut command(root, &format!("bash {script}"))),
             Action::Pytest(line) => step.run(self.pytest(name, line).arg("--cache-clear").args(self.args)),
             Action::RustTests => step.run(self.nextest(None, "default", "all()").args(self.args)),
-            Action::IgnoredRustTests => {
-                let filter = skip_unmet_needs(root, step, "all()");
-                step.run(self.nextest(None, "only", &filter).args(self.args))
-            }
+            Action::IgnoredRustTests => self.run_ignored(step, &format!("not {SOAK_ONLY}")),
+            Action::SoakRustTests => self.run_ignored(step, SOAK_ONLY),
             Action::Longer(package, module, variable, value) => {
                 let filter = format!("binary_id({package}::it) & test(/(^|::){module}::/)");
                 let mut tests = self.nextest(Some(package), "all", &skip_unmet_needs(root, step, &filter));
@@ -103,6 +106,11 @@ impl<'a> Runner<'a> {
             },
             Action::Links => links::check(root),
         }
+    }
+
+    fn run_ignored(&self, step: &mut Step, filter: &str) -> anyhow::Result<()> {
+        let filter = skip_unmet_needs(self.root, step, filter);
+        step.run(self.nextest(None, "only", &filter).args(self.args))
     }
 
     /// pytest remembers failed tests in its cache, so each step has a cache of its own.

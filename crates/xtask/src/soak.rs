@@ -7,7 +7,7 @@ use std::path::Path;
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 
-use crate::check::Action::{Longer, OnTrace, Pytest, Run};
+use crate::check::Action::{Longer, OnTrace, Pytest, Run, SoakRustTests};
 use crate::check::{Check, Runner};
 use crate::step::say;
 use crate::verify;
@@ -31,6 +31,7 @@ const PYTHON: &[&str] = &["install", "build"];
 const PARTS: &[Check] = &[
     verify::FIGURES,
     ("old-releases", PYTHON, Pytest("tests/field --soak -m old_release -n 4 --dist worksteal")),
+    ("long-tests", RUST, SoakRustTests),
     ("trial-accuracy", RUST, Longer("cairn-replay", "trial_accuracy", "CAIRN_TRIAL_SEEDS", "40")),
     ("trial-advice", RUST, Longer("cairn-replay", "trial_advice", "CAIRN_REHEARSALS", "200")),
     ("sim-depth", RUST, Longer("cairn-sim", "depth", "CAIRN_DEPTH_SEEDS", "30")),

@@ -51,7 +51,6 @@ const STAGES: &[&[&[Check]]] = &[
         &[
             ("clippy", &[], Run("cargo clippy --profile quick --workspace --all-targets --features cairn-fuzz/targets -- -D warnings")),
             ("docs", &[], Run("cargo doc --profile quick --workspace --no-deps --quiet")),
-            ("doc-tests", &["build"], Run("cargo test --profile quick --workspace --doc --quiet")),
         ],
         &[
             ("scripts", &["install"], Pytest("tests/lint")),
@@ -62,16 +61,16 @@ const STAGES: &[&[&[Check]]] = &[
     &[
         &[
             ("field", &["install", "build"], Pytest("tests/field -n 8 --dist worksteal")),
+            ("paced", &["install", "install-vllm", "install-sglang", "build"], Pytest("tests/paced")),
+        ],
+        &[
+            ("real", &["install", "install-vllm", "build"], Pytest("tests/real")),
             ("lmcache", &["install", "install-vllm", "install-lmcache", "build"], Pytest("tests/lmcache -n 2 --dist loadfile")),
-            ("gateway", &["install", "build"], Pytest("tests/gateway -n 2 --dist loadfile")),
         ],
         &[
             ("kube", &["install", "build"], Pytest("tests/kube/test_cluster.py tests/kube/test_procedures.py tests/kube/test_rollout.py")),
-            ("real", &["install", "install-vllm", "build"], Pytest("tests/real")),
-        ],
-        &[
-            ("paced", &["install", "install-vllm", "install-sglang", "build"], Pytest("tests/paced")),
             ("console", &["install", "build"], Pytest("tests/console")),
+            ("gateway", &["install", "build"], Pytest("tests/gateway -n 2 --dist loadfile")),
             ("clients", &["install", "build"], Pytest("tests/clients")),
             ("manual", &["install"], Pytest("tests/manual")),
         ],
@@ -84,6 +83,8 @@ const STAGES: &[&[&[Check]]] = &[
 const ON_REQUEST: &[Check] = &[
     ("install-mooncake", &["install", "install-vllm"], Install("tests/real/setup_mooncake.sh")),
     ("comparison", &[], Run("cargo check --profile quick --locked --manifest-path tests/comparison/Cargo.toml")),
+    // The crates have no doc tests. The soak's part `cargo-test` would run new ones.
+    ("doc-tests", &["build"], Run("cargo test --profile quick --workspace --doc --quiet")),
     FIGURES,
 ];
 

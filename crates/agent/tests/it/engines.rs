@@ -161,6 +161,7 @@ async fn engine_that_starts_late_is_registered() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 async fn error_of_a_later_discovery_stays_in_the_status() {
     let (_index, engine, _dir, running) = started(Options::default()).await;
     engine.state.lock().stalled = vec!["/v1/models"];
@@ -266,6 +267,7 @@ async fn ranks_on_another_host_are_followed_there() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 async fn rank_without_events_under_load_is_reported_silent() {
     let (index, mut engine, _dir, running) = started(Options::with(|o| o.ranks = 3)).await;
     eventually("three sources", async || running.sources().len() == 3).await;

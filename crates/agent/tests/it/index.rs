@@ -131,6 +131,7 @@ async fn agent_leaves_a_node_without_acks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 async fn registration_slower_than_first_timeout_succeeds() {
     let index = Index::start().await;
     index.world.lock().register_delay = Duration::from_secs(4);

@@ -183,6 +183,7 @@ async fn each_rank_of_a_pod_is_a_worker() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 async fn workers_follow_an_inference_pool() {
     let (index, kubernetes) = (Index::start().await, FakeKubernetes::start().await);
     let engines = engines(3).await;

@@ -24,6 +24,7 @@ fn parse(output: &[u8]) -> Value {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn saved_index_is_restored_with_its_blocks_and_key_seed() {
     let folder = tempfile::tempdir().unwrap();
     let at = |name: &str| folder.path().join(name).display().to_string();

@@ -25,6 +25,7 @@ fn trace() -> String {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn cluster_benchmark_reports_all_results() {
     let folder = tempfile::tempdir().unwrap();
     let file = write_file(&folder, "trace.jsonl", trace());

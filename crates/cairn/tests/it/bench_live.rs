@@ -27,6 +27,7 @@ fn trace() -> String {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn live_hit_rate_matches_the_replay() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("trace.jsonl");
@@ -90,6 +91,7 @@ exec {CAIRN} bench tcp-relay --port "$port" --to "$to"
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn comparison_sends_the_same_load_through_every_router() {
     let venv = tempfile::tempdir().unwrap();
     install_relay(venv.path(), "sgl-model-gateway 0.3.2");
@@ -143,6 +145,7 @@ fn comparison_sends_the_same_load_through_every_router() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn capacity_is_measured_once_and_drawn() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
@@ -199,6 +202,7 @@ fn capacity_is_measured_once_and_drawn() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn tenants_are_served_and_reported_apart() {
     let mut args = vec![
         "bench",
@@ -238,6 +242,7 @@ fn tenants_are_served_and_reported_apart() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn engines_are_searched_for_both_targets() {
     let command =
         "bench live --trace synthetic:unique --requests 4 --speed 100 --prompt-tokens 100 --slo-ttft 60s --json";

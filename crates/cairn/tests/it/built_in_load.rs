@@ -20,6 +20,7 @@ fn trial_option(cluster: &Cluster, option: &str) -> String {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn load_runs_and_kv_wins_its_trial_in_a_replay() {
     let cluster = Cluster::up(&["--load", "--index-nodes", "1"]);
     let trial = cluster.ready["load"]["trial"].as_str().unwrap();
@@ -80,6 +81,7 @@ fn router_config_keeps_the_slos_that_it_does_not_name() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn running_engines_are_loaded_only_by_bench_chat() {
     let cluster = Cluster::small(&["--engines", "sim:1", "--sim-speed", "0"]);
     let engine = cluster.engine(0);

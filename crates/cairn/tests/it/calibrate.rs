@@ -50,6 +50,7 @@ fn forecast_for_long_contexts_is_within_a_quarter() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn time_limit_leaves_out_long_prompts_and_says_so() {
     let folder = tempfile::tempdir().unwrap();
     // The longest prompt would take over three minutes.
@@ -139,6 +140,7 @@ fn unlisted_limit_is_named_in_a_warning() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn costs_that_explain_too_little_are_written_with_a_warning() {
     // As behind a slow network.
     let url = small_engine(

@@ -29,6 +29,7 @@ fn ask(router: &str, seed: u64, words: usize) {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn engine_that_sleeps_or_is_paused_gets_no_requests() {
     let cluster = Cluster::small(&["--engines", "sim:2", "--sim-speed", "0"]);
     let (router, engine) = (cluster.router(0), cluster.engine(0));
@@ -52,6 +53,7 @@ fn engine_that_sleeps_or_is_paused_gets_no_requests() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn engine_that_serves_other_clients_gets_fewer_requests() {
     let cluster = Cluster::small(&["--engines", "sim:3", "--sim-speed", "1"]);
     let (router, engine) = (cluster.router(0), cluster.engine(0));

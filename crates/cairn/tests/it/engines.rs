@@ -164,6 +164,7 @@ fn engine_is_followed_again_after_its_host_vanished_needs_netns() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn ranks_behind_an_external_load_balancer_get_the_requests_that_they_accept() {
     let folder = tempfile::tempdir().unwrap();
     let at = folder.path();

@@ -79,6 +79,7 @@ fn cached_tokens(router: &str) -> Vec<u64> {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn requests_survive_crash_of_every_role() {
     let cluster = Cluster::up(&["--sim-speed", "20"]);
     let routers = vec![cluster.router(0), cluster.router(1)];
@@ -156,6 +157,7 @@ fn crash(cluster: &Cluster, name: &str) {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn restarted_router_recovers_its_view_from_the_index() {
     let cluster = Cluster::up(&["--sim-speed", "0"]);
     for s in 0..PREFIXES {

@@ -159,6 +159,7 @@ fn calibrate_sends_the_key_of_an_engine() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn up_names_the_missing_key_of_an_engine() {
     let url = engine_with_key();
     let error = run_error(&words("up --port 0 --index-nodes 1 --routers 1 --engine", &[&url]));
@@ -295,6 +296,7 @@ fn replay_verify_reports_a_changed_decision() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn replay_advise_reports_limits_and_best_parameters() {
     let replay = "replay --trace synthetic:sagemaker-8k --requests 150 --engines 3 --model reference --threads 1";
     let printed = run(&words(replay, &["--advise", "--json"]));

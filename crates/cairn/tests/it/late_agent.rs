@@ -47,6 +47,7 @@ fn predicted_and_cached(router: &str) -> (f64, f64) {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn agent_learns_what_a_running_engine_had_cached() {
     let folder = tempfile::tempdir().unwrap();
     let at = folder.path();

@@ -57,6 +57,7 @@ fn engines(need: &Value) -> u64 {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn day_leads_with_the_fleet_of_its_peak() {
     let (day, options) = (Traffic::with_peak(), "--policies least-requests --target-share 0.8");
     let report = day.json(options);
@@ -143,6 +144,7 @@ fn hopeless_fleets_are_given_up() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn large_trace_is_simulated_only_in_parts() {
     let traffic = Traffic::new(3_000, |minute| if minute / 60 == 30 { 0.9 } else { 0.3 });
     let report = traffic.json("--advise --no-sizing --peak-only");
@@ -163,6 +165,7 @@ fn roles(cluster: &Cluster, engines: &[String]) -> Vec<Value> {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn up_applies_roles_of_options_and_of_the_routers_file() {
     let first = Cluster::small(&words("--engines sim:2 --role prefill --role decode", &[]));
     let urls = [first.engine(0), first.engine(1)];

@@ -7,6 +7,7 @@ use crate::support::{run, run_error, run_json, words};
 const REPLAY: &str = "replay --trace synthetic:rag --requests 2000 --block-size 128 --engines 8";
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn rehearsal_gives_text_json_and_a_page() {
     let (folder, trial) = (
         tempfile::tempdir().unwrap(),

@@ -191,6 +191,7 @@ impl Site {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn router_follows_a_restore_and_its_drains() {
     let mut site = Site::start(3);
     site.save();
@@ -208,6 +209,7 @@ fn router_follows_a_restore_and_its_drains() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn same_backup_is_restored_behind_and_beyond_the_router() {
     let mut site = Site::start(1);
     site.save();
@@ -226,6 +228,7 @@ fn same_backup_is_restored_behind_and_beyond_the_router() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn index_is_rebuilt_with_swapped_ids_and_another_seed() {
     let mut site = Site::start(1);
     site.advance();
@@ -259,6 +262,7 @@ fn index_is_rebuilt_with_swapped_ids_and_another_seed() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn old_data_is_copied_back_and_forced_into_a_new_cluster() {
     let mut site = Site::start(3);
     site.nodes.clear();
@@ -286,6 +290,7 @@ fn old_data_is_copied_back_and_forced_into_a_new_cluster() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn doctor_reports_a_router_with_another_history() {
     let mut site = Site::start(1);
     site.save();

@@ -110,6 +110,7 @@ fn prompt(number: u32) -> Vec<u32> {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn other_rules_are_named_and_shared_chunks_reported() {
     let rules = [
         DEFAULT,
@@ -137,6 +138,7 @@ fn other_rules_are_named_and_shared_chunks_reported() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn unknown_rule_is_a_mismatch_until_engines_are_corrected() {
     let (fleet, mut number) = (Fleet::start(1), 0);
     let mut serve_until = |rule, state| {
@@ -153,6 +155,7 @@ fn unknown_rule_is_a_mismatch_until_engines_are_corrected() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn chunks_of_servers_and_engines_are_credited_by_default() {
     let fleet = Fleet::start(1);
     for (number, rule) in (0..).zip(["chunk=256; hash=blake3", DEFAULT]) {
@@ -167,6 +170,7 @@ fn chunks_of_servers_and_engines_are_credited_by_default() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn native_clients_of_a_tier_are_reported_while_connected() {
     let fleet = Fleet::start(1);
     let clients = [DEFAULT, "chunk=256; hash=blake3"].map(|rule| fleet.store(0, rule, &prompt(0)));

@@ -47,6 +47,7 @@ async fn report(index: &str, spec: SourceSpec, prompt: &[u32]) {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn request_goes_to_a_worker_that_can_read_its_chunks() {
     let folder = tempfile::tempdir().unwrap();
     let at = folder.path();

@@ -19,6 +19,7 @@ fn send(cluster: &Cluster, traceparent: Option<&str>, body: &Value) {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn request_spans_join_the_callers_trace() {
     let receiver = Receiver::start();
     let cluster = Cluster::up(&["--otlp", &receiver.endpoint, "--engines", "sim:2"]);

@@ -295,6 +295,7 @@ fn prediction_equals_report_with_eagle() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn prediction_equals_report_with_sliding_windows() {
     for sliding_window in [STATE, 16, 100, 512] {
         let windows = ModelConfig {

@@ -49,6 +49,7 @@ async fn killed_node_loses_no_acknowledged_batch() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 async fn killing_all_nodes_loses_no_acknowledged_batch() {
     let directory = tempfile::tempdir().unwrap();
     let mut nodes = child::three(directory.path()).await;
@@ -145,6 +146,7 @@ async fn lost_member_can_be_replaced_by_a_node_with_another_id() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 async fn paused_leader_reports_the_age_of_its_replies() {
     let directory = tempfile::tempdir().unwrap();
     let nodes = child::three(directory.path()).await;
@@ -204,6 +206,7 @@ async fn isolated_leader_ends_push_streams() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 async fn node_without_quorum_serves_reads_with_their_age() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -237,6 +240,7 @@ async fn node_without_quorum_serves_reads_with_their_age() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 async fn cluster_continues_without_a_member_that_later_catches_up() {
     // Little log is kept, so that a member needs a snapshot after a few seconds.
     let mut cluster = Cluster::start_with(3, |config| {

@@ -130,6 +130,7 @@ async fn subscriber_of_another_cluster_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 async fn stalled_subscriber_does_not_delay_others() {
     let cluster = Cluster::start(1).await;
     let address = cluster.address(0);

@@ -112,6 +112,7 @@ async fn invalid_batch_ends_the_stream_with_the_field_name() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "depends on real time; `cargo xtask verify` runs it"]
 async fn second_agent_takes_over_after_the_lease_expires() {
     let cluster = Cluster::start_with(3, |config| {
         config.lease_ms = 3_000;
@@ -163,6 +164,7 @@ async fn second_agent_takes_over_after_the_lease_expires() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 async fn expired_source_is_restored_by_renewal_or_removed() {
     let cluster = Cluster::start_with(1, |config| {
         config.lease_ms = 1_000;
@@ -186,6 +188,7 @@ async fn expired_source_is_restored_by_renewal_or_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "depends on real time; `cargo xtask verify` runs it"]
 async fn renewed_lease_survives_a_change_of_leader() {
     let mut cluster = Cluster::start_with(3, |config| config.lease_ms = 3_000).await;
     let addresses: Vec<String> = (0..3).map(|i| cluster.address(i)).collect();

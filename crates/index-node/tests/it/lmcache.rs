@@ -238,6 +238,7 @@ async fn lost_events_empty_the_l1_until_chunks_are_read() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 async fn events_that_fail_without_a_majority_are_noticed_as_lost() {
     let (mut cluster, ports) = cluster(3).await;
     let (leader, old) = (cluster.leader().await, cluster.follower().await);

@@ -125,6 +125,7 @@ async fn invalid_member_changes_are_rejected_with_the_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 async fn node_joins_by_snapshot_after_the_log_was_purged() {
     let mut cluster = Cluster::start_with(1, |config| {
         config.snapshot_threshold_mib = 1;

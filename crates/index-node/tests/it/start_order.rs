@@ -194,6 +194,7 @@ async fn node_says_what_it_waits_for() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 async fn lone_new_cluster_gives_way_to_the_older_one() {
     let mut cluster = Cluster::start(3).await;
     let mut agent = Agent::register(vec![cluster.address(1)], "a").await;

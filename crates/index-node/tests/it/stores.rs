@@ -22,6 +22,7 @@ pub fn store_spec() -> v1::SourceSpec {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 async fn store_is_registered_once_all_subscribers_can_read_it() {
     // The level rises no earlier than the subscriber below connects.
     let cluster = Cluster::start_with(1, |config| config.feature_level_delay_s = 3).await;

@@ -93,6 +93,7 @@ fn replicas_agree_on_contradictory_keys() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn manipulated_snapshot_is_rejected_or_consistent() {
     let mut state = IndexState::new();
     for n in 0..3 {

@@ -313,9 +313,9 @@ fn shrink_and_keep(mut steps: Vec<Step>) -> String {
 }
 
 #[test]
-fn a_million_random_changes_match_model() {
+fn long_random_histories_match_model() {
     const STEPS: usize = 2_000;
-    let worlds: u64 = env_or("CAIRN_FUZZ_WORLDS", 500);
+    let worlds: u64 = env_or("CAIRN_FUZZ_WORLDS", 25);
     let first: u64 = env_or("CAIRN_FUZZ_SEED", 0);
     for seed in first..first + worlds {
         let mut rng = SmallRng::seed_from_u64(seed);

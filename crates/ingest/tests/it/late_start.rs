@@ -310,6 +310,7 @@ fn learn(world: &mut World, restart: bool, label: &str) {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn late_source_soon_predicts_what_the_engine_reuses() {
     for seed in 0..8u64 {
         let label = format!("seed {seed}");

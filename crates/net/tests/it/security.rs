@@ -362,6 +362,7 @@ fn read(path: &Path) -> String {
 }
 
 #[tokio::test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 async fn broken_files_change_nothing_and_are_reported() {
     let files = full();
     let (token, key) = (
@@ -397,6 +398,7 @@ async fn broken_files_change_nothing_and_are_reported() {
 }
 
 #[tokio::test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 async fn token_rotates_in_three_steps_without_a_failed_call() {
     let (server_files, client_files) = (full(), full());
     let server = server_files.security.load().unwrap();

@@ -210,11 +210,13 @@ async fn kill_at_each_step(scenario: &str, behind: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 async fn member_killed_while_it_receives_a_snapshot_starts_again() {
     kill_at_each_step("receiving a snapshot", true).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 async fn member_killed_while_it_builds_a_snapshot_starts_again() {
     kill_at_each_step("building a snapshot", false).await;
 }

@@ -30,11 +30,13 @@ impl StoreBuilder<TypeConfig, LogStore, Machine, (tempfile::TempDir, DataDir)> f
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn openraft_storage_suite_passes() {
     Suite::test_all(Builder(u64::MAX)).unwrap();
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn openraft_storage_suite_passes_with_forked_snapshots() {
     Suite::test_all(Builder(0)).unwrap();
 }

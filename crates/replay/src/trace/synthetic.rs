@@ -397,6 +397,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "slow; `cargo xtask verify` runs it"]
     fn workloads_are_sorted_and_reproducible_from_seed() {
         for name in SYNTHETIC_NAMES {
             let trace = synthetic(name, 3).unwrap();

@@ -59,6 +59,7 @@ fn pause_without_requests_can_be_interrupted() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn equal_seeds_give_identical_reports() {
     let mut trace = synthetic("sagemaker-8k", 0).unwrap();
     trace.rows.truncate(300);

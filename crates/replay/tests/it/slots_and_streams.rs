@@ -95,6 +95,7 @@ fn first_token_is_hidden_and_assumed_by_the_estimate() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn every_request_ends_without_streams() {
     let mut chats = synthetic("chat", 0).unwrap();
     chats.rows.truncate(400);

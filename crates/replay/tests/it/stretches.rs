@@ -74,6 +74,7 @@ fn stretch_finds_the_caches_of_the_whole_run() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn only_a_fleet_that_misses_the_share_is_given_up() {
     // A burst of 600 requests makes most requests wait, and then the load is light.
     let burst = |requests| trace((0..requests).map(|n: u64| (n.saturating_sub(600) * 300, 4, 2, n)));

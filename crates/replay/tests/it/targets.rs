@@ -39,6 +39,7 @@ fn reference() -> Options {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn prefix_policy_reproduces_published_results() {
     let trace = synthetic("sagemaker-8k", 0).unwrap();
     let options = Options {
@@ -159,6 +160,7 @@ fn kv_spreads_hot_prefix_while_max_hit_overloads_one_engine_needs_data() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn hit_rate_reaches_oracle_with_enough_capacity() {
     for name in ["longctx", "rag", "agent"] {
         let run = one(&synthetic(name, 0).unwrap(), &named("kv"), &reference());

@@ -47,6 +47,7 @@ fn report(rehearsal: &Rehearsal, options: &Options) -> Result<Report, ReplayErro
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn rival_routes_exactly_as_it_would_alone() {
     let options = Options {
         keeps_requests: true,

@@ -318,6 +318,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow; `cargo xtask verify` runs it"]
     fn damaged_bodies_are_converted_to_messages_or_not_at_all() {
         let messages = json!({"system": [{"type": "text", "text": "a"}], "tools": [{"name": "f", "input_schema": {}}],
             "messages": [{"role": "assistant", "content": [{"type": "tool_use", "id": "t", "name": "f", "input": {}}]},

@@ -132,6 +132,7 @@ async fn other_paths_are_forwarded_unchanged() {
 }
 
 #[tokio::test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 async fn time_to_first_token_ends_with_the_first_output() {
     let engine = Engine::start("m").await;
     engine.state.lock().announces = true;

@@ -134,6 +134,7 @@ async fn routes_describe_workers_requests_and_prefixes() {
 }
 
 #[tokio::test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 async fn failures_drains_and_removals_become_events() {
     let cluster = TestCluster::start(3).await;
     let router = cluster.router().await;

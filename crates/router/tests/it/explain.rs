@@ -131,6 +131,7 @@ async fn workers_of(bodies: &[String], field: &str, decision: impl AsyncFn(Strin
 /// Only policies that choose by the request alone: others also depend on load and on earlier choices, which differ
 /// between routers. The tests of `cairn-routing` give every policy the same history.
 #[tokio::test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 async fn shadow_and_explained_policy_choose_like_the_live_one() {
     let cluster = TestCluster::start(4).await;
     let with = |policy: &str, shadow_policy: &str| Config {

@@ -135,6 +135,7 @@ fn random_body(random: &mut SmallRng) -> Map<String, Value> {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn random_bodies_are_read_like_by_serde_json() {
     for seed in 0..5_000 {
         let mut random = SmallRng::seed_from_u64(seed);
@@ -266,6 +267,7 @@ fn encoded(text: &str, random: &mut SmallRng) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn lax_bodies_lose_only_the_members_of_the_router() {
     for seed in 0..2_000 {
         let mut random = SmallRng::seed_from_u64(seed);
@@ -280,6 +282,7 @@ fn lax_bodies_lose_only_the_members_of_the_router() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn damaged_bodies_are_read_as_json_objects_or_rejected() {
     let bodies: Vec<Vec<u8>> = (0..40)
         .map(|seed| {

@@ -88,6 +88,7 @@ async fn explain(router: &Running, chat: &Value) -> Value {
 }
 
 #[tokio::test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 async fn token_ids_of_all_chats_equal_those_of_each_engine_type() {
     for (format, scale_out, expected) in [
         (

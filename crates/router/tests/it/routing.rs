@@ -198,6 +198,7 @@ async fn router_starts_with_saved_engines_without_an_index() {
 }
 
 #[tokio::test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 async fn burst_of_one_cold_prefix_uses_at_most_two_workers() {
     for (round, n) in [(0u32, 1usize), (1, 2)] {
         // Each round has new routers. Used ones would have learned speeds from how long the test held their responses.

@@ -123,6 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "slow; `cargo xtask verify` runs it"]
     fn sums_equal_those_of_a_plain_list() {
         for seed in 0..20 {
             let mut random = SmallRng::seed_from_u64(seed);

@@ -129,6 +129,7 @@ impl Job {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn single_aborts_at_any_pace_end_no_waiting_request() {
     let paces = [1, 10, 30, 60, 100, 200, 300, 450, 700, 1_100, 2_500];
     for (slots, pace_ms) in [2, 4, 16].into_iter().flat_map(|slots| paces.map(|pace| (slots, pace))) {

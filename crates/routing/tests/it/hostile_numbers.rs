@@ -9,6 +9,7 @@ use cairn_routing::{
 };
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn largest_numbers_of_all_reports_allow_decisions() {
     for (policy, lockstep) in PolicyConfig::NAMES
         .into_iter()

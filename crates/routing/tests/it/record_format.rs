@@ -272,6 +272,7 @@ fn change(value: &mut Value, random: &mut SmallRng) {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn changed_records_are_verified_without_a_panic() {
     let (mut read, mut differ) = (0, 0);
     for (number, entry) in records().into_iter().chain([record_with_slow_pairs()]).enumerate() {

@@ -24,6 +24,7 @@ fn thread_and_kept_lines_do_not_change_the_trace() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn different_seeds_give_different_traces() {
     let mut hashes: Vec<u64> = (1..=20).map(|seed| run(Plan::from_seed(seed)).trace.hash()).collect();
     hashes.sort_unstable();

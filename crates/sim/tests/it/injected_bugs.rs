@@ -60,11 +60,13 @@ fn acknowledgement_before_commit_is_detected() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn aborted_request_that_stays_in_the_queue_is_detected() {
     assert_detected(Bug::AbortStaysQueued);
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn missing_fencing_is_detected() {
     assert_detected(Bug::NoFencing);
 }
@@ -90,11 +92,13 @@ fn routing_failure_with_eligible_workers_is_detected() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn reservation_leak_on_abort_is_detected() {
     assert_detected(Bug::AbortLeaks);
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn double_release_of_reservations_is_detected() {
     assert_detected(Bug::DoubleRelease);
 }
@@ -110,6 +114,7 @@ fn blame_without_a_test_is_detected() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn wait_for_a_closed_engine_is_detected() {
     assert_detected(Bug::ClosedPortIgnored);
 }

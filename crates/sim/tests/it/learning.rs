@@ -193,6 +193,7 @@ fn speeds_of_fast_engines_are_learned_from_a_burst() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn speeds_are_learned_by_several_routers() {
     learns([1.1, 1.1, 1.15], |scenario| scenario.settings.routers = 3, |_| 1.0);
 }
@@ -208,6 +209,7 @@ fn speeds_are_learned_from_long_prompts_with_short_responses() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn speeds_are_learned_beside_requests_that_bypass_the_routers() {
     learns([1.9, 1.8, 1.8], |_| {}, |world| bypass(world, 0));
     learns([1.15, 1.12, 1.2], |_| {}, |world| bypass(world, 40));
@@ -230,6 +232,7 @@ fn waits_for_slots_are_not_taken_for_slow_steps() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn speeds_follow_a_fleet_that_changes() {
     learns([1.7, 1.6, 1.45], |_| {}, |world| slow_down(world, 50, 2.5));
     learns([1.2, 1.15, 1.2], |_| {}, |world| slow_down(world, 50, 0.4));
@@ -240,6 +243,7 @@ fn speeds_follow_a_fleet_that_changes() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn speeds_of_groups_are_learned() {
     learns([1.4, 1.1, 1.25], in_groups, |_| 1.0);
     learns(
@@ -262,6 +266,7 @@ fn speeds_of_groups_are_learned() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn speeds_of_busy_groups_are_learned_from_short_streams() {
     let change = |scenario: &mut Scenario| {
         in_groups(scenario);

@@ -112,6 +112,7 @@ fn limited(requests: usize, refuses: bool) -> QueueLimits {
 
 /// The world panics if a call ends twice.
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn every_request_leaves_exactly_once() {
     for seed in 0..40 {
         let dice = &mut Dice::new(seed);

@@ -190,6 +190,7 @@ fn check(plan: &Plan, gate: &mut Gate) {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn bad_paths_are_avoided_named_and_used_after_repair() {
     let mut gate = Gate::default();
     for seed in seeds("PATHS", 0..12) {
@@ -200,6 +201,7 @@ fn bad_paths_are_avoided_named_and_used_after_repair() {
 
 /// Only a long stream shows that a slow path is quick again, and most requests here aren't streamed.
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn repair_is_noticed_with_few_streams() {
     let network = Network {
         networks: 2,
@@ -239,6 +241,7 @@ fn repair_is_noticed_with_few_streams() {
 
 /// A router sees few of the paths of a large fleet, and idle prefill engines with broken cards are its first choice.
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn large_fleet_avoids_bad_paths_that_it_has_not_tried() {
     let two_networks = Network {
         networks: 2,
@@ -272,6 +275,7 @@ fn large_fleet_avoids_bad_paths_that_it_has_not_tried() {
 
 /// Long responses without a stream end long after their transfer, which was before the fault.
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn three_broken_prefill_engines_of_four_are_avoided_soon() {
     let mut gate = Gate::default();
     for (seed, recomputes) in (0..5).flat_map(|seed| [(seed, false), (seed, true)]) {

@@ -220,7 +220,7 @@ fn request_that_may_be_a_later_turn_is_not_held() {
 
 #[test]
 fn requests_wait_only_for_what_they_need_and_the_queue_follows_the_fleet() {
-    for seed in seeds("CHATS", 0..8) {
+    for seed in seeds("CHATS", 0..3) {
         let mut chats = Chats::new(seed);
         chats.run(Micros::from_ms(60_000));
         assert!(

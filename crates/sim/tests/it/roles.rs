@@ -214,6 +214,7 @@ fn assert_like_twins(plans: impl Iterator<Item = Plan>) -> Vec<Results> {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn unlike_roles_cost_no_time_and_no_engines() {
     assert_like_twins(seeds("ROLES", 0..SEEDS).into_iter().map(Plan::draw));
 }
@@ -233,6 +234,7 @@ const RECIPE: Plan = Plan {
 
 /// The decode engines have capacity and quicker steps, so the prefill engines get too few prompts to learn their costs.
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn almost_unused_prefill_role_asks_for_no_more_engines() {
     let plan = Plan {
         routers: 2,

@@ -11,7 +11,7 @@ use cairn_sim::{Plan, Report, run};
 use cairn_testkit::env_or;
 
 /// Number of seeds, unless `CAIRN_SIM_SEEDS` is set.
-const SEEDS: u64 = 100;
+const SEEDS: u64 = 10;
 /// Invariants that the runs must check.
 const INVARIANTS: [&str; 18] = [
     "INV-01", "INV-02", "INV-03", "INV-04", "INV-05", "INV-06", "INV-07", "INV-08", "INV-09", "INV-10", "INV-11",

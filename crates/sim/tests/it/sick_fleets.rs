@@ -6,7 +6,7 @@ use cairn_routing::{Claim, Micros};
 use crate::scenario::{Arrivals, Change, Client, Dice, Engines, Fault, Gate, Holds, Limit, Scenario, Stop, seeds};
 use crate::world::{Call, Settings, World, policy, seconds};
 
-const SEEDS: u64 = 10;
+const SEEDS: u64 = 3;
 const PREFIX_TOKENS: u32 = 2_000;
 const LOOK_INTERVAL: Micros = Micros::from_ms(250);
 

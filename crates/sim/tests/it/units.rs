@@ -117,6 +117,7 @@ fn plans() -> impl Iterator<Item = Plan> {
 /// Known limit: responses of one token free all slots in each step, and only a sixteenth more wait in the engine. With 32 named slots and
 /// tiny prompts, the queue then serves up to 37 % less.
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn queue_keeps_the_throughput_of_sequences() {
     let is_known_limit = |plan: &Plan| plan.output == 1 && plan.names_slots && plan.slots == 32 && plan.tokens == 16;
     let mut gate = Gate::default();
@@ -218,6 +219,7 @@ fn change_model(world: &mut World, plan: &Plan, dice: &mut Dice) {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn extreme_settings_and_new_models_lose_no_request() {
     for plan in plans() {
         let (mut world, dice) = (plan.world(true), &mut Dice::new(!plan.seed));

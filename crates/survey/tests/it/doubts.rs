@@ -98,6 +98,7 @@ fn unread_engines_turn_the_verdict_into_a_range() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn range_holds_the_truth_with_any_faults() {
     let kinds = [
         Good,

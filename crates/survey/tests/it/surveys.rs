@@ -38,6 +38,7 @@ fn text(pool: PoolReport) -> String {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn warm_fleet_gets_the_saving_of_better_routing() {
     for (users, has_equal_hashes, entries_max) in [
         (40, true, 1_000_000),

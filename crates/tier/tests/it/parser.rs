@@ -106,6 +106,7 @@ fn commands_are_read_as_they_were_written() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn damaged_input_needs_little_memory() {
     let samples: Vec<BytesMut> = (0..40)
         .map(|seed| command(&mut SmallRng::seed_from_u64(seed)).1)

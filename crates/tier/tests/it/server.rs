@@ -133,6 +133,7 @@ fn found_values_can_be_read_under_eviction_pressure() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn users_need_a_password_and_have_separate_keys() {
     let folder = tempfile::tempdir().unwrap();
     let at = folder.path();

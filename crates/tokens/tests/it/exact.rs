@@ -226,6 +226,7 @@ fn fragment() -> impl Strategy<Value = String> {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn ids_match_reference_encoder_for_all_tokenizer_kinds() {
     for (name, file) in files() {
         let (ours, reference) = load(&file);
@@ -267,6 +268,7 @@ fn ids_match_reference_encoder_for_all_tokenizer_kinds() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn splits_before_spaces_keep_ids_for_all_neighbours() {
     // The text is split between `c` and a space. What follows the space matters too.
     let around: Vec<char> =

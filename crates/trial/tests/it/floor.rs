@@ -114,6 +114,7 @@ fn small_lasting_shortfall_stops_later() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn chance_and_short_bursts_stop_nothing() {
     for seed in 0..12 {
         let (mut random, per_s) = (SmallRng::seed_from_u64(seed), 1 + seed % 3 * 3);

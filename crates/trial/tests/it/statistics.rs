@@ -37,6 +37,7 @@ fn coverage(reports: &[Report], truth: f64) -> f64 {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn equal_sides_rarely_get_a_winner() {
     let reports = reports(8, |random, _| (100, random.random_range(0.6..1.0)));
     assert!(
@@ -55,6 +56,7 @@ fn equal_sides_rarely_get_a_winner() {
 
 /// The mean of the slices' shares would find Cairn 15 points behind, not 27.
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn busy_slices_weigh_more() {
     let reports = reports(16, |random, side| match (random.random_bool(0.5), side) {
         (true, Side::Cairn) => (90, 0.65),

@@ -3,6 +3,7 @@
 use std::process::Command;
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn commit_rebuilds_only_packages_and_changed_sources() {
     let folder = tempfile::tempdir().unwrap();
     let write = |name: &str, text: &str| {

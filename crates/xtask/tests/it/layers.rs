@@ -335,6 +335,7 @@ fn built(options: &str) -> BTreeSet<String> {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn features_crate_has_the_features_of_the_workspace() {
     let (alone, all) = (built("-p cairn-features"), built("--workspace"));
     let twice: Vec<&String> = alone.difference(&all).collect();
@@ -346,6 +347,7 @@ fn features_crate_has_the_features_of_the_workspace() {
 
 /// If tests enable more features of a library than programs do, cargo compiles it and its dependents twice.
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn tests_and_programs_use_equal_library_features() {
     let program = built("--workspace --edges normal,build");
     let tests = built("--workspace --edges normal,build,dev");

@@ -131,6 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "slow; `cargo xtask verify` runs it"]
     fn load_fits_the_engines() {
         let (options, words) = (Options::default(), Words::embedded().unwrap());
         let open = |requests: usize, utilization| {

@@ -8,6 +8,7 @@ use crate::credentials::cluster::{ALL_ROLES, Host, agent, index_node, router, se
 use crate::support::{RoleProcess, get, metric_at, roles, run_json, signal};
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn broken_files_are_logged_and_the_previous_ones_stay_in_force() {
     let folder = tempfile::tempdir().unwrap();
     let at = folder.path();

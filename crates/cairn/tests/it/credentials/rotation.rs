@@ -61,6 +61,7 @@ impl Operator {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn tokens_and_certificates_rotate_under_load_without_a_failed_call() {
     let folder = tempfile::tempdir().unwrap();
     let at = folder.path();

@@ -89,6 +89,7 @@ const FAULTS: [(Fault, &str, &str); 11] = [
 ];
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn healthy_fleet_and_engines_with_one_fault_each() {
     let cluster = Cluster::up(&["--engines", "sim:2", "--routers", "1"]);
     let agents = texts(&cluster.ready["agents"]);

@@ -27,6 +27,7 @@ fn load_second_rank(engine: &str, seed: u64) {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn lost_events_and_another_chat_template_are_explained() {
     let folder = tempfile::tempdir().unwrap();
     let at = folder.path();

@@ -6,6 +6,7 @@ use serde_json::Value;
 use crate::support::{RoleProcess, items, run_error, run_json};
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn working_cluster_is_not_replaced_and_removed_nodes_are_shown() {
     let folder = tempfile::tempdir().unwrap();
     let at = folder.path();

@@ -8,6 +8,7 @@ use crate::telemetry::chat;
 use cairn_testkit::otlp::Receiver;
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn secrets_reach_no_log_span_metric_or_crash_output() {
     let folder = tempfile::tempdir().unwrap();
     let at = folder.path();

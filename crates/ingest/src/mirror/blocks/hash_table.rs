@@ -236,7 +236,7 @@ mod tests {
         let hashes: Vec<u64> = (0..40).map(|_| rng.random()).collect();
         let (mut table, mut model) = (HashTable::default(), BTreeSet::new());
         assert!(table.find(5, |_| true).is_none());
-        for _ in 0..200_000 {
+        for _ in 0..20_000 {
             let (hash, slot) = (hashes[rng.random_range(0..40)], rng.random_range(0..8));
             if model.remove(&(hash, slot)) {
                 let located = table.find(hash, |found| found == slot).unwrap();

@@ -124,6 +124,7 @@ fn costs_are_found_for_each_shape_of_engine() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn any_times_leave_usable_costs() {
     for seed in 0..30 {
         let mut random = StdRng::seed_from_u64(seed);

@@ -50,6 +50,7 @@ fn open_damaged(dir: &Path, what: &str) -> Option<u64> {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn damaged_log_end_gives_intact_prefix_or_clear_error() {
     let step: u64 = env_or("CAIRN_TORN_STEP", 211);
     let whole = tempfile::tempdir().unwrap();

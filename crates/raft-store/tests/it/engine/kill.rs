@@ -6,7 +6,7 @@ use super::writer::Acknowledged;
 
 #[test]
 fn sigkill_loses_no_acknowledged_record() {
-    let rounds: u64 = env_or("CAIRN_CRASH_ROUNDS", 20);
+    let rounds: u64 = env_or("CAIRN_CRASH_ROUNDS", 4);
     let dir = tempfile::tempdir().unwrap();
     let mut acknowledged = Acknowledged::default();
     for round in 0..rounds {

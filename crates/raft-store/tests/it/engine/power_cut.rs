@@ -21,6 +21,7 @@ fn write_and_kill(dir: &Path, acknowledged: &mut Acknowledged, mut disk: Disk, u
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn power_cut_loses_no_acknowledged_record() {
     let rounds: u64 = env_or("CAIRN_POWER_ROUNDS", 10);
     let seed: u64 = env_or("CAIRN_POWER_SEED", 7);

@@ -17,6 +17,7 @@ fn cases() -> u64 {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn damaged_samples_give_an_error_or_a_trace() {
     let samples = SAMPLES.map(str::as_bytes);
     each_damaged(&samples, cases(), |bytes| {

@@ -87,6 +87,7 @@ fn compressed_files_are_read_as_they_are() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn endless_row_ends_with_a_message() {
     let mut bomb = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     bomb.write_all(b"{\"timestamp\": \"").unwrap();

@@ -179,6 +179,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow; `cargo xtask verify` runs it"]
     fn flood_of_keys_is_bounded_and_keeps_active_callers() {
         let (approvals, known, at) = served();
         for number in 1..2 * GENERATION_MAX + 9 {

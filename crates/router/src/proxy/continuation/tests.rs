@@ -257,6 +257,7 @@ fn client_gets_the_bytes_of_an_engine_that_returns_no_ids() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn stream_that_is_cut_anywhere_equals_the_whole_one() {
     let (mut owed, mut rewound) = (0, 0);
     for seed in 0..150 {
@@ -387,6 +388,7 @@ fn usage_counts_carried_tokens_as_output() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn damaged_streams_show_no_ids_and_cause_no_panic() {
     for seed in 0..500 {
         let mut random = SmallRng::seed_from_u64(seed);

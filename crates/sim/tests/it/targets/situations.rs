@@ -42,6 +42,7 @@ fn long_prompts_wait_for_the_slack_of_their_own_class() {
 
 /// Two stages and prompts of unequal lengths give a probe its smallest gain. Some seeds lose throughput, so the median needs more.
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn documents_queue_for_short_pipelines() {
     let clients = [(Kind::Stream, claim(10, [0, 0])), (Kind::Documents, claim(0, [0, 0]))];
     let shape = Shape {

@@ -92,6 +92,7 @@ fn overfill(capacity: u64) {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn million_keys_fit() {
     overfill(1_000_000);
 }
