@@ -1,6 +1,8 @@
 """A plan buys nothing for chance, leads with the saving, and calls a far smaller fleet a forecast."""
 
 import html
+import shlex
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -79,11 +81,21 @@ def test_far_smaller_fleet_is_a_forecast_with_its_trial(mode: str, present: str)
     result = report(line)
     need = result["plan"]["best"] if "plan" in result else result["sizing"][0]
     engines, percent = need["engines"], int(1_000 * need["share"]) / 10
-    command = f"cairn trial --against {present} --spare {16 - engines} --duration 2h {SLOS} --forecast {percent}% --html trial.html"
+    command = f"cairn trial --against {present} --spare {16 - engines} --duration 2h {SLOS} --forecast {percent}%"
+    command += " --pool m -o trial.json --html trial.html"
     assert result["is_forecast"] and not result["is_example"] and result["trial"]["command"] == command
     # The trial runs on the recorded fleet, whatever other one the report looks at.
     printed = cairn(f"replay {line} --engines {engines}")
     assert command in printed and "This is a forecast" in printed
+
+
+def test_plan_of_one_model_leaves_the_other_pools_alone() -> None:
+    name = 'our "big" model'
+    result = report(f"{steady(engines=16, model=name)} --advise")
+    settings, command = tomllib.loads(result["plan"]["settings"]["steps"][0]["text"]), shlex.split(result["trial"]["command"])
+    [pool] = settings.pop("pool")
+    assert not settings and set(pool) == {"name", "policy", "target_ttft_ms", "target_tpot_ms", "target_share"}
+    assert pool["name"] == command[command.index("--pool") + 1] == name
 
 
 def test_trial_has_no_forecast_if_the_plan_keeps_another_policy() -> None:

@@ -45,8 +45,10 @@ pub struct Config {
     pub engine_api_key_file: String,
     /// File with SGLang's `--admin-api-key`, which it requires for loading and unloading adapters; empty for none.
     pub engine_admin_key_file: String,
-    /// Settings of single pools. Those for chat templates change the tokens of a chat, so they must equal the engines' flags.
+    /// Settings of single pools. Chat template settings must equal the engines' flags.
     pub pool: Vec<PoolConfig>,
+    /// File whose `[[pool]]` sections have the aliases; empty for this file.
+    pub aliases_file: String,
     /// Tenants. The router replaces the `cache_salt` of their requests by one that no other tenant can get. If there are none,
     /// it uses `cache_salt` as clients send it.
     pub tenant: Vec<TenantConfig>,
@@ -227,12 +229,34 @@ pub struct TenantConfig {
     /// The tenant's share of the engines' time while requests wait, relative to other tenants.
     #[serde(default = "one")]
     pub weight: u32,
-    /// The highest number of a class that its requests get (see `queue.classes`).
+    /// The priority class of its requests, from `queue.classes`.
     #[serde(default)]
-    pub highest_class: i32,
+    pub class: String,
+    /// The highest class number that a header can select. Unset: that of `class`, or 0.
+    #[serde(default)]
+    #[schemars(example = 0)]
+    pub highest_class: Option<i32>,
+    /// The only models and adapters that the tenant may use. Unset: all.
+    #[serde(default)]
+    #[schemars(example = ["my-model"])]
+    pub models: Option<Vec<String>>,
 }
 
 impl TenantConfig {
+    /// A tenant with default settings.
+    #[must_use]
+    pub fn new(name: &str, api_key_file: PathBuf) -> Self {
+        Self {
+            name: name.into(),
+            api_key_file,
+            secret_file: None,
+            weight: 1,
+            class: String::new(),
+            highest_class: None,
+            models: None,
+        }
+    }
+
     /// The warnings about the sections of one file, if they have settings that don't do what they say.
     pub(crate) fn warnings(sections: &[Self]) -> impl Iterator<Item = ConfigWarning> {
         let remedy = "give the other tenants higher weights, or this one a lower highest_class";
@@ -258,6 +282,7 @@ impl Default for Config {
             engine_api_key_file: String::new(),
             engine_admin_key_file: String::new(),
             pool: Vec::new(),
+            aliases_file: String::new(),
             tenant: Vec::new(),
             tenants_file: String::new(),
             queue: QueueConfig::default(),
@@ -320,19 +345,6 @@ impl ConfigError {
 }
 
 impl Config {
-    /// The targets that a pool has of its own.
-    pub(crate) fn own_targets(&self, pool: &str) -> TargetsConfig {
-        let own = self.pool.iter().find(|own| own.name == pool);
-        TargetsConfig {
-            target_ttft_ms: own.and_then(|own| own.target_ttft_ms),
-            target_tpot_ms: own.and_then(|own| own.target_tpot_ms),
-        }
-    }
-
-    pub(crate) fn targets_of(&self, pool: &str) -> cairn_routing::Targets {
-        self.own_targets(pool).over(self.queue.targets())
-    }
-
     pub(crate) fn has_tenants(&self) -> bool {
         !self.tenant.is_empty() || !self.tenants_file.is_empty()
     }

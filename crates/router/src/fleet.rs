@@ -5,6 +5,7 @@
 //! an engine's models change.
 
 pub(crate) mod adapter_versions;
+pub(crate) mod aliases;
 pub(crate) mod cluster;
 pub(crate) mod common_pauses;
 pub(crate) mod edit_tests;
@@ -19,6 +20,7 @@ pub(crate) mod listed;
 pub(crate) mod load_sync;
 pub(crate) mod loads;
 pub(crate) mod memory;
+pub(crate) mod names;
 pub(crate) mod on_demand;
 pub(crate) mod origin;
 pub(crate) mod other_routers;
@@ -30,22 +32,23 @@ pub(crate) mod properties;
 pub(crate) mod revision;
 pub(crate) mod routers;
 pub(crate) mod routing_core;
+pub(crate) mod sections;
 pub(crate) mod store_check;
 pub(crate) mod target;
 pub(crate) mod transfers;
 pub(crate) mod view;
 pub(crate) mod watch;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use cairn_blocks::ClusterSeed;
 use cairn_index::{ByWorker, DegradedReason, Lockstep, Registry, Source, SyncState, WorkerId};
 
+use crate::config::PoolConfig;
 use crate::fleet::engines::{Engine, Engines};
 use crate::fleet::pool::{Group, Pool, Worker};
 use crate::fleet::revision::Revision;
-use crate::fleet::target::Target;
 use adapter_versions::Kept;
 use listed::Listed;
 
@@ -60,8 +63,14 @@ pub(crate) struct Fleet {
     /// The fleet reflects everything that was known at this time.
     built: Option<std::time::Instant>,
     pub is_training: bool,
-    /// The names that only the configuration defines.
-    pub aliases: BTreeSet<String>,
+    /// The `known` names that are adapters.
+    known_adapters: BTreeSet<String>,
+    /// The aliases in force, each with the name that the alias stands for.
+    pub aliases: BTreeMap<String, String>,
+    /// What the `[[pool]]` sections refer to.
+    pub sections: Vec<Section>,
+    /// The settings of each pool that has a section, also without engines.
+    pub settings: HashMap<String, Arc<PoolConfig>>,
     by_model: HashMap<String, ModelRef>,
     by_source: HashMap<String, WorkerId>,
     by_worker: ByWorker<(usize, usize)>,
@@ -69,13 +78,23 @@ pub(crate) struct Fleet {
     by_server: HashMap<u64, Vec<WorkerId>>,
 }
 
-/// The pools and the adapter that a model name refers to.
-#[derive(Clone)]
-pub(crate) struct ModelRef {
+/// A `[[pool]]` section, matched with the fleet.
+pub(crate) struct Section {
+    pub name: String,
+    pub pools: Vec<String>,
+    /// Whether an engine has served the name, as far as this router remembers.
+    pub was_served: bool,
+    pub is_adapter: bool,
+    /// The keys without effect: the section names an adapter, or another section of the pool has other values.
+    pub ignored: BTreeSet<&'static str>,
+}
+
+/// The pools and the adapter that a served name refers to.
+struct ModelRef {
     /// Position of the pool in [`Fleet::pools`].
-    pub pool: usize,
+    pool: usize,
     /// The adapter, if the name refers to an adapter.
-    pub adapter: Option<String>,
+    adapter: Option<String>,
     /// Further pools whose engines serve the name.
     others: Vec<Arc<Pool>>,
     /// Workers of these pools whose engines don't serve the name, while others do.
@@ -90,7 +109,10 @@ impl Default for Fleet {
             known: HashMap::new(),
             built: None,
             is_training: false,
-            aliases: BTreeSet::new(),
+            known_adapters: BTreeSet::new(),
+            aliases: BTreeMap::new(),
+            sections: Vec::new(),
+            settings: HashMap::new(),
             by_model: HashMap::new(),
             by_source: HashMap::new(),
             by_worker: ByWorker::default(),
@@ -100,29 +122,6 @@ impl Default for Fleet {
 }
 
 impl Fleet {
-    /// Resolves a model name. `base:adapter` is SGLang's name of an adapter.
-    pub(crate) fn model(&self, name: &str) -> Option<Target<'_>> {
-        if let Some(found) = self.by_model.get(name) {
-            let pool = &self.pools[found.pool];
-            return Some(Target {
-                pool,
-                others: &found.others,
-                adapter: found.adapter.as_deref(),
-                unsuitable: &found.unsuitable,
-                is_pool_name: found.adapter.is_none() && !pool.models.iter().any(|model| model == name),
-            });
-        }
-        // Model names may also contain colons.
-        name.match_indices(':').rev().find_map(|(at, _)| {
-            let base = self.by_model.get(&name[..at]).filter(|base| base.adapter.is_none())?;
-            let pool = &self.pools[base.pool];
-            Some(Target {
-                adapter: Some(pool.adapter(&name[at + 1..])?),
-                ..Target::base(pool)
-            })
-        })
-    }
-
     /// The worker that an event source reports on.
     pub(crate) fn by_source(&self, source: &str) -> Option<WorkerId> {
         self.by_source.get(source).copied()
@@ -163,13 +162,6 @@ impl Fleet {
             [unknown, pool] if self.is_training && !unknown.is_known() => Some(pool),
             _ => None,
         }
-    }
-
-    /// All model names that requests may use, sorted.
-    pub(crate) fn names(&self) -> Vec<(&str, &ModelRef)> {
-        let mut names: Vec<_> = self.by_model.iter().map(|(name, to)| (name.as_str(), to)).collect();
-        names.sort_unstable_by_key(|(name, _)| *name);
-        names
     }
 
     /// All workers with their pools.
@@ -257,18 +249,6 @@ impl Fleet {
         (fleet, added)
     }
 
-    /// Lets `alias` stand for `name`. A name that engines serve keeps its meaning.
-    fn add_alias(&mut self, alias: &str, name: &str) {
-        if self.by_model.contains_key(alias) {
-            return;
-        }
-        self.aliases.insert(alias.to_owned());
-        self.known.insert(alias.to_owned(), name.to_owned());
-        if let Some(to) = self.by_model.get(name).cloned() {
-            self.by_model.insert(alias.to_owned(), to);
-        }
-    }
-
     fn index_workers(&mut self) {
         for (at, pool) in self.pools.iter().enumerate() {
             for (position, worker) in pool.workers.iter().enumerate() {
@@ -278,50 +258,6 @@ impl Fleet {
                 }
                 if !worker.source.is_empty() {
                     self.by_source.insert(worker.source.clone(), worker.id);
-                }
-            }
-        }
-    }
-
-    /// Maps each model name to all pools whose engines list the name. Model names take precedence over pool names, and
-    /// pool names over adapter names.
-    fn index_models(&mut self) {
-        let mut pools: Vec<(usize, &Arc<Pool>)> = self.pools.iter().enumerate().collect();
-        pools.sort_by_key(|(_, pool)| pool.workers.is_empty());
-        let first = |pool, adapter, unsuitable| ModelRef {
-            pool,
-            adapter,
-            others: Vec::new(),
-            unsuitable,
-        };
-        for &(position, pool) in &pools {
-            for name in &pool.models {
-                match self.by_model.get_mut(name) {
-                    Some(_) if pool.workers.is_empty() => {}
-                    Some(known) => {
-                        known.others.push(Arc::clone(pool));
-                        known.unsuitable.extend(pool.without_name(name));
-                    }
-                    None => drop(
-                        self.by_model
-                            .insert(name.clone(), first(position, None, pool.without_name(name))),
-                    ),
-                }
-            }
-        }
-        for &(position, pool) in pools.iter().filter(|(_, pool)| pool.is_known()) {
-            let own = self.by_model.entry(pool.name.clone());
-            own.or_insert_with(|| first(position, None, Vec::new()));
-        }
-        for &(position, pool) in &pools {
-            let adapters: BTreeSet<&String> = pool.workers.iter().flat_map(|worker| &worker.adapters).collect();
-            for adapter in adapters {
-                let to = self.by_model.entry(adapter.clone());
-                let to = to.or_insert_with(|| first(position, Some(adapter.clone()), Vec::new()));
-                // An adapter of another model is another adapter.
-                let has_same_base = self.pools[to.pool].models.iter().any(|name| pool.models.contains(name));
-                if to.pool != position && to.adapter.is_some() && has_same_base {
-                    to.others.push(Arc::clone(pool));
                 }
             }
         }

@@ -7,6 +7,7 @@ pub(crate) mod demand;
 pub(crate) mod drain;
 pub(crate) mod endpoints;
 pub(crate) mod findings;
+pub(crate) mod pool_summaries;
 pub(crate) mod queue_page;
 pub(crate) mod readiness;
 mod recent;
@@ -57,6 +58,6 @@ pub(crate) struct Operator {
 impl Operator {
     /// Whether another router gets a pool's requests, outside of a trial.
     pub(crate) fn passes_through(&self, pool: &Pool) -> bool {
-        policies::passes_through(&self.config, pool) && self.cluster.other_routers.of(Some(&pool.name)).is_some()
+        policies::passes_through(&self.config, pool) && self.cluster.other_routers.of(Some(pool)).is_some()
     }
 }

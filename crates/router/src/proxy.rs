@@ -42,7 +42,7 @@ use crate::proxy::routes::{Route, route};
 use crate::upstream::UpstreamError;
 use continuation::Continuation;
 use continuation::standby::Eligible;
-use forward::{Outcome, Recipient, StartedResponse, ending_of, outcome, status_of};
+use forward::{Outcome, Recipient, ending_of, outcome, status_of};
 use relay::Relay;
 pub(crate) use state::Proxy;
 use upload::Upload;
@@ -126,7 +126,11 @@ impl Proxy {
                         .keep(self, request, exchange, outcome.worker, attempts)
                         .map(Box::new),
                 });
-            let alias = alias_of(request, &chosen.fleet, &mut response);
+            let alias = ModelName::of(
+                request.parsed.alias(),
+                &mut response.head.headers,
+                response.reader.has_events(),
+            );
             let head = ResponseHead {
                 worker: Some(outcome.worker),
                 is_of_sidecar: false,
@@ -237,7 +241,7 @@ impl Proxy {
         let adapter = Some(&request.routing.adapter)
             .filter(|name| !name.is_empty())
             .or(parsed.adapter_in_body.as_ref());
-        let (Ok(response), Some(name)) = (&outcome.sent, adapter.or(parsed.model.as_ref())) else {
+        let (Ok(response), Some(name)) = (&outcome.sent, adapter.map(String::as_str).or(parsed.served_name())) else {
             return false;
         };
         // vLLM answers 404, and SGLang 400. Both name the missing model.
@@ -317,7 +321,10 @@ impl Proxy {
         let sending = pin!(async {
             match upload {
                 None => Ok(forward::send(upstream, to_engine, to).await),
-                Some(upload) => Box::pin(forward::send_upload(upstream, to_engine, to, upload)).await,
+                Some(upload) => {
+                    upload.set_start(to_engine.body.clone());
+                    Box::pin(forward::send_upload(upstream, to_engine, to, upload)).await
+                }
             }
         });
         let sent = sending.instrument(span.clone()).await?;
@@ -346,24 +353,6 @@ impl Proxy {
         })
         .await
     }
-}
-
-/// Renames the model in the response, if the client has requested an alias. The length then changes.
-fn alias_of(request: &Prepared, fleet: &Fleet, response: &mut StartedResponse) -> Option<ModelName> {
-    let alias = request
-        .parsed
-        .model
-        .as_deref()
-        .filter(|name| fleet.aliases.contains(*name))?;
-    let (headers, has_events) = (&mut response.head.headers, response.reader.has_events());
-    let is_json = headers
-        .get(header::CONTENT_TYPE)?
-        .as_bytes()
-        .starts_with(b"application/json");
-    (is_json || has_events).then(|| {
-        headers.remove(header::CONTENT_LENGTH);
-        ModelName::new(alias, has_events)
-    })
 }
 
 fn log_failure(outcome: &Outcome, failure: Failure, chosen: &Chosen, exchange: &Exchange) {

@@ -160,6 +160,17 @@ fn update_routing(
             worker.engine.check_now();
         }
     }
+    configure_pools(parts, routing, fleet);
+}
+
+/// Gives the routing core each pool's SLOs and policy.
+fn configure_pools(parts: &Followers, routing: &mut Routing, fleet: &Fleet) {
+    // A pool may have lost the name that its section has.
+    let previous = parts.cluster.fleet();
+    for pool in fleet.settings.keys().chain(previous.settings.keys()) {
+        let set = routing.configure(Setting::PoolTargets(pool, fleet.targets_of(&parts.config, pool)));
+        debug_assert!(set.is_ok(), "only a policy can be invalid");
+    }
     for pool in &fleet.pools {
         let set = pool_policy(&parts.config, pool).and_then(|policy| {
             routing
@@ -192,6 +203,7 @@ fn facts(pool: &Arc<Pool>, worker: &Worker, has_tier: bool) -> WorkerFacts {
         sync_state: worker.sync_state,
         adapters: worker.adapters.clone(),
         max_num_seqs: spec.max_num_seqs,
+        stages: spec.stages(),
         capacity_tokens: spec.capacity_blocks.saturating_mul(u64::from(spec.engine_block_size)),
         max_model_len: worker.engine.max_model_len().unwrap_or(0),
         has_tier,
@@ -203,10 +215,7 @@ fn facts(pool: &Arc<Pool>, worker: &Worker, has_tier: bool) -> WorkerFacts {
 
 /// Where the files of a pool's model are searched.
 fn sources_of(config: &Config, pool: &Pool) -> Sources {
-    let own = config.pool.iter().find(|own| own.name == pool.name);
-    let own = own
-        .map(|own| own.tokenizer.as_str())
-        .filter(|directory| !directory.is_empty());
+    let own = Some(&pool.settings.tokenizer).filter(|directory| !directory.is_empty());
     let configured = own.unwrap_or(&config.tokenizer).to_owned();
     (configured, pool.model_root.clone(), pool.models.clone())
 }
@@ -237,12 +246,11 @@ fn load_tokenizers(parts: &Followers, hub: &Arc<Hub>, tasks: &mut JoinSet<()>) {
     let fleet = parts.cluster.fleet();
     for pool in fleet.pools.iter().filter(|pool| pool.is_known()).flat_map(variants_of) {
         let tokenizer = parts.tokenizers.of(pool);
-        let pool_config = config.pool.iter().find(|own| own.name == pool.name);
         let sources = sources_of(config, pool);
         if !tokenizer.load_is_due(&sources) {
             continue;
         }
-        let (pool_config, cluster) = (pool_config.cloned().unwrap_or_default(), parts.cluster.clone());
+        let (pool_config, cluster) = ((*pool.settings).clone(), parts.cluster.clone());
         let loading = tokenizer.load(sources, pool_config, Arc::clone(hub));
         tasks.spawn(async move {
             loading.await;

@@ -221,7 +221,7 @@ pub fn check(config: &Config) -> Result<(), StartError> {
     config.validate()?;
     check_listen(config)?;
     if let Ok(address) = config.metrics_listen.parse() {
-        config.security.check_bind(address)?;
+        config.security.check_metrics_bind(address)?;
     }
     let credentials = load_credentials(config)?;
     if let Ok(address) = config.metrics_listen.parse() {
@@ -272,9 +272,6 @@ fn configured(mut routing: Routing, config: &Config) -> Result<Routing, PolicyEr
     ))?;
     routing.configure(Setting::Training(config.training.enabled))?;
     routing.configure(Setting::LearnSpeeds(config.learn_speeds))?;
-    for pool in &config.pool {
-        routing.configure(Setting::PoolTargets(&pool.name, config.targets_of(&pool.name)))?;
-    }
     Ok(routing)
 }
 
@@ -314,9 +311,11 @@ fn spawn_background(
     tasks.spawn(crate::operator::findings::publish(front.operator.clone()));
     tasks.spawn(crate::operator::adapters::keep_loaded(front.operator.clone()));
     if !config.index.is_empty() {
+        let nodes = cairn_net::IndexMembers::open(&config.index, credentials.clone(), config.data_dir.as_ref());
+        let nodes = Arc::new(nodes);
         let subscriber = FeedSubscriber {
             view: Arc::clone(cluster.view()),
-            nodes: config.index.clone(),
+            nodes: nodes.clone(),
             credentials: credentials.clone(),
             name: front.operator.name.clone(),
             cluster: config.cluster.clone(),
@@ -327,7 +326,7 @@ fn spawn_background(
         let (checked, reports) = (cluster.clone(), load_sync.clone());
         let report = move |result| reports.report_at_once(result);
         tasks.spawn(async move { checked.store_check().run(checked.view(), report).await });
-        tasks.spawn(Arc::clone(load_sync).publish(config.index.clone(), credentials));
+        tasks.spawn(Arc::clone(load_sync).publish(nodes, credentials));
     }
 }
 
@@ -408,7 +407,15 @@ fn build(config: Config, credentials: &Credentials) -> Result<Front, StartError>
     let tenants = Tenants::load(&config.tenant, &config.tenants_file, credentials)
         .map_err(|problem| StartError::file("tenants", problem))?;
     let routing = RoutingCore::new(routing, shadow_policy);
-    Ok(assemble(config, name, routing, engine_keys, tenants, credentials))
+    let front = assemble(config, name, routing, engine_keys, tenants, credentials);
+    if !front.config.aliases_file.is_empty() {
+        let followed = front
+            .cluster
+            .aliases
+            .follow(front.config.aliases_file.as_ref(), credentials);
+        followed.map_err(|problem| StartError::file("aliases_file", problem))?;
+    }
+    Ok(front)
 }
 
 /// FNV-1a hash of the cluster's name. All routers of a cluster use the same seed, so that they map an affinity id to
@@ -428,7 +435,7 @@ async fn open_metrics_port(
         return Ok(None);
     }
     let address = parse_address("metrics_listen", &config.metrics_listen)?;
-    config.security.check_bind(address)?;
+    config.security.check_metrics_bind(address)?;
     let (for_ready, for_status, for_scrape) = (operator.clone(), operator.clone(), operator.clone());
     let state = OpsState {
         registry: operator.metrics.registry.clone(),

@@ -1,12 +1,14 @@
 //! `cairn policy`: sets the routing policy of a pool for the whole cluster.
 
 use anyhow::anyhow;
+use bytes::Bytes;
 use cairn_cli::{block_on, output};
 use cairn_proto::v1::{SetPolicyRequest, StatusRequest};
 use cairn_router::PASS_THROUGH;
 use cairn_router::trial::ClientChange;
 use cairn_routing::PolicyConfig;
 use clap::Args;
+use http::Method;
 use serde_json::json;
 
 use super::IndexAccess;
@@ -16,12 +18,15 @@ use crate::client_changes;
 #[derive(Args, Debug)]
 #[command(after_help = policies())]
 pub struct PolicyArgs {
-    /// Name of the pool.
+    /// Name of the pool. With --router, any name or alias of its model.
     pool: String,
     /// Name of the policy; `default` for the one in each router's configuration.
     policy: String,
     #[command(flatten)]
     access: IndexAccess,
+    /// Base URL of a router, which knows the pool's other names.
+    #[arg(long, value_name = "URL", env = "CAIRN_ROUTER", value_delimiter = ',')]
+    router: Vec<String>,
     /// Switch from `pass-through` although clients would notice a change.
     #[arg(long)]
     accept_changes: bool,
@@ -40,8 +45,37 @@ fn policies() -> String {
     )
 }
 
+/// The pool's own name, from the first router that responds. The index knows no aliases.
+async fn own_name(args: &PolicyArgs) -> anyhow::Result<String> {
+    let access = &args.access.access;
+    if args.router.is_empty() && access.role_config()?.router.is_none() {
+        output::note(format!(
+            "note: no engine is in a pool {}; for another name of a model, add --router",
+            args.pool
+        ));
+        return Ok(args.pool.clone());
+    }
+    for router in access.routers(&args.router)? {
+        match access
+            .request(Method::GET, &format!("{router}/cairn/status"), Bytes::new())
+            .await
+        {
+            Ok(status) => {
+                let (mut pools, name) = (status["pools"].as_array().into_iter().flatten(), json!(args.pool));
+                let pool = pools.find(|pool| pool["names"].as_array().is_some_and(|names| names.contains(&name)));
+                return Ok(pool
+                    .and_then(|pool| pool["pool"].as_str())
+                    .unwrap_or(&args.pool)
+                    .to_owned());
+            }
+            Err(error) => output::note(format!("warning: cannot read the pools' names: {error:#}")),
+        }
+    }
+    Ok(args.pool.clone())
+}
+
 /// Runs the command.
-pub fn run(args: PolicyArgs) -> anyhow::Result<()> {
+pub fn run(mut args: PolicyArgs) -> anyhow::Result<()> {
     let policy = if args.policy == "default" {
         String::new()
     } else if args.policy == PASS_THROUGH {
@@ -53,11 +87,14 @@ pub fn run(args: PolicyArgs) -> anyhow::Result<()> {
             .name()
             .to_owned()
     };
+    let status = block_on(
+        args.access
+            .call(|mut admin| async move { admin.status(StatusRequest {}).await }),
+    )?;
+    if status.workers.iter().all(|worker| worker.pool != args.pool) {
+        args.pool = block_on(own_name(&args))?;
+    }
     if policy != PASS_THROUGH {
-        let status = block_on(
-            args.access
-                .call(|mut admin| async move { admin.status(StatusRequest {}).await }),
-        )?;
         let of_pool = status.findings.into_iter().filter(|finding| finding.pool == args.pool);
         let changes = Vec::from_iter(of_pool.filter_map(ClientChange::of));
         client_changes::confirm(&changes, args.accept_changes)?;

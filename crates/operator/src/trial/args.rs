@@ -194,7 +194,7 @@ impl TrialArgs {
         let settings = ["target_ttft_ms", "target_tpot_ms"].into_iter();
         let note = |((key, own), configured): ((&str, Option<u64>), Option<u64>)| match (own?, configured) {
             (own, None) => Some(format!(
-                "The routers lack this SLO, so the trial gave it to them. Before you switch, add {key} = {own} under [queue] in their configuration."
+                "The routers lack this SLO, so the trial gave it to them. Before you switch, add {key} = {own} to the model's [[pool]] in their configuration."
             )),
             (own, Some(configured)) => (own != configured).then(|| {
                 format!(

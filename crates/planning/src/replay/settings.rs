@@ -58,11 +58,14 @@ impl Settings {
         let mut steps = vec![step("router", "In each router's configuration", router(choice, model))];
         let is_group = choice.options.ranks() > 1;
         let lockstep = is_group.then(|| format!("\nlockstep = {}", choice.options.lockstep_known));
+        let stages = choice.options.default_timing().stages;
+        let stages = (stages > 1).then(|| format!("\nstages = {stages}"));
         let engine = format!(
-            "[[engine]]\nurl = \"http://127.0.0.1:8000\"{}",
-            lockstep.unwrap_or_default()
+            "[[engine]]\nurl = \"http://127.0.0.1:8000\"{}{}",
+            lockstep.unwrap_or_default(),
+            stages.as_deref().unwrap_or_default()
         );
-        if is_group && point.prefill == 0 {
+        if (is_group || stages.is_some()) && point.prefill == 0 {
             steps.push(step("agent", agents(point.engines), &engine));
         }
         steps.extend(choice.options.prefill_hold.then(|| vllm("--enable-prefill-hold")));
@@ -191,47 +194,44 @@ fn up(choice: &Choice, point: &Point) -> Step {
     step("up", place, text)
 }
 
+/// The router's settings. With a known `model`, they leave the other pools alone where a pool can have the setting.
 fn router(
     Choice {
         policy, options, kind, ..
     }: &Choice,
     model: Option<&str>,
 ) -> String {
-    let mut text = format!("policy = \"{}\"", policy.config.name());
-    if policy.label.contains(':')
-        && let Value::Object(fields) = json!(policy.config)
-    {
+    let has_options = policy.label.contains(':');
+    let pool = model.or(has_options.then_some("YOUR-MODEL"));
+    // A JSON string is a valid TOML string.
+    let mut lines = Vec::from_iter(pool.map(|name| format!("[[pool]]\nname = {}", json!(name))));
+    let remark = pool.map_or("", |_| "    # omit this line to switch with `cairn policy`");
+    lines.push(format!("policy = \"{}\"{remark}", policy.config.name()));
+    if has_options && let Value::Object(fields) = json!(policy.config) {
         let own = fields.iter().filter(|(_, value)| value.is_number());
         let own: Vec<String> = own.map(|(name, value)| format!("{name} = {value}")).collect();
-        text = format!(
-            "[[pool]]\nname = {}\n{text}\noptions = {{ {} }}",
-            // A JSON string is a valid TOML string.
-            json!(model.unwrap_or("YOUR-MODEL")),
-            own.join(", ")
-        );
+        lines.push(format!("options = {{ {} }}", own.join(", ")));
     }
-    if !options.queue {
-        return text + "\n[queue]\nenabled = false";
-    }
-    let times = if *kind == Kind::Policy {
+    let [ttft, tpot, deadline] = match kind {
+        _ if !options.queue => [None; 3],
         // Other policies than `kv` don't route by SLOs, but routers count the needed engines by the SLOs.
-        [options.slo_ttft, options.slo_tpot, None]
-    } else {
-        [options.target, options.target_tpot, options.deadline]
+        Kind::Policy => [options.slo_ttft, options.slo_tpot, None],
+        _ => [options.target, options.target_tpot, options.deadline],
     };
-    let times = ["target_ttft_ms", "target_tpot_ms", "deadline_ms"]
-        .into_iter()
-        .zip(times);
-    let times: String = times
-        .filter_map(|(key, time)| Some(format!("{key} = {}\n", time?.0 / 1_000)))
-        .collect();
-    if times.is_empty() {
-        return text;
+    let line = |key: &str, time: Option<Micros>| Some(format!("{key} = {}", time?.0 / 1_000));
+    let mut queue = Vec::from_iter((!options.queue).then(|| "enabled = false".to_owned()));
+    let slos = if pool.is_some() { &mut lines } else { &mut queue };
+    slos.extend(line("target_ttft_ms", ttft));
+    slos.extend(line("target_tpot_ms", tpot));
+    slos.extend(
+        ttft.or(tpot)
+            .map(|_| format!("target_share = {:?}", f64::from(options.target_share))),
+    );
+    queue.extend(line("deadline_ms", deadline));
+    if !queue.is_empty() {
+        lines.push(pool.map_or("[queue]", |_| "[queue]    # for all pools").to_owned());
     }
-    format!(
-        "{text}\n[queue]\n{times}target_share = {:?}",
-        f64::from(options.target_share)
-    )
+    [lines, queue].concat().join("\n")
 }
 
 fn vllm(flags: impl Into<String>) -> Step {
@@ -313,7 +313,7 @@ fn replay(Choice { policy, options, .. }: &Choice, point: &Point) -> String {
 }
 
 /// One word for a POSIX shell.
-fn quoted(word: &str) -> String {
+pub(super) fn quoted(word: &str) -> String {
     let is_plain = !word.is_empty()
         && word
             .chars()

@@ -34,7 +34,17 @@ pub struct RouterArgs {
 /// Runs a router until a shutdown request or a fatal error. `choose_allocator` gets the number of I/O threads before
 /// the router starts.
 pub fn run_router(args: RouterArgs, choose_allocator: fn(usize)) -> anyhow::Result<()> {
+    // Standard input and pipes can be read only once.
+    let file = args
+        .role
+        .config
+        .as_deref()
+        .filter(|path| path.is_file() && args.role.check_config.is_none());
+    let file = file.and_then(|path| path.to_str()).map(str::to_owned);
     run_with::<RouterRole>(args.role, args.training.then(Config::default), |config| {
+        if config.aliases_file.is_empty() {
+            config.aliases_file = file.unwrap_or_default();
+        }
         config.access_log |= args.access_log;
         if let Some(listen) = args.listen {
             config.listen = listen;

@@ -293,14 +293,22 @@ impl Plan {
 fn router_settings(file: &Path) -> anyhow::Result<toml::Table> {
     let text = config_file::text(file)?;
     config_file::parse::<cairn_router::Config>(&text, &commented::<cairn_router::Config>())?;
-    let settings: toml::Table = text.parse()?;
+    let mut settings: toml::Table = text.parse()?;
     if let Some(key) = ["listen", "name", "index", "data_dir"]
         .into_iter()
         .find(|key| settings.contains_key(*key))
     {
         bail!("`cairn up` sets `{key}` itself; remove it from {}", file.display());
     }
-
+    // Routers get a copy of the settings, but follow the aliases in the user's file. A path in /dev is this process's own.
+    let is_unset = settings.get("aliases_file").is_none_or(|own| own.as_str() == Some(""));
+    if is_unset
+        && file.is_file()
+        && !file.starts_with("/dev")
+        && let Some(path) = std::path::absolute(file)?.to_str()
+    {
+        settings.insert("aliases_file".into(), path.into());
+    }
     Ok(settings)
 }
 

@@ -47,6 +47,21 @@ impl Tenants {
         self.0.is_some()
     }
 
+    /// The tenants in force.
+    pub(crate) fn all(&self) -> Vec<Arc<TenantConfig>> {
+        let roster = self.0.as_ref().map(Reloaded::current);
+        let tenants = roster.iter().flat_map(|roster| &roster.tenants);
+        tenants.map(|tenant| Arc::clone(&tenant.config)).collect()
+    }
+
+    /// The only models that a client may see; `None` for all. The client needs a key once any tenant is limited.
+    pub(crate) fn visible_models(&self, headers: &http::HeaderMap) -> Result<Option<Vec<String>>, ApiError> {
+        if self.all().iter().all(|tenant| tenant.models.is_none()) {
+            return Ok(None);
+        }
+        Ok(self.salt(headers, None)?.1.and_then(|tenant| tenant.models.clone()))
+    }
+
     /// The salt of a request's block keys: the client's own if there are no tenants, else a salt that only this tenant
     /// can get. Also returns the tenant, whose salt replaces the salt in the request body.
     pub(crate) fn salt(
@@ -112,13 +127,7 @@ mod tests {
     fn tenant(dir: &Path, name: &str) -> TenantConfig {
         let path = dir.join(name);
         std::fs::write(&path, format!("key-of-{name}\n")).unwrap();
-        TenantConfig {
-            name: name.into(),
-            api_key_file: path,
-            secret_file: None,
-            weight: 1,
-            highest_class: 0,
-        }
+        TenantConfig::new(name, path)
     }
 
     /// The salt and the tenant's name.

@@ -1,5 +1,8 @@
 //! Fields of forms (`multipart/form-data`), the format of requests with audio files.
 
+use std::ops::Range;
+
+use bytes::Bytes;
 use http::{HeaderMap, header};
 use mailparse::{MailHeaderMap, parse_content_disposition, parse_content_type, parse_headers};
 use memchr::memmem;
@@ -13,6 +16,17 @@ const PARTS_MAX: usize = 64;
 
 /// The value of a text field; `None` if the body is no form or has no such field. `body` may be the start of a form.
 pub(crate) fn field(headers: &HeaderMap, body: &[u8], name: &str) -> Option<String> {
+    String::from_utf8(body[find(headers, body, name)?].to_vec()).ok()
+}
+
+/// The form with another value in a text field; `None` if that changes nothing.
+pub(crate) fn with_field(headers: &HeaderMap, body: &[u8], name: &str, value: &str) -> Option<Bytes> {
+    let old = find(headers, body, name).filter(|old| body[old.clone()] != *value.as_bytes())?;
+    Some([&body[..old.start], value.as_bytes(), &body[old.end..]].concat().into())
+}
+
+/// The position of a text field's value.
+fn find(headers: &HeaderMap, body: &[u8], name: &str) -> Option<Range<usize>> {
     let content_type = parse_content_type(headers.get(header::CONTENT_TYPE)?.to_str().ok()?);
     if content_type.mimetype != "multipart/form-data" {
         return None;
@@ -29,7 +43,8 @@ pub(crate) fn field(headers: &HeaderMap, body: &[u8], name: &str) -> Option<Stri
         disposition.params.get("name").filter(|found| *found == name)?;
         let value = &part[head_end + 4..];
         let length = memmem::find(&value[..value.len().min(VALUE_BYTES_MAX)], b"\r\n")?;
-        String::from_utf8(value[..length].to_vec()).ok()
+        let start = body.len() - value.len();
+        Some(start..start + length)
     })
 }
 
@@ -67,6 +82,20 @@ mod tests {
         for end in 0..=start.len() {
             let found = read("Multipart/Form-Data; Boundary==_1", &start.as_bytes()[..end]);
             assert_eq!(found.as_deref(), (end == start.len()).then_some("m1"));
+        }
+    }
+
+    #[test]
+    fn new_value_changes_no_other_byte() {
+        let content_type = "multipart/form-data; boundary=xyz".parse().unwrap();
+        let headers = HeaderMap::from_iter([(header::CONTENT_TYPE, content_type)]);
+        let mut random = SmallRng::seed_from_u64(7);
+        for _ in 0..500 {
+            let start = &BODY[..random.random_range(BODY.len() - 20..=BODY.len())];
+            let name = "é".repeat(random.random_range(0..40));
+            let is_complete = start.contains("whisper-1\r\n");
+            let expected = is_complete.then(|| Bytes::from(start.replace("whisper-1", &name)));
+            assert_eq!(with_field(&headers, start.as_bytes(), "model", &name), expected);
         }
     }
 

@@ -1,9 +1,11 @@
 //! The settings of single pools.
 
-use cairn_routing::PolicyConfig;
+use cairn_routing::{PolicyConfig, TargetShare, Targets};
 use cairn_tokens::ContentFormatOption;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+
+use super::queue::TargetsConfig;
 
 /// Stands in place of a policy for a pool whose requests go to another router.
 pub const PASS_THROUGH: &str = "pass-through";
@@ -18,11 +20,13 @@ pub(crate) fn routing_policy(name: &str) -> &str {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct PoolConfig {
-    /// The pool's name.
+    /// The pool's name, or any name that its engines serve.
     #[schemars(example = "my-model")]
     pub name: String,
-    /// Further names of the model in JSON bodies and `/v1/models`. Responses repeat the alias, except behind a gateway.
+    /// Further names of the model for clients. Changes need no restart.
     pub aliases: Vec<String>,
+    /// Adapters whose requests wait while the pool has no engine.
+    pub adapters: Vec<String>,
     /// Directory with `tokenizer.json` and `tokenizer_config.json`, or `hf://owner/name` with an optional `@revision`; empty to
     /// search for it.
     pub tokenizer: String,
@@ -36,6 +40,9 @@ pub struct PoolConfig {
     /// Replaces `queue.target_tpot_ms` for this pool. 0: no SLO.
     #[schemars(example = 50)]
     pub target_tpot_ms: Option<u64>,
+    /// Replaces `queue.target_share` for this pool.
+    #[schemars(with = "Option<f64>", example = 0.9)]
+    pub target_share: Option<TargetShare>,
     /// File with the chat template of its engines (vLLM's `--chat-template`); empty for the model's own.
     pub chat_template: String,
     /// In which form its engines pass message content to the template (vLLM's `--chat-template-content-format`). `auto`,
@@ -55,6 +62,62 @@ pub struct PoolConfig {
 }
 
 impl PoolConfig {
+    /// The pool's SLOs, and the `general` SLOs where the pool has none.
+    pub(crate) fn targets(&self, general: Targets) -> Targets {
+        let own = TargetsConfig {
+            target_ttft_ms: self.target_ttft_ms,
+            target_tpot_ms: self.target_tpot_ms,
+        };
+        Targets {
+            share: self.target_share.unwrap_or(general.share),
+            ..own.over(general)
+        }
+    }
+
+    /// The keys that the section sets, apart from names.
+    pub(crate) fn keys(&self) -> Vec<&'static str> {
+        Self::default().fill_from(self).map(|(key, _)| key).collect()
+    }
+
+    /// Adds the settings of another section of the same pool. Returns the keys that keep a different value.
+    pub(crate) fn merge(&mut self, other: &Self) -> Vec<&'static str> {
+        self.fill_from(other)
+            .filter_map(|(key, is_used)| (!is_used).then_some(key))
+            .collect()
+    }
+
+    /// Gives unset keys the values of `other`. Returns each key that `other` sets, and whether its value is used.
+    fn fill_from(&mut self, other: &Self) -> impl Iterator<Item = (&'static str, bool)> + use<> {
+        fn fill<T: Clone + Default + PartialEq>(own: &mut T, other: &T) -> Option<bool> {
+            if *own == T::default() {
+                own.clone_from(other);
+            }
+            (*other != T::default()).then(|| own == other)
+        }
+        macro_rules! fill {
+            ($($key:ident),*) => {{
+                // The pattern fails to compile if a new key is missing from the list.
+                let Self { name: _, aliases: _, adapters: _, $($key),* } = other;
+                [$(fill(&mut self.$key, $key).map(|is_used| (stringify!($key), is_used))),*]
+            }};
+        }
+        let keys = fill!(
+            tokenizer,
+            policy,
+            pass_through_url,
+            target_ttft_ms,
+            target_tpot_ms,
+            target_share,
+            chat_template,
+            chat_template_content_format,
+            trust_request_chat_template,
+            default_chat_template_kwargs,
+            exclude_tools_when_tool_choice_none,
+            options
+        );
+        keys.into_iter().flatten()
+    }
+
     /// The policy called `name` with the options of this pool. A policy without options ignores the pool's options, so
     /// that the cluster can always switch to that policy.
     ///

@@ -181,28 +181,7 @@ impl Config {
                 );
             }
         }
-        let mut names = std::collections::HashSet::<&String>::from_iter(self.pool.iter().map(|pool| &pool.name));
-        for (i, pool) in self.pool.iter().enumerate() {
-            if let Some(alias) = pool
-                .aliases
-                .iter()
-                .find(|alias| alias.trim().is_empty() || !names.insert(alias))
-            {
-                return wrong(
-                    &format!("pool[{i}].aliases"),
-                    format!("{alias:?} is empty or in use; give each name to one pool, once"),
-                );
-            }
-            if pool.name.is_empty() {
-                return wrong(
-                    &format!("pool[{i}].name"),
-                    "is missing; write the name of the pool to configure".into(),
-                );
-            }
-            if let Err(error) = PolicyConfig::by_name(routing_policy(&pool.policy)) {
-                return wrong(&format!("pool[{i}].policy"), error.to_string());
-            }
-        }
+        self.validate_pools()?;
         for (field, value, min) in [
             ("max_body_bytes", self.max_body_bytes as u64, 1_024),
             (
@@ -228,6 +207,34 @@ impl Config {
                     self.io_threads
                 ),
             );
+        }
+        Ok(())
+    }
+
+    /// Checks the names and policies under `[[pool]]`.
+    pub(crate) fn validate_pools(&self) -> Result<(), ConfigError> {
+        let wrong = |field: &str, problem: String| Err(ConfigError::new(field, problem));
+        let mut names = std::collections::HashSet::<&String>::from_iter(self.pool.iter().map(|pool| &pool.name));
+        for (i, pool) in self.pool.iter().enumerate() {
+            if let Some(alias) = pool
+                .aliases
+                .iter()
+                .find(|alias| alias.trim().is_empty() || !names.insert(alias))
+            {
+                return wrong(
+                    &format!("pool[{i}].aliases"),
+                    format!("{alias:?} is empty or in use; give each name to one pool, once"),
+                );
+            }
+            if pool.name.is_empty() {
+                return wrong(
+                    &format!("pool[{i}].name"),
+                    "is missing; write the name of the pool to configure".into(),
+                );
+            }
+            if let Err(error) = PolicyConfig::by_name(routing_policy(&pool.policy)) {
+                return wrong(&format!("pool[{i}].policy"), error.to_string());
+            }
         }
         Ok(())
     }

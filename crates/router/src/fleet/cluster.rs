@@ -11,6 +11,7 @@ use crate::access::engine_keys::EngineKeys;
 use crate::config::Config;
 use crate::fleet::Fleet;
 use crate::fleet::adapter_versions::Kept;
+use crate::fleet::aliases::Aliases;
 use crate::fleet::engines::{Engine, Engines};
 use crate::fleet::health_checks::{self, CheckTimes};
 use crate::fleet::listed::List;
@@ -38,6 +39,7 @@ pub(crate) struct Cluster {
     fleet: ArcSwap<Fleet>,
     store_check: StoreCheck,
     pub memory: Memory,
+    pub aliases: Aliases,
     pub listed: List,
     pub experts: Experts,
     pub routers: Routers,
@@ -59,6 +61,7 @@ impl Cluster {
             fleet: ArcSwap::from_pointee(Fleet::default()),
             store_check: StoreCheck::default(),
             memory: Memory::default(),
+            aliases: Aliases::new(config, Arc::clone(&changed)),
             listed: List::of(config),
             experts: Experts::default(),
             routers: Routers::default(),
@@ -92,22 +95,8 @@ impl Cluster {
         let (mut fleet, added) = Fleet::build(registry, &self.listed.all(), &kept, &self.engines, has_experts);
         self.experts.retain(|pool| fleet.pool(pool).is_some());
         (fleet.built, fleet.is_training) = (Some(began), config.training.enabled);
-        let served = fleet
-            .pools
-            .iter()
-            .filter(|pool| pool.is_known() && !pool.workers.is_empty());
-        let names = served.flat_map(|pool| {
-            pool.models
-                .iter()
-                .chain([&pool.name])
-                .map(|name| (&**name, &*pool.name))
-        });
-        fleet.known = self.memory.names(crate::runtime::now_ms(), names);
-        let configured = config.pool.iter().map(|pool| (pool.name.clone(), pool.name.clone()));
-        fleet.known.extend(configured);
-        for pool in &config.pool {
-            pool.aliases.iter().for_each(|alias| fleet.add_alias(alias, &pool.name));
-        }
+        fleet.remember(&self.memory);
+        fleet.configure(&config.pool, &self.aliases.current());
         self.engines
             .retain(|url| fleet.workers().any(|(_, worker)| worker.engine.url == url));
         (fleet, added)

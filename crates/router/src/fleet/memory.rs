@@ -1,9 +1,9 @@
-//! State that a router keeps while engines are unavailable: the model names, and the adapters that operators have
-//! loaded.
+//! State that a router keeps while engines are unavailable: the names of models and adapters, and the adapters that
+//! operators have loaded.
 //!
 //! Routers exchange the adapters, and each router writes everything to its data directory.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 
 use cairn_proto::v1::KeptAdapter;
@@ -18,7 +18,7 @@ const VERSION: u32 = 1;
 const REMEMBERED_MS: u64 = 7 * 24 * 3_600_000;
 /// The time at which a model had engines is renewed this often.
 const RENEWED_MS: u64 = 3_600_000;
-/// Maximum number of models.
+/// Maximum number of models, and of the adapters that engines have listed.
 const MODELS_MAX: usize = 4_096;
 /// Maximum size of all adapters' names and requests together: a few thousand adapters, and half of a router's notes.
 const ADAPTER_BYTES_MAX: usize = cairn_proto::limits::NOTES_BYTES_MAX / 2;
@@ -32,6 +32,9 @@ struct Stored {
     models: BTreeMap<String, (String, u64)>,
     /// By pool and name: the request that loads the adapter, or nothing after an unload; and the time of the operator's call.
     adapters: BTreeMap<String, BTreeMap<String, (String, u64)>>,
+    /// By pool: the adapters that its engines listed when they last ran.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    listed_adapters: BTreeMap<String, Vec<String>>,
 }
 
 /// The memory of one router.
@@ -113,6 +116,28 @@ impl Memory {
                 .map(|(name, (pool, _))| (name.clone(), pool.clone())),
         );
         names
+    }
+
+    /// Records the adapters that the engines of `running` pools list. Returns the adapters of all known pools.
+    pub(crate) fn listed_adapters<'a>(
+        &self,
+        running: impl Iterator<Item = (&'a str, BTreeSet<&'a str>)>,
+    ) -> BTreeMap<String, Vec<String>> {
+        let Stored {
+            models,
+            listed_adapters: listed,
+            ..
+        } = &mut *self.stored.lock();
+        for (pool, adapters) in running {
+            listed.remove(pool);
+            let room = MODELS_MAX.saturating_sub(listed.values().map(Vec::len).sum());
+            listed.insert(
+                pool.to_owned(),
+                adapters.into_iter().take(room).map(str::to_owned).collect(),
+            );
+        }
+        listed.retain(|pool, adapters| models.contains_key(pool) && !adapters.is_empty());
+        listed.clone()
     }
 
     /// All adapters, including unloaded adapters.

@@ -26,6 +26,7 @@ use crate::fleet::cluster::Cluster;
 use crate::fleet::own_requests::{NoResponse, send};
 use crate::fleet::pool::{Pool, Worker};
 use crate::fleet::probe::Probe;
+use crate::fleet::target::Target;
 use crate::upstream::Upstream;
 
 /// Number of engines per pool and role that the router queries for an unknown name. During a rollout, not all have a
@@ -57,7 +58,12 @@ pub(crate) struct Demand {
     pub name: String,
     pub endpoint: Endpoint,
     pub key: Key,
+    /// The only models whose engines are probed; `None` for all.
+    pub bases: Option<Vec<String>>,
 }
+
+/// The name, the key and the base models of a search.
+type SearchId = (String, Key, Option<Vec<String>>);
 
 /// The API key for the probes. The key comes from the client's request, so that a client without a valid key loads
 /// nothing.
@@ -89,7 +95,7 @@ pub(crate) struct OnDemand {
     searching: Semaphore,
     offering: Semaphore,
     /// The running searches, which requests for one name share.
-    searches: Mutex<HashMap<(String, Key), watch::Receiver<Found>>>,
+    searches: Mutex<HashMap<SearchId, watch::Receiver<Found>>>,
     /// The adapters that engines have loaded on demand, and when each is next offered to the others.
     loaded: Mutex<HashMap<String, Instant>>,
 }
@@ -137,7 +143,10 @@ impl OnDemand {
     /// Joins or starts a search. The search continues if the clients leave, so that no engine is interrupted. `None` if
     /// too many run.
     fn search_for(self: &Arc<Self>, demand: Demand) -> Option<watch::Receiver<Found>> {
-        let (id, mut searches) = ((demand.name.clone(), demand.key.clone()), self.searches.lock());
+        let (id, mut searches) = (
+            (demand.name.clone(), demand.key.clone(), demand.bases.clone()),
+            self.searches.lock(),
+        );
         if let Some(running) = searches.get(&id) {
             return Some(running.clone());
         }
@@ -148,13 +157,12 @@ impl OnDemand {
         searches.insert(id.clone(), receiver.clone());
         let this = self.clone();
         tokio::spawn(async move {
-            let workers: Vec<_> = this
-                .cluster
-                .fleet()
-                .pools
-                .iter()
-                .flat_map(|pool| sample(pool))
-                .collect();
+            let fleet = this.cluster.fleet();
+            let is_base = |pool: &&Arc<Pool>| {
+                let bases = demand.bases.as_deref();
+                bases.is_none_or(|bases| fleet.permits(bases, &Target::base(pool).into()))
+            };
+            let workers = Vec::from_iter(fleet.pools.iter().filter(is_base).flat_map(|pool| sample(pool)));
             let asking = workers.iter().map(|worker| this.ask(worker, &demand, &this.searching));
             let mut asking: FuturesUnordered<_> = asking.collect();
             let mut found = Found::Nowhere;
@@ -166,7 +174,7 @@ impl OnDemand {
             if found == Found::Loaded {
                 let _ = timeout(OTHERS_AWAITED_FOR, asking.by_ref().count()).await;
                 found = this.adopt(&demand.name).await;
-            } else if workers.is_empty() && !this.loaded.lock().is_empty() {
+            } else if workers.is_empty() && demand.bases.is_none() && !this.loaded.lock().is_empty() {
                 // The engines that have resolvers are paused or away.
                 found = Found::Pending;
             }

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use crate::config::Config;
+use crate::fleet::pool::Pool;
 use crate::upstream::Origin;
 use approvals::Approvals;
 use duties::Duties;
@@ -24,7 +25,8 @@ const FAILURE_SHOWN_FOR: Duration = Duration::from_secs(60);
 
 /// The other router of each pool.
 pub(crate) struct OtherRouters {
-    by_pool: HashMap<String, Arc<OtherRouter>>,
+    /// The routers of single pools, by their `pass_through_url`.
+    by_url: HashMap<String, Arc<OtherRouter>>,
     /// The router for pools that set no `pass_through_url`.
     default: Option<Arc<OtherRouter>>,
     pub loops: Loops,
@@ -63,21 +65,23 @@ impl OtherRouters {
     /// The configuration must be valid.
     pub(crate) fn new(config: &Config) -> Self {
         let of_pools = config.pool.iter();
-        let of_pools = of_pools.filter_map(|pool| Some((pool.name.clone(), OtherRouter::at(&pool.pass_through_url)?)));
+        let of_pools =
+            of_pools.filter_map(|pool| Some((pool.pass_through_url.clone(), OtherRouter::at(&pool.pass_through_url)?)));
         Self {
-            by_pool: of_pools.collect(),
+            by_url: of_pools.collect(),
             default: OtherRouter::at(&config.pass_through_url),
             loops: Loops::default(),
         }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.default.is_none() && self.by_pool.is_empty()
+        self.default.is_none() && self.by_url.is_empty()
     }
 
     /// A pool's other router, or the default.
-    pub(crate) fn of(&self, pool: Option<&str>) -> Option<&Arc<OtherRouter>> {
-        pool.and_then(|pool| self.by_pool.get(pool)).or(self.default.as_ref())
+    pub(crate) fn of(&self, pool: Option<&Pool>) -> Option<&Arc<OtherRouter>> {
+        pool.and_then(|pool| self.by_url.get(&pool.settings.pass_through_url))
+            .or(self.default.as_ref())
     }
 }
 
@@ -101,6 +105,11 @@ impl OtherRouter {
             failure: Mutex::default(),
             in_flight: Mutex::default(),
         }))
+    }
+
+    /// Equal for routers with the same URL.
+    pub(crate) fn id(&self) -> u64 {
+        xxhash_rust::xxh3::xxh3_64(self.url.as_bytes())
     }
 
     /// Notes why the router couldn't take a request. Returns whether the failure is the first in a while.

@@ -9,6 +9,7 @@ use cairn_index::{EngineType, Lockstep, Role, SyncState, WorkerId, WorkerSpec};
 use cairn_routing::Condition;
 
 use crate::body::Endpoint;
+use crate::config::PoolConfig;
 use crate::fleet::engines::Engine;
 use crate::fleet::revision::Revision;
 
@@ -30,6 +31,8 @@ pub(crate) struct Pool {
     pub model_root: Option<String>,
     /// Routing policy set for the whole cluster; empty if there is none.
     pub policy: String,
+    /// The settings of the `[[pool]]` sections under any of the pool's names.
+    pub settings: Arc<PoolConfig>,
     /// The pool's workers, sorted by id.
     pub workers: Vec<Worker>,
     /// The distinct types of the pool's engines.
@@ -183,6 +186,7 @@ impl Pool {
             max_model_len: None,
             model_root: None,
             policy: String::new(),
+            settings: Arc::default(),
             workers: Vec::new(),
             engine_types: Vec::new(),
             prefill_type: None,
@@ -224,6 +228,13 @@ impl Pool {
             Arc::new(variant)
         };
         self.variants = groups.into_iter().map(variant).collect();
+    }
+
+    pub(super) fn set_settings(&mut self, settings: &Arc<PoolConfig>) {
+        self.settings = Arc::clone(settings);
+        for variant in &mut self.variants {
+            Arc::make_mut(variant).set_settings(settings);
+        }
     }
 
     /// Without any agent, the versions of the weights are the revisions, once any version is set.

@@ -198,7 +198,7 @@ async fn forward(
             Server::OtherRouter(response) => return Ok(Forwarded::Response(response.map(ResponseBody::Passed))),
             Server::Cairn(clearance) if route.reaches_an_engine() => head.clearance = clearance,
             Server::Cairn(_) => {
-                let response = answer(front, route, &head.method, &head.uri);
+                let response = answer(front, route, &head.method, &head.uri, &head.headers);
                 exchange.journal.end(RequestSummary {
                     status: response.status().as_u16(),
                     ..RequestSummary::default()
@@ -235,7 +235,7 @@ async fn serve_other(
     } else if path == "/metrics" && (method == Method::GET || method == Method::HEAD) {
         endpoints::metrics(&front.operator, parts, peer)
     } else {
-        let first = answer(front, route, method, &parts.uri);
+        let first = answer(front, route, method, &parts.uri, &parts.headers);
         if route == Route::Unknown && first.status() == StatusCode::NOT_FOUND && !matches!(path, "/" | "/favicon.ico") {
             front.proxy.note_turned_down(Duty::MayServePath, path);
         }
@@ -243,12 +243,18 @@ async fn serve_other(
             return first;
         }
         front.cluster.read_again().await;
-        answer(front, route, method, &parts.uri)
+        answer(front, route, method, &parts.uri, &parts.headers)
     }
 }
 
 /// The router's own response to any client.
-pub(crate) fn answer(front: &Front, route: Route, method: &Method, uri: &http::Uri) -> Response<ResponseBody> {
+pub(crate) fn answer(
+    front: &Front,
+    route: Route,
+    method: &Method,
+    uri: &http::Uri,
+    headers: &http::HeaderMap,
+) -> Response<ResponseBody> {
     const TEXT: &str = "text/plain; charset=utf-8";
     let path = uri.path();
     let wrong_method = |message: String| {
@@ -284,8 +290,7 @@ pub(crate) fn answer(front: &Front, route: Route, method: &Method, uri: &http::U
         return wrong_method(format!("{method} isn't allowed on {path}"));
     }
     match path {
-        "/v1/models" => models::list(&front.cluster.fleet()),
-        _ if route == Route::Own => models::get(&front.cluster.fleet(), path.trim_start_matches("/v1/models/")),
+        _ if route == Route::Own => models::serve(&front.proxy.preparer, path, headers),
         "/livez" | "/live" => response::own(StatusCode::OK, TEXT, "live\n"),
         "/readyz" | "/ready" | "/ping" | "/health" | "/health_generate" => {
             let check = match uri.query() {

@@ -1,52 +1,68 @@
-//! `GET /v1/models` and `GET /v1/models/{name}`: the model names that requests may use.
+//! `GET /v1/models` and `GET /v1/models/{name}`: the model names that a client's requests may use.
 
-use http::{Response, StatusCode};
+use http::{HeaderMap, Response, StatusCode};
 use serde_json::{Value, json};
 
 use crate::error::ApiError;
-use crate::fleet::{Fleet, ModelRef};
-use crate::pipeline::prepare::target_of;
+use crate::fleet::Fleet;
+use crate::fleet::names::Meaning;
+use crate::pipeline::prepare::Preparer;
+use crate::pipeline::prepare::permission::not_allowed;
 use crate::proxy::response::{self, ResponseBody};
 
-/// The list in OpenAI's format, with vLLM's `root`, `parent` and `max_model_len`.
-pub(crate) fn list(fleet: &Fleet) -> Response<ResponseBody> {
-    let cards: Vec<_> = fleet
-        .names()
-        .into_iter()
-        .map(|(name, to)| card(fleet, name, to))
-        .collect();
-    response::json(StatusCode::OK, json!({"object": "list", "data": cards}).to_string())
-}
-
-/// One model of the list. `name` is as in the path.
-pub(crate) fn get(fleet: &Fleet, name: &str) -> Response<ResponseBody> {
-    // Names may contain slashes, which some clients encode.
-    let name = name
-        .replace("%2F", "/")
-        .replace("%2f", "/")
-        .replace("%3A", ":")
-        .replace("%3a", ":");
-    let found = fleet.names().into_iter().find(|(known, _)| *known == name);
-    match (found, target_of(fleet, Some(&name))) {
-        (Some((name, to)), _) => response::json(StatusCode::OK, card(fleet, name, to).to_string()),
-        (None, Err(error)) => response::error(&error),
-        (None, Ok(_)) => response::error(&ApiError::invalid(
-            "invalid_value",
-            "use a name that GET /v1/models lists",
-        )),
+/// The list, or the model in `path`.
+pub(crate) fn serve(preparer: &Preparer, path: &str, headers: &HeaderMap) -> Response<ResponseBody> {
+    match describe(preparer, path, headers) {
+        Ok(body) => response::json(StatusCode::OK, body.to_string()),
+        Err(error) => response::error(&error),
     }
 }
 
-fn card(fleet: &Fleet, name: &str, to: &ModelRef) -> Value {
-    let pool = &fleet.pools[to.pool];
-    let base = pool.models.first().unwrap_or(&pool.name);
+fn describe(preparer: &Preparer, path: &str, headers: &HeaderMap) -> Result<Value, ApiError> {
+    let (config, fleet) = (&preparer.config, preparer.cluster.fleet());
+    let visible = preparer.tenants.visible_models(headers)?;
+    let is_visible = |meaning: &Meaning<'_>| visible.as_ref().is_none_or(|models| fleet.permits(models, meaning));
+    let mut names = fleet.names();
+    if config.queue.wait_for_engine_ms > 0 {
+        // A model that is scaled to zero starts only if clients can still select it.
+        let configured = config
+            .pool
+            .iter()
+            .flat_map(|pool| pool.adapters.iter().chain([&pool.name]));
+        names.extend(configured.chain(fleet.aliases.keys()).map(String::as_str));
+    }
+    // Names may contain slashes, which some clients encode.
+    let path = percent_encoding::percent_decode_str(path).decode_utf8_lossy();
+    let Some(name) = path.strip_prefix("/v1/models/") else {
+        let card_of = |name| Some(card(&fleet, name, &fleet.meaning(name).filter(is_visible)?));
+        return Ok(json!({"object": "list", "data": Vec::from_iter(names.into_iter().filter_map(card_of))}));
+    };
+    match fleet.meaning(name) {
+        Some(meaning) if !is_visible(&meaning) => Err(not_allowed()),
+        Some(meaning) if names.contains(name) => Ok(card(&fleet, name, &meaning)),
+        Some(_) | None => {
+            fleet.target_of(Some(name))?;
+            Err(ApiError::invalid(
+                "invalid_value",
+                "use a name that GET /v1/models lists",
+            ))
+        }
+    }
+}
+
+/// A model in OpenAI's format, with vLLM's `root`, `parent` and `max_model_len`.
+fn card(fleet: &Fleet, name: &str, meaning: &Meaning<'_>) -> Value {
+    let pool = fleet.pool(meaning.pools[0]);
+    let base = pool
+        .and_then(|pool| pool.models.first())
+        .map_or(meaning.pools[0], String::as_str);
     json!({
         "id": name,
         "object": "model",
         "created": 0,
         "owned_by": "cairn",
-        "root": to.adapter.as_ref().unwrap_or(base),
-        "parent": to.adapter.as_ref().map(|_| base),
-        "max_model_len": pool.max_model_len,
+        "root": meaning.adapter.unwrap_or(base),
+        "parent": meaning.adapter.map(|_| base),
+        "max_model_len": pool.and_then(|pool| pool.max_model_len),
     })
 }

@@ -209,7 +209,7 @@ async fn correct(operator: &Operator, (engine, version, mut adapter): Difference
 /// The pool in the query, the only pool, or the pool that has the adapter to unload.
 fn pool_of<'a>(fleet: &'a Fleet, query: &str, unloaded: Option<&String>) -> Result<&'a Arc<Pool>, ApiError> {
     if let Some((_, name)) = url::form_urlencoded::parse(query.as_bytes()).find(|(key, _)| key == "pool") {
-        return fleet.pool(&name).ok_or_else(|| {
+        return fleet.pool_called(&name).ok_or_else(|| {
             ApiError::invalid("unknown_pool", "there is no such pool; `cairn status` lists them").at("pool")
         });
     }

@@ -36,8 +36,8 @@ pub(crate) fn engines(demand: &Demand) -> (usize, usize) {
 }
 
 /// For each target that more engines wouldn't meet, the problem in words.
-pub(crate) fn targets_out_of_reach(demand: &Demand, config: &Config, pool: &str) -> Vec<String> {
-    let own = config.own_targets(pool);
+pub(crate) fn targets_out_of_reach(demand: &Demand, config: &Config, pool: &Pool) -> Vec<String> {
+    let own = &pool.settings;
     let setting = |key: &str, own: Option<u64>, general: u64| {
         format!("{}.{key} = {}", own.map_or("queue", |_| "pool"), own.unwrap_or(general))
     };
@@ -47,7 +47,7 @@ pub(crate) fn targets_out_of_reach(demand: &Demand, config: &Config, pool: &str)
             "{} is out of reach: on idle engines, it takes {:.0} ms until {} of the prompts have their first token",
             setting("target_ttft_ms", own.target_ttft_ms, config.queue.target_ttft_ms),
             least.ms(),
-            config.queue.target_share
+            own.target_share.unwrap_or(config.queue.target_share)
         )
     });
     let output_token = sizing.least_output_token.map(|least| {
@@ -75,7 +75,7 @@ pub(crate) fn to_json(operator: &Operator, pool: &Pool) -> Value {
         "engines_needed": {"compute": compute, "working_set": working_set},
         "engines_needed_by_role": engines_by_role(&demand).map(|[prefill, decode]| json!({"prefill": prefill, "decode": decode})),
         "is_sized_for_targets": demand.for_targets.is_some(),
-        "targets_out_of_reach": targets_out_of_reach(&demand, &operator.config, &pool.name),
+        "targets_out_of_reach": targets_out_of_reach(&demand, &operator.config, pool),
         "working_set_tokens": demand.working_set_tokens,
         "working_set_limit": demand.working_set_limit,
     })
@@ -93,7 +93,13 @@ pub(crate) fn update_gauges(operator: &Operator) {
     // Without the index, a router sees neither the engines' load nor the other routers' requests. An autoscaler would
     // take the rest for the whole demand.
     let sees_demand = operator.config.index.is_empty() || operator.cluster.view().state() == ViewState::Current;
-    for name in fleet.known.values().collect::<BTreeSet<_>>() {
+    let (mut needed, mut needed_by_role) = (BTreeMap::new(), BTreeMap::new());
+    for name in fleet
+        .known
+        .values()
+        .chain(fleet.settings.keys())
+        .collect::<BTreeSet<_>>()
+    {
         let (demand, pool) = (of(operator, name), PoolLabel::of(name));
         let with = |reason| PoolReason {
             reason,
@@ -135,21 +141,31 @@ pub(crate) fn update_gauges(operator: &Operator) {
         let [compute, working_set] = demand.engines_needed();
         let compute = compute.max(held[0] + held[1]);
         let by_role = engines_by_role(&demand).map(|needed| [0, 1].map(|role| needed[role].max(held[role])));
-        for (role, engines) in ["prefill", "decode"].into_iter().zip(by_role.into_iter().flatten()) {
-            let labels = PoolRole {
-                role,
-                pool: pool.clone(),
-            };
-            metrics.engines_needed_by_role.get_or_create(&labels).set(engines);
+        let compute = compute.max(f64::from(demand.is_in_use || is_asked_for));
+        // An autoscaler queries the name that its operator has written into `[[pool]]`.
+        let sections = fleet.sections.iter().filter(|section| section.pools.contains(name));
+        for label in BTreeSet::from_iter(sections.map(|section| &section.name).chain([name])) {
+            for (role, engines) in ["prefill", "decode"].into_iter().zip(by_role.into_iter().flatten()) {
+                *needed_by_role.entry((label, role)).or_insert(0.0) += engines;
+            }
+            for (reason, engines) in [("compute", compute), ("working_set", working_set)] {
+                *needed.entry((label, reason)).or_insert(0.0) += engines;
+            }
         }
+    }
+    for ((name, role), engines) in needed_by_role {
+        let pool = PoolLabel::of(name);
+        metrics
+            .engines_needed_by_role
+            .get_or_create(&PoolRole { role, pool })
+            .set(engines);
+    }
+    for ((name, reason), engines) in needed {
+        let pool = PoolLabel::of(name);
         metrics
             .engines_needed
-            .get_or_create(&with("compute"))
-            .set(compute.max(f64::from(demand.is_in_use || is_asked_for)));
-        metrics
-            .engines_needed
-            .get_or_create(&with("working_set"))
-            .set(working_set);
+            .get_or_create(&PoolReason { reason, pool })
+            .set(engines);
     }
 }
 

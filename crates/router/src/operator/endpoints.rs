@@ -114,7 +114,7 @@ pub(crate) async fn serve(
 
 /// Serves `GET /metrics`.
 pub(crate) fn metrics(operator: &Operator, parts: &http::request::Parts, peer: SocketAddr) -> Response<ResponseBody> {
-    if !operator.auth.allows(&parts.headers, peer) {
+    if !operator.auth.allows_scrape(&parts.headers, peer) {
         return not_allowed();
     }
     update_gauges(operator);
@@ -343,6 +343,7 @@ pub(crate) fn status(operator: &Operator) -> Value {
             json!({
                 "pool": pool.name,
                 "models": pool.models,
+                "names": fleet.names_of(pool),
                 "queue": crate::operator::demand::to_json(operator, pool),
                 "block_size": pool.block_size.tokens(),
                 "max_model_len": pool.max_model_len,

@@ -5,6 +5,7 @@ mod caches;
 mod features;
 mod groups;
 mod list;
+mod names;
 pub(crate) mod objectives;
 mod other_traffic;
 mod pass_through;
@@ -67,6 +68,7 @@ pub(crate) fn notes(operator: &Operator) -> RouterNotes {
         adapters: operator.cluster.memory.adapters(),
         least_used: crate::operator::demand::least_used(operator),
         groups: described_groups(&operator.cluster.fleet()),
+        pools: crate::operator::pool_summaries::all(operator),
         url: operator.url.get().cloned().unwrap_or_default(),
     }
 }
@@ -130,7 +132,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
     if let Some(objectives) = operator.recent.objectives.get() {
         objectives.check(Instant::now(), &mut findings);
     }
-    of_absent_pools(&fleet, &operator.config, &mut findings);
+    names::check(operator, &fleet, &mut findings);
     for pool in &fleet.pools {
         findings.pool.clone_from(&pool.name);
         findings.worker.clear();
@@ -290,36 +292,6 @@ fn of_edits(worker: &Worker, findings: &mut Findings) {
     }
 }
 
-/// What happens to the requests of a pool without engines.
-fn fate(config: &Config) -> String {
-    match config.queue.wait_for_engine_ms {
-        0 => "its requests get status 503".into(),
-        ms => format!(
-            "its requests wait for up to {} s, and then get status 503",
-            ms.div_ceil(1_000)
-        ),
-    }
-}
-
-fn of_absent_pools(fleet: &Fleet, config: &Config, findings: &mut Findings) {
-    let has_engines = |name: &str| fleet.model(name).is_some_and(|target| !target.pool.workers.is_empty());
-    let absent = fleet
-        .known
-        .iter()
-        .filter(|(name, pool)| name == pool && !has_engines(name));
-    // Next to others, it may be a model that was retired or scaled to zero.
-    let severity = if fleet.workers().next().is_none() { ERROR } else { NOTE };
-    for pool in absent.map(|(_, pool)| pool).collect::<BTreeSet<_>>() {
-        findings.pool.clone_from(pool);
-        findings.add(
-            severity,
-            "no_engine",
-            format!("it has no engine, so {}", fate(config)),
-            "start an engine and its agent",
-        );
-    }
-}
-
 fn of_pool(pool: &Pool, config: &Config, findings: &mut Findings) {
     let can_serve = |worker: &Worker| !worker.draining && !worker.engine.is_down() && !worker.engine.is_asleep();
     if !pool.workers.is_empty() && !pool.workers.iter().any(can_serve) {
@@ -333,8 +305,18 @@ fn of_pool(pool: &Pool, config: &Config, findings: &mut Findings) {
                 "nothing, or resume them",
             );
         } else {
-            let problem = format!("all its engines are down, asleep or draining, so {}", fate(config));
-            findings.add(ERROR, "no_engine", problem, "start or wake an engine, or end a drain");
+            let problem = format!(
+                "all its engines are down, asleep or draining, so {}",
+                names::fate(config)
+            );
+            let is_scaled_to_zero = config.queue.wait_for_engine_ms > 0 && pool.workers.iter().all(sleeps);
+            let severity = if is_scaled_to_zero { NOTE } else { ERROR };
+            findings.add(
+                severity,
+                "no_engine",
+                problem,
+                "start or wake an engine, or end a drain",
+            );
         }
     }
     let limits: BTreeSet<u32> = pool

@@ -19,7 +19,6 @@ use crate::error::ApiError;
 use crate::fleet::{loads, properties};
 use crate::operator::Operator;
 use crate::pipeline::choose::policies::pool_policy;
-use crate::pipeline::prepare::target_of;
 use crate::pipeline::track::recordings::{RECORDINGS_MAX, Recording};
 use crate::record::{Arrival, BLOCK_SIZES, Engines, Page, Poll};
 
@@ -82,7 +81,7 @@ pub(crate) async fn serve(operator: &Operator, body: &mut Incoming) -> Result<St
 
 async fn start(operator: &Operator, poll: &Poll) -> Result<Arc<Recording>, ApiError> {
     let fleet = operator.cluster.fleet();
-    let target = target_of(&fleet, poll.model.as_deref()).map_err(|_| {
+    let target = fleet.target_of(poll.model.as_deref()).map_err(|_| {
         let names: Vec<&str> = fleet
             .pools
             .iter()
@@ -152,7 +151,8 @@ async fn in_flight(operator: &Operator, recording: &Recording) -> Option<(u64, u
         .flat_map(|pool| &pool.workers)
         .filter(|worker| worker.engine.serves())
         .collect();
-    let of_pool = |pool: &String| Some(operator.cluster.other_routers.of(Some(pool))?.in_flight(pool));
+    let others = &operator.cluster.other_routers;
+    let of_pool = |pool: &String| Some(others.of(fleet.pool(pool).map(AsRef::as_ref))?.in_flight(pool));
     let passed: u64 = names.into_iter().filter_map(of_pool).sum();
     if workers.iter().all(|worker| !worker.source.is_empty()) {
         let routing = operator.routing.lock();
@@ -209,7 +209,7 @@ fn engines(
     let computing = || by_role[..2].iter();
     let are_unlike = computing().any(|speeds| deviation(speeds, |speeds| speeds.prefill_ns_per_token) > DEVIATION_MAX)
         || (by_role.iter()).any(|speeds| deviation(speeds, |speeds| speeds.step_us) > DEVIATION_MAX);
-    let targets = operator.config.targets_of(&pool.name);
+    let targets = fleet.targets_of(&operator.config, &pool.name);
     let accuracy = routing.accuracy(&pool.name);
     let is_unfit = accuracy.unfit() != Accuracy::default();
     let is_split = workers.iter().any(|facts| facts.role != Role::Both);

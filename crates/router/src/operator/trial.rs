@@ -42,8 +42,13 @@ pub(crate) async fn serve(operator: &Operator, body: &mut Incoming) -> Result<St
     };
     // A pool may lose all engines during a trial.
     let pool = fleet.pool(&name).cloned();
-    let pool = pool.unwrap_or_else(|| Arc::new(Pool::new(name)));
-    let (rival, engines) = (rival(operator, &pool.name, &poll.against)?, engines(&pool));
+    let pool = pool.unwrap_or_else(|| {
+        Arc::new(Pool {
+            settings: fleet.settings.get(&name).cloned().unwrap_or_default(),
+            ..Pool::new(name)
+        })
+    });
+    let (rival, engines) = (rival(operator, &pool, &poll.against)?, engines(&pool));
     let of_role = |is_prefill| engines.iter().filter(|engine| engine.is_prefill == is_prefill).count() as u32;
     let lease = trials.running_or(
         &pool.name,
@@ -61,8 +66,8 @@ pub(crate) async fn serve(operator: &Operator, body: &mut Incoming) -> Result<St
         ));
     }
     let collected = lease.renew(poll, now);
-    let slos = operator.config.targets_of(&pool.name);
-    let other = operator.cluster.other_routers.of(Some(&pool.name));
+    let slos = fleet.targets_of(&operator.config, &pool.name);
+    let other = operator.cluster.other_routers.of(Some(&pool));
     let mut routers = operator.cluster.routers.list(now);
     routers.retain(|router| router.name != operator.name);
     let page = Page {
@@ -91,7 +96,7 @@ pub(crate) async fn serve(operator: &Operator, body: &mut Incoming) -> Result<St
 
 fn find_pool<'a>(fleet: &'a Fleet, name: Option<&str>) -> Result<&'a Arc<Pool>, ApiError> {
     let found = match name {
-        Some(name) => fleet.pool(name).or_else(|| Some(fleet.model(name)?.pool)),
+        Some(name) => fleet.pool_called(name),
         None => fleet.only_pool(),
     };
     found.filter(|pool| pool.is_known()).ok_or_else(|| {
@@ -109,7 +114,7 @@ fn find_pool<'a>(fleet: &'a Fleet, name: Option<&str>) -> Result<&'a Arc<Pool>, 
 }
 
 /// A poll can't name an arbitrary address, or an operator's token would be enough to send all prompts there.
-fn rival(operator: &Operator, pool: &str, against: &str) -> Result<Rival, ApiError> {
+fn rival(operator: &Operator, pool: &Pool, against: &str) -> Result<Rival, ApiError> {
     if against != PASS_THROUGH && !against.contains("://") {
         let policy = PolicyConfig::by_name(against).map(|policy| Rival::Policy(policy.name()));
         return policy.map_err(|error| ApiError::invalid("unknown_policy", error.to_string()));

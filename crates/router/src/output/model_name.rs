@@ -1,6 +1,7 @@
 //! Puts the alias that a client has requested into the response, in place of the engine's name of the model.
 
 use bytes::Bytes;
+use http::{HeaderMap, header};
 
 const KEY: &[u8] = b"model";
 
@@ -25,7 +26,16 @@ enum Place {
 }
 
 impl ModelName {
-    pub(crate) fn new(alias: &str, has_events: bool) -> Self {
+    /// `None` without an alias, or for a response without JSON. Otherwise the length changes, so its header is removed.
+    pub(crate) fn of(alias: Option<&str>, headers: &mut HeaderMap, has_events: bool) -> Option<Self> {
+        let (alias, content_type) = (alias?, headers.get(header::CONTENT_TYPE)?);
+        (content_type.as_bytes().starts_with(b"application/json") || has_events).then(|| {
+            headers.remove(header::CONTENT_LENGTH);
+            Self::new(alias, has_events)
+        })
+    }
+
+    fn new(alias: &str, has_events: bool) -> Self {
         Self {
             quoted: serde_json::Value::from(alias).to_string().into_bytes(),
             has_events,

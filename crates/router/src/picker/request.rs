@@ -119,7 +119,7 @@ impl Picker {
         };
         let route = route(&method, uri.path());
         let Some(endpoint) = forwarded_to(front, route) else {
-            return send_own(stream, answer(front, route, &method, &uri)).await;
+            return send_own(stream, answer(front, route, &method, &uri, &headers)).await;
         };
         let (id, path) = (request_id(&mut headers), uri.path().to_owned());
         let debug = wants_debug_headers(&front.operator, &headers, CLIENT);

@@ -16,6 +16,7 @@ use crate::error::ApiError;
 use crate::fleet::edit_tests::may_be_refusal;
 use crate::front::Front;
 use crate::metrics::Reason;
+use crate::output::model_name::ModelName;
 use crate::output::reader::{Expected, ResponseReader};
 use crate::output::sse::Pieces;
 use crate::pipeline::choose::Chosen;
@@ -81,6 +82,7 @@ pub(super) async fn follow(
         watch,
     };
     let tracked = TrackedResponse::new(&front.proxy.tracker, exchange, &request, chosen, response);
+    let alias = ModelName::of(request.parsed.alias(), &mut headers, tracked.has_events());
     drop(request);
     let added = headers
         .iter()
@@ -89,21 +91,20 @@ pub(super) async fn follow(
         set: added
             .map(|(name, value)| (name.clone(), value.clone()))
             .collect::<HeaderMap>(),
-        remove: tracked
-            .has_events()
+        remove: (tracked.has_events() || alias.is_some())
             .then_some(header::CONTENT_LENGTH)
             .into_iter()
             .collect(),
         ..Edits::default()
     };
     stream.send(Side::Response, Reply::Head(edits)).await?;
-    relay(stream, &head, Some(tracked)).await.map(Ok)
+    relay(stream, &head, Some(tracked), alias).await.map(Ok)
 }
 
 /// Gives a response of the gateway itself back as it is.
 pub(super) async fn pass(stream: &mut Stream, head: &Head) -> Result<(), Status> {
     stream.send(Side::Response, Reply::Head(Edits::default())).await?;
-    relay(stream, head, None).await
+    relay(stream, head, None, None).await
 }
 
 /// `None` if the engine is given up. Unlike the proxy, the picker can't move a request to another one.
@@ -198,8 +199,14 @@ fn responder(
     Some(chosen.choice.answering_worker())
 }
 
-/// Gives the body back, as `tracked` changes it.
-async fn relay(stream: &mut Stream, head: &Head, mut tracked: Option<TrackedResponse>) -> Result<(), Status> {
+/// Gives the body back, as `tracked` and `alias` change it.
+async fn relay(
+    stream: &mut Stream,
+    head: &Head,
+    mut tracked: Option<TrackedResponse>,
+    mut alias: Option<ModelName>,
+) -> Result<(), Status> {
+    let mut renamed = |data: Bytes| alias.as_mut().map(|alias| alias.push(&data)).unwrap_or(data);
     let end = |tracked: &mut Option<TrackedResponse>, how| {
         tracked.as_mut().map(|tracked| tracked.end(how)).unwrap_or_default()
     };
@@ -228,14 +235,14 @@ async fn relay(stream: &mut Stream, head: &Head, mut tracked: Option<TrackedResp
                     let mut all = Pieces::default();
                     all.add(data);
                     all.add(end(&mut tracked, ExchangeEnd::Complete));
-                    return stream.send_body(Side::Response, Bytes::from(all), true).await;
+                    return stream.send_body(Side::Response, renamed(all.into()), true).await;
                 }
-                stream.send_body(Side::Response, data, false).await?;
+                stream.send_body(Side::Response, renamed(data), false).await?;
             }
             Some((Side::Response, Part::Trailers)) => {
                 let last = end(&mut tracked, ExchangeEnd::Complete);
                 if is_duplex {
-                    stream.send_body(Side::Response, last, false).await?;
+                    stream.send_body(Side::Response, renamed(last), false).await?;
                 }
                 return stream.send(Side::Response, Reply::Trailers).await;
             }

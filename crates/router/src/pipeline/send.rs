@@ -6,7 +6,7 @@ use cairn_routing::Failure;
 use cairn_telemetry::{KeyValue, propagation};
 use http::{HeaderMap, Uri, header};
 
-use crate::body::{EditPlan, Edited, Endpoint, edit};
+use crate::body::{EditPlan, Edited, Endpoint, edit, form};
 use crate::error::ApiError;
 use crate::fleet::edits::Edit;
 use crate::fleet::engine_request::EngineRequest;
@@ -155,23 +155,19 @@ impl Attempt<'_> {
             return None;
         }
         let in_body = self.request.parsed.model_in_body.as_deref();
-        let requested = self.request.parsed.model.as_deref();
-        let name = self
-            .request
-            .parsed
-            .target(self.fleet)
-            .ok()
-            .and_then(|to| to.name_at(worker));
+        let requested = self.request.parsed.served_name();
+        let name = self.fleet.target_of(requested).ok().and_then(|to| to.name_at(worker));
         let name = name.as_deref().or(requested);
         name.filter(|name| Some(*name) != in_body).map(str::to_owned)
     }
 
-    /// The edited body. A body of unknown format stays unchanged.
+    /// The edited body. Only the model's name changes in a form, and nothing in a body of unknown format.
     pub(crate) fn edit(&self, edits: &EditPlan) -> Result<Edited, ApiError> {
         let (body, members) = (self.request.body.bytes(), &self.request.body.members());
         if members.is_empty() {
+            let renamed = |name| form::with_field(&self.request.head.headers, body, "model", name);
             return Ok(Edited {
-                body: body.clone(),
+                body: edits.model.as_deref().and_then(renamed).unwrap_or_else(|| body.clone()),
                 strip_usage: false,
             });
         }
@@ -207,7 +203,7 @@ impl Attempt<'_> {
                     .cloned(),
             );
         }
-        if self.request.parsed.tenant.is_some() || head.clearance == Clearance::Approved {
+        if self.request.parsed.tenant.is_some() || matches!(head.clearance, Clearance::Approved(_)) {
             set.extend(worker.engine.key.header().map(|key| (header::AUTHORIZATION, key)));
         }
         if self.request.parsed.priority.is_some() {

@@ -34,6 +34,8 @@ const RETRY_AFTER_TTL: Micros = Micros::from_ms(1_000);
 
 /// Errors that follow from what the router remembers of its engines.
 const MAY_BE_OUTDATED: [&str; 4] = ["model_not_found", "model_missing", "no_engine", "starting"];
+/// Errors for a name that may be an adapter on demand.
+const UNKNOWN_NAME: [&str; 2] = ["model_not_found", "starting"];
 
 /// The stage in which requests wait.
 pub(crate) struct WaitingRoom {
@@ -139,7 +141,7 @@ impl WaitingRoom {
         let offered = match self.offer(request, None, exchange).await {
             Offered::Failed(request, error) if MAY_BE_OUTDATED.contains(&error.code) => {
                 // Boxed, because few requests need it and every request's future would have to hold it.
-                Box::pin(self.offer_afresh(request, exchange)).await
+                Box::pin(self.offer_afresh(request, None, exchange)).await
             }
             offered => offered,
         };
@@ -156,7 +158,7 @@ impl WaitingRoom {
             Offered::Failed(request, error) => {
                 let Some(pool) = &error.pool else { return Err(error) };
                 let (mut parsed, _) = self.preparer.parse(&request.head, &request.body)?;
-                parsed.set_targets(&self.chooser.config, pool);
+                parsed.set_targets(self.chooser.cluster.fleet().targets_of(&self.chooser.config, pool));
                 self.time(exchange, pool, &request.head, &parsed);
                 self.register.note_demand(pool);
                 let until = self.engine_due(parsed.claim, Duration::ZERO, error.clone())?;
@@ -177,12 +179,12 @@ impl WaitingRoom {
     }
 
     /// Offers a request again after the engines were read, and once more if one of them loads its adapter.
-    async fn offer_afresh(&self, request: Received, exchange: &mut Exchange) -> Offered {
+    async fn offer_afresh(&self, request: Received, waited: Option<Waited>, exchange: &mut Exchange) -> Offered {
         self.chooser.cluster.read_again().await;
-        match self.offer(request, None, exchange).await {
-            Offered::Failed(request, error) if matches!(error.code, "model_not_found" | "starting") => {
+        match self.offer(request, waited, exchange).await {
+            Offered::Failed(request, error) if UNKNOWN_NAME.contains(&error.code) => {
                 match self.preparer.load_adapter(&request, error).await {
-                    Ok(()) => self.offer(request, None, exchange).await,
+                    Ok(()) => self.offer(request, waited, exchange).await,
                     Err(error) => Offered::Failed(request, error),
                 }
             }
@@ -230,6 +232,7 @@ impl WaitingRoom {
             let (seat, mut exit) = (&mut waiting.seat, None);
             let (offered, engine_due) = match waiting.stage {
                 Stage::NoEngine(request, due) => {
+                    self.follow_name(seat);
                     let looking = self.look_for_engine(seat.pool(), due);
                     let has_engine = unless_aborted(exchange, seat.pool(), looking).await;
                     let has_engine = has_engine.unwrap_or_else(|| Err(aborted(waiting.endpoint, &request.body)));
@@ -238,7 +241,14 @@ impl WaitingRoom {
                         waiting.stage = Stage::NoEngine(request, due);
                         continue;
                     }
-                    (self.offer(request, Some(waited), exchange).await, Some(due))
+                    let offered = match self.offer(request, Some(waited), exchange).await {
+                        // The new engine may load the request's adapter on demand.
+                        Offered::Failed(request, error) if UNKNOWN_NAME.contains(&error.code) => {
+                            Box::pin(self.offer_afresh(request, Some(waited), exchange)).await
+                        }
+                        offered => offered,
+                    };
+                    (offered, Some(due))
                 }
                 Stage::Queued(request, mut place) => {
                     let leaving = tokio::time::timeout_at(until.into(), place.leave());
@@ -247,6 +257,9 @@ impl WaitingRoom {
                     let waited = seat.note(place.reason(), &mut exchange.journal);
                     let offered = match left {
                         Err(_) => Offered::Queued(request, place),
+                        Ok(Err(error)) if error.pool.is_some() && self.follow_name(seat) => {
+                            Box::pin(self.offer(request.into(), Some(waited), exchange)).await
+                        }
                         Ok(Err(error)) => Offered::Failed(request.into(), error),
                         Ok(Ok(decision)) => {
                             exit = decision.exit;
@@ -266,6 +279,7 @@ impl WaitingRoom {
                     return Ok(Entered::Chosen(request, chosen));
                 }
                 (Offered::Queued(request, place), _) => {
+                    seat.move_to(&request.routing.pool.name);
                     seat.queued(place.id());
                     Stage::Queued(request, place)
                 }
@@ -312,7 +326,8 @@ impl WaitingRoom {
                 seat.left = Left::Aborted;
                 return false;
             }
-            found = self.look_for_engine(pool, due).await;
+            self.follow_name(&mut seat);
+            found = self.look_for_engine(seat.pool(), due).await;
         }
         seat.left = found.as_ref().map_or(Left::NoWorker, |_| Left::Sent(Exit::Turn));
         found.is_ok()
@@ -346,6 +361,17 @@ impl WaitingRoom {
         }
     }
 
+    /// Moves a waiting request to the pool that its name refers to by now. Returns whether that is another pool.
+    fn follow_name(&self, seat: &mut Seat) -> bool {
+        let fleet = self.chooser.cluster.fleet();
+        let Some(meaning) = seat.model.as_deref().and_then(|name| fleet.meaning(name)) else {
+            return false;
+        };
+        let is_usable = |pool: &&str| self.chooser.routing.lock().status().has_usable_worker(pool);
+        let usable = meaning.pools.iter().copied().find(is_usable);
+        seat.move_to(usable.unwrap_or(meaning.pools[0]))
+    }
+
     /// Waits a moment, and returns whether the pool has an engine. Fails if the wait is over.
     async fn look_for_engine(&self, pool: &str, due: Instant) -> Result<bool, ApiError> {
         if self.is_stopping.load(Ordering::Acquire) {
@@ -371,7 +397,7 @@ impl WaitingRoom {
             trace: exchange.trace,
             pool: pool.to_owned(),
             class,
-            class_name: claim::class_name(queue, &head.headers, class).map(str::to_owned),
+            class_name: claim::class_name(queue, &head.headers, parsed.tenant.as_deref(), class).map(str::to_owned),
             targets: targets.map(|time| time.map(|Micros(us)| Duration::from_micros(us))),
             outcome: Default::default(),
         });

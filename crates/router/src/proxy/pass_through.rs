@@ -98,6 +98,9 @@ impl Proxy {
             .then(|| scan(head, &held.bytes).ok())
             .flatten();
         let mut parsed = body.as_ref().and_then(|body| Some(preparer.parse(head, body).ok()?.0));
+        if let Some((parsed, body)) = parsed.as_ref().zip(body.as_ref()) {
+            parsed.check_permission(&fleet, body)?;
+        }
         let pool = parsed.as_ref().and_then(|parsed| recipient::pool_of(parsed, &fleet));
         if let Some((parsed, pool)) = parsed.as_mut().zip(pool) {
             preparer.join_pool(parsed, &pool.name, head, Some(&mut exchange.journal));
@@ -105,10 +108,9 @@ impl Proxy {
         let known = body.as_ref().zip(parsed.as_ref()).zip(pool);
         let known = known.map(|((body, parsed), pool)| Known { body, parsed, pool });
         let router = match pool {
-            Some(pool) => preparer.cluster.other_routers.of(Some(&pool.name)),
-            None => {
-                recipient::of_the_rest(preparer, &fleet).filter(|_| preparer.tenants.salt(&head.headers, None).is_ok())
-            }
+            Some(pool) => preparer.cluster.other_routers.of(Some(pool)),
+            None => recipient::of_the_rest(preparer, &fleet)
+                .filter(|_| recipient::may_use_the_rest(preparer, &fleet, head, parsed.as_ref())),
         };
         let Some(router) = router else {
             return Ok(Server::Cairn(Clearance::None));
@@ -142,7 +144,10 @@ impl Proxy {
     /// `None` if the other router doesn't approve the caller.
     async fn clear(&self, passing: &Passing<'_>) -> Option<Clearance> {
         match &passing.check {
-            Some(check) => check.passes(&self.sender()).await.then_some(Clearance::Approved),
+            Some(check) => check
+                .passes(&self.sender())
+                .await
+                .then_some(Clearance::Approved(passing.router.id())),
             None => Some(Clearance::None),
         }
     }
@@ -231,7 +236,7 @@ impl Proxy {
         };
         let is_approved = |check: &KeyCheck<'_>| passing.router.approvals.is_approved(check.caller(), Instant::now());
         let clearance = match &passing.check {
-            Some(check) => is_approved(check).then_some(Clearance::Approved),
+            Some(check) => is_approved(check).then_some(Clearance::Approved(passing.router.id())),
             // Cairn's status 404 for an alias would keep clients from retrying.
             None if passing.known.is_none() && passing.route != Route::Own => (passing.route.reaches_an_engine()
                 && !self.preparer.config.other_router_checks_keys())

@@ -41,6 +41,14 @@ impl<'a> Upload<'a> {
         self.begun
     }
 
+    /// Replaces the start by its edited form.
+    pub(crate) fn set_start(&mut self, start: Bytes) {
+        self.length = self
+            .length
+            .map(|length| length - self.start.len() as u64 + start.len() as u64);
+        self.start = start;
+    }
+
     /// The body for one attempt. The feed is for [`Upload::pass_on`].
     pub(crate) fn body(&self) -> (UploadBody, UploadFeed) {
         UploadBody::new(self.start.clone(), self.length)

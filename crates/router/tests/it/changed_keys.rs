@@ -9,6 +9,7 @@ use super::faults::WHOLE;
 use super::{config, router};
 
 #[tokio::test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 async fn changed_keys_are_used_without_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let (tenant_file, engine_file) = (dir.path().join("tenant"), dir.path().join("engine"));
@@ -18,13 +19,7 @@ async fn changed_keys_are_used_without_a_restart() {
     let accept = |key: &str| engine.state.lock().api_key = Some(key.into());
     accept("old-engine-key");
     let router = router(Config {
-        tenant: vec![TenantConfig {
-            name: "a".into(),
-            api_key_file: tenant_file.clone(),
-            secret_file: None,
-            weight: 1,
-            highest_class: 0,
-        }],
+        tenant: vec![TenantConfig::new("a", tenant_file.clone())],
         engine_api_key_file: engine_file.display().to_string(),
         ..config(&[&engine])
     })
@@ -62,13 +57,7 @@ async fn tenants_are_separated_on_every_path() {
     let tenant = |name: &str| {
         let api_key_file = dir.path().join(name);
         std::fs::write(&api_key_file, format!("key-of-{name}")).unwrap();
-        TenantConfig {
-            name: name.into(),
-            api_key_file,
-            secret_file: None,
-            weight: 1,
-            highest_class: 0,
-        }
+        TenantConfig::new(name, api_key_file)
     };
     let engine = Engine::start("m").await;
     let router = router(Config {

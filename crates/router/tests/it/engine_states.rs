@@ -37,13 +37,7 @@ async fn router_has_the_key_of_its_engines() {
         ok(plain.addr, request).await;
 
         let tenants = router(Config {
-            tenant: vec![TenantConfig {
-                name: "a".into(),
-                api_key_file: file("tenant", "tenant-key"),
-                secret_file: None,
-                weight: 1,
-                highest_class: 0,
-            }],
+            tenant: vec![TenantConfig::new("a", file("tenant", "tenant-key"))],
             ..config
         })
         .await;

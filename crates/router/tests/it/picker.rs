@@ -227,13 +227,7 @@ async fn tenant_needs_its_key_which_no_engine_gets() {
     let (engine, file) = (Engine::start("m").await, tempfile::NamedTempFile::new().unwrap());
     std::fs::write(&file, KEY).unwrap();
     let mut config = with_picker(config(&[&engine]));
-    config.tenant.push(TenantConfig {
-        name: "a".into(),
-        api_key_file: file.path().into(),
-        secret_file: None,
-        weight: 1,
-        highest_class: 0,
-    });
+    config.tenant.push(TenantConfig::new("a", file.path().into()));
     let router = router(config).await;
     let channel = connect(router.picker_addr).await;
     assert_eq!(picked(&play(&channel, exchange(post(&[]))).await.0), Err(401));
@@ -244,6 +238,27 @@ async fn tenant_needs_its_key_which_no_engine_gets() {
             .unwrap()
             .contains("cache_salt")
     );
+}
+
+#[tokio::test]
+async fn engine_gets_its_own_name_and_the_client_its_alias() {
+    let engine = Engine::start("served").await;
+    let mut config = with_picker(config(&[&engine]));
+    config.pool = vec![toml::from_str("name = 'served'\naliases = ['m']").unwrap()];
+    let router = router(config).await;
+    let mut script = exchange(post(&[]));
+    let response = [
+        Request::ResponseHeaders(headers(&[(":status", "200"), ("content-type", "application/json")])),
+        Request::ResponseBody(body(r#"{"model":"ser"#, false)),
+        Request::ResponseBody(body(r#"ved"}"#, true)),
+    ];
+    script.splice(2.., response.map(message));
+    let (replies, _) = play(&connect(router.picker_addr).await, script).await;
+    let text = |replies: &[Response]| {
+        String::from_utf8(replies.iter().filter_map(chunk).flat_map(|chunk| chunk.body).collect()).unwrap()
+    };
+    assert!(text(&replies[..2]).contains(r#""model":"served""#));
+    assert_eq!(text(&replies[2..]), r#"{"model":"m"}"#);
 }
 
 #[tokio::test]

@@ -13,6 +13,7 @@ use crate::replay::choice::Kind;
 use crate::replay::document::Part;
 use crate::replay::fleet::{Fleet, PASS_THROUGH};
 use crate::replay::need::Need;
+use crate::replay::settings::quoted;
 
 /// A fleet is far smaller if it lacks at least a fifth of the engines. Each engine then has at least a quarter more load.
 const FAR_SMALLER_PARTS: u32 = 5;
@@ -25,6 +26,8 @@ pub struct LiveFleet {
     pub passes_through: bool,
     engines: u32,
     is_recorded: bool,
+    /// The value of `--pool`.
+    model: Option<String>,
     /// The value of `--against`.
     routing: &'static str,
     /// Whether the replay has the traffic that a trial would see.
@@ -53,7 +56,7 @@ pub struct Trial {
 
 impl LiveFleet {
     /// `None` unless a recording shows it, or a plan has its number of engines.
-    pub fn of(args: &ReplayArgs, fleet: &Fleet, options: &Options) -> Option<Self> {
+    pub fn of(args: &ReplayArgs, fleet: &Fleet, options: &Options, model: Option<&str>) -> Option<Self> {
         // A recording in `--timing` may be that of another fleet.
         let recording = fleet
             .recording()
@@ -69,6 +72,7 @@ impl LiveFleet {
             engines,
             is_recorded: recording.is_some(),
             passes_through,
+            model: model.map(str::to_owned),
             routing: present.map_or(PASS_THROUGH, |present| present.config.name()),
             has_replayed_traffic: args.speed == 1.0 && options.users == 0 && options.scenario == Scenario::Steady,
         })
@@ -98,6 +102,7 @@ impl LiveFleet {
         command.extend(choice.options.slo_ttft.map(|slo| format!(" --slo-ttft {}", time(slo))));
         command.extend(choice.options.slo_tpot.map(|slo| format!(" --slo-tpot {}", time(slo))));
         command.extend(expected.map(|point| format!(" --forecast {}", point.percent().replace(' ', ""))));
+        command.extend(self.model.as_deref().map(|name| format!(" --pool {}", quoted(name))));
         let sentences = [
             (!self.is_recorded).then(|| "Put Cairn's routers in front of the engines (docs/switching.md).".to_owned()),
             Some(format!("Keep all {} engines, and the present routing.", self.engines)),
@@ -111,7 +116,7 @@ impl LiveFleet {
             spare,
             forecast: expected.map(|point| point.share),
             preparation: sentences.into_iter().flatten().collect::<Vec<_>>().join(" "),
-            command: command + " --html trial.html",
+            command: command + " -o trial.json --html trial.html",
         }
     }
 }

@@ -9,7 +9,8 @@ use serde::Deserialize;
 use crate::config::TenantConfig;
 
 /// The TOML keys of the file, so that an error can say where a misplaced key belongs.
-const KEYS: &str = "[[tenant]]\nname = \napi_key_file = \nsecret_file = \nweight = \nhighest_class = ";
+const KEYS: &str =
+    "[[tenant]]\nname = \napi_key_file = \nsecret_file = \nweight = \nclass = \nhighest_class = \nmodels = ";
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]

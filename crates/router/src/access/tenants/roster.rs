@@ -125,7 +125,7 @@ pub(super) fn hash(key: &[u8]) -> KeyHash {
 }
 
 pub(super) fn hmac(secret: &[u8], text: &[u8]) -> Vec<u8> {
-    let mut mac = <Hmac<Sha256> as Mac>::new_from_slice(secret).expect("HMAC accepts keys of any length");
+    let mut mac = <Hmac<Sha256> as KeyInit>::new_from_slice(secret).expect("HMAC accepts keys of any length");
     mac.update(text);
     mac.finalize().into_bytes().to_vec()
 }
@@ -144,11 +144,8 @@ mod tests {
         let secret = random.random_bool(0.1).then(|| Err("is empty".to_owned()));
         Section {
             config: TenantConfig {
-                name: random.random_range(0..5).to_string(),
-                api_key_file: "key".into(),
                 secret_file: secret.as_ref().map(|_| "secret".into()),
-                weight: 1,
-                highest_class: 0,
+                ..TenantConfig::new(&random.random_range(0..5).to_string(), "key".into())
             },
             keys: if random.random_bool(0.9) {
                 Ok(keys)

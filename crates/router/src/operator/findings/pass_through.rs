@@ -6,7 +6,7 @@ use crate::operator::Operator;
 use crate::pipeline::choose::policies::{is_behind_other_router, passes_through};
 
 pub(super) fn check(operator: &Operator, pool: &Pool, findings: &mut Findings) {
-    let Some(other) = operator.cluster.other_routers.of(Some(&pool.name)) else {
+    let Some(other) = operator.cluster.other_routers.of(Some(pool)) else {
         if passes_through(&operator.config, pool) {
             let problem = format!(
                 "its policy is pass-through, but router {} has no address for that, so it routes by kv",

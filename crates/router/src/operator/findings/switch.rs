@@ -23,7 +23,7 @@ pub(crate) fn changes(operator: &Operator, pool: &Pool) -> Vec<ClientChange> {
 }
 
 pub(super) fn check(operator: &Operator, pool: &Pool, findings: &mut Findings) {
-    let other = operator.cluster.other_routers.of(Some(&pool.name));
+    let other = operator.cluster.other_routers.of(Some(pool));
     let Some(other) = other.filter(|_| is_behind_other_router(&operator.config, Some(pool))) else {
         return;
     };

@@ -69,7 +69,7 @@ pub(super) async fn read(operator: &Operator, recording: &Recording, key: &SipHa
         })
     });
     let engines = |places: &BTreeSet<Place>| places.iter().map(|place| place.engine).collect::<BTreeSet<_>>().len();
-    let targets = config.targets_of(recording.pools.first()?);
+    let targets = fleet.targets_of(config, recording.pools.first()?);
     Some(Roster {
         workers: workers.collect(),
         engines_per_host: hosts.values().map(engines).max().unwrap_or(0) as u32,

@@ -23,15 +23,15 @@ pub(crate) fn is_behind_other_router(config: &Config, pool: Option<&Pool>) -> bo
 
 /// Whether [`is_behind_other_router`] holds under any policy of the cluster.
 pub(crate) fn stays_behind_other_router(config: &Config, pool: Option<&Pool>) -> bool {
-    let own = pool.and_then(|pool| config.pool.iter().find(|own| own.name == pool.name));
-    let policy = own.map(|own| &own.policy).filter(|policy| !policy.is_empty());
+    let policy = pool
+        .map(|pool| &pool.settings.policy)
+        .filter(|policy| !policy.is_empty());
     config.pass_through_checks_keys == Some(true) || policy.unwrap_or(&config.policy) == PASS_THROUGH
 }
 
 /// The policy under `[[pool]]`, else the cluster's, else the router's default.
 fn setting<'a>(config: &'a Config, pool: &'a Pool) -> &'a str {
-    let own = config.pool.iter().find(|own| own.name == pool.name);
-    [own.map_or("", |own| &own.policy), &pool.policy]
+    [&pool.settings.policy, &pool.policy]
         .into_iter()
         .find(|name| !name.is_empty())
         .unwrap_or(&config.policy)
@@ -42,11 +42,7 @@ fn setting<'a>(config: &'a Config, pool: &'a Pool) -> &'a str {
 /// # Errors
 /// The cluster's policy is unknown to this router, or a parameter is invalid.
 pub(crate) fn pool_policy(config: &Config, pool: &Pool) -> Result<PolicyConfig, String> {
-    let name = pool_policy_name(config, pool);
-    match config.pool.iter().find(|own| own.name == pool.name) {
-        Some(own) => own.with_options(name),
-        None => PolicyConfig::by_name(name).map_err(|e| e.to_string()),
-    }
+    pool.settings.with_options(pool_policy_name(config, pool))
 }
 
 /// Whether a policy that evaluates a request reads the prompt's text. A request is evaluated by `selected`, the policy

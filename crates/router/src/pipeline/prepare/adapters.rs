@@ -41,9 +41,13 @@ fn demand(name: &str, head: &RequestHead, parsed: &Parsed) -> Demand {
     Demand {
         name: name.to_owned(),
         endpoint: parsed.endpoint,
+        bases: parsed
+            .allowed_models()
+            .filter(|models| models.iter().all(|model| model != name))
+            .map(<[String]>::to_vec),
         key: match parsed.tenant {
             Some(_) => Key::OfRouter,
-            None if head.clearance == Clearance::Approved => Key::OfRouter,
+            None if matches!(head.clearance, Clearance::Approved(_)) => Key::OfRouter,
             None => Key::OfClient(head.headers.get(header::AUTHORIZATION).cloned()),
         },
     }

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
-use cairn_routing::Micros;
+use cairn_routing::{Micros, Targets};
 
 use super::gateway::Gateway;
 use super::routing_request::RoutingRequest;
 use super::spare_engines::leave_spare_engines;
 use super::stored_responses::StoredResponse;
-use super::{Parsed, Prepared, target_of};
+use super::{Parsed, Prepared};
+use crate::config::TenantConfig;
 use crate::error::ApiError;
 use crate::fleet::Fleet;
 use crate::fleet::target::Target;
@@ -17,6 +18,7 @@ use crate::pipeline::trials::participant::Participant;
 /// A waiting request's constraints on the choice of workers.
 pub(crate) struct Wanted {
     model: Option<String>,
+    tenant: Option<Arc<TenantConfig>>,
     stored: Option<StoredResponse>,
     gateway: Option<Arc<Gateway>>,
     trial: Option<Participant>,
@@ -25,7 +27,8 @@ pub(crate) struct Wanted {
 impl Wanted {
     pub(crate) fn of(request: &Prepared) -> Self {
         Self {
-            model: request.parsed.model.clone(),
+            model: request.parsed.served_name().map(str::to_owned),
+            tenant: request.parsed.tenant.clone(),
             stored: request.parsed.stored,
             gateway: request.head.gateway.clone(),
             trial: request.parsed.trial.clone(),
@@ -36,6 +39,9 @@ impl Wanted {
     /// reports that.
     pub(crate) fn refresh(&self, request: &mut RoutingRequest, fleet: &Fleet) {
         let target = target(fleet, self.model.as_deref(), self.stored).ok();
+        // A further pool may have begun to serve the name.
+        let allowed = self.tenant.as_ref().and_then(|tenant| tenant.models.as_deref());
+        let target = target.filter(|target| allowed.is_none_or(|models| fleet.permits(models, &(*target).into())));
         if let Some(target) = target.filter(|target| target.pools().any(|pool| pool.name == request.pool.name)) {
             restrict(request, &target, self.stored, self.gateway.as_deref());
             leave_spare_engines(request, &target, self.trial.as_ref());
@@ -45,14 +51,27 @@ impl Wanted {
 
 impl Parsed {
     /// Sets the request's SLOs. Call once the pool is known.
-    pub(crate) fn set_targets(&mut self, config: &crate::config::Config, pool: &str) {
-        let mut of_pool = config.targets_of(pool);
+    pub(crate) fn set_targets(&mut self, mut of_pool: Targets) {
         if let Some([ttft_ms, tpot_ms]) = self.trial.as_ref().map(Participant::slos_ms) {
             of_pool.first_token = of_pool.first_token.or(ttft_ms.map(Micros::from_ms));
             of_pool.output_token = of_pool.output_token.or(tpot_ms.map(Micros::from_ms));
         }
         let targets = self.own_targets.over(of_pool);
         (self.claim.ttft_slo, self.claim.tpot_slo) = (targets.first_token, targets.output_token);
+    }
+
+    pub(super) fn resolve_alias(&mut self, fleet: &Fleet) {
+        self.alias_for = self.model.as_ref().and_then(|name| fleet.aliases.get(name).cloned());
+    }
+
+    /// The requested name, if that is an alias.
+    pub(crate) fn alias(&self) -> Option<&str> {
+        self.model.as_deref().filter(|_| self.alias_for.is_some())
+    }
+
+    /// The requested name, or the name that the alias stood for.
+    pub(crate) fn served_name(&self) -> Option<&str> {
+        self.alias_for.as_deref().or(self.model.as_deref())
     }
 
     /// The pools and the adapter that the request is for.
@@ -90,7 +109,7 @@ fn target<'a>(fleet: &'a Fleet, model: Option<&str>, stored: Option<StoredRespon
             others,
             ..Target::base(first)
         }),
-        (model, ..) => target_of(fleet, model),
+        (model, ..) => fleet.target_of(model),
     }
 }
 

@@ -52,8 +52,25 @@ fn first_value<'a>(headers: &'a HeaderMap, names: [&str; 2]) -> Option<&'a str> 
     values.map(str::trim).find(|value| !value.is_empty())
 }
 
+/// The name and number of the class that a tenant's key decides.
+fn class_of_key<'a>(config: &'a QueueConfig, tenant: Option<&TenantConfig>) -> Option<(&'a str, i32)> {
+    let name = tenant.map(|tenant| &tenant.class).filter(|name| !name.is_empty())?;
+    config
+        .classes
+        .get_key_value(name)
+        .map(|(name, class)| (name.as_str(), *class))
+}
+
 /// The name of the `class` that a request has got. `None` if it has named another one, or none that exists.
-pub(crate) fn class_name<'a>(config: &'a QueueConfig, headers: &HeaderMap, class: i32) -> Option<&'a str> {
+pub(crate) fn class_name<'a>(
+    config: &'a QueueConfig,
+    headers: &HeaderMap,
+    tenant: Option<&TenantConfig>,
+    class: i32,
+) -> Option<&'a str> {
+    if let Some((name, _)) = class_of_key(config, tenant).filter(|(_, own)| *own == class) {
+        return Some(name);
+    }
     let named = match headers.get(CLASS) {
         Some(named) => named.to_str().ok()?.trim(),
         None => objective_of(headers).filter(|_| config.trust_headers)?,
@@ -74,6 +91,7 @@ pub(crate) fn claim_of(
     let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default().trim());
     let trusted = |names: [&str; 2]| config.trust_headers.then(|| first_value(headers, names)).flatten();
     let named = (!config.classes.is_empty()).then(|| text(CLASS)).flatten();
+    let of_key = class_of_key(config, tenant);
     let class = match named.map(|name| config.classes.get(name)) {
         Some(Some(class)) => *class,
         Some(None) => {
@@ -86,16 +104,25 @@ pub(crate) fn claim_of(
         // As in llm-d, an unknown objective has the default priority.
         None => trusted(OBJECTIVE)
             .and_then(|name| config.classes.get(name).copied())
-            .unwrap_or(0),
+            .unwrap_or(of_key.map_or(0, |(_, class)| class)),
     };
     let highest = tenant.map_or(if config.trust_headers { i32::MAX } else { 0 }, |tenant| {
-        tenant.highest_class
+        tenant.highest_class.max(of_key.map(|(_, class)| class)).unwrap_or(0)
     });
     // Whoever may not have a class doesn't get its targets either.
     let name = named.or_else(|| trusted(OBJECTIVE)).filter(|_| class <= highest);
-    let of_class = name
+    let of_key = of_key.filter(|(_, own)| *own == class.min(highest));
+    let of_class = of_key
+        .map(|(name, _)| name)
+        .or(name)
         .and_then(|name| config.class_targets.get(name).copied())
         .unwrap_or_default();
+    // No header replaces the SLOs that a key decides.
+    let unless_fixed = |sent: Option<u64>, fixed: Option<u64>| sent.filter(|_| of_key.is_none() || fixed.is_none());
+    let sent = TargetsConfig {
+        target_ttft_ms: unless_fixed(sent.target_ttft_ms, of_class.target_ttft_ms),
+        target_tpot_ms: unless_fixed(sent.target_tpot_ms, of_class.target_tpot_ms),
+    };
     let own = TargetsConfig {
         target_ttft_ms: sent.target_ttft_ms.or(of_class.target_ttft_ms),
         target_tpot_ms: sent.target_tpot_ms.or(of_class.target_tpot_ms),
@@ -206,8 +233,8 @@ mod tests {
                 (claim.ttft_slo, claim.is_sheddable),
                 (Some(Micros::from_ms(expected.0)), expected.1)
             );
-            assert_eq!(class_name(&config, &headers, claim.class), Some(class));
-            assert_eq!(class_name(&config, &headers, 0), None);
+            assert_eq!(class_name(&config, &headers, None, claim.class), Some(class));
+            assert_eq!(class_name(&config, &headers, None, 0), None);
         }
     }
 }

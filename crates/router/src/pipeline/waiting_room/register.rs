@@ -71,6 +71,8 @@ pub(crate) struct Seat {
     register: Arc<Register>,
     number: u64,
     pool: String,
+    /// The name in the request.
+    pub(super) model: Option<String>,
     claim: Claim,
     since: Instant,
     reason: Option<WaitReason>,
@@ -105,6 +107,7 @@ impl Register {
             register: Arc::clone(self),
             number,
             pool: pool.to_owned(),
+            model: request.model.clone(),
             claim: request.claim,
             since,
             reason: None,
@@ -173,6 +176,18 @@ impl State {
 impl Seat {
     pub(super) fn pool(&self) -> &str {
         &self.pool
+    }
+
+    /// The request's name refers to `pool` now. Returns whether that is another pool.
+    pub(super) fn move_to(&mut self, pool: &str) -> bool {
+        if self.pool == pool {
+            return false;
+        }
+        pool.clone_into(&mut self.pool);
+        if let Some(entry) = self.register.state.lock().seats.get_mut(&self.number) {
+            pool.clone_into(&mut entry.group.pool);
+        }
+        true
     }
 
     pub(super) fn claim(&self) -> Claim {

@@ -6,7 +6,7 @@ use crate::fleet::Fleet;
 use crate::fleet::other_routers::OtherRouter;
 use crate::fleet::pool::Pool;
 use crate::pipeline::choose::policies::{is_behind_other_router, passes_through};
-use crate::pipeline::prepare::{Parsed, Preparer};
+use crate::pipeline::prepare::{Parsed, Preparer, RequestHead};
 
 /// A request's pool, also while the pool has no engine.
 pub(super) fn pool_of<'a>(parsed: &Parsed, fleet: &'a Fleet) -> Option<&'a Arc<Pool>> {
@@ -42,6 +42,24 @@ pub(super) fn has_all_pools(preparer: &Preparer, fleet: &Fleet) -> bool {
         .all(|pool| is_behind_other_router(&preparer.config, Some(pool)))
 }
 
+/// Whether a client's request without a pool may pass through. Cairn can't know which model the other router has behind an
+/// unknown name or path, so a limited tenant must have that very name.
+pub(super) fn may_use_the_rest(
+    preparer: &Preparer,
+    fleet: &Fleet,
+    head: &RequestHead,
+    parsed: Option<&Parsed>,
+) -> bool {
+    let is_allowed = |models: &[String]| {
+        let name = parsed.and_then(|parsed| parsed.model.as_ref());
+        name.is_some_and(|name| {
+            models.contains(name) || fleet.meaning(name).is_some_and(|wants| fleet.permits(models, &wants))
+        })
+    };
+    let found = preparer.tenants.salt(&head.headers, None);
+    found.is_ok_and(|(_, tenant)| tenant.is_none_or(|tenant| tenant.models.as_deref().is_none_or(is_allowed)))
+}
+
 /// The router for requests without a pool. That router may know a model, a path or a body that Cairn doesn't.
 pub(super) fn of_the_rest<'a>(preparer: &'a Preparer, fleet: &Fleet) -> Option<&'a Arc<OtherRouter>> {
     let (config, only) = (&preparer.config, fleet.only_pool());
@@ -49,6 +67,6 @@ pub(super) fn of_the_rest<'a>(preparer: &'a Preparer, fleet: &Fleet) -> Option<&
         || (!fleet.pools.is_empty() && has_all_pools(preparer, fleet));
     // Otherwise nobody would check a tenant's key.
     let is_checked = !config.has_tenants() || config.other_router_checks_keys();
-    let router = preparer.cluster.other_routers.of(only.map(|pool| pool.name.as_str()));
+    let router = preparer.cluster.other_routers.of(only.map(AsRef::as_ref));
     router.filter(|_| is_behind && is_checked)
 }

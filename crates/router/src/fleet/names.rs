@@ -1,0 +1,224 @@
+//! The one way from a name to its pools, for requests, settings, commands, metrics and waiting requests.
+//!
+//! In order of precedence, a name is a model that engines list, a pool, an adapter, an alias, or a name that is known
+//! without an engine.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use cairn_index::EngineType;
+use http::StatusCode;
+
+use crate::error::ApiError;
+use crate::fleet::pool::Pool;
+use crate::fleet::target::Target;
+use crate::fleet::{Fleet, ModelRef};
+
+/// The model name that SGLang's clients send for the only model. SGLang accepts any name.
+const ANY_MODEL: &str = "default";
+/// Maximum number of characters of an unknown model's name that the error message repeats.
+const MODEL_NAME_SHOWN: usize = 128;
+
+/// What a name refers to, with or without engines.
+pub(crate) struct Meaning<'a> {
+    /// The names of the pools; never empty.
+    pub pools: Vec<&'a str>,
+    pub adapter: Option<&'a str>,
+}
+
+impl<'a> From<Target<'a>> for Meaning<'a> {
+    fn from(target: Target<'a>) -> Self {
+        Self {
+            pools: target.pools().map(|pool| pool.name.as_str()).collect(),
+            adapter: target.adapter,
+        }
+    }
+}
+
+impl Fleet {
+    /// Resolves a name that engines serve, or its alias. `base:adapter` is SGLang's name of an adapter.
+    pub(crate) fn model(&self, name: &str) -> Option<Target<'_>> {
+        let name = self.unaliased(name);
+        if let Some(found) = self.by_model.get(name) {
+            let pool = &self.pools[found.pool];
+            return Some(Target {
+                pool,
+                others: &found.others,
+                adapter: found.adapter.as_deref(),
+                unsuitable: &found.unsuitable,
+                is_pool_name: found.adapter.is_none() && !pool.models.iter().any(|model| model == name),
+            });
+        }
+        // Model names may also contain colons.
+        name.match_indices(':').rev().find_map(|(at, _)| {
+            let base = self
+                .by_model
+                .get(self.unaliased(&name[..at]))
+                .filter(|base| base.adapter.is_none())?;
+            let pool = &self.pools[base.pool];
+            Some(Target {
+                adapter: Some(pool.adapter(&name[at + 1..])?),
+                ..Target::base(pool)
+            })
+        })
+    }
+
+    /// Resolves any name, also while its pool has no engine.
+    pub(crate) fn meaning(&self, name: &str) -> Option<Meaning<'_>> {
+        let name = self.unaliased(name);
+        let known = |name: &str| {
+            Some(Meaning {
+                pools: vec![self.known.get(name)?.as_str()],
+                adapter: self.known_adapters.get(name).map(String::as_str),
+            })
+        };
+        self.model(name).map(Meaning::from).or_else(|| known(name)).or_else(|| {
+            let (base, adapter) = name.rsplit_once(':')?;
+            let base = known(self.unaliased(base))?;
+            known(adapter).filter(|found| found.adapter.is_some() && found.pools == base.pools)
+        })
+    }
+
+    /// The pool that an operator means. A pool's own name goes first here.
+    pub(crate) fn pool_called(&self, name: &str) -> Option<&Arc<Pool>> {
+        let own = self.pool(name);
+        let with_engines = own.filter(|pool| !pool.workers.is_empty());
+        with_engines.or_else(|| Some(self.model(name)?.pool)).or(own)
+    }
+
+    /// The name that an alias stands for. Any other name stands for itself.
+    pub(crate) fn unaliased<'a>(&'a self, name: &'a str) -> &'a str {
+        self.aliases.get(name).map_or(name, String::as_str)
+    }
+
+    /// The names that engines serve, and their aliases.
+    pub(crate) fn names(&self) -> BTreeSet<&str> {
+        let aliases = self.aliases.keys().filter(|alias| self.model(alias).is_some());
+        self.by_model.keys().chain(aliases).map(String::as_str).collect()
+    }
+
+    /// The names by which operators can refer to a pool.
+    pub(crate) fn names_of(&self, pool: &Pool) -> Vec<&str> {
+        let is_own = |name: &&str| self.pool_called(name).is_some_and(|found| found.name == pool.name);
+        self.names().into_iter().filter(is_own).collect()
+    }
+
+    /// Whether a pool has an engine that runs.
+    pub(crate) fn is_running(&self, pool: &str) -> bool {
+        self.pool(pool)
+            .is_some_and(|pool| pool.workers.iter().any(|worker| !worker.engine.is_down()))
+    }
+
+    /// Whether a tenant with these `models` may use what a request `wants`. A model includes its adapters.
+    pub(crate) fn permits(&self, models: &[String], wants: &Meaning<'_>) -> bool {
+        wants.pools.iter().all(|pool| {
+            let grant = |name: &String| match self.is_running(pool) {
+                // A remembered name only lets a request wait. The pool may serve another model by now.
+                true => self.model(name).map(Meaning::from),
+                false => self.meaning(name),
+            };
+            let mut grants = models.iter().filter_map(grant);
+            grants
+                .any(|grant| grant.pools.contains(pool) && (grant.adapter.is_none() || grant.adapter == wants.adapter))
+        })
+    }
+
+    /// The pool and adapter that a request's `model` refers to.
+    pub(crate) fn target_of(&self, model: Option<&str>) -> Result<Target<'_>, ApiError> {
+        if self.is_training && self.pools.is_empty() {
+            let error = ApiError::unavailable("no_engine", "no engine is registered; use POST /workers, or --engine");
+            // Requests wait for the engines of a job that has had some.
+            return Err(self
+                .known
+                .values()
+                .take(1)
+                .fold(error, |error, pool| error.of_pool(pool)));
+        }
+        let Some(name) = model else {
+            return self.only_pool().map(Target::base).ok_or_else(|| {
+                ApiError::invalid(
+                    "model_missing",
+                    "the request has no `model`; send one of the names that GET /v1/models lists",
+                )
+                .at("model")
+            });
+        };
+        let only_pool = || {
+            let pool = self
+                .only_pool()
+                .filter(|pool| pool.engine_types.contains(&EngineType::Sglang));
+            pool.filter(|_| self.unaliased(name) == ANY_MODEL).map(Target::pool)
+        };
+        self.model(name).or_else(only_pool).ok_or_else(|| self.not_served(name))
+    }
+
+    /// The error for a name that no engine serves.
+    fn not_served(&self, name: &str) -> ApiError {
+        if let Some(meaning) = self.meaning(name) {
+            let message = "no engine serves this model at the moment; retry the request";
+            return ApiError::unavailable("no_engine", message).of_pool(meaning.pools[0]);
+        }
+        if self.has_unknown() || self.pools.is_empty() {
+            return ApiError::unavailable(
+                "starting",
+                "the router doesn't know yet which models the engines serve; retry the request",
+            );
+        }
+        let shown: String = name
+            .chars()
+            .filter(|c| !c.is_control())
+            .take(MODEL_NAME_SHOWN)
+            .collect();
+        ApiError::new(
+            StatusCode::NOT_FOUND,
+            "invalid_request_error",
+            "model_not_found",
+            format!("no engine serves the model `{shown}`; send a name that GET /v1/models lists"),
+        )
+        .at("model")
+    }
+
+    /// Maps each model name to all pools whose engines list the name. Model names take precedence over pool names, and
+    /// pool names over adapter names.
+    pub(super) fn index_models(&mut self) {
+        let mut pools: Vec<(usize, &Arc<Pool>)> = self.pools.iter().enumerate().collect();
+        pools.sort_by_key(|(_, pool)| pool.workers.is_empty());
+        let first = |pool, adapter, unsuitable| ModelRef {
+            pool,
+            adapter,
+            others: Vec::new(),
+            unsuitable,
+        };
+        for &(position, pool) in &pools {
+            for name in &pool.models {
+                match self.by_model.get_mut(name) {
+                    Some(_) if pool.workers.is_empty() => {}
+                    Some(known) => {
+                        known.others.push(Arc::clone(pool));
+                        known.unsuitable.extend(pool.without_name(name));
+                    }
+                    None => drop(
+                        self.by_model
+                            .insert(name.clone(), first(position, None, pool.without_name(name))),
+                    ),
+                }
+            }
+        }
+        for &(position, pool) in pools.iter().filter(|(_, pool)| pool.is_known()) {
+            let own = self.by_model.entry(pool.name.clone());
+            own.or_insert_with(|| first(position, None, Vec::new()));
+        }
+        for &(position, pool) in &pools {
+            let adapters: BTreeSet<&String> = pool.workers.iter().flat_map(|worker| &worker.adapters).collect();
+            for adapter in adapters {
+                let to = self.by_model.entry(adapter.clone());
+                let to = to.or_insert_with(|| first(position, Some(adapter.clone()), Vec::new()));
+                // An adapter of another model is another adapter.
+                let has_same_base = self.pools[to.pool].models.iter().any(|name| pool.models.contains(name));
+                if to.pool != position && to.adapter.is_some() && has_same_base {
+                    to.others.push(Arc::clone(pool));
+                }
+            }
+        }
+    }
+}

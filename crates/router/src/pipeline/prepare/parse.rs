@@ -1,0 +1,80 @@
+//! Reads the values of a request that don't depend on the fleet.
+
+use http::HeaderName;
+
+use super::{Parsed, Preparer, RequestHead, stored_responses};
+use crate::body::{Endpoint, Fields, ScannedBody, form};
+use crate::config::TargetsConfig;
+use crate::error::ApiError;
+use crate::pipeline::queue::claim::claim_of;
+
+/// SageMaker's header with the name of an adapter. On `/invocations`, engines use the value as the model's name.
+static ADAPTER_HEADER: HeaderName = HeaderName::from_static("x-amzn-sagemaker-adapter-identifier");
+
+impl Preparer {
+    /// Identifies the tenant, and reads the head and the body.
+    pub(crate) fn parse<'a>(
+        &self,
+        head: &RequestHead,
+        body: &'a ScannedBody,
+    ) -> Result<(Parsed, Fields<'a>), ApiError> {
+        let (endpoint, mut fields, model) = fields_of(head, body)?;
+        let (salt, tenant) = self.tenants.salt(&head.headers, fields.cache_salt.as_deref())?;
+        let queue = head.queue(&self.config);
+        let sent = match queue.trust_headers {
+            true => self.target_headers.read(&head.headers, head.received),
+            false => TargetsConfig::default(),
+        };
+        let (claim, own_targets) = claim_of(
+            queue,
+            &head.headers,
+            sent,
+            tenant.as_deref(),
+            fields.stream,
+            body.byte_len(),
+        )?;
+        let parsed = Parsed {
+            claim,
+            own_targets,
+            priority: (!queue.classes.is_empty()).then(|| queue.engine_priorities.then_some(claim.class)),
+            endpoint,
+            model,
+            alias_for: None,
+            model_in_body: fields.model.take(),
+            adapter_in_body: fields.adapter.take(),
+            stored: stored_responses::named(endpoint, head.uri.path(), body),
+            streamed: fields.stream,
+            uses_cache: !fields.computes_whole_prompt,
+            salt,
+            tenant,
+            account: None,
+            trial: None,
+        };
+        Ok((parsed, fields))
+    }
+}
+
+/// A request's endpoint, the fields that routing needs, and the model name.
+pub(super) fn fields_of<'a>(
+    head: &RequestHead,
+    scanned: &'a ScannedBody,
+) -> Result<(Endpoint, Fields<'a>, Option<String>), ApiError> {
+    let members = scanned.members();
+    let endpoint = match head.endpoint {
+        Some(endpoint) => endpoint,
+        None => Endpoint::by_members(&members).ok_or_else(|| {
+            ApiError::invalid(
+                "unknown_shape",
+                "the body has none of `messages`, `prompt` and `input`; send one of them",
+            )
+        })?,
+    };
+    let fields = Fields::read(scanned, &members, endpoint)?;
+    let adapter = head.headers.get(&ADAPTER_HEADER).filter(|_| head.endpoint.is_none());
+    let model = match adapter.and_then(|name| name.to_str().ok()) {
+        Some(adapter) => Some(adapter.to_string()),
+        None if members.is_empty() => form::field(&head.headers, scanned.bytes(), "model"),
+        None => fields.model.clone(),
+    };
+    Ok((endpoint, fields, model))
+}

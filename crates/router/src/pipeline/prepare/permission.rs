@@ -1,0 +1,78 @@
+//! Keeps a tenant's requests to the tenant's `models`.
+
+use cairn_index::EngineType;
+use http::StatusCode;
+
+use super::Parsed;
+use crate::body::{Endpoint, ScannedBody};
+use crate::error::ApiError;
+use crate::fleet::Fleet;
+use crate::fleet::names::Meaning;
+
+impl Parsed {
+    /// The only models that the request's tenant may use; `None` for all.
+    pub(crate) fn allowed_models(&self) -> Option<&[String]> {
+        self.tenant.as_ref()?.models.as_deref()
+    }
+
+    /// Fails if the request could reach a model that its tenant may not use. An unknown name reaches none.
+    pub(crate) fn check_permission(&self, fleet: &Fleet, body: &ScannedBody) -> Result<(), ApiError> {
+        let Some(models) = self.allowed_models() else {
+            return Ok(());
+        };
+        let tag = self
+            .stored
+            .and_then(|stored| stored.engine)
+            .filter(|_| self.model.is_none());
+        let holder = tag.and_then(|tag| fleet.workers().find(|(_, worker)| worker.engine.tag == tag));
+        let wants = match (holder, self.target(fleet)) {
+            (Some((pool, _)), _) => {
+                // Any adapter of the pool may have made the response that is read or cancelled.
+                let mut adapters = models
+                    .iter()
+                    .filter_map(|name| pool.adapter(fleet.model(name)?.adapter?));
+                Some(Meaning {
+                    pools: vec![pool.name.as_str()],
+                    adapter: adapters.next().filter(|_| self.endpoint == Endpoint::Other),
+                })
+            }
+            (None, Ok(target)) => {
+                let has_sglang = target
+                    .pools()
+                    .any(|pool| pool.engine_types.contains(&EngineType::Sglang));
+                Some(Meaning {
+                    adapter: self
+                        .adapter(&target)
+                        .filter(|name| self.selects(name, has_sglang, body)),
+                    ..Meaning::from(target)
+                })
+            }
+            (None, Err(_)) => self.model.as_deref().and_then(|name| fleet.meaning(name)),
+        };
+        match wants {
+            Some(wants) if !fleet.permits(models, &wants) => Err(not_allowed()),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Whether the engine is sure to use `adapter`, and neither the base model nor another adapter.
+    fn selects(&self, adapter: &str, has_sglang: bool, body: &ScannedBody) -> bool {
+        let has_path = body.members().iter().any(|member| member.key == "lora_path");
+        match self.endpoint {
+            Endpoint::Generate => self.adapter_in_body.as_deref() == Some(adapter),
+            // SGLang's other paths ignore the name, and a form may have a second name behind its file.
+            Endpoint::Other => !has_sglang && self.model_in_body.is_some(),
+            Endpoint::Chat
+            | Endpoint::Completions
+            | Endpoint::Messages
+            | Endpoint::Responses
+            | Endpoint::Tokens
+            | Endpoint::Embeddings => !has_path,
+        }
+    }
+}
+
+pub(crate) fn not_allowed() -> ApiError {
+    let message = "this API key may not use that model; send a name that GET /v1/models lists for the key";
+    ApiError::new(StatusCode::FORBIDDEN, "permission_error", "model_not_allowed", message).at("model")
+}

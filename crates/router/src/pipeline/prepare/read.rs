@@ -1,0 +1,195 @@
+//! Turns a request into the input of the routing core, for the pools of the request's model.
+
+use std::sync::Arc;
+
+use cairn_index::EngineType;
+use http::{HeaderMap, HeaderName};
+
+use super::hints::{affinity, session};
+use super::parse::fields_of;
+use super::prompts::{Prompts, Reader};
+use super::routing_request::RoutingRequest;
+use super::split_rules::{can_split, check_outputs};
+use super::{ExplainOptions, Parsed, Preparer, RequestHead, identity, policy_by_name};
+use crate::body::{Fields, ScannedBody};
+use crate::config::Config;
+use crate::error::ApiError;
+use crate::fleet::Fleet;
+use crate::fleet::pool::Pool;
+use crate::fleet::target::Target;
+use crate::metrics::Reason;
+use crate::pipeline::choose::policies;
+use crate::pipeline::track::journal::Journal;
+use crate::pipeline::trials::participant::Participant;
+use crate::tokenize::{Degraded, too_long};
+
+/// Selects the policy of a request, if the configuration allows that.
+static POLICY_HEADER: HeaderName = HeaderName::from_static("x-cairn-policy");
+
+/// The inputs of a request's block keys, shared by all tokenizer variants.
+#[derive(Clone, Copy)]
+struct Reading<'a> {
+    fleet: &'a Fleet,
+    target: Target<'a>,
+    body: &'a ScannedBody,
+    parsed: &'a Parsed,
+    policy: Option<&'static str>,
+    /// Whether to keep the token ids.
+    token_ids: bool,
+}
+
+impl Preparer {
+    pub(super) async fn read(
+        &self,
+        fleet: &Fleet,
+        head: &RequestHead,
+        body: &ScannedBody,
+        options: &ExplainOptions,
+        mut journal: Option<&mut Journal>,
+    ) -> Result<(Parsed, RoutingRequest), ApiError> {
+        let (mut parsed, mut fields) = self.parse(head, body)?;
+        if let Some(journal) = &mut journal {
+            journal.endpoint(parsed.endpoint);
+        }
+        parsed.check_permission(fleet, body)?;
+        parsed.resolve_alias(fleet);
+        let target = parsed.target(fleet)?;
+        let mut variants = target.variants();
+        let pool = variants.next().unwrap_or(target.pool);
+        self.join_pool(&mut parsed, &pool.name, head, journal.as_deref_mut());
+        let selected = options.policy.or(selected_policy(&self.config, &head.headers)?);
+        parsed.account = journal.as_mut().map(|journal| {
+            let account = self
+                .metrics
+                .savings
+                .account(&pool.name, parsed.tenant.as_ref().map_or("", |tenant| &tenant.name));
+            let engine_type = pool.engine_types.first().map(|kind| kind.as_str());
+            journal.target(parsed.model.as_deref(), &account, engine_type);
+            account
+        });
+        let reading = Reading {
+            fleet,
+            target,
+            body,
+            parsed: &parsed,
+            policy: parsed.policy(selected, head),
+            token_ids: options.token_ids,
+        };
+        let mut request = self.read_prompts(&reading, pool, &mut fields).await?;
+        if let Some(degraded) = request.degraded {
+            let reason = degraded.as_str();
+            self.metrics.tokenize_degraded.get_or_create(&Reason { reason }).inc();
+        }
+        for variant in variants {
+            let (_, mut fields, _) = fields_of(head, body)?;
+            request
+                .variants
+                .push(Box::pin(self.read_prompts(&reading, variant, &mut fields)).await?);
+        }
+        request.fingerprint = identity::fingerprint(request.root, head.uri.path(), body.bytes());
+        request.fetches = identity::fetches(body.bytes());
+        request.affinity = affinity(&head.headers, &fields)?;
+        if request.affinity.is_empty()
+            && reading
+                .policy
+                .unwrap_or_else(|| policies::pool_policy_name(&self.config, pool))
+                == "session"
+            && let Some(session) = session(&self.config, &head.headers)
+        {
+            request.affinity = session.to_vec();
+        }
+        if let Some(journal) = journal {
+            let sender = || parsed.sender(&request.adapter, head.queue(&self.config));
+            journal.prepared(&request, body, sender, fields.several_sequences);
+        }
+        check_outputs(&target, parsed.endpoint, body, &fields)?;
+        parsed.restrict(&mut request, &target, head.gateway.as_deref())?;
+        Ok((parsed, request))
+    }
+
+    /// Computes the keys of a request's prompts for the engines of `pool`.
+    async fn read_prompts(
+        &self,
+        reading: &Reading<'_>,
+        pool: &Arc<Pool>,
+        fields: &mut Fields<'_>,
+    ) -> Result<RoutingRequest, ApiError> {
+        let Reading {
+            target, parsed, policy, ..
+        } = *reading;
+        let needs_text = policies::read_text(&self.config, pool, policy);
+        let reader = Reader {
+            tokenizers: &self.tokenizers,
+            metrics: &self.metrics,
+            pool,
+            endpoint: parsed.endpoint,
+            body: reading.body,
+        };
+        let max = target.max_model_len();
+        let is_sglang = pool.engine_types == [EngineType::Sglang];
+        if let Some(ids) = fields.chat_ids.filter(|_| is_sglang) {
+            (fields.chat, fields.prompt) = (None, Some(ids));
+        }
+        let truncates = fields.truncates || pool.truncates;
+        let Prompts { tokens, text, count } = reader.tokenize(fields, max.filter(|_| !truncates), needs_text).await?;
+        let is_doubtful = tokens.degraded == Some(Degraded::Doubtful);
+        if let Some(max) = max
+            && !truncates
+            && !is_doubtful
+            && let Some(longest) = tokens.prompts.iter().map(Vec::len).max()
+            && longest >= max as usize
+        {
+            return Err(too_long(max, &longest.to_string()));
+        }
+        let token_ids = reading.token_ids.then(|| tokens.prompts.clone());
+        let adapter = parsed.adapter(&target);
+        if !pool.chunk_rules.is_empty() && adapter.is_none() && !is_doubtful {
+            self.cluster
+                .store_check()
+                .offer(&pool.name, &parsed.salt, &tokens.prompts);
+        }
+        let mut request = RoutingRequest::new(reading.fleet, pool, adapter.unwrap_or_default(), &parsed.salt, tokens);
+        if let Some(first) = fields.computes_from {
+            request.reuse_at_most(first);
+        }
+        if let Some(max) = max.filter(|_| truncates) {
+            request.shorten_to(max.saturating_sub(1));
+        }
+        if let Some(key) = fields.extra_key.as_ref().filter(|key| is_sglang && !key.is_empty()) {
+            request.separate_by(key);
+        }
+        if let Some(text) = text {
+            request.text = text.into_bytes();
+        }
+        request.token_ids = token_ids;
+        request.max_tokens = fields.max_tokens;
+        request.streamed = fields.stream && (is_sglang || !fields.hides_first_token);
+        request.prompts = u32::try_from(count).unwrap_or(u32::MAX).max(1);
+        request.choices = fields.choices.max(1);
+        request.policy = policy;
+        request.is_rival = parsed.trial.as_ref().is_some_and(Participant::has_rival_policy);
+        request.may_split = self.config.disaggregation && can_split(pool, parsed.endpoint, reading.body, fields, count);
+        Ok(request)
+    }
+}
+
+impl Parsed {
+    /// The policy for this request alone: `selected` if set, else the policy of the request's side in a trial.
+    fn policy(&self, selected: Option<&'static str>, head: &RequestHead) -> Option<&'static str> {
+        let Some(trial) = &self.trial else { return selected };
+        // A gateway sends requests directly to engines, so pass-through is impossible.
+        let stays = head.gateway.is_some() && trial.passes_through() == Some(true);
+        if stays || selected.is_some_and(|selected| Some(selected) != trial.policy()) {
+            trial.cross_over();
+        }
+        selected.or(trial.policy())
+    }
+}
+
+/// The policy in the request's header, if the configuration allows that header.
+fn selected_policy(config: &Config, headers: &HeaderMap) -> Result<Option<&'static str>, ApiError> {
+    let Some(value) = headers.get(&POLICY_HEADER).filter(|_| config.allow_policy_header) else {
+        return Ok(None);
+    };
+    policy_by_name(value.to_str().unwrap_or_default()).map(Some)
+}
