@@ -8,7 +8,7 @@
 //! | `rating` | builds the [`cost::Inputs`] of each worker, with the help of `cached`, `response_cost` and `risk` |
 //! | `cost` | turns inputs into cost terms |
 //! | `replication`, `hand_over`, `revisions` | adjust the candidates for hot prefixes, drains and engine revisions |
-//! | `policy`, `ranking`, `selection` | score the candidates, break ties, and pair prefill with decode workers |
+//! | `policy`, `ranking`, `selection`, `policy_pair` | score the candidates, break ties, and pair prefill with decode workers |
 //! | `decision`, `decision_record` | the result, and its stored form |
 //!
 //! # Add a cost term
@@ -37,6 +37,7 @@ pub(crate) mod decision;
 pub(crate) mod decision_record;
 mod hand_over;
 pub mod policy;
+pub(crate) mod policy_pair;
 mod ranking;
 pub(crate) mod rating;
 mod replication;

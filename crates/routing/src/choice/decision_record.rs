@@ -111,7 +111,9 @@ pub struct DecisionRecord {
 }
 
 /// The newest version that this release reads and writes.
-pub const RECORD_VERSION: u32 = 11;
+pub const RECORD_VERSION: u32 = 12;
+/// Version of the records in which a policy other than `kv` could choose a pair.
+pub(crate) const RECORD_VERSION_POLICY_PAIRS: u32 = 12;
 /// Version of the records with slow pairs.
 pub(crate) const RECORD_VERSION_SLOW_PAIRS: u32 = 11;
 /// Version of all other records that this release writes, so that earlier releases can read them.
@@ -188,7 +190,8 @@ impl DecisionRecord {
     pub fn verify(&self) -> Result<(), VerifyError> {
         let pair_rule = match self.version {
             RECORD_VERSION_MIN => PairRule::Cheapest,
-            5..=RECORD_VERSION => PairRule::BothQueues,
+            5..=RECORD_VERSION_SLOW_PAIRS => PairRule::BothQueues,
+            RECORD_VERSION_POLICY_PAIRS..=RECORD_VERSION => PairRule::of(&self.policy),
             other => return Err(VerifyError::Version(other)),
         };
         if !self.candidates.is_sorted_by(|a, b| a.worker < b.worker) {

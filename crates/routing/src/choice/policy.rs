@@ -221,11 +221,24 @@ pub trait Policy: Send + Sync + std::fmt::Debug {
 /// A candidate's score; lower is better.
 pub type Score = u64;
 
+/// The part of a request for which a policy scores workers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Leg {
+    /// The whole request. `kv` scores only this part, and compares pairs by their cost.
+    Whole,
+    /// The prompt, in a pool with prefill and decode workers.
+    Prefill,
+    /// The response, in such a pool.
+    Decode,
+}
+
 /// Everything that a policy scores candidates by.
 #[derive(Clone, Copy, Debug)]
 pub struct PolicyInput<'a> {
     /// The candidates, sorted by worker; never empty.
     pub candidates: &'a [Candidate],
+    /// The part that the candidates would serve.
+    pub leg: Leg,
     /// Number of this decision, counted per router.
     pub ordinal: u64,
     /// Random number of this decision.
@@ -285,7 +298,7 @@ pub enum Reason {
     Only,
     /// No worker is eligible, and the chosen worker is only busy, paused or failing.
     LastResort,
-    /// Prefill and decode on two workers cost less than the whole request on a single worker.
+    /// The request is disaggregated. With `kv`, the pair costs less than any single worker.
     Split,
 }
 

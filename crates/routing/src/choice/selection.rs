@@ -3,7 +3,8 @@
 use cairn_index::WorkerId;
 
 use crate::choice::cost::sum;
-use crate::choice::policy::{Candidate, Policy, PolicyInput, Reason, Score};
+use crate::choice::policy::{Candidate, Leg, Policy, PolicyConfig, PolicyInput, Reason, Score};
+use crate::choice::policy_pair::policy_pair;
 use crate::choice::ranking::{Pick, pick};
 use crate::{IneligibleReason, Micros, Plan, Terms};
 
@@ -42,7 +43,7 @@ pub(crate) struct Selection {
 }
 
 impl Selection {
-    fn whole(set: &[Candidate], picked: Pick, reason: Reason) -> Self {
+    pub(super) fn whole(set: &[Candidate], picked: Pick, reason: Reason) -> Self {
         let Candidate { worker, terms, .. } = set[picked.chosen];
         Self {
             plan: Plan::Whole { worker },
@@ -61,7 +62,7 @@ pub(crate) fn is_last_resort(reason: IneligibleReason) -> bool {
 
 /// Number of best prefill workers to combine with decode workers. The cost of a pair is a sum, so others hardly ever
 /// win.
-const PAIR_WIDTH: usize = 8;
+pub(super) const PAIR_WIDTH: usize = 8;
 
 /// In the choice for or against disaggregation, 128 s of decode stalls cost as much as 1 s of TTFT. Clients have text
 /// to read meanwhile. Workers run dozens of responses, so a lower number would make long prompts queue at the prefill
@@ -76,6 +77,19 @@ pub(crate) enum PairRule {
     /// The decode worker's own prefills count too, and pairs whose costs differ by less than the policy's tolerance are
     /// equal.
     BothQueues,
+    /// The policy chooses each of the two workers (see `policy_pair.rs`).
+    ByPolicy,
+}
+
+impl PairRule {
+    /// The rule for new decisions. Only `kv` compares costs.
+    pub(crate) fn of(policy: &PolicyConfig) -> Self {
+        if matches!(policy, PolicyConfig::Kv(_)) {
+            Self::BothQueues
+        } else {
+            Self::ByPolicy
+        }
+    }
 }
 
 /// Leaves half of the [`PAIR_WIDTH`] to prefill workers that aren't `cut_off`. Cut-off workers are idle, and would
@@ -103,9 +117,10 @@ pub(crate) fn choose(
         return Err(ChoiceError::EmptyPool);
     }
     let (scores, whole) = (&mut Vec::new(), &mut Vec::new());
-    let mut pick_among = |set: &[Candidate]| {
+    let mut pick_for = |leg: Leg, set: &[Candidate]| {
         let input = PolicyInput {
             candidates: set,
+            leg,
             ordinal,
             draw,
             identity,
@@ -118,6 +133,12 @@ pub(crate) fn choose(
         };
         (picked, reason)
     };
+    if split == Some(PairRule::ByPolicy)
+        && let Some(selection) = policy_pair(candidates, &path, &mut pick_for)
+    {
+        return Ok(selection);
+    }
+    let mut pick_among = |set: &[Candidate]| pick_for(Leg::Whole, set);
     let all_eligible = candidates.iter().all(|c| c.ineligible_reason.is_none());
     let set: &[Candidate] = if all_eligible {
         candidates
@@ -129,10 +150,10 @@ pub(crate) fn choose(
         let (picked, reason) = pick_among(set);
         (Selection::whole(set, picked, reason), &set[picked.chosen])
     });
-    if let Some(rule) = split {
+    if let Some(rule) = split.filter(|rule| *rule != PairRule::ByPolicy) {
         let tolerance = |cost| match rule {
             PairRule::Cheapest => 0,
-            PairRule::BothQueues => policy.tolerance(cost),
+            PairRule::BothQueues | PairRule::ByPolicy => policy.tolerance(cost),
         };
         let split = best_pair(candidates, rule, &path, &tolerance, &mut pick_among);
         match (split, &aggregated) {
@@ -151,7 +172,7 @@ pub(crate) fn choose(
     if let Some((selection, _)) = aggregated {
         return Ok(selection);
     }
-    choose_last_resort(candidates, split, &mut pick_among)
+    choose_last_resort(candidates, split, &mut pick_for)
 }
 
 /// The cost of stalling a worker's running responses with this prefill.
@@ -164,13 +185,13 @@ fn decode_delay_us(c: &Candidate, rule: PairRule) -> u64 {
             let expected_us = if decode_only { c.terms.load_penalty_us / 4 } else { 0 };
             (delay_us / 4).max(expected_us)
         }
-        PairRule::BothQueues => delay_us / STALLS_PER_TTFT,
+        PairRule::BothQueues | PairRule::ByPolicy => delay_us / STALLS_PER_TTFT,
     }
 }
 
 /// The cheapest pair of one of the best prefill workers and any decode worker, without avoided pairs. If the costs of
 /// two pairs differ by less than `tolerance`, the policy's order of the prefill workers decides.
-fn best_pair(
+pub(super) fn best_pair(
     candidates: &[Candidate],
     rule: PairRule,
     path: &impl Fn(WorkerId, &Candidate) -> Option<u64>,
@@ -192,7 +213,7 @@ fn best_pair(
         let added_us = |d: &Candidate| {
             let busy_us = match rule {
                 PairRule::Cheapest => 0,
-                PairRule::BothQueues => d.inputs.prefills_ahead_us().saturating_sub(prefilled_us),
+                PairRule::BothQueues | PairRule::ByPolicy => d.inputs.prefills_ahead_us().saturating_sub(prefilled_us),
             };
             sum([d.inputs.transfer_us(), d.inputs.decode_us(), busy_us])
         };
@@ -240,7 +261,7 @@ fn best_pair(
 fn choose_last_resort(
     candidates: &[Candidate],
     split: Option<PairRule>,
-    pick_among: &mut impl FnMut(&[Candidate]) -> (Pick, Reason),
+    pick_for: &mut impl FnMut(Leg, &[Candidate]) -> (Pick, Reason),
 ) -> Result<Selection, ChoiceError> {
     let is_usable = |c: &&Candidate| c.ineligible_reason.is_some_and(is_last_resort);
     let set = &mut candidates.iter().filter(is_usable).copied().collect::<Vec<_>>();
@@ -250,12 +271,18 @@ fn choose_last_resort(
         set.retain(|c| !is_stalled(c));
     }
     if !set.is_empty() {
-        return Ok(Selection::whole(set, pick_among(set).0, Reason::LastResort));
+        return Ok(Selection::whole(set, pick_for(Leg::Whole, set).0, Reason::LastResort));
     }
     if let Some(rule) = split {
         // Only avoided pairs are left: an unreliable transfer is better than an error.
         let any = |_: WorkerId, _: &Candidate| Some(0);
-        if let Some(mut selection) = best_pair(candidates, rule, &any, &|_| 0, pick_among) {
+        let pair = match rule {
+            PairRule::ByPolicy => policy_pair(candidates, &any, pick_for),
+            PairRule::Cheapest | PairRule::BothQueues => {
+                best_pair(candidates, rule, &any, &|_| 0, &mut |set| pick_for(Leg::Whole, set))
+            }
+        };
+        if let Some(mut selection) = pair {
             selection.reason = Reason::LastResort;
             return Ok(selection);
         }

@@ -6,7 +6,10 @@ use cairn_index::WorkerId;
 
 use super::Routing;
 
-use crate::choice::decision_record::{AvoidedPair, RECORD_VERSION_PLAIN, RECORD_VERSION_SLOW_PAIRS, SlowPair};
+use crate::choice::decision_record::{
+    AvoidedPair, RECORD_VERSION_PLAIN, RECORD_VERSION_POLICY_PAIRS, RECORD_VERSION_SLOW_PAIRS, SlowPair,
+};
+use crate::choice::policy_pair::has_both_roles;
 use crate::choice::rating::{Rated, RatingInput, rate};
 use crate::choice::revisions::{may_be_equal, within_revisions};
 use crate::choice::risk::RequestSlos;
@@ -173,7 +176,7 @@ impl Routing {
             ordinal,
             seeded_random::hash_pair(self.config.seed, ordinal),
             policy.policy().identity(request, self.config.identity_seed),
-            request.may_split.then_some(PairRule::BothQueues),
+            request.may_split.then_some(PairRule::of(policy)),
             path,
         )
     }
@@ -214,7 +217,12 @@ impl Routing {
         }
         let slow = slow.into_inner();
         DecisionRecord {
-            version: if slow.is_empty() {
+            version: if request.may_split
+                && PairRule::of(policy) == PairRule::ByPolicy
+                && has_both_roles(decision.candidates())
+            {
+                RECORD_VERSION_POLICY_PAIRS
+            } else if slow.is_empty() {
                 RECORD_VERSION_PLAIN
             } else {
                 RECORD_VERSION_SLOW_PAIRS

@@ -16,6 +16,7 @@ mod herd;
 mod hints;
 mod hostile_numbers;
 mod policies;
+mod policy_pairs;
 mod prefix_replication;
 mod queue;
 mod record_format;

@@ -133,6 +133,17 @@ fn record_with_slow_pairs() -> Value {
     entry(&mut routing, ms(13_900), &facts)
 }
 
+/// A pair that a policy other than `kv` has chosen.
+fn record_with_policy_pair() -> Value {
+    let (mut routing, policy) = (prefill_and_decode_workers(), PolicyConfig::by_name("lmetric").unwrap());
+    routing.configure(Setting::PoolPolicy(POOL, Some(policy))).unwrap();
+    let facts = RequestFacts {
+        may_split: true,
+        ..request(600)
+    };
+    entry(&mut routing, ms(10), &facts)
+}
+
 fn records() -> Vec<Value> {
     let mut all = Vec::new();
     let prompt = keys(1, 120);
@@ -227,11 +238,14 @@ fn records_keep_their_json_form() {
     let slow = record_with_slow_pairs();
     assert_eq!(slow["record"]["version"], 11, "{slow}");
     assert_same_form(&folder.join("decision_records_v11.jsonl"), &format!("{slow}\n"));
-    let written = format!("{written}{slow}\n");
+    let pair = record_with_policy_pair();
+    assert_eq!(pair["record"]["version"], 12, "{pair}");
+    assert_same_form(&folder.join("decision_records_v12.jsonl"), &format!("{pair}\n"));
+    let written = format!("{written}{slow}\n{pair}\n");
     // Written by earlier releases.
     let read =
         |version: &str| std::fs::read_to_string(folder.join(format!("decision_records_v{version}.jsonl"))).unwrap();
-    let older = ["4", "5", "6", "7", "8", "9", "10", "10_avoided", "11"]
+    let older = ["4", "5", "6", "7", "8", "9", "10", "10_avoided", "11", "12"]
         .map(read)
         .concat();
     for line in written.lines().chain(older.lines()) {
@@ -275,7 +289,11 @@ fn change(value: &mut Value, random: &mut SmallRng) {
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn changed_records_are_verified_without_a_panic() {
     let (mut read, mut differ) = (0, 0);
-    for (number, entry) in records().into_iter().chain([record_with_slow_pairs()]).enumerate() {
+    for (number, entry) in records()
+        .into_iter()
+        .chain([record_with_slow_pairs(), record_with_policy_pair()])
+        .enumerate()
+    {
         for seed in 0..500 {
             let mut random = SmallRng::seed_from_u64(seed << 8 | number as u64);
             let mut record = entry["record"].clone();

@@ -1,8 +1,11 @@
 //! `lmetric`: the prefill tokens that are left, times the batch size, both including the new request.
+//!
+//! In a P/D pool, each role has one of the two factors: the prefill tokens, or the batch in tokens. The product would count a
+//! prefill worker's queue twice, and drive long conversations from their caches.
 
 use serde::{Deserialize, Serialize};
 
-use super::{Policy, PolicyInput, Reason, Score};
+use super::{Leg, Policy, PolicyInput, Reason, Score};
 use crate::choice::cost::sum;
 
 /// The `lmetric` policy.
@@ -15,7 +18,11 @@ impl Policy for Lmetric {
             let inputs = &candidate.inputs;
             let left = inputs.backlog_tokens().saturating_sub(inputs.done_tokens.into());
             let tokens = sum([left, candidate.terms.new_tokens.into()]);
-            *score = tokens.saturating_mul(u64::from(inputs.in_flight) + 1);
+            *score = match input.leg {
+                Leg::Prefill if candidate.prefill_leg => tokens,
+                Leg::Whole | Leg::Prefill => tokens.saturating_mul(u64::from(inputs.in_flight) + 1),
+                Leg::Decode => sum([inputs.backlog_tokens(), inputs.context_tokens]),
+            };
         }
     }
 

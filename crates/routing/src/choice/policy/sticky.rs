@@ -1,10 +1,11 @@
 //! `sticky`: the least outstanding prefill work among workers that cache most of the prompt.
 //!
-//! Any other worker wins instead if its outstanding prefill is smaller by `tau_tokens`.
+//! Any other worker wins instead if its outstanding prefill is smaller by `tau_tokens`. A decode worker has no
+//! prefills, so the tokens of its requests count.
 
 use serde::{Deserialize, Serialize};
 
-use super::{Policy, PolicyError, PolicyInput, Reason, Score, check_range};
+use super::{Leg, Policy, PolicyError, PolicyInput, Reason, Score, check_range};
 use crate::choice::cost::sum;
 
 /// The `sticky` policy and its options.
@@ -48,7 +49,11 @@ impl Policy for Sticky {
             } else {
                 u64::from(self.tau_tokens)
             };
-            *score = sum([candidate.inputs.backlog_tokens(), penalty]);
+            let context_tokens = match input.leg {
+                Leg::Whole | Leg::Prefill => 0,
+                Leg::Decode => candidate.inputs.context_tokens,
+            };
+            *score = sum([candidate.inputs.backlog_tokens(), context_tokens, penalty]);
         }
     }
 
