@@ -48,6 +48,8 @@ pub(crate) struct WorkerState {
     pub(crate) counters: EngineCounters,
     /// Sequence slots, as named, learned or shown by other workers of the role; 0 if unknown.
     pub(crate) slots: u32,
+    /// This router's sequences that the worker has completed in about the last second.
+    pub(crate) completed: DecayingSum<1>,
     /// The share of a prefill's time that stalls running responses. The rest is for further steps, in which responses continue.
     pause_share: f64,
     pub(crate) circuit_breaker: CircuitBreaker,
@@ -76,6 +78,38 @@ pub(crate) struct WorkerState {
 }
 
 impl WorkerState {
+    fn new(now: Micros, facts: WorkerFacts, speeds: Speeds) -> Self {
+        Self {
+            facts,
+            speeds,
+            counters: EngineCounters::default(),
+            slots: 0,
+            completed: DecayingSum::default(),
+            pause_share: 1.0,
+            circuit_breaker: CircuitBreaker::default(),
+            suspicion: Suspicion::default(),
+            prediction_error: PredictionError::default(),
+            contradictions: Contradictions::default(),
+            recent_work: Recent::default(),
+            recent_prefills: Recent::default(),
+            last_chosen: None,
+            group_chosen: None,
+            progress: Progress::default(),
+            pace: Pace::default(),
+            adapter_slots: AdapterSlots::default(),
+            recent_tokens: Recent::default(),
+            cached_since: now,
+            conversation_error: PredictionError::default(),
+            expected: SmallVec::new(),
+            highest_class: expected::HighestClass::default(),
+        }
+    }
+
+    /// Whether `facts` name the worker's present pool and role.
+    fn has_job_of(&self, facts: &WorkerFacts) -> bool {
+        self.facts.pool == facts.pool && self.facts.role == facts.role
+    }
+
     /// Call when the worker's facts have changed. Once the health checks know that the engine is dead, they decide when it is back.
     pub(crate) fn on_facts(&mut self) {
         if self.fails_checks() && std::mem::take(&mut self.suspicion.is_dead) {
@@ -289,52 +323,32 @@ impl Fleet {
             .filter_map(|(at, w)| w.as_ref().map(|w| (Slot(at as u32), w)))
     }
 
-    /// Adds a worker or replaces its facts. A known worker keeps its load, speeds and faults on registering again.
+    /// Adds a worker or replaces its facts. A known worker keeps its load and faults. With another model or role,
+    /// everything else is learned anew.
     pub(crate) fn set(&mut self, now: Micros, mut facts: WorkerFacts, ledger: &mut Ledger) {
         facts.adapters.sort_unstable();
         facts.capacity_tokens = facts.capacity_tokens.min(MAX_CAPACITY_TOKENS);
-        let worker = facts.worker;
-        if let Some(state) = self.by_id_mut(worker) {
-            let old_pool = (state.facts.pool != facts.pool).then(|| state.facts.pool.clone());
-            let pool = facts.pool.clone();
-            if state.facts.role != facts.role {
-                (state.pace, state.counters) = Default::default();
-            }
+        let (worker, pool) = (facts.worker, facts.pool.clone());
+        if let Some(state) = self.by_id_mut(worker).filter(|state| state.has_job_of(&facts)) {
             state.facts = facts;
             state.on_facts();
-            if let (Some(old), Some(slot)) = (old_pool, self.slot(worker)) {
-                self.remove_from_pool(&old, slot);
-                self.add_to_pool(&pool, worker, slot);
-            }
             return self.on_facts(now, worker, ledger);
         }
-        let (pool, role) = (facts.pool.clone(), facts.role);
-        let state = WorkerState {
-            facts,
-            speeds: self
-                .model(&pool)
-                .map_or(DEFAULT_SPEEDS, |model| model.idle_speeds(role)),
-            counters: EngineCounters::default(),
-            slots: 0,
-            pause_share: 1.0,
-            circuit_breaker: CircuitBreaker::default(),
-            suspicion: Suspicion::default(),
-            prediction_error: PredictionError::default(),
-            contradictions: Contradictions::default(),
-            recent_work: Recent::default(),
-            recent_prefills: Recent::default(),
-            last_chosen: None,
-            group_chosen: None,
-            progress: self.departed.remove(&worker).unwrap_or_default(),
-            pace: Pace::default(),
-            adapter_slots: AdapterSlots::default(),
-            recent_tokens: Recent::default(),
-            cached_since: now,
-            conversation_error: PredictionError::default(),
-            expected: SmallVec::new(),
-            highest_class: expected::HighestClass::default(),
-        };
-        let slot = self.free_slot(now, ledger);
+        let speeds = self
+            .model(&pool)
+            .map_or(DEFAULT_SPEEDS, |model| model.idle_speeds(facts.role));
+        let mut state = WorkerState::new(now, facts, speeds);
+        let slot = self.slot(worker).unwrap_or_else(|| self.free_slot(now, ledger));
+        if let Some(old) = self.slots[slot.at()].take() {
+            self.remove_from_pool(&old.facts.pool, slot);
+            self.forget_paths(worker);
+            ledger.forget_engine(now, slot);
+            (state.progress, state.circuit_breaker, state.suspicion) =
+                (old.progress, old.circuit_breaker, old.suspicion);
+            state.on_facts();
+        } else if let Some(progress) = self.departed.remove(&worker) {
+            state.progress = progress;
+        }
         self.slots[slot.at()] = Some(state);
         self.by_id.insert(worker, slot);
         self.add_to_pool(&pool, worker, slot);
@@ -375,6 +389,7 @@ impl Fleet {
     fn remove_from_pool(&mut self, pool: &str, slot: Slot) {
         if let Some(pool) = self.pools.get_mut(pool) {
             pool.slots.retain(|s| *s != slot);
+            pool.expected.forget(slot);
         }
     }
 

@@ -108,6 +108,9 @@ impl Routing {
 
     /// Adds a worker or replaces the worker's facts, without changing the load.
     fn set_worker(&mut self, now: Micros, facts: WorkerFacts) {
+        if self.worker(facts.worker).is_some_and(|old| old.pool != facts.pool) {
+            self.forget_cache(facts.worker);
+        }
         self.fleet.set(now, facts, &mut self.ledger);
     }
 

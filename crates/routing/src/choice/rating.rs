@@ -218,7 +218,7 @@ impl<'a> Rater<'a> {
     #[inline]
     fn estimate(&self, slot: Slot, state: &'a WorkerState) -> WorkerEstimate<'a> {
         let RatingInput { now, ledger, slos, .. } = self.input;
-        let load = ledger.load(now, slot).without(state.adapter_slots.stalled_requests());
+        let load = ledger.active_load(now, slot, &state.adapter_slots);
         let role = state.facts.acting_role(self.lacks_decoders);
         // Only a request can show that a slow worker has recovered. So an idle slow worker counts as normal from time
         // to time.

@@ -63,6 +63,13 @@ impl Expected {
         self.kinds.is_empty()
     }
 
+    /// Ends the reserves on a worker that has left the pool.
+    pub(super) fn forget(&mut self, slot: Slot) {
+        for kind in &mut self.kinds {
+            kind.workers.retain(|other| *other != slot);
+        }
+    }
+
     /// Takes a sample of the responses that run on the pool's workers.
     pub(super) fn sample<'a>(&mut self, now: Micros, running: impl Iterator<Item = (Slot, &'a Slack)>) {
         let span = now.since(self.sampled).min(SAMPLE_MAX);

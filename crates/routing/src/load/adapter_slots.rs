@@ -1,5 +1,6 @@
 //! The slots in which an engine runs LoRA adapters. A request waits while all slots have running requests of other adapters.
 
+use super::ledger::ReservationId;
 use crate::seeded_random;
 
 /// Maximum number of adapters that are tracked on one worker.
@@ -17,6 +18,10 @@ const CONTESTED_DIVISOR: u64 = 4;
 /// router can't see the start of a response that isn't streamed.
 const STALLED_MAX: u32 = 8;
 
+/// Maximum number of stalled requests per adapter that are taken off a worker's load, which each decision does. Only a
+/// router without a queue sends that many.
+const DISCOUNTED_MAX: usize = 256;
+
 /// The hash of an adapter's name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Adapter(u64);
@@ -29,12 +34,14 @@ impl Adapter {
 }
 
 /// The requests in flight of one adapter.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 struct AdapterRequests {
     adapter: Adapter,
     requests: u32,
     /// Whether the first request found a slot, or any request has had output since.
     has_slot: bool,
+    /// The requests that were sent while the adapter had no slot.
+    without_slot: Vec<ReservationId>,
 }
 
 /// The adapters of one worker.
@@ -56,10 +63,14 @@ impl AdapterSlots {
         self.reported.extend(named.filter_map(|name| Adapter::named(name)));
     }
 
-    pub(crate) fn on_sent(&mut self, adapter: Adapter) {
+    pub(crate) fn on_sent(&mut self, adapter: Adapter, id: ReservationId) {
         let has_slot = !self.lacks_slot(adapter);
         let known = self.sent.iter().position(|sent| sent.adapter == adapter);
-        let requests = known.map_or(0, |at| self.sent.remove(at).requests) + 1;
+        let known = known.map(|at| self.sent.remove(at));
+        let (requests, mut without_slot) = known.map_or((1, Vec::new()), |sent| (sent.requests + 1, sent.without_slot));
+        if !has_slot && without_slot.len() < DISCOUNTED_MAX {
+            without_slot.push(id);
+        }
         if self.sent.len() == ADAPTERS_MAX {
             self.sent.remove(0);
         }
@@ -67,6 +78,7 @@ impl AdapterSlots {
             adapter,
             requests,
             has_slot,
+            without_slot,
         });
     }
 
@@ -77,9 +89,10 @@ impl AdapterSlots {
         }
     }
 
-    pub(crate) fn on_ended(&mut self, adapter: Adapter) {
+    pub(crate) fn on_ended(&mut self, adapter: Adapter, id: ReservationId) {
         if let Some(sent) = self.sent.iter_mut().find(|sent| sent.adapter == adapter) {
             sent.requests = sent.requests.saturating_sub(1);
+            sent.without_slot.retain(|other| *other != id);
         }
     }
 
@@ -99,17 +112,20 @@ impl AdapterSlots {
         self.slots > 0 && !is_reported && !self.sent.iter().any(is_running) && others() >= self.slots
     }
 
-    /// This router's requests that wait for a slot. The engine skips such requests, so no other request is delayed.
-    pub(crate) fn stalled_requests(&self) -> u32 {
-        let without_slot = self.sent.iter().filter(|sent| sent.requests > 0 && !sent.has_slot);
-        let stalled = without_slot.filter(|sent| self.lacks_slot(sent.adapter));
-        stalled.map(|sent| sent.requests).sum()
+    fn stalled(&self) -> impl Iterator<Item = &AdapterRequests> {
+        (self.sent.iter()).filter(|sent| sent.requests > 0 && !sent.has_slot && self.lacks_slot(sent.adapter))
+    }
+
+    /// This router's requests that wait for a slot, by adapter.
+    pub(super) fn stalled_reservations(&self) -> impl Iterator<Item = &[ReservationId]> {
+        self.stalled().map(|sent| &sent.without_slot[..])
     }
 
     /// Whether a request has to wait in the router, because the engine has enough requests to fill its next free slots.
     pub(crate) fn refuses(&self, adapter: Adapter) -> bool {
         let is_full = |sent: &AdapterRequests| sent.adapter == adapter && sent.requests >= STALLED_MAX;
-        let all_are_full = || self.stalled_requests() as usize > STALLED_MAX as usize * self.slots;
+        let all_are_full =
+            || self.stalled().map(|sent| sent.requests as usize).sum::<usize>() > STALLED_MAX as usize * self.slots;
         self.lacks_slot(adapter) && (self.sent.iter().any(is_full) || all_are_full())
     }
 

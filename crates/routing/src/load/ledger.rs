@@ -28,6 +28,7 @@ pub(crate) use sums::RequestLoad;
 pub use sums::{Load, Reserved};
 pub(crate) use timing::{PrefillPeriod, Progressed};
 
+use super::adapter_slots::AdapterSlots;
 use super::meter::{Meter, Reading};
 use crate::Micros;
 use crate::average::MovingMean;
@@ -154,6 +155,13 @@ impl Ledger {
             "a slot is reused only after all its reservations were released"
         );
         *worker = WorkerLoad::default();
+    }
+
+    /// Forgets a worker's last report and prefill concurrency, but keeps the reservations.
+    pub(crate) fn forget_engine(&mut self, now: Micros, slot: Slot) {
+        let worker = self.worker_mut(slot);
+        (worker.reported, worker.depth, worker.period) = Default::default();
+        worker.reported.on_in_flight(now, worker.own.requests);
     }
 
     /// This router's requests in flight on a worker.
@@ -305,27 +313,11 @@ impl Ledger {
 
     /// Takes a reservation out of the sums of its stage.
     fn leave_stage(&mut self, found: &Reservation) {
-        let (worker, demand) = (&mut self.workers[found.slot.at()], found.demand);
-        let own = &mut worker.own;
-        match found.stage {
-            Stage::Prefill => {
-                own.waiting -= demand.count();
-                own.extra_sequences -= demand.count() - 1;
-                own.prefill_tokens -= u64::from(demand.new_tokens);
-                own.prefill_work -= demand.new_work;
-                own.coming_tokens -= u64::from(demand.context_tokens);
-                worker.hidden.waiting -= u32::from(found.hidden.is_some());
-                self.unlink(found);
-            }
-            Stage::Transfer => {
-                own.transferring -= demand.count();
-                own.decode_tokens -= u64::from(demand.memory_tokens);
-                own.coming_tokens -= u64::from(demand.context_tokens);
-            }
-            Stage::Decode => {
-                own.decode_tokens -= u64::from(demand.memory_tokens);
-                own.context_tokens -= u64::from(demand.context_tokens);
-            }
+        let worker = &mut self.workers[found.slot.at()];
+        worker.own.leave(found.stage, &found.demand);
+        if found.stage == Stage::Prefill {
+            worker.hidden.waiting -= u32::from(found.hidden.is_some());
+            self.unlink(found);
         }
     }
 
@@ -443,6 +435,19 @@ impl Ledger {
                 .group
                 .map_or_else(GroupLoad::default, |id| self.groups.all[id].load),
         }
+    }
+
+    /// The load that a new request meets on a worker. The engine skips requests that wait for an adapter slot.
+    #[inline(always)]
+    pub(crate) fn active_load(&self, now: Micros, slot: Slot, adapters: &AdapterSlots) -> Load {
+        let mut load = self.load(now, slot);
+        for ids in adapters.stalled_reservations() {
+            for found in ids.iter().filter_map(|id| self.entries.get(*id)) {
+                load.own.leave(found.stage, &found.demand);
+                load.own.requests -= found.demand.count();
+            }
+        }
+        load
     }
 
     /// The workers with reservations of this router, and the prefill work that each has been sent since the last call.

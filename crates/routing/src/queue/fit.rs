@@ -18,6 +18,9 @@ use crate::{IneligibleReason, Micros};
 
 /// On a slow engine, the [`LOOKAHEAD`] lasts at least this number of steps.
 const LOOKAHEAD_STEPS: u64 = 4;
+/// Steps until the router has refilled a slot. When a response ends, the engine has begun the next step, and may have
+/// scheduled one more.
+const REFILL_STEPS: f64 = 2.0;
 /// A pool with more workers is *large*. A decision is expensive there, so the queue avoids waits that would need a
 /// second decision.
 const SMALL_POOL: u64 = 64;
@@ -273,7 +276,19 @@ impl AdmissionCheck<'_> {
     /// A few requests beyond the slots may wait in the engine, which can then fill a slot without the router.
     fn slots_are_taken(&self) -> bool {
         let slots = self.worker.slots;
-        !self.has_no_own_prefill() && slots > 0 && self.worker.load.in_flight() > slots.saturating_add(slots / 16)
+        !self.has_no_own_prefill()
+            && slots > 0
+            && self.worker.load.in_flight() > slots.saturating_add(self.beyond_slots())
+    }
+
+    /// The sequences that may wait for a slot: a sixteenth of the slots, or those that short responses free within the
+    /// [`REFILL_STEPS`]. Long responses may hold most slots, so the worker must really free as many within the lookahead.
+    fn beyond_slots(&self) -> u32 {
+        let freed = self.worker.turnover.map_or(0.0, |turnover| {
+            let routers = self.contention.other_routers + 1;
+            (REFILL_STEPS * turnover.per_step).min(turnover.per_us * (routers * self.lookahead_us()) as f64)
+        });
+        (freed as u32).max(self.worker.slots / 16)
     }
 
     fn memory_is_full(&self) -> bool {

@@ -1,12 +1,12 @@
 //! A queue's view of the fleet. Each scan reads the view, so the queue follows every change at once.
 
-use cairn_index::WorkerId;
+use cairn_index::{Role, WorkerId};
 
 use super::entry::{Footprint, Hold, Needs};
 use super::fit::{Contention, MemoryWaits};
 use crate::choice::selection::is_last_resort;
-use crate::fleet::Fleet;
 use crate::fleet::suitability::Requirements;
+use crate::fleet::{Fleet, WorkerState};
 use crate::load::adapter_slots::Adapter;
 use crate::load::ledger::{Backlog, Ledger};
 use crate::load::slack_budget::SlackBudget;
@@ -33,6 +33,8 @@ pub(super) struct WorkerView {
     pub(super) group: Option<u64>,
     pub(super) load: Load,
     pub(super) speeds: Speeds,
+    /// `None` if the slots or the lengths of responses are unknown.
+    pub(super) turnover: Option<Turnover>,
     /// Sequence slots and KV cache size; each 0 if unknown.
     pub(super) slots: u32,
     pub(super) capacity_tokens: u64,
@@ -45,6 +47,15 @@ pub(super) struct WorkerView {
     pub(super) refuses_adapter: bool,
     /// The class with which another router waits for this worker's memory, and since when.
     pub(super) awaited: Option<(i32, Micros)>,
+}
+
+/// The rate at which a full worker frees sequence slots.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Turnover {
+    /// Predicted from the mean length of responses.
+    pub(super) per_step: f64,
+    /// Observed among this router's requests.
+    pub(super) per_us: f64,
 }
 
 impl WorkerView {
@@ -81,8 +92,9 @@ impl<'a> View<'a> {
             unsuitable: None,
             parts: (true, true),
             group: state.facts.lockstep.then_some(state.facts.engine),
-            load: (self.ledger.load(self.now, slot)).without(state.adapter_slots.stalled_requests()),
+            load: self.ledger.active_load(self.now, slot, &state.adapter_slots),
             speeds: state.speeds,
+            turnover: self.turnover(state),
             slots: state.slots,
             depth: self.ledger.depth(slot),
             has_first_probe: self.ledger.has_first_probe(slot),
@@ -90,6 +102,18 @@ impl<'a> View<'a> {
             slack_budget: state.slack_budget(class, slot, self.ledger),
             refuses_adapter: Adapter::named(adapter).is_some_and(|adapter| state.adapter_slots.refuses(adapter)),
             awaited: self.ledger.awaited(self.now, &state.facts.pool, id),
+        })
+    }
+
+    fn turnover(self, state: &WorkerState) -> Option<Turnover> {
+        let steps = match state.facts.role {
+            _ if state.slots == 0 => return None,
+            Role::Prefill => 1.0,
+            Role::Both | Role::Decode | Role::Store => self.fleet.model(&state.facts.pool)?.lengths.running()?,
+        };
+        Some(Turnover {
+            per_step: f64::from(state.slots) / steps.max(1.0),
+            per_us: state.completed.rate(self.now),
         })
     }
 

@@ -47,9 +47,9 @@ pub(super) fn build(routing: &mut Routing, now: Micros) -> RouterFrame {
     let own = routing.ledger.take_own();
     let id_of = |slot| routing.fleet.get(slot).map(|w| w.facts.worker);
     let workers = own.into_iter().filter_map(|(slot, sent_work)| {
-        let stalled = routing.fleet.get(slot)?.adapter_slots.stalled_requests();
-        let load = routing.ledger.load(now, slot).without(stalled);
-        let (own, done) = (load.own, load.head_done_work(&routing.fleet.get(slot)?.speeds));
+        let state = routing.fleet.get(slot)?;
+        let load = routing.ledger.active_load(now, slot, &state.adapter_slots);
+        let (own, done) = (load.own, load.head_done_work(&state.speeds));
         Some(RemoteReservation {
             worker: id_of(slot)?,
             requests: own.requests,

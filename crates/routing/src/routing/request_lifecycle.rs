@@ -8,7 +8,7 @@ use crate::choice::risk::RequestSlos;
 use crate::fleet::paths::TransferStart;
 use crate::health::attempts::Spare;
 use crate::health::outcome::{Initiator, Outcome};
-use crate::load::ledger::Progressed;
+use crate::load::ledger::{Progressed, ReservationId};
 use crate::queue::reservations::QueueReservations;
 use crate::units::Sequences;
 use crate::{AttemptResult, Failure, Micros, Phase, Plan, Reason, RequestFacts, Slot, Turn};
@@ -44,10 +44,23 @@ impl Routing {
         self.catch_up(now);
         ticket.prefill_done = Some(now);
         self.on_prefill(now, ticket);
-        self.ledger.release(now, ticket.prefill);
+        self.release(now, ticket, ticket.prefill, true);
         self.on_worker_success(now, ticket.prefill_worker());
         self.await_confirmation(now, ticket);
         self.await_decode(now, ticket);
+    }
+
+    /// Frees what a request holds on one of its workers. `is_complete`: the worker has completed its part.
+    fn release(&mut self, now: Micros, ticket: &Ticket, id: ReservationId, is_complete: bool) {
+        if let Some(state) = self.ledger.slot_of(id).and_then(|slot| self.fleet.get_mut(slot)) {
+            if let Some(adapter) = ticket.adapter {
+                state.adapter_slots.on_ended(adapter, id);
+            }
+            if is_complete {
+                state.completed.add(now, ticket.progress.sequences.get().into());
+            }
+        }
+        self.ledger.release(now, id);
     }
 
     /// Switches a disaggregated request from waiting for the prefill worker to waiting for the decode worker.
@@ -282,20 +295,15 @@ impl Routing {
         if let Some(turn) = ticket.turn {
             self.report_turn(now, Turn::later(turn.mark, turn.worker, Phase::Ended));
         }
-        let workers = [Some(prefill_worker), decode_worker];
-        for (worker, adapter) in workers.into_iter().filter_map(|worker| worker.zip(ticket.adapter)) {
-            if let Some(state) = self.fleet.by_id_mut(worker) {
-                state.adapter_slots.on_ended(adapter);
-            }
-        }
-        if was_waiting && matches!(ending, AttemptResult::Done { .. }) {
+        let is_complete = matches!(ending, AttemptResult::Done { .. });
+        if was_waiting && is_complete {
             self.assume_first_token(now, &mut ticket);
         }
         if ticket.prefill_done.is_none() {
-            self.ledger.release(now, ticket.prefill);
+            self.release(now, &ticket, ticket.prefill, is_complete);
         }
         if let Some(decode) = ticket.decode {
-            self.ledger.release(now, decode);
+            self.release(now, &ticket, decode, is_complete);
         }
         let is_computed = match ending {
             AttemptResult::Done { .. } => true,

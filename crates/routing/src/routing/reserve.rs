@@ -72,7 +72,7 @@ impl Routing {
             },
         };
         let (prefill, decode) = self.reserve_load(sending, dispatch.as_ref())?;
-        self.note_sent(sending);
+        self.note_sent(sending, std::iter::once(prefill).chain(decode));
         let prefix = self.expect_prefix(sending);
         if !request.streamed && decode.is_none() {
             let takes = Micros(sum([choice.terms.fetch_us, choice.terms.prefill_us]));
@@ -146,7 +146,7 @@ impl Routing {
     }
 
     /// Reports the request to the estimators and health checks of the chosen workers.
-    fn note_sent(&mut self, sending: Outgoing<'_>) {
+    fn note_sent(&mut self, sending: Outgoing<'_>, reservations: impl Iterator<Item = ReservationId>) {
         let Outgoing {
             now, request, choice, ..
         } = sending;
@@ -158,14 +158,14 @@ impl Routing {
         if let Some(model) = self.fleet.model_of(choice.prefill_worker()) {
             model.lengths.on_sent(choice.rated.output_tokens);
         }
-        for slot in sending.slots() {
+        for (slot, id) in sending.slots().zip(reservations) {
             let Some(state) = self.fleet.get_mut(slot) else {
                 continue;
             };
             state.circuit_breaker.on_sent(now);
             state.pace.on_sent(now);
             if let Some(adapter) = Adapter::named(request.adapter) {
-                state.adapter_slots.on_sent(adapter);
+                state.adapter_slots.on_sent(adapter, id);
             }
         }
         let terms = &choice.terms;

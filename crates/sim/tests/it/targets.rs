@@ -11,6 +11,7 @@ mod pauses;
 mod plan;
 mod rules;
 mod situations;
+mod slots;
 mod stage;
 
 use cairn_testkit::env_or;

@@ -114,14 +114,11 @@ fn plans() -> impl Iterator<Item = Plan> {
     seeds("UNITS", 4..10).into_iter().map(Plan::draw)
 }
 
-/// Known limit: responses of one token free all slots in each step, and only a sixteenth more wait in the engine. With 32 named slots and
-/// tiny prompts, the queue then serves up to 37 % less.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn queue_keeps_the_throughput_of_sequences() {
-    let is_known_limit = |plan: &Plan| plan.output == 1 && plan.names_slots && plan.slots == 32 && plan.tokens == 16;
     let mut gate = Gate::default();
-    for plan in plans().filter(|plan| !is_known_limit(plan)) {
+    for plan in plans() {
         let [queued, direct] = [true, false].map(|has_queue| plan.served(has_queue));
         println!("{queued} served, and {direct} without the queue: {plan:?}");
         gate.record(

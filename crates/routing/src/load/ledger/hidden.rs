@@ -102,8 +102,8 @@ impl Ledger {
         let waiting = report
             .waiting
             .max((requests - requests / 8).saturating_sub(report.running));
-        let (begun, mut next) = (worker.own.waiting.saturating_sub(waiting), worker.oldest);
-        for _ in 0..begun {
+        let (mut begun, mut next) = (worker.own.waiting.saturating_sub(waiting), worker.oldest);
+        while begun > 0 {
             let Some(found) = next
                 .map(|id| &mut self.entries[id])
                 .filter(|found| found.since < read_at)
@@ -114,7 +114,7 @@ impl Ledger {
                 hidden.due = hidden.due.min(read_at.plus(hidden.takes));
                 self.hidden.next_due = self.hidden.next_due.min(hidden.due);
             }
-            next = found.newer;
+            (begun, next) = (begun.saturating_sub(found.demand.count()), found.newer);
         }
     }
 

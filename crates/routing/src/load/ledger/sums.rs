@@ -1,6 +1,6 @@
 //! The load of a request, and its sums for a worker.
 
-use super::GroupLoad;
+use super::{GroupLoad, Stage};
 use crate::units::{Prefills, Sequences};
 use crate::{Micros, Speeds};
 
@@ -59,6 +59,28 @@ impl Reserved {
         )
     }
 
+    /// Takes a request out of the sums of its stage.
+    pub(super) fn leave(&mut self, stage: Stage, demand: &RequestLoad) {
+        match stage {
+            Stage::Prefill => {
+                self.waiting -= demand.count();
+                self.extra_sequences -= demand.count() - 1;
+                self.prefill_tokens -= u64::from(demand.new_tokens);
+                self.prefill_work -= demand.new_work;
+                self.coming_tokens -= u64::from(demand.context_tokens);
+            }
+            Stage::Transfer => {
+                self.transferring -= demand.count();
+                self.decode_tokens -= u64::from(demand.memory_tokens);
+                self.coming_tokens -= u64::from(demand.context_tokens);
+            }
+            Stage::Decode => {
+                self.decode_tokens -= u64::from(demand.memory_tokens);
+                self.context_tokens -= u64::from(demand.context_tokens);
+            }
+        }
+    }
+
     pub(super) fn running(&self) -> u32 {
         self.requests.saturating_sub(self.waiting + self.transferring)
     }
@@ -92,13 +114,6 @@ pub struct Load {
 }
 
 impl Load {
-    /// The load without some `requests` of this router that don't run.
-    pub(crate) fn without(mut self, requests: u32) -> Self {
-        self.own.requests = self.own.requests.saturating_sub(requests);
-        self.own.waiting = self.own.waiting.saturating_sub(requests);
-        self
-    }
-
     /// KV memory of the running requests, by the engine's report or by the reservations.
     pub(crate) fn running_tokens(&self, capacity_tokens: u64) -> u64 {
         (capacity_tokens * u64::from(self.kv_usage) / 1024).max(self.own.decode_tokens + self.others.decode_tokens)

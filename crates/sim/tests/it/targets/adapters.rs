@@ -61,12 +61,13 @@ fn adapters_share_slots_without_usage_reports() {
 
 /// One adapter has the only slot for 20 s, and eight requests for another adapter wait. Then a request for the base
 /// model comes.
-fn behind_waiting_adapter(name: &str, tokens: u32) -> (bool, String) {
+fn behind_waiting_adapter(name: &str, tokens: u32, (prompts, choices): (u32, u32), streamed: bool) -> (bool, String) {
     let client = |adapters, arrivals, prompt, output| Client {
         adapters,
         ..Client::new(Claim::default(), arrivals, prompt, output)
     };
     let mut world = with_slots(1, 1, 1, 0.02);
+    world.change_ranks(0, |facts| facts.max_num_seqs = 64);
     let first = Client {
         prompt: [200, 900],
         ..client(&[""], Arrivals::Burst(12, Micros::from_ms(300)), 1, 4)
@@ -75,7 +76,12 @@ fn behind_waiting_adapter(name: &str, tokens: u32) -> (bool, String) {
     let clients = [
         client(&[""], Arrivals::ONCE, tokens, 4).after(seconds(2)),
         client(&["a"], Arrivals::ONCE, 50, 1_000),
-        client(&["b"], Arrivals::Burst(8, Micros(0)), 1_000, 4).after(seconds(1)),
+        Client {
+            prompts,
+            choices,
+            streamed,
+            ..client(&["b"], Arrivals::Burst(8, Micros(0)), 1_000 / prompts, 4).after(seconds(1))
+        },
     ];
     let run = Run::new(world, 0, &clients, seconds(30));
     let (took_s, waiting_s) = (run.of(0).whole_s(1.0), run.of(2).first_token_s(0.0));
@@ -87,7 +93,10 @@ fn behind_waiting_adapter(name: &str, tokens: u32) -> (bool, String) {
 #[test]
 fn wait_for_a_slot_does_not_block_the_base_model() {
     judge([
-        behind_waiting_adapter("short prompt", 100),
-        behind_waiting_adapter("long prompt", 3_000),
+        behind_waiting_adapter("short prompt", 100, (1, 1), true),
+        behind_waiting_adapter("long prompt", 3_000, (1, 1), true),
+        behind_waiting_adapter("behind choices", 100, (1, 12), true),
+        behind_waiting_adapter("behind choices without a stream", 3_000, (1, 12), false),
+        behind_waiting_adapter("behind batches", 3_000, (20, 1), true),
     ]);
 }
