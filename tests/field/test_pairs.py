@@ -1,7 +1,9 @@
 """Clients of a disaggregated fleet get what one engine would give them."""
 
 import json
+import secrets
 
+import client
 import pytest
 from mock_engine import MockEngine, Reply, Request, Route, events, sglang
 from testbed import Router, Testbed
@@ -31,7 +33,7 @@ def test_mooncake_reports_the_cache_hit_of_the_prefill(today: Testbed, details: 
     assert router.complete(BODY).json()["usage"]["prompt_tokens_details"] == {"cached_tokens": expected}
 
 
-def test_several_choices_go_to_an_aggregated_sglang(today: Testbed) -> None:
+def test_choices_and_logprobs_go_to_an_aggregated_sglang(today: Testbed) -> None:
     engines = [sglang(disaggregation_mode=mode) for mode in ("prefill", "decode", "null")]
     # Its load makes the pair cheaper.
     page = 'sglang:num_running_reqs{dp_rank="0"} 60\nsglang:num_queue_reqs{dp_rank="0"} 200\n'
@@ -41,6 +43,69 @@ def test_several_choices_go_to_an_aggregated_sglang(today: Testbed) -> None:
     today.eventually("the pair is chosen", 0, lambda: router.explain(body)["decode"] is not None)
     assert router.complete({**body, "n": 2}).status == 200
     assert [len(engine.completions()) for engine in engines] == [0, 0, 1]
+    assert router.complete({**body, "echo": True, "logprobs": 1}).status == 200
+    assert [len(engine.completions()) for engine in engines] == [0, 0, 2]
+
+
+def test_sglang_pair_rejects_outputs_of_the_prefill(today: Testbed) -> None:
+    engines = [sglang(disaggregation_mode=mode) for mode in ("prefill", "decode")]
+    native, text, chat = "/generate", "/v1/completions", "/v1/chat/completions"
+    bodies = {native: {"input_ids": [7] * 10, "return_logprob": True}, text: BODY, chat: {"messages": [{"role": "user", "content": "a"}]}}
+    for engine in engines:
+        engine.routes |= dict.fromkeys(bodies, engine.complete)
+    router = today.cluster(engines, [{"events": "off"}] * 2)
+    # An error names the first field.
+    for path, more, status in [
+        (native, {"logprob_start_len": -1}, 200),
+        (native, {"logprob_start_len": 8}, 400),
+        (native, {"logprob_start_len": 9}, 200),
+        (native, {"logprob_start_len": 9, "image_data": "AAAA"}, 400),
+        (native, {"logprob_start_len": 0, "return_logprob": False}, 200),
+        (native, {"logprob_start_len": [-1, 0], "input_ids": [[7, 8]] * 2}, 400),
+        (native, {"logprob_start_len": [-1, -1], "input_ids": [[7, 8]] * 2}, 200),
+        (native, {"token_ids_logprob": [5]}, 400),
+        (native, {"return_routed_experts": True, "routed_experts_start_len": 9}, 400),
+        (native, {"return_routed_experts": True, "routed_experts_start_len": 10}, 200),
+        (native, {"return_indexer_topk": True}, 400),
+        (native, {"return_hidden_states": True}, 400),
+        (native, {"return_hidden_states": "last"}, 200),
+        (text, {"echo": True, "logprobs": 5, "stream": True}, 400),
+        (text, {"echo": True}, 200),
+        (text, {"logprobs": 5}, 200),
+        (chat, {"return_routed_experts": "true"}, 400),
+        (chat, {"return_routed_experts": False, "return_hidden_states": True}, 200),
+        (chat, {"return_hidden_states": True, "max_tokens": 1}, 400),
+    ]:
+        response = client.post(router.url + path, {"model": "m", **bodies[path], **more})
+        assert response.status == status, (more, str(response))
+        assert status == 200 or response.json()["error"]["param"] == next(iter(more))
+
+
+@pytest.mark.parametrize("path", ["/v1/chat/completions", "/v1/responses", "/v1/messages"])
+def test_cache_writes_of_the_decode_show_a_failed_transfer(today: Testbed, path: str) -> None:
+    written = 1_500
+
+    def respond(request: Request) -> Reply:
+        """With the usage of vLLM 0.36, which computes a prompt again without an error."""
+        usage = {
+            "/v1/chat/completions": {"completion_tokens": 1, "prompt_tokens_details": {"created_cache_tokens": written}},
+            "/v1/responses": {"output_tokens": 1, "input_tokens_details": {"cache_write_tokens": written}},
+            "/v1/messages": {"output_tokens": 1, "cache_creation_input_tokens": written},
+        }
+        is_prefill = request.json()["kv_transfer_params"].get("do_remote_decode")
+        return Reply(200, {"usage": usage[path], "kv_transfer_params": {"do_remote_prefill": True} if is_prefill else None})
+
+    router = vllm_pair(today, respond, {path: respond})
+
+    def is_broken() -> bool:
+        turns = [{"role": "user", "content": secrets.token_hex(3_000)}]
+        response = client.post(router.url + path, {"model": "m", "input" if "responses" in path else "messages": turns, "max_tokens": 5})
+        assert response.status == 200, response
+        return any(found["check"] == "path_broken" for found in router.status()["findings"])
+
+    today.eventually("the path is named", 0, is_broken, pause=0.5)
+    written = 16
+    today.eventually("the finding ends", 0, lambda: not is_broken(), pause=0.5)
 
 
 KEPT = {"do_remote_decode": True, "remote_block_ids": [[1, 2]], "remote_host": "127.0.0.9", "remote_port": 5600}

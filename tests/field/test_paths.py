@@ -10,9 +10,19 @@ from testbed import Router, SimulatedEngine, Testbed
 NUMBERS = itertools.count(1)
 SHARED = [7] * 8_000
 # A prefill of SHARED takes 0.8 s.
-TIMING = {"custom": {
-    "step_base_s": 0.002, "prefill_token_s": 1e-4, "prefill_pair_s": 0.0, "decode_sequence_s": 0.0, "decode_context_s": 0.0,
-    "host_load_base_s": 0.0, "host_load_token_s": 0.0, "transfer_base_s": 0.001, "transfer_token_s": 1e-6}}
+TIMING = {
+    "custom": {
+        "step_base_s": 0.002,
+        "prefill_token_s": 1e-4,
+        "prefill_pair_s": 0.0,
+        "decode_sequence_s": 0.0,
+        "decode_context_s": 0.0,
+        "host_load_base_s": 0.0,
+        "host_load_token_s": 0.0,
+        "transfer_base_s": 0.001,
+        "transfer_token_s": 1e-6,
+    }
+}
 
 
 def found(router: Router, check: str) -> list[str]:
@@ -54,6 +64,15 @@ def test_broken_path_is_named_until_it_is_repaired(today: Testbed, recompute: bo
     assert not found(router, "failing"), "the decode engine isn't at fault"
     decode.control("/sim/clear")
     today.eventually("the finding ends", 0, lambda: not after_request())
+
+
+def test_chat_with_echo_is_not_disaggregated(today: Testbed) -> None:
+    prefill, decode = today.engine(model="cairn:embedded"), today.engine(model="cairn:embedded")
+    router = today.cluster([prefill, decode], [{"role": "prefill"}, {"role": "decode"}])
+    body = {"model": "cairn:embedded", "messages": [{"role": "user", "content": "a b " * 3_000}], "max_tokens": 1}
+    assert client.post(f"{prefill.url}/v1/chat/completions", body).status == 200
+    today.eventually("the pair is chosen", 0, lambda: router.explain(body)["decode"] is not None)
+    assert router.explain({**body, "echo": True})["decode"] is None
 
 
 def test_prefill_engine_serves_without_decode_engines(today: Testbed) -> None:

@@ -211,6 +211,7 @@ impl EngineTask {
         self.up = false;
         self.last_error = Some(error);
         self.context.metrics.engine_up.get_or_create(&self.label).set(0);
+        self.set_asleep(false);
         let names: Vec<String> = self.ranks.sources().map(str::to_owned).collect();
         for name in names {
             self.report(name, &RankMetrics::default(), false);
@@ -222,27 +223,26 @@ impl EngineTask {
     fn publish(&mut self, metrics: &EngineMetrics, healthy: bool) {
         let Some(found) = &self.found else { return };
         let reports = self.ranks.update(&found.facts, metrics);
-        let asleep = reports.iter().any(|(_, rank)| rank.asleep);
-        self.context
-            .metrics
-            .engine_asleep
-            .get_or_create(&self.label)
-            .set(i64::from(asleep));
-        self.context
-            .board
-            .engine(&self.label.engine, |status| status.asleep = asleep);
+        self.set_asleep(reports.iter().any(|(_, rank)| rank.asleep));
         for (source, rank) in reports {
-            let label = SourceLabel { source: source.clone() };
-            self.context
-                .metrics
-                .kv_usage
-                .get_or_create(&label)
-                .set(f64::from(rank.kv_usage));
             self.report(source, &rank, healthy);
         }
     }
 
+    fn set_asleep(&self, asleep: bool) {
+        let SourceContext { metrics, board, .. } = &self.context;
+        metrics.engine_asleep.get_or_create(&self.label).set(i64::from(asleep));
+        board.engine(&self.label.engine, |status| status.asleep = asleep);
+    }
+
     fn report(&mut self, source: String, metrics: &RankMetrics, healthy: bool) {
+        let (kv_usage, label) = (&self.context.metrics.kv_usage, SourceLabel { source: source.clone() });
+        // The API server of a dead scheduler still shows the last usage.
+        if healthy {
+            kv_usage.get_or_create(&label).set(f64::from(metrics.kv_usage));
+        } else {
+            kv_usage.remove(&label);
+        }
         self.count += 1;
         let adapters = metrics.adapters.running.iter();
         let adapters = adapters.filter(|name| name.len() <= limits::NAME_BYTES_MAX);

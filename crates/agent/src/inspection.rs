@@ -52,6 +52,17 @@ pub enum Events {
     Unknown,
 }
 
+/// The requests that an engine's API takes. vLLM calls embeddings, scores and classes *pooling*.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Tasks {
+    /// The engine shows no sign of pooling.
+    Generation,
+    /// The engine generates no text.
+    Pooling,
+    /// The engine has the routes of both, so only its requests show the kind of model.
+    Both,
+}
+
 /// The settings that an engine reports.
 #[derive(Clone, Debug)]
 pub struct Inspection {
@@ -59,6 +70,8 @@ pub struct Inspection {
     pub engine_type: EngineType,
     /// Whether the engine only has OpenAI's API, so that no flag of vLLM or SGLang applies.
     pub is_generic: bool,
+    /// The requests that the engine takes.
+    pub tasks: Tasks,
     /// Version, such as `0.32.0`.
     pub version: Option<String>,
     /// Names of the base model.
@@ -122,6 +135,7 @@ impl EngineClient {
         Ok(Inspection {
             engine_type: facts.engine_type,
             is_generic: facts.is_generic,
+            tasks: self.tasks(facts.engine_type).await,
             version: settings.version,
             models: facts.models,
             block_size: facts.block_size,
@@ -133,6 +147,30 @@ impl EngineClient {
             // Read last, so that the date is current.
             date: self.http.date("/v1/models").await?,
         })
+    }
+
+    async fn tasks(&self, engine_type: EngineType) -> Tasks {
+        match engine_type {
+            EngineType::Sglang => match self.http.json("/model_info").await {
+                Ok(info) if info["is_generation"] == false => Tasks::Pooling,
+                Ok(_) | Err(_) => Tasks::Generation,
+            },
+            // vLLM has only the routes of its model's tasks.
+            EngineType::Vllm if !self.takes_post("/v1/embeddings").await && !self.takes_post("/pooling").await => {
+                Tasks::Generation
+            }
+            EngineType::Vllm
+                if self.takes_post("/v1/completions").await || self.takes_post("/v1/chat/completions").await =>
+            {
+                Tasks::Both
+            }
+            EngineType::Vllm => Tasks::Pooling,
+        }
+    }
+
+    /// Whether the engine has a route, which then rejects `GET` with status 405 instead of 404.
+    async fn takes_post(&self, path: &str) -> bool {
+        matches!(self.http.probe(path).await, Err(EngineHttpError::Status { status, .. }) if status == 405)
     }
 
     /// Posts a JSON document and returns the JSON response. `rank` is the data-parallel rank that has to serve the request.

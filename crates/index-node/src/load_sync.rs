@@ -3,12 +3,12 @@
 //! This ephemeral state isn't in the log. Each frame is complete and has a version `(boot, n)`: the next frame makes up
 //! for a lost frame, and older versions are ignored. Frames of silent senders expire.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cairn_proto::v1::soft_frame::Frame;
-use cairn_proto::v1::{Finding, LockstepGroup, PoolEngine, Reused, RouterNotes, SoftFrame, SoftFrames};
+use cairn_proto::v1::{Finding, LockstepGroup, PoolEngine, PoolSummary, Reused, RouterNotes, SoftFrame, SoftFrames};
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
@@ -149,6 +149,26 @@ impl LoadHub {
         let table = self.table.lock();
         let latest = table.findings.values().max_by_key(|(at, _)| *at);
         latest.map(|(_, notes)| notes.least_used.clone()).unwrap_or_default()
+    }
+
+    /// The summary of each pool, by name. Each router counts its own requests, but sees all engines and the whole demand.
+    pub(crate) fn pools(&self) -> Vec<PoolSummary> {
+        let (table, mut pools) = (self.table.lock(), BTreeMap::new());
+        for part in table.findings.values().flat_map(|(_, notes)| &notes.pools) {
+            let add = |all: &mut PoolSummary| {
+                all.engines = all.engines.max(part.engines);
+                all.engines_needed = all.engines_needed.max(part.engines_needed);
+                all.requests = all.requests.saturating_add(part.requests);
+                all.prompt_tokens = all.prompt_tokens.saturating_add(part.prompt_tokens);
+                all.cached_tokens = all.cached_tokens.saturating_add(part.cached_tokens);
+                all.slo_requests = all.slo_requests.saturating_add(part.slo_requests);
+                all.slo_met = all.slo_met.saturating_add(part.slo_met);
+                all.has_generated |= part.has_generated;
+                all.has_pooled |= part.has_pooled;
+            };
+            pools.entry(&part.pool).and_modify(add).or_insert_with(|| part.clone());
+        }
+        pools.into_values().collect()
     }
 
     /// The groups in lockstep, by the latest notes that have any. Routers of earlier releases know none.

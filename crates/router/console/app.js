@@ -2,7 +2,7 @@
 import { Component, Fragment, html, render } from "./html.js";
 import { Denied, dropToken, get, hasToken, setToken } from "./api.js";
 import { Chart } from "./chart.js";
-import { Badge, decisionColumns, eventColumns, memberColumns, prefixColumns, savingsColumns, workerColumns } from "./columns.js";
+import { Badge, decisionColumns, eventColumns, memberColumns, modelColumns, prefixColumns, savingsColumns, workerColumns } from "./columns.js";
 import { Decision, requestsOf } from "./decision.js";
 import { Queue } from "./queue.js";
 import { Table } from "./table.js";
@@ -188,6 +188,9 @@ class App extends Component {
       )}
       ${fleet.findings?.length > 3 && html`<p class="alert" role="status">cairn doctor lists ${fleet.findings.length - 3} more findings.</p>`}
       <main>
+        ${view === "workers" && fleet.models?.length > 1 && html`<section class="models" aria-label="Models">
+          <${Table} label="Models" columns=${modelColumns} rows=${fleet.models} id=${(row) => row.pool} sort="pool" />
+        </section>`}
         ${!state.opened && html`<${Summary} ...${state} />`}
         ${this.view(state)}
       </main>

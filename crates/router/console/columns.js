@@ -1,7 +1,7 @@
 // The columns of all tables except that of candidates.
 import { html } from "./html.js";
 import { Name } from "./decision.js";
-import { NONE, OUTCOMES, STATES, SYNC, bytes, classOf, count, duration, look, outcomeOf, percent, short, syncOf, time, whyUnsent } from "./format.js";
+import { NONE, OUTCOMES, STATES, SYNC, bytes, classOf, count, duration, look, outcomeOf, percent, reusedShare, short, syncOf, time, whyUnsent } from "./format.js";
 
 export const Badge = ({ table, name }) => {
   const [kind, text, meaning] = look(table, name);
@@ -24,6 +24,15 @@ const cells = (key, label, hint, width, cell) => ({
 
 const poolColumn = { key: "pool", label: "Pool", width: "100px", fit: true, value: (row) => row.pool, cell: (row) => html`<span title=${row.pool}>${row.pool || "unknown"}</span>` };
 const groupColumn = { key: "group", label: "Group", hint: "Ranks that make each step together", width: "150px", optional: true, value: (row) => row.group, cell: (row) => (row.group ? html`<${Name} name=${row.group} />` : NONE) };
+
+export const modelColumns = [
+  { ...poolColumn, label: "Model", width: "200px" },
+  cells("requests", "Requests / min", "Requests that this router completed in the last minute", "130px", count),
+  cells("slo_attainment", "SLO attainment", "Share of the last minute's requests that met their SLOs", "140px", percent),
+  cells("reused", "Tokens reused", "Share of the last minute's prompt tokens that were cached", "150px", (share) => (share == null ? NONE : html`<${Fill} share=${share} text=${percent(share)} />`)),
+  cells("engines", "Engines", "Engines that take requests", "100px", count),
+  cells("engines_needed", "Needed", "Engines that the demand of all routers needs", "100px", (n, row) => (n > row.engines ? html`<span class="badge warn">${count(n)}</span>` : count(n))),
+];
 
 export const workerColumns = (busiest) => [
   { key: "worker", label: "Worker", width: "240px", least: "180px", value: (row) => row.worker, cell: (row) => html`<${Name} name=${row.worker} />` },
@@ -51,8 +60,8 @@ const plainDecisionColumns = [
   { key: "at_ms", label: "Time", width: "84px", value: (row) => row.at_ms, cell: (row) => time(row.at_ms) },
   { key: "request_id", label: "Request", width: "290px", least: "90px", value: (row) => row.request_id, cell: (row) => html`<span class="mono" title=${row.request_id}>${row.request_id}</span>` },
   poolColumn,
-  cells("tokens", "Prompt", "Prompt tokens", "76px", count),
-  { key: "reused", label: "Reused", hint: "Share of the prompt that the worker had cached", width: "120px", least: "90px", number: true, value: (row) => reused(row), cell: (row) => (row.chosen ? html`<${Fill} share=${reused(row)} text=${percent(reused(row))} />` : NONE) },
+  cells("tokens", "Prompt", "Prompt tokens", "76px", (n) => count(n || null)),
+  { key: "reused", label: "Reused", hint: "Share of the prompt that the worker had cached", width: "120px", least: "90px", number: true, value: (row) => reused(row), cell: (row) => (row.chosen && row.tokens ? html`<${Fill} share=${reused(row)} text=${percent(reused(row))} />` : NONE) },
   { key: "chosen", label: "Worker", width: "256px", least: "150px", value: (row) => row.chosen, cell: (row) => (row.chosen ? html`<${Name} name=${row.chosen} />` : NONE) },
   { key: "reason", label: "Reason", width: "160px", value: (row) => row.reason?.replaceAll("_", " ") ?? whyUnsent(row) },
   cells("cost_ms", "Cost", "Estimated time to first token, with the delay for other requests", "80px", duration),
@@ -123,5 +132,5 @@ export const eventColumns = [
   { key: "workers", label: "Names", width: "640px", least: "300px", cell: (row) => html`<span title=${row.workers.join("\n")}>${row.workers.join(", ")}${row.count > row.workers.length ? ` and ${count(row.count - row.workers.length)} more` : ""}</span>` },
 ];
 
-const reused = (row) => (row.new_tokens == null ? null : 1 - row.new_tokens / Math.max(row.tokens, 1));
+const reused = (row) => reusedShare(row.tokens, row.new_tokens);
 const memberKind = (row) => (row.disk_alarm || row.lag == null ? "bad" : row.role === "leader" ? "good" : "idle");

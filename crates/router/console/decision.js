@@ -1,7 +1,7 @@
 // One routing decision with the terms of every candidate.
 import { html } from "./html.js";
 import { Table } from "./table.js";
-import { NONE, OUTCOMES, classOf, count, duration, look, outcomeOf, percent, splitName, time, whyUnsent } from "./format.js";
+import { NONE, OUTCOMES, classOf, count, duration, look, outcomeOf, percent, reusedShare, splitName, time, whyUnsent } from "./format.js";
 
 const PARTS = [
   ["queue_ms", "Queue", "a"],
@@ -136,7 +136,7 @@ export function Decision({ decision }) {
   const chosen = candidates.find((row) => row.worker === decision.chosen);
   const facts = [
     ...requestFacts(decision),
-    ["Prompt", `${count(decision.tokens)} tokens, ${percent(chosen && 1 - chosen.new_tokens / Math.max(decision.tokens, 1))} reused`],
+    ["Prompt", decision.tokens ? `${count(decision.tokens)} tokens, ${percent(reusedShare(decision.tokens, chosen?.new_tokens))} reused` : "Not read; routed by load"],
     ["Policy", `${decision.policy}: ${words(decision.reason)}`],
     decision.wait_reason && ["Waited", `${count(decision.wait_ms)} ms: ${words(decision.wait_reason)}`],
     chosen?.risk_ms > 0 && ["At risk", `${chosen.others_at_risk.toFixed(2)} other responses; itself ${percent(chosen.own_risk)}`],

@@ -8,6 +8,8 @@ export const NONE = "–";
 export const count = (n) => (n == null ? NONE : whole.format(n));
 export const short = (n) => (n == null ? NONE : compact.format(n));
 export const percent = (share) => (share == null || Number.isNaN(share) ? NONE : `${Math.round(share * 100)} %`);
+/** The cached share of a prompt. Routers don't read the inputs of embeddings, which then have no `tokens`. */
+export const reusedShare = (tokens, newTokens) => (tokens && newTokens != null ? 1 - newTokens / tokens : null);
 
 /** Milliseconds with a unit that keeps the number short. */
 export function duration(ms) {

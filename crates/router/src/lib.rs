@@ -63,4 +63,5 @@ pub use config::{
     Config, ConfigError, EngineConfig, PASS_THROUGH, PickerConfig, PickerTls, PoolConfig, QueueConfig, TenantConfig,
     TrainingConfig,
 };
+pub use operator::pool_summaries::pool_summary_json;
 pub use start::{Running, StartError, check, start};

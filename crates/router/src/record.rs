@@ -63,7 +63,7 @@ pub struct Counts {
     pub ended: u64,
     /// Requests of any model that were rejected before the prompts were read.
     pub unread: u64,
-    /// Requests whose input routers never read, such as embeddings.
+    /// Requests with neither a prompt nor inputs for pooling, such as transcriptions.
     pub without_prompt: u64,
 }
 
@@ -83,6 +83,9 @@ pub struct Arrival {
     pub stamp: Stamp,
     /// The request's prompts; usually a single prompt.
     pub prompts: Vec<Prompt>,
+    /// The number of inputs of a pooling request, such as an embedding. Such a request has no `prompts`.
+    #[serde(default)]
+    pub pooled_inputs: u32,
     /// Keyed hash of the client's affinity id.
     pub session: Option<u64>,
     /// The client's limit of the output.
@@ -136,6 +139,9 @@ pub struct Course {
     pub end_us: u64,
     /// Cached prompt tokens, as reported by the engine.
     pub cached_tokens: Option<u64>,
+    /// Tokens of all inputs of a pooling request, as reported by the engine.
+    #[serde(default)]
+    pub pooled_tokens: Option<u32>,
 }
 
 /// How a request has ended for the client.

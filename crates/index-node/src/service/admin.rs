@@ -51,6 +51,7 @@ impl v1::admin_server::Admin for Service {
             stores: self.stores_status(),
             findings: self.node.loads.findings(),
             least_used: self.node.loads.least_used(),
+            pools: self.node.loads.pools(),
             groups: self.node.loads.lockstep_groups(),
             feature_level: self.node.consensus.read(|state| state.registry().feature_level.0),
             feature_level_max: FeatureLevel::LATEST.0,

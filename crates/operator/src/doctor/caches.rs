@@ -11,7 +11,7 @@ use super::fleet::{Engine, Fleet};
 /// Checks prefix caching, block sizes and block hashes.
 pub fn check(fleet: &Fleet, findings: &mut Findings) {
     let mut pools: BTreeMap<&str, Vec<&Engine>> = BTreeMap::new();
-    for engine in fleet.engines.iter().filter(|engine| !engine.inspection.is_generic) {
+    for engine in fleet.engines.iter().filter(|engine| engine.is_routed_by_blocks()) {
         pools.entry(&engine.pool).or_default().push(engine);
         // A decode engine gets prompts from a prefill engine. A prefix cache would only shorten the transfers.
         let decodes = |worker: &WorkerStatus| worker.engine_url == engine.name && worker.role() == Role::Decode;

@@ -1,5 +1,6 @@
 //! Engines that don't respond, whose version Cairn doesn't support, that lack metrics, or that are neither vLLM nor SGLang.
 
+use cairn_agent::inspection::Tasks;
 use cairn_index::EngineType;
 
 use super::finding::{Findings, Severity};
@@ -22,6 +23,17 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
     }
     for engine in &fleet.engines {
         let inspection = &engine.inspection;
+        // Only a guess is worth a note.
+        let has_pooled = || fleet.pool_of(&engine.name).is_some_and(|pool| pool.has_pooled);
+        if engine.is_pooling && inspection.tasks == Tasks::Both && !has_pooled() {
+            findings.add(
+                Severity::Note,
+                "pooling_model",
+                &*engine.name,
+                "the engine has neither a prefix cache nor KV events, and counts as an embedding model",
+                "nothing, unless it generates text: then run `cairn doctor` again after its first request",
+            );
+        }
         if inspection.is_generic {
             findings.add(
                 Severity::Note,

@@ -30,12 +30,20 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
     let read: BTreeSet<&str> = fleet.engines.iter().map(|engine| engine.name.as_str()).collect();
     let others = fleet.workers().filter(|worker| {
         let engine = worker.engine_url.as_str();
-        !read.contains(engine) && !dead.contains(engine)
+        let is_pooling = fleet
+            .pool_of(engine)
+            .is_some_and(|pool| pool.has_pooled && !pool.has_generated);
+        !(read.contains(engine) || dead.contains(engine) || (is_pooling && is_alive(worker)))
     });
     for worker in others {
         check_worker(worker, fleet.source(&worker.engine_url, worker.rank), findings);
     }
     check_agents(fleet, findings);
+}
+
+/// Whether the worker's engine and agent respond. Nothing else matters for a pooling model.
+fn is_alive(worker: &WorkerStatus) -> bool {
+    !matches!(worker.reason.as_str(), "unreachable" | "lease_lapsed")
 }
 
 fn place(engine: &str, rank: u32) -> String {
@@ -52,6 +60,9 @@ fn check_engine(
     source: Option<&Value>,
     findings: &mut Findings,
 ) -> bool {
+    if engine.is_pooling {
+        return worker.is_none_or(is_alive);
+    }
     // The note `generic_server` explains why the server has no events.
     if engine.inspection.is_generic {
         return worker.is_none_or(|worker| worker.reason == "no_events");

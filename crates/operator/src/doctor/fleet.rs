@@ -6,13 +6,13 @@ use std::time::Duration;
 use ::http::Method;
 use anyhow::Context;
 use bytes::Bytes;
-use cairn_agent::inspection::{EngineClient, InspectError, Inspection};
+use cairn_agent::inspection::{EngineClient, Events, InspectError, Inspection, Tasks};
 use cairn_agent::{EngineConfig, EngineHttpError, UnsafeClients, read_unsafe_clients};
 use cairn_cli::RandomPrompts;
 use cairn_cli::http::{base_url, without_path};
 use cairn_cli::progress::Progress;
 use cairn_proto::v1::admin_client::AdminClient;
-use cairn_proto::v1::{Member, MembersRequest, StatusReply, StatusRequest, WorkerStatus};
+use cairn_proto::v1::{Member, MembersRequest, PoolSummary, StatusReply, StatusRequest, WorkerStatus};
 use futures::StreamExt;
 use futures::future::join_all;
 use serde_json::Value;
@@ -54,10 +54,20 @@ pub struct Engine {
     pub pool: String,
     /// The settings that the engine reports.
     pub inspection: Inspection,
+    /// Whether the engine serves embeddings, scores or classes. Routers choose among such engines by load, so caches,
+    /// events and tokenizers don't matter.
+    pub is_pooling: bool,
     /// The engine's token ids for sample prompts.
     pub tokens: Samples,
     /// Results of the probe by data-parallel rank, if requested.
     pub probes: BTreeMap<u32, Probe>,
+}
+
+impl Engine {
+    /// Whether routers match token ids against the engine's blocks.
+    pub fn is_routed_by_blocks(&self) -> bool {
+        !self.inspection.is_generic && !self.is_pooling
+    }
 }
 
 /// A part of the fleet that wasn't checked.
@@ -170,6 +180,16 @@ impl Fleet {
         self.index.iter().flat_map(|index| &index.workers)
     }
 
+    /// The summary of an engine's pool; `None` without a running router.
+    pub fn pool_of(&self, engine: &str) -> Option<&PoolSummary> {
+        let worker = self.workers().find(|worker| worker.engine_url == engine)?;
+        self.index
+            .as_ref()?
+            .pools
+            .iter()
+            .find(|summary| summary.pool == worker.pool)
+    }
+
     /// The state of a worker's events, as seen by the agent.
     pub fn source(&self, engine: &str, rank: u32) -> Option<&Value> {
         let name = format!("{engine}#{rank}");
@@ -226,10 +246,10 @@ impl Fleet {
         let targets = targets(args, file, &self.agents, known);
         let seed = args.probe.then(RandomPrompts::seed);
         let progress = Progress::new("reading engines", targets.len() as u64);
-        let progress = &progress;
+        let (progress, fleet) = (&progress, &*self);
         let mut reads = futures::stream::iter(targets)
             .map(|target| async move {
-                let read = read_engine(&target, seed).await;
+                let read = read_engine(&target, fleet.pool_of(&target.name), seed).await;
                 progress.add(1);
                 (target, read)
             })
@@ -312,8 +332,24 @@ impl From<InspectError> for Unread {
     }
 }
 
+/// Whether an engine serves a pooling model, by its API, else by its pool's requests, else by an encoder's lack of a cache.
+fn is_pooling(inspection: &Inspection, pool: Option<&PoolSummary>) -> bool {
+    let lacks_cache = inspection.prefix_caching == Some(false)
+        && !inspection.events.values().any(|events| matches!(events, Events::At(_)));
+    match (inspection.tasks, pool) {
+        (Tasks::Pooling, _) => true,
+        (_, Some(pool)) if pool.has_generated || pool.has_pooled => !pool.has_generated,
+        (Tasks::Both, _) => lacks_cache,
+        (Tasks::Generation, _) => false,
+    }
+}
+
 /// Reads an engine. With a `seed`, also sends a probe.
-async fn read_engine(target: &Target, seed: Option<u64>) -> Result<(Engine, Option<Clock>), Unread> {
+async fn read_engine(
+    target: &Target,
+    pool: Option<&PoolSummary>,
+    seed: Option<u64>,
+) -> Result<(Engine, Option<Clock>), Unread> {
     let client = EngineClient::new(&target.config)?;
     let reading = async {
         let inspection = client.inspect().await?;
@@ -324,7 +360,9 @@ async fn read_engine(target: &Target, seed: Option<u64>) -> Result<(Engine, Opti
     let (inspection, tokens, clock) = tokio::time::timeout(ENGINE_TIMEOUT, reading)
         .await
         .map_err(|_| Unread::Other(format!("no response within {ENGINE_TIMEOUT:?}")))??;
+    let is_pooling = is_pooling(&inspection, pool);
     let probes = match seed {
+        Some(_) if is_pooling => probe::embed(&client, &inspection).await,
         Some(seed) => probe::run(&client, &inspection, seed).await,
         None => BTreeMap::new(),
     };
@@ -336,6 +374,7 @@ async fn read_engine(target: &Target, seed: Option<u64>) -> Result<(Engine, Opti
             pool => pool.to_owned(),
         },
         inspection,
+        is_pooling,
         tokens,
         probes,
     };

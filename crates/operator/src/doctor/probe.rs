@@ -68,6 +68,17 @@ pub async fn run(client: &EngineClient, inspection: &Inspection, seed: u64) -> B
     probes
 }
 
+/// Probes an engine with a pooling model. A reranker or classifier lacks the route, and isn't probed.
+pub async fn embed(client: &EngineClient, inspection: &Inspection) -> BTreeMap<u32, Probe> {
+    let body = json!({"model": inspection.models.first(), "input": "1"});
+    let error = client.post(TIMEOUT, "/v1/embeddings", &body, None).await.err();
+    let failure = error.filter(|error| !error.is_absent()).map(|error| Probe {
+        cached: Cached::Failed(error.to_string()),
+        first_hash: None,
+    });
+    failure.into_iter().map(|probe| (0, probe)).collect()
+}
+
 async fn send_twice(client: &EngineClient, path: &str, body: &Value, rank: Option<u32>) -> Cached {
     let mut last = Value::Null;
     for _ in 0..2 {

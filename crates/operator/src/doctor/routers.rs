@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::finding::{Findings, Severity};
-use super::fleet::Fleet;
+use super::fleet::{Engine, Fleet};
 
 /// Age of a view in ms from which the router has lost the index. Frames arrive every second at least.
 const VIEW_AGE_MAX: u64 = 10_000;
@@ -16,7 +16,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
             .as_array()
             .into_iter()
             .flatten()
-            .filter(|pool| !fleet.is_training && !is_generic(fleet, pool))
+            .filter(|pool| !fleet.is_training && needs_token_ids(fleet, pool))
         {
             check_pool(&router.url, pool, findings);
         }
@@ -36,10 +36,10 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
     }
 }
 
-/// Whether a pool only has generic servers. Such servers publish no blocks, so routers need no token ids.
-fn is_generic(fleet: &Fleet, pool: &Value) -> bool {
+/// Routers need no token ids for a pool of generic servers or of a pooling model.
+fn needs_token_ids(fleet: &Fleet, pool: &Value) -> bool {
     let engines = || fleet.engines.iter().filter(|engine| pool["pool"] == engine.pool);
-    engines().next().is_some() && engines().all(|engine| engine.inspection.is_generic)
+    engines().next().is_none() || engines().any(Engine::is_routed_by_blocks)
 }
 
 fn check_view(fleet: &Fleet, router: &str, view: &Value, findings: &mut Findings) {

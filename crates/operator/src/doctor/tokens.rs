@@ -81,7 +81,7 @@ pub async fn read(client: &EngineClient, inspection: &Inspection) -> Samples {
 /// Compares the engines of each pool and type.
 pub fn check(fleet: &Fleet, findings: &mut Findings) {
     let mut groups: BTreeMap<(&str, EngineType), Vec<&Engine>> = BTreeMap::new();
-    for engine in fleet.engines.iter().filter(|engine| !engine.inspection.is_generic) {
+    for engine in fleet.engines.iter().filter(|engine| engine.is_routed_by_blocks()) {
         groups
             .entry((&engine.pool, engine.inspection.engine_type))
             .or_default()

@@ -1,11 +1,12 @@
-//! `cairn status`: the index nodes, the workers with the state and size of the caches, and the stores.
+//! `cairn status`: the models, the index nodes, the workers with the state and size of the caches, and the stores.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_cli::{block_on, output};
 use cairn_proto::v1::{
-    Finding, LockstepGroup, Member, Role, StatusReply, StatusRequest, StoreStatus, Tier, WorkerStatus,
+    Finding, LockstepGroup, Member, PoolSummary, Role, StatusReply, StatusRequest, StoreStatus, Tier, WorkerStatus,
 };
+use cairn_router::pool_summary_json;
 use clap::Args;
 use serde_json::{Value, json};
 
@@ -118,6 +119,7 @@ fn to_json(status: &StatusReply) -> Value {
         "cluster": status.cluster, "node": status.node, "leader": status.leader,
         "feature_level": status.feature_level, "feature_level_max": status.feature_level_max,
         "held_back_by": status.held_back_by,
+        "models": status.pools.iter().map(pool_summary_json).collect::<Value>(),
         "members": members_json(&status.members),
         "workers": status.workers.iter().map(|worker| worker_json(worker, &status.groups)).collect::<Value>(),
         "groups": status.groups.iter().map(|group| group_json(group, &status.workers)).collect::<Value>(),
@@ -199,7 +201,32 @@ pub fn print_members(members: &[Member]) {
     }
 }
 
+/// Prints a row for each model, if there are several.
+fn print_models(pools: &[PoolSummary]) {
+    if pools.len() < 2 {
+        return;
+    }
+    let head = ["MODEL", "REQUESTS/MIN", "SLO ATTAINMENT", "REUSED", "ENGINES", "NEEDED"];
+    let mut rows = vec![head.map(String::from).to_vec()];
+    rows.extend(pools.iter().map(|pool| {
+        let shares = pool_summary_json(pool);
+        let percent = |key: &str| shares[key].as_f64().map(|share| format!("{:.1} %", 100.0 * share));
+        let or_dash = |cell: Option<String>| cell.unwrap_or_else(|| "-".to_owned());
+        vec![
+            pool.pool.clone(),
+            pool.requests.to_string(),
+            or_dash(percent("slo_attainment")),
+            or_dash(percent("reused")),
+            pool.engines.to_string(),
+            or_dash(pool.engines_needed.map(|engines| engines.to_string())),
+        ]
+    }));
+    output::table(&rows);
+    output::line("");
+}
+
 fn print(status: &StatusReply) {
+    print_models(&status.pools);
     let leader = match status.leader {
         0 => "no leader with a majority, so nothing is written".to_owned(),
         leader => format!("leader: node {leader}"),

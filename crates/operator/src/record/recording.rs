@@ -129,8 +129,8 @@ impl Recording {
             (late, "the command collected too slowly"),
             (unread, "ended before a router had read the prompt"),
             (
-                sum(|part| part.counts.without_prompt),
-                "asked for no text, as embeddings do",
+                sum(|part| part.counts.without_prompt) + self.trace.without_usage,
+                "had neither a prompt nor a usage with input tokens",
             ),
         ];
         for (count, cause) in missing.into_iter().filter(|(count, _)| *count > 0) {

@@ -6,7 +6,7 @@ use std::io::Write;
 
 use anyhow::Context;
 use cairn_replay::trace::{Recorded, RecordedOutcome};
-use cairn_router::record::{Arrival, Course, Fate, Outcome};
+use cairn_router::record::{Arrival, Course, Fate, Outcome, Prompt};
 use serde::Serialize;
 
 use super::census::Census;
@@ -23,6 +23,8 @@ const OUTPUTS_KEPT: usize = 1_024;
 const OUTPUT_UNKNOWN: u64 = 256;
 /// Most rows for the choices of one prompt. A rejected request can name any number.
 const CHOICES_MAX: u32 = 1_024;
+/// Most inputs and tokens of a pooling request. The limits bound the memory for an engine's wrong count.
+const POOLED_MAX: (u32, u32) = (1 << 16, 1 << 26);
 
 /// A request's arrival in microseconds, part id, and number within the part.
 type Place = (u64, u64, u64);
@@ -36,6 +38,32 @@ pub struct Request {
 }
 
 impl Request {
+    /// Turns the inputs of a pooling request into unrelated prompts with one output token, which cost an engine the
+    /// same. Returns `false` if the engine has reported no tokens.
+    fn convert_inputs(&mut self, block_size: u32) -> bool {
+        let Some((tokens, course)) = self
+            .course
+            .and_then(|course| course.pooled_tokens)
+            .zip(self.course.as_mut())
+        else {
+            return false;
+        };
+        let (inputs, tokens) = (
+            self.arrival.pooled_inputs.min(POOLED_MAX.0).min(tokens),
+            tokens.min(POOLED_MAX.1),
+        );
+        let prompt = |input| {
+            let tokens = (tokens + input) / inputs;
+            // Ids have 53 bits, like those from routers.
+            let ids = (0..tokens / block_size).map(|_| rand::random::<u64>() >> 11).collect();
+            Prompt { tokens, ids }
+        };
+        self.arrival.prompts = (0..inputs).map(prompt).collect();
+        self.outcome = Some(Outcome::Tokens(inputs.into()));
+        course.cached_tokens.get_or_insert(0);
+        true
+    }
+
     /// The output tokens for each choice of each prompt. Engines report only the sum.
     pub fn output_tokens(&self) -> Option<u64> {
         match self.outcome? {
@@ -65,6 +93,8 @@ pub struct TraceWriter {
     tenants: BTreeMap<u64, u32>,
     adapters: BTreeMap<u64, u32>,
     rows: u64,
+    /// The number of pooling requests that are left out for lack of a usage.
+    pub without_usage: u64,
     /// The number of rows for each kind of guess.
     guesses: BTreeMap<&'static str, u64>,
 }
@@ -95,6 +125,7 @@ impl TraceWriter {
             tenants: BTreeMap::new(),
             adapters: BTreeMap::new(),
             rows: 0,
+            without_usage: 0,
             guesses: BTreeMap::new(),
         }
     }
@@ -156,14 +187,18 @@ impl TraceWriter {
     }
 
     fn write_first(&mut self, census: &mut Census) -> anyhow::Result<()> {
-        let Some((_, request)) = self.pending.pop_first() else {
+        let Some((_, mut request)) = self.pending.pop_first() else {
             return Ok(());
         };
-        let (arrival, end) = (&request.arrival, request.outcome);
-        self.pending_bytes -= bytes_of(arrival);
-        if end == Some(Outcome::Invalid) {
+        self.pending_bytes -= bytes_of(&request.arrival);
+        if request.outcome == Some(Outcome::Invalid) {
             return Ok(());
         }
+        if request.arrival.pooled_inputs > 0 && !request.convert_inputs(self.block_size) {
+            self.without_usage += 1;
+            return Ok(());
+        }
+        let (arrival, end) = (&request.arrival, request.outcome);
         census.add_request(&request);
         let recorded = self.recorded(&request);
         let output = request.output_tokens().unwrap_or_else(|| {
@@ -174,6 +209,10 @@ impl TraceWriter {
                 .min(arrival.max_tokens.map_or(u64::MAX, u64::from))
         });
         let guesses = [
+            (
+                arrival.pooled_inputs > 1,
+                "were in batches of embeddings or scores, so their lengths are the batch's mean",
+            ),
             (
                 end.is_none(),
                 "weren't seen to end, so their output lengths are guessed",
@@ -264,5 +303,6 @@ fn bytes_of(arrival: &Arrival) -> usize {
         .prompts
         .iter()
         .map(|prompt| ROW_BYTES + size_of_val(&prompt.ids[..]))
-        .sum()
+        .sum::<usize>()
+        .max(ROW_BYTES)
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use cairn_facts::{Activity, health_path};
+use cairn_facts::{Activity, health_path, is_absent};
 use cairn_index::{EngineType, Role};
 use http::StatusCode;
 use rand::Rng;
@@ -35,6 +35,9 @@ const GENERATION_INTERVAL: Duration = Duration::from_secs(10);
 /// The factor by which checks are more frequent while requests may wait for the end of an engine's pause.
 const PAUSE_SPEEDUP: u32 = 5;
 const SHORT_PAUSE: Duration = Duration::from_secs(600);
+
+/// The routes that replace a missing `/health`, the most telling first: NVIDIA NIM's, and the one that every server has.
+const OTHER_HEALTH_PATHS: [&str; 2] = ["/v1/health/ready", "/v1/models"];
 
 /// The times of the checks.
 #[derive(Clone, Copy)]
@@ -86,13 +89,17 @@ async fn check_server(
     let mut is_reported = false;
     // Whether the engine has endpoints that show a pause. vLLM has such endpoints in development mode only.
     let mut shows_pause = true;
-    let (mut silent_since, mut knows_ranks) = (None, false);
+    let (mut silent_since, mut knows_ranks, mut absent_paths) = (None, false, 0);
     while engines.contains(engine) || engine.is_awaited() {
         let (began, is_asked) = (Instant::now(), engine.take_models_outdated());
         // The list of models also has the type, which determines the check.
         let mut has_changed = engine.served().is_none() && read_models(engine, upstream).await;
-        let result = check(engine, upstream, times, &mut silent_since, changed).await;
+        let result = check(engine, upstream, times, &mut silent_since, &mut absent_paths, changed).await;
         let passed = result.is_ok();
+        if !passed || round.is_multiple_of(RUN_EVERY_CHECKS) {
+            // Another server may have taken the address.
+            absent_paths = 0;
+        }
         let models_due = is_asked || round.is_multiple_of(MODELS_EVERY_CHECKS);
         let mut seen = None;
         if passed && (models_due || shows_pause) {
@@ -201,17 +208,20 @@ async fn check_scheduler(engines: &Engines, engine: &Arc<Engine>, upstream: &Ups
 
 /// Checks whether the engine's server is up and the model loaded. A check that is late has failed, but is awaited
 /// further: an engine that answers at all isn't frozen. `silent_since` is the start of the first check without an
-/// answer.
+/// answer. `absent_paths` counts the routes for checks that the server is known to lack.
 async fn check(
     engine: &Engine,
     upstream: &Upstream,
     times: CheckTimes,
     silent_since: &mut Option<Instant>,
+    absent_paths: &mut usize,
     changed: &Notify,
 ) -> Result<(), CheckFailure> {
-    let path = health_path(engine.engine_type());
+    let other_path = absent_paths.checked_sub(1).map(|at| OTHER_HEALTH_PATHS[at]);
+    let path = other_path.unwrap_or(health_path(engine.engine_type()));
     let passes = |status: StatusCode| match engine.engine_type() {
-        EngineType::Vllm => status == StatusCode::OK,
+        // A missing API key is reported separately, and only routes below `/v1` need a key.
+        EngineType::Vllm => status == StatusCode::OK || (other_path.is_some() && status == StatusCode::UNAUTHORIZED),
         EngineType::Sglang => !status.is_server_error(),
     };
     let since = *silent_since.get_or_insert_with(Instant::now);
@@ -232,6 +242,12 @@ async fn check(
     }
     let is_frozen = times.frozen_after.is_some_and(|after| since.elapsed() >= after);
     match response {
+        Ok((status, _))
+            if !passes(status) && is_absent(status.as_u16()) && *absent_paths < OTHER_HEALTH_PATHS.len() =>
+        {
+            *absent_paths += 1;
+            Box::pin(check(engine, upstream, times, silent_since, absent_paths, changed)).await
+        }
         Ok((status, _)) if !passes(status) => {
             Err(CheckFailure::Status(format!("{path} has status {}", status.as_u16())))
         }

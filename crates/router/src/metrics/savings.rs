@@ -1,9 +1,10 @@
 //! Counts the prompt tokens and the prefill time that caches save, by pool and tenant, and the engines' own counters for
 //! comparison.
 
+pub(crate) mod minute;
 mod past;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -50,6 +51,19 @@ pub(crate) struct Account {
     assumed_tokens: Counter,
     saved_seconds: Seconds,
     prefill_seconds: Seconds,
+    /// Requests for embeddings, scores or classes, and requests for text.
+    pooled: Counter,
+    generated: Counter,
+}
+
+/// The sums of a pool's accounts since the router's start.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct PoolTotals {
+    pub requests: u64,
+    pub prompt_tokens: u64,
+    pub saved_tokens: u64,
+    pub pooled: u64,
+    pub generated: u64,
 }
 
 /// How a finished request used the cache.
@@ -78,6 +92,22 @@ impl Account {
 
     /// Adds a request that an engine completed.
     pub(crate) fn add(&self, used: CacheUse) {
+        self.generated.inc_by((used.prompt_tokens > 0).into());
+        self.count(used);
+    }
+
+    /// Adds a completed pooling request, with the engine's token counts. Routers learn no speeds from such requests.
+    pub(crate) fn add_pooled(&self, prompt_tokens: u32, reported: Option<u64>) {
+        self.pooled.inc();
+        self.count(CacheUse {
+            prompt_tokens,
+            reported,
+            predicted: 0,
+            speeds: None,
+        });
+    }
+
+    fn count(&self, used: CacheUse) {
         let prompt = used.prompt_tokens;
         let reported = used.reported.map(|tokens| u32::try_from(tokens).unwrap_or(u32::MAX));
         let cached = reported.unwrap_or(used.predicted).min(prompt);
@@ -255,6 +285,8 @@ impl Savings {
             assumed_tokens: self.assumed_tokens.get_or_create(&labels).clone(),
             saved_seconds: self.saved_seconds.get_or_create(&labels).clone(),
             prefill_seconds: self.prefill_seconds.get_or_create(&labels).clone(),
+            pooled: Counter::default(),
+            generated: Counter::default(),
             labels,
         });
         if accounts.len() < ACCOUNTS_MAX {
@@ -263,6 +295,20 @@ impl Savings {
             self.accounts.store(Arc::new(accounts));
         }
         new
+    }
+
+    /// The totals of each pool that has had a request.
+    pub(crate) fn by_pool(&self) -> BTreeMap<String, PoolTotals> {
+        let mut pools = BTreeMap::<String, PoolTotals>::new();
+        for account in self.accounts.load().iter() {
+            let totals = pools.entry(account.pool().to_owned()).or_default();
+            totals.requests += account.requests.get();
+            totals.prompt_tokens += account.prompt_tokens.get();
+            totals.saved_tokens += account.saved_tokens.get();
+            totals.pooled += account.pooled.get();
+            totals.generated += account.generated.get();
+        }
+        pools
     }
 
     /// Takes over a worker's counters of queried and cached tokens, which count from the start of the engine.

@@ -18,7 +18,7 @@ pub(crate) use assets::serve as serve_asset;
 use crate::error::ApiError;
 use crate::metrics::history::STEP;
 use crate::operator::recent::now_ms;
-use crate::operator::{Operator, queue_page};
+use crate::operator::{Operator, pool_summaries, queue_page};
 use crate::pipeline::choose::explain::worker_name;
 
 /// Largest age of the page of workers.
@@ -51,6 +51,7 @@ pub(crate) async fn watch(operator: Arc<Operator>) {
         let condition = |worker| operator.routing.lock().status().condition(worker);
         recent.events.observe(now_ms(), &operator.cluster.fleet(), condition);
         operator.metrics.savings.remember(Instant::now());
+        pool_summaries::sample(&operator);
         if sampled.elapsed() >= STEP {
             sampled = Instant::now();
             let in_flight = operator.admission.in_flight();

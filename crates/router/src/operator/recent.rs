@@ -25,6 +25,8 @@ pub(crate) struct Recent {
     pub other_traffic: parking_lot::Mutex<Vec<cairn_proto::v1::Finding>>,
     /// Faults of `InferenceObjective`s. Set only if the router is an endpoint picker.
     pub objectives: OnceLock<Arc<ObjectiveFaults>>,
+    /// The counters of each pool at each of the last seconds.
+    pub pools: crate::metrics::savings::minute::Minute,
     /// The queue at the end of each step.
     pub queue: crate::metrics::queue_history::Samples,
     /// The page of workers, and when it was made.

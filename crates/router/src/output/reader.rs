@@ -267,6 +267,16 @@ impl ResponseReader {
         }
     }
 
+    /// The input tokens of a pooling request, such as an embedding or a rerank; `None` for other requests, and without
+    /// a usage. Routers don't tokenize such inputs.
+    pub(crate) fn pooled_tokens(&self) -> Option<u32> {
+        let is_unread = matches!(self.expected.endpoint, Endpoint::Embeddings | Endpoint::Other);
+        let usage = self
+            .usage()
+            .filter(|usage| is_unread && usage.completion_tokens.unwrap_or(0) == 0)?;
+        u32::try_from(usage.whole_prompt()).ok().filter(|tokens| *tokens > 0)
+    }
+
     /// The error or the abort inside a response with status 200.
     pub(crate) fn fault(&self) -> Option<&Fault> {
         match &self.content {
@@ -307,12 +317,13 @@ impl Tail {
             self.choices.add_whole(&all);
         }
         self.fault = match &mut self.skim {
-            _ if !is_generated => None,
+            None if !is_generated => None,
             None => Fault::find(&all),
+            // A rerank has the usage before the documents.
             Some(skim) => {
                 skim.push(&all);
                 self.usage = self.usage.or(skim.usage);
-                skim.is_aborted.then_some(Fault::ABORT)
+                (is_generated && skim.is_aborted).then_some(Fault::ABORT)
             }
         };
     }

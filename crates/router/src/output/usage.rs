@@ -38,9 +38,22 @@ pub(crate) struct PromptDetails {
     /// Prompt tokens that the engine reused from caches.
     #[serde(default)]
     pub cached_tokens: Option<u64>,
+    /// Prompt tokens that the engine computed and cached, in a chat of vLLM.
+    #[serde(default)]
+    pub created_cache_tokens: Option<u64>,
+    /// The same number at `/v1/responses`.
+    #[serde(default)]
+    pub cache_write_tokens: Option<u64>,
 }
 
 impl Usage {
+    /// Prompt tokens that the engine computed and cached, if reported. Transferred tokens don't count.
+    pub(crate) fn written(&self) -> Option<u64> {
+        self.prompt_tokens_details
+            .and_then(|details| details.created_cache_tokens.or(details.cache_write_tokens))
+            .or(self.cache_creation_input_tokens)
+    }
+
     /// Prompt tokens that the engine reused from caches, if reported.
     pub(crate) fn cached(&self) -> Option<u64> {
         self.prompt_tokens_details

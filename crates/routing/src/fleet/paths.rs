@@ -81,7 +81,7 @@ impl Fleet {
         };
         match (self.has_fixed_speeds, self.paths_mut(pair)) {
             (false, Some(paths)) => paths.on_transfer(now, pair, transfer),
-            (true, Some(paths)) => paths.on_success(now, pair, tokens),
+            (true, Some(paths)) => paths.on_success(now, pair, 0),
             (_, None) => {}
         }
     }

@@ -101,6 +101,8 @@ struct Path {
     trouble: Option<Trouble>,
     /// A bit per recent transfer, set for a failure.
     failures: u16,
+    /// Whether a transfer has failed without an error. Only a long and quick transfer then counts as a success.
+    fails_silently: bool,
 }
 
 impl Path {
@@ -168,6 +170,7 @@ impl Paths {
             self.probes = 0;
         }
         match fault {
+            Some(_) if self.fails_silently(pair) => {}
             Some(fault) => self.on_trouble(now, pair, fault, tokens, own_us),
             // The wait may hide a slow path.
             None if is_slow(took_us, usual_us) => {}
@@ -180,7 +183,8 @@ impl Paths {
     ///
     /// A response that isn't streamed shows the success only at the end, and the path may have broken meanwhile.
     pub(crate) fn on_success(&mut self, at: Micros, pair: Pair, tokens: u32) {
-        if self.known.get(&pair).is_some_and(|path| path.at > at) {
+        if self.known.get(&pair).is_some_and(|path| path.at > at) || (tokens < LONG_TOKENS && self.fails_silently(pair))
+        {
             return;
         }
         let was_feared = at >= self.probed && self.extra_us(pair, tokens.max(LONG_TOKENS)) != Some(0);
@@ -188,6 +192,7 @@ impl Paths {
         let is_disproved = |bad: &mut Trouble| bad.fault == PathFault::Fails || tokens >= bad.tokens.min(8_192) / 2;
         path.trouble.take_if(is_disproved);
         path.failures <<= 1;
+        path.fails_silently = false;
         if was_feared && path.trouble.is_none() {
             // One repair usually mends many paths.
             self.probes = 0;
@@ -205,11 +210,29 @@ impl Paths {
         );
     }
 
+    /// Learns from the usage after a transfer that began `at`. For a failure, call [`Paths::on_failure`] first.
+    ///
+    /// A usage without a failure proves no success, and only lets first tokens count again. vLLM 0.36 corrects its counts
+    /// only if a failed transfer leaves no valid block, so a prefix in the decode worker's own cache hides the failure.
+    pub(crate) fn on_usage(&mut self, at: Micros, pair: Pair, has_failed: bool) {
+        let Some(path) = self.known.get_mut(&pair) else { return };
+        if has_failed {
+            path.fails_silently = path.trouble.is_some_and(|trouble| trouble.fault == PathFault::Fails);
+        } else if at >= path.at {
+            path.fails_silently = false;
+        }
+    }
+
+    fn fails_silently(&self, pair: Pair) -> bool {
+        self.known.get(&pair).is_some_and(|path| path.fails_silently)
+    }
+
     /// Takes back the latest failure of a path, because its request also fails without a transfer.
     pub(crate) fn pardon(&mut self, pair: Pair) {
         if let Some(path) = self.known.get_mut(&pair) {
             path.failures &= path.failures.wrapping_sub(1);
             (path.trouble).take_if(|trouble| trouble.fault == PathFault::Fails && path.failures.count_ones() < 2);
+            path.fails_silently &= path.trouble.is_some();
             self.has_news = true;
         }
     }

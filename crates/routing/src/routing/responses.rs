@@ -3,7 +3,10 @@
 use cairn_index::WorkerId;
 
 use super::{Routing, Shown, Ticket};
-use crate::{AttemptResult, Attempts, Load, Micros, Reach, RequestFacts, Times, Verdict, WATCH_INTERVAL};
+use crate::{AttemptResult, Attempts, Load, Micros, Plan, Reach, RequestFacts, Times, Verdict, WATCH_INTERVAL};
+
+/// The usage says nothing about a shorter transfer: engines count whole blocks, and always compute a prompt's last token.
+const JUDGED_TRANSFER_TOKENS_MIN: u32 = 256;
 
 /// An event of an open request. A repeated event counts once.
 pub enum ResponseEvent<'a> {
@@ -12,6 +15,8 @@ pub enum ResponseEvent<'a> {
     /// The KV transfer of a disaggregated request has failed. An error of the decode worker before the first token
     /// needs no such event.
     TransferFailed,
+    /// The usage of a disaggregated request has the number of prompt tokens that the decode worker computed itself.
+    DecodeComputed(u32),
     /// The first token of a stream has come.
     FirstToken,
     /// A stream has no text because a parser in the engine holds the first token back. The value is the time since the
@@ -71,6 +76,7 @@ impl Routing {
             }
             ResponseEvent::FirstTokenDue => self.assume_first_token(now, ticket),
             ResponseEvent::TransferFailed => self.transfer_failed(now, ticket),
+            ResponseEvent::DecodeComputed(tokens) => self.judge_transfer(now, ticket, tokens),
             ResponseEvent::Aborted => {
                 self.aborts.on_aborted(now, ticket, &self.fleet);
                 self.timers.scan_at_once();
@@ -135,5 +141,24 @@ impl Routing {
             self.may_move(now, &request.without(&attempts.excluded_of(request)), from, attempts)
         });
         if has_better_worker { verdict } else { Verdict::Wait }
+    }
+
+    /// A transfer has failed if the decode worker has `computed` at least half of the tokens to transfer.
+    fn judge_transfer(&mut self, now: Micros, ticket: &mut Ticket, computed: u32) {
+        let (Plan::Split { prefill, decode }, JUDGED_TRANSFER_TOKENS_MIN..) = (ticket.plan, ticket.transfer_tokens)
+        else {
+            return;
+        };
+        let has_failed = computed >= ticket.transfer_tokens / 2;
+        if has_failed {
+            self.transfer_failed(now, ticket);
+        }
+        if let Some(paths) = self.fleet.paths_mut((prefill, decode)) {
+            paths.on_usage(
+                ticket.prefill_done.unwrap_or(ticket.sent),
+                (prefill, decode),
+                has_failed,
+            );
+        }
     }
 }

@@ -8,6 +8,7 @@ use serde::Serialize;
 use crate::fleet::engines::Health;
 use crate::fleet::pool::{Pool, Worker};
 use crate::operator::Operator;
+use crate::operator::pool_summaries::{self, pool_summary_json};
 
 /// Maximum number of workers on the page.
 const WORKERS_MAX: usize = 10_000;
@@ -24,6 +25,8 @@ struct Page<'a> {
     view: ViewRow,
     findings: serde_json::Value,
     pools: Vec<PoolRow<'a>>,
+    /// The summary of each pool, with this router's requests.
+    models: Vec<serde_json::Value>,
     /// Number of all workers, listed or not.
     workers_total: usize,
     workers: Vec<WorkerRow<'a>>,
@@ -116,7 +119,10 @@ pub(super) fn make(operator: &Operator, at_ms: u64) -> Bytes {
             sync_state: worker.sync_state_name(condition),
             in_flight: load.in_flight(),
             waiting: load.waiting(),
-            kv_usage: load.report_age.map(|_| load.kv_usage as f32 / KV_USAGE_FULL),
+            kv_usage: load
+                .report_age
+                .filter(|_| worker.engine.serves())
+                .map(|_| load.kv_usage as f32 / KV_USAGE_FULL),
             cached,
         })
         .collect();
@@ -147,6 +153,7 @@ pub(super) fn make(operator: &Operator, at_ms: u64) -> Bytes {
         },
         findings: crate::operator::findings::to_json(operator),
         pools: pools.collect(),
+        models: pool_summaries::all(operator).iter().map(pool_summary_json).collect(),
         workers_total: fleet.workers().count(),
         workers,
     };

@@ -34,6 +34,8 @@ struct Usage {
     /// Cached tokens that the prefill engine of a disaggregated request reported.
     prefill_cached: Option<u64>,
     prefilled: Option<Instant>,
+    /// Whether the decode engine had no blocks to fetch.
+    skips_transfer: bool,
     output_tokens: Option<u32>,
     shown: Shown,
 }
@@ -73,7 +75,7 @@ impl Reservation {
         self.change(ResponseEvent::PrefillDone);
     }
 
-    /// When that was.
+    /// When the prefill engine was done.
     pub(crate) fn prefilled(&self) -> Option<Instant> {
         self.usage.lock().prefilled
     }
@@ -81,6 +83,19 @@ impl Reservation {
     /// The transfer from the prefill engine to the decode engine failed.
     pub(crate) fn transfer_failed(&self) {
         self.handle(ResponseEvent::TransferFailed);
+    }
+
+    /// The decode engine has to compute the prompt, although the path may work.
+    pub(crate) fn skip_transfer(&self) {
+        self.usage.lock().skips_transfer = true;
+    }
+
+    /// The engine that sent the response has computed this number of prompt tokens itself.
+    pub(crate) fn prompt_computed(&self, tokens: u64) {
+        let skips_transfer = self.usage.lock().skips_transfer;
+        if !skips_transfer && matches!(self.plan(), Some(Plan::Split { .. })) {
+            self.handle(ResponseEvent::DecodeComputed(u32::try_from(tokens).unwrap_or(u32::MAX)));
+        }
     }
 
     /// The engine has aborted the request.

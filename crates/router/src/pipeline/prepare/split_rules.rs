@@ -1,13 +1,39 @@
 //! Which requests can be split into a prefill and a decode request. All others have to be served whole.
 
+mod prefill_outputs;
+
 use cairn_index::{EngineType, Role};
 
 use crate::body::{Endpoint, Fields, ScannedBody};
+use crate::error::ApiError;
 use crate::fleet::pool::{Pool, Worker};
+use crate::fleet::target::Target;
 
 /// Tools that vLLM calls itself. vLLM then generates again, with a longer prompt and the same parameters of the
 /// transfer.
 const ENGINE_TOOLS: [&str; 4] = ["web_search_preview", "code_interpreter", "container", "mcp"];
+
+/// Rejects a request if only pairs of SGLang serve the model, and their response would lack an output.
+pub(crate) fn check_outputs(
+    target: &Target<'_>,
+    endpoint: Endpoint,
+    body: &ScannedBody,
+    fields: &Fields<'_>,
+) -> Result<(), ApiError> {
+    let mut workers = target.variants().flat_map(|pool| &pool.workers);
+    let is_half = |worker: &Worker| worker.spec.role != Role::Both && worker.engine.engine_type() == EngineType::Sglang;
+    if workers.next().is_some_and(is_half)
+        && let Some(field) = prefill_outputs::requested(endpoint, body, fields)
+        && workers.all(is_half)
+    {
+        let message = format!(
+            "`{field}` asks for an output of the prefill, which SGLang's decode engines don't return; remove the field, or \
+             add an aggregated engine to the pool"
+        );
+        return Err(ApiError::invalid("unsupported_value", message).at(field));
+    }
+    Ok(())
+}
 
 /// Whether the prefill engines of a pool can serve a request together with a decode engine.
 pub(crate) fn can_split(
@@ -20,6 +46,7 @@ pub(crate) fn can_split(
     let with_role = |role| pool.workers.iter().filter(move |worker| worker.spec.role == role);
     match pool.prefill_type {
         None => false,
+        Some(EngineType::Sglang) if prefill_outputs::requested(endpoint, body, fields).is_some() => false,
         Some(EngineType::Vllm) => {
             // The response of a prefill has the blocks of one sequence of one prompt, and none if the prompt's
             // probabilities are requested. Beam search drops the parameters of the transfer.
@@ -27,7 +54,9 @@ pub(crate) fn can_split(
             let all_transfer = || with_role(Role::Prefill).all(|worker| transfers_at(worker, endpoint));
             has_blocks
                 && match endpoint {
-                    Endpoint::Chat | Endpoint::Completions => true,
+                    // A chat with `echo` gets the prompt's probabilities even without `logprobs`.
+                    Endpoint::Chat => is_off(body, "echo"),
+                    Endpoint::Completions => true,
                     Endpoint::Messages => all_transfer(),
                     Endpoint::Responses => all_transfer() && is_one_generation(body),
                     // A trainer may need the experts of the prompt's tokens, which only the prefill's response has.
@@ -56,6 +85,11 @@ fn transfers_at(prefill: &Worker, endpoint: Endpoint) -> bool {
         && (prefill.spec.bootstrap.is_none() || prefill.is_addressed_at(endpoint))
 }
 
+fn is_off(body: &ScannedBody, key: &str) -> bool {
+    let value = body.value(key);
+    value.is_null() || value == false
+}
+
 /// Whether any engine answers a body of `/v1/responses` at once, and from one prompt. Only one engine has a stored response.
 fn is_one_generation(body: &ScannedBody) -> bool {
     let tools = body.value("tools");
@@ -64,8 +98,7 @@ fn is_one_generation(body: &ScannedBody) -> bool {
         .into_iter()
         .flatten()
         .filter_map(|tool| tool["type"].as_str());
-    let background = body.value("background");
     body.value("previous_response_id").is_null()
-        && (background.is_null() || background == false)
+        && is_off(body, "background")
         && !types.any(|kind| ENGINE_TOOLS.contains(&kind))
 }

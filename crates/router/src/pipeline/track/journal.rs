@@ -10,7 +10,7 @@ use chrono::{DateTime, SecondsFormat, Utc};
 use http::uri::Authority;
 use http::{HeaderMap, HeaderValue, Method, Uri, header};
 
-use crate::body::Endpoint;
+use crate::body::{Endpoint, ScannedBody};
 use crate::metrics::savings::Account;
 use crate::metrics::targets::Outcome as TargetOutcome;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
@@ -102,6 +102,8 @@ pub(crate) struct RequestSummary {
     pub estimated_tokens: u64,
     /// Cached prompt tokens, as reported by the engine.
     pub cached_tokens: Option<u64>,
+    /// Input tokens of a pooling request, as reported by the engine.
+    pub pooled_tokens: Option<u32>,
     /// Whether the prediction can be compared with `cached_tokens`.
     pub comparable: bool,
     /// When the prefill engine of a split was done.
@@ -188,11 +190,12 @@ impl Journal {
     pub(crate) fn prepared(
         &mut self,
         request: &RoutingRequest,
+        body: &ScannedBody,
         sender: impl FnOnce() -> Sender,
         has_several_answers: bool,
     ) {
         if let Some(followed) = &mut self.followed {
-            followed.arrive(request, sender(), has_several_answers);
+            followed.arrive(request, body, sender(), has_several_answers);
         }
         if let Some(trial) = &self.trial {
             trial.prepared(request.prompt_tokens, request.sequences(), request.block_keys());
@@ -262,8 +265,17 @@ impl Journal {
 
     /// Completes the root span and writes the access log line.
     pub(crate) fn end(&mut self, ended: RequestSummary) {
+        if let Some(tokens) = ended.pooled_tokens {
+            self.prompt_tokens(tokens);
+        }
         if let Some(followed) = self.followed.take() {
-            followed.end(ended.outcome(), ended.fate(), ended.prefilled, ended.cached_tokens);
+            followed.end(
+                ended.outcome(),
+                ended.fate(),
+                ended.prefilled,
+                ended.cached_tokens,
+                ended.pooled_tokens,
+            );
         }
         if let Some(trial) = self.trial.take() {
             if matches!(ended.status, 400 | 404 | 413 | 422) {

@@ -10,8 +10,10 @@ use cairn_facts::Settings;
 use cairn_index::{SyncState, WorkerOverlap};
 use cairn_routing::{Choice, KeySource};
 use parking_lot::Mutex;
+use serde_json::Value;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use crate::body::ScannedBody;
 use crate::fleet::Fleet;
 use crate::fleet::pool::Worker;
 use crate::fleet::view::View;
@@ -157,21 +159,31 @@ pub(crate) struct Followed {
 
 impl Followed {
     /// Records the request's parsed prompts. Only the first call counts.
-    pub(crate) fn arrive(&mut self, request: &RoutingRequest, sender: Sender, has_several_answers: bool) {
+    pub(crate) fn arrive(
+        &mut self,
+        request: &RoutingRequest,
+        body: &ScannedBody,
+        sender: Sender,
+        has_several_answers: bool,
+    ) {
         if !self.unread.is_empty() {
             self.course.read_us = self.received.elapsed().as_micros() as u64;
         }
         let recordings = self.unread.drain(..).filter_map(|recording| recording.upgrade());
         for recording in recordings.filter(|recording| recording.pools.contains(&request.pool.name)) {
-            if request.prompt_tokens == 0 {
+            let (prompts, pooled_inputs) = match request.prompt_tokens {
+                0 => (Vec::new(), pooled_inputs(body)),
+                _ => (prompts_of(request, recording.block_size), 0),
+            };
+            if prompts.is_empty() && pooled_inputs == 0 {
                 recording.state.lock().counts.without_prompt += 1;
                 continue;
             }
-            let prompts = prompts_of(request, recording.block_size);
-            let ids: usize = prompts
+            let ids = prompts
                 .iter()
                 .map(|prompt| PROMPT_IDS + (prompt.tokens / recording.block_size) as usize)
-                .sum();
+                .sum::<usize>()
+                .max(PROMPT_IDS);
             let session = (!request.affinity.is_empty()).then(|| xxh3_64_with_seed(&request.affinity, request.root.0));
             let mut state = recording.state.lock();
             state.counts.arrived += 1;
@@ -185,6 +197,7 @@ impl Followed {
                 state.buffer.arrivals.push(Arrival {
                     stamp,
                     prompts,
+                    pooled_inputs,
                     session,
                     max_tokens: request.max_tokens,
                     is_exact: request.degraded.is_none(),
@@ -255,13 +268,21 @@ impl Followed {
         self.course.first_token_us = Some(after.as_micros() as u64);
     }
 
-    pub(crate) fn end(&self, outcome: Outcome, fate: Fate, prefilled: Option<Instant>, cached_tokens: Option<u64>) {
+    pub(crate) fn end(
+        &self,
+        outcome: Outcome,
+        fate: Fate,
+        prefilled: Option<Instant>,
+        cached_tokens: Option<u64>,
+        pooled_tokens: Option<u32>,
+    ) {
         let since_arrival = |at: Instant| (at - self.received).as_micros() as u64;
         let course = Course {
             fate,
             prefilled_us: prefilled.map(since_arrival),
             end_us: since_arrival(Instant::now()),
             cached_tokens,
+            pooled_tokens,
             ..self.course
         };
         for recording in self.unread.iter().filter_map(Weak::upgrade) {
@@ -289,6 +310,20 @@ pub(crate) fn place_of(worker: &Worker) -> Place {
             rank: 0,
         },
     }
+}
+
+/// The number of inputs in the body of an embedding, classification, rerank or score; 0 for other bodies.
+fn pooled_inputs(body: &ScannedBody) -> u32 {
+    let count = |key| match body.value(key) {
+        Value::Null => None,
+        // A list of numbers is one input of token ids.
+        Value::Array(inputs) if !inputs.first().is_some_and(Value::is_number) => u32::try_from(inputs.len()).ok(),
+        _ => Some(1),
+    };
+    ["input", "documents", "text_2", "data_2"]
+        .into_iter()
+        .find_map(count)
+        .unwrap_or(0)
 }
 
 /// Gives each block of `block_size` tokens the key of the pool's block that contains the last token.

@@ -5,7 +5,7 @@ use std::task::{Context, Poll};
 use std::time::Instant;
 
 use bytes::Bytes;
-use cairn_index::WorkerId;
+use cairn_index::{EngineType, WorkerId};
 use cairn_routing::{AttemptResult, ExchangeEnd, Failure, KeySource};
 use http::HeaderMap;
 
@@ -68,6 +68,8 @@ pub(crate) struct TrackedResponse {
     comparable: bool,
     /// If not set, the engine's number of cached tokens says nothing about the cache.
     uses_cache: bool,
+    /// Whether a decode engine's cache writes show a failed transfer, as in vLLM.
+    shows_recompute: bool,
     prompt_tokens: u32,
     block_tokens: u32,
     check: Option<Check>,
@@ -123,6 +125,7 @@ impl TrackedResponse {
             feedback: addressed.map(|worker| CacheFeedback::new(routing, &chosen.choice, worker)),
             comparable: routing.key_source == KeySource::Exact && addressed.is_some(),
             uses_cache: parsed.uses_cache,
+            shows_recompute: routing.pool.prefill_type == Some(EngineType::Vllm),
             prompt_tokens: routing.prompt_tokens,
             block_tokens: routing.pool.block_size.tokens(),
             check: routing.check.clone(),
@@ -326,6 +329,7 @@ impl TrackedResponse {
         let length = reservation
             .set_output(shown, counted)
             .filter(|_| counted.is_some() || shown.events > 0);
+        let pooled_tokens = self.reader.pooled_tokens();
         let with_carried = |tokens: u32| u64::from(tokens) + u64::from(self.carried.unwrap_or(0));
         if has_failed || !status.is_success() {
             self.journal.timeliness.failed(status);
@@ -336,7 +340,7 @@ impl TrackedResponse {
                 &self.journal,
                 self.received,
                 self.first_token,
-                tokens,
+                tokens.or(pooled_tokens.map(|_| 0)),
                 counted.is_some(),
             );
         } else if self.first_token.is_none() && shown.events > 0 {
@@ -352,6 +356,7 @@ impl TrackedResponse {
             output_tokens: observed.output_tokens.map(with_carried),
             estimated_tokens: length.map_or(0, |length| with_carried(length.total)),
             cached_tokens: cached,
+            pooled_tokens,
             comparable: self.comparable,
             prefilled: reservation.prefilled(),
         });
@@ -370,14 +375,20 @@ impl TrackedResponse {
                 feedback.send(view, load_sync, worker, predicted, cached);
             }
         }
+        if let Some(tokens) = usage.and_then(|usage| usage.written()).filter(|_| self.shows_recompute) {
+            reservation.prompt_computed(tokens);
+        }
         let speeds = reservation.finish(ending, self.worker.filter(|_| !self.is_of_sidecar));
         if let (AttemptResult::Done { .. }, Some(account)) = (ending, &self.account) {
-            account.add(CacheUse {
-                prompt_tokens: self.prompt_tokens,
-                reported: if self.uses_cache { cached } else { Some(0) },
-                predicted,
-                speeds,
-            });
+            match pooled_tokens {
+                Some(tokens) => account.add_pooled(tokens, cached),
+                None => account.add(CacheUse {
+                    prompt_tokens: self.prompt_tokens,
+                    reported: if self.uses_cache { cached } else { Some(0) },
+                    predicted,
+                    speeds,
+                }),
+            }
         }
         self.admitted = None;
     }

@@ -203,23 +203,27 @@ impl PassedResponse {
             .filter(|_| observed.end == Some(ExchangeEnd::Complete));
         let streamed = shown.tokens.unwrap_or(shown.events);
         let cached_tokens = observed.cached_tokens.map(u64::from);
+        let pooled_tokens = self.reader.pooled_tokens();
         if has_failed || !status.is_success() {
             self.journal.timeliness.failed(status);
         }
         if let Some(AttemptResult::Done { .. }) = observed.ending() {
             self.note_first_token();
             let longest = counted.map(|total| streamed.clamp(total.div_ceil(self.sequences), total));
-            let longest = longest.or((streamed > 0).then_some(streamed));
+            let longest = longest.or((streamed > 0 || pooled_tokens.is_some()).then_some(streamed));
             // Without the usage, TPOT is the time for each event.
             self.tracker
                 .served(&self.journal, self.received, self.first_token, longest, true);
             if let Some(account) = &self.account {
-                account.add(CacheUse {
-                    prompt_tokens: self.prompt_tokens,
-                    reported: cached_tokens,
-                    predicted: 0,
-                    speeds: None,
-                });
+                match pooled_tokens {
+                    Some(tokens) => account.add_pooled(tokens, cached_tokens),
+                    None => account.add(CacheUse {
+                        prompt_tokens: self.prompt_tokens,
+                        reported: cached_tokens,
+                        predicted: 0,
+                        speeds: None,
+                    }),
+                }
             }
         }
         self.find_worker(true);
@@ -233,6 +237,7 @@ impl PassedResponse {
             output_tokens: observed.output_tokens.map(u64::from),
             estimated_tokens: u64::from(streamed) * u64::from(self.sequences),
             cached_tokens,
+            pooled_tokens,
             ..RequestSummary::default()
         });
     }

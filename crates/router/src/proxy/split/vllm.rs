@@ -105,6 +105,7 @@ impl SplitProtocol for Vllm {
                 reason,
                 "the prefill engine transfers no KV blocks, so the decode engine computes the prompt again"
             );
+            reservation.skip_transfer();
             // Not the engine's fault, but other pairs or whole requests cost less.
             if !has_ended_turn {
                 reservation.transfer_failed();

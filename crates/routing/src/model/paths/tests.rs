@@ -55,6 +55,33 @@ impl Learner {
 }
 
 #[test]
+fn silent_failure_outlasts_first_tokens() {
+    let path = pair(0, 0);
+    for shows_usage in [true, false] {
+        let mut learner = Learner::warm();
+        let before = learner.now;
+        for _ in 0..2 {
+            // The decode worker recomputes much faster than expected, so the time alone only shows a slow path.
+            learner.transfer(path, 500);
+            learner.fail(path);
+            learner.paths.on_usage(learner.now, path, true);
+        }
+        learner.transfer(path, 500);
+        learner.paths.on_usage(before, path, false);
+        learner.paths.on_success(learner.now, path, 0);
+        assert_eq!(learner.extra_ms(path), None);
+        if shows_usage {
+            learner.paths.on_usage(learner.now, path, false);
+            assert_eq!(learner.extra_ms(path), None, "a cached prefix can hide a failure");
+            learner.paths.on_success(learner.now, path, 0);
+        } else {
+            learner.transfer(path, QUICK_MS);
+        }
+        assert_eq!(learner.extra_ms(path), Some(0));
+    }
+}
+
+#[test]
 fn handshake_costs_its_path_nothing() {
     let mut learner = Learner::default();
     for decode in 0..4 {
