@@ -135,6 +135,9 @@ pub fn run(args: &LiveBenchArgs) -> anyhow::Result<()> {
         bail!("--speed is {}; use a number above 0", args.speed);
     }
     let engines = Engines::new(&args.engine)?;
+    if engines.prefill >= args.engines as usize {
+        bail!("--prefill leaves no decode engine; raise --engines, which counts both roles");
+    }
     match &args.trace {
         _ if args.capacity.is_wanted() => capacity::run(args, &Arc::new(engines)),
         Some(trace) => hits::run(args, engines, trace),

@@ -84,7 +84,7 @@ pub const OTHER_ROUTERS: [&OtherRouter; 4] = [
         ranks_option: None,
     },
     &OtherRouter {
-        name: "vllm-router",
+        name: VLLM_ROUTER,
         settings: &[
             "cache_aware",
             KV_AWARE,
@@ -134,8 +134,15 @@ pub const DYNAMO: &OtherRouter = &OtherRouter {
     ranks_option: Some("--ranks"),
 };
 
+const VLLM_ROUTER: &str = "vllm-router";
 /// The policy of vLLM's router that follows KV events.
 const KV_AWARE: &str = "kv_aware";
+/// The settings for the P/D mode of vLLM's router.
+const DISAGGREGATED_SETTINGS: &[&str] = &[
+    "cache_aware:cache-threshold=0.7:balance-abs-threshold=16:decode-policy=power_of_two",
+    "kv_aware:decode-policy=power_of_two",
+    "sticky_least_loaded",
+];
 
 /// A router that was found in its environment.
 #[derive(Clone, Debug)]
@@ -172,6 +179,30 @@ impl OtherRouter {
         })
     }
 
+    /// The settings that a measurement of capacity tries.
+    pub fn capacity_settings(&self, is_disaggregated: bool) -> &'static [&'static str] {
+        if is_disaggregated {
+            DISAGGREGATED_SETTINGS
+        } else {
+            self.overload_settings
+        }
+    }
+
+    /// The arguments that name the engines and their roles.
+    fn workers<'a>(&self, engines: &'a [String], prefill: usize) -> anyhow::Result<Vec<&'a str>> {
+        let urls = engines.iter().map(String::as_str);
+        if prefill == 0 {
+            return Ok(std::iter::once("--worker-urls").chain(urls).collect());
+        }
+        if self.name != VLLM_ROUTER {
+            bail!("{} isn't set up for --prefill; compare with {VLLM_ROUTER}", self.name);
+        }
+        let roles = urls
+            .enumerate()
+            .flat_map(|(at, url)| [if at < prefill { "--prefill" } else { "--decode" }, url]);
+        Ok(std::iter::once("--vllm-pd-disaggregation").chain(roles).collect())
+    }
+
     /// The argument that makes the router choose among each engine's `ranks` ranks; `None` for one rank.
     fn by_rank(&self, ranks: u32) -> anyhow::Result<Option<String>> {
         match self.ranks_option {
@@ -186,14 +217,16 @@ impl OtherRouter {
 }
 
 impl Installed {
-    /// Starts the router with a `setting` in front of `engines`. `model` is the engines' configuration, if they publish
-    /// KV events.
+    /// Starts the router with a `setting` in front of `engines`, of which the first `prefill` only prefill. `model` is the
+    /// engines' configuration, if they publish KV events.
     pub async fn start(
         &self,
         setting: &str,
         engines: &[String],
+        prefill: usize,
         model: Option<&ModelConfig>,
     ) -> anyhow::Result<RouterProcess> {
+        let workers = self.router.workers(engines, prefill)?;
         let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
         let mut options = setting.split(':');
         let policy = options.next().unwrap_or_default();
@@ -215,29 +248,38 @@ impl Installed {
                 command.args(program_scheduling::arguments(model?, &mut options));
             } else if policy == KV_AWARE {
                 command.args(["--policy", policy]);
-                command.args(event_options(engines, model?).await?);
+                command.args(event_options(engines, prefill, model?).await?);
             } else {
                 command.args(["--policy", policy]);
             }
         }
         command.args(by_rank).args(options.map(|option| format!("--{option}")));
-        command.arg("--worker-urls").args(engines).env("HF_HUB_OFFLINE", "1");
+        command.args(workers).env("HF_HUB_OFFLINE", "1");
         RouterProcess::start(self.router.name, command, dir).await
     }
 }
 
 /// The options that name the engines' event sockets to vLLM's router.
-async fn event_options(engines: &[String], model: &ModelConfig) -> anyhow::Result<Vec<String>> {
-    let mut options = vec![
-        format!("--kv-event-model={MODEL}"),
-        format!("--kv-event-block-size={}", model.block_size),
-    ];
+async fn event_options(engines: &[String], prefill: usize, model: &ModelConfig) -> anyhow::Result<Vec<String>> {
+    let mut options = Vec::new();
+    let (engines, kinds): (_, &[_]) = if prefill == 0 {
+        options.push(format!("--kv-event-model={MODEL}"));
+        options.push(format!("--kv-event-block-size={}", model.block_size));
+        (
+            engines,
+            &[
+                ("--kv-event-source", "endpoint"),
+                ("--kv-event-replay-source", "replay_endpoint"),
+            ],
+        )
+    } else if model.block_size == 16 {
+        (&engines[..prefill], &[("--pd-kv-events", "endpoint")])
+    } else {
+        bail!("with --prefill, {KV_AWARE} reads only blocks of 16 tokens; leave --block-size out");
+    };
     for engine in engines {
         let sources = get_json(&format!("{engine}/kv_event_sources")).await?;
-        for (option, field) in [
-            ("--kv-event-source", "endpoint"),
-            ("--kv-event-replay-source", "replay_endpoint"),
-        ] {
+        for &(option, field) in kinds {
             let sockets = (0..model.timing.ranks).map(|rank| sources[rank.to_string()][field].as_str());
             let sockets: Option<Vec<&str>> = sockets.collect();
             let sockets = sockets.with_context(|| format!("{engine} lists no {field} for its KV events"))?;

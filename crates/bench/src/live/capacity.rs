@@ -103,7 +103,7 @@ pub fn run(args: &LiveBenchArgs, engines: &Arc<Engines>) -> anyhow::Result<()> {
     let targets = targets::all(
         own,
         &compare.compare,
-        |router| router.overload_settings,
+        |router| router.capacity_settings(engines.prefill > 0),
         &compare.compare_venv,
     )?;
     let points = points(args, &fleet)?;

@@ -150,7 +150,9 @@ impl Cluster {
         match front {
             Front::Cairn(setting) => self.start_cairn(shape, setting, &engines).await,
             Front::Other { router, setting } => {
-                let router = router.start(setting, &engines, Some(&shape.model)).await?;
+                let router = router
+                    .start(setting, &engines, shape.kind.prefill, Some(&shape.model))
+                    .await?;
                 self.routers.push(router.url.clone());
                 self.other = Some(router);
                 Ok(())
@@ -193,10 +195,12 @@ impl Cluster {
              load_interval_ms = {LOAD_INTERVAL_MS}\n\n[telemetry]\nlog = \"warn\"\n",
             quoted(&self.dir.path().join("agent"))
         );
-        for url in engines {
+        for (at, url) in engines.iter().enumerate() {
             let size = shape.model.block_size;
             // Writing to a string does not fail.
             let _ = write!(agent, "\n[[engine]]\nurl = \"{url}\"\nblock_size = {size}\n");
+            let role = if at < shape.kind.prefill { "prefill" } else { "decode" };
+            agent.extend((shape.kind.prefill > 0).then(|| format!("role = \"{role}\"\n")));
             agent.extend((self.ranks > 1).then_some("lockstep = true\n"));
         }
         self.spawn("agent", "agent", &agent).await?;

@@ -32,6 +32,10 @@ pub struct EngineArgs {
     #[arg(long)]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     prefill_hold: bool,
+    /// Disaggregate: this number of the engines only prefills, and the others decode. Of the other routers, only vllm-router can be compared.
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..), requires = "no_sizing", conflicts_with = "paced")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    prefill: Option<u32>,
 }
 
 impl EngineArgs {
@@ -40,7 +44,11 @@ impl EngineArgs {
         let kind = self.paced.map_or("simulated", Kind::label);
         let timing = self.timing.as_ref().map(|timing| format!(" ({timing})"));
         let hold = if self.prefill_hold { " that hold prefills" } else { "" };
-        format!("{kind} engines{}{hold}", timing.unwrap_or_default())
+        let roles = self
+            .prefill
+            .map(|count| format!(", {count} of them for prefill,"))
+            .unwrap_or_default();
+        format!("{kind} engines{}{hold}{roles}", timing.unwrap_or_default())
     }
 }
 
@@ -49,6 +57,8 @@ impl EngineArgs {
 pub struct Engines {
     /// `None`: the engines are simulated.
     pub paced: Option<Paced>,
+    /// Number of prefill engines, which come first; 0 for aggregated engines.
+    pub prefill: usize,
     timing: Option<Timing>,
     /// The cost curve: tokens in a step, and the step's duration in seconds without attention.
     curve: Option<Vec<(u32, f64)>>,
@@ -63,6 +73,7 @@ impl Engines {
         let mut engines = Self {
             max_num_seqs: args.max_num_seqs,
             prefill_hold: args.prefill_hold,
+            prefill: args.prefill.unwrap_or(0) as usize,
             ..Self::default()
         };
         if let Some(name) = &args.timing {

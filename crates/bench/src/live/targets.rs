@@ -46,7 +46,7 @@ pub struct Target<'a> {
 pub fn all<'a>(
     own: Vec<Setting>,
     others: &'a [Compared],
-    usual: fn(&OtherRouter) -> &'static [&'static str],
+    usual: impl Fn(&OtherRouter) -> &'static [&'static str],
     dir: &Path,
 ) -> anyhow::Result<Vec<Target<'a>>> {
     if others.iter().any(|other| other.router == DYNAMO) {

@@ -79,7 +79,7 @@ impl Target {
     pub async fn other(other: &Installed, setting: &str, engines: &[String]) -> anyhow::Result<Self> {
         Ok(Self::running(
             other.router.name,
-            other.start(setting, engines, None).await?,
+            other.start(setting, engines, 0, None).await?,
         ))
     }
 

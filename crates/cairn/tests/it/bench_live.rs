@@ -262,6 +262,17 @@ fn engines_are_searched_for_both_targets() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
+fn disaggregated_fleet_is_measured() {
+    let command = "bench live --trace synthetic:unique --requests 4 --speed 100 --prompt-tokens 100 --slo-ttft 60s \
+                   --slo-tpot 10s --no-sizing --json --engines 2 --prefill";
+    let with = |prefill| command.split(' ').chain([prefill]).collect::<Vec<_>>();
+    let one = &run_json(&with("1"))["measurements"][0];
+    assert!(one["served"] == 4 && one["errors"] == 0 && one["prefill"] == 1, "{one}");
+    assert!(run_error(&with("2")).contains("no decode engine"));
+}
+
+#[test]
 fn capacity_rejects_what_it_cannot_measure() {
     let other = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(other.path(), trace()).unwrap();
