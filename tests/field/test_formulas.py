@@ -5,9 +5,10 @@ import re
 import subprocess
 
 import pytest
+from fixtures.fixed_costs import fixed_costs
 from testkit import ROOT, cairn_binary
 
-GROUPS = "--timing glm-5.2-8xb200 --slo-ttft"
+GROUPS = f"--timing {fixed_costs('glm-5.2-8xb200')} --slo-ttft"
 
 
 def attainment(load: str) -> float:
@@ -25,7 +26,7 @@ def test_prefill_group_uses_all_ranks():
 
 
 def test_agents_keep_their_caches():
-    fleet = "--engines 4 --routers 2 --timing qwen3-32b-bf16-2xh100"
+    fleet = f"--engines 4 --routers 2 --timing {fixed_costs('qwen3-32b-bf16-2xh100')}"
     assert attainment(f"synthetic:agent --users 120 --duration 8m {fleet} --slo-ttft 10s") > 0.79
 
 

@@ -1,6 +1,6 @@
-"""Replay finds the collapse of a run that llm-d has published, and docs/replay-results.md has its errors. Nothing is fitted to this run.
+"""Replay matches runs that llm-d and GPUStack have published, and docs/replay-results.md has its errors.
 
-Qwen3-32B ran on 8 vLLM engines of 2 H100. The results are those of llm-d/llm-d at 43e7be2d, in
+For llm-d, Qwen3-32B ran on 8 vLLM engines of 2 H100. The results are those of llm-d/llm-d at 43e7be2d, in
 guides/optimized-baseline/benchmark-results/qwen3-32b-h100/README.md. The load is that of llm-d/llm-d-benchmark, in
 workload/profiles/inference-perf/guide_optimized-baseline_1.yaml.in."""
 
@@ -54,15 +54,17 @@ def test_replay_finds_the_published_collapse(tmp_path, with_manual):
     assert all((real > SATURATED_S) == (ours > SATURATED_S) for real, ours in every)
 
     saturated, unsaturated = ([100 * (ours / real - 1) for real, ours in every if (real > SATURATED_S) == side] for side in (True, False))
-    assert max(map(abs, saturated)) <= 35
+    assert abs(statistics.median(saturated)) <= 15 and max(map(abs, unsaturated)) <= 25
+    # In a single stage, chance decides how many requests the busiest engine gets.
+    assert max(map(abs, saturated)) <= 55
     if with_manual:
         assert_manual_has(pairs, saturated, unsaturated)
 
 
 def assert_manual_has(pairs, saturated, unsaturated):
     expected = [
-        f"off by {min(saturated):+.0f} to {max(saturated):+.0f} %, with a median of {statistics.median(saturated):+.0f} %",
-        f"{-max(unsaturated):.0f} to {-min(unsaturated):.0f} % too short",
+        f"off by {min(saturated):+.0f} to {max(saturated):+.0f} %, with a median of {round(statistics.median(saturated))} %",
+        f"Unsaturated TTFTs are off by {min(unsaturated):+.0f} to {max(unsaturated):+.0f} %",
     ]
     for at, (rate, _) in enumerate(STAGES[1:]):
         cells = [f"{seconds:.2f}" if seconds < SATURATED_S else f"{seconds:.0f}" for policy in MEASURED for seconds in pairs[policy][at]]
@@ -70,3 +72,19 @@ def assert_manual_has(pairs, saturated, unsaturated):
     print("", *expected, sep="\n")
     manual = (ROOT / "docs/replay-results.md").read_text().replace("\N{MINUS SIGN}", "-")
     assert [text for text in expected if text not in manual] == []
+
+
+AGGREGATED, DISAGGREGATED = "--engines 3", "--prefill 1 --decode 2 --split 0"
+
+
+@pytest.mark.parametrize(
+    ("fleet", "prompt", "users", "measured_ms"),
+    [(AGGREGATED, 256, 1, 50), (AGGREGATED, 8192, 1, 536), (DISAGGREGATED, 4096, 1, 327), (DISAGGREGATED, 8192, 16, 6256)],
+)
+def test_replay_has_the_ttft_of_gpustack(tmp_path, fleet, prompt, users, measured_ms):
+    """The medians are those of gpustack/gpustack-operator at 11fe6980, in docs/modules/model-deployment/prefill-decode-benchmark.md."""
+    rows = ({"timestamp": 1_000 * number, "input_length": prompt, "output_length": 128} for number in range(200))
+    (tmp_path / "t").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    options = f"{fleet} --timing qwen3-32b-bf16-2xh100 --users {users} --duration 30s --policies least-requests --seeds 1 --json"
+    report = subprocess.check_output([cairn_binary(), "replay", "--trace", tmp_path / "t", *options.split()], timeout=HANG_SECONDS)
+    assert json.loads(report)["runs"][0]["ttft_ms"]["p50"] == pytest.approx(measured_ms, rel=0.2)

@@ -12,9 +12,11 @@ import tomllib
 from pathlib import Path
 
 import pytest
+from fixtures.fixed_costs import fixed_costs
 from testkit import HANG_SECONDS, ROOT, cairn_binary
 
 PROFILE = "llama-70b-fp8-4xh100"
+FIXED_COSTS = fixed_costs(PROFILE)
 TARGETS = "--slo-ttft 1s --slo-tpot 100ms"
 HOSTILE = "<img src=x onerror=alert(1)> '$(touch ran)\" &"
 
@@ -50,7 +52,7 @@ def documents(name: str = "t.jsonl", count: int = 12) -> str:
 
 
 def recording(name: str = "t.jsonl", **changes: object) -> Path:
-    timing = report(f"--show-model --timing {PROFILE}")["default"]
+    timing = report(f"--show-model --timing {FIXED_COSTS}")["default"]
     fleet = {"version": 1, "model": "m", "policy": {"name": "least-requests"}, "engines": 3, "routers": 2, "timing": timing}
     file = Path(f"{name}.fleet.json")
     file.write_text(json.dumps(fleet | {"capacity_tokens": 20_000, "slots": 2, "dropped": 0, "doubts": []} | changes))
@@ -87,7 +89,8 @@ def check_settings(plan: dict) -> None:
     ],
 )
 def test_advised_settings_are_valid_and_give_the_share(options: str, kind: str, setting: str) -> None:
-    advice = report(f"{documents()} --advise --engines 4 --timing {PROFILE} {TARGETS} {options}")
+    size = "" if "--kv-bytes" in options else "--kv-bytes-per-token 163840"
+    advice = report(f"{documents()} --advise --engines 4 --timing {FIXED_COSTS} {size} {TARGETS} {options}")
     plan = advice["plan"]
     assert plan["best"]["kind"] == kind and setting in str(plan["settings"]), [(c["name"], c["engines"]) for c in plan["choices"]]
     assert {"now", "twice_the_capacity", "cpu_tier", "shared_store", "split", "one_engine_more", "prefix", "advice"} < set(advice)
@@ -148,7 +151,7 @@ def test_fleet_that_falls_behind_is_not_enough() -> None:
     rows = "".join(f"{at * 100},{200 if at % 20 else 60_000},1\n" for at in range(400))
     Path("t.csv").write_text("time_ms,prompt_tokens,completion_tokens\n" + rows)
     targets = "--slo-ttft 6s --target-ttft 6s --target-share 0.8"
-    sized = report(f"--trace t.csv --seeds 1 --policies kv --engines 1 --timing {PROFILE} {targets}")
+    sized = report(f"--trace t.csv --seeds 1 --policies kv --engines 1 --timing {FIXED_COSTS} {targets}")
     assert sized["runs"][0]["goodput"]["request_share"] > 0.8
     assert sized["engines_needed"]["kv"] > 1 and "falls behind" in str(sized["doubts"])
 
@@ -181,12 +184,12 @@ def test_every_report_names_its_engines_and_its_guesses(mode: str) -> None:
     line = f"{lengths(10, 100, 1_000, 5)} {mode}"
     text, guessed = cairn(f"replay {line} --html page"), report(line)
     page = Path("page").read_text()
-    assert guessed["is_example"] and "llama-70b-8gpu" in guessed["fleet"]["hardware"]
+    assert guessed["is_example"] and "llama-70b-bf16-8xh100" in guessed["fleet"]["hardware"]
     assert all(word in str(guessed["doubts"]) for word in ("--timing", "--capacity-tokens", "share a prefix"))
     # Only a plan has its choices before the assumptions.
     is_plan = mode == f"--advise {TARGETS}"
     for shown in (text, html.unescape(page if is_plan else page[: page.index("<table")])):
-        assert all(words in shown for words in ["llama-70b-8gpu", *guessed["doubts"]])
+        assert all(words in shown for words in ["llama-70b-bf16-8xh100", *guessed["doubts"]])
         assert ("only an example" in shown) == (TARGETS in mode)
     assert "<pre" not in page and "oracle" not in page and ("goal: 90 %" in page) == (TARGETS in mode)
     named = cairn(f"replay {lengths(210, 1_500, 600, 2)} {mode} --timing {PROFILE}")
@@ -195,7 +198,7 @@ def test_every_report_names_its_engines_and_its_guesses(mode: str) -> None:
 
 def test_recorded_fleet_applies_unless_options_differ() -> None:
     trace = documents()
-    same = f"--timing {PROFILE} --engines 3 --routers 2 --capacity-tokens 20000 --max-num-seqs 2 --policies kv,least-requests"
+    same = f"--timing {FIXED_COSTS} --engines 3 --routers 2 --capacity-tokens 20000 --max-num-seqs 2 --policies kv,least-requests"
     other = "--timing llama-8b-bf16-1xh100 --engines 2 --routers 1 --max-num-seqs 9 --present-policy random"
     expected, expected_other = (report(f"{trace} {options}")["runs"] for options in (same, other))
     file = recording(later_field=1)

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
+from fixtures.fixed_costs import fixed_costs
 from paced_engines import Deployment, deployment
 from paced_fleet import Fleet, Reply, tokens
 from testkit import cairn_binary
@@ -18,7 +19,7 @@ RUNS = {"recorded": ("round-robin", 3), "kv": ("kv", 3), "one-more": ("round-rob
 # TTFT and TPOT in milliseconds. Several pairs show that the result doesn't depend on a lucky one.
 TARGETS = [(800, 60), (1200, 80), (2000, 120)]
 POINTS_MAX = 5
-PROFILE = "llama-70b-bf16-8xh100"
+PROFILE = fixed_costs("llama-70b-bf16-8xh100")
 # Slow steps need little processor time.
 SLOWDOWN = 4
 CAPACITY_TOKENS = 200_000

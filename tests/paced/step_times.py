@@ -12,6 +12,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from client import get
+from fixtures.fixed_costs import fixed_costs
 from paced_engines import KINDS, Engine, deployment
 from testkit import Port, cairn_binary, wait_until
 from trainers import ARGUMENTS, TRAINERS, Rollout, groups
@@ -84,7 +85,7 @@ def main() -> None:
     parser.add_argument("--router", action="append", help="cairn, or a policy of the other router with its flags; repeat for more")
     parser.add_argument("--compare-venv", type=Path, default=Path("target/peers-venv"))
     arguments = parser.parse_args()
-    model = deployment("qwen3-32b-bf16-2xh100", capacity_tokens=CAPACITY, arguments=ARGUMENTS[arguments.engine])
+    model = deployment(fixed_costs("qwen3-32b-bf16-2xh100"), capacity_tokens=CAPACITY, arguments=ARGUMENTS[arguments.engine])
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         engines = [Engine(arguments.engine, model, f"engine-{at}", Path(folder)) for at in range(arguments.engines)]
         for engine in engines:

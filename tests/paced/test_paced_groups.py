@@ -14,12 +14,13 @@ from pathlib import Path
 
 import client
 import pytest
+from fixtures.fixed_costs import fixed_costs
 from paced_engines import MODEL, Deployment, Engine, deployment, installation, listening_addresses
 from paced_fleet import Fleet, tokens
 from pacing import Timing, Work
 from testkit import cairn_binary, wait_until
 
-PROFILE = "glm-5.2-8xb200"
+PROFILE = fixed_costs("glm-5.2-8xb200")
 RANKS, CHUNK = 2, 1024
 # A chunk of a prompt takes a second, and a step without one a hundredth.
 COSTS = {

@@ -136,7 +136,7 @@ impl Engine {
     /// Whether the engine's queue is full.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        self.model.gauges().waiting >= self.model.config().waiting_max as usize
+        self.model.queued() >= self.model.config().waiting_max as usize
     }
 
     /// The time of one rank that a call's next step uses.

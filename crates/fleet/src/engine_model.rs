@@ -14,6 +14,7 @@
 //! - Copies of equal blocks are stored and removed one by one.
 //! - At least the last token of a prompt is computed, even on a full cache hit.
 //! - When the cache is full, the youngest request is preempted.
+//! - A request takes time to reach the scheduler, which may have planned the next step already.
 //! - Prefill is chunked and batched with decodes.
 //! - Cache events are published at the end of a step.
 //! - With EAGLE or MTP, the last block of every hit is computed again.
@@ -22,6 +23,7 @@
 //! - With speculation, a step verifies drafts, and one output has all accepted tokens.
 //! - The ranks of a DP group run each step together; see [`step_together`]. A pipeline has several batches under way.
 
+mod arrivals;
 mod complete;
 mod config;
 pub mod constants;
@@ -55,6 +57,7 @@ pub use steps::step_together;
 pub use timing::{InvalidTiming, Micros, Timing};
 pub use timing_file::{InvalidTimingFile, TimingFile};
 
+use arrivals::Arrival;
 use cpu_tier::CpuTier;
 use hash::LookupMap;
 use prefill_hold::PrefillHold;
@@ -117,6 +120,7 @@ pub struct EngineModel {
     pool: BlockPool,
     cpu: Option<CpuTier>,
     sequences: LookupMap<u64, Sequence>,
+    arriving: VecDeque<Arrival>,
     waiting: VecDeque<RequestId>,
     running: Vec<RequestId>,
     loading: Vec<RequestId>,
@@ -125,10 +129,12 @@ pub struct EngineModel {
     in_flight: VecDeque<InFlight>,
     /// The batch that is about to begin.
     planned: Option<Vec<Sample>>,
-    /// When each pipeline stage finishes the batches so far. In a DP group, the first rank keeps this field and `hold`
-    /// for all.
+    /// When each pipeline stage finishes the batches so far. In a DP group, the first rank keeps this field and the next
+    /// two for all.
     stages_free: Vec<Micros>,
     hold: PrefillHold,
+    /// When the next batch was planned, if the engine schedules ahead.
+    planned_at: Option<Micros>,
     /// The empty list of an earlier step, to save allocations.
     spare_samples: Vec<Sample>,
     /// Cache events since the last published batch.
@@ -155,6 +161,7 @@ impl EngineModel {
             cpu: config.cpu.map(|cpu| CpuTier::new(cpu, config.cpu_chunk)),
             config,
             sequences: LookupMap::default(),
+            arriving: VecDeque::new(),
             waiting: VecDeque::new(),
             running: Vec::new(),
             loading: Vec::new(),
@@ -163,6 +170,7 @@ impl EngineModel {
             planned: None,
             stages_free: vec![Micros(0); config.timing.stages as usize],
             hold: PrefillHold::default(),
+            planned_at: None,
             spare_samples: Vec::new(),
             events: Vec::new(),
             counters: Counters::default(),
@@ -194,14 +202,14 @@ impl EngineModel {
         if self.sequences.contains_key(&request.id.0) {
             return Err(SubmitError::DuplicateId(request.id.0));
         }
-        if self.waiting.len() >= self.config.waiting_max as usize {
+        if self.queued() >= self.config.waiting_max as usize {
             self.counters.rejected_queue_full += 1;
             return Err(SubmitError::QueueFull(self.config.waiting_max));
         }
         let id = request.id;
         let sequence = Sequence::new(request, now, self.root, self.config.block_size as usize);
         self.sequences.insert(id.0, sequence);
-        self.waiting.push_back(id);
+        self.enqueue(now, id, prompt);
         Ok(())
     }
 
@@ -211,6 +219,7 @@ impl EngineModel {
         let Some(mut sequence) = self.sequences.remove(&id.0) else {
             return self.release_held(now, id);
         };
+        self.arriving.retain(|arrival| arrival.id != id);
         match sequence.phase {
             Phase::Waiting | Phase::Loaded => self.waiting.retain(|other| *other != id),
             Phase::Running => self.running.retain(|other| *other != id),
@@ -407,7 +416,8 @@ impl EngineModel {
         let first = self.waiting.front().and_then(|id| self.sequences.get(&id.0));
         let arrival = first.map(|sequence| sequence.arrived);
         let expiry = self.held.front().map(|held| held.until);
-        [arrival, self.next_load(), expiry].into_iter().flatten()
+        let ready = self.arriving.front().map(|arrival| arrival.ready);
+        [arrival, ready, self.next_load(), expiry].into_iter().flatten()
     }
 
     fn next_load(&self) -> Option<Micros> {

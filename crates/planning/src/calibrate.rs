@@ -61,7 +61,12 @@ pub fn run(args: CalibrateArgs) -> anyhow::Result<()> {
         outcome?;
     }
     let count = measured.samples.len();
-    let fitted = match fit(&measured.samples, Timing::llama_70b_8gpu()) {
+    // vLLM and SGLang schedule ahead by default. An idle engine doesn't show that, so no fitted cost contains the wait.
+    let unmeasured = Timing {
+        steps_ahead: 1,
+        ..Timing::llama_70b_8gpu()
+    };
+    let fitted = match fit(&measured.samples, unmeasured) {
         Err(_) if interrupt.is_requested() => {
             bail!("interrupted after {count} measurements, which are too few to separate the costs; let it run longer")
         }

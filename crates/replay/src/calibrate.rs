@@ -84,16 +84,16 @@ impl Coverage {
 /// Result of a calibration.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Calibration {
-    /// Calibration step costs. The costs of host-memory loads and transfers are not fitted, but copied from the input.
+    /// The fitted costs. The costs of host-memory loads and transfers are not fitted, but copied from the input.
     pub timing: Timing,
-    /// Seconds that a request takes outside the engine's step: HTTP, tokenization and the network.
+    /// Seconds that a request takes outside the engine's step: HTTP, tokenization and the network. Equal to `timing.request_base_s`.
     #[serde(rename = "door_s")]
     pub request_overhead_s: f64,
     /// Median relative error of the fit over all samples.
     #[serde(rename = "off_median")]
     pub median_error: f64,
     /// Share of the measured times that the costs in `timing` explain: 1 if the costs predict every sample. Time
-    /// outside the engine's steps counts as not explained, because the engine model has no such time.
+    /// outside the engine's steps counts as not explained, because such time says nothing about the GPU.
     #[serde(default)]
     pub explained: f64,
     /// Number of samples.
@@ -150,7 +150,7 @@ impl Sample {
     }
 }
 
-/// Fits the costs of computation; `rest` provides the costs of host-memory loads and transfers.
+/// Fits the costs of computation; `rest` provides what an idle engine doesn't show: loads, transfers and `steps_ahead`.
 pub fn fit(samples: &[Sample], rest: Timing) -> Result<Calibration, CalibrateError> {
     if let Some(odd) = samples.iter().find(|s| !s.seconds().is_finite() || s.seconds() <= 0.0) {
         return Err(CalibrateError::Time((odd.seconds() * 1e6) as i64));
@@ -208,6 +208,9 @@ pub fn fit(samples: &[Sample], rest: Timing) -> Result<Calibration, CalibrateErr
             prefill_pair_s,
             decode_sequence_s,
             decode_context_s,
+            request_base_s: request_overhead_s,
+            // The fit can't tell a server's time per token from the GPU's, so `prefill_token_s` has both.
+            request_token_s: 0.0,
             ..rest
         },
         request_overhead_s,
@@ -349,6 +352,22 @@ mod tests {
                 "{noisy:?}"
             );
             assert!(noisy.median_error < 0.03 && noisy.explained > 0.9);
+        }
+    }
+
+    #[test]
+    fn costs_of_a_request_count_once() {
+        let known = Profile::assumed().timing;
+        let mut samples = samples_of(&known, 0.0, 0.0);
+        for sample in &mut samples {
+            if let Sample::Prefill { tokens, seconds } = sample {
+                *seconds += known.request((*tokens).into()).as_seconds();
+            }
+        }
+        let fitted = fit(&samples, known).unwrap().timing;
+        for tokens in [100, 8_000] {
+            let ttft_s = |timing: &Timing| timing.request(tokens.into()).as_seconds() + first_token_s(timing, tokens);
+            assert!((ttft_s(&fitted) / ttft_s(&known) - 1.0).abs() < 0.001, "{fitted:?}");
         }
     }
 

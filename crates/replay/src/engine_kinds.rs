@@ -1,6 +1,6 @@
 //! The kinds of engines that a recording has found, and fleets of any size made of these kinds.
 
-use cairn_fleet::engine_model::{ModelConfig, Timing};
+use cairn_fleet::engine_model::{ModelConfig, Profile, Timing};
 use cairn_index::Role;
 use cairn_page::grouped;
 use serde::{Deserialize, Serialize};
@@ -47,7 +47,7 @@ impl EngineKind {
     /// The step costs with the number of ranks; `None` for single-rank engines with unknown costs.
     #[must_use]
     pub fn shaped_timing(&self) -> Option<Timing> {
-        let timing = self.timing.or((self.ranks > 1).then(Timing::llama_70b_8gpu))?;
+        let timing = self.timing.or((self.ranks > 1).then(|| Profile::assumed().timing))?;
         Some(Timing {
             ranks: self.ranks,
             ..timing

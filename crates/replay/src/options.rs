@@ -126,15 +126,18 @@ pub struct Options {
     pub slots_known: bool,
     /// Whether routers know which ranks step together.
     pub lockstep_known: bool,
+    /// Whether routers are told the number of pipeline stages.
+    pub stages_known: bool,
     /// Whether ranks in lockstep batch prefills, like vLLM with `--enable-prefill-hold`.
     pub prefill_hold: bool,
     /// Whether responses are streamed. If not, routers see only the end.
     pub streamed: bool,
     /// Engine model.
     pub model: Model,
-    /// Step costs of the default model. `None`: the costs that the trace describes, or else the costs of a 70B model on
-    /// eight GPUs.
+    /// Step costs of the default model. `None`: the costs that the trace describes, or else `assumed_timing`.
     pub timing: Option<Timing>,
+    /// Step costs of engines that nothing describes.
+    pub assumed_timing: Timing,
     /// Time that every response takes outside the engine's steps.
     pub request_overhead: Micros,
     /// Capacity of each rank's host-memory tier, in KV tokens; 0 for none.
@@ -215,10 +218,12 @@ impl Default for Options {
             max_num_seqs: ModelConfig::default().max_num_seqs,
             slots_known: false,
             lockstep_known: true,
+            stages_known: true,
             prefill_hold: false,
             streamed: true,
             model: Model::Default,
             timing: None,
+            assumed_timing: Timing::llama_70b_8gpu(),
             request_overhead: Micros(0),
             cpu_tokens: 0,
             engines_per_host: 1,
@@ -367,7 +372,7 @@ impl Options {
     /// Step costs of the default model.
     #[must_use]
     pub fn default_timing(&self) -> Timing {
-        self.timing.unwrap_or_else(Timing::llama_70b_8gpu)
+        self.timing.unwrap_or(self.assumed_timing)
     }
 
     /// Number of ranks in each engine.

@@ -24,9 +24,10 @@ fn profile_gives_a_replay_its_costs_and_cache_size() {
     assert_ne!(named, with(&["--timing", &file]));
     let chats = "replay --trace synthetic:chat --requests 100 --policies kv --seeds 1 --json";
     assert_eq!(
-        run(&words(chats, &["--timing", "llama-70b-8gpu"])),
-        run(&words(chats, &[]))
+        run_json(&words(chats, &["--timing", "llama-70b-bf16-8xh100"]))["runs"],
+        run_json(&words(chats, &[]))["runs"]
     );
+    assert_eq!(run_json(&words(chats, &[]))["fleet"]["capacity_tokens"], 1_338_649);
     let shown = run_json(&words("replay --show-model --json --timing", &[PROFILE]));
     assert_eq!(shown["default"], profile["timing"]);
 }
@@ -73,7 +74,8 @@ fn group_is_an_estimate_and_a_file_can_describe_it() {
         "not confirmed on GPUs"
     );
     assert!(named["is_example"] == true && named["fleet"]["ranks"] == 8);
-    let costs = r#"{"step_base_s": 0.021, "prefill_token_s": 6.1e-5, "prefill_pair_s": 1.9e-10, "decode_sequence_s": 7e-5,
+    let costs = r#"{"step_base_s": 0.021, "prefill_token_s": 7.625e-5, "prefill_pair_s": 2.375e-10, "decode_sequence_s": 7e-5,
+        "request_base_s": 0.015, "request_token_s": 2e-6, "steps_ahead": 1,
         "decode_context_s": 8.06e-9, "expert_token_s": 3.8e-6, "ranks": 8, "tokens": 1200000, "drafts": 3, "accepted": 2.99}"#;
     let folder = tempfile::tempdir().unwrap();
     let read = run_json(&words(replay, &[&write_file(&folder, "costs.json", costs)]));
@@ -160,6 +162,7 @@ fn implausible_costs_are_a_warning_unless_the_replay_would_never_end() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn up_marks_the_ranks_of_running_engines() {
     let folder = tempfile::tempdir().unwrap();
     let config = "ranks = 2\n[timing]\nprofile = \"glm-5.2-8xb200\"\n[cache]\ngpu_blocks = 4096";

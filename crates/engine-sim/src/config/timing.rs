@@ -35,7 +35,10 @@ pub struct TimingConfig {
 impl TimingConfig {
     /// The costs, once [`Config::with_file_read`] has loaded any costs file.
     pub(crate) fn costs(&self) -> Timing {
-        self.custom.unwrap_or(self.profile.timing)
+        // The default engine serves demos and tests, which slow it down to keep requests running, not to delay their arrival.
+        let is_default = self.profile == Profile::default();
+        let profile = if is_default { self.profile.bare() } else { self.profile };
+        self.custom.unwrap_or(profile.timing)
     }
 }
 

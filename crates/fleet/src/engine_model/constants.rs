@@ -24,6 +24,16 @@ pub const STEP_OVERHEAD_S: f64 = 0.0015;
 /// Sampling and bookkeeping of one sequence in one step, in seconds.
 pub const PER_SEQUENCE_S: f64 = 6e-6;
 
+/// Prefill time of a server, as a multiple of the line that is fitted to kernel times. The line follows the many small
+/// batches: the kernels of 8,192 tokens take 1.0 to 1.3 times as long for dense models, and 1.2 times for Qwen3-32B. Whole
+/// servers of that model prefill 16,000 tokens/s in the runs of GPUStack and llm-d, where the line gives 20,200.
+pub const SERVED_PREFILL_FACTOR: f64 = 1.25;
+/// Seconds that a request spends in HTTP and between vLLM's processes. In GPUStack's run of Qwen3-32B, the first token of an
+/// idle engine comes 9 to 32 ms later than the step explains, for 256 to 8,192 prompt tokens.
+pub const REQUEST_BASE_S: f64 = 0.015;
+/// Seconds for parsing and tokenizing one prompt token: the slope of the same times.
+pub const REQUEST_TOKEN_S: f64 = 2e-6;
+
 /// FLOPs per prefilled token of a model like Llama-70B (2 x 70e9 parameters), as in the reference model.
 pub const REFERENCE_FLOPS_PER_TOKEN: f64 = 1.4e11;
 /// Attention FLOPs for each (token, context token) pair, as in the reference model (4 x 80 layers x 8,192 hidden).

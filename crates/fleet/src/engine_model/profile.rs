@@ -1,6 +1,7 @@
 //! Named profiles: the costs and cache size of a model on given GPUs, with source and error.
 
 use std::str::FromStr;
+use std::sync::LazyLock;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -18,9 +19,9 @@ pub struct Profile {
     pub kv_bytes_per_token: u64,
     /// Origin of the costs of a step. The costs of loads and transfers are always calculated from bandwidths.
     pub source: &'static str,
-    /// Median relative error against measured kernel times; `None` if the costs weren't fitted to kernel times.
+    /// Median relative error of the bare costs against measured kernel times; `None` if the costs weren't fitted to kernel times.
     pub kernel_error: Option<f64>,
-    /// Median relative deviation from the TPOT of measured servers; `None` without a comparison.
+    /// Median relative deviation of the bare costs from the TPOT of measured servers; `None` without a comparison.
     pub server_error: Option<f64>,
     /// The costs.
     pub timing: Timing,
@@ -32,16 +33,44 @@ pub struct Profile {
 pub struct UnknownProfile(String);
 
 impl Profile {
-    /// All profiles; the first is the default.
+    /// All profiles; the first is the default of the simulated engine process.
     #[must_use]
     pub fn all() -> &'static [Self] {
-        &PROFILES
+        &*PROFILES
+    }
+
+    /// The profile that a replay assumes if nothing describes the engines: Llama-70B on eight H100s, with measured costs.
+    #[must_use]
+    pub fn assumed() -> Self {
+        PROFILES[ASSUMED]
+    }
+
+    /// The profile with the costs of its source alone, without what a server adds. Tests of routing use these fixed costs, so
+    /// that a correction of the profiles moves no threshold.
+    #[must_use]
+    pub fn bare(self) -> Self {
+        BARE.iter().find(|bare| bare.name == self.name).copied().unwrap_or(self)
+    }
+
+    /// Adds the costs of a server to a bare profile.
+    fn served(mut self) -> Self {
+        let timing = &mut self.timing;
+        (timing.request_base_s, timing.request_token_s) = (c::REQUEST_BASE_S, c::REQUEST_TOKEN_S);
+        timing.steps_ahead = 1;
+        // Costs from data sheets have a server's efficiency already.
+        if self.source != DATA_SHEETS {
+            // Rounding keeps the printed costs short.
+            let served = |seconds: f64| (seconds * c::SERVED_PREFILL_FACTOR * 1e15).round() / 1e15;
+            timing.prefill_token_s = served(timing.prefill_token_s);
+            timing.prefill_pair_s = served(timing.prefill_pair_s);
+        }
+        self
     }
 
     /// The names of all profiles, separated by commas.
     #[must_use]
     pub fn names() -> String {
-        PROFILES.map(|profile| profile.name).join(", ")
+        BARE.map(|profile| profile.name).join(", ")
     }
 }
 
@@ -102,7 +131,12 @@ const fn loads_of_rank(kv_bytes: u64) -> Timing {
     }
 }
 
-static PROFILES: [Profile; 12] = [
+/// The position of [`Profile::assumed`].
+const ASSUMED: usize = 5;
+
+static PROFILES: LazyLock<[Profile; 12]> = LazyLock::new(|| BARE.map(Profile::served));
+
+static BARE: [Profile; 12] = [
     Profile {
         name: "llama-8b-h100",
         capacity_tokens: None,

@@ -88,6 +88,18 @@ impl<R: AsMut<EngineModel>> Ranks<'_, R> {
 
     /// Starts a step; returns `false` if no rank has anything to compute or publish.
     fn begin(&mut self, start: Micros, outcomes: &mut [StepOutcome]) -> bool {
+        // If the batch that was planned ahead is empty, the scheduler plans again at once.
+        let ahead = self.0[0].as_mut().planned_at.take();
+        let has_begun = ahead.is_some_and(|at| self.begin_as_planned(at, start, outcomes))
+            || self.begin_as_planned(start, start, outcomes);
+        let first = self.0[0].as_mut();
+        first.planned_at = (has_begun && first.config.timing.schedules_ahead()).then_some(start);
+        has_begun
+    }
+
+    /// Like [`Self::begin`], with the requests that had reached the scheduler at `planned_at`.
+    fn begin_as_planned(&mut self, planned_at: Micros, start: Micros, outcomes: &mut [StepOutcome]) -> bool {
+        self.all().for_each(|rank| rank.receive(planned_at));
         let holds = self.0[0].as_mut().config.prefill_hold && self.holds_prefills(start);
         let timing = &self.0[0].as_mut().config.timing;
         let (base_s, expert_token_s) = (timing.step_base_s, timing.expert_token_s);

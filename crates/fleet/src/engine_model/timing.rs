@@ -16,7 +16,7 @@ const ENDLESS_S: f64 = 1e9;
 
 /// The costs of one engine in seconds, and the numbers of ranks, stages and drafts.
 ///
-/// Saved costs name the last five fields only if the engine has such a shape, so older releases can read the others.
+/// Saved costs omit the fields from `request_base_s` on if these have their defaults, so older releases can read the others.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Timing {
@@ -48,6 +48,15 @@ pub struct Timing {
     /// Per token loaded from the shared store.
     #[serde(default = "shared_load_token_s")]
     pub shared_load_token_s: f64,
+    /// Per request: HTTP, and the messages between API server and scheduler. The GPU serves other requests meanwhile.
+    #[serde(default, skip_serializing_if = "is::<0, _>")]
+    pub request_base_s: f64,
+    /// Per prompt token, cached or not: parsing and tokenization. The GPU serves other requests meanwhile.
+    #[serde(default, skip_serializing_if = "is::<0, _>")]
+    pub request_token_s: f64,
+    /// 1 if the scheduler plans each batch when the step before begins; otherwise 0. Pipelines ignore the value.
+    #[serde(default, skip_serializing_if = "is::<0, _>")]
+    pub steps_ahead: u32,
     /// Per token of any rank in a step: the time of the experts, which all ranks share.
     #[serde(default, skip_serializing_if = "is::<0, _>")]
     pub expert_token_s: f64,
@@ -136,6 +145,9 @@ impl Timing {
         transfer_token_s: 0.0,
         shared_load_base_s: 0.0,
         shared_load_token_s: 0.0,
+        request_base_s: 0.0,
+        request_token_s: 0.0,
+        steps_ahead: 0,
         expert_token_s: 0.0,
         ranks: 1,
         stages: 1,
@@ -143,7 +155,7 @@ impl Timing {
         accepted: 1.0,
     };
 
-    /// Llama-3.1-8B on one H100; the default.
+    /// The steps of Llama-3.1-8B on one H100, from data sheets; the default.
     #[must_use]
     pub const fn llama_8b_h100() -> Self {
         let flops = c::H100_FLOPS * c::PREFILL_EFFICIENCY;
@@ -164,7 +176,7 @@ impl Timing {
         }
     }
 
-    /// A 70B model on eight GPUs, with the reference model's prefill costs.
+    /// The steps of a 70B model on eight GPUs, with the reference model's prefill costs.
     #[must_use]
     pub const fn llama_70b_8gpu() -> Self {
         let bytes = c::H100_BYTES_PER_S * c::DECODE_EFFICIENCY * c::REFERENCE_GPUS;
@@ -205,6 +217,8 @@ impl Timing {
             transfer_token_s: self.transfer_token_s / speed,
             shared_load_base_s: self.shared_load_base_s / speed,
             shared_load_token_s: self.shared_load_token_s / speed,
+            request_base_s: self.request_base_s / speed,
+            request_token_s: self.request_token_s / speed,
             expert_token_s: self.expert_token_s / speed,
             ..self
         }
@@ -224,6 +238,9 @@ impl Timing {
                 ", or more drafts",
             ),
             ("expert_token_s", self.expert_token_s, 0, 1, " seconds"),
+            ("request_base_s", self.request_base_s, 0, 3_600, " seconds"),
+            ("request_token_s", self.request_token_s, 0, 1, " seconds"),
+            ("steps_ahead", self.steps_ahead.into(), 0, 1, ""),
         ];
         for (field, value, low, high, rest) in ranges {
             if !(f64::from(low)..=f64::from(high)).contains(&value) {
@@ -282,6 +299,17 @@ impl Timing {
     #[must_use]
     pub fn decode_s(&self, context: u64) -> f64 {
         self.decode_sequence_s * f64::from(1 + self.drafts) + self.decode_context_s * context as f64
+    }
+
+    /// Time that a request with a prompt of `tokens` tokens takes to reach the scheduler.
+    #[must_use]
+    pub fn request(&self, tokens: u64) -> Micros {
+        Micros::from_seconds(self.request_base_s + self.request_token_s * tokens as f64)
+    }
+
+    /// Whether a request can miss a batch that was planned ahead. That needs steps that take time.
+    pub(super) fn schedules_ahead(&self) -> bool {
+        self.steps_ahead > 0 && self.stages == 1 && self.step_base_s > 0.0
     }
 
     /// Duration of loading `tokens` tokens from host memory.

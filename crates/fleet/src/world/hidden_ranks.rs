@@ -32,8 +32,8 @@ impl World {
     /// The rank that gets a request for this worker.
     pub(super) fn balance(&self, front: usize) -> usize {
         let load = |at: &usize| {
-            let gauges = self.engines[*at].model.gauges();
-            gauges.running + WAITING_WEIGHT * gauges.waiting
+            let model = &self.engines[*at].model;
+            model.gauges().running + WAITING_WEIGHT * model.queued()
         };
         self.ranks_behind(front).min_by_key(load).unwrap_or(front)
     }

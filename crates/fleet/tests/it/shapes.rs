@@ -67,6 +67,57 @@ fn step_takes_the_time_of_the_busiest_rank_and_of_all_experts() {
 }
 
 #[test]
+fn tokenization_delays_a_request_but_not_the_gpu() {
+    let engine = config(Timing {
+        request_base_s: 0.005,
+        request_token_s: 1e-4,
+        ..TIMING
+    });
+    assert_eq!(ends_ms(engine, &[(0, 0, 100, 3)]), [15 + 40]);
+    assert_eq!(ends_ms(engine, &[(0, 0, 100, 3), (1, 0, 900, 1)]), [55, 1 + 95 + 100]);
+}
+
+#[test]
+fn arrival_misses_the_batch_that_was_planned_ahead() {
+    for ranks in [1, 2] {
+        let ends = |steps_ahead, output| {
+            let timing = Timing {
+                ranks,
+                steps_ahead,
+                ..TIMING
+            };
+            ends_ms(config(timing), &[(0, 0, 100, output), (25, ranks as usize - 1, 900, 1)])
+        };
+        assert_eq!([ends(0, 11), ends(1, 11)], [[210, 130], [210, 140]]);
+        // After the last step of a response, no batch is planned.
+        assert_eq!(ends(1, 2), [30, 130]);
+    }
+}
+
+#[test]
+fn request_that_leaves_before_the_scheduler_blocks_nobody() {
+    let mut world = World::new(&Settings::default());
+    world.add_engine(
+        config(Timing {
+            request_base_s: 0.05,
+            ..TIMING
+        }),
+        |_| (),
+    );
+    let timeout = Some(Micros::from_ms(10));
+    world.send(
+        0,
+        Request {
+            timeout,
+            ..request(0, 100, 1)
+        },
+    );
+    world.send_directly(0, request(1, 100, 1));
+    assert!(world.settles_within(Micros::from_ms(100)));
+    assert!(world.calls[0].sent.is_some() && !world.calls[0].is_served() && world.calls[1].is_served());
+}
+
+#[test]
 fn hold_lets_prefills_share_a_step() {
     let mut requests = vec![(0, 0, 16, 50); 10];
     requests.extend([(0, 1, 16, 50), (100, 0, 900, 1), (140, 1, 900, 1)]);
@@ -188,6 +239,8 @@ fn timing_file_names_its_shape_and_refuses_an_impossible_one() {
         ("accepted", json!(3.5), "accepted is 3.5; give 1 to 3, or more drafts"),
         ("ranks", json!(0), "ranks is 0; give 1 to 512"),
         ("stages", json!(0), "stages is 0; give 1 to 64"),
+        ("steps_ahead", json!(2), "steps_ahead is 2; give 0 to 1"),
+        ("request_base_s", json!(1e300), "request_base_s is 1e300; give 0 to"),
         ("tokens", json!(-1), "tokens is -1"),
         ("tokens", json!(1), "tokens is 1; give the KV tokens of one rank"),
         ("ranks", json!(-1), "ranks is -1; give a count"),

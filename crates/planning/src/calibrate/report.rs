@@ -100,10 +100,10 @@ fn row(point: &Point) -> Vec<String> {
 fn costs(fitted: &Calibration) -> anyhow::Result<Vec<Vec<String>>> {
     let mut rows = vec![vec!["cost".to_owned(), "seconds".to_owned()]];
     for (name, value) in serde_json::to_value(fitted.timing)?.as_object().into_iter().flatten() {
-        let measured = ["host_load", "transfer", "shared_load"]
+        let is_step_cost = ["host_load", "transfer", "shared_load", "request", "steps_ahead"]
             .iter()
             .all(|other| !name.starts_with(other));
-        if measured {
+        if is_step_cost {
             rows.push(vec![name.clone(), format!("{:.3e}", value.as_f64().unwrap_or(0.0))]);
         }
     }

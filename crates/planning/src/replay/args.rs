@@ -45,7 +45,7 @@ pub struct ReplayArgs {
     /// Number of engines at the start; a data-parallel (DP) group is one engine. A recorded fleet keeps its mix of kinds and roles. Default: the recorded number, or else 8.
     #[arg(long, value_name = "N")]
     pub engines: Option<u32>,
-    /// GPU cache size of each engine, or of each of its ranks, in KV tokens. Default: that in --timing, the recorded one, or else 3000000.
+    /// GPU cache size of each engine, or of each of its ranks, in KV tokens. Default: that of the profile or file in --timing, or the recorded one; 3000000 if these have none.
     #[arg(long, value_name = "TOKENS")]
     pub capacity_tokens: Option<u64>,
     /// Sequence slots of each engine, or of each of its ranks: the most requests that it runs at the same time. Default: the recorded number, or else 256.
@@ -57,6 +57,9 @@ pub struct ReplayArgs {
     /// Don't tell the routers that the ranks in --timing are a DP group, as with `lockstep = false` in the agent.
     #[arg(long)]
     hide_lockstep: bool,
+    /// Don't tell the routers the pipeline stages in --timing, as with vLLM without `stages` in the agent.
+    #[arg(long)]
+    hide_stages: bool,
     /// Let the ranks of a DP group batch their prefills, like vLLM with --enable-prefill-hold.
     #[arg(long)]
     prefill_hold: bool,
@@ -98,7 +101,7 @@ pub struct ReplayArgs {
     /// engine's slots. Default: the recorded number, or else 8192.
     #[arg(long, value_name = "TOKENS")]
     decode_step_tokens: Option<u32>,
-    /// Which requests use a prefill and a decode engine: `auto` (those for which the router expects a gain), `never` (decode
+    /// Which requests use a prefill and a decode engine: `auto` (all, but with `kv` only those that gain), `never` (decode
     /// engines serve all), or a number: those with more uncached tokens. Default: as recorded, or else auto.
     #[arg(long, value_name = "auto|never|TOKENS", requires = "prefill", value_parser = split_rule)]
     split: Option<SplitRule>,
@@ -124,7 +127,7 @@ pub struct ReplayArgs {
     #[arg(long, conflicts_with = "show_model")]
     pub list_profiles: bool,
     /// Costs of the default engine model: a profile such as llama-70b-fp8-4xh100, which also sets the cache size, or a file
-    /// written by `cairn calibrate --output` or `cairn record`. Default: TRACE.fleet.json if it exists, or else llama-70b-8gpu.
+    /// written by `cairn calibrate --output` or `cairn record`. Default: TRACE.fleet.json if it exists, or else llama-70b-bf16-8xh100.
     #[arg(long, value_name = "PROFILE|FILE")]
     pub timing: Option<PathBuf>,
     /// Tokens per engine block; default: the trace's block size, limited to 16-128 for the default model.
@@ -374,7 +377,11 @@ impl ReplayArgs {
 
     /// The engines, as described by the options or else the files.
     fn given_fleet(&self, fleet: &Fleet) -> anyhow::Result<Options> {
-        let mut options = self.described_engines(fleet.options());
+        let mut defaults = fleet.options();
+        if !matches!(self.model, ModelName::Reference) {
+            defaults.capacity_tokens = fleet.assumed_capacity_tokens().unwrap_or(defaults.capacity_tokens);
+        }
+        let mut options = self.described_engines(defaults);
         if matches!(self.model, ModelName::Reference) {
             options.engines = fleet
                 .recording()
@@ -405,6 +412,7 @@ impl ReplayArgs {
             decode_step_tokens: self.decode_step_tokens,
             slots_known: self.slots_known || defaults.slots_known,
             lockstep_known: !self.hide_lockstep,
+            stages_known: !self.hide_stages,
             prefill_hold: self.prefill_hold,
             cpu_tokens: self.cpu_tokens.unwrap_or(defaults.cpu_tokens),
             engines_per_host: self.engines_per_host.unwrap_or(defaults.engines_per_host),

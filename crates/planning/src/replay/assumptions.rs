@@ -56,6 +56,11 @@ pub struct Assumptions {
 impl Assumptions {
     pub fn new(args: &ReplayArgs, fleet: &Fleet, trace: &Trace, options: &Options, past: Option<Past>) -> Self {
         let summary = trace.summary();
+        let model = fleet
+            .recording()
+            .map(|recording| recording.fleet.model.clone())
+            .or_else(|| Some(trace.origin.models.first()?.name.clone()))
+            .filter(|name| !name.is_empty());
         let kv_bytes = args
             .kv_bytes_per_token
             .or_else(|| Some(fleet.profile()?.kv_bytes_per_token));
@@ -73,13 +78,9 @@ impl Assumptions {
             routers_have_targets: fleet.recording().is_some_and(|recording| recording.fleet.has_targets),
             knows_prefixes: summary.repeated.is_some(),
             unknowns: Vec::new(),
-            model: fleet
-                .recording()
-                .map(|recording| recording.fleet.model.clone())
-                .or_else(|| Some(trace.origin.models.first()?.name.clone()))
-                .filter(|name| !name.is_empty()),
             forecast: None,
-            live_fleet: LiveFleet::of(args, fleet, options),
+            live_fleet: LiveFleet::of(args, fleet, options, model.as_deref()),
+            model,
             past,
             fleet: json!({
                 "hardware": hardware, "engines": options.engines, "routers": options.routers,
@@ -104,7 +105,7 @@ impl Assumptions {
         this.check_past(fleet, options);
         if !is_measured {
             this.unknowns.push("the speed of your engines");
-            this.doubt("The speed of the simulated engines wasn't measured, so yours may be much faster or slower. Record your own, or name a measured profile in --timing.");
+            this.doubt("The speed of your engines wasn't measured, so they may be much faster or slower than the simulated ones. Record your own, or name a measured profile in --timing.");
         }
         if trace.origin.lacks_cached_tokens {
             this.unknowns.push("the lengths of your prompts");

@@ -103,11 +103,26 @@ impl Fleet {
         of_timing.or_else(|| self.recordings().find_map(Recording::capacity_tokens))
     }
 
+    /// The cache size of the assumed profile in tokens, if nothing describes the engines.
+    pub fn assumed_capacity_tokens(&self) -> Option<u64> {
+        let is_unknown = matches!(self.hardware, Hardware::Unknown) && self.capacity_tokens().is_none();
+        Profile::assumed().capacity_tokens.filter(|_| is_unknown)
+    }
+
     /// The options that apply unless the command line has others.
     pub fn options(&self) -> Options {
         let (defaults, recording) = (Options::default(), self.recording());
         let kinds = self.recordings().next().map(Recording::kinds).unwrap_or_default();
         let routing = recording.and_then(|recording| recording.fleet.routing);
+        let request_overhead = match &self.hardware {
+            Hardware::Recorded(recording) => Micros::from_seconds(recording.fleet.request_overhead_s),
+            Hardware::Unknown | Hardware::Profile(_) | Hardware::Calibrated(..) => defaults.request_overhead,
+        };
+        let mut assumed_timing = Profile::assumed().timing;
+        if matches!(self.hardware, Hardware::Recorded(_)) {
+            // The recorded overhead has these times.
+            (assumed_timing.request_base_s, assumed_timing.request_token_s) = (0.0, 0.0);
+        }
         Options {
             engines: recording.map_or(defaults.engines, |recording| recording.fleet.engine_count()),
             prefill: recording.map_or(0, |recording| recording.prefill(|kind| kind.engines)),
@@ -131,10 +146,8 @@ impl Fleet {
                 }
                 Hardware::Recorded(recording) => kinds.usual_timing().or(recording.fleet.timing),
             },
-            request_overhead: match &self.hardware {
-                Hardware::Recorded(recording) => Micros::from_seconds(recording.fleet.request_overhead_s),
-                Hardware::Unknown | Hardware::Profile(_) | Hardware::Calibrated(..) => defaults.request_overhead,
-            },
+            assumed_timing,
+            request_overhead,
             kinds,
             ..defaults
         }

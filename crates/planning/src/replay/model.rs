@@ -1,7 +1,7 @@
 //! `--show-model`: the constants of both engine models, with units and sources.
 
 use cairn_cli::output;
-use cairn_fleet::engine_model::{Timing, constants as c};
+use cairn_fleet::engine_model::{Profile, Timing, constants as c};
 use cairn_replay::reference_timing;
 use serde_json::json;
 
@@ -13,7 +13,7 @@ pub fn show(args: &ReplayArgs, timing: Option<Timing>) -> anyhow::Result<()> {
         None if args.trace.is_some() => args.open()?.timing,
         given => given,
     };
-    let (default, reference) = (timing.unwrap_or_else(Timing::llama_70b_8gpu), reference_timing());
+    let (default, reference) = (timing.unwrap_or(Profile::assumed().timing), reference_timing());
     let constants = constants();
     if args.json {
         let constants: serde_json::Map<String, serde_json::Value> = constants
@@ -36,7 +36,8 @@ pub fn show(args: &ReplayArgs, timing: Option<Timing>) -> anyhow::Result<()> {
          default: a scheduler step takes step_base_s, plus prefill_token_s + prefill_pair_s * context for each prefilled\n\
          token, plus decode_sequence_s + decode_context_s * context for each decoding sequence. A step prefills at most 8,192\n\
          tokens. In a DP group, only the busiest rank counts, and each token of any rank adds expert_token_s. A decoding\n\
-         sequence counts as 1 + drafts tokens and sequences, and gains `accepted` tokens in a step.\n",
+         sequence counts as 1 + drafts tokens and sequences, and gains `accepted` tokens in a step. A request reaches the\n\
+         scheduler after request_base_s + request_token_s * prompt tokens. On a busy engine, it then misses steps_ahead batches.\n",
     );
     let mut rows = vec![vec!["seconds".into(), "reference".into(), "default".into()]];
     let (reference, default) = (serde_json::to_value(reference)?, serde_json::to_value(default)?);

@@ -23,6 +23,7 @@ pub fn list(as_json: bool) {
     output::table(&rows);
     output::line(
         "\nErrors are medians: against measured kernel times, and against the time per output token of measured servers.\n\
+         Profiles add the costs of a server to these fits: slower prefills, HTTP, tokenization, and scheduling ahead.\n\
          Several ranks make each step together and speculate. Each has the KV tokens, and all are one engine.\n\
          `cairn replay --show-model --timing PROFILE` prints the costs.",
     );

@@ -21,7 +21,7 @@ fn fixed(engines: u32, profile: &str, [ttft, tpot]: [u64; 2]) -> Options {
     );
     Options {
         engines,
-        timing: Some(profile.timing),
+        timing: Some(profile.bare().timing),
         capacity_tokens: profile.capacity_tokens.unwrap(),
         block_size: 512,
         target: ttft,
@@ -57,6 +57,7 @@ fn first(name: &str, speed: f64, time: Micros) -> Trace {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn signal_is_near_the_smallest_fleet_that_meets_the_targets() {
     for (speed, profile, targets) in [
         (5.0, LLAMA, [1_000, 30]),
@@ -78,6 +79,7 @@ fn signal_is_near_the_smallest_fleet_that_meets_the_targets() {
 
 /// A day of three hours. Engines start, and the window passes, sooner than in a real one.
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn day_settles_without_oscillation_and_saves_engine_hours() {
     let options = Options {
         engine_start: Some(seconds(60)),
@@ -111,6 +113,7 @@ fn day_settles_without_oscillation_and_saves_engine_hours() {
 
 /// The same requests, with and without a scale-out after five minutes.
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn signal_never_rises_because_engines_were_added() {
     let (single, conversations) = (first("unique", 4.0, seconds(600)), day(1, seconds(3_600)));
     for (name, trace, users, engines) in [
@@ -149,6 +152,7 @@ fn target_out_of_reach_is_reported_and_needs_a_bounded_fleet() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn prefill_and_decode_engines_scale_apart() {
     let options = Options {
         prefill: 1,
@@ -206,6 +210,7 @@ fn settled_split(trace: &Trace, targets: [u64; 2], starts: &[[u32; 2]]) -> [u32;
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn ratio_of_a_split_follows_the_load_from_both_sides() {
     for (input, output, prompts_lead) in [(20_000, 100, true), (3_000, 1_500, false)] {
         let mut trace = first("unique", 1.0, seconds(60));
@@ -250,6 +255,7 @@ fn steady_and_smaller(trace: &Trace, options: &Options) -> [Run; 2] {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn running_conversations_keep_their_cache_in_a_scale_in() {
     let [steady, smaller] = steady_and_smaller(&day(1, seconds(600)), &Options::default());
     let after = (smaller.changes_s[0] / 60.0).round() as usize;

@@ -11,7 +11,7 @@ fn replay(policy: &str, engines: u32, change: impl FnOnce(&mut Options)) -> Run 
     let (first, later) = (Some(Micros::from_ms(10_000)), Some(Micros::from_ms(33)));
     let mut options = Options {
         engines,
-        timing: Some(profile.timing),
+        timing: Some(profile.bare().timing),
         capacity_tokens: 1_200_000,
         block_size: 512,
         target: first,

@@ -9,7 +9,7 @@ fn replay(policy: &str, change: impl FnOnce(&mut Options)) -> Run {
     let profile: Profile = "glm-5.2-8xb200".parse().unwrap();
     let mut options = Options {
         engines: 3,
-        timing: Some(profile.timing),
+        timing: Some(profile.bare().timing),
         capacity_tokens: 200_000,
         engine_start: Some(Micros::from_ms(1_000)),
         ..Options::default()
@@ -30,6 +30,7 @@ fn replay(policy: &str, change: impl FnOnce(&mut Options)) -> Run {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn report_and_scenarios_count_groups() {
     let shares = |scenario| replay("round-robin", |options| options.scenario = scenario).request_share;
     for scenario in [Scenario::Steady, Scenario::Cold] {

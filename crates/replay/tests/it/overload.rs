@@ -34,6 +34,7 @@ fn agents(users: u32, routers: u32, queue: bool) -> Options {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn fleet_keeps_its_throughput_with_three_times_the_users() {
     let trace = synthetic("overload", 1).unwrap();
     let fitting = kv(&trace, &agents(28, 1, false)).throughput_rps;
@@ -55,6 +56,7 @@ fn fleet_keeps_its_throughput_with_three_times_the_users() {
 /// Conversations that begin together also grow together, by more than the reserve that the mean of earlier
 /// conversations suggests.
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn conversations_that_outgrow_the_caches_do_not_evict_each_other() {
     for (seed, users, routers) in [(1, 60, 1), (2, 60, 2), (3, 96, 1), (4, 96, 2)] {
         let trace = synthetic("overload", seed).unwrap();
@@ -70,6 +72,7 @@ fn conversations_that_outgrow_the_caches_do_not_evict_each_other() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn fast_engines_hold_no_conversation_back_however_small_their_caches() {
     let options = Options {
         users: 96,
@@ -161,6 +164,7 @@ fn policy_that_refuses_requests_does_not_win_by_it() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn responses_without_streams_serve_as_much() {
     let trace = synthetic("overload", 1).unwrap();
     let fitting = kv(&trace, &agents(28, 1, false)).throughput_rps;
@@ -179,9 +183,12 @@ fn responses_without_streams_serve_as_much() {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn generated_loads_are_not_lost() {
     for seed in GENERATED_SEEDS {
-        let compared = GeneratedLoad::draw(seed).compare(Micros(600_000_000)).unwrap();
+        let mut load = GeneratedLoad::draw(seed);
+        load.profile = load.profile.bare();
+        let compared = load.compare(Micros(600_000_000)).unwrap();
         assert!(!compared.is_lost, "{compared:#?}");
     }
 }

@@ -23,7 +23,7 @@ fn run(trace: &Trace, [prefill, decode]: [u32; 2], autoscaler: Option<Autoscaler
     let options = Options {
         engines: prefill + decode,
         prefill,
-        timing: Some(profile.timing),
+        timing: Some(profile.bare().timing),
         capacity_tokens: profile.capacity_tokens.unwrap(),
         block_size: 512,
         target: ttft,

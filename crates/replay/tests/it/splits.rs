@@ -29,6 +29,7 @@ fn mean_ttft(trace: &Trace, split: SplitRule) -> f64 {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn router_beats_the_best_threshold_on_mixed_load() {
     let mut trace = synthetic("mixed", 0).unwrap();
     trace.rows.truncate(4_000);
@@ -81,7 +82,7 @@ fn attainment_on_two_networks(trace: &Trace, networks_known: bool, seed: u64) ->
     let (ttft, tpot) = (Micros::from_ms(500), Micros::from_ms(25));
     let options = Options {
         prefill: 4,
-        timing: Some("qwen3-32b-bf16-2xh100".parse::<Profile>().unwrap().timing),
+        timing: Some("qwen3-32b-bf16-2xh100".parse::<Profile>().unwrap().bare().timing),
         capacity_tokens: 300_000,
         block_size: 128,
         network: Network {
@@ -106,6 +107,7 @@ fn attainment_on_two_networks(trace: &Trace, networks_known: bool, seed: u64) ->
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn slow_link_costs_at_most_two_points_after_two_minutes() {
     for (seed, speed) in [(1, 2.0), (2, 4.0), (3, 5.0)] {
         let mut trace = synthetic("unique", seed).unwrap().faster(speed);

@@ -145,7 +145,7 @@ impl Case {
         let (ttft, tpot) = (Some(Micros::from_ms(10_000)), Some(Micros::from_ms(tpot_ms)));
         let options = Options {
             engines,
-            timing: Some(profile.timing),
+            timing: Some(profile.bare().timing),
             capacity_tokens: profile.capacity_tokens.unwrap(),
             block_size: 512,
             target: ttft,

@@ -70,7 +70,7 @@ impl DrawnFleet {
         let profile: Profile = "llama-70b-fp8-4xh100".parse().unwrap();
         let options = Options {
             engines: used + random.random_range(1..=used),
-            timing: Some(profile.timing),
+            timing: Some(profile.bare().timing),
             capacity_tokens: random.random_range(300_000..1_000_000),
             block_size: BLOCK_TOKENS as u32,
             target: ttft,
@@ -213,6 +213,7 @@ fn check(seeds: Range<u64>) {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn advice_is_right_on_a_few_drawn_rehearsals() {
     check(0..3);
 }

@@ -26,7 +26,7 @@ fn engines(engines: u32) -> Options {
         engines,
         block_size: 512,
         capacity_tokens: 300_000,
-        timing: Some("qwen3-32b-bf16-2xh100".parse::<Profile>().unwrap().timing),
+        timing: Some("qwen3-32b-bf16-2xh100".parse::<Profile>().unwrap().bare().timing),
         ..Options::default()
     }
 }

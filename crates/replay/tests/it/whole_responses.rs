@@ -24,7 +24,7 @@ fn engines(profile: &str, engines: u32) -> Options {
     let profile = Profile::all().iter().find(|known| known.name == profile).unwrap();
     Options {
         engines,
-        timing: Some(profile.timing),
+        timing: Some(profile.bare().timing),
         capacity_tokens: profile.capacity_tokens.unwrap(),
         ..Options::default()
     }
@@ -36,6 +36,7 @@ fn run(trace: &Trace, policy: &str, options: &Options) -> Run {
 
 /// The shape of llm-d's benchmark. Copies of the prefixes would fill the memory.
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn burst_with_many_prefixes_and_long_answers_makes_no_copies() {
     let (mut random, mut rows) = (SmallRng::seed_from_u64(1), Vec::new());
     for (start_ms, count, span_ms) in [(0, 750, 50_000), (200_000, 1_500, 38_000)] {
@@ -78,6 +79,7 @@ fn agents(seed: u64) -> (Trace, u64) {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn agents_that_nearly_fill_the_caches_are_served_as_by_simple_policies() {
     for (seed, profile, streamed) in [(1, "llama-8b-bf16-1xh100", true), (2, "qwen3-32b-bf16-2xh100", false)] {
         let ((trace, size), fleet) = (agents(seed), engines(profile, 4));
@@ -108,6 +110,7 @@ fn mixed_lengths() -> Trace {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn targets_halve_the_misses_and_hardly_lengthen_responses() {
     let (trace, first, later) = (mixed_lengths(), Some(Micros(10_000_000)), Some(Micros(25_000)));
     for (routers, streamed, prefill) in [(1, true, 0), (3, true, 0), (1, false, 0), (1, true, 2)] {

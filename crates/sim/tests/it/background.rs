@@ -13,7 +13,7 @@ fn run(routers: usize, [tokens, output]: [u32; 2], tpot_slo: Option<Micros>) -> 
         routers,
         ..Settings::default()
     });
-    let timing = "qwen3-32b-bf16-2xh100".parse::<Profile>().unwrap().timing;
+    let timing = "qwen3-32b-bf16-2xh100".parse::<Profile>().unwrap().bare().timing;
     let config = ModelConfig {
         timing,
         gpu_blocks: 18_000,
@@ -72,6 +72,7 @@ fn run(routers: usize, [tokens, output]: [u32; 2], tpot_slo: Option<Micros>) -> 
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn batch_job_leaves_interactive_responses_their_pace() {
     for (routers, shape) in [(1, [12_000, 50]), (1, [1_500, 600]), (2, [4_000, 200])] {
         let (without, with) = (run(routers, shape, None), run(routers, shape, Some(TOKEN)));

@@ -83,6 +83,8 @@ class Timing:
     base and the costs per token and per sequence. Its first and last segments continue beyond its ends.
 
     With `ranks`, the engine is a group in lockstep. With `drafts`, it speculates, and a step gives `accepted` tokens on average.
+
+    `request_base_s`, `request_token_s` and `steps_ahead` are ignored: the real server tokenizes and schedules ahead by itself.
     """
 
     def __init__(self, costs: Any) -> None:

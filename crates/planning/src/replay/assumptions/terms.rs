@@ -1,7 +1,7 @@
 //! The simulated engines, the fleet, the traffic and the SLOs in words.
 
 use cairn_cli::output::counted;
-use cairn_fleet::engine_model::{Micros, Timing};
+use cairn_fleet::engine_model::{Micros, Profile, Timing};
 use cairn_page::{grouped, percent};
 use cairn_replay::trace::{Trace, TraceSummary};
 use cairn_replay::{Model, Options, Scenario};
@@ -9,10 +9,7 @@ use cairn_replay::{Model, Options, Scenario};
 use crate::replay::args::ReplayArgs;
 use crate::replay::fleet::{Fleet, Hardware};
 
-/// The profile whose costs apply if nothing names others.
-const DEFAULT_PROFILE: &str = "llama-70b-8gpu";
-
-/// The source of the engines' costs in words, and whether the costs were measured.
+/// The source of the engines' costs in words, and whether the costs were measured for the user's kind of engine.
 pub fn hardware(fleet: &Fleet, trace: &Trace, options: &Options) -> (String, bool) {
     if options.model == Model::Reference {
         return (
@@ -32,7 +29,7 @@ pub fn hardware(fleet: &Fleet, trace: &Trace, options: &Options) -> (String, boo
         }
         Hardware::Recorded(_) | Hardware::Unknown => match trace.timing {
             Some(_) => (format!("with the costs that {} brings along", trace.name), false),
-            None => (format!("{DEFAULT_PROFILE}, calculated from data sheets"), false),
+            None => (format!("{}, the default profile", Profile::assumed().name), false),
         },
     }
 }

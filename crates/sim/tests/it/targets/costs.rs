@@ -54,7 +54,7 @@ fn target_causes_no_refusal() {
 fn peak(engines: usize, per_s: f64, routers: usize, token_ms: u64) -> Run {
     let profile: Profile = "qwen3-32b-bf16-2xh100".parse().unwrap();
     let config = ModelConfig {
-        timing: profile.timing,
+        timing: profile.bare().timing,
         gpu_blocks: (profile.capacity_tokens.unwrap() / 16) as u32,
         ..ModelConfig::default()
     };
@@ -72,6 +72,7 @@ fn peak(engines: usize, per_s: f64, routers: usize, token_ms: u64) -> Run {
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn peak_sacrifices_no_responses() {
     let variants = [("eight engines", 8, 60.0, 1), ("four engines, two routers", 4, 30.0, 2)];
     judge(variants.map(|(name, engines, per_s, routers)| {
@@ -114,6 +115,7 @@ fn conversations(users: u32, routers: usize, queue: Option<QueueLimits>) -> (usi
 }
 
 #[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
 fn queue_keeps_the_throughput_of_conversations() {
     judge([(48, 1), (32, 1), (48, 2)].map(|(users, routers)| {
         let [on, off] = [Some(QueueLimits::default()), None].map(|queue| conversations(users, routers, queue));
