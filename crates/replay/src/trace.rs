@@ -32,6 +32,7 @@ mod spans;
 mod summary;
 pub(crate) mod synthetic;
 mod table;
+mod time_fields;
 mod unpack;
 mod values;
 mod vllm_log;

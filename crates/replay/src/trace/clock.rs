@@ -47,7 +47,7 @@ impl TimeUnit {
         }
     }
 
-    fn micros(self) -> f64 {
+    pub(super) fn micros(self) -> f64 {
         match self {
             Self::Days => 86_400e6,
             Self::Seconds => 1e6,
@@ -58,7 +58,7 @@ impl TimeUnit {
     }
 
     /// The unit in which `value` is a time between 2001 and 2286, counted from 1970; `None` if there is none.
-    fn of_unix_time(value: f64) -> Option<Self> {
+    pub(super) fn of_unix_time(value: f64) -> Option<Self> {
         let units = [
             (1e9, Self::Seconds),
             (1e12, Self::Milliseconds),
@@ -103,6 +103,17 @@ pub(super) const REQUESTS_MIN: usize = 20;
 /// Longest trace whose times are guessed to be seconds: eight days. As milliseconds, such a trace would last under 12
 /// minutes.
 const GUESSED_SECONDS_MAX: f64 = 8.0 * 86_400.0;
+/// Mean gap between requests in microseconds, above which a unit is probably too large. Milliseconds are the usual
+/// unit, so they get the longer gap.
+const GAP_US_MAX: f64 = 30e6;
+const GAP_OF_MILLISECONDS_US_MAX: f64 = 120e6;
+/// The same for a trace that would last longer than [`LONG_TRACE_US`].
+const GAP_OF_LONG_TRACE_US_MAX: f64 = 5e6;
+const LONG_TRACE_US: f64 = 180.0 * 86_400e6;
+/// With longer gaps, a format's milliseconds may as well be the microseconds of a busy service.
+const GAP_WITHOUT_DOUBT_US_MAX: f64 = 10e6;
+/// Numbers of the size of Unix times come from another clock if they would cover more than a trace may last.
+const UNIX_TRACE_US_MAX: f64 = 1_500.0 * 86_400e6;
 /// Latest start of a trace in microseconds. Half of the range is left for the duration.
 const START_MAX: u64 = u64::MAX / 2;
 
@@ -193,14 +204,28 @@ impl Clock {
         let has_fractions = numbers().any(|number| number.fract() != 0.0);
         let are_dates =
             numbers().all(|number| SERIAL_DATES.contains(&number) && number - first < 366.0) && has_fractions;
-        let (unit, is_guessed) = match (self.given.or(TimeUnit::of_unix_time(first)), self.format) {
+        let usual_span = self.span_without_outliers();
+        let unix = TimeUnit::of_unix_time(first).filter(|unit| usual_span * unit.micros() < UNIX_TRACE_US_MAX);
+        // Mooncake traces with block ids, such as recordings of an idle fleet, really have milliseconds.
+        let is_mooncake = origin.prefixes_known && self.format.is_some();
+        let is_sparse_as_ms = |gap_us_max: f64| {
+            let gap_us_max = if is_mooncake { f64::INFINITY } else { gap_us_max };
+            self.is_sparse(usual_span, TimeUnit::Milliseconds, gap_us_max)
+        };
+        let (unit, is_guessed) = match (self.given.or(unix), self.format) {
             (Some(unit), _) => (
                 unit,
                 self.given.is_none() && first * unit.micros() > UNIX_TIME_USUAL_MAX_US,
             ),
             (None, Some(unit @ TimeUnit::Seconds)) => (unit, false),
             _ if are_dates => (TimeUnit::Days, true),
-            (None, Some(unit)) if !has_fractions => (unit, false),
+            _ if is_sparse_as_ms(GAP_OF_MILLISECONDS_US_MAX) => {
+                match self.is_sparse(usual_span, TimeUnit::Microseconds, GAP_US_MAX) {
+                    true => (TimeUnit::Nanoseconds, true),
+                    false => (TimeUnit::Microseconds, true),
+                }
+            }
+            (None, Some(unit)) if !has_fractions => (unit, is_sparse_as_ms(GAP_WITHOUT_DOUBT_US_MAX)),
             _ => (self.guess(span, has_fractions), span > 0.0),
         };
         let micros = |number: f64| (number * unit.micros()).round() as u64;
@@ -210,6 +235,27 @@ impl Clock {
         }
         origin.assumed_time_unit = self.given.is_none().then_some(unit);
         origin.time_unit_is_guessed = is_guessed;
+    }
+
+    /// The span of the numbers, estimated from the median tenth, so that wrong times and long pauses don't decide the
+    /// unit. 0 for too few numbers.
+    fn span_without_outliers(&self) -> f64 {
+        if self.numbers.len() < REQUESTS_MIN {
+            return 0.0;
+        }
+        let mut numbers: Vec<f64> = self.numbers.iter().map(|(_, number)| *number).collect();
+        numbers.sort_unstable_by(f64::total_cmp);
+        let decile = |n: usize| numbers[(numbers.len() - 1) * n / 10];
+        let mut tenths: [f64; 10] = std::array::from_fn(|n| decile(n + 1) - decile(n));
+        tenths.sort_unstable_by(f64::total_cmp);
+        10.0 * tenths[5]
+    }
+
+    /// Whether a `span` in `unit` would make the trace improbably idle.
+    fn is_sparse(&self, span: f64, unit: TimeUnit, gap_us_max: f64) -> bool {
+        let span_us = span * unit.micros();
+        let gap_us = span_us / self.numbers.len() as f64;
+        gap_us > gap_us_max || (span_us > LONG_TRACE_US && gap_us > GAP_OF_LONG_TRACE_US_MAX)
     }
 
     /// Milliseconds, unless that unit would make the trace both short and improbably busy.

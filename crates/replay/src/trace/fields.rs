@@ -100,24 +100,19 @@ impl UsedFields {
                 .collect(),
         }
     }
-
-    /// An unused field that may have the arrival times.
-    pub(super) fn unused_time(&self) -> Option<&str> {
-        self.unused.iter().map(String::as_str).find(|name| is_time(name))
-    }
 }
 
-fn has_word(name: &str, words: &[&str]) -> bool {
+pub(super) fn has_word(name: &str, words: &[&str]) -> bool {
     let mut parts = name.split(|letter: char| !letter.is_alphanumeric());
     parts.any(|part| words.iter().any(|word| part.eq_ignore_ascii_case(word)))
 }
 
-fn is_time(name: &str) -> bool {
+pub(super) fn is_time(name: &str) -> bool {
     let has_part = |part: &&str| plain(name).contains(part);
     ["time", "arriv"].iter().any(has_part) || has_word(name, &["ts", "at", "date", "epoch", "start", "created"])
 }
 
-fn is_count(name: &str) -> bool {
+pub(super) fn is_count(name: &str) -> bool {
     let has_part = |part: &&str| plain(name).contains(part);
     let is_length = ["tokens", "length"].iter().any(has_part) || has_word(name, &["len", "token", "tok", "isl", "osl"]);
     is_length && !has_part(&"total")

@@ -8,6 +8,7 @@ use super::models::Models;
 use super::named_values::NamedValues;
 use super::prompt::{Prompt, PromptTokenizer, block_ids};
 use super::read::{ReadOptions, SESSIONS};
+use super::time_fields::TimeFields;
 use super::{Builder, Origin, Row, Trace, request_log, sessions};
 use cairn_fleet::engine_model::Micros;
 use cairn_numbers::mix;
@@ -42,6 +43,7 @@ pub(super) struct Reading<'a> {
     pub(super) options: &'a ReadOptions<'a>,
     pub(super) builder: Builder,
     pub(super) clock: Clock,
+    pub(super) time_fields: TimeFields,
     /// Orders requests with equal times; one entry for each request.
     ranks: Vec<u64>,
     pub(super) sessions: sessions::SessionStarts,
@@ -85,6 +87,7 @@ impl<'a> Reading<'a> {
             options,
             builder,
             clock: Clock::new(options.time_unit),
+            time_fields: TimeFields::default(),
             ranks: Vec::new(),
             sessions: sessions::SessionStarts::new(),
             block: None,
@@ -354,8 +357,14 @@ impl<'a> Reading<'a> {
     fn describe(&self, origin: &mut Origin) {
         let notes = &mut origin.notes;
         notes.extend(self.notes.iter().map(|(note, example)| format!("{note} ({example})")));
+        notes.extend(
+            origin
+                .fields
+                .as_mut()
+                .and_then(|fields| self.time_fields.review(fields)),
+        );
         if self.clock.is_made_up() {
-            let cause = match origin.fields.as_ref().and_then(|fields| fields.unused_time()) {
+            let cause = match self.time_fields.best() {
                 Some(name) => format!("no field was taken for the time (--field time={name} names one)"),
                 None => "the file has no times".into(),
             };

@@ -13,6 +13,7 @@ use super::named_values::combined;
 use super::names::{Field, field, plain};
 use super::prompt::Prompt;
 use super::reading::{Facts, Reading};
+use super::values::without_nan;
 use super::{cached, conversation, number, spans};
 
 /// Maximum depth of objects that are searched for fields.
@@ -125,6 +126,15 @@ fn read_one(line: usize, record: &Value, reading: &mut Reading<'_>) -> Result<()
     if reading.origin.fields.is_none() && found.has_prompt() && !(found.failed && found.output.is_none()) {
         reading.origin.fields = Some(found.describe(record, named, &inputs));
     }
+    if found.has_prompt() && reading.time_fields.begin_record() {
+        for (name, value) in members(record) {
+            match value {
+                Value::String(text) => reading.time_fields.add(&name, text),
+                Value::Number(number) => reading.time_fields.add(&name, &number.to_string()),
+                _ => {}
+            }
+        }
+    }
     request(line, record, &found, reading)
 }
 
@@ -231,7 +241,9 @@ fn parse_embedded(fields: &mut Map<String, Value>, depth: u32) {
         let is_json = matches!(&*value, Value::String(text) if text.starts_with(['{', '[']));
         if is_json
             && matches!(field(name), Some((Field::Container | Field::Messages | Field::Ids, _)))
-            && let Some(Ok(parsed)) = value.as_str().map(serde_json::from_str)
+            && let Some(Ok(parsed)) = value
+                .as_str()
+                .map(|text| serde_json::from_slice(&without_nan(text.as_bytes())))
         {
             *value = parsed;
         }

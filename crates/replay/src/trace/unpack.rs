@@ -115,7 +115,8 @@ fn unzip(input: Content<'_>, nesting: u32, take: &mut TakeFile<'_>) -> Result<()
             "is a spreadsheet or document; save the table as CSV",
         ));
     }
-    let names: Vec<String> = archive.file_names().map(str::to_owned).collect();
+    let names = archive.file_names().map(|name| name.map(String::from));
+    let names = names.collect::<Result<Vec<_>, _>>().map_err(broken)?;
     let traces: Vec<&String> = names.iter().filter(|name| is_trace(name)).collect();
     if traces.is_empty() {
         let problem = format!("has no file that ends in .{}", EXTENSIONS.join(", ."));

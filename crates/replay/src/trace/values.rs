@@ -29,13 +29,14 @@ impl<R: BufRead> Values<R> {
         }
         let line = self.line;
         let (mut depth, mut in_string, mut escaped) = (0u32, false, false);
+        let mut has_nan = false;
         loop {
             let part = self
                 .input
                 .fill_buf()
                 .map_err(|source| TraceError::Read { line, source })?;
             if part.is_empty() {
-                return Err(unfinished(line, &self.record));
+                return Err(unfinished(line, &without_nan(&self.record)));
             }
             let mut end = None;
             for (at, byte) in part.iter().enumerate() {
@@ -50,6 +51,7 @@ impl<R: BufRead> Values<R> {
                 }
                 match byte {
                     b'"' => in_string = true,
+                    b'N' | b'I' => has_nan = true,
                     b'{' | b'[' => depth += 1,
                     b'}' | b']' => {
                         depth -= 1;
@@ -72,6 +74,9 @@ impl<R: BufRead> Values<R> {
                 let problem = format!("is longer than {} MiB", RECORD_BYTES_MAX >> 20);
                 return Err(invalid(line, "the record", problem));
             }
+        }
+        if has_nan {
+            self.record = without_nan(&self.record);
         }
         match std::str::from_utf8(&self.record) {
             Ok(text) => Ok(Some((line, text))),
@@ -113,6 +118,24 @@ impl<R: BufRead> Values<R> {
             self.input.consume(skipped);
         }
     }
+}
+
+/// JSON with `null` in place of `NaN` and `Infinity`, which Python writes although JSON forbids them.
+pub(super) fn without_nan(mut json: &[u8]) -> Vec<u8> {
+    const WORDS: [&[u8]; 3] = [b"NaN", b"Infinity", b"-Infinity"];
+    let (mut strict, mut in_string, mut escaped) = (Vec::with_capacity(json.len()), false, false);
+    while let [byte, rest @ ..] = json {
+        if !in_string && let Some(after) = WORDS.iter().find_map(|word| json.strip_prefix(*word)) {
+            strict.extend_from_slice(b"null");
+            json = after;
+            continue;
+        }
+        in_string ^= *byte == b'"' && !escaped;
+        escaped = *byte == b'\\' && !escaped;
+        strict.push(*byte);
+        json = rest;
+    }
+    strict
 }
 
 /// Why a record has no end: the file was cut off, or a bracket or quote is wrong and the rest of the file was read as part of the record.

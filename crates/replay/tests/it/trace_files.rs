@@ -11,6 +11,7 @@ use cairn_testkit::heap;
 mod public;
 mod random;
 mod spans;
+mod time_values;
 
 use cairn_replay::trace::{PromptTokenizer, ReadOptions, TimeUnit, Trace, TraceError, read};
 use serde_json::Value;

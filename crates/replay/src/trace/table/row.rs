@@ -41,15 +41,16 @@ pub(super) fn add_row(
         reading.leave_out(spans::REASON);
         return Ok(());
     }
+    let is_missing = |cell: &str| cell.is_empty() || cell.eq_ignore_ascii_case("nan");
     // Such rows often have no numbers of tokens.
-    let has_no_output = || cell(columns.output).is_none_or(|cell| cell.is_empty() || number::count(&cell) == Ok(0));
+    let has_no_output = || cell(columns.output).is_none_or(|cell| is_missing(&cell) || number::count(&cell) == Ok(0));
     let has_failed = cell(columns.status).is_some_and(|status| is_failure(&status))
         || cell(columns.error).is_some_and(|error| names_error(&error));
     if has_failed && has_no_output() {
         reading.leave_out("that failed");
         return Ok(());
     }
-    let is_empty = |column| cell(column).is_some_and(|cell| cell.is_empty());
+    let is_empty = |column| cell(column).is_some_and(|cell| is_missing(&cell));
     if is_empty(columns.input) && is_empty(columns.output) {
         let problem = "is empty in every row; name another column with --field";
         reading.leave_incomplete(|| invalid(line, "input", columns.explain(columns.input, problem)));
@@ -59,13 +60,18 @@ pub(super) fn add_row(
         columns.parts(field, first).try_fold(None, |sum: Option<u32>, at| {
             let wrong = |problem: &str| invalid(line, name, columns.explain(Some((0, at)), problem));
             let text = cell(Some((0, at))).ok_or_else(|| wrong("is missing; complete the row, or remove it"))?;
-            if text.is_empty() && sum.is_some() {
+            if is_missing(&text) && sum.is_some() {
                 return Ok(sum);
             }
             let count = number::count(&text).map_err(|problem| wrong(&problem))?;
             Ok::<_, TraceError>(Some(count.saturating_add(sum.unwrap_or(0))))
         })
     };
+    if reading.time_fields.begin_record() {
+        for (name, cell) in columns.names.iter().zip(row) {
+            reading.time_fields.add(name, &String::from_utf8_lossy(cell));
+        }
+    }
     let wrong_time = |problem: &str| invalid(line, "time", columns.explain(columns.time, problem));
     let arrival = match (columns.time, cell(columns.time)) {
         (None, _) => Arrival::Unknown,

@@ -1,0 +1,163 @@
+//! Judges by the first records' values which field has the arrival times. Names mislead: `generation_time` and
+//! `request_time` are durations.
+
+use super::clock::{REQUESTS_MIN, TimeUnit};
+use super::date::parse_date_time;
+use super::fields::{UsedFields, has_word, is_count, is_time, shortened};
+use super::names::plain;
+use super::number;
+
+/// Limits of the sample, which takes half a megabyte at most.
+const RECORDS_MAX: usize = 1_000;
+const FIELDS_MAX: usize = 64;
+/// A longer value is no time.
+const VALUE_BYTES_MAX: usize = 64;
+/// Unix times of a sample lie within a year. Durations in nanoseconds and ids can have their size, but scatter more.
+const SPAN_S_MAX: f64 = 366.0 * 86_400.0;
+
+/// The numbers and dates of the first records, by field.
+#[derive(Default)]
+pub(super) struct TimeFields {
+    records: usize,
+    samples: Vec<Sample>,
+}
+
+struct Sample {
+    name: String,
+    /// A date is stored as Unix time in microseconds.
+    values: Vec<f64>,
+}
+
+/// What a field's values look like, the likeliest arrival times first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Shape {
+    /// Dates or Unix times.
+    Absolute,
+    /// Numbers that rise or fall through the file.
+    Ordered,
+    /// Too few values to tell.
+    Unknown,
+    /// Durations, or times in a shuffled file.
+    Scattered,
+    Constant,
+}
+
+impl TimeFields {
+    /// Counts a record, and returns whether its values are wanted.
+    pub(super) fn begin_record(&mut self) -> bool {
+        self.records += 1;
+        self.records <= RECORDS_MAX
+    }
+
+    pub(super) fn add(&mut self, name: &str, text: &str) {
+        if text.len() > VALUE_BYTES_MAX {
+            return;
+        }
+        let value = match parse_date_time(text.trim()) {
+            Some(date) => date.map(|micros| (micros - unix_epoch()) as f64),
+            None => number::time(text, false),
+        };
+        let Ok(value) = value else { return };
+        if let Some(sample) = self.samples.iter_mut().find(|sample| sample.name == name) {
+            sample
+                .values
+                .extend((sample.values.len() < RECORDS_MAX).then_some(value));
+        } else if self.samples.len() < FIELDS_MAX {
+            let (name, values) = (name.to_owned(), vec![value]);
+            self.samples.push(Sample { name, values });
+        }
+    }
+
+    /// The field that most likely has the arrival times. Of a request's start and end, the start has smaller values.
+    pub(super) fn best(&self) -> Option<String> {
+        let rank = |sample: &Sample| (sample.names_end(), sample.shape(), !is_time(&sample.name));
+        let likely = self.samples.iter().filter(|sample| sample.may_be_arrival());
+        let best = likely.min_by(|a, b| rank(a).cmp(&rank(b)).then(a.range().0.total_cmp(&b.range().0)))?;
+        shortened([best.name.as_str()].into_iter()).pop()
+    }
+
+    /// Removes durations from the unused fields that may be times. Returns a note if the field that was taken for the
+    /// time has no arrival times.
+    pub(super) fn review(&self, fields: &mut UsedFields) -> Option<String> {
+        let is_no_time = |name: &str| {
+            let sample = self.samples.iter().find(|sample| sample.name == name);
+            sample.is_some_and(|sample| sample.shape() >= Shape::Scattered && !sample.may_be_arrival())
+        };
+        fields.unused.retain(|name| is_count(name) || !is_no_time(name));
+        let used = fields.used.iter().find_map(|used| used.strip_prefix("time="));
+        let (used, best) = (used.filter(|used| is_no_time(used))?, self.best());
+        let is_constant = |sample: &Sample| sample.name == used && sample.shape() == Shape::Constant;
+        let (problem, best) = match self.samples.iter().any(is_constant) {
+            true => ("don't change", best?),
+            false => (
+                "are in no order, as durations are",
+                best.unwrap_or_else(|| "NAME".into()),
+            ),
+        };
+        Some(format!(
+            "the values of {used} {problem}; if they aren't arrival times, add --field time={best}"
+        ))
+    }
+}
+
+impl Sample {
+    fn may_be_arrival(&self) -> bool {
+        let name = self.name.as_str();
+        match self.shape() {
+            Shape::Absolute => !has_word(name, &["id", "seed", "bytes", "duration"]),
+            // Row numbers rise too, and so do the latencies of an overloaded server.
+            Shape::Ordered | Shape::Unknown => {
+                let is_duration =
+                    self.has_part(&["generation", "token", "queue", "wait", "latency", "duration", "total"]);
+                self.names_instant() || ((is_time(name) || has_word(name, &["t", "offset"])) && !is_duration)
+            }
+            Shape::Scattered => self.names_instant(),
+            Shape::Constant => false,
+        }
+    }
+
+    fn names_instant(&self) -> bool {
+        let has_verb = self.has_part(&["stamp", "arriv", "start", "launch", "submit", "created"]);
+        (has_verb || has_word(&self.name, &["ts", "at"])) && !self.has_part(&["inter"])
+    }
+
+    fn names_end(&self) -> bool {
+        self.has_part(&["finish", "complet", "updated"]) || has_word(&self.name, &["end", "ended", "endtime"])
+    }
+
+    fn has_part(&self, parts: &[&str]) -> bool {
+        let name = plain(&self.name);
+        parts.iter().any(|part| name.contains(part))
+    }
+
+    /// The smallest value and the span, in seconds for Unix times. Zeros, which logs write for no time, don't count.
+    fn range(&self) -> (f64, f64) {
+        let values = || self.values.iter().copied().filter(|value| *value != 0.0);
+        let low = values().reduce(f64::min).unwrap_or(0.0);
+        let scale = TimeUnit::of_unix_time(low).map_or(1.0, |unit| unit.micros() / 1e6);
+        (low * scale, (values().fold(low, f64::max) - low) * scale)
+    }
+
+    fn shape(&self) -> Shape {
+        let (values, (low, span)) = (&self.values, self.range());
+        // Distant records are compared, because a log in order of completion is only roughly in order of arrival.
+        let pairs = || values.iter().zip(&values[values.len() / 2..]);
+        let (rises, falls) = (
+            pairs().filter(|(a, b)| a < b).count(),
+            pairs().filter(|(a, b)| a > b).count(),
+        );
+        let has_enough = values.len() >= REQUESTS_MIN;
+        match () {
+            () if has_enough && rises + falls == 0 && span == 0.0 => Shape::Constant,
+            () if TimeUnit::of_unix_time(low).is_some() && span < SPAN_S_MAX => Shape::Absolute,
+            () if !has_enough => Shape::Unknown,
+            () if 10 * rises.min(falls) < rises + falls => Shape::Ordered,
+            () => Shape::Scattered,
+        }
+    }
+}
+
+/// The start of 1970 in the microseconds of [`parse_date_time`].
+fn unix_epoch() -> i64 {
+    parse_date_time("1970-01-01 00:00:00").and_then(Result::ok).unwrap_or(0)
+}

@@ -1,0 +1,92 @@
+//! Fields and units of times are judged by their values.
+
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
+use super::{open, rows};
+
+/// A log of 100 requests as a table and as JSON lines.
+fn logs(names: [&str; 3], values: impl Fn(f64) -> [f64; 3]) -> [String; 2] {
+    let ([a, b, c], records) = (names, || (0..100).map(|n| values(f64::from(n))));
+    let table = records().map(|[x, y, z]| format!("9,1,{x},{y},{z}"));
+    let json =
+        records().map(|[x, y, z]| format!(r#"{{"input_length":9,"output_length":1,"{a}":{x},"{b}":{y},"{c}":{z}}}"#));
+    [
+        format!(
+            "input_length,output_length,{a},{b},{c}\n{}",
+            Vec::from_iter(table).join("\n")
+        ),
+        Vec::from_iter(json).join("\n"),
+    ]
+}
+
+#[test]
+fn advice_names_arrivals_and_never_durations() {
+    for (names, start, scale, advised) in [
+        (["generation_time", "finish_time", "launch_time"], 1.7e9, 1.0, true),
+        (["gpu_time", "done", "sent"], 1.7e9, 1e9, true),
+        (["gpu_time", "end_time", "send_time"], 0.0, 1.0, true),
+        (["request_time", "done", "created_at"], 1.7e9, 1.0, true),
+        (["gpu_time", "queue_time", "row"], 0.0, 1.0, false),
+    ] {
+        for log in logs(names, |n| [(1.0 + n * 3.0 % 7.0) * scale, start + n + 5.0, start + n]) {
+            let notes = open(log.as_bytes()).unwrap().origin.notes.join(" ");
+            let advice = notes
+                .split_once("--field time=")
+                .and_then(|(_, rest)| rest.split(' ').next());
+            assert_eq!(advice, advised.then_some(names[2]), "{names:?}: {notes}");
+        }
+    }
+}
+
+#[test]
+fn unit_follows_from_the_gaps_between_requests() {
+    for (start, step, gap_ms) in [
+        (0.0, 1.4e3, 1_400),
+        (0.0, 6e4, 60_000),
+        (0.0, 1.4e6, 1_400),
+        (0.0, 1.4e9, 1_400),
+        (0.0, 8e7, 80),
+        (2e9, 1.4e6, 1_400),
+        (1.7e9, 3_600.0, 3_600_000),
+    ] {
+        for log in logs(["timestamp", "a", "b"], |n| [start + n * step, 0.0, 0.0]) {
+            let trace = open(log.as_bytes()).unwrap();
+            assert_eq!(rows(&trace)[1].0, gap_ms, "{start} {step}");
+            assert!(trace.origin.time_unit_is_guessed || step < 1e4, "{start} {step}");
+        }
+    }
+}
+
+#[test]
+fn nan_and_infinity_are_missing_values() {
+    for log in [
+        r#"{"ts":0,"input":9,"output":1,"cost":NaN,"range":[-Infinity,Infinity],"model":"\"NaN"}"#,
+        r#"{"timestamp":0,"input_length":9,"output_length":1,"cost":NaN,"model":"\"NaN"}"#,
+        r#"{"ts":0,"usage":"{\"input\":9,\"output\":1,\"cost\":NaN}","model":"\"NaN"} {"ts":1,"input":NaN}"#,
+        "ts,input,output,model\n0,9,1,\"\"\"NaN\"\n1,NaN,NaN,",
+    ] {
+        let trace = open(log.as_bytes()).unwrap();
+        assert_eq!(
+            (rows(&trace), &*trace.origin.models[0].name),
+            (vec![(0, 9, 1)], "\"NaN"),
+            "{log}"
+        );
+    }
+}
+
+#[test]
+fn random_strings_next_to_nan_are_unchanged() {
+    const PARTS: [&str; 6] = ["NaN", "-Infinity", "\"", "\\", "é", "}"];
+    for seed in 0..300 {
+        let mut random = SmallRng::seed_from_u64(seed);
+        let name: String = (0..4).map(|_| PARTS[random.random_range(0..PARTS.len())]).collect();
+        let text = serde_json::Value::from(name.as_str());
+        let log = format!(r#"{{"a":NaN,"model":{text},"b":[{text},Infinity],"ts":0,"input":9,"output":1}}"#);
+        assert_eq!(
+            *open(log.as_bytes()).unwrap().origin.models[0].name,
+            *name,
+            "seed {seed}"
+        );
+    }
+}
