@@ -1,5 +1,4 @@
-# Scrapes the roles of one host, with the addresses of deploy/config. Add the other hosts to `targets`; for many hosts, docs/monitoring.md
-# has an example with a list of its own.
+# Scrapes the roles of one host, with the addresses of deploy/config. For a generated cluster, see docs/monitoring.md.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
@@ -7,9 +6,9 @@ global:
 rule_files:
   - alerts.yml
 
-# Metrics ports beyond loopback speak TLS and require the operators' token or the cluster token. Add to each job then:
+# Metrics ports beyond loopback speak TLS and require a token, best that of `metrics_token_file`. Add to each job then:
 #   scheme: https
-#   authorization: {credentials_file: /etc/cairn/operator-token}
+#   authorization: {credentials_file: /etc/cairn/metrics-token}
 #   tls_config: {ca_file: /etc/cairn/ca.pem}
 scrape_configs:
   - job_name: cairn-router

@@ -42,21 +42,25 @@ pub struct Advertiser {
     configured: String,
     /// Host and port of each configured index node.
     index: Vec<(String, u16)>,
+    /// The same with the learned members, for when the configured names no longer resolve.
+    members: Vec<(String, u16)>,
     /// This host's own addresses towards the index, once known. Empty if the whole index is on loopback.
     own: OnceCell<Vec<IpAddr>>,
 }
 
 impl Advertiser {
-    /// Takes the addresses from a valid configuration.
+    /// Takes the addresses from a valid configuration, and those of all known `members` of the index.
     #[must_use]
-    pub fn new(config: &Config) -> Self {
+    pub fn new(config: &Config, members: &[String]) -> Self {
         let address = |url: &String| {
-            let url = Url::parse(url).ok()?;
+            let scheme = if url.contains("://") { "" } else { "http://" };
+            let url = Url::parse(&[scheme, url].concat()).ok()?;
             Some((bare_host(&url)?, url.port_or_known_default()?))
         };
         Self {
             configured: config.agent.advertise.clone(),
             index: config.index.iter().filter_map(address).collect(),
+            members: members.iter().filter_map(address).collect(),
             own: OnceCell::new(),
         }
     }
@@ -76,7 +80,13 @@ impl Advertiser {
         if !self.configured.is_empty() {
             return Ok(with_host(url, &self.configured));
         }
-        let own = self.own.get_or_try_init(|| self.find_own()).await;
+        let find = || async {
+            match Self::find_own(&self.index).await {
+                Err(_) if self.members != self.index => Self::find_own(&self.members).await,
+                found => found,
+            }
+        };
+        let own = self.own.get_or_try_init(find).await;
         let own = own.map_err(|cause| AdvertiseError::NoAddress {
             url: configured.clone(),
             cause,
@@ -113,10 +123,10 @@ impl Advertiser {
 
     /// This host's addresses on the routes to the index nodes; none if all of these are on loopback. The error says why
     /// the addresses aren't known.
-    async fn find_own(&self) -> Result<Vec<IpAddr>, String> {
+    async fn find_own(nodes: &[(String, u16)]) -> Result<Vec<IpAddr>, String> {
         let mut own = Vec::new();
         let mut problem = None;
-        for (host, port) in &self.index {
+        for (host, port) in nodes {
             match lookup_host((host.as_str(), *port)).await {
                 Ok(addresses) => {
                     for address in addresses.filter(|address| !address.ip().is_loopback()) {
@@ -204,7 +214,7 @@ mod tests {
             ..Config::default()
         };
         config.agent.advertise = configured.to_owned();
-        Advertiser::new(&config)
+        Advertiser::new(&config, &config.index)
     }
 
     async fn url(advertiser: &Advertiser, engine: &str) -> String {

@@ -248,7 +248,7 @@ impl Config {
         self.validate_bound_topics()?;
         self.validate_numbers()?;
         self.security.validate()?;
-        self.security.check_bind(self.metrics.listen)?;
+        self.security.check_metrics_bind(self.metrics.listen)?;
         Ok(())
     }
 

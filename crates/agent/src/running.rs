@@ -11,6 +11,7 @@ use cairn_net::why_not_listening;
 use cairn_telemetry::{OpsGuard, OpsServer, OpsState, SharedRegistry, credential_metrics, serve_ops};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::advertise::Advertiser;
 use crate::clock::Clock;
@@ -69,6 +70,7 @@ pub struct Running {
     stop: CancellationToken,
     engines: JoinSet<()>,
     uplink: Uplink,
+    _member_sync: AbortOnDropHandle<()>,
     _ops: OpsServer,
     _data_dir: DataDir,
 }
@@ -145,7 +147,7 @@ async fn open(mut config: Config) -> Result<Running, StartError> {
         Some(kubernetes) => Some(PodWatch::start(kubernetes, &metrics)?),
         None => None,
     };
-    let nodes = Arc::new(IndexNodes::new(&config.index, credentials.clone())?);
+    let nodes = Arc::new(IndexNodes::new(&config.index, credentials.clone(), &config.data_dir)?);
     let uplink = Uplink::start(
         nodes.clone(),
         metrics.clone(),
@@ -174,8 +176,8 @@ async fn open(mut config: Config) -> Result<Running, StartError> {
         agent: agent_id.clone(),
         host,
         boot: u64::try_from(boot).unwrap_or(u64::MAX),
-        load: LoadPublisher::start(nodes),
-        advertiser: Arc::new(Advertiser::new(&config)),
+        load: LoadPublisher::start(nodes.clone()),
+        advertiser: Arc::new(Advertiser::new(&config, &nodes.addresses())),
         followers: Arc::default(),
     };
     let stop = CancellationToken::new();
@@ -220,6 +222,7 @@ async fn open(mut config: Config) -> Result<Running, StartError> {
         stop,
         engines,
         uplink,
+        _member_sync: AbortOnDropHandle::new(tokio::spawn(nodes.sync_members())),
         _ops: ops,
         _data_dir: data_dir,
     })

@@ -1,6 +1,7 @@
 //! The gRPC services of an index node.
 
 mod admin;
+mod discovery;
 mod feed;
 mod forward;
 mod ingest;
@@ -45,11 +46,13 @@ pub(crate) fn router(mut server: tonic::transport::Server, node: Arc<Node>, cred
     let feed = v1::feed_server::FeedServer::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let soft = v1::soft_server::SoftServer::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let raft = v1::raft_server::RaftServer::new(service.clone()).max_decoding_message_size(RAFT_BYTES_MAX);
+    let discovery = v1::discovery_server::DiscoveryServer::new(service.clone());
     let admin = v1::admin_server::AdminServer::new(service);
     server
         .add_service(credentials.guard(ingest))
         .add_service(credentials.guard(feed))
         .add_service(credentials.guard(soft))
+        .add_service(credentials.guard(discovery))
         .add_service(credentials.guard(raft))
         .add_service(credentials.guard(admin))
 }

@@ -1,10 +1,11 @@
 //! Networking code that all roles share.
 //!
 //! [`security`] has tokens and TLS for all ports. [`http`] and [`redis`] are the clients for these protocols.
-//! [`HeldPort`] reserves a port for a process that isn't running.
+//! [`HeldPort`] reserves a port for a process that isn't running. [`IndexMembers`] lists the index nodes to call.
 
 mod cause;
 pub mod http;
+mod index_members;
 pub mod kubernetes;
 mod port;
 pub mod redis;
@@ -13,5 +14,6 @@ mod socket;
 pub mod tls;
 
 pub use cause::{cause_of, cause_text, innermost, is_from_http_server, why_not_listening};
+pub use index_members::{IndexMembers, NotSaved};
 pub use port::HeldPort;
 pub use socket::{Socket, within};

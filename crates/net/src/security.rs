@@ -68,6 +68,9 @@ pub struct Security {
     /// File with the operators' token, for operator commands and for the metrics port, which also accepts the cluster token.
     #[schemars(example = "/etc/cairn/operator-token")]
     pub operator_token_file: Option<PathBuf>,
+    /// File with a token for Prometheus, which admits only the metrics port and a router's `/metrics`.
+    #[schemars(example = "/etc/cairn/metrics-token")]
+    pub metrics_token_file: Option<PathBuf>,
     /// PEM certificate chain of this host, for its ports and for servers that require a client certificate.
     #[schemars(example = "/etc/cairn/tls.pem")]
     pub tls_cert_file: Option<PathBuf>,
@@ -185,7 +188,15 @@ impl Security {
     /// # Errors
     /// [`SecurityError::OpenPort`], with the missing settings.
     pub fn check_bind(&self, address: std::net::SocketAddr) -> Result<(), SecurityError> {
-        rule::check_bind(self, address)
+        rule::check_bind(self, address, |caller| caller != Caller::Scraper)
+    }
+
+    /// Like [`Security::check_bind`] for a metrics port, the only port that the metrics token alone protects.
+    ///
+    /// # Errors
+    /// [`SecurityError::OpenPort`], with the missing settings.
+    pub fn check_metrics_bind(&self, address: std::net::SocketAddr) -> Result<(), SecurityError> {
+        rule::check_bind(self, address, |_| true)
     }
 
     /// Checks that the settings are consistent, without reading the files.

@@ -156,7 +156,7 @@ impl Config {
             ));
         }
         self.security.validate()?;
-        self.security.check_bind(self.metrics.listen)?;
+        self.security.check_metrics_bind(self.metrics.listen)?;
         Ok(())
     }
 

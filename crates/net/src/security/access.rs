@@ -151,15 +151,17 @@ mod tests {
             agent_token_file: file("agent"),
             router_token_file: file("router"),
             operator_token_file: file("operator"),
+            metrics_token_file: file("metrics"),
             ..Security::default()
         };
         let credentials = security.load().unwrap();
-        let services = ["Ingest", "Soft", "Feed", "Admin", "Raft", "AddedLater"];
+        let services = ["Ingest", "Soft", "Feed", "Admin", "Raft", "Discovery", "AddedLater"];
         for (token, allowed) in [
             ("cluster", &services[..]),
-            ("agent", &["Ingest", "Soft"]),
-            ("router", &["Soft", "Feed"]),
+            ("agent", &["Ingest", "Soft", "Discovery"]),
+            ("router", &["Soft", "Feed", "Discovery"]),
             ("operator", &["Feed", "Admin"]),
+            ("metrics", &[]),
         ] {
             for service in services {
                 let path = format!("/cairn.v1.{service}/Call");
@@ -169,7 +171,10 @@ mod tests {
                     assert_eq!(status.code(), tonic::Code::PermissionDenied);
                     let message = status.message();
                     assert!(message.contains(&format!("{service}.Call")), "{message}");
-                    assert!(message.contains(&format!("{token}s' token")), "{message}");
+                    assert!(
+                        message.replace("s' ", " ").contains(&format!("{token} token")),
+                        "{message}"
+                    );
                     assert!(message.contains("cluster_token_file"), "{message}");
                 }
             }

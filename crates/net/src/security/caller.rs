@@ -11,13 +11,21 @@ pub enum Caller {
     Agent,
     /// Routers.
     Router,
-    /// Operator commands and Prometheus.
+    /// Operator commands.
     Operator,
+    /// Prometheus, which may only read metrics.
+    Scraper,
 }
 
 impl Caller {
     /// All callers. The caller with all rights is first.
-    pub(super) const ALL: [Self; 4] = [Self::IndexNode, Self::Agent, Self::Router, Self::Operator];
+    pub(super) const ALL: [Self; 5] = [
+        Self::IndexNode,
+        Self::Agent,
+        Self::Router,
+        Self::Operator,
+        Self::Scraper,
+    ];
 
     /// The setting that names the caller's token file.
     #[must_use]
@@ -27,6 +35,7 @@ impl Caller {
             Self::Agent => "agent_token_file",
             Self::Router => "router_token_file",
             Self::Operator => "operator_token_file",
+            Self::Scraper => "metrics_token_file",
         }
     }
 
@@ -37,6 +46,7 @@ impl Caller {
             Self::Agent => "agents' token",
             Self::Router => "routers' token",
             Self::Operator => "operators' token",
+            Self::Scraper => "metrics token",
         }
     }
 
@@ -44,9 +54,10 @@ impl Caller {
     pub(super) fn may_use(self, service: &str) -> bool {
         match self {
             Self::IndexNode => true,
-            Self::Agent => matches!(service, "Ingest" | "Soft"),
-            Self::Router => matches!(service, "Feed" | "Soft"),
+            Self::Agent => matches!(service, "Ingest" | "Soft" | "Discovery"),
+            Self::Router => matches!(service, "Feed" | "Soft" | "Discovery"),
             Self::Operator => matches!(service, "Admin" | "Feed"),
+            Self::Scraper => false,
         }
     }
 
@@ -66,7 +77,7 @@ impl Caller {
             }
             Self::Agent if given(Self::Router) => return unused("router_token_file", "agents", "agent_token_file"),
             Self::Router if given(Self::Agent) => return unused("agent_token_file", "routers", "router_token_file"),
-            Self::Agent | Self::Router | Self::Operator => {}
+            Self::Agent | Self::Router | Self::Operator | Self::Scraper => {}
         }
         if self != Self::Router && security.tls_client_ca_file.is_some() {
             let instead = "tls_require_client_cert with tls_ca_file";
@@ -83,6 +94,7 @@ impl Security {
             Caller::Agent => self.agent_token_file.as_deref(),
             Caller::Router => self.router_token_file.as_deref(),
             Caller::Operator => self.operator_token_file.as_deref(),
+            Caller::Scraper => self.metrics_token_file.as_deref(),
         }
     }
 }

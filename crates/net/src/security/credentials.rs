@@ -54,7 +54,7 @@ pub(super) struct SecurityFiles {
 /// What the last valid files contained.
 pub(super) struct Loaded {
     /// In the order of [`Caller::ALL`].
-    pub(super) tokens: [Option<Tokens>; 4],
+    pub(super) tokens: [Option<Tokens>; Caller::ALL.len()],
     /// The `authorization` header that this process sends.
     pub(super) header: Option<MetadataValue<Ascii>>,
     pub(super) tls: Tls,
@@ -81,7 +81,7 @@ impl CredentialFiles for SecurityFiles {
 
 impl Loaded {
     fn new(security: &Security, caller: Caller, files: &Files, is_start: bool) -> Result<Self, SecurityError> {
-        let mut tokens = [const { None }; 4];
+        let mut tokens = [const { None }; Caller::ALL.len()];
         for ((parsed, content), of) in tokens.iter_mut().zip(&files.tokens).zip(Caller::ALL) {
             if let (Some(path), Some(content)) = (security.token_file(of), content) {
                 *parsed = Some(Tokens::parse(of, path, content)?);
@@ -109,7 +109,7 @@ impl Loaded {
 }
 
 /// A token in two files would give the callers of one the rights of the other.
-fn check_distinct(tokens: &[Option<Tokens>; 4]) -> Result<(), SecurityError> {
+fn check_distinct(tokens: &[Option<Tokens>; Caller::ALL.len()]) -> Result<(), SecurityError> {
     for (at, setting) in Caller::ALL.iter().enumerate() {
         for (before, other) in Caller::ALL[..at].iter().enumerate() {
             if let (Some(one), Some(two)) = (&tokens[at], &tokens[before])

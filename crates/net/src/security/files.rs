@@ -6,7 +6,7 @@ use super::{Caller, Security, SecurityError, read_file};
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct Files {
     /// In the order of [`Caller::ALL`].
-    pub(super) tokens: [Option<Vec<u8>>; 4],
+    pub(super) tokens: [Option<Vec<u8>>; Caller::ALL.len()],
     pub(super) cert: Option<Vec<u8>>,
     pub(super) key: Option<Vec<u8>>,
     pub(super) authorities: Option<Vec<u8>>,
@@ -34,7 +34,7 @@ impl Files {
     /// [`SecurityError::Read`], or [`SecurityError::Content`] if a file is too large.
     pub(super) fn read(security: &Security) -> Result<Self, SecurityError> {
         let read = |setting, path: Option<&std::path::Path>| path.map(|path| read_file(setting, path)).transpose();
-        let mut tokens = [const { None }; 4];
+        let mut tokens = [const { None }; Caller::ALL.len()];
         for (content, caller) in tokens.iter_mut().zip(Caller::ALL) {
             *content = read(caller.setting(), security.token_file(caller))?;
         }

@@ -29,6 +29,14 @@ impl Credentials {
         tokens.as_ref().is_some_and(|tokens| tokens.matches(sent))
     }
 
+    /// Whether `sent` is the metrics token.
+    #[must_use]
+    pub fn is_metrics_token(&self, sent: &[u8]) -> bool {
+        let loaded = self.loaded();
+        let tokens = &loaded.tokens[Caller::Scraper as usize];
+        tokens.as_ref().is_some_and(|tokens| tokens.matches(sent))
+    }
+
     /// Whether `sent` is the cluster token.
     #[must_use]
     pub fn is_cluster_token(&self, sent: &[u8]) -> bool {
@@ -54,6 +62,13 @@ impl Credentials {
         }
     }
 
+    /// Like [`Credentials::admits_operator`], also for the metrics token.
+    fn admits_scraper(&self, authorization: Option<&[u8]>) -> Option<bool> {
+        let sent = authorization.and_then(bearer).unwrap_or_default();
+        self.admits(Caller::Operator, sent)
+            .max(self.admits(Caller::Scraper, sent))
+    }
+
     /// TLS and token check for a metrics port on `address`; `None` on loopback.
     ///
     /// # Errors
@@ -63,10 +78,12 @@ impl Credentials {
             return Ok(None);
         }
         let first = self.loaded().tls.server.as_ref().map(|server| server.metrics.clone());
-        let (Some(first), Some(_)) = (first, self.admits_operator(None)) else {
+        let (Some(first), Some(_)) = (first, self.admits_scraper(None)) else {
             return Err(SecurityError::OpenPort {
                 address: address.to_string(),
-                missing: "operator_token_file or cluster_token_file, tls_cert_file and tls_key_file".to_owned(),
+                missing:
+                    "metrics_token_file, operator_token_file or cluster_token_file, tls_cert_file and tls_key_file"
+                        .to_owned(),
             });
         };
         let (for_tls, for_token) = (self.clone(), self.clone());
@@ -79,11 +96,11 @@ impl Credentials {
             if requires_cert && !has_cert {
                 return Err("send a client certificate that an authority in tls_ca_file signed");
             }
-            match for_token.admits_operator(authorization) {
+            match for_token.admits_scraper(authorization) {
                 Some(true) => Ok(()),
-                Some(false) | None => {
-                    Err("send the operator token or the cluster token as `Authorization: Bearer TOKEN`")
-                }
+                Some(false) | None => Err(
+                    "send the metrics token, the operator token or the cluster token as `Authorization: Bearer TOKEN`",
+                ),
             }
         };
         Ok(Some((Box::new(tls), Box::new(admits))))

@@ -14,11 +14,18 @@ fn missing(settings: &[(bool, &'static str)]) -> String {
     names.join(", ")
 }
 
-pub(super) fn check_bind(security: &Security, address: SocketAddr) -> Result<(), SecurityError> {
+/// `protects` says whose token is enough for the port.
+pub(super) fn check_bind(
+    security: &Security,
+    address: SocketAddr,
+    protects: fn(Caller) -> bool,
+) -> Result<(), SecurityError> {
     if is_loopback(address.ip()) {
         return Ok(());
     }
-    let has_token = Caller::ALL.iter().any(|caller| security.token_file(*caller).is_some());
+    let has_token = Caller::ALL
+        .iter()
+        .any(|caller| protects(*caller) && security.token_file(*caller).is_some());
     let missing = missing(&[
         (has_token, "cluster_token_file"),
         (security.tls_cert_file.is_some(), "tls_cert_file"),

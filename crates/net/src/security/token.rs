@@ -45,7 +45,7 @@ impl Tokens {
             // Routers have always accepted an operator token with any bytes that fit into an HTTP header.
             let fits = |byte: &u8| match caller {
                 Caller::Operator => !byte.is_ascii_control() || *byte == b'\t',
-                Caller::IndexNode | Caller::Agent | Caller::Router => byte.is_ascii_graphic(),
+                Caller::IndexNode | Caller::Agent | Caller::Router | Caller::Scraper => byte.is_ascii_graphic(),
             };
             if !token.iter().all(fits) {
                 return Err(problem(

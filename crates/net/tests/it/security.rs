@@ -153,6 +153,10 @@ fn only_addresses_outside_loopback_need_token_and_tls() {
             "{message}"
         );
         full().security.check_bind(address.parse().unwrap()).unwrap();
+        let mut scraped = full().security.clone();
+        scraped.metrics_token_file = scraped.cluster_token_file.take();
+        scraped.check_metrics_bind(address.parse().unwrap()).unwrap();
+        scraped.check_bind(address.parse().unwrap()).unwrap_err();
     }
 }
 

@@ -43,6 +43,11 @@ impl OperatorAuth {
         self.credentials.admits_operator(None).is_some()
     }
 
+    /// Whether a request may read `/metrics`.
+    pub(crate) fn allows_scrape(&self, headers: &HeaderMap, peer: SocketAddr) -> bool {
+        bearer_token(headers).is_some_and(|sent| self.credentials.is_metrics_token(sent)) || self.allows(headers, peer)
+    }
+
     /// Whether a request comes from an operator.
     pub(crate) fn allows(&self, headers: &HeaderMap, peer: SocketAddr) -> bool {
         let own = headers.get(OPERATOR_HEADER).map(|v| v.as_bytes());

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use cairn_blocks::BlockKey;
 use cairn_index::WorkerId;
+use cairn_net::IndexMembers;
 use cairn_net::security::Credentials;
 use cairn_proto::limits::MESSAGE_BYTES_MAX;
 use cairn_proto::v1;
@@ -107,10 +108,11 @@ impl LoadSync {
     }
 
     /// Sends this router's reservations to one of `nodes` at a time, for as long as the router runs.
-    pub(crate) async fn publish(self: Arc<Self>, nodes: Vec<String>, credentials: Credentials) {
-        let mut at = usize::try_from(rand::random::<u32>()).unwrap_or(0) % nodes.len().max(1);
+    pub(crate) async fn publish(self: Arc<Self>, nodes: Arc<IndexMembers>, credentials: Credentials) {
+        let mut at = usize::try_from(rand::random::<u32>()).unwrap_or(0) % nodes.count().max(1);
         loop {
-            if let Ok(channel) = credentials.client_channel(&nodes[at]) {
+            let node = nodes.nth(at);
+            if let Ok(channel) = credentials.client_channel(&node) {
                 let mut client = SoftClient::new(channel).max_encoding_message_size(MESSAGE_BYTES_MAX);
                 let (frames, queue) = mpsc::channel(FRAMES_QUEUED_MAX);
                 let call = client.publish(ReceiverStream::new(queue));
@@ -118,7 +120,7 @@ impl LoadSync {
                     ended = call => {
                         if let Err(status) = ended {
                             tracing::debug!(
-                                node = nodes[at],
+                                node,
                                 reason = status.message(),
                                 "publishing reservations failed; trying the next index node"
                             );
@@ -127,7 +129,7 @@ impl LoadSync {
                     () = self.make_frames(frames) => {}
                 }
             }
-            at = (at + 1) % nodes.len();
+            at = (at + 1) % nodes.count();
             tokio::time::sleep(FRAME_REPEAT).await;
         }
     }

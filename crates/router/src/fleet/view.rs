@@ -5,14 +5,16 @@
 //! snapshot or leaves the node, and so never applies entries of one history to the state of another (ADR 11). If no
 //! node is reachable, the view keeps the last state and reports the outage.
 
+mod member_sync;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use cairn_index::{FeatureLevel, IndexState, LogIndex, Registry, codec};
-use cairn_net::cause_of;
 use cairn_net::security::{AuthChannel, Credentials};
+use cairn_net::{IndexMembers, cause_of};
 use cairn_proto::limits::MESSAGE_BYTES_MAX;
 use cairn_proto::v1;
 use cairn_proto::v1::feed_client::FeedClient;
@@ -278,7 +280,7 @@ pub(crate) struct FeedSubscriber {
     /// The view.
     pub view: Arc<View>,
     /// Addresses of the index nodes.
-    pub nodes: Vec<String>,
+    pub nodes: Arc<IndexMembers>,
     /// Credentials for the nodes.
     pub credentials: Credentials,
     /// This router's name.
@@ -294,7 +296,14 @@ pub(crate) struct FeedSubscriber {
 impl FeedSubscriber {
     /// Runs as long as the router.
     pub(crate) async fn run(self) {
-        let mut at = usize::try_from(rand::random::<u32>()).unwrap_or(0) % self.nodes.len().max(1);
+        tokio::join!(
+            self.follow(),
+            member_sync::run(&self.view, &self.nodes, &self.credentials)
+        );
+    }
+
+    async fn follow(&self) {
+        let mut at = usize::try_from(rand::random::<u32>()).unwrap_or(0) % self.nodes.count().max(1);
         // Consecutive feeds that brought no progress.
         let mut failures: u32 = 0;
         // When all nodes were last found stale.
@@ -302,29 +311,30 @@ impl FeedSubscriber {
         loop {
             let before = self.view.applied();
             let may_leave_stale = all_stale.is_none_or(|since| since.elapsed() > STALE_PAUSE);
-            let error = self.subscribe(&self.nodes[at], may_leave_stale).await;
-            if failures < LOGGED_ROUNDS * self.nodes.len() as u32 {
-                tracing::info!(node = self.nodes[at], reason = %error, "switching to the next index node");
+            let node = self.nodes.nth(at);
+            let error = self.subscribe(&node, may_leave_stale).await;
+            if failures < LOGGED_ROUNDS * self.nodes.count() as u32 {
+                tracing::info!(node, reason = %error, "switching to the next index node");
             } else {
-                tracing::debug!(node = self.nodes[at], reason = %error, "switching to the next index node");
+                tracing::debug!(node, reason = %error, "switching to the next index node");
             }
             self.metrics
                 .view_switches
                 .get_or_create(&Reason { reason: error.label() })
                 .inc();
             self.view.node.lock().clear();
-            if !matches!(error, FeedError::Stale(_)) || self.nodes.len() == 1 {
+            if !matches!(error, FeedError::Stale(_)) || self.nodes.count() == 1 {
                 self.view.set_state(self.view.state_without_feed(), &*self.sink);
             }
-            at = (at + 1) % self.nodes.len();
+            at = (at + 1) % self.nodes.count();
             let progressed = self.view.applied() != before;
             failures = if progressed { 0 } else { failures + 1 };
-            if matches!(error, FeedError::Stale(_)) && failures as usize >= self.nodes.len() {
+            if matches!(error, FeedError::Stale(_)) && failures as usize >= self.nodes.count() {
                 all_stale = Some(Instant::now());
             }
             // The other nodes are tried immediately. After each round in which all failed, the pause doubles.
-            let round = failures as usize / self.nodes.len();
-            if failures == LOGGED_ROUNDS * self.nodes.len() as u32 {
+            let round = failures as usize / self.nodes.count();
+            if failures == LOGGED_ROUNDS * self.nodes.count() as u32 {
                 tracing::warn!(
                     reason = %error,
                     "no index node can be used; routing continues with what this router knows, and it keeps trying"
@@ -385,7 +395,7 @@ impl FeedSubscriber {
                 if snapshot.is_empty() && self.view.applied() > 0 {
                     self.view.set_state(ViewState::Current, &*self.sink);
                 }
-            } else if self.nodes.len() > 1 && (may_leave_stale || subscribed.elapsed() > STALE_PAUSE) {
+            } else if self.nodes.count() > 1 && (may_leave_stale || subscribed.elapsed() > STALE_PAUSE) {
                 return FeedError::Stale(frame.quorum_age_ms);
             } else {
                 self.view.set_state(self.view.state_without_feed(), &*self.sink);
