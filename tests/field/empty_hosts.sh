@@ -35,17 +35,40 @@ install_package() {
     systemd-sysusers "$CAIRN_DEPLOY/systemd/cairn.sysusers"
 }
 
-# Starts a unit's command as its user, unless it runs.
-enable_unit() {
-    [ "$1 $2" = "enable --now" ]
+# Starts a unit's command as its user, unless it runs. The unit vllm runs the commands in ~/vllm.sh.
+start_unit() {
+    [ ! -e "/var/lib/$1.pid" ] || return 0
     setting() { sed -n "s/^$1=//p" "$CAIRN_DEPLOY/systemd/$2.service" "$CAIRN_DEPLOY/systemd/cairn-.service.d/common.conf"; }
-    local user state command
-    user=$(setting User "$3")
-    state=/var/lib/$(setting StateDirectory "$3")
-    read -ra command <<<"$(setting ExecStart "$3")"
-    [ ! -d "$state" ] || return 0
-    install -d -o "$user" -m "$(setting StateDirectoryMode "$3")" "$state"
-    env -C / setpriv --reuid "$user" --regid "$user" --init-groups "${command[@]}" </dev/null >"$LOGS/$(hostname)-$3.log" 2>&1 &
+    local user command=(bash vllm.sh)
+    if [ "$1" != vllm ]; then
+        user=$(setting User "$1")
+        install -d -o "$user" -m "$(setting StateDirectoryMode "$1")" "/var/lib/$(setting StateDirectory "$1")"
+        read -ra command <<<"env -C / setpriv --reuid $user --regid $user --init-groups $(setting ExecStart "$1")"
+    fi
+    # All processes of the unit inherit the lock.
+    setsid flock "/var/lib/$1.lock" "${command[@]}" </dev/null >>"$LOGS/$(hostname)-$1.log" 2>&1 &
+    echo $! >"/var/lib/$1.pid"
+}
+
+# Sends a signal to a unit's processes, and waits for their end.
+stop_unit() {
+    kill -s "$2" -- "-$(cat "/var/lib/$1.pid")"
+    flock "/var/lib/$1.lock" rm "/var/lib/$1.pid"
+}
+
+control_units() {
+    for unit in "${@:2}"; do
+        case $1 in
+        enable) [ "$unit" = --now ] || start_unit "$3" ;;
+        try-restart) [ ! -e "/var/lib/$unit.pid" ] || control_units restart "$unit" ;;
+        restart)
+            stop_unit "$unit" TERM
+            start_unit "$unit"
+            ;;
+        kill) stop_unit "$unit" KILL ;;
+        *) return 1 ;;
+        esac
+    done
 }
 
 # Runs a simulated engine with vLLM's defaults for the flags that are missing.
@@ -79,6 +102,6 @@ scp)
     ;;
 sudo) "$@" ;;
 apt) install_package "$@" ;;
-systemctl) enable_unit "$@" ;;
+systemctl) control_units "$@" ;;
 vllm) serve "$@" ;;
 esac

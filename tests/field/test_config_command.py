@@ -3,13 +3,14 @@
 import json
 import shutil
 import subprocess
+import tomllib
 
 import pytest
 from testkit import HANG_SECONDS, cairn_binary
 
 
 def attempt(folder, line):
-    command = [cairn_binary(), "config", *line.split(), "--json", "--dir", folder]
+    command = [cairn_binary(), "config", *line.split(" "), "--json", "--dir", folder]
     return subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS, umask=0, check=False)
 
 
@@ -86,6 +87,10 @@ def test_invalid_arguments_are_explained_and_write_nothing(folder):
         ("127.0.0.1", "can't reach"),
         ("0.0.0.0", "can't reach"),
         ("Localhost", "can't reach"),
+        ("missing.txt", "looks like a file"),
+        ("hostfile", "looks like a file"),
+        ("a # new", "starts a comment"),
+        ("a --index-hosts ,", "--index-hosts is empty"),
         ("a --engine 8000", "engine[0].url"),
         ("a --cluster=", "`cluster`"),
         ("a --engine-api-key-file missing", "cannot read missing"),
@@ -103,6 +108,8 @@ def test_existing_files_are_never_overwritten(folder):
         ("add-host a", "already"),
         ("add-host b", "move the directory away"),
         ("add-host c --roles router --engine http://c:1", "add `agent`"),
+        ("remove-host c", "isn't a host"),
+        ("remove-host a", "no other host has the role index"),
         ("renew", "tls.key of a"),
     ]:
         assert expected in error(folder, line)
@@ -113,12 +120,13 @@ def test_existing_files_are_never_overwritten(folder):
 def test_added_host_changes_only_the_lists_of_hosts(folder):
     config(folder, "generate a b c --engine http://127.0.0.1:9000")
     before = files(folder)
-    config(folder, "add-host d --roles index,agent,router")
+    config(folder, "add-host e --roles agent,router")
     assert changed(before, folder) == ["cluster.toml", "operator.env"]
+    config(folder, "add-host d --roles index,agent,router")
     after = files(folder)
     assert "node_id = 4\n" in after["hosts/d/index.toml"]
     assert 'url = "http://127.0.0.1:9000"' in after["hosts/d/agent.toml"]
-    assert "'https://a:8080,https://b:8080,https://d:8080'" in after["operator.env"]
+    assert "'https://a:8080,https://b:8080,https://e:8080,https://d:8080'" in after["operator.env"]
 
 
 def test_renewal_changes_only_the_certificates(folder):
@@ -142,3 +150,51 @@ def test_given_engine_key_is_copied(folder, tmp_path):
     (tmp_path / "key").write_text("the-key-of-running-engines\n")
     config(folder, f"generate a --engine-api-key-file {tmp_path / 'key'}")
     assert files(folder)["hosts/a/engine-key"] == "the-key-of-running-engines\n"
+
+
+def test_hosts_may_come_in_the_forms_that_people_have(tmp_path):
+    expected, file = "a index+agent+router, b agent+router", tmp_path / "hosts"
+    for n, text in enumerate(["a\r b\r", "a, b,", "a ; b", "\ufeffa\r\nb\r\n"]):
+        assert config(tmp_path / f"typed-{n}", f"generate {text}") == expected
+    for n, content in enumerate(
+        [b"a, b", "a\r\nb\r\n".encode("utf-16"), b"# GPUs\na slots=8\n\nb # new", b'sep=;\rGPU;Host name\r;"a"\rh100;b']
+    ):
+        file.write_bytes(content)
+        assert config(tmp_path / f"read-{n}", f"generate {file}") == expected
+    for text, problem in [("host\n", "no hosts"), ("name,ip\na,b", "exactly one column"), ("a,h100\nb,h200", "one host a line")]:
+        file.write_text(text)
+        assert problem in error(tmp_path / "rejected", f"generate {file}")
+
+
+def test_engine_urls_lose_the_path_of_the_api(folder):
+    config(folder, "generate a --engine http://v1/v1/,http://v1,http://v1:81/v1/chat/completions\r")
+    assert tomllib.loads(files(folder)["hosts/a/agent.toml"])["engine"] == [{"url": "http://v1"}, {"url": "http://v1:81"}]
+
+
+def test_index_lists_follow_the_hosts_and_keep_own_edits(folder):
+    config(folder, "generate a b c")
+    agent, router = folder / "hosts/b/agent.toml", folder / "hosts/b/router.toml"
+    agent.write_text(f"# mine\n{agent.read_text()}")
+    router.write_text(own := router.read_text().replace("https://c:", "https://balancer:"))
+    config(folder, "add-host d --roles index")
+    said = attempt(folder, "remove-host a").stderr
+    assert "cairn members remove 1" in said and "hosts/b/router.toml has its own list" in said
+    assert router.read_text() == own and agent.read_text().startswith("# mine\n")
+    assert tomllib.loads(agent.read_text())["index"] == [f"https://{host}:7400" for host in "bcd"]
+    after = files(folder)
+    assert [member["id"] for member in tomllib.loads(after["hosts/b/index.toml"])["initial_members"]] == [2, 3, 4]
+    assert "removed/a/tls.key" in after and not (folder / "hosts/a").exists()
+
+
+def test_id_of_a_removed_node_is_not_used_again(folder):
+    for line in ("generate a b c", "remove-host c", "add-host c --roles index"):
+        config(folder, line)
+    assert "node_id = 4\n" in files(folder)["hosts/c/index.toml"]
+
+
+def test_adding_monitoring_again_changes_nothing(folder):
+    for line in ("generate a", "add-monitoring", "add-host b --roles index,agent,router"):
+        config(folder, line)
+    before = files(folder)
+    config(folder, "add-monitoring")
+    assert files(folder) == before

@@ -1,13 +1,15 @@
 //! `cairn config`: writes the configuration, tokens and certificates of a cluster on several hosts.
 //!
-//! - `cluster` lists the hosts with roles, and `address` reads the address of a host.
-//! - `role_files` and `authority` make the content of the files.
+//! - `cluster` lists the hosts with roles, and `address` and `host_list` read their addresses.
+//! - `role_files` and `authority` make the content of the files, and `edits` changes existing ones.
 //! - `directory` reads and writes the files.
 
 mod address;
 mod authority;
 mod cluster;
 mod directory;
+mod edits;
+mod host_list;
 mod role_files;
 
 use std::path::{Path, PathBuf};
@@ -19,6 +21,7 @@ use serde_json::{Value, json};
 use address::Address;
 use cluster::{Cluster, Host, Role};
 use directory::Directory;
+use host_list::HostList;
 
 /// Arguments of `cairn config`.
 #[derive(Args, Debug)]
@@ -37,10 +40,11 @@ pub struct ConfigArgs {
 enum ConfigCommand {
     /// Write the configuration, tokens and certificates of a new cluster. The directory must not exist.
     Generate(GenerateArgs),
-    /// Write the files of one more host, with the cluster's tokens and certificate authority. Other hosts' files don't change.
+    /// Write the files of one more host, with the cluster's tokens and certificate authority. A new index node
+    /// is also listed in the other hosts' files.
     AddHost {
         /// IP address or DNS name at which the other hosts reach the new host.
-        host: Address,
+        host: HostList,
         /// The host's roles, separated by commas.
         #[arg(long, value_name = "ROLE", value_delimiter = ',', default_value = "agent")]
         roles: Vec<Role>,
@@ -48,24 +52,31 @@ enum ConfigCommand {
         #[arg(long, value_name = "URL", value_delimiter = ',')]
         engine: Vec<String>,
     },
+    /// Remove a host from all lists, and move its files to `removed`. For an index node, also run `cairn members remove`.
+    RemoveHost {
+        /// The host, as in cluster.toml.
+        host: Address,
+    },
+    /// Give all roles a token that only reads metrics, open the agents' metrics ports, and write files for Prometheus.
+    AddMonitoring,
     /// Replace the certificate of each host in the directory with one that is valid for a year. Keys don't change.
     Renew,
 }
 
 #[derive(Args, Debug)]
 struct GenerateArgs {
-    /// GPU hosts, by the IP address or DNS name at which the other hosts reach them. Each gets an agent.
-    #[arg(required = true, value_name = "HOST", value_delimiter = ',')]
-    hosts: Vec<Address>,
+    /// GPU hosts, by the IP address or DNS name at which the other hosts reach them, or a file with one a line. Each gets an agent.
+    #[arg(required = true, value_name = "HOST")]
+    hosts: Vec<HostList>,
     /// Hosts of the index nodes: 1, 3 or 5, separated by commas [default: the first three GPU hosts, or the first of fewer].
-    #[arg(long, value_name = "HOST", value_delimiter = ',')]
-    index_hosts: Vec<Address>,
+    #[arg(long, value_name = "HOST")]
+    index_hosts: Vec<HostList>,
     /// Hosts of the routers, separated by commas [default: the first two GPU hosts].
-    #[arg(long, value_name = "HOST", value_delimiter = ',')]
-    router_hosts: Vec<Address>,
+    #[arg(long, value_name = "HOST")]
+    router_hosts: Vec<HostList>,
     /// Another name or address in the routers' certificates, such as that of a load balancer; repeat for more.
-    #[arg(long, value_name = "NAME", value_delimiter = ',')]
-    router_name: Vec<Address>,
+    #[arg(long, value_name = "NAME")]
+    router_name: Vec<HostList>,
     /// URL of an engine on each GPU host; repeat for more.
     #[arg(
         long,
@@ -98,29 +109,63 @@ pub fn run(args: ConfigArgs) -> anyhow::Result<()> {
         rows.extend(hosts.map(|(host, roles, directory)| vec![host, roles.join(", "), directory]));
         output::table(&rows);
     }
-    output::note(format!(
-        "{summary}. Copy each host's directory to that host, and run its install.sh as root."
-    ));
+    output::note(summary);
     Ok(())
 }
 
-/// Returns the hosts whose files were written, and what else the user must know.
+/// Returns the hosts to show, and what else the user must know.
 fn execute(command: ConfigCommand, dir: &Path) -> anyhow::Result<(Vec<Host>, String)> {
+    const INSTALL: &str = "Copy each host's directory to that host, and run its install.sh as root.";
     match command {
         ConfigCommand::Generate(args) => {
-            let mut cluster = Cluster::new(args.cluster, args.engine, args.router_name);
-            cluster.place(&args.hosts, &args.index_hosts, &args.router_hosts)?;
+            let mut cluster = Cluster::new(
+                args.cluster,
+                args.engine,
+                HostList::join("--router-name", args.router_name)?,
+            );
+            cluster.place(
+                &HostList::join("the list of hosts", args.hosts)?,
+                &HostList::join("--index-hosts", args.index_hosts)?,
+                &HostList::join("--router-hosts", args.router_hosts)?,
+            )?;
             directory::create(dir, &cluster, args.engine_api_key_file.as_deref())?;
-            let summary = format!("{} has all secrets of the cluster; keep it private", dir.display());
+            let summary = format!(
+                "{} has all secrets of the cluster; keep it private. {INSTALL}",
+                dir.display()
+            );
             Ok((cluster.hosts, summary))
         }
         ConfigCommand::AddHost { host, roles, engine } => {
-            let added = Directory::open(dir)?.add_host(host, &roles, engine)?;
-            Ok((vec![added], "Rewrote cluster.toml and operator.env".to_owned()))
+            let mut hosts = HostList::join("the host", vec![host])?;
+            anyhow::ensure!(
+                hosts.len() == 1,
+                "the list has {} hosts; add one at a time",
+                hosts.len()
+            );
+            let added = Directory::open(dir)?.add_host(hosts.swap_remove(0), &roles, engine)?;
+            Ok((vec![added], format!("Rewrote cluster.toml and operator.env. {INSTALL}")))
+        }
+        ConfigCommand::RemoveHost { host } => {
+            let mut directory = Directory::open(dir)?;
+            let next = match directory.remove_host(&host)? {
+                Some(id) => {
+                    format!("Stop its roles, and run `cairn members remove {id}` if the index still lists the node")
+                }
+                None => "Stop its roles".to_owned(),
+            };
+            let summary = format!("Removed {host}. {next}. Its tokens and certificate stay valid.");
+            Ok((directory.into_hosts(), summary))
+        }
+        ConfigCommand::AddMonitoring => {
+            let hosts = Directory::open(dir)?.add_monitoring()?;
+            Ok((
+                hosts,
+                format!("Wrote {}/prometheus. {INSTALL} Then restart its roles.", dir.display()),
+            ))
         }
         ConfigCommand::Renew => {
             let hosts = Directory::open(dir)?.renew()?;
-            Ok((hosts, "Replaced tls.pem of each host".to_owned()))
+            Ok((hosts, format!("Replaced tls.pem of each host. {INSTALL}")))
         }
     }
 }

@@ -32,7 +32,7 @@ use serde_json::json;
 
 use self::recording::Recording;
 use self::trace::TraceWriter;
-use crate::inspect::access::AccessArgs;
+use crate::inspect::access::{AccessArgs, ProbedRouters};
 
 /// Time between two polls: the time in which 60 million prompt tokens per second fill a router's buffer.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -79,7 +79,7 @@ fn block_size(text: &str) -> Result<u32, &'static str> {
 
 /// Runs the command.
 pub fn run(args: &RecordArgs) -> anyhow::Result<()> {
-    let (urls, name) = (args.access.routers(&args.router)?, args.output.display());
+    let (routers, name) = (block_on(args.access.live_routers(&args.router))?, args.output.display());
     ensure!(
         args.output.as_os_str() != "-",
         "a recording has two files; give --output the name of a file"
@@ -103,7 +103,7 @@ pub fn run(args: &RecordArgs) -> anyhow::Result<()> {
     };
     let file = File::create_new(&args.output)
         .with_context(|| format!("cannot create {name}; give --output the name of a new file"))?;
-    let recorded = block_on(poller.record(&urls, file));
+    let recorded = block_on(poller.record(&routers, file));
     drop(poller);
     if args.output.metadata().is_ok_and(|file| file.len() == 0) {
         std::fs::remove_file(&args.output).with_context(|| format!("cannot remove the empty file {name}"))?;
@@ -162,9 +162,13 @@ struct Poller<'a> {
 
 impl Poller<'_> {
     /// Returns the number of rows, and the recorded fleet.
-    async fn record(&self, urls: &[String], file: File) -> anyhow::Result<(u64, RecordedFleet)> {
+    async fn record(&self, routers: &ProbedRouters, file: File) -> anyhow::Result<(u64, RecordedFleet)> {
+        let urls = &routers.up;
         let following = async {
             let recording = RefCell::new(self.start(urls, file).await?);
+            for (url, _) in &routers.down {
+                recording.borrow_mut().lose(url, Duration::ZERO);
+            }
             let seconds = self.args.duration.as_seconds();
             output::note(format!(
                 "recording for {seconds} s; Ctrl-C ends the recording and keeps it"

@@ -44,7 +44,7 @@ pub fn run(args: &TrialArgs) -> anyhow::Result<()> {
     let standby = args.standby_run()?;
     let mut session = Session {
         args,
-        routers: Routers::new(&args.access, args.access.routers(&args.router)?),
+        routers: Routers::new(&args.access, block_on(args.access.live_routers(&args.router))?.up),
         parts: Parts::default(),
         files: Files::new(args)?,
         interrupt: Interrupt::watch_with_hangup()?,

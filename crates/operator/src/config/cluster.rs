@@ -54,7 +54,7 @@ impl Host {
 }
 
 /// The cluster description from which all hosts' files are generated.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Cluster {
     pub name: String,
@@ -62,6 +62,8 @@ pub struct Cluster {
     engines: Vec<String>,
     /// Further names in the certificates of routers.
     router_names: Vec<Address>,
+    /// The highest id of a removed index node. No new node gets such an id, which the index may still list.
+    removed_node_id_max: Option<u64>,
     #[serde(rename = "host")]
     pub hosts: Vec<Host>,
 }
@@ -73,6 +75,7 @@ impl Cluster {
             name,
             engines,
             router_names,
+            removed_node_id_max: None,
             hosts: Vec::new(),
         }
     }
@@ -124,9 +127,14 @@ impl Cluster {
         );
         if has_agent && engines.is_empty() {
             engines.clone_from(&self.engines);
-            ensure!(!engines.is_empty(), "cluster.toml lists no engines; use --engine URL");
         }
-        let last_id = self.index_nodes().map(|(id, _)| id).max().unwrap_or(0);
+        let engines = base_urls(&engines);
+        ensure!(
+            !has_agent || !engines.is_empty(),
+            "the list of engines is empty; use --engine URL"
+        );
+        let ids = self.index_nodes().map(|(id, _)| id);
+        let last_id = ids.chain(self.removed_node_id_max).max().unwrap_or(0);
         let host = Host {
             address,
             node_id: roles.contains(&Role::Index).then(|| last_id + 1),
@@ -135,6 +143,23 @@ impl Cluster {
         };
         self.hosts.push(host.clone());
         Ok(host)
+    }
+
+    /// Removes a host, unless the cluster would lose a role that commands need. `None` if the host isn't listed.
+    pub fn remove(&mut self, address: &Address) -> anyhow::Result<Option<Host>> {
+        let Some(at) = self.hosts.iter().position(|host| host.address == *address) else {
+            return Ok(None);
+        };
+        let host = self.hosts.remove(at);
+        self.removed_node_id_max = self.removed_node_id_max.max(host.node_id);
+        for role in host.roles().filter(|role| *role != Role::Agent) {
+            ensure!(
+                self.hosts.iter().flat_map(Host::roles).any(|other| other == role),
+                "no other host has the role {0}; first run `cairn config add-host HOST --roles {0}`",
+                role.name()
+            );
+        }
+        Ok(Some(host))
     }
 
     /// Ids and hosts of the index nodes.
@@ -153,4 +178,17 @@ impl Cluster {
     fn has(&self, address: &Address) -> bool {
         self.hosts.iter().any(|host| host.address == *address)
     }
+}
+
+/// The distinct engines in URLs that were copied from a client's settings, with `/v1` or a path below it.
+fn base_urls(urls: &[String]) -> Vec<String> {
+    let mut bases = Vec::new();
+    for url in urls.iter().flat_map(|urls| urls.split_whitespace()) {
+        let api = format!("{url}/").rfind("/v1/").filter(|at| !url[..*at].ends_with(":/"));
+        let base = url[..api.unwrap_or(url.len())].trim_end_matches('/').to_owned();
+        if !bases.contains(&base) {
+            bases.push(base);
+        }
+    }
+    bases
 }

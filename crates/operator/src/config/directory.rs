@@ -9,6 +9,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
+use cairn_cli::output;
 use cairn_net::security::read_text_file;
 use rcgen::KeyPair;
 use tempfile::NamedTempFile;
@@ -16,10 +17,12 @@ use tempfile::NamedTempFile;
 use super::address::Address;
 use super::authority::{Authority, new_token};
 use super::cluster::{Cluster, Host, Role};
-use super::role_files::{self, ENGINE_KEY, TOKENS};
+use super::edits;
+use super::role_files::{self, ENGINE_KEY, METRICS_TOKEN, TOKENS};
 
 const CLUSTER: &str = "cluster.toml";
 const ENVIRONMENT: &str = "operator.env";
+const PROMETHEUS: &str = "prometheus";
 const PRIVATE_DIRECTORY: u32 = 0o700;
 const PRIVATE_FILE: u32 = 0o600;
 
@@ -47,7 +50,7 @@ pub fn create(dir: &Path, cluster: &Cluster, engine_key: Option<&Path>) -> anyho
         secrets.insert(name.into(), secret);
     }
     let authority = Authority::generate()?;
-    let mut files = listings(dir, cluster)?;
+    let mut files = listings(dir, cluster, false)?;
     for host in &cluster.hosts {
         let (own, place) = (host_files(cluster, host, &authority, &secrets)?, &host.address);
         files.extend(
@@ -90,6 +93,7 @@ impl Directory {
 
     /// Writes the files of a new host, and adds the host to the list.
     pub fn add_host(mut self, address: Address, roles: &[Role], engines: Vec<String>) -> anyhow::Result<Host> {
+        let before = self.cluster.clone();
         let host = self.cluster.add(address, roles, engines)?;
         let place = of_host(&self.path, &host.address);
         ensure!(
@@ -98,16 +102,78 @@ impl Directory {
             place.display()
         );
         let mut secrets = Files::new();
-        for name in host.roles().flat_map(role_files::secrets) {
+        for name in host
+            .roles()
+            .flat_map(role_files::secrets)
+            .chain(self.is_monitored().then_some(&METRICS_TOKEN))
+        {
             secrets.insert(name.into(), read(&self.path.join(name))?);
         }
         let files = host_files(&self.cluster, &host, &self.authority, &secrets)?;
-        let listings = listings(&self.path, &self.cluster)?;
+        let changed = self.changed_lists(&before)?;
         write_directory(&place, &files)?;
-        for (name, text) in listings {
-            replace(&self.path.join(name), &text)?;
-        }
+        self.write(&changed)?;
         Ok(host)
+    }
+
+    /// Removes a host from the lists, and moves its files out of `hosts`. Returns the id of the host's index node.
+    pub fn remove_host(&mut self, address: &Address) -> anyhow::Result<Option<u64>> {
+        let (before, place) = (self.cluster.clone(), of_host(&self.path, address));
+        let host = self.cluster.remove(address)?;
+        ensure!(
+            host.is_some() || place.exists(),
+            "{address} isn't a host of the cluster; {CLUSTER} lists the hosts"
+        );
+        self.write(&self.changed_lists(&before)?)?;
+        if place.exists() {
+            let mut target = self.path.join("removed").join(address.to_string());
+            while target.exists() {
+                target.as_mut_os_string().push("~");
+            }
+            create_parent(&target)
+                .and_then(|()| std::fs::rename(&place, &target))
+                .with_context(|| format!("cannot move {} to {}", place.display(), target.display()))?;
+        }
+        Ok(host.and_then(|host| host.node_id))
+    }
+
+    /// Gives each host the metrics token, and writes the files for Prometheus. A second run keeps the token.
+    pub fn add_monitoring(self) -> anyhow::Result<Vec<Host>> {
+        let token = match self.is_monitored() {
+            true => read(&self.path.join(METRICS_TOKEN))?,
+            false => new_token()?,
+        };
+        let mut files = listings(&self.path, &self.cluster, true)?;
+        for (host, role, file) in self.role_files() {
+            let text = monitored(&read(&self.path.join(&file))?, host, role)?;
+            if role == Role::Agent && text.contains("\noperator_token_file") {
+                output::note(format!(
+                    "warning: {} no longer needs operator_token_file; remove it and its token",
+                    file.display()
+                ));
+            }
+            files.insert(file.with_file_name(METRICS_TOKEN), token.clone());
+            files.insert(file, text);
+        }
+        let own = Path::new(PROMETHEUS);
+        for (name, text) in [
+            ("prometheus.yml", include_str!("prometheus.yml")),
+            ("alerts.yml", include_str!("../../../../deploy/prometheus/alerts.yml")),
+        ] {
+            if !self.path.join(own).join(name).exists() {
+                files.insert(own.join(name), text.to_owned());
+            }
+        }
+        files.insert(own.join("ca.pem"), self.authority.certificate.clone());
+        // During a rotation the file has several tokens, and Prometheus would send all as one.
+        files.insert(own.join(METRICS_TOKEN), token.split_whitespace().take(1).collect());
+        files.insert(METRICS_TOKEN.into(), token);
+        self.write(&files)?;
+        Ok(self.cluster.hosts)
+    }
+
+    pub fn into_hosts(self) -> Vec<Host> {
+        self.cluster.hosts
     }
 
     /// Replaces the certificate of each host. The key stays, so a running role never reads a pair that doesn't match.
@@ -118,7 +184,7 @@ impl Directory {
             let key = read(&place.join("tls.key")).and_then(|key| Ok(KeyPair::from_pem(&key)?));
             let key = key.with_context(|| {
                 let host = &host.address;
-                format!("tls.key of {host} is unusable; restore it, or delete that host's section in {CLUSTER}")
+                format!("tls.key of {host} is unusable; restore it, or run `cairn config remove-host {host}`")
             })?;
             let names = self.cluster.certificate_names(host);
             certificates.push((place.join("tls.pem"), self.authority.certify(&names, &key)?));
@@ -128,16 +194,75 @@ impl Directory {
         }
         Ok(self.cluster.hosts)
     }
+
+    fn is_monitored(&self) -> bool {
+        self.path.join(METRICS_TOKEN).exists()
+    }
+
+    /// The existing configuration files of all roles, by relative path.
+    fn role_files(&self) -> impl Iterator<Item = (&Host, Role, PathBuf)> {
+        let all = self.cluster.hosts.iter().flat_map(|host| {
+            let place = of_host(Path::new(""), &host.address);
+            host.roles()
+                .map(move |role| (host, role, place.join(format!("{}.toml", role.name()))))
+        });
+        all.filter(|(.., file)| self.path.join(file).exists())
+    }
+
+    /// The files that list hosts, after a change of the cluster. A host that loses its disk has only these lists: an
+    /// index node that lists no other node would start a second cluster.
+    fn changed_lists(&self, before: &Cluster) -> anyhow::Result<Files> {
+        let mut files = listings(&self.path, &self.cluster, self.is_monitored())?;
+        if before.index_nodes().eq(self.cluster.index_nodes()) {
+            return Ok(files);
+        }
+        for (_, role, file) in self.role_files() {
+            match edits::with_index_nodes(&read(&self.path.join(&file))?, role, before, &self.cluster) {
+                Some(text) => drop(files.insert(file, text)),
+                None => output::note(format!(
+                    "warning: {} has its own list of index nodes; update it",
+                    file.display()
+                )),
+            }
+        }
+        output::note(
+            "The index nodes have changed, so install the files of all hosts again. Roles up to release 0.7.0 also need a restart.",
+        );
+        Ok(files)
+    }
+
+    fn write(&self, files: &Files) -> anyhow::Result<()> {
+        files
+            .iter()
+            .try_for_each(|(name, text)| replace(&self.path.join(name), text))
+    }
 }
 
 /// The files that list all hosts.
-fn listings(dir: &Path, cluster: &Cluster) -> anyhow::Result<Files> {
-    let comment = "# What `cairn config add-host` and `renew` read. Delete the section of a host that is gone.";
-    let environment = role_files::operator_environment(cluster, &std::path::absolute(dir)?)?;
-    Ok(Files::from([
+fn listings(dir: &Path, cluster: &Cluster, is_monitored: bool) -> anyhow::Result<Files> {
+    let comment = "# `cairn config add-host` and `remove-host` rewrite this file.";
+    let environment = role_files::operator_environment(cluster, &std::path::absolute(dir)?, is_monitored)?;
+    let mut files = Files::from([
         (CLUSTER.into(), format!("{comment}\n{}", toml::to_string(cluster)?)),
         (ENVIRONMENT.into(), environment),
-    ]))
+    ]);
+    if is_monitored {
+        files.insert(
+            Path::new(PROMETHEUS).join("targets.json"),
+            role_files::scrape_targets(cluster),
+        );
+    }
+    Ok(files)
+}
+
+fn monitored(text: &str, host: &Host, role: Role) -> anyhow::Result<String> {
+    edits::with_monitoring(text, host).with_context(|| {
+        format!(
+            "{}.toml of {} is invalid or lacks the line [security]; correct it",
+            role.name(),
+            host.address
+        )
+    })
 }
 
 /// Everything that a host needs, with a new private key.
@@ -151,7 +276,11 @@ fn host_files(cluster: &Cluster, host: &Host, authority: &Authority, secrets: &F
         ("tls.key".into(), key.serialize_pem()),
     ]);
     for role in host.roles() {
-        let configuration = role_files::configuration(cluster, host, role)?;
+        let mut configuration = role_files::configuration(cluster, host, role)?;
+        if let Some(token) = secrets.get(Path::new(METRICS_TOKEN)) {
+            configuration = monitored(&configuration, host, role)?;
+            files.insert(METRICS_TOKEN.into(), token.clone());
+        }
         files.insert(format!("{}.toml", role.name()).into(), configuration);
         for name in role_files::secrets(role) {
             files.insert(name.into(), secrets[Path::new(name)].clone());
@@ -170,17 +299,15 @@ fn read(file: &Path) -> anyhow::Result<String> {
 /// Writes the files into a temporary directory, and renames that. The rename fails if `dir` has content by then.
 fn write_directory(dir: &Path, files: &Files) -> anyhow::Result<()> {
     let write = || -> std::io::Result<()> {
-        let mut directories = DirBuilder::new();
-        directories.recursive(true).mode(PRIVATE_DIRECTORY);
         let dir = std::path::absolute(dir)?;
         let parent = dir.parent().unwrap_or(&dir);
-        directories.create(parent)?;
+        create_parent(&dir)?;
         let mut draft = tempfile::Builder::new()
             .permissions(Permissions::from_mode(PRIVATE_DIRECTORY))
             .tempdir_in(parent)?;
         for (name, text) in files {
             let path = draft.path().join(name);
-            directories.create(path.parent().unwrap_or(draft.path()))?;
+            create_parent(&path)?;
             let mut options = OpenOptions::new();
             let mut file = options.write(true).create_new(true).mode(PRIVATE_FILE).open(path)?;
             file.write_all(text.as_bytes())?;
@@ -193,9 +320,17 @@ fn write_directory(dir: &Path, files: &Files) -> anyhow::Result<()> {
     write().with_context(|| format!("cannot write {}", dir.display()))
 }
 
+fn create_parent(path: &Path) -> std::io::Result<()> {
+    DirBuilder::new()
+        .recursive(true)
+        .mode(PRIVATE_DIRECTORY)
+        .create(path.parent().unwrap_or(path))
+}
+
 /// Replaces a file in one step. Temporary files have the mode [`PRIVATE_FILE`].
 fn replace(file: &Path, text: &str) -> anyhow::Result<()> {
     let write = || -> std::io::Result<()> {
+        create_parent(file)?;
         let mut draft = NamedTempFile::new_in(file.parent().unwrap_or(Path::new(".")))?;
         draft.write_all(text.as_bytes())?;
         draft.as_file().sync_all()?;

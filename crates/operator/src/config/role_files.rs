@@ -3,18 +3,21 @@
 use std::path::Path;
 
 use anyhow::Context;
+use serde_json::json;
 
 use super::address::Address;
 use super::cluster::{Cluster, Host, Role};
 
 const INDEX_PORT: u16 = 7400;
 const INDEX_METRICS_PORT: u16 = 7401;
-const AGENT_METRICS_PORT: u16 = 7402;
+pub const AGENT_METRICS_PORT: u16 = 7402;
 const ROUTER_PORT: u16 = 8080;
 
 /// File with the API key of the engines.
 pub const ENGINE_KEY: &str = "engine-key";
-/// Files with the tokens.
+/// File with the token that only reads metrics. A cluster has monitoring if its directory has this file.
+pub const METRICS_TOKEN: &str = "metrics-token";
+/// Files with the tokens of the roles and operators.
 pub const TOKENS: [&str; 4] = ["cluster-token", "agent-token", "router-token", "operator-token"];
 
 /// The secret files that a role's configuration names. A host gets no others.
@@ -51,7 +54,7 @@ tls_ca_file = "/etc/cairn/ca.pem"
 }
 
 /// Variables with which commands such as `cairn status` find the cluster. `dir` is absolute.
-pub fn operator_environment(cluster: &Cluster, dir: &Path) -> anyhow::Result<String> {
+pub fn operator_environment(cluster: &Cluster, dir: &Path, is_monitored: bool) -> anyhow::Result<String> {
     let dir = dir
         .to_str()
         .context("--dir: the path isn't UTF-8; choose another one")?;
@@ -59,16 +62,50 @@ pub fn operator_environment(cluster: &Cluster, dir: &Path) -> anyhow::Result<Str
     let nodes = cluster.index_nodes().map(|(_, address)| address.with_port(INDEX_PORT));
     let routers = cluster.hosts.iter().filter(|host| host.router);
     let routers = routers.map(|host| format!("https://{}", host.address.with_port(ROUTER_PORT)));
+    let metrics = match is_monitored {
+        true => format!("export CAIRN_METRICS_TOKEN_FILE='{dir}/{METRICS_TOKEN}'\n"),
+        false => String::new(),
+    };
     Ok(format!(
-        "# Read this with `source`. `cairn config add-host` rewrites it.
+        "# Read this with `source`. `cairn config` rewrites it.
 export CAIRN_INDEX='{}'
 export CAIRN_ROUTER='{}'
 export CAIRN_OPERATOR_TOKEN_FILE='{dir}/operator-token'
 export CAIRN_TLS_CA_FILE='{dir}/ca.pem'
-",
+{metrics}",
         nodes.collect::<Vec<_>>().join(","),
         routers.collect::<Vec<_>>().join(",")
     ))
+}
+
+/// The metrics ports of all roles, for Prometheus' file-based service discovery.
+pub fn scrape_targets(cluster: &Cluster) -> String {
+    let ports = [
+        (Role::Index, INDEX_METRICS_PORT),
+        (Role::Agent, AGENT_METRICS_PORT),
+        (Role::Router, ROUTER_PORT),
+    ];
+    let groups = ports.map(|(role, port)| {
+        let hosts = cluster.hosts.iter().filter(|host| host.roles().any(|own| own == role));
+        let targets = Vec::from_iter(hosts.map(|host| host.address.with_port(port)));
+        json!({"labels": {"job": format!("cairn-{}", role.name())}, "targets": targets})
+    });
+    format!("{:#}\n", json!(groups))
+}
+
+/// An index node's section in the file of an index node.
+pub fn initial_member((id, address): (u64, &Address)) -> String {
+    let address = address.with_port(INDEX_PORT);
+    format!("\n[[initial_members]]\nid = {id}\naddress = \"{address}\"\n")
+}
+
+/// The value of `index` in the file of an agent or router.
+pub fn index_urls(cluster: &Cluster) -> toml::Value {
+    cluster.index_nodes().map(index_url).collect::<Vec<_>>().into()
+}
+
+pub fn index_url((_, address): (u64, &Address)) -> String {
+    format!("https://{}", address.with_port(INDEX_PORT))
 }
 
 fn validate(role: Role, text: &str) -> anyhow::Result<()> {
@@ -81,17 +118,13 @@ fn validate(role: Role, text: &str) -> anyhow::Result<()> {
 }
 
 fn index(cluster: &Cluster, host: &Host) -> String {
-    let member = |(id, address): (u64, &Address)| {
-        let address = address.with_port(INDEX_PORT);
-        format!("\n[[initial_members]]\nid = {id}\naddress = \"{address}\"\n")
-    };
     format!(
         "cluster = {}\nnode_id = {}\nlisten = \"{}\"\nmetrics_listen = \"{}\"\n{}",
         quoted(&cluster.name),
         host.node_id.unwrap_or_default(),
         host.address.listen(INDEX_PORT),
         host.address.listen(INDEX_METRICS_PORT),
-        cluster.index_nodes().map(member).collect::<String>()
+        cluster.index_nodes().map(initial_member).collect::<String>()
     )
 }
 
@@ -127,11 +160,6 @@ operator_token_file = "/etc/cairn/operator-token"
         host.address.listen(ROUTER_PORT),
         index_urls(cluster)
     )
-}
-
-fn index_urls(cluster: &Cluster) -> toml::Value {
-    let url = |(_, address): (u64, &Address)| format!("https://{}", address.with_port(INDEX_PORT));
-    cluster.index_nodes().map(url).collect::<Vec<_>>().into()
 }
 
 fn quoted(text: &str) -> toml::Value {

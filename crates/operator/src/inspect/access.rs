@@ -1,5 +1,7 @@
 //! Tokens and certificates of operator commands: the same options, environment variables and configuration file for all.
 
+mod routers;
+
 use std::path::{Path, PathBuf};
 
 use ::http::Method;
@@ -10,6 +12,8 @@ use cairn_cli::http::{self, base_url, request_dated_json};
 use cairn_net::security::{Security, SecurityError, read_text_file};
 use clap::Args;
 use serde_json::Value;
+
+pub use routers::ProbedRouters;
 
 /// Options with tokens and certificates.
 #[derive(Args, Clone, Debug)]
@@ -36,6 +40,9 @@ pub struct AccessArgs {
         env = "CAIRN_OPERATOR_TOKEN_FILE"
     )]
     operator_token_file: Option<PathBuf>,
+    /// File with the metrics token, for the metrics ports of agents and tiers.
+    #[arg(long, global = true, value_name = "FILE", env = "CAIRN_METRICS_TOKEN_FILE")]
+    metrics_token_file: Option<PathBuf>,
     /// PEM file with the CA certificate of the index nodes and routers.
     #[arg(
         long,
@@ -122,7 +129,7 @@ pub fn reachable(listen: &str) -> String {
 pub enum Server {
     /// A router, which accepts the operators' token only.
     Router,
-    /// The metrics port of an agent, which also accepts the cluster token.
+    /// The metrics port of an agent, which also accepts the metrics token and the cluster token.
     Agent,
 }
 
@@ -152,7 +159,12 @@ impl AccessArgs {
             let configured = self.role_config()?.router;
             return Ok(vec![configured.unwrap_or_else(|| DEFAULT_ROUTER.to_owned())]);
         }
-        named.iter().map(|url| base_url("--router", url)).collect()
+        // A list may end with a comma.
+        let given = named
+            .iter()
+            .enumerate()
+            .filter(|(at, url)| *at == 0 || !url.trim().is_empty());
+        given.map(|(_, url)| base_url("--router", url.trim())).collect()
     }
 
     /// The files to use. An option or environment variable for a token replaces all tokens of the configuration file.
@@ -197,6 +209,24 @@ impl AccessArgs {
         let is_admitted = server == Server::Agent && url.starts_with("https:");
         let for_agent = security.cluster_token_file.as_ref().filter(|_| is_admitted);
         let token_file = security.operator_token_file.as_ref().or(for_agent);
+        // The token with the fewest rights comes first.
+        let configured = self.role_config()?.security.metrics_token_file;
+        if let Some(file) = self.metrics_token_file.clone().or(configured).filter(|_| is_admitted) {
+            match Self::send(&security, Some(&file), method.clone(), url, body.clone()).await {
+                Err(error) if token_file.is_some() && is_unauthorized(&error) => {}
+                reply => return reply,
+            }
+        }
+        Self::send(&security, token_file, method, url, body).await
+    }
+
+    async fn send(
+        security: &Security,
+        token_file: Option<&PathBuf>,
+        method: Method,
+        url: &str,
+        body: Bytes,
+    ) -> anyhow::Result<(Value, Option<String>)> {
         let read = |file: &PathBuf| {
             let content = read_text_file(file);
             let text = content.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
@@ -209,12 +239,11 @@ impl AccessArgs {
                 .as_deref()
                 .and_then(|text| text.trim().lines().next())
                 .map(str::trim),
-            tls_ca_file: security.tls_ca_file.as_deref(),
-            tls_cert_and_key_file: security.tls_cert_file.as_deref().zip(security.tls_key_file.as_deref()),
+            ..tls_access(security)
         };
         let reply = request_dated_json(method, url, access, body).await;
         reply.map_err(|error| {
-            if !error.to_string().contains("returned 401") {
+            if !is_unauthorized(&error) {
                 return error;
             }
             match token_file {
@@ -224,6 +253,19 @@ impl AccessArgs {
                 )),
             }
         })
+    }
+}
+
+fn is_unauthorized(error: &anyhow::Error) -> bool {
+    error.chain().any(|cause| cause.to_string().contains("returned 401"))
+}
+
+/// The certificates for a request, without a token.
+fn tls_access(security: &Security) -> http::Access<'_> {
+    http::Access {
+        token: None,
+        tls_ca_file: security.tls_ca_file.as_deref(),
+        tls_cert_and_key_file: security.tls_cert_file.as_deref().zip(security.tls_key_file.as_deref()),
     }
 }
 
@@ -255,24 +297,14 @@ pub fn with_option_names(text: &str) -> String {
         .fold(text.to_owned(), |text, (setting, option)| text.replace(setting, option))
 }
 
-/// Where a router is, and how to authenticate there.
+/// Where the routers are, and how to authenticate there.
 #[derive(Args, Clone, Debug)]
 pub struct RouterAccess {
-    /// Base URL of the router [default: http://127.0.0.1:8080].
-    #[arg(long, value_name = "URL", env = "CAIRN_ROUTER")]
-    router: Option<String>,
+    /// Base URL of a router [default: http://127.0.0.1:8080]; repeat for fallbacks.
+    #[arg(long, value_name = "URL", env = "CAIRN_ROUTER", value_delimiter = ',')]
+    pub router: Vec<String>,
     #[command(flatten)]
     pub access: AccessArgs,
-}
-
-impl RouterAccess {
-    /// The router's base URL without a trailing slash.
-    pub fn url(&self) -> anyhow::Result<String> {
-        // `CAIRN_ROUTER` has several URLs if `report` and `doctor` are to read all routers.
-        let first = self.router.as_deref().and_then(|urls| urls.split(',').next());
-        let first = first.map(str::to_owned);
-        Ok(self.access.routers(first.as_slice())?.swap_remove(0))
-    }
 }
 
 /// The first router of `cairn up`.

@@ -153,6 +153,9 @@ impl<'a> Waiter<'a> {
 
     /// Tells all routers of the wait. A router that heard of the drain first would send turns away from the warm cache.
     async fn announce(&mut self) -> anyhow::Result<()> {
+        let live = self.args.access.access.live_routers(&self.args.router).await?;
+        self.routers.sort_by_key(|router| !live.up.contains(router));
+        self.started = Instant::now();
         if self.ask(0).await?["phase"] == "serving" {
             tokio::time::sleep(HEARD_WITHIN).await;
             self.started = Instant::now();

@@ -48,8 +48,9 @@ pub struct ExplainArgs {
 
 /// Runs the command.
 pub fn run(args: ExplainArgs) -> anyhow::Result<()> {
-    let router = args.router.url()?;
     let access = &args.router.access;
+    let routers = block_on(access.live_routers(&args.router.router))?.up;
+    let router = &routers[0];
     let decision = match (&args.body, &args.request) {
         (Some(file), _) => {
             let body = read_body(file)?;
@@ -61,17 +62,21 @@ pub fn run(args: ExplainArgs) -> anyhow::Result<()> {
             block_on(access.request(Method::POST, &url, body))?
         }
         (None, request) => {
-            let newest = |query: &str| -> anyhow::Result<Value> {
+            let newest = |router: &str, query: &str| -> anyhow::Result<Value> {
                 let url = format!("{router}/cairn/decisions?limit=1&{query}");
                 let found = block_on(access.request(Method::GET, &url, Bytes::new()))?;
                 found.pointer("/decisions/0").cloned().with_context(|| {
                     format!("{router} has no such decision; each router keeps only the latest requests that it served itself")
                 })
             };
-            // In a large pool, a list without an id has only some of the decisions. Old routers have no summaries.
-            let last = || Some(plain(&newest("summary=true").ok()?["trace_id"]));
-            let id = request.clone().or_else(last).map(|id| ("id", id));
-            newest(&Serializer::new(String::new()).extend_pairs(id).finish())?
+            let find = |router: &str| {
+                // In a large pool, a list without an id has only some of the decisions. Old routers have no summaries.
+                let last = || Some(plain(&newest(router, "summary=true").ok()?["trace_id"]));
+                let id = request.clone().or_else(last).map(|id| ("id", id));
+                newest(router, &Serializer::new(String::new()).extend_pairs(id).finish())
+            };
+            // Only the router that served a request has the decision.
+            find(router).or_else(|error| routers[1..].iter().find_map(|other| find(other).ok()).ok_or(error))?
         }
     };
     if args.json {

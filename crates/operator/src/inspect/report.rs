@@ -96,6 +96,7 @@ struct Savings {
 
 /// Runs the command.
 pub fn run(args: ReportArgs) -> anyhow::Result<()> {
+    let mut missing_routers = Vec::new();
     let (savings, source) = match &args.prometheus {
         Some(url) => {
             let security = args.access.security()?;
@@ -110,14 +111,18 @@ pub fn run(args: ReportArgs) -> anyhow::Result<()> {
             (found, format!("by the Prometheus server {url}"))
         }
         None => {
-            let routers = args.access.routers(&args.router)?;
-            let found = block_on(from_routers(&routers, args.since, &args.access))?;
+            let routers = block_on(args.access.live_routers(&args.router))?;
+            missing_routers.extend(routers.down.into_iter().map(|(url, _)| url));
+            let found = block_on(from_routers(&routers.up, args.since, &args.access))?;
             let source = match args.since {
                 None => "since the start of the routers",
                 Some(since) if found.seconds + ROUTER_STEP_S >= since.0 => "by the routers",
                 Some(_) => "by the routers, which know no earlier requests",
             };
-            (found, source.to_owned())
+            match missing_routers.join(", ").as_str() {
+                "" => (found, source.to_owned()),
+                missing => (found, format!("{source}, without the requests of {missing}")),
+            }
         }
     };
     let comparison = compare(&savings);
@@ -127,6 +132,7 @@ pub fn run(args: ReportArgs) -> anyhow::Result<()> {
             "accounts": savings.accounts,
             "engines": savings.engines,
             "comparison": comparison,
+            "missing_routers": missing_routers,
         });
         output::line(report.to_string());
     } else {

@@ -63,7 +63,10 @@ struct Update {
 
 /// Runs the command.
 pub fn run(args: TopArgs) -> anyhow::Result<()> {
-    let (fleet, last_minute, queue) = read(&args)?;
+    let router = block_on(args.router.access.live_routers(&args.router.router))?
+        .up
+        .swap_remove(0);
+    let (fleet, last_minute, queue) = read(&args, &router)?;
     if args.json && args.queue {
         output::line(queue?.to_string());
         return Ok(());
@@ -94,7 +97,7 @@ pub fn run(args: TopArgs) -> anyhow::Result<()> {
     if !std::io::stdout().is_terminal() {
         bail!("the standard output is not a terminal; use --once for a table or --json for the data");
     }
-    let updates = read_repeatedly(args.clone());
+    let updates = read_repeatedly(args.clone(), router);
     let first = Update {
         fleet,
         last_minute,
@@ -104,12 +107,12 @@ pub fn run(args: TopArgs) -> anyhow::Result<()> {
 }
 
 /// Reads in a separate thread, so that keys work while the router is slow. The thread ends with the process.
-fn read_repeatedly(args: TopArgs) -> mpsc::Receiver<Result<Update, String>> {
+fn read_repeatedly(args: TopArgs, mut router: String) -> mpsc::Receiver<Result<Update, String>> {
     let (updates, receiver) = mpsc::sync_channel(1);
     std::thread::spawn(move || {
         loop {
             std::thread::sleep(args.interval);
-            let update = read(&args).and_then(|(fleet, last_minute, queue)| {
+            let update = read(&args, &router).and_then(|(fleet, last_minute, queue)| {
                 let (fleet, queue) = (Fleet::parse(fleet)?, queue.and_then(Queue::parse));
                 Ok(Update {
                     fleet,
@@ -117,6 +120,11 @@ fn read_repeatedly(args: TopArgs) -> mpsc::Receiver<Result<Update, String>> {
                     queue,
                 })
             });
+            if update.is_err()
+                && let Ok(mut routers) = block_on(args.router.access.probe_routers(&args.router.router))
+            {
+                router = routers.up.swap_remove(0);
+            }
             if updates.send(update.map_err(|error| error.to_string())).is_err() {
                 return;
             }
@@ -125,8 +133,7 @@ fn read_repeatedly(args: TopArgs) -> mpsc::Receiver<Result<Update, String>> {
     receiver
 }
 
-fn read(args: &TopArgs) -> anyhow::Result<(Value, LastMinute, anyhow::Result<Value>)> {
-    let router = args.router.url()?;
+fn read(args: &TopArgs, router: &str) -> anyhow::Result<(Value, LastMinute, anyhow::Result<Value>)> {
     let access = &args.router.access;
     block_on(async {
         let get = async |path: &str| {

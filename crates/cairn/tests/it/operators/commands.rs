@@ -97,7 +97,7 @@ fn options_environment_and_configuration_file_are_the_same_for_all() {
         printed(&status, &environment).contains("\"leader\":1")
     });
     assert!(printed(&["explain", "--last", "--router", &router], &environment).contains(served));
-    // `report` and `doctor` read all routers, and the other commands the first.
+    // Commands leave out a router that is down.
     let routers = format!("{router},http://127.0.0.1:1");
     let environment = [&environment[..], &[("CAIRN_ROUTER", routers.as_str())]].concat();
     assert!(printed(&["explain", "--last"], &environment).contains(served));
