@@ -185,6 +185,27 @@ def test_sign_in(browser: Browser, start, tmp_path: Path, engines: list[Role]) -
     assert page.evaluate("sessionStorage.length") == 0
 
 
+def test_several_models_have_a_row_each(browser: Browser, start, tmp_path: Path, engines: list[Role]) -> None:
+    (tmp_path / "engine.toml").write_text('listen = "127.0.0.1:0"\nmodel = "embed"')
+    encoder = start(Role("engine", "--config", tmp_path / "engine.toml"))
+    (tmp_path / "router.toml").write_text('listen = "127.0.0.1:0"\nqueue = { target_ttft_ms = 600000, target_tpot_ms = 60000 }')
+    options = [f"--engine={one.ready['http']}" for one in (encoder, engines[1])]
+    url = start(Role("router", "--config", tmp_path / "router.toml", *options)).ready["http"]
+    watched = Watched(browser, url)
+    page = watched.open()
+    models = page.get_by_role("table", name="Models").locator("tbody tr")
+    expect(models).to_have_count(2)
+    assert post(f"{url}/v1/embeddings", {"model": "embed", "input": CANARY}).status == 200
+    expect(models.filter(has_text="embed").locator("td")).to_have_text(["embed", "1", "100 %", "\N{EN DASH}", "1", "1"])
+    watched.check()
+    watched.open("#decisions")
+    decision = page.get_by_role("grid", name="Decisions").locator("tbody tr")
+    expect(decision).to_contain_text("embed")
+    expect(decision).not_to_contain_text("%")
+    decision.click()
+    expect(page.get_by_text("Not read; routed by load")).to_be_visible()
+
+
 def test_share_within_targets_is_the_first_figure(browser: Browser, start, tmp_path: Path, engines: list[Role]) -> None:
     (tmp_path / "router.toml").write_text('listen = "127.0.0.1:0"\nqueue = { target_ttft_ms = 600000, target_tpot_ms = 60000 }')
     url = start(Role("router", "--config", tmp_path / "router.toml", "--engine", engines[1].ready["http"])).ready["http"]

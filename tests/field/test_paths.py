@@ -6,6 +6,7 @@ import subprocess
 import client
 import pytest
 from testbed import Router, SimulatedEngine, Testbed
+from testkit import wait_until
 
 NUMBERS = itertools.count(1)
 SHARED = [7] * 8_000
@@ -33,6 +34,7 @@ def send_cached_on(router: Router, prefill: SimulatedEngine) -> bool:
     """Sends a new prompt that a prefill engine has cached, so that its pair costs the least. Returns whether it was disaggregated."""
     body = {"model": "m", "prompt": [next(NUMBERS), *SHARED], "max_tokens": 2}
     assert prefill.complete({**body, "max_tokens": 1}).status == 200
+    wait_until("the KV events arrive", lambda: any(each["gpu_tokens"] >= len(SHARED) for each in router.explain(body)["candidates"]))
     response = router.complete({**body, "stream": True})
     assert response.status == 200 and b'"error"' not in response.body, response
     return client.get(f"{router.url}/cairn/decisions?limit=1").json()["decisions"][0]["decode"] is not None
