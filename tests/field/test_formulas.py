@@ -5,7 +5,7 @@ import re
 import subprocess
 
 import pytest
-from fixtures.fixed_costs import fixed_costs
+from fixed_costs import fixed_costs
 from testkit import ROOT, cairn_binary
 
 GROUPS = f"--timing {fixed_costs('glm-5.2-8xb200')} --slo-ttft"

@@ -12,7 +12,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from fixtures.fixed_costs import fixed_costs
+from fixed_costs import fixed_costs
 from testkit import HANG_SECONDS, ROOT, cairn_binary
 
 PROFILE = "llama-70b-fp8-4xh100"

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
-from fixtures.fixed_costs import fixed_costs
+from fixed_costs import fixed_costs
 from paced_engines import Deployment, deployment
 from paced_fleet import Fleet, Reply, tokens
 from testkit import cairn_binary

@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from client import get
-from fixtures.fixed_costs import fixed_costs
+from fixed_costs import fixed_costs
 from paced_engines import KINDS, Engine, deployment
 from testkit import Port, cairn_binary, wait_until
 from trainers import ARGUMENTS, TRAINERS, Rollout, groups

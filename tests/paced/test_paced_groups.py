@@ -14,7 +14,7 @@ from pathlib import Path
 
 import client
 import pytest
-from fixtures.fixed_costs import fixed_costs
+from fixed_costs import fixed_costs
 from paced_engines import MODEL, Deployment, Engine, deployment, installation, listening_addresses
 from paced_fleet import Fleet, tokens
 from pacing import Timing, Work
