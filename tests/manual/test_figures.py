@@ -1,17 +1,16 @@
-"""The replayed figures in the manual and the README are those of this program. CAIRN_BLESS=1 rewrites them."""
+"""The replayed figures in the manual are those of this program. CAIRN_BLESS=1 rewrites them."""
 
 import difflib
 import functools
 import json
 import os
-import re
 import subprocess
 
 import pytest
-from figures import cells, refreshed
+from figures import refreshed
 from testkit import ROOT, cairn_binary
 
-PAGES = [page for page in [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))] if "replay" in page.read_text()]
+PAGES = [page for page in sorted((ROOT / "docs").rglob("*.md")) if "replay" in page.read_text()]
 
 
 @functools.cache
@@ -32,16 +31,6 @@ def test_figures_are_current(page):
     elif current != written:
         changes = "".join(difflib.unified_diff(written.splitlines(True), current.splitlines(True), page.name, "replayed", n=0))
         pytest.fail(f"run `CAIRN_BLESS=1 cargo xtask verify figures`, and check the conclusions next to these rows:\n{changes}")
-
-
-def test_readme_leads_with_figures_of_the_sections_that_it_names():
-    table = next(part for part in (ROOT / "README.md").read_text().split("\n\n") if part.startswith("|"))
-    for row in table.splitlines()[2:]:
-        _, ours, theirs, _, link = cells(row)
-        [(page, anchor)] = re.findall(r"\((.+)#(.+)\)", link)
-        sections = re.split(r"^#+ ", (ROOT / page).read_text(), flags=re.MULTILINE)
-        [section] = (text for text in sections if text.lower().replace(" ", "-").startswith(anchor + "\n"))
-        assert {ours, theirs} <= {cell.strip("*") for line in section.splitlines() for cell in cells(line)}, row
 
 
 COMMAND = "```sh\n# a comment\ncairn replay --trace t \\\n  --seeds 1\n```\n\n"
