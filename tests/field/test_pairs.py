@@ -47,6 +47,13 @@ def test_choices_and_logprobs_go_to_an_aggregated_sglang(today: Testbed) -> None
     assert [len(engine.completions()) for engine in engines] == [0, 0, 2]
 
 
+def test_prompt_logprobs_go_to_another_pool_of_the_model(today: Testbed) -> None:
+    engines = [sglang(disaggregation_mode=mode) for mode in ("prefill", "decode", "null")]
+    router = today.cluster(engines, [{"events": "off", "pool": pool} for pool in "aab"])
+    assert router.complete({**BODY, "echo": True, "logprobs": 1}).status == 200
+    assert [len(engine.completions()) for engine in engines] == [0, 0, 1]
+
+
 def test_sglang_pair_rejects_outputs_of_the_prefill(today: Testbed) -> None:
     engines = [sglang(disaggregation_mode=mode) for mode in ("prefill", "decode")]
     native, text, chat = "/generate", "/v1/completions", "/v1/chat/completions"
