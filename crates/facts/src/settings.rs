@@ -40,6 +40,8 @@ pub struct Settings {
     pub slots: u32,
     /// The most prompt tokens in one step of a rank.
     pub max_batched_tokens: u32,
+    /// The number of pipeline stages.
+    pub stages: u32,
     /// The KV cache of each rank.
     pub cache: CacheFacts,
     /// Where the engine publishes KV events.

@@ -22,6 +22,7 @@ mod registry;
 mod residency;
 mod reuse;
 mod revision;
+mod stages;
 mod state;
 
 pub use command::{BatchOutcome, Command, RegisterOutcome, Reply};

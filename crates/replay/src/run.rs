@@ -352,6 +352,7 @@ impl<'a> Simulation<'a> {
             facts.role = member.role;
             facts.decode_serves_whole = options.decoders_serve_whole;
             facts.adapters.clone_from(&self.requests.adapters);
+            facts.stages = if options.stages_known { config.timing.stages } else { 1 };
             facts.lockstep &= options.lockstep_known;
             facts.max_num_seqs = if names_slots { config.max_num_seqs } else { 0 };
             facts.capacity_tokens = u64::from(config.gpu_blocks - 1) * u64::from(config.block_size);

@@ -200,6 +200,8 @@ pub struct WorkerFacts {
     pub adapters: Vec<String>,
     /// Maximum number of sequences that the engine runs at once; 0 if unknown.
     pub max_num_seqs: u32,
+    /// Number of pipeline stages; 1 if unknown.
+    pub stages: u32,
     /// KV cache capacity in tokens; 0 if unknown.
     pub capacity_tokens: u64,
     /// Whether the worker can load blocks from CPU memory or a store.
@@ -232,6 +234,7 @@ impl WorkerFacts {
             sync_state: SyncState::Exact,
             adapters: Vec::new(),
             max_num_seqs: 0,
+            stages: 1,
             capacity_tokens: 0,
             has_tier: false,
             max_model_len: 0,

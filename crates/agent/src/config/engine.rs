@@ -89,6 +89,10 @@ pub struct EngineConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(example = 256)]
     pub max_num_seqs: Option<u32>,
+    /// Pipeline stages: vLLM's `--pipeline-parallel-size`. SGLang reports the number.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(example = 4)]
+    pub stages: Option<u32>,
     /// A name for what the engine doesn't report, such as the commit of its weights. KV moves only between engines whose
     /// names, versions, models and KV layouts are equal.
     #[serde(default)]
@@ -264,6 +268,7 @@ impl EngineConfig {
             ca_file: None,
             bootstrap: None,
             max_num_seqs: None,
+            stages: None,
             revision: String::new(),
             revision_only: false,
             allow_link_local: false,

@@ -205,6 +205,8 @@ impl Ranks {
         spec.worker.set_revision(&facts.revision);
         spec.worker
             .set_lockstep(&facts.lockstep(&self.config, advertised, number));
+        spec.worker
+            .set_stages(self.config.stages.unwrap_or(facts.settings.stages));
         cairn_facts::set_followers(&mut spec.worker, &self.engine_context.followers.lock());
         spec
     }

@@ -45,6 +45,7 @@ pub(super) fn settings(info: &ServerInfo, metrics: &EngineMetrics) -> Settings {
         is_sglang_rust: !info.deployment().is_null(),
         slots: slots(info, attention_ranks),
         max_batched_tokens: info.count("chunked_prefill_size").unwrap_or(0),
+        stages: info.count("pp_size").unwrap_or(0),
         cache: CacheFacts::of_sglang(info, metrics),
         events: Events::of_sglang(info),
         bootstrap_port: port

@@ -26,6 +26,7 @@ pub(super) struct Configuration {
     stepping: Stepping,
     slots: u32,
     max_batched_tokens: u32,
+    stages: u32,
 }
 
 pub(super) async fn read<A: Api>(
@@ -45,6 +46,7 @@ pub(super) async fn read<A: Api>(
         stepping: configuration.stepping.clone(),
         slots: configuration.slots,
         max_batched_tokens: configuration.max_batched_tokens,
+        stages: configuration.stages,
         cache: CacheFacts::of_vllm(metrics),
         events,
         configuration,
@@ -85,6 +87,7 @@ impl Configuration {
             },
             slots: count(&scheduler["max_num_seqs"]).unwrap_or(0),
             max_batched_tokens: count(&scheduler["max_num_batched_tokens"]).unwrap_or(0),
+            stages: count(&parallel["pipeline_parallel_size"]).unwrap_or(0),
         }
     }
 }

@@ -115,6 +115,7 @@ impl Listed {
             }
         }
         let mut first = engine.with_present_role(self.spec(engine));
+        first.set_stages(engine.settings().map_or(0, |settings| settings.stages));
         if served.is_generic {
             cairn_facts::set_generic(&mut first);
         }
