@@ -246,3 +246,14 @@ def test_groups_work_in_a_cluster_with_the_last_release(today, tmp_path):
         assert views[0] == views[1]
         wait_until("the views are equal", lambda: len({router.status()["view"]["digest"] for router in routers}) == 1)
         assert len(today.workers(index)) == len(views[0])
+
+
+def test_stages_come_from_the_engine_or_a_setting(today):
+    engines = [sglang(pp_size=4), sglang(pp_size=2, disaggregation_mode="decode"), Vllm(0, pipeline_parallel_size=3), Vllm(0), Vllm(0)]
+    with_agent = today.cluster(engines, in_pools({}, {}, {}, {"stages": 5}, {}))
+    alone = today.router([], engine=[{"url": engines[0].url}])
+
+    def depths(router):
+        return [worker["prefill_depth"] for worker in sorted(router.status()["workers"], key=lambda worker: worker["pool"])]
+
+    wait_until("each stage has two prompts", lambda: (depths(with_agent), depths(alone)) == ([8, 4, 6, 10, 1], [8]))

@@ -359,6 +359,7 @@ impl Fleet {
     fn on_facts(&mut self, now: Micros, worker: WorkerId, ledger: &mut Ledger) {
         self.update_slots(worker, ledger);
         if let Some((slot, state)) = self.slot(worker).zip(self.by_id_mut(worker)) {
+            ledger.set_stages(slot, state.facts.stages);
             ledger.set_group(now, slot, state.facts.lockstep.then_some(state.facts.engine));
             if !state.facts.lockstep {
                 (state.speeds.expert_ns_per_token, state.speeds.expert_ns_per_sequence) = (0, 0);

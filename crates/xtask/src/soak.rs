@@ -34,6 +34,7 @@ const PARTS: &[Check] = &[
     ("long-tests", RUST, SoakRustTests),
     ("trial-accuracy", RUST, Longer("cairn-replay", "trial_accuracy", "CAIRN_TRIAL_SEEDS", "40")),
     ("trial-advice", RUST, Longer("cairn-replay", "trial_advice", "CAIRN_REHEARSALS", "200")),
+    ("never-worse", RUST, Longer("cairn-replay", "never_worse", "CAIRN_LOADS", "600")),
     ("sim-depth", RUST, Longer("cairn-sim", "depth", "CAIRN_DEPTH_SEEDS", "30")),
     ("sim-index", RUST, Longer("cairn-sim", "seeds", "CAIRN_SIM_SEEDS", "20000")),
     ("sim-isolation", RUST, Longer("cairn-sim", "isolation", "CAIRN_QUEUE_SEEDS", "1000")),

@@ -53,6 +53,13 @@ fn failures_of_the_event_route_are_told_apart() {
 }
 
 #[test]
+fn development_route_names_the_stages() {
+    let info = json!({"vllm_config": {"parallel_config": {"pipeline_parallel_size": 4}}});
+    let settings = engine().json(SERVER_INFO, &info).settings(EngineType::Vllm, None);
+    assert_eq!(settings.unwrap().stages, 4);
+}
+
+#[test]
 fn slots_hold_while_the_development_route_is_slow() {
     let info = json!({"vllm_config": {"scheduler_config": {"max_num_seqs": 48, "max_num_batched_tokens": 4096}}});
     let known = engine()

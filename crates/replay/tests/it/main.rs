@@ -4,6 +4,7 @@
 mod autoscaling;
 mod group_targets;
 mod groups;
+mod never_worse;
 mod overload;
 mod recorded;
 mod replay;

@@ -298,6 +298,7 @@ pub(crate) fn status(operator: &Operator) -> Value {
                 "health_check_failure": worker.engine.check_failure(),
                 "slowdown": condition.slowdown,
                 "max_num_seqs": routing.slots(worker.id),
+                "prefill_depth": routing.depth(worker.id),
                 "max_model_len": worker.engine.max_model_len(),
                 "draining": worker.draining,
                 "claim": worker.sync_state_name(condition),

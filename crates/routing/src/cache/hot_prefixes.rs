@@ -28,7 +28,7 @@ const WAYS: usize = 4;
 struct HotPrefix {
     /// `None` while unused.
     key: Option<BlockKey>,
-    /// Time that requests have waited for lack of a copy, less the price of the copies made.
+    /// Time that requests have lost for lack of a copy, less the price of the copies made.
     waited_us: u64,
     /// Value of [`HotPrefixes::uses`] at the last use.
     last_used: u64,
@@ -151,7 +151,7 @@ impl HotPrefixes {
     /// Adds the time that a request waited because another worker lacks this prefix. The sum stays within `max`.
     pub(crate) fn add_wait(&mut self, known: KnownPrefix, us: u64, max: u64) {
         let entry = &mut self.sets[known.set as usize][known.way as usize];
-        entry.waited_us = (entry.waited_us + us).min(max.max(entry.waited_us));
+        entry.waited_us = entry.waited_us.saturating_add(us).min(max.max(entry.waited_us));
     }
 
     /// Subtracts the price of a copy.

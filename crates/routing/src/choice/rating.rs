@@ -188,6 +188,9 @@ impl<'a> Rater<'a> {
             let Some(state) = fleet.get(slot) else { continue };
             let worker = self.estimate(slot, state);
             let mut inputs = self.inputs(&worker);
+            if state.facts.stages > 1 {
+                overlap_prefills(&mut inputs, state.facts.stages);
+            }
             let mut terms = inputs.terms();
             if self.has_tpot_risk {
                 inputs.risk = self.risk(&worker, &terms);
@@ -377,6 +380,14 @@ impl<'a> Rater<'a> {
             self.input.ordinal.saturating_sub(last).min(u64::from(NEVER_CHOSEN - 1)) as u32
         })
     }
+}
+
+/// Corrects the inputs of a pipeline, whose prefills overlap. A prompt waits only until earlier prompts have left the first
+/// stage. But a prefill stalls the responses during all stages, and prefills that overlap share that stall. Prompts at even
+/// intervals would stall every pipeline all the time.
+fn overlap_prefills(inputs: &mut Inputs, stages: u32) {
+    inputs.queued_work /= u64::from(stages);
+    inputs.pause_percent = inputs.pause_percent.saturating_mul(stages) / inputs.waiting.saturating_add(1).min(stages);
 }
 
 /// The share of a worker's KV memory in use once all waiting requests run; 0 if the capacity is unknown.

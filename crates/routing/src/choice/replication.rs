@@ -1,13 +1,17 @@
 //! Replication of hot prefixes: decides when an idle worker gets a copy of a prefix whose workers are busy.
 //!
-//! Requests that queue at a prefix's workers while others are idle add their waiting time to that prefix. When the sum
-//! reaches the price of computing the prefix once more, idle workers get that price as a credit on their cost.
+//! Requests that stay with a prefix's workers while others are idle pay *rent* for that prefix: the time that they wait.
+//! When the sum reaches the price of computing the prefix once more, idle workers get a credit on their cost.
+//!
+//! A prefix that conversations *share*, such as a system prompt, serves many later requests. Its rent also counts slower
+//! responses and observed crowding, and its credit covers the whole copy (ADR 12).
 
 use crate::cache::hot_prefixes::{HotPrefixes, REPLICATION_PRICE_PERCENT};
+use crate::choice::cost::sum;
 use crate::choice::rating::Rated;
 use crate::fleet::Fleet;
 use crate::load::ledger::Ledger;
-use crate::{Candidate, Decision, Inputs, Micros, RequestFacts, Slot};
+use crate::{Candidate, Decision, Inputs, Micros, RequestFacts, Slot, Terms};
 
 /// A pool needs three workers with recent responses to tell which worker is slow.
 const MEASURED_MIN: usize = 3;
@@ -15,7 +19,18 @@ const MEASURED_MIN: usize = 3;
 /// Responses that take less than this aren't worth a comparison.
 const COMPARED_FROM: Micros = Micros::from_ms(400);
 
-/// Waiting time is added up to the price of two copies; a longer wait has other causes as well.
+/// Costs count a delay of later tokens as a sixteenth. Rent counts such a delay as a quarter.
+const DECODE_WEIGHT: u64 = 4;
+
+/// A worker is crowded by the responses beyond this multiple of the mean, plus one.
+const CROWDED_FROM: f64 = 1.25;
+/// The share of a copy's price that a request pays for each of those responses.
+const RENT_PER_RESPONSE: f64 = 1.0 / 16.0;
+/// Requests pay for a copy while their new tokens fill this share of a cache. Conversations then spread before the cache
+/// overflows.
+const FILL_PER_COPY: f64 = 0.25;
+
+/// Rent is added up to the price of two copies; a longer wait has other causes as well.
 const MAX_CREDITED_COPIES: u64 = 2;
 
 /// Leading tokens of the prompt that a candidate doesn't have to compute.
@@ -34,14 +49,56 @@ fn price_us(inputs: &Inputs, prefix: u32, cached: u32) -> u64 {
     work * u64::from(inputs.speeds.prefill_ns_per_token) / 1_000 * REPLICATION_PRICE_PERCENT / 100
 }
 
-/// Whether the candidate serves whole requests. Prefill and decode workers are chosen in pairs, so their queues don't
-/// show what a prefix waits for.
+/// Whether the candidate serves only whole requests.
 fn serves_whole(c: &Candidate) -> bool {
     !c.prefill_leg && !c.decode_leg
 }
 
+/// Whether the request follows a finished response of its own conversation. No other request needs such a prefix.
+fn is_next_turn(rated: &Rated) -> bool {
+    (rated.conversation).is_some_and(|previous| previous.ended.is_some() && !previous.is_continued)
+}
+
+/// Whether a candidate can take a copy. Prefill workers take only prefixes that conversations share.
+fn takes_copies(c: &Candidate, is_shared: bool) -> bool {
+    (c.ineligible_reason.is_none() && serves_whole(c)) || (is_shared && c.prefill_leg)
+}
+
+/// The part of a candidate's cost that is due to computing the first `prefix` tokens. A missed deadline isn't a part.
+fn copy_cost_us(c: &Candidate, prefix: u32) -> u64 {
+    let mut inputs = c.inputs;
+    inputs.risk.deadline_us = 0;
+    let cost = |terms: Terms| sum([terms.prefill_us, terms.load_penalty_us, terms.memory_us, terms.risk_us]);
+    let without_prefix_us = cost(inputs.terms());
+    (inputs.speculative_tokens, inputs.risk.paused, inputs.risk.late_paused) = (prefix, 0, 0);
+    without_prefix_us.saturating_sub(cost(inputs.terms()))
+}
+
+/// The time by which a request with this `prefill` and the candidate's responses would delay each other.
+fn decode_delay_us(c: &Candidate, prefill: &Terms) -> u64 {
+    sum([c.terms.batch_us, c.inputs.pause_penalty_us(prefill)]).saturating_mul(DECODE_WEIGHT)
+}
+
+/// The share of a copy's price that a request pays for crowding the `chosen` worker's batch and cache. The share needs no
+/// estimate of speeds or response lengths, which can be wrong for a new kind of traffic.
+fn crowding(chosen: &Candidate, idlest: &Candidate, mean_running: f64) -> f64 {
+    let excess = (running(chosen) - CROWDED_FROM * mean_running - 1.0).max(0.0);
+    let capacity = chosen.inputs.capacity_tokens;
+    let fills_faster = capacity > 0 && chosen.inputs.recent_work / 2 > idlest.inputs.recent_work;
+    let filled = if fills_faster {
+        f64::from(chosen.terms.new_tokens) / capacity as f64
+    } else {
+        0.0
+    };
+    excess * RENT_PER_RESPONSE + filled / FILL_PER_COPY
+}
+
+fn running(c: &Candidate) -> f64 {
+    c.inputs.in_flight.saturating_sub(c.inputs.waiting).into()
+}
+
 impl HotPrefixes {
-    /// Gives idle candidates a credit for the longest prefix whose waiting time has reached the price of a copy.
+    /// Gives idle candidates a credit for the longest prefix whose rent has reached the price of a copy.
     pub(crate) fn credit_replication(&self, request: &RequestFacts<'_>, rated: &mut Rated) {
         let block = request.block_tokens.max(1);
         let eligible = |c: &&Candidate| c.ineligible_reason.is_none() || c.prefill_leg;
@@ -51,8 +108,9 @@ impl HotPrefixes {
         if rated.known_prefixes.iter().all(|k| k.waited_us == 0) {
             return;
         }
+        let is_shared = !is_next_turn(rated);
         for c in &mut rated.candidates {
-            if c.ineligible_reason.is_some() || !serves_whole(c) || c.inputs.waiting > 0 {
+            if !takes_copies(c, is_shared) || c.inputs.waiting > 0 {
                 continue;
             }
             let cached = reused_tokens(c);
@@ -61,13 +119,15 @@ impl HotPrefixes {
                 prefix > cached && k.waited_us >= price_us(&c.inputs, prefix, cached)
             });
             if let Some(known) = affordable {
-                c.inputs.replication_credit_us = price_us(&c.inputs, known.blocks * block, cached);
+                let prefix = known.blocks * block;
+                let whole_us = if is_shared { copy_cost_us(c, prefix) } else { 0 };
+                c.inputs.replication_credit_us = price_us(&c.inputs, prefix, cached).max(whole_us);
                 c.terms = c.inputs.terms();
             }
         }
     }
 
-    /// After a decision: counts which prefixes the request reuses, adds the waiting time to each, or subtracts the
+    /// After a decision: counts which prefixes the request reuses, adds the rent to each, or subtracts the
     /// price of a new copy.
     pub(crate) fn account_replication(&mut self, decision: &Decision, request: &RequestFacts<'_>) {
         let block = request.block_tokens.max(1);
@@ -77,8 +137,8 @@ impl HotPrefixes {
             for known in rated.known_prefixes.iter().filter(|k| k.blocks * block <= cached) {
                 self.count_reuse(*known, known.blocks * block, worker);
             }
-            if serves_whole(&rated.candidates[at]) {
-                self.account_waits(rated, at, block);
+            if !rated.known_prefixes.is_empty() && takes_copies(&rated.candidates[at], !is_next_turn(rated)) {
+                self.account_rent(rated, at, block);
             }
         }
         if rated.reusable_blocks > 0 {
@@ -86,28 +146,36 @@ impl HotPrefixes {
         }
     }
 
-    /// Adds the waiting time of a request on the candidate `at` to the request's prefixes, and subtracts the price of a
+    /// Adds the rent of a request on the candidate `at` to the request's prefixes, and subtracts the price of a
     /// new copy.
-    fn account_waits(&mut self, rated: &Rated, at: usize, block: u32) {
+    fn account_rent(&mut self, rated: &Rated, at: usize, block: u32) {
         let chosen = &rated.candidates[at];
         let cached = reused_tokens(chosen);
-        // Among the workers with the shortest queue, take the worker with the fewest cached tokens: the missing part
-        // causes the wait.
-        let eligible = rated
-            .candidates
-            .iter()
-            .filter(|c| c.ineligible_reason.is_none() && serves_whole(c));
-        let idlest = eligible.min_by_key(|c| (wait_us(c), reused_tokens(c)));
-        if let Some(idlest) = idlest.filter(|c| wait_us(c) < wait_us(chosen)) {
+        let is_shared = !is_next_turn(rated);
+        let delay_us = |c: &Candidate| match is_shared {
+            true => wait_us(c).saturating_add(decode_delay_us(c, &chosen.terms)),
+            false => wait_us(c),
+        };
+        let peers = || rated.candidates.iter().filter(|c| takes_copies(c, is_shared));
+        // Among the workers with the least delay, take the worker with the fewest cached tokens: the missing part
+        // causes the delay.
+        let idlest = peers().min_by_key(|c| (delay_us(c), reused_tokens(c)));
+        if let Some(idlest) = idlest.filter(|c| reused_tokens(c) < cached) {
             let cached_at_idlest = reused_tokens(idlest);
+            let mean_running = peers().map(running).sum::<f64>() / peers().count() as f64;
+            let share = if is_shared {
+                crowding(chosen, idlest, mean_running)
+            } else {
+                0.0
+            };
             for known in &rated.known_prefixes {
                 let prefix = known.blocks * block;
                 // A request that joins a copy in progress to escape a large batch is no reason for one more copy.
                 let joins_copy = rated.output_tokens > 1 && chosen.inputs.cached_tokens() < prefix / 2;
                 if prefix > cached_at_idlest && prefix <= cached && !joins_copy {
-                    let wait = wait_us(chosen) - wait_us(idlest);
-                    let max = MAX_CREDITED_COPIES * price_us(&idlest.inputs, prefix, cached_at_idlest);
-                    self.add_wait(*known, wait, max);
+                    let price = price_us(&idlest.inputs, prefix, cached_at_idlest);
+                    let rent = (delay_us(chosen) - delay_us(idlest)).saturating_add((share * price as f64) as u64);
+                    self.add_wait(*known, rent, MAX_CREDITED_COPIES * price);
                 }
             }
         }

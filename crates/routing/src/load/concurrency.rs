@@ -2,7 +2,7 @@
 //!
 //! Pipeline stages and hidden ranks make the depth greater than 1. Like TCP's
 //! [BBR](https://queue.acm.org/detail.cfm?id=3022184), the router probes a greater depth from time to time, and keeps
-//! that depth only if throughput rises.
+//! that depth only if throughput rises. A pipeline whose stages are known starts at its depth.
 //!
 //! The only measure is the time that a full worker takes per unit of prefill work. A depth stays while that time is
 //! clearly less than at the depth below. The model's speeds can't show the depth: depending on past traffic, the speeds
@@ -21,8 +21,9 @@ use crate::{Load, Micros, Speeds};
 pub(crate) const LOOKAHEAD: Micros = Micros::from_ms(300);
 /// A depth has to take at most this share of the time of the depth below.
 const TIME_SHARE_MAX: f64 = 0.9;
-/// A probe with a time share between `TIME_SHARE_MAX` and this value runs for all `PROBE_ROUNDS`.
-const CLOSE_SHARE: f64 = 0.93;
+/// The depth of a known pipeline for each stage. Prompts of one step leave together, so at 1 the first stage waits for the
+/// last.
+const DEPTH_PER_STAGE: u32 = 2;
 /// No pipeline has more stages, and no server more ranks.
 const DEPTH_MAX: u32 = 256;
 /// Minimum queue wait before a worker of depth 1 is probed. Most engines have depth 1.
@@ -150,6 +151,10 @@ enum ProbePhase {
 #[derive(Clone, Debug)]
 pub(crate) struct PrefillConcurrency {
     prompts: u32,
+    /// The pipeline stages that the engine or a setting names.
+    stages: u32,
+    /// The depth of the widest first probe, and the queue wait at the start of the latest.
+    tried: (u32, Micros),
     phase: ProbePhase,
     /// The smaller depths with their tallies, the smallest first.
     below: Vec<(u32, Tally)>,
@@ -179,6 +184,8 @@ impl Default for PrefillConcurrency {
     fn default() -> Self {
         Self {
             prompts: 1,
+            stages: 1,
+            tried: Default::default(),
             phase: ProbePhase::Settled,
             below: Vec::new(),
             tally: Tally::default(),
@@ -203,14 +210,33 @@ impl PrefillConcurrency {
         below.map_or(self.prompts, |(prompts, _)| *prompts)
     }
 
+    /// Starts afresh if the number of stages has changed.
+    pub(crate) fn set_stages(&mut self, stages: u32) {
+        let stages = stages.clamp(1, DEPTH_MAX / DEPTH_PER_STAGE);
+        if stages != self.stages {
+            *self = Self {
+                stages,
+                prompts: if stages > 1 { DEPTH_PER_STAGE * stages } else { 1 },
+                ..Self::default()
+            };
+        }
+    }
+
+    /// Whether the queue has kept ageing since a first probe failed, and a wider probe is left.
+    fn is_starving(&self, waited: Micros) -> bool {
+        let (depth, waited_then) = self.tried;
+        self.below.is_empty() && (1..FIRST_PROBE_MAX).contains(&depth) && waited > waited_then
+    }
+
     /// Whether the worker is due for a first probe, once requests wait.
-    pub(crate) fn awaits_first_probe(&self) -> bool {
-        self.below.is_empty() && self.pause <= 0.0
+    pub(crate) fn awaits_first_probe(&self, waited: Micros) -> bool {
+        self.below.is_empty() && (self.pause <= 0.0 || self.is_starving(waited))
     }
 
     /// Allows the next probe at once, because a restarted engine may have another parallelism.
     pub(crate) fn on_restart(&mut self) {
         (self.pause, self.pause_rounds, self.pace_alone) = (0.0, PAUSE_ROUNDS[0], f64::INFINITY);
+        self.tried = Default::default();
     }
 
     /// `reading` is the worker's meter.
@@ -220,7 +246,7 @@ impl PrefillConcurrency {
         self.speeds = *speeds;
         self.end_step(reading.at);
         if self.may_ascend(sending) {
-            self.ascend();
+            self.ascend(sending.waited);
         }
         if self.began.is_none() {
             // The meter will count the whole work of the prompts that are under way.
@@ -303,7 +329,7 @@ impl PrefillConcurrency {
     }
 
     pub(crate) fn is_first_probe(&self) -> bool {
-        self.phase == ProbePhase::Probe && self.below.len() == 1
+        self.phase == ProbePhase::Probe && self.below.len() == 1 && self.stages == 1
     }
 
     /// A worker seems slow while an earlier prompt is under way, so only the oldest prompt can fail a depth.
@@ -312,8 +338,7 @@ impl PrefillConcurrency {
             return;
         };
         let share = self.tally.time_share(below, self.speeds.attention_tokens);
-        let is_close = (TIME_SHARE_MAX..CLOSE_SHARE).contains(&share);
-        let is_short = self.is_first_probe() && self.prompts <= SHORT_PROBE_MAX && !is_close;
+        let is_short = self.is_first_probe() && self.prompts <= SHORT_PROBE_MAX;
         let patience = if is_short { 1.0 } else { PROBE_ROUNDS };
         // A wrong cost of attention would make longer prompts look like a gain.
         let is_slow_by_tokens = self.is_first_probe() && self.tally.time_share(below, u32::MAX) > TIME_SHARE_MAX;
@@ -348,7 +373,9 @@ impl PrefillConcurrency {
         let is_wanted = is_wanted && (sending.may_begin_probe || !self.below.is_empty());
         match self.phase {
             _ if self.has_failed || self.prompts == DEPTH_MAX => false,
-            ProbePhase::Settled => is_wanted && self.pause <= 0.0 && self.rounds() >= rounds,
+            ProbePhase::Settled => {
+                is_wanted && (self.pause <= 0.0 || self.is_starving(sending.waited)) && self.rounds() >= rounds
+            }
             ProbePhase::Check => self.rounds() >= PROBE_ROUNDS,
             ProbePhase::Probe | ProbePhase::Return => false,
         }
@@ -356,25 +383,30 @@ impl PrefillConcurrency {
 
     /// Starts a probe of a greater depth. The lookahead and other routers raise the real concurrency above the depth,
     /// so a useful probe has to exceed the real concurrency.
-    fn ascend(&mut self) {
+    fn ascend(&mut self, waited: Micros) {
         let (steps, pace) = (
             self.tally.mean_steps(self.speeds.attention_tokens),
             self.tally.pace(self.speeds.attention_tokens),
         );
         // Steps that only wait for each other make a worker no faster than one prompt alone.
         let more = (1.5 * steps.min(self.pace_alone / pace)).ceil() as u32;
-        let most = if self.below.is_empty() {
-            FIRST_PROBE_MAX
+        let most = if self.prompts == 1 { FIRST_PROBE_MAX } else { DEPTH_MAX };
+        let least = if self.is_starving(waited) {
+            2 * self.tried.0
         } else {
-            DEPTH_MAX
+            2 * self.prompts
         };
+        let depth = least.max(more).min(most);
+        if self.below.is_empty() {
+            self.tried = (depth.max(self.tried.0), waited);
+        }
         self.below.push((self.prompts, self.tally));
         let phase = if self.phase == ProbePhase::Check {
             ProbePhase::Return
         } else {
             ProbePhase::Probe
         };
-        self.enter((2 * self.prompts).max(more).min(most), phase);
+        self.enter(depth, phase);
     }
 
     /// Accepts the depth and resets the tally: the first round includes filling the pipeline, so any greater depth

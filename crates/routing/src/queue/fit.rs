@@ -211,7 +211,9 @@ impl AdmissionCheck<'_> {
             .worker
             .stall()
             .us(request.size.work, request.size.new_tokens.into());
-        (self.may_wait_for_slack() && slack_budget.own_class.of_stall(stall_us) > request.allowance)
+        // Prefills that overlap share their stall, so a wait would only leave stages idle.
+        let overlaps = self.worker.depth > 1 && !self.worker.has_first_probe && self.worker.load.waiting() > 0;
+        (self.may_wait_for_slack() && !overlaps && slack_budget.own_class.of_stall(stall_us) > request.allowance)
             || (!request.precedence.is_starved && slack_budget.stalls_higher_class(stall_us))
     }
 

@@ -168,14 +168,17 @@ impl Routing {
         let Some(state) = self.fleet.get(slot) else { return };
         let has_queue = |pool: &str| self.queues.line(pool).is_some_and(|line| !line.is_empty());
         let dispatch = dispatch.filter(|dispatch| has_queue(&dispatch.pool));
+        let waited = dispatch.map_or(Micros(0), |dispatch| now.since(dispatch.arrived));
         let sending = Sending {
             load: &self.ledger.load(now, slot),
             speeds: &state.speeds,
             work,
-            waited: dispatch.map_or(Micros(0), |dispatch| now.since(dispatch.arrived)),
+            waited,
             may_begin_probe: dispatch.is_some()
                 && !state.highest_class.is_above(now, choice.rated.slos.class)
-                && self.ledger.may_begin_probe(slot, self.fleet.pool(&state.facts.pool)),
+                && self
+                    .ledger
+                    .may_begin_probe(slot, self.fleet.pool(&state.facts.pool), waited),
         };
         self.ledger.note_sending(now, slot, &sending);
     }

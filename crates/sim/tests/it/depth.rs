@@ -171,8 +171,7 @@ fn assert_queue_costs_little(cases: impl IntoIterator<Item = Case>) {
 fn deep_workers_answer_as_soon_as_without_a_queue() {
     let lengths: [&[u32]; 4] = [&[600], &[2_500], &[7_500], &[300, 300, 2_000, 6_000, 20_000]];
     let cases = lengths.into_iter().flat_map(|prompts| deep(Case { prompts, ..CASE }));
-    // With eight stages and mixed lengths, the first probes often show no gain. ADR 33 has this limit.
-    assert_queue_costs_little(cases.filter(|case| case.stages < 8 || case.prompts.len() == 1));
+    assert_queue_costs_little(cases);
 }
 
 /// The queue grows until the depth is found, so the first requests count too.

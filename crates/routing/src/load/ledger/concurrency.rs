@@ -16,9 +16,9 @@ impl Ledger {
     }
 
     /// Whether a worker of this `pool` may begin its first probe of a greater depth.
-    pub(crate) fn may_begin_probe(&self, slot: Slot, pool: &[Slot]) -> bool {
+    pub(crate) fn may_begin_probe(&self, slot: Slot, pool: &[Slot], waited: Micros) -> bool {
         let depth = |slot: &Slot| self.workers.get(slot.at()).map(|worker| &worker.depth);
-        depth(&slot).is_some_and(|own| own.awaits_first_probe())
+        depth(&slot).is_some_and(|own| own.awaits_first_probe(waited))
             && allows_first_probe(pool.iter().filter_map(depth), pool.len())
     }
 
@@ -26,6 +26,10 @@ impl Ledger {
     pub(crate) fn note_sending(&mut self, now: Micros, slot: Slot, sending: &Sending<'_>) {
         let worker = self.worker_mut(slot);
         worker.depth.on_sent(worker.meter.read(now), sending);
+    }
+
+    pub(crate) fn set_stages(&mut self, slot: Slot, stages: u32) {
+        self.worker_mut(slot).depth.set_stages(stages);
     }
 
     pub(crate) fn note_restart(&mut self, slot: Slot) {
