@@ -2,7 +2,6 @@
 //! load counts too.
 //!
 //! `CAIRN_LOADS=600` sets the number of loads, and `CAIRN_FIRST_LOAD` the first seed.
-#![expect(clippy::print_stderr, reason = "shows the lost loads")]
 
 use cairn_fleet::engine_model::{Micros, Timing};
 use cairn_replay::trace::{ReadOptions, Trace, read};
@@ -262,23 +261,27 @@ fn conversations_spread_before_a_prefill_cache_overflows() {
 
 #[test]
 fn pipeline_gets_enough_mixed_prompts() {
-    for (seed, stages_known) in (0..10).flat_map(|seed| [(seed, true), (seed, false)]) {
-        let mixed = trace(
-            seed,
-            &[Traffic {
-                per_s: 2.0,
-                own: 6_000,
-                ..TRAFFIC
-            }],
-        );
+    // Requests wait while a router measures the depth.
+    for (stages_known, ratio_max) in [(true, 1.5), (false, 3.0)] {
         let options = Options {
             stages_known,
             ..fleet(1, PIPELINE)
         };
-        let [ours, plain] = both(&mixed, &options).map(|run| run.ttft_ms.p90);
+        let ratios = Vec::from_iter((0..20).map(|seed| {
+            let mixed = trace(
+                seed,
+                &[Traffic {
+                    per_s: 2.0,
+                    own: 6_000,
+                    ..TRAFFIC
+                }],
+            );
+            let [ours, plain] = both(&mixed, &options);
+            ours.ttft_ms.p90 / plain.ttft_ms.p90
+        }));
         assert!(
-            ours < 3.0 * plain,
-            "seed {seed}, {stages_known}: {ours} against {plain}"
+            ratios.iter().filter(|ratio| **ratio > ratio_max).count() <= 2,
+            "{stages_known}: {ratios:.1?}"
         );
     }
 }

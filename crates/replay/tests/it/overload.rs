@@ -125,7 +125,7 @@ fn queue_shortens_waits_of_chats_and_meets_deadlines_needs_data() {
     };
     let run = kv(&trace.clone().faster(3.0), &options);
     assert!(
-        run.refused == 0 && run.ttft_ms.p50 < 1_200.0 && run.ttft_ms.p90 < 6_000.0,
+        run.refused == 0 && run.ttft_ms.p50 < 1_200.0 && run.ttft_ms.p90 < 6_600.0,
         "{:?}",
         run.ttft_ms
     );

@@ -57,6 +57,7 @@ pub struct ReusedPrefix {
 pub(crate) struct KnownPrefix {
     pub(crate) blocks: u32,
     pub(crate) waited_us: u64,
+    pub(crate) reuses: u32,
     set: u32,
     way: u32,
 }
@@ -94,6 +95,7 @@ impl HotPrefixes {
                 out.push(KnownPrefix {
                     blocks: at as u32 + 1,
                     waited_us: self.sets[set][way].waited_us,
+                    reuses: self.sets[set][way].reuses,
                     set: set as u32,
                     way: way as u32,
                 });

@@ -38,6 +38,8 @@ pub(crate) struct Rated {
     pub(crate) keeper: Option<WorkerId>,
     /// The request's hot prefixes.
     pub(crate) known_prefixes: Vec<KnownPrefix>,
+    /// Whether many conversations share the longest of these prefixes.
+    pub(crate) is_shared: bool,
     /// Blocks that some worker can reuse; 0 if the prefix is still being computed for the first time.
     pub(crate) reusable_blocks: u32,
     /// Expected length of the response in tokens.

@@ -6,6 +6,7 @@
 //! A prefix that conversations *share*, such as a system prompt, serves many later requests. Its rent also counts slower
 //! responses and observed crowding, and its credit covers the whole copy (ADR 12).
 
+use crate::cache::conversations::mark_of;
 use crate::cache::hot_prefixes::{HotPrefixes, REPLICATION_PRICE_PERCENT};
 use crate::choice::cost::sum;
 use crate::choice::rating::Rated;
@@ -29,6 +30,9 @@ const RENT_PER_RESPONSE: f64 = 1.0 / 16.0;
 /// Requests pay for a copy while their new tokens fill this share of a cache. Conversations then spread before the cache
 /// overflows.
 const FILL_PER_COPY: f64 = 0.25;
+
+/// Trainers and evaluations send one prompt up to this number of times, and then never again.
+const SAMPLES_MAX: u32 = 64;
 
 /// Rent is added up to the price of two copies; a longer wait has other causes as well.
 const MAX_CREDITED_COPIES: u64 = 2;
@@ -54,9 +58,21 @@ fn serves_whole(c: &Candidate) -> bool {
     !c.prefill_leg && !c.decode_leg
 }
 
-/// Whether the request follows a finished response of its own conversation. No other request needs such a prefix.
-fn is_next_turn(rated: &Rated) -> bool {
-    (rated.conversation).is_some_and(|previous| previous.ended.is_some() && !previous.is_continued)
+/// Whether many later requests will need the request's cached prefix. Neither the next turn of a conversation nor a few
+/// samples of one prompt show that.
+fn has_shared_prefix(request: &RequestFacts<'_>, rated: &Rated) -> bool {
+    let block = request.block_tokens.max(1);
+    let is_next_turn = rated.conversation.is_some_and(|previous| {
+        // Agents send turns while an earlier response still runs.
+        let extends = request.prompt_tokens > previous.tokens && rated.reusable_blocks >= previous.tokens / block;
+        !previous.is_continued && (previous.ended.is_some() || extends || mark_of(request.keys) != Some(previous.mark))
+    });
+    let is_sample = rated.reusable_blocks >= request.prompt_tokens.saturating_sub(1) / block
+        && rated
+            .conversation
+            .is_some_and(|previous| previous.tokens == request.prompt_tokens)
+        && rated.known_prefixes.iter().all(|known| known.reuses < SAMPLES_MAX);
+    !is_next_turn && !is_sample
 }
 
 /// Whether a candidate can take a copy. Prefill workers take only prefixes that conversations share.
@@ -68,7 +84,7 @@ fn takes_copies(c: &Candidate, is_shared: bool) -> bool {
 fn copy_cost_us(c: &Candidate, prefix: u32) -> u64 {
     let mut inputs = c.inputs;
     inputs.risk.deadline_us = 0;
-    let cost = |terms: Terms| sum([terms.prefill_us, terms.load_penalty_us, terms.memory_us, terms.risk_us]);
+    let cost = |terms: Terms| sum([terms.prefill_us, terms.load_penalty_us, terms.risk_us]);
     let without_prefix_us = cost(inputs.terms());
     (inputs.speculative_tokens, inputs.risk.paused, inputs.risk.late_paused) = (prefix, 0, 0);
     without_prefix_us.saturating_sub(cost(inputs.terms()))
@@ -84,13 +100,23 @@ fn decode_delay_us(c: &Candidate, prefill: &Terms) -> u64 {
 fn crowding(chosen: &Candidate, idlest: &Candidate, mean_running: f64) -> f64 {
     let excess = (running(chosen) - CROWDED_FROM * mean_running - 1.0).max(0.0);
     let capacity = chosen.inputs.capacity_tokens;
-    let fills_faster = capacity > 0 && chosen.inputs.recent_work / 2 > idlest.inputs.recent_work;
+    let fills_faster = capacity > 0 && fills_slower(idlest, chosen);
     let filled = if fills_faster {
         f64::from(chosen.terms.new_tokens) / capacity as f64
     } else {
         0.0
     };
     excess * RENT_PER_RESPONSE + filled / FILL_PER_COPY
+}
+
+/// Whether a candidate has clearly fewer requests than a prefix's `holder`, or has had half the prefills. In a balanced pool,
+/// copies would only take memory.
+fn is_underused(c: &Candidate, holder: &Candidate) -> bool {
+    3 * u64::from(c.inputs.in_flight) < 2 * u64::from(holder.inputs.in_flight) || fills_slower(c, holder)
+}
+
+fn fills_slower(c: &Candidate, holder: &Candidate) -> bool {
+    c.inputs.recent_work < holder.inputs.recent_work / 2
 }
 
 fn running(c: &Candidate) -> f64 {
@@ -105,10 +131,13 @@ impl HotPrefixes {
         let reusable = rated.candidates.iter().filter(eligible).map(reused_tokens).max();
         rated.reusable_blocks = reusable.unwrap_or(0) / block;
         self.look_up(request.keys, rated.reusable_blocks, &mut rated.known_prefixes);
+        rated.is_shared = has_shared_prefix(request, rated);
         if rated.known_prefixes.iter().all(|k| k.waited_us == 0) {
             return;
         }
-        let is_shared = !is_next_turn(rated);
+        let is_shared = rated.is_shared;
+        let peers = rated.candidates.iter().filter(|c| is_shared && takes_copies(c, true));
+        let holder = peers.min_by_key(|c| c.terms.cost()).copied();
         for c in &mut rated.candidates {
             if !takes_copies(c, is_shared) || c.inputs.waiting > 0 {
                 continue;
@@ -120,7 +149,8 @@ impl HotPrefixes {
             });
             if let Some(known) = affordable {
                 let prefix = known.blocks * block;
-                let whole_us = if is_shared { copy_cost_us(c, prefix) } else { 0 };
+                let is_relief = holder.as_ref().is_some_and(|holder| is_underused(c, holder));
+                let whole_us = if is_relief { copy_cost_us(c, prefix) } else { 0 };
                 c.inputs.replication_credit_us = price_us(&c.inputs, prefix, cached).max(whole_us);
                 c.terms = c.inputs.terms();
             }
@@ -137,7 +167,7 @@ impl HotPrefixes {
             for known in rated.known_prefixes.iter().filter(|k| k.blocks * block <= cached) {
                 self.count_reuse(*known, known.blocks * block, worker);
             }
-            if !rated.known_prefixes.is_empty() && takes_copies(&rated.candidates[at], !is_next_turn(rated)) {
+            if !rated.known_prefixes.is_empty() && takes_copies(&rated.candidates[at], rated.is_shared) {
                 self.account_rent(rated, at, block);
             }
         }
@@ -151,7 +181,7 @@ impl HotPrefixes {
     fn account_rent(&mut self, rated: &Rated, at: usize, block: u32) {
         let chosen = &rated.candidates[at];
         let cached = reused_tokens(chosen);
-        let is_shared = !is_next_turn(rated);
+        let is_shared = rated.is_shared;
         let delay_us = |c: &Candidate| match is_shared {
             true => wait_us(c).saturating_add(decode_delay_us(c, &chosen.terms)),
             false => wait_us(c),
@@ -163,10 +193,12 @@ impl HotPrefixes {
         if let Some(idlest) = idlest.filter(|c| reused_tokens(c) < cached) {
             let cached_at_idlest = reused_tokens(idlest);
             let mean_running = peers().map(running).sum::<f64>() / peers().count() as f64;
-            let share = if is_shared {
-                crowding(chosen, idlest, mean_running)
-            } else {
-                0.0
+            let (lost_us, share) = match is_shared && is_underused(idlest, chosen) {
+                true => (
+                    delay_us(chosen) - delay_us(idlest),
+                    crowding(chosen, idlest, mean_running),
+                ),
+                false => (wait_us(chosen).saturating_sub(wait_us(idlest)), 0.0),
             };
             for known in &rated.known_prefixes {
                 let prefix = known.blocks * block;
@@ -174,7 +206,7 @@ impl HotPrefixes {
                 let joins_copy = rated.output_tokens > 1 && chosen.inputs.cached_tokens() < prefix / 2;
                 if prefix > cached_at_idlest && prefix <= cached && !joins_copy {
                     let price = price_us(&idlest.inputs, prefix, cached_at_idlest);
-                    let rent = (delay_us(chosen) - delay_us(idlest)).saturating_add((share * price as f64) as u64);
+                    let rent = lost_us.saturating_add((share * price as f64) as u64);
                     self.add_wait(*known, rent, MAX_CREDITED_COPIES * price);
                 }
             }

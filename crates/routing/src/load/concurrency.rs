@@ -41,6 +41,10 @@ const CLEAR_GAIN: f64 = 0.75;
 /// Maximum depth of the first probe. Up to a depth of `SHORT_PROBE_MAX`, that probe ends after a single round.
 const FIRST_PROBE_MAX: u32 = 8;
 const SHORT_PROBE_MAX: u32 = 3;
+/// A saturated worker seems deep if a single prompt takes this multiple of the time for each unit of work.
+const OVERLAP_MIN: f64 = 1.15;
+/// Without streams, a worker seems deep if at most this share of its reports during probes has waiting requests.
+const QUEUED_SHARE_MAX: f64 = 0.5;
 /// First tokens within this time of each other come from one step.
 const SAME_STEP: Micros = Micros::from_ms(10);
 /// Longest assumed time of a full step: slow engines have smaller steps.
@@ -155,6 +159,8 @@ pub(crate) struct PrefillConcurrency {
     stages: u32,
     /// The depth of the widest first probe, and the queue wait at the start of the latest.
     tried: (u32, Micros),
+    /// The engine's reports during first probes: the number with waiting requests, and the total.
+    queued: (f64, f64),
     phase: ProbePhase,
     /// The smaller depths with their tallies, the smallest first.
     below: Vec<(u32, Tally)>,
@@ -186,6 +192,7 @@ impl Default for PrefillConcurrency {
             prompts: 1,
             stages: 1,
             tried: Default::default(),
+            queued: Default::default(),
             phase: ProbePhase::Settled,
             below: Vec::new(),
             tally: Tally::default(),
@@ -222,10 +229,24 @@ impl PrefillConcurrency {
         }
     }
 
-    /// Whether the queue has kept ageing since a first probe failed, and a wider probe is left.
+    /// Whether a first probe has probably failed by chance: the queue has kept ageing, and the worker shows a sign of depth.
+    /// Mixed prompts hide a probe's gain, because a long prompt uses several stages by itself.
     fn is_starving(&self, waited: Micros) -> bool {
         let (depth, waited_then) = self.tried;
-        self.below.is_empty() && (1..FIRST_PROBE_MAX).contains(&depth) && waited > waited_then
+        let seems_deep = match self.pace_alone.is_finite() {
+            true => self.pace_alone > OVERLAP_MIN * self.tally.pace(self.speeds.attention_tokens),
+            // Without streams, only the engine's reports show that a probe's prompts began at once.
+            false => self.queued.0 <= QUEUED_SHARE_MAX * self.queued.1,
+        };
+        let is_shallow = self.phase == ProbePhase::Settled && self.prompts == 1;
+        is_shallow && seems_deep && (1..FIRST_PROBE_MAX).contains(&depth) && waited > waited_then
+    }
+
+    /// Counts a report of the engine with this number of `waiting` requests.
+    pub(crate) fn on_report(&mut self, waiting: u32) {
+        if self.is_first_probe() {
+            self.queued = (self.queued.0 + f64::from(waiting.min(1)), self.queued.1 + 1.0);
+        }
     }
 
     /// Whether the worker is due for a first probe, once requests wait.
@@ -236,7 +257,7 @@ impl PrefillConcurrency {
     /// Allows the next probe at once, because a restarted engine may have another parallelism.
     pub(crate) fn on_restart(&mut self) {
         (self.pause, self.pause_rounds, self.pace_alone) = (0.0, PAUSE_ROUNDS[0], f64::INFINITY);
-        self.tried = Default::default();
+        (self.tried, self.queued) = Default::default();
     }
 
     /// `reading` is the worker's meter.

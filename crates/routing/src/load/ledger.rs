@@ -376,6 +376,7 @@ impl Ledger {
         self.worker_mut(slot).reported.update(now, report, others);
         self.note_report(now, slot, report);
         self.note_begun(now, slot, report);
+        self.worker_mut(slot).depth.on_report(report.waiting);
         self.advance_worker(now, slot);
     }
 
