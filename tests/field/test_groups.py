@@ -251,9 +251,9 @@ def test_groups_work_in_a_cluster_with_the_last_release(today, tmp_path):
 def test_stages_come_from_the_engine_or_a_setting(today):
     engines = [sglang(pp_size=4), sglang(pp_size=2, disaggregation_mode="decode"), Vllm(0, pipeline_parallel_size=3), Vllm(0), Vllm(0)]
     with_agent = today.cluster(engines, in_pools({}, {}, {}, {"stages": 5}, {}))
-    alone = today.router([], engine=[{"url": engines[0].url}])
+    alone = today.router([], engine=[{"url": engines[0].url, "pool": "a"}, {"url": engines[3].url, "pool": "b", "stages": 3}])
 
     def depths(router):
         return [worker["prefill_depth"] for worker in sorted(router.status()["workers"], key=lambda worker: worker["pool"])]
 
-    wait_until("each stage has two prompts", lambda: (depths(with_agent), depths(alone)) == ([8, 4, 6, 10, 1], [8]))
+    wait_until("each stage has two prompts", lambda: (depths(with_agent), depths(alone)) == ([8, 4, 6, 10, 1], [8, 6]))

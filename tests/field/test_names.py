@@ -203,3 +203,24 @@ def test_tenant_sees_and_reaches_only_its_models(today, models, allowed):
     assert client.post(f"{router.url}/rerank", {"model": "other"}, key).status == 403
     assert ask(router, "unknown", key).status == 404 and not other.completions()
     assert max(values(router, "engines_needed", 'pool="cold"')) == 0
+
+
+def test_missing_or_emptied_file_keeps_the_aliases(today):
+    file, sections = today.folder / "aliases.toml", [{"name": "m", "aliases": ["gpt"]}]
+    router = today.router([MockEngine()], aliases_file=str(file), pool=sections)
+    wait_until("the first warning", lambda: "is missing" in str(router.status()))
+    file.write_text(toml({"pool": sections}))
+    wait_until("the warning ends", lambda: "is missing" not in str(router.status()))
+    file.write_text("")
+    wait_until("the second warning", lambda: "is empty" in str(router.status()))
+    assert ask(router, "gpt").status == 200
+
+
+def test_other_router_gets_no_form_of_a_limited_tenant(today):
+    team, key = tenant(today, "a", models=["m"])
+    engine, other = (MockEngine(routes={AUDIO: lambda _, name=name: Reply(200, {"by": name})}) for name in ("engine", "other"))
+    router = today.router([engine], tenant=[team], policy="pass-through", pass_through_url=other.url)
+    form = "".join(f'--b\r\nContent-Disposition: form-data; name="model"\r\n\r\n{name}\r\n' for name in ("m", "secret")) + "--b--\r\n"
+    response = client.post(router.url + AUDIO, form.encode(), key | {"content-type": "multipart/form-data; boundary=b"})
+    assert response.json() == {"by": "engine"}
+    assert ask(router, "m", key).status == 200 and other.completions()

@@ -453,7 +453,12 @@ mod tests {
             assert_eq!(model(profile, cache).unwrap().gpu_blocks, blocks, "{profile} {cache}");
         }
         for profile in Profile::all() {
-            assert_eq!(model(profile.name, "").unwrap().timing, profile.timing);
+            let expected = if *profile == Profile::default() {
+                profile.bare()
+            } else {
+                *profile
+            };
+            assert_eq!(model(profile.name, "").unwrap().timing, expected.timing);
         }
         let error = |profile, cache| model(profile, cache).unwrap_err().to_string();
         assert!(error("llama", "").contains("llama-70b-fp8-4xh100"));

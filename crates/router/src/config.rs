@@ -160,6 +160,10 @@ pub struct EngineConfig {
     #[serde(default)]
     #[schemars(with = "serde_json::Value")]
     pub lockstep: cairn_index::LockstepSetting,
+    /// Pipeline stages: vLLM's `--pipeline-parallel-size`. SGLang reports the number.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(example = 4)]
+    pub stages: Option<u32>,
     /// Address (`host:port`) of a prefill engine's bootstrap server. vLLM's `MooncakeConnector` needs it. Empty with SGLang: port
     /// 8998 of the engine's host.
     #[serde(default)]
@@ -192,6 +196,7 @@ impl EngineConfig {
             role: both(),
             ranks: 1,
             lockstep: cairn_index::LockstepSetting::Auto,
+            stages: None,
             bootstrap: String::new(),
             pool: String::new(),
             allow_link_local: false,
@@ -368,6 +373,24 @@ impl Config {
                 let problem = "it has no effect, because the engine counts as one rank";
                 let remedy = "set its `ranks`, or write a name that all API servers of its group share";
                 ConfigWarning::new(format!("engine[{i}].lockstep"), problem, remedy).report();
+            }
+        }
+        // A gateway's objectives are classes too.
+        for (i, tenant) in self
+            .tenant
+            .iter()
+            .enumerate()
+            .filter(|_| self.picker.inference_pools.is_empty())
+        {
+            if !tenant.class.is_empty() && !self.queue.classes.contains_key(&tenant.class) {
+                let problem = "queue.classes lacks this class, so the tenant has priority 0";
+                ConfigWarning::new(
+                    format!("tenant[{i}].class"),
+                    problem,
+                    "correct the name, or add the class",
+                )
+                .costly()
+                .report();
             }
         }
         for (i, pool) in self.pool.iter_mut().enumerate() {

@@ -409,11 +409,10 @@ fn build(config: Config, credentials: &Credentials) -> Result<Front, StartError>
     let routing = RoutingCore::new(routing, shadow_policy);
     let front = assemble(config, name, routing, engine_keys, tenants, credentials);
     if !front.config.aliases_file.is_empty() {
-        let followed = front
+        front
             .cluster
             .aliases
             .follow(front.config.aliases_file.as_ref(), credentials);
-        followed.map_err(|problem| StartError::file("aliases_file", problem))?;
     }
     Ok(front)
 }

@@ -8,7 +8,7 @@ use toml::{Table, Value};
 use super::UpArgs;
 
 /// The keys that routers take from the index for a registered engine. So the agent has to get these keys.
-const REGISTERED_KEYS: [&str; 5] = ["role", "lockstep", "bootstrap", "pool", "ranks"];
+const REGISTERED_KEYS: [&str; 6] = ["role", "lockstep", "stages", "bootstrap", "pool", "ranks"];
 
 /// The `[[engine]]` table of each URL. Tables in the `routers`' settings override the options.
 pub fn engines(args: &UpArgs, urls: &[String], routers: Option<&Table>) -> anyhow::Result<Vec<Table>> {

@@ -53,12 +53,17 @@ impl Aliases {
     }
 
     /// Takes the aliases from a file, now and whenever `credentials` find the file changed.
-    ///
-    /// # Errors
-    /// The file can't be read, or is invalid.
-    pub(crate) fn follow(&self, path: &Path, credentials: &Credentials) -> Result<(), String> {
-        let found = read(path).map_err(|rejection| rejection.problem)?;
-        if let Some(lost) = self.current().keys().find(|alias| !found.contains_key(*alias)) {
+    /// An unusable file is only a warning: `cairn up` may restart a router while the user edits the file.
+    pub(crate) fn follow(&self, path: &Path, credentials: &Credentials) {
+        if !path.is_file() {
+            let problem = format!("{} is missing, or no regular file", path.display());
+            ConfigWarning::new(SETTING, problem, "create the file, or correct `aliases_file`")
+                .costly()
+                .report();
+        }
+        if let Ok(found) = read(path)
+            && let Some(lost) = self.current().keys().find(|alias| !found.contains_key(*alias))
+        {
             let problem = format!("{} lacks the alias {lost}, which is therefore ignored", path.display());
             ConfigWarning::new("aliases_file", problem, "write all aliases into that file")
                 .costly()
@@ -70,7 +75,6 @@ impl Aliases {
             changed: Arc::clone(&self.changed),
         });
         credentials.watch_files(self.file.get_or_init(|| file));
-        Ok(())
     }
 }
 
@@ -126,6 +130,13 @@ fn read(path: &Path) -> Result<AliasMap, Rejection> {
     };
     let text = bytes.and_then(|bytes| config_text::decode(&bytes));
     let text = text.map_err(|problem| rejected(problem, ""))?;
+    // Editors empty a file before they write it.
+    if text.is_empty() {
+        return Err(rejected(
+            "is empty; to remove all aliases, leave a comment".to_owned(),
+            "",
+        ));
+    }
     // The library's own text quotes the line, which may hold a secret.
     let config: Config = toml::from_str(&text).map_err(|error| {
         let before = text.bytes().take(error.span().map_or(0, |span| span.start));

@@ -115,7 +115,12 @@ impl Listed {
             }
         }
         let mut first = engine.with_present_role(self.spec(engine));
-        first.set_stages(engine.settings().map_or(0, |settings| settings.stages));
+        first.set_stages(
+            configured
+                .stages
+                .or_else(|| Some(engine.settings()?.stages))
+                .unwrap_or(0),
+        );
         if served.is_generic {
             cairn_facts::set_generic(&mut first);
         }

@@ -83,10 +83,10 @@ impl Fleet {
                 *other = Arc::clone(pool);
             }
         }
-        // A name that running engines serve keeps its meaning.
+        // A name that engines serve keeps its meaning, also while they are down. A crash must not change the model.
         let is_served = |name: &str| {
             self.model(name)
-                .is_some_and(|target| target.pools().any(|pool| self.is_running(&pool.name)))
+                .is_some_and(|target| target.pools().any(|pool| !pool.workers.is_empty()))
         };
         self.aliases = aliases
             .clone()

@@ -298,7 +298,7 @@ impl FeedSubscriber {
     pub(crate) async fn run(self) {
         tokio::join!(
             self.follow(),
-            member_sync::run(&self.view, &self.nodes, &self.credentials)
+            member_sync::run(|| self.view.node(), &self.nodes, &self.credentials)
         );
     }
 

@@ -138,6 +138,15 @@ impl Proxy {
             }
             exchange.journal.trial.iter().for_each(Participant::cross_over);
         }
+        if parsed.as_ref().is_some_and(|parsed| parsed.may_evade_limit()) {
+            let message = "this API key is limited to some models, so the other router gets only requests that name their model in a JSON body";
+            return Err(ApiError::new(
+                http::StatusCode::FORBIDDEN,
+                "permission_error",
+                "model_not_allowed",
+                message,
+            ));
+        }
         self.pass(&passing, upload, exchange).await
     }
 

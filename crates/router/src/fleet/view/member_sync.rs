@@ -7,15 +7,13 @@ use cairn_proto::v1::discovery_client::DiscoveryClient;
 use cairn_telemetry::ConfigWarning;
 use tokio::time::{sleep, timeout};
 
-use super::View;
-
 /// Runs as long as the router. The feed has checked that the node belongs to the router's cluster.
-pub(super) async fn run(view: &View, members: &IndexMembers, credentials: &Credentials) {
+pub(super) async fn run(feed_node: impl Fn() -> String, members: &IndexMembers, credentials: &Credentials) {
     let (mut node, mut client) = (String::new(), None);
     loop {
         sleep(IndexMembers::SYNC_INTERVAL).await;
-        if node != view.node() {
-            node = view.node();
+        if node != feed_node() {
+            node = feed_node();
             client = credentials.client_channel(&node).ok().map(DiscoveryClient::new);
         }
         let Some(client) = &mut client else { continue };

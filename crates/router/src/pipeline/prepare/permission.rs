@@ -15,6 +15,12 @@ impl Parsed {
         self.tenant.as_ref()?.models.as_deref()
     }
 
+    /// Whether the tenant is limited, and another router could read a different model than the one that Cairn has checked.
+    /// A form can have a second name, and that router may ignore a header.
+    pub(crate) fn may_evade_limit(&self) -> bool {
+        self.allowed_models().is_some() && self.model != self.model_in_body
+    }
+
     /// Fails if the request could reach a model that its tenant may not use. An unknown name reaches none.
     pub(crate) fn check_permission(&self, fleet: &Fleet, body: &ScannedBody) -> Result<(), ApiError> {
         let Some(models) = self.allowed_models() else {

@@ -27,7 +27,7 @@ pub(super) fn is_other_routers_turn(preparer: &Preparer, pool: &Pool, parsed: &P
     let in_trial = parsed.trial.as_ref().and_then(|trial| trial.passes_through());
     let by_policy = in_trial.unwrap_or_else(|| passes_through(&preparer.config, pool));
     // A stored response stays with the originating router, and only Cairn's ids name an engine.
-    let passes = parsed.stored.map_or(by_policy, |stored| stored.engine.is_none());
+    let passes = parsed.stored.map_or(by_policy, |stored| stored.engine.is_none()) && !parsed.may_evade_limit();
     if let Some(trial) = parsed.trial.as_ref().filter(|_| passes != by_policy) {
         trial.cross_over();
     }
