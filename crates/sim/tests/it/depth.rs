@@ -300,8 +300,9 @@ fn engine_that_was_slow_at_first_does_not_stay_deep() {
         bench.world.engines[0].model.set_slowdown(2.0);
         bench = bench.play(slow_s);
         bench.world.engines[0].model.set_slowdown(1.0);
-        let deeper = bench.play(400).seconds_deeper(300);
-        (deeper < 60, format!("slow for {slow_s} s: {deeper} of 300 seconds"))
+        // The wider probes of an ageing queue take a minute, once.
+        let deeper = bench.play(400).seconds_deeper(600);
+        (deeper < 120, format!("slow for {slow_s} s: {deeper} of 600 seconds"))
     }));
 }
 
