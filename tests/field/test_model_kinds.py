@@ -30,7 +30,7 @@ def warnings(bed, index, router, *more):
 def test_engine_without_cache_is_healthy_until_it_generates(today):
     index, router = cluster(today, [today.engine(**ENCODER)])
     assert not warnings(today, index, router, "--probe")
-    assert router.complete({"model": "embed", "prompt": "a", "max_tokens": 1}).status == 200
+    assert router.complete({"model": "embed", "prompt": [1, 2, 3], "max_tokens": 1}).status == 200
     today.eventually("the warnings", 0, lambda: warnings(today, index, router) >= {"events_off", "prefix_caching_off"}, pause=0.5)
 
 

@@ -45,9 +45,8 @@ def requests():
 def test_replay_finds_the_published_collapse(tmp_path, with_manual):
     (tmp_path / "t").write_text("".join(json.dumps(row) + "\n" for row in requests()))
     options = f"{FLEET} --policies {','.join(MEASURED)} --seeds 1 --threads 1 --window-s {WINDOW_S} --json".split()
-    runs = json.loads(subprocess.check_output([cairn_binary(), "replay", "--trace", tmp_path / "t", *options], timeout=HANG_SECONDS))[
-        "runs"
-    ]
+    # On a busy machine, this replay takes minutes. Only pytest's timeout bounds it.
+    runs = json.loads(subprocess.check_output([cairn_binary(), "replay", "--trace", tmp_path / "t", *options]))["runs"]
     replayed = {run["policy"]: [each["ttft_p90_ms"] / 1e3 for each in run["windows"] if each["requests"]][1:] for run in runs}
     pairs = {policy: list(zip(MEASURED[policy], replayed[policy], strict=True)) for policy in MEASURED}
     every = [pair for of_policy in pairs.values() for pair in of_policy]

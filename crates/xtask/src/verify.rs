@@ -61,16 +61,16 @@ const STAGES: &[&[&[Check]]] = &[
     &[
         &[
             ("field", &["install", "build"], Pytest("tests/field -n 8 --dist worksteal")),
-            ("paced", &["install", "install-vllm", "install-sglang", "build"], Pytest("tests/paced")),
-        ],
-        &[
-            ("real", &["install", "install-vllm", "build"], Pytest("tests/real")),
             ("lmcache", &["install", "install-vllm", "install-lmcache", "build"], Pytest("tests/lmcache -n 2 --dist loadfile")),
+            ("gateway", &["install", "build"], Pytest("tests/gateway -n 2 --dist loadfile")),
         ],
         &[
             ("kube", &["install", "build"], Pytest("tests/kube/test_cluster.py tests/kube/test_procedures.py tests/kube/test_rollout.py")),
+            ("real", &["install", "install-vllm", "build"], Pytest("tests/real")),
+        ],
+        &[
+            ("paced", &["install", "install-vllm", "install-sglang", "build"], Pytest("tests/paced")),
             ("console", &["install", "build"], Pytest("tests/console")),
-            ("gateway", &["install", "build"], Pytest("tests/gateway -n 2 --dist loadfile")),
             ("clients", &["install", "build"], Pytest("tests/clients")),
             ("manual", &["install"], Pytest("tests/manual")),
         ],

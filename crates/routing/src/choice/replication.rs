@@ -32,7 +32,7 @@ const RENT_PER_RESPONSE: f64 = 1.0 / 16.0;
 const FILL_PER_COPY: f64 = 0.25;
 
 /// Trainers and evaluations send one prompt up to this number of times, and then never again.
-const SAMPLES_MAX: u32 = 64;
+const SAMPLES_MAX: u32 = 256;
 
 /// Rent is added up to the price of two copies; a longer wait has other causes as well.
 const MAX_CREDITED_COPIES: u64 = 2;
