@@ -90,6 +90,8 @@ pub(crate) struct Sending<'a> {
     pub(crate) work: u64,
     /// The prompt's time in the queue, if further requests still wait there.
     pub(crate) waited: Micros,
+    /// The part of that time that may widen a probe.
+    pub(crate) starved: Micros,
     /// Whether the worker may begin a first probe. Even short and urgent prompts wait behind the prompts of a probe.
     pub(crate) may_begin_probe: bool,
 }
@@ -267,7 +269,7 @@ impl PrefillConcurrency {
         self.speeds = *speeds;
         self.end_step(reading.at);
         if self.may_ascend(sending) {
-            self.ascend(sending.waited);
+            self.ascend(sending.starved);
         }
         if self.began.is_none() {
             // The meter will count the whole work of the prompts that are under way.
@@ -395,7 +397,7 @@ impl PrefillConcurrency {
         match self.phase {
             _ if self.has_failed || self.prompts == DEPTH_MAX => false,
             ProbePhase::Settled => {
-                is_wanted && (self.pause <= 0.0 || self.is_starving(sending.waited)) && self.rounds() >= rounds
+                is_wanted && (self.pause <= 0.0 || self.is_starving(sending.starved)) && self.rounds() >= rounds
             }
             ProbePhase::Check => self.rounds() >= PROBE_ROUNDS,
             ProbePhase::Probe | ProbePhase::Return => false,

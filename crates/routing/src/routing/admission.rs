@@ -169,16 +169,20 @@ impl Routing {
         let has_queue = |pool: &str| self.queues.line(pool).is_some_and(|line| !line.is_empty());
         let dispatch = dispatch.filter(|dispatch| has_queue(&dispatch.pool));
         let waited = dispatch.map_or(Micros(0), |dispatch| now.since(dispatch.arrived));
+        // In P/D pools, ordinary engines often seem deep, and wider probes would cost many SLOs.
+        let is_aggregated = state.facts.role == cairn_index::Role::Both;
+        let starved = if is_aggregated { waited } else { Micros(0) };
         let sending = Sending {
             load: &self.ledger.load(now, slot),
             speeds: &state.speeds,
             work,
             waited,
+            starved,
             may_begin_probe: dispatch.is_some()
                 && !state.highest_class.is_above(now, choice.rated.slos.class)
                 && self
                     .ledger
-                    .may_begin_probe(slot, self.fleet.pool(&state.facts.pool), waited),
+                    .may_begin_probe(slot, self.fleet.pool(&state.facts.pool), starved),
         };
         self.ledger.note_sending(now, slot, &sending);
     }
