@@ -126,7 +126,7 @@ pub struct Options {
     pub slots_known: bool,
     /// Whether routers know which ranks step together.
     pub lockstep_known: bool,
-    /// Whether routers are told the number of pipeline stages.
+    /// Whether routers know the number of pipeline stages.
     pub stages_known: bool,
     /// Whether ranks in lockstep batch prefills, like vLLM with `--enable-prefill-hold`.
     pub prefill_hold: bool,
