@@ -88,7 +88,6 @@ def test_invalid_arguments_are_explained_and_write_nothing(folder):
         ("0.0.0.0", "can't reach"),
         ("Localhost", "can't reach"),
         ("missing.txt", "looks like a file"),
-        ("hostfile", "looks like a file"),
         ("a # new", "starts a comment"),
         ("a --index-hosts ,", "--index-hosts is empty"),
         ("a --engine 8000", "engine[0].url"),
@@ -97,6 +96,15 @@ def test_invalid_arguments_are_explained_and_write_nothing(folder):
     ]:
         assert expected in error(folder, f"generate {arguments}")
         assert list(folder.parent.iterdir()) == []
+
+
+def test_host_may_have_the_name_of_a_file(folder, monkeypatch):
+    monkeypatch.chdir(folder.parent)
+    done = attempt(folder, "generate hostfile")
+    assert done.returncode == 0 and "warning: hostfile is taken as a host" in done.stderr
+    (folder.parent / "gpu").write_text("ssh root@gpu\n")
+    assert "end its name with a dot" in error(folder, "add-host gpu")
+    assert config(folder, "add-host gpu.") == "gpu agent"
 
 
 def test_existing_files_are_never_overwritten(folder):

@@ -5,12 +5,14 @@ use std::path::Path;
 use std::str::FromStr;
 
 use anyhow::ensure;
+use cairn_cli::output;
 use cairn_net::security::read_text_file;
 
 use super::address::Address;
 
-/// Names and endings of files with hosts. None is a top-level domain.
+/// Usual names of files with hosts. A host may have such a name too.
 const FILE_NAMES: [&str; 2] = ["hosts", "hostfile"];
+/// Endings of files with hosts. None is a top-level domain.
 const FILE_ENDINGS: [&str; 11] = [
     "txt", "csv", "tsv", "list", "lst", "ini", "cfg", "conf", "json", "yaml", "yml",
 ];
@@ -40,6 +42,12 @@ impl HostList {
             !is_given || !hosts.is_empty(),
             "{option} is empty; name at least one host"
         );
+        let names = hosts.iter().map(Address::to_string);
+        for name in names.filter(|name| FILE_NAMES.contains(&name.as_str())) {
+            output::note(format!(
+                "warning: {name} is taken as a host; if you meant a file, check its path"
+            ));
+        }
         Ok(hosts)
     }
 }
@@ -56,12 +64,18 @@ impl FromStr for HostList {
             }
             return parse(text).map(Self);
         }
-        let content = read_text_file(path).map_err(|error| format!("cannot read this file: {error}"))?;
-        match parse(&String::from_utf8_lossy(&content)) {
-            Ok(hosts) if hosts.is_empty() => Err("this file has no hosts; write one a line".into()),
-            Ok(hosts) => Ok(Self(hosts)),
-            Err(problem) => Err(format!("in this file, {problem}")),
-        }
+        read(path).map(Self).map_err(|problem| match host(text.trim()) {
+            Ok(host) => format!("{problem}. If you mean the host {host}, end its name with a dot"),
+            Err(_) => problem,
+        })
+    }
+}
+
+fn read(path: &Path) -> Result<Vec<Address>, String> {
+    let content = read_text_file(path).map_err(|error| format!("cannot read this file: {error}"))?;
+    match parse(&String::from_utf8_lossy(&content)) {
+        Ok(hosts) if hosts.is_empty() => Err("this file has no hosts; write one a line".into()),
+        hosts => hosts.map_err(|problem| format!("in this file, {problem}")),
     }
 }
 
@@ -122,7 +136,7 @@ fn words(line: &str) -> Vec<&str> {
 
 fn host(word: &str) -> Result<Address, String> {
     let ending = word.rsplit_once('.').unwrap_or_default().1;
-    if FILE_NAMES.contains(&word) || FILE_ENDINGS.iter().any(|known| known.eq_ignore_ascii_case(ending)) {
+    if FILE_ENDINGS.iter().any(|known| known.eq_ignore_ascii_case(ending)) {
         return Err(format!(
             "{word} looks like a file; check its path, and give it as an argument of its own"
         ));
