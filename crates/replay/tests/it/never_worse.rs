@@ -260,6 +260,28 @@ fn conversations_spread_before_a_prefill_cache_overflows() {
 }
 
 #[test]
+fn decode_workers_are_neither_crowded_nor_stalled() {
+    let options = Options {
+        prefill: 4,
+        ..fleet(8, PLAIN)
+    };
+    let short = Traffic {
+        per_s: 6.0,
+        shared: 16_384,
+        ..TRAFFIC
+    };
+    let long = Traffic {
+        per_s: 1.5,
+        own: 16_000,
+        output: 300,
+        ..short
+    };
+    for kind in [short, long] {
+        assert_not_worse(&trace(11, &[kind]), &options);
+    }
+}
+
+#[test]
 fn pipeline_gets_enough_mixed_prompts() {
     // Requests wait while a router measures the depth.
     for (stages_known, ratio_max) in [(true, 1.5), (false, 3.0)] {

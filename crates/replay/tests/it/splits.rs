@@ -8,8 +8,8 @@ use cairn_replay::{Link, Network, Options, Response, SplitRule};
 use cairn_routing::PolicyConfig;
 use cairn_testkit::fixture;
 
-/// Mean time to first token with 2 prefill and 6 decode engines. The queue would hide a part of what a bad threshold costs.
-fn mean_ttft(trace: &Trace, split: SplitRule) -> f64 {
+/// Mean TTFT and latency with 2 prefill and 6 decode engines. The queue would hide a part of what a bad threshold costs.
+fn mean_times(trace: &Trace, split: SplitRule) -> [f64; 2] {
     let options = Options {
         prefill: 2,
         split,
@@ -25,7 +25,7 @@ fn mean_ttft(trace: &Trace, split: SplitRule) -> f64 {
         run.ttft_ms.mean,
         run.split_share * 100.0
     );
-    run.ttft_ms.mean
+    [run.ttft_ms.mean, run.e2e_ms.mean]
 }
 
 #[test]
@@ -39,12 +39,14 @@ fn router_beats_the_best_threshold_on_mixed_load() {
     // splitting a part of the long prompts is best.
     let shares = [0, 50, 80, 88, 90, 92, 93, 94, 95, 96, 97, 98, 99];
     let thresholds = shares.map(|percent| lengths[lengths.len() * percent / 100]);
-    let best = thresholds
-        .map(|tokens| mean_ttft(&trace, SplitRule::Above(tokens)))
-        .into_iter()
-        .fold(f64::INFINITY, f64::min);
-    let (router, never) = (mean_ttft(&trace, SplitRule::Auto), mean_ttft(&trace, SplitRule::Never));
-    assert!(router <= 0.97 * best, "{router:.0} ms, best threshold {best:.0} ms");
+    let fixed = thresholds.map(|tokens| mean_times(&trace, SplitRule::Above(tokens)));
+    let [best, latency_of_best] = fixed.into_iter().min_by(|a, b| a[0].total_cmp(&b[0])).unwrap();
+    let [[router, latency], [never, _]] = [SplitRule::Auto, SplitRule::Never].map(|rule| mean_times(&trace, rule));
+    assert!(router <= 1.03 * best, "{router:.0} ms, best threshold {best:.0} ms");
+    assert!(
+        latency <= 0.95 * latency_of_best,
+        "{latency:.0} ms, best threshold {latency_of_best:.0} ms"
+    );
     assert!(router <= 1.03 * never, "{router:.0} ms, without splits {never:.0} ms");
 }
 

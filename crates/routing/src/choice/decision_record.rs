@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::choice::cost::sum;
 use crate::choice::policy::{Candidate, PolicyConfig, PolicyError, Reason};
-use crate::choice::selection::{ChoiceError, PairRule, choose};
+use crate::choice::selection::{ChoiceError, PairRule, STALLS_PER_TTFT, choose};
 use crate::{IneligibleReason, KeySource, Micros, Plan, Reuse, Terms, Times};
 
 /// The outcome of a decision, without the candidates.
@@ -110,8 +110,8 @@ pub struct DecisionRecord {
     pub reason: Reason,
 }
 
-/// The newest version that this release reads and writes.
-pub const RECORD_VERSION: u32 = 12;
+/// The newest version that this release reads. A record gets that version only if the rules of version 12 choose otherwise.
+pub const RECORD_VERSION: u32 = 13;
 /// Version of the records in which a policy other than `kv` could choose a pair.
 pub(crate) const RECORD_VERSION_POLICY_PAIRS: u32 = 12;
 /// Version of the records with slow pairs.
@@ -120,6 +120,23 @@ pub(crate) const RECORD_VERSION_SLOW_PAIRS: u32 = 11;
 pub(crate) const RECORD_VERSION_PLAIN: u32 = 10;
 /// Oldest version that this release reads.
 const RECORD_VERSION_MIN: u32 = 4;
+
+/// How a record of this `version` chooses a pair. From version 12, only `kv` compares costs.
+pub(crate) fn pair_rule(version: u32, policy: &PolicyConfig) -> PairRule {
+    match version {
+        ..=RECORD_VERSION_MIN => PairRule::Cheapest,
+        RECORD_VERSION_POLICY_PAIRS.. if !matches!(policy, PolicyConfig::Kv(_)) => PairRule::ByPolicy,
+        _ if version <= RECORD_VERSION_POLICY_PAIRS => PairRule::BothQueues { stalls_per_ttft: 128 },
+        _ => PairRule::BothQueues {
+            stalls_per_ttft: STALLS_PER_TTFT,
+        },
+    }
+}
+
+/// The counter of `round-robin` in a record of this `version`.
+pub(crate) fn turn(version: u32, ordinal: u64) -> Option<u64> {
+    (version <= RECORD_VERSION_POLICY_PAIRS).then_some(ordinal)
+}
 
 /// Why a record doesn't reproduce its decision.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -188,12 +205,9 @@ impl DecisionRecord {
 
     /// Repeats the decision from the recorded inputs, and compares costs, workers, runner-up and reason.
     pub fn verify(&self) -> Result<(), VerifyError> {
-        let pair_rule = match self.version {
-            RECORD_VERSION_MIN => PairRule::Cheapest,
-            5..=RECORD_VERSION_SLOW_PAIRS => PairRule::BothQueues,
-            RECORD_VERSION_POLICY_PAIRS..=RECORD_VERSION => PairRule::of(&self.policy),
-            other => return Err(VerifyError::Version(other)),
-        };
+        if !(RECORD_VERSION_MIN..=RECORD_VERSION).contains(&self.version) {
+            return Err(VerifyError::Version(self.version));
+        }
         if !self.candidates.is_sorted_by(|a, b| a.worker < b.worker) {
             return Err(VerifyError::Unsorted);
         }
@@ -206,10 +220,10 @@ impl DecisionRecord {
         let selection = choose(
             policy,
             &self.candidates,
-            self.ordinal,
+            turn(self.version, self.ordinal),
             self.draw,
             self.identity,
-            self.may_split.then_some(pair_rule),
+            self.may_split.then_some(pair_rule(self.version, &self.policy)),
             |prefill, &Candidate { worker: decode, .. }| {
                 (!self.avoided.contains(&AvoidedPair { prefill, decode })).then(|| self.extra_us(prefill, decode))
             },

@@ -4,7 +4,7 @@
 //! reads the prompt's text says how much in [`Policy::text_bytes`]. `ranking.rs` breaks ties between scores.
 //!
 //! A policy is a pure function from recorded integers to scores, without state or a random generator. A round-robin
-//! counter is the decision's ordinal, randomness is the decision's `draw`, and a hash ring or a session table is
+//! counter is a candidate's `since_chosen`, randomness is the decision's `draw`, and a hash ring or a session table is
 //! rendezvous hashing. So a recorded decision can be repeated exactly, and the simulator, the shadow policy and the
 //! live router run the same code.
 
@@ -239,8 +239,8 @@ pub struct PolicyInput<'a> {
     pub candidates: &'a [Candidate],
     /// The part that the candidates would serve.
     pub leg: Leg,
-    /// Number of this decision, counted per router.
-    pub ordinal: u64,
+    /// A counter for `round-robin` where the workers' last choices don't apply: in a shadow, and in records before version 13.
+    pub turn: Option<u64>,
     /// Random number of this decision.
     pub draw: u64,
     /// The result of [`Policy::identity`] for the request; 0 without an affinity key.

@@ -75,9 +75,9 @@ fn has_shared_prefix(request: &RequestFacts<'_>, rated: &Rated) -> bool {
     !is_next_turn && !is_sample
 }
 
-/// Whether a candidate can take a copy. Prefill workers take only prefixes that conversations share.
+/// Whether a candidate can take a copy. Prefill and decode workers take only prefixes that conversations share.
 fn takes_copies(c: &Candidate, is_shared: bool) -> bool {
-    (c.ineligible_reason.is_none() && serves_whole(c)) || (is_shared && c.prefill_leg)
+    (c.ineligible_reason.is_none() && (is_shared || serves_whole(c))) || (is_shared && c.prefill_leg)
 }
 
 /// The part of a candidate's cost that is due to computing the first `prefix` tokens. A missed deadline isn't a part.

@@ -3,7 +3,7 @@
 use cairn_index::WorkerId;
 
 use crate::choice::cost::sum;
-use crate::choice::policy::{Candidate, Leg, Policy, PolicyConfig, PolicyInput, Reason, Score};
+use crate::choice::policy::{Candidate, Leg, Policy, PolicyInput, Reason, Score};
 use crate::choice::policy_pair::policy_pair;
 use crate::choice::ranking::{Pick, pick};
 use crate::{IneligibleReason, Micros, Plan, Terms};
@@ -64,10 +64,9 @@ pub(crate) fn is_last_resort(reason: IneligibleReason) -> bool {
 /// win.
 pub(super) const PAIR_WIDTH: usize = 8;
 
-/// In the choice for or against disaggregation, 128 s of decode stalls cost as much as 1 s of TTFT. Clients have text
-/// to read meanwhile. Workers run dozens of responses, so a lower number would make long prompts queue at the prefill
-/// workers for many seconds. The weight matters only without a TPOT SLO: the risk of a miss costs far more.
-const STALLS_PER_TTFT: u64 = 128;
+/// In the choice for or against disaggregation, 32 s of decode stalls cost as much as 1 s of TTFT. With 16, long prompts
+/// queue at scarce prefill workers. With 128, decode workers compute prompts for hardly any gain in TTFT.
+pub(crate) const STALLS_PER_TTFT: u64 = 32;
 
 /// How a pair of a prefill and a decode worker is chosen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -76,20 +75,9 @@ pub(crate) enum PairRule {
     Cheapest,
     /// The decode worker's own prefills count too, and pairs whose costs differ by less than the policy's tolerance are
     /// equal.
-    BothQueues,
+    BothQueues { stalls_per_ttft: u64 },
     /// The policy chooses each of the two workers (see `policy_pair.rs`).
     ByPolicy,
-}
-
-impl PairRule {
-    /// The rule for new decisions. Only `kv` compares costs.
-    pub(crate) fn of(policy: &PolicyConfig) -> Self {
-        if matches!(policy, PolicyConfig::Kv(_)) {
-            Self::BothQueues
-        } else {
-            Self::ByPolicy
-        }
-    }
 }
 
 /// Leaves half of the [`PAIR_WIDTH`] to prefill workers that aren't `cut_off`. Cut-off workers are idle, and would
@@ -107,7 +95,7 @@ pub(crate) fn limit_cut_off(candidates: &mut [Candidate], cut_off: impl Fn(Worke
 pub(crate) fn choose(
     policy: &dyn Policy,
     candidates: &[Candidate],
-    ordinal: u64,
+    turn: Option<u64>,
     draw: u64,
     identity: u64,
     split: Option<PairRule>,
@@ -121,7 +109,7 @@ pub(crate) fn choose(
         let input = PolicyInput {
             candidates: set,
             leg,
-            ordinal,
+            turn,
             draw,
             identity,
         };
@@ -153,7 +141,7 @@ pub(crate) fn choose(
     if let Some(rule) = split.filter(|rule| *rule != PairRule::ByPolicy) {
         let tolerance = |cost| match rule {
             PairRule::Cheapest => 0,
-            PairRule::BothQueues | PairRule::ByPolicy => policy.tolerance(cost),
+            PairRule::BothQueues { .. } | PairRule::ByPolicy => policy.tolerance(cost),
         };
         let split = best_pair(candidates, rule, &path, &tolerance, &mut pick_among);
         match (split, &aggregated) {
@@ -185,7 +173,8 @@ fn decode_delay_us(c: &Candidate, rule: PairRule) -> u64 {
             let expected_us = if decode_only { c.terms.load_penalty_us / 4 } else { 0 };
             (delay_us / 4).max(expected_us)
         }
-        PairRule::BothQueues | PairRule::ByPolicy => delay_us / STALLS_PER_TTFT,
+        PairRule::BothQueues { stalls_per_ttft } => delay_us / stalls_per_ttft,
+        PairRule::ByPolicy => 0,
     }
 }
 
@@ -213,7 +202,9 @@ pub(super) fn best_pair(
         let added_us = |d: &Candidate| {
             let busy_us = match rule {
                 PairRule::Cheapest => 0,
-                PairRule::BothQueues | PairRule::ByPolicy => d.inputs.prefills_ahead_us().saturating_sub(prefilled_us),
+                PairRule::BothQueues { .. } | PairRule::ByPolicy => {
+                    d.inputs.prefills_ahead_us().saturating_sub(prefilled_us)
+                }
             };
             sum([d.inputs.transfer_us(), d.inputs.decode_us(), busy_us])
         };
@@ -278,7 +269,7 @@ fn choose_last_resort(
         let any = |_: WorkerId, _: &Candidate| Some(0);
         let pair = match rule {
             PairRule::ByPolicy => policy_pair(candidates, &any, pick_for),
-            PairRule::Cheapest | PairRule::BothQueues => {
+            PairRule::Cheapest | PairRule::BothQueues { .. } => {
                 best_pair(candidates, rule, &any, &|_| 0, &mut |set| pick_for(Leg::Whole, set))
             }
         };

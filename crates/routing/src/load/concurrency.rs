@@ -24,6 +24,8 @@ const TIME_SHARE_MAX: f64 = 0.9;
 /// The depth of a known pipeline for each stage. Prompts of one step leave together, so at 1 the first stage waits for the
 /// last.
 const DEPTH_PER_STAGE: u32 = 2;
+/// The depth of the shortest pipeline. Ordinary engines sometimes settle at a smaller depth by chance.
+pub(crate) const PIPELINE_DEPTH_MIN: u32 = 2 * DEPTH_PER_STAGE;
 /// No pipeline has more stages, and no server more ranks.
 const DEPTH_MAX: u32 = 256;
 /// Minimum queue wait before a worker of depth 1 is probed. Most engines have depth 1.

@@ -11,7 +11,7 @@ use super::allowance::UNLIMITED;
 use super::entry::Footprint;
 use super::reservations::QueueReservations;
 use super::view::WorkerView;
-use crate::load::concurrency::{self, LOOKAHEAD};
+use crate::load::concurrency::{self, LOOKAHEAD, PIPELINE_DEPTH_MIN};
 use crate::model::speeds::STEP_TOKENS;
 use crate::units::Prefills;
 use crate::{IneligibleReason, Micros};
@@ -212,7 +212,8 @@ impl AdmissionCheck<'_> {
             .stall()
             .us(request.size.work, request.size.new_tokens.into());
         // Prefills that overlap share their stall, so a wait would only leave stages idle.
-        let overlaps = self.worker.depth > 1 && !self.worker.has_first_probe && self.worker.load.waiting() > 0;
+        let overlaps =
+            self.worker.depth >= PIPELINE_DEPTH_MIN && !self.worker.has_first_probe && self.worker.load.waiting() > 0;
         (self.may_wait_for_slack() && !overlaps && slack_budget.own_class.of_stall(stall_us) > request.allowance)
             || (!request.precedence.is_starved && slack_budget.stalls_higher_class(stall_us))
     }

@@ -7,7 +7,8 @@ use cairn_index::WorkerId;
 use super::Routing;
 
 use crate::choice::decision_record::{
-    AvoidedPair, RECORD_VERSION_PLAIN, RECORD_VERSION_POLICY_PAIRS, RECORD_VERSION_SLOW_PAIRS, SlowPair,
+    AvoidedPair, RECORD_VERSION, RECORD_VERSION_PLAIN, RECORD_VERSION_POLICY_PAIRS, RECORD_VERSION_SLOW_PAIRS,
+    SlowPair, pair_rule, turn,
 };
 use crate::choice::policy_pair::has_both_roles;
 use crate::choice::rating::{Rated, RatingInput, rate};
@@ -101,7 +102,14 @@ impl Routing {
         }
         let selection = within_revisions(revision, &mut rated.candidates, request.may_split, |candidates| {
             let path = |prefill, decode: &Candidate| self.path_us(prefill, decode, is_probe);
-            self.select(request, self.policies.of(request), candidates, ordinal, path)
+            self.select(
+                request,
+                self.policies.of(request),
+                candidates,
+                ordinal,
+                RECORD_VERSION,
+                path,
+            )
         })?;
         let (Plan::Whole { worker } | Plan::Split { prefill: worker, .. }) = selection.plan;
         let inputs_of = |id| {
@@ -162,21 +170,23 @@ impl Routing {
         decision
     }
 
+    /// Selects by the rules of a record `version`.
     fn select(
         &self,
         request: &RequestFacts<'_>,
         policy: &PolicyConfig,
         candidates: &[Candidate],
         ordinal: u64,
+        version: u32,
         path: impl Fn(WorkerId, &Candidate) -> Option<u64>,
     ) -> Result<Selection, ChoiceError> {
         choose(
             policy.policy(),
             candidates,
-            ordinal,
+            turn(version, ordinal),
             seeded_random::hash_pair(self.config.seed, ordinal),
             policy.policy().identity(request, self.config.identity_seed),
-            request.may_split.then_some(PairRule::of(policy)),
+            request.may_split.then_some(pair_rule(version, policy)),
             path,
         )
     }
@@ -202,23 +212,35 @@ impl Routing {
                 .filter(|_| request.may_split)
                 .flat_map(avoided_of),
         );
-        // Half of all pairs may be slow, so the selection is repeated to find the pairs that matter.
+        // Half of all pairs may be slow, so the selection is repeated to find the pairs that matter. The repetition
+        // also shows whether an older version is enough, which earlier releases can verify.
         let slow = RefCell::new(Vec::new());
-        if request.may_split {
-            _ = self.select(request, policy, candidates, decision.ordinal, |prefill, candidate| {
-                let (decode, extra_us) = (candidate.worker, path(prefill, candidate)?);
-                (slow.borrow_mut()).extend((extra_us > 0).then_some(SlowPair {
-                    prefill,
-                    decode,
-                    extra_us,
-                }));
-                Some(extra_us)
-            });
+        let (older, mut needs_newest) = (RECORD_VERSION_POLICY_PAIRS, false);
+        if request.may_split || matches!(policy, PolicyConfig::RoundRobin(_)) {
+            let repeated = self.select(
+                request,
+                policy,
+                candidates,
+                decision.ordinal,
+                older,
+                |prefill, candidate| {
+                    let (decode, extra_us) = (candidate.worker, path(prefill, candidate)?);
+                    (slow.borrow_mut()).extend((extra_us > 0).then_some(SlowPair {
+                        prefill,
+                        decode,
+                        extra_us,
+                    }));
+                    Some(extra_us)
+                },
+            );
+            needs_newest = repeated.is_ok_and(|old| (old.plan, old.runner_up) != (decision.plan, decision.runner_up));
         }
         let slow = slow.into_inner();
         DecisionRecord {
-            version: if request.may_split
-                && PairRule::of(policy) == PairRule::ByPolicy
+            version: if needs_newest {
+                RECORD_VERSION
+            } else if request.may_split
+                && pair_rule(older, policy) == PairRule::ByPolicy
                 && has_both_roles(decision.candidates())
             {
                 RECORD_VERSION_POLICY_PAIRS
@@ -255,7 +277,14 @@ impl Routing {
         policy: &PolicyConfig,
     ) -> Option<Plan> {
         let path = |prefill, decode: &Candidate| self.path_us(prefill, decode, decision.rated.is_probe);
-        let selection = self.select(request, policy, decision.candidates(), decision.ordinal, path);
+        // The last choices are the live policy's, so a rotation by them would always name a worker that this policy avoids.
+        let rotates = matches!(policy, PolicyConfig::RoundRobin(_));
+        let version = if rotates {
+            RECORD_VERSION_POLICY_PAIRS
+        } else {
+            RECORD_VERSION
+        };
+        let selection = self.select(request, policy, decision.candidates(), decision.ordinal, version, path);
         selection.ok().map(|selection| selection.plan)
     }
 

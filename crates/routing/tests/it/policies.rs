@@ -155,6 +155,22 @@ fn sequential_requests_are_spread_evenly() {
 }
 
 #[test]
+fn round_robin_uses_all_workers_of_alternating_pools() {
+    let mut fleet = workers(4);
+    fleet[2..].iter_mut().for_each(|facts| facts.pool = "other".to_owned());
+    let (mut routing, pools) = (core(9, &fleet), [POOL, "other"]);
+    for pool in pools {
+        let policy = PolicyConfig::by_name("round-robin").ok();
+        routing.configure(Setting::PoolPolicy(pool, policy)).unwrap();
+    }
+    let chosen = pools.repeat(3).into_iter().map(|pool| {
+        let request = RequestFacts { pool, ..request(100) };
+        whole(&routing.send_and_cancel(Micros(0), &request, &NONE)).0
+    });
+    assert_eq!(Vec::from_iter(chosen), [0, 2, 1, 3, 0, 2]);
+}
+
+#[test]
 fn concurrent_requests_are_spread_by_load_aware_policies() {
     // R4
     each(|policy| {
@@ -483,7 +499,16 @@ fn shadow_and_explained_policy_choose_like_the_live_one() {
             let (explained, _) = other.explain(now, &named, &cached(n), Default::default()).unwrap();
             let choice = other.send_and_cancel(now, &request, &cached(n));
             let shadow = other.status(now).shadow(&choice, &request, &config);
-            assert_eq!((explained.plan, shadow), (live, Some(live)), "{policy}, request {n}");
+            // A shadow's rotation doesn't follow the choices of the live policy.
+            let in_turn = Plan::Whole {
+                worker: WorkerId(n % 4),
+            };
+            let expected = if policy == "round-robin" { in_turn } else { live };
+            assert_eq!(
+                (explained.plan, shadow),
+                (live, Some(expected)),
+                "{policy}, request {n}"
+            );
             chosen.insert(format!("{live:?}"));
         }
         assert!(chosen.len() > 1, "{policy} always chose {chosen:?}");

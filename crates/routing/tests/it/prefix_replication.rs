@@ -85,11 +85,11 @@ fn busy_prefix_is_copied_to_all_workers() {
 }
 
 #[test]
-fn prefill_and_decode_workers_get_no_copies() {
+fn decode_worker_gets_a_copy_of_a_shared_prefix() {
     let mut facts = workers(2);
     facts[1].role = Role::Decode;
     let (chosen, _) = run_burst(&facts, Micros::from_ms(20), 60);
-    assert!(chosen.iter().all(|(_, credit)| *credit == 0), "{chosen:?}");
+    assert_eq!(chosen.iter().filter(|(_, credit)| *credit > 0).count(), 1, "{chosen:?}");
 }
 
 #[test]

@@ -144,6 +144,18 @@ fn record_with_policy_pair() -> Value {
     entry(&mut routing, ms(10), &facts)
 }
 
+/// A turn of `round-robin` that the decision's ordinal wouldn't give.
+fn record_with_rotation() -> Value {
+    let (mut routing, policy) = (core(5, &workers(2)), PolicyConfig::by_name("round-robin").unwrap());
+    routing.configure(Setting::PoolPolicy(POOL, Some(policy))).unwrap();
+    let retry = RequestFacts {
+        excluded: &[WorkerId(0)],
+        ..request(600)
+    };
+    entry(&mut routing, ms(10), &retry);
+    entry(&mut routing, ms(20), &request(600))
+}
+
 fn records() -> Vec<Value> {
     let mut all = Vec::new();
     let prompt = keys(1, 120);
@@ -241,11 +253,14 @@ fn records_keep_their_json_form() {
     let pair = record_with_policy_pair();
     assert_eq!(pair["record"]["version"], 12, "{pair}");
     assert_same_form(&folder.join("decision_records_v12.jsonl"), &format!("{pair}\n"));
-    let written = format!("{written}{slow}\n{pair}\n");
+    let turn = record_with_rotation();
+    assert_eq!(turn["record"]["version"], 13, "{turn}");
+    assert_same_form(&folder.join("decision_records_v13.jsonl"), &format!("{turn}\n"));
+    let written = format!("{written}{slow}\n{pair}\n{turn}\n");
     // Written by earlier releases.
     let read =
         |version: &str| std::fs::read_to_string(folder.join(format!("decision_records_v{version}.jsonl"))).unwrap();
-    let older = ["4", "5", "6", "7", "8", "9", "10", "10_avoided", "11", "12"]
+    let older = ["4", "5", "6", "7", "8", "9", "10", "10_avoided", "11", "12", "13"]
         .map(read)
         .concat();
     for line in written.lines().chain(older.lines()) {

@@ -1,6 +1,4 @@
-//! `round-robin`: candidates in order of their ids, one after the other, by the decision's ordinal.
-//!
-//! In a P/D pool, each role has its own rotation: the worker that was chosen longest ago is next.
+//! `round-robin`: the worker that was chosen longest ago is next. So each pool and each role has its own rotation.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,11 +11,12 @@ pub struct RoundRobin {}
 impl Policy for RoundRobin {
     fn score(&self, input: &PolicyInput<'_>, scores: &mut [Score]) {
         let n = scores.len() as u64;
-        let next = input.ordinal % n.max(1);
         for (at, score) in scores.iter_mut().enumerate() {
-            *score = match input.leg {
-                Leg::Whole => (at as u64 + n - next) % n,
-                Leg::Prefill | Leg::Decode => (!input.candidates[at].inputs.since_chosen).into(),
+            let recency = u64::from(!input.candidates[at].inputs.since_chosen);
+            *score = match (input.leg, input.turn) {
+                (Leg::Whole, Some(turn)) => (at as u64 + n - turn % n) % n,
+                (Leg::Whole, None) => recency * n + at as u64,
+                (Leg::Prefill | Leg::Decode, _) => recency,
             };
         }
     }
