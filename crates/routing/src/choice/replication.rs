@@ -75,9 +75,12 @@ fn has_shared_prefix(request: &RequestFacts<'_>, rated: &Rated) -> bool {
     !is_next_turn && !is_sample
 }
 
-/// Whether a candidate can take a copy. Prefill and decode workers take only prefixes that conversations share.
-fn takes_copies(c: &Candidate, is_shared: bool) -> bool {
-    (c.ineligible_reason.is_none() && (is_shared || serves_whole(c))) || (is_shared && c.prefill_leg)
+/// The test of whether a candidate can take a copy. Prefill and decode workers take only prefixes that conversations share.
+/// With a TPOT SLO, the risk of misses already spreads the decode workers' load.
+fn takes_copies(rated: &Rated) -> impl Fn(&Candidate) -> bool + use<> {
+    let is_shared = rated.is_shared;
+    let suits_decoders = is_shared && rated.slos.tpot_slo.is_none();
+    move |c| (c.ineligible_reason.is_none() && (suits_decoders || serves_whole(c))) || (is_shared && c.prefill_leg)
 }
 
 /// The part of a candidate's cost that is due to computing the first `prefix` tokens. A missed deadline isn't a part.
@@ -135,11 +138,11 @@ impl HotPrefixes {
         if rated.known_prefixes.iter().all(|k| k.waited_us == 0) {
             return;
         }
-        let is_shared = rated.is_shared;
-        let peers = rated.candidates.iter().filter(|c| is_shared && takes_copies(c, true));
+        let (is_shared, takes_copies) = (rated.is_shared, takes_copies(rated));
+        let peers = rated.candidates.iter().filter(|c| is_shared && takes_copies(c));
         let holder = peers.min_by_key(|c| c.terms.cost()).copied();
         for c in &mut rated.candidates {
-            if !takes_copies(c, is_shared) || c.inputs.waiting > 0 {
+            if !takes_copies(c) || c.inputs.waiting > 0 {
                 continue;
             }
             let cached = reused_tokens(c);
@@ -167,7 +170,7 @@ impl HotPrefixes {
             for known in rated.known_prefixes.iter().filter(|k| k.blocks * block <= cached) {
                 self.count_reuse(*known, known.blocks * block, worker);
             }
-            if !rated.known_prefixes.is_empty() && takes_copies(&rated.candidates[at], rated.is_shared) {
+            if !rated.known_prefixes.is_empty() && takes_copies(rated)(&rated.candidates[at]) {
                 self.account_rent(rated, at, block);
             }
         }
@@ -181,12 +184,12 @@ impl HotPrefixes {
     fn account_rent(&mut self, rated: &Rated, at: usize, block: u32) {
         let chosen = &rated.candidates[at];
         let cached = reused_tokens(chosen);
-        let is_shared = rated.is_shared;
+        let (is_shared, takes_copies) = (rated.is_shared, takes_copies(rated));
         let delay_us = |c: &Candidate| match is_shared {
             true => wait_us(c).saturating_add(decode_delay_us(c, &chosen.terms)),
             false => wait_us(c),
         };
-        let peers = || rated.candidates.iter().filter(|c| takes_copies(c, is_shared));
+        let peers = || rated.candidates.iter().filter(|c| takes_copies(c));
         // Among the workers with the least delay, take the worker with the fewest cached tokens: the missing part
         // causes the delay.
         let idlest = peers().min_by_key(|c| (delay_us(c), reused_tokens(c)));

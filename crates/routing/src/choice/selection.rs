@@ -66,6 +66,7 @@ pub(super) const PAIR_WIDTH: usize = 8;
 
 /// In the choice for or against disaggregation, 32 s of decode stalls cost as much as 1 s of TTFT. With 16, long prompts
 /// queue at scarce prefill workers. With 128, decode workers compute prompts for hardly any gain in TTFT.
+/// Only requests without a TPOT SLO have this weight.
 pub(crate) const STALLS_PER_TTFT: u64 = 32;
 
 /// How a pair of a prefill and a decode worker is chosen.

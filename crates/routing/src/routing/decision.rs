@@ -23,6 +23,15 @@ use crate::{
     RequestFacts, Reuse, ReuseByWorker, WorkerFacts,
 };
 
+/// The record version whose rules decide. With a TPOT SLO, the risk of misses already counts decode stalls, so `kv` keeps
+/// their small weight of version 12. The greater weight costs agents up to five points of SLO attainment.
+fn rules_for(policy: &PolicyConfig, rated: &Rated) -> u32 {
+    match policy {
+        PolicyConfig::Kv(_) if rated.slos.tpot_slo.is_some() => RECORD_VERSION_POLICY_PAIRS,
+        _ => RECORD_VERSION,
+    }
+}
+
 impl Routing {
     /// Chooses a worker.
     pub(super) fn decide(
@@ -91,7 +100,7 @@ impl Routing {
     fn conclude(&self, request: &RequestFacts<'_>, mut rated: Rated) -> Result<Decision, ChoiceError> {
         let (ordinal, draw) = (self.ordinal, seeded_random::hash_pair(self.config.seed, self.ordinal));
         let revision = |worker| self.worker(worker).map_or(0, WorkerFacts::revision);
-        let is_probe = rated.is_probe;
+        let (is_probe, version) = (rated.is_probe, rules_for(self.policies.of(request), &rated));
         if request.may_split && !is_probe {
             let cut_off = |worker| {
                 self.fleet
@@ -102,14 +111,7 @@ impl Routing {
         }
         let selection = within_revisions(revision, &mut rated.candidates, request.may_split, |candidates| {
             let path = |prefill, decode: &Candidate| self.path_us(prefill, decode, is_probe);
-            self.select(
-                request,
-                self.policies.of(request),
-                candidates,
-                ordinal,
-                RECORD_VERSION,
-                path,
-            )
+            self.select(request, self.policies.of(request), candidates, ordinal, version, path)
         })?;
         let (Plan::Whole { worker } | Plan::Split { prefill: worker, .. }) = selection.plan;
         let inputs_of = |id| {
@@ -282,7 +284,7 @@ impl Routing {
         let version = if rotates {
             RECORD_VERSION_POLICY_PAIRS
         } else {
-            RECORD_VERSION
+            rules_for(policy, &decision.rated)
         };
         let selection = self.select(request, policy, decision.candidates(), decision.ordinal, version, path);
         selection.ok().map(|selection| selection.plan)
