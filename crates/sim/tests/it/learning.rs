@@ -231,6 +231,27 @@ fn waits_for_slots_are_not_taken_for_slow_steps() {
     learns([1.1, 1.1, 1.15], change, |_| 1.0);
 }
 
+/// Contexts cost 20 times what routers assume at first, and only one engine has long ones.
+#[test]
+fn long_contexts_are_not_taken_for_a_slow_engine() {
+    for seed in 0..SEEDS {
+        let mut scenario = scenario(seed, true);
+        let engines = &mut scenario.engines[0];
+        let timing = &mut engines.model.timing;
+        (timing.step_base_s, timing.decode_context_s) = (0.02, 6e-7);
+        (timing.prefill_token_s, timing.prefill_pair_s) = (2e-5, 0.0);
+        (engines.count, scenario.duration) = (2, seconds(30));
+        let long = |users| Client {
+            shared: 30_000,
+            ..Client::new(Claim::default(), Arrivals::users(users), 50, 30)
+        };
+        let short = Client::new(Claim::default(), Arrivals::users(1), 500, 30);
+        scenario.clients = vec![short, long(1).after(seconds(2)), long(2).after(seconds(3))];
+        let world = scenario.run(|world, _| assert!(!is_slow(world, 0) && !is_slow(world, 1), "seed {seed}"));
+        assert!(world.calls.iter().filter(|call| call.is_served()).count() >= 24);
+    }
+}
+
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn speeds_follow_a_fleet_that_changes() {
