@@ -41,8 +41,8 @@ def requests():
             now += draw.expovariate(rate) + (0.001 if number == 0 else 0)
 
 
-@pytest.mark.parametrize("with_manual", [False, pytest.param(True, marks=pytest.mark.figures)])
-def test_replay_finds_the_published_collapse(tmp_path, with_manual):
+@pytest.mark.figures
+def test_replay_finds_the_published_collapse(tmp_path):
     (tmp_path / "t").write_text("".join(json.dumps(row) + "\n" for row in requests()))
     options = f"{FLEET} --policies {','.join(MEASURED)} --seeds 1 --threads 1 --window-s {WINDOW_S} --json".split()
     # On a busy machine, this replay takes minutes. Only pytest's timeout bounds it.
@@ -56,8 +56,7 @@ def test_replay_finds_the_published_collapse(tmp_path, with_manual):
     assert abs(statistics.median(saturated)) <= 15 and max(map(abs, unsaturated)) <= 25
     # In a single stage, chance decides how many requests the busiest engine gets.
     assert max(map(abs, saturated)) <= 55
-    if with_manual:
-        assert_manual_has(pairs, saturated, unsaturated)
+    assert_manual_has(pairs, saturated, unsaturated)
 
 
 def assert_manual_has(pairs, saturated, unsaturated):

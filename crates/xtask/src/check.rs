@@ -1,17 +1,22 @@
 //! One step of `verify` or part of the soak: what it needs, and how it runs.
 
+use std::convert::identity;
 use std::path::Path;
 use std::process::Command;
 
 use crate::step::{Step, Steps};
-use crate::tools::{command, pytest, skip_unmet_needs, target};
+use crate::tools::{at_lowest_priority, command, pytest, skip_unmet_needs, target};
 use crate::{links, rust_tests};
 
 /// More failed tests than this in one step are no accident, so none of them is repeated.
 const REPEATED_MAX: usize = 5;
 
 /// The filter for the ignored Rust tests that only the soak runs: long searches and measurements.
-const SOAK_ONLY: &str = "test(/^trial_accuracy::|::advice_meets_its_targets_|::waits_for_slack_cost_|needs_idle_cpu/)";
+const SOAK_ONLY: &str = "(test(/^trial_accuracy::|::advice_meets_its_targets_|::waits_for_slack_cost_|needs_idle_cpu/) \
+    | test(/::kv_beats_tuned_policies_|::router_beats_the_best_threshold_|::is_never_much_worse_than_lru_/))";
+/// The filter for Rust tests that only compute, so that a busy machine can't change their results.
+const CLOCKLESS: &str = "(package(/^cairn-(blocks|fleet|index|ingest|replay|routing|sim|survey|tokens)$/) \
+    | test(/needs_valgrind|^(decide|retention)::/))";
 
 /// A step's name, all earlier steps that it needs, and its work.
 pub type Check = (&'static str, &'static [&'static str], Action);
@@ -26,9 +31,11 @@ pub enum Action {
     Pytest(&'static str),
     /// The tests of `cargo xtask test`.
     RustTests,
-    /// The ignored Rust tests without those of the soak, as far as this machine has what they need.
+    /// The ignored Rust tests on real time, as far as this machine has what they need.
     IgnoredRustTests,
-    /// The other ignored Rust tests.
+    /// The ignored Rust tests without a clock. They get only the CPU time that other steps leave, and are never repeated.
+    ClocklessRustTests,
+    /// The ignored Rust tests that are too long for the two steps above.
     SoakRustTests,
     /// Rust tests that a variable makes longer: package, module, variable and value. nextest fails if it finds no such test.
     Longer(&'static str, &'static str, &'static str, &'static str),
@@ -77,7 +84,12 @@ impl<'a> Runner<'a> {
                 let mut tests = self.nextest(None, "all", &nextest_filter(&failed));
                 step.run(tests.args(["--test-threads", "1"]))
             }),
-            Action::Run(_) | Action::Install(_) | Action::Longer(..) | Action::OnTrace(..) | Action::Links => {}
+            Action::ClocklessRustTests
+            | Action::Run(_)
+            | Action::Install(_)
+            | Action::Longer(..)
+            | Action::OnTrace(..)
+            | Action::Links => {}
         }
     }
 
@@ -92,8 +104,11 @@ impl<'a> Runner<'a> {
             Action::Install(script) => step.install(&mut command(root, &format!("bash {script}"))),
             Action::Pytest(line) => step.run(self.pytest(name, line).arg("--cache-clear").args(self.args)),
             Action::RustTests => step.run(self.nextest(None, "default", "all()").args(self.args)),
-            Action::IgnoredRustTests => self.run_ignored(step, &format!("not {SOAK_ONLY}")),
-            Action::SoakRustTests => self.run_ignored(step, SOAK_ONLY),
+            Action::IgnoredRustTests => self.run_ignored(step, &format!("all() - {CLOCKLESS} - {SOAK_ONLY}"), identity),
+            Action::ClocklessRustTests => {
+                self.run_ignored(step, &format!("{CLOCKLESS} - {SOAK_ONLY}"), at_lowest_priority)
+            }
+            Action::SoakRustTests => self.run_ignored(step, SOAK_ONLY, identity),
             Action::Longer(package, module, variable, value) => {
                 let filter = format!("binary_id({package}::it) & test(/(^|::){module}::/)");
                 let mut tests = self.nextest(Some(package), "all", &skip_unmet_needs(root, step, &filter));
@@ -108,9 +123,9 @@ impl<'a> Runner<'a> {
         }
     }
 
-    fn run_ignored(&self, step: &mut Step, filter: &str) -> anyhow::Result<()> {
+    fn run_ignored(&self, step: &mut Step, filter: &str, wrap: fn(Command) -> Command) -> anyhow::Result<()> {
         let filter = skip_unmet_needs(self.root, step, filter);
-        step.run(self.nextest(None, "only", &filter).args(self.args))
+        step.run(wrap(self.nextest(None, "only", &filter)).args(self.args))
     }
 
     /// pytest remembers failed tests in its cache, so each step has a cache of its own.

@@ -29,6 +29,7 @@ const PYTHON: &[&str] = &["install", "build"];
 /// Each part names the steps of `verify` that it needs.
 #[rustfmt::skip]
 const PARTS: &[Check] = &[
+    verify::DOCS,
     verify::FIGURES,
     ("old-releases", PYTHON, Pytest("tests/field --soak -m old_release -n 4 --dist worksteal")),
     ("long-tests", RUST, SoakRustTests),

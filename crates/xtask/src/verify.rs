@@ -5,7 +5,7 @@ use std::path::Path;
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 
-use crate::check::Action::{IgnoredRustTests, Install, Links, Pytest, Run, RustTests};
+use crate::check::Action::{ClocklessRustTests, IgnoredRustTests, Install, Links, Pytest, Run, RustTests};
 use crate::check::{Check, Runner};
 use crate::rust_tests::BUILD;
 use crate::step::Steps;
@@ -43,15 +43,15 @@ const STAGES: &[&[&[Check]]] = &[
             ("install-sglang", &["install", "install-vllm"], Install("tests/paced/setup.sh")),
         ],
     ],
-    &[&[
-        ("tests", &["install-nextest", "build-tests"], RustTests),
-        ("ignored-tests", &["install-nextest", "build-tests"], IgnoredRustTests),
-    ]],
     &[
         &[
-            ("clippy", &[], Run("cargo clippy --profile quick --workspace --all-targets --features cairn-fuzz/targets -- -D warnings")),
-            ("docs", &[], Run("cargo doc --profile quick --workspace --no-deps --quiet")),
+            ("tests", &["install-nextest", "build-tests"], RustTests),
+            ("ignored-tests", &["install-nextest", "build-tests"], IgnoredRustTests),
         ],
+        &[("clockless-tests", &["install-nextest", "build-tests"], ClocklessRustTests)],
+    ],
+    &[
+        &[("clippy", &[], Run("cargo clippy --profile quick --workspace --all-targets --features cairn-fuzz/targets -- -D warnings"))],
         &[
             ("scripts", &["install"], Pytest("tests/lint")),
             ("deploy", &["install"], Pytest("tests/deploy tests/kube/test_chart.py")),
@@ -85,8 +85,16 @@ const ON_REQUEST: &[Check] = &[
     ("comparison", &[], Run("cargo check --profile quick --locked --manifest-path tests/comparison/Cargo.toml")),
     // The crates have no doc tests. The soak's part `cargo-test` would run new ones.
     ("doc-tests", &["build"], Run("cargo test --profile quick --workspace --doc --quiet")),
+    DOCS,
     FIGURES,
 ];
+
+/// Checks the links and markup of doc comments. That type-checks all crates twice more, for pages that aren't published.
+pub const DOCS: Check = (
+    "docs",
+    &[],
+    Run("cargo doc --profile quick --workspace --no-deps --quiet"),
+);
 
 /// Compares the manual's figures with replays.
 pub const FIGURES: Check = (

@@ -29,7 +29,7 @@ fn mean_times(trace: &Trace, split: SplitRule) -> [f64; 2] {
 }
 
 #[test]
-#[ignore = "slow; `cargo xtask verify` runs it"]
+#[ignore = "slow; `cargo xtask soak` runs it"]
 fn router_beats_the_best_threshold_on_mixed_load() {
     let mut trace = synthetic("mixed", 0).unwrap();
     trace.rows.truncate(4_000);
