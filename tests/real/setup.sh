@@ -69,6 +69,8 @@ if [ -n "$newer" ]; then
 fi
 if [ "$nixl" = 1 ]; then
     "$uv" pip install -q --python "$dir/venv/bin/python" --no-deps nixl==1.5.1 nixl-cu13==1.5.1
+    # NIXL's progress thread polls without a pause, which costs each idle engine a core. With this delay, it waits up to 10 ms for an event.
+    sed -i 's/pthrDelay = 0$/pthrDelay = 10_000/' "$dir/venv/lib/python3.11/site-packages/nixl_cu13/_api.py"
 fi
 "$dir/venv/bin/python" "$here/cuda_stubs.py" "$dir"/venv/lib/python3.11/site-packages "$dir/stubs"
 LD_LIBRARY_PATH="$dir/stubs" "$dir/venv/bin/python" "$here/tiny_model.py" "$dir/model"

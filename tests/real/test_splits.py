@@ -140,7 +140,11 @@ def jaeger(start, tmp_path_factory):
 
 
 @pytest.fixture(scope="module", params=SET_UPS)
-def cluster(request, start, tmp_path_factory, jaeger):
+def cluster(request, tmp_path_factory, jaeger):
+    def start(process):
+        request.addfinalizer(process.stop)
+        return process
+
     connector, roles = request.param
     engines = [start(engine(connector, tmp_path_factory.mktemp(role), role, kv_role)) for role, kv_role in roles.items()]
     settings = {"otlp": jaeger.get("OTLP", ""), "router_extra": "split = true", "agent_engines": [each.section for each in engines]}
