@@ -159,6 +159,9 @@ def test_stopped_reader_loses_rows_and_holds_no_request(today):
     with ThreadPoolExecutor(35) as clients:
         assert all(response.status >= 500 for response in clients.map(router.complete, [request(1, prompt=[[7]] * 1000)] * 70))
     recorder.process.signal(signal.SIGCONT)
+    # After an interrupt, the command gives its last poll two seconds. On a busy machine, a full buffer can take longer.
+    fleet = recorder.file.with_suffix(".fleet.json")
+    wait_until("the command has emptied the buffer", lambda: fleet.exists() and json.loads(fleet.read_text())["dropped"])
     rows, dropped = recorder.finish(), recorder.fleet["dropped"]
     assert dropped > 0 and len(rows) == 1000 * (70 - dropped)
     assert f"lacks {dropped} requests that the command collected too slowly" in recorder.doubts
