@@ -201,6 +201,10 @@ impl Step {
 
 /// Prints a line to standard output.
 pub fn say(text: &str) {
+    // Plain `cargo test` captures only `print!`, and would show the failures that this crate's tests imitate.
+    if cfg!(test) {
+        return;
+    }
     // A closed pipe must not end the task.
     let _ = writeln!(std::io::stdout().lock(), "{text}");
 }

@@ -1,6 +1,7 @@
 //! The steps of `verify` and `fix`.
 
 use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use clap::Args;
 use clap::builder::PossibleValuesParser;
@@ -24,6 +25,9 @@ pub struct VerifyArgs {
     #[arg(last = true)]
     runner_args: Vec<String>,
 }
+
+/// At most this many lists run at once. More would starve tests on two cores.
+const LISTS_AT_ONCE: usize = 3;
 
 /// Stages run one after the other. The lists in a stage run side by side. No test on real time shares a stage with the compiler.
 #[rustfmt::skip]
@@ -57,23 +61,17 @@ const STAGES: &[&[&[Check]]] = &[
             ("deploy", &["install"], Pytest("tests/deploy tests/kube/test_chart.py")),
         ],
     ],
-    // These lists take about equally long.
+    // The long steps begin first, so that none runs alone at the end.
     &[
-        &[
-            ("field", &["install", "build"], Pytest("tests/field -n 8 --dist worksteal")),
-            ("lmcache", &["install", "install-vllm", "install-lmcache", "build"], Pytest("tests/lmcache -n 2 --dist loadfile")),
-            ("gateway", &["install", "build"], Pytest("tests/gateway -n 2 --dist loadfile")),
-        ],
-        &[
-            ("kube", &["install", "build"], Pytest("tests/kube/test_cluster.py tests/kube/test_procedures.py tests/kube/test_rollout.py")),
-            ("real", &["install", "install-vllm", "build"], Pytest("tests/real")),
-        ],
-        &[
-            ("paced", &["install", "install-vllm", "install-sglang", "build"], Pytest("tests/paced")),
-            ("console", &["install", "build"], Pytest("tests/console")),
-            ("clients", &["install", "build"], Pytest("tests/clients")),
-            ("manual", &["install"], Pytest("tests/manual")),
-        ],
+        &[("field", &["install", "build"], Pytest("tests/field -n 8 --dist worksteal"))],
+        &[("kube", &["install", "build"], Pytest("tests/kube/test_cluster.py tests/kube/test_procedures.py tests/kube/test_rollout.py"))],
+        &[("paced", &["install", "install-vllm", "install-sglang", "build"], Pytest("tests/paced"))],
+        &[("real", &["install", "install-vllm", "build"], Pytest("tests/real"))],
+        &[("lmcache", &["install", "install-vllm", "install-lmcache", "build"], Pytest("tests/lmcache -n 2 --dist loadfile"))],
+        &[("console", &["install", "build"], Pytest("tests/console"))],
+        &[("gateway", &["install", "build"], Pytest("tests/gateway -n 2 --dist loadfile"))],
+        &[("clients", &["install", "build"], Pytest("tests/clients"))],
+        &[("manual", &["install"], Pytest("tests/manual"))],
     ],
     &[ON_REQUEST],
 ];
@@ -116,9 +114,14 @@ pub fn run(root: &Path, args: &VerifyArgs) -> anyhow::Result<()> {
         }
     };
     for stage in STAGES {
+        let next = AtomicUsize::new(0);
         std::thread::scope(|scope| {
-            for list in *stage {
-                scope.spawn(|| run_list(list));
+            for _ in 0..LISTS_AT_ONCE {
+                scope.spawn(|| {
+                    while let Some(list) = stage.get(next.fetch_add(1, Ordering::Relaxed)) {
+                        run_list(list);
+                    }
+                });
             }
         });
         for check in stage.iter().copied().flatten() {
