@@ -15,8 +15,8 @@ from testkit import HANG_SECONDS, cairn_binary, wait_until
 SEED = int(os.environ.get("CAIRN_SEED", "1"))
 CHUNK = 256
 SET_UPS = [
-    pytest.param((version, store), id=f"{version}-{name}", marks=[] if (version, store) == (VERSIONS[-1], FaultyTier) else [pytest.mark.soak])
-    for name, store in [("tier", FaultyTier), ("redis", FaultyRedis)]
+    pytest.param((version, store), id=f"{version}-{name}", marks=marks if version == VERSIONS[-1] else pytest.mark.soak)
+    for name, store, marks in [("tier", FaultyTier, []), ("redis", FaultyRedis, [pytest.mark.soak])]
     for version in VERSIONS
 ]
 prompt_numbers = itertools.count(1)
