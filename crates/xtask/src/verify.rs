@@ -40,6 +40,8 @@ const STAGES: &[&[&[Check]]] = &[
         &[
             ("format", &[], Run("cargo fmt --all --check")),
             ("links", &[], Links),
+            // Only the soak builds the comparison, but its lock file must follow the dependencies of our crates.
+            ("comparison-lock", &[], Run("cargo update --workspace --locked --manifest-path tests/comparison/Cargo.toml")),
             ("install-nextest", &[], Install("tests/setup.sh rust")),
             ("install", &[], Install("tests/setup.sh")),
             ("install-vllm", &["install"], Install("tests/real/setup.sh")),
