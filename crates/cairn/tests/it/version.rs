@@ -13,6 +13,10 @@ fn printed(program: &str, args: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
+fn numbers(version: &str) -> Option<Vec<u32>> {
+    version.split('.').map(|part| part.parse().ok()).collect()
+}
+
 #[test]
 fn version_names_commit_and_profile() {
     let directory = Path::new(CAIRN).parent().unwrap().file_name().unwrap();
@@ -56,11 +60,43 @@ fn chart_and_packages_have_the_version_of_the_program() {
 
 #[test]
 fn changelog_has_rising_versions_up_to_this_one() {
-    let numbers = |text: &str| -> Option<Vec<u32>> { text.split('.').map(|part| part.parse().ok()).collect() };
     let headings = include_str!("../../../../CHANGELOG.md").split("\n## ").skip(1);
     let versions: Vec<_> = headings
-        .filter_map(|rest| numbers(rest.split_whitespace().next()?))
+        .map(|rest| rest.lines().next().unwrap())
+        .filter(|heading| *heading != "0.3.0, second release")
+        .map(|heading| numbers(heading).unwrap_or_else(|| panic!("the section `{heading}` is no version")))
         .collect();
     assert_eq!(versions.first(), numbers(VERSION).as_ref());
     assert!(versions.is_sorted_by(|newer, older| newer > older), "{versions:?}");
+}
+
+#[test]
+fn advice_for_old_releases_excludes_this_one() {
+    let mut folders = ["crates", "deploy", "docs"]
+        .map(|name| Path::new(ROOT).join(name))
+        .to_vec();
+    let mut found = 0;
+    while let Some(folder) = folders.pop() {
+        for path in std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
+            if path.is_dir() {
+                folders.push(path);
+                continue;
+            }
+            let text = std::fs::read_to_string(&path).unwrap_or_default().to_lowercase();
+            let phrases = [
+                "up to release ",
+                "releases up to ",
+                "a release after ",
+                "while release ",
+            ];
+            for rest in phrases.iter().flat_map(|phrase| text.split(phrase).skip(1)) {
+                let word = rest.split(|c: char| !c.is_ascii_digit() && c != '.').next().unwrap();
+                if let Some(named) = numbers(word.trim_end_matches('.')) {
+                    found += 1;
+                    assert!(Some(named) < numbers(VERSION), "{}: {word}", path.display());
+                }
+            }
+        }
+    }
+    assert!(found > 0);
 }

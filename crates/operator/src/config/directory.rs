@@ -226,7 +226,7 @@ impl Directory {
             }
         }
         output::note(
-            "The index nodes have changed, so install the files of all hosts again. Roles up to release 0.7.0 also need a restart.",
+            "The index nodes have changed, so install the files of all hosts again. Roles up to release 0.6.0 also need a restart.",
         );
         Ok(files)
     }
