@@ -99,7 +99,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} rejects a changed file with tokens, keys or certificates."
           description: >-
-            It works with the previous content, except for the keys of tenants, and wouldn't start again. Its log names the file and the problem.
+            It works with the previous content, except for the keys of tenants, and may not start again. Its log names the file and the problem.
             Correct the file.
 
   - name: cairn-speed

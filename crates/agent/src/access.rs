@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use cairn_net::security::{CredentialFiles, Reloaded, read_text_file};
+use cairn_net::security::{CredentialFiles, Reloaded, Secret, read_text_file};
 use cairn_net::tls;
 use rustls::{ClientConfig, RootCertStore};
 
@@ -64,7 +64,10 @@ impl<T: Send + Sync + 'static> CredentialFiles for AccessFiles<T> {
         let roots = roots.map_err(|fault| invalid(&self.authorities, format!("it {fault}")))?;
         self.has_trusted.store(!roots.is_empty(), Ordering::Relaxed);
         let tls = tls::trusting(roots).with_no_client_auth().into();
-        (self.make)(secret.as_deref().map(<[u8]>::trim_ascii), tls).map_err(|fault| invalid(&self.secret, fault))
+        let secret = secret
+            .as_deref()
+            .map(|content| Secret::to_send(content).unwrap_or_default());
+        (self.make)(secret, tls).map_err(|fault| invalid(&self.secret, fault))
     }
 
     fn describe(&self, _value: &T) -> String {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cairn_facts::{Api, Effort, Route};
 use cairn_net::http::{Client, Error, Limits, bearer};
-use cairn_net::security::{Reloaded, trim_secret};
+use cairn_net::security::Reloaded;
 use http::{HeaderValue, Method, Request, StatusCode, Uri, header};
 use serde_json::Value;
 
@@ -144,7 +144,7 @@ impl EngineHttp {
         let had_key = AtomicBool::new(false);
         let access = AccessFiles::load(api_key_file, ca_file, move |key, tls| {
             // An engine without a key may have an empty file. A file that becomes empty is probably being replaced.
-            let key = key.map(trim_secret).filter(|key| !key.is_empty());
+            let key = key.filter(|key| !key.is_empty());
             if had_key.fetch_or(key.is_some(), Ordering::Relaxed) && key.is_none() {
                 return Err("it is empty; write the engine's --api-key into it");
             }

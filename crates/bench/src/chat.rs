@@ -14,7 +14,7 @@ use cairn_cli::http::{Access, base_url, client, request_json};
 use cairn_cli::interrupt::Interrupt;
 use cairn_cli::{open_files, output};
 use cairn_fleet::engine_model::Micros;
-use cairn_net::security::read_text_file;
+use cairn_net::security::read_secret_to_send;
 use clap::Args;
 use http::Method;
 use serde::Serialize;
@@ -152,8 +152,7 @@ async fn send(args: &ChatBenchArgs, turns: impl Iterator<Item = Turn>, totals: &
 }
 
 fn read_key(file: &Path) -> anyhow::Result<String> {
-    let text = read_text_file(file).with_context(|| format!("--api-key-file: cannot read {}", file.display()))?;
-    Ok(String::from_utf8_lossy(&text).trim().to_owned())
+    read_secret_to_send(file).with_context(|| format!("--api-key-file: cannot read {}", file.display()))
 }
 
 async fn first_model(url: &str, access: Access<'_>) -> anyhow::Result<String> {

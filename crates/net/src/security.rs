@@ -20,6 +20,7 @@ mod log_limit;
 mod metrics_port;
 mod reloaded;
 mod rule;
+mod secret;
 mod text_file;
 mod tls;
 mod token;
@@ -38,7 +39,8 @@ pub use credentials::Credentials;
 pub use link_local::{is_link_local, names_link_local};
 pub use metrics_port::{Admits, CurrentTls};
 pub use reloaded::{CredentialFiles, Reloaded};
-pub use text_file::{read_text_file, trim_secret};
+pub use secret::Secret;
+pub use text_file::{read_secret_to_send, read_text_file};
 pub use token::equals_secret;
 
 /// Shortest accepted token in bytes. 16 random bytes can't be guessed over the network.
@@ -50,7 +52,7 @@ pub const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The `[security]` section of every role's configuration.
 ///
-/// A token file has one token a line. All are accepted, and the first one is sent.
+/// A token file has one token a line, and may have comments. All are accepted, and the first one is sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Security {

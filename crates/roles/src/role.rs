@@ -3,6 +3,7 @@
 pub mod lenient;
 mod roles;
 mod router_args;
+mod saved_file;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -16,6 +17,8 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::signals::{ShutdownSignals, survive_hangup};
+
+use saved_file::SavedFile;
 
 pub use roles::{AgentRole, EngineRole, IndexRole, RouterRole, TierRole};
 pub use router_args::{RouterArgs, run_router};
@@ -46,7 +49,7 @@ pub struct RoleArgs {
 }
 
 /// A role of this binary.
-pub trait Role {
+pub trait Role: 'static {
     /// Name of the subcommand.
     const NAME: &'static str;
     /// Worker threads of the runtime; 0: one per core.
@@ -72,6 +75,12 @@ pub trait Role {
     /// Reports a [`ConfigWarning`] for each wrong setting that must not end the role, and corrects the setting if
     /// necessary.
     fn tolerate(_config: &mut Self::Config) {}
+    /// The file that a configuration is a copy of.
+    fn source_file(_config: &Self::Config) -> Option<&Path> {
+        None
+    }
+    /// Removes the settings whose changes need no restart. `at_start` is the file at the role's start.
+    fn remove_followed(_saved: &mut toml::Table, _at_start: &toml::Table) {}
     /// Finds the errors of a start that need no port, connection or data directory.
     fn check(config: Self::Config) -> anyhow::Result<()>;
     /// Starts the role.
@@ -195,6 +204,9 @@ async fn serve<R: Role>(config: R::Config, args: &RoleArgs) -> anyhow::Result<()
         &R::instance(&config),
         R::telemetry(&config),
     )?;
+    if let Some(file) = saved_file::<R>(&config, args) {
+        file.watch::<R>();
+    }
     let mut running = tokio::select! {
         started = R::start(config) => started?,
         signal = signals.next() => bail!("received {signal} before the {} was ready", R::NAME),
@@ -215,6 +227,18 @@ async fn serve<R: Role>(config: R::Config, args: &RoleArgs) -> anyhow::Result<()
     }
     telemetry.flush();
     outcome
+}
+
+fn saved_file<R: Role>(config: &R::Config, args: &RoleArgs) -> Option<SavedFile> {
+    let path = R::source_file(config).or(args.config.as_deref())?;
+    let remedy = match args.end_with_stdin {
+        true => "restart `cairn up`".to_owned(),
+        false => format!("restart the {}", R::NAME),
+    };
+    Some(SavedFile {
+        path: path.to_owned(),
+        remedy,
+    })
 }
 
 fn print_ready<R: Role>(ready: Value, json: bool) {

@@ -22,6 +22,9 @@ pub use pool::{PASS_THROUGH, PoolConfig};
 pub use queue::{QueueConfig, TargetsConfig};
 pub use training::TrainingConfig;
 
+/// The subject of the warning about saved changes that aren't in effect.
+pub const SAVED_FILE: &str = "saved configuration";
+
 /// The configuration of a router.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
@@ -49,8 +52,11 @@ pub struct Config {
     pub pool: Vec<PoolConfig>,
     /// File whose `[[pool]]` sections have the aliases; empty for this file.
     pub aliases_file: String,
+    /// File that this configuration is a copy of; empty for none. The router then follows that file's changes instead of this
+    /// one's. `cairn up` sets it.
+    pub source_file: String,
     /// Tenants. The router replaces the `cache_salt` of their requests by one that no other tenant can get. If there are none,
-    /// it uses `cache_salt` as clients send it.
+    /// it uses `cache_salt` as clients send it. Changes need no restart.
     pub tenant: Vec<TenantConfig>,
     /// File with further `[[tenant]]` sections; empty for none. The router follows its changes without a restart.
     pub tenants_file: String,
@@ -288,6 +294,7 @@ impl Default for Config {
             engine_admin_key_file: String::new(),
             pool: Vec::new(),
             aliases_file: String::new(),
+            source_file: String::new(),
             tenant: Vec::new(),
             tenants_file: String::new(),
             queue: QueueConfig::default(),
@@ -350,8 +357,27 @@ impl ConfigError {
 }
 
 impl Config {
+    /// Whether the router has started with tenants. More can be added later.
     pub(crate) fn has_tenants(&self) -> bool {
         !self.tenant.is_empty() || !self.tenants_file.is_empty()
+    }
+
+    /// The warnings about tenants whose class doesn't exist.
+    pub(crate) fn class_warnings(&self, tenants: &[TenantConfig]) -> Vec<ConfigWarning> {
+        // A gateway's objectives are classes too.
+        if !self.picker.inference_pools.is_empty() {
+            return Vec::new();
+        }
+        let is_unknown = |class: &String| !class.is_empty() && !self.queue.classes.contains_key(class);
+        let problem = "queue.classes lacks this class, so the tenant has priority 0";
+        let remedy = "correct the name, or add the class";
+        let wrong = tenants
+            .iter()
+            .enumerate()
+            .filter(|(_, tenant)| is_unknown(&tenant.class));
+        wrong
+            .map(|(i, _)| ConfigWarning::new(format!("tenant[{i}].class"), problem, remedy).costly())
+            .collect()
     }
 
     /// Whether the router at `pass_through_url` gets the clients' keys, and decides by them.
@@ -373,24 +399,6 @@ impl Config {
                 let problem = "it has no effect, because the engine counts as one rank";
                 let remedy = "set its `ranks`, or write a name that all API servers of its group share";
                 ConfigWarning::new(format!("engine[{i}].lockstep"), problem, remedy).report();
-            }
-        }
-        // A gateway's objectives are classes too.
-        for (i, tenant) in self
-            .tenant
-            .iter()
-            .enumerate()
-            .filter(|_| self.picker.inference_pools.is_empty())
-        {
-            if !tenant.class.is_empty() && !self.queue.classes.contains_key(&tenant.class) {
-                let problem = "queue.classes lacks this class, so the tenant has priority 0";
-                ConfigWarning::new(
-                    format!("tenant[{i}].class"),
-                    problem,
-                    "correct the name, or add the class",
-                )
-                .costly()
-                .report();
             }
         }
         for (i, pool) in self.pool.iter_mut().enumerate() {

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use crate::access::engine_keys::EngineKeys;
 use crate::access::tenants::Tenants;
 use crate::assemble::assemble;
-use crate::config::{Config, ConfigError, TenantConfig};
+use crate::config::{Config, ConfigError};
 use crate::driver::Driver;
 use crate::fleet::routing_core::RoutingCore;
 use crate::fleet::view::{FeedSubscriber, LoadSink};
@@ -229,7 +229,11 @@ pub fn check(config: &Config) -> Result<(), StartError> {
     }
     warn_of_unusable_nodes(config, &credentials);
     check_sources(config)?;
-    build(config.clone(), &credentials).map(drop)
+    let front = build(config.clone(), &credentials)?;
+    for (i, problem) in front.proxy.preparer.tenants.tolerated_problems().iter().enumerate() {
+        ConfigWarning::new(format!("tenants, problem {}", i + 1), problem, "the other tenants work").report();
+    }
+    Ok(())
 }
 
 /// The port of a trainer's router is guarded by networks instead of credentials.
@@ -401,12 +405,11 @@ fn build(config: Config, credentials: &Credentials) -> Result<Front, StartError>
     }
     let engine_keys =
         EngineKeys::load(&config, credentials).map_err(|error| StartError::file(&error.field, error.problem))?;
-    for warning in TenantConfig::warnings(&config.tenant) {
-        warning.report();
-    }
-    let tenants = Tenants::load(&config.tenant, &config.tenants_file, credentials)
-        .map_err(|problem| StartError::file("tenants", problem))?;
+    let tenants = Tenants::load(&config, credentials).map_err(|problem| StartError::file("tenants", problem))?;
     let routing = RoutingCore::new(routing, shadow_policy);
+    for problem in tenants.tolerated_problems() {
+        tracing::warn!(problem, "a file of the tenants can't be used; the other files are used");
+    }
     let front = assemble(config, name, routing, engine_keys, tenants, credentials);
     if !front.config.aliases_file.is_empty() {
         front

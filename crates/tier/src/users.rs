@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use cairn_net::security::{CredentialFiles, Credentials, Reloaded, equals_secret, read_text_file};
+use cairn_net::security::{CredentialFiles, Credentials, Reloaded, Secret, read_text_file};
 
 use crate::config::{ConfigError, UserConfig, field};
 use crate::partition::UserId;
@@ -17,7 +17,7 @@ const FILE_BYTES_MAX: u64 = 64 << 10;
 /// The user of clients that send no name.
 pub const DEFAULT_USER: &str = "default";
 
-type Passwords = Vec<Box<[u8]>>;
+type Passwords = Vec<Secret>;
 
 struct User {
     name: String,
@@ -105,14 +105,14 @@ impl Users {
         // Compares all passwords, so that the time doesn't reveal which password is similar.
         let found = passwords
             .iter()
-            .fold(false, |found, known| found | equals_secret(known, password));
+            .fold(false, |found, known| found | known.matches(password));
         found.then(|| UserId::try_from(user).ok())?
     }
 
     /// The name and the password with which siblings admit a user; `None` if siblings need no password.
     pub fn credentials(&self, user: UserId) -> Option<(String, Box<[u8]>)> {
         let user = self.users.get(usize::from(user))?;
-        Some((user.name.clone(), user.passwords.current().first()?.clone()))
+        Some((user.name.clone(), user.passwords.current().first()?.line().into()))
     }
 }
 
@@ -126,16 +126,17 @@ fn read(path: &Path) -> Result<Passwords, String> {
         ));
     }
     let content = read_text_file(path).map_err(failed)?;
-    let lines = content.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
-    let passwords: Passwords = lines.filter(|line| !line.is_empty()).map(Box::from).collect();
+    let is_long = |password: &[u8]| password.len() >= PASSWORD_BYTES_MIN;
+    let passwords = Secret::all_in(&content).into_iter();
+    let passwords: Passwords = passwords.map(|password| password.or_whole_line(is_long)).collect();
     if passwords.is_empty() || passwords.len() > PASSWORDS_MAX {
         return Err(format!(
-            "{} has {} passwords; write one, or up to {PASSWORDS_MAX} during a rotation, one a line",
+            "{} has {} passwords; write one, or up to {PASSWORDS_MAX} during a rotation, one a line, in quotes if it begins with #",
             path.display(),
             passwords.len()
         ));
     }
-    if passwords.iter().any(|password| password.len() < PASSWORD_BYTES_MIN) {
+    if !passwords.iter().all(|password| is_long(password.value())) {
         return Err(format!(
             "{} has a password of less than {PASSWORD_BYTES_MIN} characters; use random ones, such as those of `openssl rand -hex 32`",
             path.display()
@@ -188,6 +189,16 @@ mod tests {
         }
         assert_eq!(users.anonymous(), None);
         assert_eq!(users.credentials(0).unwrap().0, "default");
+    }
+
+    #[test]
+    fn comment_admits_nobody() {
+        let dir = tempfile::tempdir().unwrap();
+        let revoked = format!("#old-{PASSWORD}");
+        let configured = [user(dir.path(), "a", &format!("{revoked}\n'{PASSWORD}' # engines"))];
+        let users = Users::load(&configured, &Credentials::default()).unwrap();
+        assert_eq!(users.authenticate(b"a", PASSWORD.as_bytes()), Some(0));
+        assert_eq!(users.authenticate(b"a", revoked.as_bytes()), None);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use cairn_net::security::read_text_file;
+use cairn_net::security::{Secret, read_text_file};
 use cairn_telemetry::ConfigWarning;
 
 use super::{Config, EngineConfig};
@@ -48,7 +48,7 @@ fn warn_of_empty_files(section: &str, engine: &EngineConfig) {
 }
 
 fn warn_of_empty_key(setting: &str, file: Option<&Path>) {
-    if text(file).is_some_and(|key| key.trim().is_empty()) {
+    if text(file).is_some_and(|key| Secret::to_send(key.as_bytes()).is_none()) {
         let problem = "is empty at start, so no key is sent until it has one";
         ConfigWarning::new(
             setting,

@@ -3,6 +3,8 @@
 use std::io;
 use std::path::Path;
 
+use super::Secret;
+
 /// Reads a file with a password, a key or certificates.
 ///
 /// Editors and shells of Windows write a byte order mark or UTF-16, which would become a part of the password. This
@@ -14,10 +16,13 @@ pub fn read_text_file(path: &Path) -> io::Result<Vec<u8>> {
     std::fs::read(path).map(plain)
 }
 
-/// A token or key without surrounding white space, such as the no-break space of a copy from a web page.
-#[must_use]
-pub fn trim_secret(secret: &[u8]) -> &[u8] {
-    std::str::from_utf8(secret).map_or(secret.trim_ascii(), |text| text.trim().as_bytes())
+/// Reads the key or token that a command sends to another program; empty if the file has none.
+///
+/// # Errors
+/// The error of the operating system.
+pub fn read_secret_to_send(path: &Path) -> io::Result<String> {
+    let content = read_text_file(path)?;
+    Ok(String::from_utf8_lossy(Secret::to_send(&content).unwrap_or_default()).into_owned())
 }
 
 fn plain(content: Vec<u8>) -> Vec<u8> {

@@ -5,20 +5,24 @@ use std::path::Path;
 
 use tonic::metadata::{Ascii, MetadataValue};
 
-use super::{Caller, SecurityError, TOKEN_BYTES_MIN, TOKENS_MAX};
+use super::{Caller, Secret, SecurityError, TOKEN_BYTES_MIN, TOKENS_MAX};
 
 /// The tokens of one file, one a line. `Debug` hides the tokens.
-#[derive(Clone, Default)]
-pub(super) struct Tokens(Vec<Box<[u8]>>);
+#[derive(Clone)]
+pub(super) struct Tokens {
+    all: Vec<Secret>,
+    /// The first token as this process sends it.
+    sent: Box<[u8]>,
+}
 
 impl fmt::Debug for Tokens {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Tokens({})", self.0.len())
+        write!(f, "Tokens({})", self.all.len())
     }
 }
 
 impl Tokens {
-    /// Parses the content of a token file. Empty lines and white space around a token are ignored.
+    /// Parses the content of a token file.
     ///
     /// # Errors
     /// [`SecurityError::Content`], without the content.
@@ -28,25 +32,32 @@ impl Tokens {
             path: path.to_owned(),
             problem,
         };
-        let lines = content.split(|byte| *byte == b'\n').map(super::trim_secret);
-        let tokens: Vec<Box<[u8]>> = lines.filter(|line| !line.is_empty()).map(Box::from).collect();
-        if tokens.is_empty() {
+        // Routers have always accepted an operator token with any bytes that fit into an HTTP header.
+        let fits = |byte: &u8| match caller {
+            Caller::Operator => !byte.is_ascii_control() || *byte == b'\t',
+            Caller::IndexNode | Caller::Agent | Caller::Router | Caller::Scraper => byte.is_ascii_graphic(),
+        };
+        let is_valid = |token: &[u8]| token.len() >= TOKEN_BYTES_MIN && token.iter().all(fits);
+        let tokens = Secret::all_in(content).into_iter();
+        let tokens = Vec::from_iter(tokens.map(|token| token.or_whole_line(is_valid)));
+        let Some(first) = tokens.first() else {
             return Err(problem(format!(
-                "is empty; write a token of at least {TOKEN_BYTES_MIN} random characters"
+                "is empty, or has only comments; write a token of at least {TOKEN_BYTES_MIN} random characters, in quotes if it begins with #"
             )));
-        }
+        };
+        let sent = if is_valid(first.line()) {
+            first.line()
+        } else {
+            first.value()
+        };
+        let sent = Box::from(sent);
         if tokens.len() > TOKENS_MAX {
             let lines = tokens.len();
             return Err(problem(format!(
                 "has {lines} tokens, but at most {TOKENS_MAX} are allowed; remove those that nobody sends"
             )));
         }
-        for token in &tokens {
-            // Routers have always accepted an operator token with any bytes that fit into an HTTP header.
-            let fits = |byte: &u8| match caller {
-                Caller::Operator => !byte.is_ascii_control() || *byte == b'\t',
-                Caller::IndexNode | Caller::Agent | Caller::Router | Caller::Scraper => byte.is_ascii_graphic(),
-            };
+        for token in tokens.iter().map(Secret::value) {
             if !token.iter().all(fits) {
                 return Err(problem(
                     "has a token with white space or bytes that aren't printable ASCII; use hex digits, one token a line"
@@ -60,31 +71,31 @@ impl Tokens {
                 )));
             }
         }
-        Ok(Self(tokens))
+        Ok(Self { all: tokens, sent })
     }
 
     /// Number of tokens.
     pub(super) fn len(&self) -> usize {
-        self.0.len()
+        self.all.len()
     }
 
     /// Compares a received token with all of these. The time depends only on lengths and on the number of tokens.
     pub(super) fn matches(&self, sent: &[u8]) -> bool {
         let found = self
-            .0
+            .all
             .iter()
-            .fold(0, |found, token| found | u8::from(equals_secret(token, sent)));
+            .fold(0, |found, token| found | u8::from(token.matches(sent)));
         std::hint::black_box(found) != 0
     }
 
     /// Whether a token is in both files. Only for files of this host: the time depends on the content.
     pub(super) fn overlaps(&self, other: &Self) -> bool {
-        self.0.iter().any(|token| other.matches(token))
+        self.all.iter().any(|token| other.matches(token.value()))
     }
 
     /// The `authorization` header with the first token.
     pub(super) fn header(&self) -> Option<MetadataValue<Ascii>> {
-        let value = [&b"Bearer "[..], &**self.0.first()?].concat();
+        let value = [&b"Bearer "[..], &self.sent].concat();
         let mut value = MetadataValue::try_from(value).ok()?;
         value.set_sensitive(true);
         Some(value)
@@ -125,6 +136,30 @@ mod tests {
         assert!(tokens.matches(FIRST.as_bytes()) && tokens.matches(SECOND.as_bytes()));
         assert_eq!(tokens.header().unwrap(), format!("Bearer {FIRST}").as_str());
         assert!(!format!("{tokens:?} {:?}", tokens.header()).contains("0123"));
+    }
+
+    #[test]
+    fn comment_is_no_token_for_any_caller() {
+        for caller in Caller::ALL {
+            let label = "# the token of the operators";
+            let tokens = parse(caller, &format!("{label}\n#{SECOND}\n{FIRST} # new\n")).unwrap();
+            assert!(tokens.matches(FIRST.as_bytes()));
+            for revoked in [label, SECOND, &format!("#{SECOND}")] {
+                assert!(!tokens.matches(revoked.as_bytes()), "{revoked}");
+            }
+            assert!(parse(caller, &format!("#{SECOND}")).is_err());
+        }
+    }
+
+    #[test]
+    fn line_in_quotes_works_with_old_and_new_peers() {
+        let line = format!("TOKEN='{FIRST}'");
+        let header = parse(Caller::Agent, &line).unwrap().header().unwrap();
+        let sent = bearer(header.as_bytes()).unwrap();
+        assert_eq!(sent, line.as_bytes(), "an old peer compares whole lines");
+        assert!(parse(Caller::Agent, FIRST).unwrap().matches(sent));
+        let phrase = parse(Caller::Operator, "gate #9 of the operators").unwrap();
+        assert!(phrase.matches(b"gate #9 of the operators") && !phrase.matches(b"gate"));
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Wrong settings with which roles run all the same.
 
+use cairn_router::SAVED_FILE;
 use cairn_telemetry::ConfigWarning;
 use serde::Deserialize;
 
@@ -26,7 +27,14 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
             add(&format!("index node {} ({})", member.id, member.address), warning);
         }
     }
-    let services = fleet.routers.iter().chain(&fleet.agents).chain(&fleet.tiers);
+    for router in &fleet.routers {
+        let warnings = Vec::<ConfigWarning>::deserialize(&router.status["config_warnings"]).unwrap_or_default();
+        // Routers report their saved changes as a finding too.
+        for warning in warnings.into_iter().filter(|warning| warning.setting != SAVED_FILE) {
+            add(&router.url, warning);
+        }
+    }
+    let services = fleet.agents.iter().chain(&fleet.tiers);
     let services = services.map(|service| (&service.url, &service.status["config_warnings"]));
     let engines = fleet
         .engines

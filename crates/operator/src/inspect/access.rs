@@ -9,7 +9,7 @@ use anyhow::Context;
 use bytes::Bytes;
 use cairn_cli::config_file;
 use cairn_cli::http::{self, base_url, request_dated_json};
-use cairn_net::security::{Security, SecurityError, read_text_file};
+use cairn_net::security::{Secret, Security, SecurityError, read_text_file};
 use clap::Args;
 use serde_json::Value;
 
@@ -228,17 +228,13 @@ impl AccessArgs {
         body: Bytes,
     ) -> anyhow::Result<(Value, Option<String>)> {
         let read = |file: &PathBuf| {
-            let content = read_text_file(file);
-            let text = content.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-            text.with_context(|| format!("cannot read the token file {}", file.display()))
+            read_text_file(file).with_context(|| format!("cannot read the token file {}", file.display()))
         };
-        let token = token_file.map(read).transpose()?;
+        let tokens = Secret::all_in(&token_file.map(read).transpose()?.unwrap_or_default());
+        // During a rotation the file has several tokens. The first token is sent.
+        let token = tokens.first().map(|token| String::from_utf8_lossy(token.line()));
         let access = http::Access {
-            // During a rotation the file has several tokens, one a line. The first token is sent.
-            token: token
-                .as_deref()
-                .and_then(|text| text.trim().lines().next())
-                .map(str::trim),
+            token: token.as_deref(),
             ..tls_access(security)
         };
         let reply = request_dated_json(method, url, access, body).await;

@@ -7,7 +7,7 @@ use anyhow::{Context, bail};
 use bytes::Bytes;
 use cairn_cli::{RandomPrompts, http, output};
 use cairn_net::http::{Client, Limits};
-use cairn_net::security::read_text_file;
+use cairn_net::security::read_secret_to_send;
 use serde_json::{Value, json};
 
 use super::CalibrateArgs;
@@ -44,9 +44,9 @@ impl Engine {
         let url = http::base_url("--engine", &args.engine)?;
         let key = match &args.engine_api_key_file {
             Some(file) => {
-                let text = read_text_file(file)
+                let key = read_secret_to_send(file)
                     .with_context(|| format!("--engine-api-key-file: cannot read {}", file.display()))?;
-                Some(String::from_utf8_lossy(&text).trim().to_owned())
+                Some(key)
             }
             None => None,
         };

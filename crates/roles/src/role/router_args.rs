@@ -42,8 +42,11 @@ pub fn run_router(args: RouterArgs, choose_allocator: fn(usize)) -> anyhow::Resu
         .filter(|path| path.is_file() && args.role.check_config.is_none());
     let file = file.and_then(|path| path.to_str()).map(str::to_owned);
     run_with::<RouterRole>(args.role, args.training.then(Config::default), |config| {
+        if config.source_file.is_empty() {
+            config.source_file = file.unwrap_or_default();
+        }
         if config.aliases_file.is_empty() {
-            config.aliases_file = file.unwrap_or_default();
+            config.aliases_file.clone_from(&config.source_file);
         }
         config.access_log |= args.access_log;
         if let Some(listen) = args.listen {

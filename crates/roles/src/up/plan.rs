@@ -12,7 +12,7 @@ use cairn_cli::role_process::RoleSpec;
 use cairn_cli::settings::commented;
 use cairn_cli::{config_file, output};
 use cairn_net::HeldPort;
-use cairn_net::security::read_text_file;
+use cairn_net::security::read_secret_to_send;
 
 use super::load::{self, Load};
 use super::{EngineSource, UpArgs, agents};
@@ -105,9 +105,9 @@ impl Plan {
             .transpose()?;
         let engine_key = match &engine_key_file {
             Some(path) => {
-                let text = read_text_file(path)
+                let key = read_secret_to_send(path)
                     .with_context(|| format!("--engine-api-key-file: cannot read {}", path.display()))?;
-                Some(String::from_utf8_lossy(&text).trim().to_owned())
+                Some(key)
             }
             None => None,
         };
@@ -300,14 +300,12 @@ fn router_settings(file: &Path) -> anyhow::Result<toml::Table> {
     {
         bail!("`cairn up` sets `{key}` itself; remove it from {}", file.display());
     }
-    // Routers get a copy of the settings, but follow the aliases in the user's file. A path in /dev is this process's own.
-    let is_unset = settings.get("aliases_file").is_none_or(|own| own.as_str() == Some(""));
-    if is_unset
-        && file.is_file()
+    // Routers get a copy of the settings, but follow the user's file. A path in /dev is this process's own.
+    if file.is_file()
         && !file.starts_with("/dev")
         && let Some(path) = std::path::absolute(file)?.to_str()
     {
-        settings.insert("aliases_file".into(), path.into());
+        settings.insert("source_file".into(), path.into());
     }
     Ok(settings)
 }

@@ -2,8 +2,10 @@
 
 use std::collections::HashMap;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use cairn_net::security::{CredentialFiles, Credentials, Reloaded};
+use cairn_net::security::{CredentialFiles, Credentials, Reloaded, Secret};
+use cairn_telemetry::ConfigWarning;
 use http::HeaderValue;
 
 use crate::access::key_file;
@@ -27,6 +29,7 @@ struct KeyFile {
     /// The configuration field that names the file.
     field: String,
     path: PathBuf,
+    has_had_key: AtomicBool,
 }
 
 /// A key file can't be used.
@@ -52,6 +55,7 @@ impl EngineKeys {
             let key = Reloaded::load(KeyFile {
                 field,
                 path: path.into(),
+                has_had_key: AtomicBool::new(false),
             })?;
             credentials.watch_files(&key);
             Ok(EngineKey(Some(key)))
@@ -85,9 +89,9 @@ impl EngineKeys {
 }
 
 impl EngineKey {
-    /// The header for the next request; `None` if no key is configured.
+    /// The header for the next request; `None` without a key.
     pub(crate) fn header(&self) -> Option<HeaderValue> {
-        self.0.as_ref().map(|key| HeaderValue::clone(&key.current()))
+        Option::clone(&self.0.as_ref()?.current())
     }
 }
 
@@ -102,22 +106,34 @@ impl KeyFile {
 
 impl CredentialFiles for KeyFile {
     type Content = Vec<u8>;
-    type Value = HeaderValue;
+    type Value = Option<HeaderValue>;
     type Error = EngineKeyError;
 
     fn read(&self) -> Result<Vec<u8>, EngineKeyError> {
         key_file::read(&self.path).map_err(|problem| self.invalid(&problem))
     }
 
-    fn parse(&self, key: &Vec<u8>) -> Result<HeaderValue, EngineKeyError> {
+    fn parse(&self, content: &Vec<u8>) -> Result<Option<HeaderValue>, EngineKeyError> {
+        let Some(key) = Secret::to_send(content) else {
+            // A file that becomes empty is probably being replaced.
+            if self.has_had_key.load(Ordering::Relaxed) {
+                return Err(self.invalid("is empty; write the key into it"));
+            }
+            let problem = "is empty at start, so no key is sent until it has one";
+            let remedy = "write the engine's key into it, or remove the setting";
+            ConfigWarning::new(&self.field, problem, remedy).report();
+            return Ok(None);
+        };
         let mut value = HeaderValue::from_bytes(&[&b"Bearer "[..], key].concat())
-            .map_err(|_| self.invalid("has control characters; write the key on one line"))?;
+            .map_err(|_| self.invalid("has a key with control characters; remove them"))?;
         // Keeps the key out of logs.
         value.set_sensitive(true);
-        Ok(value)
+        self.has_had_key.store(true, Ordering::Relaxed);
+        ConfigWarning::withdraw(&self.field);
+        Ok(Some(value))
     }
 
-    fn describe(&self, _key: &HeaderValue) -> String {
+    fn describe(&self, _key: &Option<HeaderValue>) -> String {
         format!("API key of engines ({})", self.field)
     }
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use cairn_net::security::read_text_file;
 
 /// Largest key file in bytes.
-const KEY_BYTES_MAX: u64 = 4_096;
+const KEY_BYTES_MAX: u64 = 64 << 10;
 
 /// Reads a file with keys, without surrounding white space.
 ///
@@ -17,9 +17,5 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, String> {
     if size > KEY_BYTES_MAX {
         return Err(format!("has {size} bytes; a key file may have at most {KEY_BYTES_MAX}"));
     }
-    let trimmed = read_text_file(path).map_err(unreadable)?.trim_ascii().to_vec();
-    if trimmed.is_empty() {
-        return Err("is empty; write the key into it".into());
-    }
-    Ok(trimmed)
+    Ok(read_text_file(path).map_err(unreadable)?.trim_ascii().to_vec())
 }

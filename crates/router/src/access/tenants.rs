@@ -7,9 +7,9 @@ mod roster;
 
 use std::sync::Arc;
 
-use cairn_net::security::{Credentials, Reloaded, equals_secret};
+use cairn_net::security::{Credentials, Reloaded, Secret, equals_secret};
 
-use crate::config::TenantConfig;
+use crate::config::{Config, TenantConfig};
 use crate::error::ApiError;
 use crate::headers::{API_KEY, FURTHER_KEYS, bearer_token};
 use files::TenantFiles;
@@ -20,21 +20,17 @@ use roster::{KeyHash, hash, hmac};
 pub(crate) struct Tenants(Option<Reloaded<TenantFiles>>);
 
 impl Tenants {
-    /// Reads the files of the `configured` tenants and of the tenants in `list_file`, and again after each change, as
-    /// long as `credentials` are watched. With a `list_file`, clients need a key even while the list is empty.
+    /// Reads the tenants of a configuration and their files, and again after each change, as long as `credentials` are
+    /// watched. With a `tenants_file`, clients need a key even while the list is empty.
     ///
     /// # Errors
-    /// The first file that can't be used, and what to do.
-    pub(crate) fn load(
-        configured: &[TenantConfig],
-        list_file: &str,
-        credentials: &Credentials,
-    ) -> Result<Self, String> {
-        let list_file = (!list_file.is_empty()).then(|| list_file.into());
-        if configured.is_empty() && list_file.is_none() {
+    /// The first file that can't be used, and what to do. A revoked tenant is no error.
+    pub(crate) fn load(config: &Config, credentials: &Credentials) -> Result<Self, String> {
+        // A trainer's router can't have tenants.
+        if config.training.enabled || (!config.has_tenants() && config.source_file.is_empty()) {
             return Ok(Self(None));
         }
-        let Ok(files) = Reloaded::load(TenantFiles::new(configured, list_file));
+        let Ok(files) = Reloaded::load(TenantFiles::new(config));
         if let Some(problem) = files.current().problems.first() {
             return Err(problem.clone());
         }
@@ -42,9 +38,15 @@ impl Tenants {
         Ok(Self(Some(files)))
     }
 
-    /// Whether every client has to be a tenant.
+    /// Whether every client has to be a tenant. Removing the last tenant doesn't open the router to everybody.
     pub(crate) fn are_required(&self) -> bool {
-        self.0.is_some()
+        self.0.as_ref().is_some_and(|files| files.current().is_required)
+    }
+
+    /// The problems with which a router starts.
+    pub(crate) fn tolerated_problems(&self) -> Vec<String> {
+        let roster = self.0.as_ref().map(Reloaded::current);
+        roster.map_or_else(Vec::new, |roster| roster.tolerated.clone())
     }
 
     /// The tenants in force.
@@ -69,7 +71,8 @@ impl Tenants {
         headers: &http::HeaderMap,
         client_salt: Option<&str>,
     ) -> Result<(String, Option<Arc<TenantConfig>>), ApiError> {
-        let Some(roster) = self.0.as_ref().map(Reloaded::current) else {
+        let roster = self.0.as_ref().map(Reloaded::current);
+        let Some(roster) = roster.filter(|roster| roster.is_required) else {
             return Ok((client_salt.unwrap_or_default().to_string(), None));
         };
         // Some clients of Anthropic's API send both headers, and only one is meant.
@@ -82,7 +85,7 @@ impl Tenants {
             bearer_token(headers),
             headers.get(API_KEY).map(|key| key.as_bytes()).or(further),
         ];
-        let sent = sent.map(|key| hash(key.unwrap_or_default()));
+        let sent = sent.map(|key| hash(key.and_then(Secret::value_in).unwrap_or_default()));
         let mut found = None;
         // Compares all, so that the duration doesn't reveal which tenant has a similar key.
         for tenant in &roster.tenants {
@@ -138,6 +141,14 @@ mod tests {
         Ok((salt, tenant.unwrap().name.clone()))
     }
 
+    fn load(configured: &[TenantConfig]) -> Result<Tenants, String> {
+        let config = Config {
+            tenant: configured.to_vec(),
+            ..Config::default()
+        };
+        Tenants::load(&config, &Credentials::default())
+    }
+
     fn read_again(tenants: &Tenants) {
         tenants.0.as_ref().unwrap().read_again();
     }
@@ -155,7 +166,12 @@ mod tests {
         });
         std::fs::write(&path, "").unwrap();
         let credentials = Credentials::default();
-        let tenants = Tenants::load(&[tenant(dir.path(), "a")], path.to_str().unwrap(), &credentials).unwrap();
+        let config = Config {
+            tenant: vec![tenant(dir.path(), "a")],
+            tenants_file: path.display().to_string(),
+            ..Config::default()
+        };
+        let tenants = Tenants::load(&config, &credentials).unwrap();
         let known_with = |text: &str| {
             std::fs::write(&path, text).unwrap();
             read_again(&tenants);
@@ -189,7 +205,7 @@ mod tests {
             secret_file: Some(secret.clone()),
             ..tenant(dir.path(), "a")
         }];
-        let tenants = Tenants::load(&configured, "", &Credentials::default()).unwrap();
+        let tenants = load(&configured).unwrap();
         let before = salt(&tenants, "key-of-a", None).unwrap();
         std::fs::remove_file(secret).unwrap();
         std::fs::write(dir.path().join("a"), "new-key").unwrap();
@@ -202,7 +218,7 @@ mod tests {
     fn two_tenants_never_get_the_same_salt() {
         let dir = tempfile::tempdir().unwrap();
         let configured = ["a", "b"].map(|name| tenant(dir.path(), name));
-        let tenants = Tenants::load(&configured, "", &Credentials::default()).unwrap();
+        let tenants = load(&configured).unwrap();
         let salt = |key: &str, client_salt: Option<&str>| salt(&tenants, key, client_salt);
         let a = salt("key-of-a", Some("s")).unwrap();
         assert_eq!(a, salt("key-of-a", Some("s")).unwrap());
@@ -226,7 +242,7 @@ mod tests {
     fn both_keys_of_a_rotation_have_the_same_salt() {
         let dir = tempfile::tempdir().unwrap();
         let configured = [tenant(dir.path(), "a")];
-        let tenants = Tenants::load(&configured, "", &Credentials::default()).unwrap();
+        let tenants = load(&configured).unwrap();
         let write = |text: &str| {
             std::fs::write(dir.path().join("a"), text).unwrap();
             read_again(&tenants);
@@ -248,7 +264,7 @@ mod tests {
     fn key_in_two_files_stays_with_the_tenant_that_had_it() {
         let dir = tempfile::tempdir().unwrap();
         let configured = ["a", "b"].map(|name| tenant(dir.path(), name));
-        let tenants = Tenants::load(&configured, "", &Credentials::default()).unwrap();
+        let tenants = load(&configured).unwrap();
         std::fs::write(dir.path().join("b"), "key-of-a").unwrap();
         read_again(&tenants);
         assert_eq!(salt(&tenants, "key-of-a", None).unwrap().1, "a");
@@ -257,13 +273,37 @@ mod tests {
         std::fs::write(dir.path().join("a"), "new-key").unwrap();
         read_again(&tenants);
         assert_eq!(salt(&tenants, "key-of-a", None).unwrap().1, "b");
-        assert!(
-            Tenants::load(
-                &[configured[0].clone(), configured[0].clone()],
-                "",
-                &Credentials::default()
-            )
-            .is_err()
-        );
+        assert!(load(&[configured[0].clone(), configured[0].clone()]).is_err());
+    }
+
+    #[test]
+    fn only_the_listed_keys_admit_a_client() {
+        let dir = tempfile::tempdir().unwrap();
+        let configured = [tenant(dir.path(), "a")];
+        let text = "# support\n#old\nfirst # alice\nAPI_KEY=\"second\"\nAPI_KEY=\n";
+        std::fs::write(&configured[0].api_key_file, text).unwrap();
+        let tenants = load(&configured).unwrap();
+        for key in ["first", "second", "API_KEY=\"second\""] {
+            salt(&tenants, key, None).unwrap();
+        }
+        for other in ["# support", "support", "#old", "old", "alice", "API_KEY=", ""] {
+            assert!(salt(&tenants, other, None).is_err(), "{other}");
+        }
+    }
+
+    #[test]
+    fn revoked_tenant_lets_a_router_start_unlike_a_lost_mount() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut configured = ["kept", "emptied", "commented", "deleted"].map(|name| tenant(dir.path(), name));
+        std::fs::write(&configured[1].api_key_file, "").unwrap();
+        std::fs::write(&configured[2].api_key_file, "#key-of-commented").unwrap();
+        std::fs::remove_file(&configured[3].api_key_file).unwrap();
+        configured[3].secret_file = Some(dir.path().join("deleted.secret"));
+        let tenants = load(&configured).unwrap();
+        assert_eq!(tenants.all().len(), 1);
+        assert_eq!(tenants.tolerated_problems().len(), 3);
+        assert!(load(&configured[1..]).unwrap().are_required());
+        configured[3].api_key_file = dir.path().join("mount/key");
+        assert!(load(&configured).is_err());
     }
 }

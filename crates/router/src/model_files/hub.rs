@@ -275,7 +275,7 @@ impl Hub {
         let first = Url::parse(&format!("{}/{path}", self.endpoint.trim_end_matches('/')));
         let first = first.map_err(|_| "HF_ENDPOINT is not a URL")?;
         let token = match (&self.token, &self.token_file) {
-            (None, Some(path)) => tokio::fs::read_to_string(path).await.ok(),
+            (None, Some(path)) => cairn_net::security::read_secret_to_send(path).ok(),
             (token, _) => token.clone(),
         };
         let (mut url, mut commit) = (first.clone(), None);

@@ -10,8 +10,8 @@ const FILES_MAX: usize = 10;
 pub(super) fn findings(router: &str, credentials: &Credentials) -> impl Iterator<Item = Finding> {
     let refused = credentials.refused();
     let change = match refused.len() {
-        ..=FILES_MAX => "correct the file; with it, the router wouldn't start again".to_owned(),
-        files => format!("correct the file; the router's log names all {files}, with which it wouldn't start again"),
+        ..=FILES_MAX => "correct the file before the router's next start".to_owned(),
+        files => format!("correct the file before the router's next start; its log names all {files}"),
     };
     refused.into_iter().take(FILES_MAX).map(move |problem| Finding {
         check: "credentials".into(),

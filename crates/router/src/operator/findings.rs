@@ -10,6 +10,7 @@ pub(crate) mod objectives;
 mod other_traffic;
 mod pass_through;
 mod revisions;
+mod saved_file;
 pub(crate) mod switch;
 mod transfers;
 
@@ -124,6 +125,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
     let (fleet, mut findings) = (operator.cluster.fleet(), Findings::default());
     of_responses(operator, &mut findings);
     of_quarantine(operator, &mut findings);
+    saved_file::check(&operator.name, &mut findings);
     features::check(&operator.metrics.features, &mut findings);
     findings
         .all

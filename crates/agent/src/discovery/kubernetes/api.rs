@@ -318,7 +318,7 @@ fn read_token(path: &Path) -> Result<HeaderValue, ApiError> {
         path: path.display().to_string(),
         fault,
     };
-    let token = std::fs::read_to_string(path).map_err(|error| failed(error.to_string()))?;
+    let token = cairn_net::security::read_secret_to_send(path).map_err(|error| failed(error.to_string()))?;
     bearer(token.as_bytes()).map_err(|fault| failed(fault.to_owned()))
 }
 

@@ -1,51 +1,108 @@
 //! All files of the tenants. The files are read together, but accepted or rejected separately.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
-use cairn_net::security::CredentialFiles;
+use cairn_net::security::{CredentialFiles, Secret};
 use cairn_telemetry::ConfigWarning;
 use parking_lot::Mutex;
 
 use super::list::List;
-use super::reader::Reader;
+use super::reader::{Content, Reader};
 use super::roster::{Roster, Section};
 use crate::access::key_file;
-use crate::config::TenantConfig;
+use crate::config::{Config, TenantConfig};
 
-/// The key files of the configured tenants, and `tenants_file` with the key files named there.
+/// The router's configuration file and `tenants_file`, with the key files named there.
 pub(super) struct TenantFiles {
-    configured: Vec<TenantConfig>,
-    list_file: Option<PathBuf>,
+    /// The configuration at the router's start.
+    config: Config,
     reader: Mutex<Reader>,
-    in_force: Mutex<(List, Arc<Roster>)>,
+    in_force: Mutex<InForce>,
+}
+
+struct InForce {
+    lists: Lists,
+    roster: Arc<Roster>,
+    warnings: Vec<ConfigWarning>,
+}
+
+/// While a file is rejected, its list is the remainder of the last valid list.
+#[derive(Clone, Default, PartialEq)]
+struct Lists {
+    configured: List,
+    of_tenants_file: List,
 }
 
 /// The contents of the files.
 #[derive(Clone, PartialEq)]
 pub(super) struct Contents {
-    /// The listed tenants. While `tenants_file` is rejected, the remainder of the last valid list.
-    list: List,
-    list_problem: Option<String>,
+    lists: Lists,
+    configuration_problem: Option<String>,
+    tenants_file_problem: Option<String>,
     sections: Vec<Section>,
 }
 
 impl TenantFiles {
-    pub(super) fn new(configured: &[TenantConfig], list_file: Option<PathBuf>) -> Self {
+    pub(super) fn new(config: &Config) -> Self {
+        let mut lists = Lists::default();
+        lists.configured.tenants.clone_from(&config.tenant);
+        let roster = Roster {
+            is_required: config.has_tenants(),
+            ..Roster::default()
+        };
         Self {
-            configured: configured.to_vec(),
-            list_file,
+            config: config.clone(),
             reader: Mutex::default(),
-            in_force: Mutex::default(),
+            in_force: Mutex::new(InForce {
+                lists,
+                roster: Arc::new(roster),
+                warnings: Vec::new(),
+            }),
         }
     }
 
-    /// Brings `list` up to date as far as the file allows.
-    fn read_list(reader: &mut Reader, path: &Path, list: &mut List) -> Result<(), String> {
-        let read = |path: &Path| std::fs::read(path).map_err(|error| format!("can't be read: {error}"));
-        let content = reader.read(path, read)?;
-        *list = List::parse(&content).inspect_err(|_| list.keep_named_in(&content))?;
-        Ok(())
+    /// Brings `list` up to date as far as the router's saved configuration allows. Returns the file's problem.
+    fn read_configuration(&self, reader: &mut Reader, list: &mut List) -> Option<String> {
+        let path = Path::new(&self.config.source_file);
+        // A router needs this file only to start.
+        if !path.is_file() {
+            return None;
+        }
+        let had_tenants = !list.tenants.is_empty();
+        let problem = read_list(reader, path, list, List::of_configuration).err()?;
+        had_tenants.then(|| format!("tenants: {}: {problem}", path.display()))
+    }
+
+    /// The same for `tenants_file`.
+    fn read_tenants_file(&self, reader: &mut Reader, list: &mut List) -> Option<String> {
+        let path = &self.config.tenants_file;
+        if path.is_empty() {
+            return None;
+        }
+        let problem = read_list(reader, path.as_ref(), list, List::of_tenants_file).err()?;
+        Some(format!("tenants_file: {path}: {problem}"))
+    }
+
+    fn warnings(&self, contents: &Contents, is_required: bool) -> Vec<ConfigWarning> {
+        let Lists {
+            configured,
+            of_tenants_file,
+        } = &contents.lists;
+        let mut warnings = of_tenants_file.warnings.clone();
+        warnings.extend(TenantConfig::warnings(&of_tenants_file.tenants));
+        for warning in &mut warnings {
+            warning.setting.insert_str(0, "tenants_file: ");
+        }
+        warnings.extend(TenantConfig::warnings(&configured.tenants));
+        warnings.extend(self.config.class_warnings(&configured.tenants));
+        if is_required && configured.tenants.is_empty() && self.config.tenants_file.is_empty() {
+            let problem =
+                "the last one was removed, so the router serves nobody. After a restart, it would need no key";
+            let remedy = "add a [[tenant]], or set tenants_file to an empty file before the restart";
+            warnings.push(ConfigWarning::new("tenant", problem, remedy).costly());
+        }
+        warnings
     }
 }
 
@@ -55,38 +112,46 @@ impl CredentialFiles for TenantFiles {
     type Error = std::convert::Infallible;
 
     fn read(&self) -> Result<Contents, Self::Error> {
-        let (mut reader, mut list) = (self.reader.lock(), self.in_force.lock().0.clone());
-        let list_problem = self.list_file.as_ref().and_then(|path| {
-            let problem = Self::read_list(&mut reader, path, &mut list).err()?;
-            Some(format!("tenants_file: {}: {problem}", path.display()))
-        });
-        let mut read = |path: &Path| reader.read(path, key_file::read);
-        let sections = self.configured.iter().chain(&list.tenants).map(|config| Section {
+        let reader = &mut *self.reader.lock();
+        let mut lists = self.in_force.lock().lists.clone();
+        let configuration_problem = self.read_configuration(reader, &mut lists.configured);
+        let tenants_file_problem = self.read_tenants_file(reader, &mut lists.of_tenants_file);
+        let tenants = lists.configured.tenants.iter().chain(&lists.of_tenants_file.tenants);
+        let sections = tenants.map(|config| Section {
             config: config.clone(),
-            keys: read(&config.api_key_file),
-            secret: config.secret_file.as_deref().map(&mut read),
+            keys: read_keys(reader, &config.api_key_file),
+            secret: config.secret_file.as_deref().map(|path| reader.read(path, read_secret)),
         });
         let sections = sections.collect();
         reader.finish();
         Ok(Contents {
-            list,
-            list_problem,
+            lists,
+            configuration_problem,
+            tenants_file_problem,
             sections,
         })
     }
 
     fn parse(&self, contents: &Contents) -> Result<Arc<Roster>, Self::Error> {
-        let (list, roster) = &mut *self.in_force.lock();
-        let mut next = roster.next(&contents.sections);
-        if let Some(problem) = &contents.list_problem {
+        let in_force = &mut *self.in_force.lock();
+        let mut next = in_force.roster.next(&contents.sections);
+        next.is_required = in_force.roster.is_required || !contents.sections.is_empty();
+        if let Some(problem) = &contents.tenants_file_problem {
             next.problems.insert(0, problem.clone());
         }
-        for corrected in list.warnings.iter().filter(|old| !contents.list.warnings.contains(old)) {
+        // `cairn up` may restart a router while the user edits the file.
+        next.tolerated.extend(contents.configuration_problem.clone());
+        let warnings = self.warnings(contents, next.is_required);
+        for corrected in in_force.warnings.iter().filter(|old| !warnings.contains(old)) {
             ConfigWarning::withdraw(&corrected.setting);
         }
-        contents.list.warnings.iter().cloned().for_each(ConfigWarning::report);
-        (*list, *roster) = (contents.list.clone(), Arc::new(next));
-        Ok(Arc::clone(roster))
+        warnings.iter().cloned().for_each(ConfigWarning::report);
+        *in_force = InForce {
+            lists: contents.lists.clone(),
+            roster: Arc::new(next),
+            warnings,
+        };
+        Ok(Arc::clone(&in_force.roster))
     }
 
     fn describe(&self, roster: &Arc<Roster>) -> String {
@@ -98,6 +163,38 @@ impl CredentialFiles for TenantFiles {
     }
 
     fn refused_parts(&self, roster: &Arc<Roster>) -> Vec<String> {
-        roster.problems.clone()
+        [&roster.problems[..], &roster.tolerated].concat()
     }
+}
+
+/// Brings `list` up to date as far as the file allows.
+fn read_list(
+    reader: &mut Reader,
+    path: &Path,
+    list: &mut List,
+    parse: fn(&[u8]) -> Result<List, String>,
+) -> Result<(), String> {
+    let read = |path: &Path| std::fs::read(path).map_err(|error| format!("can't be read: {error}"));
+    let content = reader.read(path, read)?;
+    *list = parse(&content).inspect_err(|_| list.keep_named_in(&content))?;
+    Ok(())
+}
+
+/// A deleted file has no keys. A missing directory is a fault, such as a volume that isn't mounted.
+fn read_keys(reader: &mut Reader, path: &Path) -> Result<Vec<Secret>, String> {
+    let has_directory = || path.parent().is_some_and(|parent| parent.join(".").is_dir());
+    match reader.read(path, key_file::read) {
+        Ok(content) => Ok(Secret::all_in(&content)),
+        Err(_) if matches!(path.try_exists(), Ok(false)) && has_directory() => Ok(Vec::new()),
+        Err(problem) => Err(problem),
+    }
+}
+
+/// The whole content is the secret, which may be binary. Nobody sends the secret, and another one would cost the cache.
+fn read_secret(path: &Path) -> Content {
+    let secret = key_file::read(path)?;
+    if secret.is_empty() {
+        return Err("is empty; write the secret into it".into());
+    }
+    Ok(secret)
 }

@@ -1,10 +1,11 @@
-//! The text of `tenants_file`.
+//! The `[[tenant]]` sections of a file.
 
 use std::collections::HashSet;
 use std::path::PathBuf;
 
 use cairn_telemetry::{ConfigWarning, config_text};
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 
 use crate::config::TenantConfig;
 
@@ -12,42 +13,50 @@ use crate::config::TenantConfig;
 const KEYS: &str =
     "[[tenant]]\nname = \napi_key_file = \nsecret_file = \nweight = \nclass = \nhighest_class = \nmodels = ";
 
+/// The content of `tenants_file`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Sections {
+struct OnlyTenants {
     #[serde(default)]
     tenant: Vec<TenantConfig>,
 }
 
-/// The tenants of the file.
+/// The content of the router's configuration. A wrong setting elsewhere must not hold up a change of tenants.
+#[derive(Deserialize)]
+struct AmongSettings {
+    #[serde(default)]
+    tenant: Vec<TenantConfig>,
+}
+
+/// The tenants of a file.
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct List {
     pub tenants: Vec<TenantConfig>,
+    /// The warnings about the file's text.
     pub warnings: Vec<ConfigWarning>,
 }
 
 impl List {
-    /// Reads the file's content by the rules of the router's own file.
+    /// Reads the content of `tenants_file` by the rules of the router's own file.
     ///
     /// # Errors
     /// Names the line, the fault and the correction.
-    pub(super) fn parse(content: &[u8]) -> Result<Self, String> {
+    pub(super) fn of_tenants_file(content: &[u8]) -> Result<Self, String> {
         let text = config_text::decode(content)?;
-        // The library's own text quotes the line, which may hold a key by mistake.
-        let Sections { tenant } = toml::from_str(&text).map_err(|error| {
-            let before = text.bytes().take(error.span().map_or(0, |span| span.start));
-            let line = 1 + before.filter(|byte| *byte == b'\n').count();
-            let explained = config_text::explain(&error, &text, KEYS);
-            format!("line {line}: {}", explained.as_deref().unwrap_or(error.message()))
-        })?;
-        let mut warnings = config_text::warnings(&text);
-        warnings.extend(TenantConfig::warnings(&tenant));
-        for warning in &mut warnings {
-            warning.setting.insert_str(0, "tenants_file: ");
-        }
         Ok(Self {
-            tenants: tenant,
-            warnings,
+            tenants: parse::<OnlyTenants>(&text)?.tenant,
+            warnings: config_text::warnings(&text),
+        })
+    }
+
+    /// Reads the tenants in the router's own file.
+    ///
+    /// # Errors
+    /// The same.
+    pub(super) fn of_configuration(content: &[u8]) -> Result<Self, String> {
+        Ok(Self {
+            tenants: parse::<AmongSettings>(&config_text::decode(content)?)?.tenant,
+            warnings: Vec::new(),
         })
     }
 
@@ -61,6 +70,16 @@ impl List {
             self.tenants.retain(|tenant| named.contains(&tenant.api_key_file));
         }
     }
+}
+
+fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
+    // The library's own text quotes the line, which may hold a key by mistake.
+    toml::from_str(text).map_err(|error| {
+        let before = text.bytes().take(error.span().map_or(0, |span| span.start));
+        let line = 1 + before.filter(|byte| *byte == b'\n').count();
+        let explained = config_text::explain(&error, text, KEYS);
+        format!("line {line}: {}", explained.as_deref().unwrap_or(error.message()))
+    })
 }
 
 /// The string value that a line sets. For any other line, all quoted text before a comment.

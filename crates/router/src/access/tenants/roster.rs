@@ -7,6 +7,7 @@ use std::collections::{HashMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 
+use cairn_net::security::Secret;
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::{Digest, Sha256};
 
@@ -23,7 +24,8 @@ pub(super) type KeyHash = [u8; 32];
 #[derive(Clone, PartialEq)]
 pub(super) struct Section {
     pub config: TenantConfig,
-    pub keys: Content,
+    /// Empty if the file was deleted.
+    pub keys: Result<Vec<Secret>, String>,
     pub secret: Option<Content>,
 }
 
@@ -42,12 +44,15 @@ pub(super) struct Roster {
     pub tenants: Vec<Tenant>,
     /// The files that are refused, each with the reason.
     pub problems: Vec<String>,
+    /// Further problems, with which a router starts.
+    pub tolerated: Vec<String>,
+    /// Whether clients need a key.
+    pub is_required: bool,
 }
 
 impl Section {
     fn keys(&self) -> impl Iterator<Item = &[u8]> {
-        let lines = self.keys.as_deref().unwrap_or_default().split(|byte| *byte == b'\n');
-        lines.map(<[u8]>::trim_ascii).filter(|key| !key.is_empty())
+        self.keys.iter().flatten().map(Secret::value)
     }
 
     fn problem(&self, path: &Path, problem: &str) -> String {
@@ -92,6 +97,11 @@ impl Roster {
         let config = &section.config;
         let mut keys: Vec<&[u8]> = section.keys().collect();
         let listed = keys.len();
+        if listed == 0 && section.keys.is_ok() {
+            let problem = "is missing or has no key, so the tenant gets status 401; write a key into it, or delete the [[tenant]]";
+            self.tolerated.push(section.problem(&config.api_key_file, problem));
+            return None;
+        }
         let had = |key: &[u8]| before.is_some_and(|before| before.keys.contains(&hash(key)));
         keys.retain(|key| had(key) || (listed <= KEYS_MAX && !is_shared(key)));
         let problem = match &section.keys {
@@ -140,7 +150,7 @@ mod tests {
     fn random_section(random: &mut SmallRng) -> Section {
         let keys =
             (0..[1, 1, 2, KEYS_MAX + 1][random.random_range(0..4)]).map(|_| random.random_range(0..12).to_string());
-        let keys = keys.collect::<Vec<_>>().join("\n").into_bytes();
+        let keys = Secret::all_in(keys.collect::<Vec<_>>().join("\n").as_bytes());
         let secret = random.random_bool(0.1).then(|| Err("is empty".to_owned()));
         Section {
             config: TenantConfig {
