@@ -124,8 +124,9 @@ def test_restarted_router_remembers_names_and_adapters(today):
     first = today.router([with_adapter("m", "chat"), other], data_dir=str(data))
     wait_until("the names are saved", lambda: any("sql" in file.read_text() for file in data.glob("memory.json")))
     first.role.stop()
-    router = today.router([other], data_dir=str(data))
+    router = today.router([other], data_dir=str(data), index=[today.index()])
     assert [ask(router, name).status for name in ("chat", "sql", "m:sql", "never")] == [503, 503, 503, 404]
+    wait_until("the signal", lambda: values(router, "engines_needed", 'pool="m"'))
     assert max(values(router, "engines_needed", 'pool="m"')) == 1
 
 

@@ -57,6 +57,8 @@ enum Command {
     Members(operator::MembersArgs),
     /// Set the routing policy of a pool.
     Policy(operator::PolicyArgs),
+    /// Have the routers forget a model whose engines are gone, so that its requests fail at once and ask for no engine.
+    Retire(operator::RetireArgs),
     /// Record the requests of running routers as a trace for `cairn replay`: times, lengths and block ids, but no content.
     Record(operator::RecordArgs),
     /// Compare routing policies on a request trace: simulated engines, and the routers' own decision code.
@@ -110,6 +112,7 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Drain(args) => operator::drain(args),
         Command::Members(args) => operator::members(args),
         Command::Policy(args) => operator::policy(args),
+        Command::Retire(args) => operator::retire(&args),
         Command::Record(args) => operator::record(&args),
         Command::Replay(args) => replay::run(*args),
         Command::Trial(args) => operator::trial(&args),

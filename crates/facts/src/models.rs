@@ -23,6 +23,9 @@ pub struct Models {
     pub max_model_len: Option<u32>,
     /// The engine type named as the model's owner.
     pub owner: Option<EngineType>,
+    /// Whether the `names` are different models, as at Ollama. Only vLLM's or SGLang's name as the owner, or a common
+    /// `root`, shows that they are one.
+    pub are_several: bool,
 }
 
 /// A loaded LoRA adapter.
@@ -48,6 +51,7 @@ impl Models {
 
     fn of(cards: &[Value]) -> Self {
         let mut models = Self::default();
+        let mut has_one_root = true;
         for card in cards {
             let name = card["id"].as_str();
             let Some(name) = name.filter(|name| (1..=NAME_BYTES_MAX).contains(&name.len())) else {
@@ -67,8 +71,10 @@ impl Models {
             models.owner = models.owner.or(types.find(|known| card["owned_by"] == known.as_str()));
             models.root = models.root.or(root.map(str::to_owned));
             models.max_model_len = models.max_model_len.or(limit);
+            has_one_root &= root.is_some() && root == models.root.as_deref();
             models.names.push(name.to_owned());
         }
+        models.are_several = models.names.len() > 1 && models.owner.is_none() && !has_one_root;
         models
     }
 
@@ -93,6 +99,21 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn names_are_several_models_unless_shown_to_be_one() {
+        for (owner, roots, are_several) in [
+            ("library", [None, None], true),
+            ("someone", [Some("/a"), Some("/b")], true),
+            ("someone", [None, Some("/a")], true),
+            ("someone", [Some("/a"), Some("/a")], false),
+            ("vllm", [None, None], false),
+        ] {
+            let cards = [0, 1].map(|i| json!({"id": format!("m{i}"), "owned_by": owner, "root": roots[i]}));
+            assert_eq!(Models::of(&cards).are_several, are_several, "{owner}, {roots:?}");
+            assert!(!Models::of(&cards[..1]).are_several);
+        }
+    }
 
     #[test]
     fn engine_type_is_detected_by_owner_or_metric_names() {

@@ -6,6 +6,7 @@ pub mod explain;
 pub mod members;
 pub mod policy;
 pub mod report;
+pub mod retire;
 pub mod status;
 pub mod top;
 

@@ -25,6 +25,7 @@ pub use inspect::explain::{ExplainArgs, run as explain};
 pub use inspect::members::{MembersArgs, run as members};
 pub use inspect::policy::{PolicyArgs, run as policy};
 pub use inspect::report::{ReportArgs, run as report};
+pub use inspect::retire::{RetireArgs, run as retire};
 pub use inspect::status::{StatusArgs, run as status};
 pub use inspect::top::{TopArgs, run as top};
 pub use record::{RecordArgs, run as record};

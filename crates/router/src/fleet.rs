@@ -193,7 +193,7 @@ impl Fleet {
             let Some(engine) = engine_of(&worker.spec.engine_url) else {
                 continue;
             };
-            let Some(pool) = pools.iter_mut().find(|pool| pool.name == worker.pool) else {
+            let Some(pool) = present_pool(&mut pools, &worker.pool, &engine) else {
                 continue;
             };
             engine.set_type(worker.spec.engine_type());
@@ -268,6 +268,7 @@ fn registered_pools(registry: &Registry) -> Vec<Pool> {
     let rules = registry.chunk_rules();
     let pool = |(name, pool): (&String, &cairn_index::Pool)| Pool {
         models: pool.spec.models.clone(),
+        is_named_after_model: pool.spec.models.contains(name),
         block_size: pool.spec.block_size,
         model_root: pool.spec.model_root.clone(),
         policy: pool.policy.clone(),
@@ -275,6 +276,27 @@ fn registered_pools(registry: &Registry) -> Vec<Pool> {
         ..Pool::new(name.clone())
     };
     registry.pools.iter().map(pool).collect()
+}
+
+/// The pool of an engine that is registered in `registered`. An engine that has restarted with another model joins that
+/// model's pool at once. The registration follows seconds later, or never if the index is down.
+fn present_pool<'a>(pools: &'a mut Vec<Pool>, registered: &str, engine: &Engine) -> Option<&'a mut Pool> {
+    let own = pools.iter().position(|pool| pool.name == registered)?;
+    let is_other = |model: &String| pools[own].is_named_after_model && !pools[own].models.contains(model);
+    let Some(model) = engine.model().filter(is_other) else {
+        return pools.get_mut(own);
+    };
+    // The router's reading may be the outdated one.
+    engine.check_now();
+    if let Some(at) = pools.iter().position(|pool| pool.name == model) {
+        return pools.get_mut(at);
+    }
+    pools.push(Pool {
+        is_named_after_model: true,
+        block_size: pools[own].block_size,
+        ..Pool::new(model)
+    });
+    pools.last_mut()
 }
 
 /// The adapters that the engine lists. The registration may come from an earlier run, and so counts only without that

@@ -12,6 +12,7 @@ pub(crate) mod queue_page;
 pub(crate) mod readiness;
 mod recent;
 pub(crate) mod record;
+mod retire;
 pub(crate) mod trial;
 
 use std::sync::Arc;

@@ -96,6 +96,12 @@ impl Cluster {
         self.experts.retain(|pool| fleet.pool(pool).is_some());
         (fleet.built, fleet.is_training) = (Some(began), config.training.enabled);
         fleet.remember(&self.memory);
+        // Without an index or a trainer, no further engine can join. So the other names have left the configuration.
+        let is_closed = config.index.is_empty() && !config.training.enabled;
+        let knows_all_models = || fleet.workers().all(|(_, worker)| worker.engine.served().is_some());
+        if is_closed && knows_all_models() && self.memory.forget_inherited() {
+            fleet.remember(&self.memory);
+        }
         fleet.configure(&config.pool, &self.aliases.current());
         self.engines
             .retain(|url| fleet.workers().any(|(_, worker)| worker.engine.url == url));

@@ -131,6 +131,8 @@ pub(crate) struct Engine {
 pub(crate) struct Served {
     /// Names of the base model; the first is the engine's own.
     pub models: Vec<String>,
+    /// Whether these names are different models instead, as at Ollama.
+    pub has_several_models: bool,
     /// The loaded adapters by name.
     pub adapters: BTreeMap<String, Loaded>,
     /// The engine's weights and role, if reported.
@@ -434,6 +436,11 @@ impl Engine {
     /// Has the models read with the next check.
     pub(crate) fn set_models_outdated(&self) {
         self.models_outdated.store(true, Ordering::Release);
+    }
+
+    /// Forgets what the engine has served. Returns whether that was known.
+    pub(crate) fn forget_served(&self) -> bool {
+        self.models.lock().take().is_some()
     }
 
     /// Records what the engine serves. Returns whether that changed.

@@ -1,7 +1,8 @@
 //! State that a router keeps while engines are unavailable: the names of models and adapters, and the adapters that
 //! operators have loaded.
 //!
-//! Routers exchange the adapters, and each router writes everything to its data directory.
+//! Routers exchange the adapters, and each router writes everything to its data directory. A retired name is kept like an
+//! unloaded adapter, so that the other routers learn of it in the same way.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
@@ -43,6 +44,8 @@ pub(crate) struct Memory {
     stored: Mutex<Stored>,
     /// The file's path and contents.
     file: Mutex<Option<(PathBuf, Stored)>>,
+    /// The names in the file that no engine has served since the router's start.
+    inherited: Mutex<BTreeSet<String>>,
 }
 
 impl Memory {
@@ -55,6 +58,7 @@ impl Memory {
         match read(&path) {
             Ok(stored) => {
                 self.stored.lock().clone_from(&stored);
+                *self.inherited.lock() = stored.models.keys().cloned().collect();
                 *self.file.lock() = Some((path, stored));
             }
             Err(problem) => tracing::warn!(
@@ -90,10 +94,13 @@ impl Memory {
         served: impl Iterator<Item = (&'a str, &'a str)>,
     ) -> HashMap<String, String> {
         let stored = &mut *self.stored.lock();
+        stored.forget_retired();
         stored
             .models
             .retain(|_, (_, at)| now_ms.saturating_sub(*at) < REMEMBERED_MS);
+        let mut inherited = self.inherited.lock();
         for (name, pool) in served {
+            inherited.remove(name);
             let is_due = match stored.models.get(name) {
                 Some((known, at)) => known != pool || now_ms.saturating_sub(*at) > RENEWED_MS,
                 None => stored.models.len() < MODELS_MAX,
@@ -116,6 +123,31 @@ impl Memory {
                 .map(|(name, (pool, _))| (name.clone(), pool.clone())),
         );
         names
+    }
+
+    /// Forgets the names that only an earlier run of the router has seen. Returns whether there were any.
+    pub(crate) fn forget_inherited(&self) -> bool {
+        let inherited = std::mem::take(&mut *self.inherited.lock());
+        let stored = &mut *self.stored.lock();
+        stored.models.retain(|name, _| !inherited.contains(name));
+        stored.adapters.retain(|pool, _| !inherited.contains(pool));
+        !inherited.is_empty()
+    }
+
+    /// Has all routers forget a name of a pool. The pool's own name stands for all its names and adapters. Returns `false`
+    /// if there is no room.
+    pub(crate) fn retire(&self, pool: &str, name: &str, now_ms: u64) -> bool {
+        let loaded = self.adapters().into_iter();
+        let loaded = loaded.filter(|adapter| name == pool && adapter.pool == pool);
+        let mut names = loaded.map(|adapter| adapter.name).chain([name.to_owned()]);
+        names.all(|name| {
+            self.set_adapter(KeptAdapter {
+                pool: pool.to_owned(),
+                name,
+                request: String::new(),
+                at_ms: now_ms,
+            })
+        })
     }
 
     /// Records the adapters that the engines of `running` pools list. Returns the adapters of all known pools.
@@ -186,6 +218,15 @@ impl Memory {
 }
 
 impl Stored {
+    /// Forgets the models that were retired after they last had engines.
+    fn forget_retired(&mut self) {
+        self.models.retain(|name, (pool, served_ms)| {
+            let entries = [name, &*pool].map(|name| self.adapters.get(&*pool)?.get(name));
+            let mut entries = entries.into_iter().flatten();
+            !entries.any(|(request, at_ms)| request.is_empty() && *at_ms >= *served_ms)
+        });
+    }
+
     fn time_of(&self, adapter: &KeptAdapter) -> Option<u64> {
         Some(self.adapters.get(&adapter.pool)?.get(&adapter.name)?.1)
     }
@@ -224,6 +265,24 @@ mod tests {
         assert!(memory.set_adapter(adapter("", 7)));
         assert_eq!(memory.adapters(), [adapter("", 501)]);
         assert!(!memory.set_adapter(adapter(&"x".repeat(ADAPTER_BYTES_MAX), 600)));
+    }
+
+    #[test]
+    fn retired_pool_is_forgotten_by_all_until_it_is_served_again() {
+        let served = || [("p", "p"), ("chat", "p"), ("q", "q")].into_iter();
+        let [one, other] = [(); 2].map(|()| Memory::default());
+        for memory in [&one, &other] {
+            memory.merge(vec![adapter("{}", 5)]);
+            assert_eq!(memory.names(10, served()).len(), 4);
+        }
+        assert!(one.retire("p", "chat", 15));
+        assert_eq!(one.names(16, std::iter::empty()).len(), 3);
+        assert!(one.retire("p", "p", 20) && other.merge(one.adapters()));
+        for memory in [&one, &other] {
+            assert_eq!(Vec::from_iter(memory.names(30, std::iter::empty()).into_keys()), ["q"]);
+            memory.names(40, served());
+            assert_eq!(memory.names(50, std::iter::empty()).len(), 3);
+        }
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The one way from a name to its pools, for requests, settings, commands, metrics and waiting requests.
 //!
-//! In order of precedence, a name is a model that engines list, a pool, an adapter, an alias, or a name that is known
-//! without an engine.
+//! In order of precedence, a name is a model that engines list, a pool, an adapter, an alias, a model without Ollama's
+//! default tag, or a name that is known without an engine.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,12 +10,14 @@ use cairn_index::EngineType;
 use http::StatusCode;
 
 use crate::error::ApiError;
-use crate::fleet::pool::Pool;
+use crate::fleet::pool::{Pool, Worker};
 use crate::fleet::target::Target;
 use crate::fleet::{Fleet, ModelRef};
 
 /// The model name that SGLang's clients send for the only model. SGLang accepts any name.
 const ANY_MODEL: &str = "default";
+/// The tag that Ollama adds to a name without one.
+const DEFAULT_TAG: &str = ":latest";
 /// Maximum number of characters of an unknown model's name that the error message repeats.
 const MODEL_NAME_SHOWN: usize = 128;
 
@@ -23,6 +25,8 @@ const MODEL_NAME_SHOWN: usize = 128;
 pub(crate) struct Meaning<'a> {
     /// The names of the pools; never empty.
     pub pools: Vec<&'a str>,
+    /// The name that tells the model from the others of a pool with several.
+    pub name: Option<&'a str>,
     pub adapter: Option<&'a str>,
 }
 
@@ -30,20 +34,31 @@ impl<'a> From<Target<'a>> for Meaning<'a> {
     fn from(target: Target<'a>) -> Self {
         Self {
             pools: target.pools().map(|pool| pool.name.as_str()).collect(),
+            name: target.name,
             adapter: target.adapter,
         }
     }
 }
 
 impl Fleet {
-    /// Resolves a name that engines serve, or its alias. `base:adapter` is SGLang's name of an adapter.
+    /// Resolves a name that engines serve, or its alias.
     pub(crate) fn model(&self, name: &str) -> Option<Target<'_>> {
         let name = self.unaliased(name);
-        if let Some(found) = self.by_model.get(name) {
+        self.listed_model(name).or_else(|| {
+            let tagged = self.listed_model(&format!("{name}{DEFAULT_TAG}"))?;
+            let mut workers = tagged.pools().flat_map(|pool| &pool.workers);
+            workers.all(Worker::is_generic).then_some(tagged)
+        })
+    }
+
+    /// Resolves a name exactly as engines list it. `base:adapter` is SGLang's name of an adapter.
+    pub(super) fn listed_model(&self, name: &str) -> Option<Target<'_>> {
+        if let Some((name, found)) = self.by_model.get_key_value(name) {
             let pool = &self.pools[found.pool];
             return Some(Target {
                 pool,
                 others: &found.others,
+                name: Some(name),
                 adapter: found.adapter.as_deref(),
                 unsuitable: &found.unsuitable,
                 is_pool_name: found.adapter.is_none() && !pool.models.iter().any(|model| model == name),
@@ -67,8 +82,10 @@ impl Fleet {
     pub(crate) fn meaning(&self, name: &str) -> Option<Meaning<'_>> {
         let name = self.unaliased(name);
         let known = |name: &str| {
+            let (name, pool) = self.known.get_key_value(name)?;
             Some(Meaning {
-                pools: vec![self.known.get(name)?.as_str()],
+                pools: vec![pool.as_str()],
+                name: Some(name.as_str()),
                 adapter: self.known_adapters.get(name).map(String::as_str),
             })
         };
@@ -117,9 +134,15 @@ impl Fleet {
                 true => self.model(name).map(Meaning::from),
                 false => self.meaning(name),
             };
-            let mut grants = models.iter().filter_map(grant);
-            grants
-                .any(|grant| grant.pools.contains(pool) && (grant.adapter.is_none() || grant.adapter == wants.adapter))
+            let mut grants = models
+                .iter()
+                .filter_map(grant)
+                .filter(|grant| grant.pools.contains(pool));
+            match self.pool(pool).filter(|pool| pool.has_several_models) {
+                Some(whole) if whole.has_chosen_name() && models.contains(&whole.name) => true,
+                Some(_) => grants.any(|grant| grant.name.is_some() && grant.name == wants.name),
+                None => grants.any(|grant| grant.adapter.is_none() || grant.adapter == wants.adapter),
+            }
         })
     }
 
@@ -154,7 +177,10 @@ impl Fleet {
 
     /// The error for a name that no engine serves.
     fn not_served(&self, name: &str) -> ApiError {
-        if let Some(meaning) = self.meaning(name) {
+        // A running server with several models says itself which ones exist.
+        let has_dropped =
+            |pool: &str| self.pool(pool).is_some_and(|own| own.has_several_models) && self.is_running(pool);
+        if let Some(meaning) = self.meaning(name).filter(|meaning| !has_dropped(meaning.pools[0])) {
             let message = "no engine serves this model at the moment; retry the request";
             return ApiError::unavailable("no_engine", message).of_pool(meaning.pools[0]);
         }
@@ -204,7 +230,8 @@ impl Fleet {
                 }
             }
         }
-        for &(position, pool) in pools.iter().filter(|(_, pool)| pool.is_known()) {
+        let is_name_of_model = |pool: &Pool| pool.is_known() && pool.has_chosen_name() && !pool.has_several_models;
+        for &(position, pool) in pools.iter().filter(|(_, pool)| is_name_of_model(pool)) {
             let own = self.by_model.entry(pool.name.clone());
             own.or_insert_with(|| first(position, None, Vec::new()));
         }

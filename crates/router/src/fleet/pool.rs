@@ -23,6 +23,11 @@ pub(crate) struct Pool {
     pub name: String,
     /// Model names that requests may use; the first is the engine's own.
     pub models: Vec<String>,
+    /// Whether the pool's name is that of a model. Only a name that an operator has chosen stands for whatever the
+    /// engines serve, and is replaced in requests.
+    pub is_named_after_model: bool,
+    /// Whether the `models` are different models instead of names of one, as at Ollama.
+    pub has_several_models: bool,
     /// Canonical block size.
     pub block_size: BlockSize,
     /// Longest prompt plus output that any engine of the pool accepts, in tokens.
@@ -112,6 +117,11 @@ impl Worker {
         }
     }
 
+    /// Whether the engine is neither vLLM nor SGLang.
+    pub(crate) fn is_generic(&self) -> bool {
+        cairn_facts::engine_name(&self.spec) == cairn_facts::GENERIC_NAME
+    }
+
     /// Whether the worker runs, is awake and isn't being drained.
     pub(crate) fn takes_requests(&self) -> bool {
         !self.engine.is_down() && !self.engine.is_asleep() && !self.draining
@@ -182,6 +192,8 @@ impl Pool {
         Self {
             name,
             models: Vec::new(),
+            is_named_after_model: false,
+            has_several_models: false,
             block_size: BlockSize::DEFAULT,
             max_model_len: None,
             model_root: None,
@@ -311,6 +323,10 @@ impl Pool {
                 self.models.push(name.clone());
             }
         }
+        self.has_several_models = self.workers.iter().any(|worker| match worker.engine.served() {
+            Some(served) => served.has_several_models,
+            None => worker.is_generic() && self.models.len() > 1,
+        });
         self.model_root = served
             .iter()
             .find_map(|served| served.root.clone())
@@ -339,19 +355,20 @@ impl Pool {
         self.name != UNKNOWN_POOL
     }
 
+    /// Whether the pool's name isn't, and wasn't, one of its models.
+    pub(crate) fn has_chosen_name(&self) -> bool {
+        !self.is_named_after_model && !self.models.contains(&self.name)
+    }
+
     /// The loaded adapter with this name.
     pub(crate) fn adapter(&self, name: &str) -> Option<&str> {
         let mut adapters = self.workers.iter().flat_map(|worker| &worker.adapters);
         adapters.find(|adapter| *adapter == name).map(String::as_str)
     }
 
-    /// Workers whose engines don't list a name of the model. Empty if no engine lists the name: the engines may not be
-    /// checked yet.
+    /// Workers whose engines don't list a name of the model. SGLang would answer under any name.
     pub(crate) fn without_name(&self, name: &str) -> Vec<WorkerId> {
         let lists = |worker: &Worker| worker.engine.served().map(|served| served.has(name));
-        if !self.workers.iter().any(|worker| lists(worker) == Some(true)) {
-            return Vec::new();
-        }
         let without = self.workers.iter().filter(|worker| lists(worker) == Some(false));
         without.map(|worker| worker.id).collect()
     }

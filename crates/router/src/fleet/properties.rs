@@ -23,11 +23,11 @@ pub(crate) const SAMPLE_TEXT: &str =
     "Check: naïve façade \u{1f642} 漢字, 12345.678; def f(x):\n\treturn x**2  # it's  spaced\r\n";
 
 /// Reads names, adapters, weights and role. Returns whether anything has changed. The known values stay until the
-/// engine responds again.
+/// engine responds again, unless the engine was down: the process at that address may be another one.
 pub(crate) async fn read_models(engine: &Engine, upstream: &Upstream) -> bool {
     let Some(served) = served(engine, upstream).await else {
         engine.set_models_outdated();
-        return false;
+        return engine.is_down() && engine.forget_served();
     };
     engine.set_served(served)
 }
@@ -65,6 +65,7 @@ async fn served(engine: &Engine, upstream: &Upstream) -> Option<Served> {
     });
     Some(Served {
         models: models.names,
+        has_several_models: models.are_several,
         adapters: adapters.collect(),
         root: present.model_path.clone().or(models.root),
         max_model_len: models.max_model_len,

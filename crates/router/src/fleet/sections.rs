@@ -85,7 +85,7 @@ impl Fleet {
         }
         // A name that engines serve keeps its meaning, also while they are down. A crash must not change the model.
         let is_served = |name: &str| {
-            self.model(name)
+            self.listed_model(name)
                 .is_some_and(|target| target.pools().any(|pool| !pool.workers.is_empty()))
         };
         self.aliases = aliases

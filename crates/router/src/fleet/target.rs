@@ -14,6 +14,8 @@ pub(crate) struct Target<'a> {
     pub pool: &'a Arc<Pool>,
     /// Further pools whose engines know the name.
     pub others: &'a [Arc<Pool>],
+    /// The name that engines list; `None` if the request names no model that way.
+    pub name: Option<&'a str>,
     /// The adapter; `None` for the base model.
     pub adapter: Option<&'a str>,
     /// Workers of the pool whose engines don't know the name.
@@ -28,6 +30,7 @@ impl<'a> Target<'a> {
         Self {
             pool,
             others: &[],
+            name: None,
             adapter: None,
             unsuitable: &[],
             is_pool_name: false,

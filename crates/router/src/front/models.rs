@@ -56,6 +56,12 @@ fn card(fleet: &Fleet, name: &str, meaning: &Meaning<'_>) -> Value {
     let base = pool
         .and_then(|pool| pool.models.first())
         .map_or(meaning.pools[0], String::as_str);
+    let has_several = pool.is_some_and(|pool| pool.has_several_models);
+    let base = if has_several {
+        meaning.name.unwrap_or(base)
+    } else {
+        base
+    };
     json!({
         "id": name,
         "object": "model",

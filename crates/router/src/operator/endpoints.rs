@@ -17,7 +17,7 @@ use crate::fleet::pool::{Pool, variants_of};
 use crate::fleet::store_check::StoreCheck;
 use crate::operator::Operator;
 use crate::operator::readiness::ready;
-use crate::operator::{console, drain, findings, record, trial};
+use crate::operator::{console, drain, findings, record, retire, trial};
 use crate::pipeline::choose::decisions::DecisionFilter;
 use crate::pipeline::choose::explain::{Misses, explain};
 use crate::pipeline::choose::policies::pool_policy;
@@ -95,6 +95,10 @@ pub(crate) async fn serve(
             Ok(page) => response::json(StatusCode::OK, page),
             Err(error) => response::error(&error),
         },
+        ("/cairn/retire", &Method::POST) => match Box::pin(retire::serve(operator, query)).await {
+            Ok(value) => response::json(StatusCode::OK, value.to_string()),
+            Err(error) => response::error(&error),
+        },
         ("/cairn/explain", &Method::POST) => match explain_request(operator, parts, body).await {
             Ok(value) => response::json(StatusCode::OK, value.to_string()),
             Err(error) => response::error(&error),
@@ -106,7 +110,7 @@ pub(crate) async fn serve(
             format!(
                 "no such operator endpoint: {method} {path}; use GET /cairn/console, /cairn/status, /cairn/fleet, \
                  /cairn/history, /cairn/queue, /cairn/events, /cairn/prefixes, /cairn/members, /cairn/savings or \
-                 /cairn/decisions, or POST /cairn/explain, /cairn/record, /cairn/trial or /cairn/drain"
+                 /cairn/decisions, or POST /cairn/explain, /cairn/record, /cairn/retire, /cairn/trial or /cairn/drain"
             ),
         )),
     }

@@ -233,6 +233,7 @@ impl WaitingRoom {
             let (offered, engine_due) = match waiting.stage {
                 Stage::NoEngine(request, due) => {
                     self.follow_name(seat);
+                    self.check_not_retired(seat).map_err(|error| seat.fail(error))?;
                     let looking = self.look_for_engine(seat.pool(), due);
                     let has_engine = unless_aborted(exchange, seat.pool(), looking).await;
                     let has_engine = has_engine.unwrap_or_else(|| Err(aborted(waiting.endpoint, &request.body)));
@@ -370,6 +371,16 @@ impl WaitingRoom {
         let is_usable = |pool: &&str| self.chooser.routing.lock().status().has_usable_worker(pool);
         let usable = meaning.pools.iter().copied().find(is_usable);
         seat.move_to(usable.unwrap_or(meaning.pools[0]))
+    }
+
+    /// Fails if the model of a request that waits for an engine has been retired.
+    fn check_not_retired(&self, seat: &Seat) -> Result<(), ApiError> {
+        let fleet = self.chooser.cluster.fleet();
+        let is_forgotten = |name: &str| fleet.meaning(name).is_none() && fleet.meaning(seat.pool()).is_none();
+        match seat.model.as_deref() {
+            Some(name) if is_forgotten(name) => fleet.target_of(Some(name)).map(drop),
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// Waits a moment, and returns whether the pool has an engine. Fails if the wait is over.

@@ -77,7 +77,12 @@ fn of_absent_pools(fleet: &Fleet, config: &Config, findings: &mut Findings) {
     for pool in absent.map(|(_, pool)| pool).collect::<BTreeSet<_>>() {
         findings.pool.clone_from(pool);
         let problem = format!("it has no engine, so {}", fate(config));
-        findings.add(severity, "no_engine", problem, "start an engine and its agent");
+        findings.add(
+            severity,
+            "no_engine",
+            problem,
+            "start an engine and its agent, or forget the model with `cairn retire`",
+        );
     }
 }
 

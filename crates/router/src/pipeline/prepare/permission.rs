@@ -39,6 +39,7 @@ impl Parsed {
                     .filter_map(|name| pool.adapter(fleet.model(name)?.adapter?));
                 Some(Meaning {
                     pools: vec![pool.name.as_str()],
+                    name: None,
                     adapter: adapters.next().filter(|_| self.endpoint == Endpoint::Other),
                 })
             }
@@ -50,6 +51,7 @@ impl Parsed {
                     adapter: self
                         .adapter(&target)
                         .filter(|name| self.selects(name, has_sglang, body)),
+                    name: if self.has_one_name(body) { target.name } else { None },
                     ..Meaning::from(target)
                 })
             }
@@ -59,6 +61,14 @@ impl Parsed {
             Some(wants) if !fleet.permits(models, &wants) => Err(not_allowed()),
             Some(_) | None => Ok(()),
         }
+    }
+
+    /// Whether a server is sure to read the name that the router has checked. Servers in Go ignore the case of keys, and a
+    /// form may have a second name behind its file.
+    fn has_one_name(&self, body: &ScannedBody) -> bool {
+        let members = body.members();
+        let names = members.iter().filter(|member| member.key.eq_ignore_ascii_case("model"));
+        self.model_in_body.is_some() && names.count() == 1
     }
 
     /// Whether the engine is sure to use `adapter`, and neither the base model nor another adapter.

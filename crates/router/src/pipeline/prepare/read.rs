@@ -158,6 +158,9 @@ impl Preparer {
         if let Some(key) = fields.extra_key.as_ref().filter(|key| is_sglang && !key.is_empty()) {
             request.separate_by(key);
         }
+        if pool.has_several_models {
+            request.separate_by(target.name.unwrap_or_default());
+        }
         if let Some(text) = text {
             request.text = text.into_bytes();
         }

@@ -39,10 +39,21 @@ impl Wanted {
     /// reports that.
     pub(crate) fn refresh(&self, request: &mut RoutingRequest, fleet: &Fleet) {
         let target = target(fleet, self.model.as_deref(), self.stored).ok();
+        let Some(target) = target.filter(|target| target.pools().any(|pool| pool.name == request.pool.name)) else {
+            // The pool's engines serve another model by now, and SGLang would answer under any name.
+            if self.model.is_some() && request.adapter.is_empty() {
+                let workers = fleet
+                    .pool(&request.pool.name)
+                    .into_iter()
+                    .flat_map(|pool| &pool.workers);
+                request.unsuitable = workers.map(|worker| worker.id).collect();
+                request.other_pools.clear();
+            }
+            return;
+        };
         // A further pool may have begun to serve the name.
         let allowed = self.tenant.as_ref().and_then(|tenant| tenant.models.as_deref());
-        let target = target.filter(|target| allowed.is_none_or(|models| fleet.permits(models, &(*target).into())));
-        if let Some(target) = target.filter(|target| target.pools().any(|pool| pool.name == request.pool.name)) {
+        if allowed.is_none_or(|models| fleet.permits(models, &target.into())) {
             restrict(request, &target, self.stored, self.gateway.as_deref());
             leave_spare_engines(request, &target, self.trial.as_ref());
         }
