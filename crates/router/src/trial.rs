@@ -105,6 +105,9 @@ pub struct Request {
     /// `None` unless the request was rejected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rejection: Option<Rejection>,
+    /// Time in ms for which the request waited for the other router's approval; `None` without a notable wait.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_check_ms: Option<f64>,
     /// How the request has ended.
     pub outcome: Outcome,
     /// TTFT in ms; `None` if the response doesn't show the first token.

@@ -2,18 +2,24 @@
 
 use std::collections::BTreeMap;
 
-use cairn_router::trial::{ClientChange, Page};
+use cairn_router::trial::{ClientChange, Page, Request, Side};
 
 use crate::client_changes;
 
 /// Findings about requests that always pass through, and so may reach the spare engines.
 const UNCOUNTED: [&str; 2] = ["switch_models", "switch_paths"];
+/// The report names key checks if more than one of Cairn's requests in this many has waited for one.
+const CHECKED_ONE_IN: u64 = 100;
 
 /// The latest change of each kind.
 #[derive(Default)]
 pub struct Changes {
     by_check: BTreeMap<String, ClientChange>,
     are_accepted: bool,
+    /// The ended requests of Cairn's turns, those that waited for a key check, and the sum of their waits.
+    requests: u64,
+    checked: u64,
+    checks_ms: f64,
 }
 
 impl Changes {
@@ -40,6 +46,15 @@ impl Changes {
         }
     }
 
+    /// Call once for each ended request that counts.
+    pub fn count(&mut self, request: &Request) {
+        if request.side == Some(Side::Cairn) {
+            self.requests += 1;
+            self.checked += u64::from(request.key_check_ms.is_some());
+            self.checks_ms += request.key_check_ms.unwrap_or(0.0);
+        }
+    }
+
     /// Prints the changes. Fails if the run shouldn't begin.
     pub fn confirm(&mut self, are_accepted: bool, is_standby: bool) -> anyhow::Result<()> {
         self.are_accepted = are_accepted;
@@ -58,7 +73,16 @@ impl Changes {
     }
 
     pub fn notes(&self) -> impl Iterator<Item = String> {
-        self.by_check.values().map(client_changes::in_words)
+        let checks = (self.checked * CHECKED_ONE_IN > self.requests).then(|| {
+            format!(
+                "{} of Cairn's {} requests first waited for a key check at the other router, {:.0} ms on average. That time counts \
+                 against Cairn, and ends with pass_through_url. A trial behind that router needs no key checks (docs/switching.md).",
+                self.checked,
+                self.requests,
+                self.checks_ms / self.checked as f64
+            )
+        });
+        self.by_check.values().map(client_changes::in_words).chain(checks)
     }
 }
 

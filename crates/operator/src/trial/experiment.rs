@@ -205,6 +205,7 @@ impl Experiment {
             *all += 1;
             *crossovers += u64::from(request.is_crossover);
         }
+        self.changes.count(request);
         self.trial.observe(counted);
     }
 

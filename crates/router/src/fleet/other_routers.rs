@@ -3,6 +3,8 @@
 pub(crate) mod approvals;
 pub(crate) mod caller;
 pub(crate) mod duties;
+mod generations;
+pub(crate) mod id_headers;
 mod liveness;
 pub(crate) mod loops;
 
@@ -17,6 +19,7 @@ use crate::fleet::pool::Pool;
 use crate::upstream::Origin;
 use approvals::Approvals;
 use duties::Duties;
+use id_headers::IdHeaders;
 use liveness::Liveness;
 use loops::Loops;
 
@@ -38,6 +41,7 @@ pub(crate) struct OtherRouter {
     pub url: String,
     pub origin: Origin,
     pub approvals: Approvals,
+    pub id_headers: IdHeaders,
     pub duties: Duties,
     pub liveness: Arc<Liveness>,
     /// The `host` header with which requests have succeeded; `None` before the first success.
@@ -98,6 +102,7 @@ impl OtherRouter {
         Some(Arc::new(Self {
             url: url.to_owned(),
             approvals: Approvals::default(),
+            id_headers: IdHeaders::default(),
             duties: Duties::default(),
             liveness: Arc::new(Liveness::new(origin.clone())),
             origin,

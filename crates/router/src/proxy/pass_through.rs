@@ -11,7 +11,7 @@ mod send;
 mod sighting;
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use cairn_telemetry::{KeyValue, propagation};
 use http::{Method, Response, StatusCode, Uri, header};
@@ -37,6 +37,9 @@ use key_check::KeyCheck;
 use request::Known;
 use response::{Passed, PassedResponse};
 use send::Sender;
+
+/// A trial's report counts the waits for key checks from this length on.
+const NOTABLE_WAIT: Duration = Duration::from_millis(10);
 
 /// The router that serves a request.
 pub(crate) enum Server {
@@ -133,7 +136,7 @@ impl Proxy {
             check: guarded.map(|known| key_check_of(router, head, target, known)),
         };
         if known.is_some_and(|known| !recipient::is_other_routers_turn(preparer, known.pool, known.parsed)) {
-            if let Some(clearance) = self.clear(&passing).await {
+            if let Some(clearance) = self.clear(&passing, exchange).await {
                 return Ok(Server::Cairn(clearance));
             }
             exchange.journal.trial.iter().for_each(Participant::cross_over);
@@ -151,14 +154,18 @@ impl Proxy {
     }
 
     /// `None` if the other router doesn't approve the caller.
-    async fn clear(&self, passing: &Passing<'_>) -> Option<Clearance> {
-        match &passing.check {
-            Some(check) => check
-                .passes(&self.sender())
-                .await
-                .then_some(Clearance::Approved(passing.router.id())),
-            None => Some(Clearance::None),
+    async fn clear(&self, passing: &Passing<'_>, exchange: &mut Exchange) -> Option<Clearance> {
+        let Some(check) = &passing.check else {
+            return Some(Clearance::None);
+        };
+        let began = Instant::now();
+        let passes = check.passes(&self.sender()).await;
+        if let Some(trial) = &exchange.journal.trial
+            && began.elapsed() >= NOTABLE_WAIT
+        {
+            trial.waited_for_key_check(began.elapsed());
         }
+        passes.then_some(Clearance::Approved(passing.router.id()))
     }
 
     async fn pass(
@@ -201,12 +208,17 @@ impl Proxy {
         if may_lack
             && response.status() == StatusCode::NOT_FOUND
             && can_repeat
-            && let Some(clearance) = self.clear(passing).await
+            && let Some(clearance) = self.clear(passing, exchange).await
         {
             exchange.journal.taken_back(false);
             return Ok(Server::Cairn(clearance));
         }
         self.count_passed("passed");
+        if let Some(check) = &passing.check
+            && response.status().is_success()
+        {
+            check.accepted(&sender);
+        }
         let caller = Caller::of(passing.target, passing.model, &head.headers);
         if let Some((rejection, trial)) = passing
             .observe(caller, &response, read.is_some())
@@ -243,9 +255,8 @@ impl Proxy {
             UpstreamError::Broken(reason) => ("broken", reason.as_str()),
             UpstreamError::Stalled => ("frozen", "it responds to nothing"),
         };
-        let is_approved = |check: &KeyCheck<'_>| passing.router.approvals.is_approved(check.caller(), Instant::now());
         let clearance = match &passing.check {
-            Some(check) => is_approved(check).then_some(Clearance::Approved(passing.router.id())),
+            Some(check) => check.admit().then_some(Clearance::Approved(passing.router.id())),
             // Cairn's status 404 for an alias would keep clients from retrying.
             None if passing.known.is_none() && passing.route != Route::Own => (passing.route.reaches_an_engine()
                 && !self.preparer.config.other_router_checks_keys())
@@ -303,15 +314,19 @@ impl Passing<'_> {
             }
             (None, None) => {}
         }
-        let is_stranger = || self.check.is_some() && !self.router.approvals.is_approved(caller, now);
+        let is_stranger = || self.check.as_ref().is_some_and(|check| !check.is_approved());
         let rejection = sighting::rejection(self.router, caller, status, response.headers())
             .or_else(|| (status == StatusCode::INTERNAL_SERVER_ERROR && is_stranger()).then_some(Rejection::Request))?;
         if rejection == Rejection::Request && is_valid {
             note(Duty::RejectsRequests, status.as_str());
         }
         // Any status may mean a revoked key: LiteLLM uses 400. The caller's next success or key check renews the approval.
-        if self.check.is_some() && (is_valid || rejection.is_denial()) {
-            self.router.approvals.rejected(caller, rejection.is_denial(), now);
+        if let Some(check) = &self.check
+            && (is_valid || rejection.is_denial())
+        {
+            for caller in check.wider_callers().chain([caller]) {
+                self.router.approvals.rejected(caller, rejection.is_denial(), now);
+            }
         }
         Some(rejection)
     }
@@ -334,13 +349,7 @@ fn key_check_of<'a>(
         ),
         endpoint => (endpoint, target.clone(), parsed.model.as_ref()),
     };
-    KeyCheck {
-        router,
-        endpoint,
-        target,
-        model: model.map(String::as_str),
-        headers: &head.headers,
-    }
+    KeyCheck::new(router, endpoint, target, model.map(String::as_str), &head.headers)
 }
 
 /// Completes the span of a request to the other router. `status` is `None` if that sent no response.

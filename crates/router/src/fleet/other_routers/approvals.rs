@@ -1,34 +1,37 @@
 //! Which callers the other router has served or rejected lately. Cairn routes only the requests of approved callers (ADR 39).
 
-use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::caller::Caller;
+use super::generations::Generations;
 
 /// A caller needs no key check for this time after sending a request that the other router served.
-const FRESH_FOR: Duration = Duration::from_secs(5);
+pub(super) const FRESH_FOR: Duration = Duration::from_secs(5);
 /// From this age on, a request renews the caller's approval in the background.
 const RENEWED_AFTER: Duration = Duration::from_secs(2);
 /// Longest wait for a key check. Rejections are quick, while a success waits for an engine.
 const CHECK_WAIT: Duration = Duration::from_secs(2);
 /// An approval outlasts checks without a result for this time. The time stands still while the other router serves nobody.
 const KEPT_FOR: Duration = Duration::from_secs(3_600);
-/// All requests of a caller stay with the other router for this time after a denial, so that quotas count the requests.
-const DENIED_FOR: Duration = Duration::from_secs(600);
-/// Callers in each of the two generations of the table, in about 8 MiB.
-const GENERATION_MAX: usize = 50_000;
+/// Denials fill a leaky bucket of time. While it holds more than `DENIALS_FREE`, all requests of the caller stay with the
+/// other router, so that quotas count them. A router that sheds a few requests keeps nobody.
+const DENIAL_COST: Duration = Duration::from_secs(10);
+const DENIALS_FREE: Duration = Duration::from_secs(30);
+/// Denials within this time count once, so that a busy caller gets no harder treatment.
+const DENIAL_INTERVAL: Duration = Duration::from_secs(1);
+/// Longest time for which a caller stays with the other router after its last denial.
+const HELD_FOR_MAX: Duration = Duration::from_secs(600);
 
-/// The callers of one other router.
+/// The callers of one other router, in about 20 MiB at most.
 #[derive(Default)]
 pub(crate) struct Approvals(Mutex<Table>);
 
 #[derive(Default)]
 struct Table {
-    recent: HashMap<Caller, Record>,
-    older: HashMap<Caller, Record>,
+    records: Generations<Caller, Record>,
     /// The latest `served` of all callers.
     served: Option<Instant>,
 }
@@ -39,18 +42,26 @@ struct Record {
     served: Option<Instant>,
     /// When the latest rejection arrived.
     rejected: Option<Instant>,
-    denied_until: Option<Instant>,
+    /// The latest denial that counted, and when the bucket of denials is empty.
+    denials: Option<(Instant, Instant)>,
     /// The start of the latest key check, and a token that is cancelled when the check ends.
     check: Option<(Instant, CancellationToken)>,
 }
 
-/// The steps that a request has to take before [`Approvals::is_approved`] is up to date.
+/// The steps that a request has to take before [`Approvals::verdict`] is up to date.
 #[derive(Default)]
 pub(crate) struct Renewal {
     /// The request starts a key check, which drops this guard when finished.
     pub start: Option<DropGuard>,
     /// The request waits for a key check, at most until this time.
     pub wait: Option<(Instant, CancellationToken)>,
+}
+
+/// The other router's latest word on a caller.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Verdict {
+    Approved,
+    Rejected,
 }
 
 impl Approvals {
@@ -67,14 +78,17 @@ impl Approvals {
         let mut table = self.0.lock();
         let record = table.record(caller);
         record.rejected = Some(now);
-        record.denied_until = is_denial.then(|| now + DENIED_FOR).or(record.denied_until);
+        if is_denial && record.denials.is_none_or(|(latest, _)| now >= latest + DENIAL_INTERVAL) {
+            let empty_at = record.denials.map_or(now, |(_, empty_at)| empty_at.max(now)) + DENIAL_COST;
+            record.denials = Some((now, empty_at.min(now + DENIALS_FREE + HELD_FOR_MAX)));
+        }
     }
 
     /// Call before Cairn routes a request of this caller.
     pub(crate) fn renew(&self, caller: Caller, now: Instant) -> Renewal {
         let (mut table, mut renewal) = (self.0.lock(), Renewal::default());
         let record = table.record(caller);
-        if record.denied_until > Some(now) || record.was_served_within(RENEWED_AFTER, now) {
+        if record.is_held(now) || record.was_served_within(RENEWED_AFTER, now) {
             return renewal;
         }
         let is_over = |(began, ended): &(Instant, CancellationToken)| {
@@ -90,33 +104,37 @@ impl Approvals {
         renewal
     }
 
-    /// Whether Cairn may route for a caller, after a key check or while the other router is down.
-    pub(crate) fn is_approved(&self, caller: Caller, now: Instant) -> bool {
-        let mut table = self.0.lock();
-        let latest = table.served.unwrap_or(now);
-        let record = table.record(caller);
-        record.denied_until <= Some(now) && record.was_served_within(KEPT_FOR, latest)
+    /// Whether Cairn may route for a caller, after a key check or while the other router is down. `None` if that router
+    /// hasn't said.
+    pub(crate) fn verdict(&self, caller: Caller, now: Instant) -> Option<Verdict> {
+        let table = self.0.lock();
+        let record = table.records.get(caller)?;
+        if record.is_held(now) || (record.rejected.is_some() && record.rejected >= record.served) {
+            return Some(Verdict::Rejected);
+        }
+        let is_kept = record.was_served_within(KEPT_FOR, table.served.unwrap_or(now));
+        is_kept.then_some(Verdict::Approved)
     }
 
     /// Whether Cairn may route for a caller without a key check.
     pub(crate) fn is_fresh(&self, caller: Caller, now: Instant) -> bool {
-        let mut table = self.0.lock();
-        let record = table.record(caller);
-        record.denied_until <= Some(now) && record.was_served_within(FRESH_FOR, now)
+        let table = self.0.lock();
+        let record = table.records.get(caller);
+        record.is_some_and(|record| !record.is_held(now) && record.was_served_within(FRESH_FOR, now))
     }
 }
 
 impl Table {
     fn record(&mut self, caller: Caller) -> &mut Record {
-        if self.recent.len() >= GENERATION_MAX {
-            self.older = std::mem::take(&mut self.recent);
-        }
-        let entry = self.recent.entry(caller);
-        entry.or_insert_with(|| self.older.remove(&caller).unwrap_or_default())
+        self.records.get_or_insert_with(caller, Record::default)
     }
 }
 
 impl Record {
+    fn is_held(&self, now: Instant) -> bool {
+        self.denials.is_some_and(|(_, empty_at)| empty_at > now + DENIALS_FREE)
+    }
+
     /// A slow response to an earlier request doesn't undo a rejection.
     fn was_served_within(&self, time: Duration, now: Instant) -> bool {
         self.served > self.rejected && self.served.is_some_and(|sent| now < sent + time)
@@ -126,6 +144,13 @@ impl Record {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fleet::other_routers::generations::GENERATION_MAX;
+
+    impl Approvals {
+        fn is_approved(&self, caller: Caller, now: Instant) -> bool {
+            self.verdict(caller, now) == Some(Verdict::Approved)
+        }
+    }
 
     fn caller(number: usize) -> Caller {
         Caller::of(
@@ -164,10 +189,29 @@ mod tests {
     #[test]
     fn caller_at_a_quota_stays_with_the_other_router() {
         let (approvals, known, at) = served();
-        approvals.rejected(known, true, at(1));
-        approvals.served(known, at(590));
-        assert!(approvals.renew(known, at(599)).start.is_none() && !approvals.is_approved(known, at(599)));
-        assert!(approvals.is_approved(known, at(602)));
+        // The quota is used up in the last third of each minute.
+        for second in (0..1_200).filter(|second| second % 60 >= 40) {
+            approvals.rejected(known, true, at(second));
+        }
+        approvals.served(known, at(1_790));
+        assert!(approvals.renew(known, at(1_798)).start.is_none() && !approvals.is_approved(known, at(1_798)));
+        assert!(approvals.is_approved(known, at(1_800)));
+    }
+
+    #[test]
+    fn short_or_rare_denials_end_with_the_next_success() {
+        let burst = Vec::from_iter((0..300).map(|number| 1 + number / 100));
+        let rare = Vec::from_iter((1..300).map(|number| 10 * number));
+        for seconds in [vec![1], burst, rare] {
+            let (approvals, known, at) = served();
+            for second in &seconds {
+                approvals.rejected(known, true, at(*second));
+            }
+            let next = at(seconds[seconds.len() - 1] + 1);
+            assert!(!approvals.is_approved(known, next));
+            approvals.served(known, next);
+            assert!(approvals.is_fresh(known, next));
+        }
     }
 
     #[test]
@@ -184,9 +228,10 @@ mod tests {
         let (approvals, known, at) = served();
         for number in 1..2 * GENERATION_MAX + 9 {
             approvals.rejected(caller(number), true, at(1));
-            assert!(number % 10_000 > 0 || approvals.is_approved(known, at(1)));
+            if number % 10_000 == 0 {
+                approvals.renew(known, at(1));
+            }
         }
-        let table = approvals.0.lock();
-        assert!(table.recent.len() + table.older.len() <= 2 * GENERATION_MAX);
+        assert!(approvals.is_approved(known, at(1)) && approvals.verdict(caller(1), at(1)).is_none());
     }
 }

@@ -1,13 +1,15 @@
 //! The identity of a caller and model: everything outside of the prompt by which another router may accept or reject a
 //! request.
 //!
-//! A key can be in any header, or in the query. So every header counts, except headers that are known to identify
-//! nobody.
+//! A key can be in any header, or in the query. So every header counts, unless a key check shows that its value doesn't
+//! matter.
 
-use http::{HeaderMap, Uri};
+use std::collections::HashSet;
+
+use http::{HeaderMap, HeaderName, Uri};
 use sha2::{Digest, Sha256};
 
-/// Headers that differ between the requests of one client.
+/// Headers that are known to identify nobody. Further ids need no entry, because routers learn them (`id_headers`).
 const OF_ONE_REQUEST: [&str; 11] = [
     "content-length",
     "content-type",
@@ -23,6 +25,8 @@ const OF_ONE_REQUEST: [&str; 11] = [
 ];
 /// Parts of the names of headers that usually hold credentials.
 const CREDENTIAL_WORDS: [&str; 5] = ["auth", "api-key", "apikey", "token", "cookie"];
+/// Stands for every value of a header. No header can contain this byte.
+const ANY_VALUE: &[u8] = b"\n";
 
 /// A digest of the path, the model and the headers of a request. Keys can't be read from the digest.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -35,8 +39,25 @@ pub(crate) struct Caller {
 impl Caller {
     /// `headers` are the client's.
     pub(crate) fn of(target: &Uri, model: Option<&str>, headers: &HeaderMap) -> Self {
-        let headers = headers.iter().map(|(name, value)| (name.as_str(), value.as_bytes()));
-        let mut headers = Vec::from_iter(headers.filter(|(name, _)| !OF_ONE_REQUEST.contains(name)));
+        Self::with_any_value(target, model, headers, &HashSet::new())
+    }
+
+    /// The caller who sends these headers, with whatever values in the headers `ids`.
+    pub(crate) fn with_any_value(
+        target: &Uri,
+        model: Option<&str>,
+        headers: &HeaderMap,
+        ids: &HashSet<HeaderName>,
+    ) -> Self {
+        let headers = headers.iter().map(|(name, value)| {
+            let value = if ids.contains(name) {
+                ANY_VALUE
+            } else {
+                value.as_bytes()
+            };
+            (name.as_str(), value)
+        });
+        let mut headers = Vec::from_iter(headers.filter(|(name, _)| !is_of_one_request(name)));
         // The sort is stable, because servers read either the first or the last of a repeated header.
         headers.sort_by_key(|(name, _)| *name);
         let request = [Some(target.path()), target.query(), model].map(|part| part.unwrap_or_default().as_bytes());
@@ -46,7 +67,6 @@ impl Caller {
             digest.update(field.len().to_le_bytes());
             digest.update(field);
         }
-        let is_credential = |name: &str| CREDENTIAL_WORDS.iter().any(|word| name.contains(word));
         Self {
             digest: digest.finalize().into(),
             has_key: headers.iter().any(|(name, _)| is_credential(name)),
@@ -54,10 +74,16 @@ impl Caller {
     }
 }
 
+pub(super) fn is_of_one_request(name: &str) -> bool {
+    OF_ONE_REQUEST.contains(&name)
+}
+
+pub(super) fn is_credential(name: &str) -> bool {
+    CREDENTIAL_WORDS.iter().any(|word| name.contains(word))
+}
+
 #[cfg(test)]
 mod tests {
-    use std::collections::HashSet;
-
     use super::*;
 
     fn caller(target: &str, model: &str, headers: &[(&str, &str)]) -> Caller {

@@ -15,6 +15,10 @@ use crate::trial::ClientChange;
 /// Examples that one finding names.
 const NAMED_MAX: usize = 6;
 const KEEP_CHECKS: &str = "set pass_through_checks_keys = true";
+const KEEP_IN_FRONT: &str = "keep that router in front of Cairn (docs/switching.md)";
+/// Tenants change what a trial has measured, so each remedy that names them says so.
+const TENANTS_SPLIT_CACHES: &str = "Tenants have separate caches, while a trial without tenants measures one shared cache. \
+    So give all tenants the same secret_file, or add them before the trial and the standby run";
 
 pub(crate) fn changes(operator: &Operator, pool: &Pool) -> Vec<ClientChange> {
     let mut findings = Findings::default();
@@ -58,6 +62,9 @@ impl Switch<'_> {
             None if self.seen(Duty::TakesKeys).is_some() => "may check the API keys that clients send".into(),
             None => return,
         };
+        let later = format!(
+            "{KEEP_IN_FRONT}, or give each key a [[tenant]] before you remove pass_through_url. {TENANTS_SPLIT_CACHES}"
+        );
         let (is_immediate, effect, change) = match (config.other_router_checks_keys(), config.has_tenants()) {
             (true, true) => return,
             (false, _) if denials.is_none() => return,
@@ -75,7 +82,7 @@ impl Switch<'_> {
             (true, false) => (
                 false,
                 "Cairn serves only the clients that this router approves. That router's budgets and usage logs miss the requests that Cairn routes",
-                "before you remove pass_through_url, give each key a [[tenant]], or move that router in front of Cairn",
+                later.as_str(),
             ),
         };
         self.add("switch_keys", is_immediate, &format!("{fact}. {effect}"), change);
@@ -90,12 +97,14 @@ impl Switch<'_> {
             let is_kept = self.stays_behind && config.other_router_checks_keys();
             let fact =
                 "adds the engines' API key. Cairn adds it only for tenants, and for clients that this router approves";
-            let later = "before you remove pass_through_url, give the clients a [[tenant]] or the engines' key";
+            let later = format!(
+                "before you remove pass_through_url, give the clients the engines' key or a [[tenant]]. {TENANTS_SPLIT_CACHES}"
+            );
             self.add(
                 "switch_engine_key",
                 !is_kept,
                 fact,
-                if is_kept { later } else { KEEP_CHECKS },
+                if is_kept { &later } else { KEEP_CHECKS },
             );
         }
     }
@@ -103,12 +112,12 @@ impl Switch<'_> {
     fn rules(&mut self) {
         if self.seen(Duty::LimitsRates).is_some() {
             let fact = "has quotas or rate limits, which don't count the requests that Cairn routes";
-            let change = "move that router in front of Cairn. If its status 429 only means overload, set pass_through_checks_keys = false";
+            let change = format!("{KEEP_IN_FRONT}. If its status 429 only means overload, add --accept-changes");
             self.add(
                 "switch_quotas",
                 self.operator.config.other_router_checks_keys(),
                 fact,
-                change,
+                &change,
             );
         }
         if let Some(names) = self.seen(Duty::AddsHeader) {
@@ -117,16 +126,15 @@ impl Switch<'_> {
                 "switch_headers",
                 false,
                 &fact,
-                "if clients read them, move that router in front of Cairn",
+                &format!("if clients read them, {KEEP_IN_FRONT}"),
             );
         }
         if let Some(statuses) = self.seen(Duty::RejectsRequests) {
             let fact = format!(
                 "has rejected requests that seem valid (status {statuses}). Cairn would skip any rules about their content"
             );
-            let change =
-                "nothing if keys or engines were the cause; to keep guardrails, move that router in front of Cairn";
-            self.add("switch_rules", false, &fact, change);
+            let change = format!("nothing if keys or engines were the cause; for guardrails, {KEEP_IN_FRONT}");
+            self.add("switch_rules", false, &fact, &change);
         }
     }
 

@@ -67,6 +67,11 @@ impl Participant {
         self.lease.update(self.number, |request| request.is_passed = true);
     }
 
+    pub(crate) fn waited_for_key_check(&self, time: Duration) {
+        self.lease
+            .update(self.number, |request| request.key_check_ms = Some(ms(time)));
+    }
+
     pub(crate) fn rejected(&self, rejection: Rejection) {
         self.lease
             .update(self.number, |request| _ = request.rejection.get_or_insert(rejection));
