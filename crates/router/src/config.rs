@@ -233,7 +233,8 @@ pub struct TenantConfig {
     /// a line.
     #[schemars(example = "/etc/cairn/team-a.key")]
     pub api_key_file: PathBuf,
-    /// File with the secret that its cache salts are derived with. Without it, the secret is derived from the first API key.
+    /// File with the secret that its cache salts are derived with; tenants with the same secret share a cache. Without it, the
+    /// secret is derived from the first API key.
     #[serde(default)]
     #[schemars(example = "/etc/cairn/team-a.secret")]
     pub secret_file: Option<PathBuf>,
