@@ -441,7 +441,7 @@ async fn open_metrics_port(
     let (for_ready, for_status, for_scrape) = (operator.clone(), operator.clone(), operator.clone());
     let state = OpsState {
         registry: operator.metrics.registry.clone(),
-        ready: Box::new(move || ready(&for_ready.admission, &for_ready.cluster)),
+        ready: Box::new(move || ready(&for_ready.config, &for_ready.admission, &for_ready.cluster)),
         ready_without_engines: Some(Box::new({
             let operator = operator.clone();
             move || ready_without_engines(&operator.admission, &operator.cluster)

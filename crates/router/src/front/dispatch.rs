@@ -293,11 +293,11 @@ pub(crate) fn answer(
         _ if route == Route::Own => models::serve(&front.proxy.preparer, path, headers),
         "/livez" | "/live" => response::own(StatusCode::OK, TEXT, "live\n"),
         "/readyz" | "/ready" | "/ping" | "/health" | "/health_generate" => {
-            let check = match uri.query() {
-                Some(cairn_telemetry::WITHOUT_ENGINES) => ready_without_engines,
-                Some(_) | None => ready,
+            let readiness = match uri.query() {
+                Some(cairn_telemetry::WITHOUT_ENGINES) => ready_without_engines(&front.admission, &front.cluster),
+                Some(_) | None => ready(&front.proxy.preparer.config, &front.admission, &front.cluster),
             };
-            match check(&front.admission, &front.cluster) {
+            match readiness {
                 Ok(()) => response::own(StatusCode::OK, TEXT, "ready\n"),
                 Err(reason) => response::own(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{reason}\n")),
             }

@@ -134,9 +134,9 @@ pub(crate) fn update_gauges(operator: &Operator) {
     let metrics = &operator.metrics;
     findings::count(operator);
     crate::operator::demand::update_gauges(operator);
-    metrics
-        .ready
-        .set(i64::from(ready(&operator.admission, &operator.cluster).is_ok()));
+    metrics.ready.set(i64::from(
+        ready(&operator.config, &operator.admission, &operator.cluster).is_ok(),
+    ));
     let age_ms = operator.cluster.view().age_ms();
     metrics.view_age_ms.set(i64::try_from(age_ms).unwrap_or(i64::MAX));
     let reservations = operator.routing.reservations();

@@ -176,6 +176,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
         let (bad_paths, lacks_decoders) = (routing.bad_paths(&pool.name), routing.lacks_decoders(&pool.name));
         drop(locked);
         transfers::check_decoders(pool, lacks_decoders, &mut findings);
+        transfers::check_prefill(pool, &mut findings);
         transfers::check_paths(&fleet, &bad_paths, &mut findings);
         let is_paused = is_training
             && states.iter().any(|own| own.stalled.is_some())

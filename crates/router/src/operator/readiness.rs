@@ -2,17 +2,60 @@
 
 use std::sync::Arc;
 
+use cairn_index::Role;
+
+use crate::config::Config;
+use crate::fleet::Fleet;
 use crate::fleet::cluster::Cluster;
 use crate::fleet::engines::Health;
 use crate::fleet::pool::{Pool, Worker};
 use crate::pipeline::admit::Admission;
+use crate::pipeline::choose::policies::passes_through;
+use crate::proxy::split::decode_serves_whole;
 
-/// Whether the router can serve requests. The error says why not.
-pub(crate) fn ready(admission: &Admission, cluster: &Cluster) -> Result<(), String> {
+/// Whether the router can serve requests for at least one model. The error says why not.
+pub(crate) fn ready(config: &Config, admission: &Admission, cluster: &Cluster) -> Result<(), String> {
     if admission.is_draining() {
         return Err("draining".into());
     }
     let fleet = cluster.fleet();
+    has_engine(&fleet)?;
+    let mut reason = String::new();
+    for pool in fleet.pools.iter().filter(|pool| pool.is_known()) {
+        match can_respond(config, pool) {
+            Ok(()) => return Ok(()),
+            Err(lack) => reason = format!("pool {} has {lack}", pool.name),
+        }
+    }
+    Err(reason)
+}
+
+/// Whether the pool has a healthy engine that serves whole requests, or a healthy pair of a prefill and a decode engine.
+///
+/// Engines that drain or sleep count: the first keep their conversations, and requests wait for the second.
+fn can_respond(config: &Config, pool: &Pool) -> Result<(), &'static str> {
+    let healthy = || pool.workers.iter().filter(|worker| worker.engine.serves());
+    let is_whole = |worker: &Worker| worker.spec.role == Role::Both || decode_serves_whole(worker.spec.engine_type());
+    // Another router has its own rules for pairs.
+    if healthy().any(|worker| is_whole(worker) || passes_through(config, pool)) {
+        return Ok(());
+    }
+    let with_role = |role| healthy().filter(move |worker| worker.spec.role == role);
+    let has_partner = |prefill: &Worker| with_role(Role::Decode).any(|decode| decode.shares_revision(prefill));
+    match (with_role(Role::Prefill).next(), with_role(Role::Decode).next()) {
+        (None, None) => Err("no healthy engine"),
+        (None, Some(_)) => Err("no healthy prefill engine"),
+        (Some(_), None) => Err("no healthy decode engine"),
+        (Some(_), Some(_)) if !config.disaggregation => {
+            Err("only prefill and decode engines; remove `disaggregation = false`")
+        }
+        (Some(_), Some(_)) if with_role(Role::Prefill).any(has_partner) => Ok(()),
+        (Some(_), Some(_)) => Err("no prefill and decode engine of one revision"),
+    }
+}
+
+/// Whether the router can use any engine, in any role.
+fn has_engine(fleet: &Fleet) -> Result<(), String> {
     if fleet.workers().next().is_none() {
         return Err("no engine is known yet".into());
     }
@@ -36,7 +79,7 @@ pub(crate) fn ready(admission: &Admission, cluster: &Cluster) -> Result<(), Stri
 ///
 /// A new router first has to be able to use an engine, or to know from the index that there is none. Otherwise a
 /// rolling upgrade would replace working routers with routers that haven't loaded the index yet, or that have a wrong
-/// key.
+/// key. Half a P/D pair is enough: the other half may only start when a router gets requests.
 pub(crate) fn ready_without_engines(admission: &Admission, cluster: &Cluster) -> Result<(), String> {
     if admission.is_draining() {
         return Err("draining".into());
@@ -47,7 +90,7 @@ pub(crate) fn ready_without_engines(admission: &Admission, cluster: &Cluster) ->
             && view.index().registry().engines().next().is_none()
             && cluster.fleet().workers().next().is_none();
         if !is_empty {
-            ready(admission, cluster)?;
+            has_engine(&cluster.fleet())?;
         }
         cluster.has_started.get_or_init(|| ());
     }

@@ -1,4 +1,4 @@
-//! Findings about disaggregation: transfer paths that fail or are slow, missing decode engines, and KV blocks that nobody fetches.
+//! Findings about disaggregation: transfer paths that fail or are slow, missing halves of pairs, and KV blocks that nobody fetches.
 
 use cairn_index::{Role, WorkerId};
 use cairn_routing::{BadPath, PathFault};
@@ -81,6 +81,22 @@ pub(super) fn check_decoders(pool: &Pool, lacks_decoders: bool, findings: &mut F
         problem,
         "start a decode engine, or end a drain",
     );
+}
+
+/// SGLang's decode engines can't compute prompts.
+pub(super) fn check_prefill(pool: &Pool, findings: &mut Findings) {
+    let is_up = |worker: &&Worker| !worker.draining && !worker.engine.is_down();
+    let mut up = pool.workers.iter().filter(is_up).peekable();
+    let needs_prefill =
+        |worker: &Worker| worker.spec.role == Role::Decode && !decode_serves_whole(worker.spec.engine_type());
+    if up.peek().is_some() && up.all(needs_prefill) {
+        findings.add(
+            ERROR,
+            "no_prefill_engine",
+            "it has no prefill engine, so its requests get status 503",
+            "start a prefill engine, or end a drain",
+        );
+    }
 }
 
 pub(super) fn check(worker: &Worker, findings: &mut Findings) {
