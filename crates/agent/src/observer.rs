@@ -76,7 +76,7 @@ async fn follow_pods(pods: PodWatch, named: BTreeSet<String>, context: Context) 
     // By the Pod's id and the engine's URL.
     let mut running: BTreeMap<(String, String), CancellationToken> = BTreeMap::new();
     while let Some(Ok(())) = context.stop.run_until_cancelled(table.changed()).await {
-        let current = table.borrow_and_update().clone();
+        let current = table.borrow_and_update().with_own_ports();
         match current.problem() {
             Some(problem) => {
                 context

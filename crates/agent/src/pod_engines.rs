@@ -116,7 +116,7 @@ impl PodEngines {
                 _ = ticks.tick() => {}
                 changed = table.changed() => assert!(changed.is_ok(), "the tasks that follow the Pods have panicked"),
             }
-            let current = table.borrow_and_update().clone();
+            let current = table.borrow_and_update().with_own_ports();
             // With an incomplete table, engines of the missing Pods would be removed.
             if current.is_complete() {
                 self.groups.follow(&pods, &current).await;

@@ -45,7 +45,7 @@ pub struct KubernetesConfig {
     pub token_file: PathBuf,
     /// PEM file with the CA certificate of the API server.
     pub ca_file: PathBuf,
-    /// Settings for all found engines, as in `[[engine]]`, without `url`.
+    /// Settings for all found engines, as in `[[engine]]`, without `url`. A Pod's annotation `cairn/engine` takes precedence.
     #[schemars(with = "serde_json::Value", example = serde_json::json!({"kind": "auto"}))]
     pub engine: EngineConfig,
 }

@@ -2,9 +2,9 @@
 //!
 //! One task (`watcher`) per selector and namespace, or per `InferencePool` (`pool`), lists the Pods through the API
 //! (`api`) and then follows the changes (`events`). All tasks write to one table (`table`), in which a Pod has a state
-//! (`pod`) and an engine at each port (`ports`). The other Pods of a leader's `LeaderWorkerSet` group have separate
-//! watches (`followers`). `crate::pod_engines` starts and stops the tasks of the engines accordingly. A failure of the
-//! API changes nothing in the table.
+//! (`pod`) and an engine at each port (`ports`, `shared_ports`), with its own `settings`. The other Pods of a leader's
+//! `LeaderWorkerSet` group have separate watches (`followers`). `crate::pod_engines` starts and stops the tasks of the
+//! engines accordingly. A failure of the API changes nothing in the table.
 
 mod api;
 mod events;
@@ -12,6 +12,8 @@ mod followers;
 mod pod;
 mod pool;
 mod ports;
+mod settings;
+mod shared_ports;
 mod table;
 mod watcher;
 
@@ -59,7 +61,7 @@ impl PodWriter {
     /// The current Pods.
     #[must_use]
     pub fn all(&self) -> Vec<EnginePod> {
-        self.table.borrow().pods().cloned().collect()
+        self.table.borrow().with_own_ports().pods().cloned().collect()
     }
 
     /// Sets the deletion cost of a Pod, unless the Pod is gone.

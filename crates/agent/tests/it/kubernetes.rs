@@ -224,3 +224,24 @@ async fn sglang_with_the_label_decode_serves_whole_requests_unless_it_is_disaggr
         agent.stop().await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn changed_annotation_reaches_only_its_pods_worker() {
+    let (index, kubernetes) = (Index::start().await, FakeKubernetes::start().await);
+    let dir = tempfile::tempdir().unwrap();
+    let engines = engines(2).await;
+    kubernetes.put("a", engines[0].addr.port(), |_| ());
+    kubernetes.put("b", engines[1].addr.port(), |_| ());
+    let agent = start(&index, &kubernetes, dir.path()).await;
+    workers(&index, "both engines", &[&engines[0], &engines[1]]).await;
+    kubernetes.put("b", engines[1].addr.port(), |pod| {
+        pod["metadata"]["annotations"]["cairn/engine"] = json!(r#"{"stages": 4}"#);
+    });
+    eventually("the stages", async || {
+        let workers = index.workers();
+        let stages = |engine: &Engine| Some(workers.iter().find(|own| own.engine_url == engine.url())?.stages());
+        engines.iter().map(stages).eq([Some(1), Some(4)])
+    })
+    .await;
+    agent.stop().await;
+}

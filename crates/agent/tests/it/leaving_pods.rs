@@ -150,3 +150,36 @@ async fn missing_right_to_set_deletion_costs_is_named() {
     eventually("ready", async || agent.ready().is_ok()).await;
     agent.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pod_in_a_shared_range_affects_only_its_own_engine() {
+    let (index, kubernetes) = (Index::start().await, FakeKubernetes::start().await);
+    let dir = tempfile::tempdir().unwrap();
+    let mut engines = engines(2).await;
+    engines.sort_by_key(|engine| engine.addr.port());
+    let ports = format!("{},{}", engines[0].addr.port(), engines[1].addr.port());
+    let put = |number: usize, change: fn(&mut Value)| {
+        kubernetes.put(&format!("m-{number}"), 1, |pod| {
+            pod["metadata"]["annotations"]["cairn/port"] = json!(ports);
+            pod["metadata"]["labels"]["apps.kubernetes.io/pod-index"] = json!(number.to_string());
+            pod["spec"]["hostNetwork"] = json!(true);
+            change(pod);
+        });
+    };
+    put(0, |_| ());
+    put(1, |pod| pod["status"]["conditions"][0]["status"] = json!("False"));
+    let agent = start(&index, &kubernetes, dir.path()).await;
+    workers(&index, "the ready Pod's engine", &[&engines[0]]).await;
+    let registered = index.world.lock().source(&engines[0].source(0));
+    assert_eq!(engines[1].requests("/v1/models"), 0);
+
+    put(1, |_| ());
+    workers(&index, "both engines", &[&engines[0], &engines[1]]).await;
+    put(0, labelled);
+    eventually("the label's drain", async || index.draining() == [engines[0].url()]).await;
+    put(0, |_| ());
+    put(1, terminating);
+    eventually("the deletion's drain", async || index.draining() == [engines[1].url()]).await;
+    assert_eq!(index.world.lock().source(&engines[0].source(0)), registered);
+    agent.stop().await;
+}

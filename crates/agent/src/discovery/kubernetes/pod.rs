@@ -7,6 +7,7 @@ use cairn_index::LockstepSetting;
 use serde::Deserialize;
 
 use super::ports::{PodPorts, Port};
+use super::settings::{SETTINGS_ANNOTATION, with_annotation};
 use crate::config::{EngineConfig, KubernetesConfig, RoleConfig};
 
 /// Label with which llm-d marks the role of an engine.
@@ -23,6 +24,8 @@ pub(super) const SET_LABELS: [&str; 2] = [
 ];
 /// Label with a Pod's number in that group. The leader has 0.
 const MEMBER_LABEL: &str = "leaderworkerset.sigs.k8s.io/worker-index";
+/// Labels that number the Pods of one template: of a `LeaderWorkerSet`, and of a `StatefulSet`.
+pub(super) const INDEX_LABELS: [&str; 3] = [SET_LABELS[1], MEMBER_LABEL, "apps.kubernetes.io/pod-index"];
 /// Label that takes a Pod out of service, with the value `true`.
 const DRAIN_LABEL: &str = "cairn/drain";
 /// Among equal Pods, a `ReplicaSet` removes the Pod with the lowest number in this annotation.
@@ -53,6 +56,7 @@ pub(super) struct Metadata {
 #[serde(default, rename_all = "camelCase")]
 struct Spec {
     node_name: String,
+    host_network: bool,
     containers: Option<Vec<Container>>,
 }
 
@@ -139,6 +143,8 @@ pub struct EnginePod {
     pub hands_over: bool,
     /// The Pod's place in a `LeaderWorkerSet`.
     pub member: Option<SetMember>,
+    /// The values of the labels that number Pods, if other Pods may have the same address and ports.
+    pub indexes: Option<[Option<usize>; INDEX_LABELS.len()]>,
 }
 
 /// One group of a `LeaderWorkerSet`.
@@ -173,18 +179,17 @@ impl Pod {
         let containers = self.spec.containers.iter().flatten();
         let declared = containers.flat_map(|container| container.ports.iter().flatten());
         let ports = PodPorts::new(declared, self.metadata.annotations.as_ref());
+        let servers = ports.servers(pool, &config.port);
+        // Kubernetes reserves the host's ports that a Pod declares.
+        let may_share = self.spec.host_network && servers.iter().flatten().any(|port| !ports.is_declared(*port));
         let engines = self.address().and_then(|ip| {
-            let servers = ports.servers(pool, &config.port)?;
+            let servers = servers?;
             // Each API server has a separate bootstrap server.
             let bootstrap = ports.bootstrap().filter(|_| servers.len() == 1);
             let engine_at = |port| self.engine_at((ip, port).into(), bootstrap, config);
             servers.into_iter().map(engine_at).collect()
         });
-        let cost = self
-            .metadata
-            .annotations
-            .as_ref()
-            .and_then(|all| all.get(COST_ANNOTATION));
+        let cost = self.annotation(COST_ANNOTATION);
         EnginePod {
             name: format!("{}/{}", self.metadata.namespace, self.metadata.name),
             uid: self.metadata.uid.clone(),
@@ -198,6 +203,7 @@ impl Pod {
                 hook.to_string().contains("/cairn/drain")
             }),
             member: self.member(),
+            indexes: may_share.then(|| INDEX_LABELS.map(|label| self.label(label)?.parse().ok())),
         }
     }
 
@@ -215,6 +221,10 @@ impl Pod {
 
     fn label(&self, name: &str) -> Option<&str> {
         self.metadata.labels.as_ref()?.get(name).map(String::as_str)
+    }
+
+    fn annotation(&self, name: &str) -> Option<&str> {
+        self.metadata.annotations.as_ref()?.get(name).map(String::as_str)
     }
 
     fn state(&self) -> PodState {
@@ -244,7 +254,10 @@ impl Pod {
         bootstrap: Option<u16>,
         config: &KubernetesConfig,
     ) -> Result<EngineConfig, String> {
-        let mut engine = config.engine.clone();
+        let (mut engine, section) = match self.annotation(SETTINGS_ANNOTATION) {
+            Some(text) => (with_annotation(&config.engine, text)?, SETTINGS_ANNOTATION),
+            None => (config.engine.clone(), "kubernetes.engine"),
+        };
         let scheme = if engine.ca_file.is_some() { "https" } else { "http" };
         engine.url = format!("{scheme}://{address}");
         if engine.role == RoleConfig::Auto {
@@ -261,9 +274,7 @@ impl Pod {
         }
         engine.is_follower = self.member().is_some_and(|member| !member.is_leader);
         engine.lockstep = self.lockstep()?.unwrap_or(engine.lockstep);
-        engine
-            .validate("kubernetes.engine")
-            .map_err(|error| error.to_string())?;
+        engine.validate(section).map_err(|error| error.to_string())?;
         Ok(engine)
     }
 
@@ -417,6 +428,78 @@ mod tests {
         assert_eq!(labelled("false"), Ok(LockstepSetting::Fixed(false)));
         assert_eq!(labelled("a"), Ok(LockstepSetting::Named("ml/a".into())));
         assert!(labelled("yes").unwrap_err().contains(LOCKSTEP_LABEL));
+    }
+
+    #[test]
+    fn annotation_replaces_only_the_settings_it_names() {
+        let mut config = KubernetesConfig::default();
+        config.engine.stages = Some(2);
+        config.engine.max_num_seqs = Some(64);
+        let with = |text: &str| {
+            let annotated = pod(|p| p["metadata"]["annotations"][SETTINGS_ANNOTATION] = json!(text));
+            annotated.engines(&config, None).engines.map(|mut all| all.remove(0))
+        };
+        let own = with(r#"{"stages": 4, "multimodal": true, "events": {"endpoint": "tcp://*:6000"}}"#).unwrap();
+        assert_eq!(
+            (own.stages, own.max_num_seqs, own.multimodal),
+            (Some(4), Some(64), true)
+        );
+        assert_ne!(own.events, config.engine.events);
+        assert_eq!(with("{}").unwrap().stages, Some(2));
+        for (text, fault) in [
+            ("stages = 4", "write JSON"),
+            (r#"{"stage": 4}"#, "max_num_seqs"),
+            (r#"{"ranks": 0}"#, "ranks"),
+            (r#"{"api_key_file": "token"}"#, "api_key_file"),
+            (r#"{"advertise": "http://127.0.0.1:1"}"#, "advertise"),
+            (r#"{"events": {"endpoint": "tcp://127.0.0.1:1"}}"#, "the Pod itself"),
+            (r#"{"events": {"endpoint": "tcp://*:1", "bind": true}}"#, "bind"),
+        ] {
+            let error = with(text).unwrap_err();
+            assert!(error.contains(SETTINGS_ANNOTATION) && error.contains(fault), "{error}");
+        }
+    }
+
+    /// The ports and notes of Pods that all name 9000 to 9002, and have these values in one label.
+    fn divided(label: &str, values: &[&str], change: fn(&mut Value)) -> Vec<String> {
+        let mut table = crate::discovery::kubernetes::PodTable::new(1);
+        for (uid, value) in values.iter().enumerate() {
+            let sharing = pod(|p| {
+                p["metadata"]["uid"] = json!(uid.to_string());
+                p["metadata"]["labels"][SET_LABELS[1]] = json!("1");
+                p["metadata"]["labels"][label] = json!(value);
+                p["metadata"]["annotations"]["cairn/port"] = json!("9000-9002");
+                p["spec"]["hostNetwork"] = json!(true);
+                change(p);
+            });
+            table.put(0, sharing.engines(&KubernetesConfig::default(), None));
+        }
+        let show = |pod: &EnginePod| {
+            let digits = pod.configs().filter_map(|engine| engine.url.chars().last());
+            digits.chain(pod.note.iter().map(|_| '?')).collect()
+        };
+        table.with_own_ports().pods().map(show).collect()
+    }
+
+    #[test]
+    fn index_divides_the_ports_that_pods_share() {
+        for label in INDEX_LABELS {
+            assert_eq!(divided(label, &["2", "0", "1"], |_| ()), ["2", "0", "1"]);
+            assert_eq!(divided(label, &["0", "2"], |_| ()), ["01", "12"]);
+            assert_eq!(divided(label, &["1"], |_| ()), ["012"]);
+            assert_eq!(divided(label, &["0", "3"], |_| ()), ["012?", "012?"]);
+        }
+        assert_eq!(divided("app", &["0", "1"], |_| ()), ["012?", "012?"]);
+    }
+
+    #[test]
+    fn pods_that_cannot_share_ports_keep_them_all() {
+        let own_network = |p: &mut Value| p["spec"]["hostNetwork"] = json!(false);
+        let declared = |p: &mut Value| {
+            p["spec"]["containers"][1]["ports"] = (9000..=9002).map(|port| json!({"containerPort": port})).collect();
+        };
+        assert_eq!(divided(SET_LABELS[1], &["0", "1"], own_network), ["012", "012"]);
+        assert_eq!(divided(SET_LABELS[1], &["0", "1"], declared), ["012", "012"]);
     }
 
     #[test]

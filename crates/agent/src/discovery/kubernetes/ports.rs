@@ -64,14 +64,18 @@ impl<'a> PodPorts<'a> {
         let &[first] = self.guessed().as_slice() else {
             return None;
         };
-        let is_declared = |number: &u16| self.declared.iter().any(|port| port.number == *number);
-        let last = (first..=u16::MAX).take(MAX_POD_PORTS).take_while(is_declared).last()?;
+        let following = (first..=u16::MAX).take(MAX_POD_PORTS);
+        let last = following.take_while(|number| self.is_declared(*number)).last()?;
         (!is_named && last > first).then(|| {
             format!(
                 "it has the ports {first} to {last}, and only {first} gets requests; name the ports of its API servers in the \
                  annotation {PORT_ANNOTATION}, as \"{first}-{last}\" or \"{first}\""
             )
         })
+    }
+
+    pub(super) fn is_declared(&self, number: u16) -> bool {
+        self.declared.iter().any(|port| port.number == number)
     }
 
     /// The port of the bootstrap server, if named by the Pod.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{EnginePod, PodState};
+use super::{EnginePod, PodState, shared_ports};
 use crate::config::EngineConfig;
 
 /// The engines of a Pod according to each matching query. Pools can name different ports, and the first query counts.
@@ -120,6 +120,14 @@ impl PodTable {
         self.problems.values().next().map(String::as_str)
     }
 
+    /// A copy in which a Pod on the host's network lacks the engines of other Pods that name the same ports.
+    #[must_use]
+    pub fn with_own_ports(&self) -> Self {
+        let mut table = self.clone();
+        shared_ports::divide(table.pods.values_mut().map(|(pod, _)| pod));
+        table
+    }
+
     /// All Pods.
     pub fn pods(&self) -> impl Iterator<Item = &EnginePod> {
         self.pods.values().map(|(pod, _)| pod)
@@ -141,6 +149,7 @@ mod tests {
             deletion_cost: 0,
             hands_over: false,
             member: None,
+            indexes: None,
         }
     }
 
