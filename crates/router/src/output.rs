@@ -5,6 +5,7 @@ pub(crate) mod error_event;
 pub(crate) mod event;
 pub(crate) mod fault;
 pub(crate) mod model_name;
+pub(crate) mod pooling;
 pub(crate) mod reader;
 pub(crate) mod recorder;
 pub(crate) mod skim;

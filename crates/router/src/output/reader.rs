@@ -10,11 +10,12 @@ use http::{HeaderMap, StatusCode, header};
 use super::choices::Choices;
 use super::error_event::error_event;
 use super::fault::{Fault, cause_in};
+use super::pooling::PoolingReader;
 use super::recorder::Recorder;
 use super::skim::Skim;
 use super::sse::{Pieces, SseReader, Stage, StreamFormat};
 use super::usage::{Usage, usage_in_tail};
-use crate::body::Endpoint;
+use crate::body::{Endpoint, ScannedBody};
 use crate::error::ApiError;
 
 /// Number of bytes at the end of a complete response that are searched for the usage. Engines write the usage after the
@@ -63,6 +64,8 @@ struct Tail {
     fault: Option<Fault>,
     /// Has read the frames that are no longer kept.
     skim: Option<Box<Skim>>,
+    /// Reads all frames in place of `skim`, if the request may be a pooling request.
+    pooling: Option<Box<PoolingReader>>,
     /// Only several choices are measured.
     choices: Choices,
 }
@@ -85,6 +88,7 @@ impl ResponseReader {
         let kind = text(header::CONTENT_TYPE).and_then(|kind| kind.get(..EVENT_STREAM.len()));
         let has_events = status.is_success() && kind.is_some_and(|kind| kind.eq_ignore_ascii_case(EVENT_STREAM));
         let pause = (!status.is_success()).then(|| text(header::RETRY_AFTER)?.parse::<u64>().ok());
+        let may_pool = status.is_success() && matches!(expected.endpoint, Endpoint::Embeddings | Endpoint::Other);
         Self {
             expected,
             status,
@@ -95,10 +99,22 @@ impl ResponseReader {
                     events.choices = Choices::new(expected.choices);
                     Content::Events(events)
                 }
-                false => Content::Whole(Tail::default()),
+                false => Content::Whole(Tail {
+                    pooling: may_pool.then(|| Box::new(PoolingReader::new(headers))),
+                    ..Tail::default()
+                }),
             },
             recorder: None,
             end: None,
+        }
+    }
+
+    /// Takes from the request what the response to a rerank may lack.
+    pub(crate) fn note_request(&mut self, body: &ScannedBody) {
+        if let Content::Whole(tail) = &mut self.content
+            && let Some(pooling) = &mut tail.pooling
+        {
+            pooling.note_request(body);
         }
     }
 
@@ -263,18 +279,17 @@ impl ResponseReader {
     pub(crate) fn usage(&self) -> Option<Usage> {
         match &self.content {
             Content::Events(events) => events.usage,
-            Content::Whole(tail) => tail.usage,
+            Content::Whole(tail) => tail.pooled().or(tail.usage),
         }
     }
 
     /// The input tokens of a pooling request, such as an embedding or a rerank; `None` for other requests, and without
     /// a usage. Routers don't tokenize such inputs.
     pub(crate) fn pooled_tokens(&self) -> Option<u32> {
-        let is_unread = matches!(self.expected.endpoint, Endpoint::Embeddings | Endpoint::Other);
-        let usage = self
-            .usage()
-            .filter(|usage| is_unread && usage.completion_tokens.unwrap_or(0) == 0)?;
-        u32::try_from(usage.whole_prompt()).ok().filter(|tokens| *tokens > 0)
+        match &self.content {
+            Content::Whole(tail) => u32::try_from(tail.pooled()?.prompt_tokens).ok(),
+            Content::Events(_) => None,
+        }
     }
 
     /// The error or the abort inside a response with status 200.
@@ -294,20 +309,32 @@ pub(crate) fn cut_event(format: StreamFormat, number: u64) -> Bytes {
 }
 
 impl Tail {
+    fn pooled(&self) -> Option<Usage> {
+        self.pooling.as_ref()?.usage()
+    }
+
     fn push(&mut self, frame: &Bytes, kept_bytes: usize) {
         self.bytes += frame.len();
         self.count += 1;
         self.frames.push_back(frame.clone());
+        if let Some(pooling) = &mut self.pooling {
+            pooling.push(frame);
+        }
         while let Some(first) = self.frames.front()
             && self.bytes - first.len() >= kept_bytes
         {
             self.bytes -= first.len();
-            self.skim.get_or_insert_default().push(first);
+            if self.pooling.is_none() {
+                self.skim.get_or_insert_default().push(first);
+            }
             self.frames.pop_front();
         }
     }
 
     fn read(&mut self, is_generated: bool, choices: u32) {
+        if let Some(pooling) = &mut self.pooling {
+            pooling.finish();
+        }
         let mut all = Pieces::default();
         self.frames.iter().for_each(|frame| all.add(frame.clone()));
         let all = Bytes::from(all);
@@ -319,7 +346,6 @@ impl Tail {
         self.fault = match &mut self.skim {
             None if !is_generated => None,
             None => Fault::find(&all),
-            // A rerank has the usage before the documents.
             Some(skim) => {
                 skim.push(&all);
                 self.usage = self.usage.or(skim.usage);

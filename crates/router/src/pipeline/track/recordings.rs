@@ -312,6 +312,20 @@ pub(crate) fn place_of(worker: &Worker) -> Place {
     }
 }
 
+/// The members that hold the inputs at the pooling routes of vLLM and SGLang.
+const POOLED_INPUTS: [&str; 10] = [
+    "input",
+    "documents",
+    "text_2",
+    "data_2",
+    "items",
+    "texts",
+    "images",
+    "inputs",
+    "text",
+    "input_ids",
+];
+
 /// The number of inputs in the body of an embedding, classification, rerank or score; 0 for other bodies.
 fn pooled_inputs(body: &ScannedBody) -> u32 {
     let count = |key| match body.value(key) {
@@ -320,10 +334,7 @@ fn pooled_inputs(body: &ScannedBody) -> u32 {
         Value::Array(inputs) if !inputs.first().is_some_and(Value::is_number) => u32::try_from(inputs.len()).ok(),
         _ => Some(1),
     };
-    ["input", "documents", "text_2", "data_2"]
-        .into_iter()
-        .find_map(count)
-        .unwrap_or(0)
+    POOLED_INPUTS.into_iter().find_map(count).unwrap_or(0)
 }
 
 /// Gives each block of `block_size` tokens the key of the pool's block that contains the last token.

@@ -133,6 +133,7 @@ impl TrackedResponse {
             carried: None,
             rollout: exchange.rollout.take(),
         };
+        tracked.reader.note_request(&request.body);
         tracked.follow_stage();
         tracked
     }
