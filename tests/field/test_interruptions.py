@@ -118,3 +118,11 @@ def test_sglang_returns_after_a_probe_has_failed_in_its_pause(today):
     today.eventually("it looks paused", 0, lambda: router.status()["workers"][0]["why_not"] == "asleep")
     resumed.set()
     router.wait_for([engine])
+
+
+def test_sglang_without_its_own_check_gets_a_completion_as_probe(today):
+    """NVIDIA NIM's proxy hides `/health_generate`."""
+    engine, probed = sglang(), threading.Event()
+    engine.intercept = lambda request: probed.set() if request.path == "/v1/completions" else None
+    engine.routes[CHAT] = lambda request: answer(request) if probed.wait(HANG_SECONDS / 2) else Reply(400)
+    assert ask(today.router([engine])).status == 200

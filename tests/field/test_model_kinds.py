@@ -1,4 +1,4 @@
-"""A fleet with more than chat models: embeddings, rerankers, and servers without `/health`."""
+"""A fleet with more than chat models: embeddings, rerankers, servers without `/health`, and NVIDIA NIM."""
 
 import json
 import signal
@@ -57,6 +57,31 @@ def test_report_has_the_tokens_of_pooling_requests_only(today):
     assert (account["prompt_tokens"], account["saved_tokens"]) == (700, 0)
 
 
+def test_every_form_of_pooling_response_is_counted(today):
+    """Each request has 20 inputs of 100 tokens. The responses are those of vLLM 0.32 and SGLang 1.0.1."""
+    texts, usage = ["a"] * 20, {"prompt_tokens": 2_000, "total_tokens": 2_000}
+    each = [{"embedding": [0.5] * 4_000, "meta_info": {"id": "a", "prompt_tokens": 100}}] * 20
+    scores = {"data": [{"index": 0, "object": "score", "score": 0.5}], "usage": usage | {"completion_tokens": 20}}
+    binary = {"content-type": "application/octet-stream", "metadata": json.dumps({"data": [], "usage": usage})}
+    engine = MockEngine()
+    router = today.router([engine])
+
+    def counted():
+        return sum(account["prompt_tokens"] for account in router.status()["savings"]["accounts"])
+
+    for path, body, reply in [
+        ("/encode", {"text": texts}, Reply(200, each)),
+        ("/v1/rerank", {"query": "q", "documents": texts, "top_n": 3}, Reply(200, each[:3])),
+        ("/v2/embed", {"texts": texts}, Reply(200, {"meta": {"billed_units": {"input_tokens": 2_000, "image_tokens": 0}}})),
+        ("/generative_scoring", {"query": "q", "items": texts}, Reply(200, scores)),
+        ("/v1/embeddings", {"input": texts, "encoding_format": "bytes"}, Reply(200, "abcd", binary)),
+    ]:
+        expected = counted() + 2_000
+        engine.routes[path] = lambda _, reply=reply: reply
+        assert client.post(router.url + path, {"model": "m", **body}).status == 200
+        today.eventually(f"the tokens of {path}", 0, lambda expected=expected: counted() == expected)
+
+
 def test_status_leads_with_each_model_of_all_routers(today):
     engines = [today.engine(), today.engine(), today.engine(model="idle"), today.engine(model="embed", events={"enabled": False})]
     index, first = cluster(today, engines, queue=SLOS)
@@ -106,3 +131,22 @@ def test_server_without_health_is_checked_elsewhere(today, path, status):
     assert not router.reaches([server])
     server.routes[path] = working
     router.wait_for([server])
+
+
+@pytest.mark.parametrize("owner", ["vllm", "sglang"])
+def test_engine_behind_nim_has_load_and_health(today, owner):
+    page = vllm_metrics(usage=0.5) if owner == "vllm" else lambda _: Reply(200, "sglang:token_usage 0.5\n")
+    nim = MockEngine(owner=owner, routes={"/v1/metrics": page, "/v1/health/ready": lambda _: Reply()})
+    del nim.routes["/health"], nim.routes["/ping"]
+    index, router = cluster(today, [nim])
+    assert client.get(f"{router.url}/cairn/fleet").json()["workers"][0]["kv_usage"] == 0.5
+    findings = json.loads(today.run("doctor", "--json", "--index", index, "--router", router.url))["findings"]
+    assert any(found["check"] == "events_off" and "NIM" in found["problem"] for found in findings), findings
+    nim.routes["/v1/health/ready"] = lambda _: Reply(503)
+    today.eventually("the router's check", 0, lambda: "/v1/health/ready has status 503" in str(router.status()["findings"]))
+
+
+@pytest.mark.parametrize("reply", [Reply(400), Reply(401), Reply(500), Reply(200, "<html>")], ids=lambda reply: str(reply.status))
+def test_server_that_answers_unknown_paths_is_no_nim(today, reply):
+    index, router = cluster(today, [MockEngine(owner="library", routes={"/v1/metrics": lambda _: reply})])
+    assert not warnings(today, index, router)

@@ -23,6 +23,8 @@ pub struct EngineFacts {
     pub engine_type: EngineType,
     /// Whether the engine only has OpenAI's API: neither the engine nor the configuration names a type or KV events.
     pub is_generic: bool,
+    /// Whether the engine is behind NVIDIA NIM's proxy, which has its own paths for health and metrics.
+    pub is_nim: bool,
     /// Names of the base model; the first is the model's own name, the others are aliases.
     pub models: Vec<String>,
     /// Loaded adapters.
@@ -167,6 +169,7 @@ pub async fn discover(
     let events = sources::find(http, config, &settings)?;
     let has_events = events.values().any(Option::is_some);
     let is_generic = config.kind == EngineTypeConfig::Auto && !has_events && models.is_generic(metrics.as_ref());
+    let is_nim = metrics.as_ref().is_some_and(|metrics| metrics.is_nim);
     let model_root = present.model_path.or(models.root);
     let revision = match config.revision_only && !config.revision.is_empty() {
         true => Revision::default(),
@@ -189,6 +192,7 @@ pub async fn discover(
     Ok(EngineFacts {
         engine_type,
         is_generic,
+        is_nim,
         models: models.names,
         adapters: models.adapters.into_iter().map(|adapter| adapter.name).collect(),
         model_root,
@@ -209,7 +213,7 @@ pub async fn discover(
         },
         first_rank_seen: metrics.as_ref().and_then(|metrics| metrics.ranks.keys().min().copied()),
         events,
-        events_note: lacks_events.then(|| sources::remedy(engine_type, &settings.events).to_owned()),
+        events_note: lacks_events.then(|| sources::remedy(engine_type, &settings.events, is_nim).to_owned()),
         start_time: metrics.and_then(|metrics| metrics.start_time),
         settings,
     })

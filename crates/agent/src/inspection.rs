@@ -70,6 +70,8 @@ pub struct Inspection {
     pub engine_type: EngineType,
     /// Whether the engine only has OpenAI's API, so that no flag of vLLM or SGLang applies.
     pub is_generic: bool,
+    /// Whether the engine is behind NVIDIA NIM's proxy.
+    pub is_nim: bool,
     /// The requests that the engine takes.
     pub tasks: Tasks,
     /// Version, such as `0.32.0`.
@@ -135,6 +137,7 @@ impl EngineClient {
         Ok(Inspection {
             engine_type: facts.engine_type,
             is_generic: facts.is_generic,
+            is_nim: facts.is_nim,
             tasks: self.tasks(facts.engine_type).await,
             version: settings.version,
             models: facts.models,

@@ -8,6 +8,9 @@ const IS_PAUSED: Route = Route::new("/is_paused", Effort::Small);
 const IS_SLEEPING: Route = Route::new("/is_sleeping", Effort::Small);
 const READY: Route = Route::new("/ready", Effort::Small);
 
+/// The path at which NVIDIA NIM's proxy passes on the engine's health.
+pub const NIM_HEALTH_PATH: &str = "/v1/health/ready";
+
 /// The path that shows immediately whether an engine's server works. SGLang's `/health` waits for the current scheduler step.
 #[must_use]
 pub fn health_path(engine_type: EngineType) -> &'static str {

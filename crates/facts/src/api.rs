@@ -94,5 +94,10 @@ pub(crate) fn lacks_route<A: Api>(error: &ReadError<A::Error>) -> bool {
 /// Whether the engine is busy or unavailable, so that the failure says nothing about the route. vLLM answers 503 while
 /// changing ranks.
 pub(crate) fn is_unanswered<A: Api>(error: &ReadError<A::Error>) -> bool {
-    matches!(error, ReadError::Request(error) if matches!(A::status(error), None | Some(502..=504)))
+    matches!(error, ReadError::Request(error) if is_unavailable::<A>(error))
+}
+
+/// Like [`is_unanswered`], for the error of a request.
+pub(crate) fn is_unavailable<A: Api>(error: &A::Error) -> bool {
+    matches!(A::status(error), None | Some(502..=504))
 }

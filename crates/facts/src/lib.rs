@@ -28,7 +28,7 @@ mod server_info;
 mod settings;
 mod stepping;
 
-pub use activity::{Activity, health_path};
+pub use activity::{Activity, NIM_HEALTH_PATH, health_path};
 pub use api::{Api, Effort, ReadError, Route, is_absent};
 pub use cache::CacheFacts;
 pub use events::{Events, Sockets};

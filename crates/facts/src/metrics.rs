@@ -7,10 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_index::EngineType;
 
-use crate::api::{Api, Effort, Route, is_absent};
+use crate::api::{Api, Effort, Route, is_absent, is_unavailable};
 use crate::prometheus_text::{Reader, Sample};
 
 const METRICS: Route = Route::new("/metrics", Effort::Large);
+/// NVIDIA NIM's proxy serves the engine's page here, and hides the engine's other routes.
+const NIM_METRICS: Route = Route::new("/v1/metrics", Effort::Large);
 
 /// Data-parallel ranks that are read per engine; samples of higher ranks are ignored.
 pub const MAX_RANKS: u32 = 256;
@@ -163,6 +165,8 @@ pub struct EngineMetrics {
     pub ranks: BTreeMap<u32, RankMetrics>,
     /// The engine type whose metric names are on the page.
     pub engine_type: Option<EngineType>,
+    /// Whether the page comes from NVIDIA NIM's proxy.
+    pub is_nim: bool,
     /// Lines that carry a wanted name and can't be parsed, and samples of ranks from [`MAX_RANKS`] on.
     pub malformed: u64,
     /// The wanted names that the page has.
@@ -178,16 +182,33 @@ struct Page {
 }
 
 impl EngineMetrics {
-    /// Reads an engine's metrics page; `None` if there is no such page.
+    /// Reads an engine's metrics page, at its own path or else at NIM's; `None` if there is no such page.
     ///
     /// # Errors
     /// When the request fails.
     pub async fn read<A: Api>(api: &A) -> Result<Option<Self>, A::Error> {
+        if let Some(page) = Self::read_known(api, false).await? {
+            return Ok(Some(page));
+        }
+        // Other servers answer an unknown path below `/v1` with any status or content.
+        match Self::read_known(api, true).await {
+            Err(error) if is_unavailable::<A>(&error) => Err(error),
+            reply => Ok(reply.ok().flatten().filter(|page| page.engine_type.is_some())),
+        }
+    }
+
+    /// Like [`EngineMetrics::read`] with a single request, for a caller that knows whether the server is a NIM.
+    ///
+    /// # Errors
+    /// When the request fails.
+    pub async fn read_known<A: Api>(api: &A, is_nim: bool) -> Result<Option<Self>, A::Error> {
+        let route = if is_nim { NIM_METRICS } else { METRICS };
         let mut page = Page::default();
+        page.metrics.is_nim = is_nim;
         let wanted = wanted_names();
         let mut reader = Reader::new(&wanted);
         let mut take = |chunk: &[u8]| reader.push(chunk, &mut |sample| page.read(&sample));
-        match api.get(METRICS, &mut take).await {
+        match api.get(route, &mut take).await {
             Err(error) if A::status(&error).is_some_and(is_absent) => return Ok(None),
             sent => sent?,
         }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use cairn_index::{EngineType, Revision, Role};
 
-use crate::api::{Api, ReadError};
+use crate::api::{Api, ReadError, lacks_route};
 use crate::cache::CacheFacts;
 use crate::events::Events;
 use crate::metrics::EngineMetrics;
@@ -57,8 +57,8 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Queries an engine. `metrics` is the metrics page, which SGLang doesn't need. `before` is the previous result,
-    /// whose facts hold for a route that is slow to answer.
+    /// Queries an engine. `metrics` is the metrics page, which SGLang needs only behind NIM. `before` is the previous
+    /// result, whose facts hold for a route that is slow to answer.
     ///
     /// # Errors
     /// When a request fails or a response can't be used.
@@ -72,7 +72,10 @@ impl Settings {
         let metrics = metrics.unwrap_or(&none);
         match engine_type {
             EngineType::Vllm => vllm::read(api, metrics, before).await,
-            EngineType::Sglang => Ok(sglang::settings(&ServerInfo::read(api).await?, metrics)),
+            EngineType::Sglang => match ServerInfo::read(api).await {
+                Err(error) if metrics.is_nim && lacks_route::<A>(&error) => Ok(sglang::behind_nim(metrics)),
+                info => Ok(sglang::settings(&info?, metrics)),
+            },
         }
     }
 

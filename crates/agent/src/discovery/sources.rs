@@ -58,8 +58,13 @@ pub(super) fn find(
 }
 
 /// What to do about an engine that names no event sockets.
-pub(super) fn remedy(engine_type: EngineType, events: &Events) -> &'static str {
+pub(super) fn remedy(engine_type: EngineType, events: &Events, is_nim: bool) -> &'static str {
     match (engine_type, events) {
+        (_, Events::Unknown) if is_nim => {
+            "NVIDIA NIM hides the engine's event sockets; pass --kv-events-config to the container, and name the sockets \
+             in the configuration: \
+             events = { endpoint = \"tcp://HOST:5557\", replay_endpoint = \"tcp://HOST:5657\" }"
+        }
         (EngineType::Vllm, Events::Unknown) => {
             "this vLLM has no route /kv_event_sources (older than 0.31, or KV events are disabled); name its event \
              sockets in the configuration: \

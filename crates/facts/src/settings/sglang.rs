@@ -57,6 +57,20 @@ pub(super) fn settings(info: &ServerInfo, metrics: &EngineMetrics) -> Settings {
     }
 }
 
+/// NVIDIA NIM's proxy hides `/server_info`, so only the metrics page describes the engine.
+pub(super) fn behind_nim(metrics: &EngineMetrics) -> Settings {
+    let described = settings(&ServerInfo(Value::Null), metrics);
+    Settings {
+        ranks: described.ranks,
+        cache: CacheFacts {
+            block_size: 0,
+            ..described.cache
+        },
+        bootstrap_port: described.bootstrap_port,
+        ..Settings::default()
+    }
+}
+
 /// The only rank that a port of the Rust front end serves. The rest of the response describes all ranks.
 fn own_rank(info: &ServerInfo) -> Option<u32> {
     let rank = u32::try_from(info.deployment()["dp_rank"].as_u64()?).ok();

@@ -70,6 +70,19 @@ fn check_engine(
     let place = place(&engine.name, rank);
     let at = match events {
         Events::At(at) => at,
+        Events::Unknown if engine.inspection.is_nim && worker.is_some_and(|worker| worker.reason == "no_events") => {
+            findings.add(
+                Severity::Warning,
+                "events_off",
+                place,
+                "NVIDIA NIM hides the engine's event sockets, so its cache is estimated",
+                format!(
+                    "pass {} to the container, and name these sockets in `events` under [[engine]] in the agent's configuration",
+                    events_flag(engine.inspection.engine_type)
+                ),
+            );
+            return true;
+        }
         Events::Unknown => return false,
         Events::Off => {
             findings.add(

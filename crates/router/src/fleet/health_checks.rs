@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use cairn_facts::{Activity, health_path, is_absent};
+use cairn_facts::{Activity, NIM_HEALTH_PATH, health_path, is_absent};
 use cairn_index::{EngineType, Role};
 use http::StatusCode;
 use rand::Rng;
@@ -36,8 +36,8 @@ const GENERATION_INTERVAL: Duration = Duration::from_secs(10);
 const PAUSE_SPEEDUP: u32 = 5;
 const SHORT_PAUSE: Duration = Duration::from_secs(600);
 
-/// The routes that replace a missing `/health`, the most telling first: NVIDIA NIM's, and the one that every server has.
-const OTHER_HEALTH_PATHS: [&str; 2] = ["/v1/health/ready", "/v1/models"];
+/// The routes that replace a missing `/health` or `/ping`, the most telling first. Every server has the last one.
+const OTHER_HEALTH_PATHS: [&str; 2] = [NIM_HEALTH_PATH, "/v1/models"];
 
 /// The times of the checks.
 #[derive(Clone, Copy)]
@@ -242,9 +242,7 @@ async fn check(
     }
     let is_frozen = times.frozen_after.is_some_and(|after| since.elapsed() >= after);
     match response {
-        Ok((status, _))
-            if !passes(status) && is_absent(status.as_u16()) && *absent_paths < OTHER_HEALTH_PATHS.len() =>
-        {
+        Ok((status, _)) if is_absent(status.as_u16()) && *absent_paths < OTHER_HEALTH_PATHS.len() => {
             *absent_paths += 1;
             Box::pin(check(engine, upstream, times, silent_since, absent_paths, changed)).await
         }

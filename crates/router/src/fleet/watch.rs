@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cairn_facts::{Activity, EngineMetrics};
+use cairn_facts::{Activity, EngineMetrics, is_absent};
 use cairn_index::{EngineType, WorkerId};
 use cairn_routing::{AttemptResult, Counters, Failure, Inquiry, Micros, Probed, WATCH_INTERVAL, WorkerEvent};
 use tokio::task::JoinSet;
@@ -111,7 +111,8 @@ async fn read_counters(worker: &Worker, upstream: &Upstream) -> Option<Counters>
 
 /// Lets a worker generate one token.
 async fn probe(worker: &Worker, upstream: &Upstream) -> Probed {
-    let mut trial = Probe::like(worker, Endpoint::Completions, false);
+    let ordinary = Probe::like(worker, Endpoint::Completions, false);
+    let mut trial = ordinary;
     // SGLang's own check doesn't wait in the queue, but passes on the output of any rank. A busy rank shows progress by
     // counters.
     if worker.engine.engine_type() == EngineType::Sglang
@@ -120,7 +121,13 @@ async fn probe(worker: &Worker, upstream: &Upstream) -> Probed {
         trial.endpoint = None;
     }
     loop {
-        match trial.send(&worker.engine, upstream, PROBE_TIMEOUT).await.0.ending() {
+        let (observed, _) = trial.send(&worker.engine, upstream, PROBE_TIMEOUT).await;
+        // A proxy such as NVIDIA NIM's hides SGLang's own check.
+        if trial.endpoint.is_none() && ordinary.endpoint.is_some() && observed.status.is_some_and(is_absent) {
+            trial = ordinary;
+            continue;
+        }
+        match observed.ending() {
             Some(AttemptResult::Done { .. }) => return Probed::Served,
             Some(AttemptResult::Failed(Failure::Stalled)) => {}
             Some(_) | None => return Probed::Refused,
