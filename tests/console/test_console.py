@@ -317,6 +317,20 @@ def test_thousand_workers(browser: Browser, up: Role, pytestconfig) -> None:
     assert page.evaluate("document.documentElement.scrollWidth") <= 400, "the page scrolls sideways in a narrow window"
 
 
+def test_findings_have_the_colour_of_their_severity(browser: Browser, up: Role) -> None:
+    severities = ["error", "warning", "note", "note"]
+    findings = [{"severity": each, "pool": "qwen", "worker": "", "problem": "a problem", "change": "a remedy"} for each in severities]
+    body = json.dumps(fleet(8) | {"findings": findings})
+    for scheme in ("dark", "light"):
+        watched = Watched(browser, up.ready["routers"][0], scheme)
+        watched.page.route(re.compile("/cairn/fleet"), lambda route: route.fulfill(body=body, content_type="application/json"))
+        lines = watched.open().locator(".alert")
+        expect(lines).to_contain_text(["Error", "Warning", "Note", "1 more"])
+        error, warning, note, rest = lines.evaluate_all("(all) => all.map((it) => getComputedStyle(it).backgroundColor)")
+        assert len({error, warning, note}) == 3 and rest == note
+        watched.check()
+
+
 def test_queue(browser: Browser, up: Role) -> None:
     watched = Watched(browser, up.ready["routers"][0])
     page = watched.open("#queue")

@@ -4,6 +4,7 @@ import { Denied, dropToken, get, hasToken, setToken } from "./api.js";
 import { Chart } from "./chart.js";
 import { Badge, decisionColumns, eventColumns, memberColumns, modelColumns, prefixColumns, savingsColumns, workerColumns } from "./columns.js";
 import { Decision, requestsOf } from "./decision.js";
+import { Findings } from "./findings.js";
 import { Queue } from "./queue.js";
 import { Table } from "./table.js";
 import { NONE, STATES, SYNC, count, duration, look, percent, roundDuration, short, syncOf } from "./format.js";
@@ -183,10 +184,7 @@ class App extends Component {
         ${hasToken() && html`<button type="button" onClick=${() => (dropToken(), this.setState({ denied: true, wrong: false, fleet: null }))}>Sign out</button>`}
       </header>
       ${state.problem && html`<p class="alert" role="alert">The router doesn't respond (${state.problem}). The page shows its last data.</p>`}
-      ${(fleet.findings ?? []).slice(0, 3).map(
-        (found) => html`<p class="alert" role="status" title=${`Remedy: ${found.change}`}>${found.worker || (found.pool && `Pool ${found.pool}`) || "Router"}: ${found.problem}</p>`,
-      )}
-      ${fleet.findings?.length > 3 && html`<p class="alert" role="status">cairn doctor lists ${fleet.findings.length - 3} more findings.</p>`}
+      <${Findings} findings=${fleet.findings ?? []} />
       <main>
         ${view === "workers" && fleet.models?.length > 1 && html`<section class="models" aria-label="Models">
           <${Table} label="Models" columns=${modelColumns} rows=${fleet.models} id=${(row) => row.pool} sort="pool" />

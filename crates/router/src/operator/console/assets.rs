@@ -18,7 +18,7 @@ const JS: &str = "text/javascript; charset=utf-8";
 const TEXT: &str = "text/plain; charset=utf-8";
 
 /// Path below `/cairn/console`, content type and content of each file.
-static FILES: [(&str, &str, &[u8]); 17] = [
+static FILES: [(&str, &str, &[u8]); 18] = [
     ("", HTML, include_bytes!("../../../console/index.html")),
     ("/console.css", CSS, include_bytes!("../../../console/console.css")),
     (
@@ -31,6 +31,7 @@ static FILES: [(&str, &str, &[u8]); 17] = [
     ("/columns.js", JS, include_bytes!("../../../console/columns.js")),
     ("/chart.js", JS, include_bytes!("../../../console/chart.js")),
     ("/decision.js", JS, include_bytes!("../../../console/decision.js")),
+    ("/findings.js", JS, include_bytes!("../../../console/findings.js")),
     ("/format.js", JS, include_bytes!("../../../console/format.js")),
     ("/html.js", JS, include_bytes!("../../../console/html.js")),
     ("/queue.js", JS, include_bytes!("../../../console/queue.js")),
