@@ -172,3 +172,10 @@ def test_default_selectors_are_those_of_the_agent():
     source = (ROOT / "crates/agent/src/config/kubernetes.rs").read_text()
     defaults = re.findall('"(.*)"', re.search(r"selectors: vec!\[(.*?)\]", source, re.S)[1])
     assert files(template().stdout)["agent.toml"]["kubernetes"]["selectors"] == defaults
+
+
+def test_all_instructions_replace_fail_open():
+    """llm-d's pools have `FailOpen`, and a merge patch keeps what it doesn't name."""
+    for path in (ROOT / "docs" / "gateways.md", CHART / "templates" / "NOTES.txt"):
+        references = [line for line in path.read_text().splitlines() if "endpointPickerRef" in line and "9002" in line]
+        assert references and all("FailClose" in line for line in references), references

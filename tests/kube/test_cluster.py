@@ -39,7 +39,7 @@ metadata: {name: engines}
 spec:
   selector: {matchLabels: {pool: engines}}
   targetPorts: [{number: 8000}, {number: 8001}]
-  endpointPickerRef: {name: epp, port: {number: 9002}}
+  endpointPickerRef: {name: epp, port: {number: 9002}, failureMode: FailOpen}
 ---
 apiVersion: llm-d.ai/v1alpha2
 kind: InferenceObjective
@@ -312,7 +312,7 @@ class TestChart(Release):
         self.documented("gateways.md", '"name": "cairn-picker"', folder, pool="engines")
         picker = reference()
         host, port = self.cluster.address(picker["name"])
-        assert port == picker["port"]["number"]
+        assert (port, "FailClose") == (picker["port"]["number"], picker["failureMode"])
         envoy = Envoy(folder, [f"{host}:{port}"], [])
         try:
             def send(**headers):
@@ -324,7 +324,7 @@ class TestChart(Release):
         finally:
             envoy.stop()
         self.documented("gateways.md", "$(cat picker-before.json)", folder, pool="engines")
-        assert reference()["name"] == "epp"
+        assert (reference()["name"], reference()["failureMode"]) == ("epp", "FailOpen")
 
     def test_inference_pool(self, tmp_path):
         """Workers follow an InferencePool, routers stay in the Service when it is empty, and only the named clients reach them."""
