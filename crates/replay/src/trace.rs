@@ -14,6 +14,7 @@ mod error;
 mod fields;
 mod hidden_blocks;
 mod key_values;
+mod keyed;
 mod lines;
 pub(crate) mod mix;
 mod models;

@@ -85,7 +85,7 @@ pub(super) fn combined(line: usize, field: Field, values: &[&Value]) -> Result<O
         }
         (_, [_]) => Ok(None),
         (_, values) => {
-            let given = values.iter().filter(|value| !value.is_null() && **value != "");
+            let given = values.iter().filter(|value| !number::is_missing(&text_of(value)));
             let sum = given
                 .map(|value| number::count(&text_of(value)).map(u64::from))
                 .sum::<Result<u64, _>>()

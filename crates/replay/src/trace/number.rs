@@ -7,6 +7,14 @@ const ROUNDED_EXPONENT: usize = 9;
 /// Most letters of a wrong value in a message.
 const SHOWN_MAX: usize = 60;
 
+/// Whether a cell has no value, as Python, pandas, R, databases and spreadsheets write that.
+pub(super) fn is_missing(text: &str) -> bool {
+    const MARKS: [&str; 11] = [
+        "", "nan", "inf", "infinity", "null", "none", "na", "n/a", "#n/a", "<na>", "\\N",
+    ];
+    MARKS.iter().any(|mark| text.trim().eq_ignore_ascii_case(mark))
+}
+
 /// Parses a number of tokens.
 pub(super) fn count(text: &str) -> Result<u32, String> {
     let text = text.trim();

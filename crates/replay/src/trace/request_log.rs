@@ -14,7 +14,7 @@ use super::names::{Field, field, plain};
 use super::prompt::Prompt;
 use super::reading::{Facts, Reading};
 use super::values::without_nan;
-use super::{cached, conversation, number, spans};
+use super::{cached, conversation, keyed, number, spans};
 
 /// Maximum depth of objects that are searched for fields.
 const DEPTH_MAX: u32 = 5;
@@ -59,7 +59,7 @@ struct Found<'v> {
     has_level: bool,
 }
 
-/// Adds the request that a record describes, or the requests of a nested list.
+/// Adds the request that a record describes, or the requests that it holds.
 pub(super) fn read(line: usize, mut record: Value, reading: &mut Reading<'_>) -> Result<(), TraceError> {
     if let Some(fields) = record.as_object_mut() {
         let is_log = |name: &&&str| {
@@ -83,7 +83,21 @@ pub(super) fn read(line: usize, mut record: Value, reading: &mut Reading<'_>) ->
         }
         parse_embedded(fields, 0);
     }
+    if record.as_object().is_some_and(keyed::has_records)
+        && !is_request(&record, reading)
+        && let Value::Object(log) = record
+    {
+        let mut records = keyed::records(log).into_iter();
+        return records.try_for_each(|record| read(line, record, reading));
+    }
     read_one(line, &record, reading)
+}
+
+/// Whether a record has a request's own prompt or failure, or a single value that `--field` names.
+fn is_request(record: &Value, reading: &mut Reading<'_>) -> bool {
+    let found = Found::of(record, reading);
+    let mut names = reading.options.fields.iter().flat_map(|field| &field.names);
+    found.has_prompt() || found.failed || names.any(|name| member(record, name).is_some_and(|value| !value.is_object()))
 }
 
 fn read_one(line: usize, record: &Value, reading: &mut Reading<'_>) -> Result<(), TraceError> {
@@ -194,10 +208,11 @@ impl<'v> Found<'v> {
     /// Takes the value that the user has named.
     fn set(&mut self, field: Field, value: &'v Value) {
         let given = Some(value).filter(|value| !value.is_null());
+        let count = given.filter(|value| !value.as_str().is_some_and(number::is_missing));
         match field {
             Field::Time(unit) => self.time = Some((0, value, unit)),
-            Field::Input => self.input = given.map(|value| (0, value)),
-            Field::Output => self.output = given.map(|value| (0, value)),
+            Field::Input => self.input = count.map(|value| (0, value)),
+            Field::Output => self.output = count.map(|value| (0, value)),
             Field::Session => self.session = given.map(|value| (0, value)),
             Field::Ids => self.ids = given,
             Field::Model => self.model = given.map(|value| (0, value)),

@@ -15,6 +15,32 @@ const VALUE_BYTES_MAX: usize = 64;
 /// Unix times of a sample lie within a year. Durations in nanoseconds and ids can have their size, but scatter more.
 const SPAN_S_MAX: f64 = 366.0 * 86_400.0;
 
+/// Parts of the names of durations, which rise through the log of a server that gets busier.
+const DURATIONS: [&str; 20] = [
+    "generation",
+    "token",
+    "queue",
+    "wait",
+    "latency",
+    "duration",
+    "total",
+    "first",
+    "chunk",
+    "ttft",
+    "tpot",
+    "e2e",
+    "prefill",
+    "decode",
+    "response",
+    "process",
+    "infer",
+    "exec",
+    "comput",
+    "delay",
+];
+/// The starts and the ends of requests cover about the same time: the shorter span has at least this share of the longer.
+const SAME_SPAN_SHARE: f64 = 0.75;
+
 /// The numbers and dates of the first records, by field.
 #[derive(Default)]
 pub(super) struct TimeFields {
@@ -68,12 +94,30 @@ impl TimeFields {
         }
     }
 
-    /// The field that most likely has the arrival times. Of a request's start and end, the start has smaller values.
+    /// The name of the field that most likely has the arrival times.
     pub(super) fn best(&self) -> Option<String> {
-        let rank = |sample: &Sample| (sample.names_end(), sample.shape(), !is_time(&sample.name));
-        let likely = self.samples.iter().filter(|sample| sample.may_be_arrival());
-        let best = likely.min_by(|a, b| rank(a).cmp(&rank(b)).then(a.range().0.total_cmp(&b.range().0)))?;
-        shortened([best.name.as_str()].into_iter()).pop()
+        shortened([self.arrivals()?.name.as_str()].into_iter()).pop()
+    }
+
+    fn arrivals(&self) -> Option<&Sample> {
+        let likely = || self.samples.iter().filter(|sample| sample.may_be_arrival());
+        let rank = likely().map(Sample::rank).min()?;
+        let equals = || likely().filter(|sample| sample.rank() == rank);
+        // A clock runs more steadily than a duration rises, and gets further.
+        let steadier = |a: &&Sample, b: &&Sample| {
+            let by_end = b.highest().total_cmp(&a.highest());
+            a.disorder().total_cmp(&b.disorder()).then(by_end)
+        };
+        let clock = equals().min_by(steadier)?;
+        // Of a request's start and end, the start has smaller values.
+        let instants = equals().filter(|sample| sample.shape() != Shape::Ordered || sample.has_span_of(clock));
+        instants.min_by(|a, b| a.range().0.total_cmp(&b.range().0))
+    }
+
+    /// Whether a field rises unsteadily, while another one looks like the log's clock.
+    fn is_rising_duration(&self, sample: &Sample) -> bool {
+        let is_unsteady = sample.shape() == Shape::Ordered && sample.disorder() > 1.0 && !sample.names_start();
+        is_unsteady && self.arrivals().is_some_and(|clock| !clock.has_span_of(sample))
     }
 
     /// Removes durations from the unused fields that may be times. Returns a note if the field that was taken for the
@@ -81,7 +125,9 @@ impl TimeFields {
     pub(super) fn review(&self, fields: &mut UsedFields) -> Option<String> {
         let is_no_time = |name: &str| {
             let sample = self.samples.iter().find(|sample| sample.name == name);
-            sample.is_some_and(|sample| sample.shape() >= Shape::Scattered && !sample.may_be_arrival())
+            sample.is_some_and(|sample| {
+                (sample.shape() >= Shape::Scattered && !sample.may_be_arrival()) || self.is_rising_duration(sample)
+            })
         };
         fields.unused.retain(|name| is_count(name) || !is_no_time(name));
         let used = fields.used.iter().find_map(|used| used.strip_prefix("time="));
@@ -107,13 +153,27 @@ impl Sample {
             Shape::Absolute => !has_word(name, &["id", "seed", "bytes", "duration"]),
             // Row numbers rise too, and so do the latencies of an overloaded server.
             Shape::Ordered | Shape::Unknown => {
-                let is_duration =
-                    self.has_part(&["generation", "token", "queue", "wait", "latency", "duration", "total"]);
+                let is_duration = self.has_part(&DURATIONS);
                 self.names_instant() || ((is_time(name) || has_word(name, &["t", "offset"])) && !is_duration)
             }
             Shape::Scattered => self.names_instant(),
             Shape::Constant => false,
         }
+    }
+
+    /// Lower is likelier.
+    fn rank(&self) -> (bool, Shape, bool) {
+        let shape = self.shape();
+        let has_better_name = match shape {
+            Shape::Absolute => is_time(&self.name),
+            Shape::Ordered | Shape::Unknown | Shape::Scattered | Shape::Constant => self.names_start(),
+        };
+        (self.names_end(), shape, !has_better_name)
+    }
+
+    /// Unlike [`Sample::names_instant`], also true for names such as `send_time`, which a duration can have too.
+    fn names_start(&self) -> bool {
+        self.names_instant() || self.has_part(&["send", "sent", "recv", "receiv", "begin", "issue", "dispatch"])
     }
 
     fn names_instant(&self) -> bool {
@@ -136,6 +196,25 @@ impl Sample {
         let low = values().reduce(f64::min).unwrap_or(0.0);
         let scale = TimeUnit::of_unix_time(low).map_or(1.0, |unit| unit.micros() / 1e6);
         (low * scale, (values().fold(low, f64::max) - low) * scale)
+    }
+
+    fn highest(&self) -> f64 {
+        let (low, span) = self.range();
+        low + span
+    }
+
+    fn has_span_of(&self, other: &Self) -> bool {
+        let spans = [self.range().1, other.range().1];
+        spans[0].min(spans[1]) >= SAME_SPAN_SHARE * spans[0].max(spans[1])
+    }
+
+    /// The sum of the steps against the values' direction, as a multiple of the net change; 0 for sorted values.
+    fn disorder(&self) -> f64 {
+        let values = || self.values.iter().filter(|value| **value != 0.0);
+        let steps = || values().zip(values().skip(1)).map(|(from, to)| to - from);
+        let up: f64 = steps().filter(|step| *step > 0.0).sum();
+        let down: f64 = steps().filter(|step| *step < 0.0).map(f64::abs).sum();
+        up.min(down).abs() / (up - down).abs().max(f64::MIN_POSITIVE)
     }
 
     fn shape(&self) -> Shape {

@@ -75,7 +75,7 @@ fn named_field_of_another_kind_is_an_error_with_a_remedy() {
         ),
         (chat, "messages=id", "is no list; name the field with the messages"),
         (
-            "time,a,output_len\n1780000000,5,1\n1780000001,,1\n",
+            "time,a,output_len\n1780000000,,1\n1780000001,,1\n",
             "prompt-tokens=a",
             "is empty",
         ),

@@ -41,17 +41,19 @@ pub(super) fn add_row(
         reading.leave_out(spans::REASON);
         return Ok(());
     }
-    let is_missing = |cell: &str| cell.is_empty() || cell.eq_ignore_ascii_case("nan");
+    let value = |column| cell(column).filter(|cell| !number::is_missing(cell));
     // Such rows often have no numbers of tokens.
-    let has_no_output = || cell(columns.output).is_none_or(|cell| is_missing(&cell) || number::count(&cell) == Ok(0));
+    let has_no_output = || value(columns.output).is_none_or(|cell| number::count(&cell) == Ok(0));
     let has_failed = cell(columns.status).is_some_and(|status| is_failure(&status))
         || cell(columns.error).is_some_and(|error| names_error(&error));
     if has_failed && has_no_output() {
         reading.leave_out("that failed");
         return Ok(());
     }
-    let is_empty = |column| cell(column).is_some_and(|cell| is_missing(&cell));
-    if is_empty(columns.input) && is_empty(columns.output) {
+    let is_empty = |at| cell(Some((0, at))).is_some_and(|cell| number::is_missing(&cell));
+    let has_messages = cell(columns.messages).is_some_and(|text| text.starts_with('['));
+    let has_prompt = has_messages || value(columns.prompt).is_some();
+    if columns.input.is_some() && columns.parts(Field::Input, columns.input).all(is_empty) && !has_prompt {
         let problem = "is empty in every row; name another column with --field";
         reading.leave_incomplete(|| invalid(line, "input", columns.explain(columns.input, problem)));
         return Ok(());
@@ -60,7 +62,7 @@ pub(super) fn add_row(
         columns.parts(field, first).try_fold(None, |sum: Option<u32>, at| {
             let wrong = |problem: &str| invalid(line, name, columns.explain(Some((0, at)), problem));
             let text = cell(Some((0, at))).ok_or_else(|| wrong("is missing; complete the row, or remove it"))?;
-            if is_missing(&text) && sum.is_some() {
+            if number::is_missing(&text) {
                 return Ok(sum);
             }
             let count = number::count(&text).map_err(|problem| wrong(&problem))?;
@@ -115,13 +117,13 @@ pub(super) fn add_row(
         Some(_) | None => None,
     };
     let text = cell(columns.prompt).filter(|text| !text.is_empty());
-    let session = cell(columns.session);
+    let session = value(columns.session);
     if let (Some(chat), Some(parent)) = (&session, cell(columns.parent_chat)) {
         reading.continue_chat(chat, &parent);
     }
     let salts: Vec<_> = columns
         .parts(Field::Salt, None)
-        .filter_map(|at| cell(Some((0, at))))
+        .map(|at| value(Some((0, at))).unwrap_or_default())
         .collect();
     let facts = Facts {
         arrival,
@@ -134,7 +136,7 @@ pub(super) fn add_row(
             .map(Prompt::Chat)
             .or(text.as_deref().map(Prompt::Text)),
         session: session.as_deref().unwrap_or_default(),
-        model: &cell(columns.model).unwrap_or_default(),
+        model: &value(columns.model).unwrap_or_default(),
         salt: &salts.join("\n"),
     };
     reading.request(line, facts)

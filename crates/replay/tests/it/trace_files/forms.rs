@@ -162,9 +162,9 @@ fn unclear_tables_are_explained() {
         &["line 2", "input", "2,162", "two ways"],
     );
     assert_named(
-        "missing value",
-        &with("2162", "n/a"),
-        &["line 2", "input", "column ContextTokens", "n/a"],
+        "no number",
+        &with("2162", "many"),
+        &["line 2", "input", "column ContextTokens", "many"],
     );
     assert_named(
         "missing column",

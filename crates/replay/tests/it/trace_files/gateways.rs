@@ -187,3 +187,70 @@ fn unit_that_could_be_either_is_a_guess() {
         );
     }
 }
+
+#[test]
+fn object_with_ids_as_keys_is_a_log() {
+    let record = |n: u32| json!({"ts": 1_780_000_000 + n, "size": 10 + n, "output_tokens": 2});
+    let keyed = |count, key: fn(u32) -> String| Value::from_iter((0..count).map(|n| (key(n), record(n))));
+    let column = |name: &'static str| {
+        (
+            name,
+            Value::from_iter((0..3).map(|n| (n.to_string(), record(n)[name].clone()))),
+        )
+    };
+    let mut described = keyed(3, |n| format!("req-{n}"));
+    described["version"] = json!(2);
+    for (log, count) in [
+        (keyed(3, |n| n.to_string()), 3),
+        (keyed(25, |n| "x".repeat(n as usize + 1)), 25),
+        (described.clone(), 3),
+        (json!({"config": {"rate": 5}, "detail": described}), 3),
+        (Value::from_iter(["ts", "size", "output_tokens"].map(column)), 3),
+    ] {
+        let text = format!("{log:#}");
+        let error = with(&text, &[]).unwrap_err().to_string();
+        assert!(error.ends_with("fields: ts, size, output_tokens"), "{error}");
+        let expected = Vec::from_iter((0..count).map(|n| (u64::from(n) * 1_000, 10 + n, 2)));
+        assert_eq!(rows(&with(&text, &["prompt-tokens=size"]).unwrap()), expected);
+        assert_eq!(
+            rows(&with(&text.replace("size", "input_tokens"), &[]).unwrap()),
+            expected
+        );
+    }
+}
+
+#[test]
+fn request_with_numbered_parts_stays_one_request() {
+    let stages = json!({"stage1": {"size": 9}, "stage2": {"size": 5}});
+    let known = json!({"input_tokens": 9, "stages": stages});
+    assert_eq!(rows(&with(&known.to_string(), &[]).unwrap()), [(0, 9, 256)]);
+    let named = with(&stages.to_string(), &["prompt-tokens=stage1.size"]).unwrap();
+    assert_eq!(rows(&named), [(0, 9, 256)]);
+}
+
+#[test]
+fn missing_cells_read_like_missing_fields() {
+    let records = [
+        json!({"ts": 0, "input_tokens": 9, "output_tokens": null, "session": "a", "model": "m"}),
+        json!({"ts": 1, "input_tokens": null, "output_tokens": 2, "session": "a", "model": "m"}),
+        json!({"ts": 2, "input_tokens": null, "output_tokens": null, "prompt": "three words here", "model": "m"}),
+        json!({"ts": 3, "input_tokens": 7, "output_tokens": 2}),
+    ];
+    let read = |text: &str| {
+        let trace = open(text.as_bytes()).unwrap();
+        let sessions = Vec::from_iter(trace.rows.iter().map(|row| row.session > 0));
+        let models = Vec::from_iter(trace.origin.models.iter().map(|model| model.name.clone()));
+        (rows(&trace), sessions, models, trace.origin.unread_requests)
+    };
+    let expected = read(&lines(&records));
+    assert_eq!(expected.0, [(0, 9, 256), (2, 3, 256), (3, 7, 2)]);
+    let table = "ts,input_tokens,output_tokens,session,model,prompt\n0,9,?,a,m,\n1,?,2,a,m,\n2,?,?,?,m,three words here\n3,7,2,?,?,\n";
+    for mark in ["", "NaN", "inf", "NULL", "None", "NA", "n/a", "#N/A", "<NA>", "\\N"] {
+        assert_eq!(read(&table.replace('?', mark)), expected, "{mark}");
+    }
+    let named = with(
+        r#"{"a": 9, "b": ""} {"a": "NaN", "b": 2}"#,
+        &["prompt-tokens=a", "output-tokens=b"],
+    );
+    assert_eq!(rows(&named.unwrap()), [(0, 9, 256)]);
+}

@@ -90,3 +90,34 @@ fn random_strings_next_to_nan_are_unchanged() {
         );
     }
 }
+
+#[test]
+fn rising_duration_is_never_advised_for_the_time() {
+    let advice = |log: &str| {
+        let notes = open(log.as_bytes()).unwrap().origin.notes.join(" ");
+        let (_, rest) = notes.split_once("--field time=")?;
+        rest.split(' ').next().map(str::to_owned)
+    };
+    // `request_time` is taken for the time at first.
+    for duration in ["first_chunk_time", "gpu_time", "request_time"] {
+        for (clock, start) in [("record_time", 14_592_657.8), ("t", 0.0), ("send_time", 0.0)] {
+            for (scale, noise) in [(0.01, 0.1), (10.0, 0.1), (0.01, 0.0)] {
+                let rising = |n: f64| scale * (3.0 + n) * (1.0 + noise * (n * 3.0 % 7.0));
+                for log in logs([duration, clock, "row"], |n| [rising(n), start + n, n]) {
+                    let is_doubtful = duration != "request_time" || noise > 0.0;
+                    let expected = is_doubtful.then_some(clock);
+                    assert_eq!(advice(&log).as_deref(), expected, "{duration} {clock} {scale} {noise}");
+                }
+            }
+        }
+    }
+    for log in logs(["first_chunk_time", "a", "b"], |n| [1.0 + n, 0.0, 0.0]) {
+        assert_eq!(advice(&log), None);
+    }
+    // The log is in the order in which the requests ended.
+    for log in logs(["t1_time", "t0_time", "b"], |n| {
+        [900.0 + n, 899.0 + n - n * 3.0 % 7.0, 0.0]
+    }) {
+        assert_eq!(advice(&log).as_deref(), Some("t0_time"));
+    }
+}
