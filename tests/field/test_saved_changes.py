@@ -88,6 +88,12 @@ def test_router_starts_with_emptied_key_files(today, text):
     assert "tenant b" in problems(router, "credentials") and "engine_api_key_file" in str(router.status()["config_warnings"])
 
 
+def test_label_that_counts_as_a_key_is_a_warning(today):
+    team, _ = tenant(today, "a")
+    (today.folder / "a").write_text(f"Research\n{'f' * 64}\n")
+    assert "looks like a label" in str(today.router([MockEngine()], tenant=[team]).status()["config_warnings"])
+
+
 def test_engine_gets_the_key_without_its_name_and_comment(today):
     engine, file, (team, key) = MockEngine(), today.folder / "engine.env", tenant(today, "a")
     file.write_text('# vLLM\r\nexport VLLM_API_KEY="engine-key"  # since May\r\n', "utf-16")

@@ -81,6 +81,11 @@ pub trait Role: 'static {
     }
     /// Removes the settings whose changes need no restart. `at_start` is the file at the role's start.
     fn remove_followed(_saved: &mut toml::Table, _at_start: &toml::Table) {}
+    /// Checks the settings alone, without reading a file or reporting a warning.
+    ///
+    /// # Errors
+    /// A setting is invalid.
+    fn validate(config: &Self::Config) -> anyhow::Result<()>;
     /// Finds the errors of a start that need no port, connection or data directory.
     fn check(config: Self::Config) -> anyhow::Result<()>;
     /// Starts the role.

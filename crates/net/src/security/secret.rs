@@ -12,7 +12,7 @@ const QUOTES: [(&str, &str); 4] = [("\"", "\""), ("'", "'"), ("“", "”"), ("�
 const COMMENTS: [&str; 3] = ["#", "// ", "; "];
 /// The last words of the names that secrets have in environment files.
 const NAME_ENDINGS: [&str; 5] = ["key", "apikey", "token", "secret", "password"];
-/// Any name in capitals is a name if a value of at least this length follows.
+/// From this length on, a text is probably a random secret, and no word.
 const LONG_VALUE_BYTES: usize = 16;
 
 /// A line with a secret. `Debug` hides the line.
@@ -60,7 +60,7 @@ impl Secret {
         if COMMENTS.iter().any(|start| line.starts_with(start.as_bytes())) {
             return None;
         }
-        let rest = without_name(line);
+        let rest = without_name(line.strip_prefix(b"Bearer ").unwrap_or(line));
         let value = in_quotes(rest).unwrap_or_else(|| without_comment(rest));
         Some(trim(value)).filter(|value| !value.is_empty())
     }
@@ -75,6 +75,16 @@ impl Secret {
     #[must_use]
     pub fn line(&self) -> &[u8] {
         &self.line
+    }
+
+    /// Whether the line looks like a label, a key with a remark, or another language's comment. Quotes show that the
+    /// line is meant as it stands. `others` are the file's secrets.
+    #[must_use]
+    pub fn looks_unintended(&self, others: &[Self]) -> bool {
+        let is_short = |secret: &Self| secret.value.len() < LONG_VALUE_BYTES;
+        let is_label = is_short(self) && !others.iter().all(is_short);
+        let has_remark = self.value.iter().any(|byte| *byte <= b' ' || *byte == b'#');
+        self.line == self.value && (is_label || has_remark || self.value.starts_with(b";"))
     }
 
     /// Takes the whole line for the secret if only the line is valid. A pass phrase may contain ` #`.
@@ -152,7 +162,7 @@ mod tests {
 
     const KEY: &str = "0123456789abcdef";
     /// The ways to write a key, which is `{}`.
-    const FORMS: [&str; 13] = [
+    const FORMS: [&str; 14] = [
         "{}",
         "  {}\t",
         "\u{b}{}\u{a0}",
@@ -166,6 +176,7 @@ mod tests {
         "export OPENAI_API_KEY=\"{}\"  # alice",
         "api_key = '{}'",
         "x-api-key: {}",
+        "Bearer {}",
     ];
     const WITHOUT_KEY: [&str; 9] = [
         "",
@@ -249,6 +260,26 @@ mod tests {
             assert_eq!(values(key), [key]);
         }
         assert_eq!(values("'#a #b'"), ["#a #b"]);
+    }
+
+    #[test]
+    fn labels_and_remarks_look_unintended_unless_quoted() {
+        for (text, expected) in [
+            ("Research\n{}", true),
+            ("{} alice", true),
+            ("{}#alice", true),
+            (";{}", true),
+            ("'short'\n'{}#'", false),
+            ("{}\n{} # alice", false),
+            ("short", false),
+        ] {
+            let all = Secret::all_in(text.replace("{}", KEY).as_bytes());
+            assert_eq!(
+                all.iter().any(|secret| secret.looks_unintended(&all)),
+                expected,
+                "{text}"
+            );
+        }
     }
 
     #[test]

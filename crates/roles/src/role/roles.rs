@@ -44,6 +44,10 @@ impl Role for IndexRole {
         saved.remove("peers");
     }
 
+    fn validate(config: &Self::Config) -> anyhow::Result<()> {
+        Ok(config.validate()?)
+    }
+
     fn check(config: Self::Config) -> anyhow::Result<()> {
         config.validate()?;
         config.security.load()?;
@@ -101,6 +105,10 @@ impl Role for AgentRole {
     fn remove_followed(saved: &mut toml::Table, _at_start: &toml::Table) {
         // Agents and routers learn the index's members.
         saved.remove("index");
+    }
+
+    fn validate(config: &Self::Config) -> anyhow::Result<()> {
+        Ok(config.validate()?)
     }
 
     fn check(config: Self::Config) -> anyhow::Result<()> {
@@ -181,6 +189,10 @@ impl Role for RouterRole {
         }
     }
 
+    fn validate(config: &Self::Config) -> anyhow::Result<()> {
+        Ok(config.validate()?)
+    }
+
     fn check(config: Self::Config) -> anyhow::Result<()> {
         Ok(cairn_router::check(&config)?)
     }
@@ -233,6 +245,10 @@ impl Role for EngineRole {
         &mut config.security
     }
 
+    fn validate(config: &Self::Config) -> anyhow::Result<()> {
+        Ok(config.validate()?)
+    }
+
     fn check(config: Self::Config) -> anyhow::Result<()> {
         Ok(cairn_engine_sim::check(&config)?)
     }
@@ -276,6 +292,10 @@ impl Role for TierRole {
 
     fn security(config: &mut Self::Config) -> &mut Security {
         &mut config.security
+    }
+
+    fn validate(config: &Self::Config) -> anyhow::Result<()> {
+        Ok(config.validate()?)
     }
 
     fn check(config: Self::Config) -> anyhow::Result<()> {

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cairn_cli::config_file;
+use cairn_cli::{config_file, settings};
 use cairn_router::SAVED_FILE;
-use cairn_telemetry::ConfigWarning;
+use cairn_telemetry::{ConfigWarning, config_text};
 use toml::{Table, Value};
 
 use super::Role;
@@ -52,14 +52,13 @@ impl SavedFile {
 
     fn warning<R: Role>(&self, at_start: &Table, text: &str) -> Option<ConfigWarning> {
         let path = self.path.display();
-        let Ok(saved) = toml::from_str::<R::Config>(text).and_then(|_| text.parse::<Table>()) else {
-            // The library's message quotes the line, which may hold a secret.
-            let problem = format!("{path} is invalid, so the {} wouldn't start with it", R::NAME);
-            let remedy = format!(
-                "correct the file; `cairn {} --check-config FILE` names the fault",
-                R::NAME
-            );
-            return Some(ConfigWarning::new(SAVED_FILE, problem, remedy));
+        let saved = match parse::<R>(text, at_start) {
+            Ok(saved) => saved,
+            Err(fault) => {
+                let problem = format!("{path} is invalid: {fault}");
+                let remedy = format!("correct the file before the {} starts again", R::NAME);
+                return Some(ConfigWarning::new(SAVED_FILE, problem, remedy));
+            }
         };
         let fixed = |table: &Table| {
             let mut table = table.clone();
@@ -77,6 +76,27 @@ impl SavedFile {
         let problem = format!("{path} has changes that aren't in effect: {}", keys.join(", "));
         Some(ConfigWarning::new(SAVED_FILE, problem, &self.remedy))
     }
+}
+
+/// The file's settings, or the fault.
+fn parse<R: Role>(text: &str, at_start: &Table) -> Result<Table, String> {
+    // The library's own text quotes the line, which may hold a secret.
+    let fault = |error: toml::de::Error| {
+        let before = text.bytes().take(error.span().map_or(0, |span| span.start));
+        let line = 1 + before.filter(|byte| *byte == b'\n').count();
+        let explained = config_text::explain(&error, text, &settings::commented::<R::Config>());
+        format!("line {line}: {}", explained.as_deref().unwrap_or(error.message()))
+    };
+    let config: R::Config = toml::from_str(text).map_err(fault)?;
+    // Flags and variables may complete a file that is invalid alone.
+    let was_valid = at_start
+        .clone()
+        .try_into()
+        .is_ok_and(|first| R::validate(&first).is_ok());
+    if was_valid {
+        R::validate(&config).map_err(|error| error.to_string())?;
+    }
+    text.parse().map_err(fault)
 }
 
 /// `None` unless the path is a readable file. Opening a pipe could block for ever.
@@ -128,9 +148,14 @@ mod tests {
         ] {
             assert_eq!(problem::<RouterRole>(at_start, &saved).unwrap(), keys, "{saved}");
         }
-        for invalid in ["lisen = 'sk-secret'", "[[pool"] {
+        for (invalid, fault) in [
+            ("lisen = 'sk-secret'", "`listen`"),
+            ("\n[[pool", "line 2"),
+            ("policy = 'randon'", "randon"),
+        ] {
             let problem = problem::<RouterRole>(at_start, invalid).unwrap();
-            assert!(problem.contains("invalid") && !problem.contains("secret"));
+            assert!(problem.contains("is invalid") && problem.contains(fault), "{problem}");
+            assert!(!problem.contains("sk-secret"));
         }
     }
 

@@ -46,17 +46,17 @@ fn subject<'a>(fleet: &'a Fleet, model: &'a str) -> Result<(&'a str, &'a str), A
     let present = fleet.pool(pool);
     let has_engines = present.is_some_and(|present| !present.workers.is_empty());
     let name = if has_engines { fleet.unaliased(model) } else { pool };
-    if has_engines && (name == pool || fleet.model(model).is_some()) {
-        return Err(in_use(
-            "engines of this model are still registered; stop them, remove them from `[[engine]]`, and retry once `cairn status` lacks them",
-        ));
-    }
     let mut sections = fleet.sections.iter();
     if let Some(section) = sections.find(|own| own.name == name || own.pools.iter().any(|of| of == name)) {
         return Err(in_use(format!(
             "[[pool]] {} keeps this model; delete that section, restart the routers, and retry",
             section.name
         )));
+    }
+    if has_engines && (name == pool || fleet.model(model).is_some()) {
+        return Err(in_use(
+            "engines of this model are still registered; restart their agents or routers without them, and retry once `cairn status` lacks them, after about 70 s",
+        ));
     }
     if !has_engines && present.is_some() {
         return Err(in_use(format!(

@@ -96,6 +96,18 @@ impl TenantFiles {
         }
         warnings.extend(TenantConfig::warnings(&configured.tenants));
         warnings.extend(self.config.class_warnings(&configured.tenants));
+        for section in &contents.sections {
+            let keys = section.keys.as_deref().unwrap_or_default();
+            if let Some(at) = keys.iter().position(|key| key.looks_unintended(keys)) {
+                let path = section.config.api_key_file.display();
+                let problem = format!(
+                    "key {} in {path} looks like a label or has a remark, but the whole line is a valid key",
+                    at + 1
+                );
+                let remedy = "begin a comment with a space and #, or put the key into quotes";
+                warnings.push(ConfigWarning::new(format!("tenant {}", section.config.name), problem, remedy).costly());
+            }
+        }
         if is_required && configured.tenants.is_empty() && self.config.tenants_file.is_empty() {
             let problem =
                 "the last one was removed, so the router serves nobody. After a restart, it would need no key";
