@@ -1,5 +1,6 @@
 """`cairn trial` on running routers. Errors decide these trials, not times, so that a busy machine gives the same verdicts."""
 
+import contextlib
 import itertools
 import json
 import os
@@ -13,6 +14,7 @@ import pytest
 from mock_engine import CUT, MockEngine, Reply
 from other_router import OtherRouter, pool_of, steady_clients
 from test_groups import Vllm
+from test_hand_over import TIMING
 from test_model import series
 from testkit import HANG_SECONDS, Port, wait_until
 
@@ -27,10 +29,10 @@ LONG = "--duration", "1h", "--slice", "10m", *CAIRN_FIRST
 class Trial:
     """`against` is the rival, or the trial that this standby run follows."""
 
-    def __init__(self, bed, routers, against, *options):
+    def __init__(self, bed, routers, against, *options, slos=SLOS):
         self.file = bed.folder / f"trial-{time.monotonic_ns()}.json"
         urls = ",".join(router.url for router in routers)
-        step = ("--standby", str(against.file)) if isinstance(against, Trial) else ("--against", against, *SLOS)
+        step = ("--standby", str(against.file)) if isinstance(against, Trial) else ("--against", against, *slos)
         self.process = bed.start(self.file.stem, ["trial", "--router", urls, *step, "-o", str(self.file), *options])
 
     def report(self):
@@ -146,6 +148,26 @@ def test_trial_stops_below_its_floor(today):
         report = trial.finish(1)
     assert report["verdict"] == "stopped" and report["elapsed_ms"] < 30_000 and report["ending"]["cause"]["kind"] == "failures"
     assert "The floor was 90" in trial.process.text() and router.complete({"model": "m", "prompt": "a"}).status == 200
+
+
+@pytest.mark.parametrize("is_streamed", [True, False])
+def test_slow_responses_stop_the_trial_before_they_end(today, is_streamed):
+    engine = today.engine(timing={"custom": TIMING["custom"] | {"step_base_s": 0.8}})
+    _, [router] = cluster(today, [engine], queue={"enabled": False})
+    options = "--floor", "90%", "--duration", "1h", "--slice", "12s", *CAIRN_FIRST
+    trial = Trial(today, [router], "random", *options, slos=("--slo-ttft", "6s", "--slo-tpot", "200ms"))
+    body = json.dumps({"model": "m", "prompt": [7], "max_tokens": 1_000, "ignore_eos": True, "stream": is_streamed})
+    with contextlib.ExitStack() as connections:
+        for _ in range(250):
+            if trial.report().get("verdict") == "stopped":
+                break
+            connection = connections.enter_context(contextlib.closing(client.connect(router.url)))
+            connection.request("POST", "/v1/completions", body, {"content-type": "application/json"})
+            time.sleep(0.3)
+        report = trial.finish(1)
+    # No response is overdue before 100 s.
+    assert report["verdict"] == "stopped" and report["elapsed_ms"] < 90_000, report["conclusion"]
+    assert report["ending"]["cause"]["kind"] == "attainment"
 
 
 def test_death_of_the_other_router_ends_the_trial_and_fails_no_request(today):

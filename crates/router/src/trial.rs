@@ -77,6 +77,9 @@ pub struct Page {
     pub unexplained: u64,
     /// The pool's engines.
     pub engines: Vec<Engine>,
+    /// The counters of the engines that generate output; `None` if an engine has none, and from release 0.7.0.
+    #[serde(default)]
+    pub decoding: Option<Decoding>,
     /// Prefill and decode engines that the traffic needs; `None` without P/D disaggregation.
     pub needed_by_role: Option<[f64; 2]>,
     /// The cluster's other routers; `None` if the router has no index that would name other routers.
@@ -120,12 +123,34 @@ pub struct Request {
     pub cached_tokens: Option<u64>,
     /// Length of the longest choice in tokens; 0 unless the response is complete.
     pub output_tokens: u64,
+    /// The pace of an open stream; `None` at its start, and from release 0.7.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub progress: Option<Progress>,
     /// Number of choices, for all prompts together.
     pub sequences: u32,
     /// Name of the request's priority class.
     pub class: Option<String>,
     /// TTFT and TPOT SLO in ms from the request's priority class or headers. 0: no SLO.
     pub slos_ms: [Option<u64>; 2],
+}
+
+/// A stream's output from its first event with output to a recent one. Tokens that an engine hides or holds back look
+/// like a stall, so the time before and after these events is left out.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Progress {
+    /// The tokens after the first event, estimated unless the events have a count.
+    pub tokens: u32,
+    /// The time that these tokens took.
+    pub took_ms: f64,
+}
+
+/// The counters of several engines, added up.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Decoding {
+    /// The output tokens since the engines started.
+    pub tokens: u64,
+    /// The requests that the engines are running.
+    pub running: u64,
 }
 
 /// The subject of a rejection with a status such as 401 or 400. Overload and server errors are no rejections.

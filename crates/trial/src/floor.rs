@@ -1,7 +1,7 @@
 //! Stops a trial in which Cairn's side is clearly below the floor.
 //!
 //! The watch counts Cairn's requests by the second of their arrival, on a clock that runs only in its slices. An open
-//! request counts as met until it is overdue, so a window that is below the floor now can't recover. The watch tries all recent
+//! request of either side counts as met until it is overdue, or has been too slow for some seconds. The watch tries all recent
 //! windows of three lengths, like a multiwindow alert on an SLO's burn rate. Requests that simply fail need no full window.
 
 use std::collections::BTreeMap;
@@ -48,7 +48,7 @@ pub struct Stop {
     pub at_ms: u64,
     /// The floor at that time.
     pub floor: f64,
-    /// Cairn's SLO attainment in the window, at best.
+    /// Cairn's SLO attainment in the window, if the open requests that are on course meet their SLOs.
     pub attainment: f64,
     /// Cairn's requests in the window.
     pub requests: u64,
@@ -89,7 +89,7 @@ impl fmt::Display for Stop {
         match self.cause {
             StopCause::Attainment => write!(
                 f,
-                "For {time}, Cairn met the SLOs for at most {} of {requests} requests. The floor was {floor}.",
+                "For {time}, Cairn was on course to meet the SLOs for at most {} of {requests} requests. The floor was {floor}.",
                 percent(self.attainment)
             ),
             StopCause::Failures { failed } => write!(
@@ -189,9 +189,7 @@ impl Watch {
     /// Adds a request that arrived `left_ms` before the slice `next`.
     pub(crate) fn add_rival(&mut self, next: usize, left_ms: u64, request: &Request, judgement: Judgement) {
         let slice = self.rival.entry(next).or_default();
-        // An open request of the rival must not raise the floor.
-        let is_open = judgement == Judgement::Pending;
-        let count = Count::one(if is_open { Judgement::Missed } else { judgement });
+        let count = Count::one(judgement);
         slice.all += count;
         self.rival_failed += u64::from(request.outcome == Outcome::Failed);
         if left_ms <= WINDOW_S_MIN * 1_000 {

@@ -9,8 +9,12 @@ use crate::schedule::Side;
 const HANG_TTFT_MS: f64 = 30_000.0;
 /// Without a TPOT SLO, a response hangs below this pace.
 const HANG_TPOT_MS: f64 = 200.0;
-/// A stream that is this far behind its TPOT SLO hardly ever catches up.
-const STREAM_BEHIND_MS: f64 = 10_000.0;
+/// A stream hangs if it outlasts a long response by this time.
+const HANG_STREAM_MS: f64 = 10_000.0;
+/// The pace of an open response says little before this time, because one long prefill can stall it.
+const PACE_MS_MIN: f64 = 10_000.0;
+/// An open response may be this far behind its SLOs, because its tokens so far are an estimate.
+const BEHIND_MS_MAX: f64 = 1_000.0;
 
 /// How a request has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -39,7 +43,7 @@ pub struct Request {
     pub streamed: bool,
     /// The TTFT of a stream.
     pub ttft_ms: Option<f64>,
-    /// The TPOT of a stream with more than one token.
+    /// The TPOT of a stream with more than one token. For an open request, the TPOT so far.
     pub tpot_ms: Option<f64>,
     /// The time until its end, or its age if it is open.
     pub end_to_end_ms: f64,
@@ -66,12 +70,20 @@ pub(crate) enum Judgement {
     Pending,
 }
 
+/// The output tokens that are assumed for an open request, whose own length is unknown.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct OutputLengths {
+    pub(crate) typical: u64,
+    pub(crate) long: u64,
+}
+
 impl Request {
-    /// `long_output` is the number of tokens that an open request of unknown length is given time for.
-    pub(crate) fn judge(&self, slo: Slo, long_output: u64) -> Judgement {
+    pub(crate) fn judge(&self, slo: Slo, lengths: OutputLengths) -> Judgement {
         match self.outcome {
             Outcome::Failed | Outcome::Abandoned => Judgement::Missed,
-            Outcome::Open if self.is_overdue(slo, long_output) => Judgement::Missed,
+            Outcome::Open if self.is_overdue(slo, lengths.long) || self.is_slow(slo, lengths.typical) => {
+                Judgement::Missed
+            }
             Outcome::Open => Judgement::Pending,
             Outcome::Done => match self.is_in_time(slo) {
                 Some(true) => Judgement::Met,
@@ -95,17 +107,33 @@ impl Request {
     }
 
     fn is_overdue(&self, slo: Slo, long_output: u64) -> bool {
-        let (age_ms, token_ms) = (self.end_to_end_ms, slo.tpot_ms.unwrap_or(HANG_TPOT_MS));
+        let age_ms = self.end_to_end_ms;
         let first_ms = slo.ttft_ms.unwrap_or(HANG_TTFT_MS);
+        let decode_ms = long_output.max(self.output_tokens) as f64 * slo.tpot_ms.unwrap_or(HANG_TPOT_MS);
         match self.ttft_ms {
             None if self.streamed => age_ms > first_ms,
-            None => age_ms > first_ms + long_output as f64 * token_ms,
+            None => age_ms > first_ms + decode_ms,
             Some(ttft_ms) => {
-                let tokens = Some(self.output_tokens).filter(|tokens| *tokens > 0);
-                slo.ttft_ms.is_some_and(|limit| ttft_ms > limit)
-                    || age_ms - ttft_ms > STREAM_BEHIND_MS + tokens.unwrap_or(long_output) as f64 * token_ms
+                slo.ttft_ms.is_some_and(|limit| ttft_ms > limit) || age_ms - ttft_ms > HANG_STREAM_MS + decode_ms
             }
         }
+    }
+
+    /// Whether an open response will be late if it keeps its pace.
+    fn is_slow(&self, slo: Slo, typical_output: u64) -> bool {
+        let Some((tpot_ms, limit_ms)) = self.tpot_ms.zip(slo.tpot_ms) else {
+            return false;
+        };
+        if self.output_tokens as f64 * tpot_ms < PACE_MS_MIN {
+            return false;
+        }
+        let lost_ms = |tokens: u64| tokens as f64 * (tpot_ms - limit_ms) - BEHIND_MS_MAX;
+        if self.streamed {
+            return lost_ms(self.output_tokens) > 0.0;
+        }
+        // A response without a stream may also use up the time of its TTFT SLO.
+        let tokens = self.output_tokens.max(typical_output);
+        slo.ttft_ms.is_some_and(|first_ms| lost_ms(tokens) > first_ms)
     }
 
     /// The time until the client got anything of a good response.

@@ -8,8 +8,9 @@ use crate::activity::ActivityLog;
 use crate::design::Design;
 use crate::floor::{Stop, Watch};
 use crate::histogram::Histogram;
+use crate::pace::{Decoding, Pace};
 use crate::report::{Report, TrialState};
-use crate::request::{Judgement, Outcome, Request};
+use crate::request::{Judgement, Outcome, OutputLengths, Request};
 use crate::schedule::{Schedule, Side};
 use crate::standby::StandbyState;
 use crate::standby::reference::StandbyReference;
@@ -35,6 +36,7 @@ pub struct Trial {
     pub(crate) standby: Option<Box<StandbyState>>,
     classes: BTreeSet<String>,
     outputs: Histogram,
+    pace: Pace,
     watch: Watch,
 }
 
@@ -59,6 +61,7 @@ impl Trial {
             standby: None,
             classes: BTreeSet::new(),
             outputs: Histogram::default(),
+            pace: Pace::default(),
             watch: Watch::default(),
         }
     }
@@ -97,6 +100,11 @@ impl Trial {
             *samples += 1;
             *sum += u64::from(engines);
         }
+    }
+
+    /// Notes the engines' counters, which show the pace of open requests without a stream. Call it about once a second.
+    pub fn observe_decoding(&mut self, now_ms: u64, decoding: Option<Decoding>) {
+        self.pace.add(now_ms, decoding);
     }
 
     /// The design with the median size that the fleet had in these pairs. Cairn's number of engines stays, if they exist.
@@ -175,10 +183,15 @@ impl Trial {
     }
 
     fn judged<'a>(&self, open: &'a [Request]) -> impl Iterator<Item = (&'a Request, Judgement)> {
-        let long_output = self.outputs.quantile(0.99).map(|tokens| tokens.ceil() as u64);
+        let quantile = |share| self.outputs.quantile(share).map(|tokens| tokens.ceil() as u64);
+        let lengths = OutputLengths {
+            typical: quantile(0.5).unwrap_or(0),
+            long: quantile(0.99).unwrap_or(LONG_OUTPUT_TOKENS),
+        };
         open.iter().map(move |request| {
+            let estimate = self.pace.estimate(request);
             let slo = self.design.slo_of(request);
-            (request, request.judge(slo, long_output.unwrap_or(LONG_OUTPUT_TOKENS)))
+            (request, estimate.as_ref().unwrap_or(request).judge(slo, lengths))
         })
     }
 
@@ -187,7 +200,7 @@ impl Trial {
         let is_done = request.outcome == Outcome::Done;
         self.outputs.add(is_done.then_some(request.output_tokens as f64));
         // If it is open, nobody will see it end. So it gets no benefit of the doubt.
-        match request.judge(self.design.slo_of(request), 0) {
+        match request.judge(self.design.slo_of(request), OutputLengths::default()) {
             Judgement::Pending => Judgement::Missed,
             judgement @ (Judgement::Met | Judgement::Missed | Judgement::Unchecked) => judgement,
         }

@@ -8,7 +8,7 @@ use anyhow::Context;
 use cairn_cli::output;
 use cairn_router::trial::{self as wire, LEASE_MS, Turn};
 use cairn_trial::{
-    Design, Outcome, PAIRS_MIN, Report, Request, Schedule, Side, Slo, Trial, TrialState, slice_length_ms,
+    Decoding, Design, Outcome, PAIRS_MIN, Report, Request, Schedule, Side, Slo, Trial, TrialState, slice_length_ms,
 };
 
 use super::TrialArgs;
@@ -182,6 +182,9 @@ impl Experiment {
         self.fleet.follow(&page.engines);
         if let Some(elapsed_ms) = now_ms.checked_sub(self.zero_ms) {
             self.trial.observe_engines(elapsed_ms, page.engines.len() as u32);
+            let decoding = round.pages.iter().find_map(|page| page.decoding);
+            let decoding = decoding.map(|wire::Decoding { tokens, running }| Decoding { tokens, running });
+            self.trial.observe_decoding(elapsed_ms, decoding);
         }
         if now_ms < self.settled_ms {
             return;
@@ -379,7 +382,11 @@ fn is_refused(error: &anyhow::Error) -> bool {
 }
 
 fn converted(request: &wire::Request, arrival_ms: u64, side: Side, design: &Design) -> Request {
-    let later_tokens = request.output_tokens.checked_sub(1).filter(|tokens| *tokens > 0);
+    let (output_tokens, decode_ms) = match request.progress {
+        Some(progress) => (u64::from(progress.tokens) + 1, Some(progress.took_ms)),
+        None => (request.output_tokens, request.ttft_ms.map(|ms| request.age_ms - ms)),
+    };
+    let later_tokens = output_tokens.checked_sub(1).filter(|tokens| *tokens > 0);
     let own =
         |at: usize, of_trial: Option<f64>| request.slos_ms[at].map_or(of_trial, |ms| (ms > 0).then_some(ms as f64));
     Request {
@@ -393,12 +400,11 @@ fn converted(request: &wire::Request, arrival_ms: u64, side: Side, design: &Desi
         },
         streamed: request.is_streamed,
         ttft_ms: request.ttft_ms,
-        tpot_ms: (request.ttft_ms.zip(later_tokens))
-            .map(|(ttft_ms, tokens)| (request.age_ms - ttft_ms) / tokens as f64),
+        tpot_ms: decode_ms.zip(later_tokens).map(|(ms, tokens)| ms / tokens as f64),
         end_to_end_ms: request.age_ms,
         prompt_tokens: request.prompt_tokens,
         cached_tokens: request.cached_tokens,
-        output_tokens: request.output_tokens,
+        output_tokens,
         class: request.class.clone(),
         slo: Some(Slo {
             ttft_ms: own(0, design.slo_ttft_ms),

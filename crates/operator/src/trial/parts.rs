@@ -187,6 +187,7 @@ mod tests {
             rescued: 0,
             unexplained: 0,
             engines: Vec::new(),
+            decoding: None,
             needed_by_role: None,
             routers: None,
         };

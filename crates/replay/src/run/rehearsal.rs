@@ -3,17 +3,18 @@
 //! As in a live router, a request gets its side when it arrives, and keeps it while it waits. Cairn's requests name the policy `kv` and
 //! exclude the spare engines. So those engines keep their caches and their running requests.
 //!
-//! The standby run replays the same trace, as if the next day had the same traffic.
+//! The standby run replays the same trace, as if the next day had the same traffic. Before it, `kv` routes on all engines, as
+//! after a switch to Cairn.
 
 use std::ops::{ControlFlow, Range};
 
-use cairn_fleet::Request;
 use cairn_fleet::engine_model::Micros;
-use cairn_index::WorkerId;
+use cairn_fleet::{Call, Request};
+use cairn_index::{Role, WorkerId};
 use cairn_routing::PolicyConfig;
 use cairn_trial::{
-    Design, InvalidSchedule, InvalidStandby, Outcome, Report, Schedule, Side, Stop, Traffic, Trial, TrialState,
-    slice_length_ms,
+    Decoding, Design, InvalidSchedule, InvalidStandby, Outcome, Report, Schedule, Side, Stop, Traffic, Trial,
+    TrialState, slice_length_ms,
 };
 
 use super::{Conversations, ReplayError, Simulation};
@@ -207,7 +208,7 @@ fn spare_ranks(options: &Options, spare: u32) -> Result<Vec<WorkerId>, InvalidRe
 }
 
 impl Simulation<'_> {
-    /// Gives a request the side at which it has arrived. Outside of Cairn's slices, the pool's policy is in force, which is the rival's.
+    /// Gives a request the side at which it has arrived. The pool's own policy is the rival's.
     pub(super) fn take_side(&mut self, request: &mut Request) {
         let Some(turns) = &mut self.turns else { return };
         let sent = self.results[request.client].sent.unwrap_or_default();
@@ -215,9 +216,12 @@ impl Simulation<'_> {
             turns.begin();
         }
         request.is_rival = turns.side_at(sent) == Some(Side::Rival) && turns.rival_differs;
-        if turns.side_at(sent) == Some(Side::Cairn) {
-            request.policy = Some("kv");
+        let is_cairn = turns.side_at(sent) == Some(Side::Cairn);
+        if is_cairn {
             request.spare.clone_from(&turns.spare_ranks);
+        }
+        if is_cairn || (turns.trial.schedule().is_standby() && sent < turns.start) {
+            request.policy = Some("kv");
             if !self.options.session_ids {
                 request.affinity.clear();
             }
@@ -242,14 +246,29 @@ impl Simulation<'_> {
         let now = self.world.now;
         if self.turns.as_ref().is_some_and(|turns| turns.side_at(now).is_some()) {
             let open = self.open_requests();
+            let decoding = self.decoding();
             // The scenario's first change stops an engine, and its second one brings it back.
             let is_one_down = self.options.scenario == Scenario::Restart && self.changes.len() == 1;
             if let Some(turns) = &mut self.turns {
                 turns
                     .trial
                     .observe_engines(turns.ms(now), self.options.engines - u32::from(is_one_down));
+                turns.trial.observe_decoding(turns.ms(now), Some(decoding));
                 turns.stop = turns.trial.check_floor(turns.ms(now), &open);
             }
+        }
+    }
+
+    fn decoding(&self) -> Decoding {
+        let decoders = self
+            .world
+            .engines
+            .iter()
+            .filter(|engine| engine.facts.role != Role::Prefill);
+        let models = decoders.map(|engine| &engine.model);
+        Decoding {
+            tokens: models.clone().map(|model| model.counters().generation_tokens).sum(),
+            running: models.map(|model| model.gauges().running as u64).sum(),
         }
     }
 
@@ -277,19 +296,26 @@ impl Simulation<'_> {
         let calls = self.world.open.iter().map(|id| &self.world.calls[*id]);
         let of_trial = calls.filter(|call| !call.is_copy && self.results[call.request.client].sent >= start);
         of_trial
-            .filter_map(|call| self.measured(call.request.client, call.first_token))
+            .filter_map(|call| self.measured(call.request.client, Some(call)))
             .collect()
     }
 
-    /// What a router would have measured of a row's request. `first_token` is that of an open one.
-    fn measured(&self, index: usize, first_token: Option<Micros>) -> Option<cairn_trial::Request> {
+    /// What a router would have measured of a row's request. `open` is its call, unless it has ended.
+    fn measured(&self, index: usize, open: Option<&Call>) -> Option<cairn_trial::Request> {
         let (turns, result, row) = (self.turns.as_ref()?, &self.results[index], &self.trace.rows[index]);
         let (sent, recorded, response) = (result.sent?, self.trace.recorded(row), result.response());
         let streamed = self.options.streamed && recorded.is_none_or(|recorded| recorded.stream);
-        let output_tokens = self.options.output_tokens(row).into();
+        let first_token = open.and_then(|call| call.first_token);
+        let output_tokens = match open {
+            Some(call) if streamed => call.generated.into(),
+            Some(_) => 0,
+            None => self.options.output_tokens(row).into(),
+        };
         let ttft_ms = response.map(|response| response.ttft_ms);
         let ttft_ms = ttft_ms.or(first_token.map(|first| millis(first.since(sent))));
-        let tpot_ms = response.and_then(|_| time_per_output_token(result.decode_ms(), output_tokens));
+        let decode_ms = response.map(|_| result.decode_ms());
+        let decode_ms = decode_ms.or(first_token.map(|first| millis(self.world.now.since(first))));
+        let tpot_ms = decode_ms.and_then(|ms| time_per_output_token(ms, output_tokens));
         Some(cairn_trial::Request {
             arrival_ms: turns.ms(sent),
             side: turns.side_at(sent).unwrap_or(Side::Rival),

@@ -16,7 +16,7 @@ use crate::fleet::other_routers::base_url;
 use crate::fleet::pool::Pool;
 use crate::operator::{Operator, demand, findings};
 use crate::pipeline::trials::lease::{Lease, Rival};
-use crate::trial::{Engine, Page, Poll};
+use crate::trial::{Decoding, Engine, Page, Poll};
 
 /// Limits of a poll's lists, which every request of the trial searches.
 const TURNS_MAX: usize = 64;
@@ -83,6 +83,7 @@ pub(crate) async fn serve(operator: &Operator, body: &mut Incoming) -> Result<St
         rescued: collected.rescued,
         unexplained: unexplained(operator, &pool),
         engines,
+        decoding: decoding(operator, &pool),
         needed_by_role: demand::of(operator, &pool.name).engines_by_role(),
         routers: (operator.cluster.view().state() == ViewState::Current).then_some(routers),
         changes: Some(findings::switch::changes(operator, &pool)),
@@ -155,6 +156,18 @@ fn engines(pool: &Pool) -> Vec<Engine> {
     let mut engines: Vec<Engine> = by_id.into_values().collect();
     engines.sort_by(|a, b| a.name.cmp(&b.name));
     engines
+}
+
+fn decoding(operator: &Operator, pool: &Pool) -> Option<Decoding> {
+    let serving = pool.workers.iter().filter(|worker| worker.takes_requests());
+    let mut decoders = serving.filter(|worker| worker.spec.role != Role::Prefill);
+    decoders.try_fold(Decoding::default(), |sum, worker| {
+        let report = operator.load_sync.readings.latest(worker.id)?;
+        Some(Decoding {
+            tokens: sum.tokens.saturating_add(report.generated_tokens?),
+            running: sum.running + u64::from(report.running),
+        })
+    })
 }
 
 fn unexplained(operator: &Operator, pool: &Pool) -> u64 {

@@ -4,6 +4,7 @@
 
 pub(crate) mod lease;
 pub(crate) mod participant;
+mod stream_meter;
 
 use std::collections::HashMap;
 use std::sync::Arc;

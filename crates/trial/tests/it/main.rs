@@ -3,6 +3,7 @@
 
 mod counting;
 mod floor;
+mod long_responses;
 mod schedule;
 mod standby;
 mod statistics;

@@ -12,17 +12,31 @@ pub(crate) struct Reading {
     pub reserved: u32,
 }
 
-/// The readings that haven't been taken yet.
+/// The recent readings.
 #[derive(Default)]
-pub(crate) struct Readings(Mutex<ByWorker<Reading>>);
+pub(crate) struct Readings {
+    /// The readings that haven't been taken yet.
+    new: Mutex<ByWorker<Reading>>,
+    /// The readings that were taken last.
+    taken: Mutex<ByWorker<Reading>>,
+}
 
 impl Readings {
     pub(super) fn note(&self, worker: WorkerId, report: LoadReport, load: &Load) {
         let reserved = load.own.requests.saturating_add(load.others.requests);
-        self.0.lock().insert(worker, Reading { report, reserved });
+        self.new.lock().insert(worker, Reading { report, reserved });
     }
 
     pub(crate) fn take(&self) -> ByWorker<Reading> {
-        std::mem::take(&mut self.0.lock())
+        let mut new = self.new.lock();
+        self.taken.lock().clone_from(&new);
+        std::mem::take(&mut new)
+    }
+
+    /// A worker's latest report, unless it has stopped reporting.
+    pub(crate) fn latest(&self, worker: WorkerId) -> Option<LoadReport> {
+        let new = self.new.lock().get(&worker).copied();
+        let reading = new.or_else(|| self.taken.lock().get(&worker).copied());
+        reading.map(|reading| reading.report)
     }
 }

@@ -161,6 +161,9 @@ impl TrackedResponse {
     pub(crate) fn chunk(&mut self, data: Bytes) -> Bytes {
         let data = self.reader.push(data);
         self.follow_stage();
+        if let Some(trial) = &mut self.journal.trial {
+            trial.streamed(self.reader.shown());
+        }
         data
     }
 

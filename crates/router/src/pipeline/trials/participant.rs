@@ -4,8 +4,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cairn_blocks::BlockKey;
+use cairn_routing::Shown;
 
 use super::lease::{Lease, Rival, ms};
+use super::stream_meter::StreamMeter;
 use crate::trial::{Outcome, Rejection, Request, Side};
 
 /// The policy of Cairn's side, whatever the pool uses outside of the trial.
@@ -16,6 +18,7 @@ const CAIRN_POLICY: &str = "kv";
 pub(crate) struct Participant {
     lease: Arc<Lease>,
     number: u64,
+    meter: StreamMeter,
     /// `None` before the first slice and after the last slice.
     pub side: Option<Side>,
 }
@@ -24,7 +27,12 @@ impl Participant {
     /// `request` has the fields that are known at arrival.
     pub(crate) fn new(lease: Arc<Lease>, received: Instant, request: Request) -> Self {
         let (number, side) = lease.open(received, request);
-        Self { lease, number, side }
+        Self {
+            lease,
+            number,
+            meter: StreamMeter::default(),
+            side,
+        }
     }
 
     /// The policy of the request's side; `None` for the other router, or without a side.
@@ -103,6 +111,14 @@ impl Participant {
             .update(self.number, |request| request.ttft_ms = Some(ms(after)));
     }
 
+    /// Records the output of a stream so far.
+    pub(crate) fn streamed(&mut self, shown: Shown) {
+        if let Some(progress) = self.meter.add(shown, Instant::now()) {
+            self.lease
+                .update(self.number, |request| request.progress = Some(progress));
+        }
+    }
+
     /// Records a complete response. `tokens` is the length of the longest choice.
     pub(crate) fn served(&self, tokens: Option<u32>) {
         self.lease.update(self.number, |request| {
@@ -113,6 +129,7 @@ impl Participant {
     pub(crate) fn end(self, outcome: Outcome, cached_tokens: Option<u64>) {
         self.lease.update(self.number, |request| {
             (request.outcome, request.cached_tokens) = (outcome, cached_tokens);
+            request.progress = None;
         });
         self.lease.close(self.number, Instant::now());
     }

@@ -144,6 +144,9 @@ impl PassedResponse {
             self.approve();
             self.find_worker(false);
         }
+        if let Some(trial) = &mut self.journal.trial {
+            trial.streamed(self.reader.shown());
+        }
         self.length = self.length.map(|left| left.saturating_sub(data.len() as u64));
         // The server doesn't poll a body again after the last byte of the announced length.
         if self.length == Some(0) {
