@@ -100,6 +100,20 @@ impl ActivityLog {
         }
     }
 
+    /// A copy in which nothing has happened during these times.
+    pub(crate) fn without(&self, times_ms: impl Iterator<Item = Range<u64>>) -> Self {
+        let mut log = self.clone();
+        for time_ms in times_ms {
+            for bin in &mut log.bins[self.indices(time_ms)] {
+                *bin = Activity {
+                    length_ms: bin.length_ms,
+                    ..Activity::default()
+                };
+            }
+        }
+        log
+    }
+
     /// Both ends are rounded down to whole bins.
     pub(crate) fn sum(&self, time_ms: Range<u64>) -> Activity {
         self.bins[self.indices(time_ms)].iter().copied().sum()

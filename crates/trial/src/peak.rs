@@ -25,15 +25,15 @@ impl PeakLoad {
         Self { window_ms, per_s }
     }
 
-    /// A sentence with both loads, if Cairn's is clearly below this one.
-    pub(crate) fn unmatched_by(&self, cairn: &Self, dispersion: [f64; 3]) -> Option<String> {
+    /// A sentence with both loads, if Cairn's is clearly below this one. `subject` names the time of this one.
+    pub(crate) fn unmatched_by(&self, subject: &str, cairn: &Self, dispersion: [f64; 3]) -> Option<String> {
         let unit = (0..WORK_UNITS.len()).find(|unit| {
             let (peak, cairn) = (self.per_s[*unit], cairn.per_s[*unit]);
             let variance = dispersion[*unit] * (peak + cairn) * 1e3 / self.window_ms as f64;
             cairn < SHARE_MIN * peak && peak - cairn > DEVIATIONS * variance.sqrt()
         })?;
         Some(format!(
-            "The trial had {} {} a second for {}, and Cairn was measured with at most {}.",
+            "{subject} had {} {} a second for {}, and Cairn was measured with at most {}.",
             rate(self.per_s[unit]),
             WORK_UNITS[unit],
             span(self.window_ms),

@@ -166,6 +166,16 @@ pub struct PairResult {
     pub sides: Sides<Summary>,
 }
 
+impl PairResult {
+    /// Cairn's count, then the rival's.
+    pub(crate) fn side_counts(&self) -> [Count; 2] {
+        [&self.sides.cairn, &self.sides.rival].map(|side| Count {
+            requests: side.requests,
+            met: side.met,
+        })
+    }
+}
+
 impl Pair {
     fn sum(&self, of: impl Fn(&Slice) -> u64) -> u64 {
         self.slices.iter().map(of).sum()
@@ -248,9 +258,7 @@ impl Report {
             (report.verdict, report.obstacle) = (Verdict::Undecided, Some(veto.obstacle));
         }
         report.longer_ms = report.longer_ms(estimate);
-        // A standby run must carry the trial's peak, so it settles that veto.
-        let is_promising = report.verdict.is_for_cairn() || report.obstacle == Some(Obstacle::UnseenLoad);
-        if is_promising && report.design.spare > 0 && !verdict::most_requests_miss(&report) {
+        if verdict::allows_standby(&report) {
             report.standby_reference = StandbyReference::new(&report, &trial.log);
         }
         report
@@ -300,6 +308,13 @@ impl Report {
             let end_ms = (2 * pair.number as u64 - u64::from(pair.first == side)) * self.schedule.slice_ms();
             end_ms - self.schedule.counted_ms()..end_ms
         })
+    }
+
+    /// The upper end of the 95 % interval of the rival's SLO attainment.
+    pub(crate) fn rival_at_best(&self) -> Option<f64> {
+        let counted = self.pairs.iter().filter(|pair| pair.counts);
+        let counts = Vec::from_iter(counted.map(|pair| [pair.side_counts()[1]]));
+        Some(Estimate::contrast(&counts, [1.0])?.interval().high)
     }
 
     fn longer_ms(&self, estimate: Option<Estimate>) -> Option<u64> {

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) const PAIRS_MAX: u64 = 1_000;
 const SLICE_MS_MIN: u64 = 100;
 /// A standby run drops time in whole pairs, so its pairs are short.
-const STANDBY_PAIR_MS: u64 = 10_000;
+pub(crate) const STANDBY_PAIR_MS: u64 = 10_000;
 
 /// An automatic slice leaves at least this many pairs. With fewer, Student's quantile widens the interval quickly.
 const PAIRS_WANTED_MIN: u64 = 8;

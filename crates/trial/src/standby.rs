@@ -11,11 +11,11 @@ use cairn_page::percent;
 use serde::{Deserialize, Serialize};
 
 use self::reference::StandbyReference;
-use crate::activity::Activity;
+use crate::activity::{Activity, ActivityLog};
 use crate::design::Design;
 use crate::peak::PeakLoad;
 use crate::report::{MONTH_HOURS, Report, Saving, TrialState};
-use crate::schedule::{InvalidSchedule, Schedule};
+use crate::schedule::{InvalidSchedule, STANDBY_PAIR_MS, Schedule};
 use crate::tally::{Summary, Tally};
 use crate::trial::Trial;
 use crate::verdict::{ATTAINMENT_MIN, Obstacle, Verdict};
@@ -152,9 +152,7 @@ impl StandbyState {
         let dropped_ms = dropped_reasons.len() as u64 * pair_ms;
         dropped_reasons.sort();
         dropped_reasons.dedup();
-        let stretches = run.log.windows(0..elapsed_ms, self.reference.mean.window_ms);
-        let busiest = stretches.max_by(|a, b| a.in_flight().total_cmp(&b.in_flight()));
-        let busiest = busiest.unwrap_or_default();
+        let busiest = self.busiest(&run.log, elapsed_ms);
         // An engine that was only there for a while, or has left by now, is no saving.
         let [usual, last] = [over, &over[over.len().saturating_sub(1)..]].map(|pairs| run.design_during(pairs).spare);
         let mut result = StandbyResult {
@@ -201,6 +199,13 @@ impl StandbyState {
         }
     }
 
+    /// The stretch of the trial's length that had the most requests in flight.
+    fn busiest(&self, log: &ActivityLog, elapsed_ms: u64) -> Activity {
+        let stretches = log.windows(0..elapsed_ms, self.reference.mean.window_ms);
+        let busiest = stretches.max_by(|a, b| a.in_flight().total_cmp(&b.in_flight()));
+        busiest.unwrap_or_default()
+    }
+
     /// The verdict or the obstacle with its reason, unless the run confirms the smaller fleet.
     fn objection(
         &self,
@@ -208,7 +213,7 @@ impl StandbyState {
         result: &StandbyResult,
         busiest: &Activity,
     ) -> Option<(Result<Verdict, Obstacle>, String)> {
-        let (elapsed, reference) = (span(result.elapsed_ms), &self.reference);
+        let elapsed = span(result.elapsed_ms);
         match &result.ending {
             TrialState::Stopped(stop) => {
                 let words = format!("The spare engines returned after {elapsed}. {stop}");
@@ -227,36 +232,85 @@ impl StandbyState {
         if let Some(words) = result.dead_end() {
             return Some((Err(Obstacle::NotAlone), words + "."));
         }
-        // A quiet night must not make up for the busy hours.
-        let shares = [busiest.count.share(), result.all.attainment].into_iter().flatten();
-        let least = ATTAINMENT_MIN.max(reference.attainment - self.trial.margin);
-        if let Some(share) = shares.reduce(f64::min).filter(|share| *share < least) {
-            let (share, least, time) = (percent(share), percent(least), span(reference.mean.window_ms));
-            let words =
-                format!("For {time} or more, Cairn's SLO attainment was {share}. It needs {least} to be as good.");
-            return Some((Ok(Verdict::Worse), words));
+        let alone = run.log.without(pair_times(run, true));
+        // Neither a quiet night nor the spare engines must make up for the busy hours.
+        let busiest_alone = self.busiest(&alone, result.elapsed_ms);
+        let shares = [
+            busiest.count.share(),
+            busiest_alone.count.share(),
+            result.all.attainment,
+        ];
+        let share = shares.into_iter().flatten().reduce(f64::min);
+        if let Some(objection) = share.and_then(|share| self.shortfall(share)) {
+            return Some(objection);
         }
-        let words = self.unseen_load(run)?;
-        let remedy = "Either these weren't the busiest hours, or Cairn's throughput is lower";
-        Some((Err(Obstacle::UnseenLoad), format!("{words} {remedy}.")))
+        let words = self.unseen_load(run, &alone).or_else(|| dropped_peak(run, &alone))?;
+        Some((Err(Obstacle::UnseenLoad), words))
     }
 
-    fn unseen_load(&self, run: &Trial) -> Option<String> {
-        let StandbyReference {
-            peak, mean, dispersion, ..
-        } = self.reference;
-        let (mut alone, mut from_ms) = (Vec::new(), 0);
-        for pairs in run.pairs.chunk_by(|a, b| a.excluded.is_some() == b.excluded.is_some()) {
-            let length_ms = pairs.len() as u64 * run.schedule.pair_ms();
-            if pairs[0].excluded.is_none() && length_ms >= peak.window_ms {
-                alone.extend(run.log.windows(from_ms..from_ms + length_ms, peak.window_ms));
-            }
-            from_ms += length_ms;
+    /// Compares Cairn's SLO attainment with the rival's. Unless the slices have shown that Cairn is as good, the rival gets the benefit
+    /// of the doubt.
+    fn shortfall(&self, share: f64) -> Option<(Result<Verdict, Obstacle>, String)> {
+        let trial = &self.trial;
+        let is_decided = matches!(trial.obstacle, None | Some(Obstacle::UnseenLoad));
+        let measured = self.reference.attainment;
+        let rival = if is_decided {
+            measured
+        } else {
+            trial.rival_at_best().unwrap_or(1.0)
+        };
+        let least = |rival: f64| ATTAINMENT_MIN.max(rival - trial.margin);
+        if share >= least(rival) {
+            return None;
         }
-        let own_mean = PeakLoad::of(mean.window_ms, run.log.windows(0..from_ms, mean.window_ms));
-        (mean.unmatched_by(&own_mean, dispersion))
-            .or_else(|| peak.unmatched_by(&PeakLoad::of(peak.window_ms, alone.into_iter()), dispersion))
+        let time = span(self.reference.mean.window_ms);
+        let words = format!(
+            "For {time} or more, Cairn's SLO attainment was {}. It needs {} to be as good.",
+            percent(share),
+            percent(least(rival))
+        );
+        if share < least(measured) {
+            return Some((Ok(Verdict::Worse), words));
+        }
+        let remedy = "That allows for the error of the rival's result, which a longer trial would reduce.";
+        Some((Err(Obstacle::WideInterval), format!("{words} {remedy}")))
     }
+
+    /// Finds a load of the trial that the run didn't reach.
+    fn unseen_load(&self, run: &Trial, alone: &ActivityLog) -> Option<String> {
+        let reference = &self.reference;
+        let loads = [(reference.mean, &run.log), (reference.peak, alone)];
+        let words = loads.into_iter().find_map(|(load, log)| {
+            let own = highest_load(run, log, load.window_ms);
+            load.unmatched_by("The trial", &own, reference.dispersion)
+        })?;
+        Some(words + " Either these weren't the busiest hours, or Cairn's throughput is lower.")
+    }
+}
+
+/// Finds a load that the run only had while the spare engines may have helped. It can be a short burst, or last for hours.
+fn dropped_peak(run: &Trial, alone: &ActivityLog) -> Option<String> {
+    let dropped = run.log.without(pair_times(run, false));
+    let dropped_ms = pair_times(run, true).count() as u64 * run.schedule.pair_ms();
+    let shortest_ms = STANDBY_PAIR_MS.min(run.schedule.pair_ms());
+    let lengths = std::iter::successors(Some(shortest_ms), |ms| Some(2 * ms));
+    let words = lengths.take_while(|ms| *ms <= dropped_ms).find_map(|ms| {
+        let own = highest_load(run, alone, ms);
+        highest_load(run, &dropped, ms).unmatched_by("The time that doesn't count", &own, run.log.dispersion())
+    })?;
+    Some(words + " Repeat the run, so that Cairn serves alone at the peak.")
+}
+
+fn highest_load(run: &Trial, log: &ActivityLog, window_ms: u64) -> PeakLoad {
+    PeakLoad::of(window_ms, log.windows(0..run.schedule.duration_ms(), window_ms))
+}
+
+/// The times of the pairs that were dropped, or of the others.
+fn pair_times(run: &Trial, is_dropped: bool) -> impl Iterator<Item = Range<u64>> {
+    let pair_ms = run.schedule.pair_ms();
+    let pairs = (0..).zip(&run.pairs);
+    let chosen = pairs.filter(move |(_, pair)| pair.excluded.is_some() == is_dropped);
+    chosen.map(move |(number, _)| number * pair_ms..(number + 1) * pair_ms)
 }
 
 fn periods(run: &Trial, elapsed_ms: u64) -> Vec<StandbyPeriod> {

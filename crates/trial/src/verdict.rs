@@ -1,5 +1,6 @@
 //! Turns an interval into a verdict.
 
+use cairn_numbers::median;
 use serde::{Deserialize, Serialize};
 
 use crate::estimate::Interval;
@@ -48,7 +49,7 @@ pub enum Obstacle {
     GrowingWaits,
     /// Cairn was behind in pairs that don't count.
     BadDroppedPairs,
-    /// Cairn wasn't measured at the trial's highest load.
+    /// Cairn wasn't measured at the highest load of the trial, or of the standby run.
     UnseenLoad,
     /// The spare engines may have served requests during much of a standby run.
     NotAlone,
@@ -103,6 +104,37 @@ pub(crate) fn decide(report: &Report) -> Result<Verdict, Obstacle> {
     }
 }
 
-pub(crate) fn most_requests_miss(report: &Report) -> bool {
+/// Whether a standby run may follow. It measures Cairn for longer, at the peak, and without the rival's backlog and caches. So it can
+/// settle what a switch or chance has left open, but not a sign of harm.
+pub(crate) fn allows_standby(report: &Report) -> bool {
+    let Some(difference) = report.difference else {
+        return false;
+    };
+    let can_settle = |obstacle| match obstacle {
+        Obstacle::UnseenLoad => true,
+        Obstacle::WideInterval => typical_difference(report).is_some_and(|lead| lead > -report.margin),
+        // Against a rival that is clearly worse, the backlog may be the rival's.
+        Obstacle::GrowingWaits => difference.low > 0.0,
+        Obstacle::Unfinished
+        | Obstacle::FewPairs
+        | Obstacle::CarryOver
+        | Obstacle::MostRequestsMiss
+        | Obstacle::NoSlo
+        | Obstacle::LessWork
+        | Obstacle::BadDroppedPairs
+        | Obstacle::NotAlone => false,
+    };
+    let is_promising = report.verdict.is_for_cairn() || report.obstacle.is_some_and(can_settle);
+    let has_harm = report.vetoes.iter().any(|veto| !can_settle(veto.obstacle));
+    is_promising && !has_harm && report.design.spare > 0 && !most_requests_miss(report)
+}
+
+/// The median of the pairs' differences. One bad slice, as after a switch that empties the caches, doesn't move it.
+fn typical_difference(report: &Report) -> Option<f64> {
+    let counted = report.pairs.iter().filter(|pair| pair.counts);
+    median(counted.filter_map(|pair| Some(pair.sides.cairn.attainment? - pair.sides.rival.attainment?)))
+}
+
+fn most_requests_miss(report: &Report) -> bool {
     (report.all.cairn.attainment).is_some_and(|share| share < ATTAINMENT_MIN)
 }

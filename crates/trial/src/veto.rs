@@ -53,10 +53,16 @@ pub(crate) fn find(report: &Report, log: &ActivityLog) -> Vec<Veto> {
 }
 
 /// Clients that wait for responses send less to a slower side, so its SLO attainment stays high (coordinated omission).
+///
+/// Such clients get fewer responses in a slice that happens to have long ones, but more tokens. So the geometric mean of both rates
+/// varies much less than either.
 fn less_work(report: &Report, log: &ActivityLog) -> Option<String> {
     let slices =
         [Side::Cairn, Side::Rival].map(|side| Vec::from_iter(report.counted_times(side).map(|time| log.sum(time))));
-    let served = |slice: &Activity| slice.per_s(slice.accepted[0]);
+    let served = |slice: &Activity| {
+        let [requests, _, tokens] = slice.accepted;
+        (slice.per_s(requests) * slice.per_s(tokens.max(requests))).sqrt()
+    };
     let pairs = slices[0].iter().zip(&slices[1]);
     let log_ratios = Vec::from_iter(pairs.map(|(cairn, rival)| (served(rival) / served(cairn)).ln()));
     let estimates = [TRIMMED, 0.0].map(|trimmed| Estimate::mean(log_ratios.iter().copied(), trimmed));
@@ -70,15 +76,16 @@ fn less_work(report: &Report, log: &ActivityLog) -> Option<String> {
     let loss = clear
         .map(|ratio| 1.0 - (-ratio.value).exp())
         .find(|loss| *loss > allowed)?;
-    let [cairn, rival] = slices.map(|slices| slices.into_iter().sum::<Activity>().response_ms());
+    let totals = slices.map(|slices| slices.into_iter().sum::<Activity>());
+    // Little's law gives the time that each side takes for the same work.
+    let [cairn, rival] = totals.map(|total| total.in_flight() / served(&total));
     // If Cairn responds as fast as the rival, it had fewer requests by chance.
     (cairn > (1.0 + allowed) * rival).then(|| {
         format!(
-            "Cairn served {} fewer requests in a typical pair. Its responses took {} against {}, so clients that wait for them get \
-             less throughput.",
+            "Cairn served {} fewer requests and tokens in a typical pair. Its responses took {} longer, so clients that wait for \
+             them get less throughput.",
             percent(loss),
-            milliseconds(cairn),
-            milliseconds(rival)
+            percent(cairn / rival - 1.0)
         )
     })
 }
@@ -124,17 +131,14 @@ fn bad_dropped_pairs(report: &Report) -> Option<String> {
         let shares = pair.sides.cairn.attainment.zip(pair.sides.rival.attainment);
         !pair.counts && shares.is_some_and(|(cairn, rival)| cairn < rival - report.margin)
     };
-    let counts = |pair: &PairResult| {
-        [&pair.sides.cairn, &pair.sides.rival].map(|side| Count {
-            requests: side.requests,
-            met: side.met,
-        })
-    };
     let pairs = report.pairs.iter().filter(|pair| pair.counts || is_bad(pair));
-    let interval = Estimate::difference(&Vec::from_iter(pairs.map(counts)))?.interval();
+    let interval = Estimate::difference(&Vec::from_iter(pairs.map(PairResult::side_counts)))?.interval();
     let share = |side: usize| {
         let bad = report.pairs.iter().filter(is_bad);
-        bad.map(|pair| counts(pair)[side]).sum::<Count>().share().map(percent)
+        bad.map(|pair| pair.side_counts()[side])
+            .sum::<Count>()
+            .share()
+            .map(percent)
     };
     let (cairn, rival) = (share(0)?, share(1)?);
     (!Verdict::of(interval, report.margin).is_for_cairn()).then(|| {
@@ -151,7 +155,7 @@ fn unseen_load(report: &Report, log: &ActivityLog) -> Option<String> {
         let ms = report.schedule.counted_ms() / parts;
         let of_cairn = report.counted_times(Side::Cairn).flat_map(|time| log.windows(time, ms));
         let peak = PeakLoad::of(ms, log.windows(0..report.elapsed_ms, ms));
-        peak.unmatched_by(&PeakLoad::of(ms, of_cairn), log.dispersion())
+        peak.unmatched_by("The trial", &PeakLoad::of(ms, of_cairn), log.dispersion())
     })?;
     Some(format!("Cairn's side never had the peak load. {words}"))
 }

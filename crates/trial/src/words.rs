@@ -205,6 +205,10 @@ impl Report {
     pub(crate) fn next_step_words(&self) -> Option<String> {
         let words = match &self.standby_reference {
             _ if self.standby.is_some() || self.design.spare == 0 => return None,
+            Some(_) if self.obstacle.is_some() => {
+                "Keep all engines for now. A standby run can settle this: let Cairn serve alone through your busiest hours, with \
+                 `cairn trial --standby` and this trial's JSON report."
+            }
             Some(_) => {
                 "Keep all engines for now: slices can't show that fewer hold for a day. Next, let Cairn serve alone through your busiest \
                  hours, with `cairn trial --standby` and this trial's JSON report."

@@ -12,7 +12,7 @@ fn verdict_follows_the_interval_and_claims_no_saving() {
         (98, 99, Verdict::AsGood, None, true),
         (85, 95, Verdict::Worse, None, false),
         (10, 95, Verdict::Worse, None, false),
-        (59, 60, Verdict::Undecided, Some(Obstacle::WideInterval), false),
+        (59, 60, Verdict::Undecided, Some(Obstacle::WideInterval), true),
         (0, 0, Verdict::Undecided, Some(Obstacle::MostRequestsMiss), false),
         (30, 10, Verdict::Better, None, false),
     ] {

@@ -1,6 +1,8 @@
 //! Evidence that overrules a good interval, changes of the fleet, and trials that can't reach a verdict.
 
-use cairn_trial::{Obstacle, Report, Side, Trial, TrialState, Verdict};
+use cairn_trial::{Obstacle, Report, Request, Schedule, Side, Trial, TrialState, Verdict};
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
 
 use crate::support::{SLICE_MS, complete, design, request, side_at, steady, trial, waiting};
 
@@ -28,6 +30,56 @@ fn less_work_vetoes_only_if_cairn_is_slower() {
         [with((108, 500)).verdict, with((100, 1_500)).verdict],
         [Verdict::AsGood; 2]
     );
+}
+
+/// A stream whose length is random, with a mean of 500 tokens.
+fn of_random_length(trial: &Trial, at: u64, random: &mut SmallRng) -> Request {
+    let tokens = 1.0 - 500.0 * (1.0 - random.random::<f64>()).ln();
+    let tpot_ms = if side_at(trial, at) == Side::Cairn { 22.0 } else { 20.0 };
+    Request {
+        tpot_ms: Some(tpot_ms),
+        end_to_end_ms: 100.0 + tokens * tpot_ms,
+        output_tokens: tokens as u64,
+        ..waiting(trial, at, 100)
+    }
+}
+
+#[test]
+fn less_work_shows_through_random_response_lengths() {
+    let vetoes = |is_closed: bool| {
+        let is_vetoed = |seed: &u64| {
+            let mut random = SmallRng::seed_from_u64(*seed);
+            let mut trial = Trial::new(design(), Schedule::new(*seed, 150_000, 2_400_000).unwrap());
+            for _client in 0..10 {
+                let mut at = 0;
+                while at < 2_400_000 {
+                    let one = of_random_length(&trial, at, &mut random);
+                    let unrelated_ms = -13_000.0 * (1.0 - random.random::<f64>()).ln();
+                    at += if is_closed {
+                        one.end_to_end_ms + 3_000.0
+                    } else {
+                        unrelated_ms
+                    } as u64;
+                    trial.observe(one);
+                }
+            }
+            complete(&trial).obstacle == Some(Obstacle::LessWork)
+        };
+        (0..40).filter(is_vetoed).count()
+    };
+    // Clients that wait get 7 % less from Cairn.
+    let [closed, open] = [true, false].map(vetoes);
+    assert!(closed >= 36 && open <= 4, "{closed} {open}");
+}
+
+#[test]
+fn growing_waits_allow_a_standby_run_after_a_clear_lead() {
+    let report = in_time(|side, at| match side {
+        Side::Cairn => (100, at % SLICE_MS / 10),
+        Side::Rival => (100, if at % 1_000 == 0 { 11_000 } else { 500 }),
+    });
+    assert_eq!(report.obstacle, Some(Obstacle::GrowingWaits));
+    assert!(report.standby_reference.is_some());
 }
 
 #[test]
