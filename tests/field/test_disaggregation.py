@@ -1,10 +1,14 @@
 """Prefill and decode on separate engines."""
 
-from client import get
+import json
+import threading
+
+import pytest
+from client import connect, get
 from mock_engine import MockEngine, Reply, Request, answer_after, sglang, vllm_metrics
 from predictions import tokens
 from testbed import Router, Testbed
-from testkit import wait_until
+from testkit import HANG_SECONDS, wait_until
 
 RANKS = 4
 
@@ -105,3 +109,35 @@ def test_rejected_decode_frees_the_blocks_of_its_prefill(bed: Testbed) -> None:
         return bool(rank["held"] == 0)
 
     bed.eventually("the blocks are free", 10, is_free, pause=0.2)
+
+
+@pytest.mark.parametrize("slow_path", ["/query", "/v1/completions"])
+def test_blocks_are_freed_after_the_client_has_left(today: Testbed, slow_path: str) -> None:
+    """The client leaves while the router queries Mooncake's bootstrap server, or before the decode engine rejects the request."""
+    arrived, has_left = threading.Event(), threading.Event()
+    replies = {"/query": Reply(200, {"0": {"engine_id": "p"}}), "/v1/completions": Reply(400, {"error": {"message": "1 validation error"}})}
+
+    def reply(request: Request) -> Reply:
+        if request.path == slow_path:
+            arrived.set()
+            has_left.wait(HANG_SECONDS)
+        return replies[request.path]
+
+    prefill, bootstrap = MockEngine("m"), MockEngine("m", routes={"/query": reply})
+    decode = MockEngine("m", routes={"/v1/completions": reply, "/metrics": vllm_metrics(running=60, waiting=20)})
+    sections = [{"role": "prefill", "bootstrap": bootstrap.url.removeprefix("http://")}, {"role": "decode"}]
+    router = today.cluster([prefill, decode], [{**section, "events": "off"} for section in sections])
+    body = {"model": "m", "prompt": tokens(1, 4_000), "max_tokens": 5}
+    wait_until("requests are split", lambda: router.explain(body)["decode"] is not None)
+    connection = connect(router.url)
+    connection.request("POST", "/v1/completions", json.dumps(body), {"content-type": "application/json"})
+    assert arrived.wait(HANG_SECONDS)
+    connection.close()
+    wait_until("the router has ended the request", lambda: router.status()["reservations"] == 0)
+    has_left.set()
+
+    def released() -> list[str]:
+        bodies = [request.json() for request in decode.completions()]
+        return [each["kv_transfer_params"]["transfer_id"] for each in bodies if each["model"] != "m"]
+
+    assert wait_until("the release", released) == [prefill.completions()[0].json()["kv_transfer_params"]["transfer_id"]]

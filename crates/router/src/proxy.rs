@@ -146,6 +146,7 @@ impl Proxy {
                 continuation: None,
                 alias,
             };
+            relay.tracked.set_decode_span(outcome.decode_span);
             if let Some(standby) = standby {
                 relay
                     .tracked
@@ -349,7 +350,11 @@ impl Proxy {
             }
             let worker = ready!(watch.poll(cx, &chosen.reservation, Shown::default(), movable));
             let sent = Err(UpstreamError::Stalled);
-            Poll::Ready(Ok(Outcome { worker, sent }))
+            Poll::Ready(Ok(Outcome {
+                worker,
+                sent,
+                decode_span: None,
+            }))
         })
         .await
     }

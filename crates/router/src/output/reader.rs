@@ -283,6 +283,12 @@ impl ResponseReader {
         }
     }
 
+    /// The length of the prompt that the engine reports, cached or not.
+    pub(crate) fn input_tokens(&self) -> Option<u64> {
+        let tokens = self.usage().map(|usage| usage.whole_prompt());
+        tokens.filter(|tokens| *tokens > 0)
+    }
+
     /// The input tokens of a pooling request, such as an embedding or a rerank; `None` for other requests, and without
     /// a usage. Routers don't tokenize such inputs.
     pub(crate) fn pooled_tokens(&self) -> Option<u32> {

@@ -1,6 +1,8 @@
 //! Tracks a request from arrival to the end of the response: trace, access log, metrics, and what routing learns.
 
 pub(crate) mod cache_feedback;
+mod cache_tier;
+pub(crate) mod decode_span;
 pub(crate) mod journal;
 pub(crate) mod recordings;
 pub(crate) mod response;

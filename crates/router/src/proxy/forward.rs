@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cairn_index::WorkerId;
 use cairn_routing::{AttemptResult, ExchangeEnd, Failure};
+use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Body;
@@ -16,6 +17,7 @@ use crate::headers::{forwarded, strip_response};
 use crate::output::reader::{Expected, ResponseReader};
 use crate::output::sse::{Pieces, Stage, TOKEN_FOLLOWS_WITHIN};
 use crate::pipeline::choose::reservation::Reservation;
+use crate::pipeline::track::decode_span::DecodeSpan;
 use crate::proxy::read_body::ReadError;
 use crate::proxy::upload::Upload;
 use crate::upstream::{EngineBody, FrameFilter, RequestBody, Upstream, UpstreamError, error_chain};
@@ -36,6 +38,8 @@ pub(crate) struct Outcome {
     pub worker: WorkerId,
     /// The engine's response, or the error.
     pub sent: Sent,
+    /// `None` unless `worker` has the decode half of a disaggregated request.
+    pub decode_span: Option<Box<DecodeSpan>>,
 }
 
 /// The outcome of a request to `worker`.
@@ -43,6 +47,7 @@ pub(crate) fn outcome(worker: &Worker, sent: Sent) -> Outcome {
     Outcome {
         worker: worker.id,
         sent,
+        decode_span: None,
     }
 }
 
@@ -122,6 +127,35 @@ impl StartedResponse {
         Ok(all.into())
     }
 
+    /// A response of which only the head has arrived.
+    fn new(response: Response<EngineBody>, to: Recipient<'_>, filter: Option<FrameFilter>) -> Self {
+        let (mut head, mut rest) = response.into_parts();
+        rest.filter = filter;
+        let mut reader = ResponseReader::new(to.expected, head.status, &head.headers);
+        if reader.has_events() {
+            reader.recorder = to.records.then(Box::default);
+            head.headers.remove(header::CONTENT_LENGTH);
+        }
+        Self {
+            length: rest.size_hint().exact().filter(|_| !reader.has_events()),
+            head,
+            reader,
+            first: Bytes::new(),
+            rest: Some(rest),
+        }
+    }
+
+    /// Waits for the first bytes of a response from [`begin`].
+    pub(crate) async fn open(
+        &mut self,
+        expected: Expected,
+        reservation: Option<&Reservation>,
+    ) -> Result<(), UpstreamError> {
+        self.read_opening(reservation).await?;
+        self.take_error_as_status(expected);
+        Ok(())
+    }
+
     /// Reads the first bytes. Holds a stream back until the first output, so that the request can still be retried.
     async fn read_opening(&mut self, reservation: Option<&Reservation>) -> Result<(), UpstreamError> {
         let (mut held, mut deadline, mut rounds) = (Pieces::default(), None, 1);
@@ -185,18 +219,30 @@ impl StartedResponse {
 /// Sends a request and waits for the first bytes of the response body. Dropping the future cancels the request at the engine.
 pub(crate) async fn send(upstream: &Upstream, mut request: EngineRequest, to: Recipient<'_>) -> Sent {
     let body = RequestBody::Whole(Full::new(std::mem::take(&mut request.body)));
-    exchange(upstream, request, to, body, None).await
+    exchange(upstream, request, to, body).await
 }
 
-/// Like [`send`], but the response passes through `filter`.
-pub(crate) async fn send_filtered(
+/// Like [`send`], but ends with the response's head: [`StartedResponse::open`] must follow. The body passes through
+/// `filter`. The future borrows nothing, so it can outlive the client's request.
+pub(crate) fn begin(
     upstream: &Upstream,
     mut request: EngineRequest,
     to: Recipient<'_>,
     filter: FrameFilter,
-) -> Sent {
-    let body = RequestBody::Whole(Full::new(std::mem::take(&mut request.body)));
-    exchange(upstream, request, to, body, Some(filter)).await
+) -> BoxFuture<'static, Sent> {
+    let upstream = upstream.clone();
+    let headers = to.headers.clone();
+    let Recipient { expected, records, .. } = to;
+    Box::pin(async move {
+        let body = RequestBody::Whole(Full::new(std::mem::take(&mut request.body)));
+        let response = send_head(&upstream, request, &headers, body).await?;
+        let to = Recipient {
+            expected,
+            records,
+            ..Recipient::router(&headers)
+        };
+        Ok(StartedResponse::new(response, to, Some(filter)))
+    })
 }
 
 /// Like [`send`], with `upload` as the body instead of the request's own. The outer error is the client's.
@@ -207,7 +253,7 @@ pub(crate) async fn send_upload(
     upload: &mut Upload<'_>,
 ) -> Result<Sent, ReadError> {
     let (body, feed) = upload.body();
-    let sending = exchange(upstream, request, to, RequestBody::Upload(body), None);
+    let sending = exchange(upstream, request, to, RequestBody::Upload(body));
     upload.pass_on(feed, sending).await
 }
 
@@ -231,29 +277,9 @@ pub(super) async fn send_head(
     Ok(response)
 }
 
-async fn exchange(
-    upstream: &Upstream,
-    from: EngineRequest,
-    to: Recipient<'_>,
-    body: RequestBody,
-    filter: Option<FrameFilter>,
-) -> Sent {
-    let (mut head, mut rest) = send_head(upstream, from, to.headers, body).await?.into_parts();
-    rest.filter = filter;
-    let mut reader = ResponseReader::new(to.expected, head.status, &head.headers);
-    if reader.has_events() {
-        reader.recorder = to.records.then(Box::default);
-        head.headers.remove(header::CONTENT_LENGTH);
-    }
-    let mut response = StartedResponse {
-        length: rest.size_hint().exact().filter(|_| !reader.has_events()),
-        head,
-        reader,
-        first: Bytes::new(),
-        rest: Some(rest),
-    };
-    response.read_opening(to.reservation).await?;
-    response.take_error_as_status(to.expected);
+async fn exchange(upstream: &Upstream, from: EngineRequest, to: Recipient<'_>, body: RequestBody) -> Sent {
+    let mut response = StartedResponse::new(send_head(upstream, from, to.headers, body).await?, to, None);
+    response.open(to.expected, to.reservation).await?;
     Ok(response)
 }
 

@@ -2,8 +2,10 @@
 //! generates the output.
 //!
 //! How the blocks get from one engine to the other depends on the engine type: see [`vllm`] and [`sglang`]. Both
-//! engines' requests belong to one future, so a client that disconnects or an engine that fails ends both.
+//! engines' requests belong to one future, so a client that disconnects or an engine that fails ends both. On vLLM,
+//! [`hand_over`] delays that until the decode engine can free the prefill's blocks.
 
+mod hand_over;
 mod mooncake;
 mod protocol;
 mod redaction;

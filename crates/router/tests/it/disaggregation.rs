@@ -399,3 +399,32 @@ async fn blocks_of_a_rejected_decode_request_are_released() {
         engine.stop().await;
     }
 }
+
+#[tokio::test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
+async fn decode_request_outlives_a_client_that_leaves_before_output() {
+    let leave = async |mode: Mode, stream: bool| {
+        let cluster = pool(1, 1, |_, _| ()).await;
+        let router = cluster.router().await;
+        let decode = &cluster.engines[1];
+        decode.set(mode.clone());
+        let client = tokio::spawn(send(router.addr, post("/v1/completions", long_body(stream))));
+        eventually("the decode request", async || decode.running() == 1).await;
+        let arrived = std::time::Instant::now();
+        client.abort();
+        nothing_is_reserved(&router).await;
+        eventually("its cancellation", async || decode.running() == 0).await;
+        // The engine's scheduler may not have the request yet, and couldn't free the prefill's blocks.
+        assert!(arrived.elapsed().as_secs() >= 2, "{mode:?}, stream: {stream}");
+        assert_eq!(
+            decode.seen().len(),
+            1,
+            "a release could free blocks that are being read"
+        );
+    };
+    tokio::join!(
+        leave(Mode::Hang, false),
+        leave(Mode::Hang, true),
+        leave(Mode::Hold { after: 0 }, true)
+    );
+}

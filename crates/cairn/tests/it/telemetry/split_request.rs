@@ -61,8 +61,8 @@ fn jaeger_returns_one_trace_for_a_split_request_with_a_retry_needs_jaeger() {
         let count = |name: &str| spans.iter().filter(|span| span.name == name).count();
         let mut calls = spans.iter().filter(|span| span.name == "engine.request");
         let have_parents = calls.all(|call| spans.iter().any(|span| span.id == call.parent));
-        let of_router = ["router.request", "prefill", "decode", "transfer"].map(count);
-        let complete = of_router == [1, 2, 1, 1] && count("engine.request") >= 2 && have_parents;
+        let of_router = ["router.request", "prefill", "decode"].map(count);
+        let complete = of_router == [1, 2, 1] && count("engine.request") >= 2 && have_parents;
         complete.then_some(spans)
     });
     let named = |name: &str| -> Vec<&Span> { spans.iter().filter(|span| span.name == name).collect() };
@@ -80,12 +80,11 @@ fn jaeger_returns_one_trace_for_a_split_request_with_a_retry_needs_jaeger() {
     for span in prefills.iter().chain(&named("decode")) {
         assert_eq!((&span.parent, kind(span).as_str()), (&root.id, "client"), "{span:?}");
     }
-    assert_eq!(named("transfer")[0].parent, named("decode")[0].id);
     let calls: HashMap<&str, &Span> = spans.iter().map(|span| (span.id.as_str(), span)).collect();
     for span in named("engine.request") {
         let caller = calls[span.parent.as_str()];
         assert!(
-            ["prefill", "decode", "transfer"].contains(&caller.name.as_str()),
+            ["prefill", "decode"].contains(&caller.name.as_str()),
             "{span:?} below {caller:?}"
         );
         assert_eq!((span.service.as_str(), kind(span).as_str()), ("cairn-engine", "server"));

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use cairn_routing::{Choice, Reason};
+use cairn_routing::{Choice, Reason, Reuse};
 use cairn_telemetry::{ACCESS_LOG, KeyValue, NOTABLE, TraceContext, propagation};
 use chrono::{DateTime, SecondsFormat, Utc};
 use http::uri::Authority;
@@ -14,6 +14,7 @@ use crate::body::{Endpoint, ScannedBody};
 use crate::metrics::savings::Account;
 use crate::metrics::targets::Outcome as TargetOutcome;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
+use crate::pipeline::track::cache_tier;
 use crate::pipeline::track::recordings::Followed;
 use crate::pipeline::track::slow_requests::SlowRequests;
 use crate::pipeline::track::targets::TargetedRequest;
@@ -62,7 +63,7 @@ struct Entries {
     account: Option<Arc<Account>>,
     prompt_tokens: Option<u32>,
     worker: Option<String>,
-    predicted: u32,
+    predicted: Reuse,
     queue_us: u64,
     waited: Option<(Duration, &'static str)>,
     overflowed: bool,
@@ -96,6 +97,8 @@ pub(crate) struct RequestSummary {
     pub error: Option<&'static str>,
     /// Whether the router or an engine is at fault.
     pub failed: bool,
+    /// Prompt length in tokens, as reported by the engine.
+    pub input_tokens: Option<u64>,
     /// Output length in tokens, as reported by the engine.
     pub output_tokens: Option<u64>,
     /// Output length in tokens, estimated from the stream; 0 if the stream showed no output.
@@ -147,7 +150,7 @@ impl Journal {
             account: None,
             prompt_tokens: None,
             worker: None,
-            predicted: 0,
+            predicted: Reuse::default(),
             queue_us: 0,
             waited: None,
             overflowed: false,
@@ -225,7 +228,7 @@ impl Journal {
         self.timeliness.chosen();
         if let Some(entries) = &mut self.entries {
             entries.worker = Some(name());
-            entries.predicted = choice.predicted.tokens();
+            entries.predicted = choice.predicted;
             entries.queue_us = choice.terms.queue_us;
             entries.overflowed |= matches!(choice.reason, Reason::Overflow | Reason::LastResort);
         }
@@ -234,7 +237,8 @@ impl Journal {
     /// A gateway has overridden the choice of worker. `name` returns the name of the worker that was used.
     pub(crate) fn served_by(&mut self, name: impl FnOnce() -> String) {
         if let Some(entries) = &mut self.entries {
-            (entries.worker, entries.predicted) = (Some(name()), 0);
+            entries.worker = Some(name());
+            entries.predicted = Reuse::default();
         }
     }
 
@@ -385,6 +389,12 @@ fn integer(value: u64) -> i64 {
 }
 
 impl Entries {
+    /// The greatest difference between predicted and reported cached tokens of a right prediction.
+    fn tolerated_error(&self) -> u64 {
+        let share = MISPREDICTED_SHARE * f64::from(self.prompt_tokens.unwrap_or(0));
+        (share.ceil() as u64).max(MISPREDICTED_TOKENS) - 1
+    }
+
     /// Why the trace is exported in any case.
     fn notable(
         &self,
@@ -400,9 +410,8 @@ impl Entries {
         let error = ended
             .cached_tokens
             .filter(|_| ended.comparable)
-            .map(|cached| cached.abs_diff(u64::from(self.predicted)));
-        let tolerated = MISPREDICTED_SHARE * f64::from(self.prompt_tokens.unwrap_or(0));
-        let is_mispredicted = error.is_some_and(|error| error >= MISPREDICTED_TOKENS && error as f64 >= tolerated);
+            .map(|cached| cached.abs_diff(u64::from(self.predicted.tokens())));
+        let is_mispredicted = error.is_some_and(|error| error > self.tolerated_error());
         let was_refused = ended.status == 429 || self.retries.contains(&"back_pressure");
         let has_missed_target = outcome.is_some_and(|outcome| outcome != TargetOutcome::InTime);
         let reasons = [
@@ -446,7 +455,7 @@ impl Entries {
             ),
             number(
                 "cairn.predicted_cached_tokens",
-                self.worker.is_some().then_some(self.predicted.into()),
+                self.worker.is_some().then_some(self.predicted.tokens().into()),
             ),
             (self.worker.is_some()).then(|| KeyValue::new("cairn.queue_ms", self.queue_us as f64 / 1_000.0)),
             self.waited
@@ -469,13 +478,14 @@ impl Entries {
             label("gen_ai.operation.name", self.endpoint.and_then(operation)),
             label("gen_ai.provider.name", self.engine_type),
             text("gen_ai.request.model", model),
-            number("gen_ai.usage.input_tokens", prompt_tokens),
+            number("gen_ai.usage.input_tokens", ended.input_tokens),
             number("gen_ai.usage.output_tokens", ended.output_tokens),
             number("gen_ai.usage.cache_read.input_tokens", ended.cached_tokens),
             self.first_token
                 .map(|time| KeyValue::new("gen_ai.response.time_to_first_chunk", time.as_secs_f64())),
         ];
-        all.into_iter().flatten().collect()
+        let tiers = cache_tier::attributes(self.predicted, ended.cached_tokens, self.tolerated_error());
+        all.into_iter().flatten().chain(tiers).collect()
     }
 
     /// Writes the access log line. `cairn replay` reads the line's times and token counts.
@@ -499,7 +509,7 @@ impl Entries {
             code = ended.error,
             prompt_tokens = self.prompt_tokens,
             output_tokens = ended.output_tokens,
-            predicted_cached_tokens = self.worker.is_some().then_some(self.predicted),
+            predicted_cached_tokens = self.worker.is_some().then_some(self.predicted.tokens()),
             cached_tokens = ended.cached_tokens,
             first_token_ms = self.first_token.map(rounded_ms),
             duration_ms = rounded_ms(duration),

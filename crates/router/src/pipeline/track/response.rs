@@ -10,6 +10,7 @@ use cairn_routing::{AttemptResult, ExchangeEnd, Failure, KeySource};
 use http::HeaderMap;
 
 use super::cache_feedback::CacheFeedback;
+use super::decode_span::DecodeSpan;
 use super::journal::{Journal, RequestSummary};
 use super::watch::Watch;
 use super::{Exchange, Tracker, add_debug_headers};
@@ -68,8 +69,10 @@ pub(crate) struct TrackedResponse {
     comparable: bool,
     /// If not set, the engine's number of cached tokens says nothing about the cache.
     uses_cache: bool,
-    /// Whether a decode engine's cache writes show a failed transfer, as in vLLM.
-    shows_recompute: bool,
+    /// The type of the pool's prefill engines, which decides what a decode engine's usage means.
+    prefill_type: Option<EngineType>,
+    /// `None` unless a decode engine is sending the response.
+    decode_span: Option<Box<DecodeSpan>>,
     prompt_tokens: u32,
     block_tokens: u32,
     check: Option<Check>,
@@ -125,7 +128,8 @@ impl TrackedResponse {
             feedback: addressed.map(|worker| CacheFeedback::new(routing, &chosen.choice, worker)),
             comparable: routing.key_source == KeySource::Exact && addressed.is_some(),
             uses_cache: parsed.uses_cache,
-            shows_recompute: routing.pool.prefill_type == Some(EngineType::Vllm),
+            prefill_type: routing.pool.prefill_type,
+            decode_span: None,
             prompt_tokens: routing.prompt_tokens,
             block_tokens: routing.pool.block_size.tokens(),
             check: routing.check.clone(),
@@ -195,7 +199,7 @@ impl TrackedResponse {
     /// The engine's body has ended. Returns the last bytes for the client. Records the outcome and releases what the request
     /// holds; only the first call counts.
     pub(crate) fn end(&mut self, end: ExchangeEnd) -> Bytes {
-        let last = self.reader.end(end);
+        let last = self.close(end);
         if let Some(reservation) = self.reservation.take() {
             self.record(&reservation);
         }
@@ -207,12 +211,20 @@ impl TrackedResponse {
         self.interruption = Some(interruption);
     }
 
+    /// Lets the span of a disaggregated request last until the end of the decode engine's response.
+    pub(crate) fn set_decode_span(&mut self, span: Option<Box<DecodeSpan>>) {
+        self.decode_span = span;
+    }
+
     pub(crate) fn recorder(&mut self) -> Option<&mut Recorder> {
         self.reader.recorder.as_deref_mut()
     }
 
     /// Like [`TrackedResponse::end`], but records nothing yet, because another engine may continue.
     pub(crate) fn close(&mut self, end: ExchangeEnd) -> Bytes {
+        if let Some((span, at)) = self.decode_span.take().zip(self.reader.first_token()) {
+            span.first_token(at);
+        }
         self.reader.end(end)
     }
 
@@ -350,6 +362,13 @@ impl TrackedResponse {
         } else if self.first_token.is_none() && shown.events > 0 {
             self.journal.timeliness.left_after_unseen_token();
         }
+        // The prompt of a continued stream ends with the carried tokens.
+        let without_carried = |tokens: u64| tokens.saturating_sub(self.carried.unwrap_or(0).into());
+        // SGLang's decode engines report the prefill engine's hit.
+        let reported = match self.prefill_type {
+            Some(EngineType::Sglang) if self.uses_cache => cached.or(usage.and_then(|usage| usage.cached())),
+            Some(EngineType::Sglang | EngineType::Vllm) | None => cached,
+        };
         self.journal.end(RequestSummary {
             status: observed
                 .error
@@ -357,9 +376,10 @@ impl TrackedResponse {
                 .unwrap_or(status.as_u16()),
             error: (reason != "done").then_some(reason),
             failed: has_failed,
+            input_tokens: self.reader.input_tokens().map(without_carried),
             output_tokens: observed.output_tokens.map(with_carried),
             estimated_tokens: length.map_or(0, |length| with_carried(length.total)),
-            cached_tokens: cached,
+            cached_tokens: reported,
             pooled_tokens,
             comparable: self.comparable,
             prefilled: reservation.prefilled(),
@@ -379,7 +399,10 @@ impl TrackedResponse {
                 feedback.send(view, load_sync, worker, predicted, cached);
             }
         }
-        if let Some(tokens) = usage.and_then(|usage| usage.written()).filter(|_| self.shows_recompute) {
+        // The cache writes of vLLM's decode engines show a failed transfer.
+        if self.prefill_type == Some(EngineType::Vllm)
+            && let Some(tokens) = usage.and_then(|usage| usage.written())
+        {
             reservation.prompt_computed(tokens);
         }
         let speeds = reservation.finish(ending, self.worker.filter(|_| !self.is_of_sidecar));

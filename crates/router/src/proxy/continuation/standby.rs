@@ -225,7 +225,7 @@ impl Standby {
                     .wait_for_outcome(sending, &mut watch, &request, &chosen, Some(&attempts))
                     .await
             };
-            let Outcome { worker, sent } = outcome.map_err(|_| Interruption::NoEngine)?;
+            let Outcome { worker, sent, .. } = outcome.map_err(|_| Interruption::NoEngine)?;
             match (ending_of(&sent), sent) {
                 (Some(AttemptResult::Failed(failure)), _) => {
                     proxy.chooser.failed(&chosen, worker, failure, &mut attempts);

@@ -237,6 +237,7 @@ impl PassedResponse {
                 .unwrap_or(status.as_u16()),
             error: (reason != "done").then_some(reason),
             failed: has_failed,
+            input_tokens: self.reader.input_tokens(),
             output_tokens: observed.output_tokens.map(u64::from),
             estimated_tokens: u64::from(streamed) * u64::from(self.sequences),
             cached_tokens,

@@ -24,21 +24,21 @@ use crate::upstream::{Origin, Upstream};
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The transfer of one request.
-pub(super) struct Transfer<'a> {
-    prefill: &'a Worker,
+pub(super) struct Transfer {
+    prefill: Worker,
     /// Host and port of the bootstrap server.
-    address: &'a str,
+    address: String,
     /// `None` while that server fails. With an id, the engine would keep blocks for minutes that nobody can fetch.
     id: Option<String>,
 }
 
-impl<'a> Transfer<'a> {
+impl Transfer {
     /// `None` if the worker has no bootstrap address.
-    pub(super) fn from(prefill: &'a Worker) -> Option<Self> {
+    pub(super) fn from(prefill: &Worker) -> Option<Self> {
         let new_id = || format!("xfer-{:032x}", rand::random::<u128>());
         Some(Self {
-            prefill,
-            address: prefill.spec.bootstrap.as_deref()?,
+            address: prefill.spec.bootstrap.clone()?,
+            prefill: prefill.clone(),
             id: (!prefill.engine.transfers.lacks_ids()).then(new_id),
         })
     }
@@ -56,15 +56,15 @@ impl<'a> Transfer<'a> {
     }
 
     /// `kv_transfer_params` of the decode request, or why there are none. The prefill engine has reused `cached` tokens.
-    pub(super) async fn decode_params(&self, upstream: &Upstream, cached: Option<u64>) -> Result<String, String> {
+    pub(super) async fn decode_params(self, upstream: Upstream, cached: Option<u64>) -> Result<String, String> {
         let failed = |why: &str| format!("its bootstrap server at {} can't be used: {why}", self.address);
         let Some(id) = &self.id else {
             // Later requests benefit, so this request doesn't wait.
-            let (worker, address, upstream) = (self.prefill.clone(), self.address.to_owned(), upstream.clone());
-            tokio::spawn(async move { id_of(&worker, &address, &upstream).await });
-            return Err(failed("the last query has failed"));
+            let error = failed("the last query has failed");
+            tokio::spawn(async move { id_of(&self.prefill, &self.address, &upstream).await });
+            return Err(error);
         };
-        let engine_id = id_of(self.prefill, self.address, upstream).await;
+        let engine_id = id_of(&self.prefill, &self.address, &upstream).await;
         let params = json!({
             "do_remote_decode": false,
             "do_remote_prefill": true,

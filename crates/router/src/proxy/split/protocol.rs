@@ -3,13 +3,15 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairn_routing::AttemptResult;
 
 use crate::error::ApiError;
 use crate::fleet::pool::Worker;
 use crate::output::reader::Expected;
 use crate::pipeline::choose::reservation::Reservation;
 use crate::pipeline::send::Attempt;
-use crate::proxy::forward::{Outcome, Recipient, StartedResponse};
+use crate::pipeline::track::decode_span::DecodeSpan;
+use crate::proxy::forward::{Outcome, Recipient, Sent, StartedResponse, ending_of, status_of};
 use crate::upstream::{Upstream, UpstreamError};
 
 /// Largest accepted response of a prefill engine: the block ids of a long prompt and one token.
@@ -47,6 +49,17 @@ pub(super) fn recipient<'a>(attempt: &Attempt<'a>, expected: Expected, reservati
         expected,
         reservation: Some(reservation),
         records: false,
+    }
+}
+
+/// The outcome of the request to the decode `worker`.
+pub(super) fn decoded(attempt: &Attempt<'_>, worker: &Worker, sent: Sent, span: Box<DecodeSpan>) -> Outcome {
+    attempt.record(&span.span, worker, status_of(&sent));
+    Outcome {
+        worker: worker.id,
+        // The span of a failed attempt ends now, because the next attempt may have to wait.
+        decode_span: matches!(ending_of(&sent), None | Some(AttemptResult::Done { .. })).then_some(span),
+        sent,
     }
 }
 

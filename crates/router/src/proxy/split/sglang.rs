@@ -5,13 +5,14 @@ use cairn_routing::{AttemptResult, Failure};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use tracing::Instrument;
 
-use super::protocol::{PREFILL_TIMEOUT, Pair, SplitProtocol, read_body, recipient};
+use super::protocol::{PREFILL_TIMEOUT, Pair, SplitProtocol, decoded, read_body, recipient};
 use crate::body::Endpoint;
 use crate::error::ApiError;
 use crate::fleet::pool::Worker;
 use crate::output::reader::Expected;
 use crate::pipeline::choose::reservation::Reservation;
 use crate::pipeline::send::Attempt;
+use crate::pipeline::track::decode_span::DecodeSpan;
 use crate::proxy::forward::{self, Outcome, ending_of, has_broken, outcome, status_of};
 use crate::upstream::Upstream;
 
@@ -113,22 +114,27 @@ async fn run_both(
     };
     let (for_prefill, for_decode) = (edited_for(prefill)?, edited_for(decode)?);
     let prefill_span = tracing::info_span!("prefill", otel.kind = "client", worker = prefill.name());
-    let decode_span = tracing::info_span!("decode", otel.kind = "client", worker = decode.name());
+    let decode_span = DecodeSpan::begin(decode);
     let to_router = recipient(attempt, Expected::ANYTHING, reservation);
     let to_client = recipient(attempt, attempt.expected(&for_decode), reservation);
     let mut prefill_request = attempt.engine_request(prefill, &prefill_span, for_prefill.body);
-    let mut decode_request = attempt.engine_request(decode, &decode_span, for_decode.body);
+    let mut decode_request = attempt.engine_request(decode, &decode_span.span, for_decode.body);
     prefill_request.set.extend(headers.clone());
     decode_request.set.extend(headers);
-    let prefilling = forward::send(upstream, prefill_request, to_router).instrument(prefill_span.clone());
-    let decoding = forward::send(upstream, decode_request, to_client).instrument(decode_span.clone());
+    // The future owns the span, which therefore ends with the prefill.
+    let prefilling = async move {
+        let sending = forward::send(upstream, prefill_request, to_router);
+        let sent = sending.instrument(prefill_span.clone()).await;
+        attempt.record(&prefill_span, prefill, status_of(&sent));
+        sent
+    };
+    let decoding = forward::send(upstream, decode_request, to_client).instrument(decode_span.span.clone());
     tokio::pin!(prefilling, decoding);
     let mut prefill_done = false;
     loop {
         tokio::select! {
             // Each return drops the other engine's future, which cancels that request.
             sent = &mut prefilling, if !prefill_done => {
-                attempt.record(&prefill_span, prefill, status_of(&sent));
                 match sent {
                     Ok(response) if response.head.status.is_success() => {
                         prefill_done = true;
@@ -144,10 +150,7 @@ async fn run_both(
                     }
                 }
             }
-            sent = &mut decoding => {
-                attempt.record(&decode_span, decode, status_of(&sent));
-                return Ok(outcome(decode, sent));
-            }
+            sent = &mut decoding => return Ok(decoded(attempt, decode, sent, decode_span)),
         }
     }
 }

@@ -6,10 +6,11 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use tracing::Instrument;
 
+use super::hand_over::HandOver;
 use super::mooncake::Transfer;
-use super::protocol::{PREFILL_TIMEOUT, Pair, SplitProtocol, read_body, recipient};
+use super::protocol::{PREFILL_TIMEOUT, Pair, SplitProtocol, decoded, read_body, recipient};
 use super::redaction::Redaction;
-use super::release::{Blocks, release_if_unused};
+use super::release::Blocks;
 use crate::body::Endpoint;
 use crate::error::ApiError;
 use crate::fleet::examine::survives;
@@ -20,6 +21,7 @@ use crate::output::usage::{Usage, usage_in_tail};
 use crate::pipeline::aborts::answer::aborted;
 use crate::pipeline::choose::reservation::Reservation;
 use crate::pipeline::send::Attempt;
+use crate::pipeline::track::decode_span::DecodeSpan;
 use crate::proxy::forward::{self, Outcome, Sent, has_broken, outcome, status_of};
 use crate::upstream::{FrameFilter, Upstream, UpstreamError};
 
@@ -95,7 +97,12 @@ impl SplitProtocol for Vllm {
             }
         };
         let (cached, has_ended_turn) = (computed.cached, computed.has_ended_turn);
-        let blocks = blocks_of(upstream, (prefill, attempt.request.parsed.endpoint), transfer, computed).await;
+        let hand_over = HandOver {
+            upstream,
+            decode,
+            attempt,
+        };
+        let blocks = blocks_of(hand_over, prefill, transfer, computed).await;
         let transfers = blocks.is_ok();
         reservation.prefill_done(cached.filter(|_| transfers));
         if let Err(reason) = &blocks {
@@ -111,11 +118,7 @@ impl SplitProtocol for Vllm {
                 reservation.transfer_failed();
             }
         }
-        let params = blocks.as_ref().ok().map(Blocks::params);
-        let outcome = run_decode(upstream, decode, attempt, params, reservation).await?;
-        if let Ok(blocks) = &blocks {
-            release_if_unused(upstream, decode, attempt, blocks, &outcome);
-        }
+        let outcome = run_decode(hand_over, blocks.as_ref().ok(), reservation).await?;
         if outcome.sent.is_err() || has_broken(&outcome.sent) {
             return Ok((outcome, "decode_failed"));
         }
@@ -127,7 +130,7 @@ async fn run_prefill(
     upstream: &Upstream,
     worker: &Worker,
     attempt: &Attempt<'_>,
-    transfer: Option<&Transfer<'_>>,
+    transfer: Option<&Transfer>,
     reservation: &Reservation,
 ) -> Result<Prefill, ApiError> {
     let span = tracing::info_span!("prefill", otel.kind = "client", worker = worker.name());
@@ -178,20 +181,22 @@ fn read_prefill(body: &[u8]) -> Prefill {
 
 /// The blocks that a prefill has left for the decode engine, or why there are none.
 async fn blocks_of(
-    upstream: &Upstream,
-    (prefill, endpoint): (&Worker, Endpoint),
-    transfer: Option<Transfer<'_>>,
+    hand_over: HandOver<'_>,
+    prefill: &Worker,
+    transfer: Option<Transfer>,
     computed: Computed,
 ) -> Result<Blocks, String> {
     match (computed.params, transfer) {
         (Some(params), _) => Ok(Blocks::Reported(params)),
         (None, Some(_)) if computed.has_ended_turn => Err("the model has ended its turn at once".into()),
-        (None, Some(transfer)) => transfer
-            .decode_params(upstream, computed.cached)
-            .await
-            .map(Blocks::Mooncake),
+        (None, Some(transfer)) => {
+            let params = transfer.decode_params(hand_over.upstream.clone(), computed.cached);
+            hand_over
+                .name_blocks(Box::pin(async { params.await.map(Blocks::Mooncake) }))
+                .await
+        }
         (None, None) => {
-            prefill.engine.transfers.miss(endpoint);
+            prefill.engine.transfers.miss(hand_over.attempt.request.parsed.endpoint);
             Err("its response has no kv_transfer_params; give it a KV connector, and set `bootstrap` for MooncakeConnector".into())
         }
     }
@@ -202,25 +207,33 @@ fn failed(reason: String) -> Prefill {
 }
 
 async fn run_decode(
-    upstream: &Upstream,
-    worker: &Worker,
-    attempt: &Attempt<'_>,
-    params: Option<&str>,
+    hand_over: HandOver<'_>,
+    blocks: Option<&Blocks>,
     reservation: &Reservation,
 ) -> Result<Outcome, ApiError> {
-    let span = tracing::info_span!("decode", otel.kind = "client", worker = worker.name());
-    let mut edits = attempt.edits(worker);
-    edits.kv_transfer_params = params.map(str::to_owned);
+    let HandOver {
+        upstream,
+        decode,
+        attempt,
+    } = hand_over;
+    let span = DecodeSpan::begin(decode);
+    let mut edits = attempt.edits(decode);
+    edits.kv_transfer_params = blocks.map(|blocks| blocks.params().to_owned());
     let edited = attempt.edit(&edits)?;
     let mut to = recipient(attempt, attempt.expected(&edited), reservation);
-    to.records = attempt.asks_for_ids(worker);
-    let request = attempt.engine_request(worker, &span, edited.body);
-    // From the end of the prefill to the first byte: the transfer of the blocks and one decode step.
-    let transfer = tracing::info_span!(parent: &span, "transfer", worker = worker.name());
-    let sending = forward::send_filtered(upstream, request, to, without_params(worker, attempt)).instrument(transfer);
-    let sent = sending.instrument(span.clone()).await;
-    attempt.record(&span, worker, status_of(&sent));
-    Ok(outcome(worker, sent))
+    to.records = attempt.asks_for_ids(decode);
+    let request = attempt.engine_request(decode, &span.span, edited.body);
+    let filter = without_params(decode, attempt);
+    let sending = async {
+        if let Some(blocks) = blocks {
+            return hand_over.send(request, to, filter, blocks).await;
+        }
+        let mut response = forward::begin(upstream, request, to, filter).await?;
+        response.open(to.expected, to.reservation).await?;
+        Ok(response)
+    };
+    let sent = sending.instrument(span.span.clone()).await;
+    Ok(decoded(attempt, decode, sent, span))
 }
 
 /// Removes the `kv_transfer_params` from a decode engine's response, and notes if the engine pins the named blocks.
