@@ -15,6 +15,9 @@ const MAX_EXTRAS: usize = 1 << 16;
 const MAX_TEXT: usize = 16 << 10;
 /// Maximum size of an engine block in tokens. Hybrid models pad blocks to some thousands.
 const MAX_BLOCK_SIZE: u64 = 1 << 16;
+/// The medium of SGLang's HiCache, which has one copy of a page. SGLang announces the page again whenever it backs up a
+/// state or a window for it (`finish_write_through`), so a removal ends the page however often it was stored.
+const SGLANG_HOST: &[u8] = b"CPU_PINNED";
 
 type Read<T> = Result<T, RefusalReason>;
 
@@ -177,10 +180,17 @@ impl<'a> Fields<'a> {
                 }
                 let spec_kind = self.spec_name.map_or(SpecKind::Unsaid, SpecKind::parse);
                 let unknown = self.spec_name.filter(|_| spec_kind == SpecKind::Other);
+                let hashes = self.hashes.ok_or(RefusalReason::MissingField)?;
+                let mut tokens = self.tokens.unwrap_or_default();
+                // LMCache in the engine's process adds the token after a chunk (`convert_tokens_to_list`, up to 0.5.7).
+                let is_chunk = medium != Medium::Gpu && self.group.is_none() && hashes.len() == 1 && block_size > 0;
+                if is_chunk && tokens.len() as u64 == block_size + 1 {
+                    tokens.pop();
+                }
                 Ok(EngineEvent::Stored(Stored {
-                    hashes: self.hashes.ok_or(RefusalReason::MissingField)?,
+                    hashes,
                     parent: self.parent,
-                    tokens: self.tokens.unwrap_or_default(),
+                    tokens,
                     block_size: u32::try_from(block_size).map_err(|_| RefusalReason::BadField)?,
                     medium,
                     adapter: self.adapter,
@@ -196,13 +206,17 @@ impl<'a> Fields<'a> {
                     remaining_copies: self.remaining_copies,
                 }))
             }
-            Some(b"BlockRemoved") => Ok(EngineEvent::Removed(Removed {
-                hashes: self.hashes.ok_or(RefusalReason::MissingField)?,
-                medium,
-                group: self.group,
-                cache_salt: self.cache_salt,
-                remaining_copies: self.remaining_copies,
-            })),
+            Some(b"BlockRemoved") => {
+                let hashes = self.hashes.ok_or(RefusalReason::MissingField)?;
+                let none_left = (self.medium == Some(SGLANG_HOST)).then(|| vec![0; hashes.len()]);
+                Ok(EngineEvent::Removed(Removed {
+                    hashes,
+                    medium,
+                    group: self.group,
+                    cache_salt: self.cache_salt,
+                    remaining_copies: self.remaining_copies.or(none_left),
+                }))
+            }
             Some(b"AllBlocksCleared") => Ok(EngineEvent::Cleared),
             Some(_) => Err(RefusalReason::UnknownTag),
             None => Err(RefusalReason::MissingField),

@@ -173,13 +173,13 @@ impl Quarantine {
         dropped
     }
 
-    /// Removes one copy. Returns whether there was one.
-    pub(super) fn remove(&mut self, hash: EngineHash, tier: usize) -> bool {
+    /// Removes one copy, or all but the `left` that the engine counts. Returns whether there was one.
+    pub(super) fn remove(&mut self, hash: EngineHash, tier: usize, left: Option<u32>) -> bool {
         let Some(waiting) = self.blocks.get_mut(&hash).filter(|w| w.copies[tier] > 0) else {
             return false;
         };
         let was_orphan = waiting.is_orphan();
-        waiting.copies[tier] -= 1;
+        waiting.copies[tier] = left.unwrap_or(waiting.copies[tier] - 1);
         self.orphans -= usize::from(was_orphan && !waiting.is_orphan());
         if waiting.copies == [0; TIERS] {
             self.take(hash);

@@ -48,7 +48,7 @@ impl Mirror {
         match holding[..] {
             [slot] => self.remove_copy(slot, tier, left),
             [] => {
-                if !self.quarantine.remove(hash, tier) {
+                if !self.quarantine.remove(hash, tier, left) {
                     self.refuse(RefusalReason::UnknownHash);
                 }
             }

@@ -228,7 +228,7 @@ impl Mirror {
         for hash in &removed.hashes {
             let held = |slot: &Slot| self.blocks.live(*slot).is_some_and(|node| node.is_held(tier));
             let Some(last) = self.blocks.only(*hash).filter(held) else {
-                if !self.quarantine.remove(*hash, tier) {
+                if !self.quarantine.remove(*hash, tier, None) {
                     self.refuse(RefusalReason::UnknownHash);
                 }
                 continue;
