@@ -226,7 +226,11 @@ impl Plan {
     }
 
     fn settings(&self, assumptions: &Assumptions) -> Option<Settings> {
-        Settings::of(self.best()?, assumptions.model.as_deref())
+        Settings::of(
+            self.best()?,
+            assumptions.model.as_deref(),
+            assumptions.kv_bytes_per_token,
+        )
     }
 
     pub fn json(&self, assumptions: &Assumptions, costs: &Costs) -> Value {

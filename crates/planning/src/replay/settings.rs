@@ -6,6 +6,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::choice::{Choice, Kind};
+use super::connectors::{Connector, flags};
 use super::document::Part;
 use super::need::Need;
 use super::point::Point;
@@ -52,7 +53,7 @@ fn step(program: &'static str, place: impl Into<String>, text: impl Into<String>
 
 impl Settings {
     /// `None` if no fleet was enough.
-    pub fn of(need: &Need, model: Option<&str>) -> Option<Self> {
+    pub fn of(need: &Need, model: Option<&str>, kv_bytes_per_token: u64) -> Option<Self> {
         let (choice, point) = (&need.choice, need.found()?);
         let gib = choice.gib.unwrap_or_default();
         let mut steps = vec![step("router", "In each router's configuration", router(choice, model))];
@@ -79,13 +80,7 @@ impl Settings {
                 ),
                 format!("{engine}\nrole = \"both\""),
             )),
-            Kind::CpuTier if choice.options.engines_per_host == 1 => {
-                // Each data-parallel rank has a tier of this size.
-                let gib = gib as f64 / f64::from(choice.options.ranks());
-                steps.push(vllm(format!(
-                    "--kv-offloading-backend native --kv-offloading-size {gib}"
-                )));
-            }
+            Kind::CpuTier if choice.options.engines_per_host == 1 => {}
             Kind::CpuTier => {
                 steps.push(step(
                     "tier",
@@ -104,7 +99,13 @@ impl Settings {
                 steps.extend(lmcache("store.example:6379"));
             }
         }
-        steps.extend(roles(point, &engine));
+        let tiers = Connector::of_tiers(&choice.options, own_tier_bytes(choice, kv_bytes_per_token));
+        let changes_connectors = matches!(choice.kind, Kind::CpuTier | Kind::SharedStore | Kind::Unsplit);
+        if point.prefill > 0 {
+            steps.extend(roles(point, &engine, &tiers));
+        } else if changes_connectors && !tiers.is_empty() {
+            steps.push(connectors("engine", &tiers));
+        }
         steps.push(up(choice, point));
         Some(Self {
             engines: point.engines,
@@ -124,7 +125,7 @@ impl Settings {
         ))];
         parts.extend(
             self.keeps_caches
-                .then(|| Part::Text("Keep the CPU tier or store that you have.".into())),
+                .then(|| Part::Text("Keep the CPU tier or store that you have. If the flags below name another connector for it, put yours in its place.".into())),
         );
         parts.extend(
             self.steps
@@ -146,25 +147,36 @@ fn agents(engines: u32) -> String {
     )
 }
 
-/// The steps for prefill and decode engines, if the fleet has any. `engine` is an agent's table without a role.
-fn roles(point: &Point, engine: &str) -> Vec<Step> {
-    let consumer = r#""kv_role":"kv_consumer","kv_load_failure_policy":"recompute""#;
+/// The size of the CPU tier of each data-parallel rank, if engines don't share it.
+fn own_tier_bytes(choice: &Choice, kv_bytes_per_token: u64) -> u64 {
+    match choice.gib {
+        Some(gib) if choice.kind == Kind::CpuTier => (gib << 30) / u64::from(choice.options.ranks()),
+        Some(_) | None => choice.options.cpu_tokens.saturating_mul(kv_bytes_per_token),
+    }
+}
+
+/// The steps for prefill and decode engines, which both have the `tiers`. `engine` is an agent's table without a role.
+fn roles(point: &Point, engine: &str, tiers: &[Connector]) -> Vec<Step> {
     let roles = [
-        ("prefill", r#""kv_role":"kv_producer""#, point.prefill),
-        ("decode", consumer, point.engines - point.prefill),
+        ("prefill", Connector::Producer, point.prefill),
+        ("decode", Connector::Consumer, point.engines - point.prefill),
     ];
-    let steps = |(role, members, engines): (&str, &str, u32)| {
-        let flag = format!(r#"--kv-transfer-config '{{"kv_connector":"NixlConnector",{members}}}'"#);
+    let steps = |(role, transfer, engines): (&str, Connector, u32)| {
         [
-            step("vllm", format!("In each {role} engine's `vllm serve` command"), flag),
+            // The transfer is first: a tier with a part of the prompt would keep the engine from fetching the rest.
+            connectors(&format!("{role} engine"), &[&[transfer], tiers].concat()),
             step("agent", agents(engines), format!("{engine}\nrole = \"{role}\"")),
         ]
     };
-    roles
-        .into_iter()
-        .filter(|_| point.prefill > 0)
-        .flat_map(steps)
-        .collect()
+    roles.into_iter().flat_map(steps).collect()
+}
+
+/// The step that gives `all` their connectors to the engines of a kind.
+fn connectors(kind: &str, all: &[Connector]) -> Step {
+    let place = format!(
+        "In each {kind}'s `vllm serve` command, in place of any other `--kv-transfer-config` and `--kv-offloading-size`"
+    );
+    step("vllm", place, flags(all))
 }
 
 /// The options of `cairn up` that take the place of the routers' and agents' configuration.
@@ -239,7 +251,7 @@ fn vllm(flags: impl Into<String>) -> Step {
 }
 
 /// Connects the engines and the index to the store at `address`.
-fn lmcache(address: &str) -> [Step; 4] {
+fn lmcache(address: &str) -> [Step; 3] {
     let adapter = format!(r#"{{"type":"valkey","startup_nodes":"{address}","request_timeout":1}}"#);
     [
         step(
@@ -253,11 +265,6 @@ fn lmcache(address: &str) -> [Step; 4] {
             "On each host",
             format!("lmcache server --l1-size-gb 20 --eviction-policy LRU --l2-adapter '{adapter}'"),
         ),
-        vllm(concat!(
-            r#"--kv-transfer-config '{"kv_connector":"LMCacheMPConnector","kv_role":"kv_both","#,
-            r#""kv_load_failure_policy":"recompute","#,
-            r#""kv_connector_extra_config":{"lmcache.mp.host":"tcp://127.0.0.1","lmcache.mp.port":5555}}'"#
-        )),
         step(
             "agent",
             "In each agent's configuration",
