@@ -100,10 +100,15 @@ def installation(kind: str) -> Path:
     return directory
 
 
+def vllm_release() -> tuple[int, ...]:
+    """The first two numbers of the installed version."""
+    [package] = installation("vllm").glob("venv/lib/*/site-packages/vllm*.dist-info")
+    return tuple(map(int, package.name.split("-")[1].split(".")[:2]))
+
+
 def need_vllm_release(*least: int) -> None:
     """Skips the test if the installed vLLM is older."""
-    [package] = installation("vllm").glob("venv/lib/*/site-packages/vllm*.dist-info")
-    if tuple(map(int, package.name.split("-")[1].split(".")[:2])) < least:
+    if vllm_release() < least:
         pytest.skip(f"needs vLLM {'.'.join(map(str, least))} or later: run tests/real/newest.sh --soak")
 
 
