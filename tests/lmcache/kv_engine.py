@@ -124,6 +124,20 @@ class InProcess:
         return results
 
 
+def events_of(prompts: list[list[int]]) -> list[dict[str, Any]]:
+    """The KV events of LMCache's cache engine, which stores the prompts in turn as its connector for vLLM does."""
+    config = in_process("config").LMCacheEngineConfig.from_defaults(max_local_cpu_size=0.05, enable_kv_events=True)
+    layout = in_process("metadata").LMCacheMetadata(MODEL, 1, 1, 0, 0, torch.bfloat16, (LAYERS, 2, CHUNK, HEADS, HEAD_SIZE))
+    database = in_process("token_database").ChunkedTokenDatabase(config, layout)
+    copies = in_process("gpu_connector.mock_gpu_connector").MockGPUConnector(layout.kv_shape)
+    cache = in_process("cache_engine").LMCacheEngine(config, layout, database, copies, None, None)
+    cache.post_init()
+    for prompt in prompts:
+        whole = prompt[: len(prompt) // CHUNK * CHUNK]
+        cache.store(whole, mask=torch.arange(len(whole)) >= cache.lookup(whole))
+    return [{"type": "BlockStored", **vars(event)} for event in cache.get_kv_events()]
+
+
 def main() -> None:
     results = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)  # LMCache prints, too.
@@ -133,6 +147,8 @@ def main() -> None:
         result = None
         if method == "connect":
             engine = WithServer(*arguments) if arguments[0].startswith("tcp://") else InProcess(*arguments)
+        elif method == "events":
+            result = events_of(*arguments)
         else:
             result = getattr(engine, method)(*arguments)
         print(json.dumps(result), file=results, flush=True)

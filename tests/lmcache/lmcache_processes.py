@@ -51,7 +51,7 @@ class KvEngine:
         pipe = subprocess.PIPE
         self.child = subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, env=environment(version), preexec_fn=die_with_parent)
 
-    def call(self, *call: str | int) -> Any:
+    def call(self, *call: object) -> Any:
         assert self.child.stdin and self.child.stdout
         print(json.dumps(call), file=self.child.stdin, flush=True)
         assert select.select([self.child.stdout], [], [], HANG_SECONDS)[0], f"{call} hangs"

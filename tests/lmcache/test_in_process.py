@@ -1,11 +1,20 @@
 """LMCache in an engine's process. No such set-up is recommended, but the tier must do nothing that makes one load wrong bytes."""
 
 import pytest
+from event_socket import EventSocket, stored
 from faulty_tier import FaultyTier
 from lmcache_processes import VERSIONS, KvEngine
+from mock_engine import MockEngine, vllm_metrics
+from predictions import BLOCK, tokens
+from testbed import Testbed
+from testkit import cairn_binary, wait_until
 
 CHUNKS = 8
-pytestmark = pytest.mark.parametrize("scheme", ["resp", "redis", "valkey"])
+
+
+@pytest.fixture(params=["resp", "redis", "valkey"])
+def scheme(request):
+    return request.param
 
 
 @pytest.fixture(scope="module", params=[*(pytest.param(older, marks=pytest.mark.soak) for older in VERSIONS[:-1]), VERSIONS[-1]])
@@ -53,3 +62,14 @@ def test_rejected_set_harms_no_other_chunk(engine, tier):
 def test_only_the_native_client_is_reported(tier, scheme):
     assert (tier.client.info()["lmcache_resp_url_clients"] > 0) == (scheme == "resp")
     assert ("another prompt" in tier.process.log.read_text()) == (scheme == "resp")
+
+
+def test_routers_know_the_chunks_of_its_events(engine, tmp_path):
+    """The second turn continues the first."""
+    prompt, socket, mock = tokens(1, 1_400), EventSocket(), MockEngine("m", routes={"/metrics": vllm_metrics()})
+    events = engine.call("events", [prompt[:800], prompt])
+    with Testbed(cairn_binary(), cairn_binary(), tmp_path) as bed:
+        router = bed.cluster([mock], [{"events": {"endpoint": socket.endpoint}}])
+        wait_until("the agent subscribes", socket.has_subscriber)
+        socket.publish(stored([1], None, tokens(2, BLOCK), BLOCK), *events)
+        wait_until("five chunks", lambda: router.explain({"model": "m", "prompt": prompt})["candidates"][0]["cpu_tokens"] == 5 * 256)
