@@ -11,7 +11,7 @@ import http.client
 import itertools
 import json
 import urllib.parse
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from load import tokens
@@ -57,12 +57,15 @@ def busy(url: str) -> Iterator[None]:
         request.connection.close()
 
 
-def start(url: str, prefill: Engine, max_tokens: int = 64, min_tokens: object = 0) -> Request:
+def start(
+    url: str, prefill: Engine, max_tokens: int = 64, min_tokens: object = 0, after_caching: Callable[[], object] = lambda: None
+) -> Request:
     """Starts a request that the router disaggregates. The router must be new: at its default speeds, the cached prefix saves more
     than the transfer costs, however busy the machine is."""
     number = next(NUMBERS)
     body = {"model": MODEL, "prompt": prompt_of(number), "max_tokens": max_tokens}
     call_json(prefill.url + "/v1/completions", body | {"prompt": body["prompt"][:PREFIX], "max_tokens": 1})
+    after_caching()
     wait_until("the router to prefer the pair", lambda: call_json(url + "/cairn/explain", body)["decode"])
     wait_until("an idle prefill engine", lambda: prefill.metric("vllm:num_requests_running") == 0)
     request = Request(url, number, max_tokens, min_tokens)

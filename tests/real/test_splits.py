@@ -8,6 +8,7 @@ JAEGER_BIN is the program of Jaeger, in which the traces are checked.
 """
 
 import concurrent.futures
+import contextlib
 import json
 import os
 import random
@@ -15,7 +16,9 @@ import random
 import pytest
 import split_endings
 import testkit
+from engine_commands import documented
 from load import tokens
+from paced_engines import vllm_release
 from processes import HERE, MODEL, Cluster, Engine, Process, call, call_json, free_ports, wait_until
 
 LENGTHS = (5_500, 6_500, 7_500)
@@ -28,14 +31,16 @@ SET_UPS = [
     pytest.param(("MooncakeConnector", ROLES), id="mooncake", marks=pytest.mark.soak)]
 
 
-def engine(connector, directory, role, kv_role):
-    """Starts an engine that sends or receives KV blocks."""
+def transfer_config(connector, role, kv_role):
     transfer = {"kv_connector": connector, "kv_role": kv_role, "kv_buffer_device": "cpu"}
-    if role == "decode":
-        transfer["kv_load_failure_policy"] = "recompute"
+    return transfer | ({"kv_load_failure_policy": "recompute"} if role == "decode" else {})
+
+
+def engine(transfer, directory, role, jaeger, **sizes):
+    """Starts an engine that sends or receives KV blocks."""
     [port], start_env, settings = free_ports(1), {}, f'role = "{role}"\n'
     env = {"VLLM_NIXL_SIDE_CHANNEL_HOST": "127.0.0.1", "VLLM_NIXL_SIDE_CHANNEL_PORT": str(port)}
-    if connector == "MooncakeConnector":
+    if transfer["kv_connector"] == "MooncakeConnector":
         if not os.path.isdir(MOONCAKE_DIR):
             pytest.skip("Mooncake isn't installed: run tests/real/setup_mooncake.sh")
         transfer |= {"kv_connector_module_path": "mooncake_on_cpu", "kv_connector_extra_config": {"mooncake_protocol": "tcp"}}
@@ -44,14 +49,28 @@ def engine(connector, directory, role, kv_role):
     # An engine frees the blocks of a cancelled request after its current step, which takes seconds with long steps on a CPU.
     steps = ["--max-num-batched-tokens", "1024"]
     arguments = ["--kv-transfer-config", json.dumps(transfer), *steps]
-    started = Engine(role, directory, seqs=split_endings.SLOTS, arguments=arguments, env=env, start_env=start_env)
+    if jaeger:
+        arguments += ["--otlp-traces-endpoint", jaeger["OTLP"]]
+        env |= {"OTEL_SERVICE_NAME": role, "OTEL_BSP_SCHEDULE_DELAY": "200"}
+    started = Engine(role, directory, seqs=split_endings.SLOTS, arguments=arguments, env=env, start_env=start_env, **sizes)
     started.section = f'\n[[engine]]\nurl = "{started.url}"\n{settings}'
     return started
 
 
-def spans(query, trace_id):
-    found = call_json(f"{query}/api/traces/{trace_id}")["data"]
-    return [span["operationName"] for span in found[0]["spans"]] if found else []
+def root_of_whole_trace(jaeger, trace_id):
+    """Waits until each half of a request has the span of its engine below it. Returns the attributes of the root span."""
+
+    def whole():
+        [trace] = call_json(f"{jaeger['HTTP']}/api/traces/{trace_id}")["data"]
+        names = {span["spanID"]: span["operationName"] for span in trace["spans"]}
+        calls = {
+            (names.get(parent["spanID"]), trace["processes"][span["processID"]]["serviceName"], span["operationName"])
+            for span in trace["spans"] for parent in span["references"]}
+        wanted = {call for role in ROLES for call in [("router.request", "cairn-router", role), (role, role, "llm_request")]}
+        return wanted <= calls and trace["spans"]
+
+    [root] = (span for span in wait_until("the whole trace in Jaeger", whole) if span["operationName"] == "router.request")
+    return {tag["key"]: tag["value"] for tag in root["tags"]}
 
 
 def disaggregate(url, path, engines, body, headers):
@@ -146,7 +165,12 @@ def cluster(request, tmp_path_factory, jaeger):
         return process
 
     connector, roles = request.param
-    engines = [start(engine(connector, tmp_path_factory.mktemp(role), role, kv_role)) for role, kv_role in roles.items()]
+    transfers = {role: transfer_config(connector, role, kv_role) for role, kv_role in roles.items()}
+    return start_pair(transfers, start, tmp_path_factory, jaeger)
+
+
+def start_pair(transfers, start, tmp_path_factory, jaeger, **sizes):
+    engines = [start(engine(transfer, tmp_path_factory.mktemp(role), role, jaeger, **sizes)) for role, transfer in transfers.items()]
     settings = {"otlp": jaeger.get("OTLP", ""), "router_extra": "split = true", "agent_engines": [each.section for each in engines]}
     return start(Cluster([each.wait() for each in engines], routers=1, **settings)).wait()
 
@@ -195,10 +219,23 @@ def test_decode_engine_computes_a_prompt_itself(cluster):
 
 @pytest.mark.skipif(not os.environ.get("JAEGER_BIN"), reason="set JAEGER_BIN")
 def test_prefill_and_decode_are_in_one_trace(jaeger, trace_ids):
-    def has_both(trace_id):
-        return {"prefill", "decode"} <= {name.split(".")[-1] for name in spans(jaeger["HTTP"], trace_id)}
+    for trace_id, length in zip(trace_ids, LENGTHS, strict=True):
+        assert root_of_whole_trace(jaeger, trace_id)["gen_ai.usage.input_tokens"] == length
 
-    wait_until("the traces in Jaeger", lambda: all(map(has_both, trace_ids)))
+
+@pytest.mark.skipif(not os.environ.get("JAEGER_BIN"), reason="set JAEGER_BIN")
+def test_trace_shows_a_hit_on_the_prefill_engine(jaeger, cluster, trace_ids):
+    cluster.routers[0].stop()
+    cluster.routers[0].start()
+    request = split_endings.start(cluster.wait().router_urls[0], cluster.engines[0], max_tokens=4)
+    assert hit_in_trace(jaeger, request) == ("gpu", split_endings.PREFIX)
+
+
+def hit_in_trace(jaeger, request):
+    """Waits for the end of a disaggregated request. Returns tier and length of the hit in its trace."""
+    assert request.connection.getresponse().read().endswith(b"data: [DONE]\n\n")
+    root = root_of_whole_trace(jaeger, request.trace_id)
+    return root["cairn.cache_tier"], root["gen_ai.usage.cache_read.input_tokens"]
 
 
 @pytest.mark.parametrize("ending", [*split_endings.ALL, pytest.param(split_endings.prefill_killed_before_transfer, marks=pytest.mark.soak)])
@@ -217,3 +254,32 @@ def test_early_end_frees_all_blocks(cluster, trace_ids, ending):
     left = [each for each in cluster.engines if each.alive()]
     wait_until("free caches", lambda: all(split_endings.reserved(each) < split_endings.FREE for each in left))
     assert not any(each.metric("vllm:nixl_num_kv_expired_reqs_total") for each in left), "blocks stayed reserved until their lease expired"
+
+
+@pytest.mark.soak
+@pytest.mark.skipif(not os.environ.get("JAEGER_BIN"), reason="set JAEGER_BIN")
+def test_trace_shows_a_hit_in_the_cpu_tier(jaeger, start, tmp_path_factory):
+    """The engines have the manual's flags for P/D with a tier, and what a CPU needs."""
+    if vllm_release() > (0, 32):
+        pytest.skip("host_offloading.py is for vLLM 0.32")
+    commands = [each for each in documented() if each.place == "disaggregation.md" and "MultiConnector" in str(each.flags)]
+    transfers = {role: json.loads(command.value("--kv-transfer-config")) for role, command in zip(ROLES, commands, strict=True)}
+    for transfer in transfers.values():
+        nixl, tier = transfer["kv_connector_extra_config"]["connectors"]
+        transfer["kv_buffer_device"] = nixl["kv_buffer_device"] = "cpu"
+        on_cpu = {"spec_name": "HostOffloadingSpec", "spec_module_path": "host_offloading", "cpu_bytes_to_use": 64 << 20}
+        tier["kv_connector_extra_config"] |= on_cpu
+    cluster = start_pair(transfers, start, tmp_path_factory, jaeger, kv_mib=20, one_layer=True)
+    url, others = cluster.router_urls[0], contextlib.ExitStack()
+
+    def evict():
+        # The GPU cache has 10,240 tokens. A reset would also clear the tier in the index.
+        for seed in range(11):
+            call_json(cluster.engines[0].url + "/v1/completions", {"model": MODEL, "prompt": tokens(seed, 1_024), "max_tokens": 1})
+        # A load from the tier and a transfer may cost more than a prefill on an idle decode engine.
+        others.enter_context(split_endings.busy(url))
+
+    with others:
+        request = split_endings.start(url, cluster.engines[0], max_tokens=4, after_caching=evict)
+    assert hit_in_trace(jaeger, request) == ("cpu", split_endings.PREFIX)
+    assert transferred(cluster.engines[1]) >= split_endings.LENGTH - 64
