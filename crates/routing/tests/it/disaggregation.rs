@@ -110,7 +110,6 @@ fn split_releases_both_workers_for_every_outcome() {
 
 #[test]
 fn pair_with_failing_transfers_is_avoided_for_a_while() {
-    // P11
     let mut fleet = split_fleet();
     fleet.truncate(3);
     let mut routing = core(1, &fleet);

@@ -1,6 +1,6 @@
 //! Faults: aborted requests, repeated registrations, missing reports and wrong predictions.
 //!
-//! R and P numbers are cases of tests/CASES.md; INV numbers are invariants of docs/architecture.md.
+//! INV numbers are invariants of docs/architecture.md.
 
 use crate::fixtures;
 
@@ -15,7 +15,6 @@ const NONE: fn(WorkerId) -> Reuse = |_| Reuse::default();
 
 #[test]
 fn aborts_at_every_stage_leave_no_load() {
-    // R1, R9
     let mut routing = core(1, &workers(4));
     let prompt = keys(1, 40);
     let mut queued = Vec::new();
@@ -56,7 +55,6 @@ fn aborts_at_every_stage_leave_no_load() {
 
 #[test]
 fn health_changes_and_registrations_keep_the_load() {
-    // R2
     let mut routing = core(1, &workers(1));
     for _ in 0..20 {
         fixtures::keep(routing.send(ms(0), &request(100), &NONE).1);
@@ -71,7 +69,7 @@ fn health_changes_and_registrations_keep_the_load() {
 
 #[test]
 fn expired_reports_never_make_load_negative() {
-    // R8: reports and frames expire, but reservations don't, so no worker suddenly looks idle and gets all requests.
+    // Reports and frames expire, but reservations don't, so no worker suddenly looks idle and gets all requests.
     let mut routing = core(1, &workers(4));
     let mut held = Vec::new();
     for _ in 0..20 {
@@ -123,7 +121,6 @@ fn absurd_report_makes_an_engine_look_busy() {
 
 #[test]
 fn only_a_single_stale_report_is_penalized() {
-    // R23
     let mut routing = core(1, &workers(4));
     let report = LoadReport {
         running: 0,
@@ -153,7 +150,7 @@ fn only_a_single_stale_report_is_penalized() {
 
 #[test]
 fn worker_with_full_kv_cache_is_avoided() {
-    // R28: the engine's own KV usage counts, not only the router's requests.
+    // The engine's own KV usage counts, not only the router's requests.
     let mut fleet = workers(2);
     for facts in &mut fleet {
         facts.capacity_tokens = 100_000;
@@ -182,7 +179,6 @@ fn worker_with_full_kv_cache_is_avoided() {
 
 #[test]
 fn missing_cached_tokens_are_corrected_in_twenty_requests() {
-    // R16
     let mut routing = core(1, &workers(2));
     let reuse = |w: WorkerId| Reuse {
         gpu: if w.0 == 0 { 992 } else { 720 },

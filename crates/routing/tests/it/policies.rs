@@ -1,6 +1,6 @@
 //! Tests that every policy must pass, and tests of single policies.
 //!
-//! R numbers are cases of tests/CASES.md; INV numbers are invariants of docs/architecture.md.
+//! INV numbers are invariants of docs/architecture.md.
 
 use crate::fixtures;
 
@@ -67,7 +67,7 @@ fn failing_workers_are_used_as_last_resort() {
 
 #[test]
 fn excluded_worker_is_not_chosen() {
-    // R12: the worker that the affinity key maps to is dead, and a retry must go to another one.
+    // The worker that the affinity key maps to is dead, and a retry must go to another one.
     each(|policy| {
         let mut routing = core(3, &workers(4));
         for i in 0..50u32 {
@@ -117,7 +117,7 @@ fn error_names_the_reason_if_no_worker_is_eligible() {
 
 #[test]
 fn sequential_requests_are_spread_evenly() {
-    // R4. Affinity policies send equal prompts to one worker, so each request has a different one.
+    // Affinity policies send equal prompts to one worker, so each request has a different one.
     each(|policy| {
         let by_hash = matches!(policy, "random" | "session" | "prefix" | "chwbl");
         let n = if by_hash { 1_000u32 } else { 100 };
@@ -172,7 +172,6 @@ fn round_robin_uses_all_workers_of_alternating_pools() {
 
 #[test]
 fn concurrent_requests_are_spread_by_load_aware_policies() {
-    // R4
     each(|policy| {
         if matches!(
             policy,

@@ -1,6 +1,4 @@
 //! Thundering herds: bursts of requests with one prefix, and several routers that choose at the same time.
-//!
-//! R and M numbers are cases of tests/CASES.md.
 
 use std::collections::BTreeMap;
 
@@ -96,7 +94,6 @@ fn cold_prefills(routers: usize, gap: Micros, prefix: u64) -> BTreeMap<u32, u32>
 
 #[test]
 fn burst_computes_a_cold_prefix_at_most_twice() {
-    // M7
     for prefix in 1..=20 {
         for gap in [0, 1, 5, 20, 100] {
             for routers in [1, 2] {
@@ -149,7 +146,7 @@ fn burst_of_different_prompts_uses_all_workers() {
 
 #[test]
 fn second_router_finds_the_idle_engine() {
-    // M6: three long responses through the first router occupy three of four engines; the second one must find the
+    // Three long responses through the first router occupy three of four engines; the second one must find the
     // fourth.
     let mut right = 0;
     for round in 0..20u64 {
@@ -186,7 +183,7 @@ fn two_routers_do_not_overload_the_same_idle_worker() {
 
 #[test]
 fn restarted_worker_does_not_get_all_new_prefixes() {
-    // R1: a restarted worker gets at most 2/N of new prefixes.
+    // A restarted worker gets at most 2/N of new prefixes.
     let mut world = fleet(1, 8);
     for i in 0..200u64 {
         send(&mut world, 0, &keys(i % 20, 100), 1_610, Micros::from_ms(500));
@@ -204,7 +201,7 @@ fn restarted_worker_does_not_get_all_new_prefixes() {
 
 #[test]
 fn hot_prefix_does_not_overload_one_engine() {
-    // Like R6: 40 % of requests have one prefix, and the load is high.
+    // 40 % of requests have one prefix, and the load is high.
     let mut world = fleet(1, 8);
     let hot = keys(1, 250);
     for i in 0..3_000u64 {

@@ -401,7 +401,7 @@ impl Model {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// INV-13 and cases R1, R2, R8, R9 of tests/CASES.md: after any operations, load equals the sum of live
+    /// INV-13: after any operations, load equals the sum of live
     /// reservations.
     #[test]
     fn load_equals_the_sum_of_live_reservations(steps in prop::collection::vec(step(), 1..120)) {
