@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
-"""Measures the time and memory of `cairn replay --advise` on two generated recordings. docs/sizing.md has the method.
+"""Compares the CPU time and memory of `cairn replay --advise` with those of the last release, on two generated recordings.
 
     tests/plans/speed.py [recording] [day] [--keep DIR]
 
+CAIRN_RELEASES is the directory with the programs of the releases, as `tests/fixtures/setup.sh releases` prepares it.
 The status is 1 if a result misses its limit.
 """
 
@@ -11,15 +12,23 @@ import json
 import math
 import os
 import random
+import runpy
 import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
+ROOT = Path(__file__).resolve().parents[2]
 CORES = 2
+# The limits, as multiples of the last release's results. Releases are fully optimised, and the program of the tests isn't.
+CPU_RATIO_MAX = 1.5
+MEMORY_RATIO_MAX = 1.25
+# Memory that the larger code of a build for tests may add.
+MIB_MARGIN = 32
 DAY_S = 86_400
 # Engines that compute 4,000 prompt tokens per second, and take at least 25 ms for a step.
 TIMING = {"step_base_s": 0.025, "prefill_token_s": 2.5e-4, "prefill_pair_s": 2e-9, "decode_sequence_s": 5e-4, "decode_context_s": 2e-7}
@@ -62,11 +71,15 @@ class Case:
     engines: int
     capacity_tokens: int
     slo_ttft: str
-    seconds_max: float
-    mib_max: float = 2_048
 
 
-CASES = {"recording": Case(chats, 64, 8, 131_072, "2s", 60), "day": Case(documents, 512, 200, 400_000, "10s", 900)}
+@dataclass
+class Cost:
+    cpu_s: float
+    mib: float
+
+
+CASES = {"recording": Case(chats, 64, 8, 131_072, "2s"), "day": Case(documents, 512, 200, 400_000, "10s")}
 
 
 def write(case: Case, trace: Path) -> None:
@@ -82,24 +95,44 @@ def write(case: Case, trace: Path) -> None:
     Path(f"{trace}.fleet.json").write_text(json.dumps(fleet))
 
 
-def measure(program: Path, name: str, folder: Path) -> bool:
-    """Prints the result of a case, and returns whether it is within its limits."""
-    case, trace, report = CASES[name], folder / f"{name}.jsonl", folder / f"{name}.json"
-    if not Path(f"{trace}.fleet.json").exists():
-        write(case, trace)
+def last_release() -> Path:
+    commit = runpy.run_path(str(ROOT / "tests/fixtures/releases.py"))["RELEASES"][-1]
+    folder = os.environ.get("CAIRN_RELEASES")
+    if not folder or not (program := Path(folder, f"cairn-{commit}")).exists():
+        sys.exit(f"CAIRN_RELEASES lacks the last release, cairn-{commit}; run `export $(tests/fixtures/setup.sh releases)`")
+    return program
+
+
+def measure(program: Path, case: Case, trace: Path, label: str) -> Cost:
+    """Makes a plan, and prints its cost."""
+    report = trace.with_suffix(f".{label}.json")
     options = f"--advise --json --peak-only --slo-ttft {case.slo_ttft} --slo-tpot 50ms --threads {CORES}".split()
     began = time.monotonic()
     with report.open("w") as output:
-        advice = subprocess.Popen([program, "replay", "--trace", trace, "--html", folder / f"{name}.html", *options], stdout=output)
+        advice = subprocess.Popen([program, "replay", "--trace", trace, "--html", report.with_suffix(".html"), *options], stdout=output)
         _, status, used = os.wait4(advice.pid, 0)
     if status:
         sys.exit(f"{program} failed on {trace}")
-    seconds, cpu_s, mib = time.monotonic() - began, used.ru_utime + used.ru_stime, used.ru_maxrss / 1_024
+    cost = Cost(used.ru_utime + used.ru_stime, used.ru_maxrss / 1_024)
     result = json.loads(report.read_text())
-    print(f"{name}: {result['requests']:,} requests on {case.engines} engines. {result['plan']['verdict']}")
-    print(f"  {seconds:.0f} s (limit {case.seconds_max:.0f}), {cpu_s:.0f} CPU s, {mib:.0f} MiB (limit {case.mib_max:.0f})")
-    # Other programs can make the time on the clock longer, but a single core would need no more than the CPU time.
-    return min(seconds, cpu_s) <= case.seconds_max and mib <= case.mib_max
+    print(f"{trace.stem}, {label}: {result['requests']:,} requests on {case.engines} engines. {result['plan']['verdict']}")
+    print(f"  {time.monotonic() - began:.0f} s, {cost.cpu_s:.0f} CPU s, {cost.mib:.0f} MiB", flush=True)
+    return cost
+
+
+def compare(program: Path, release: Path, name: str, folder: Path) -> bool:
+    """Returns whether a case is within its limits. CPU time hardly depends on the machine's other programs."""
+    case = CASES[name]
+    trace = folder / f"{name}.jsonl"
+    if not Path(f"{trace}.fleet.json").exists():
+        # The peak memory of a child process includes that of its parent, and a day's turns take much.
+        with ProcessPoolExecutor(1) as writer:
+            writer.submit(write, case, trace).result()
+    old = measure(release, case, trace, "release")
+    new = measure(program, case, trace, "current")
+    limit = Cost(CPU_RATIO_MAX * old.cpu_s, MEMORY_RATIO_MAX * old.mib + MIB_MARGIN)
+    print(f"  limits: {limit.cpu_s:.0f} CPU s, {limit.mib:.0f} MiB")
+    return new.cpu_s <= limit.cpu_s and new.mib <= limit.mib
 
 
 def main() -> None:
@@ -109,11 +142,12 @@ def main() -> None:
     args = parser.parse_args()
     if unknown := set(args.cases) - set(CASES):
         parser.error(f"there is no case {unknown.pop()}; name recording or day")
-    program = Path(os.environ.get("CAIRN_BIN", Path(__file__).resolve().parents[2] / "target/quick/cairn"))
+    program = Path(os.environ.get("CAIRN_BIN", ROOT / "target/quick/cairn"))
+    release = last_release()
     with tempfile.TemporaryDirectory() as temporary:
         folder = args.keep or Path(temporary)
         folder.mkdir(parents=True, exist_ok=True)
-        results = [measure(program, name, folder) for name in args.cases or CASES]
+        results = [compare(program, release, name, folder) for name in args.cases or CASES]
     sys.exit(0 if all(results) else 1)
 
 
