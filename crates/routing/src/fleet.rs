@@ -308,9 +308,9 @@ impl Fleet {
     /// Slots of all pools that serve a request, sorted by worker id.
     pub(crate) fn slots_of(&self, pool: &str, other_pools: &[String]) -> Cow<'_, [Slot]> {
         let mut slots = Cow::Borrowed(self.pool(pool));
-        for pool in other_pools {
+        if !other_pools.is_empty() {
             let slots = slots.to_mut();
-            slots.extend(self.pool(pool));
+            slots.extend(other_pools.iter().flat_map(|pool| self.pool(pool)));
             slots.sort_by_key(|slot| self.get(*slot).map(|state| state.facts.worker));
         }
         slots

@@ -117,6 +117,8 @@ pub struct Overlay {
     keys: usize,
     /// For each slot, the number of reserved blocks that another reservation on the worker computes anyway.
     duplicates: Vec<u32>,
+    /// For each slot, the number of entries.
+    entries_of: Vec<u32>,
 }
 
 /// The duplicate blocks that the entry `id`, in the state `is_ready`, adds to a key's `list`. Every entry that waits
@@ -234,6 +236,8 @@ impl Overlay {
             self.by_router.entry(router.clone()).or_default().insert(id);
         }
         self.duplicates.resize(self.duplicates.len().max(at + 1), 0);
+        self.entries_of.resize(self.duplicates.len(), 0);
+        self.entries_of[at] += 1;
         for key in &prefix.keys {
             let list = self.by_key.entry(*key).or_default();
             if list.len() < MAX_PER_KEY && !list.contains(&id) {
@@ -260,6 +264,7 @@ impl Overlay {
         }
         self.by_expiry.remove(&(prefix.expires, id));
         self.keys -= prefix.keys.len();
+        self.entries_of[prefix.slot.at()] -= 1;
         if let Some(router) = &prefix.router
             && (self.by_router.get_mut(router)).is_some_and(|ids| ids.remove(&id) && ids.is_empty())
         {
@@ -270,6 +275,10 @@ impl Overlay {
 
     /// Removes all entries of a worker that was removed or whose cache was cleared.
     pub(crate) fn withdraw_worker(&mut self, slot: Slot) {
+        // A sleeping worker loses its cache with each load report.
+        if self.entries_of.get(slot.at()).is_none_or(|count| *count == 0) {
+            return;
+        }
         let ids = Vec::from_iter(self.entries.keys().filter(|id| self.entries[*id].slot == slot));
         ids.into_iter().for_each(|id| self.withdraw(id));
     }

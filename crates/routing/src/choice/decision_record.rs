@@ -93,7 +93,7 @@ pub struct DecisionRecord {
     pub priority: i32,
     /// Whether the request could be split into prefill and decode.
     pub may_split: bool,
-    /// Pairs of workers that a split couldn't use.
+    /// The pairs that the decision has compared, and couldn't use for a split.
     pub avoided: Vec<AvoidedPair>,
     /// The slow pairs that the decision has compared; empty before version 11.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -1,5 +1,7 @@
 //! Which workers can serve a request.
 
+use std::borrow::Cow;
+
 use cairn_index::{Role, WorkerId};
 
 use super::{Fleet, WorkerState};
@@ -9,7 +11,8 @@ use crate::{BreakerState, IneligibleReason, Load, Micros, RequestFacts};
 /// The requirements that a worker must meet to serve a request.
 pub(crate) struct Requirements<'a> {
     pub(crate) adapter: &'a str,
-    pub(crate) excluded: &'a [WorkerId],
+    /// Sorted. A request for a stored response excludes nearly all workers.
+    pub(crate) excluded: Cow<'a, [WorkerId]>,
     /// The minimum `max_model_len`, in tokens.
     pub(crate) length: u32,
     /// Whether progress counts in place of health checks.
@@ -38,9 +41,13 @@ impl<'a> Requirements<'a> {
         // If the whole output fits no engine, any engine that fits the prompt may shorten the output or report the
         // error.
         let fits = states.any(|state| !(1..whole).contains(&state.facts.max_model_len));
+        let mut excluded = Cow::Borrowed(request.excluded);
+        if !excluded.is_sorted() {
+            excluded.to_mut().sort_unstable();
+        }
         Self {
             adapter: request.adapter,
-            excluded: request.excluded,
+            excluded,
             length: if fits { whole } else { prompt.saturating_add(1) },
             doubts_checks: fleet.doubts_checks(slots),
             keeper: None,
@@ -56,7 +63,7 @@ impl<'a> Requirements<'a> {
             _ if !facts.healthy => IneligibleReason::Unhealthy,
             _ if facts.asleep && !self.ignores_pause => IneligibleReason::Asleep,
             _ if facts.draining && self.keeper != Some(facts.worker) => IneligibleReason::Draining,
-            _ if self.excluded.contains(&facts.worker) => IneligibleReason::Excluded,
+            _ if self.excluded.binary_search(&facts.worker).is_ok() => IneligibleReason::Excluded,
             _ if !self.adapter.is_empty() && !has_adapter() => IneligibleReason::AdapterMissing,
             _ if (1..self.length).contains(&facts.max_model_len) => IneligibleReason::TooLong,
             _ if (state.is_stalled(now) || progress.may_hang(now)) && !progress.is_trial_due(now) => {

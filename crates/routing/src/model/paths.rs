@@ -6,7 +6,7 @@
 
 mod ends;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_index::WorkerId;
 
@@ -116,6 +116,8 @@ impl Path {
 pub(crate) struct Paths {
     pub(crate) usual: UsualTransfer,
     known: BTreeMap<Pair, Path>,
+    /// The workers that may be part of a known path.
+    workers: BTreeSet<WorkerId>,
     ends: PathsByWorker,
     /// When `ends` was computed, and whether there were transfers since.
     updated: Micros,
@@ -270,15 +272,20 @@ impl Paths {
             oldest.iter().for_each(|(_, pair)| _ = self.known.remove(pair));
         }
         self.has_news = true;
-        let path = self.known.entry(pair).or_default();
+        let path = self.known.entry(pair).or_insert_with(|| {
+            self.workers.extend([pair.0, pair.1]);
+            Path::default()
+        });
         path.at = now;
         path
     }
 
     /// Forgets the paths of a worker that has restarted or left.
     pub(crate) fn forget(&mut self, worker: WorkerId) {
-        self.known
-            .retain(|(prefill, decode), _| ![*prefill, *decode].contains(&worker));
+        if self.workers.remove(&worker) {
+            self.known
+                .retain(|(prefill, decode), _| ![*prefill, *decode].contains(&worker));
+        }
         self.has_news = true;
     }
 

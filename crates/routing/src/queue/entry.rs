@@ -39,6 +39,7 @@ pub(crate) enum Hold {
 pub(super) struct Needs {
     pub(super) adapter: String,
     pub(super) other_pools: Vec<String>,
+    /// Sorted.
     pub(super) excluded: Vec<WorkerId>,
     /// The least `max_model_len`; 0 if every worker has enough.
     pub(super) length: u32,

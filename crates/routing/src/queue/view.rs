@@ -122,7 +122,7 @@ impl<'a> View<'a> {
         let slots = self.fleet.slots_of(pool, &needs.other_pools);
         let requirements = Requirements {
             adapter: &needs.adapter,
-            excluded: &needs.excluded,
+            excluded: needs.excluded.as_slice().into(),
             length: needs.length,
             doubts_checks: self.fleet.doubts_checks(&slots),
             keeper: needs.keeper,
@@ -151,13 +151,14 @@ impl<'a> View<'a> {
     /// Requests that the same workers can serve have equal needs.
     pub(super) fn needs(self, request: &RequestFacts<'_>, keeper: Option<WorkerId>, hold: Hold) -> Needs {
         let slots = self.fleet.slots_of(request.pool, request.other_pools);
-        let too_short = 1..Requirements::of(self.fleet, &slots, request).length;
+        let requirements = Requirements::of(self.fleet, &slots, request);
+        let too_short = 1..requirements.length;
         let limits = self.fleet.states(&slots).map(|state| state.facts.max_model_len);
         let longest = limits.filter(|limit| too_short.contains(limit)).max();
         Needs {
             adapter: request.adapter.to_owned(),
             other_pools: request.other_pools.to_vec(),
-            excluded: request.excluded.to_vec(),
+            excluded: requirements.excluded.into_owned(),
             length: longest.map_or(0, |limit| limit + 1),
             may_split: request.may_split,
             keeper,

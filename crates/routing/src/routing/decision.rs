@@ -32,6 +32,28 @@ fn rules_for(policy: &PolicyConfig, rated: &Rated) -> u32 {
     }
 }
 
+/// The avoided and the slow pairs that a selection has looked up. A pool may have a million pairs, but a selection
+/// combines only a few prefill workers with the decode workers.
+#[derive(Default)]
+struct ComparedPairs {
+    avoided: Vec<AvoidedPair>,
+    slow: Vec<SlowPair>,
+}
+
+impl ComparedPairs {
+    fn note(&mut self, prefill: WorkerId, decode: WorkerId, extra_us: Option<u64>) {
+        match extra_us {
+            None => self.avoided.push(AvoidedPair { prefill, decode }),
+            Some(0) => {}
+            Some(extra_us) => self.slow.push(SlowPair {
+                prefill,
+                decode,
+                extra_us,
+            }),
+        }
+    }
+}
+
 impl Routing {
     /// Chooses a worker.
     pub(super) fn decide(
@@ -203,41 +225,19 @@ impl Routing {
     ) -> DecisionRecord {
         let policy = self.policies.of(request);
         let (chosen, decode) = decision.plan.workers();
-        let path = |prefill, decode: &Candidate| self.path_us(prefill, decode, decision.rated.is_probe);
-        let legs = |is_leg: fn(&&Candidate) -> bool| candidates.iter().filter(is_leg);
-        let avoided_of = |&Candidate { worker: prefill, .. }| {
-            let avoided = legs(|c| c.decode_leg).filter(move |decode| path(prefill, decode).is_none());
-            avoided.map(move |&Candidate { worker: decode, .. }| AvoidedPair { prefill, decode })
-        };
-        let avoided = Vec::from_iter(
-            legs(|c| c.prefill_leg)
-                .filter(|_| request.may_split)
-                .flat_map(avoided_of),
-        );
-        // Half of all pairs may be slow, so the selection is repeated to find the pairs that matter. The repetition
-        // also shows whether an older version is enough, which earlier releases can verify.
-        let slow = RefCell::new(Vec::new());
-        let (older, mut needs_newest) = (RECORD_VERSION_POLICY_PAIRS, false);
+        let older = RECORD_VERSION_POLICY_PAIRS;
+        let mut pairs = ComparedPairs::default();
+        let mut needs_newest = false;
         if request.may_split || matches!(policy, PolicyConfig::RoundRobin(_)) {
-            let repeated = self.select(
-                request,
-                policy,
-                candidates,
-                decision.ordinal,
-                older,
-                |prefill, candidate| {
-                    let (decode, extra_us) = (candidate.worker, path(prefill, candidate)?);
-                    (slow.borrow_mut()).extend((extra_us > 0).then_some(SlowPair {
-                        prefill,
-                        decode,
-                        extra_us,
-                    }));
-                    Some(extra_us)
-                },
-            );
+            // The repetition also shows whether an older version is enough, which earlier releases can verify.
+            let repeated = self.repeat(decision, request, candidates, older, &mut pairs);
             needs_newest = repeated.is_ok_and(|old| (old.plan, old.runner_up) != (decision.plan, decision.runner_up));
         }
-        let slow = slow.into_inner();
+        if needs_newest && request.may_split {
+            let repeated = self.repeat(decision, request, candidates, RECORD_VERSION, &mut pairs);
+            debug_assert!(repeated.is_ok(), "all versions accept the same candidates");
+        }
+        let ComparedPairs { avoided, slow } = pairs;
         DecisionRecord {
             version: if needs_newest {
                 RECORD_VERSION
@@ -269,6 +269,26 @@ impl Routing {
             runner_up: decision.runner_up,
             reason: decision.reason,
         }
+    }
+
+    /// Repeats the selection of a decision by the rules of a record `version`, and sets `pairs`.
+    fn repeat(
+        &self,
+        decision: &Decision,
+        request: &RequestFacts<'_>,
+        candidates: &[Candidate],
+        version: u32,
+        pairs: &mut ComparedPairs,
+    ) -> Result<Selection, ChoiceError> {
+        *pairs = ComparedPairs::default();
+        let pairs = RefCell::new(pairs);
+        let path = |prefill, candidate: &Candidate| {
+            let extra_us = self.path_us(prefill, candidate, decision.rated.is_probe);
+            pairs.borrow_mut().note(prefill, candidate.worker, extra_us);
+            extra_us
+        };
+        let policy = self.policies.of(request);
+        self.select(request, policy, candidates, decision.ordinal, version, path)
     }
 
     /// The plan that `policy`, whose options must be valid, would have chosen from the candidates of a decision.

@@ -15,6 +15,7 @@ mod hand_over;
 mod herd;
 mod hints;
 mod hostile_numbers;
+mod large_fleets;
 mod policies;
 mod policy_pairs;
 mod prefix_replication;
