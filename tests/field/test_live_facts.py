@@ -85,6 +85,51 @@ def test_flood_of_unknown_models_causes_few_readings(today):
     assert sum(request.path == "/v1/models" for request in engine.seen) <= 4 * (time.monotonic() - began) + 3
 
 
+class Probed(MockEngine):
+    """Counts the requests for names that it lacks. Like vLLM, a strict engine rejects them."""
+
+    def __init__(self, model="m", adapters=0, is_strict=True):
+        super().__init__(model)
+        self.probes, self.is_strict = 0, is_strict
+        for number in range(adapters):
+            self.add_adapter(f"customer-{number}", model)
+
+    def intercept(self, request):
+        if request.path != "/v1/completions" or request.json()["model"] in self.models:
+            return None
+        self.probes += 1
+        return self.complete(request) if self.is_strict else None
+
+
+def lists_read(engines):
+    return sum(request.path == "/v1/models" for engine in engines for request in engine.seen)
+
+
+@pytest.mark.parametrize("route", ["completion", "card"])
+def test_missing_name_is_looked_for_once_in_a_large_fleet(today, route):
+    engines = [Probed(adapters=1_000), Probed()]
+    router = today.router(engines, **NEVER)
+
+    def status(name):
+        return (router.complete({"model": name, "prompt": "a"}) if route == "completion" else get(f"{router.url}/v1/models/{name}")).status
+
+    assert status("retired") == 404
+    before = lists_read(engines)
+    assert {status("retired") for _ in range(10)} == {404}
+    # On a busy machine, the first reading may end after its request.
+    assert lists_read(engines) <= before + len(engines)
+    engines[1].add_adapter("new", "m")
+    assert status("new") == 200
+
+
+@pytest.mark.parametrize(("models", "adapters"), [(40, 0), (1, 2_000)])
+def test_costly_probes_for_a_missing_name_are_not_repeated(today, models, adapters):
+    engines = [Probed(f"model-{number}", adapters, is_strict=False) for number in range(models)]
+    router, began = today.router(engines, **NEVER), time.monotonic()
+    assert {router.complete({"model": "retired", "prompt": "a"}).status for _ in range(10)} == {404}
+    assert 1 <= engines[0].probes <= 1 + time.monotonic() - began
+
+
 def test_restarted_engine_gets_the_later_adapter(queue_bed):
     ports, first = [Port(), Port()], [{"name": "policy", "path": "/adapters/v1"}]
     engines = [queue_bed.engine(listen=str(port), adapters=first) for port in ports]

@@ -1,14 +1,22 @@
-"""The memory of index node, agent and router follows the blocks that engines hold, not the changes that they have made."""
+"""The memory of index node, agent and router follows the blocks that engines hold, not the changes that they have made.
 
+A router also holds its waiting requests, and counts their memory.
+"""
+
+import contextlib
 import itertools
+import json
 import os
 import re
+import socket
+import threading
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import client
 import pytest
 from event_socket import EventSocket, stored
-from mock_engine import MockEngine, vllm_metrics
+from mock_engine import MockEngine, Reply, vllm_metrics
 from roles import Role, Settings
 from testkit import cairn_binary, wait_until
 
@@ -46,9 +54,12 @@ class ChurningEngine:
 
 
 class MeasuredRole(Role):
-    def mib(self) -> int:
+    def kib(self) -> int:
         status = Path(f"/proc/{self._process.pid}/status").read_text()
-        return int(re.findall(r"RssAnon:\s+(\d+)", status)[0]) // 1024
+        return int(re.findall(r"RssAnon:\s+(\d+)", status)[0])
+
+    def mib(self) -> int:
+        return self.kib() // 1024
 
     def metric(self, name: str) -> float:
         """The sum over all labels."""
@@ -109,3 +120,36 @@ def test_memory_levels_off_in_a_day_of_200_engines(churn):
     for name in peaks[0]:
         earlier, last_third = (max(peak[name] for peak in some) for some in (peaks[: PARTS * 2 // 3], peaks[PARTS * 2 // 3 :]))
         assert last_third <= 1.1 * earlier + 8, f"the {name} still grows"
+
+
+@pytest.mark.parametrize(("prompt_tokens", "stream", "kib_max"), [(2_000, True, 64), (2_000, False, 64), (20_000, True, 256)])
+def test_waiting_request_holds_little_more_than_is_counted(start, tmp_path, prompt_tokens, stream, kib_max):
+    """The engine answers no request, so all but the first few wait."""
+    engine = MockEngine()
+    # With more than eight threads, a router uses the system's allocator, which takes no huge pages.
+    settings = {"listen": "127.0.0.1:0", "metrics_listen": "127.0.0.1:0", "io_threads": 9, "engine": [{"url": engine.url}]}
+    router = start(MeasuredRole(cairn_binary(), "router", "router", settings, tmp_path))
+    address = urlsplit(router.ready["http"])
+    wait_until("the router is ready", lambda: client.get(f"{address.geturl()}/readyz").status == 200)
+    ended = threading.Event()
+    engine.routes["/v1/completions"] = lambda _: ended.wait() and Reply()
+
+    with contextlib.ExitStack() as stack:
+        stack.callback(ended.set)
+
+        def send(numbers: range) -> tuple[float, float]:
+            """Returns the router's memory, and the counted memory, in KiB."""
+            for number in numbers:
+                body = json.dumps({"model": "m", "prompt": [number + 1, *prompt], "stream": stream})
+                head = f"POST /v1/completions HTTP/1.1\r\nhost: router\r\ncontent-length: {len(body)}\r\n\r\n"
+                stack.enter_context(socket.create_connection((address.hostname, address.port))).sendall((head + body).encode())
+            states = "cairn_router_queue_requests", "cairn_router_reservations"
+            wait_until("the requests have arrived", lambda: sum(map(router.metric, states)) >= numbers.stop)
+            return router.kib(), router.metric("cairn_router_queue_bytes") / 1024
+
+        prompt = [100 + at % 900 for at in range(prompt_tokens)]
+        before = send(range(100))
+        after = send(range(100, 500))
+        held, counted = ((late - early) / 400 for early, late in zip(before, after, strict=True))
+        print(f"{held:.0f} KiB held, {counted:.0f} KiB counted")
+        assert held <= min(kib_max, 1.4 * counted)

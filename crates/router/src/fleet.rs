@@ -20,6 +20,7 @@ pub(crate) mod listed;
 pub(crate) mod load_sync;
 pub(crate) mod loads;
 pub(crate) mod memory;
+pub(crate) mod name_searches;
 pub(crate) mod names;
 pub(crate) mod on_demand;
 pub(crate) mod origin;
@@ -39,7 +40,7 @@ pub(crate) mod transfers;
 pub(crate) mod view;
 pub(crate) mod watch;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use cairn_blocks::ClusterSeed;
@@ -146,7 +147,8 @@ impl Fleet {
     }
 
     pub(crate) fn pool(&self, name: &str) -> Option<&Arc<Pool>> {
-        self.pools.iter().find(|pool| pool.name == name)
+        let at = self.pools.binary_search_by(|pool| pool.name.as_str().cmp(name));
+        self.pools.get(at.ok()?)
     }
 
     /// Whether an engine's model isn't known yet.
@@ -218,17 +220,15 @@ impl Fleet {
                 incarnation: source.map_or(0, |s| s.incarnation.0),
             });
         }
+        let registered = pools.iter().flat_map(|pool| &pool.workers);
+        let mut urls: HashSet<String> = registered.map(|worker| worker.engine.url.clone()).collect();
         for listed in listed {
             let Some(engine) = engine_of(&listed.config.url) else {
                 continue;
             };
-            if pools
-                .iter()
-                .any(|pool| pool.workers.iter().any(|w| w.engine.url == engine.url))
-            {
-                continue;
+            if urls.insert(engine.url.clone()) {
+                listed.add_to(&mut pools, &engine);
             }
-            listed.add_to(&mut pools, &engine);
         }
         // A store alone serves no model.
         pools.retain(|pool| pool.chunk_rules.is_empty() || !pool.workers.is_empty() || !pool.policy.is_empty());
@@ -249,6 +249,23 @@ impl Fleet {
         (fleet, added)
     }
 
+    /// Takes the pools of the `previous` fleet that haven't changed. Each waiting request keeps the pool of its arrival, and
+    /// a pool of 2,000 workers takes more than a megabyte.
+    fn share_unchanged_pools(&mut self, previous: &Self) {
+        let others = self.by_model.values_mut().flat_map(|model| &mut model.others);
+        let mut unchanged = HashMap::new();
+        for pool in &self.pools {
+            if let Some(same) = previous.pool(&pool.name).filter(|before| *before == pool) {
+                unchanged.insert(&same.name, same);
+            }
+        }
+        for pool in self.pools.iter_mut().chain(others) {
+            if let Some(&same) = unchanged.get(&pool.name) {
+                *pool = Arc::clone(same);
+            }
+        }
+    }
+
     fn index_workers(&mut self) {
         for (at, pool) in self.pools.iter().enumerate() {
             for (position, worker) in pool.workers.iter().enumerate() {
@@ -264,6 +281,7 @@ impl Fleet {
     }
 }
 
+/// Sorted by name.
 fn registered_pools(registry: &Registry) -> Vec<Pool> {
     let rules = registry.chunk_rules();
     let pool = |(name, pool): (&String, &cairn_index::Pool)| Pool {
@@ -279,24 +297,27 @@ fn registered_pools(registry: &Registry) -> Vec<Pool> {
 }
 
 /// The pool of an engine that is registered in `registered`. An engine that has restarted with another model joins that
-/// model's pool at once. The registration follows seconds later, or never if the index is down.
+/// model's pool at once. The registration follows seconds later, or never if the index is down. `pools` stay sorted.
 fn present_pool<'a>(pools: &'a mut Vec<Pool>, registered: &str, engine: &Engine) -> Option<&'a mut Pool> {
-    let own = pools.iter().position(|pool| pool.name == registered)?;
+    let own = pools.binary_search_by(|pool| pool.name.as_str().cmp(registered)).ok()?;
     let is_other = |model: &String| pools[own].is_named_after_model && !pools[own].models.contains(model);
     let Some(model) = engine.model().filter(is_other) else {
         return pools.get_mut(own);
     };
     // The router's reading may be the outdated one.
     engine.check_now();
-    if let Some(at) = pools.iter().position(|pool| pool.name == model) {
-        return pools.get_mut(at);
-    }
-    pools.push(Pool {
-        is_named_after_model: true,
-        block_size: pools[own].block_size,
-        ..Pool::new(model)
-    });
-    pools.last_mut()
+    let at = pools
+        .binary_search_by(|pool| pool.name.cmp(&model))
+        .unwrap_or_else(|at| {
+            let pool = Pool {
+                is_named_after_model: true,
+                block_size: pools[own].block_size,
+                ..Pool::new(model)
+            };
+            pools.insert(at, pool);
+            at
+        });
+    pools.get_mut(at)
 }
 
 /// The adapters that the engine lists. The registration may come from an earlier run, and so counts only without that

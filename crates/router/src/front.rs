@@ -7,6 +7,7 @@ pub(crate) mod listener;
 pub(crate) mod long_wait;
 pub(crate) mod models;
 pub(crate) mod origin_form;
+pub(crate) mod read_buffer;
 pub(crate) mod trainer;
 
 use std::sync::Arc;

@@ -7,6 +7,7 @@ pub(crate) mod demand;
 pub(crate) mod drain;
 pub(crate) mod endpoints;
 pub(crate) mod findings;
+mod pages;
 pub(crate) mod pool_summaries;
 pub(crate) mod queue_page;
 pub(crate) mod readiness;
@@ -19,6 +20,7 @@ use std::sync::Arc;
 
 use crate::access::operator_auth::OperatorAuth;
 use crate::config::Config;
+use crate::error::ApiError;
 use crate::fleet::cluster::Cluster;
 use crate::fleet::load_sync::LoadSync;
 use crate::fleet::pool::Pool;
@@ -57,6 +59,15 @@ pub(crate) struct Operator {
 }
 
 impl Operator {
+    /// Makes a page that grows with the fleet.
+    async fn page<T: Send + 'static>(
+        self: &Arc<Self>,
+        make: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let this = Arc::clone(self);
+        self.recent.pages.make(move || make(&this)).await
+    }
+
     /// Whether another router gets a pool's requests, outside of a trial.
     pub(crate) fn passes_through(&self, pool: &Pool) -> bool {
         policies::passes_through(&self.config, pool) && self.cluster.other_routers.of(Some(pool)).is_some()

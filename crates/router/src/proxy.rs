@@ -251,7 +251,7 @@ impl Proxy {
         if !may_lack || memchr::memmem::find(&response.first, name.as_bytes()).is_none() {
             return false;
         }
-        cluster.read_again().await;
+        cluster.look_for(name).await;
         let fleet = cluster.fleet();
         let holders = || {
             fleet

@@ -1,6 +1,6 @@
 //! Keeps the fleet, the routing core and the tokenizers in sync with the registry, and saves the registry to disk.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,8 +24,13 @@ use crate::proxy::split::decode_serves_whole;
 use crate::tokenize::pools::Tokenizers;
 use crate::upstream::Upstream;
 
-/// Shortest time between two rebuilds of the fleet.
-const REBUILD_INTERVAL: Duration = Duration::from_millis(20);
+/// Shortest pause between two rebuilds of the fleet, and what each worker and each of its adapters add. A large fleet always
+/// has some change, and each rebuild holds the routing lock for a while.
+const REBUILD_PAUSE: Duration = Duration::from_millis(20);
+const REBUILD_PAUSE_PER_WORKER_US: usize = 50;
+const REBUILD_PAUSE_PER_ADAPTER_US: usize = 2;
+/// Requests wait up to a second for a rebuild.
+const REBUILD_PAUSE_MAX: Duration = Duration::from_millis(400);
 /// Shortest time between two writes of the registry file.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest time between two rebuilds. Bounds the delay until a missing tokenizer is searched again.
@@ -34,9 +39,6 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 const FILE: &str = "engines.commands";
 /// Largest accepted registry file; 10,000 workers take a few MB.
 const FILE_BYTES_MAX: u64 = 256 << 20;
-
-/// The registration of each worker at the last rebuild.
-type Incarnations = BTreeMap<WorkerId, Worker>;
 
 /// The parts that follow the registry.
 pub(crate) struct Followers {
@@ -50,7 +52,6 @@ pub(crate) struct Followers {
 
 /// Applies changes of the registry for as long as the router runs. `last_registry` is that of the previous run.
 pub(crate) async fn sync(parts: Arc<Followers>, last_registry: Registry) {
-    let mut incarnations = Incarnations::new();
     let mut tasks = JoinSet::new();
     let hub = Arc::new(Hub::new(&parts.config, |name| std::env::var(name).ok()));
     let mut saved: Option<((u64, u64), Instant)> = None;
@@ -67,7 +68,7 @@ pub(crate) async fn sync(parts: Arc<Followers>, last_registry: Registry) {
         } else {
             &current
         };
-        rebuild(&parts, registry, &mut incarnations, &mut tasks);
+        rebuild(&parts, registry, &mut tasks);
         load_tokenizers(&parts, &hub, &mut tasks);
         verify_tokenizers(&parts, &mut tasks);
         find_experts(&parts, &hub, &mut tasks);
@@ -76,20 +77,34 @@ pub(crate) async fn sync(parts: Arc<Followers>, last_registry: Registry) {
             save(&parts, &current);
             saved = Some((version, Instant::now()));
         }
-        tokio::time::sleep(REBUILD_INTERVAL).await;
+        let pause = rebuild_pause(&parts.cluster.fleet());
+        tokio::time::sleep(pause).await;
         let _ = tokio::time::timeout(IDLE_INTERVAL, parts.cluster.changed()).await;
     }
 }
 
+fn rebuild_pause(fleet: &Fleet) -> Duration {
+    let of_worker =
+        |worker: &Worker| REBUILD_PAUSE_PER_WORKER_US + REBUILD_PAUSE_PER_ADAPTER_US * worker.adapters.len();
+    let added_us: usize = fleet.workers().map(|(_, worker)| of_worker(worker)).sum();
+    REBUILD_PAUSE_MAX.min(REBUILD_PAUSE + Duration::from_micros(added_us as u64))
+}
+
 /// Rebuilds the fleet, updates the routing core, and starts the health checks of new engines.
-fn rebuild(parts: &Followers, registry: &Registry, incarnations: &mut Incarnations, tasks: &mut JoinSet<()>) {
+pub(crate) fn rebuild(parts: &Followers, registry: &Registry, tasks: &mut JoinSet<()>) {
     let (config, cluster) = (&parts.config, &parts.cluster);
+    let previous = cluster.fleet();
     let (fleet, added) = cluster.build_fleet(registry, config);
     parts.tokenizers.follow(fleet.pools.iter().flat_map(variants_of));
     let with_tiers = pools_with_tiers(&cluster.view().index());
+    // The facts and the previous fleet have a copy of each adapter's name, so both are made and freed outside of the lock.
+    let facts = fleet
+        .workers()
+        .map(|(pool, worker)| facts(pool, worker, with_tiers.contains(&pool.name)));
+    let mut facts: Vec<WorkerFacts> = facts.collect();
     // Both change under one lock, so that the fleet has every worker that the routing core has just chosen.
     let mut routing = parts.routing.lock();
-    update_routing(parts, &mut routing, &fleet, &with_tiers, incarnations);
+    update_routing(parts, &mut routing, &previous, &fleet, &mut facts);
     cluster.set_fleet(fleet);
     drop(routing);
     for engine in added {
@@ -107,19 +122,20 @@ fn pools_with_tiers(index: &IndexState) -> BTreeSet<String> {
     workers.map(|worker| worker.pool.clone()).collect()
 }
 
+/// `facts` has an element for each worker of `fleet`.
 fn update_routing(
     parts: &Followers,
     routing: &mut Routing,
+    previous: &Fleet,
     fleet: &Fleet,
-    with_tiers: &BTreeSet<String>,
-    incarnations: &mut Incarnations,
+    facts: &mut [WorkerFacts],
 ) {
     let now = parts.routing.now();
     // A restored or rebuilt index may give a worker's id to another engine.
     let is_same = |worker: &Worker| {
-        incarnations
-            .get(&worker.id)
-            .is_none_or(|before| before.source == worker.source)
+        previous
+            .worker(worker.id)
+            .is_none_or(|(_, before)| before.source == worker.source)
     };
     let removed: Vec<WorkerId> = routing
         .status(now)
@@ -129,9 +145,8 @@ fn update_routing(
         .collect();
     for id in removed {
         routing.handle_worker(now, id, WorkerEvent::Removed);
-        incarnations.remove(&id);
     }
-    for (pool, worker) in fleet.workers() {
+    for ((pool, worker), facts) in fleet.workers().zip(facts) {
         // Sleep clears an engine's cache, and a pause may. Without events, nothing would show that the cache has
         // survived.
         if worker.engine.is_asleep() && (worker.engine.pause.age().is_none() || !worker.source.is_empty()) {
@@ -148,9 +163,16 @@ fn update_routing(
         if !worker.engine.exchanges_kv.swap(pool.exchanges_kv(), Ordering::Relaxed) && pool.exchanges_kv() {
             worker.engine.check_now();
         }
-        let facts = facts(pool, worker, with_tiers.contains(&pool.name));
-        routing.handle_worker(now, worker.id, WorkerEvent::Facts(facts));
-        let Some(before) = incarnations.insert(worker.id, worker.clone()) else {
+        // A request or a load report may have changed these while the rebuild waited for the lock.
+        facts.healthy = !worker.engine.is_down();
+        facts.asleep = worker.engine.is_asleep();
+        if routing.status(now).worker(worker.id) != Some(&*facts) {
+            routing.handle_worker(now, worker.id, WorkerEvent::Facts(facts.clone()));
+        }
+        let Some((_, before)) = previous
+            .worker(worker.id)
+            .filter(|(_, before)| before.source == worker.source)
+        else {
             continue;
         };
         if before.incarnation != worker.incarnation {

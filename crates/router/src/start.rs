@@ -279,6 +279,16 @@ fn configured(mut routing: Routing, config: &Config) -> Result<Routing, PolicyEr
     Ok(routing)
 }
 
+fn followers(front: &Front) -> registry::Followers {
+    registry::Followers {
+        config: front.config.clone(),
+        cluster: front.cluster.clone(),
+        routing: front.proxy.chooser.routing.clone(),
+        tokenizers: front.proxy.preparer.tokenizers.clone(),
+        upstream: front.proxy.upstream.clone(),
+    }
+}
+
 /// Starts the background tasks.
 fn spawn_background(
     front: &Front,
@@ -290,14 +300,7 @@ fn spawn_background(
         config, cluster, proxy, ..
     } = front;
     let (tokenizers, load_sync) = (&proxy.preparer.tokenizers, &proxy.tracker.load_sync);
-    let followers = registry::Followers {
-        config: config.clone(),
-        cluster: cluster.clone(),
-        routing: proxy.chooser.routing.clone(),
-        tokenizers: tokenizers.clone(),
-        upstream: proxy.upstream.clone(),
-    };
-    tasks.spawn(registry::sync(Arc::new(followers), last_registry));
+    tasks.spawn(registry::sync(Arc::new(followers(front)), last_registry));
     let timers = proxy.tracker.timers.clone();
     tasks.spawn(async move { timers.run().await });
     tasks.spawn(proxy.upstream.clone().close_idle());
@@ -507,3 +510,6 @@ impl Running {
         self.tasks.join_next().await;
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,5 +1,6 @@
 //! This router's state of the cluster: the view of the index, the health of the engines, and the fleet built from both.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -16,6 +17,7 @@ use crate::fleet::engines::{Engine, Engines};
 use crate::fleet::health_checks::{self, CheckTimes};
 use crate::fleet::listed::List;
 use crate::fleet::memory::Memory;
+use crate::fleet::name_searches::{NameSearches, holders_of, pause_after_miss};
 use crate::fleet::other_routers::OtherRouters;
 use crate::fleet::routers::Routers;
 use crate::fleet::store_check::StoreCheck;
@@ -44,6 +46,7 @@ pub(crate) struct Cluster {
     pub experts: Experts,
     pub routers: Routers,
     pub other_routers: OtherRouters,
+    pub name_searches: NameSearches,
     reading: Fresh<()>,
     /// Whether the router has been able to use an engine, or has known that there is none.
     pub has_started: std::sync::OnceLock<()>,
@@ -66,6 +69,7 @@ impl Cluster {
             experts: Experts::default(),
             routers: Routers::default(),
             other_routers: OtherRouters::new(config),
+            name_searches: NameSearches::default(),
             reading: Fresh::default(),
             has_started: std::sync::OnceLock::new(),
             changed,
@@ -103,8 +107,9 @@ impl Cluster {
             fleet.remember(&self.memory);
         }
         fleet.configure(&config.pool, &self.aliases.current());
-        self.engines
-            .retain(|url| fleet.workers().any(|(_, worker)| worker.engine.url == url));
+        fleet.share_unchanged_pools(&self.fleet());
+        let urls: HashSet<&str> = fleet.workers().map(|(_, worker)| &*worker.engine.url).collect();
+        self.engines.retain(|url| urls.contains(url));
         (fleet, added)
     }
 
@@ -134,13 +139,18 @@ impl Cluster {
     pub(crate) async fn read_again(&self) {
         let interval = READ_INTERVAL.max(READ_INTERVAL_PER_ENGINE * self.engines.count() as u32);
         let reading = async {
-            let (asked, engines) = (Some(Instant::now()), self.engines.all());
-            let is_read = |engine: &Engine| *engine.read.lock() >= asked || engine.is_late();
-            engines.iter().for_each(|engine| engine.check_now());
-            wait_until(|| engines.iter().all(|engine| is_read(engine))).await;
+            read(&self.engines.all()).await;
             self.rebuilt().await;
         };
         self.reading.get(interval, reading).await;
+    }
+
+    /// Like [`Cluster::read_again`], for a client whose model or adapter seems to be missing. Clients can send any name,
+    /// so a large fleet limits these readings further.
+    pub(crate) async fn look_for(&self, name: &str) {
+        let pause = pause_after_miss(&self.fleet());
+        let holders = || holders_of(&self.fleet(), name);
+        self.name_searches.run(name, pause, holders, self.read_again()).await;
     }
 
     /// Waits until the fleet has to be rebuilt.
@@ -158,6 +168,14 @@ impl Cluster {
         let (engines, changed) = (Arc::clone(&self.engines), Arc::clone(&self.changed));
         health_checks::check_loop(engines, engine, upstream, times, changed)
     }
+}
+
+/// Checks some engines, and waits until they have the results. The fleet follows later.
+pub(crate) async fn read(engines: &[Arc<Engine>]) {
+    let asked = Some(Instant::now());
+    let is_read = |engine: &Arc<Engine>| *engine.read.lock() >= asked || engine.is_late();
+    engines.iter().for_each(|engine| engine.check_now());
+    wait_until(|| engines.iter().all(is_read)).await;
 }
 
 async fn wait_until(is_done: impl Fn() -> bool) {

@@ -126,6 +126,13 @@ pub(crate) struct Engine {
     models: Mutex<Option<Arc<Served>>>,
 }
 
+/// An engine is equal only to itself. One that leaves and returns has a new state.
+impl PartialEq for Engine {
+    fn eq(&self, other: &Self) -> bool {
+        std::ptr::eq(self, other)
+    }
+}
+
 /// An engine's models, adapters and limits. Every field can change while the engine runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Served {

@@ -87,6 +87,8 @@ async fn check_server(
 ) {
     let (interval, mut round) = (times.interval, 0u64);
     let mut is_reported = false;
+    // The round of the next regular reading of the models.
+    let mut models_round = 0;
     // Whether the engine has endpoints that show a pause. vLLM has such endpoints in development mode only.
     let mut shows_pause = true;
     let (mut silent_since, mut knows_ranks, mut absent_paths) = (None, false, 0);
@@ -100,7 +102,10 @@ async fn check_server(
             // Another server may have taken the address.
             absent_paths = 0;
         }
-        let models_due = is_asked || round.is_multiple_of(MODELS_EVERY_CHECKS);
+        let models_due = is_asked || round >= models_round;
+        if passed && models_due {
+            models_round = round + MODELS_EVERY_CHECKS;
+        }
         let mut seen = None;
         if passed && (models_due || shows_pause) {
             seen = Activity::read(&EngineApi::new(engine, upstream, CHECK_TIMEOUT), engine.engine_type()).await;

@@ -184,11 +184,14 @@ impl LoadSink for LoadSync {
                     self.metrics.savings.on_load_report(worker, &pool.name, &load);
                     engine.pause.report_asleep(load.asleep);
                     engine.adapter_slots.store(load.adapter_slots, Ordering::Relaxed);
+                    let was_asleep = routing.status().worker(worker).is_some_and(|facts| facts.asleep);
                     let mut handle = |event: WorkerEvent<'_>| routing.handle_worker(now, worker, event);
                     if load.asleep {
                         handle(WorkerEvent::CacheLost);
                     }
-                    handle(WorkerEvent::Changed(&|facts| facts.asleep = engine.is_asleep()));
+                    if was_asleep != engine.is_asleep() {
+                        handle(WorkerEvent::Changed(&|facts| facts.asleep = engine.is_asleep()));
+                    }
                     let report = LoadReport {
                         running: load.running,
                         waiting: load.waiting,

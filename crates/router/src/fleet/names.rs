@@ -3,7 +3,7 @@
 //! In order of precedence, a name is a model that engines list, a pool, an adapter, an alias, a model without Ollama's
 //! default tag, or a name that is known without an engine.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use cairn_index::EngineType;
@@ -114,10 +114,15 @@ impl Fleet {
         self.by_model.keys().chain(aliases).map(String::as_str).collect()
     }
 
-    /// The names by which operators can refer to a pool.
-    pub(crate) fn names_of(&self, pool: &Pool) -> Vec<&str> {
-        let is_own = |name: &&str| self.pool_called(name).is_some_and(|found| found.name == pool.name);
-        self.names().into_iter().filter(is_own).collect()
+    /// The names by which operators can refer to each pool, by the pool's own name.
+    pub(crate) fn names_by_pool(&self) -> HashMap<&str, Vec<&str>> {
+        let mut names = HashMap::<&str, Vec<&str>>::new();
+        for name in self.names() {
+            if let Some(pool) = self.pool_called(name) {
+                names.entry(&pool.name).or_default().push(name);
+            }
+        }
+        names
     }
 
     /// Whether a pool has an engine that runs.

@@ -2,8 +2,8 @@
 //! request.
 //!
 //! No route says whether an engine has a resolver, or which names the resolver finds. So the router sends a few engines
-//! a one-token probe with the name. The other engines get a probe once the adapter is in use. A rejection isn't
-//! remembered.
+//! a one-token probe with the name. The other engines get a probe once the adapter is in use. A rejection is
+//! remembered only if the probed engines are many or have many adapters, and for a few seconds.
 
 use std::collections::{HashMap, HashSet};
 use std::pin::pin;
@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 
 use cairn_index::EngineType;
 use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use http::{HeaderValue, StatusCode, header};
 use memchr::memmem;
 use parking_lot::Mutex;
@@ -22,7 +21,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::body::Endpoint;
 use crate::fleet::Fleet;
-use crate::fleet::cluster::Cluster;
+use crate::fleet::cluster::{Cluster, read};
+use crate::fleet::name_searches::pause_for;
 use crate::fleet::own_requests::{NoResponse, send};
 use crate::fleet::pool::{Pool, Worker};
 use crate::fleet::probe::Probe;
@@ -94,7 +94,7 @@ pub(crate) struct OnDemand {
     upstream: Upstream,
     searching: Semaphore,
     offering: Semaphore,
-    /// The running searches, which requests for one name share.
+    /// The running searches and the remembered rejections, which requests for one name share.
     searches: Mutex<HashMap<SearchId, watch::Receiver<Found>>>,
     /// The adapters that engines have loaded on demand, and when each is next offered to the others.
     loaded: Mutex<HashMap<String, Instant>>,
@@ -134,7 +134,8 @@ impl OnDemand {
         }
         let (this, demand) = (self.clone(), demand());
         tokio::spawn(async move {
-            let lacking = lacking(&this.cluster.fleet(), &demand.name);
+            let fleet = this.cluster.fleet();
+            let lacking = lacking(&fleet, &demand.name);
             let asking = lacking.iter().map(|worker| this.ask(worker, &demand, &this.offering));
             futures::future::join_all(asking).await;
         });
@@ -163,8 +164,11 @@ impl OnDemand {
                 bases.is_none_or(|bases| fleet.permits(bases, &Target::base(pool).into()))
             };
             let workers = Vec::from_iter(fleet.pools.iter().filter(is_base).flat_map(|pool| sample(pool)));
-            let asking = workers.iter().map(|worker| this.ask(worker, &demand, &this.searching));
-            let mut asking: FuturesUnordered<_> = asking.collect();
+            // Only the probes that can be open at once take memory.
+            let ask = |at: usize| this.ask(workers[at], &demand, &this.searching);
+            let mut asking = futures::stream::iter(0..workers.len())
+                .map(ask)
+                .buffer_unordered(SEARCHING_MAX);
             let mut found = Found::Nowhere;
             while found != Found::Loaded
                 && let Some(next) = asking.next().await
@@ -178,6 +182,12 @@ impl OnDemand {
                 // The engines that have resolvers are paused or away.
                 found = Found::Pending;
             }
+            // The list of each engine that accepts any name was read too.
+            let adapters = workers.iter().map(|worker| worker.adapters.len()).sum();
+            if let (Found::Nowhere, Some(pause)) = (found, pause_for(workers.len(), adapters)) {
+                result.send_replace(found);
+                sleep(pause).await;
+            }
             this.searches.lock().remove(&id);
             result.send_replace(found);
             asking.count().await;
@@ -188,6 +198,7 @@ impl OnDemand {
     /// Remembers an adapter that an engine has loaded, and waits until the fleet lists the adapter.
     async fn adopt(&self, name: &str) -> Found {
         let began = Instant::now();
+        self.cluster.rebuilt().await;
         // A router without the engine's key learns of the adapter from the agent.
         while self.cluster.fleet().model(name).is_none() {
             if began.elapsed() > WAIT_MAX {
@@ -195,6 +206,7 @@ impl OnDemand {
             }
             sleep(LIST_INTERVAL).await;
         }
+        self.cluster.name_searches.note_loaded(name);
         let (fleet, mut loaded) = (self.cluster.fleet(), self.loaded.lock());
         if loaded.len() >= NAMES_MAX {
             loaded.retain(|name, _| fleet.model(name).is_some());
@@ -221,7 +233,7 @@ impl OnDemand {
             request.set.extend(key.clone().map(|key| (header::AUTHORIZATION, key)));
         }
         let is_listed = async || {
-            self.cluster.read_again().await;
+            read(std::slice::from_ref(engine)).await;
             engine.served().is_some_and(|served| served.has(&demand.name))
         };
         let mut sending = pin!(send(&self.upstream, request, LOAD_TIMEOUT));
@@ -264,25 +276,23 @@ fn loaders(pool: &Pool) -> impl Iterator<Item = &Worker> {
 }
 
 /// A sample of loaders for each role. Workers that have adapters come first.
-fn sample(pool: &Pool) -> Vec<Worker> {
+fn sample(pool: &Pool) -> Vec<&Worker> {
     let mut all: Vec<&Worker> = loaders(pool).collect();
     all.shuffle(&mut rand::rng());
     all.sort_by_key(|worker| (worker.spec.role as u8, worker.adapters.is_empty()));
     let roles = all.chunk_by(|a, b| a.spec.role == b.spec.role);
     let some = roles.flat_map(|workers| workers.iter().take(ENGINES_ASKED));
-    some.map(|worker| (*worker).clone()).collect()
+    some.copied().collect()
 }
 
 /// The loaders that serve an adapter's base model but lack the adapter.
-fn lacking(fleet: &Fleet, name: &str) -> Vec<Worker> {
+fn lacking<'a>(fleet: &'a Fleet, name: &str) -> Vec<&'a Worker> {
     let Some(target) = fleet.model(name) else {
         return Vec::new();
     };
     let has_base = |pool: &&Arc<Pool>| pool.models.iter().any(|base| target.pool.models.contains(base));
     let all = fleet.pools.iter().filter(has_base).flat_map(|pool| loaders(pool));
-    all.filter(|worker| !worker.adapters.iter().any(|own| own == name))
-        .cloned()
-        .collect()
+    all.filter(|worker| worker.adapter(name).is_none()).collect()
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use crate::fleet::revision::Revision;
 pub(crate) const UNKNOWN_POOL: &str = "";
 
 /// Workers that serve one model.
-#[derive(Clone)]
+#[derive(Clone, PartialEq)]
 pub(crate) struct Pool {
     /// The pool's name, which is part of every block key.
     pub name: String,
@@ -58,7 +58,7 @@ pub(crate) struct Pool {
 }
 
 /// One rank of an engine.
-#[derive(Clone)]
+#[derive(Clone, PartialEq)]
 pub(crate) struct Worker {
     /// The worker's id in the routing core.
     pub id: WorkerId,
@@ -85,7 +85,7 @@ pub(crate) struct Worker {
 }
 
 /// Ranks in lockstep.
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub(crate) struct Group {
     /// A name that is unique in the pool. The default is the URL of the group's API server.
     pub name: String,
@@ -120,6 +120,12 @@ impl Worker {
     /// Whether the engine is neither vLLM nor SGLang.
     pub(crate) fn is_generic(&self) -> bool {
         cairn_facts::engine_name(&self.spec) == cairn_facts::GENERIC_NAME
+    }
+
+    /// The worker's adapter with this name.
+    pub(crate) fn adapter(&self, name: &str) -> Option<&str> {
+        let at = self.adapters.binary_search_by(|own| own.as_str().cmp(name)).ok()?;
+        Some(&self.adapters[at])
     }
 
     /// Whether the worker runs, is awake and isn't being drained.
@@ -213,12 +219,9 @@ impl Pool {
     /// Computes the fields that depend on all workers. Called once all are added.
     pub(crate) fn complete(&mut self) {
         self.workers.sort_unstable_by_key(|worker| worker.id);
-        let mut groups: BTreeMap<Option<u64>, Vec<Worker>> = BTreeMap::new();
-        for worker in &self.workers {
-            groups
-                .entry(worker.engine.fingerprint())
-                .or_default()
-                .push(worker.clone());
+        let mut groups: BTreeMap<Option<u64>, Vec<usize>> = BTreeMap::new();
+        for (at, worker) in self.workers.iter().enumerate() {
+            groups.entry(worker.engine.fingerprint()).or_default().push(at);
         }
         let unknown = groups.remove(&None).unwrap_or_default();
         let mut groups: Vec<_> = groups.into_iter().collect();
@@ -229,10 +232,11 @@ impl Pool {
         }
         // Engines with unknown tokenization are assumed to be like most others.
         groups[0].1.extend(unknown);
-        let variant = |(fingerprint, mut workers): (Option<u64>, Vec<Worker>)| {
-            workers.sort_unstable_by_key(|worker| worker.id);
+        let all = std::mem::take(&mut self.workers);
+        let variant = |(fingerprint, mut positions): (Option<u64>, Vec<usize>)| {
+            positions.sort_unstable();
             let mut variant = Self {
-                workers,
+                workers: positions.into_iter().map(|at| all[at].clone()).collect(),
                 ..self.clone()
             };
             variant.describe_workers(fingerprint);
@@ -240,6 +244,7 @@ impl Pool {
             Arc::new(variant)
         };
         self.variants = groups.into_iter().map(variant).collect();
+        self.workers = all;
     }
 
     pub(super) fn set_settings(&mut self, settings: &Arc<PoolConfig>) {
@@ -362,8 +367,7 @@ impl Pool {
 
     /// The loaded adapter with this name.
     pub(crate) fn adapter(&self, name: &str) -> Option<&str> {
-        let mut adapters = self.workers.iter().flat_map(|worker| &worker.adapters);
-        adapters.find(|adapter| *adapter == name).map(String::as_str)
+        self.workers.iter().find_map(|worker| worker.adapter(name))
     }
 
     /// Workers whose engines don't list a name of the model. SGLang would answer under any name.

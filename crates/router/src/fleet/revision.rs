@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::engines::Engine;
 
 /// Everything that must be equal for one engine to use the KV blocks of another.
-#[derive(Clone)]
+#[derive(Clone, PartialEq)]
 pub(crate) struct Revision {
     /// For people.
     pub text: Arc<str>,

@@ -56,7 +56,7 @@ impl Inquirer {
         let before = std::mem::take(&mut self.seqs);
         for (id, inquiry) in inquiries {
             let Some((_, worker)) = fleet.worker(id) else { continue };
-            let (worker, routing, upstream) = (worker.clone(), self.routing.clone(), self.upstream.clone());
+            let routing = self.routing.clone();
             match inquiry {
                 Inquiry::Events => {
                     let seq = event_seq(&self.cluster, id);
@@ -65,19 +65,27 @@ impl Inquirer {
                     }
                     self.seqs.insert(id, seq);
                 }
-                Inquiry::Counters if has_agent(&worker, &routing) || !self.reading.insert(id) => {}
-                Inquiry::Counters => drop(self.tasks.spawn(async move {
-                    if let Some(counters) = read_counters(&worker, &upstream).await {
-                        let age = Micros(0);
-                        routing.handle_worker(id, WorkerEvent::Counters { counters, age });
-                    }
-                    Some(id)
-                })),
-                Inquiry::Probe => drop(self.tasks.spawn(async move {
-                    let probed = probe(&worker, &upstream).await;
-                    routing.handle_worker(id, WorkerEvent::Probed(probed));
-                    None
-                })),
+                Inquiry::Counters if has_agent(worker, &routing) || !self.reading.insert(id) => {}
+                Inquiry::Counters => {
+                    let worker = worker.clone();
+                    let upstream = self.upstream.clone();
+                    self.tasks.spawn(async move {
+                        if let Some(counters) = read_counters(&worker, &upstream).await {
+                            let age = Micros(0);
+                            routing.handle_worker(id, WorkerEvent::Counters { counters, age });
+                        }
+                        Some(id)
+                    });
+                }
+                Inquiry::Probe => {
+                    let worker = worker.clone();
+                    let upstream = self.upstream.clone();
+                    self.tasks.spawn(async move {
+                        let probed = probe(&worker, &upstream).await;
+                        routing.handle_worker(id, WorkerEvent::Probed(probed));
+                        None
+                    });
+                }
             }
         }
         for (_, worker) in fleet.workers().filter(|(_, w)| w.engine.health() == Health::Unhealthy) {

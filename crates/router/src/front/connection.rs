@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use crate::error::ApiError;
 use crate::front::Front;
 use crate::front::dispatch::{Client, serve as serve_request};
+use crate::front::read_buffer::ShortReads;
 use crate::runtime::ready_flag::ReadyFlag;
 
 /// Maximum time for a TLS handshake.
@@ -40,7 +41,8 @@ pub(crate) async fn serve(front: Arc<Front>, stream: TcpStream, peer: SocketAddr
         () = close.cancelled() => return,
     };
     match started {
-        Ok(true) => serve_http2(front, stream, peer, close).await,
+        // Boxed, so that the larger state doesn't enlarge every connection's task.
+        Ok(true) => Box::pin(serve_http2(front, stream, peer, close)).await,
         Ok(false) => serve_http1(front, stream, peer, close).await,
         Err(_) => tracing::trace!("a client sent nothing"),
     }
@@ -128,7 +130,7 @@ where
         // Also limits the time between two requests. A client that sends a head slowly holds no more than an idle
         // client.
         .header_read_timeout(idle_timeout)
-        .serve_connection(TokioIo::new(stream), service);
+        .serve_connection(TokioIo::new(ShortReads(stream)), service);
     let mut connection = pin!(connection);
     // All connections share the token, and polling takes the token's lock. So the token is polled only after a signal.
     let mut closed = pin!(close.cancelled());

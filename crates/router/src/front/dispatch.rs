@@ -52,6 +52,7 @@ pub(crate) async fn serve(client: Arc<Client>, request: Request<Incoming>) -> Re
     let (front, received) = (&client.front, Instant::now());
     let (mut parts, mut body) = request.into_parts();
     to_origin_form(&mut parts);
+    super::read_buffer::detach(&mut parts);
     // Operator paths admit clients on this host without a token. A web page in a browser there must not use that.
     let for_clients = !parts.uri.path().starts_with("/cairn/") && parts.uri.path() != "/metrics";
     let allowed = for_clients.then_some(&front.config.cors_origins[..]);
@@ -107,7 +108,7 @@ async fn dispatch(
             .then_some(Some(Endpoint::Other))
     };
     let Some(endpoint) = forwarded_to(front, route).or_else(passed) else {
-        return serve_other(front, route, &parts, body, peer).await;
+        return Box::pin(serve_other(front, route, &parts, body, peer)).await;
     };
     let request_id = request_id(&mut parts.headers);
     let debug = endpoints::wants_debug_headers(&front.operator, &parts.headers, peer);
@@ -208,14 +209,16 @@ async fn forward(
         }
     }
     let room = &front.waiting_room;
-    let (mut request, chosen) = match room.enter(head, held, exchange).await? {
-        entered if upload.is_none() && long_wait::needs_keep_alive(&entered, &front.config) => {
-            return Ok(Forwarded::Stream(Box::new(entered)));
-        }
+    // Each stage is boxed, so that a request has only the memory of its present stage.
+    let entered = Box::pin(room.enter(head, held, exchange)).await?;
+    if upload.is_none() && long_wait::needs_keep_alive(&entered, &front.config) {
+        return Ok(Forwarded::Stream(Box::new(entered)));
+    }
+    let (mut request, chosen) = match entered {
         Entered::Chosen(request, chosen) => (request, chosen),
         Entered::Waiting(waiting) => Box::pin(room.wait(waiting, exchange)).await?,
     };
-    let response = front.proxy.serve(&mut request, chosen, upload, exchange).await?;
+    let response = Box::pin(front.proxy.serve(&mut request, chosen, upload, exchange)).await?;
     Ok(Forwarded::Response(response.map(ResponseBody::Relay)))
 }
 
@@ -233,7 +236,7 @@ async fn serve_other(
     } else if path.starts_with("/cairn/") {
         endpoints::serve(&front.operator, parts, body, peer).await
     } else if path == "/metrics" && (method == Method::GET || method == Method::HEAD) {
-        endpoints::metrics(&front.operator, parts, peer)
+        endpoints::metrics(&front.operator, parts, peer).await
     } else {
         let first = answer(front, route, method, &parts.uri, &parts.headers);
         if route == Route::Unknown && first.status() == StatusCode::NOT_FOUND && !matches!(path, "/" | "/favicon.ico") {
@@ -242,7 +245,7 @@ async fn serve_other(
         if route != Route::Own || first.status() != StatusCode::NOT_FOUND {
             return first;
         }
-        front.cluster.read_again().await;
+        front.cluster.look_for(&models::name_in(path).unwrap_or_default()).await;
         answer(front, route, method, &parts.uri, &parts.headers)
     }
 }

@@ -50,7 +50,8 @@ pub(crate) async fn accept(
             if let Ok(stream) = TcpStream::from_std(stream) {
                 match tls {
                     None => connection::serve(front, stream, peer, close).await,
-                    Some(tls) => connection::serve_tls(front, tls, stream, peer, close).await,
+                    // Boxed, so that the larger state doesn't enlarge every connection's task.
+                    Some(tls) => Box::pin(connection::serve_tls(front, tls, stream, peer, close)).await,
                 }
             }
             drop((permit, slot));

@@ -107,7 +107,7 @@ async fn serve(proxy: Arc<Proxy>, entered: Box<Entered>, at: Option<Endpoint>, m
         Entered::Waiting(waiting) => Box::pin(proxy.waiting_room.wait(waiting, &mut exchange)).await,
     };
     let served = match turn {
-        Ok((mut request, chosen)) => proxy.serve(&mut request, chosen, None, &mut exchange).await,
+        Ok((mut request, chosen)) => Box::pin(proxy.serve(&mut request, chosen, None, &mut exchange)).await,
         Err(error) => Err(error),
     };
     served.inspect_err(|error| proxy.tracker.reject(&mut exchange, at, error))

@@ -18,6 +18,13 @@ pub(crate) fn serve(preparer: &Preparer, path: &str, headers: &HeaderMap) -> Res
     }
 }
 
+/// The name in the path of one model.
+pub(crate) fn name_in(path: &str) -> Option<String> {
+    // Names may contain slashes, which some clients encode.
+    let path = percent_encoding::percent_decode_str(path).decode_utf8_lossy();
+    path.strip_prefix("/v1/models/").map(str::to_owned)
+}
+
 fn describe(preparer: &Preparer, path: &str, headers: &HeaderMap) -> Result<Value, ApiError> {
     let (config, fleet) = (&preparer.config, preparer.cluster.fleet());
     let visible = preparer.tenants.visible_models(headers)?;
@@ -31,9 +38,8 @@ fn describe(preparer: &Preparer, path: &str, headers: &HeaderMap) -> Result<Valu
             .flat_map(|pool| pool.adapters.iter().chain([&pool.name]));
         names.extend(configured.chain(fleet.aliases.keys()).map(String::as_str));
     }
-    // Names may contain slashes, which some clients encode.
-    let path = percent_encoding::percent_decode_str(path).decode_utf8_lossy();
-    let Some(name) = path.strip_prefix("/v1/models/") else {
+    let name = name_in(path);
+    let Some(name) = name.as_deref() else {
         let card_of = |name| Some(card(&fleet, name, &fleet.meaning(name).filter(is_visible)?));
         return Ok(json!({"object": "list", "data": Vec::from_iter(names.into_iter().filter_map(card_of))}));
     };

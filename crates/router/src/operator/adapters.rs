@@ -1,8 +1,8 @@
 //! Loads and unloads adapters on all engines of a pool, and reloads missing adapters. Only operators may do so.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -18,6 +18,7 @@ use crate::body::{ScannedBody, parse_object};
 use crate::error::ApiError;
 use crate::fleet::Fleet;
 use crate::fleet::adapter_versions::{Kept, Version};
+use crate::fleet::cluster::read;
 use crate::fleet::engine_request::EngineRequest;
 use crate::fleet::engines::{Engine, Health};
 use crate::fleet::own_requests::{self, NoResponse};
@@ -136,26 +137,40 @@ fn engines_of(pool: &Pool) -> BTreeMap<&str, &Arc<Engine>> {
 /// Loads the operators' adapters wherever missing or outdated, for as long as the router runs.
 pub(crate) async fn keep_loaded(operator: Arc<Operator>) {
     let failures = &operator.recent.adapter_failures;
+    // The last fleet without differences. Each change of an engine or of the kept adapters brings a new fleet.
+    let mut complete = Weak::new();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
+        let fleet = Arc::downgrade(&operator.cluster.fleet());
+        if fleet.ptr_eq(&complete) {
+            continue;
+        }
         let due = || {
             let (mut found, mut failures) = (differences(&operator), failures.lock());
             failures.retain(|key, _| found.contains_key(key));
             found.retain(|key, _| failures.get(key).is_none_or(|(at, _)| at.elapsed() > RETRY_INTERVAL));
             found
         };
-        if due().is_empty() {
+        let mut engines = Vec::from_iter(due().into_values().map(|(engine, ..)| engine));
+        engines.dedup();
+        if engines.is_empty() {
+            if failures.lock().is_empty() {
+                complete = fleet;
+            }
             continue;
         }
         // Another router may have corrected the differences.
-        operator.cluster.read_again().await;
+        read(&engines).await;
+        let was_read: HashSet<u64> = engines.iter().map(|engine| engine.tag).collect();
         let operator = &operator;
         let correct = |(key, difference)| async move {
             if let Err(why) = correct(operator, difference).await {
                 failures.lock().insert(key, (Instant::now(), why));
             }
         };
-        futures::stream::iter(due())
+        let mut differences = due();
+        differences.retain(|_, (engine, ..)| was_read.contains(&engine.tag));
+        futures::stream::iter(differences)
             .for_each_concurrent(ENGINES_AT_ONCE, correct)
             .await;
     }
@@ -168,12 +183,9 @@ type Difference = (Arc<Engine>, Version, KeptAdapter);
 fn differences(operator: &Operator) -> BTreeMap<(String, String), Difference> {
     let (fleet, adapters) = (operator.cluster.fleet(), operator.cluster.memory.adapters());
     let (kept, mut found) = (Kept::of(&adapters), BTreeMap::new());
+    let engines: BTreeMap<_, _> = fleet.pools.iter().map(|pool| (&pool.name, engines_of(pool))).collect();
     for adapter in adapters.iter().filter(|kept| !kept.request.is_empty()) {
-        for (url, engine) in fleet
-            .pool(&adapter.pool)
-            .map(|pool| engines_of(pool))
-            .unwrap_or_default()
-        {
+        for (&url, &engine) in engines.get(&adapter.pool).into_iter().flatten() {
             let version = kept.version(&adapter.pool, &adapter.name, engine);
             if version != Version::Same && engine.health() == Health::Healthy && !engine.is_asleep() {
                 found.insert(

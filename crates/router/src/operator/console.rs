@@ -67,15 +67,19 @@ pub(crate) fn has(path: &str) -> bool {
 }
 
 /// The JSON of one of the [`PATHS`].
-pub(crate) async fn serve(operator: &Operator, path: &str, query: &str) -> Result<Bytes, ApiError> {
+pub(crate) async fn serve(operator: &Arc<Operator>, path: &str, query: &str) -> Result<Bytes, ApiError> {
     let recent = &operator.recent;
     let value = match path {
         "/cairn/fleet" => {
             no_parameters(query)?;
-            return Ok(fleet(operator));
+            return operator.page(fleet).await;
         }
         "/cairn/history" => operator.history.to_json(number(query, "after")?.unwrap_or(0)),
-        "/cairn/queue" => queue_page::to_json(operator, now_ms(), number(query, "after")?.unwrap_or(0)),
+        "/cairn/queue" => {
+            let after_ms = number(query, "after")?.unwrap_or(0);
+            let page = move |operator: &Operator| queue_page::to_json(operator, now_ms(), after_ms);
+            operator.page(page).await?
+        }
         "/cairn/events" => {
             no_parameters(query)?;
             recent.events.to_json()
@@ -96,8 +100,7 @@ pub(crate) async fn serve(operator: &Operator, path: &str, query: &str) -> Resul
     Ok(value.to_string().into())
 }
 
-fn fleet(operator: &Operator) -> Bytes {
-    // The lock is held while the page is made, so that simultaneous requests don't build the page several times.
+pub(crate) fn fleet(operator: &Operator) -> Bytes {
     let mut page = operator.recent.fleet_page.lock();
     match &*page {
         Some((made, bytes)) if made.elapsed() < FLEET_MAX_AGE => bytes.clone(),

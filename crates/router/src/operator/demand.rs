@@ -173,24 +173,29 @@ pub(crate) fn update_gauges(operator: &Operator) {
 /// another engine with the same role.
 pub(crate) fn least_used(operator: &Operator) -> Vec<PoolEngine> {
     let least = |pool: &Pool| {
-        let (locked, mut engines) = (operator.routing.lock(), BTreeMap::new());
+        let locked = operator.routing.lock();
         let routing = locked.status();
-        for worker in &pool.workers {
+        let state = |id| (routing.condition(id), routing.cache_in_use(id));
+        let states = Vec::from_iter(pool.workers.iter().map(|worker| state(worker.id)));
+        drop(locked);
+        let mut engines = BTreeMap::new();
+        for (worker, (condition, cache_in_use)) in pool.workers.iter().zip(states) {
             // A group is removed as a whole, and has the name of the first API server.
             let url = worker.group().map_or(&worker.engine.url, |group| &group.servers[0]);
             let (tokens, _, serves) = engines.entry(url).or_insert((0, worker.spec.role, true));
-            let condition = routing.condition(worker.id);
-            *tokens += routing.cache_in_use(worker.id);
+            *tokens += cache_in_use;
             *serves &= worker.engine.serves() && !worker.engine.is_asleep() && !worker.draining;
             *serves &= condition.stalled.is_none() && condition.failures.is_none();
         }
-        drop(locked);
         engines.retain(|_, (_, _, serves)| *serves);
-        let in_role = |role| engines.values().filter(|(_, own, _)| *own == role).count();
+        let mut in_role = BTreeMap::<u8, usize>::new();
+        for (_, role, _) in engines.values() {
+            *in_role.entry(*role as u8).or_default() += 1;
+        }
         let is_in_use = engines.values().any(|(tokens, ..)| *tokens > 0);
         let spare = engines
             .iter()
-            .filter(|(_, (_, role, _))| is_in_use && in_role(*role) > 1);
+            .filter(|(_, (_, role, _))| is_in_use && in_role[&(*role as u8)] > 1);
         let (url, _) = spare.min_by_key(|(_, (tokens, ..))| *tokens)?;
         Some(PoolEngine {
             pool: pool.name.clone(),

@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cairn_index::{IndexState, Reach};
+use cairn_index::{IndexState, Reach, WorkerId};
+use cairn_routing::{BreakerState, Condition, Load, Status};
 use http::{HeaderMap, HeaderName, Method, Response, StatusCode};
 use hyper::body::Incoming;
 use serde_json::{Value, json};
@@ -21,7 +22,7 @@ use crate::operator::{console, drain, findings, record, retire, trial};
 use crate::pipeline::choose::decisions::DecisionFilter;
 use crate::pipeline::choose::explain::{Misses, explain};
 use crate::pipeline::choose::policies::pool_policy;
-use crate::pipeline::prepare::{ExplainOptions, Received, RequestHead, policy_by_name};
+use crate::pipeline::prepare::{ExplainOptions, Prepared, Received, RequestHead, policy_by_name};
 use crate::proxy::response::{self, ResponseBody};
 use crate::tokenize::{Degraded, PoolTokenizer};
 
@@ -34,6 +35,8 @@ const ENDPOINT_HEADER: &str = "x-cairn-endpoint";
 const LIMIT_DEFAULT: usize = 20;
 /// Maximum number of decisions in a response.
 const LIMIT_MAX: usize = 1_024;
+/// A response gets no further decisions once it has this size. A decision among 2,000 workers has about 4 MiB.
+const DECISIONS_BYTES_MAX: usize = 32 << 20;
 
 /// Whether a response gets debug headers.
 pub(crate) fn wants_debug_headers(operator: &Operator, headers: &HeaderMap, peer: SocketAddr) -> bool {
@@ -55,7 +58,7 @@ pub(crate) fn not_allowed() -> Response<ResponseBody> {
 
 /// Serves `/cairn/...`.
 pub(crate) async fn serve(
-    operator: &Operator,
+    operator: &Arc<Operator>,
     parts: &http::request::Parts,
     body: &mut Incoming,
     peer: SocketAddr,
@@ -74,19 +77,10 @@ pub(crate) async fn serve(
             Ok(value) => response::json(StatusCode::OK, value.to_string()),
             Err(error) => response::error(&error),
         },
-        (path, &Method::GET) if console::has(path) => match console::serve(operator, path, query).await {
-            Ok(page) => response::json(StatusCode::OK, page),
-            Err(error) => response::error(&error),
-        },
-        ("/cairn/status", &Method::GET) => response::json(StatusCode::OK, status(operator).to_string()),
-        ("/cairn/savings", &Method::GET) => match savings(operator, query) {
-            Ok(value) => response::json(StatusCode::OK, value.to_string()),
-            Err(error) => response::error(&error),
-        },
-        ("/cairn/decisions", &Method::GET) => match decisions(operator, query) {
-            Ok(value) => response::json(StatusCode::OK, value.to_string()),
-            Err(error) => response::error(&error),
-        },
+        (path, &Method::GET) if console::has(path) => json_or_error(console::serve(operator, path, query).await),
+        ("/cairn/status", &Method::GET) => json_or_error(operator.page(|operator| status(operator).to_string()).await),
+        ("/cairn/savings", &Method::GET) => json_or_error(savings(operator, query).map(|value| value.to_string())),
+        ("/cairn/decisions", &Method::GET) => json_or_error(decisions(operator, query).await),
         ("/cairn/record", &Method::POST) => match Box::pin(record::serve(operator, body)).await {
             Ok(page) => response::json(StatusCode::OK, page),
             Err(error) => response::error(&error),
@@ -95,14 +89,8 @@ pub(crate) async fn serve(
             Ok(page) => response::json(StatusCode::OK, page),
             Err(error) => response::error(&error),
         },
-        ("/cairn/retire", &Method::POST) => match Box::pin(retire::serve(operator, query)).await {
-            Ok(value) => response::json(StatusCode::OK, value.to_string()),
-            Err(error) => response::error(&error),
-        },
-        ("/cairn/explain", &Method::POST) => match explain_request(operator, parts, body).await {
-            Ok(value) => response::json(StatusCode::OK, value.to_string()),
-            Err(error) => response::error(&error),
-        },
+        ("/cairn/retire", &Method::POST) => json_or_error(Box::pin(retire::serve(operator, query)).await),
+        ("/cairn/explain", &Method::POST) => json_or_error(explain_request(operator, parts, body).await),
         (path, method) => response::error(&ApiError::new(
             StatusCode::NOT_FOUND,
             "invalid_request_error",
@@ -116,17 +104,31 @@ pub(crate) async fn serve(
     }
 }
 
+fn json_or_error(page: Result<impl Into<bytes::Bytes>, ApiError>) -> Response<ResponseBody> {
+    match page {
+        Ok(page) => response::json(StatusCode::OK, page),
+        Err(error) => response::error(&error),
+    }
+}
+
 /// Serves `GET /metrics`.
-pub(crate) fn metrics(operator: &Operator, parts: &http::request::Parts, peer: SocketAddr) -> Response<ResponseBody> {
+pub(crate) async fn metrics(
+    operator: &Arc<Operator>,
+    parts: &http::request::Parts,
+    peer: SocketAddr,
+) -> Response<ResponseBody> {
+    const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     if !operator.auth.allows_scrape(&parts.headers, peer) {
         return not_allowed();
     }
-    update_gauges(operator);
-    response::own(
-        StatusCode::OK,
-        "application/openmetrics-text; version=1.0.0; charset=utf-8",
-        operator.metrics.registry.encode(),
-    )
+    let page = operator.page(|operator| {
+        update_gauges(operator);
+        operator.metrics.registry.encode()
+    });
+    match page.await {
+        Ok(page) => response::own(StatusCode::OK, OPEN_METRICS, page),
+        Err(error) => response::error(&error),
+    }
 }
 
 /// Updates the gauges that are only computed for a scrape.
@@ -150,7 +152,7 @@ fn savings(operator: &Operator, query: &str) -> Result<Value, ApiError> {
     Ok(operator.metrics.savings.json(Instant::now(), period))
 }
 
-fn decisions(operator: &Operator, query: &str) -> Result<Value, ApiError> {
+async fn decisions(operator: &Arc<Operator>, query: &str) -> Result<String, ApiError> {
     let (mut filter, mut limit, mut summary) = (DecisionFilter::default(), LIMIT_DEFAULT, false);
     for (key, value) in url::form_urlencoded::parse(query.as_bytes()) {
         match &*key {
@@ -175,22 +177,41 @@ fn decisions(operator: &Operator, query: &str) -> Result<Value, ApiError> {
             }
         }
     }
-    let cluster = &operator.cluster;
-    let (decisions, fleet) = (&operator.chooser.decisions, cluster.fleet());
-    let found = if summary {
-        decisions.summaries(&fleet, &filter, limit)
-    } else {
-        decisions.find(&fleet, &filter, limit)
+    let page = move |operator: &Operator| {
+        let fleet = operator.cluster.fleet();
+        let decisions = &operator.chooser.decisions;
+        let found = if summary {
+            json_list(decisions.summaries(&fleet, &filter, limit), DECISIONS_BYTES_MAX)
+        } else {
+            json_list(decisions.find(&fleet, &filter, limit), DECISIONS_BYTES_MAX)
+        };
+        let unsent = Value::from(decisions.find_unsent(&filter, limit));
+        format!(r#"{{"decisions":{found},"unsent":{unsent}}}"#)
     };
-    Ok(json!({ "decisions": found, "unsent": decisions.find_unsent(&filter, limit) }))
+    operator.page(page).await
+}
+
+/// A list of the first `values`, which ends once it has `bytes_max`. Only one value at a time takes memory.
+fn json_list(values: impl Iterator<Item = Value>, bytes_max: usize) -> String {
+    let mut list = String::from("[");
+    for value in values {
+        if list.len() > 1 {
+            list.push(',');
+        }
+        list += &value.to_string();
+        if list.len() >= bytes_max {
+            break;
+        }
+    }
+    list + "]"
 }
 
 /// Decides a request without reserving a worker or sending anything.
 async fn explain_request(
-    operator: &Operator,
+    operator: &Arc<Operator>,
     parts: &http::request::Parts,
     body: &mut Incoming,
-) -> Result<Value, ApiError> {
+) -> Result<String, ApiError> {
     let held = operator.bodies.read(body, false).await?;
     let named = parts.headers.get(ENDPOINT_HEADER).and_then(|v| v.to_str().ok());
     let options = explain_options(parts.uri.query().unwrap_or_default())?;
@@ -206,7 +227,13 @@ async fn explain_request(
     };
     let preparing = operator.preparer.prepare(Received::new(head, held)?, &options, None);
     let prepared = preparing.await.map_err(|failed| failed.1)?;
-    let ((record, fits), request) = (operator.chooser.explain(&prepared)?, &prepared.routing);
+    let page = move |operator: &Operator| explanation(operator, &prepared).map(|value| value.to_string());
+    operator.page(page).await?
+}
+
+fn explanation(operator: &Operator, prepared: &Prepared) -> Result<Value, ApiError> {
+    let (record, fits) = operator.chooser.explain(prepared)?;
+    let request = &prepared.routing;
     let (fleet, view) = (operator.cluster.fleet(), operator.cluster.view());
     let mut value = explain(&fleet, &Misses::new(view, &fleet, request, &record), &record);
     for (at, candidate) in record.candidates.iter().enumerate() {
@@ -249,6 +276,30 @@ fn explain_options(query: &str) -> Result<ExplainOptions, ApiError> {
     Ok(options)
 }
 
+/// What the routing core knows of a worker.
+struct RoutingState {
+    load: Load,
+    breaker: Option<BreakerState>,
+    condition: Condition,
+    /// Routing learns of a pause a moment after the health checks. Requests follow what routing knows.
+    is_asleep: bool,
+    slots: Option<u32>,
+    depth: Option<u32>,
+}
+
+impl RoutingState {
+    fn of(routing: Status<'_>, worker: WorkerId) -> Self {
+        Self {
+            load: routing.load(worker),
+            breaker: routing.breaker(worker),
+            condition: routing.condition(worker),
+            is_asleep: routing.worker(worker).is_some_and(|facts| facts.asleep),
+            slots: routing.slots(worker),
+            depth: routing.depth(worker),
+        }
+    }
+}
+
 /// The state of the router, the view, the pools and the workers.
 pub(crate) fn status(operator: &Operator) -> Value {
     let (fleet, view) = (operator.cluster.fleet(), operator.cluster.view());
@@ -259,23 +310,28 @@ pub(crate) fn status(operator: &Operator) -> Value {
         let seqs: HashMap<String, u64> = sources.map(|source| (source.name.clone(), source.seq.0)).collect();
         (seqs, view.applied(), index.digest().0)
     };
+    // Requests need the lock, so the JSON is made afterwards.
     let locked = operator.routing.lock();
     let routing = locked.status();
+    let states = Vec::from_iter(fleet.workers().map(|(_, worker)| RoutingState::of(routing, worker.id)));
+    let reservations = routing.reservations();
+    drop(locked);
     let workers: Vec<Value> = fleet
         .workers()
-        .map(|(pool, worker)| {
-            let load = routing.load(worker.id);
+        .zip(states)
+        .map(|((pool, worker), state)| {
+            let RoutingState {
+                load,
+                condition,
+                is_asleep,
+                ..
+            } = state;
             let health = match worker.engine.health() {
                 Health::Healthy => "healthy",
                 Health::Unhealthy => "unhealthy",
                 Health::Unknown => "unknown",
             };
-            let breaker = routing
-                .breaker(worker.id)
-                .map(|state| format!("{state:?}").to_lowercase());
-            let condition = routing.condition(worker.id);
-            // Routing learns of a pause a moment after the health checks. Requests follow what routing knows.
-            let is_asleep = routing.worker(worker.id).is_some_and(|facts| facts.asleep);
+            let breaker = state.breaker.map(|state| format!("{state:?}").to_lowercase());
             let ineligible_reason = match (health, worker.draining, breaker.as_deref()) {
                 _ if worker.engine.refuses_key() && !pool.is_known() => Some("api key missing"),
                 ("healthy", false, _) if is_asleep => Some("asleep"),
@@ -301,8 +357,8 @@ pub(crate) fn status(operator: &Operator) -> Value {
                 "health": health,
                 "health_check_failure": worker.engine.check_failure(),
                 "slowdown": condition.slowdown,
-                "max_num_seqs": routing.slots(worker.id),
-                "prefill_depth": routing.depth(worker.id),
+                "max_num_seqs": state.slots,
+                "prefill_depth": state.depth,
                 "max_model_len": worker.engine.max_model_len(),
                 "draining": worker.draining,
                 "claim": worker.sync_state_name(condition),
@@ -317,8 +373,7 @@ pub(crate) fn status(operator: &Operator) -> Value {
             })
         })
         .collect();
-    let reservations = routing.reservations();
-    drop(locked);
+    let names = fleet.names_by_pool();
     let pools: Vec<Value> = fleet
         .pools
         .iter()
@@ -348,7 +403,7 @@ pub(crate) fn status(operator: &Operator) -> Value {
             json!({
                 "pool": pool.name,
                 "models": pool.models,
-                "names": fleet.names_of(pool),
+                "names": names.get(pool.name.as_str()).map_or(&[][..], Vec::as_slice),
                 "queue": crate::operator::demand::to_json(operator, pool),
                 "block_size": pool.block_size.tokens(),
                 "max_model_len": pool.max_model_len,
@@ -363,7 +418,7 @@ pub(crate) fn status(operator: &Operator) -> Value {
             })
         })
         .collect();
-    json!({
+    let mut status = json!({
         "router": &operator.name,
         "draining": operator.admission.is_draining(),
         "in_flight": operator.admission.in_flight(),
@@ -378,11 +433,15 @@ pub(crate) fn status(operator: &Operator) -> Value {
         },
         "findings": findings::to_json(operator),
         "training": operator.config.training.enabled,
-        "pools": pools,
-        "workers": workers,
+        "pools": null,
+        "workers": null,
         "stores": stores(&view.index(), operator.cluster.store_check()),
         "savings": operator.metrics.savings.json(Instant::now(), None),
-    })
+    });
+    // `json!` would copy the lists.
+    status["pools"] = pools.into();
+    status["workers"] = workers.into();
+    status
 }
 
 /// The stores of KV chunks that workers can read.
@@ -414,4 +473,16 @@ fn stores(index: &IndexState, check: &StoreCheck) -> Vec<Value> {
         }))
     });
     described.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn list_ends_at_its_size_but_has_the_first_value() {
+        assert_eq!(json_list((1..).map(Value::from), 5), "[1,2,3]");
+        assert_eq!(json_list((1..).map(Value::from), 0), "[1]");
+        assert_eq!(json_list(std::iter::empty(), 5), "[]");
+    }
 }

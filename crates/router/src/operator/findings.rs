@@ -209,7 +209,8 @@ fn find(operator: &Operator) -> Vec<Finding> {
             caches::check_hits(worker, condition.hits, &mut findings);
             transfers::check(worker, &mut findings);
             let failures = operator.recent.adapter_failures.lock();
-            if let Some(((_, name), (_, why))) = failures.iter().find(|((url, _), _)| *url == worker.engine.url) {
+            let first = failures.range((worker.engine.url.clone(), String::new())..).next();
+            if let Some(((_, name), (_, why))) = first.filter(|((url, _), _)| *url == worker.engine.url) {
                 let problem = format!("it lacks the adapter {name}, and loading it fails: {why}");
                 findings.add(
                     WARNING,

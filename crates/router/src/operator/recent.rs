@@ -29,6 +29,7 @@ pub(crate) struct Recent {
     pub pools: crate::metrics::savings::minute::Minute,
     /// The queue at the end of each step.
     pub queue: crate::metrics::queue_history::Samples,
+    pub pages: super::pages::PageMaker,
     /// The page of workers, and when it was made.
     pub fleet_page: parking_lot::Mutex<Option<(Instant, Bytes)>>,
     /// The members of the index, and when they were read.

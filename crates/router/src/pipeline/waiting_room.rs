@@ -180,7 +180,7 @@ impl WaitingRoom {
 
     /// Offers a request again after the engines were read, and once more if one of them loads its adapter.
     async fn offer_afresh(&self, request: Received, waited: Option<Waited>, exchange: &mut Exchange) -> Offered {
-        self.chooser.cluster.read_again().await;
+        self.preparer.look_for_model(&request).await;
         match self.offer(request, waited, exchange).await {
             Offered::Failed(request, error) if UNKNOWN_NAME.contains(&error.code) => {
                 match self.preparer.load_adapter(&request, error).await {
@@ -242,7 +242,7 @@ impl WaitingRoom {
                         waiting.stage = Stage::NoEngine(request, due);
                         continue;
                     }
-                    let offered = match self.offer(request, Some(waited), exchange).await {
+                    let offered = match Box::pin(self.offer(request, Some(waited), exchange)).await {
                         // The new engine may load the request's adapter on demand.
                         Offered::Failed(request, error) if UNKNOWN_NAME.contains(&error.code) => {
                             Box::pin(self.offer_afresh(request, Some(waited), exchange)).await

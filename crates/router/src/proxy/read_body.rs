@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use http::StatusCode;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
@@ -121,29 +121,26 @@ impl BodyReader {
         let mut deadline = Instant::now() + after;
         let late = |_| ReadError::Timeout { after };
         let mut share = None;
-        let mut first: Option<Bytes> = None;
-        let mut rest = BytesMut::new();
+        // A copy, because each part would keep a whole read buffer of the connection.
+        let mut bytes: Vec<u8> = Vec::new();
         let (mut is_whole, mut asked) = (true, false);
         while let Some(frame) = timeout_at(deadline, body.frame()).await.map_err(late)? {
             let Ok(data) = frame?.into_data() else {
                 continue;
             };
-            let size = first.as_ref().map_or(rest.len(), Bytes::len) + data.len();
+            let size = bytes.len() + data.len();
             if size > max {
                 return Err(ReadError::TooLarge { max }.into());
             }
-            match first.take() {
-                None if rest.is_empty() => first = Some(data),
-                None => rest.extend_from_slice(&data),
-                Some(head) => {
-                    // Reserves the announced length in one step, up to the bytes that don't count.
-                    rest.reserve(size.max(head.len() * 2).max(length.unwrap_or(0).min(FREE_BYTES)));
-                    rest.extend_from_slice(&head);
-                    rest.extend_from_slice(&data);
-                }
+            if size > bytes.capacity() {
+                // An announced length is trusted only up to the bytes that don't count, or twice the bytes so far.
+                let capacity = length.map_or(2 * bytes.len(), |length| length.min(FREE_BYTES.max(2 * size)));
+                bytes.reserve_exact(capacity.max(size) - bytes.len());
             }
-            if size > FREE_BYTES && !std::mem::replace(&mut asked, true) && is_enough(first.as_deref().unwrap_or(&rest))
-            {
+            bytes.extend_from_slice(&data);
+            // The connection can then use the same buffer again.
+            drop(data);
+            if size > FREE_BYTES && !std::mem::replace(&mut asked, true) && is_enough(&bytes) {
                 is_whole = false;
                 break;
             }
@@ -156,7 +153,7 @@ impl BodyReader {
             }
         }
         Ok(HeldBody {
-            bytes: first.unwrap_or_else(|| rest.freeze()),
+            bytes: bytes.into_boxed_slice().into(),
             is_whole,
             _share: share,
         })

@@ -9,7 +9,7 @@ use crate::{Claim, Targets};
 pub struct QueueLimits {
     /// Maximum number of requests. One owner can have three quarters of both limits.
     pub requests: usize,
-    /// Maximum total size of the request bodies, in bytes.
+    /// Maximum memory of all requests, in bytes.
     pub bytes: u64,
     /// Whether a request that doesn't fit is rejected. Otherwise the request waits too, and nothing is held for the
     /// working set.
@@ -83,7 +83,7 @@ impl Occupancy {
         }
     }
 
-    /// Memory of all bodies.
+    /// Memory of all requests.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.all.bytes

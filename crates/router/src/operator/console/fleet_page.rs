@@ -126,13 +126,16 @@ pub(super) fn make(operator: &Operator, at_ms: u64) -> Bytes {
             cached,
         })
         .collect();
+    let mut rest = workers.iter();
     let pools = fleet.pools.iter().map(|pool| PoolRow {
         pool: &pool.name,
         models: &pool.models,
         workers: pool.workers.len(),
-        ready: workers
-            .iter()
-            .filter(|row| row.pool == pool.name && row.state == "ready")
+        // The rows have the order of the pools.
+        ready: rest
+            .by_ref()
+            .take(pool.workers.len())
+            .filter(|row| row.state == "ready")
             .count(),
     });
     let page = Page {

@@ -1,6 +1,7 @@
 //! Finds adapters whose versions differ between engines.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use super::list::{Findings, WARNING};
 use crate::fleet::pool::Pool;
@@ -10,7 +11,9 @@ const UPDATE_MS: u64 = 15_000;
 
 pub(super) fn check(pool: &Pool, findings: &mut Findings) {
     let present = pool.workers.iter().filter(|worker| !worker.engine.is_down());
-    let served: Vec<_> = present.filter_map(|worker| worker.engine.served()).collect();
+    let mut served: Vec<_> = present.filter_map(|worker| worker.engine.served()).collect();
+    // The ranks of an engine share one list.
+    served.dedup_by(|one, other| Arc::ptr_eq(one, other));
     let mut versions: BTreeMap<&str, (BTreeSet<&str>, u64)> = BTreeMap::new();
     for (name, adapter) in served.iter().flat_map(|served| &served.adapters) {
         let (paths, changed_ms) = versions.entry(name).or_default();

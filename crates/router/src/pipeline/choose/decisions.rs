@@ -119,16 +119,17 @@ pub(crate) struct RecentDecisions {
     pub unsent: Arc<UnsentRequests>,
 }
 
-/// Up to `limit` decisions that match, newest first.
-fn newest<'a>(rings: &'a [Ring], filter: &DecisionFilter, limit: usize) -> Vec<&'a PastDecision> {
-    let of_ring = |ring: &'a Ring| {
-        ring.decisions
+/// Up to `limit` decisions that match, newest first. Each request needs the lock of the rings, so pages use these shared
+/// copies.
+fn newest(rings: &[Ring], filter: &DecisionFilter, limit: usize) -> Vec<Arc<PastDecision>> {
+    let mut found = Vec::new();
+    for ring in rings {
+        let matching = ring
+            .decisions
             .iter()
-            .rev()
-            .filter(|one| filter.matches(&one.request_id, one.trace))
-            .take(limit)
-    };
-    let mut found: Vec<&PastDecision> = rings.iter().flat_map(of_ring).collect();
+            .filter(|one| filter.matches(&one.request_id, one.trace));
+        found.extend(matching.rev().take(limit).cloned());
+    }
     found.sort_by_key(|decision| std::cmp::Reverse(decision.record.ordinal));
     found.truncate(limit);
     found
@@ -136,7 +137,7 @@ fn newest<'a>(rings: &'a [Ring], filter: &DecisionFilter, limit: usize) -> Vec<&
 
 #[derive(Default)]
 struct Ring {
-    decisions: VecDeque<PastDecision>,
+    decisions: VecDeque<Arc<PastDecision>>,
     /// Number of candidates of all decisions.
     candidates: usize,
 }
@@ -146,7 +147,7 @@ impl RecentDecisions {
     pub(crate) fn push(&self, decision: PastDecision) {
         let ring = &mut self.rings.lock()[usize::from(decision.is_complete())];
         ring.candidates += decision.record.candidates.len();
-        ring.decisions.push_back(decision);
+        ring.decisions.push_back(Arc::new(decision));
         while ring.decisions.len() > DECISIONS_MAX || (ring.candidates > CANDIDATES_MAX && ring.decisions.len() > 1) {
             if let Some(old) = ring.decisions.pop_front() {
                 ring.candidates -= old.record.candidates.len();
@@ -155,10 +156,14 @@ impl RecentDecisions {
     }
 
     /// Up to `limit` decisions that match, newest first, without the candidates.
-    pub(crate) fn summaries(&self, fleet: &Fleet, filter: &DecisionFilter, limit: usize) -> Vec<Value> {
-        let rings = self.rings.lock();
-        let found = newest(&*rings, filter, limit).into_iter();
-        found.map(|decision| summary(fleet, decision)).collect()
+    pub(crate) fn summaries(
+        &self,
+        fleet: &Fleet,
+        filter: &DecisionFilter,
+        limit: usize,
+    ) -> impl Iterator<Item = Value> {
+        let found = newest(&*self.rings.lock(), filter, limit);
+        found.into_iter().map(move |decision| summary(fleet, &decision))
     }
 
     /// Up to `limit` requests with targets that match and never got a worker, newest first.
@@ -169,30 +174,27 @@ impl RecentDecisions {
 
     /// Explains up to `limit` decisions that match, newest first. Without an id, only complete decisions match, which
     /// can be replayed.
-    pub(crate) fn find(&self, fleet: &Fleet, filter: &DecisionFilter, limit: usize) -> Vec<Value> {
-        let rings = self.rings.lock();
-        newest(&rings[usize::from(!filter.has_id())..], filter, limit)
-            .into_iter()
-            .map(|decision| {
-                let mut value = explain(fleet, &decision.misses, &decision.record);
-                value["request_id"] = json!(decision.request_id.to_str().unwrap_or_default());
-                value["trace_id"] = json!(decision.trace.trace_id_hex());
-                value["at_ms"] = json!(decision.at_ms);
-                value["endpoint"] = json!(decision.endpoint);
-                value["degraded"] = json!(decision.degraded);
-                value["applied_index"] = json!(decision.applied);
-                value["took_us"] = json!(decision.took_us);
-                value["wait_ms"] = json!(decision.waited.map(|(time, _)| time.as_millis()));
-                value["wait_reason"] = json!(decision.waited.map(|(_, reason)| reason));
-                if let Some(shadow) = decision.shadow {
-                    value["shadow"] = json!(worker_name(fleet, shadow));
-                }
-                value["real"] = json!(decision.times.get().map(times_to_json));
-                value["targets"] = json!(decision.targets.as_deref().map(TargetedRequest::to_json));
-                value["workers"] = json!(decision.workers);
-                value["record"] = json!(decision.is_complete().then_some(&decision.record));
-                value
-            })
-            .collect()
+    pub(crate) fn find(&self, fleet: &Fleet, filter: &DecisionFilter, limit: usize) -> impl Iterator<Item = Value> {
+        let found = newest(&self.rings.lock()[usize::from(!filter.has_id())..], filter, limit);
+        found.into_iter().map(move |decision| {
+            let mut value = explain(fleet, &decision.misses, &decision.record);
+            value["request_id"] = json!(decision.request_id.to_str().unwrap_or_default());
+            value["trace_id"] = json!(decision.trace.trace_id_hex());
+            value["at_ms"] = json!(decision.at_ms);
+            value["endpoint"] = json!(decision.endpoint);
+            value["degraded"] = json!(decision.degraded);
+            value["applied_index"] = json!(decision.applied);
+            value["took_us"] = json!(decision.took_us);
+            value["wait_ms"] = json!(decision.waited.map(|(time, _)| time.as_millis()));
+            value["wait_reason"] = json!(decision.waited.map(|(_, reason)| reason));
+            if let Some(shadow) = decision.shadow {
+                value["shadow"] = json!(worker_name(fleet, shadow));
+            }
+            value["real"] = json!(decision.times.get().map(times_to_json));
+            value["targets"] = json!(decision.targets.as_deref().map(TargetedRequest::to_json));
+            value["workers"] = json!(decision.workers);
+            value["record"] = json!(decision.is_complete().then_some(&decision.record));
+            value
+        })
     }
 }

@@ -77,7 +77,7 @@ pub(crate) fn explain(fleet: &Fleet, misses: &Misses, record: &DecisionRecord) -
         let reasons = no_hit_reasons(facts).into_iter();
         candidates[*at]["why_zero"] = reasons.map(|why| json!({"why": why, "advice": why.advice()})).collect();
     }
-    json!({
+    let mut explained = json!({
         "pool": record.pool,
         "tokens": record.prompt_tokens,
         "key_source": record.key_source,
@@ -87,9 +87,12 @@ pub(crate) fn explain(fleet: &Fleet, misses: &Misses, record: &DecisionRecord) -
         "runner_up": record.runner_up.map(|id| name(id.0)),
         "reason": record.reason.as_str(),
         "predicted": record.predicted().as_ref().map(times_to_json),
-        "candidates": candidates,
+        "candidates": null,
         "why_zero_applied_index": misses.applied,
-    })
+    });
+    // `json!` would copy the list.
+    explained["candidates"] = candidates.into();
+    explained
 }
 
 pub(crate) fn times_to_json(times: &Times) -> Value {

@@ -7,6 +7,14 @@ use crate::error::ApiError;
 use crate::fleet::on_demand::{Demand, Found, Key};
 
 impl Preparer {
+    /// Reads the engines again for a request whose model seems to be missing.
+    pub(crate) async fn look_for_model(&self, request: &Received) {
+        // The next offer reports the error of a request that can't be parsed.
+        let parsed = self.parse(&request.head, &request.body).ok();
+        let name = parsed.and_then(|(parsed, _)| parsed.model);
+        self.cluster.look_for(name.as_deref().unwrap_or_default()).await;
+    }
+
     /// Has engines load the model of a request that failed with `error`. Fails with the client's error unless an engine
     /// succeeds.
     pub(crate) async fn load_adapter(&self, request: &Received, error: ApiError) -> Result<(), ApiError> {
