@@ -5,6 +5,7 @@
 //! again, so an occasional request is a probe: its decision ignores what was learned.
 
 mod ends;
+mod noise;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,6 +14,7 @@ use cairn_index::WorkerId;
 use super::transfer::UsualTransfer;
 use crate::{DEFAULT_SPEEDS, Micros, RequestFacts, Speeds};
 use ends::PathsByWorker;
+use noise::Noise;
 
 /// A prefill worker and a decode worker.
 pub(crate) type Pair = (WorkerId, WorkerId);
@@ -32,6 +34,9 @@ const FAILURE_PREFILLS: u64 = 4;
 const PROBE_WAIT: [Micros; 2] = [Micros::from_ms(5_000), Micros::from_ms(30_000)];
 /// The minimum age of a reported fault, and the minimum number of bad transfers in a pool before any fault is reported.
 const REPORTED_FROM: (Micros, u32) = (Micros::from_ms(5_000), 3);
+
+/// Slow transfers within this time may have a single cause, such as a stall of the decode engine.
+const STALL: Micros = Micros::from_ms(2_000);
 
 /// The fault of a path, from the least to the most harmful.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -76,6 +81,8 @@ struct Trouble {
     /// When the bad transfers began, and their number since then.
     since: Micros,
     count: u32,
+    /// The bad transfers after the first, at most one for each [`STALL`].
+    repeats: u32,
     evidence: Evidence,
 }
 
@@ -89,6 +96,12 @@ enum Evidence {
 }
 
 impl Trouble {
+    /// [`Trouble::repeats`] with a further bad transfer.
+    fn repeats_at(&self, now: Micros) -> u32 {
+        let is_separate = now.since(self.since).0 / STALL.0 > u64::from(self.repeats);
+        self.repeats.saturating_add(is_separate.into())
+    }
+
     fn time_us(&self, tokens: u32) -> u64 {
         self.took_us.saturating_mul(tokens.into()) / u64::from(self.tokens.max(LONG_TOKENS))
     }
@@ -119,6 +132,7 @@ pub(crate) struct Paths {
     /// The workers that may be part of a known path.
     workers: BTreeSet<WorkerId>,
     ends: PathsByWorker,
+    noise: Noise,
     /// When `ends` was computed, and whether there were transfers since.
     updated: Micros,
     has_news: bool,
@@ -171,6 +185,7 @@ impl Paths {
         if (transfer.waited_us == 0 || took_us < usual_us) && self.usual.observe(now, tokens, took_us) {
             self.probes = 0;
         }
+        self.noise.on_transfer();
         match fault {
             Some(_) if self.fails_silently(pair) => {}
             Some(fault) => self.on_trouble(now, pair, fault, tokens, own_us),
@@ -192,12 +207,18 @@ impl Paths {
         let was_feared = at >= self.probed && self.extra_us(pair, tokens.max(LONG_TOKENS)) != Some(0);
         let path = self.path(at, pair);
         let is_disproved = |bad: &mut Trouble| bad.fault == PathFault::Fails || tokens >= bad.tokens.min(8_192) / 2;
-        path.trouble.take_if(is_disproved);
+        let disproved = path.trouble.take_if(is_disproved);
         path.failures <<= 1;
         path.fails_silently = false;
         if was_feared && path.trouble.is_none() {
             // One repair usually mends many paths.
             self.probes = 0;
+        }
+        if let Some(trouble) = disproved
+            && trouble.fault != PathFault::Fails
+            && trouble.evidence != Evidence::FirstContact
+        {
+            self.noise.on_false_alarm(trouble.count);
         }
     }
 
@@ -260,6 +281,7 @@ impl Paths {
             took_us,
             since: earlier.map_or(now, |earlier| earlier.since),
             count: earlier.map_or(1, |earlier| earlier.count.saturating_add(1)),
+            repeats: earlier.map_or(0, |earlier| earlier.repeats_at(now)),
             evidence,
         });
     }
@@ -345,7 +367,8 @@ impl Paths {
         let matters = |trouble: &Trouble| {
             let is_usual =
                 trouble.fault == PathFault::Slow && trouble.took_us <= 2 * self.usual.time_us(trouble.tokens);
-            !is_usual && now.since(trouble.since) >= REPORTED_FROM.0
+            let is_noise = trouble.fault != PathFault::Fails && self.noise.explains(trouble.repeats);
+            !is_usual && !is_noise && now.since(trouble.since) >= REPORTED_FROM.0
         };
         let (mut found, mut count) = (Vec::new(), 0u32);
         for ((prefill, decode), trouble) in self.ends.bad().chain(of_pairs).filter(|(_, trouble)| matters(trouble)) {

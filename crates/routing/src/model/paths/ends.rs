@@ -24,12 +24,18 @@ struct WorkerPaths {
     /// The paths that count towards [`BAD_PATHS_MIN`], and the least harmful trouble among them.
     blamed: u32,
     least: Option<Trouble>,
+    /// The sum of these paths' [`Trouble::repeats`].
+    repeats: u32,
 }
 
 impl WorkerPaths {
     fn trouble(&self) -> Option<Trouble> {
         let count = self.blamed;
-        (self.least.filter(|_| count >= BAD_PATHS_MIN)).map(|least| Trouble { count, ..least })
+        (self.least.filter(|_| count >= BAD_PATHS_MIN)).map(|least| Trouble {
+            count,
+            repeats: self.repeats,
+            ..least
+        })
     }
 }
 
@@ -68,6 +74,7 @@ impl PathsByWorker {
                 (true, true) | (false, false) => continue,
             };
             let end = ends.entry(cause).or_default();
+            end.repeats = end.repeats.saturating_add(trouble.repeats);
             let harm = |trouble: &Trouble| (trouble.fault, trouble.time_us(TOKENS));
             (end.blamed, end.least) = (end.blamed + 1, end.least.into_iter().chain([trouble]).min_by_key(harm));
         }

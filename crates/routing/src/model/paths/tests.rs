@@ -173,6 +173,28 @@ fn path_as_slow_as_a_prefill_is_avoided_if_another_is_sound() {
 }
 
 #[test]
+fn slow_path_among_noisy_ones_is_named_after_more_transfers() {
+    let mut learner = Learner::warm();
+    for n in 0..32 {
+        for ms in [QUICK_MS, QUICK_MS, QUICK_MS, 700, QUICK_MS] {
+            learner.transfer(pair(n / 4 % 4, n % 4), ms);
+        }
+    }
+    let mut is_named_after = |transfers| {
+        for _ in 0..transfers {
+            learner.transfer(pair(0, 0), 700);
+            learner.pass(5_000);
+        }
+        assert!(
+            learner.extra_ms(pair(0, 0)) > Some(500),
+            "routing doesn't wait for the finding"
+        );
+        !learner.paths.bad_paths(learner.now).is_empty()
+    };
+    assert_eq!([is_named_after(3), is_named_after(4)], [false, true]);
+}
+
+#[test]
 fn equally_slow_paths_become_the_usual_ones() {
     let mut learner = Learner::default();
     (0..100).for_each(|n| learner.transfer(pair(n % 4, n / 4 % 4), 700));
