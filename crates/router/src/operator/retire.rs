@@ -1,14 +1,14 @@
 //! `POST /cairn/retire`: has all routers forget a model that has no engines.
 
 use http::StatusCode;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::error::ApiError;
 use crate::fleet::Fleet;
 use crate::operator::{Operator, findings};
 
 /// Returns the names that this router has forgotten.
-pub(crate) async fn serve(operator: &Operator, query: &str) -> Result<Value, ApiError> {
+pub(crate) async fn serve(operator: &Operator, query: &str) -> Result<String, ApiError> {
     let mut parameters = url::form_urlencoded::parse(query.as_bytes());
     let Some((_, model)) = parameters.find(|(key, _)| key == "model") else {
         return Err(ApiError::invalid("model_missing", "add `?model=NAME` to the path").at("model"));
@@ -24,7 +24,7 @@ pub(crate) async fn serve(operator: &Operator, query: &str) -> Result<Value, Api
     let mut names = Vec::from_iter(before.known.keys().filter(|name| !after.known.contains_key(*name)));
     names.sort();
     tracing::info!(pool, ?names, "an operator has retired a model");
-    Ok(json!({"pool": pool, "names": names}))
+    Ok(json!({"pool": pool, "names": names}).to_string())
 }
 
 /// The pool, and the name to retire: the pool's own, or a name that the pool's engines have dropped.
