@@ -321,6 +321,34 @@ fn three_broken_prefill_engines_of_four_are_avoided_soon() {
     gate.assert_passes();
 }
 
+/// Engines on a busy host are slow for a moment, which the routers can't tell from a slow transfer.
+#[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
+fn busy_hosts_are_hardly_ever_named_as_slow_paths() {
+    let mut seconds_named = 0;
+    for seed in 0..4 {
+        let plan = Plan {
+            seed,
+            prefills: 4,
+            decodes: 4,
+            routers: 2,
+            streamed: true,
+            decoders_serve_whole: true,
+            network: Network::default(),
+        };
+        let mut run = Run::new(&plan);
+        let mut dice = Dice::new(seed);
+        for second in 1..=90 {
+            for engine in &mut run.world.engines {
+                let factor = if dice.chance(0.3) { dice.within(1.0..8.0) } else { 1.0 };
+                engine.model.set_slowdown(factor);
+            }
+            seconds_named += usize::from(!run.until(second, &plan.network).is_empty());
+        }
+    }
+    assert!(seconds_named <= 20, "{seconds_named} of 360 seconds have a finding");
+}
+
 #[test]
 fn prefill_engines_serve_until_a_decode_engine_is_back() {
     let plan = Plan {
