@@ -117,15 +117,14 @@ impl Proxy {
                 let retry_after = response.head.headers.entry(header::RETRY_AFTER);
                 retry_after.or_insert(HeaderValue::from_static("1"));
             }
-            let standby = eligible
-                .filter(|_| response.reader.has_events())
-                .map(|eligible| match eligible? {
-                    _ if response.reader.recorder.is_none() => Err(Interruption::NoIds),
-                    _ if failure.is_some() => Err(Interruption::Attempts),
-                    eligible => eligible
-                        .keep(self, request, exchange, outcome.worker, attempts)
-                        .map(Box::new),
-                });
+            let eligible = if response.reader.has_events() { eligible } else { None };
+            let standby = eligible.map(|eligible| match eligible? {
+                _ if response.reader.recorder.is_none() => Err(Interruption::NoIds),
+                _ if failure.is_some() => Err(Interruption::Attempts),
+                eligible => eligible
+                    .keep(self, request, exchange, outcome.worker, attempts)
+                    .map(Box::new),
+            });
             let alias = ModelName::of(
                 request.parsed.alias(),
                 &mut response.head.headers,
@@ -238,7 +237,8 @@ impl Proxy {
 
     /// Whether an engine has rejected a request for lack of the model or adapter, which another engine has by now.
     async fn has_model_elsewhere(&self, request: &Prepared, outcome: &Outcome) -> bool {
-        let (parsed, cluster) = (&request.parsed, &self.preparer.cluster);
+        let parsed = &request.parsed;
+        let cluster = &self.preparer.cluster;
         let adapter = Some(&request.routing.adapter)
             .filter(|name| !name.is_empty())
             .or(parsed.adapter_in_body.as_ref());
@@ -300,7 +300,9 @@ impl Proxy {
             fleet: &chosen.fleet,
             is_repeated: !attempts.excluded.is_empty(),
         };
-        let (upstream, headers, reservation) = (&self.upstream, &request.head.headers, &chosen.reservation);
+        let upstream = &self.upstream;
+        let headers = &request.head.headers;
+        let reservation = &chosen.reservation;
         let worker = match chosen.choice.plan {
             Plan::Whole { worker } => attempt.worker(worker)?,
             Plan::Split { prefill, decode } => {

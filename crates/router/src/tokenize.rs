@@ -106,7 +106,8 @@ impl PoolTokenizer {
     /// The tokenizer's state, as text for operators.
     pub(crate) fn status(&self, engines: &[EngineType]) -> String {
         let mut text = self.search.lock().result.clone();
-        let (own, asked) = (self.audit.doubted(Source::Router), self.audit.doubted(Source::Engine));
+        let own = self.audit.doubted(Source::Router);
+        let asked = self.audit.doubted(Source::Engine);
         if own.is_empty() {
             text.push_str(&self.verifications.describe(engines));
         } else {
@@ -230,8 +231,9 @@ impl PoolTokenizer {
         let place = match located.await {
             Ok(Ok(place)) => Ok(place),
             Ok(Err(repositories)) => {
-                let first = repositories.first().filter(|_| self.search.lock().result.is_empty());
-                if let Some(repository) = first {
+                if let Some(repository) = repositories.first()
+                    && self.search.lock().result.is_empty()
+                {
                     self.search.lock().result = format!("downloading the tokenizer of {repository}");
                 }
                 find::download(&repositories, &hub).await

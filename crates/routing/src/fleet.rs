@@ -224,7 +224,8 @@ impl Fleet {
         if ledger.has_groups() {
             let groups = pool.used_slots().filter(|slot| ledger.leads_group(*slot));
             let busy = groups.clone().filter(|slot| ledger.load(now, *slot).group.waiting > 0);
-            let (busy, groups) = (busy.count(), groups.count());
+            let busy = busy.count();
+            let groups = groups.count();
             (pool.group_utilization).observe(now, busy as u64, groups as u64);
         }
     }
@@ -250,7 +251,8 @@ impl Fleet {
     }
 
     fn supply_of(&self, pool: &str, slots: &[Slot]) -> Supply {
-        let (states, model) = (self.states(slots), self.model(pool));
+        let states = self.states(slots);
+        let model = self.model(pool);
         let computes = |facts: &WorkerFacts| facts.role != Role::Decode || facts.decode_serves_whole;
         let mut supply = Supply {
             workers: 0,
@@ -328,7 +330,8 @@ impl Fleet {
     pub(crate) fn set(&mut self, now: Micros, mut facts: WorkerFacts, ledger: &mut Ledger) {
         facts.adapters.sort_unstable();
         facts.capacity_tokens = facts.capacity_tokens.min(MAX_CAPACITY_TOKENS);
-        let (worker, pool) = (facts.worker, facts.pool.clone());
+        let worker = facts.worker;
+        let pool = facts.pool.clone();
         if let Some(state) = self.by_id_mut(worker).filter(|state| state.has_job_of(&facts)) {
             state.facts = facts;
             state.on_facts();

@@ -118,10 +118,13 @@ impl Queues {
 
     /// The request to reject, if the limits are exceeded: the last request of the largest tenant of the lowest class.
     fn displaced_by(&self, new: &Entry) -> Option<QueueId> {
-        let (limits, owner) = (self.limits.filter(|limits| limits.refuses)?, new.claim.owner);
+        let limits = self.limits.filter(|limits| limits.refuses)?;
+        let owner = new.claim.owner;
         let (by_all, by_owner) = limits.are_exceeded(self.lines().map(|(_, line)| &line.occupancy), owner);
-        let lines = self.lines().filter(|_| by_all || by_owner);
-        let lasts = lines.flat_map(|(_, line)| line.last_of_flows(new.id));
+        if !by_all && !by_owner {
+            return None;
+        }
+        let lasts = self.lines().flat_map(|(_, line)| line.last_of_flows(new.id));
         let lasts = lasts.filter(|(_, last)| !by_owner || last.claim.owner == owner);
         lasts.map(|(order, last)| (order, last.id)).max().map(|(_, id)| id)
     }

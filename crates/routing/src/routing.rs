@@ -86,7 +86,8 @@ impl Routing {
     /// Creates the state without any workers.
     pub fn new(config: RoutingConfig) -> Result<Self, PolicyError> {
         let named = Result::from_iter(PolicyConfig::NAMES.map(PolicyConfig::by_name))?;
-        let (mut queues, by_pool) = (Queues::default(), BTreeMap::new());
+        let mut queues = Queues::default();
+        let by_pool = BTreeMap::new();
         queues.limits = Some(QueueLimits::default());
         Ok(Self {
             config,
@@ -119,7 +120,8 @@ impl Routing {
         let Some(state) = self.fleet.by_id_mut(worker) else {
             return;
         };
-        let (id, pool) = (state.facts.worker, state.facts.pool.clone());
+        let id = state.facts.worker;
+        let pool = state.facts.pool.clone();
         change(&mut state.facts);
         state.facts.adapters.sort_unstable();
         // `change` can't move the worker to another id or pool; `set_worker` does that.

@@ -91,7 +91,8 @@ mod tests {
             std::fs::write(dir.path().join(token), token).unwrap();
             dir.path().join(token)
         };
-        let (cluster, operator) = ("token-of-the-cluster", "token-of-the-operators");
+        let cluster = "token-of-the-cluster";
+        let operator = "token-of-the-operators";
         let allows = |has_own: bool, sent: &str| {
             let security = cairn_net::security::Security {
                 cluster_token_file: Some(file(cluster)),

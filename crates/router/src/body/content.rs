@@ -117,7 +117,8 @@ impl Content {
 
     /// Adds an item as repeats of its hash.
     fn item(&mut self, item: &Value, kind: &str) {
-        let (mut hash, mut length) = (0, 0);
+        let mut hash = 0;
+        let mut length = 0;
         data(item, &mut |bytes| {
             hash = xxh3_64_with_seed(bytes, hash);
             length += bytes.len();
@@ -216,7 +217,8 @@ mod tests {
                 json!([{"type": "text", "text": "a".repeat(640)}, {"type": "image_url", "image_url": {"url": url}}]);
             hashes(json!({"messages": [{"role": "user", "content": parts}]}))
         };
-        let (a, b) = (chat("a"), chat("b"));
+        let a = chat("a");
+        let b = chat("b");
         assert_eq!(a[..10], b[..10]);
         assert!(a[10..].iter().zip(&b[10..]).all(|(a, b)| a != b));
     }

@@ -119,7 +119,9 @@ pub(crate) fn merge_system(chat: &mut Value) {
 
 /// Adds the messages for a list of content blocks.
 fn push_blocks(messages: &mut Vec<Value>, role: &str, blocks: &[Value]) -> Option<()> {
-    let (mut parts, mut calls, mut reasoning) = (Vec::new(), Vec::new(), String::new());
+    let mut parts = Vec::new();
+    let mut calls = Vec::new();
+    let mut reasoning = String::new();
     for block in blocks {
         match block["type"].as_str()? {
             "text" => {
@@ -136,7 +138,8 @@ fn push_blocks(messages: &mut Vec<Value>, role: &str, blocks: &[Value]) -> Optio
                 "function": {"name": block["name"], "arguments": arguments_of(&block["input"])},
             })),
             "tool_result" if role == "user" => {
-                let (mut texts, mut references) = (Vec::new(), Vec::new());
+                let mut texts = Vec::new();
+                let mut references = Vec::new();
                 match &block["content"] {
                     Value::Null => {}
                     Value::String(text) => texts.push(text.as_str()),

@@ -30,7 +30,8 @@ pub(super) fn to_utf8(body: Bytes) -> Result<Bytes, JsonError> {
             false => bytes.rev().fold(0, append),
         })
     };
-    let (mut text, mut at) = (Vec::with_capacity(body.len() / width), mark);
+    let mut text = Vec::with_capacity(body.len() / width);
+    let mut at = mark;
     while at < body.len() {
         let invalid = JsonError::Encoding { at, bits: 8 * width };
         let mut code = unit(at).ok_or(invalid.clone())?;

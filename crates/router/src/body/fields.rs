@@ -139,7 +139,11 @@ impl<'a> Fields<'a> {
                 && get.raw("include_reasoning").and_then(lax::flag) == Some(false),
             computes_whole_prompt: computes_from == Some(0),
             computes_from,
-            chat_ids: get.ids("input_ids").filter(|_| endpoint == Endpoint::Chat),
+            chat_ids: if endpoint == Endpoint::Chat {
+                get.ids("input_ids")
+            } else {
+                None
+            },
             extra_key: get.raw("extra_key").and_then(|raw| serde_json::from_slice(raw).ok()),
             adapter: get.raw("lora_path").and_then(|raw| serde_json::from_slice(raw).ok()),
         })
@@ -309,10 +313,14 @@ impl<'a> Getter<'a, '_> {
             || self.raw("prompt_logprob_token_ids").is_some()
             || (is_on("echo") && self.raw("logprobs").is_some())
             || sampling.is_some_and(|object| !object["sampling_params"]["prompt_logprobs"].is_null());
-        match self.raw("logprob_start_len").filter(|_| is_on("return_logprob")) {
-            _ if is_whole => Some(0),
-            start => usize::try_from(lax::integer(start?).unwrap_or(0)).ok(),
+        if is_whole {
+            return Some(0);
         }
+        let start = self.raw("logprob_start_len")?;
+        if !is_on("return_logprob") {
+            return None;
+        }
+        usize::try_from(lax::integer(start).unwrap_or(0)).ok()
     }
 
     fn wrong(&self, param: &'static str, expected: &'static str) -> FieldsError {

@@ -255,7 +255,9 @@ mod tests {
     #[test]
     fn stand_ins_are_only_in_the_strict_text() {
         let nested = |levels: usize, inner: &str| format!("{}{inner}{}", "[".repeat(levels), "]".repeat(levels));
-        let (deepest, too_deep, cut) = (nested(126, ""), nested(128, "NaN"), nested(126, "0      "));
+        let deepest = nested(126, "");
+        let too_deep = nested(128, "NaN");
+        let cut = nested(126, "0      ");
         let cases: [(&[u8], &str); 7] = [
             (b"[NaN,Infinity,-Infinity]", "[0.5,0.5     ,0.5      ]"),
             (b"[1e308,2e308,-1E+999,1e-999]", "[1e308,1e308,-1e308 ,1e-999]"),

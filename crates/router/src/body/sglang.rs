@@ -104,7 +104,8 @@ fn from_messages(body: &Map<String, Value>, keeps_later_system: Option<bool>) ->
 
 /// Adds the messages for a list of content blocks. A tool's result ends the preceding user message.
 fn push_blocks(messages: &mut Vec<Value>, role: &str, blocks: &[Value]) -> Option<()> {
-    let (mut parts, mut calls) = (Vec::new(), Vec::new());
+    let mut parts = Vec::new();
+    let mut calls = Vec::new();
     for block in blocks {
         match block["type"].as_str()? {
             "text" => parts.push(block["text"].as_str()?),

@@ -51,7 +51,8 @@ impl Cursor<'_> {
     }
 
     fn turn(&mut self) -> Option<Turn> {
-        let (mut role, mut content) = (None, None);
+        let mut role = None;
+        let mut content = None;
         self.skip_space();
         self.expect_byte(b'{', "").ok()?;
         for end in [b',', b'}'] {

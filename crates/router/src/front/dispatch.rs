@@ -49,7 +49,8 @@ impl Client {
 
 /// Answers one request.
 pub(crate) async fn serve(client: Arc<Client>, request: Request<Incoming>) -> Response<ResponseBody> {
-    let (front, received) = (&client.front, Instant::now());
+    let front = &client.front;
+    let received = Instant::now();
     let (mut parts, mut body) = request.into_parts();
     to_origin_form(&mut parts);
     super::read_buffer::detach(&mut parts);
@@ -57,10 +58,9 @@ pub(crate) async fn serve(client: Arc<Client>, request: Request<Incoming>) -> Re
     let for_clients = !parts.uri.path().starts_with("/cairn/") && parts.uri.path() != "/metrics";
     let allowed = for_clients.then_some(&front.config.cors_origins[..]);
     let origin = cors::allowed_origin(allowed.unwrap_or_default(), &parts.headers);
-    if let Some(page) = parts
-        .headers
-        .get(header::ORIGIN)
-        .filter(|_| for_clients && origin.is_none())
+    if let Some(page) = parts.headers.get(header::ORIGIN)
+        && for_clients
+        && origin.is_none()
     {
         front
             .proxy
@@ -90,7 +90,8 @@ async fn dispatch(
     body: &mut Incoming,
     received: Instant,
 ) -> Response<ResponseBody> {
-    let (front, peer) = (&*client.front, client.peer);
+    let front = &*client.front;
+    let peer = client.peer;
     if let Some(aborts) = &front.waiting_room.aborts
         && let Some(answer) = Box::pin(super::trainer::serve(front, aborts, &parts, body, peer)).await
     {
@@ -230,7 +231,8 @@ async fn serve_other(
     body: &mut Incoming,
     peer: SocketAddr,
 ) -> Response<ResponseBody> {
-    let (method, path) = (&parts.method, parts.uri.path());
+    let method = &parts.method;
+    let path = parts.uri.path();
     if route == Route::AllEngines {
         adapters::serve(&front.operator, parts, body, peer).await
     } else if path.starts_with("/cairn/") {

@@ -151,7 +151,8 @@ async fn events_of(served: Served, format: StreamFormat, pace: Pace) -> Events {
 /// An engine's events, with keep-alive lines between them from `after` until the first output. Engines announce some responses
 /// before the prefill.
 fn until_output(mut relay: Box<Relay>, after: Duration, pace: Pace) -> Events {
-    let (mut timer, mut is_between_events) = (pace.timers.start(after), true);
+    let mut timer = pace.timers.start(after);
+    let mut is_between_events = true;
     Box::pin(stream::poll_fn(move |cx| {
         if let Poll::Ready(frame) = Pin::new(&mut *relay).poll_frame(cx) {
             let next = frame.map(|frame| frame.map(|frame| frame.into_data().unwrap_or_default()));
@@ -172,7 +173,8 @@ fn until_output(mut relay: Box<Relay>, after: Duration, pace: Pace) -> Events {
 
 /// The first [`ERROR_BYTES_MAX`] bytes of an engine's response that is no stream.
 async fn start_of(body: Relay) -> Vec<u8> {
-    let (mut frames, mut start) = (BodyDataStream::new(body), Vec::new());
+    let mut frames = BodyDataStream::new(body);
+    let mut start = Vec::new();
     while start.len() < ERROR_BYTES_MAX
         && let Some(Ok(frame)) = frames.next().await
     {

@@ -26,7 +26,8 @@ pub(crate) fn name_in(path: &str) -> Option<String> {
 }
 
 fn describe(preparer: &Preparer, path: &str, headers: &HeaderMap) -> Result<Value, ApiError> {
-    let (config, fleet) = (&preparer.config, preparer.cluster.fleet());
+    let config = &preparer.config;
+    let fleet = preparer.cluster.fleet();
     let visible = preparer.tenants.visible_models(headers)?;
     let is_visible = |meaning: &Meaning<'_>| visible.as_ref().is_none_or(|models| fleet.permits(models, meaning));
     let mut names = fleet.names();

@@ -39,9 +39,8 @@ pub(super) async fn serve(
     body: &mut Incoming,
     peer: SocketAddr,
 ) -> Option<Response<ResponseBody>> {
-    let (address, forbidden) = (peer.ip().to_canonical(), |message| {
-        Err(forbidden("not_a_caller", message))
-    });
+    let address = peer.ip().to_canonical();
+    let forbidden = |message| Err(forbidden("not_a_caller", message));
     let is_caller = front.config.training.is_caller(address);
     let answer = if !has_path(parts.uri.path()) && (is_caller || address.is_loopback()) {
         return None;
@@ -68,7 +67,8 @@ async fn answer(front: &Front, aborts: &Aborts, parts: &Parts, body: &mut Incomi
             format!("the body of this path may have {BODY_BYTES_MAX} bytes"),
         ));
     }
-    let (body, path) = (|| ScannedBody::new(held.bytes.clone()), parts.uri.path());
+    let body = || ScannedBody::new(held.bytes.clone());
+    let path = parts.uri.path();
     match (&parts.method, path, path.strip_prefix("/workers/")) {
         (&Method::GET, "/workers", _) => Ok(workers::list(front)),
         (&Method::POST, "/workers", _) => workers::register(front, &parts.headers, &body()?).await,
@@ -110,7 +110,8 @@ async fn abort(front: &Front, aborts: &Aborts, body: &ScannedBody) -> Result<Val
     let (results, _) = tokio::join!(join_all(sent), join_all(also));
     let problems: Vec<_> = results.into_iter().filter_map(Result::err).collect();
     // A given request runs on only one engine, so another engine's failure doesn't matter.
-    match problems.first().filter(|_| id.is_none()) {
+    let problem = if id.is_none() { problems.first() } else { None };
+    match problem {
         Some(first) => Err(ApiError::bad_gateway(
             "engine_failed",
             format!(

@@ -113,7 +113,8 @@ impl Choices {
 
     fn add(&mut self, index: usize, events: u32, output: Output) {
         let small = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
-        let (most, is_single) = (&mut self.shown, self.each.is_empty());
+        let most = &mut self.shown;
+        let is_single = self.each.is_empty();
         if let Output::Text(bytes) = output {
             most.all_text_bytes = most.all_text_bytes.saturating_add(small(bytes));
         }
@@ -153,7 +154,10 @@ fn index_in(json: &[u8]) -> usize {
 
 /// The bytes of the model's text in the JSON value at the start. Escapes count as written.
 fn text_bytes(json: &[u8]) -> usize {
-    let (mut at, mut depth, mut bytes, mut is_text) = (0, 0usize, 0, true);
+    let mut at = 0;
+    let mut depth = 0usize;
+    let mut bytes = 0;
+    let mut is_text = true;
     while let Some(&byte) = json.get(at) {
         at += 1;
         match byte {
@@ -231,7 +235,8 @@ mod tests {
             body.as_bytes()
         );
         reader.end(ExchangeEnd::Complete);
-        let (shown, usage) = (reader.shown(), reader.observed().output_tokens);
+        let shown = reader.shown();
+        let usage = reader.observed().output_tokens;
         (
             shown.events,
             shown.text_bytes,

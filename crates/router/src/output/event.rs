@@ -31,7 +31,8 @@ pub(super) enum Kind {
 impl<'a> Event<'a> {
     /// `None` for a comment.
     pub(crate) fn parse(mut bytes: &'a [u8]) -> Option<Self> {
-        let (mut name, mut data) = (None, None);
+        let mut name = None;
+        let mut data = None;
         while !bytes.is_empty() {
             let (line, rest) = bytes.split_at(memchr::memchr(b'\n', bytes).map_or(bytes.len(), |at| at + 1));
             let line = line.trim_ascii();

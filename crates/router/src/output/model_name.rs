@@ -28,7 +28,8 @@ enum Place {
 impl ModelName {
     /// `None` without an alias, or for a response without JSON. Otherwise the length changes, so its header is removed.
     pub(crate) fn of(alias: Option<&str>, headers: &mut HeaderMap, has_events: bool) -> Option<Self> {
-        let (alias, content_type) = (alias?, headers.get(header::CONTENT_TYPE)?);
+        let alias = alias?;
+        let content_type = headers.get(header::CONTENT_TYPE)?;
         (content_type.as_bytes().starts_with(b"application/json") || has_events).then(|| {
             headers.remove(header::CONTENT_LENGTH);
             Self::new(alias, has_events)
@@ -133,10 +134,8 @@ mod tests {
     #[test]
     fn events_keep_comments_and_the_inputs_of_tools() {
         let stream = |name| {
-            let (start, tool) = (
-                json!({"message": {"model": name}}),
-                json!({"model": name, "block": {"input": {"model": "m"}}}),
-            );
+            let start = json!({"message": {"model": name}});
+            let tool = json!({"model": name, "block": {"input": {"model": "m"}}});
             format!(": {{\"\n\nevent: start\ndata: {start}\n\ndata: {tool}\n\ndata: [DONE]\n\n")
         };
         assert_eq!(rewritten(&stream("m"), true, 7), stream(ALIAS));

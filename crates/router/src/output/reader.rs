@@ -175,7 +175,8 @@ impl ResponseReader {
     /// The observations so far.
     pub(crate) fn observed(&self) -> Observed {
         let count = |tokens: u64| u32::try_from(tokens).unwrap_or(u32::MAX);
-        let (usage, fault) = (self.usage(), self.fault());
+        let usage = self.usage();
+        let fault = self.fault();
         let mut output_tokens = usage.and_then(|usage| usage.completion_tokens).map(count);
         if self.expected.endpoint == Endpoint::Generate {
             // `/generate` reports a count for each choice, and never the sum.
@@ -190,7 +191,11 @@ impl ResponseReader {
             ),
             Content::Whole(tail) => (
                 tail.bytes > 0 && output_tokens.is_none(),
-                tail.frames.front().filter(|_| !self.status.is_success()),
+                if !self.status.is_success() {
+                    tail.frames.front()
+                } else {
+                    None
+                },
                 self.end,
             ),
         };

@@ -124,7 +124,11 @@ impl Recorder {
             let json = Event::parse(&event).map_or(&[][..], |event| event.data);
             // vLLM writes one line. Ids in further lines wouldn't be removed.
             let is_one_line = event.trim_ascii().len() <= b"data: ".len() + json.len();
-            let chunk = serde_json::from_slice::<Chunk<'_>>(json).ok().filter(|_| is_one_line);
+            let chunk = if is_one_line {
+                serde_json::from_slice::<Chunk<'_>>(json).ok()
+            } else {
+                None
+            };
             let (shown, ids): (_, &[u8]) = match &chunk {
                 Some(chunk) if chunk.has_only_ids(json) => (None, b""),
                 // Ids in a member that isn't read would stay. In a text, the quote would be escaped.
@@ -253,7 +257,8 @@ impl Chunk<'_> {
         }
         lists.sort_unstable_by_key(|list| list.as_ptr());
         let removed: usize = lists.iter().map(|list| list.len()).sum();
-        let (mut out, mut done) = (Vec::with_capacity(event.len() - removed + 4 * lists.len()), 0);
+        let mut out = Vec::with_capacity(event.len() - removed + 4 * lists.len());
+        let mut done = 0;
         for list in lists {
             let start = list.as_ptr().addr() - event.as_ptr().addr();
             out.extend_from_slice(&event[done..start]);

@@ -25,11 +25,9 @@ impl Skim {
         let values =
             |key: &'static str| memmem::find_iter(text, key).map(move |at| text[at + key.len()..].trim_ascii_start());
         let count = |key| values(key).filter_map(number).last();
-        let (prompt, output, cached) = (
-            count("\"prompt_tokens\":"),
-            count("\"completion_tokens\":"),
-            count("\"cached_tokens\":"),
-        );
+        let prompt = count("\"prompt_tokens\":");
+        let output = count("\"completion_tokens\":");
+        let cached = count("\"cached_tokens\":");
         if prompt.or(output).or(cached).is_some() {
             let usage = self.usage.get_or_insert_default();
             usage.prompt_tokens = prompt.unwrap_or(usage.prompt_tokens);

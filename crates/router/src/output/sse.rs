@@ -151,7 +151,8 @@ impl SseReader {
     pub(crate) fn push(&mut self, data: Bytes) -> Bytes {
         let mut out = Pieces::default();
         // The start of the current event, and of the bytes that are relayed unchanged.
-        let (mut start, mut kept) = (0, 0);
+        let mut start = 0;
+        let mut kept = 0;
         while let Some(end) = event_end(&mut self.before, &data[start..]).map(|length| start + length) {
             if std::mem::take(&mut self.in_long_event) {
                 self.read_long(&data[start..end]);
@@ -210,7 +211,8 @@ impl SseReader {
         if self.format == StreamFormat::Responses {
             self.next_number = event.number().unwrap_or(self.next_number).saturating_add(1);
         }
-        let (kind, before) = (event.kind(self.stage == Stage::Output), self.stage);
+        let kind = event.kind(self.stage == Stage::Output);
+        let before = self.stage;
         match kind {
             Kind::Announcement => return true,
             Kind::Opening => self.stage = self.stage.max(Stage::Opened),
@@ -284,7 +286,9 @@ impl SseReader {
     /// Reads a later part of a long event.
     fn read_long(&mut self, text: &[u8]) {
         // The last event of `/v1/responses` repeats objects of the client.
-        if let Some(skim) = self.skim.as_mut().filter(|_| !self.has_names) {
+        if let Some(skim) = self.skim.as_mut()
+            && !self.has_names
+        {
             skim.push(text);
             self.usage = skim.usage.or(self.usage);
             self.fault = self.fault.take().or(skim.is_aborted.then_some(Fault::ABORT));
@@ -446,16 +450,15 @@ mod tests {
                 .map(|_| PARTS[random.random_range(0..PARTS.len())])
                 .collect();
             let read = |size: usize| {
-                let (mut reader, mut out) = (SseReader::new(formats[seed as usize % 4], false), Vec::new());
+                let mut reader = SseReader::new(formats[seed as usize % 4], false);
+                let mut out = Vec::new();
                 for chunk in text.as_bytes().chunks(size) {
                     out.extend(reader.push(Bytes::copy_from_slice(chunk)));
                 }
                 out.extend(reader.finish());
                 assert_eq!(out, text.as_bytes());
-                let (status, output) = (
-                    reader.fault.as_ref().map(|fault| fault.status),
-                    reader.usage.map(|usage| usage.completion_tokens),
-                );
+                let status = reader.fault.as_ref().map(|fault| fault.status);
+                let output = reader.usage.map(|usage| usage.completion_tokens);
                 (
                     reader.stage,
                     (reader.events, reader.choices.shown),

@@ -97,7 +97,8 @@ pub(crate) fn usage_in_tail(tail: &[u8]) -> Option<Usage> {
 
 /// The last valid usage under the key that `finder` searches.
 fn last_object(tail: &[u8], finder: &memmem::FinderRev<'_>) -> Option<Usage> {
-    let (mut end, mut invalid) = (tail.len(), 0);
+    let mut end = tail.len();
+    let mut invalid = 0;
     while invalid < INVALID_USAGES_MAX
         && let Some(at) = finder.rfind(&tail[..end])
     {

@@ -68,7 +68,9 @@ impl Classes {
         let mut last: Option<Snapshot> = None;
         loop {
             let mut read = Snapshot::read(&self.config.picker).await;
-            if let Some(last) = last.as_ref().filter(|_| read.faults.error.is_some()) {
+            if let Some(last) = last.as_ref()
+                && read.faults.error.is_some()
+            {
                 read.priorities = last.priorities.clone().into_iter().chain(read.priorities).collect();
             }
             if last.as_ref() != Some(&read) {
@@ -91,7 +93,8 @@ impl Classes {
 
 /// Configured classes override objectives of the same name.
 fn with_objectives(config: &Config, mut classes: Priorities) -> QueueConfig {
-    let (queue, max_wait_ms) = (&config.queue, config.picker.max_wait_ms);
+    let queue = &config.queue;
+    let max_wait_ms = config.picker.max_wait_ms;
     classes.extend(queue.classes.clone());
     QueueConfig {
         classes,
@@ -140,7 +143,8 @@ impl Snapshot {
         // The API server may hide the fields of one version in another, so one version with a target is enough.
         let mut with_target = BTreeSet::new();
         for objective in objectives.iter().filter(|objective| objective.spec.has_target()) {
-            let (name, spec) = (&objective.metadata.name, &objective.spec);
+            let name = &objective.metadata.name;
+            let spec = &objective.spec;
             with_target.insert(name);
             if pools.iter().any(|pool| spec.targets(pool, labels.get(pool))) {
                 self.priorities.insert(name.clone(), spec.priority.unwrap_or(0));

@@ -106,7 +106,8 @@ impl Handler for Picker {
 
 impl Picker {
     async fn serve_stream(&self, stream: &mut Stream) -> Result<(), Status> {
-        let (front, _open) = (&*self.front, self.streams.open());
+        let front = &*self.front;
+        let _open = self.streams.open();
         let first = tokio::time::timeout(front.bodies.limits().timeout, stream.next()).await;
         let (Side::Request, Part::Head(sent)) = first.map_err(|_| Status::deadline_exceeded("no headers came"))??
         else {
@@ -121,7 +122,8 @@ impl Picker {
         let Some(endpoint) = forwarded_to(front, route) else {
             return send_own(stream, answer(front, route, &method, &uri, &headers)).await;
         };
-        let (id, path) = (request_id(&mut headers), uri.path().to_owned());
+        let id = request_id(&mut headers);
+        let path = uri.path().to_owned();
         let debug = wants_debug_headers(&front.operator, &headers, CLIENT);
         let head = RequestHead {
             received,
@@ -173,7 +175,8 @@ impl Picker {
             buffers_response: stream.modes.1 == Mode::Buffered,
         }));
         let (held, framing) = self.read_body(stream, sent, &head).await?;
-        let (room, most) = (&self.front.waiting_room, self.front.config.picker.max_streams);
+        let room = &self.front.waiting_room;
+        let most = self.front.config.picker.max_streams;
         let choosing = async {
             match room.enter(head, held, exchange).await? {
                 Entered::Chosen(request, chosen) => Ok((request, chosen, Duration::ZERO)),
@@ -327,7 +330,11 @@ fn address(request: &Prepared, worker: &Worker) -> Result<SocketAddr, ApiError> 
         .gateway
         .as_ref()
         .is_some_and(|gateway| gateway.reaches(worker));
-    let address = worker.engine.origin.address().filter(|_| is_reached);
+    let address = if is_reached {
+        worker.engine.origin.address()
+    } else {
+        None
+    };
     address.ok_or_else(|| ApiError::unavailable("no_endpoint", "the engines have just changed; retry the request"))
 }
 

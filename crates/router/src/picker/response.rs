@@ -148,7 +148,8 @@ fn record(
         span.in_scope(|| attempt.record(&span, worker, status));
     }
     if status.is_ok_and(may_be_refusal) {
-        let (prefill, last) = (chosen.choice.prefill_worker(), chosen.choice.answering_worker());
+        let prefill = chosen.choice.prefill_worker();
+        let last = chosen.choice.answering_worker();
         let ids = [Some(last), (prefill != last).then_some(prefill)].into_iter().flatten();
         for worker in ids.filter_map(|id| attempt.worker(id).ok()) {
             tokio::spawn(attempt.test_edits(worker, b"", &front.proxy.upstream));
@@ -192,7 +193,10 @@ fn responder(
         .journal
         .served_by(|| worker.map_or_else(|| served.to_string(), |worker| worker.name()));
     // The work of a response that isn't streamed is over, and that of a split is unknown.
-    let worker = worker.filter(|_| request.parsed.streamed && !is_split)?.id;
+    if !request.parsed.streamed || is_split {
+        return None;
+    }
+    let worker = worker?.id;
     *chosen = front.proxy.chooser.follow_gateway(fleet, request, worker, exchange)?;
     // The prefill began earlier, so its time says nothing about the worker's speed.
     chosen.reservation.assume_first_token();
@@ -228,7 +232,9 @@ async fn relay(
         };
         match part {
             Some((Side::Response, Part::Body { mut data, is_last })) => {
-                if let Some(tracked) = tracked.as_mut().filter(|_| !data.is_empty()) {
+                if let Some(tracked) = tracked.as_mut()
+                    && !data.is_empty()
+                {
                     data = tracked.chunk(data);
                 }
                 if is_last {

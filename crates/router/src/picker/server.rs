@@ -182,9 +182,9 @@ impl Connection {
         } = self;
         let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {
             let is_pick = request.uri().path().trim_start_matches('/').starts_with(SERVICE);
-            match picker.as_ref().filter(|_| is_pick) {
-                Some(picker) => picker.clone().call(request),
-                None => health.clone().call(request),
+            match &picker {
+                Some(picker) if is_pick => picker.clone().call(request),
+                Some(_) | None => health.clone().call(request),
             }
         });
         let connection = http2::Builder::new(TokioExecutor::new())

@@ -80,7 +80,8 @@ impl Aborts {
 
     /// Aborts the waiting requests whose ids begin with `id`, or all.
     pub(crate) fn abort(&self, id: Option<&str>) {
-        let (now, state) = (self.routing.now(), &mut *self.state.lock());
+        let now = self.routing.now();
+        let state = &mut *self.state.lock();
         match id {
             None => state
                 .pools

@@ -145,7 +145,9 @@ impl Chooser {
         cause: Cause,
         exchange: &mut Exchange,
     ) -> Result<Chosen, Unsent> {
-        let (span, routing, claim) = (decision_span(), &request.routing, request.parsed.claim);
+        let span = decision_span();
+        let routing = &request.routing;
+        let claim = request.parsed.claim;
         // A trace shows only the first lookup.
         let mut lookup = Some(span.in_scope(|| overlap_span(routing)));
         loop {
@@ -181,13 +183,14 @@ impl Chooser {
         worker: WorkerId,
         exchange: &mut Exchange,
     ) -> Option<Chosen> {
-        let (span, routing, claim) = (decision_span(), &request.routing, request.parsed.claim);
-        let (attempts, ids) = (&mut Attempts::default(), fleet.workers().map(|(_, other)| other.id));
+        let span = decision_span();
+        let routing = &request.routing;
+        let claim = request.parsed.claim;
+        let attempts = &mut Attempts::default();
+        let ids = fleet.workers().map(|(_, other)| other.id);
         attempts.excluded.extend(ids.filter(|id| *id != worker));
-        let (event, lookup) = (
-            RequestEvent::Retry { claim, attempts },
-            span.in_scope(|| overlap_span(routing)),
-        );
+        let event = RequestEvent::Retry { claim, attempts };
+        let lookup = span.in_scope(|| overlap_span(routing));
         match self.decide(routing, request.parsed.endpoint, event, lookup) {
             Ok(Decided::Goes(decision)) => Some(self.adopt(fleet, request, decision, None, exchange, &span)),
             Ok(Decided::Waits(..)) | Err(_) => None,
@@ -257,8 +260,10 @@ impl Chooser {
 
     /// Decides a request without reserving a worker.
     pub(crate) fn explain(&self, request: &Prepared) -> Result<Explained, ApiError> {
-        let (routing, claim) = (&request.routing, request.parsed.claim);
-        let (overlaps, facts) = (routing.overlap(self.cluster.view()), routing.facts(&routing.unsuitable));
+        let routing = &request.routing;
+        let claim = request.parsed.claim;
+        let overlaps = routing.overlap(self.cluster.view());
+        let facts = routing.facts(&routing.unsuitable);
         Ok(match kv_source(routing, request.parsed.endpoint, &overlaps) {
             None => self.routing.explain(&facts, overlaps.as_slice(), claim)?,
             Some(source) => self.routing.explain(&facts, &source.reuse(&overlaps), claim)?,
@@ -286,7 +291,8 @@ impl Chooser {
         ) {
             attempts.excluded.extend(pool.replaceable_siblings(worker));
         }
-        let (engine, workers) = (&worker.engine, fleet.workers());
+        let engine = &worker.engine;
+        let workers = fleet.workers();
         let ranks = workers.filter_map(|(_, other)| (other.engine.url == engine.url).then_some(other.id));
         match failure {
             Failure::Unreachable => {
@@ -319,8 +325,10 @@ impl Chooser {
         exchange: &Exchange,
         span: &tracing::Span,
     ) {
-        let (request, choice) = (&prepared.routing, &decision.choice);
-        let (metrics, view) = (&self.metrics, self.cluster.view());
+        let request = &prepared.routing;
+        let choice = &decision.choice;
+        let metrics = &self.metrics;
+        let view = self.cluster.view();
         let basis = match request.key_source {
             KeySource::Text => "text",
             KeySource::PartialTokens => "partial_tokens",
@@ -389,7 +397,10 @@ fn kv_source<'a>(routing: &'a RoutingRequest, endpoint: Endpoint, overlaps: &[Wo
     if !routing.spare.is_empty() {
         readable.to_mut().retain(|found| !routing.spare.contains(&found.worker));
     }
-    KvSource::find(&routing.pool, endpoint, &readable).filter(|_| routing.variants.is_empty())
+    if !routing.variants.is_empty() {
+        return None;
+    }
+    KvSource::find(&routing.pool, endpoint, &readable)
 }
 
 /// Name of the worker that will send the response; empty if the worker was just removed.

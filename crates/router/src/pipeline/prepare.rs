@@ -182,7 +182,9 @@ impl Preparer {
     /// Gives a request the SLOs of the pool, and a side if the pool has a trial. The side stays if the request is
     /// parsed again.
     pub(crate) fn join_pool(&self, parsed: &mut Parsed, pool: &str, head: &RequestHead, journal: Option<&mut Journal>) {
-        if let Some(journal) = journal.filter(|_| parsed.endpoint != Endpoint::Other) {
+        if let Some(journal) = journal
+            && parsed.endpoint != Endpoint::Other
+        {
             journal.trial = journal.trial.take().or_else(|| {
                 let lease = self.trials.running(pool, head.received)?;
                 let request = trial::Request {

@@ -86,7 +86,8 @@ impl Queue {
     /// Has the routing core decide about a request that is due for dispatch. `None` if the request hasn't joined yet,
     /// or has just left.
     pub(crate) fn give_turn(&self, waiting: &Waiting, fleet: &Fleet) -> Option<()> {
-        let (id, routing) = (waiting.id, &self.chooser.routing);
+        let id = waiting.id;
+        let routing = &self.chooser.routing;
         let (request, endpoint, rollout) = self.waiters.lock().get_mut(&id).map(|waiter| {
             waiter.wanted.refresh(Arc::make_mut(&mut waiter.request), fleet);
             (waiter.request.clone(), waiter.endpoint, waiter.rollout.clone())
@@ -97,7 +98,8 @@ impl Queue {
             return Some(());
         }
         // The driver belongs to no trace.
-        let (event, span) = (RequestEvent::Turn(waiting), tracing::Span::none());
+        let event = RequestEvent::Turn(waiting);
+        let span = tracing::Span::none();
         let decided = self.chooser.decide(&request, endpoint, event, span);
         let mut waiters = self.waiters.lock();
         let result = match decided {

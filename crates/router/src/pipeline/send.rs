@@ -83,12 +83,19 @@ impl Attempt<'_> {
     /// The class that engines get as the priority.
     fn class(&self) -> Option<i32> {
         let parsed = &self.request.parsed;
-        parsed.priority.flatten().filter(|_| parsed.endpoint != Endpoint::Other)
+        if parsed.endpoint != Endpoint::Other {
+            parsed.priority.flatten()
+        } else {
+            None
+        }
     }
 
     /// The priority class as the `priority` value for a worker's engine.
     fn priority_at(&self, worker: &Worker) -> Option<i32> {
-        let class = self.class().filter(|_| worker.engine.edits.allows(Edit::Priority))?;
+        let class = self.class()?;
+        if !worker.engine.edits.allows(Edit::Priority) {
+            return None;
+        }
         Some(match worker.engine.engine_type() {
             // vLLM schedules lower numbers first.
             EngineType::Vllm => class.saturating_neg(),
@@ -120,15 +127,18 @@ impl Attempt<'_> {
         message: &[u8],
         upstream: &Upstream,
     ) -> impl Future<Output = ()> + use<> {
-        let (made, names_rank) = (self.wanted_edits(worker), edit_tests::names_rank(message));
+        let made = self.wanted_edits(worker);
+        let names_rank = edit_tests::names_rank(message);
         let like = Probe::like(worker, self.request.parsed.endpoint, false);
-        let (engine, upstream) = (worker.engine.clone(), upstream.clone());
+        let engine = worker.engine.clone();
+        let upstream = upstream.clone();
         async move { edit_tests::test(&engine, &upstream, like, &made, names_rank).await }
     }
 
     /// The response that a body with these edits requests from the engine.
     pub(crate) fn expected(&self, edited: &Edited) -> Expected {
-        let (endpoint, routing) = (self.request.parsed.endpoint, &self.request.routing);
+        let endpoint = self.request.parsed.endpoint;
+        let routing = &self.request.routing;
         let generates = !matches!(endpoint, Endpoint::Embeddings | Endpoint::Other);
         Expected {
             endpoint,
@@ -163,7 +173,8 @@ impl Attempt<'_> {
 
     /// The edited body. Only the model's name changes in a form, and nothing in a body of unknown format.
     pub(crate) fn edit(&self, edits: &EditPlan) -> Result<Edited, ApiError> {
-        let (body, members) = (self.request.body.bytes(), &self.request.body.members());
+        let body = self.request.body.bytes();
+        let members = &self.request.body.members();
         if members.is_empty() {
             let renamed = |name| form::with_field(&self.request.head.headers, body, "model", name);
             return Ok(Edited {
@@ -183,8 +194,10 @@ impl Attempt<'_> {
 
     /// The request to one worker. The trace context is a child of `span`.
     pub(crate) fn engine_request(&self, worker: &Worker, span: &tracing::Span, body: Bytes) -> EngineRequest {
-        let (head, trace) = (&self.request.head, self.exchange.trace);
-        let (mut remove, mut set) = (Vec::new(), HeaderMap::new());
+        let head = &self.request.head;
+        let trace = self.exchange.trace;
+        let mut remove = Vec::new();
+        let mut set = HeaderMap::new();
         if self.exchange.is_recorded && self.is_repeated {
             propagation::inject(&mut set, propagation::outgoing_notable(span, trace));
         } else if self.exchange.is_recorded {
@@ -210,9 +223,8 @@ impl Attempt<'_> {
             let [of_vllm, of_sglang] = ["x-vllm-priority", "x-override-priority"].map(http::HeaderName::from_static);
             remove.extend([of_vllm.clone(), of_sglang.clone()]);
             // Anthropic's format has no such member.
-            if let Some(priority) = self
-                .priority_at(worker)
-                .filter(|_| self.request.parsed.endpoint == Endpoint::Messages)
+            if let Some(priority) = self.priority_at(worker)
+                && self.request.parsed.endpoint == Endpoint::Messages
             {
                 let is_vllm = worker.engine.engine_type() == EngineType::Vllm;
                 set.insert(if is_vllm { of_vllm } else { of_sglang }, priority.into());

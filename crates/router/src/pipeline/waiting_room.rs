@@ -125,7 +125,11 @@ impl WaitingRoom {
         exchange: &mut Exchange,
     ) -> Result<Entered, ApiError> {
         let waiting = |head: &RequestHead, parsed: &Parsed, pool: &str| {
-            let ttl = ttl::of(&head.headers).filter(|_| head.queue(&self.chooser.config).trust_headers);
+            let ttl = if head.queue(&self.chooser.config).trust_headers {
+                ttl::of(&head.headers)
+            } else {
+                None
+            };
             let about = (parsed.endpoint, parsed.streamed, parsed.claim.class, ttl);
             (
                 about,
@@ -229,7 +233,8 @@ impl WaitingRoom {
         let gives_up = waiting.timeout.map(rest).filter(|rest| *rest <= time);
         let until = Instant::now() + gives_up.unwrap_or(time);
         while Instant::now() < until {
-            let (seat, mut exit) = (&mut waiting.seat, None);
+            let seat = &mut waiting.seat;
+            let mut exit = None;
             let (offered, engine_due) = match waiting.stage {
                 Stage::NoEngine(request, due) => {
                     self.follow_name(seat);
@@ -264,7 +269,8 @@ impl WaitingRoom {
                         Ok(Err(error)) => Offered::Failed(request.into(), error),
                         Ok(Ok(decision)) => {
                             exit = decision.exit;
-                            let (fleet, span) = (self.chooser.cluster.fleet(), decision_span());
+                            let fleet = self.chooser.cluster.fleet();
+                            let span = decision_span();
                             let chosen = self
                                 .chooser
                                 .adopt(fleet, &request, decision, Some(waited), exchange, &span);
@@ -305,19 +311,18 @@ impl WaitingRoom {
 
     /// Lets a request wait whose attempt has found the last engine of its pool gone. Returns whether there is one again.
     pub(crate) async fn await_engine(&self, request: &Prepared, exchange: &Exchange) -> bool {
-        let (pool, silent) = (&request.routing.pool.name, self.chooser.config.queue.max_silent_wait_ms);
+        let pool = &request.routing.pool.name;
+        let silent = self.chooser.config.queue.max_silent_wait_ms;
         // The client may get no keep-alive meanwhile.
         let claim = Claim {
             max_wait: request.parsed.claim.max_wait.min(Micros::from_ms(silent)),
             ..request.parsed.claim
         };
         let due = self.engine_due(claim, request.head.received.elapsed(), no_engine(pool));
-        let Some(due) = due
-            .ok()
-            .filter(|_| !self.chooser.routing.lock().status().has_usable_worker(pool))
-        else {
+        let Ok(due) = due else { return false };
+        if self.chooser.routing.lock().status().has_usable_worker(pool) {
             return false;
-        };
+        }
         let mut seat = self.register.seat(pool, &request.parsed);
         let mut found = seat.without_engine(no_engine(pool)).map(|()| false);
         while found == Ok(false) {
@@ -339,7 +344,8 @@ impl WaitingRoom {
         let start = Micros::from_ms(self.chooser.config.queue.wait_for_engine_ms);
         let rest = Duration::from_micros(claim.max_wait.0).saturating_sub(waited);
         let wait = Duration::from_micros(start.0).min(rest);
-        let limits = [claim.deadline, claim.ttft_slo.filter(|_| claim.is_sheddable)];
+        let shed_after = if claim.is_sheddable { claim.ttft_slo } else { None };
+        let limits = [claim.deadline, shed_after];
         let fleet = self.chooser.cluster.fleet();
         let paused = error.pool.as_ref().and_then(|pool| fleet.pool(pool)?.paused_for());
         // The engines would hold the request too, so only its own deadline shortens this wait.
@@ -352,7 +358,11 @@ impl WaitingRoom {
             own.fold(rest, Duration::min)
         });
         let wait = if for_pause.is_zero() { wait } else { for_pause };
-        let due = Instant::now().checked_add(wait).filter(|_| !wait.is_zero());
+        let due = if !wait.is_zero() {
+            Instant::now().checked_add(wait)
+        } else {
+            None
+        };
         match due {
             None => Err(error),
             Some(_) if for_pause.is_zero() && limits.into_iter().flatten().any(|limit| limit < start) => {
@@ -402,7 +412,8 @@ impl WaitingRoom {
         if targets == [None; 2] || parsed.endpoint == Endpoint::Other || exchange.targets.is_some() {
             return;
         }
-        let (class, queue) = (parsed.claim.class, head.queue(&self.chooser.config));
+        let class = parsed.claim.class;
+        let queue = head.queue(&self.chooser.config);
         let request = Arc::new(TargetedRequest {
             request_id: exchange.request_id.clone(),
             trace: exchange.trace,
@@ -412,14 +423,16 @@ impl WaitingRoom {
             targets: targets.map(|time| time.map(|Micros(us)| Duration::from_micros(us))),
             outcome: Default::default(),
         });
-        let (metrics, unsent) = (&self.metrics.targets, &self.chooser.decisions.unsent);
+        let metrics = &self.metrics.targets;
+        let unsent = &self.chooser.decisions.unsent;
         exchange.journal.timeliness = Timeliness::new(&request, metrics, unsent, head.received, parsed.streamed);
         exchange.targets = Some(request);
     }
 
     /// Offers a request to the routing core. `waited` is the request's wait for an engine.
     async fn offer(&self, request: Received, waited: Option<Waited>, exchange: &mut Exchange) -> Offered {
-        let (options, journal) = (ExplainOptions::default(), Some(&mut exchange.journal));
+        let options = ExplainOptions::default();
+        let journal = Some(&mut exchange.journal);
         let mut request = match self.preparer.prepare(request, &options, journal).await {
             Ok(request) => request,
             Err(failed) => return Offered::Failed(failed.0, failed.1),
@@ -433,7 +446,10 @@ impl WaitingRoom {
             && !claim::needs_gpu(&request.head.method, request.head.uri.path());
         // SkyRL detokenizes its aborted rollouts during the pause.
         request.routing.ignores_pause = is_light && self.aborts.is_some();
-        let (head, routing, parsed, span) = (&request.head, &request.routing, &request.parsed, decision_span());
+        let head = &request.head;
+        let routing = &request.routing;
+        let parsed = &request.parsed;
+        let span = decision_span();
         self.time(exchange, &routing.pool.name, head, parsed);
         let event = match is_light {
             true => RequestEvent::Light,

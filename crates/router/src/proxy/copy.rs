@@ -54,8 +54,10 @@ impl Proxy {
         let mut copy = attempt.engine_request(worker, &span, edited.body);
         // Engines reject two requests with the same id, and a retry of the turn may go there too.
         copy.remove.push(REQUEST_ID);
-        let (upstream, headers) = (self.upstream.clone(), request.head.headers.clone());
-        let (copies, features) = (self.metrics.hand_over_copies.clone(), self.metrics.features.clone());
+        let upstream = self.upstream.clone();
+        let headers = request.head.headers.clone();
+        let copies = self.metrics.hand_over_copies.clone();
+        let features = self.metrics.features.clone();
         tokio::spawn(async move {
             let computed = async {
                 let response = forward::send(&upstream, copy, Recipient::router(&headers)).await.ok();

@@ -137,7 +137,11 @@ impl StartedResponse {
             head.headers.remove(header::CONTENT_LENGTH);
         }
         Self {
-            length: rest.size_hint().exact().filter(|_| !reader.has_events()),
+            length: if !reader.has_events() {
+                rest.size_hint().exact()
+            } else {
+                None
+            },
             head,
             reader,
             first: Bytes::new(),
@@ -158,7 +162,9 @@ impl StartedResponse {
 
     /// Reads the first bytes. Holds a stream back until the first output, so that the request can still be retried.
     async fn read_opening(&mut self, reservation: Option<&Reservation>) -> Result<(), UpstreamError> {
-        let (mut held, mut deadline, mut rounds) = (Pieces::default(), None, 1);
+        let mut held = Pieces::default();
+        let mut deadline = None;
+        let mut rounds = 1;
         while let Some(rest) = &mut self.rest {
             let next = match deadline {
                 None => Ok(next_bytes(rest).await),
@@ -200,7 +206,10 @@ impl StartedResponse {
     /// Makes a stream that begins with an error a response with that error's status.
     fn take_error_as_status(&mut self, expected: Expected) {
         let begins_stream = self.reader.has_events() && self.reader.stage() < Stage::Output;
-        let fault = self.reader.fault().filter(|_| begins_stream);
+        if !begins_stream {
+            return;
+        }
+        let fault = self.reader.fault();
         let Some((status, body)) = fault.and_then(|fault| Some((fault.status, fault.body.clone()?))) else {
             return;
         };

@@ -94,7 +94,8 @@ impl Proxy {
         upload: Option<&mut Upload<'_>>,
         exchange: &mut Exchange,
     ) -> Result<Server, ApiError> {
-        let (preparer, fleet) = (&self.preparer, self.preparer.cluster.fleet());
+        let preparer = &self.preparer;
+        let fleet = self.preparer.cluster.fleet();
         let route = route(&head.method, head.uri.path());
         let body = route
             .reaches_an_engine()
@@ -112,8 +113,10 @@ impl Proxy {
         let known = known.map(|((body, parsed), pool)| Known { body, parsed, pool });
         let router = match pool {
             Some(pool) => preparer.cluster.other_routers.of(Some(pool)),
-            None => recipient::of_the_rest(preparer, &fleet)
-                .filter(|_| recipient::may_use_the_rest(preparer, &fleet, head, parsed.as_ref())),
+            None if recipient::may_use_the_rest(preparer, &fleet, head, parsed.as_ref()) => {
+                recipient::of_the_rest(preparer, &fleet)
+            }
+            None => None,
         };
         let Some(router) = router else {
             return Ok(Server::Cairn(Clearance::None));
@@ -174,12 +177,10 @@ impl Proxy {
         mut upload: Option<&mut Upload<'_>>,
         exchange: &mut Exchange,
     ) -> Result<Server, ApiError> {
-        let (
-            &Passing {
-                router, head, known, ..
-            },
-            sender,
-        ) = (passing, self.sender());
+        let &Passing {
+            router, head, known, ..
+        } = passing;
+        let sender = self.sender();
         if let Some(known) = known {
             self.waiting_room.time(exchange, &known.pool.name, head, known.parsed);
         }
@@ -264,7 +265,7 @@ impl Proxy {
             None => Some(Clearance::None),
         };
         let may_have_acted = passing.route == Route::Administration && label != "unreachable";
-        let clearance = clearance.filter(|_| can_repeat && !may_have_acted);
+        let clearance = if can_repeat && !may_have_acted { clearance } else { None };
         self.take_back(passing.router, clearance.map_or("failed", |_| label), reason, exchange);
         clearance.ok_or_else(|| {
             let message = "the router behind this one failed before it sent a response; retry the request";
@@ -298,7 +299,8 @@ impl Proxy {
 impl Passing<'_> {
     /// Records what the head of a response shows. `is_valid`: Cairn would have routed the request.
     fn observe(&self, caller: Caller, response: &Response<EngineBody>, is_valid: bool) -> Option<Rejection> {
-        let (status, now) = (response.status(), Instant::now());
+        let status = response.status();
+        let now = Instant::now();
         let note = |duty, example| self.router.duties.note(duty, example, now);
         match (self.known, self.model) {
             _ if !status.is_success() => {}

@@ -116,14 +116,16 @@ impl BodyReader {
         body: &mut (impl Body<Data = Bytes, Error = E> + Unpin),
         is_enough: impl Fn(&[u8]) -> bool,
     ) -> Result<HeldBody, E> {
-        let (max, after) = (self.limits.bytes_max, self.limits.timeout);
+        let max = self.limits.bytes_max;
+        let after = self.limits.timeout;
         let length = body.size_hint().exact().and_then(|length| usize::try_from(length).ok());
         let mut deadline = Instant::now() + after;
         let late = |_| ReadError::Timeout { after };
         let mut share = None;
         // A copy, because each part would keep a whole read buffer of the connection.
         let mut bytes: Vec<u8> = Vec::new();
-        let (mut is_whole, mut asked) = (true, false);
+        let mut is_whole = true;
+        let mut asked = false;
         while let Some(frame) = timeout_at(deadline, body.frame()).await.map_err(late)? {
             let Ok(data) = frame?.into_data() else {
                 continue;
@@ -145,7 +147,8 @@ impl BodyReader {
                 break;
             }
             if size > FREE_BYTES {
-                let (share, since) = (share.get_or_insert_with(|| self.memory.share()), Instant::now());
+                let share = share.get_or_insert_with(|| self.memory.share());
+                let since = Instant::now();
                 share
                     .grow(size - FREE_BYTES, length.unwrap_or(max).saturating_sub(FREE_BYTES))
                     .await;
@@ -204,7 +207,8 @@ mod tests {
             bytes_max: 64 * PART,
             timeout: Duration::from_secs(13),
         };
-        let (reader, held) = (BodyReader::new(limits, 512 * PART), Cell::new(0));
+        let reader = BodyReader::new(limits, 512 * PART);
+        let held = Cell::new(0);
         let clients = (0..60).map(async |_| {
             let _body = read(&reader, 40).await.unwrap();
             held.set(held.get() + 39);

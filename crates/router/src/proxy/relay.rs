@@ -112,8 +112,9 @@ impl Body for Relay {
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.length
-            .filter(|_| self.alias.is_none())
-            .map_or_else(SizeHint::default, SizeHint::with_exact)
+        match self.length {
+            Some(length) if self.alias.is_none() => SizeHint::with_exact(length),
+            Some(_) | None => SizeHint::default(),
+        }
     }
 }

@@ -91,7 +91,9 @@ const ADMINISTRATION: [&str; 5] = [
 
 /// The route of a request. Engines decode the path, so the router does too.
 pub(crate) fn route(method: &Method, path: &str) -> Route {
-    if let Some(endpoint) = Endpoint::of_path(path).filter(|_| method == Method::POST) {
+    if let Some(endpoint) = Endpoint::of_path(path)
+        && method == Method::POST
+    {
         return Route::Engine(endpoint);
     }
     let path = &*percent_encoding::percent_decode_str(path).decode_utf8_lossy();

@@ -81,7 +81,8 @@ impl<'a> Upload<'a> {
             return pending().await;
         }
         self.begun = true;
-        let (rest, bytes_max) = (&mut *self.rest, self.limits.bytes_max);
+        let rest = &mut *self.rest;
+        let bytes_max = self.limits.bytes_max;
         let mut size = self.start.len();
         let reading = async {
             while let Some(frame) = rest.frame().await {

@@ -127,7 +127,8 @@ impl EngineTokenizer {
         };
         let bodies = questions.iter().filter_map(|question| question.first());
         let usual = pace::usual(budget, bodies.map(|(_, body)| body.len()).sum());
-        let (started, limit) = (Instant::now(), self.with_known(engine, |known| known.pace.limit(usual)));
+        let started = Instant::now();
+        let limit = self.with_known(engine, |known| known.pace.limit(usual));
         let Ok(answer) = tokio::time::timeout(limit, query).await else {
             self.with_known(engine, |known| known.pace.timed_out(Instant::now()));
             return None;
@@ -150,7 +151,8 @@ impl EngineTokenizer {
             .fetch_add(1, Ordering::Relaxed)
             .checked_rem(pool.workers.len())?;
         let (before, after) = pool.workers.split_at(start);
-        let (known, now) = (self.engines.lock(), Instant::now());
+        let known = self.engines.lock();
+        let now = Instant::now();
         // If some engines in a row can't answer, the others are unlikely to.
         let engines = after.iter().chain(before).map(|worker| &*worker.engine);
         let mut healthy = engines

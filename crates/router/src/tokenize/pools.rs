@@ -71,7 +71,8 @@ impl Tokenizers {
         tokens_max: Option<u32>,
     ) -> Result<Tokens, ApiError> {
         let tokenizer = self.of(pool);
-        let (audit, plan) = (&tokenizer.audit, tokenizer.plan(input, &pool.engine_types));
+        let audit = &tokenizer.audit;
+        let plan = tokenizer.plan(input, &pool.engine_types);
         let kind = original.map_or_else(|| input.kinds().iter().last().unwrap_or(Kind::Text), |body| body.kind);
         // Boxed, so that this rare path doesn't enlarge every request's future.
         let ask = || Box::pin(self.engine.encode(pool, Some(input), original, self.budget));
@@ -101,8 +102,13 @@ impl Tokenizers {
                 return Ok(checked(audit, Source::Engine, kind, prompts));
             }
         } else if audit.spot_check_is_due(kind) {
-            let (engine, pool, input, budget) = (self.engine.clone(), pool.clone(), input.clone(), self.budget);
-            let (audit, original, own) = (audit.clone(), original.cloned(), tokens.prompts.clone());
+            let engine = self.engine.clone();
+            let pool = pool.clone();
+            let input = input.clone();
+            let budget = self.budget;
+            let audit = audit.clone();
+            let original = original.cloned();
+            let own = tokens.prompts.clone();
             tokio::spawn(async move {
                 if let Some(prompts) = engine.encode(&pool, Some(&input), original.as_ref(), budget).await {
                     audit.record(Source::Router, kind, prompts == own);

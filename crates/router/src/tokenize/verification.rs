@@ -84,11 +84,9 @@ impl Verifications {
             let kinds = Kind::ALL.into_iter().filter(|kind| self.get(engine, *kind) == wanted);
             kinds.map(Kind::as_str).collect::<Vec<_>>()
         };
-        let (equal, differing, unsupported) = (
-            with(Verification::Equal),
-            with(Verification::Differs),
-            with(Verification::Unsupported),
-        );
+        let equal = with(Verification::Equal);
+        let differing = with(Verification::Differs);
+        let unsupported = with(Verification::Unsupported);
         if differing.iter().any(|kind| ["text", "chats"].contains(kind)) {
             return "not used: its token ids differ from the engine's".into();
         }

@@ -55,7 +55,11 @@ impl Origin {
             .unwrap_or(if scheme == Scheme::HTTPS { 443 } else { 80 });
         let address = format!("{}:{port}", authority.host()).parse().ok();
         Some(Self(Arc::new(Parts {
-            address: address.filter(|_| path.trim_end_matches('/').is_empty()),
+            address: if path.trim_end_matches('/').is_empty() {
+                address
+            } else {
+                None
+            },
             scheme,
             authority,
             host,
@@ -124,7 +128,8 @@ impl Origin {
 
 impl PartialEq for Origin {
     fn eq(&self, other: &Self) -> bool {
-        let (a, b) = (&self.0, &other.0);
+        let a = &self.0;
+        let b = &other.0;
         Arc::ptr_eq(a, b) || a.scheme == b.scheme && a.authority.as_str() == b.authority.as_str()
     }
 }

@@ -44,11 +44,14 @@ impl Engine {
         let addr = listener.local_addr().unwrap();
         let connections = Arc::new(AtomicUsize::new(0));
         let (on_close, closed) = mpsc::unbounded_channel();
-        let (count, next) = (Arc::clone(&connections), Arc::new(AtomicUsize::new(0)));
+        let count = Arc::clone(&connections);
+        let next = Arc::new(AtomicUsize::new(0));
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 count.fetch_add(1, Ordering::SeqCst);
-                let (script, next, on_close) = (script.clone(), Arc::clone(&next), on_close.clone());
+                let script = script.clone();
+                let next = Arc::clone(&next);
+                let on_close = on_close.clone();
                 tokio::spawn(async move {
                     serve(stream, &script, &next).await;
                     let _ = on_close.send(());

@@ -26,7 +26,8 @@ impl Contradictions {
     pub const HITS: u32 = u16::BITS;
 
     pub(crate) fn observe(&mut self, predicted: u32, cached: u32) {
-        let (hit, error) = (predicted.max(cached), predicted.abs_diff(cached));
+        let hit = predicted.max(cached);
+        let error = predicted.abs_diff(cached);
         if hit < ERROR_TOKENS_MIN {
             return;
         }

@@ -211,6 +211,6 @@ impl HandOvers {
 }
 
 fn is_running(now: Micros, prompt: &Prompt, time_left: Micros) -> bool {
-    let paused_since = prompt.ended.filter(|_| prompt.returned.is_none());
+    let paused_since = if prompt.returned.is_none() { prompt.ended } else { None };
     !prompt.is_continued && paused_since.map_or(0, |ended| now.since(ended).0) < time_left.0 / PARTS_OF_PAUSE
 }

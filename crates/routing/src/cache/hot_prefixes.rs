@@ -220,7 +220,8 @@ mod tests {
         assert!(prefixes.most_reused(9).is_empty(), "nobody has reused them yet");
         let mut found = Vec::new();
         prefixes.look_up(&keys(1), 40, &mut found);
-        let (short, long) = (found[0], found[1]);
+        let short = found[0];
+        let long = found[1];
         for _ in 0..3 {
             prefixes.count_reuse(short, 256, WorkerId(1));
         }

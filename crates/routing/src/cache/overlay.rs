@@ -228,7 +228,8 @@ impl Overlay {
         while self.by_expiry.len() >= self.limits.entries || self.keys + prefix.keys.len() > self.limits.keys {
             self.withdraw(self.by_expiry.first()?.1);
         }
-        let (at, id) = (prefix.slot.at(), self.entries.insert(prefix));
+        let at = prefix.slot.at();
+        let id = self.entries.insert(prefix);
         let prefix = &self.entries[id];
         self.keys += prefix.keys.len();
         self.by_expiry.insert((prefix.expires, id));
@@ -378,7 +379,8 @@ impl Overlay {
         let mut confirmed = SmallVec::<[OverlayId; 4]>::new();
         for at in (STRIDE as usize - 1..keys.len()).step_by(STRIDE as usize) {
             for id in self.by_key.get(&keys[at]).into_iter().flatten() {
-                let (prefix, depth) = (&self.entries[*id], at as u32 + 1);
+                let prefix = &self.entries[*id];
+                let depth = at as u32 + 1;
                 let held = committed(prefix.slot);
                 if held >= prefix.end() {
                     confirmed.extend((!confirmed.contains(id)).then_some(*id));

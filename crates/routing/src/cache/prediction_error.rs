@@ -39,7 +39,8 @@ pub struct PredictionError {
 impl PredictionError {
     /// Adds a request to the totals without changing the trust. `cached` is the engine's `cached_tokens`.
     pub(crate) fn count(&mut self, predicted: u32, cached: u32) {
-        let (predicted, cached) = (predicted.min(MAX_TOKENS), cached.min(MAX_TOKENS));
+        let predicted = predicted.min(MAX_TOKENS);
+        let cached = cached.min(MAX_TOKENS);
         self.compared += 1;
         self.predicted_tokens += u64::from(predicted);
         self.cached_tokens += u64::from(cached);
@@ -50,7 +51,8 @@ impl PredictionError {
     /// Adds a request to the totals, and updates the trust.
     pub fn observe(&mut self, predicted: u32, cached: u32) {
         self.count(predicted, cached);
-        let (predicted, cached) = (predicted.min(MAX_TOKENS), cached.min(MAX_TOKENS));
+        let predicted = predicted.min(MAX_TOKENS);
+        let cached = cached.min(MAX_TOKENS);
         if predicted > 0 {
             self.predicted.add(predicted.into());
             // Trust never exceeds 100 %.

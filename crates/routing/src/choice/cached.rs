@@ -37,7 +37,8 @@ impl IndexLookup<'_> {
 
 impl<'a> Cached<'a> {
     pub(super) fn look_up(index: IndexLookup<'a>, caches: &'a mut Caches) -> Self {
-        let (keys, block_tokens) = (index.request.keys, index.request.block_tokens.max(1));
+        let keys = index.request.keys;
+        let block_tokens = index.request.block_tokens.max(1);
         let [speculative, approximate] = &mut caches.found;
         let indexed_blocks = |slot| index.on(slot).gpu / block_tokens;
         caches.speculative.look_up(keys, indexed_blocks, speculative);
@@ -52,7 +53,8 @@ impl<'a> Cached<'a> {
 
     /// The tokens that a worker has cached. Where the index has no data, the router's own history stands in.
     pub(super) fn on(&self, slot: Slot, state: &WorkerState) -> Reuse {
-        let (request, mut cached) = (self.index.request, self.index.on(slot));
+        let request = self.index.request;
+        let mut cached = self.index.on(slot);
         let is_unindexed = request.key_source == KeySource::Text || self.caches.view != ViewState::Current;
         if is_unindexed || state.facts.is_approximate() {
             let [_, approximate] = &self.caches.found;
@@ -84,8 +86,10 @@ impl<'a> Cached<'a> {
     /// Whether the request is part of a burst with one uncached prefix: requests in flight compute at least half of the
     /// prompt, and no worker had that half before.
     pub(super) fn is_cold_burst(&self, slots: &[Slot]) -> bool {
-        let ([speculative, _], block) = (&self.caches.found, self.block_tokens);
-        let (in_flight, half) = (speculative.max() * block, self.index.request.prompt_tokens / 2);
+        let [speculative, _] = &self.caches.found;
+        let block = self.block_tokens;
+        let in_flight = speculative.max() * block;
+        let half = self.index.request.prompt_tokens / 2;
         let lacked_half = |slot: &Slot| {
             let cached = self.index.on(*slot).gpu;
             in_flight >= cached + half || in_flight >= speculative.cached_before(*slot, cached / block) * block + half
@@ -96,7 +100,8 @@ impl<'a> Cached<'a> {
     /// Whether a worker is copying a prefix that has only just been computed. Such a prefix gets one copy at a time,
     /// because the prefix may belong to a single burst.
     pub(super) fn is_being_copied(&self, slots: &[Slot]) -> bool {
-        let ([speculative, _], block) = (&self.caches.found, self.block_tokens);
+        let [speculative, _] = &self.caches.found;
+        let block = self.block_tokens;
         let half = self.index.request.prompt_tokens / 2;
         let computes_half = |slot: &Slot| {
             let blocks = speculative.blocks(*slot);

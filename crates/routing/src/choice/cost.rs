@@ -365,9 +365,11 @@ impl Inputs {
     /// way, and each later step takes as long as the busiest rank needs.
     fn siblings_us(&self, work: u64, tokens: u32) -> u64 {
         self.group.map_or(0, |group| {
-            let (most, step) = (u64::from(group.backlog_work), u64::from(group.step_work));
+            let most = u64::from(group.backlog_work);
+            let step = u64::from(group.step_work);
             let steps = self.queued_tokens.saturating_add(tokens.into()).div_ceil(STEP_TOKENS);
-            let (own, waited) = (self.queued_work.saturating_add(work), most.min(step / 2));
+            let own = self.queued_work.saturating_add(work);
+            let waited = most.min(step / 2);
             let shared = most.min(steps.saturating_mul(step).saturating_add(waited));
             let experts = u64::from(group.backlog_tokens) * shared / most.max(1);
             time_us(shared.saturating_sub(own).max(waited), self.speeds.prefill_ns_per_token)

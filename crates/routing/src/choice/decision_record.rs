@@ -181,7 +181,8 @@ impl DecisionRecord {
     #[must_use]
     pub fn predicted(&self) -> Option<Times> {
         let find = |worker| self.candidates.iter().find(|c| c.worker == worker);
-        let (first, last) = (find(self.chosen)?, find(self.decode.unwrap_or(self.chosen))?);
+        let first = find(self.chosen)?;
+        let last = find(self.decode.unwrap_or(self.chosen))?;
         let transfer_us = self.decode.map_or(0, |decode| {
             sum([
                 last.inputs.transfer_us(),
@@ -189,10 +190,8 @@ impl DecisionRecord {
                 self.extra_us(self.chosen, decode),
             ])
         });
-        let (first_token, token_us) = (
-            first.terms.ttft().plus(Micros(transfer_us)),
-            u64::from(last.terms.token_us),
-        );
+        let first_token = first.terms.ttft().plus(Micros(transfer_us));
+        let token_us = u64::from(last.terms.token_us);
         Some(Times {
             first_token: Some(first_token),
             output_token: Some(Micros(token_us)),
@@ -231,7 +230,8 @@ impl DecisionRecord {
         .map_err(VerifyError::NoWorker)?;
         let (chosen, decode) = selection.plan.workers();
         let describe = |WorkerId(chosen), others: [Option<WorkerId>; 2], reason: Reason| {
-            let ([decode, runner_up], reason) = (others.map(|worker| worker.map(|id| id.0)), reason.as_str());
+            let [decode, runner_up] = others.map(|worker| worker.map(|id| id.0));
+            let reason = reason.as_str();
             format!("worker {chosen} (decode worker {decode:?}, runner-up {runner_up:?}, reason {reason})")
         };
         let repeated = describe(chosen, [decode, selection.runner_up], selection.reason);

@@ -15,7 +15,8 @@ impl HandOvers {
     /// running conversations. Elsewhere a copy would delay requests or evict needed blocks.
     pub(crate) fn take_successor(&mut self, decision: &Decision) -> Option<WorkerId> {
         let free_tokens = |c: &Candidate| {
-            let (held, needed) = (self.held_tokens(c.worker), u64::from(c.inputs.prompt_tokens));
+            let held = self.held_tokens(c.worker);
+            let needed = u64::from(c.inputs.prompt_tokens);
             // A cache of unknown size has room while no conversation runs there.
             let room = (c.inputs.capacity_tokens / 8 * 7).max(needed);
             room.checked_sub(held + needed)

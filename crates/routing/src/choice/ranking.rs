@@ -59,7 +59,8 @@ pub(crate) fn pick(policy: &dyn Policy, input: &PolicyInput<'_>, scores: &mut Ve
         let chance = seeded_random::hash_pair(input.draw, u64::from(c.worker.0));
         (scores[at].max(tie_limit), tie, chance, at)
     };
-    let (mut first, mut second) = (rank(0), None);
+    let mut first = rank(0);
+    let mut second = None;
     for next in (1..candidates.len()).map(rank) {
         if second.is_none_or(|second| next < second) {
             (first, second) = (first.min(next), Some(first.max(next)));

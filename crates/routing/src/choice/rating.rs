@@ -83,7 +83,8 @@ pub(crate) fn rate(input: RatingInput<'_>, caches: &mut Caches) -> Rated {
         slots,
         Cached::look_up(IndexLookup { request, fleet, reuse }, caches),
     );
-    let (is_cold_burst, mut rated) = (rater.is_cold_burst, rater.rate_all(slots));
+    let is_cold_burst = rater.is_cold_burst;
+    let mut rated = rater.rate_all(slots);
     // While a new prefix is being computed, requests wait for that prefill, not for another copy.
     if !is_cold_burst && !rater.cached.is_being_copied(slots) {
         caches.hot_prefixes.credit_replication(request, &mut rated);
@@ -185,7 +186,8 @@ impl<'a> Rater<'a> {
             keeper: keeper.filter(|keeper| fleet.by_id(*keeper).is_some_and(|state| state.facts.draining)),
             ..Requirements::of(fleet, slots, request)
         };
-        let (mut candidates, mut doubted) = (Vec::with_capacity(slots.len()), Vec::new());
+        let mut candidates = Vec::with_capacity(slots.len());
+        let mut doubted = Vec::new();
         for &slot in slots {
             let Some(state) = fleet.get(slot) else { continue };
             let worker = self.estimate(slot, state);
@@ -233,7 +235,9 @@ impl<'a> Rater<'a> {
             true => (state.speeds.times(1.0 / factor), 1.0),
             false => (state.speeds, state.pace.slowdown),
         };
-        if let Some(paths) = self.probed.filter(|_| role == Role::Decode) {
+        if let Some(paths) = self.probed
+            && role == Role::Decode
+        {
             speeds = paths.probe_speeds(now, speeds);
         }
         let batch = state.batch(&speeds, &load, ledger.work_rate(now, slot));
@@ -269,7 +273,8 @@ impl<'a> Rater<'a> {
             ref costs,
             ..
         } = *worker;
-        let (cached, typical_work) = (self.cached.on(slot, state), self.input.ledger.typical_work());
+        let cached = self.cached.on(slot, state);
+        let typical_work = self.input.ledger.typical_work();
         let freed_tokens = freed_tokens(&state.facts, load);
         let duplicates = self.cached.duplicate_tokens(slot);
         let unreserved = u64::from(load.unexplained_waiting) * typical_work + worker.work_ahead;
@@ -324,7 +329,8 @@ impl<'a> Rater<'a> {
 
     /// The pool's load penalty, plus the worker's own for arriving requests and for evictions.
     fn load_penalty_percent(&self, worker: &WorkerEstimate<'_>, cached_tokens: u32) -> u32 {
-        let (request, speeds) = (self.input.request, &worker.speeds);
+        let request = self.input.request;
+        let speeds = &worker.speeds;
         let mut percent = self.load_penalty_percent;
         if request.may_split {
             let work = speeds.work(request.prompt_tokens.saturating_sub(cached_tokens), cached_tokens);
@@ -371,7 +377,10 @@ impl<'a> Rater<'a> {
 
     /// The decode stall that the response can make up for on the fastest DP group.
     fn bearable_stall(&self, candidates: &[Candidate]) -> Option<Micros> {
-        let tpot_slo = self.input.slos.tpot_slo.filter(|_| self.input.ledger.has_groups())?;
+        let tpot_slo = self.input.slos.tpot_slo?;
+        if !self.input.ledger.has_groups() {
+            return None;
+        }
         let in_groups = candidates.iter().filter(|c| c.inputs.group.is_some());
         let step_us = in_groups.map(|c| c.inputs.step_us).min()?;
         tpot_slo.bearable_stall(&self.model?.lengths, step_us.into())

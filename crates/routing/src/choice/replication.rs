@@ -138,7 +138,8 @@ impl HotPrefixes {
         if rated.known_prefixes.iter().all(|k| k.waited_us == 0) {
             return;
         }
-        let (is_shared, takes_copies) = (rated.is_shared, takes_copies(rated));
+        let is_shared = rated.is_shared;
+        let takes_copies = takes_copies(rated);
         let peers = rated.candidates.iter().filter(|c| is_shared && takes_copies(c));
         let holder = peers.min_by_key(|c| c.terms.cost()).copied();
         for c in &mut rated.candidates {
@@ -164,7 +165,8 @@ impl HotPrefixes {
     /// price of a new copy.
     pub(crate) fn account_replication(&mut self, decision: &Decision, request: &RequestFacts<'_>) {
         let block = request.block_tokens.max(1);
-        let (worker, rated) = (decision.prefill_worker(), &decision.rated);
+        let worker = decision.prefill_worker();
+        let rated = &decision.rated;
         if let Ok(at) = rated.candidates.binary_search_by_key(&worker, |c| c.worker) {
             let cached = reused_tokens(&rated.candidates[at]);
             for known in rated.known_prefixes.iter().filter(|k| k.blocks * block <= cached) {
@@ -184,7 +186,8 @@ impl HotPrefixes {
     fn account_rent(&mut self, rated: &Rated, at: usize, block: u32) {
         let chosen = &rated.candidates[at];
         let cached = reused_tokens(chosen);
-        let (is_shared, takes_copies) = (rated.is_shared, takes_copies(rated));
+        let is_shared = rated.is_shared;
+        let takes_copies = takes_copies(rated);
         let delay_us = |c: &Candidate| match is_shared {
             true => wait_us(c).saturating_add(decode_delay_us(c, &chosen.terms)),
             false => wait_us(c),

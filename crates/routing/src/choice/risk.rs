@@ -44,18 +44,26 @@ pub(crate) struct Effect<'a> {
 
 impl RequestSlos {
     pub(crate) fn of(request: &RequestFacts<'_>, claim: &Claim, waited: Micros) -> Self {
-        let (limit, class) = (request.max_output, claim.class);
+        let limit = request.max_output;
+        let class = claim.class;
         Self {
             left: claim.ttft_slo.unwrap_or_default().since(waited),
             // A retry is never rejected for the deadline.
-            deadline: claim.deadline.filter(|_| !claim.is_retry).map(|all| all.since(waited)),
+            deadline: if claim.is_retry {
+                None
+            } else {
+                claim.deadline.map(|all| all.since(waited))
+            },
             class,
-            tpot_slo: claim.tpot_slo.filter(|_| limit != 1).map(|token| TpotSlo {
-                token,
-                limit,
-                class,
-                is_borrowed: false,
-            }),
+            tpot_slo: match claim.tpot_slo {
+                Some(token) if limit != 1 => Some(TpotSlo {
+                    token,
+                    limit,
+                    class,
+                    is_borrowed: false,
+                }),
+                Some(_) | None => None,
+            },
         }
     }
 
@@ -70,14 +78,14 @@ impl RequestSlos {
 
     /// The risk of a worker with this `slack_budget`.
     pub(crate) fn risk_of(&self, effect: &Effect<'_>, slack_budget: &SlackBudget) -> Risk {
-        let (speeds, mut risk) = (effect.speeds, self.risk());
+        let speeds = effect.speeds;
+        let mut risk = self.risk();
         // Count a DP group's late responses per rank. Otherwise, long prompts would avoid this group, and make another
         // group's responses late too.
-        let (harm, late) = (
-            slack_budget.harm(),
-            slack_budget.late.div_ceil(effect.load.group.ranks.max(1)),
-        );
-        let (stall, step_us) = (DecodeStall::at(speeds, effect.load), effect.batch.later_step_us);
+        let harm = slack_budget.harm();
+        let late = slack_budget.late.div_ceil(effect.load.group.ranks.max(1));
+        let stall = DecodeStall::at(speeds, effect.load);
+        let step_us = effect.batch.later_step_us;
         let before_us = stall.us(effect.ahead_work, effect.ahead_work);
         let after_us = (stall.us(
             effect.ahead_work + effect.work,

@@ -105,7 +105,8 @@ pub(crate) fn choose(
     if candidates.is_empty() {
         return Err(ChoiceError::EmptyPool);
     }
-    let (scores, whole) = (&mut Vec::new(), &mut Vec::new());
+    let scores = &mut Vec::new();
+    let whole = &mut Vec::new();
     let mut pick_for = |leg: Leg, set: &[Candidate]| {
         let input = PolicyInput {
             candidates: set,
@@ -235,7 +236,8 @@ pub(super) fn best_pair(
             };
             let cost = terms.cost().0;
             if best.is_none_or(|best| cost.saturating_add(tolerance(cost)) < best.terms.cost().0) {
-                let (prefill, decode) = (p.worker, d.worker);
+                let prefill = p.worker;
+                let decode = d.worker;
                 best = Some(Selection {
                     plan: Plan::Split { prefill, decode },
                     runner_up,

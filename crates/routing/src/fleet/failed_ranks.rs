@@ -73,7 +73,7 @@ fn by_unit<'a>(
 ) -> BTreeMap<(u64, Option<WorkerId>), i64> {
     let mut sums = BTreeMap::new();
     for state in states {
-        let alone = Some(state.facts.worker).filter(|_| !state.facts.lockstep);
+        let alone = (!state.facts.lockstep).then_some(state.facts.worker);
         *sums.entry((state.facts.engine, alone)).or_default() += count(state);
     }
     sums

@@ -130,7 +130,8 @@ impl Fleet {
         ledger: &Ledger,
     ) {
         let Some(state) = self.get(slot) else { return };
-        let (span, speeds) = (&prefills.span, &state.speeds);
+        let span = &prefills.span;
+        let speeds = &state.speeds;
         let further = f64::from(prefills.prompts.saturating_sub(1));
         // A prompt waits for half of a running step.
         let steps = 1.0 + span.sequences.min(1.0) / 2.0 + (span.prefill_tokens / STEP_TOKENS as f64).max(further / 2.0);
@@ -173,7 +174,10 @@ impl Fleet {
         output: u32,
         ledger: &Ledger,
     ) -> bool {
-        let Some((state, pool)) = self.with_pool(slot).filter(|_| !progressed.span.had_unseen_work) else {
+        if progressed.span.had_unseen_work {
+            return false;
+        }
+        let Some((state, pool)) = self.with_pool(slot) else {
             return false;
         };
         let model = pool.model.role(state.facts.role);
@@ -182,7 +186,10 @@ impl Fleet {
                 > OVERDUE_FACTOR * state.pace.factor * (model.steps.time_us(&sample.amounts) + sample.doubt_us)
         };
         let overdue = response_sample(progressed, output, &state.speeds).filter(is_overdue);
-        let Some(sample) = overdue.filter(|_| model.observations > 0) else {
+        if model.observations == 0 {
+            return false;
+        }
+        let Some(sample) = overdue else {
             return false;
         };
         pool.model.has_news = true;
@@ -196,12 +203,14 @@ impl Fleet {
             return;
         };
         ledger.set_group_speeds(slot, &state.speeds);
-        let (worker, before) = (state.facts.worker, state.counters.slots);
+        let worker = state.facts.worker;
+        let before = state.counters.slots;
         let named = state.facts.max_num_seqs;
         if report.running > named.saturating_add(named / 16) {
             state.counters.exceeded_slots = named;
         }
-        let (reading, capacity) = (ledger.reading(now, slot), state.facts.capacity_tokens);
+        let reading = ledger.reading(now, slot);
+        let capacity = state.facts.capacity_tokens;
         let window = state
             .counters
             .on_report(now.since(report.age), report, reading, capacity);
@@ -233,7 +242,8 @@ impl Fleet {
         // Requests without decode steps wait for prefills, not for slots, however few requests run at once.
         let has_later_steps = pool.model.lengths.running().is_none_or(|tokens| tokens >= 2.0);
         let learns = has_later_steps && state.facts.role != Role::Prefill;
-        let (named, of_role) = (state.facts.max_num_seqs, pool.model.role(state.facts.role).slots);
+        let named = state.facts.max_num_seqs;
+        let of_role = pool.model.role(state.facts.role).slots;
         let sources = [
             (named, named != state.counters.exceeded_slots),
             (state.counters.slots, learns),
@@ -264,7 +274,8 @@ impl Fleet {
             pool.model.has_news = true;
             return;
         }
-        let (model, factor) = (&mut pool.model, state.pace.factor);
+        let model = &mut pool.model;
+        let factor = state.pace.factor;
         let is_doubtful = span.had_unseen_work || pool.trial.is_rival;
         if is_doubtful && model.role(state.facts.role).observations >= BETTER_THAN_NOTHING {
             return;

@@ -65,7 +65,8 @@ impl Fleet {
         let Some((slot, state)) = self.slot(pair.1).zip(self.by_id(pair.1)) else {
             return;
         };
-        let (speeds, load) = (&state.speeds, ledger.load(now, slot));
+        let speeds = &state.speeds;
+        let load = ledger.load(now, slot);
         let span = ledger.reading(now, slot).since(&start.reading);
         // Any prefill of the decode worker may have been in the step that made the first token.
         let ended = span.prefill_tokens + span.prefill_pairs / f64::from(speeds.attention_tokens.max(1));

@@ -121,7 +121,8 @@ impl PoolModel {
     /// The factor by which the prefill role computes prompts more slowly than the decode role; 1 for other roles, and below
     /// [`SLOW_FROM`]. Such prefill workers get no requests, so only probes can correct their model.
     pub(crate) fn role_slowdown(&self, role: Role) -> f64 {
-        let (prefill, decode) = (self.role(Role::Prefill), self.role(Role::Decode));
+        let prefill = self.role(Role::Prefill);
+        let decode = self.role(Role::Decode);
         if role != Role::Prefill || decode.prompts == 0 {
             return 1.0;
         }
@@ -167,7 +168,8 @@ impl PoolModel {
                 self.measured += model.update(now, slots, workers, ledger, self.lengths.usual());
             }
         }
-        let (prefill, decode) = (self.prefill_speeds(), self.decode_speeds());
+        let prefill = self.prefill_speeds();
+        let decode = self.decode_speeds();
         self.speeds = Speeds {
             prefill_start_us: prefill.prefill_start_us,
             prefill_ns_per_token: prefill.prefill_ns_per_token,

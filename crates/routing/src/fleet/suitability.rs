@@ -57,7 +57,8 @@ impl<'a> Requirements<'a> {
 
     /// Why a worker can't serve the request in any role.
     pub(crate) fn ineligible_reason(&self, now: Micros, state: &WorkerState, load: &Load) -> Option<IneligibleReason> {
-        let (facts, progress) = (&state.facts, &state.progress);
+        let facts = &state.facts;
+        let progress = &state.progress;
         let has_adapter = || facts.adapters.binary_search_by(|a| (**a).cmp(self.adapter)).is_ok();
         Some(match state.circuit_breaker.state(now) {
             _ if !facts.healthy => IneligibleReason::Unhealthy,

@@ -59,7 +59,10 @@ impl Fleet {
 
     /// Samples the running responses of a worker's pool between decisions.
     pub(super) fn sample_use(&mut self, now: Micros, slot: Slot, ledger: &mut Ledger) {
-        let state = self.slots[slot.at()].as_ref().filter(|_| ledger.has_tpot_slos());
+        if !ledger.has_tpot_slos() {
+            return;
+        }
+        let state = self.slots[slot.at()].as_ref();
         let pool = state.and_then(|state| self.pools.get_mut(&state.facts.pool));
         if let Some(pool) = pool.filter(|pool| pool.expected.is_due(now)) {
             pool.sum_up(now, &mut self.slots, ledger);

@@ -55,7 +55,8 @@ mod tests {
 
     #[test]
     fn only_spare_workers_are_no_capacity() {
-        let (mut fleet, mut ledger) = (Fleet::default(), Ledger::default());
+        let mut fleet = Fleet::default();
+        let mut ledger = Ledger::default();
         for (id, pool) in (0..).zip(["pool", "pool", "pool", "pool", "other"]) {
             fleet.set(Micros(0), WorkerFacts::new(WorkerId(id), pool), &mut ledger);
         }

@@ -134,7 +134,8 @@ mod tests {
 
     #[test]
     fn only_attempts_that_caused_work_count_towards_the_limit_and_the_budget() {
-        let (mut attempts, mut budget) = (Attempts::default(), RetryBudget::default());
+        let mut attempts = Attempts::default();
+        let mut budget = RetryBudget::default();
         let mut retry = |failure| attempts.retry(Micros(0), failure, Spare::LastResort, &mut budget);
         assert!((0..FREE_RETRIES_MAX).all(|_| retry(Failure::Unreachable) == Retry::Free));
         assert_eq!(retry(Failure::Broken), Retry::FromBudget);

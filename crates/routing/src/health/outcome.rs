@@ -204,7 +204,8 @@ mod tests {
 
     #[test]
     fn head_events_and_end_decide() {
-        let (ok, failed) = (Observed::with_status(200), AttemptResult::Failed);
+        let ok = Observed::with_status(200);
+        let failed = AttemptResult::Failed;
         let answer = Observed {
             expects_output: true,
             ..ok
@@ -223,10 +224,8 @@ mod tests {
             output_tokens: Some(tokens),
             ..answer
         };
-        let (done, overloaded) = (
-            AttemptResult::Done { cached_tokens: None },
-            failed(Failure::Overloaded { after: None }),
-        );
+        let done = AttemptResult::Done { cached_tokens: None };
+        let overloaded = failed(Failure::Overloaded { after: None });
         for (observed, ending) in [
             (ok, done),
             (counted(1), done),

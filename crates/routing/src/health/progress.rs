@@ -194,7 +194,8 @@ impl Progress {
     /// Whether this worker has made progress well into the silence of the `silent` worker. The margin is needed because
     /// a pool's workers begin a common pause at slightly different times.
     pub(crate) fn outlasts(&self, now: Micros, silent: &Self) -> bool {
-        let sign = self.proved.max(self.refused.filter(|_| !self.is_awaited()));
+        let refused = if self.is_awaited() { None } else { self.refused };
+        let sign = self.proved.max(refused);
         sign.is_some_and(|sign| now.since(sign) < RECENT && silent.is_nearly_stalled(sign))
     }
 
@@ -267,7 +268,8 @@ impl Progress {
 
     /// Whether the worker is stalled. `service_us` is the time of a typical response.
     pub(crate) fn is_stalled(&self, now: Micros, service_us: u64) -> bool {
-        let (silence, limit) = (self.silence(now), self.limit());
+        let silence = self.silence(now);
+        let limit = self.limit();
         silence >= limit
             && (self.counted_silence() >= limit
                 || self.has_late_probe(now)

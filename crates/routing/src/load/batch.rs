@@ -21,7 +21,8 @@ pub(crate) struct Batch {
 impl Batch {
     /// `work_rate` is the worker's recent prefill work for each microsecond. `slots` and `capacity_tokens` are 0 if unknown.
     pub(crate) fn of(speeds: &Speeds, load: &Load, work_rate: f64, slots: u32, capacity_tokens: u64) -> Self {
-        let (running, all) = (f64::from(load.running()), f64::from(load.in_flight()));
+        let running = f64::from(load.running());
+        let all = f64::from(load.in_flight());
         let unexplained = f64::from(load.unexplained_running + load.unexplained_waiting);
         // Estimate the context of other clients' requests from the mean KV memory per running request.
         let typical = match unexplained > 0.0 {
@@ -35,7 +36,8 @@ impl Batch {
         let fitting = running.max(1.0) * 1024.0 / f64::from(load.kv_usage.max(1));
         let sequences = all.min(fitting).min(if slots > 0 { slots.into() } else { all });
         let context_later = (context + coming + unexplained * typical) * part(sequences, all);
-        let (group, later_us) = (&load.group, speeds.batch_us(sequences, context_later));
+        let group = &load.group;
+        let later_us = speeds.batch_us(sequences, context_later);
         let step_us = |own_us: f64, busiest_us: u32, all: u32| {
             f64::from(speeds.step_us) + own_us.max(busiest_us.into()) + speeds.experts_us(all.into())
         };

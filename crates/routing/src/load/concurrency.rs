@@ -217,8 +217,10 @@ impl Default for PrefillConcurrency {
 impl PrefillConcurrency {
     /// The number of long prompts that the worker may have at once.
     pub(crate) fn get(&self) -> u32 {
-        let below = self.below.last().filter(|_| self.has_failed);
-        below.map_or(self.prompts, |(prompts, _)| *prompts)
+        match self.below.last() {
+            Some((prompts, _)) if self.has_failed => *prompts,
+            Some(_) | None => self.prompts,
+        }
     }
 
     /// Starts afresh if the number of stages has changed.
@@ -267,7 +269,8 @@ impl PrefillConcurrency {
     /// `reading` is the worker's meter.
     pub(crate) fn on_sent(&mut self, reading: Reading, sending: &Sending<'_>) {
         let Sending { load, speeds, .. } = *sending;
-        let (waiting, backlog) = (load.prefills(), load.own.prefill_work + load.others.prefill_work);
+        let waiting = load.prefills();
+        let backlog = load.own.prefill_work + load.others.prefill_work;
         self.speeds = *speeds;
         self.end_step(reading.at);
         if self.may_ascend(sending) {
@@ -275,7 +278,8 @@ impl PrefillConcurrency {
         }
         if self.began.is_none() {
             // The meter will count the whole work of the prompts that are under way.
-            let (work, tokens) = (load.own.prefill_work as f64, load.own.prefill_tokens as f64);
+            let work = load.own.prefill_work as f64;
+            let tokens = load.own.prefill_tokens as f64;
             let done = (load.head_done_work(speeds) as f64 / work.max(1.0)).max(0.5);
             (self.began, self.counted) = (Some(reading.at), reading);
             self.tally.tokens = -done * tokens;
@@ -297,7 +301,8 @@ impl PrefillConcurrency {
 
     /// `reading` is the worker's meter, with the work of this prompt.
     pub(crate) fn on_computed(&mut self, reading: Reading, prompt: ComputedPrompt) {
-        let (same_step, latency) = (self.end_step(reading.at), reading.at.since(prompt.sent));
+        let same_step = self.end_step(reading.at);
+        let latency = reading.at.since(prompt.sent);
         self.last = (reading.at, latency);
         let demand = prompt.demand;
         let count = (demand.new_work as f64 / step_work(&self.speeds) as f64).min(1.0);
@@ -305,7 +310,10 @@ impl PrefillConcurrency {
             self.pace_alone = self.pace_alone.min(latency.0 as f64 / demand.new_work as f64);
         }
         let span = reading.since(&std::mem::replace(&mut self.counted, reading));
-        let Some(began) = self.began.filter(|_| self.was_full >= Some(prompt.sent)) else {
+        if self.was_full < Some(prompt.sent) {
+            return;
+        }
+        let Some(began) = self.began else {
             return;
         };
         // Waits or unseen work inflate this time. Only a probe uses the sample, because a probe has to end.
@@ -313,7 +321,8 @@ impl PrefillConcurrency {
             return;
         }
         let depth = f64::from(self.prompts);
-        let (kept, tally) = (1.0 - count / (MEMORY_ROUNDS * depth), &mut self.tally);
+        let kept = 1.0 - count / (MEMORY_ROUNDS * depth);
+        let tally = &mut self.tally;
         // Guesses can be ahead of the engine by one step.
         let doubt = match prompt.is_guess {
             true => ((1.0 - tally.doubted) / count.max(1e-9)).min(1.0),
@@ -409,10 +418,8 @@ impl PrefillConcurrency {
     /// Starts a probe of a greater depth. The lookahead and other routers raise the real concurrency above the depth,
     /// so a useful probe has to exceed the real concurrency.
     fn ascend(&mut self, waited: Micros) {
-        let (steps, pace) = (
-            self.tally.mean_steps(self.speeds.attention_tokens),
-            self.tally.pace(self.speeds.attention_tokens),
-        );
+        let steps = self.tally.mean_steps(self.speeds.attention_tokens);
+        let pace = self.tally.pace(self.speeds.attention_tokens);
         // Steps that only wait for each other make a worker no faster than one prompt alone.
         let more = (1.5 * steps.min(self.pace_alone / pace)).ceil() as u32;
         let most = if self.prompts == 1 { FIRST_PROBE_MAX } else { DEPTH_MAX };
@@ -452,7 +459,8 @@ impl PrefillConcurrency {
 
     /// Leaves a depth that gains nothing, and lower depths that are no slower than the worker is now.
     fn give_up(&mut self) {
-        let (tally, attention_tokens) = (self.tally, self.speeds.attention_tokens);
+        let tally = self.tally;
+        let attention_tokens = self.speeds.attention_tokens;
         while matches!(&self.below[..], [.., (_, lower), _] if tally.time_share(lower, attention_tokens) > TIME_SHARE_MAX)
         {
             self.below.pop();

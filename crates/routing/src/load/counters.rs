@@ -56,7 +56,10 @@ impl EngineCounters {
             self.slots = 0;
         }
         let before = self.window.take();
-        let generated = report.generated_tokens.filter(|_| report.running > 0)?;
+        if report.running == 0 {
+            return None;
+        }
+        let generated = report.generated_tokens?;
         let waits = report.waiting > 0 && !report.lacks_memory();
         self.window = Some(Window {
             began: at,
@@ -76,7 +79,8 @@ impl EngineCounters {
         );
         (window.fewest, window.most) = (window.fewest.min(report.running), window.most.max(report.running));
         window.always_waited &= waits;
-        let (took, mut span) = (at.since(window.began), reading.since(&window.reading));
+        let took = at.since(window.began);
+        let mut span = reading.since(&window.reading);
         // The reports miss idle moments, and the meter may count requests that wait.
         let sequences = span
             .own_sequences
@@ -84,7 +88,7 @@ impl EngineCounters {
         let steps = (generated - window.generated) as f64 / sequences.max(1e-3);
         if took < WINDOW || steps < STEPS_MIN {
             // An engine that generates nothing is stalled or computes a long prompt. Neither is a step of decoding.
-            self.window = Some(window).filter(|_| took.0 < 16 * WINDOW.0);
+            self.window = (took.0 < 16 * WINDOW.0).then_some(window);
             return None;
         }
         let grown = f64::from(report.kv_usage - window.kv_usage) * capacity_tokens as f64;

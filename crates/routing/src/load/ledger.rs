@@ -289,7 +289,8 @@ impl Ledger {
         let found = self.entries[id];
         self.leave_stage(&found);
         self.update_meter(now, found.slot);
-        let (worker, demand) = (&mut self.workers[found.slot.at()], found.demand);
+        let worker = &mut self.workers[found.slot.at()];
+        let demand = found.demand;
         worker.last_first_token = worker.last_first_token.max(Some(now));
         worker
             .meter
@@ -301,7 +302,8 @@ impl Ledger {
     fn enter_decode(&mut self, now: Micros, id: ReservationId) {
         let reservation = &mut self.entries[id];
         (reservation.stage, reservation.since) = (Stage::Decode, now);
-        let (slot, demand) = (reservation.slot, reservation.demand);
+        let slot = reservation.slot;
+        let demand = reservation.demand;
         let own = &mut self.workers[slot.at()].own;
         own.decode_tokens += u64::from(demand.memory_tokens);
         own.context_tokens += u64::from(demand.context_tokens);
@@ -350,10 +352,8 @@ impl Ledger {
         match found.older {
             Some(older) => self.entries[older].newer = found.newer,
             None => {
-                let (worker, next) = (
-                    &mut self.workers[found.slot.at()],
-                    found.newer.map(|id| &self.entries[id]),
-                );
+                let worker = &mut self.workers[found.slot.at()];
+                let next = found.newer.map(|id| &self.entries[id]);
                 (worker.oldest, worker.head) = (found.newer, next.map(|r| (r.since, r.demand.new_work)));
                 worker.head_lag = Micros(0);
             }
@@ -390,8 +390,10 @@ impl Ledger {
         self.settle_all(now);
         let outcome = self.remote_routers.apply(now, frame, &slot_of);
         self.settle_all(now);
-        let entries = frame.workers.iter().take(MAX_WORKERS_PER_FRAME);
-        for entry in entries.filter(|_| outcome == FrameOutcome::Applied) {
+        if outcome != FrameOutcome::Applied {
+            return outcome;
+        }
+        for entry in frame.workers.iter().take(MAX_WORKERS_PER_FRAME) {
             let Some(slot) = slot_of(entry.worker) else { continue };
             let work = entry.sent_work.min(remote::TOKENS_MAX);
             self.worker_mut(slot).meter.add_prefills(work, 0, work);

@@ -76,9 +76,13 @@ impl SlackBudget {
 
     /// Whether one more response with `context` tokens would take the time that higher classes need in each step.
     pub(crate) fn crowds_higher_class(&self, load: &Load, speeds: &Speeds, context: u32) -> bool {
-        self.pace.filter(|_| load.in_flight() > 0).is_some_and(|pace| {
+        if load.in_flight() == 0 {
+            return false;
+        }
+        self.pace.is_some_and(|pace| {
             let [own, others] = [load.own, load.others].map(|all| all.context_tokens + all.coming_tokens);
-            let (sequences, context) = (f64::from(load.in_flight()) + 1.0, own + others + u64::from(context));
+            let sequences = f64::from(load.in_flight()) + 1.0;
+            let context = own + others + u64::from(context);
             let room_us = match pace.0.saturating_sub(speeds.step_us.into()) {
                 0 => LEAST_ROOM * f64::from(speeds.step_us),
                 room_us => room_us as f64,

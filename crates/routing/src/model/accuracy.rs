@@ -101,7 +101,8 @@ mod tests {
     fn unfit(responses: usize, real_s: impl Fn(usize) -> f64) -> [bool; 2] {
         let mut log = ErrorLog::default();
         (0..responses).for_each(|n| log.observe(1.2e6, real_s(n) * 1e6));
-        let (first_token, output_token) = (log.errors(), log.errors());
+        let first_token = log.errors();
+        let output_token = log.errors();
         let unfit = Accuracy {
             first_token,
             output_token,

@@ -96,7 +96,8 @@ impl Lengths {
     /// The number of responses longer than `tokens`, plus 0.5 so that no length is impossible.
     pub(super) fn longer_than(&self, tokens: f64) -> f64 {
         let at = bin_of(tokens);
-        let (from, to) = (self.reached[at as usize], self.reached[at as usize + 1]);
+        let from = self.reached[at as usize];
+        let to = self.reached[at as usize + 1];
         f64::from(from + (to - from) * (at - at as usize as f32)) + 0.5
     }
 }

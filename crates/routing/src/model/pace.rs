@@ -128,7 +128,8 @@ impl Pace {
 
     /// The median ratio of real to expected time, if enough of the latest observations are all late or all early.
     fn streak(&self, model: &StepModel, evidence: &Streak, is_late: bool) -> Option<f64> {
-        let (mut ratios, mut found) = ([0.0; KEPT], 0);
+        let mut ratios = [0.0; KEPT];
+        let mut found = 0;
         for sample in (self.count.saturating_sub(KEPT)..self.count)
             .rev()
             .map(|at| &self.last[at % KEPT])
@@ -167,13 +168,11 @@ mod tests {
 
     #[test]
     fn only_work_that_began_later_confirms_a_slowdown() {
-        let (mut pace, sample) = (
-            Pace::default(),
-            Sample {
-                took_us: 2e6,
-                ..Sample::default()
-            },
-        );
+        let mut pace = Pace::default();
+        let sample = Sample {
+            took_us: 2e6,
+            ..Sample::default()
+        };
         pace.observe(Micros::from_ms(5_000), sample);
         pace.slowdown = 4.0;
         for (ms, is_confirmed) in [(5_100, false), (6_900, false), (7_100, true)] {
@@ -183,7 +182,8 @@ mod tests {
     }
 
     fn factor_after(ratios: &[f64]) -> f64 {
-        let (model, mut pace) = (StepModel::new(false), Pace::default());
+        let model = StepModel::new(false);
+        let mut pace = Pace::default();
         let amounts = Amounts {
             steps: 100.0,
             ..Amounts::default()

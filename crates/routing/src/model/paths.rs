@@ -147,7 +147,8 @@ impl Paths {
         if self.ends.is_empty() {
             return Some(0);
         }
-        let (path, usual_us) = (self.known.get(&pair), self.usual.time_us(tokens));
+        let path = self.known.get(&pair);
+        let usual_us = self.usual.time_us(tokens);
         let Some(trouble) = path.and_then(Path::confirmed).or_else(|| self.ends.trouble(pair)) else {
             let inferred_us = path.map_or_else(|| self.ends.inferred_us(pair, tokens), |_| 0);
             return Some(inferred_us.saturating_sub(usual_us));
@@ -172,7 +173,8 @@ impl Paths {
         let Transfer { tokens, took_us, .. } = transfer;
         // On a path that is already avoided, the wait at the decode worker isn't subtracted.
         let excused_us = self.extra_us(pair, tokens).map_or(0, |_| transfer.waited_us);
-        let (own_us, usual_us) = (took_us.saturating_sub(excused_us), self.usual.time_us(tokens));
+        let own_us = took_us.saturating_sub(excused_us);
+        let usual_us = self.usual.time_us(tokens);
         let is_slow = |time_us: u64, usual_us: u64| tokens > 0 && time_us > 2 * usual_us + NOISE_US;
         let is_like_prefill = transfer
             .prefill_us
@@ -370,7 +372,8 @@ impl Paths {
             let is_noise = trouble.fault != PathFault::Fails && self.noise.explains(trouble.repeats);
             !is_usual && !is_noise && now.since(trouble.since) >= REPORTED_FROM.0
         };
-        let (mut found, mut count) = (Vec::new(), 0u32);
+        let mut found = Vec::new();
+        let mut count = 0u32;
         for ((prefill, decode), trouble) in self.ends.bad().chain(of_pairs).filter(|(_, trouble)| matters(trouble)) {
             let fault = trouble.fault;
             found.push(BadPath { prefill, decode, fault });

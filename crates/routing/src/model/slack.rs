@@ -35,10 +35,8 @@ impl TpotSlo {
     /// `None` if such steps already miss the SLO.
     pub(crate) fn bearable_stall(&self, lengths: &Lengths, step_us: f64) -> Option<Micros> {
         let limit = if self.limit > 0 { self.limit } else { u32::MAX };
-        let (gain_us, tokens) = (
-            self.token.0 as f64 - step_us,
-            lengths.shortest(SHORT_SHARE).min(limit.into()),
-        );
+        let gain_us = self.token.0 as f64 - step_us;
+        let tokens = lengths.shortest(SHORT_SHARE).min(limit.into());
         (gain_us > 0.0).then_some(Micros((OWN_GAIN * gain_us * tokens) as u64))
     }
 
@@ -125,7 +123,8 @@ pub struct Slack {
 impl Slack {
     /// Adds `count` responses with the same `progress`.
     pub(crate) fn add(&mut self, count: f64, progress: &ResponseProgress, forecast: &StepForecast<'_>) {
-        let (lengths, step_us) = (forecast.lengths, forecast.step_us);
+        let lengths = forecast.lengths;
+        let step_us = forecast.step_us;
         let before = progress.risk(lengths, 0.0, step_us);
         if before > 0.0 {
             let late = count * before * progress.misses_per_s(forecast) * f64::from(ONE_MISS);

@@ -122,7 +122,8 @@ fn unknown(row: usize, column: usize, further_spread: f64) -> f64 {
 impl StepModel {
     /// The model before any observation.
     pub(crate) fn new(learns_step_size: bool) -> Self {
-        let (speeds, further_spread) = (DEFAULT_SPEEDS, if learns_step_size { FURTHER_SPREAD } else { 0.0 });
+        let speeds = DEFAULT_SPEEDS;
+        let further_spread = if learns_step_size { FURTHER_SPREAD } else { 0.0 };
         let token_us = f64::from(speeds.prefill_ns_per_token) / 1e3;
         Self {
             costs: [
@@ -202,7 +203,8 @@ impl StepModel {
     /// Adds `changes` to the logarithms. If the further steps would become negative, the correlated costs explain the
     /// rest.
     fn apply(&mut self, mut changes: [f64; UNKNOWNS]) {
-        let (shifted, of_further) = (self.further + FURTHER_OFFSET, self.covariance[PARTS]);
+        let shifted = self.further + FURTHER_OFFSET;
+        let of_further = self.covariance[PARTS];
         let excess = libm::log(FURTHER_OFFSET / shifted) - changes[PARTS];
         if excess > 0.0 {
             changes = from_fn(|at| changes[at] + excess * of_further[at] / of_further[PARTS]);

@@ -74,7 +74,8 @@ impl UsualTransfer {
         if tokens == 0 {
             return false;
         }
-        let (took_us, usual_us) = (took_us as f64, self.time_us(tokens) as f64);
+        let took_us = took_us as f64;
+        let usual_us = self.time_us(tokens) as f64;
         let is_disproved = self.is_doubtful(now) && took_us < usual_us / 2.0;
         let kept = match is_disproved {
             true => 0.0,

@@ -78,15 +78,17 @@ pub(crate) struct Footprint {
 impl Footprint {
     /// `takes_prefix` means that no running request holds the cached prefix, which then needs free memory too.
     pub(super) fn of(choice: &Decision, takes_prefix: bool) -> Self {
-        let (terms, output) = (&choice.terms, choice.rated.output_tokens);
+        let terms = &choice.terms;
+        let output = choice.rated.output_tokens;
         let prefill_us = terms.prefill_us.saturating_add(terms.fetch_us).min(TIME_MAX_US);
         let inputs = choice.candidate(choice.answering_worker()).map(|c| &c.inputs);
         let decode_us = inputs.map_or(0, |i| i.speeds.response_us(i.prompt_tokens, output, i.in_flight + 1));
         let computing = choice.candidate(choice.prefill_worker());
         let speeds = computing.map_or(&DEFAULT_SPEEDS, |c| &c.inputs.speeds);
-        let start_tokens = inputs
-            .filter(|_| takes_prefix)
-            .map_or(terms.new_tokens, |i| i.prompt_tokens);
+        let start_tokens = match inputs {
+            Some(inputs) if takes_prefix => inputs.prompt_tokens,
+            Some(_) | None => terms.new_tokens,
+        };
         let size = Self {
             new_tokens: terms.new_tokens,
             work: terms.new_work,
@@ -95,10 +97,11 @@ impl Footprint {
             memory_tokens: inputs.map_or(0, |i| i.prompt_tokens.saturating_add(output)),
             engine_us: prefill_us + decode_us.min(TIME_MAX_US),
             other_us: prefill_us.saturating_sub(speeds.prefill_us(terms.new_work)),
-            bearable_stall: choice
-                .rated
-                .bearable_stall
-                .filter(|_| choice.prefill_worker() == choice.answering_worker()),
+            bearable_stall: if choice.prefill_worker() == choice.answering_worker() {
+                choice.rated.bearable_stall
+            } else {
+                None
+            },
             stalls_group: computing.is_some_and(|c| c.inputs.group.is_some()),
             is_large: inputs.is_some_and(|i| (1..8 * u64::from(start_tokens)).contains(&i.capacity_tokens)),
             ..Self::default()
@@ -145,7 +148,8 @@ pub(crate) struct Entry {
 
 impl Entry {
     pub(super) fn new(now: Micros, id: QueueId, flow: FlowKey, choice: &Decision, claim: Claim) -> Self {
-        let (size, arrived) = (Footprint::of(choice, false), now.since(claim.waited));
+        let size = Footprint::of(choice, false);
+        let arrived = now.since(claim.waited);
         let begins = choice.begins && !claim.is_unrecognised;
         let previous = choice.rated.conversation;
         let previous = previous.filter(|previous| !begins && !previous.is_continued && previous.ended.is_some());
@@ -155,7 +159,8 @@ impl Entry {
         let own_us = size
             .prefill_us
             .saturating_sub(computing.map_or(0, |c| excess_start_us(&c.inputs.speeds)));
-        let (weighted, most) = (WORK_WEIGHT * own_us as f64, OVERTAKEN_MAX.0 as f64);
+        let weighted = WORK_WEIGHT * own_us as f64;
+        let most = OVERTAKEN_MAX.0 as f64;
         let delay = Micros(if is_overtaken {
             (most * weighted / (most + weighted)) as u64
         } else {

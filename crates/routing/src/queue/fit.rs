@@ -151,7 +151,9 @@ pub(super) fn fit(
     };
     if let Some(obstacle) = check.hard_limit() {
         Fit::Later(obstacle)
-    } else if let Some(obstacle) = check.capacity_limit().filter(|_| !check.has_fair_share()) {
+    } else if let Some(obstacle) = check.capacity_limit()
+        && !check.has_fair_share()
+    {
         Fit::Later(obstacle)
     } else if ahead.is_delayed_by(request, worker) {
         Fit::Later(Obstacle::Reserved)
@@ -206,7 +208,8 @@ impl AdmissionCheck<'_> {
         if !self.computes_prompt() {
             return false;
         }
-        let (request, slack_budget) = (self.request, &self.worker.slack_budget);
+        let request = self.request;
+        let slack_budget = &self.worker.slack_budget;
         let stall_us = self
             .worker
             .stall()
@@ -221,17 +224,22 @@ impl AdmissionCheck<'_> {
     /// The response would stall while other ranks of the DP group compute prompts. A later start hardly delays the
     /// response's end.
     fn would_be_stalled(&self) -> bool {
-        let (WorkerView { load, speeds, .. }, size) = (self.worker, self.request.size);
-        let bearable = size.bearable_stall.filter(|_| self.may_wait_for_slack());
-        bearable.is_some_and(|bearable| {
-            let unavoidable_us = size.prefill_us + load.group.step_us(speeds);
-            load.group.backlog_us(speeds).saturating_sub(unavoidable_us) > bearable.0
-        })
+        let WorkerView { load, speeds, .. } = self.worker;
+        let size = self.request.size;
+        let Some(bearable) = size.bearable_stall else {
+            return false;
+        };
+        if !self.may_wait_for_slack() {
+            return false;
+        }
+        let unavoidable_us = size.prefill_us + load.group.step_us(speeds);
+        load.group.backlog_us(speeds).saturating_sub(unavoidable_us) > bearable.0
     }
 
     /// A bulky prompt would wait in the engine for KV memory, and block all later requests.
     fn prompt_exceeds_memory(&self) -> bool {
-        let (size, load) = (self.request.size, &self.worker.load);
+        let size = self.request.size;
+        let load = &self.worker.load;
         self.computes_prompt()
             && size.is_bulky
             && load.own.requests + load.others.requests > 0
@@ -241,7 +249,8 @@ impl AdmissionCheck<'_> {
     /// A bulky prompt in another router waits for this memory, with a higher class or for longer. That prompt would
     /// starve if this router kept refilling the worker. Each router may still run one small request.
     fn memory_is_promised(&self) -> bool {
-        let (size, worker) = (self.request.size, self.worker);
+        let size = self.request.size;
+        let worker = self.worker;
         let Some((their_class, their_start)) = worker.awaited else {
             return false;
         };
@@ -300,7 +309,9 @@ impl AdmissionCheck<'_> {
 
     /// The worker has enough prefills to stay busy until the router can send the next prompt.
     fn has_enough_prefills(&self) -> bool {
-        let (worker, contention, mut enough_us) = (self.worker, self.contention, self.lookahead_us());
+        let worker = self.worker;
+        let contention = self.contention;
+        let mut enough_us = self.lookahead_us();
         if self.is_long() && !self.has_no_own_prefill() && contention.other_queues > 0 {
             // The other routers get the first chance. Otherwise, all would see the same capacity at the same time.
             enough_us /= 2;
@@ -314,7 +325,8 @@ impl AdmissionCheck<'_> {
 
     /// The worker computes several prompts at once, and has too few for all pipeline stages or ranks.
     fn has_idle_part(&self) -> bool {
-        let (worker, load) = (self.worker, &self.worker.load);
+        let worker = self.worker;
+        let load = &self.worker.load;
         let work = load.own.prefill_work + load.others.prefill_work;
         let is_deep = worker.depth > 1 && !self.avoids_probe();
         (is_deep && !concurrency::is_full(worker.depth, load.prefills(), work, &worker.speeds))
@@ -352,7 +364,9 @@ impl AdmissionCheck<'_> {
     /// This router's queue is over 1.5 times the other routers' mean, and this router has fewer prefills in the engine
     /// than their mean.
     fn router_is_behind(&self) -> bool {
-        let (contention, load, routers) = (self.contention, &self.worker.load, self.contention.other_routers);
+        let contention = self.contention;
+        let load = &self.worker.load;
+        let routers = self.contention.other_routers;
         2 * contention.own_queue * routers > 3 * (contention.other_queues + routers)
             && u64::from(load.others.prefills().0) > (u64::from(load.own.prefills().0) * routers).max(1)
     }

@@ -32,7 +32,8 @@ impl Default for QueueLimits {
 impl QueueLimits {
     /// Whether the sum of `parts` exceeds the total limits, and whether `owner` exceeds the limits per owner.
     pub fn are_exceeded<'a>(&self, parts: impl IntoIterator<Item = &'a Occupancy>, owner: u64) -> (bool, bool) {
-        let (mut all, mut own) = (Amount::default(), Amount::default());
+        let mut all = Amount::default();
+        let mut own = Amount::default();
         for part in parts {
             all += part.all;
             own += part.by_owner.get(&owner).copied().unwrap_or_default();

@@ -243,7 +243,8 @@ impl Line {
         cursor: &mut Cursor,
         mut visit: impl FnMut(&Entry, &mut Closed) -> bool,
     ) -> Option<&Entry> {
-        let (Cursor { closed, next }, mut heads) = (cursor, Vec::new());
+        let Cursor { closed, next } = cursor;
+        let mut heads = Vec::new();
         for (key, flow) in self.waiting_flows() {
             let is_open = |lane: &LaneId, closed: &Closed| closed.get(lane) < Some(&key.level.0.0);
             if !self.lanes.keys().any(|lane| is_open(lane, closed)) {

@@ -88,7 +88,8 @@ impl Queue {
             self.longest_wait = self.line.longest_wait(view.now, false);
         }
         let mut scan = (self.scan.take().filter(|scan| scan.is_valid(view.now))).unwrap_or_else(|| Scan::new(view.now));
-        let (was_complete, turn) = (scan.is_complete, scan.next(self, view));
+        let was_complete = scan.is_complete;
+        let turn = scan.next(self, view);
         if scan.is_complete && !was_complete {
             let since = |worker| self.awaited.get(&worker).map_or(view.now, |(_, since)| *since);
             let for_memory = scan.ahead.for_memory();
@@ -119,11 +120,13 @@ impl Queue {
     /// comes first.
     fn turn_of(&mut self, view: View<'_>, entry: Entry, needs: Needs, worker: WorkerId) -> Option<Waiting> {
         let scan = self.scan.as_ref().filter(|scan| scan.is_valid(view.now));
-        if let Some(scan) = scan.filter(|_| !view.is_limited(&self.pool))
+        if let Some(scan) = scan
+            && !view.is_limited(&self.pool)
             && scan.has_offered(worker, entry.claim.class)
             && scan.ahead.work_for(worker, entry.claim.class).0 == 0
         {
-            let (ahead, id) = (scan.ahead.clone(), entry.id);
+            let ahead = scan.ahead.clone();
+            let id = entry.id;
             return Some(Waiting {
                 ahead,
                 ..Waiting::new(id, Some(Exit::Turn))
@@ -190,7 +193,8 @@ impl Queue {
                 exit = turn.and_then(|turn| turn.exit);
             }
         }
-        let (waited, deadline) = (now.since(entry.arrived), entry.claim.deadline);
+        let waited = now.since(entry.arrived);
+        let deadline = entry.claim.deadline;
         let misses_deadline = |further| deadline.is_some_and(|deadline| waited.plus(further) > deadline);
         let is_admitted = u64::from(entry.size.new_tokens) <= room;
         let is_shed = || entry.claim.is_sheddable && now >= entry.late_from && !choice.has_idle_worker();
@@ -271,7 +275,8 @@ impl Queue {
         let (exit, ahead) = turn.map_or((None, QueueReservations::NONE), |turn| (turn.exit, &*turn.ahead));
         let mut prompt = self.admission(view.now, entry, exit.unwrap_or(Exit::Turn), room);
         prompt.is_held &= entry.hold == Hold::Possible;
-        let (computing, answering) = (choice.prefill_worker(), choice.answering_worker());
+        let computing = choice.prefill_worker();
+        let answering = choice.answering_worker();
         let contention = self.contention_with_one_more(view);
         let worker = |id| view.worker(id, entry.claim.class, request.adapter);
         let at = |id, part| match fit(&AdmissionRequest { part, ..prompt }, &worker(id)?, &contention, ahead) {
@@ -290,13 +295,14 @@ impl Queue {
         (request, choice): Proposal<'_>,
         waiting: &Waiting,
     ) -> Vec<WorkerId> {
-        let Some(exit) = waiting.exit.filter(|_| self.takes_equals(view, request)) else {
+        let Some(exit) = waiting.exit else {
             return Vec::new();
         };
-        let (admission, contention) = (
-            self.admission(view.now, entry, exit, u64::MAX),
-            self.contention_with_one_more(view),
-        );
+        if !self.takes_equals(view, request) {
+            return Vec::new();
+        }
+        let admission = self.admission(view.now, entry, exit, u64::MAX);
+        let contention = self.contention_with_one_more(view);
         let fits = |id: &WorkerId| {
             let worker = view.worker(*id, entry.claim.class, request.adapter);
             // The best worker may have changed to a worker with a shorter cache hit.
@@ -329,7 +335,8 @@ impl Queue {
         let needs = view.needs(request, choice.keeper(), entry.hold);
         let workers = view.workers(&self.pool, entry.claim.class, &needs);
         let admission = self.admission(view.now, entry, Exit::Turn, self.room_to_begin(view, entry, &workers));
-        let (mut scan, contention) = (Scan::new(view.now), self.contention(view));
+        let mut scan = Scan::new(view.now);
+        let contention = self.contention(view);
         scan.next(self, view);
         let fit_of = |worker: &WorkerView| {
             let part = if worker.parts.0 { admission.part } else { Part::Response };
@@ -360,7 +367,8 @@ impl Queue {
         };
         let own = workers_of(entry.lane);
         let wait_us = |first: &Entry| {
-            let (theirs, is_held) = (workers_of(first.lane), is_limited && first.hold != Hold::None);
+            let theirs = workers_of(first.lane);
+            let is_held = is_limited && first.hold != Hold::None;
             let competes = !is_held && own.iter().all(|id| theirs.binary_search(id).is_ok());
             competes.then(|| self.line.ahead_us(entry, first.lane) / theirs.len().max(1) as u64)
         };
@@ -369,7 +377,9 @@ impl Queue {
 
     /// Charges the tenant of a request that goes to an engine.
     fn dispatch(&mut self, now: Micros, entry: &Entry, exit: Exit, is_admitted: bool) -> Dispatch {
-        let (claim, flow, size) = (entry.claim, entry.flow, entry.size);
+        let claim = entry.claim;
+        let flow = entry.flow;
+        let size = entry.size;
         self.line.on_turn(flow, claim.weight, size.engine_us);
         if exit == Exit::Overdue {
             self.overdue.on_taken(now, size.engine_us);
@@ -440,7 +450,8 @@ impl Queue {
 
     /// The requests that may be dispatched out of order now. A missed SLO is no reason to pass a higher class.
     pub(super) fn overdue(&self, now: Micros, contention: &Contention<'_>) -> impl Iterator<Item = QueueId> {
-        let (has_share, highest) = (self.overdue.is_available(now, contention), self.line.highest_class());
+        let has_share = self.overdue.is_available(now, contention);
+        let highest = self.line.highest_class();
         let is_overdue = move |first: &&Entry| {
             now.since(first.arrived) >= PATIENCE || (first.flow.is_late() && Some(first.claim.class) == highest)
         };

@@ -38,7 +38,8 @@ impl QueueReservations {
 
     /// Reserves a worker for a request that waits because of `obstacle`.
     pub(super) fn reserve(&mut self, worker: WorkerId, admission: &AdmissionRequest, obstacle: Obstacle) {
-        let (own, size) = (self.of(worker, admission.precedence.class), admission.size);
+        let own = self.of(worker, admission.precedence.class);
+        let size = admission.size;
         own.requests += 1;
         // The engine computes other prompts first while an adapter has no slot.
         if obstacle != Obstacle::AdapterSlot {

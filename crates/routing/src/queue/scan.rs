@@ -116,7 +116,9 @@ impl Scan {
         if self.is_complete {
             return None;
         }
-        let (line, contention, mut cursor) = (queue.line(), queue.contention(view), std::mem::take(&mut self.cursor));
+        let line = queue.line();
+        let contention = queue.contention(view);
+        let mut cursor = std::mem::take(&mut self.cursor);
         let input = ScanInput {
             queue,
             view,
@@ -153,8 +155,11 @@ impl Scan {
 
     /// Whether a worker admits the request now. Closes the lane if no later request of the lane can be admitted.
     fn is_admitted(&mut self, input: &ScanInput<'_>, entry: &Entry, exit: Exit, closed: &mut Closed) -> bool {
-        let (queue, view, class) = (input.queue, input.view, entry.claim.class);
-        let (goes_first, precedence) = (self.goes_first(exit), Queue::precedence(view.now, entry, exit));
+        let queue = input.queue;
+        let view = input.view;
+        let class = entry.claim.class;
+        let goes_first = self.goes_first(exit);
+        let precedence = Queue::precedence(view.now, entry, exit);
         let workers = self.free_workers.entry((entry.lane, precedence)).or_insert_with(|| {
             self.checks += CHECKS_PER_READ * input.contention.workers;
             FreeWorkers::of(queue, view, &input.contention, entry, precedence)
@@ -225,7 +230,8 @@ impl ScanInput<'_> {
         checks: &mut u64,
     ) -> Option<(WorkerId, Fit)> {
         workers.reads_left = workers.reads_left.saturating_sub(1);
-        let (hint, own) = (entry.hint, workers.read(self.view, entry.hint.worker));
+        let hint = entry.hint;
+        let own = workers.read(self.view, entry.hint.worker);
         let fit_of = |admission: &AdmissionRequest, worker: &WorkerView| {
             (worker.id, fit(admission, worker, &self.contention, ahead))
         };

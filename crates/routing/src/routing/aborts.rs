@@ -45,7 +45,10 @@ impl Aborts {
     pub(crate) fn on_aborted(&mut self, now: Micros, ticket: &Ticket, fleet: &Fleet) {
         for worker in ticket.workers() {
             let was_open = self.open.remove(worker, ticket.key());
-            let Some(state) = fleet.by_id(worker).filter(|_| was_open) else {
+            if !was_open {
+                continue;
+            }
+            let Some(state) = fleet.by_id(worker) else {
                 continue;
             };
             let pool = self.pools.entry(state.facts.pool.clone()).or_default();

@@ -56,7 +56,8 @@ impl Routing {
         };
         let mut dispatch = None;
         if self.is_queued(request) {
-            let (pool, view) = (request.pool, View::new(now, &self.fleet, &self.ledger));
+            let pool = request.pool;
+            let view = View::new(now, &self.fleet, &self.ledger);
             let entry = self.queues.entry(now, pool, &choice, claim);
             dispatch = match self.queues.of(pool).admit(view, entry, (request, &choice), None) {
                 Ok(None) if self.queues.keeps(&entry) => {
@@ -104,7 +105,8 @@ impl Routing {
         let slos = RequestSlos::of(request, &entry.claim, now.since(entry.arrived));
         let proposed = self.propose(now, request, reuse, &waiting.ahead, slos);
         let admission = proposed.and_then(|mut choice| {
-            let (queue, view) = (self.queues.of(request.pool), View::new(now, &self.fleet, &self.ledger));
+            let queue = self.queues.of(request.pool);
+            let view = View::new(now, &self.fleet, &self.ledger);
             let substitutes = queue.substitutes(view, &entry, (request, &choice), waiting);
             if !substitutes.is_empty() {
                 choice = (self.choose_among(request, choice, &substitutes)).map_err(Refusal::NoWorker)?;
@@ -114,7 +116,8 @@ impl Routing {
                 self.report_wait(now, &entry, Phase::Ended);
                 (entry.previous, entry.hold) = (None, Hold::Possible);
             }
-            let (queue, view) = (self.queues.of(request.pool), View::new(now, &self.fleet, &self.ledger));
+            let queue = self.queues.of(request.pool);
+            let view = View::new(now, &self.fleet, &self.ledger);
             Ok(match queue.admit(view, entry, (request, &choice), Some(waiting))? {
                 dispatch @ Some(_) => Admission::Send(self.commit(choice, request), dispatch),
                 None => self.waits(request.pool, entry.id),

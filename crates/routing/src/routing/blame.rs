@@ -42,7 +42,8 @@ pub(crate) struct Health {
 
 impl WorkerState {
     pub(crate) fn on_tested(&mut self, now: Micros, ending: AttemptResult, may_eject: bool) {
-        let (suspicion, breaker) = (&mut self.suspicion, &mut self.circuit_breaker);
+        let suspicion = &mut self.suspicion;
+        let breaker = &mut self.circuit_breaker;
         suspicion.on_tested(matches!(ending, AttemptResult::Done { .. }));
         match ending {
             // The health checks decide when the worker is back.
@@ -81,7 +82,8 @@ impl WorkerState {
 impl Health {
     /// `blamed` is as in [`crate::AttemptReport`].
     pub(crate) fn judge(&mut self, fleet: &mut Fleet, ticket: &Ticket, outcome: &Outcome, blamed: Option<WorkerId>) {
-        let (now, ending) = (outcome.at, outcome.ending);
+        let now = outcome.at;
+        let ending = outcome.ending;
         let (worker, other) = match (ticket.plan(), blamed) {
             (_, Some(worker)) | (Plan::Whole { worker }, None) => (worker, None),
             (Plan::Split { prefill, decode }, None) => (decode, (ticket.awaited.worker == prefill).then_some(prefill)),
@@ -107,7 +109,9 @@ impl Health {
         }
         for (other, incident) in self.quarantine.acquit(ticket.fingerprint) {
             let may_eject = fleet.may_eject(now, other);
-            if let Some(state) = fleet.by_id_mut(other).filter(|_| incident.kind == Kind::Witness) {
+            if let Some(state) = fleet.by_id_mut(other)
+                && incident.kind == Kind::Witness
+            {
                 let is_on_trial = state.circuit_breaker.is_on_trial();
                 if state.suspicion.on_served_elsewhere(incident.at, is_on_trial) {
                     state.circuit_breaker.on_proof(now, may_eject);
@@ -118,12 +122,14 @@ impl Health {
 
     /// `is_alone`: the ending can't come from the other worker of a split, or from the transfer path.
     fn on_unserved(&mut self, fleet: &mut Fleet, ticket: &Ticket, outcome: &Outcome, worker: WorkerId, is_alone: bool) {
-        let (now, ending) = (outcome.at, outcome.ending);
+        let now = outcome.at;
+        let ending = outcome.ending;
         let may_eject = ending == AttemptResult::Failed(Failure::Unreachable) && fleet.may_eject(now, worker);
         let Some(state) = fleet.by_id_mut(worker) else {
             return;
         };
-        let (suspicion, breaker) = (&mut state.suspicion, &mut state.circuit_breaker);
+        let suspicion = &mut state.suspicion;
+        let breaker = &mut state.circuit_breaker;
         let kind = match ending {
             AttemptResult::Done { .. }
             | AttemptResult::Refused

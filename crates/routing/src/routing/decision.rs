@@ -120,9 +120,11 @@ impl Routing {
 
     /// Selects among the rated workers.
     fn conclude(&self, request: &RequestFacts<'_>, mut rated: Rated) -> Result<Decision, ChoiceError> {
-        let (ordinal, draw) = (self.ordinal, seeded_random::hash_pair(self.config.seed, self.ordinal));
+        let ordinal = self.ordinal;
+        let draw = seeded_random::hash_pair(self.config.seed, self.ordinal);
         let revision = |worker| self.worker(worker).map_or(0, WorkerFacts::revision);
-        let (is_probe, version) = (rated.is_probe, rules_for(self.policies.of(request), &rated));
+        let is_probe = rated.is_probe;
+        let version = rules_for(self.policies.of(request), &rated);
         if request.may_split && !is_probe {
             let cut_off = |worker| {
                 self.fleet
@@ -140,7 +142,8 @@ impl Routing {
             let at = rated.candidates.binary_search_by_key(&id, |c| c.worker);
             at.map(|at| &rated.candidates[at].inputs).ok()
         };
-        let (inputs, last) = (inputs_of(worker), selection.plan.workers().1.and_then(inputs_of));
+        let inputs = inputs_of(worker);
+        let last = selection.plan.workers().1.and_then(inputs_of);
         let choice = Choice {
             plan: selection.plan,
             runner_up: selection.runner_up,
@@ -323,7 +326,10 @@ impl Routing {
             return None;
         }
         let tokens = decode.inputs.prompt_tokens.saturating_sub(decode.inputs.gpu_tokens);
-        let paths = self.fleet.paths_of(decode.worker).filter(|_| !is_probe);
+        if is_probe {
+            return Some(0);
+        }
+        let paths = self.fleet.paths_of(decode.worker);
         paths.map_or(Some(0), |paths| paths.extra_us((prefill, decode.worker), tokens))
     }
 }

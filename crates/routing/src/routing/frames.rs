@@ -49,7 +49,8 @@ pub(super) fn build(routing: &mut Routing, now: Micros) -> RouterFrame {
     let workers = own.into_iter().filter_map(|(slot, sent_work)| {
         let state = routing.fleet.get(slot)?;
         let load = routing.ledger.active_load(now, slot, &state.adapter_slots);
-        let (own, done) = (load.own, load.head_done_work(&state.speeds));
+        let own = load.own;
+        let done = load.head_done_work(&state.speeds);
         Some(RemoteReservation {
             worker: id_of(slot)?,
             requests: own.requests,

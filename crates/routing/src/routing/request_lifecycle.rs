@@ -87,7 +87,10 @@ impl Routing {
             had_room: self.ledger.has_room(now, slot),
         });
         let has_room = ticket.transfer.is_some_and(|start| start.had_room);
-        if let Some(id) = ticket.decode.filter(|_| !ticket.is_streamed && has_room) {
+        if let Some(id) = ticket.decode
+            && !ticket.is_streamed
+            && has_room
+        {
             self.ledger.transfer_done(now, id);
         }
     }
@@ -102,7 +105,11 @@ impl Routing {
         match (ticket.decode, ticket.plan) {
             (Some(decode), Plan::Split { decode: to, .. }) => {
                 // A sidecar hides the end of the prefill, and thus the start of the transfer.
-                let start = ticket.transfer.filter(|_| !ticket.fetches && !self.was_paused(ticket));
+                let start = if !ticket.fetches && !self.was_paused(ticket) {
+                    ticket.transfer
+                } else {
+                    None
+                };
                 self.prefill_done(now, ticket);
                 self.ledger.transfer_done(now, decode);
                 self.transfer_worked(now, ticket, start);
@@ -116,7 +123,9 @@ impl Routing {
             }
         }
         let is_telling = !ticket.fetches && !self.was_paused(ticket);
-        if let Some(model) = self.fleet.model_of(ticket.awaited.worker).filter(|_| is_telling) {
+        if let Some(model) = self.fleet.model_of(ticket.awaited.worker)
+            && is_telling
+        {
             model
                 .first_token_errors
                 .observe(ticket.ttft.0 as f64, now.since(ticket.sent).0 as f64);
@@ -183,21 +192,27 @@ impl Routing {
         };
         // Without a stream, the wait for a transfer can't be told from the decode steps.
         let has_transfer = ticket.decode.is_some() && !ticket.is_streamed;
-        let progressed = self.ledger.progressed(now, id).filter(|_| !has_transfer)?;
+        let progressed = self.ledger.progressed(now, id)?;
+        if has_transfer {
+            return None;
+        }
         (progressed.ahead_work.is_none() || !progressed.demand.is_opaque).then_some(progressed)
     }
 
     /// Updates the model. Any response that was counted has a length, but only a complete response shows the worker's
     /// speed.
     fn learn(&mut self, ticket: &mut Ticket, outcome: &Outcome) {
-        let (now, output, worker) = (outcome.at, outcome.length.longest, ticket.awaited.worker);
+        let now = outcome.at;
+        let output = outcome.length.longest;
+        let worker = ticket.awaited.worker;
         let (Some(slot), Some(model)) = (self.fleet.slot(worker), self.fleet.model_of(worker)) else {
             return;
         };
         let usual = model.lengths.usual().map_or(0, |tokens| tokens as u32);
         let is_done = matches!(outcome.ending, AttemptResult::Done { .. });
         let is_left = outcome.by != Initiator::Engine;
-        let (progress, total) = (ticket.progress, outcome.length.total);
+        let progress = ticket.progress;
+        let total = outcome.length.total;
         if (is_done || is_left) && (ticket.usage.is_some() || progress.shown.events > 0) {
             model
                 .lengths

@@ -198,7 +198,8 @@ impl Routing {
         let twice_ttft = Micros(choice.terms.ttft().0.saturating_mul(2));
         let expires = now.plus(twice_ttft.clamp(SPECULATIVE_TTL_MIN, SPECULATIVE_TTL_MAX));
         let cached_blocks = choice.predicted.gpu.max(choice.speculative_tokens) / request.block_tokens.max(1);
-        let (caches, keys) = (&mut self.caches, request.keys);
+        let caches = &mut self.caches;
+        let keys = request.keys;
         let speculative = (!is_text).then(|| caches.speculative.insert(slot, keys, cached_blocks, expires));
         let approximate = is_unindexed.then(|| caches.approximate.insert(slot, keys, 0, now.plus(APPROXIMATE_TTL)));
         ExpectedPrefix {
@@ -239,7 +240,9 @@ impl Routing {
             inputs,
             ..
         } = sending;
-        let (terms, worker, predicted) = (&choice.terms, choice.prefill_worker(), choice.predicted.tokens());
+        let terms = &choice.terms;
+        let worker = choice.prefill_worker();
+        let predicted = choice.predicted.tokens();
         let has_exact_keys = request.key_source == KeySource::Exact;
         let is_synced = self
             .worker(worker)

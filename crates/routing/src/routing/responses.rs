@@ -92,13 +92,14 @@ impl Routing {
     /// Releases a request. Returns the real times of the response.
     pub fn handle_end(&mut self, now: Micros, mut ticket: Ticket, ended: AttemptReport) -> Times {
         (ticket.usage, ticket.progress.shown) = (ended.output_tokens, ended.shown);
-        let (times, is_served) = (ticket.times(now), matches!(ended.ending, AttemptResult::Done { .. }));
-        if let Some(dispatch) = ticket
-            .dispatch
-            .as_ref()
-            .filter(|_| is_served && !self.was_paused(&ticket))
+        let times = ticket.times(now);
+        let is_served = matches!(ended.ending, AttemptResult::Done { .. });
+        if let Some(dispatch) = ticket.dispatch.as_ref()
+            && is_served
+            && !self.was_paused(&ticket)
         {
-            let (worker, waited) = (ticket.awaited.worker, ticket.sent.since(dispatch.arrived));
+            let worker = ticket.awaited.worker;
+            let waited = ticket.sent.since(dispatch.arrived);
             self.sizer(now).count_times(worker, waited, &times);
         }
         self.aborts.on_ended(&ticket, is_served, &self.fleet);

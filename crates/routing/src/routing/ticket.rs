@@ -144,7 +144,9 @@ impl Ticket {
         let unseen = (!self.is_streamed).then(|| self.sent.plus(self.ttft));
         let generating = at.since(self.first_token.or(unseen).unwrap_or(at));
         let by_time = u32::try_from(generating.0 / u64::from(self.token_us.max(1))).unwrap_or(u32::MAX);
-        let (shown, sequences, prompt) = (self.progress.shown, self.progress.sequences.get(), self.prompt_tokens);
+        let shown = self.progress.shown;
+        let sequences = self.progress.sequences.get();
+        let prompt = self.prompt_tokens;
         let mut length = self.length(shown, self.usage);
         // A parser may have held tokens back. The time is less exact than what a stream has shown.
         let most = if self.max_output > 0 { self.max_output } else { u32::MAX };

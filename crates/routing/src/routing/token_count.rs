@@ -65,7 +65,8 @@ impl Shown {
     }
 
     fn tokens_at(&self, bytes_per_token: f64) -> f64 {
-        let (events, by_text) = (f64::from(self.events), f64::from(self.text_bytes) / bytes_per_token);
+        let events = f64::from(self.events);
+        let by_text = f64::from(self.text_bytes) / bytes_per_token;
         let estimate = if by_text < JOINED_FROM * events {
             events
         } else {
@@ -119,16 +120,22 @@ impl TokenCount {
 
     /// The length at the end. `usage` is the engine's count of all choices.
     pub(super) fn length(&self, shown: Shown, usage: Option<u32>) -> Length {
-        let (sequences, all_bytes) = (f64::from(self.sequences.get()), f64::from(shown.all_text_bytes));
+        let sequences = f64::from(self.sequences.get());
+        let all_bytes = f64::from(shown.all_text_bytes);
         let Some(total) = usage else {
-            let hidden = self.hidden.filter(|_| shown.tokens.is_none()).unwrap_or(0.0);
+            let hidden = if shown.tokens.is_none() {
+                self.hidden.unwrap_or(0.0)
+            } else {
+                0.0
+            };
             let longest = (hidden + shown.tokens_at(BYTES_PER_TOKEN)).min(self.limit.into());
             let times = if shown.text_bytes > 0 {
                 all_bytes / f64::from(shown.text_bytes)
             } else {
                 sequences
             };
-            let (longest, total) = (longest.round() as u32, (longest * times).round() as u32);
+            let total = (longest * times).round() as u32;
+            let longest = longest.round() as u32;
             return Length { longest, total };
         };
         let bytes_per_token = (all_bytes / f64::from(total.max(1))).max(BYTES_PER_TOKEN_MIN);
@@ -202,7 +209,9 @@ mod tests {
 
     #[test]
     fn silent_stream_gains_tokens_until_its_text_says_otherwise() {
-        let (before, call, preempted) = (text(21, 84), text(22, 244), text(22, 88));
+        let before = text(21, 84);
+        let call = text(22, 244);
+        let preempted = text(22, 88);
         for (after, expected) in [(call, 61), (preempted, 22)] {
             let looks = [(before, 20.0), (before, 20.0), (after, 20.0)];
             assert_eq!(counts(&mut progress(1, 0), &looks), [21, 41, expected]);

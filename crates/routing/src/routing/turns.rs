@@ -18,7 +18,8 @@ impl Routing {
         request: &RequestFacts<'_>,
         dispatch: Option<&Dispatch>,
     ) -> Option<Turn> {
-        let (tokens, terms) = (request.prompt_tokens, &choice.terms);
+        let tokens = request.prompt_tokens;
+        let terms = &choice.terms;
         let previous = choice.rated.conversation.filter(|previous| !previous.is_continued);
         // Beyond the mark, the previous prompt may have differed.
         let kept_end = |previous: &Prompt| {
@@ -35,8 +36,11 @@ impl Routing {
             .map_or(0, |previous| previous.tokens.min(tokens).saturating_sub(reused));
         // Up to the end of the previous prompt, a few blocks are always computed again.
         let lost = if lost > tokens / 16 { lost } else { 0 };
+        if choice.is_copy {
+            return None;
+        }
         let turn = Turn {
-            mark: mark_of(request.keys).filter(|_| !choice.is_copy)?,
+            mark: mark_of(request.keys)?,
             previous: previous.map(|previous| previous.mark),
             worker: choice.prefill_worker(),
             tokens,
@@ -100,10 +104,8 @@ impl Routing {
     /// The progress of a worker's drain. While this is called at least every few seconds, turns that can't move stay on
     /// the worker, for `time_left` at most.
     pub fn drain_progress(&mut self, now: Micros, worker: WorkerId, time_left: Micros) -> DrainProgress {
-        let (facts, asked) = (
-            self.fleet.by_id(worker).map(|w| &w.facts),
-            HandOver { worker, time_left },
-        );
+        let facts = self.fleet.by_id(worker).map(|w| &w.facts);
+        let asked = HandOver { worker, time_left };
         self.hand_overs.on_asked(now, asked, facts.is_none_or(|f| f.draining));
         self.hand_overs.take_census(now, &self.caches.conversations);
         self.hand_overs

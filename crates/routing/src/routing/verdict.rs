@@ -81,10 +81,8 @@ impl Health {
                     due.push((state.facts.worker, Inquiry::Counters));
                 }
                 let is_doubted = doubts_checks && state.facts.fails_checks;
-                if state
-                    .progress
-                    .needs_probe(now, is_doubted, silent.filter(|_| state.is_usable()))
-                {
+                let silent = if state.is_usable() { silent } else { None };
+                if state.progress.needs_probe(now, is_doubted, silent) {
                     due.push((state.facts.worker, Inquiry::Probe));
                 }
             }
@@ -105,7 +103,8 @@ impl Health {
         ticket: &mut Ticket,
         reach: Reaches<'_>,
     ) -> Verdict {
-        let (worker, since) = (ticket.awaited.worker, ticket.awaited.since);
+        let worker = ticket.awaited.worker;
+        let since = ticket.awaited.since;
         // SGLang's prefill engine waits for the decode engine.
         let (Plan::Whole { worker: last } | Plan::Split { decode: last, .. }) = ticket.plan();
         for awaited in [worker, last] {
@@ -117,7 +116,11 @@ impl Health {
         let state = fleet.by_id(worker);
         let (is_asleep, is_stalled) = state.map_or((false, false), |state| (state.facts.asleep, state.is_stalled(now)));
         let engine = state.map_or(0, |state| state.facts.engine);
-        let limit = self.limits.silence.filter(|_| reach(worker) == Reach::Closed);
+        let limit = if reach(worker) == Reach::Closed {
+            self.limits.silence
+        } else {
+            None
+        };
         let Some(progress) = fleet.progress(worker) else {
             return Verdict::Wait;
         };
@@ -131,7 +134,8 @@ impl Health {
             ticket.has_stalled = false;
             return Verdict::Wait;
         }
-        let (came_later, is_worth_it) = (progress.was_silent_at(since), progress.outweighs_work_since(now, since));
+        let came_later = progress.was_silent_at(since);
+        let is_worth_it = progress.outweighs_work_since(now, since);
         if !came_later {
             self.note_stall(now, fleet, ticket, worker);
         }

@@ -77,10 +77,9 @@ impl Routing {
         let worked = progress.working_time(now);
         progress.on_progress(now, since, has_prefills);
         // With speculation, SGLang's other ranks generate nothing while one computes a prompt.
-        if let Some(slot) = self
-            .fleet
-            .slot(worker)
-            .filter(|_| load.group.exists() && load.waiting() > 0)
+        if let Some(slot) = self.fleet.slot(worker)
+            && load.group.exists()
+            && load.waiting() > 0
         {
             for rank in self.ledger.ranks(&slot) {
                 if let Some(state) = self.fleet.get_mut(*rank) {

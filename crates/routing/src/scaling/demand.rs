@@ -61,7 +61,11 @@ impl Demand {
     pub fn engines_needed(&self) -> [f64; 2] {
         let [prefill, other] = self.ranks_by_role;
         let ranks = f64::from(if other > 0 { other } else { prefill.max(1) });
-        let by_role = self.engines_by_role().filter(|_| prefill > 0 && prefill != other);
+        let by_role = if prefill > 0 && prefill != other {
+            self.engines_by_role()
+        } else {
+            None
+        };
         let compute = by_role.map_or(self.workers_for_compute / ranks, |[prefill, decode]| prefill + decode);
         [compute, self.workers_for_working_set / ranks]
     }
@@ -96,7 +100,8 @@ struct Use {
 
 impl Use {
     fn add(&mut self, state: &WorkerState, slots: u32, load: &Load, work_rate: f64) {
-        let (requests, speeds) = (f64::from(load.in_flight()), &state.speeds);
+        let requests = f64::from(load.in_flight());
+        let speeds = &state.speeds;
         let batch = state.batch(speeds, load, work_rate);
         self.requests += requests;
         self.work_rate += work_rate;
@@ -125,10 +130,8 @@ impl Sizer<'_> {
             demand.for_targets = self.size_for_targets(pool, demand.workers_by_role.is_some(), demand.ranks_by_role);
         }
         if let Some(sizing) = demand.for_targets {
-            let (estimated, least) = (
-                sizing.by_role.unwrap_or([0.0, sizing.workers]),
-                self.floor(pool, &demand, &uses),
-            );
+            let estimated = sizing.by_role.unwrap_or([0.0, sizing.workers]);
+            let least = self.floor(pool, &demand, &uses);
             let workers = [0, 1].map(|role| estimated[role].max(least[role]));
             (demand.workers_for_compute, demand.workers_by_role) =
                 (workers[0] + workers[1], sizing.by_role.and(Some(workers)));
@@ -141,7 +144,8 @@ impl Sizer<'_> {
         let (Some(targets), Some(arrivals)) = (self.targets(pool), self.arrivals.get(pool)) else {
             return [0.0; 2];
         };
-        let (waiting, sizing) = (self.queues.line(pool), demand.for_targets.unwrap_or_default());
+        let waiting = self.queues.line(pool);
+        let sizing = demand.for_targets.unwrap_or_default();
         let waiting = waiting.into_iter().flat_map(|line| line.entries());
         let overdue = waiting.filter(|entry| self.now.since(entry.arrived) > longest_wait(targets));
         let by_use = demand.workers_by_role.unwrap_or([0.0, demand.workers_for_compute]);
@@ -182,9 +186,11 @@ impl Sizer<'_> {
         };
         let line = self.queues.line(pool);
         let own = line.map(|line| line.backlog).unwrap_or_default();
-        let (all, plan) = (self.ledger.backlog(self.now, pool, own), gate.plan());
+        let all = self.ledger.backlog(self.now, pool, own);
+        let plan = gate.plan();
         let held = |backlog: Backlog| if gate.is_limited() { backlog.beginning } else { 0 };
-        let (mut prefill, mut decode) = (Use::default(), Use::default());
+        let mut prefill = Use::default();
+        let mut decode = Use::default();
         let slots = Slots::of(self.fleet.states(self.fleet.pool(pool)));
         for slot in self.fleet.pool(pool) {
             let Some(state) = self.fleet.get(*slot) else { continue };

@@ -124,7 +124,8 @@ impl Seen {
             (false, true) => [present.overdue, 0.0],
             (false, false) => return floor,
         };
-        let (late, allowed) = (late_first + slow, targets.share.late());
+        let late = late_first + slow;
+        let allowed = targets.share.late();
         // Some prompts are too long for any fleet, so a pool of the right size can have more late requests than allowed.
         let is_short = late > (2.0 * allowed).min((1.0 + allowed) / 2.0) * (late + in_time);
         if late >= LATE_MIN && (is_short || (is_full && present.overdue >= LATE_MIN)) {

@@ -42,7 +42,9 @@ impl Sizer<'_> {
             self.arrivals.insert(pool.to_owned(), Arrivals::new(self.now));
         }
         let waiting = self.queues.backlog(self.now, pool, self.ledger).all();
-        let (fleet, ledger, arrivals) = (&self.fleet, &self.ledger, self.arrivals.get_mut(pool)?);
+        let fleet = &self.fleet;
+        let ledger = &self.ledger;
+        let arrivals = self.arrivals.get_mut(pool)?;
         arrivals.sample(self.now, || {
             // A disaggregated request counts on the decode worker from the start.
             let answers = |slot: &&_| fleet.get(**slot).is_some_and(|state| state.facts.role != Role::Prefill);
@@ -72,10 +74,11 @@ impl Sizer<'_> {
     fn arrival_of(&self, turn: &Turn, previous: Option<Previous>) -> Option<Arrival> {
         let state = self.fleet.by_id(turn.worker)?;
         self.targets(&state.facts.pool)?;
-        let (speeds, at) = (state.speeds, self.now.since(turn.waited));
+        let speeds = state.speeds;
+        let at = self.now.since(turn.waited);
         let new = previous.map_or(turn.own_tokens, |previous| {
             let has_stayed = self.fleet.by_id(previous.worker).is_some_and(WorkerState::is_usable);
-            let evicted = turn.lost_tokens.filter(|_| has_stayed).unwrap_or(0);
+            let evicted = if has_stayed { turn.lost_tokens.unwrap_or(0) } else { 0 };
             turn.tokens.saturating_sub(previous.tokens).saturating_add(evicted)
         });
         let new = new.min(turn.tokens);
@@ -100,7 +103,7 @@ impl Sizer<'_> {
     /// Counts a request that this router sends, and that has `arrived` at the given time.
     pub(crate) fn count_sent(&mut self, choice: &crate::Decision, arrived: Micros, tokens: u32, turn: Option<&Turn>) {
         if let Some(turn) = turn {
-            self.count_turn(turn, choice.rated.conversation.filter(|_| turn.previous.is_some()));
+            self.count_turn(turn, turn.previous.and(choice.rated.conversation));
         } else if !choice.is_copy {
             let arrival = Arrival {
                 at: arrived,
@@ -131,7 +134,8 @@ impl Sizer<'_> {
 
     /// Counts a request that is rejected, or leaves the queue, as unmet demand.
     pub(crate) fn count_unserved(&mut self, pool: &str, entry: &Entry) {
-        let (arrival, waited) = (unsent(entry, self.routers()), self.now.since(entry.arrived));
+        let arrival = unsent(entry, self.routers());
+        let waited = self.now.since(entry.arrived);
         let is_late = self.targets(pool).is_some_and(|targets| waited > longest_wait(targets));
         if let (now, Some(arrivals)) = (self.now, self.arrivals(pool)) {
             arrivals.add(now, &arrival);
@@ -164,10 +168,8 @@ impl Sizer<'_> {
     /// `None` without any SLO, and until the router has seen some responses.
     pub(crate) fn size_for_targets(&mut self, pool: &str, splits: bool, ranks_by_role: [u32; 2]) -> Option<Sizing> {
         self.arrivals(pool)?;
-        let (line, all) = (
-            self.queues.line(pool),
-            self.queues.backlog(self.now, pool, self.ledger).all(),
-        );
+        let line = self.queues.line(pool);
+        let all = self.queues.backlog(self.now, pool, self.ledger).all();
         // Assume that the other routers' waiting requests are like this router's.
         let waiting = line.into_iter().flat_map(|line| {
             let count = all as f64 / line.backlog.all() as f64;
@@ -199,7 +201,8 @@ impl Sizer<'_> {
             if workers > 0.0 { sum / workers } else { f64::INFINITY }
         };
         let is_group = of_role.clone().any(|state| state.facts.lockstep);
-        let (ranks, model) = (ranks_by_role[usize::from(!is_prefill)], self.fleet.model(pool)?);
+        let ranks = ranks_by_role[usize::from(!is_prefill)];
+        let model = self.fleet.model(pool)?;
         Some(WorkerModel {
             ranks: if is_group { ranks.max(1).into() } else { 1.0 },
             speeds: if is_prefill {
@@ -228,7 +231,8 @@ pub(super) struct Slots {
 
 impl Slots {
     pub(super) fn of<'a>(pool: impl Iterator<Item = &'a WorkerState>) -> Self {
-        let (mut splits, mut peak) = (false, 0);
+        let mut splits = false;
+        let mut peak = 0;
         for state in pool {
             splits |= matches!(state.facts.role, Role::Prefill | Role::Decode);
             if state.facts.role != Role::Prefill {

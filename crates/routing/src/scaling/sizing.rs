@@ -156,7 +156,8 @@ struct SteadyState {
 impl ServiceStage {
     /// Prefills of more than `work_max` are done elsewhere.
     fn new(load: &Workload, worker: &WorkerModel, targets: Targets, work_max: f64) -> Self {
-        let (speeds, steps) = (&worker.speeds, (load.output_tokens - 1.0).max(0.0));
+        let speeds = &worker.speeds;
+        let steps = (load.output_tokens - 1.0).max(0.0);
         let expert_s = f64::from(speeds.expert_ns_per_token) / 1e9;
         let token_s = f64::from(speeds.prefill_ns_per_token.max(1)) / 1e9 + expert_s;
         // A step waits only for the busiest rank, which has an equal share of the responses, and at least one.
@@ -185,7 +186,7 @@ impl ServiceStage {
             expert_share: expert_s / token_s,
             late_share: targets.share.late(),
             first_token_max_s: seconds(targets.first_token),
-            output_token_max_s: seconds(targets.output_token.filter(|_| steps > 0.0)),
+            output_token_max_s: seconds(if steps > 0.0 { targets.output_token } else { None }),
         }
     }
 
@@ -244,12 +245,14 @@ impl ServiceStage {
             below >= (1.0 - self.late_share).min(1.0 - 1e-9)
         });
         let time = |seconds: f64| Micros((seconds * 1e6) as u64);
+        let is_out_of_reach = too_long > self.late_share || (is_missed && late_first > allowed / 2.0);
         StageSize {
             workers: self.ranks * per_s / rate,
             response_s: self.state(rate).response_s,
-            least_first_token: at_share
-                .filter(|_| too_long > self.late_share || (is_missed && late_first > allowed / 2.0))
-                .map(|(_, prefill_s)| time(idle_s(*prefill_s))),
+            least_first_token: match at_share {
+                Some((_, prefill_s)) if is_out_of_reach => Some(time(idle_s(*prefill_s))),
+                Some(_) | None => None,
+            },
             least_output_token: (is_missed && slow > allowed / 2.0).then(|| time(idle.step_s)),
         }
     }
@@ -265,7 +268,8 @@ impl ServiceStage {
         let together = self.together(per_s * prefill_s);
         let stretch = 1.0 + self.expert_share * (together - 1.0);
         let pause_s = prefill_s * stretch / together;
-        let (prefill_use, time_use) = (per_s * pause_s, per_s * (pause_s + self.steps * self.sequence_s));
+        let prefill_use = per_s * pause_s;
+        let time_use = per_s * (pause_s + self.steps * self.sequence_s);
         // The fixed time of the steps fills what the requests leave, and slower steps make the batch larger.
         let token_s = (self.step_s + self.sequence_s) / (1.0 - time_use).max(1e-9);
         let response_s = self.start_s + prefill_s * stretch + self.steps * token_s;
@@ -359,7 +363,8 @@ fn waits_longer(wait_s: f64, servers: f64, busy: f64, rest_s: f64) -> f64 {
 
 /// The highest rate up to `most` that `is_fine`, by bisection. The result is above 0.
 fn highest(most: f64, is_fine: impl Fn(f64) -> bool) -> f64 {
-    let (mut low, mut high) = (most * 1e-12, most);
+    let mut low = most * 1e-12;
+    let mut high = most;
     for _ in 0..20 {
         let middle = (low * high).sqrt();
         *(if is_fine(middle) { &mut low } else { &mut high }) = middle;

@@ -64,7 +64,8 @@ fn arrival(at: Micros) -> Arrival {
 
 #[test]
 fn signal_follows_steps_of_the_rate_without_overshoot() {
-    let (mut arrivals, mut second) = (Arrivals::new(Micros(0)), 0);
+    let mut arrivals = Arrivals::new(Micros(0));
+    let mut second = 0;
     let mut play = |per_s: u64| -> Vec<f64> {
         let signals = (0..300).map(|_| {
             for request in 0..per_s {
@@ -78,7 +79,9 @@ fn signal_follows_steps_of_the_rate_without_overshoot() {
         });
         signals.collect()
     };
-    let (start, up, down) = (play(20), play(60), play(20));
+    let start = play(20);
+    let up = play(60);
+    let down = play(20);
     let [low, high] = [20.0, 60.0].map(|per_s| sized(&load(per_s), 2_000, 40).workers);
     assert_near(start[10], low);
     assert!(up.is_sorted() && down.iter().rev().is_sorted());
@@ -89,7 +92,8 @@ fn signal_follows_steps_of_the_rate_without_overshoot() {
 
 #[test]
 fn requests_count_alike_whether_they_still_wait_or_were_sent() {
-    let (mut before, now) = (Arrivals::new(Micros(0)), Micros::from_ms(100_000));
+    let mut before = Arrivals::new(Micros(0));
+    let now = Micros::from_ms(100_000);
     assert!(before.workload(now, []).is_none());
     (0..20).for_each(|_| before.add_response(now, 200));
     let waiting = || (0..1_000).map(|number| arrival(Micros::from_ms(100 * number)));

@@ -131,7 +131,9 @@ struct CacheState {
 
 /// The states of an average worker for each pause, from none to the longest.
 fn steady_states(shape: &Shape, retention: f64, supply: &Supply) -> [CacheState; BINS + 1] {
-    let (speeds, steps, workers) = (&supply.speeds, supply.output_tokens.max(1.0), f64::from(supply.workers));
+    let speeds = &supply.speeds;
+    let steps = supply.output_tokens.max(1.0);
+    let workers = f64::from(supply.workers);
     let cold_work = shape.own_tokens + shape.own_pairs / f64::from(speeds.attention_tokens.max(1));
     let cold_s = cold_work * f64::from(speeds.prefill_ns_per_token) / 1e9;
     // All running requests share the fixed time of a step. The rest of a turn needs the worker exclusively.
@@ -211,7 +213,9 @@ mod tests {
     #[test]
     fn limit_follows_a_step_of_the_fleet_at_once() {
         let at = |workers, retention| plan(&shape(1.5), retention, &supply(workers, 200_000), 96.0, true).unwrap();
-        let (small, large, with_tier) = (at(4, 1.0), at(16, 1.0), at(4, 4.0));
+        let small = at(4, 1.0);
+        let large = at(16, 1.0);
+        let with_tier = at(4, 4.0);
         assert_eq!(
             [small, large, with_tier].map(|plan| plan.is_limited),
             [true, false, false]
@@ -226,7 +230,8 @@ mod tests {
 
     #[test]
     fn limit_begins_and_ends_once_as_demand_rises_and_falls() {
-        let (mut is_limited, mut changes) = (false, Vec::new());
+        let mut is_limited = false;
+        let mut changes = Vec::new();
         for conversations in (1..200).chain((1..200).rev()) {
             let plan = plan(&shape(1.5), 1.0, &supply(4, 200_000), conversations.into(), is_limited).unwrap();
             if std::mem::replace(&mut is_limited, plan.is_limited) != plan.is_limited {

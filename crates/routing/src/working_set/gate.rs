@@ -68,7 +68,9 @@ impl Gate {
         match replaced.iter().flatten().next() {
             Some(previous) => {
                 let is_telling = was_kept && previous.started >= self.retention_since;
-                if let Some((ended, lost)) = previous.ended.zip(turn.lost_tokens).filter(|_| is_telling) {
+                if let Some((ended, lost)) = previous.ended.zip(turn.lost_tokens)
+                    && is_telling
+                {
                     let used = self.set.running_tokens() + self.traffic.paused_since(ended);
                     let used = used as f64 / self.capacity_tokens.max(1) as f64;
                     self.retention.observe(used, lost > previous.own_tokens / 2);
@@ -121,7 +123,8 @@ impl Gate {
                 self.retention_since = now;
             }
         }
-        let (shape, running) = (self.traffic.shape(now), self.set.running_tokens());
+        let shape = self.traffic.shape(now);
+        let running = self.set.running_tokens();
         self.is_repeated = shape.is_some_and(|shape| shape.unrepeated.last() < Some(&0.5));
         let was_limited = self.limit().is_some();
         if was_limited && waiting > 0 && self.useful_share() > LOSSLESS_FROM {
@@ -142,7 +145,8 @@ impl Gate {
         };
         let has_seen_enough = self.traffic.repeated_tokens() > SEEN_ENOUGH * supply.capacity_tokens as f64;
         self.is_holding = !has_seen_enough && self.first_hold.is_some_and(|since| now.since(since) < hold);
-        let (limit, tokens) = (self.limit(), self.set.tokens() as f64);
+        let limit = self.limit();
+        let tokens = self.set.tokens() as f64;
         if limit.is_some_and(|plan| tokens > plan.retention * self.capacity_tokens as f64) {
             self.overrun = Some(now);
         }
@@ -236,10 +240,13 @@ mod tests {
             speeds: DEFAULT_SPEEDS,
             output_tokens: 50.0,
         };
-        let (mut gate, mut conversations, mut retentions) = (Gate::default(), Conversations::default(), Vec::new());
+        let mut gate = Gate::default();
+        let mut conversations = Conversations::default();
+        let mut retentions = Vec::new();
         // Eight conversations take turns and fill 8 % of the cache. In the first minute, each turn finds nothing.
         for at in 0..4 * 600 {
-            let (now, lost) = (Micros(BUCKET.0 * at), u32::from((8..4 * 60).contains(&at)));
+            let now = Micros(BUCKET.0 * at);
+            let lost = u32::from((8..4 * 60).contains(&at));
             let turn = Turn {
                 previous: at.checked_sub(8).map(BlockKey),
                 tokens: 20_000,

@@ -97,7 +97,8 @@ impl Pauses {
     /// Records that the pause that began at `ended` finished `waited` ago.
     pub(crate) fn on_return(&mut self, now: Micros, waited: Micros, ended: Micros, amount: u32) {
         self.advance(now);
-        let (age, pause_s) = (self.age(ended), now.since(waited).since(ended).ms() / 1e3);
+        let age = self.age(ended);
+        let pause_s = now.since(waited).since(ended).ms() / 1e3;
         if let Some((sum, bin)) = self
             .paused
             .get_mut(age)
@@ -121,7 +122,10 @@ impl Pauses {
         if returned <= 0.0 {
             return None;
         }
-        let (mut paused, mut weighted, mut bin, mut weight) = ([0.0; BINS], [0.0; BINS], 0, 1.0);
+        let mut paused = [0.0; BINS];
+        let mut weighted = [0.0; BINS];
+        let mut bin = 0;
+        let mut weight = 1.0;
         for (age, amount) in self.paused.iter().enumerate() {
             while bin + 1 < BINS && age as f64 * BUCKET.ms() / 1e3 > bin_end_s(bin) {
                 bin += 1;
@@ -131,7 +135,8 @@ impl Pauses {
             weight *= kept;
         }
         let mut reaching = returned + weighted.iter().sum::<f64>();
-        let (mut shares, mut share) = ([0.0; BINS], 1.0);
+        let mut shares = [0.0; BINS];
+        let mut share = 1.0;
         for bin in 0..BINS {
             let exposed = reaching - weighted[bin] / 2.0;
             share *= 1.0 - (self.returned[bin] / exposed.max(f64::MIN_POSITIVE)).min(1.0);
@@ -164,7 +169,8 @@ mod tests {
 
     /// Ten turns end in each bucket, and `going_on` of them return after `pause_s`. Returns the estimate at the end.
     fn run(pauses: &mut Pauses, seconds: std::ops::Range<u64>, pause_s: u64, going_on: u32) -> PauseDistribution {
-        let (from, pause) = (Micros::from_ms(1_000 * seconds.start), Micros::from_ms(1_000 * pause_s));
+        let from = Micros::from_ms(1_000 * seconds.start);
+        let pause = Micros::from_ms(1_000 * pause_s);
         for step in 4 * seconds.start..4 * seconds.end {
             let now = Micros(step * BUCKET.0);
             pauses.on_end(now, 10);

@@ -23,7 +23,10 @@ pub(crate) struct WorkingSet {
 
 /// `None` while a turn of the conversation runs or waits.
 fn paused_in(prompt: &Prompt) -> Option<u64> {
-    prompt.ended.filter(|_| prompt.returned.is_none()).map(bucket)
+    if prompt.returned.is_some() {
+        return None;
+    }
+    prompt.ended.map(bucket)
 }
 
 fn running_in(prompt: &Prompt) -> u64 {
@@ -58,7 +61,8 @@ impl WorkingSet {
     }
 
     pub(crate) fn remove(&mut self, prompt: &Prompt) {
-        let (worker, tokens) = (prompt.worker, u64::from(prompt.own_tokens));
+        let worker = prompt.worker;
+        let tokens = u64::from(prompt.own_tokens);
         let taken = match paused_in(prompt) {
             None => {
                 let taken = take(&mut self.running, (running_in(prompt), worker), tokens);
@@ -78,7 +82,8 @@ impl WorkingSet {
 
     /// Sets how long a conversation may have paused to be a part of the set.
     pub(crate) fn set_pause(&mut self, now: Micros, pause: Micros) {
-        let (old, new) = (self.first_bucket, bucket(now.since(pause.min(PAUSE_MAX))));
+        let old = self.first_bucket;
+        let new = bucket(now.since(pause.min(PAUSE_MAX)));
         for (&(_, worker), &tokens) in self
             .paused
             .range((old.min(new), WorkerId(0))..(old.max(new), WorkerId(0)))
@@ -127,7 +132,9 @@ mod tests {
     fn sums_equal_those_of_a_plain_list() {
         for seed in 0..20 {
             let mut random = SmallRng::seed_from_u64(seed);
-            let (mut set, mut prompts, mut now) = (WorkingSet::default(), Vec::<Prompt>::new(), Micros(0));
+            let mut set = WorkingSet::default();
+            let mut prompts = Vec::<Prompt>::new();
+            let mut now = Micros(0);
             for _ in 0..2_000 {
                 now = now.plus(Micros::from_ms(random.random_range(0..1_500)));
                 let at = random.random_range(0..=prompts.len());
@@ -138,10 +145,11 @@ mod tests {
                         ended: Some(now),
                         ..prompt
                     }));
-                    prompts
-                        .last()
-                        .filter(|_| prompt.ended.is_none())
-                        .inspect(|ended| set.add(ended));
+                    if let Some(ended) = prompts.last()
+                        && prompt.ended.is_none()
+                    {
+                        set.add(ended);
+                    }
                 } else {
                     let worker = WorkerId(random.random_range(0..3));
                     prompts.push(Prompt::first(BlockKey(0), worker, random.random_range(0..9_000), now));

@@ -63,7 +63,8 @@ impl Traffic {
     pub(crate) fn on_start(&mut self, turn: &Turn, prompt: &Prompt) {
         let kept = weight(bucket(prompt.started).saturating_sub(self.decayed));
         self.decayed = self.decayed.max(bucket(prompt.started));
-        let (sums, own) = (&mut self.sums, prompt.own_tokens);
+        let sums = &mut self.sums;
+        let own = prompt.own_tokens;
         let repeated = prompt.added_tokens.map_or(0, |added| own.saturating_sub(added));
         for (sum, more) in [
             (&mut sums.turns, 1),
@@ -92,7 +93,9 @@ impl Traffic {
 
     /// The turn after `previous` has arrived `waited` ago.
     pub(crate) fn on_return(&mut self, now: Micros, waited: Micros, previous: &Prompt) {
-        if let Some(ended) = previous.ended.filter(|_| previous.returned.is_none()) {
+        if let Some(ended) = previous.ended
+            && previous.returned.is_none()
+        {
             self.by_tokens.on_return(now, waited, ended, previous.own_tokens);
             self.by_growth
                 .on_return(now, waited, ended, previous.added_tokens.unwrap_or(0));
@@ -116,7 +119,8 @@ impl Traffic {
 
     /// `None` until a conversation has continued.
     pub(crate) fn shape(&mut self, now: Micros) -> Option<Shape> {
-        let (survival, sums) = (self.by_tokens.survival(now)?, &self.sums);
+        let survival = self.by_tokens.survival(now)?;
+        let sums = &self.sums;
         let of_growth = self.by_growth.survival(now).unwrap_or(survival);
         Some(Shape {
             own_tokens: (sums.own_tokens / sums.turns).max(1.0),

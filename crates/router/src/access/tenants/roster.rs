@@ -63,7 +63,8 @@ impl Section {
 impl Roster {
     /// Builds the next roster from `sections`.
     pub(super) fn next(&self, sections: &[Section]) -> Self {
-        let (mut next, mut names) = (Self::default(), HashSet::new());
+        let mut next = Self::default();
+        let mut names = HashSet::new();
         let (sections, repeated): (Vec<&Section>, Vec<&Section>) =
             sections.iter().partition(|section| names.insert(&section.config.name));
         for section in repeated {
@@ -168,7 +169,8 @@ mod tests {
 
     #[test]
     fn valid_key_is_listed_and_has_one_tenant_despite_any_fault() {
-        let (mut random, mut roster) = (SmallRng::seed_from_u64(1), Roster::default());
+        let mut random = SmallRng::seed_from_u64(1);
+        let mut roster = Roster::default();
         for _ in 0..5_000 {
             let sections: Vec<Section> = (0..random.random_range(0..5))
                 .map(|_| random_section(&mut random))

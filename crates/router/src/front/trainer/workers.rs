@@ -30,10 +30,8 @@ pub(super) fn list(front: &Front) -> Value {
 
 /// Older trainers name an engine by URL.
 pub(super) fn get(front: &Front, id: &str) -> Result<Value, ApiError> {
-    let (id, fleet) = (
-        percent_encoding::percent_decode_str(id).decode_utf8_lossy(),
-        front.cluster.fleet(),
-    );
+    let id = percent_encoding::percent_decode_str(id).decode_utf8_lossy();
+    let fleet = front.cluster.fleet();
     let found = engines(&fleet)
         .map(describe)
         .find(|one| one["id"] == *id || one["url"] == *id);
@@ -70,9 +68,8 @@ pub(super) async fn register(front: &Front, headers: &HeaderMap, body: &ScannedB
             "a URL with an IP address and a port, such as http://10.0.0.5:30000",
         )
     })?;
-    let (address, is_there) = (socket.ip(), |url: &str| {
-        place_of(url).is_some_and(|(_, other)| other == socket)
-    });
+    let address = socket.ip();
+    let is_there = |url: &str| place_of(url).is_some_and(|(_, other)| other == socket);
     let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
     if host.is_some_and(|host| is_there(&format!("http://{host}"))) {
         return Err(wrong("url", "that of an engine, not of this router"));
@@ -94,9 +91,8 @@ pub(super) async fn register(front: &Front, headers: &HeaderMap, body: &ScannedB
         _ => return Err(wrong("worker_type", "regular, prefill or decode")),
     };
     let port = serde_json::from_value::<Option<std::num::NonZeroU16>>(body.value("bootstrap_port"));
-    let port = port
-        .map_err(|_| wrong("bootstrap_port", "a number from 1 to 65535"))?
-        .filter(|_| role == "prefill");
+    let port = port.map_err(|_| wrong("bootstrap_port", "a number from 1 to 65535"))?;
+    let port = if role == "prefill" { port } else { None };
     let bootstrap = port.map(|port| SocketAddr::new(address, port.get()).to_string());
     if !front.cluster.listed.register(
         EngineConfig {
@@ -134,14 +130,12 @@ fn place_of(text: &str) -> Option<(String, SocketAddr)> {
 }
 
 fn describe(worker: &Worker) -> Value {
-    let (engine, kind) = (
-        &worker.engine,
-        match worker.spec.role {
-            Role::Prefill => "prefill",
-            Role::Decode => "decode",
-            Role::Both | Role::Store => "regular",
-        },
-    );
+    let engine = &worker.engine;
+    let kind = match worker.spec.role {
+        Role::Prefill => "prefill",
+        Role::Decode => "decode",
+        Role::Both | Role::Store => "regular",
+    };
     json!({
         "id": format!("{:016x}", engine.tag), "url": engine.url, "worker_type": kind,
         "model_id": engine.model(), "is_healthy": engine.serves(),

@@ -72,7 +72,8 @@ mod tests {
             let length = random.random_range(least..9);
             (0..length).map(|_| random.random_range(b'a'..b'd')).collect()
         };
-        let (mut prefixes, mut all) = (Prefixes::default(), Vec::new());
+        let mut prefixes = Prefixes::default();
+        let mut all = Vec::new();
         for now in (0..300).map(Micros) {
             all.push((id(2), now));
             prefixes.insert(&all[all.len() - 1].0, now);

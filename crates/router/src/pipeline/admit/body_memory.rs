@@ -67,7 +67,8 @@ impl BodyMemory {
 impl Share {
     /// Waits until the share may grow to `bytes`. The share will never grow beyond `final_bytes`.
     pub(crate) async fn grow(&mut self, bytes: usize, final_bytes: usize) {
-        let (more, rest) = (bytes - self.bytes, final_bytes.max(bytes) - self.bytes);
+        let more = bytes - self.bytes;
+        let rest = final_bytes.max(bytes) - self.bytes;
         let take = |free: usize| (free >= rest).then(|| free - more);
         let BodyMemory { free, released } = &*self.memory;
         loop {

@@ -43,7 +43,8 @@ impl RoutingCore {
             Action::Later(time) => return Err(Unsent::Later(Duration::from_micros(time.since(now).0))),
             Action::GiveUp(retry) => return Err(Unsent::GivenUp(retry)),
         };
-        let (choice, status) = (sent.decision, (*routing).status(now));
+        let choice = sent.decision;
+        let status = (*routing).status(now);
         let shadow = self
             .shadow_policy
             .as_ref()
@@ -87,7 +88,8 @@ impl RoutingCore {
         overlaps: &(impl ReuseByWorker + ?Sized),
         claim: Claim,
     ) -> Result<Explained, ChoiceError> {
-        let (mut routing, now) = (self.lock(), self.now());
+        let mut routing = self.lock();
+        let now = self.now();
         let (decision, fits) = routing.explain(now, request, overlaps, claim)?;
         Ok(((*routing).status(now).record(&decision, request), fits))
     }

@@ -21,13 +21,21 @@ pub(crate) struct Misses {
 impl Misses {
     /// Looks at the candidates of a request that was just decided.
     pub(crate) fn new(view: &View, fleet: &Fleet, request: &RoutingRequest, record: &DecisionRecord) -> Self {
-        let (state, applied, index) = (view.state(), view.applied(), view.index());
-        let (registry, residency) = (index.registry(), index.residency());
-        let (mut candidates, mut depths, mut matched) = (Vec::new(), Vec::new(), None);
+        let state = view.state();
+        let applied = view.applied();
+        let index = view.index();
+        let registry = index.registry();
+        let residency = index.residency();
+        let mut candidates = Vec::new();
+        let mut depths = Vec::new();
+        let mut matched = None;
         for (at, candidate) in record.candidates.iter().enumerate() {
             let inputs = &candidate.inputs;
             let has_hit = inputs.gpu_tokens + inputs.cpu_tokens + inputs.shared_tokens > 0;
-            let Some((_, worker)) = fleet.worker(candidate.worker).filter(|_| !has_hit) else {
+            if has_hit {
+                continue;
+            }
+            let Some((_, worker)) = fleet.worker(candidate.worker) else {
                 continue;
             };
             let request = request.at(worker.id);

@@ -175,21 +175,28 @@ impl Reservation {
             (AttemptResult::Cancelled, Some(origin)) if origin.has_gateway => AttemptResult::Interrupted,
             _ => ending,
         };
-        let (usage, is_done) = (*self.usage.lock(), matches!(ending, AttemptResult::Done { .. }));
+        let usage = *self.usage.lock();
+        let is_done = matches!(ending, AttemptResult::Done { .. });
         let ended = AttemptReport {
             ending,
             blamed,
             output_tokens: usage.output_tokens,
             shown: usage.shown,
         };
-        let (core, request) = (&self.core, ticket.fingerprint());
-        let (mut routing, now) = (core.lock(), core.now());
+        let core = &self.core;
+        let request = ticket.fingerprint();
+        let mut routing = core.lock();
+        let now = core.now();
         let times = routing.handle_end(now, ticket, ended);
-        if let Some(kept) = self.times.as_ref().filter(|_| is_done) {
+        if let Some(kept) = self.times.as_ref()
+            && is_done
+        {
             kept.get_or_init(|| times);
         }
         let status = (*routing).status(now);
-        if let Some(origin) = self.origin.as_ref().filter(|_| !is_done) {
+        if let Some(origin) = self.origin.as_ref()
+            && !is_done
+        {
             if ending.failure().is_some() {
                 origin
                     .engines()

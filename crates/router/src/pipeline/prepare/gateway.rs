@@ -78,7 +78,8 @@ mod tests {
         let all = ips.iter().flat_map(|ip| [80, 8000].map(|port| format!("{ip}:{port}")));
         let all: Vec<String> = all.collect();
         for _ in 0..2_000 {
-            let (mut entries, mut expected) = (Vec::new(), Vec::new());
+            let mut entries = Vec::new();
+            let mut expected = Vec::new();
             for _ in 0..rng.random_range(0..5) {
                 let endpoint = &all[rng.random_range(0..all.len())];
                 let ip = endpoint.rsplit_once(':').unwrap().0;

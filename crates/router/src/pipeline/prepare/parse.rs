@@ -71,7 +71,11 @@ pub(super) fn fields_of<'a>(
         })?,
     };
     let fields = Fields::read(scanned, &members, endpoint)?;
-    let adapter = head.headers.get(&ADAPTER_HEADER).filter(|_| head.endpoint.is_none());
+    let adapter = if head.endpoint.is_none() {
+        head.headers.get(&ADAPTER_HEADER)
+    } else {
+        None
+    };
     let model = match adapter.and_then(|name| name.to_str().ok()) {
         Some(adapter) => Some(adapter.to_string()),
         None if members.is_empty() => form::field(&head.headers, scanned.bytes(), "model"),

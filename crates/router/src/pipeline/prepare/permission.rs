@@ -26,10 +26,11 @@ impl Parsed {
         let Some(models) = self.allowed_models() else {
             return Ok(());
         };
-        let tag = self
-            .stored
-            .and_then(|stored| stored.engine)
-            .filter(|_| self.model.is_none());
+        let tag = if self.model.is_none() {
+            self.stored.and_then(|stored| stored.engine)
+        } else {
+            None
+        };
         let holder = tag.and_then(|tag| fleet.workers().find(|(_, worker)| worker.engine.tag == tag));
         let wants = match (holder, self.target(fleet)) {
             (Some((pool, _)), _) => {
@@ -40,7 +41,11 @@ impl Parsed {
                 Some(Meaning {
                     pools: vec![pool.name.as_str()],
                     name: None,
-                    adapter: adapters.next().filter(|_| self.endpoint == Endpoint::Other),
+                    adapter: if self.endpoint == Endpoint::Other {
+                        adapters.next()
+                    } else {
+                        None
+                    },
                 })
             }
             (None, Ok(target)) => {

@@ -58,7 +58,8 @@ impl Reader<'_> {
             .chat
             .take()
             .map(|chat| self.convert(chat, || parse_object(self.body.strict())));
-        let (mut text, mut count) = (None, 1);
+        let mut text = None;
+        let mut count = 1;
         let input = match (chat, fields.prompt) {
             (Some(Chat::Plain(turns)), _) => Some(EncodeInput::PlainChat(turns)),
             (Some(Chat::Full(chat)), _) => Some(EncodeInput::Chat(chat)),
@@ -83,7 +84,8 @@ impl Reader<'_> {
             },
             (None, None) => return Ok(Prompts::default()),
         };
-        let (original, is_converted) = (Original::new(self.endpoint, self.body.strict()), input.is_some());
+        let original = Original::new(self.endpoint, self.body.strict());
+        let is_converted = input.is_some();
         let mut tokens = Tokens::unknown(Degraded::Unsupported);
         if let Some(input) = input.map(Arc::new) {
             text = needs_text.then(|| input.text());
@@ -95,7 +97,7 @@ impl Reader<'_> {
         }
         if tokens.degraded.is_some_and(|reason| reason != Degraded::Doubtful) {
             // Boxed, so that this rare path doesn't enlarge every request's future.
-            let completing = Box::pin(self.complete(tokens, original.filter(|_| !is_converted)));
+            let completing = Box::pin(self.complete(tokens, if is_converted { None } else { original }));
             tokens = completing.instrument(span.clone()).await;
         } else if fields.prompt.is_some() {
             for prompt in &mut tokens.prompts {
@@ -119,7 +121,8 @@ impl Reader<'_> {
     async fn complete(&self, mut tokens: Tokens, unconverted: Option<Original>) -> Tokens {
         let body = parse_object(self.body.strict()).unwrap_or_default();
         let content = Content::of(&body);
-        if let Some(original) = unconverted.filter(|_| content.first_item.is_none())
+        if let Some(original) = unconverted
+            && content.first_item.is_none()
             && let Some(rendered) = self.tokenizers.render(self.pool, &original).await
         {
             return rendered;

@@ -127,11 +127,14 @@ impl Preparer {
         };
         let max = target.max_model_len();
         let is_sglang = pool.engine_types == [EngineType::Sglang];
-        if let Some(ids) = fields.chat_ids.filter(|_| is_sglang) {
+        if let Some(ids) = fields.chat_ids
+            && is_sglang
+        {
             (fields.chat, fields.prompt) = (None, Some(ids));
         }
         let truncates = fields.truncates || pool.truncates;
-        let Prompts { tokens, text, count } = reader.tokenize(fields, max.filter(|_| !truncates), needs_text).await?;
+        let limit = if truncates { None } else { max };
+        let Prompts { tokens, text, count } = reader.tokenize(fields, limit, needs_text).await?;
         let is_doubtful = tokens.degraded == Some(Degraded::Doubtful);
         if let Some(max) = max
             && !truncates
@@ -152,7 +155,9 @@ impl Preparer {
         if let Some(first) = fields.computes_from {
             request.reuse_at_most(first);
         }
-        if let Some(max) = max.filter(|_| truncates) {
+        if let Some(max) = max
+            && truncates
+        {
             request.shorten_to(max.saturating_sub(1));
         }
         if let Some(key) = fields.extra_key.as_ref().filter(|key| is_sglang && !key.is_empty()) {
@@ -191,8 +196,8 @@ impl Parsed {
 
 /// The policy in the request's header, if the configuration allows that header.
 fn selected_policy(config: &Config, headers: &HeaderMap) -> Result<Option<&'static str>, ApiError> {
-    let Some(value) = headers.get(&POLICY_HEADER).filter(|_| config.allow_policy_header) else {
-        return Ok(None);
-    };
-    policy_by_name(value.to_str().unwrap_or_default()).map(Some)
+    match headers.get(&POLICY_HEADER) {
+        Some(value) if config.allow_policy_header => policy_by_name(value.to_str().unwrap_or_default()).map(Some),
+        Some(_) | None => Ok(None),
+    }
 }

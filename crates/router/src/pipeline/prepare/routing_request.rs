@@ -120,7 +120,8 @@ impl RoutingRequest {
                 more_prompts.push((chain.keys, length));
             }
         }
-        let (blocks, parent) = (keys.len(), keys.last().copied().unwrap_or(root));
+        let blocks = keys.len();
+        let parent = keys.last().copied().unwrap_or(root);
         let content_key = |hash: &u64| BlockKey(xxh3_64_with_seed(&hash.to_le_bytes(), parent.0));
         keys.extend(tokens.content.iter().map(content_key));
         let mut chunks = Vec::new();

@@ -11,7 +11,8 @@ use crate::record::Sender;
 impl Parsed {
     /// The sender's hashes aren't keyed yet. `adapter` is empty for the base model.
     pub(super) fn sender(&self, adapter: &str, queue: &QueueConfig) -> Sender {
-        let (claim, own) = (self.claim, self.own_targets);
+        let claim = self.claim;
+        let own = self.own_targets;
         let between = claim.class.min(1)..=claim.class.max(-1);
         let classes: BTreeSet<i32> = queue.classes.values().copied().chain([claim.class]).collect();
         let places = classes.iter().filter(|class| between.contains(class)).count();

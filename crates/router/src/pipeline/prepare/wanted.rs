@@ -77,7 +77,7 @@ impl Parsed {
 
     /// The requested name, if that is an alias.
     pub(crate) fn alias(&self) -> Option<&str> {
-        self.model.as_deref().filter(|_| self.alias_for.is_some())
+        self.alias_for.as_ref().and(self.model.as_deref())
     }
 
     /// The requested name, or the name that the alias stood for.

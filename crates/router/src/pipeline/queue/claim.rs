@@ -73,7 +73,8 @@ pub(crate) fn class_name<'a>(
     }
     let named = match headers.get(CLASS) {
         Some(named) => named.to_str().ok()?.trim(),
-        None => objective_of(headers).filter(|_| config.trust_headers)?,
+        None if config.trust_headers => objective_of(headers)?,
+        None => return None,
     };
     let (name, priority) = config.classes.get_key_value(named)?;
     (*priority == class).then_some(name)
@@ -110,7 +111,11 @@ pub(crate) fn claim_of(
         tenant.highest_class.max(of_key.map(|(_, class)| class)).unwrap_or(0)
     });
     // Whoever may not have a class doesn't get its targets either.
-    let name = named.or_else(|| trusted(OBJECTIVE)).filter(|_| class <= highest);
+    let name = if class <= highest {
+        named.or_else(|| trusted(OBJECTIVE))
+    } else {
+        None
+    };
     let of_key = of_key.filter(|(_, own)| *own == class.min(highest));
     let of_class = of_key
         .map(|(name, _)| name)
@@ -118,7 +123,13 @@ pub(crate) fn claim_of(
         .and_then(|name| config.class_targets.get(name).copied())
         .unwrap_or_default();
     // No header replaces the SLOs that a key decides.
-    let unless_fixed = |sent: Option<u64>, fixed: Option<u64>| sent.filter(|_| of_key.is_none() || fixed.is_none());
+    let unless_fixed = |sent: Option<u64>, fixed: Option<u64>| {
+        if of_key.is_some() && fixed.is_some() {
+            None
+        } else {
+            sent
+        }
+    };
     let sent = TargetsConfig {
         target_ttft_ms: unless_fixed(sent.target_ttft_ms, of_class.target_ttft_ms),
         target_tpot_ms: unless_fixed(sent.target_tpot_ms, of_class.target_tpot_ms),
@@ -135,7 +146,7 @@ pub(crate) fn claim_of(
     };
     let claim = Claim {
         tenant: number(trusted(FAIRNESS_ID)),
-        owner: number(trusted(FAIRNESS_ID).filter(|_| tenant.is_none())),
+        owner: number(if tenant.is_none() { trusted(FAIRNESS_ID) } else { None }),
         weight: tenant.map_or(1, |tenant| tenant.weight),
         class: class.min(highest),
         ttft_slo: targets.first_token,

@@ -128,7 +128,8 @@ mod tests {
 
     #[test]
     fn warning_is_due_once_a_minute() {
-        let (warning, start) = (LastWarning::default(), Instant::now());
+        let warning = LastWarning::default();
+        let start = Instant::now();
         let due = [1, 0, 60, 61, 62, 121].map(|seconds| warning.is_due(start + Duration::from_secs(seconds)));
         assert_eq!(due, [true, false, false, true, false, true]);
     }

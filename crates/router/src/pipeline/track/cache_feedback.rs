@@ -86,7 +86,9 @@ fn can_report(request: &RoutingRequest, worker: &Worker) -> bool {
 
 /// Sends the last keys of a prompt to a worker's agent, if the agent needs the keys to place the prompt's tail.
 pub(crate) fn announce_prompt(request: &RoutingRequest, worker: &Worker, load_sync: &LoadSync) {
-    if let Some(report) = prompt_end(request, worker, false).filter(|_| can_report(request, worker)) {
+    if let Some(report) = prompt_end(request, worker, false)
+        && can_report(request, worker)
+    {
         load_sync.report_reuse(report);
     }
 }

@@ -407,10 +407,10 @@ impl Entries {
         let starts_late = self
             .first_token
             .is_some_and(|time| self.slow.first_token.add(micros(time)));
-        let error = ended
-            .cached_tokens
-            .filter(|_| ended.comparable)
-            .map(|cached| cached.abs_diff(u64::from(self.predicted.tokens())));
+        let error = match ended.cached_tokens {
+            Some(cached) if ended.comparable => Some(cached.abs_diff(u64::from(self.predicted.tokens()))),
+            Some(_) | None => None,
+        };
         let is_mispredicted = error.is_some_and(|error| error > self.tolerated_error());
         let was_refused = ended.status == 429 || self.retries.contains(&"back_pressure");
         let has_missed_target = outcome.is_some_and(|outcome| outcome != TargetOutcome::InTime);
@@ -530,7 +530,8 @@ impl Entries {
 /// The root span's attributes of a request with targets.
 fn target_attributes(request: &TargetedRequest) -> impl Iterator<Item = KeyValue> {
     let [first_token, later_tokens] = request.targets_ms();
-    let (name, outcome) = (request.class_name.clone(), request.outcome());
+    let name = request.class_name.clone();
+    let outcome = request.outcome();
     let all = [
         Some(KeyValue::new("cairn.class", i64::from(request.class))),
         name.map(|name| KeyValue::new("cairn.class_name", name)),

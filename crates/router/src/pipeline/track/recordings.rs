@@ -101,7 +101,8 @@ impl Recordings {
         all.push(Arc::clone(&recording));
         self.has_any.store(true, Ordering::Relaxed);
         tracing::info!("recording started");
-        let (recordings, watched) = (Arc::clone(self), Arc::downgrade(&recording));
+        let recordings = Arc::clone(self);
+        let watched = Arc::downgrade(&recording);
         tokio::spawn(async move {
             while watched.strong_count() > 0 {
                 tokio::time::sleep(Duration::from_secs(1)).await;
@@ -113,7 +114,8 @@ impl Recordings {
 
     /// Empties a recording's buffer.
     pub(crate) fn collect(&self, recording: &Recording, then: Then) -> (Buffer, Counts) {
-        let (now, mut state) = (Instant::now(), recording.state.lock());
+        let now = Instant::now();
+        let mut state = recording.state.lock();
         (state.polled, state.then) = (now, then);
         let collected = (std::mem::take(&mut state.buffer), state.counts);
         drop(state);
@@ -212,7 +214,8 @@ impl Followed {
 
     /// Records that the request is sent to the workers of `choice`.
     pub(crate) fn send(&mut self, request: &RoutingRequest, choice: &Choice, fleet: &Fleet, view: &View) {
-        let (prefill, decode) = (choice.prefill_worker(), choice.answering_worker());
+        let prefill = choice.prefill_worker();
+        let decode = choice.answering_worker();
         let decode = (decode != prefill).then_some(decode);
         let worker = |id| fleet.worker(id).map(|(_, worker)| worker);
         let of_decode = decode.and_then(|id| request.overlap(view).into_iter().find(|found| found.worker == id));
@@ -238,12 +241,17 @@ impl Followed {
                 .workers
                 .binary_search_by_key(&found.worker, |worker| worker.id);
             let had = before.binary_search_by_key(&found.worker, |had| had.worker);
-            let (worker, had) = (&request.pool.workers[worker.ok()?], before[had.ok()?].overlap);
+            let worker = &request.pool.workers[worker.ok()?];
+            let had = before[had.ok()?].overlap;
             let block = worker.spec.engine_block_size.max(request.pool.block_size.tokens());
             let is_whole = found.overlap.gpu > 0 && found.overlap.gpu.saturating_add(block) >= request.prompt_tokens;
             is_whole.then_some((worker, had, found.overlap.gpu > had.gpu))
         });
-        let mut whole: Vec<_> = whole.filter(|_| request.pool.prefill_type.is_none()).collect();
+        let mut whole: Vec<_> = if request.pool.prefill_type.is_none() {
+            whole.collect()
+        } else {
+            Vec::new()
+        };
         if whole.iter().any(|(.., has_gained)| *has_gained) {
             whole.retain(|(.., has_gained)| *has_gained);
         }

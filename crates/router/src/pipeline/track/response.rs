@@ -92,7 +92,8 @@ impl TrackedResponse {
         chosen: Chosen,
         head: ResponseHead<'_>,
     ) -> Self {
-        let (parsed, status) = (&request.parsed, head.reader.status());
+        let parsed = &request.parsed;
+        let status = head.reader.status();
         let routing = head
             .worker
             .map_or(&request.routing, |worker| request.routing.at(worker));
@@ -241,7 +242,9 @@ impl TrackedResponse {
 
     fn note_abort_of(&self, reservation: &Reservation) -> bool {
         let is_aborted = self.reader.fault() == Some(&Fault::ABORT);
-        if let Some((rollout, worker)) = self.rollout.as_ref().zip(self.worker).filter(|_| is_aborted) {
+        if let Some((rollout, worker)) = self.rollout.as_ref().zip(self.worker)
+            && is_aborted
+        {
             rollout.on_aborted(worker, reservation);
         }
         is_aborted
@@ -284,7 +287,9 @@ impl TrackedResponse {
     pub(crate) fn give_up(&mut self, interruption: Interruption) {
         self.set_interruption(interruption);
         // An engine is only blamed for failures of its own.
-        if let Some(reservation) = self.reservation.as_ref().filter(|_| self.failure().is_none()) {
+        if let Some(reservation) = self.reservation.as_ref()
+            && self.failure().is_none()
+        {
             reservation.finish(AttemptResult::Cancelled, None);
         }
         self.end(ExchangeEnd::Cut);
@@ -305,10 +310,16 @@ impl TrackedResponse {
             load_sync,
             ..
         } = &*self.tracker;
-        let (mut observed, usage, status) = (self.reader.observed(), self.reader.usage(), self.reader.status());
+        let mut observed = self.reader.observed();
+        let usage = self.reader.usage();
+        let status = self.reader.status();
         let cached = reservation.cached(observed.cached_tokens.map(u64::from));
         let most = self.carried.map_or(u64::MAX, |_| self.prompt_tokens.into());
-        let cached = cached.filter(|_| self.uses_cache).map(|cached| cached.min(most));
+        let cached = if self.uses_cache {
+            cached.map(|cached| cached.min(most))
+        } else {
+            None
+        };
         let cached_tokens = cached.map(|tokens| u32::try_from(tokens).unwrap_or(u32::MAX));
         observed.cached_tokens = cached_tokens;
         let is_given_up = self.carried.is_some() && self.interruption != Some(Interruption::Continued);
@@ -323,9 +334,8 @@ impl TrackedResponse {
         };
         metrics.responses_ended.inc(&Reason { reason });
         metrics.failed.inc_by(u64::from(has_failed));
-        if let Some(interruption) = self
-            .interruption
-            .filter(|_| has_failed || observed.is_aborted || self.carried.is_some())
+        if let Some(interruption) = self.interruption
+            && (has_failed || observed.is_aborted || self.carried.is_some())
         {
             if matches!(interruption, Interruption::Continued | Interruption::IdsIgnored) {
                 metrics
@@ -336,15 +346,18 @@ impl TrackedResponse {
             metrics.interrupted.get_or_create(&Reason { reason }).inc();
         }
         // A stream that breaks off may have had the usage of the start, or of one choice.
-        let (shown, counted) = (
-            self.reader.shown(),
-            observed
-                .output_tokens
-                .filter(|_| observed.end == Some(ExchangeEnd::Complete)),
-        );
-        let length = reservation
-            .set_output(shown, counted)
-            .filter(|_| counted.is_some() || shown.events > 0);
+        let shown = self.reader.shown();
+        let counted = if observed.end == Some(ExchangeEnd::Complete) {
+            observed.output_tokens
+        } else {
+            None
+        };
+        let length = reservation.set_output(shown, counted);
+        let length = if counted.is_some() || shown.events > 0 {
+            length
+        } else {
+            None
+        };
         let pooled_tokens = self.reader.pooled_tokens();
         let with_carried = |tokens: u32| u64::from(tokens) + u64::from(self.carried.unwrap_or(0));
         if has_failed || !status.is_success() {
@@ -370,10 +383,10 @@ impl TrackedResponse {
             Some(EngineType::Sglang | EngineType::Vllm) | None => cached,
         };
         self.journal.end(RequestSummary {
-            status: observed
-                .error
-                .filter(|_| !observed.has_output)
-                .unwrap_or(status.as_u16()),
+            status: match observed.error {
+                Some(error) if !observed.has_output => error,
+                Some(_) | None => status.as_u16(),
+            },
             error: (reason != "done").then_some(reason),
             failed: has_failed,
             input_tokens: self.reader.input_tokens().map(without_carried),
@@ -405,7 +418,8 @@ impl TrackedResponse {
         {
             reservation.prompt_computed(tokens);
         }
-        let speeds = reservation.finish(ending, self.worker.filter(|_| !self.is_of_sidecar));
+        let worker = if self.is_of_sidecar { None } else { self.worker };
+        let speeds = reservation.finish(ending, worker);
         if let (AttemptResult::Done { .. }, Some(account)) = (ending, &self.account) {
             match pooled_tokens {
                 Some(tokens) => account.add_pooled(tokens, cached),

@@ -39,7 +39,8 @@ impl TargetedRequest {
 
     /// The field `targets` of a decision.
     pub(crate) fn to_json(&self) -> Value {
-        let ([ttft_ms, tpot_ms], outcome) = (self.targets_ms(), self.outcome.get());
+        let [ttft_ms, tpot_ms] = self.targets_ms();
+        let outcome = self.outcome.get();
         json!({
             "ttft_ms": ttft_ms,
             "tpot_ms": tpot_ms,
@@ -66,7 +67,8 @@ struct Unsent {
 impl UnsentRequests {
     /// Adds a request that has just ended, and drops the oldest request above the limit.
     pub(crate) fn push(&self, request: Arc<TargetedRequest>, status: u16, code: Option<&'static str>) {
-        let (at_ms, mut latest) = (crate::runtime::now_ms(), self.0.lock());
+        let at_ms = crate::runtime::now_ms();
+        let mut latest = self.0.lock();
         if latest.len() == UNSENT_MAX {
             latest.pop_front();
         }

@@ -99,7 +99,8 @@ impl Timeliness {
 
     fn conclude(&self, outcome: impl FnOnce(&Timed) -> Option<Outcome>) {
         let Some(timed) = &self.0 else { return };
-        let (request, outcome) = (&timed.request, outcome(timed));
+        let request = &timed.request;
+        let outcome = outcome(timed);
         if request.outcome.set(outcome).is_ok()
             && let Some(outcome) = outcome
             // If the request couldn't have counted as meeting the SLO, a failure doesn't count either.
@@ -138,7 +139,8 @@ mod tests {
     #[test]
     fn stream_meets_each_target_and_another_response_their_sum() {
         let ms = Duration::from_millis;
-        let (both, only_first) = ([Some(ms(1_000)), Some(ms(10))], [Some(ms(1_000)), None]);
+        let both = [Some(ms(1_000)), Some(ms(10))];
+        let only_first = [Some(ms(1_000)), None];
         for (targets, first, whole, tokens, expected) in [
             (both, Some(1_000), 2_000, 101, Some(Outcome::InTime)),
             (both, Some(1_001), 1_100, 101, Some(Outcome::LateFirstToken)),

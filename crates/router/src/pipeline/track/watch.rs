@@ -32,7 +32,8 @@ pub(crate) struct Watch {
 
 impl Watch {
     pub(crate) fn new(timers: &Arc<CoarseTimers>, chosen: &Chosen) -> Self {
-        let (choice, since) = (&chosen.choice, Instant::now());
+        let choice = &chosen.choice;
+        let since = Instant::now();
         let engine_of = |id| Some((id, Arc::clone(&chosen.fleet.worker(id)?.1.engine)));
         Self {
             timers: Arc::clone(timers),

@@ -140,7 +140,8 @@ impl Lease {
         let mut state = self.state.lock();
         let arrival_ms = (state.offset_ms + ms(received.saturating_duration_since(self.started))) as u64;
         let turn = state.turns.iter().rfind(|turn| turn.from_ms <= arrival_ms);
-        let (number, side) = (state.next_number, turn.and_then(|turn| turn.side));
+        let number = state.next_number;
+        let side = turn.and_then(|turn| turn.side);
         let request = Request {
             arrival_ms,
             side,
@@ -228,7 +229,8 @@ mod tests {
     fn request_belongs_to_the_side_of_its_arrival() {
         let (lease, at) = started(500);
         let sides = [499, 501, 1_499, 1_501, 2_501].map(|ms| lease.open(at(ms), Request::default()).1);
-        let (cairn, rival) = (Some(Side::Cairn), Some(Side::Rival));
+        let cairn = Some(Side::Cairn);
+        let rival = Some(Side::Rival);
         assert_eq!(sides, [None, cairn, cairn, rival, None]);
     }
 

@@ -100,7 +100,9 @@ impl Register {
                 .map(|tenant| tenant.name.clone())
                 .unwrap_or_default(),
         };
-        let (since, place, mut state) = (Instant::now(), Where::Entering, self.state.lock());
+        let since = Instant::now();
+        let place = Where::Entering;
+        let mut state = self.state.lock();
         let number = state.seats.last_key_value().map_or(0, |(last, _)| last + 1);
         state.seats.insert(number, Entry { group, since, place });
         Seat {
@@ -209,7 +211,8 @@ impl Seat {
     /// The request waits for an engine, within the limits of the queue. Otherwise the request fails, by default with
     /// `error`.
     pub(super) fn without_engine(&mut self, error: ApiError) -> Result<(), ApiError> {
-        let (limits, mut state) = (self.register.limits, self.register.state.lock());
+        let limits = self.register.limits;
+        let mut state = self.register.state.lock();
         state.set(self.number, &self.claim, Where::NoEngine);
         if limits.are_exceeded([&state.occupancy], self.claim.owner) == (false, false) {
             return Ok(());
@@ -231,7 +234,8 @@ impl Seat {
 
     /// Records the wait so far. The first reason stays.
     pub(super) fn note(&mut self, reason: WaitReason, journal: &mut Journal) -> Waited {
-        let (time, reason) = (self.since.elapsed(), *self.reason.get_or_insert(reason));
+        let time = self.since.elapsed();
+        let reason = *self.reason.get_or_insert(reason);
         journal.waited(time, reason.as_str());
         Waited { time, reason }
     }
@@ -239,7 +243,8 @@ impl Seat {
 
 impl Drop for Seat {
     fn drop(&mut self) {
-        let (waited, mut state) = (self.waited(), self.register.state.lock());
+        let waited = self.waited();
+        let mut state = self.register.state.lock();
         state.set(self.number, &self.claim, Where::Entering);
         if let Some((entry, reason)) = state.seats.remove(&self.number).zip(self.reason) {
             let tally = state.ended.entry((entry.group, reason)).or_default();

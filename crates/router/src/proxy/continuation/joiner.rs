@@ -152,7 +152,8 @@ impl Joiner {
             }
             delta.insert("tool_calls".into(), calls.clone().into());
         }
-        let (finish_reason, stop_reason) = (&choice["finish_reason"], &choice["stop_reason"]);
+        let finish_reason = &choice["finish_reason"];
+        let stop_reason = &choice["stop_reason"];
         if delta.is_empty() && finish_reason.is_null() {
             return Ok(None);
         }
@@ -206,7 +207,8 @@ impl Joiner {
             *number = changed.into();
             Some(changed)
         };
-        let (prompt, carried) = (self.prompt_tokens as u64, self.cut.carried as u64);
+        let prompt = self.prompt_tokens as u64;
+        let carried = self.cut.carried as u64;
         change("/prompt_tokens", &|_| prompt);
         change("/completion_tokens", &|own| own.saturating_add(carried));
         let cached = change("/prompt_tokens_details/cached_tokens", &|own| own.min(prompt));

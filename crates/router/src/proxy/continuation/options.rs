@@ -30,7 +30,9 @@ impl Options {
         if !matches!(endpoint, Endpoint::Chat | Endpoint::Completions) {
             return Err(Interruption::Api);
         }
-        let (members, text, is_chat) = (body.members(), body.strict(), endpoint == Endpoint::Chat);
+        let members = body.members();
+        let text = body.strict();
+        let is_chat = endpoint == Endpoint::Chat;
         // The last of several duplicates counts, as in engines.
         let raw = |key: &str| {
             let value = &text[members.iter().rfind(|member| member.key == key)?.value.clone()];
@@ -42,7 +44,8 @@ impl Options {
         for member in &members {
             let key = &*member.key;
             let Some(set) = raw(key) else { continue };
-            let (is_on, number) = (|| lax::flag(set) != Some(false), || lax::integer(set));
+            let is_on = || lax::flag(set) != Some(false);
+            let number = || lax::integer(set);
             return Err(match key {
                 "n" | "best_of" if number() != Some(1) => Interruption::Several,
                 "use_beam_search" if is_on() => Interruption::Several,

@@ -53,7 +53,10 @@ impl Seam {
             Some((start, start + stop.len(), stop))
         };
         let found = options.stop.iter().filter_map(find).min_by_key(|(_, end, _)| *end);
-        let (start, end, stop) = found.filter(|_| number > options.min_tokens)?;
+        if number <= options.min_tokens {
+            return None;
+        }
+        let (start, end, stop) = found?;
         self.longest = 0;
         let last = if options.includes_stop { end } else { start };
         (start < self.cut).then(|| Stopped {

@@ -127,10 +127,8 @@ impl Eligible {
         worker: WorkerId,
         attempts: Attempts,
     ) -> Result<Standby, Interruption> {
-        let (head, tokenizer) = (
-            &request.head,
-            proxy.preparer.tokenizers.of(&request.routing.at(worker).pool),
-        );
+        let head = &request.head;
+        let tokenizer = proxy.preparer.tokenizers.of(&request.routing.at(worker).pool);
         Ok(Standby {
             proxy: Arc::clone(proxy),
             options: self.options,
@@ -262,10 +260,8 @@ async fn prepare(
         is_whole: true,
         _share: None,
     };
-    let (received, options) = (
-        Received::new(head, held).map_err(|_| Interruption::Prompt)?,
-        ExplainOptions::default(),
-    );
+    let received = Received::new(head, held).map_err(|_| Interruption::Prompt)?;
+    let options = ExplainOptions::default();
     let prepared = proxy.preparer.prepare(received, &options, Some(&mut exchange.journal));
     prepared.await.map_err(|_| Interruption::NoEngine)
 }

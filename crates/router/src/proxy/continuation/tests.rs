@@ -68,14 +68,18 @@ impl Engine {
                 json!({"choices": [{"delta": {"role": "assistant", "content": ""}}], "prompt_token_ids": ids(prompt)}),
             );
         }
-        let lag = stop
-            .iter()
-            .map(|stop| stop.chars().count() - 1)
-            .max()
-            .filter(|_| !includes_stop);
+        let lag = if !includes_stop {
+            stop.iter().map(|stop| stop.chars().count() - 1).max()
+        } else {
+            None
+        };
         let leaked = (self.leaks || decode(prompt).ends_with('\u{fffd}')).then(|| decode(prompt));
         let mut is_reasoning = self.reasons && !decode(prompt).contains("</think>");
-        let (mut text, mut count, mut sent, mut parsed, mut found) = (String::new(), 0, 0, String::new(), None);
+        let mut text = String::new();
+        let mut count = 0;
+        let mut sent = 0;
+        let mut parsed = String::new();
+        let mut found = None;
         while count < output.len() && found.is_none() {
             let before = count;
             while count < (before + self.step).min(output.len()) && found.is_none() {
@@ -94,7 +98,7 @@ impl Engine {
             let ready = text
                 .chars()
                 .count()
-                .saturating_sub(lag.filter(|_| reason.is_none()).unwrap_or(0));
+                .saturating_sub(if reason.is_none() { lag.unwrap_or(0) } else { 0 });
             parsed.extend(text.chars().take(ready).skip(sent));
             sent = sent.max(ready);
             let mut delta = json!({});
@@ -145,8 +149,11 @@ fn random_case(random: &mut SmallRng) -> (Engine, Vec<Token>) {
             .map(|_| *WORDS.choose(random).unwrap())
             .collect()
     };
-    let (thought, answer, other) = (words(6), words(12), words(4));
-    let (is_chat, reasons) = (random.random_bool(0.8), random.random_bool(0.4));
+    let thought = words(6);
+    let answer = words(12);
+    let other = words(4);
+    let is_chat = random.random_bool(0.8);
+    let reasons = random.random_bool(0.4);
     let characters: Vec<char> = answer.chars().collect();
     let start = random.random_range(0..characters.len());
     let stop = characters[start..random.random_range(start..characters.len()) + 1]
@@ -176,7 +183,8 @@ fn random_case(random: &mut SmallRng) -> (Engine, Vec<Token>) {
 
 /// The client's output for a first engine's bytes, in frames of `size` bytes, and the recording.
 fn record(bytes: &[u8], size: usize) -> (Vec<u8>, Result<Recording, Interruption>) {
-    let (mut recorder, mut reader) = (Recorder::default(), SseReader::new(StreamFormat::Chunks, false));
+    let mut recorder = Recorder::default();
+    let mut reader = SseReader::new(StreamFormat::Chunks, false);
     let frames = bytes.chunks(size).map(Bytes::copy_from_slice);
     let out = frames.flat_map(|frame| recorder.push(frame, &mut reader)).collect();
     (out, recorder.take(Interruption::Attempts))
@@ -207,7 +215,8 @@ fn read(stream: &[u8]) -> [String; 3] {
             continue;
         };
         assert_eq!(chunk["id"], "first");
-        let (choice, delta) = (&chunk["choices"][0], &chunk["choices"][0]["delta"]);
+        let choice = &chunk["choices"][0];
+        let delta = &chunk["choices"][0]["delta"];
         reasoning += delta["reasoning"].as_str().unwrap_or_default();
         content += delta["content"]
             .as_str()
@@ -259,17 +268,16 @@ fn client_gets_the_bytes_of_an_engine_that_returns_no_ids() {
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn stream_that_is_cut_anywhere_equals_the_whole_one() {
-    let (mut owed, mut rewound) = (0, 0);
+    let mut owed = 0;
+    let mut rewound = 0;
     for seed in 0..150 {
         let mut random = SmallRng::seed_from_u64(seed);
         let (engine, output) = random_case(&mut random);
-        let (size, next) = (
-            random.random_range(1..400),
-            Engine {
-                id: "next",
-                ..engine.clone()
-            },
-        );
+        let size = random.random_range(1..400);
+        let next = Engine {
+            id: "next",
+            ..engine.clone()
+        };
         let whole = read(&record(engine.events(&encode(PROMPT), &output).concat().as_bytes(), size).0);
         for (position, (cut, mut out)) in cuts(&engine, &output, size).into_iter().enumerate() {
             owed += usize::from(!cut.owed.is_empty());
@@ -340,11 +348,10 @@ fn continued(first: &str, next: &str) -> Result<[String; 3], Interruption> {
 
 #[test]
 fn parsers_that_lose_their_state_end_the_stream() {
-    let (differs, content) = (Err(Interruption::TextDiffers), |text| json!({ "content": text }));
-    let (thought, said) = (
-        chunk("so", &json!({"reasoning": "so"}), None),
-        chunk("so", &content("so"), None),
-    );
+    let differs = Err(Interruption::TextDiffers);
+    let content = |text| json!({ "content": text });
+    let thought = chunk("so", &json!({"reasoning": "so"}), None);
+    let said = chunk("so", &content("so"), None);
     assert_eq!(continued(&thought, &chunk(" far", &content(" far"), None)), differs);
     assert_eq!(
         continued(&said, &chunk(" far away<|im_end|>", &json!({}), Some("stop"))),
@@ -358,7 +365,8 @@ fn parsers_that_lose_their_state_end_the_stream() {
 #[test]
 fn tool_call_is_generated_again_unless_the_client_has_a_part() {
     let call = |name| json!({"tool_calls": [{"index": 0, "function": {"name": name}}]});
-    let (start, whole) = ("<tool_call>{\"name\": \"wea", "<tool_call>{\"name\": \"weather\"");
+    let start = "<tool_call>{\"name\": \"wea";
+    let whole = "<tool_call>{\"name\": \"weather\"";
     let held = chunk("so", &json!({"content": "so"}), None) + &chunk(start, &json!({}), None);
     assert!(continued(&held, &chunk(whole, &call("weather"), None)).is_ok());
     assert_eq!(
@@ -374,7 +382,8 @@ fn tool_call_is_generated_again_unless_the_client_has_a_part() {
 #[test]
 fn usage_counts_carried_tokens_as_output() {
     let thought = chunk("the river", &json!({"reasoning": "the river"}), None);
-    let (prompt, carried) = (encode(PROMPT).len(), encode("the river").len());
+    let prompt = encode(PROMPT).len();
+    let carried = encode("the river").len();
     let usage = |prompt, output, reasoning| {
         json!({"prompt_tokens": prompt, "completion_tokens": output, "prompt_tokens_details": {"cached_tokens": prompt},
             "completion_tokens_details": {"reasoning_tokens": reasoning}})

@@ -69,7 +69,8 @@ impl Transcript {
             self.skip_marker()?;
         }
         self.field = Some(field);
-        let (mut left_out, mut has_begun) = (String::new(), false);
+        let mut left_out = String::new();
+        let mut has_begun = false;
         while !text.is_empty() {
             let piece = self.unsent.front().ok_or(DIFFERS)?;
             let rest = &piece.text[self.offset..];
@@ -102,7 +103,8 @@ impl Transcript {
 
     /// Fails unless `text` is somewhere in the output that wasn't sent before the first tool call.
     pub(super) fn find_in_calls(&mut self, text: &str) -> Result<(), Interruption> {
-        let (calls, mut offset) = (self.calls.get_or_insert_default(), std::mem::take(&mut self.offset));
+        let calls = self.calls.get_or_insert_default();
+        let mut offset = std::mem::take(&mut self.offset);
         for piece in self.unsent.drain(..) {
             calls.push_str(&piece.text[std::mem::take(&mut offset)..]);
         }
@@ -116,8 +118,10 @@ impl Transcript {
 
     /// The unsent rest of the piece with the last sent character.
     pub(super) fn rest_of_piece(&self) -> &str {
-        let begun = self.unsent.front().filter(|_| self.offset > 0);
-        begun.map_or("", |piece| &piece.text[self.offset..])
+        if self.offset == 0 {
+            return "";
+        }
+        self.unsent.front().map_or("", |piece| &piece.text[self.offset..])
     }
 
     /// Whether all text is sent, apart from the last piece, which may have ended the output.
@@ -131,7 +135,8 @@ impl Transcript {
     fn skip_marker(&mut self) -> Result<(), Interruption> {
         loop {
             let piece = self.unsent.front().ok_or(DIFFERS)?;
-            let (rest, is_marker) = (&piece.text[self.offset..], piece.is_marker);
+            let rest = &piece.text[self.offset..];
+            let is_marker = piece.is_marker;
             if !is_marker && !rest.trim().is_empty() {
                 return Err(DIFFERS);
             }

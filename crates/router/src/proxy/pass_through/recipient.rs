@@ -10,10 +10,11 @@ use crate::pipeline::prepare::{Parsed, Preparer, RequestHead};
 
 /// A request's pool, also while the pool has no engine.
 pub(super) fn pool_of<'a>(parsed: &Parsed, fleet: &'a Fleet) -> Option<&'a Arc<Pool>> {
-    let tag = parsed
-        .stored
-        .and_then(|stored| stored.engine)
-        .filter(|_| parsed.model.is_none());
+    let tag = if parsed.model.is_none() {
+        parsed.stored.and_then(|stored| stored.engine)
+    } else {
+        None
+    };
     let holder = tag.and_then(|tag| fleet.workers().find(|(_, worker)| worker.engine.tag == tag));
     match (holder, parsed.target(fleet)) {
         (Some((pool, _)), _) => Some(pool),
@@ -28,7 +29,9 @@ pub(super) fn is_other_routers_turn(preparer: &Preparer, pool: &Pool, parsed: &P
     let by_policy = in_trial.unwrap_or_else(|| passes_through(&preparer.config, pool));
     // A stored response stays with the originating router, and only Cairn's ids name an engine.
     let passes = parsed.stored.map_or(by_policy, |stored| stored.engine.is_none()) && !parsed.may_evade_limit();
-    if let Some(trial) = parsed.trial.as_ref().filter(|_| passes != by_policy) {
+    if let Some(trial) = parsed.trial.as_ref()
+        && passes != by_policy
+    {
         trial.cross_over();
     }
     passes
@@ -62,11 +65,12 @@ pub(super) fn may_use_the_rest(
 
 /// The router for requests without a pool. That router may know a model, a path or a body that Cairn doesn't.
 pub(super) fn of_the_rest<'a>(preparer: &'a Preparer, fleet: &Fleet) -> Option<&'a Arc<OtherRouter>> {
-    let (config, only) = (&preparer.config, fleet.only_pool());
+    let config = &preparer.config;
+    let only = fleet.only_pool();
     let is_behind = is_behind_other_router(config, only.map(AsRef::as_ref))
         || (!fleet.pools.is_empty() && has_all_pools(preparer, fleet));
     // Otherwise nobody would check a tenant's key.
     let is_checked = !preparer.tenants.are_required() || config.other_router_checks_keys();
     let router = preparer.cluster.other_routers.of(only.map(AsRef::as_ref));
-    router.filter(|_| is_behind && is_checked)
+    if is_behind && is_checked { router } else { None }
 }

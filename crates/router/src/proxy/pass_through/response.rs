@@ -109,7 +109,11 @@ impl PassedResponse {
             .map(|(parsed, routing, before)| (parsed, (routing, before)))
             .unzip();
         let mut body = Box::new(Self {
-            length: upstream.size_hint().exact().filter(|_| !is_filtered),
+            length: if !is_filtered {
+                upstream.size_hint().exact()
+            } else {
+                None
+            },
             upstream: Some(upstream),
             is_filtered,
             reader,
@@ -119,8 +123,11 @@ impl PassedResponse {
             sequences,
             prompt_tokens,
             account: parsed.and_then(|parsed| parsed.account),
-            recorded: recorded
-                .filter(|_| exchange.journal.followed.is_some())
+            recorded: exchange
+                .journal
+                .followed
+                .as_ref()
+                .and(recorded)
                 .map(|(request, before)| Recorded {
                     request,
                     before,
@@ -196,14 +203,18 @@ impl PassedResponse {
     }
 
     fn record(&mut self) {
-        let (observed, shown, status) = (self.reader.observed(), self.reader.shown(), self.reader.status());
+        let observed = self.reader.observed();
+        let shown = self.reader.shown();
+        let status = self.reader.status();
         let (reason, has_failed) = self.reader.end_reason();
         let metrics = &self.tracker.metrics;
         metrics.responses_ended.inc(&Reason { reason });
         metrics.failed.inc_by(u64::from(has_failed));
-        let counted = observed
-            .output_tokens
-            .filter(|_| observed.end == Some(ExchangeEnd::Complete));
+        let counted = if observed.end == Some(ExchangeEnd::Complete) {
+            observed.output_tokens
+        } else {
+            None
+        };
         let streamed = shown.tokens.unwrap_or(shown.events);
         let cached_tokens = observed.cached_tokens.map(u64::from);
         let pooled_tokens = self.reader.pooled_tokens();
@@ -231,10 +242,10 @@ impl PassedResponse {
         }
         self.find_worker(true);
         self.journal.end(RequestSummary {
-            status: observed
-                .error
-                .filter(|_| !observed.has_output)
-                .unwrap_or(status.as_u16()),
+            status: match observed.error {
+                Some(error) if !observed.has_output => error,
+                Some(_) | None => status.as_u16(),
+            },
             error: (reason != "done").then_some(reason),
             failed: has_failed,
             input_tokens: self.reader.input_tokens(),

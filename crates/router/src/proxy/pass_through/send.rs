@@ -60,9 +60,9 @@ impl Sender {
                 response.status(),
                 StatusCode::NOT_FOUND | StatusCode::MISDIRECTED_REQUEST
             );
-            match next.take().filter(|_| lacks_route && upload.is_none()) {
-                Some(other) => host = other,
-                None => return Ok(sent),
+            match next.take() {
+                Some(other) if lacks_route && upload.is_none() => host = other,
+                Some(_) | None => return Ok(sent),
             }
         }
     }

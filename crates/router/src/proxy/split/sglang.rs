@@ -112,7 +112,8 @@ async fn run_both(
         edits.extra.extend_from_slice(&transfer);
         attempt.edit(&edits)
     };
-    let (for_prefill, for_decode) = (edited_for(prefill)?, edited_for(decode)?);
+    let for_prefill = edited_for(prefill)?;
+    let for_decode = edited_for(decode)?;
     let prefill_span = tracing::info_span!("prefill", otel.kind = "client", worker = prefill.name());
     let decode_span = DecodeSpan::begin(decode);
     let to_router = recipient(attempt, Expected::ANYTHING, reservation);

@@ -96,7 +96,8 @@ impl SplitProtocol for Vllm {
                 return Ok((outcome(prefill, *sent), reason));
             }
         };
-        let (cached, has_ended_turn) = (computed.cached, computed.has_ended_turn);
+        let cached = computed.cached;
+        let has_ended_turn = computed.has_ended_turn;
         let hand_over = HandOver {
             upstream,
             decode,
@@ -104,7 +105,7 @@ impl SplitProtocol for Vllm {
         };
         let blocks = blocks_of(hand_over, prefill, transfer, computed).await;
         let transfers = blocks.is_ok();
-        reservation.prefill_done(cached.filter(|_| transfers));
+        reservation.prefill_done(if transfers { cached } else { None });
         if let Err(reason) = &blocks {
             tracing::warn!(
                 request_id = attempt.exchange.request_id.to_str().unwrap_or_default(),
@@ -166,7 +167,8 @@ fn read_prefill(body: &[u8]) -> Prefill {
         return failed("the prefill engine's response isn't valid JSON".into());
     };
     let params = response.kv_transfer_params.map(RawValue::get);
-    let (params, usage) = (params.filter(|params| params.starts_with('{')), usage_in_tail(body));
+    let params = params.filter(|params| params.starts_with('{'));
+    let usage = usage_in_tail(body);
     // At `/v1/messages` and `/v1/responses`, only the missing token shows an abort.
     let is_empty = usage.is_some_and(|usage| usage.completion_tokens == Some(0));
     if params.is_none() && (is_empty || Fault::find(body) == Some(Fault::ABORT)) {
@@ -238,7 +240,8 @@ async fn run_decode(
 
 /// Removes the `kv_transfer_params` from a decode engine's response, and notes if the engine pins the named blocks.
 fn without_params(worker: &Worker, attempt: &Attempt<'_>) -> FrameFilter {
-    let (parsed, engine) = (&attempt.request.parsed, worker.engine.clone());
+    let parsed = &attempt.request.parsed;
+    let engine = worker.engine.clone();
     let mut redaction = Redaction::new(parsed.streamed && parsed.endpoint == Endpoint::Responses);
     Box::new(move |frame| {
         let frame = redaction.apply(frame);

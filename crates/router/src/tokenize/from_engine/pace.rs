@@ -71,7 +71,8 @@ mod tests {
             per_kib: Duration::from_micros(400),
         };
         assert_eq!(usual(budget, 100 << 10), ms(390));
-        let (mut pace, now) = (Pace::default(), Instant::now());
+        let mut pace = Pace::default();
+        let now = Instant::now();
         pace.timed_out(now);
         assert_eq!((pace.limit(ms(50)), pace.is_resting(now)), (ms(100), false));
         pace.answered(ms(50), ms(100));

@@ -93,7 +93,7 @@ pub(super) fn paths(
 ) -> impl Iterator<Item = &'static str> {
     let renders = engine == EngineType::Vllm;
     let is_chat = input.is_some_and(|input| !matches!(input, EncodeInput::Texts { .. }));
-    let own = original.filter(|_| renders).map(Original::path);
+    let own = if renders { original.map(Original::path) } else { None };
     [
         own,
         (renders && is_chat).then_some(RENDER_PATH),
@@ -113,7 +113,11 @@ pub(crate) fn questions(
     let model = engine
         .model()
         .unwrap_or_else(|| pool.models.first().unwrap_or(&pool.name).clone());
-    let original = original.filter(|_| engine.engine_type() == EngineType::Vllm);
+    let original = if engine.engine_type() == EngineType::Vllm {
+        original
+    } else {
+        None
+    };
     let mut question = Question::from_iter(original.and_then(|original| original.question(&model)));
     let Some(input) = input else {
         return vec![question];

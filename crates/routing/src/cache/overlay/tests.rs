@@ -124,7 +124,8 @@ fn announced(worker: u32, keys: &[BlockKey], first: u32) -> SpeculativePrefix {
 fn frame_replaces_all_entries_of_its_router() {
     let mut overlay = Overlay::new(LIMITS);
     let name = RouterName("r2".to_owned());
-    let (a, b) = (chain(1, 1, 80, 80), chain(2, 2, 80, 80));
+    let a = chain(1, 1, 80, 80);
+    let b = chain(2, 2, 80, 80);
     let first = announced(0, &a, 0);
     overlay.replace_router(ms(0), &name, [(Slot(0), &first)].into_iter());
     let ids = Vec::from_iter(overlay.entries.keys());
@@ -152,7 +153,8 @@ fn frame_replaces_all_entries_of_its_router() {
 fn blocks_reserved_by_two_routers_count_as_duplicates() {
     let mut overlay = Overlay::new(LIMITS);
     let name = RouterName("r2".to_owned());
-    let (mine, other) = (chain(1, 1, 80, 88), chain(1, 2, 80, 88));
+    let mine = chain(1, 1, 80, 88);
+    let other = chain(1, 2, 80, 88);
     let own = overlay.insert(Slot(0), &mine, 0, ms(1_000)).unwrap();
     assert_eq!(overlay.duplicate_blocks(Slot(0)), 0);
     let theirs = announced(0, &other, 0);

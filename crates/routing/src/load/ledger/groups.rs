@@ -250,14 +250,20 @@ impl Ledger {
     fn settle_group(&mut self, now: Micros, id: GroupId, is_progress: bool) {
         self.add_lags(now, id);
         let group = &self.groups.all[id];
-        let (now, speeds) = (now.max(group.meter.updated()), &group.speeds);
-        let (mut sum, mut unexplained) = (GroupLoad::default(), 0);
-        let (mut computing, mut least_mix) = (0.0, 1f64);
-        let (mut busiest_batch, mut busiest_mix) = ((0.0, 0.0), group.tokens_per_work);
+        let now = now.max(group.meter.updated());
+        let speeds = &group.speeds;
+        let mut sum = GroupLoad::default();
+        let mut unexplained = 0;
+        let mut computing = 0.0;
+        let mut least_mix = 1f64;
+        let mut busiest_batch = (0.0, 0.0);
+        let mut busiest_mix = group.tokens_per_work;
         for &rank in &group.ranks {
             let load = self.load(now, rank);
-            let (all, running) = (load.in_flight().min(load.limit.unwrap_or(u32::MAX)), load.running());
-            let (work, mix) = (load.backlog_work(speeds) as f64, load.tokens_per_work());
+            let all = load.in_flight().min(load.limit.unwrap_or(u32::MAX));
+            let running = load.running();
+            let work = load.backlog_work(speeds) as f64;
+            let mix = load.tokens_per_work();
             let context = (load.own.context_tokens + load.others.context_tokens) as f64;
             let coming = (load.own.coming_tokens + load.others.coming_tokens) as f64;
             let batch_us = speeds.batch_us(running.into(), context) as u32;

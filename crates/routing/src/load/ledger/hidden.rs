@@ -93,7 +93,8 @@ impl Ledger {
     /// Moves up the first tokens of a deep worker's prompts that a report shows to have begun. The newest prompts count
     /// as waiting.
     pub(super) fn note_begun(&mut self, now: Micros, slot: Slot, report: &LoadReport) {
-        let (worker, read_at) = (&self.workers[slot.at()], now.since(report.age));
+        let worker = &self.workers[slot.at()];
+        let read_at = now.since(report.age);
         if worker.depth.get() == 1 || worker.hidden.waiting == 0 {
             return;
         }
@@ -102,7 +103,8 @@ impl Ledger {
         let waiting = report
             .waiting
             .max((requests - requests / 8).saturating_sub(report.running));
-        let (mut begun, mut next) = (worker.own.waiting.saturating_sub(waiting), worker.oldest);
+        let mut begun = worker.own.waiting.saturating_sub(waiting);
+        let mut next = worker.oldest;
         while begun > 0 {
             let Some(found) = next
                 .map(|id| &mut self.entries[id])
@@ -139,7 +141,8 @@ impl Ledger {
                 self.hidden.next_due = self.hidden.next_due.min(now.plus(RECHECK));
                 return;
             }
-            let (at, has_slots) = (hidden.due.max(worker.hidden.room_since), worker.slots > 0);
+            let at = hidden.due.max(worker.hidden.room_since);
+            let has_slots = worker.slots > 0;
             *self.period(slot) = None;
             if at > hidden.due {
                 // Exclude the wait, which says nothing about the engine's speed.

@@ -79,10 +79,8 @@ impl Reported {
             return;
         }
 
-        let (from, to) = (
-            Micros(read_at.0.saturating_sub(READ_TIME_TOLERANCE.0)),
-            read_at.plus(READ_TIME_TOLERANCE),
-        );
+        let from = Micros(read_at.0.saturating_sub(READ_TIME_TOLERANCE.0));
+        let to = read_at.plus(READ_TIME_TOLERANCE);
         let mut before = self.history.front().map_or(0, |&(_, count)| count);
         let mut own = 0;
         for &(at, count) in &self.history {
@@ -94,7 +92,8 @@ impl Reported {
         }
         let explained = own.max(before).saturating_add(others);
         // Attribute reservations to running requests first, which are older and so have known reservations.
-        let (reported_running, reported_waiting) = (report.running.min(REQUESTS_MAX), report.waiting.min(REQUESTS_MAX));
+        let reported_running = report.running.min(REQUESTS_MAX);
+        let reported_waiting = report.waiting.min(REQUESTS_MAX);
         let running = reported_running.saturating_sub(explained);
         let left = explained.saturating_sub(reported_running);
         let usage = if report.kv_usage.is_finite() {

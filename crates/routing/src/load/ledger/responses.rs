@@ -51,7 +51,8 @@ impl Responses {
 impl Ledger {
     /// Gives a new reservation a TPOT SLO.
     pub(crate) fn follow(&mut self, id: ReservationId, tpot_slo: TpotSlo) {
-        let (slot, seen) = (self.entries[id].slot, Default::default());
+        let slot = self.entries[id].slot;
+        let seen = Default::default();
         let responses = &mut self.workers[slot.at()].responses;
         let at = responses
             .all
@@ -87,7 +88,8 @@ impl Ledger {
     /// A response's estimated output tokens: the last count plus the worker's steps since; `None` without a TPOT SLO.
     pub(crate) fn tokens(&self, now: Micros, id: ReservationId, speeds: &Speeds) -> Option<f64> {
         let slot = self.slot_of(id)?;
-        let (all, load) = (&self.workers[slot.at()].responses.all, self.load(now, slot));
+        let all = &self.workers[slot.at()].responses.all;
+        let load = self.load(now, slot);
         let response = std::slice::from_ref(all.iter().rfind(|response| response.id == id)?);
         let (_, progress) = self.sample_progress(now, (slot, &load), response, speeds).next()?;
         Some(progress.tokens)

@@ -33,9 +33,13 @@ impl Ledger {
         if self.worker_mut(slot).several.is_empty() {
             return;
         }
-        let (others, read_at) = (self.others(slot), now.since(report.age));
-        let (worker, entries) = (&mut self.workers[slot.at()], &mut self.entries);
-        let (mut counted, mut younger, mut most) = (0, 0, 0);
+        let others = self.others(slot);
+        let read_at = now.since(report.age);
+        let worker = &mut self.workers[slot.at()];
+        let entries = &mut self.entries;
+        let mut counted = 0;
+        let mut younger = 0;
+        let mut most = 0;
         for (id, whole) in &worker.several {
             let found = &entries[*id];
             match (found.stage, found.since < read_at) {
@@ -53,14 +57,16 @@ impl Ledger {
         }
         // Other routers correct their own share.
         let running = f64::from(counted) * (1.0 + error / f64::from(counted + others.running()));
-        let (share, mut left) = (running / f64::from(most), 0.0);
+        let share = running / f64::from(most);
+        let mut left = 0.0;
         for (id, whole) in &worker.several {
             let found = &mut entries[*id];
             if found.stage == Stage::Decode && found.since < read_at {
                 left += share * f64::from(whole.count());
                 let new = whole.of((left.round() as u32).clamp(1, whole.count()));
                 left -= f64::from(new.count());
-                let (own, old) = (&mut worker.own, std::mem::replace(&mut found.demand, new));
+                let own = &mut worker.own;
+                let old = std::mem::replace(&mut found.demand, new);
                 found.demand.is_opaque = old.is_opaque;
                 own.requests = own.requests - old.count() + new.count();
                 own.decode_tokens = own.decode_tokens - u64::from(old.memory_tokens) + u64::from(new.memory_tokens);

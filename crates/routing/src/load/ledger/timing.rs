@@ -98,7 +98,8 @@ impl Ledger {
     pub(super) fn note_report(&mut self, now: Micros, slot: Slot, report: &LoadReport) {
         self.update_meter(now, slot);
         self.settle(now, slot);
-        let (load, worker) = (self.load(now, slot), &mut self.workers[slot.at()]);
+        let load = self.load(now, slot);
+        let worker = &mut self.workers[slot.at()];
         let known = load.own.requests + load.others.requests;
         let unexplained = load.unexplained_running + load.unexplained_waiting;
         let is_full = report.lacks_memory() || (1..=report.running.saturating_add(1)).contains(&worker.slots);

@@ -31,7 +31,7 @@ struct WorkerPaths {
 impl WorkerPaths {
     fn trouble(&self) -> Option<Trouble> {
         let count = self.blamed;
-        (self.least.filter(|_| count >= BAD_PATHS_MIN)).map(|least| Trouble {
+        (if count >= BAD_PATHS_MIN { self.least } else { None }).map(|least| Trouble {
             count,
             repeats: self.repeats,
             ..least

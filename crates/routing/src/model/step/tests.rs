@@ -39,10 +39,12 @@ fn true_us(costs: [f64; PARTS], amounts: &Amounts) -> f64 {
 }
 
 fn learned(costs: [f64; PARTS], count: u64, mut late: impl FnMut(u64, &mut SmallRng) -> f64) -> StepModel {
-    let (mut model, mut random) = (StepModel::new(false), SmallRng::seed_from_u64(count));
+    let mut model = StepModel::new(false);
+    let mut random = SmallRng::seed_from_u64(count);
     for number in 0..count {
         let mut tokens = || 2f64.powf(random.random_range(6.0..16.0));
-        let (first, second) = (tokens(), tokens());
+        let first = tokens();
+        let second = tokens();
         let amounts = match number % 2 {
             0 => prefill(first, second),
             _ => decode(random.random_range(1.0..64.0), first),
@@ -91,7 +93,9 @@ fn stalls_change_little_even_if_the_first_response_has_one() {
 
 #[test]
 fn first_long_contexts_leave_the_time_of_short_ones_alone() {
-    let (mut model, short, long) = (StepModel::new(false), decode(1.0, 500.0), decode(3.0, 11e4));
+    let mut model = StepModel::new(false);
+    let short = decode(1.0, 500.0);
+    let long = decode(3.0, 11e4);
     for amounts in [[short; 50].as_slice(), &[long; 3]].concat() {
         let sample = Sample {
             amounts,
@@ -118,7 +122,8 @@ fn any_times_leave_usable_speeds() {
 
 /// A decode engine with steps of `step_tokens` and 12 responses. Prefills alternate with stalled responses.
 fn learned_with_steps_of(step_tokens: f64, prefills: u32) -> (StepModel, f64) {
-    let (mut model, further) = (StepModel::new(true), 1.0 / step_tokens - 1.0 / 8_192.0);
+    let mut model = StepModel::new(true);
+    let further = 1.0 / step_tokens - 1.0 / 8_192.0;
     let engine = StepModel {
         costs: ENGINES[0],
         further,

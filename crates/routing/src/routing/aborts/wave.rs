@@ -98,7 +98,8 @@ impl Wave {
         workers: impl Iterator<Item = &'a WorkerState>,
         open: &Open,
     ) -> bool {
-        let (mut has_remaining, mut has_gone_on) = (false, false);
+        let mut has_remaining = false;
+        let mut has_gone_on = false;
         for state in workers {
             let worker = state.facts.worker;
             self.note_if_emptied(now, worker, open);

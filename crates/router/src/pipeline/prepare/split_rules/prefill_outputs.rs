@@ -74,7 +74,10 @@ fn longest_prompt(body: &ScannedBody, fields: &Fields<'_>) -> Option<i64> {
     let has_media = ["image_data", "video_data", "audio_data"]
         .iter()
         .any(|key| !body.value(key).is_null());
-    prompts.iter().map(|ids| ids.len() as i64).max().filter(|_| !has_media)
+    if has_media {
+        return None;
+    }
+    prompts.iter().map(|ids| ids.len() as i64).max()
 }
 
 fn flag(value: &Value) -> Option<bool> {
