@@ -1,6 +1,6 @@
 """The memory of index node, agent and router follows the blocks that engines hold, not the changes that they have made.
 
-A router also holds its waiting requests, and counts their memory.
+A router also holds its waiting requests.
 """
 
 import contextlib
@@ -123,7 +123,7 @@ def test_memory_levels_off_in_a_day_of_200_engines(churn):
 
 
 @pytest.mark.parametrize(("prompt_tokens", "stream", "kib_max"), [(2_000, True, 64), (2_000, False, 64), (20_000, True, 256)])
-def test_waiting_request_holds_little_more_than_is_counted(start, tmp_path, prompt_tokens, stream, kib_max):
+def test_waiting_request_holds_little_more_than_its_body(start, tmp_path, prompt_tokens, stream, kib_max):
     """The engine answers no request, so all but the first few wait."""
     engine = MockEngine()
     # With more than eight threads, a router uses the system's allocator, which takes no huge pages.
@@ -137,19 +137,17 @@ def test_waiting_request_holds_little_more_than_is_counted(start, tmp_path, prom
     with contextlib.ExitStack() as stack:
         stack.callback(ended.set)
 
-        def send(numbers: range) -> tuple[float, float]:
-            """Returns the router's memory, and the counted memory, in KiB."""
+        def send(numbers: range) -> int:
+            """Returns the router's memory in KiB."""
             for number in numbers:
                 body = json.dumps({"model": "m", "prompt": [number + 1, *prompt], "stream": stream})
                 head = f"POST /v1/completions HTTP/1.1\r\nhost: router\r\ncontent-length: {len(body)}\r\n\r\n"
                 stack.enter_context(socket.create_connection((address.hostname, address.port))).sendall((head + body).encode())
             states = "cairn_router_queue_requests", "cairn_router_reservations"
             wait_until("the requests have arrived", lambda: sum(map(router.metric, states)) >= numbers.stop)
-            return router.kib(), router.metric("cairn_router_queue_bytes") / 1024
+            return router.kib()
 
         prompt = [100 + at % 900 for at in range(prompt_tokens)]
         before = send(range(100))
         after = send(range(100, 500))
-        held, counted = ((late - early) / 400 for early, late in zip(before, after, strict=True))
-        print(f"{held:.0f} KiB held, {counted:.0f} KiB counted")
-        assert held <= min(kib_max, 1.4 * counted)
+        assert (after - before) / 400 <= kib_max

@@ -11,9 +11,6 @@ const WAIT_MS: u64 = 3_600_000;
 /// A trainer opens a connection for each rollout.
 const ROLLOUTS_MAX: usize = 100_000;
 
-/// Half of the memory then holds [`ROLLOUTS_MAX`] waiting requests with bodies of 11 KiB.
-const BODY_MEMORY_FACTOR: usize = 24;
-
 impl Config {
     /// Raises the limits that have default values, if the router is for a training job.
     pub(crate) fn with_training_defaults(mut self) -> Self {
@@ -32,7 +29,7 @@ impl Config {
             raise(
                 &mut self.body_memory_bytes,
                 usual.body_memory_bytes,
-                usual.body_memory_bytes.saturating_mul(BODY_MEMORY_FACTOR),
+                usual.body_memory_bytes.saturating_mul(8),
             );
         }
         self

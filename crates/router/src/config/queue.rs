@@ -20,7 +20,7 @@ const SHORT_WAIT_MS: u64 = 20_000;
 pub struct QueueConfig {
     /// Whether requests wait in the router. If not, each goes to an engine at once.
     pub enabled: bool,
-    /// Number of waiting requests with which the queue is full. Waiting requests may take half of `body_memory_bytes`. One tenant may have three quarters of
+    /// Number of waiting requests with which the queue is full. Waiting bodies may take half of `body_memory_bytes`. One tenant may have three quarters of
     /// both.
     pub max_requests: usize,
     /// Whether a full queue refuses the request that ranks last, with status 429. If not, further requests wait in order too, and

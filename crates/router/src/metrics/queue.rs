@@ -85,7 +85,7 @@ impl QueueMetrics {
             bytes: add(
                 r,
                 "queue_bytes",
-                "Memory of the requests that wait in this router",
+                "Bodies of the requests that wait in this router",
                 Family::default(),
             ),
             wait_seconds: add(

@@ -9,7 +9,7 @@ use crate::{Claim, Targets};
 pub struct QueueLimits {
     /// Maximum number of requests. One owner can have three quarters of both limits.
     pub requests: usize,
-    /// Maximum memory of all requests, in bytes.
+    /// Maximum total size of the request bodies, in bytes.
     pub bytes: u64,
     /// Whether a request that doesn't fit is rejected. Otherwise the request waits too, and nothing is held for the
     /// working set.
@@ -84,7 +84,7 @@ impl Occupancy {
         }
     }
 
-    /// Memory of all requests.
+    /// Memory of all bodies.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.all.bytes

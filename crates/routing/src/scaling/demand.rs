@@ -27,7 +27,7 @@ pub struct Demand {
     pub waiting_for_engines: usize,
     /// Requests that wait in this router for room in the working set.
     pub waiting_for_working_set: usize,
-    /// Memory of the waiting requests, in bytes.
+    /// Total size of the waiting requests' bodies, in bytes.
     pub bytes: u64,
     /// Age of the oldest waiting request.
     pub longest_wait: Micros,

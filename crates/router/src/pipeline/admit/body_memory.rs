@@ -8,21 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use http::HeaderMap;
 use tokio::sync::Notify;
-
-/// What a waiting request holds in addition to its head, body and block keys: its connection's buffers, and the state of its
-/// tasks. `tests/field/test_memory.py` checks the sum.
-const WAITING_BYTES: usize = 48 << 10;
-
-/// The memory that a request holds while it waits. A token has about four bytes of text, and one byte of block keys.
-pub(crate) fn waiting_bytes(headers: &HeaderMap, body_bytes: usize) -> usize {
-    let head_bytes: usize = headers
-        .iter()
-        .map(|(name, value)| name.as_str().len() + value.len())
-        .sum();
-    WAITING_BYTES + head_bytes + body_bytes + body_bytes / 4
-}
 
 /// The memory for bodies.
 pub(crate) struct BodyMemory {

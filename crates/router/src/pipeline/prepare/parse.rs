@@ -6,7 +6,6 @@ use super::{Parsed, Preparer, RequestHead, stored_responses};
 use crate::body::{Endpoint, Fields, ScannedBody, form};
 use crate::config::TargetsConfig;
 use crate::error::ApiError;
-use crate::pipeline::admit::body_memory::waiting_bytes;
 use crate::pipeline::queue::claim::claim_of;
 
 /// SageMaker's header with the name of an adapter. On `/invocations`, engines use the value as the model's name.
@@ -32,7 +31,7 @@ impl Preparer {
             sent,
             tenant.as_deref(),
             fields.stream,
-            waiting_bytes(&head.headers, body.byte_len()),
+            body.byte_len(),
         )?;
         let parsed = Parsed {
             claim,

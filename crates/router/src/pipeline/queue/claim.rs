@@ -80,7 +80,7 @@ pub(crate) fn class_name<'a>(
     (*priority == class).then_some(name)
 }
 
-/// The claim of a request that holds `bytes` while it waits, and its own targets: those that it has `sent`, or those of its class.
+/// The claim of a request whose body has `bytes`, and its own targets: those that it has `sent`, or those of its class.
 pub(crate) fn claim_of(
     config: &QueueConfig,
     headers: &HeaderMap,
