@@ -13,7 +13,7 @@ pub(crate) mod queue_page;
 pub(crate) mod readiness;
 mod recent;
 pub(crate) mod record;
-mod retire;
+pub(crate) mod retire;
 pub(crate) mod trial;
 
 use std::sync::Arc;
