@@ -170,12 +170,22 @@ impl Cluster {
     }
 }
 
-/// Checks some engines, and waits until they have the results. The fleet follows later.
+/// Checks some engines, and waits until they have the results. The fleet follows later. All callers together cause one
+/// check of an engine in [`READ_INTERVAL`].
 pub(crate) async fn read(engines: &[Arc<Engine>]) {
     let asked = Some(Instant::now());
     let is_read = |engine: &Arc<Engine>| *engine.read.lock() >= asked || engine.is_late();
-    engines.iter().for_each(|engine| engine.check_now());
-    wait_until(|| engines.iter().all(is_read)).await;
+    wait_until(|| {
+        for engine in engines {
+            let mut requested = engine.read_requested.lock();
+            if *requested < asked && requested.is_none_or(|at| at.elapsed() >= READ_INTERVAL) {
+                *requested = Some(Instant::now());
+                engine.check_now();
+            }
+        }
+        engines.iter().all(is_read)
+    })
+    .await;
 }
 
 async fn wait_until(is_done: impl Fn() -> bool) {

@@ -114,6 +114,8 @@ pub(crate) struct Engine {
     pub survival: Fresh<bool>,
     /// When the last complete check began that has read everything.
     pub(super) read: Mutex<Option<Instant>>,
+    /// When a request last asked for such a check.
+    pub(super) read_requested: Mutex<Option<Instant>>,
     /// The scheduler doesn't respond, although the HTTP server does.
     stuck: AtomicBool,
     /// Position of the engine's type in [`EngineType::ALL`].
@@ -190,6 +192,7 @@ impl Engine {
             transfers: Transfers::default(),
             survival: Fresh::default(),
             read: Mutex::new(None),
+            read_requested: Mutex::new(None),
             stuck: AtomicBool::new(false),
             engine_type: AtomicUsize::new(EngineType::Vllm as usize),
             refuses_key: AtomicBool::new(false),
