@@ -145,14 +145,15 @@ fn check(seeds: impl IntoIterator<Item = u64>) {
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn advice_is_right_on_a_few_drawn_rehearsals() {
-    // The first has one bad slice by chance. The second has agents that get 7 % less work done.
-    check([5, 7]);
+    // The first has one bad slice by chance. The second has agents that get 7 % less work done. The third begins its
+    // standby run with few completed responses.
+    check([5, 7, 1_133]);
 }
 
 #[test]
 #[ignore = "takes minutes with CAIRN_REHEARSALS=200"]
 fn advice_meets_its_targets_on_drawn_rehearsals() {
     let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
-    let first = number("CAIRN_FIRST_REHEARSAL", 1_000);
+    let first = number("CAIRN_FIRST_REHEARSAL", 2_000);
     check(first..first + number("CAIRN_REHEARSALS", 20));
 }

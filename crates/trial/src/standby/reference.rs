@@ -21,6 +21,8 @@ const QUEUE_MIN: f64 = 2.0;
 const IN_FLIGHT_MIN: f64 = 0.95;
 /// Throughput has fallen below this share of the trial's.
 const THROUGHPUT_MIN: f64 = 0.9;
+/// Throughput is judged from this many mean response times after the run's start.
+const FIRST_RESPONSES: f64 = 2.0;
 /// A loss of throughput must exceed these standard deviations of independent arrivals.
 const DEVIATIONS: f64 = 3.0;
 
@@ -82,19 +84,22 @@ impl StandbyReference {
             let tolerance = 1.0 / (multiple as f64).sqrt();
             let (served, usual) = (all.per_s(all.completed[0]), self.cairn.per_s(self.cairn.completed[0]));
             let is_clear = usual - served > DEVIATIONS * (usual * all.per_s(1)).sqrt();
-            let cause = if is_clear && thirds.iter().all(|third| self.has_lost_throughput(third, tolerance)) {
-                StopCause::Throughput {
-                    requests_per_s: served,
-                    trial_requests_per_s: usual,
-                }
-            } else if thirds.iter().all(|third| self.has_queue(third, tolerance)) {
-                StopCause::Queue {
-                    wait_ms: all.wait_ms(),
-                    trial_wait_ms: self.wait_ms_max,
-                }
-            } else {
-                return None;
-            };
+            // The log lacks the responses to requests from before the run, so its beginning has too few completions.
+            let is_complete = from_ms as f64 >= FIRST_RESPONSES * self.cairn.response_ms();
+            let cause =
+                if is_complete && is_clear && thirds.iter().all(|third| self.has_lost_throughput(third, tolerance)) {
+                    StopCause::Throughput {
+                        requests_per_s: served,
+                        trial_requests_per_s: usual,
+                    }
+                } else if thirds.iter().all(|third| self.has_queue(third, tolerance)) {
+                    StopCause::Queue {
+                        wait_ms: all.wait_ms(),
+                        trial_wait_ms: self.wait_ms_max,
+                    }
+                } else {
+                    return None;
+                };
             Some((cause, all))
         })
     }
