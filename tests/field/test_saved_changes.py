@@ -20,7 +20,10 @@ def add(router, text):
 
 def remove(router, text):
     file = router.role.log.with_suffix(".toml")
-    file.write_text(file.read_text().replace(text, ""))
+    # The previous signal may still be pending. The router would then take a half-written file for the whole one.
+    written = file.with_suffix(".new")
+    written.write_text(file.read_text().replace(text, ""))
+    written.replace(file)
     router.role.signal(signal.SIGHUP)
 
 
