@@ -15,7 +15,7 @@ pub enum Connector {
     Producer,
     /// Fetches blocks for a decode engine.
     Consumer,
-    /// The engine's own CPU tier, with so many bytes for each data-parallel rank.
+    /// The engine's own CPU tier, with its size in bytes per data-parallel rank.
     Offloading(u64),
     /// LMCache's server on the engine's host.
     Lmcache,
