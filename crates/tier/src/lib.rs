@@ -1,7 +1,7 @@
 //! A CPU-memory block store for one host, used by engines through the protocol of Redis.
 //!
 //! `session` handles a client's connection, `resp` is the protocol. `tier` has the commands on keys: values are in a
-//! `partition`, whose [`retention`] decides which values to keep and whose `leases` protect the values that a client is
+//! `partition`, whose `Retention` decides which values to keep and whose `leases` protect the values that a client is
 //! about to read. `siblings` gets missing values from other hosts. `lmcache` recognises LMCache's keys and native
 //! client.
 
@@ -18,7 +18,6 @@ mod metrics;
 mod partition;
 mod pattern;
 pub mod resp;
-pub mod retention;
 mod running;
 mod session;
 mod siblings;

@@ -9,6 +9,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_retention::Retention;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -17,7 +18,6 @@ use crate::events::{Change, Event, Subscribers};
 use crate::leases::Leases;
 use crate::lmcache::{self, Client, METADATA_BYTES_MAX};
 use crate::memory::{Memory, Value};
-use crate::retention::Retention;
 
 /// Memory per value beyond content and name: entry, retention, lease, allocator.
 const ENTRY_BYTES: u64 = 320;

@@ -2,5 +2,4 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod parser;
-mod retention;
 mod server;

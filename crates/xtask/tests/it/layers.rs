@@ -11,6 +11,7 @@ use serde_json::Value;
 const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("cairn-blocks", &[]),
     ("cairn-numbers", &[]),
+    ("cairn-retention", &[]),
     ("cairn-index", &["cairn-blocks"]),
     ("cairn-ingest", &["cairn-blocks", "cairn-index"]),
     ("cairn-routing", &["cairn-blocks", "cairn-index", "cairn-numbers"]),
@@ -71,6 +72,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "cairn-ingest",
             "cairn-net",
             "cairn-proto",
+            "cairn-retention",
             "cairn-survey",
             "cairn-telemetry",
         ],
@@ -100,7 +102,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "cairn-tokens",
         ],
     ),
-    ("cairn-tier", &["cairn-net", "cairn-proto", "cairn-telemetry"]),
+    (
+        "cairn-tier",
+        &["cairn-net", "cairn-proto", "cairn-retention", "cairn-telemetry"],
+    ),
     (
         "cairn-cli",
         &[
@@ -194,7 +199,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
 ];
 
 /// The sans-IO core libraries.
-const CORES: [&str; 11] = [
+const CORES: [&str; 12] = [
+    "cairn-retention",
     "cairn-trial",
     "cairn-facts",
     "cairn-fleet",

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
-use cairn_tier::retention::Retention;
+use cairn_retention::{FileRetention, Retention};
 
 const BLOCK_BYTES: u64 = 1 << 20;
 
@@ -105,28 +105,66 @@ pub fn retention(requests: &[Request], block_tokens: u64, capacity: usize) -> Re
     })
 }
 
-/// The least recently used block is evicted. Of one prompt, the last block counts as the least recent.
-pub fn lru(requests: &[Request], block_tokens: u64, capacity: usize) -> Result {
-    let (mut used_at, mut by_use, mut uses) = (HashMap::new(), BTreeMap::new(), 0_u64);
+/// A directory. An engine writes the missing files of a prompt, except those that its own LRU cache has. That cache is a third of the
+/// directory. Only hits in the directory count, as after a restart of the engine.
+pub fn directory(requests: &[Request], block_tokens: u64, capacity: usize) -> Result {
+    let mut retention = FileRetention::new(capacity as u64 * BLOCK_BYTES);
+    let mut engine = Lru::new(capacity / 3);
+    let mut files = HashSet::new();
     run(requests, block_tokens, |_, request| {
-        let found = request
-            .blocks
-            .iter()
-            .take_while(|key| used_at.contains_key(*key))
-            .count();
-        for key in request.blocks.iter().rev() {
-            uses += 1;
-            if let Some(before) = used_at.insert(*key, uses) {
-                by_use.remove(&before);
+        let found = request.blocks.iter().take_while(|key| files.contains(*key)).count();
+        retention.used(&request.blocks);
+        for key in &request.blocks[engine.serve(&request.blocks)..] {
+            if files.insert(*key) {
+                retention.set_bytes(*key, BLOCK_BYTES);
             }
-            by_use.insert(uses, *key);
         }
-        while by_use.len() > capacity {
-            let (_, key) = by_use.pop_first().unwrap();
-            used_at.remove(&key);
+        for key in retention.sweep() {
+            assert!(files.remove(&key), "deleted a file that doesn't exist");
         }
+        assert!(files.len() <= capacity);
         found
     })
+}
+
+/// The least recently used block is evicted. Of one prompt, the last block counts as the least recent.
+#[derive(Default)]
+struct Lru {
+    capacity: usize,
+    used_at: HashMap<u64, u64>,
+    by_use: BTreeMap<u64, u64>,
+    uses: u64,
+}
+
+impl Lru {
+    fn new(capacity: usize) -> Self {
+        Self {
+            capacity,
+            ..Self::default()
+        }
+    }
+
+    /// Returns how many leading blocks were found.
+    fn serve(&mut self, blocks: &[u64]) -> usize {
+        let found = blocks.iter().take_while(|key| self.used_at.contains_key(*key)).count();
+        for key in blocks.iter().rev() {
+            self.uses += 1;
+            if let Some(before) = self.used_at.insert(*key, self.uses) {
+                self.by_use.remove(&before);
+            }
+            self.by_use.insert(self.uses, *key);
+        }
+        while self.by_use.len() > self.capacity {
+            let (_, key) = self.by_use.pop_first().unwrap();
+            self.used_at.remove(&key);
+        }
+        found
+    }
+}
+
+pub fn lru(requests: &[Request], block_tokens: u64, capacity: usize) -> Result {
+    let mut cache = Lru::new(capacity);
+    run(requests, block_tokens, |_, request| cache.serve(&request.blocks))
 }
 
 /// Knows the future: the block whose next use is farthest away is evicted. Within a prompt, the last block goes first.

@@ -9,7 +9,7 @@ use cairn_testkit::fixture;
 use flate2::read::GzDecoder;
 use serde::Deserialize;
 
-use crate::retention::replay::{self, Request};
+use crate::replay::{self, Request};
 
 #[derive(Deserialize)]
 struct Row {
@@ -90,12 +90,14 @@ fn is_never_much_worse_than_lru_needs_data() {
             .into_iter()
             .filter(|capacity| *capacity > 50)
         {
-            let [lru, found, optimum] = [replay::lru, replay::retention, replay::optimum]
+            let [lru, found, directory, optimum] = [replay::lru, replay::retention, replay::directory, replay::optimum]
                 .map(|replay| replay(&requests, block_tokens, capacity).all.percent());
-            println!("{name}, {capacity} blocks: LRU {lru:.1} %, retention {found:.1} %, optimum {optimum:.1} %");
+            println!(
+                "{name}, {capacity} blocks: LRU {lru:.1} %, retention {found:.1} %, directory {directory:.1} %, optimum {optimum:.1} %"
+            );
             assert!(
-                found > lru - 1.0,
-                "{name}, {capacity} blocks: LRU {lru}, retention {found}"
+                found.min(directory) > lru - 1.0,
+                "{name}, {capacity} blocks: LRU {lru}, retention {found}, directory {directory}"
             );
             assert!(found <= optimum, "{name}, {capacity} blocks: better than the optimum");
         }

@@ -4,8 +4,8 @@ use std::cell::RefCell;
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
+use cairn_retention::Retention;
 use cairn_testkit::instructions;
-use cairn_tier::retention::Retention;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 

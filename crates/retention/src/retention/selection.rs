@@ -51,7 +51,7 @@ impl<const N: usize> Selection<N> {
         &mut self,
         keys: &mut Keys,
         uses: u64,
-        new: u32,
+        new: Option<u32>,
         order: Order<'_>,
         leased: &dyn Fn(u64) -> bool,
     ) -> Option<u32> {
@@ -70,7 +70,11 @@ impl<const N: usize> Selection<N> {
                     }
                 }
             }
-            if matches!(order, Order::Forecast(_)) && keys[new].selected[N] && !leased(keys[new].hash) {
+            if let Some(new) = new
+                && matches!(order, Order::Forecast(_))
+                && keys[new].selected[N]
+                && !leased(keys[new].hash)
+            {
                 let worth = worth(&keys[new]);
                 if worst.is_none_or(|(least, _)| worth < least) {
                     worst = Some((worth, new));

@@ -59,6 +59,8 @@ const LEAD_NEEDED: f64 = 0.003;
 #[derive(Debug, Default)]
 pub struct Retention {
     capacity: u64,
+    /// The capacity that LRU has in the comparison.
+    lru_capacity: u64,
     slots: HashMap<u64, u32>,
     keys: Keys,
     kept: Selection<KEPT>,
@@ -94,13 +96,20 @@ impl Retention {
     pub fn new(capacity: u64) -> Self {
         Self {
             capacity,
+            lru_capacity: capacity,
             ..Self::default()
         }
     }
 
     /// Changes the capacity. The next insertion evicts what no longer fits.
     pub fn set_capacity(&mut self, bytes: u64) {
-        self.capacity = bytes;
+        self.set_share(bytes, bytes);
+    }
+
+    /// Sets the capacity to a share of a `whole`, whose rest has recently used values. LRU would have the whole.
+    pub(crate) fn set_share(&mut self, share: u64, whole: u64) {
+        self.capacity = share;
+        self.lru_capacity = whole;
     }
 
     /// Bytes of all kept values.
@@ -147,12 +156,18 @@ impl Retention {
         if !self.keys[slot].selected[KEPT] {
             evict.push(key);
         }
-        self.evict(slot, leased, evict);
-        self.evict_compared(slot);
+        self.evict(Some(slot), leased, evict);
+        self.evict_compared(Some(slot));
+    }
+
+    /// Evicts what no longer fits after [`Retention::set_share`].
+    pub(crate) fn shrink(&mut self, evict: &mut Vec<u64>) {
+        self.evict(None, &|_| false, evict);
+        self.evict_compared(None);
     }
 
     /// Evicts until the kept values fit.
-    fn evict(&mut self, new: u32, leased: &dyn Fn(u64) -> bool, evict: &mut Vec<u64>) {
+    fn evict(&mut self, new: Option<u32>, leased: &dyn Fn(u64) -> bool, evict: &mut Vec<u64>) {
         let order = if self.is_lru_better {
             Order::LeastRecent
         } else {
@@ -168,7 +183,7 @@ impl Retention {
     }
 
     /// Evicts what each method alone would have evicted.
-    fn evict_compared(&mut self, new: u32) {
+    fn evict_compared(&mut self, new: Option<u32>) {
         let (keys, uses) = (&mut self.keys, self.uses);
         let forecast = Order::Forecast(&self.forecast);
         while self.by_forecast.bytes > self.capacity
@@ -176,7 +191,7 @@ impl Retention {
         {
             self.by_forecast.remove(keys, slot);
         }
-        while self.by_lru.bytes > self.capacity
+        while self.by_lru.bytes > self.lru_capacity
             && let Some(slot) = self.by_lru.worst(keys, uses, new, Order::LeastRecent, &|_| false)
         {
             self.by_lru.remove(keys, slot);
@@ -213,7 +228,7 @@ impl Retention {
         if counts && key.selected[KEPT] && key.bytes <= self.capacity {
             // A method that had evicted the value would get the value again now.
             self.enter(slot, [true; keys::SELECTIONS]);
-            self.evict_compared(slot);
+            self.evict_compared(Some(slot));
         } else {
             self.enter(slot, key.selected);
         }

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use cairn_tier::retention::Retention;
+use cairn_retention::Retention;
 
-use crate::retention::replay::{Request, Store, lru, retention};
+use crate::replay::{Request, Store, lru, retention};
 
 fn request(second: u64, blocks: impl IntoIterator<Item = u64>) -> Request {
     let blocks: Vec<u64> = blocks.into_iter().collect();
