@@ -53,7 +53,7 @@ pub enum ChunkHash {
 pub struct InvalidChunkRule(String);
 
 /// What vLLM hashes for the start of a chain if `PYTHONHASHSEED` isn't set.
-const DEFAULT_START: &str = "vllm-none-hash";
+pub(crate) const DEFAULT_START: &str = "vllm-none-hash";
 
 impl ChunkRule {
     /// Largest number of tokens in a chunk.
@@ -229,17 +229,17 @@ fn key_below(root: BlockKey, salt: Option<&str>, chunk_hash: u64) -> BlockKey {
 }
 
 /// The first eight bytes of a digest, big endian.
-fn first_word(digest: &[u8]) -> u64 {
+pub(crate) fn first_word(digest: &[u8]) -> u64 {
     digest[..8].iter().fold(0, |word, &byte| word << 8 | u64::from(byte))
 }
 
 // Major types of CBOR (RFC 8949, section 3.1).
-const CBOR_UNSIGNED: u8 = 0;
-const CBOR_TEXT: u8 = 3;
-const CBOR_ARRAY: u8 = 4;
+pub(crate) const CBOR_UNSIGNED: u8 = 0;
+pub(crate) const CBOR_TEXT: u8 = 3;
+pub(crate) const CBOR_ARRAY: u8 = 4;
 
 /// Appends the head of a CBOR item in its shortest form: the major type, and a number or length.
-fn cbor_head(out: &mut Vec<u8>, major: u8, argument: u64) {
+pub(crate) fn cbor_head(out: &mut Vec<u8>, major: u8, argument: u64) {
     let major = major << 5;
     let bytes = argument.to_be_bytes();
     match argument {

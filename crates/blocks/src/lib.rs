@@ -4,12 +4,14 @@
 //! sizes. So Cairn derives its own keys from token ids. A key depends on all earlier blocks of the chain, so equal keys
 //! stand for equal prefixes. The golden vectors in `tests/golden/keys.json` fix the exact bytes that are hashed.
 //!
-//! Stores that LMCache writes to hold chunks, not blocks. [`ChunkRule`] derives chunk names from token ids.
+//! Stores that LMCache writes to hold chunks, not blocks. [`ChunkRule`] derives chunk names from token ids, and
+//! [`FileRule`] the names of the files that engines write to a directory.
 //!
 //! Two blocks may get the same 64-bit key: a collision can misroute a request, but never returns wrong data.
 
 mod chain;
 mod chunks;
+mod files;
 mod key;
 mod namespace;
 
@@ -17,6 +19,7 @@ pub use chain::{Chain, MediaSpan};
 pub use chunks::{
     ChunkHash, ChunkRule, InvalidChunkRule, chunk_key, chunk_keys, chunk_root, parse_chunk_hash, previous_chunk_hashes,
 };
+pub use files::{FileDigest, FileHash, FileRule};
 pub use key::{BlockKey, next_key};
 pub use namespace::{BlockSize, ClusterSeed, InvalidBlockSize, KEY_FORMAT_VERSION, Namespace};
 

@@ -7,6 +7,7 @@
 pub mod codec;
 mod command;
 mod digest;
+mod directory;
 mod engine_type;
 mod feature_level;
 mod hint;
@@ -27,6 +28,7 @@ mod state;
 
 pub use command::{BatchOutcome, Command, RegisterOutcome, Reply};
 pub use digest::{HolderDigest, mix, mix_sum};
+pub use directory::Directory;
 pub use engine_type::EngineType;
 pub use feature_level::FeatureLevel;
 pub use hint::prefetch;

@@ -4,8 +4,11 @@ use std::cell::Cell;
 
 use cairn_blocks::{BlockKey, BlockSize, Depth};
 
-use crate::reach::{CommonCache, ReachTables, ReachableHolder, TierReach};
+use crate::reach::{CommonCache, ReachTables, ReachableHolder, TierReach, WorkerReach};
 use crate::{EngineType, HolderId, Residency, ReuseRule, WorkerId};
+
+/// SGLang loads nothing from storage if it finds fewer tokens there (`prefetch_threshold`).
+const SGLANG_LOAD_TOKENS_MIN: u32 = 256;
 
 /// A prompt to look up.
 #[derive(Clone, Copy, Debug)]
@@ -19,7 +22,7 @@ pub struct Query<'a> {
     /// The pool's canonical block size, which `keys` are based on.
     pub block_size: BlockSize,
     /// Keys of the prompt's leading complete chunks ([`cairn_blocks::chunk_keys`]), for each rule in
-    /// [`crate::Registry::chunk_rules`]. Empty if the pool has no stores, or if the prompt can't be in a store.
+    /// [`crate::Registry::chunk_rules`] and of the pool's directories. Empty if the pool has no stores, or if the prompt can't be in a store.
     pub chunks: &'a [Vec<BlockKey>],
 }
 
@@ -97,6 +100,11 @@ impl ReachTables {
             let shared = prompt.additional_tokens(residency, &depths, &mut common, shared_reach, have, whole_units);
             let shared = shared.max(prompt.chunk_tokens(&shared_reach.stores, &chunks).saturating_sub(have));
             let shared = shared.max(prompt.sparse_tokens(residency, shared_reach, have, reach.engine));
+            let in_files = |directory: &ReachableHolder| {
+                let files = files_end(residency, query.chunks, &chunks, *directory, have);
+                prompt.loaded_end(files, directory.fetch_unit, reach, gpu, have)
+            };
+            let shared = shared.max(reach.directories.iter().map(in_files).max().unwrap_or(have) - have);
             out.push(WorkerOverlap {
                 worker: reach.worker,
                 overlap: Overlap { gpu, cpu, shared },
@@ -115,6 +123,19 @@ impl ReachTables {
                 .saturating_mul(query.block_size.tokens())
         })
     }
+}
+
+/// The number of tokens up to which a directory has all files of a prompt after the first `have` tokens. An engine needs no file of what
+/// it has itself. `held` is the number of leading files in each holder.
+fn files_end(residency: &Residency, rules: &[Vec<BlockKey>], held: &[u32], store: ReachableHolder, have: u32) -> u32 {
+    let first = have / store.fetch_unit;
+    let mut files = held.get(store.holder.0 as usize).copied().unwrap_or(0);
+    if files < first {
+        let exists = |key: &&BlockKey| residency.match_from(store.holder, &[**key], Depth(0)).0 > 0;
+        let run = |keys: &Vec<BlockKey>| keys.iter().skip(first as usize).take_while(exists).count();
+        files = first + rules.iter().map(run).max().unwrap_or(0) as u32;
+    }
+    files.saturating_mul(store.fetch_unit)
 }
 
 /// The prompt's cached prefix in each cache that several engines report.
@@ -275,6 +296,22 @@ impl<'a> Prompt<'a> {
             return have;
         }
         end.min(self.tokens_max)
+    }
+
+    /// The end of a worker's hit, if a directory has the files of `chunk` tokens each up to `files_end`. The worker has `gpu` tokens on
+    /// the GPU, and `have` with its CPU cache.
+    fn loaded_end(&self, files_end: u32, chunk: u32, reach: &WorkerReach, gpu: u32, have: u32) -> u32 {
+        let (end, least) = match reach.engine {
+            EngineType::Vllm => (files_end, gpu.saturating_add(chunk)),
+            EngineType::Sglang => (
+                files_end.min(self.tokens_max - self.tokens_max % chunk),
+                have.saturating_add(SGLANG_LOAD_TOKENS_MIN),
+            ),
+        };
+        if end < least {
+            return have;
+        }
+        end.min(self.tokens_max).max(have)
     }
 
     /// The end of what an engine loads from the best of these stores. The engine looks for the chunks from the prompt's

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::{EngineType, HolderId, LeaseState, Reach, Registry, ReuseRule, Tier, WorkerId};
+use crate::{Directory, EngineType, HolderId, LeaseState, Reach, Registry, ReuseRule, Tier, WorkerId};
 
 /// A holder that a worker can read.
 #[derive(Clone, Copy, Debug)]
@@ -57,6 +57,8 @@ pub(crate) struct WorkerReach {
     pub(crate) rule: ReuseRule,
     pub(crate) gpu: Option<ReachableHolder>,
     pub(crate) outer: OuterTiers,
+    /// The directories whose files the worker loads. They belong to the shared tier.
+    pub(crate) directories: Vec<ReachableHolder>,
 }
 
 /// The workers of a pool, without stores.
@@ -81,6 +83,7 @@ struct Group {
     /// By tier and fetch unit.
     common: BTreeMap<(Tier, u32), Vec<HolderId>>,
     stores: Vec<(Tier, ReachableHolder)>,
+    directories: Vec<(Directory, ReachableHolder)>,
 }
 
 impl ReachTables {
@@ -92,8 +95,11 @@ impl ReachTables {
             .map(|name| (name.clone(), PoolReach::default()))
             .collect();
         let mut groups: BTreeMap<(&str, Option<&str>), OuterTiers> = BTreeMap::new();
+        let mut directories = BTreeMap::new();
         for ((pool, host), group) in read_groups(registry) {
             let Some(reach) = pools.get_mut(pool) else { continue };
+            reach.has_stores |= !group.directories.is_empty();
+            directories.insert((pool, host), group.directories);
             let tiers = groups.entry((pool, host)).or_default();
             for ((tier, fetch_unit), holders) in group.common {
                 tiers.of(tier).common.push(reach.common.len());
@@ -114,12 +120,16 @@ impl ReachTables {
                 rule: worker.spec.reuse_rule(),
                 gpu: None,
                 outer: OuterTiers::default(),
+                directories: Vec::new(),
             };
             for host in [Some(worker.spec.host.as_str()), None] {
                 if let Some(tiers) = groups.get(&(worker.pool.as_str(), host)) {
                     reach.outer.cpu.extend(&tiers.cpu);
                     reach.outer.shared.extend(&tiers.shared);
                 }
+                let within_reach = directories.get(&(worker.pool.as_str(), host)).into_iter().flatten();
+                let read = within_reach.filter(|(directory, _)| directory.is_read_by(&worker.spec));
+                reach.directories.extend(read.map(|(_, store)| *store));
             }
             let own = registry.sources.get(&worker.source).map_or(&[][..], |s| &s.holders);
             for holder in own {
@@ -139,6 +149,8 @@ impl ReachTables {
                         });
                     }
                     Tier::Gpu => reach.gpu = Some(reachable),
+                    // An engine may announce the files that it writes, but never learns of their deletion.
+                    Tier::Shared if !reach.directories.is_empty() => {}
                     Tier::Cpu | Tier::Shared if reach.rule.sparse_tiers => {
                         reach.outer.of(found.spec.tier).sparse.push(reachable)
                     }
@@ -185,7 +197,10 @@ fn read_groups(registry: &Registry) -> BTreeMap<(&str, Option<&str>), Group> {
         } else if source.lease == LeaseState::Live {
             // Without an agent, a store's evictions go unreported.
             let store = ReachableHolder { holder: id, fetch_unit };
-            group.stores.push((tier, store));
+            match worker.spec.directory() {
+                Some(directory) => group.directories.push((directory, store)),
+                None => group.stores.push((tier, store)),
+            }
         }
     }
     groups

@@ -251,13 +251,15 @@ impl Registry {
         engines.map(|(&id, worker)| (id, worker))
     }
 
-    /// The chunk naming rules of the stores, for each pool that has stores.
+    /// The chunk naming rules of LMCache's stores, for each pool that has stores.
     #[must_use]
     pub fn chunk_rules(&self) -> BTreeMap<&str, BTreeSet<ChunkRule>> {
         let mut rules: BTreeMap<&str, BTreeSet<ChunkRule>> = BTreeMap::new();
         for store in self.workers.values().filter(|worker| worker.is_store()) {
             let of_pool = rules.entry(&store.pool).or_default();
-            of_pool.extend(store.spec.chunk_rule().ok().flatten());
+            if store.spec.directory().is_none() {
+                of_pool.extend(store.spec.chunk_rule().ok().flatten());
+            }
         }
         rules
     }

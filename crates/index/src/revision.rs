@@ -53,6 +53,12 @@ impl Revision {
             .join(", ")
     }
 
+    /// The user's name in the text of a revision.
+    #[must_use]
+    pub fn name_in(text: &str) -> Option<&str> {
+        text.split(", ").find_map(|part| part.strip_prefix("name "))
+    }
+
     /// Whether the text of a revision changes with new weights under the same path. Hugging Face's cache has the commit in its
     /// paths.
     #[must_use]

@@ -106,6 +106,11 @@ impl ChunkSource {
         self.stored.is_mismatch = is_mismatch;
     }
 
+    /// Sets whether the store is beyond a limit that the caller keeps.
+    pub fn set_bounded(&mut self, is_bounded: bool) {
+        self.stored.is_bounded = is_bounded;
+    }
+
     /// The listing found a key. If an event has already said something about the key since the listing began, the event counts.
     pub fn listed(&mut self, chunk: &ChunkId, part: ChunkPart) {
         self.stored.listed(chunk, part);

@@ -3,4 +3,5 @@
 
 mod chains;
 mod chunks;
+mod files;
 mod golden;

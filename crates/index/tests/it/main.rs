@@ -3,6 +3,7 @@
 
 mod bounds;
 mod codec;
+mod directories;
 mod formats;
 mod hostile;
 mod overlap;

@@ -92,6 +92,7 @@ pub(super) struct StoredChunks {
     removals: Announcements,
     pub(super) proof: EventProof,
     pub(super) is_mismatch: bool,
+    pub(super) is_bounded: bool,
     /// Keys about which an event has said something since the listing began.
     changed: HashSet<(ChunkId, ChunkPart)>,
     /// Chunks were left out because of the limit.
@@ -124,6 +125,7 @@ impl StoredChunks {
             removals: Announcements::default(),
             proof: EventProof::Settings,
             is_mismatch: false,
+            is_bounded: false,
             changed: HashSet::new(),
             is_full: false,
             names: None,
@@ -147,7 +149,10 @@ impl StoredChunks {
             SyncState::Degraded(DegradedReason::Replaying)
         } else if self.is_mismatch {
             SyncState::Degraded(DegradedReason::Mismatch)
-        } else if self.is_full || self.comparison.as_ref().is_some_and(|comparison| comparison.was_full) {
+        } else if self.is_bounded
+            || self.is_full
+            || self.comparison.as_ref().is_some_and(|comparison| comparison.was_full)
+        {
             SyncState::Degraded(DegradedReason::Bounded)
         } else if self.proof != EventProof::Settings && (self.writes.are_missing || self.removals.are_missing) {
             SyncState::Degraded(DegradedReason::Silent)
