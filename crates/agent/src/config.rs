@@ -1,5 +1,6 @@
 //! The agent's configuration: engines, index nodes, intervals and limits.
 
+mod directory;
 mod engine;
 mod kubernetes;
 mod lenient;
@@ -13,6 +14,7 @@ use cairn_telemetry::TelemetryConfig;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+pub use directory::DirectoryConfig;
 pub use engine::{EngineConfig, EngineTypeConfig, EventsAt, EventsConfig, RoleConfig};
 pub use kubernetes::{KubernetesConfig, MAX_POD_PORTS};
 pub use store::{MAX_STORES, StoreAddress, StoreConfig, StoreReach};
@@ -39,6 +41,10 @@ pub struct Config {
     /// The engines whose events and load the agent reports. `url` is enough: the agent reads the rest from the engine.
     #[serde(rename = "engine")]
     pub engines: Vec<EngineConfig>,
+    /// Directories in which the engines store KV blocks: vLLM's `fs` tier, or SGLang's HiCache storage. The agent keeps each within its
+    /// size, and reports its files.
+    #[serde(rename = "directory", skip_serializing_if = "Vec::is_empty")]
+    pub directories: Vec<DirectoryConfig>,
     /// Stores of KV chunks that engines write to through LMCache: `cairn tier`, Redis or Valkey, also as a cluster. One
     /// agent is enough for each store. The agent needs the store's keyspace events: `notify-keyspace-events E$gxe`.
     #[serde(rename = "store", skip_serializing_if = "Vec::is_empty")]
@@ -149,6 +155,7 @@ impl Default for Config {
             agent: Identity::default(),
             engine_api_key_file: None,
             engines: Vec::new(),
+            directories: Vec::new(),
             stores: Vec::new(),
             kubernetes: None,
             poll: Poll::default(),
@@ -242,6 +249,7 @@ impl Config {
             }
         }
         self.validate_stores()?;
+        DirectoryConfig::validate_all(&self.directories)?;
         if let Some(kubernetes) = &self.kubernetes {
             kubernetes.validate()?;
         }

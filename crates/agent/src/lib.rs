@@ -5,7 +5,7 @@
 //! load. `cairn-facts` reads the engine's responses. `inspection` reads the same for `cairn doctor`, and `observer` for
 //! `cairn survey`. One task per engine rank (`source`) receives the rank's events (`events`), decodes them (`wire`),
 //! feeds the ingest core and executes the effects that the core returns. One task per store (`store`) follows the
-//! store's KV chunks. One task (`uplink`) keeps a stream to an index node. All queues between the tasks are bounded.
+//! store's KV chunks, and one thread per directory (`directory`) its files. One task (`uplink`) keeps a stream to an index node. All queues between the tasks are bounded.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, missing_docs))]
 
@@ -15,6 +15,7 @@ mod checkpoint;
 mod clock;
 mod config;
 mod deletion_cost;
+mod directory;
 mod discovery;
 mod engine;
 mod engine_http;
@@ -35,17 +36,18 @@ pub mod wire;
 pub mod zmtp;
 
 pub use config::{
-    Config, ConfigError, EngineConfig, EngineTypeConfig, EventsAt, EventsConfig, Identity, KubernetesConfig, Limits,
-    MetricsConfig, Poll, RoleConfig, StoreConfig, StoreReach,
+    Config, ConfigError, DirectoryConfig, EngineConfig, EngineTypeConfig, EventsAt, EventsConfig, Identity,
+    KubernetesConfig, Limits, MetricsConfig, Poll, RoleConfig, StoreConfig, StoreReach,
 };
 pub use engine_http::EngineHttpError;
 pub use running::{Running, StartError, check, start};
-pub use status::{EngineStatus, SourceStatus, StorePoolStatus, StoreStatus, UnsafeClients};
+pub use status::{DirectoryStatus, EngineStatus, SourceStatus, StorePoolStatus, StoreStatus, UnsafeClients};
 pub use store::read_unsafe_clients;
 
 /// Private parsers, for the property tests and the fuzz targets.
 #[doc(hidden)]
 pub mod testing {
+    pub use crate::directory::names as file_names;
     pub use crate::discovery::kubernetes::engines_of_watch;
     pub use crate::store::key::{StoreKey, parse as parse_store_key};
     pub use cairn_net::redis::{Value as RespValue, decode as decode_resp};

@@ -65,6 +65,8 @@ type Ratios<L> = Family<L, Gauge<f64, AtomicU64>>;
 /// The agent's metrics; cheap to clone.
 #[derive(Clone, Default)]
 pub struct Metrics {
+    /// Directories of KV files.
+    pub directories: crate::directory::DirectoryMetrics,
     /// Event messages received from the engine, live and replayed.
     pub messages: Counters<SourceLabel>,
     /// KV events in the received messages.
@@ -148,6 +150,7 @@ impl Metrics {
     #[must_use]
     pub fn register(registry: &SharedRegistry) -> Self {
         let m = Self::default();
+        m.directories.register(registry);
         registry.with(|r| {
             r.register(
                 "cairn_agent_messages",

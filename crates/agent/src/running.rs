@@ -17,6 +17,7 @@ use crate::advertise::Advertiser;
 use crate::clock::Clock;
 use crate::config::{Config, ConfigError, KubernetesConfig, field};
 use crate::deletion_cost::DeletionCosts;
+use crate::directory;
 use crate::discovery::kubernetes::{KubernetesError, PodWatch};
 use crate::engine::{self, EngineContext};
 use crate::engine_http::{EngineHttp, EngineHttpError};
@@ -104,9 +105,10 @@ pub fn check(mut config: Config) -> Result<(), StartError> {
 /// Validates and completes the configuration. Returns whether there are engines.
 fn prepare(config: &mut Config) -> Result<bool, StartError> {
     config.validate()?;
+    directory::check(&config.directories)?;
     config.apply_engine_api_key();
     let has_engines = !config.engines.is_empty() || config.kubernetes.is_some();
-    if !has_engines && config.stores.is_empty() {
+    if !has_engines && config.stores.is_empty() && config.directories.is_empty() {
         return Err(field(
             "engine",
             "no engine is configured; add an [[engine]] section with url = \"http://127.0.0.1:8000\", or a [kubernetes] section",
@@ -208,6 +210,14 @@ async fn open(mut config: Config) -> Result<Running, StartError> {
         engines.spawn(async move {
             run.await;
         });
+    }
+    for directory in config.directories {
+        engines.spawn(directory::run(
+            directory,
+            context.clone(),
+            engine_context.clone(),
+            stop.child_token(),
+        ));
     }
     for store in config.stores {
         let (context, engine_context) = (context.clone(), engine_context.clone());

@@ -26,6 +26,9 @@ pub struct EngineStatus {
     pub models: Vec<String>,
     /// Number of data-parallel ranks.
     pub ranks: u32,
+    /// How the engine is recorded as the writer of a directory's files.
+    #[serde(skip)]
+    pub owner: Option<crate::directory::Owner>,
     /// The current problem; `None` if there is none.
     #[serde(rename = "trouble")]
     pub last_error: Option<String>,
@@ -82,9 +85,23 @@ pub struct StoreStatus {
     pub unknown_models: Vec<String>,
     /// Connections of LMCache's native client, which only `cairn tier` counts.
     pub unsafe_clients: Option<UnsafeClients>,
+    /// Only for a directory.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub directory: Option<DirectoryStatus>,
     /// The current problem; `None` if there is none.
     #[serde(rename = "trouble")]
     pub last_error: Option<String>,
+}
+
+/// State of a directory of KV files.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct DirectoryStatus {
+    /// Whether this agent sweeps and reports the directory. The other fields are 0 otherwise.
+    pub sweeps: bool,
+    /// Number of KV files.
+    pub files: u64,
+    /// Size of these files.
+    pub bytes: u64,
 }
 
 /// Connections to a tier from LMCache's native client.

@@ -13,7 +13,7 @@ mod connection;
 pub mod key;
 mod models;
 mod pools;
-mod reports;
+pub(crate) mod reports;
 mod session;
 
 use std::time::Duration;

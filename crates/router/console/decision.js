@@ -137,6 +137,7 @@ export function Decision({ decision }) {
   const facts = [
     ...requestFacts(decision),
     ["Prompt", decision.tokens ? `${count(decision.tokens)} tokens, ${percent(reusedShare(decision.tokens, chosen?.new_tokens))} reused` : "Not read; routed by load"],
+    chosen && cached(chosen) > chosen.gpu_tokens && ["Cached tokens", tiers(chosen)],
     ["Policy", `${decision.policy}: ${words(decision.reason)}`],
     decision.wait_reason && ["Waited", `${count(decision.wait_ms)} ms: ${words(decision.wait_reason)}`],
     chosen?.risk_ms > 0 && ["At risk", `${chosen.others_at_risk.toFixed(2)} other responses; itself ${percent(chosen.own_risk)}`],

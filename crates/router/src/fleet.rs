@@ -8,6 +8,7 @@ pub(crate) mod adapter_versions;
 pub(crate) mod aliases;
 pub(crate) mod cluster;
 pub(crate) mod common_pauses;
+pub(crate) mod directories;
 pub(crate) mod edit_tests;
 pub(crate) mod edits;
 pub(crate) mod engine_api;
@@ -231,7 +232,8 @@ impl Fleet {
             }
         }
         // A store alone serves no model.
-        pools.retain(|pool| pool.chunk_rules.is_empty() || !pool.workers.is_empty() || !pool.policy.is_empty());
+        let has_stores = |pool: &Pool| !pool.chunk_rules.is_empty() || !pool.directories.rules.is_empty();
+        pools.retain(|pool| !has_stores(pool) || !pool.workers.is_empty() || !pool.policy.is_empty());
         for pool in &mut pools {
             kept.hide_outdated(pool);
             pool.name_revisions();
@@ -291,6 +293,7 @@ fn registered_pools(registry: &Registry) -> Vec<Pool> {
         model_root: pool.spec.model_root.clone(),
         policy: pool.policy.clone(),
         chunk_rules: rules.get(name.as_str()).into_iter().flatten().copied().collect(),
+        directories: directories::Directories::of(registry, name),
         ..Pool::new(name.clone())
     };
     registry.pools.iter().map(pool).collect()

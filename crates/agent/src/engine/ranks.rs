@@ -71,6 +71,10 @@ impl Ranks {
             "" => facts.models[0].clone(),
             configured => configured.to_owned(),
         };
+        let url = self.config.url.trim_end_matches('/');
+        self.context
+            .board
+            .engine(url, |status| status.owner = crate::directory::Owner::of(facts, &pool));
         let start = facts.start_time.map(f64::to_bits);
         for (&rank, events) in &facts.events {
             // The rank's number in requests.

@@ -24,6 +24,8 @@ const RETRY_FENCED: Duration = Duration::from_secs(5);
 /// Delay if the registration contradicts the pool. Only a change by the operator or another engine configuration can
 /// help.
 const RETRY_INVALID: Duration = Duration::from_secs(10);
+/// The same for a store, which a new cluster rejects until it has raised its feature level.
+const RETRY_STORE: Duration = Duration::from_secs(1);
 
 /// A reply of the index to this source.
 pub(crate) enum IndexReply {
@@ -236,7 +238,9 @@ impl SourceRegistration {
                 }
                 self.state = "refused";
                 self.last_error = Some(reason);
-                self.phase = Phase::Waiting(Instant::now() + RETRY_INVALID);
+                let is_store = self.registered_spec.as_ref().is_some_and(|spec| spec.worker.is_store());
+                let delay = if is_store { RETRY_STORE } else { RETRY_INVALID };
+                self.phase = Phase::Waiting(Instant::now() + delay);
                 None
             }
         }

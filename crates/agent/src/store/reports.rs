@@ -69,6 +69,8 @@ pub struct PoolReports {
     held: watch::Sender<BTreeSet<String>>,
     resent: RunningTotal,
     window_full: RunningTotal,
+    /// Gets the file hashes of each prompt that a router announces. Only directories have one.
+    on_prompt: Option<Box<dyn Fn(Vec<u64>) + Send + Sync>>,
 }
 
 impl PoolReports {
@@ -87,6 +89,9 @@ impl PoolReports {
         };
         let settings = format!("{} {:?}", spec.worker.engine_kind, spec.holders);
         let directory = context.checkpoints.join(super::CHECKPOINTS);
+        if let Err(error) = std::fs::create_dir_all(&directory) {
+            tracing::warn!(path = %directory.display(), %error, "can't create the directory for checkpoints of stores");
+        }
         let checkpoint = CheckpointFile::new(&directory, &spec.name, &settings, 1024);
         let saved = checkpoint.read().ok().flatten();
         let resume = saved.and_then(|saved| Some(Incarnation(u64::from_le_bytes(saved.body.try_into().ok()?))));
@@ -103,12 +108,37 @@ impl PoolReports {
             held,
             resent: RunningTotal::default(),
             window_full: RunningTotal::default(),
+            on_prompt: None,
             context,
         }
     }
 
+    /// Takes the routers' reports for the file hashes of prompts, and passes them to `on_prompt`.
+    pub fn on_prompt(&mut self, on_prompt: impl Fn(Vec<u64>) + Send + Sync + 'static) {
+        self.on_prompt = Some(Box::new(on_prompt));
+    }
+
     /// Reports until `stop` is cancelled.
     pub async fn run(mut self, stop: CancellationToken) {
+        self.report(stop).await;
+    }
+
+    /// Reports until `stop` is cancelled. Then removes the source from the index, unless the whole agent stops.
+    pub async fn run_until_removed(mut self, stop: CancellationToken, agent_stop: CancellationToken) {
+        self.report(stop).await;
+        self.context
+            .board
+            .store(&self.store, |status| status.pools.remove(&self.name));
+        let Some((source, incarnation)) = self.registration.state().1 else {
+            return;
+        };
+        let removal = self.context.uplink.remove(source, incarnation);
+        if let Some(Err(error)) = agent_stop.run_until_cancelled(removal).await {
+            tracing::warn!(source = %self.spec.name, %error, "could not remove a store; the index removes it when its lease expires");
+        }
+    }
+
+    async fn report(&mut self, stop: CancellationToken) {
         let mut stream = self.context.uplink.state();
         stream.mark_changed();
         let mut ticks = interval(TICK);
@@ -217,6 +247,14 @@ impl PoolReports {
                         self.context.metrics.index_mismatches.get_or_create(&self.label).inc();
                     }
                 }
+                IndexMessage::CachedPrefix { keys, .. } if self.on_prompt.is_some() => {
+                    let hashes = keys.into_iter().map(|key| key.0).collect();
+                    if let Some(on_prompt) = &self.on_prompt {
+                        on_prompt(hashes);
+                    }
+                }
+                // Routers of earlier releases take a directory for a store of LMCache, and miss its chunks.
+                IndexMessage::MissedBlock(_) if self.on_prompt.is_some() => {}
                 // Routers report whether the store has the chunks of prompts under the computed names.
                 IndexMessage::CachedPrefix { .. } => self.chunks.change(|chunks| chunks.set_mismatch(false)),
                 IndexMessage::MissedBlock(_) => self.chunks.change(|chunks| chunks.set_mismatch(true)),

@@ -6,6 +6,7 @@ mod addresses;
 mod captured_frames;
 mod engines;
 mod fake_kubernetes;
+mod file_names;
 mod hostile;
 mod index;
 mod kubernetes;

@@ -46,12 +46,13 @@ const NOT_ALWAYS: [(&str, &str, &str); 5] = [
 ];
 
 /// The sources that register metrics, with the prefix of the metric names.
-const REGISTERED: [(&str, &str); 8] = [
+const REGISTERED: [(&str, &str); 9] = [
     ("cairn_router_", include_str!("../../../router/src/metrics/targets.rs")),
     ("cairn_router_", include_str!("../../../router/src/metrics/queue.rs")),
     ("cairn_router_", include_str!("../../../router/src/metrics.rs")),
     ("cairn_router_", include_str!("../../../router/src/metrics/savings.rs")),
     ("", include_str!("../../../agent/src/metrics.rs")),
+    ("", include_str!("../../../agent/src/directory/metrics.rs")),
     ("", include_str!("../../../index-node/src/metrics.rs")),
     ("", include_str!("../../../tier/src/metrics.rs")),
     ("", include_str!("../../../telemetry/src/credential_metrics.rs")),

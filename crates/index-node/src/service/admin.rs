@@ -362,7 +362,10 @@ impl Service {
                 };
                 let reason = reason_name(source);
                 stores.push(v1::StoreStatus {
-                    url: worker.spec.engine_url.clone(),
+                    url: match worker.spec.directory() {
+                        Some(_) => source.name.clone(),
+                        None => worker.spec.engine_url.clone(),
+                    },
                     pool: worker.pool.clone(),
                     kind: worker.spec.engine_kind.clone(),
                     tier: v1::Tier::from(holder.spec.tier).into(),

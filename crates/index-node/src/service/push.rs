@@ -7,7 +7,6 @@ use cairn_index::{Batch, BatchOutcome, Incarnation, Seq, SourceId, WorkerId};
 use cairn_proto::{BatchAnswer, check_push, v1};
 use cairn_telemetry::TraceContext;
 use parking_lot::Mutex;
-use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
@@ -24,6 +23,9 @@ const BATCHES_IN_PROGRESS_MAX: usize = 512;
 const REPLIES_QUEUED_MAX: usize = 16;
 /// Maximum number of acknowledgements in one message.
 const ACKS_PER_REPLY: usize = 256;
+/// A reply ends after this many reports of routers, or once they have this many keys.
+const REPORTS_PER_REPLY: usize = 256;
+const KEYS_PER_REPLY: usize = 32 << 10;
 
 /// The sources whose leases a stream renews. The stream's agent gets the reports of reused blocks.
 type OwnedSources = Arc<Mutex<BTreeSet<SourceId>>>;
@@ -161,6 +163,27 @@ fn for_this_agent(node: &Node, owned: &OwnedSources, report: &v1::Reused) -> Opt
     })
 }
 
+/// The next reports for this agent. Routers send one for each prompt of a directory, which would overflow the queue as single replies.
+fn reports_of_reply(
+    node: &Node,
+    owned: &OwnedSources,
+    arrived: impl Iterator<Item = Arc<v1::Reused>>,
+) -> Vec<v1::Reused> {
+    let mut reports = Vec::new();
+    let mut keys = 0;
+    for report in arrived
+        .take(REPORTS_PER_REPLY)
+        .filter_map(|report| for_this_agent(node, owned, &report))
+    {
+        keys += report.keys.len() + report.end.as_ref().map_or(0, |end| end.keys.len());
+        reports.push(report);
+        if keys >= KEYS_PER_REPLY {
+            break;
+        }
+    }
+    reports
+}
+
 async fn write(
     node: Arc<Node>,
     mut processed: mpsc::Receiver<Outcome>,
@@ -173,13 +196,11 @@ async fn write(
         tokio::select! {
             count = processed.recv_many(&mut group, ACKS_PER_REPLY) => if count == 0 { return },
             report = reports.recv() => {
-                let report = match report {
-                    Ok(report) => for_this_agent(&node, &owned, &report),
-                    // Without the report, a block stays unverified until the engine has replaced the whole cache.
-                    Err(RecvError::Lagged(_) | RecvError::Closed) => None,
-                };
-                if let Some(report) = report {
-                    let reply = v1::PushReply { reused: vec![report], ..v1::PushReply::default() };
+                // Without a report, a block stays unverified until the engine has replaced the whole cache.
+                let arrived = report.into_iter().chain(std::iter::from_fn(|| reports.try_recv().ok()));
+                let reused = reports_of_reply(&node, &owned, arrived);
+                if !reused.is_empty() {
+                    let reply = v1::PushReply { reused, ..v1::PushReply::default() };
                     // Doesn't wait: acknowledgements are more important for a slow agent.
                     if replies.try_send(Ok(reply)).is_err() {
                         Metrics::count(&node.metrics.load_frames, "reused_full");

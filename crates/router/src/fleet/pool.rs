@@ -46,6 +46,7 @@ pub(crate) struct Pool {
     pub prefill_type: Option<EngineType>,
     /// The chunk naming rules of the stores that the workers can read. Empty without stores.
     pub chunk_rules: Vec<ChunkRule>,
+    pub directories: super::directories::Directories,
     /// Whether some engines can read cached blocks of others.
     pub shares_blocks: bool,
     /// Whether any engine truncates every prompt that is too long.
@@ -209,6 +210,7 @@ impl Pool {
             engine_types: Vec::new(),
             prefill_type: None,
             chunk_rules: Vec::new(),
+            directories: Default::default(),
             shares_blocks: false,
             truncates: false,
             variant: 0,

@@ -229,6 +229,10 @@ impl Sample {
 fn stores(index: &IndexState) -> Vec<Store<'_>> {
     let registry = index.registry();
     let stores = registry.workers.iter().filter_map(|(id, worker)| {
+        // The agent of a directory checks the names itself.
+        if worker.spec.directory().is_some() {
+            return None;
+        }
         let rule = worker.spec.chunk_rule().ok()??;
         let source = registry.sources.get(&worker.source)?;
         let holder = *source.holders.first()?;

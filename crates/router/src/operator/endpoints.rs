@@ -458,7 +458,7 @@ fn stores(index: &IndexState, check: &StoreCheck) -> Vec<Value> {
         };
         let evidence = check.evidence(source.worker, source.incarnation);
         Some(json!({
-            "store": worker.spec.engine_url,
+            "store": worker.spec.directory().map_or(&worker.spec.engine_url, |_| &source.name),
             "pool": worker.pool,
             "kind": worker.spec.engine_kind,
             "tier": format!("{:?}", holder.tier).to_lowercase(),

@@ -203,5 +203,14 @@ fn cached(index: &IndexState, pool: &Pool, worker: &Worker) -> Option<Cached> {
             None => {}
         }
     }
+    for (store, rule) in pool.directories.of_worker(worker.id) {
+        let source = registry
+            .workers
+            .get(&store)
+            .and_then(|store| registry.sources.get(&store.source));
+        let holders = source.into_iter().flat_map(|source| &source.holders);
+        let files: u64 = holders.map(|holder| index.residency().holder_blocks(*holder)).sum();
+        cached.shared_tokens += files.saturating_mul(rule.tokens().into());
+    }
     Some(cached)
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cairn_blocks::{BlockKey, Chain, ClusterSeed, Namespace, chunk_keys};
+use cairn_blocks::{BlockKey, Chain, ChunkRule, ClusterSeed, FileRule, Namespace, chunk_keys};
 use cairn_index::{Query, WorkerId, WorkerOverlap};
 use cairn_routing::{Fingerprint, KeySource, RequestFacts};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -46,6 +46,8 @@ pub(crate) struct RoutingRequest {
     pub more_prompts: Vec<(Vec<BlockKey>, u32)>,
     /// Keys of the chunks of each prompt, for each rule of the pool's stores. Empty if no store can have the chunks.
     pub chunks: Vec<Vec<Vec<BlockKey>>>,
+    /// The hashes that name the files of each prompt, for each rule of the pool's directories.
+    pub files: Vec<(FileRule, Vec<u64>)>,
     /// Length of the first prompt in tokens.
     pub first_prompt_tokens: u32,
     /// Length of all prompts in tokens.
@@ -125,14 +127,19 @@ impl RoutingRequest {
         let content_key = |hash: &u64| BlockKey(xxh3_64_with_seed(&hash.to_le_bytes(), parent.0));
         keys.extend(tokens.content.iter().map(content_key));
         let mut chunks = Vec::new();
-        // Connectors store the blocks of adapters under the same names as the base model's blocks.
-        if !pool.chunk_rules.is_empty() && adapter.is_empty() {
-            let salt = Some(salt).filter(|salt| !salt.is_empty());
+        let mut files = Vec::new();
+        let has_stores = !pool.chunk_rules.is_empty() || !pool.directories.rules.is_empty();
+        // LMCache stores the blocks of adapters under the base model's names. The names of their files depend on the adapter's path.
+        if has_stores && adapter.is_empty() {
             let of_prompt = |prompt: &Vec<u32>| {
-                let rules = pool.chunk_rules.iter();
-                rules
-                    .map(|rule| chunk_keys(fleet.seed, &pool.name, salt, &rule.hashes(prompt)))
-                    .collect()
+                let of_store = |rule: &ChunkRule| chunk_keys(fleet.seed, &pool.name, Some(salt), &rule.hashes(prompt));
+                let mut keys: Vec<_> = pool.chunk_rules.iter().map(of_store).collect();
+                for rule in &pool.directories.rules {
+                    let hashes = rule.hashes(salt, prompt);
+                    keys.push(chunk_keys(fleet.seed, &pool.name, None, &hashes));
+                    files.push((*rule, hashes));
+                }
+                keys
             };
             chunks = tokens.prompts.iter().map(of_prompt).collect();
         }
@@ -155,6 +162,7 @@ impl RoutingRequest {
             check: tokens.check,
             more_prompts,
             chunks,
+            files,
             first_prompt_tokens,
             prompt_tokens,
             longest_prompt,
@@ -201,6 +209,7 @@ impl RoutingRequest {
         let hash = xxh3_64_with_seed(key.as_bytes(), self.root.0);
         self.keys.iter_mut().for_each(|block| block.0 ^= hash);
         (self.key_source, self.blocks) = (KeySource::Text, 0);
+        self.files.clear();
     }
 
     /// Number of choices, for all prompts together.
@@ -223,6 +232,7 @@ impl RoutingRequest {
             let own = std::mem::replace(&mut request.pool, Arc::clone(pool));
             (request.seed, own.block_size, own.prefill_type) == (fleet.seed, pool.block_size, pool.prefill_type)
                 && (own.variant, &own.chunk_rules) == (pool.variant, &pool.chunk_rules)
+                && own.directories.rules == pool.directories.rules
         });
         self.variants = others;
         fits && pools.next().is_none()

@@ -84,8 +84,22 @@ fn can_report(request: &RoutingRequest, worker: &Worker) -> bool {
     is_certain && request.more_prompts.is_empty() && !worker.source.is_empty()
 }
 
-/// Sends the last keys of a prompt to a worker's agent, if the agent needs the keys to place the prompt's tail.
+/// Sends the names of a prompt's files to the agents of a worker's directories, because a hit on the GPU touches no file. Sends the
+/// last keys of the prompt to the worker's agent, if that agent needs them to place the prompt's tail.
 pub(crate) fn announce_prompt(request: &RoutingRequest, worker: &Worker, load_sync: &LoadSync) {
+    for (store, rule) in request.pool.directories.of_worker(worker.id) {
+        let prompts = request
+            .files
+            .iter()
+            .filter(|(of, hashes)| *of == rule && !hashes.is_empty());
+        for (_, hashes) in prompts {
+            load_sync.report_reuse(v1::Reused {
+                worker: store.0,
+                keys: hashes.iter().copied().take(REUSED_KEYS_MAX).collect(),
+                ..v1::Reused::default()
+            });
+        }
+    }
     if let Some(report) = prompt_end(request, worker, false)
         && can_report(request, worker)
     {
