@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::load::stall::DecodeStall;
 use crate::load::utilization::FULL_UTILIZATION;
+use crate::model::loads::{self, ExpectedLoad};
 use crate::model::speeds::{STEP_TOKENS, time_us};
 use crate::{Micros, ParallelPrefill, Risk, Speeds, TRUST_FULL};
 
@@ -266,14 +267,16 @@ impl Inputs {
             .min(max);
         let shared = peer.max(trusted(self.cached_tokens())).min(max);
 
-        // Fetching isn't slower than computing, and a nearer tier isn't slower than a farther tier. Measurements that
-        // say otherwise are wrong, so the other speed is used.
+        // Unless a load was measured, fetching isn't slower than computing, and a nearer tier isn't slower than a farther tier.
         let cpu_ns = speeds.cpu_ns_per_token.min(speeds.prefill_ns_per_token);
         let peer_ns = speeds
             .transfer_ns_per_token
             .min(speeds.prefill_ns_per_token)
             .max(cpu_ns);
-        let shared_ns = speeds.shared_ns_per_token.min(speeds.prefill_ns_per_token).max(peer_ns);
+        let shared_ns = match speeds.is_shared_measured {
+            true => speeds.shared_ns_per_token,
+            false => speeds.shared_ns_per_token.min(speeds.prefill_ns_per_token).max(peer_ns),
+        };
         let fetch = time_us(u64::from(local - gpu), cpu_ns)
             + time_us(u64::from(peer - local), peer_ns)
             + time_us(u64::from(shared - peer), shared_ns);
@@ -300,8 +303,10 @@ impl Inputs {
         } else {
             0
         };
-        let fetches =
-            with_us + fetch + start + copy_us + penalty(with_work, shared) <= without_us + penalty(without_work, gpu);
+        let loads_anyway = speeds.is_shared_measured && shared > peer && peer == local;
+        let fetches = loads_anyway
+            || with_us + fetch + start + copy_us + penalty(with_work, shared)
+                <= without_us + penalty(without_work, gpu);
         let (reused, new_work, prefill_us) = if fetches {
             (shared, with_work, with_us)
         } else {
@@ -331,6 +336,24 @@ impl Inputs {
             },
             token_us: self.token_us,
         }
+    }
+
+    /// The request's load from shared storage, if its first token will show the load's time: no other prefill or fetch hides it.
+    pub(crate) fn expected_load(&self) -> Option<ExpectedLoad> {
+        let tokens = self.shared_tokens;
+        if tokens < loads::TOKENS_MIN
+            || self.waiting > 0
+            || self.peer_tokens > 0
+            || self.speculative_tokens > self.gpu_tokens
+        {
+            return None;
+        }
+        let mut instant = *self;
+        instant.trust = TRUST_FULL;
+        instant.speeds.shared_ns_per_token = 0;
+        instant.speeds.is_shared_measured = true;
+        let other_us = instant.terms().ttft().0;
+        Some(ExpectedLoad { tokens, other_us })
     }
 
     /// The time for which a prefill of `tokens` with this `work` stalls other responses.

@@ -6,12 +6,15 @@ use super::{Fleet, Pool, PoolModel, WorkerState};
 use crate::ids::Slot;
 use crate::load::ledger::{Ledger, PrefillPeriod, Progressed};
 use crate::load::meter::Span;
+use crate::model::loads::ExpectedLoad;
 use crate::model::speeds::STEP_TOKENS;
 use crate::model::step::{Amounts, Sample};
 use crate::{LoadReport, Micros, Speeds};
 
 /// After this number of observations, a role's model ignores times with work that the router didn't see, or that a trial's rival routed.
 const BETTER_THAN_NOTHING: u32 = 64;
+/// Prompts that a role's model needs before it can tell a load from the prefill after it.
+const PROMPTS_BEFORE_LOADS: u32 = 4;
 /// Error of any time that a router measures.
 const CLOCK_NOISE_US: f64 = 2_000.0;
 /// Longest stall of a DP group by other routers' short prompts, which can end before this router gets a frame.
@@ -145,6 +148,33 @@ impl Fleet {
         sample.took_us -= (fetch_us as f64).min(sample.took_us / 2.0);
         sample.doubt_us += fetch_us as f64 + further * f64::from(speeds.step_us) / 2.0;
         self.observe(now, slot, sample, span, ledger);
+    }
+
+    /// Learns from the first token of a request that was `sent` with a load from shared storage. Returns `false` if the time doesn't
+    /// show the load's.
+    pub(crate) fn observe_load(
+        &mut self,
+        now: Micros,
+        slot: Slot,
+        prefills: &PrefillPeriod,
+        load: ExpectedLoad,
+        sent: Micros,
+        ledger: &Ledger,
+    ) -> bool {
+        if self.has_fixed_speeds || prefills.prompts > 1 || prefills.span.had_unseen_work {
+            return false;
+        }
+        let Some((state, pool)) = self.with_pool(slot) else {
+            return false;
+        };
+        if pool.model.role(state.facts.role).prompts < PROMPTS_BEFORE_LOADS {
+            return false;
+        }
+        pool.model.loads.observe(load, now.since(sent).0);
+        pool.model.has_news = true;
+        let name = state.facts.pool.clone();
+        self.update_speeds(now, &name, ledger);
+        true
     }
 
     /// Learns from a complete response of `output` tokens.

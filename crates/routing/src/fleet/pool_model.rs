@@ -12,6 +12,7 @@ use crate::ids::Slot;
 use crate::load::ledger::Ledger;
 use crate::model::accuracy::ErrorLog;
 use crate::model::lengths::Lengths;
+use crate::model::loads::LoadTimes;
 use crate::model::pace::SLOW_FROM;
 
 use crate::model::step::{Sample, StepModel};
@@ -45,7 +46,7 @@ pub(super) struct RoleModel {
     pub(super) slots: u32,
     pub(super) observations: u32,
     /// The observations that include a prefill.
-    prompts: u32,
+    pub(super) prompts: u32,
     has_workers: bool,
 }
 
@@ -57,6 +58,7 @@ pub(crate) struct PoolModel {
     /// that decodes.
     pub(crate) speeds: Speeds,
     pub(crate) lengths: Lengths,
+    pub(super) loads: LoadTimes,
     /// Workers with a recent observation that aren't slow.
     pub(crate) measured: usize,
     pub(crate) first_token_errors: ErrorLog,
@@ -80,6 +82,7 @@ impl Default for PoolModel {
             }),
             speeds: DEFAULT_SPEEDS,
             lengths: Lengths::default(),
+            loads: LoadTimes::default(),
             measured: 0,
             first_token_errors: ErrorLog::default(),
             output_token_errors: ErrorLog::default(),
@@ -158,7 +161,8 @@ impl PoolModel {
         (self.updated, self.has_news, self.measured) = (now, false, 0);
         let mut by_role: [Vec<Slot>; ROLES.len()] = Default::default();
         for slot in slots {
-            if let Some(state) = &workers[slot.at()] {
+            if let Some(state) = &mut workers[slot.at()] {
+                self.loads.apply(&mut state.speeds);
                 by_role[position(state.facts.role)].push(*slot);
             }
         }
@@ -177,6 +181,7 @@ impl PoolModel {
             expert_ns_per_token: prefill.expert_ns_per_token,
             ..decode
         };
+        self.loads.apply(&mut self.speeds);
     }
 }
 

@@ -19,6 +19,7 @@ pub const DEFAULT_SPEEDS: Speeds = Speeds {
     expert_ns_per_sequence: 0,
     cpu_ns_per_token: 16_000,
     shared_ns_per_token: 64_000,
+    is_shared_measured: false,
     transfer_start_us: 5_000,
     transfer_ns_per_token: 12_800,
     service_us: 10_000_000,
@@ -66,6 +67,9 @@ pub struct Speeds {
     pub cpu_ns_per_token: u32,
     /// Time per token fetched from shared storage.
     pub shared_ns_per_token: u32,
+    /// Whether `shared_ns_per_token` was measured. It then holds even if computing would be faster, because engines load in any case.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_shared_measured: bool,
     /// Fixed time of a KV transfer from the prefill to the decode worker: one more HTTP request and the connector's handshake.
     #[serde(default = "transfer_start_us")]
     pub transfer_start_us: u32,

@@ -1,6 +1,4 @@
 //! Learns the usual time of a KV transfer in a pool: a line over its tokens, fitted by asymmetric least squares.
-//!
-//! The time of a fetch from another tier can't be separated from the prefill after it, so fetch speeds keep their defaults.
 
 use super::speeds::{DEFAULT_SPEEDS, Speeds};
 use crate::{Micros, average};

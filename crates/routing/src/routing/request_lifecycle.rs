@@ -172,6 +172,14 @@ impl Routing {
         if let Some((prefills, slot)) = self.ledger.first_token(now, ticket.prefill).zip(slot)
             && !self.was_paused(ticket)
         {
+            // One time can't teach both the load and the prefill.
+            if let Some(load) = ticket.load
+                && self
+                    .fleet
+                    .observe_load(now, slot, &prefills, load, ticket.sent, &self.ledger)
+            {
+                return;
+            }
             self.fleet
                 .observe_prefills(now, slot, &prefills, ticket.fetch_us, &self.ledger);
         }

@@ -294,6 +294,7 @@ impl Routing {
             has_stalled: false,
             ttft: terms.ttft(),
             fetch_us: terms.fetch_us,
+            load: inputs.expected_load(),
             token_us: terms.token_us,
         }
     }

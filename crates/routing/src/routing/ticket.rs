@@ -8,6 +8,7 @@ use crate::fleet::{OVERDUE_FACTOR, paths::TransferStart};
 use crate::health::outcome::{Initiator, Outcome};
 use crate::load::adapter_slots::Adapter;
 use crate::load::ledger::ReservationId;
+use crate::model::loads::ExpectedLoad;
 use crate::model::speeds::time_us;
 use crate::queue::pool::Dispatch;
 use crate::{AttemptResult, Fingerprint, Length, Micros, Plan, Speeds, Times, Turn};
@@ -69,6 +70,8 @@ pub struct Ticket {
     pub(super) ttft: Micros,
     pub(super) fetch_us: u64,
     pub(super) token_us: u32,
+    /// The load from shared storage whose time the first token shows.
+    pub(super) load: Option<ExpectedLoad>,
 }
 
 /// The worker that a request waits for: the prefill worker of a disaggregated request, and then the decode worker.

@@ -2,7 +2,7 @@
 
 use crate::fixtures::{Drive, core, request, whole, workers};
 use cairn_index::WorkerId;
-use cairn_routing::{DEFAULT_SPEEDS, Inputs, Micros, Reuse, Speeds};
+use cairn_routing::{AttemptResult, DEFAULT_SPEEDS, Inputs, Micros, ResponseEvent, Reuse, Speeds};
 use proptest::prelude::*;
 
 fn inputs() -> impl Strategy<Value = Inputs> {
@@ -213,4 +213,37 @@ fn fetch_slower_than_computing_is_not_planned() {
     };
     assert_eq!(base.terms().fetch_us, 0);
     assert_eq!(base.terms().new_tokens, 200);
+}
+
+#[test]
+fn measured_load_counts_also_if_computing_is_faster() {
+    for load_us in [5, 400] {
+        let mut routing = core(1, &workers(1));
+        let mut now = Micros::from_ms(1_000);
+        // The engine computes a token in 50 us. One prompt's files are gone.
+        let prompts = [(0, 0); 20]
+            .into_iter()
+            .chain([(8_000, 8_000), (8_000, 0), (8_000, 8_000), (8_000, 8_000)]);
+        for (shared, loaded) in prompts {
+            let reuse = |_| Reuse {
+                shared,
+                ..Reuse::default()
+            };
+            let (_, mut ticket) = routing.send(now, &request(8_100), &reuse);
+            now = now.plus(Micros(20_000 + 50 * (8_100 - loaded) + load_us * loaded));
+            routing.handle_response(now, &mut ticket, ResponseEvent::FirstToken);
+            routing.end(now, ticket, AttemptResult::Done { cached_tokens: None });
+            now = now.plus(Micros::from_ms(200));
+        }
+        let reuse = |_| Reuse {
+            shared: 8_000,
+            ..Reuse::default()
+        };
+        let ttft_us = routing.choose(now, &request(8_100), &reuse).unwrap().terms.ttft().0;
+        let real_us = 25_000 + load_us * 8_000;
+        assert!(
+            ttft_us.abs_diff(real_us) < real_us / 10,
+            "{ttft_us} instead of {real_us}"
+        );
+    }
 }
