@@ -57,6 +57,17 @@ def test_first_hosts_get_the_roles_that_no_option_places(folder, hosts, expected
     assert config(folder / "new", f"generate {hosts}") == expected
 
 
+def test_one_option_gives_each_gpu_host_a_directory(folder):
+    config(folder, "generate gpu --router-hosts router --tier-gib 512")
+    config(folder, "add-host later")
+    for host in ("gpu", "later"):
+        own = files(folder / "hosts" / host)
+        agent = tomllib.loads(own["agent.toml"])
+        assert (agent["directory"], agent["engine"][0]["revision"]) == ([{"path": "/dev/shm/cairn-tier", "size_gib": 512}], "v1")
+        assert "d /dev/shm/cairn-tier" in own["cairn-tier.conf"]
+    assert "cairn-tier.conf" not in files(folder / "hosts" / "router")
+
+
 def test_host_gets_only_the_secrets_of_its_roles(folder):
     config(folder, "generate gpu --index-hosts index --router-hosts router")
     secrets = {name: text for name, text in files(folder).items() if "/" not in name and name.endswith(("token", "key"))}

@@ -61,14 +61,11 @@ def recording(name: str = "t.jsonl", **changes: object) -> Path:
 
 def check_settings(plan: dict) -> None:
     for step in plan["settings"]["steps"]:
-        if step["program"] in ("router", "agent", "tier"):
-            index = "" if step["program"] == "tier" else 'index = ["http://127.0.0.1:1"]\n'
-            Path("role.toml").write_text(index + step["text"])
+        if step["program"] in ("router", "agent"):
+            Path("role.toml").write_text('index = ["http://127.0.0.1:1"]\n' + step["text"].replace('path = "', f'path = "{Path.cwd()}'))
             cairn(f"{step['program']} --check-config role.toml")
-        elif step["text"].startswith("pip install"):
-            assert step["text"] in (ROOT / "docs/tiering.md").read_text()
     texts = str([step["text"] for step in plan["settings"]["steps"]])
-    assert ("LMCacheMPConnector" in texts) == ("pip install" in texts)
+    assert ("root_dir" in texts) >= ("[[directory]]" in texts) == ("--tier-gib" in texts)
     [up] = (shlex.split(step["text"]) for step in plan["settings"]["steps"] if step["program"] == "up")
     engines, prefill = plan["best"]["engines"], plan["best"]["prefill"]
     assert len({word for word in up if word.startswith("http://")}) == engines
@@ -82,9 +79,9 @@ def check_settings(plan: dict) -> None:
     [
         ("--capacity-tokens 9000 --kv-bytes-per-token 4 --target-share 0.8", "kv", "target_ttft_ms = 1000"),
         ("--capacity-tokens 30000 --cpu-tokens 0 --engines-per-host 2", "kv_without_targets", 'policy = "kv"'),
-        ("--capacity-tokens 9000 --kv-bytes-per-token 4000000", "cpu_tier", "--kv-offloading-size 256"),
-        ("--capacity-tokens 9000 --engines-per-host 2", "cpu_tier", "memory_mib = 65536"),
-        ("--capacity-tokens 9000 --kv-bytes-per-token 4", "shared_store", "maxmemory 256gb"),
+        ("--capacity-tokens 9000 --kv-bytes-per-token 4000000", "cpu_tier", "size_gib = 256"),
+        ("--capacity-tokens 9000 --engines-per-host 2", "cpu_tier", "--tier-gib 64 --tier-dir /dev/shm/cairn-tier"),
+        ("--capacity-tokens 9000 --kv-bytes-per-token 4", "shared_store", "--tier-gib 256 --tier-dir /mnt/cairn-tier"),
         ("--present-policy prefix:prefix_length=2048 --no-queue", "policy", "prefix_length"),
     ],
 )

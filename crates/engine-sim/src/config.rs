@@ -110,6 +110,10 @@ pub struct CacheConfig {
     pub cpu_store: CpuStorePolicy,
     /// Blocks that the host-memory tier stores and loads at once, like `blocks_per_chunk` of vLLM's offloading connector.
     pub cpu_chunk_blocks: u32,
+    /// Directory in which the engine stores and finds the chunks of prompts, like `root_dir` of vLLM's `fs` tier. A file has 256 tokens in
+    /// 4 KiB, and a load takes the time of `shared_load_token_s`.
+    #[schemars(example = "/dev/shm/cairn-tier/v1")]
+    pub directory: Option<PathBuf>,
     /// Whether requests reuse cached prefixes.
     pub prefix_caching: bool,
     /// Whether the engine speculates with EAGLE or MTP. The engine then computes the last block of every cached prefix

@@ -14,6 +14,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{ADAPTERS_MAX, AdapterConfig, Config};
+use crate::directory::Directory;
 use crate::events::{AdmittedHosts, Encoder, Losses, Publisher, PublisherSetup};
 use crate::rank::{self, Command, Rank, RankSetup, RequestIds};
 use crate::text_generator::TextGenerator;
@@ -33,6 +34,8 @@ pub(crate) struct Incarnation {
 pub(crate) enum StartRanksError {
     #[error("can't open the event socket: {0}")]
     Events(String),
+    #[error("can't write to cache.directory: {0}")]
+    Directory(std::io::Error),
     #[error(transparent)]
     Model(#[from] InvalidModel),
 }
@@ -231,6 +234,7 @@ async fn start_ranks(
 ) -> Result<Incarnation, StartRanksError> {
     let shutdown = CancellationToken::new();
     let seed = if config.seed == 0 { rand::random() } else { config.seed };
+    let directory = Directory::open(config).map_err(StartRanksError::Directory)?;
     let mut setups = Vec::with_capacity(losses.len());
     for (index, losses) in losses.iter().enumerate() {
         let number = config.first_rank + index as u32;
@@ -265,6 +269,7 @@ async fn start_ranks(
             events,
             bind_events: config.events.bind,
             losses: losses.clone(),
+            directory: directory.clone(),
             recomputes: config.transfer.recompute,
         });
     }

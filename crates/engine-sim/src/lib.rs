@@ -8,6 +8,7 @@
 
 mod api;
 mod config;
+mod directory;
 mod engine;
 pub mod events;
 mod histogram;

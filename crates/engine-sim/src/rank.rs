@@ -187,6 +187,8 @@ struct Client {
     choice: u32,
     outputs: mpsc::UnboundedSender<(u32, Output)>,
     remote: Option<RemoteKv>,
+    /// The digests of the prompt's files in the directory.
+    files: Vec<cairn_blocks::FileDigest>,
     arrived: Micros,
     last_token_at: Option<Micros>,
 }

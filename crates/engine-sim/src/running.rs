@@ -24,6 +24,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Why the engine failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
+    /// The directory of KV files can't be used.
+    #[error("can't write to cache.directory: {0}")]
+    Directory(std::io::Error),
     /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
@@ -124,6 +127,7 @@ async fn open(config: Config) -> Result<Running, StartError> {
     let engine = match Engine::new(config, credentials, Arc::new(tokens), generator, side_channel).await {
         Ok(engine) => Arc::new(engine),
         Err(StartRanksError::Events(error)) => return Err(StartError::Events(error)),
+        Err(StartRanksError::Directory(error)) => return Err(StartError::Directory(error)),
         Err(StartRanksError::Model(error)) => return Err(ConfigError::Model(error).into()),
     };
     let (shutdown, tasks) = (CancellationToken::new(), TaskTracker::new());

@@ -88,6 +88,10 @@ struct GenerateArgs {
     /// File with the API key of the engines (their --api-key) [default: a new key].
     #[arg(long, value_name = "FILE")]
     engine_api_key_file: Option<PathBuf>,
+    /// Keep KV blocks in the CPU memory of each GPU host: the size in GiB of the directory /dev/shm/cairn-tier. The engines must write to
+    /// its subdirectory v1, as docs/tiering.md shows.
+    #[arg(long, value_name = "GIB", value_parser = clap::value_parser!(u32).range(1..=1 << 20))]
+    tier_gib: Option<u32>,
     /// Name of the cluster.
     #[arg(long, value_name = "NAME", default_value = "cairn")]
     cluster: String,
@@ -123,6 +127,7 @@ fn execute(command: ConfigCommand, dir: &Path) -> anyhow::Result<(Vec<Host>, Str
                 args.engine,
                 HostList::join("--router-name", args.router_name)?,
             );
+            cluster.tier_gib = args.tier_gib;
             cluster.place(
                 &HostList::join("the list of hosts", args.hosts)?,
                 &HostList::join("--index-hosts", args.index_hosts)?,

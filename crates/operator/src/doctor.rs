@@ -7,6 +7,7 @@ mod caches;
 mod certificates;
 mod clocks;
 mod configs;
+mod directories;
 mod engines;
 mod events;
 mod finding;
@@ -88,6 +89,7 @@ pub fn run(args: &DoctorArgs) -> ExitCode {
     }
     caches::check(&fleet, &mut findings);
     stores::check(&fleet, &mut findings);
+    directories::check(&fleet, &mut findings);
     tokens::check(&fleet, &mut findings);
     probe::check(&fleet, &mut findings);
     configs::check(&fleet, &mut findings);

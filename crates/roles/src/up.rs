@@ -5,6 +5,7 @@ mod load;
 mod plan;
 mod report;
 mod supervise;
+mod tier;
 
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -43,6 +44,16 @@ pub struct UpArgs {
     /// Role of the engines, for prefill/decode (P/D) disaggregation. Give it once for each engine, in their order [default: auto, the role that an engine reports].
     #[arg(long, value_name = "ROLE", value_parser = ["auto", "both", "prefill", "decode"])]
     role: Vec<String>,
+    /// Size in GiB of a directory in which all engines keep KV blocks. Simulated engines then show a hit from it. Running engines need
+    /// the flags in docs/tiering.md, and --revision.
+    #[arg(long, value_name = "GIB")]
+    tier_gib: Option<f64>,
+    /// Path of that directory [default: /dev/shm/cairn-tier; for simulated engines, in --data].
+    #[arg(long, value_name = "DIR", requires = "tier_gib")]
+    tier_dir: Option<PathBuf>,
+    /// Name of the engines' revision, which is also their subdirectory of the tier. Change it with the weights.
+    #[arg(long, value_name = "NAME", requires = "tier_gib", value_parser = parse_revision)]
+    revision: Option<String>,
     /// URL of a store that the engines use through LMCache, such as redis://store:6379; repeat for more. Routers then know its chunks.
     #[arg(long, value_name = "URL", value_parser = parse_store)]
     store: Vec<String>,
@@ -117,6 +128,14 @@ fn parse_simulated(text: &str) -> Result<u32, String> {
         .and_then(|n| u32::from_str(n).ok())
         .filter(|n| (1..=64).contains(n));
     count.ok_or_else(|| format!("`{text}` is not sim:N with N from 1 to 64; for running engines use --engine URL"))
+}
+
+fn parse_revision(text: &str) -> Result<String, &'static str> {
+    let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+    let is_name = is_plain && text.starts_with(|c: char| c.is_ascii_alphanumeric());
+    is_name
+        .then(|| text.to_owned())
+        .ok_or("use a name such as v1, of letters, digits, `-`, `_` and `.`")
 }
 
 fn parse_store(text: &str) -> Result<String, &'static str> {

@@ -115,6 +115,14 @@ agent:
   pod:
     tolerations: [{key: nvidia.com/gpu, operator: Exists}]
 
+# A directory on each node in which the engines store KV blocks. Agents keep it within its size, and run as root to delete the engines'
+# files. docs/tiering.md has the engines' flags and their memory limit.
+directory:
+  # 0: no directory.
+  sizeGiB: 0
+  # Path on the node: in CPU memory, on a local disk, or on a network file system that all nodes have.
+  path: /dev/shm/cairn-tier
+
 # A store for KV blocks in the CPU memory of each node, as the L2 of LMCache's server with the adapter "valkey". docs/tiering.md has its
 # settings. LMCache 0.5.7 needs vLLM 0.32 or 0.33. Don't use resp://: it can load the KV cache of another prompt.
 tier:

@@ -50,6 +50,12 @@ pub(super) async fn page(engine: &Engine) -> Result<String, Failure> {
             let (cache, blocks) = (&config.cache, u64::from(config.gpu_blocks()));
             let tokens = blocks * u64::from(cache.block_size);
             let caching = if cache.prefix_caching { "True" } else { "False" };
+            // Files have real hashes in their names, and events don't.
+            let hash = if cache.directory.is_some() {
+                "sha256"
+            } else {
+                "simulated"
+            };
             page.labels = vec![
                 ("block_size", cache.block_size.to_string()),
                 ("enable_prefix_caching", caching.into()),
@@ -57,7 +63,7 @@ pub(super) async fn page(engine: &Engine) -> Result<String, Failure> {
                 // As in vLLM, the token count is per rank, and the block count covers all ranks.
                 ("kv_cache_size_tokens", tokens.to_string()),
                 ("num_gpu_blocks", (blocks * snapshots.len() as u64).to_string()),
-                ("prefix_caching_hash_algo", "simulated".into()),
+                ("prefix_caching_hash_algo", hash.into()),
             ];
             page.count("vllm:cache_config_info", "Configuration of the KV cache.", 1);
         }

@@ -43,6 +43,7 @@ impl Default for CacheConfig {
             cpu_blocks: 0,
             cpu_store: CpuStorePolicy::OnStore,
             cpu_chunk_blocks: 1,
+            directory: None,
             prefix_caching: true,
             eagle: false,
             sliding_window: 0,

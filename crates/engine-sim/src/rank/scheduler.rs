@@ -4,10 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use cairn_fleet::engine_model::{EngineModel, InvalidModel, Micros, ModelConfig, Output, StepOutcome, TransferStart};
+use cairn_fleet::engine_model::{
+    EngineModel, InvalidModel, Micros, ModelConfig, Output, StepOutcome, Timing, TransferStart,
+};
 use tokio::sync::mpsc;
 
 use super::{Client, Clients, Command, Events, EventsCommand, Rank, Snapshot, Submission};
+use crate::directory::Directory;
 use crate::events::{Losses, Publisher};
 use crate::histogram::Histograms;
 use crate::transfer;
@@ -21,6 +24,7 @@ pub(crate) struct RankSetup {
     pub(crate) losses: Arc<Losses>,
     /// Whether a request computes the prompt after a failed transfer.
     pub(crate) recomputes: bool,
+    pub(crate) directory: Option<Directory>,
 }
 
 /// A rank inside its task.
@@ -32,6 +36,8 @@ pub(super) struct Scheduler {
     bind_events: bool,
     losses: Arc<Losses>,
     recomputes: bool,
+    directory: Option<Directory>,
+    timing: Timing,
     clients: Clients,
     histograms: Histograms,
     commands: mpsc::WeakSender<(usize, Command)>,
@@ -52,6 +58,8 @@ impl Scheduler {
         (commands, at): (mpsc::Sender<(usize, Command)>, usize),
     ) -> Result<(Self, Rank), InvalidModel> {
         let scheduler = Self {
+            directory: setup.directory,
+            timing: setup.model.timing,
             model: EngineModel::new(setup.model)?,
             pace,
             bind_events: setup.bind_events,
@@ -116,6 +124,11 @@ impl Scheduler {
             client.last_token_at = Some(output.at);
         }
         if let Some(finish) = &output.finish {
+            if let Some(directory) = &self.directory
+                && let Err(error) = directory.store(&client.files, finish.cached.gpu)
+            {
+                tracing::warn!(%error, "writing KV files failed");
+            }
             let span = |end: Micros| end.since(finish.arrived).as_seconds() / self.pace;
             self.histograms.queue.observe(span(finish.scheduled));
             if let Some(first_token) = finish.first_token {
@@ -142,7 +155,14 @@ impl Scheduler {
         let Some(commands) = self.commands.upgrade() else {
             return;
         };
-        let (at, span) = (self.at, Duration::from_secs_f64(start.span.as_seconds() / self.pace));
+        // To the model, a load of files is a transfer.
+        let loads_files = remote.is_none() && self.directory.is_some();
+        let span = if loads_files {
+            self.timing.shared_load(start.tokens.into())
+        } else {
+            start.span
+        };
+        let (at, span) = (self.at, Duration::from_secs_f64(span.as_seconds() / self.pace));
         tokio::spawn(async move {
             let succeeded = match remote {
                 Some(remote) => match transfer::pull(&remote, span).await {
@@ -152,6 +172,10 @@ impl Scheduler {
                         false
                     }
                 },
+                None if loads_files => {
+                    tokio::time::sleep(span).await;
+                    true
+                }
                 None => false,
             };
             // Sending fails if the rank stopped meanwhile.
@@ -214,12 +238,22 @@ impl Scheduler {
 
     fn submit(&mut self, arrived: Micros, submission: Submission) {
         let Submission {
-            request,
+            mut request,
             choice,
             outputs,
             remote,
             accepted,
         } = submission;
+        let mut files = Vec::new();
+        if let Some(directory) = &self.directory
+            && request.adapter.is_none()
+        {
+            let found;
+            (files, found) = directory.find(request.salt.as_deref().unwrap_or_default(), &request.prompt);
+            if remote.is_none() {
+                request.remote_tokens = found;
+            }
+        }
         let id = request.id;
         let result = self.model.submit(arrived, request);
         if result.is_ok() {
@@ -229,6 +263,7 @@ impl Scheduler {
                     choice,
                     outputs,
                     remote,
+                    files,
                     arrived,
                     last_token_at: None,
                 },

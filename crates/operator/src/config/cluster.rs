@@ -60,6 +60,8 @@ pub struct Cluster {
     pub name: String,
     /// URLs of the engines of a new GPU host.
     engines: Vec<String>,
+    /// Size of the directory of KV files on each GPU host, if they have one.
+    pub tier_gib: Option<u32>,
     /// Further names in the certificates of routers.
     router_names: Vec<Address>,
     /// The highest id of a removed index node. No new node gets such an id, which the index may still list.
@@ -74,6 +76,7 @@ impl Cluster {
         Self {
             name,
             engines,
+            tier_gib: None,
             router_names,
             removed_node_id_max: None,
             hosts: Vec::new(),

@@ -275,6 +275,9 @@ fn host_files(cluster: &Cluster, host: &Host, authority: &Authority, secrets: &F
         ("tls.pem".into(), certificate),
         ("tls.key".into(), key.serialize_pem()),
     ]);
+    if cluster.tier_gib.is_some() && !host.engines.is_empty() {
+        files.insert("cairn-tier.conf".into(), include_str!("cairn-tier.conf").to_owned());
+    }
     for role in host.roles() {
         let mut configuration = role_files::configuration(cluster, host, role)?;
         if let Some(token) = secrets.get(Path::new(METRICS_TOKEN)) {

@@ -11,6 +11,10 @@ fi
 for file in *; do
     [ "$file" = install.sh ] || install --verbose --compare --backup=numbered -m 640 -o root -g cairn "$file" /etc/cairn/
 done
+if [ -f cairn-tier.conf ]; then
+    install -D -m 644 cairn-tier.conf /etc/tmpfiles.d/cairn-tier.conf
+    systemd-tmpfiles --create cairn-tier.conf
+fi
 for role in index tier agent router; do
     [ -f "$role.toml" ] || continue
     # systemd would report success, and restart a role with a wrong configuration forever.

@@ -13,6 +13,10 @@ const INDEX_METRICS_PORT: u16 = 7401;
 pub const AGENT_METRICS_PORT: u16 = 7402;
 const ROUTER_PORT: u16 = 8080;
 
+/// The line that names the revision of an engine with a directory.
+const REVISION: &str =
+    "revision = \"v1\" # the engine's subdirectory of the tier; change both with the weights or the engine's version\n";
+
 /// File with the API key of the engines.
 pub const ENGINE_KEY: &str = "engine-key";
 /// File with the token that only reads metrics. A cluster has monitoring if its directory has this file.
@@ -135,11 +139,17 @@ fn agent(cluster: &Cluster, host: &Host) -> String {
         Address::Name(name) => format!("\n[agent]\nadvertise = \"{name}\"\n"),
         Address::Ip(_) => String::new(),
     };
-    let engine = |url: &String| format!("\n[[engine]]\nurl = {}\n", quoted(url));
+    let revision = cluster.tier_gib.map_or("", |_| REVISION);
+    let engine = |url: &String| format!("\n[[engine]]\nurl = {}\n{revision}", quoted(url));
+    let path = cairn_agent::DirectoryConfig::USUAL_PATH;
+    let directory = cluster
+        .tier_gib
+        .map(|gib| format!("\n[[directory]]\npath = \"{path}\"\nsize_gib = {gib}\n"));
+    let directory = directory.unwrap_or_default();
     format!(
         r#"index = {}
 engine_api_key_file = "/etc/cairn/{ENGINE_KEY}"
-{advertise}{}
+{advertise}{}{directory}
 [metrics]
 listen = "127.0.0.1:{AGENT_METRICS_PORT}"
 "#,

@@ -26,7 +26,9 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
             .flatten()
             .filter(|known| known["source"] == *store.source)
             .collect();
-        check_state(store, &of_routers, findings);
+        if !super::directories::check_state(store, findings) {
+            check_state(store, &of_routers, findings);
+        }
         check_tenants(store, &of_routers, findings);
     }
     for agent in &fleet.agents {
@@ -116,7 +118,8 @@ fn check_tenants(store: &StoreStatus, of_routers: &[&Value], findings: &mut Find
 
 /// The index knows nothing of a store that the agent has never followed.
 fn check_agent(agent: &Service, findings: &mut Findings) {
-    for (url, store) in agent.status["stores"].as_object().into_iter().flatten() {
+    let stores = agent.status["stores"].as_object().into_iter().flatten();
+    for (url, store) in stores.filter(|(_, store)| store["directory"].is_null()) {
         let place = format!("{url} of the agent {}", agent.url);
         let pools = store["pools"].as_object().into_iter().flat_map(|pools| pools.values());
         let parts = pools.filter(|pool| pool["state"] == "refused").chain([store]);

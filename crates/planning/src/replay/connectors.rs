@@ -8,6 +8,14 @@ use cairn_replay::Options;
 /// Lets a request succeed if its blocks can't be loaded. vLLM reads the member only in the outermost connector.
 const RECOMPUTE: &str = r#","kv_load_failure_policy":"recompute""#;
 
+/// The directory in each host's CPU memory, and the one on a file system that all hosts have.
+pub const HOST_DIRECTORY: &str = "/dev/shm/cairn-tier";
+pub const POOL_DIRECTORY: &str = "/mnt/cairn-tier";
+/// The name of the engines' revision, and so of their subdirectory.
+pub const REVISION: &str = "v1";
+/// Loads pass through the engine's buffer, so it has space for a long prompt.
+const BUFFER_TOKENS: u64 = 131_072;
+
 /// A KV connector of vLLM.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Connector {
@@ -17,22 +25,67 @@ pub enum Connector {
     Consumer,
     /// The engine's own CPU tier, with its size in bytes per data-parallel rank.
     Offloading(u64),
-    /// LMCache's server on the engine's host.
-    Lmcache,
+    /// Directories, which the engine reads and writes through a buffer in CPU memory.
+    Directories(Directories),
+}
+
+/// The directories of an engine.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Directories {
+    /// Size of the buffer per data-parallel rank.
+    buffer_bytes: u64,
+    pub of_host: bool,
+    pub of_pool: bool,
+    /// A decode engine only writes, because it would load the files before each transfer.
+    is_decode: bool,
+}
+
+impl Directories {
+    /// The paths, the nearest first.
+    pub fn paths(self) -> impl Iterator<Item = &'static str> {
+        let of_host = self.of_host.then_some(HOST_DIRECTORY);
+        of_host.into_iter().chain(self.of_pool.then_some(POOL_DIRECTORY))
+    }
+
+    fn members(self) -> String {
+        let access = if self.is_decode {
+            r#","access_mode":"write""#
+        } else {
+            ""
+        };
+        let tier = |path| format!(r#"{{"type":"fs","root_dir":"{path}/{REVISION}"{access}}}"#);
+        let tiers = Vec::from_iter(self.paths().map(tier)).join(",");
+        let buffer = format!(r#""cpu_bytes_to_use":{},"blocks_per_chunk":16"#, self.buffer_bytes);
+        format!(
+            "\"spec_name\":\"TieringOffloadingSpec\",{buffer},\"offload_prompt_only\":false,\n  \"secondary_tiers\":[{tiers}]"
+        )
+    }
 }
 
 impl Connector {
-    /// The connectors for the tiers of a simulated fleet, the nearest first. `own_bytes` is the size of a rank's own tier.
-    pub fn of_tiers(options: &Options, own_bytes: u64) -> Vec<Self> {
-        let has_tier = options.cpu_tokens > 0;
-        let has_own = has_tier && options.engines_per_host == 1;
-        let has_shared = (has_tier && !has_own) || options.shared_tokens > 0;
-        let own = has_own.then_some(Self::Offloading(own_bytes));
-        own.into_iter().chain(has_shared.then_some(Self::Lmcache)).collect()
+    /// The connector for the tiers of a simulated fleet. `own_bytes` is the size of a rank's own tier, unless the CPU tier is a directory.
+    pub fn of_tiers(options: &Options, own_bytes: Option<u64>, kv_bytes_per_token: u64) -> Option<Self> {
+        let directories = Directories {
+            buffer_bytes: own_bytes.unwrap_or(BUFFER_TOKENS.saturating_mul(kv_bytes_per_token)),
+            of_host: options.cpu_tokens > 0 && own_bytes.is_none(),
+            of_pool: options.shared_tokens > 0,
+            is_decode: false,
+        };
+        match directories.paths().next() {
+            Some(_) => Some(Self::Directories(directories)),
+            None => own_bytes.map(Self::Offloading),
+        }
     }
 
-    fn needs_recompute(self) -> bool {
-        matches!(self, Self::Consumer | Self::Lmcache)
+    /// The same tiers on a decode engine.
+    pub fn for_decode(self) -> Self {
+        match self {
+            Self::Directories(directories) => Self::Directories(Directories {
+                is_decode: true,
+                ..directories
+            }),
+            Self::Producer | Self::Consumer | Self::Offloading(_) => self,
+        }
     }
 
     /// The JSON object, with `policy` among the members.
@@ -44,9 +97,8 @@ impl Connector {
                 let extra = format!(r#""cpu_bytes_to_use":{bytes}"#);
                 object("OffloadingConnector", "kv_both", policy, Some(&extra))
             }
-            Self::Lmcache => {
-                let extra = r#""lmcache.mp.host":"tcp://127.0.0.1","lmcache.mp.port":5555"#;
-                object("LMCacheMPConnector", "kv_both", policy, Some(extra))
+            Self::Directories(directories) => {
+                object("OffloadingConnector", "kv_both", policy, Some(&directories.members()))
             }
         }
     }
@@ -54,7 +106,7 @@ impl Connector {
 
 /// The flags for all connectors of an engine. The engine loads a prompt from the first connector that has some of it.
 pub fn flags(connectors: &[Connector]) -> String {
-    let needs_recompute = connectors.iter().any(|connector| connector.needs_recompute());
+    let needs_recompute = connectors.contains(&Connector::Consumer);
     let policy = if needs_recompute { RECOMPUTE } else { "" };
     let config = match connectors {
         [Connector::Offloading(bytes)] => {

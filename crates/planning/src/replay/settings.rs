@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::choice::{Choice, Kind};
-use super::connectors::{Connector, flags};
+use super::connectors::{Connector, HOST_DIRECTORY, POOL_DIRECTORY, REVISION, flags};
 use super::document::Part;
 use super::need::Need;
 use super::point::Point;
@@ -36,7 +36,7 @@ pub struct Settings {
 /// The settings of one program.
 #[derive(Serialize)]
 struct Step {
-    /// `router`, `agent` or `tier` for TOML of that role; or else `vllm`, `lmcache`, `valkey` or `up`.
+    /// `router` or `agent` for TOML of that role; or else `vllm` or `up`.
     program: &'static str,
     /// Where the text goes, in words.
     place: String,
@@ -61,52 +61,45 @@ impl Settings {
         let lockstep = is_group.then(|| format!("\nlockstep = {}", choice.options.lockstep_known));
         let stages = choice.options.default_timing().stages;
         let stages = (stages > 1).then(|| format!("\nstages = {stages}"));
+        let tier = Connector::of_tiers(
+            &choice.options,
+            own_tier_bytes(choice, point, kv_bytes_per_token),
+            kv_bytes_per_token,
+        );
+        let has_directory = matches!(tier, Some(Connector::Directories(_)));
+        let added = match choice.kind {
+            Kind::CpuTier if matches!(tier, Some(Connector::Directories(directories)) if directories.of_host) => {
+                Some(HOST_DIRECTORY)
+            }
+            Kind::SharedStore => Some(POOL_DIRECTORY),
+            _ => None,
+        };
+        let revision = has_directory.then(|| format!("\nrevision = \"{REVISION}\""));
         let engine = format!(
-            "[[engine]]\nurl = \"http://127.0.0.1:8000\"{}{}",
+            "[[engine]]\nurl = \"http://127.0.0.1:8000\"{}{}{}",
+            revision.unwrap_or_default(),
             lockstep.unwrap_or_default(),
             stages.as_deref().unwrap_or_default()
         );
-        if (is_group || stages.is_some()) && point.prefill == 0 {
+        if (is_group || stages.is_some() || added.is_some()) && point.prefill == 0 {
             steps.push(step("agent", agents(point.engines), &engine));
         }
         steps.extend(choice.options.prefill_hold.then(|| vllm("--enable-prefill-hold")));
-        match choice.kind {
-            Kind::Policy | Kind::Kv | Kind::KvWithoutTargets | Kind::Split => {}
-            Kind::Unsplit => steps.push(step(
-                "agent",
-                format!(
-                    "{}. Also remove the engines' flags for prefill and decode",
-                    agents(point.engines)
-                ),
-                format!("{engine}\nrole = \"both\""),
-            )),
-            Kind::CpuTier if choice.options.engines_per_host == 1 => {}
-            Kind::CpuTier => {
-                steps.push(step(
-                    "tier",
-                    "In the configuration of each host's `cairn tier`",
-                    format!("memory_mib = {}", gib << 10),
-                ));
-                steps.extend(lmcache("127.0.0.1:6380"));
-            }
-            Kind::SharedStore => {
-                let text = format!("maxmemory {gib}gb\nmaxmemory-policy allkeys-lru\nnotify-keyspace-events E$gxe");
-                steps.push(step(
-                    "valkey",
-                    "In the configuration of Valkey or Redis, here on store.example",
-                    text,
-                ));
-                steps.extend(lmcache("store.example:6379"));
-            }
+        if choice.kind == Kind::Unsplit {
+            let place = format!(
+                "{}. Also remove the engines' flags for prefill and decode",
+                agents(point.engines)
+            );
+            steps.push(step("agent", place, format!("{engine}\nrole = \"both\"")));
         }
-        let tiers = Connector::of_tiers(&choice.options, own_tier_bytes(choice, kv_bytes_per_token));
+        steps.extend(added.map(|path| directory(path, gib)));
         let changes_connectors = matches!(choice.kind, Kind::CpuTier | Kind::SharedStore | Kind::Unsplit);
         if point.prefill > 0 {
-            steps.extend(roles(point, &engine, &tiers));
-        } else if changes_connectors && !tiers.is_empty() {
-            steps.push(connectors("engine", &tiers));
+            steps.extend(roles(point, &engine, tier));
+        } else if changes_connectors {
+            steps.extend(tier.map(|tier| connectors("engine", &[tier])));
         }
-        steps.push(up(choice, point));
+        steps.push(up(choice, point, added));
         Some(Self {
             engines: point.engines,
             amount: need.amount()?,
@@ -147,24 +140,50 @@ fn agents(engines: u32) -> String {
     )
 }
 
-/// The size of the CPU tier of each data-parallel rank, if engines don't share it.
-fn own_tier_bytes(choice: &Choice, kv_bytes_per_token: u64) -> u64 {
+/// The size of the CPU tier of each data-parallel rank; `None` if there is none, or if it is a directory. An added tier is a directory,
+/// except for a split with one engine per host: nobody would read the files of a decode engine.
+fn own_tier_bytes(choice: &Choice, point: &Point, kv_bytes_per_token: u64) -> Option<u64> {
+    let options = &choice.options;
     match choice.gib {
-        Some(gib) if choice.kind == Kind::CpuTier => (gib << 30) / u64::from(choice.options.ranks()),
-        Some(_) | None => choice.options.cpu_tokens.saturating_mul(kv_bytes_per_token),
+        _ if options.cpu_tokens == 0 || options.engines_per_host > 1 => None,
+        Some(gib) if choice.kind == Kind::CpuTier => {
+            (point.prefill > 0).then(|| (gib << 30) / u64::from(options.ranks()))
+        }
+        Some(_) | None => Some(options.cpu_tokens.saturating_mul(kv_bytes_per_token)),
     }
 }
 
-/// The steps for prefill and decode engines, which both have the `tiers`. `engine` is an agent's table without a role.
-fn roles(point: &Point, engine: &str, tiers: &[Connector]) -> Vec<Step> {
+/// The step that lets agents follow an added directory.
+fn directory(path: &str, gib: u64) -> Step {
+    let place = "In each agent's configuration. The replay assumes the load times of --timing, and a directory can be slower: \
+                 docs/tiering.md#speed";
+    let reach = if path == POOL_DIRECTORY {
+        "\nreach = \"pool\"    # on a file system that all hosts have"
+    } else {
+        ""
+    };
+    step(
+        "agent",
+        place,
+        format!("[[directory]]\npath = \"{path}\"\nsize_gib = {gib}{reach}"),
+    )
+}
+
+/// The steps for prefill and decode engines, which both have the `tier`. `engine` is an agent's table without a role.
+fn roles(point: &Point, engine: &str, tier: Option<Connector>) -> Vec<Step> {
     let roles = [
-        ("prefill", Connector::Producer, point.prefill),
-        ("decode", Connector::Consumer, point.engines - point.prefill),
+        ("prefill", Connector::Producer, tier, point.prefill),
+        (
+            "decode",
+            Connector::Consumer,
+            tier.map(Connector::for_decode),
+            point.engines - point.prefill,
+        ),
     ];
-    let steps = |(role, transfer, engines): (&str, Connector, u32)| {
+    let steps = |(role, transfer, tier, engines): (&str, Connector, Option<Connector>, u32)| {
         [
             // The transfer is first: a tier with a part of the prompt would keep the engine from fetching the rest.
-            connectors(&format!("{role} engine"), &[&[transfer], tiers].concat()),
+            connectors(&format!("{role} engine"), &[&[transfer], tier.as_slice()].concat()),
             step("agent", agents(engines), format!("{engine}\nrole = \"{role}\"")),
         ]
     };
@@ -180,17 +199,15 @@ fn connectors(kind: &str, all: &[Connector]) -> Step {
 }
 
 /// The options of `cairn up` that take the place of the routers' and agents' configuration.
-fn up(choice: &Choice, point: &Point) -> Step {
+fn up(choice: &Choice, point: &Point, directory: Option<&str>) -> Step {
     let options = &choice.options;
     let mut text = format!(
         "cairn up --router-config router.toml --routers {}",
         options.routers.min(UP_ROUTERS_MAX)
     );
     text.extend((options.ranks() > 1).then(|| format!(" --lockstep {}", options.lockstep_known)));
-    text.extend((choice.kind == Kind::SharedStore).then_some(" --store redis://store.example:6379"));
-    text.extend(
-        (choice.kind == Kind::CpuTier && options.engines_per_host > 1).then_some(" --store redis://127.0.0.1:6380"),
-    );
+    let gib = choice.gib.unwrap_or_default();
+    text.extend(directory.map(|path| format!(" --tier-gib {gib} --tier-dir {path} --revision {REVISION}")));
     for at in 0..point.engines {
         let (host, port) = (at / options.engines_per_host + 1, 8_000 + at % options.engines_per_host);
         text += if at % ENGINES_PER_LINE == 0 { " \\\n  " } else { " " };
@@ -202,7 +219,10 @@ fn up(choice: &Choice, point: &Point) -> Step {
         };
     }
     let mut place = "With `cairn up`, add the router's lines to router.toml. This command replaces the agents' lines (use your URLs)".to_owned();
-    place.extend((options.engines_per_host > 1).then_some(". It takes all engines for those of one host"));
+    place.extend(
+        (options.engines_per_host > 1 || directory == Some(HOST_DIRECTORY))
+            .then_some(". It takes all engines for those of one host"),
+    );
     step("up", place, text)
 }
 
@@ -248,29 +268,6 @@ fn router(
 
 fn vllm(flags: impl Into<String>) -> Step {
     step("vllm", "In each engine's `vllm serve` command", flags)
-}
-
-/// Connects the engines and the index to the store at `address`.
-fn lmcache(address: &str) -> [Step; 3] {
-    let adapter = format!(r#"{{"type":"valkey","startup_nodes":"{address}","request_timeout":1}}"#);
-    [
-        step(
-            "lmcache",
-            "Install these versions. LMCache up to 0.5.7 doesn't fit vLLM 0.34 or later; there, use \
-             `--kv-offloading-backend native`, which `--engines-per-host 1` replays",
-            "pip install vllm==0.33.0 lmcache==0.5.6 valkey-glide-sync",
-        ),
-        step(
-            "lmcache",
-            "On each host",
-            format!("lmcache server --l1-size-gb 20 --eviction-policy LRU --l2-adapter '{adapter}'"),
-        ),
-        step(
-            "agent",
-            "In each agent's configuration",
-            format!("[[store]]\nurl = \"redis://{address}\""),
-        ),
-    ]
 }
 
 /// The user's own command, with the options of the choice in place of `--advise`.

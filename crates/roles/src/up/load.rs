@@ -18,7 +18,7 @@ const SLO_TTFT_MS: i64 = 2_000;
 const SLO_TPOT_MS: i64 = 70;
 
 /// An 8B model in 16 bits on an A10G-class GPU with 24 GB, estimated from 600 GB/s and 67 TFLOP/s. Faster engines would need more
-/// traffic than a laptop can tokenize. These lines continue the engines' `[timing]`.
+/// traffic than a laptop can tokenize. These lines continue the engines' `[timing]`, and end in `[cache]`.
 pub const ENGINE_SETTINGS: &str = "custom = { step_base_s = 0.03, prefill_token_s = 2.4e-4, prefill_pair_s = 7.6e-9, \
     decode_sequence_s = 4e-5, decode_context_s = 2.2e-7, host_load_base_s = 0.001, host_load_token_s = 6.6e-6, \
     transfer_base_s = 0.003, transfer_token_s = 1.05e-5 }\n\n[cache]\ngpu_blocks = 3001\n";

@@ -15,6 +15,7 @@ use cairn_net::HeldPort;
 use cairn_net::security::read_secret_to_send;
 
 use super::load::{self, Load};
+use super::tier::Tier;
 use super::{EngineSource, UpArgs, agents};
 
 /// First ports of the other roles, as offsets from the first router's port. The offsets are fixed, so that the next
@@ -43,6 +44,8 @@ pub struct Plan {
     pub simulated: bool,
     /// The built-in load, if requested.
     pub load: Option<Load>,
+    /// The directory of KV files, if requested.
+    pub tier: Option<Tier>,
     /// API key of the engines, if any.
     pub engine_key: Option<String>,
     engine_key_file: Option<PathBuf>,
@@ -94,7 +97,14 @@ impl Plan {
         let mut settings = settings.context("cannot use --router-config")?;
         let load = || Load::new(engines.len(), settings.get_or_insert_default(), &data);
         let load = args.load.then(load).transpose()?;
-        let engine_settings = agents::engines(args, &engines, settings.as_ref())?;
+        let mut engine_settings = agents::engines(args, &engines, settings.as_ref())?;
+        let tier = Tier::of(args, &data)?;
+        for engine in &mut engine_settings {
+            engine.extend(
+                tier.as_ref()
+                    .map(|tier| ("revision".to_owned(), tier.revision.as_str().into())),
+            );
+        }
         let metrics_count = index.len() + AGENTS_MAX;
         let metrics = ports.take(METRICS_PORTS_FROM, u32::try_from(metrics_count)?)?;
         let simulated = matches!(source, EngineSource::Simulated(_));
@@ -118,6 +128,7 @@ impl Plan {
             engine_settings,
             simulated,
             load,
+            tier,
             engine_key,
             engine_key_file,
             data,
@@ -167,7 +178,7 @@ impl Plan {
         let telemetry = telemetry(&args.otlp);
         let mut first = Vec::new();
         for (i, port) in engine_ports.iter().enumerate() {
-            let text = engine_config(*port, args, &telemetry);
+            let text = engine_config(*port, args, self.tier.as_ref(), &telemetry);
             first.push(self.role_spec(&format!("engine-{}", i + 1), "engine", &text)?);
         }
         for (i, port) in self.index.clone().iter().enumerate() {
@@ -226,6 +237,10 @@ impl Plan {
             i + 1,
             quoted(&self.data.join(format!("index-{}", i + 1))),
         );
+        if self.tier.is_some() {
+            // Routers credit a directory only from feature level 2 on.
+            text.push_str("feature_level_delay_s = 0\n");
+        }
         for (peer, port) in self.index.iter().enumerate() {
             // Writing to a string does not fail.
             let _ = write!(
@@ -256,6 +271,9 @@ impl Plan {
             if let Some(file) = &self.engine_key_file {
                 let _ = writeln!(text, "api_key_file = {}", quoted(file));
             }
+        }
+        if let Some(tier) = &self.tier {
+            let _ = write!(text, "\n[[directory]]\n{}", toml::to_string(&tier.directory)?);
         }
         // One agent is enough for each store.
         for url in args.store.iter().filter(|_| i == 0) {
@@ -366,12 +384,19 @@ fn telemetry(otlp: &str) -> String {
     )
 }
 
-fn engine_config(port: u16, args: &UpArgs, telemetry: &str) -> String {
-    let (speed, hardware) = (args.sim_speed, if args.load { load::ENGINE_SETTINGS } else { "" });
+fn engine_config(port: u16, args: &UpArgs, tier: Option<&Tier>, telemetry: &str) -> String {
+    let speed = args.sim_speed;
+    let hardware = if args.load {
+        load::ENGINE_SETTINGS
+    } else {
+        "\n[cache]\n"
+    };
+    let directory = tier.map(|tier| format!("directory = {}\n", quoted(&tier.folder())));
+    let directory = directory.unwrap_or_default();
     // All engines hash blocks equally, as vLLM 0.32 does by default.
     format!(
         "listen = \"127.0.0.1:{port}\"\nmodel = \"cairn-demo\"\nmax_model_len = 32768\nseed = 1\n\n\
-         [timing]\nspeed = {speed:?}\n{hardware}\n[events]\nendpoint = \"tcp://127.0.0.1:0\"\nreplay_endpoint = \"tcp://127.0.0.1:0\"\n{telemetry}"
+         [timing]\nspeed = {speed:?}\n{hardware}{directory}\n[events]\nendpoint = \"tcp://127.0.0.1:0\"\nreplay_endpoint = \"tcp://127.0.0.1:0\"\n{telemetry}"
     )
 }
 

@@ -184,7 +184,7 @@ fn program() -> String {
 }
 
 /// Prints the addresses of the cluster, as text or as one line of JSON.
-pub fn print(plan: &Plan, processes: &[RoleProcess], model: &str, took: Duration, as_json: bool) {
+pub fn print(plan: &Plan, processes: &[RoleProcess], model: &str, hit: Option<&str>, took: Duration, as_json: bool) {
     let routers = plan.router_urls();
     let index: Vec<String> = plan.index.iter().map(|port| format!("127.0.0.1:{port}")).collect();
     if as_json {
@@ -229,6 +229,21 @@ pub fn print(plan: &Plan, processes: &[RoleProcess], model: &str, took: Duration
     ));
     if let Some(load) = &plan.load {
         output::line(format!("  load     {} chat requests per second", load.rate()));
+    }
+    if let Some(tier) = &plan.tier {
+        output::line(format!(
+            "  tier     {} GiB; engines write to {}",
+            tier.directory.size_gib,
+            tier.folder().display()
+        ));
+    }
+    if let Some(hit) = hit {
+        let router = &routers[0];
+        let cairn = program();
+        output::line(format!("\n{hit} See them as shared tokens:"));
+        output::line(format!(
+            "  {cairn} explain --router {router} --last\n  {router}/cairn/console#decisions"
+        ));
     }
     output::line(try_next(plan, model, &routers[0], &index[0]));
 }

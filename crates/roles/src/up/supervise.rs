@@ -10,7 +10,7 @@ use cairn_cli::role_process::{RoleProcess, RoleSpec, log_tail};
 use futures::stream::{FuturesUnordered, StreamExt};
 
 use super::plan::Plan;
-use super::{load, report};
+use super::{load, report, tier};
 use crate::signals::ShutdownSignals;
 
 /// Time that each process has for a graceful shutdown: the 30 s that a role gives open streams, and 5 s for everything
@@ -58,19 +58,30 @@ async fn serve(plan: &Plan, json: bool) -> anyhow::Result<()> {
         signal = signals.next() => Err(Interrupted { signal, before: "started" }.into()),
     };
     let processes = outcome?;
-    tokio::select! {
-        ready = report::wait_until_serving(plan, &processes) => ready?,
+    let (model, hit) = tokio::select! {
+        ready = prepare(plan, &processes) => ready?,
         signal = signals.next() => {
             stop_all(processes.into_iter().map(Some).collect()).await;
             let before = "ready";
             return Err(Interrupted { signal, before }.into());
         }
-    }
-    let model = report::served_model(plan).await;
+    };
     let load = plan.load.as_ref().map(|load| load.start(&plan.router_urls(), &model));
     let load = load.transpose()?;
-    report::print(plan, &processes, &model, begun.elapsed(), json);
+    report::print(plan, &processes, &model, hit.as_deref(), begun.elapsed(), json);
     keep_alive(processes, load, &mut signals).await
+}
+
+/// Waits until the routers serve. Returns the model's name, and the story of a hit if simulated engines have a tier.
+async fn prepare(plan: &Plan, processes: &[RoleProcess]) -> anyhow::Result<(String, Option<String>)> {
+    report::wait_until_serving(plan, processes).await?;
+    let model = report::served_model(plan).await;
+    if !plan.simulated || plan.tier.is_none() {
+        return Ok((model, None));
+    }
+    let hit = tier::show_hit(&plan.engines[0], &plan.router_urls()[0], &model).await?;
+    report::wait_until_serving(plan, processes).await?;
+    Ok((model, Some(hit)))
 }
 
 async fn start_all(plan: &Plan) -> anyhow::Result<Vec<RoleProcess>> {

@@ -101,6 +101,11 @@ metrics.listen = "{{ include "cairn.any" . }}:7402"
 {{ include "cairn.security" . }}
 {{- end }}
 {{- define "cairn.agent.sections" -}}
+{{- if include "cairn.hasDirectory" . }}
+[[directory]]
+path = "/kv"
+size_gib = {{ int64 .Values.directory.sizeGiB }}
+{{- end }}
 {{- if include "cairn.followsTier" . }}
 # The Service leads to the tier of this node.
 [[store]]

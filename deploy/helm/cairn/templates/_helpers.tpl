@@ -211,8 +211,19 @@ terminationGracePeriodSeconds: {{ add .root.Values.router.drainSeconds 15 }}
 {{- end }}
 {{- end }}
 
+{{/* Not empty if the agents keep a directory of KV files. Values of earlier releases lack the section. */}}
+{{- define "cairn.hasDirectory" -}}
+{{- if (.Values.directory).sizeGiB -}}
+{{- if ne .Values.agent.kind "DaemonSet" -}}
+{{- fail "directory.sizeGiB: the directory of each node needs an agent on that node. Set agent.kind=DaemonSet." -}}
+{{- end -}}
+true
+{{- end -}}
+{{- end }}
+
 {{/* Fields that the containers of all roles have. Arguments: root, role. */}}
 {{- define "cairn.container" -}}
+{{- $sweeps := and (eq .role "agent") (include "cairn.hasDirectory" .root) -}}
 name: {{ .role }}
 image: {{ .root.Values.image.repository }}:{{ .root.Values.image.tag | default .root.Chart.AppVersion }}{{ with .root.Values.image.digest }}@{{ . }}{{ end }}
 imagePullPolicy: {{ .root.Values.image.pullPolicy }}
@@ -220,7 +231,14 @@ args: [{{ .role }}, --config, /etc/cairn/{{ .role }}.toml]
 securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
+  {{- if $sweeps }}
+  # The engines' files belong to other users.
+  runAsNonRoot: false
+  runAsUser: 0
+  capabilities: {drop: [ALL], add: [DAC_OVERRIDE]}
+  {{- else }}
   capabilities: {drop: [ALL]}
+  {{- end }}
 resources: {{ include "cairn.resources" . | nindent 2 }}
 {{- with include "cairn.env" . }}
 env: {{ . | nindent 2 }}
@@ -229,6 +247,9 @@ volumeMounts:
   - {name: config, mountPath: /etc/cairn}
   - {name: credentials, mountPath: /etc/cairn-credentials}
   - {name: data, mountPath: /var/lib/cairn}
+  {{- if $sweeps }}
+  - {name: directory, mountPath: /kv}
+  {{- end }}
   {{- with (index .root.Values .role).volumeMounts }}
   {{- toYaml . | nindent 2 }}
   {{- end }}

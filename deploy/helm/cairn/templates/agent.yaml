@@ -39,4 +39,8 @@ spec:
           {{- else }}
           emptyDir: {}
           {{- end }}
+        {{- if include "cairn.hasDirectory" . }}
+        - name: directory
+          hostPath: {path: {{ .Values.directory.path | default "/dev/shm/cairn-tier" | quote }}, type: DirectoryOrCreate}
+        {{- end }}
         {{- include "cairn.volumes" $root | nindent 8 }}

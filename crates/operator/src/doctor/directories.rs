@@ -1,0 +1,82 @@
+//! Directories of KV files: engines that may load the files of other weights, and directories that an agent can't keep.
+
+use cairn_index::{Directory, Revision};
+use cairn_proto::v1::{StatusReply, StoreStatus};
+
+use super::finding::{Findings, Severity};
+use super::fleet::Fleet;
+
+const SEPARATE: &str = "give each revision a name (`revision` of the agent's engine, or the Pod's label cairn/revision), and let its engines \
+                        write to an empty subdirectory of that name: docs/tiering.md#revisions";
+
+/// Checks all directories.
+pub fn check(fleet: &Fleet, findings: &mut Findings) {
+    if let Some(index) = &fleet.index {
+        check_revisions(index, findings);
+    }
+    for agent in &fleet.agents {
+        let stores = agent.status["stores"].as_object().into_iter().flatten();
+        for (path, store) in stores.filter(|(_, store)| store["directory"].is_object()) {
+            let place = format!("{path} of the agent {}", agent.url);
+            if let Some(problem) = store["trouble"].as_str() {
+                let change = "correct this in the directory, or under [[directory]] in the agent's configuration";
+                findings.add(Severity::Error, "directory", &*place, problem, change);
+            }
+            for model in store["unknown_models"].as_array().into_iter().flatten() {
+                let problem = format!("no known engine owns the files of {model}, so routers don't credit them");
+                findings.add(Severity::Warning, "directory_owner", &*place, problem, SEPARATE);
+            }
+        }
+    }
+}
+
+/// Reports a state that only directories have in this sense. Returns `false` for other states and stores.
+pub fn check_state(store: &StoreStatus, findings: &mut Findings) -> bool {
+    let (severity, problem, change) = match store.reason.as_str() {
+        _ if Directory::from_engine_kind(&store.kind).is_none() => return false,
+        "mismatch" => (
+            Severity::Warning,
+            "the files have other names than routers compute, so routers never credit them",
+            "set `hash_seed` under [[directory]] to the engines' PYTHONHASHSEED. With EAGLE or MTP, the names can't be computed",
+        ),
+        "bounded" => (
+            Severity::Error,
+            "the agent can't keep the directory within its size",
+            "give the agent's user write access to the engines' files; --agent HOST:PORT shows the error",
+        ),
+        _ => return false,
+    };
+    findings.add(severity, "directory", &*store.url, problem, change);
+    true
+}
+
+/// No engine reports its directory. So each engine within reach of one must have files of its own revision, which names its weights.
+fn check_revisions(index: &StatusReply, findings: &mut Findings) {
+    let stores = index.stores.iter();
+    let directories =
+        Vec::from_iter(stores.filter_map(|store| Some((store, Directory::from_engine_kind(&store.kind)?))));
+    for worker in &index.workers {
+        let is_within_reach =
+            |store: &StoreStatus| store.pool == worker.pool && (store.host.is_empty() || store.agent == worker.agent);
+        let mut within_reach = directories
+            .iter()
+            .filter(|(store, _)| is_within_reach(store))
+            .peekable();
+        let problem = if within_reach.peek().is_none() {
+            continue;
+        } else if !Revision::identifies_weights(&worker.revision) {
+            "nothing identifies the engine's weights, so other weights under the same path would load its KV files and answer wrongly"
+        } else if !within_reach.any(|(_, directory)| directory.is_of(&worker.revision)) {
+            "the directory has only KV files of other or unknown revisions. If the engine loads them, it answers wrongly"
+        } else {
+            continue;
+        };
+        findings.add(
+            Severity::Error,
+            "directory_revision",
+            &*worker.engine_url,
+            problem,
+            SEPARATE,
+        );
+    }
+}
