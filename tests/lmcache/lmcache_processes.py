@@ -40,7 +40,8 @@ def environment(version: str) -> dict[str, str]:
 
 def documented(option: str) -> Any:
     """The JSON value that the manual recommends for an option."""
-    return json.loads(re.findall(rf"{option} '(.*?)'", (ROOT / "docs" / "tiering.md").read_text(), re.DOTALL)[0])
+    text = (ROOT / "docs" / "tiering.md").read_text().partition("pip install")[2]
+    return json.loads(re.findall(rf"{option} '(.*?)'", text, re.DOTALL)[0])
 
 
 class KvEngine:

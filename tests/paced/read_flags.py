@@ -33,7 +33,10 @@ def vllm(model: str) -> Reader:
         connectors = [outer] if outer else []
         if outer and outer.kv_connector == "MultiConnector":
             connectors = [transfer_config(**child) for child in outer.kv_connector_extra_config["connectors"]]
+        extras = [each.kv_connector_extra_config for each in connectors]
+        tiered = [extra for extra in extras if extra.get("spec_name") == "TieringOffloadingSpec"]
         return {
+            "directories": [tier["root_dir"] for extra in tiered for tier in extra["secondary_tiers"] if tier["type"] == "fs"],
             "connectors": [[each.kv_connector, each.kv_role, each.kv_connector_extra_config] for each in connectors],
             "recomputes": bool(outer) and outer.kv_load_failure_policy == "recompute",
             "events": dataclasses.asdict(events) if (events := config.kv_events_config) and events.enable_kv_cache_events else None,
@@ -54,7 +57,9 @@ def sglang(model: str) -> Reader:
         parsed = server.prepare_server_args([*flags, f"--model-path={model}", "--device=cpu"])
         parsed.resolve_once()
         config = parsed.resolved_dict()
+        has_files = config["enable_hierarchical_cache"] and config["hicache_storage_backend"] in ("file", "fast_file")
         return {
+            "directories": [json.loads(config["hicache_storage_backend_extra_config"])["file_storage_path"]] if has_files else [],
             "role": config["disaggregation_mode"],
             "events": config["kv_events_config"] and events_config.from_cli(config["kv_events_config"]).model_dump(),
             "reports_hits": config["enable_cache_report"],

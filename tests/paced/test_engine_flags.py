@@ -87,6 +87,7 @@ def problems(command: Command, result: dict) -> list[str]:
         "events": publishes == ("--kv-events-config" in text),
         "cached tokens": result["reports_hits"] or not publishes,
         "traces": bool(result["traces"]) == ("--otlp-traces-endpoint" in text),
+        "directory": bool(result["directories"]) == ("cairn-tier" in text),
         "role": "--disaggregation-mode" not in text or result["role"] == command.value("--disaggregation-mode"),
     }
     return [name for name, holds in checks.items() if not holds]
@@ -98,23 +99,25 @@ def test_every_flag_has_its_effect(results: dict[Command, dict]) -> None:
 
 
 def test_commands_are_found_in_all_places(results: dict[Command, dict]) -> None:
-    pages = {"connect.md", "disaggregation.md", "tracing.md"}
+    pages = {"connect.md", "disaggregation.md", "tiering.md", "tracing.md"}
     assert {command.place for command in results if command.kind == "sglang"} >= pages
-    assert {command.place for command in results if command.kind == "vllm"} >= pages | {"tiering.md", "vllm.yaml", "compose.yaml"}
+    assert {command.place for command in results if command.kind == "vllm"} >= pages | {"vllm.yaml", "compose.yaml"}
 
 
 def test_engines_get_the_connectors_that_a_plan_simulated(plans: dict[Command, dict], results: dict[Command, dict]) -> None:
     seen = set()
     for command, simulated in plans.items():
         cpu_tokens, role = simulated.get("cpu-tokens", 0), simulated["role"]
-        has_own = cpu_tokens > 0 and simulated.get("engines-per-host", 1) == 1
-        has_shared = (cpu_tokens > 0 and not has_own) or "shared-tokens" in simulated
-        expected = [NIXL[role]] if role in NIXL else []
-        expected += [["OffloadingConnector", "kv_both"]] * has_own + [["LMCacheMPConnector", "kv_both"]] * has_shared
         connectors = results[command]["connectors"]
-        assert [connector[:2] for connector in connectors] == expected, command
-        assert results[command]["recomputes"] == (role == "decode" or has_shared), command
-        sizes = [extra["cpu_bytes_to_use"] // TOKEN_BYTES for name, _, extra in connectors if name == "OffloadingConnector"]
-        assert sizes == [cpu_tokens] * has_own, command
-        seen.add((role, has_own, has_shared))
+        assert [connector[:2] for connector in connectors] == [*([NIXL[role]] if role in NIXL else []), ["OffloadingConnector", "kv_both"]]
+        assert results[command]["recomputes"] == (role == "decode"), command
+        tier = connectors[-1][2]
+        directories = tier.get("secondary_tiers", [])
+        # A tier that the plan adds to aggregated engines is a directory.
+        has_own = cpu_tokens > 0 and simulated.get("engines-per-host", 1) == 1 and (role != "both" or "--cpu-tokens" in command.place)
+        expected = ["/dev/shm/cairn-tier/v1"] * (cpu_tokens > 0 and not has_own) + ["/mnt/cairn-tier/v1"] * ("shared-tokens" in simulated)
+        assert [each["root_dir"] for each in directories] == expected, command
+        assert all((each.get("access_mode") == "write") == (role == "decode") for each in directories), command
+        assert not has_own or tier["cpu_bytes_to_use"] // TOKEN_BYTES == cpu_tokens, command
+        seen.add((role, has_own, bool(directories)))
     assert seen >= {(role, *tiers) for role in ("both", *NIXL) for tiers in [(True, False), (False, True)]} | {("prefill", True, True)}

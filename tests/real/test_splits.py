@@ -259,7 +259,7 @@ def test_early_end_frees_all_blocks(cluster, trace_ids, ending):
 @pytest.mark.soak
 @pytest.mark.skipif(not os.environ.get("JAEGER_BIN"), reason="set JAEGER_BIN")
 def test_trace_shows_a_hit_in_the_cpu_tier(jaeger, start, tmp_path_factory):
-    """The engines have the manual's flags for P/D with a tier, and what a CPU needs."""
+    """The engines have the manual's flags for P/D with a tier, without the directory, and what a CPU needs."""
     if vllm_release() > (0, 32):
         pytest.skip("host_offloading.py is for vLLM 0.32")
     commands = [each for each in documented() if each.place == "disaggregation.md" and "MultiConnector" in str(each.flags)]
@@ -268,6 +268,7 @@ def test_trace_shows_a_hit_in_the_cpu_tier(jaeger, start, tmp_path_factory):
         nixl, tier = transfer["kv_connector_extra_config"]["connectors"]
         transfer["kv_buffer_device"] = nixl["kv_buffer_device"] = "cpu"
         on_cpu = {"spec_name": "HostOffloadingSpec", "spec_module_path": "host_offloading", "cpu_bytes_to_use": 64 << 20}
+        on_cpu |= {"blocks_per_chunk": 1, "secondary_tiers": []}
         tier["kv_connector_extra_config"] |= on_cpu
     cluster = start_pair(transfers, start, tmp_path_factory, jaeger, kv_mib=20, one_layer=True)
     url, others = cluster.router_urls[0], contextlib.ExitStack()
