@@ -174,7 +174,7 @@ class Testbed:
         self._processes.callback(port.release)
         return port
 
-    def agent(self, index: str, engines: Sequence[Settings], **settings: object) -> None:
+    def agent(self, index: str, engines: Sequence[Settings], **settings: object) -> Role:
         """Starts an agent that follows these engines."""
         name = f"agent-{self._started}"
         own: Settings = {
@@ -182,7 +182,7 @@ class Testbed:
             "index": [f"http://{index}"],
             "agent": {"id": name, "host": name},
         }
-        self._role(self.program, "agent", {**own, **settings, "engine": list(engines)})
+        return self._role(self.program, "agent", {**own, **settings, "engine": list(engines)})
 
     def cluster(self, engines: Sequence[Engine], more: Sequence[Settings] = (), **settings: object) -> Router:
         """Starts an index, an agent and a router. `more` has further settings of the agent's engines."""

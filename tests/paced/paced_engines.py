@@ -122,7 +122,11 @@ class Launcher:
         shutil.copytree(TOKENIZER, self.model, dirs_exist_ok=True)
         environment = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
         environment["LD_LIBRARY_PATH"] = str(directory / "stubs")
-        command, pipe = [str(directory / "venv/bin/python"), str(LAUNCHER), kind, str(self.model)], subprocess.PIPE
+        # HiCache compiles its hash function with the `ninja` of vLLM's installation.
+        environment["PATH"] += f"{os.pathsep}{installation('vllm')}/venv/bin"
+        environment["PYTHONPATH"] = str(LAUNCHER.parent)
+        script = Path(__file__).with_name("hicache_launcher.py") if kind == "sglang" else LAUNCHER
+        command, pipe = [str(directory / "venv/bin/python"), str(script), kind, str(self.model)], subprocess.PIPE
         self._process = subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, env=environment, process_group=0)
         atexit.register(self._process.communicate)
 

@@ -7,6 +7,7 @@
 
 import json
 import random
+import subprocess
 import time
 import uuid
 from collections.abc import Mapping, Sequence
@@ -68,9 +69,12 @@ class Reply:
 
 
 class Fleet:
-    """One engine for each deployment. `router` has further settings of the router. Logs are in `folder`."""
+    """One engine for each deployment. `router` has further settings of the router, and `directory` those of the agent's
+    directory, in which the engines have the revision `v1`. Logs are in `folder`."""
 
-    def __init__(self, kind: str, deployments: Sequence[Deployment], folder: Path, router: Settings | None = None) -> None:
+    def __init__(
+        self, kind: str, deployments: Sequence[Deployment], folder: Path, router: Settings | None = None, directory: Settings | None = None
+    ) -> None:
         if not deployments:
             raise ValueError("a fleet needs at least one deployment")
         self.folder = folder.resolve()
@@ -88,9 +92,11 @@ class Fleet:
             self._processes.callback(port.release)
             self.index = str(port)
             data = self.folder / f"data-{port.number}"
-            self._start("index", {"cluster": "paced", "listen": self.index, "advertise": self.index, "data_dir": str(data / "index")})
-            sections = [{"url": engine.url} for engine in self.engines]
-            self._start("agent", {"data_dir": str(data / "agent"), "index": [f"http://{self.index}"], "engine": sections})
+            index = {"cluster": "paced", "listen": self.index, "advertise": self.index, "data_dir": str(data / "index")}
+            self._start("index", {**index, **({"feature_level_delay_s": 0} if directory else {})})
+            sections = [{"url": engine.url, **({"revision": "v1"} if directory else {})} for engine in self.engines]
+            agent = {"data_dir": str(data / "agent"), "index": [f"http://{self.index}"], "engine": sections}
+            self._start("agent", {**agent, **({"directory": [directory]} if directory else {})})
             self._start_router(router or {})
             self._processes = self._processes.pop_all()
 
@@ -114,6 +120,13 @@ class Fleet:
         if response.status != 200:
             raise Rejected(response.status, response.body.decode(errors="replace"))
         return response.json()
+
+    def eligible(self) -> list[str]:
+        """The URLs of the engines that get requests."""
+        return [worker["engine_url"] for worker in self.get("/cairn/status")["workers"] if worker["eligible"]]
+
+    def drain(self, engine: Engine, *options: str) -> None:
+        subprocess.run([cairn_binary(), "drain", engine.url, "--index", self.index, *options], check=True)
 
     def cached_tokens(self, prompt: list[int]) -> int:
         """The longest prefix that the router knows to be cached on an engine."""

@@ -11,6 +11,13 @@ dir=${CAIRN_SGLANG_DIR:-$HOME/.cache/cairn/sglang}
 version=1.0.1
 wanted="sglang $version on $vllm $(cat "$here/setup.sh" "$vllm/ready" | cksum)"
 
+# HiCache compiles its hash function at its first start.
+can_compile() { echo '#include <openssl/sha.h>' | g++ -x c++ -fsyntax-only - 2>/dev/null; }
+if ! can_compile && [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null; then
+    apt-get -qq update >/dev/null && apt-get -qq install -y g++ libssl-dev >/dev/null
+fi
+can_compile || { echo "setup.sh: g++ or OpenSSL's headers are missing; install them (Debian: g++ libssl-dev) and run again" >&2; exit 1; }
+
 if [ ! -f "$dir/ready" ] || [ "$(cat "$dir/ready")" != "$wanted" ]; then
     mkdir -p "$dir"
     rm -f "$dir/ready"

@@ -54,6 +54,9 @@ def main() -> None:
     gc.disable()
     for module in IMPORTS:
         importlib.import_module(module)
+    # Earlier releases than 0.36 lack its imports.
+    with contextlib.suppress(ModuleNotFoundError):
+        importlib.import_module("host_copy")
     tolerate_odd_objects()
     gc.freeze()
     # vLLM's default. On CPUs it sets the variable of this name to `spawn`, for the sake of thread pools, which these engines don't have.
