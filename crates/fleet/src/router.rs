@@ -155,6 +155,7 @@ impl Router {
             split: settings.split,
         };
         router.configure(Setting::Queue(settings.queue));
+        router.configure(Setting::Classes(settings.classes.clone()));
         router.configure(Setting::TimeLimits(settings.time_limits));
         router.configure(Setting::Training(settings.is_training));
         router

@@ -13,6 +13,8 @@ pub struct Settings {
     pub policy: PolicyConfig,
     /// `None` if routers send each request at once.
     pub queue: Option<QueueLimits>,
+    /// The configured priority classes; see [`cairn_routing::Setting::Classes`].
+    pub classes: Vec<(i32, Option<Micros>)>,
     /// The routers' limits for silent engines, and for requests that kill engines.
     pub time_limits: TimeLimits,
     /// Which requests are split between a prefill and a decode engine.
@@ -40,6 +42,7 @@ impl Default for Settings {
             routers: 1,
             policy: PolicyConfig::default(),
             queue: Some(QueueLimits::default()),
+            classes: Vec::new(),
             time_limits: TimeLimits::default(),
             split: SplitRule::Auto,
             is_training: false,

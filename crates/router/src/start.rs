@@ -208,7 +208,7 @@ async fn open_picker(
         }
     }
     if !config.inference_pools.is_empty() {
-        tasks.spawn(classes.follow());
+        tasks.spawn(classes.follow(front.proxy.chooser.routing.clone()));
     }
     Ok((Some(server), addresses))
 }
@@ -274,6 +274,7 @@ fn configured(mut routing: Routing, config: &Config) -> Result<Routing, PolicyEr
     routing.configure(Setting::Queue(
         config.queue.enabled.then(|| queue::settings::limits(config)),
     ))?;
+    routing.configure(Setting::Classes(queue::settings::classes(&config.queue)))?;
     routing.configure(Setting::Training(config.training.enabled))?;
     routing.configure(Setting::LearnSpeeds(config.learn_speeds))?;
     Ok(routing)

@@ -1,5 +1,6 @@
 //! The workers that a router knows, with reported facts and learned state.
 
+pub(crate) mod classes;
 mod expected;
 mod failed_ranks;
 mod learning;
@@ -152,6 +153,7 @@ struct Pool {
     gate: Gate,
     paths: Paths,
     expected: expected::Expected,
+    classes: classes::Classes,
     trial: trial::TrialSlice,
 }
 

@@ -2,8 +2,11 @@
 
 pub(crate) mod adapter_slots;
 pub(crate) mod batch;
+pub(crate) mod class_load;
 pub(crate) mod concurrency;
 pub(crate) mod counters;
+pub(crate) mod growth;
+pub(crate) mod headroom;
 pub(crate) mod ledger;
 pub(crate) mod meter;
 pub(crate) mod slack_budget;

@@ -6,7 +6,7 @@
 //! |---|---|
 //! | `entry`, `limits`, `outcome` | what a waiting request needs, how many may wait, and why requests leave |
 //! | `line`, `overdue` | the dispatch order, and the exception for overdue requests |
-//! | `view`, `fit`, `allowance` | what a queue sees of the fleet, and whether a worker admits a request |
+//! | `view`, `fit`, `allowance`, `headroom` | what a queue sees of the fleet, and whether a worker admits a request |
 //! | `scan`, `free_workers`, `reservations`, `hint` | which request is dispatched next |
 //! | `pool` | how a request leaves |
 
@@ -14,6 +14,7 @@ mod allowance;
 pub(crate) mod entry;
 pub(crate) mod fit;
 mod free_workers;
+mod headroom;
 mod hint;
 pub(crate) mod limits;
 pub(crate) mod line;
@@ -26,6 +27,7 @@ pub(crate) mod view;
 
 use std::collections::BTreeMap;
 
+use crate::fleet::{Fleet, classes::WaitingByClass};
 use crate::load::ledger::{Backlog, Ledger};
 use crate::{Claim, Decision, Exit, Micros, PoolQueue, QueueId, QueueLimits, Waiting};
 use entry::Entry;
@@ -43,6 +45,8 @@ pub(crate) struct Queues {
     pub(crate) limits: Option<QueueLimits>,
     /// The SLOs of the pools that override `limits`.
     pub(crate) targets: BTreeMap<String, crate::Targets>,
+    /// See [`crate::Setting::Classes`].
+    pub(crate) classes: Vec<(i32, Option<Micros>)>,
     by_pool: BTreeMap<String, Queue>,
     entered: u64,
     /// The last request that has taken a place beyond the limits.
@@ -59,6 +63,23 @@ impl Queues {
 
     pub(crate) fn line(&self, pool: &str) -> Option<&Line> {
         self.by_pool.get(pool).map(Queue::line)
+    }
+
+    pub(crate) fn waiting_by_class(&self, pool: &str) -> &WaitingByClass {
+        const NONE: &WaitingByClass = &WaitingByClass::new();
+        self.line(pool).map_or(NONE, |line| &line.by_class)
+    }
+
+    /// Updates a pool's headroom and background.
+    pub(crate) fn update_classes(&self, now: Micros, pool: &str, fleet: &mut Fleet) {
+        let targets = self
+            .targets
+            .get(pool)
+            .or(self.limits.as_ref().map(|limits| &limits.targets));
+        let inherited = targets.and_then(|targets| targets.first_token);
+        let with_slo = |&(class, own): &(i32, Option<Micros>)| Some((class, own.or(inherited)?));
+        let configured: Vec<_> = self.classes.iter().filter_map(with_slo).collect();
+        fleet.update_classes(now, pool, self.waiting_by_class(pool), &configured);
     }
 
     /// The pools for which requests wait.

@@ -19,6 +19,7 @@ use crate::{
 mod aborts;
 mod admission;
 mod blame;
+mod classes;
 mod decision;
 mod frames;
 mod request_lifecycle;
@@ -164,6 +165,7 @@ impl Routing {
     pub fn demand(&mut self, now: Micros, pool: &str) -> Demand {
         self.catch_up(now);
         self.update_gate(now, pool);
+        self.queues.update_classes(now, pool, &mut self.fleet);
         self.sizer(now).demand(pool)
     }
 
@@ -215,6 +217,10 @@ impl Routing {
             };
             self.ledger.on_report(now, slot, report);
             self.fleet.observe_report(now, slot, report, &mut self.ledger);
+            let pool = self.fleet.get(slot).map(|state| &state.facts.pool);
+            if let Some(pool) = pool.filter(|pool| self.fleet.are_classes_due(now, pool)).cloned() {
+                self.queues.update_classes(now, &pool, &mut self.fleet);
+            }
         }
     }
 

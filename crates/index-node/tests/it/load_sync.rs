@@ -18,6 +18,7 @@ fn router(n: u64) -> v1::SoftFrames {
     let frame = v1::RouterFrame {
         queues: Vec::new(),
         hand_overs: Vec::new(),
+        classes: Vec::new(),
         notes: None,
         turns: Vec::new(),
         deaths: Vec::new(),

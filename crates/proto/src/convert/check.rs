@@ -91,6 +91,10 @@ fn check_router(router: &v1::RouterFrame) -> Result<(), WireError> {
     }
     let awaited = router.queues.iter().map(|queue| queue.awaited.len()).sum();
     count("router.queues.awaited", awaited, limits::RESERVATIONS_MAX)?;
+    count("router.classes", router.classes.len(), limits::CLASS_LOADS_MAX)?;
+    for load in &router.classes {
+        count("router.classes.peaks", load.peaks.len(), limits::RESERVATIONS_MAX)?;
+    }
     count("router.hand_overs", router.hand_overs.len(), limits::HAND_OVERS_MAX)?;
     count("router.deaths", router.deaths.len(), limits::DEATHS_MAX)?;
     let notes = router.notes.as_ref().map_or(0, prost::Message::encoded_len);

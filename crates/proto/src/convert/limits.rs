@@ -31,6 +31,8 @@ pub const PREFIXES_MAX: usize = 4096;
 pub const HAND_OVERS_MAX: usize = 4096;
 /// Pools with waiting requests in one router frame.
 pub const QUEUES_MAX: usize = 1024;
+/// Loads of priority classes in one router frame.
+pub const CLASS_LOADS_MAX: usize = 4096;
 /// Turns in one router frame.
 pub const TURNS_MAX: usize = 4096;
 /// Numbers in the harm of one reservation.

@@ -42,6 +42,8 @@ pub(crate) struct Fields<'a> {
     pub cache_salt: Option<String>,
     /// `prompt_cache_key`.
     pub prompt_cache_key: Option<String>,
+    /// `service_tier`, if that is a text.
+    pub service_tier: Option<String>,
     /// `add_special_tokens`.
     pub add_special_tokens: Option<bool>,
     /// Whether the engine shortens a prompt that is too long.
@@ -96,6 +98,7 @@ impl<'a> Fields<'a> {
             return Ok(Self {
                 model: text("model"),
                 cache_salt: text("cache_salt"),
+                service_tier: text("service_tier"),
                 ..Self::default()
             });
         }
@@ -144,6 +147,7 @@ impl<'a> Fields<'a> {
             } else {
                 None
             },
+            service_tier: get.raw("service_tier").and_then(|raw| serde_json::from_slice(raw).ok()),
             extra_key: get.raw("extra_key").and_then(|raw| serde_json::from_slice(raw).ok()),
             adapter: get.raw("lora_path").and_then(|raw| serde_json::from_slice(raw).ok()),
         })

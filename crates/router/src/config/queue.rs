@@ -56,6 +56,10 @@ pub struct QueueConfig {
     /// have 0. If there are classes, the router removes the engines' priority field and headers from requests.
     #[schemars(with = "serde_json::Value")]
     pub classes: BTreeMap<String, i32>,
+    /// The priority class for each `service_tier` in a request's body, such as `{ flex = "batch", priority = "interactive" }`.
+    /// The tenant's `highest_class` applies, and a class in a header comes first. Other tiers select no class.
+    #[schemars(with = "serde_json::Value")]
+    pub service_tiers: BTreeMap<String, String>,
     /// Whether engines get each request's class as its priority. Start them with priority scheduling first.
     pub engine_priorities: bool,
     /// Whether to follow llm-d's headers for objective, fairness id and SLOs, and to let clients that aren't tenants name
@@ -128,6 +132,7 @@ impl Default for QueueConfig {
             wait_for_engine_ms: 0,
             wait_for_pause_ms: 120_000,
             classes: BTreeMap::new(),
+            service_tiers: BTreeMap::new(),
             engine_priorities: false,
             trust_headers: false,
         }

@@ -3,6 +3,7 @@
 //! Load reports of agents and reservations of other routers arrive through the feed. This router's own reservations are
 //! sent to one index node as the relay.
 
+mod classes;
 pub(crate) mod readings;
 mod slack;
 
@@ -295,6 +296,7 @@ fn from_proto(frame: v1::RouterFrame) -> RouterFrame {
         waited: Micros::from_ms(turn.waited_ms.into()),
         lost_tokens: turn.lost_tokens,
         is_admitted: !turn.is_unadmitted,
+        is_background: turn.is_background,
         uses_tier: turn.uses_tier,
         phase: match (turn.has_ended, turn.has_returned) {
             (false, _) => Phase::Started,
@@ -320,6 +322,7 @@ fn from_proto(frame: v1::RouterFrame) -> RouterFrame {
         time_left: Micros::from_ms(hand_over.time_left_ms.into()),
     };
     RouterFrame {
+        classes: frame.classes.into_iter().map(classes::from_proto).collect(),
         hand_overs: frame.hand_overs.into_iter().map(hand_over).collect(),
         deaths: frame.deaths.into_iter().map(death).collect(),
         turns: frame.turns.into_iter().map(turn).collect(),
@@ -375,6 +378,7 @@ fn to_proto(frame: RouterFrame, notes: Option<v1::RouterNotes>) -> v1::RouterFra
         has_returned: turn.phase == Phase::Returned,
         lost_tokens: turn.lost_tokens,
         is_unadmitted: !turn.is_admitted,
+        is_background: turn.is_background,
     };
     let awaited = |(WorkerId(worker), (class, Micros(waited_us)))| v1::AwaitedWorker {
         worker,
@@ -399,6 +403,7 @@ fn to_proto(frame: RouterFrame, notes: Option<v1::RouterNotes>) -> v1::RouterFra
     };
     v1::RouterFrame {
         notes,
+        classes: frame.classes.into_iter().map(classes::to_proto).collect(),
         hand_overs: frame.hand_overs.into_iter().map(hand_over).collect(),
         deaths: frame.deaths.into_iter().map(death).collect(),
         turns: frame.turns.into_iter().map(turn).collect(),

@@ -9,12 +9,14 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use cairn_net::kubernetes;
+use cairn_routing::Setting;
 use futures::future::join_all;
 use http::HeaderMap;
 
 use crate::config::{Config, PickerConfig, QueueConfig};
+use crate::fleet::routing_core::RoutingCore;
 use crate::operator::findings::objectives::{ObjectiveFaults, ReadFaults};
-use crate::pipeline::queue::claim::objective_of;
+use crate::pipeline::queue::{claim::objective_of, settings};
 use api::Api;
 
 /// The API versions that have had the kind. Of two objectives with one name, that of the later version counts.
@@ -64,7 +66,7 @@ impl Classes {
     }
 
     /// Polls the objectives for as long as the router runs. While any read fails, no class is removed.
-    pub(crate) async fn follow(self: Arc<Self>) {
+    pub(crate) async fn follow(self: Arc<Self>, routing: Arc<RoutingCore>) {
         let mut last: Option<Snapshot> = None;
         loop {
             let mut read = Snapshot::read(&self.config.picker).await;
@@ -75,8 +77,9 @@ impl Classes {
             }
             if last.as_ref() != Some(&read) {
                 let priorities = &read.priorities;
-                self.queue
-                    .store(with_objectives(&self.config, priorities.clone()).into());
+                let queue = with_objectives(&self.config, priorities.clone());
+                routing.configure(Setting::Classes(settings::classes(&queue)));
+                self.queue.store(queue.into());
                 self.faults
                     .note_read(read.faults.clone(), |name| priorities.contains_key(name));
                 if let Some(problem) = &read.faults.error {

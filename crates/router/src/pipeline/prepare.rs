@@ -158,6 +158,8 @@ pub(crate) struct Parsed {
     pub claim: cairn_routing::Claim,
     /// The request's own SLOs, which override the pool's.
     pub own_targets: TargetsConfig,
+    /// The name of the class that the body's `service_tier` selects.
+    pub tier_class: Option<String>,
     /// Whether the router owns the engines' priority, and the class that engines get as that.
     pub priority: Option<Option<i32>>,
     /// Counts what the cache saves; `None` if the request is only explained.
@@ -190,7 +192,7 @@ impl Preparer {
                 let request = trial::Request {
                     class: class_name(
                         head.queue(&self.config),
-                        &head.headers,
+                        (&head.headers, parsed.tier_class.as_deref()),
                         parsed.tenant.as_deref(),
                         parsed.claim.class,
                     )

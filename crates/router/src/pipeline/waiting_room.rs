@@ -419,7 +419,13 @@ impl WaitingRoom {
             trace: exchange.trace,
             pool: pool.to_owned(),
             class,
-            class_name: claim::class_name(queue, &head.headers, parsed.tenant.as_deref(), class).map(str::to_owned),
+            class_name: claim::class_name(
+                queue,
+                (&head.headers, parsed.tier_class.as_deref()),
+                parsed.tenant.as_deref(),
+                class,
+            )
+            .map(str::to_owned),
             targets: targets.map(|time| time.map(|Micros(us)| Duration::from_micros(us))),
             outcome: Default::default(),
         });

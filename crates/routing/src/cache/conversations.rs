@@ -57,6 +57,8 @@ pub struct Turn {
     /// Whether the working set admitted the conversation. Otherwise the request was dispatched at the end of the
     /// allowed wait.
     pub is_admitted: bool,
+    /// See [`crate::Claim::is_background`].
+    pub is_background: bool,
     /// Whether the request loads blocks from outside of the GPU. Only routers up to 0.3.0 read this.
     pub uses_tier: bool,
     /// The kind of event. Only a start needs more than the mark and the worker.
@@ -77,6 +79,7 @@ impl Turn {
             lost_tokens: None,
             waited: Micros(0),
             is_admitted: true,
+            is_background: false,
             uses_tier: false,
             phase,
         }

@@ -9,6 +9,7 @@ use cairn_index::WorkerId;
 
 use super::allowance::UNLIMITED;
 use super::entry::Footprint;
+use super::headroom::takes_headroom;
 use super::reservations::QueueReservations;
 use super::view::WorkerView;
 use crate::load::concurrency::{self, LOOKAHEAD, PIPELINE_DEPTH_MIN};
@@ -58,6 +59,8 @@ pub enum Obstacle {
     OtherRanks,
     /// Step time that a higher priority class needs to meet a TPOT SLO.
     Steps,
+    /// Slots or KV memory that stay free for the TTFT SLO of a higher priority class.
+    Headroom,
     /// A slot for the request's adapter.
     AdapterSlot,
     /// A request further ahead in the queue, which has reserved the worker.
@@ -79,7 +82,8 @@ pub(super) enum Part {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Precedence {
     pub(super) class: i32,
-    /// Whether the request has waited for 30 s and uses the overdue share. Only such a request may spend the slack of higher classes.
+    /// Whether the request has waited for 30 s and uses the overdue share. Only such a request may spend the slack and the
+    /// headroom of higher classes.
     pub(super) is_starved: bool,
 }
 
@@ -179,6 +183,8 @@ impl AdmissionCheck<'_> {
             Obstacle::AdapterSlot
         } else if self.crowds_higher_class() {
             Obstacle::Steps
+        } else if takes_headroom(self.request, self.worker, self.contention) {
+            Obstacle::Headroom
         } else if self.overdraws_slack() {
             Obstacle::Responses
         } else if self.would_be_stalled() {

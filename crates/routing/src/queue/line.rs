@@ -11,6 +11,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::entry::{Entry, Hold, Needs};
+use crate::fleet::classes::WaitingByClass;
+use crate::load::class_load::ClassKey;
 use crate::load::ledger::Backlog;
 use crate::{Claim, Micros, Occupancy, QueueId};
 
@@ -92,6 +94,7 @@ pub(crate) struct Line {
     /// idle.
     clocks: BTreeMap<Level, u64>,
     pub(crate) backlog: Backlog,
+    pub(super) by_class: WaitingByClass,
     pub(crate) occupancy: Occupancy,
 }
 
@@ -176,6 +179,7 @@ impl Line {
         let (_, ids) = self.lanes.entry(entry.lane).or_insert((needs, BTreeSet::new()));
         ids.insert(entry.id);
         self.occupancy.add(&entry.claim);
+        *self.by_class.entry(ClassKey::of(&entry.claim)).or_default() += 1;
         let flow = self.flows.entry(entry.flow).or_default();
         let ranks = flow.by_lane.entry(entry.lane).or_default();
         ranks.waiting.insert((entry.rank, entry.id));
@@ -191,6 +195,7 @@ impl Line {
         let entry = self.entries.remove(&id)?;
         *self.backlog.count_of(entry.hold != Hold::None) -= 1;
         self.occupancy.remove(&entry.claim);
+        *self.by_class.entry(ClassKey::of(&entry.claim)).or_default() -= 1;
         self.by_due.remove(&(entry.due(), id));
         let (needs, ids) = self.lanes.get_mut(&entry.lane)?;
         if ids.remove(&id) && ids.is_empty() {

@@ -36,8 +36,8 @@ pub(crate) struct Dispatch {
     pub(crate) size: Footprint,
     /// See [`crate::Turn::is_admitted`].
     pub(crate) is_admitted: bool,
+    pub(crate) claim: Claim,
     flow: FlowKey,
-    weight: u32,
 }
 
 #[derive(Debug, Default)]
@@ -246,11 +246,12 @@ impl Queue {
     }
 
     /// Whether a request is exempt from the hold for the working set. Three cases qualify: a light tenant, a TTFT SLO
-    /// while fewer requests wait than there are workers, and a small request while any of `workers` is idle.
+    /// while fewer requests wait than there are workers, not counting lower classes, and a small request while any of
+    /// `workers` is idle.
     fn spares(&mut self, view: View<'_>, entry: &Entry, workers: &[WorkerView]) -> bool {
         let contention = self.contention(view);
-        let is_rare =
-            entry.claim.ttft_slo.is_some() && contention.own_queue + contention.other_queues < contention.workers;
+        let few = contention.workers + view.waiting_below(&self.pool, entry.claim.class);
+        let is_rare = entry.claim.ttft_slo.is_some() && contention.own_queue + contention.other_queues < few;
         let share_us =
             SPARED_PARTS * (1 + contention.other_routers) * entry.size.prefill_us / contention.workers.max(1);
         let is_idle = |worker: &WorkerView| worker.unsuitable.is_none() && worker.load.in_flight() == 0;
@@ -391,15 +392,15 @@ impl Queue {
             arrived: entry.arrived,
             size,
             is_admitted,
+            claim,
             flow,
-            weight: claim.weight,
         }
     }
 
     /// Replaces the estimate of a finished request with the engine time used.
     pub(crate) fn settle(&mut self, now: Micros, dispatch: &Dispatch, engine_us: u64) {
         self.line
-            .charge(dispatch.flow, dispatch.weight, dispatch.size.engine_us, engine_us);
+            .charge(dispatch.flow, dispatch.claim.weight, dispatch.size.engine_us, engine_us);
         if dispatch.exit == Exit::Overdue {
             self.overdue.on_overdue_ended(now, dispatch.size.engine_us, engine_us);
         } else {

@@ -46,7 +46,7 @@ impl QueueReservations {
             own.work += size.work;
         }
         match obstacle {
-            Obstacle::Slots | Obstacle::Prefills | Obstacle::Steps => own.needs_next_place = true,
+            Obstacle::Slots | Obstacle::Prefills | Obstacle::Steps | Obstacle::Headroom => own.needs_next_place = true,
             Obstacle::Responses => own.work_for_slack = Some(size.work.min(own.work_for_slack.unwrap_or(u64::MAX))),
             Obstacle::Memory => {
                 own.tokens_for_memory = Some(size.start_tokens.min(own.tokens_for_memory.unwrap_or(u32::MAX)));

@@ -5,6 +5,7 @@ use cairn_index::{Role, WorkerId};
 use super::entry::{Footprint, Hold, Needs};
 use super::fit::{Contention, MemoryWaits};
 use crate::choice::selection::is_last_resort;
+use crate::fleet::classes::WorkerHeadroom;
 use crate::fleet::suitability::Requirements;
 use crate::fleet::{Fleet, WorkerState};
 use crate::load::adapter_slots::Adapter;
@@ -43,6 +44,8 @@ pub(super) struct WorkerView {
     /// Whether that number is only the first probe of a greater depth.
     pub(super) has_first_probe: bool,
     pub(super) slack_budget: SlackBudget,
+    /// `None` unless a higher class has a TTFT SLO.
+    pub(super) headroom: Option<WorkerHeadroom>,
     /// Whether the adapter has no slot, and enough requests wait in the engine.
     pub(super) refuses_adapter: bool,
     /// The class with which another router waits for this worker's memory, and since when.
@@ -74,7 +77,7 @@ impl WorkerView {
         self.capacity_tokens > 0 && self.used_tokens() + tokens >= self.capacity_tokens
     }
 
-    fn used_tokens(&self) -> u64 {
+    pub(super) fn used_tokens(&self) -> u64 {
         self.load.running_tokens(self.capacity_tokens) + self.load.own.prefill_tokens + self.load.others.prefill_tokens
     }
 }
@@ -100,6 +103,7 @@ impl<'a> View<'a> {
             has_first_probe: self.ledger.has_first_probe(slot),
             capacity_tokens: state.facts.capacity_tokens,
             slack_budget: state.slack_budget(class, slot, self.ledger),
+            headroom: self.fleet.headroom(state, class),
             refuses_adapter: Adapter::named(adapter).is_some_and(|adapter| state.adapter_slots.refuses(adapter)),
             awaited: self.ledger.awaited(self.now, &state.facts.pool, id),
         })
@@ -175,6 +179,10 @@ impl<'a> View<'a> {
             awaited,
             other_queues,
         }
+    }
+
+    pub(super) fn waiting_below(self, pool: &str, class: i32) -> u64 {
+        self.fleet.waiting_below(pool, class)
     }
 
     /// Whether a pool's new conversations may have to wait.

@@ -57,6 +57,7 @@ impl Routing {
         let mut dispatch = None;
         if self.is_queued(request) {
             let pool = request.pool;
+            self.update_classes(now, pool);
             let view = View::new(now, &self.fleet, &self.ledger);
             let entry = self.queues.entry(now, pool, &choice, claim);
             dispatch = match self.queues.of(pool).admit(view, entry, (request, &choice), None) {
@@ -81,6 +82,9 @@ impl Routing {
         self.catch_up(now);
         self.ledger.expire(now);
         for (pool, _) in self.queues.lines() {
+            if self.fleet.are_classes_due(now, pool) {
+                self.queues.update_classes(now, pool, &mut self.fleet);
+            }
             self.fleet
                 .update_gate(now, pool, || self.queues.backlog(now, pool, &self.ledger));
         }

@@ -30,12 +30,13 @@ pub(super) fn apply(routing: &mut Routing, now: Micros, frame: &RouterFrame) -> 
             routing.health.quarantine.charge(now, *death);
         }
         for turn in frame.turns.iter().take(crate::MAX_FRAME_TURNS) {
-            if turn.phase == crate::Phase::Started {
+            if turn.phase == crate::Phase::Started && !turn.is_background {
                 let previous = routing.caches.conversations.find(turn.previous.as_slice());
                 routing.sizer(now).count_turn(turn, previous);
             }
             routing.apply_turn(now, turn);
         }
+        routing.fleet.set_class_loads(now, &frame.router, &frame.classes);
     }
     outcome
 }
@@ -81,6 +82,9 @@ pub(super) fn build(routing: &mut Routing, now: Micros) -> RouterFrame {
     });
     RouterFrame {
         queues: routing.queues.summaries(now).take(MAX_FRAME_QUEUES).collect(),
+        classes: routing
+            .fleet
+            .class_loads(now, |pool| routing.queues.waiting_by_class(pool)),
         router: routing.config.router.clone(),
         boot: routing.config.boot,
         n: routing.frame_n,

@@ -226,7 +226,9 @@ impl Routing {
                 .lengths
                 .on_ended(total / progress.sequences.get(), output, ticket.max_output);
             // Sizing counts requests, so all choices of a request count as a single long response.
-            self.sizer(now).count_response(worker, total);
+            if !ticket.is_background() {
+                self.sizer(now).count_response(worker, total);
+            }
         }
         if is_left {
             // The client may have given up because the worker is slow.
@@ -310,6 +312,7 @@ impl Routing {
         let running = load.in_flight().min(load.limit.unwrap_or(u32::MAX));
         let outcome = ticket.outcome(now, ending, &speeds, running);
         self.learn(&mut ticket, &outcome);
+        self.remove_from_class(&ticket, &outcome);
         if let Some(dispatch) = &ticket.dispatch {
             self.queues.of(&dispatch.pool).settle(now, dispatch, outcome.engine_us);
         }

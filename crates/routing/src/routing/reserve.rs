@@ -81,14 +81,18 @@ impl Routing {
         }
         let turn = self.start_turn(now, choice, request, dispatch.as_ref());
         let arrived = dispatch.as_ref().map_or(now, |dispatch| dispatch.arrived);
-        self.sizer(now)
-            .count_sent(choice, arrived, request.prompt_tokens, turn.as_ref());
-        self.update_scans(sending);
-        Some(Ticket {
+        let mut ticket = Ticket {
             turn,
             dispatch,
             ..self.ticket(sending, prefill, decode, &prefix)
-        })
+        };
+        if !ticket.is_background() {
+            self.sizer(now)
+                .count_sent(choice, arrived, request.prompt_tokens, turn.as_ref());
+        }
+        self.add_to_class(&mut ticket, choice, request);
+        self.update_scans(sending);
+        Some(ticket)
     }
 
     /// Adds the request to the ledger. Returns the reservations on the prefill worker and on the decode worker.
@@ -225,7 +229,7 @@ impl Routing {
         }
     }
 
-    /// The ticket, without `turn` and `dispatch`.
+    /// The ticket, without `turn`, `dispatch` and `class_share`.
     fn ticket(
         &self,
         sending: Outgoing<'_>,
@@ -258,6 +262,7 @@ impl Routing {
             turn: None,
             remembered: previous.map(|previous| previous.tokens.min(request.prompt_tokens)),
             dispatch: None,
+            class_share: None,
             prompts: request.prompts.max(1),
             progress: TokenCount::new(request),
             plan: choice.plan,

@@ -96,6 +96,7 @@ impl Routing {
         let is_served = matches!(ended.ending, AttemptResult::Done { .. });
         if let Some(dispatch) = ticket.dispatch.as_ref()
             && is_served
+            && !ticket.is_background()
             && !self.was_paused(&ticket)
         {
             let worker = ticket.awaited.worker;

@@ -4,7 +4,7 @@ use cairn_index::WorkerId;
 
 use super::token_count::{Shown, TokenCount};
 use crate::cache::overlay::OverlayId;
-use crate::fleet::{OVERDUE_FACTOR, paths::TransferStart};
+use crate::fleet::{OVERDUE_FACTOR, classes::ClassShare, paths::TransferStart};
 use crate::health::outcome::{Initiator, Outcome};
 use crate::load::adapter_slots::Adapter;
 use crate::load::ledger::ReservationId;
@@ -58,6 +58,7 @@ pub struct Ticket {
     /// Tokens of an earlier turn on the same worker, if the index can't match the request's keys.
     pub(super) remembered: Option<u32>,
     pub(super) dispatch: Option<Dispatch>,
+    pub(super) class_share: Option<ClassShare>,
     pub(crate) fingerprint: Fingerprint,
     /// See [`crate::RequestFacts::fetches`].
     pub(crate) fetches: bool,
@@ -126,6 +127,13 @@ impl Ticket {
     pub(crate) fn workers(&self) -> impl Iterator<Item = WorkerId> + use<> {
         let (prefill, decode) = self.plan.workers();
         std::iter::once(prefill).chain(decode)
+    }
+
+    /// See [`crate::Claim::is_background`].
+    pub(super) fn is_background(&self) -> bool {
+        self.dispatch
+            .as_ref()
+            .is_some_and(|dispatch| dispatch.claim.is_background())
     }
 
     pub(crate) fn key(&self) -> super::aborts::Key {

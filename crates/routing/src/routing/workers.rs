@@ -15,6 +15,9 @@ pub enum Setting<'a> {
     Queue(Option<QueueLimits>),
     /// The SLOs for which a pool is sized, in place of the queue's default SLOs.
     PoolTargets(&'a str, Targets),
+    /// The priority classes that may have a TTFT SLO, each with its own SLO, or `None` for the pool's. Lower classes leave
+    /// headroom for these classes before their first request.
+    Classes(Vec<(i32, Option<Micros>)>),
     /// The policy of a pool; `None` for the default policy.
     PoolPolicy(&'a str, Option<PolicyConfig>),
     /// The time limits.
@@ -72,6 +75,7 @@ impl Routing {
                 self.timers.on_room();
             }
             Setting::PoolTargets(pool, targets) => _ = self.queues.targets.insert(pool.to_owned(), targets),
+            Setting::Classes(classes) => self.queues.classes = classes,
             Setting::PoolPolicy(pool, policy) => self.set_pool_policy(pool, policy)?,
             Setting::TimeLimits(limits) => self.health.limits = limits,
             Setting::View(view) => self.caches.view = view,

@@ -8,6 +8,7 @@ use super::seen::{Present, longest_wait};
 use super::sizer::{Sizer, Slots};
 use crate::fleet::WorkerState;
 use crate::ids::Slot;
+use crate::load::class_load::Background;
 use crate::load::ledger::Backlog;
 use crate::model::speeds::time_us;
 use crate::{Load, Micros, Sizing};
@@ -87,6 +88,7 @@ impl Demand {
 /// The use of a role's workers, in workers' worth of each resource.
 #[derive(Default)]
 struct Use {
+    workers: f64,
     requests: f64,
     slots: f64,
     memory: f64,
@@ -103,6 +105,7 @@ impl Use {
         let requests = f64::from(load.in_flight());
         let speeds = &state.speeds;
         let batch = state.batch(speeds, load, work_rate);
+        self.workers += 1.0;
         self.requests += requests;
         self.work_rate += work_rate;
         if slots > 0 {
@@ -115,6 +118,27 @@ impl Use {
             load.own.prefill_work + load.others.prefill_work,
             speeds.prefill_ns_per_token,
         ) as f64;
+    }
+
+    /// Takes the background out. `request_share` is its share of the role's requests.
+    fn remove(&mut self, background: &Background, request_share: f64) {
+        let stepping = self.stepping();
+        for by_requests in [&mut self.requests, &mut self.slots, &mut self.steps] {
+            *by_requests *= 1.0 - request_share;
+        }
+        self.memory *= 1.0 - background.memory_share;
+        for by_work in [&mut self.prefills, &mut self.backlog_us, &mut self.work_rate] {
+            *by_work *= 1.0 - background.work_share;
+        }
+        // The other responses would get more steps in a second, and hold their slots and memory for less time.
+        let duration_share = stepping / self.stepping();
+        self.slots *= duration_share;
+        self.memory *= duration_share;
+    }
+
+    /// The time that is left for the fixed part of the steps.
+    fn stepping(&self) -> f64 {
+        (self.workers - self.prefills - self.steps).max(f64::EPSILON)
     }
 
     fn for_responses(&self) -> f64 {
@@ -144,9 +168,8 @@ impl Sizer<'_> {
         let (Some(targets), Some(arrivals)) = (self.targets(pool), self.arrivals.get(pool)) else {
             return [0.0; 2];
         };
-        let waiting = self.queues.line(pool);
         let sizing = demand.for_targets.unwrap_or_default();
-        let waiting = waiting.into_iter().flat_map(|line| line.entries());
+        let waiting = self.waiting(pool);
         let overdue = waiting.filter(|entry| self.now.since(entry.arrived) > longest_wait(targets));
         let by_use = demand.workers_by_role.unwrap_or([0.0, demand.workers_for_compute]);
         let present = Present {
@@ -201,11 +224,19 @@ impl Sizer<'_> {
                 false => decode.add(state, slots.of_worker(state), &load, work_rate),
             }
         }
+        let has_requests = prefill.requests + decode.requests > 0.0;
+        let background = self.fleet.background(pool);
+        prefill.remove(&background, background.work_share);
+        decode.remove(
+            &background,
+            (background.running as f64 / decode.requests.max(1.0)).min(1.0),
+        );
         let running = prefill.requests + decode.requests;
         let sent = |slot: &Slot| self.fleet.get(*slot)?.pace.sent;
         let last_sent = self.fleet.pool(pool).iter().filter_map(sent).max();
         // Waiting requests are assumed to be like the running requests.
-        let ready = (all.all() - held(all)) as f64;
+        let wanted_share = 1.0 - (background.waiting as f64 / all.all().max(1) as f64).min(1.0);
+        let ready = wanted_share * (all.all() - held(all)) as f64;
         let with_ready = 1.0 + ready / running.max(1.0);
         let by_responses = prefill.for_responses().max(decode.for_responses()) * with_ready;
         let ready_us = ready * line.map_or(0.0, |line| line.prefill_us() as f64 / own.all().max(1) as f64);
@@ -222,12 +253,15 @@ impl Sizer<'_> {
             waiting_for_engines: (own.all() - held(own)) as usize,
             waiting_for_working_set: held(own) as usize,
             bytes: line.map_or(0, |line| line.occupancy.bytes()),
-            is_in_use: running > 0.0 || last_sent.is_some_and(|sent| self.now.since(sent) < IN_USE_FOR),
+            is_in_use: has_requests || last_sent.is_some_and(|sent| self.now.since(sent) < IN_USE_FOR),
             longest_wait: line.map_or(Micros(0), |line| line.longest_wait(self.now, false)),
             workers: supply.workers,
             workers_for_compute: (by_prefills + decode.steps).max(by_responses) / TARGET_USE,
             workers_by_role: by_role,
-            workers_for_working_set: plan.map_or(0.0, |plan| plan.conversations / plan.per_worker / TARGET_USE),
+            workers_for_working_set: plan.map_or(0.0, |plan| {
+                let conversations = plan.conversations - (background.waiting + background.running) as f64;
+                conversations.max(0.0) / plan.per_worker / TARGET_USE
+            }),
             working_set_tokens: plan.map_or(0, |plan| gate.tokens() + (held(all) as f64 * plan.mean_tokens) as u64),
             working_set_limit: plan.filter(|plan| plan.is_limited).map(|plan| plan.tokens_max as u64),
             ..Demand::default()

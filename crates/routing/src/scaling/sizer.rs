@@ -2,7 +2,7 @@
 //!
 //! Routers announce dispatched turns to each other. Requests without a turn are known only locally: prompts shorter
 //! than a block, and requests that are rejected or leave the queue. Every other router is assumed to have the same
-//! number of such requests.
+//! number of such requests. [Background](crate::Claim::is_background) requests don't count.
 
 use std::collections::BTreeMap;
 
@@ -42,6 +42,7 @@ impl Sizer<'_> {
             self.arrivals.insert(pool.to_owned(), Arrivals::new(self.now));
         }
         let waiting = self.queues.backlog(self.now, pool, self.ledger).all();
+        let background = self.fleet.background(pool);
         let fleet = &self.fleet;
         let ledger = &self.ledger;
         let arrivals = self.arrivals.get_mut(pool)?;
@@ -54,7 +55,7 @@ impl Sizer<'_> {
             let usable = fleet.states(fleet.pool(pool)).filter(|state| state.is_usable());
             let prefill = usable.clone().filter(|state| state.facts.role == Role::Prefill).count();
             (
-                waiting + running.sum::<u64>(),
+                (waiting + running.sum::<u64>()).saturating_sub(background.waiting + background.running),
                 [prefill, usable.count() - prefill].map(|n| n as u32),
             )
         });
@@ -64,6 +65,12 @@ impl Sizer<'_> {
     fn arrivals_at(&mut self, worker: WorkerId) -> Option<&mut Arrivals> {
         let pool = &self.fleet.by_id(worker)?.facts.pool;
         self.arrivals(pool)
+    }
+
+    /// The requests that wait in this router, without the background.
+    pub(super) fn waiting(&self, pool: &str) -> impl Iterator<Item = &Entry> {
+        let entries = self.queues.line(pool).into_iter().flat_map(|line| line.entries());
+        entries.filter(|entry| !entry.claim.is_background())
     }
 
     fn routers(&self) -> f64 {
@@ -134,6 +141,9 @@ impl Sizer<'_> {
 
     /// Counts a request that is rejected, or leaves the queue, as unmet demand.
     pub(crate) fn count_unserved(&mut self, pool: &str, entry: &Entry) {
+        if entry.claim.is_background() {
+            return;
+        }
         let arrival = unsent(entry, self.routers());
         let waited = self.now.since(entry.arrived);
         let is_late = self.targets(pool).is_some_and(|targets| waited > longest_wait(targets));
@@ -168,13 +178,11 @@ impl Sizer<'_> {
     /// `None` without any SLO, and until the router has seen some responses.
     pub(crate) fn size_for_targets(&mut self, pool: &str, splits: bool, ranks_by_role: [u32; 2]) -> Option<Sizing> {
         self.arrivals(pool)?;
-        let line = self.queues.line(pool);
         let all = self.queues.backlog(self.now, pool, self.ledger).all();
+        let all = all.saturating_sub(self.fleet.background(pool).waiting);
         // Assume that the other routers' waiting requests are like this router's.
-        let waiting = line.into_iter().flat_map(|line| {
-            let count = all as f64 / line.backlog.all() as f64;
-            line.entries().map(move |entry| unsent(entry, count))
-        });
+        let count = all as f64 / self.waiting(pool).count().max(1) as f64;
+        let waiting = self.waiting(pool).map(|entry| unsent(entry, count));
         let load = self.arrivals.get(pool)?.workload(self.now, waiting)?;
         let prefill = if splits {
             self.mean_worker(pool, true, ranks_by_role)

@@ -62,6 +62,7 @@ fn largest_numbers_of_all_reports_allow_decisions() {
             lost_tokens: Some(u32::MAX),
             waited: Micros(u64::MAX),
             is_admitted: false,
+            is_background: false,
             uses_tier: true,
             phase,
         };
@@ -81,6 +82,19 @@ fn largest_numbers_of_all_reports_allow_decisions() {
                 turns: [Phase::Started, Phase::Ended, Phase::Returned]
                     .map(|phase| turn(router, phase))
                     .into(),
+                classes: Vec::from_iter((-40..40).map(|class| cairn_routing::ClassLoad {
+                    pool: POOL.to_owned(),
+                    class: class / 2,
+                    has_slo: class % 2 == 0,
+                    ttft_slo: Some(Micros(u64::MAX * (router % 2))),
+                    waiting: u32::MAX,
+                    running: u32::MAX,
+                    tokens: u64::MAX,
+                    ended_per_hour: u64::MAX,
+                    freed_tokens_per_s: u64::MAX,
+                    work_per_s: u64::MAX,
+                    peaks: Vec::from_iter((0..64).map(|bits| (WorkerId(bits % 3), u64::MAX >> bits))),
+                })),
                 deaths: Vec::new(),
                 router: RouterName(format!("router-{router}")),
                 boot: 1,

@@ -5,6 +5,7 @@ mod background;
 mod depth;
 mod determinism;
 mod flood;
+mod headroom;
 mod health;
 mod herd;
 mod injected_bugs;

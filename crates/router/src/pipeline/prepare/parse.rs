@@ -6,7 +6,7 @@ use super::{Parsed, Preparer, RequestHead, stored_responses};
 use crate::body::{Endpoint, Fields, ScannedBody, form};
 use crate::config::TargetsConfig;
 use crate::error::ApiError;
-use crate::pipeline::queue::claim::claim_of;
+use crate::pipeline::queue::claim::{claim_of, class_of_tier};
 
 /// SageMaker's header with the name of an adapter. On `/invocations`, engines use the value as the model's name.
 static ADAPTER_HEADER: HeaderName = HeaderName::from_static("x-amzn-sagemaker-adapter-identifier");
@@ -25,9 +25,13 @@ impl Preparer {
             true => self.target_headers.read(&head.headers, head.received),
             false => TargetsConfig::default(),
         };
+        let tier_class = fields
+            .service_tier
+            .as_deref()
+            .and_then(|tier| class_of_tier(queue, tier));
         let (claim, own_targets) = claim_of(
             queue,
-            &head.headers,
+            (&head.headers, tier_class),
             sent,
             tenant.as_deref(),
             fields.stream,
@@ -36,6 +40,7 @@ impl Preparer {
         let parsed = Parsed {
             claim,
             own_targets,
+            tier_class: tier_class.map(str::to_owned),
             priority: (!queue.classes.is_empty()).then(|| queue.engine_priorities.then_some(claim.class)),
             endpoint,
             model,

@@ -61,10 +61,29 @@ fn class_of_key<'a>(config: &'a QueueConfig, tenant: Option<&TenantConfig>) -> O
         .map(|(name, class)| (name.as_str(), *class))
 }
 
+/// The headers of a request, and the name of the class that its `service_tier` selects.
+pub(crate) type ClassSources<'a> = (&'a HeaderMap, Option<&'a str>);
+
+/// The name of the class that a `service_tier` selects, if that class exists.
+pub(crate) fn class_of_tier<'a>(config: &'a QueueConfig, tier: &str) -> Option<&'a str> {
+    let name = config.service_tiers.get(tier)?;
+    config.classes.contains_key(name).then_some(name)
+}
+
+/// The class that a request names without `x-cairn-class`. A gateway's objective comes before the client's tier.
+fn objective_or_tier<'a>(config: &QueueConfig, (headers, of_tier): ClassSources<'a>) -> Option<&'a str> {
+    let objective = if config.trust_headers {
+        objective_of(headers)
+    } else {
+        None
+    };
+    objective.or(of_tier)
+}
+
 /// The name of the `class` that a request has got. `None` if it has named another one, or none that exists.
 pub(crate) fn class_name<'a>(
     config: &'a QueueConfig,
-    headers: &HeaderMap,
+    sources @ (headers, _): ClassSources<'_>,
     tenant: Option<&TenantConfig>,
     class: i32,
 ) -> Option<&'a str> {
@@ -73,8 +92,7 @@ pub(crate) fn class_name<'a>(
     }
     let named = match headers.get(CLASS) {
         Some(named) => named.to_str().ok()?.trim(),
-        None if config.trust_headers => objective_of(headers)?,
-        None => return None,
+        None => objective_or_tier(config, sources)?,
     };
     let (name, priority) = config.classes.get_key_value(named)?;
     (*priority == class).then_some(name)
@@ -83,7 +101,7 @@ pub(crate) fn class_name<'a>(
 /// The claim of a request whose body has `bytes`, and its own targets: those that it has `sent`, or those of its class.
 pub(crate) fn claim_of(
     config: &QueueConfig,
-    headers: &HeaderMap,
+    sources @ (headers, _): ClassSources<'_>,
     sent: TargetsConfig,
     tenant: Option<&TenantConfig>,
     is_streamed: bool,
@@ -103,7 +121,7 @@ pub(crate) fn claim_of(
             ));
         }
         // As in llm-d, an unknown objective has the default priority.
-        None => trusted(OBJECTIVE)
+        None => objective_or_tier(config, sources)
             .and_then(|name| config.classes.get(name).copied())
             .unwrap_or(of_key.map_or(0, |(_, class)| class)),
     };
@@ -112,7 +130,7 @@ pub(crate) fn claim_of(
     });
     // Whoever may not have a class doesn't get its targets either.
     let name = if class <= highest {
-        named.or_else(|| trusted(OBJECTIVE))
+        named.or_else(|| objective_or_tier(config, sources))
     } else {
         None
     };
@@ -198,7 +216,15 @@ mod tests {
             let headers = sent
                 .iter()
                 .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
-            claim_of(config, &headers.collect(), TargetsConfig::default(), tenant, true, 0).map(|(claim, _)| claim)
+            claim_of(
+                config,
+                (&headers.collect(), None),
+                TargetsConfig::default(),
+                tenant,
+                true,
+                0,
+            )
+            .map(|(claim, _)| claim)
         };
         let of_gateway = [(OBJECTIVE[0], ""), (OBJECTIVE[1], "high"), (FAIRNESS_ID[0], "a")];
         let plain = claim(&config, None, &[]).unwrap();
@@ -222,6 +248,47 @@ mod tests {
     }
 
     #[test]
+    fn service_tier_selects_a_class_within_the_limits() {
+        let mut config: QueueConfig = toml::from_str(
+            "classes = { high = 10, low = -10, flex = -5 }\nclass_targets.high.target_ttft_ms = 500\n\
+             service_tiers = { priority = 'high', scale = 'low', default = 'gone' }",
+        )
+        .unwrap();
+        let tenant = |more: &str| -> TenantConfig {
+            toml::from_str(&format!("name = 't'\napi_key_file = 'k'\n{more}")).unwrap()
+        };
+        let got = |config: &QueueConfig, tenant: Option<TenantConfig>, tier, header: Option<(&str, &str)>| {
+            let headers = header.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
+            let headers: HeaderMap = headers.into_iter().collect();
+            let sources = (&headers, class_of_tier(config, tier));
+            let (claim, _) = claim_of(config, sources, TargetsConfig::default(), tenant.as_ref(), true, 0).unwrap();
+            let name = class_name(config, sources, tenant.as_ref(), claim.class).map(str::to_owned);
+            (claim.class, claim.ttft_slo.is_some(), name.unwrap_or_default())
+        };
+        for (tenant, tier, header, (class, has_slo, name)) in [
+            (Some(tenant("highest_class = 10")), "priority", None, (10, true, "high")),
+            (Some(tenant("highest_class = 5")), "priority", None, (5, false, "")),
+            (Some(tenant("class = 'low'")), "priority", None, (-10, false, "low")),
+            (Some(tenant("class = 'high'")), "scale", None, (-10, false, "low")),
+            (Some(tenant("class = 'high'")), "auto", None, (10, true, "high")),
+            (None, "priority", None, (0, false, "")),
+            (None, "scale", Some((CLASS, "flex")), (-5, false, "flex")),
+            // Neither a class with the tier's name nor a missing class changes anything.
+            (None, "flex", None, (0, false, "")),
+            (None, "default", None, (0, false, "")),
+        ] {
+            assert_eq!(
+                got(&config, tenant, tier, header),
+                (class, has_slo, name.to_owned()),
+                "{tier}"
+            );
+        }
+        config.trust_headers = true;
+        assert_eq!(got(&config, None, "priority", None).0, 10);
+        assert_eq!(got(&config, None, "priority", Some((OBJECTIVE[0], "low"))).0, -10);
+    }
+
+    #[test]
     fn only_a_negative_class_is_shed_and_only_for_a_sent_target() {
         let config = QueueConfig {
             classes: [("high".to_owned(), 10), ("low".to_owned(), -10)].into(),
@@ -239,13 +306,13 @@ mod tests {
                 target_ttft_ms,
                 target_tpot_ms: None,
             };
-            let (claim, _) = claim_of(&config, &headers, sent, None, true, 0).unwrap();
+            let (claim, _) = claim_of(&config, (&headers, None), sent, None, true, 0).unwrap();
             assert_eq!(
                 (claim.ttft_slo, claim.is_sheddable),
                 (Some(Micros::from_ms(expected.0)), expected.1)
             );
-            assert_eq!(class_name(&config, &headers, None, claim.class), Some(class));
-            assert_eq!(class_name(&config, &headers, None, 0), None);
+            assert_eq!(class_name(&config, (&headers, None), None, claim.class), Some(class));
+            assert_eq!(class_name(&config, (&headers, None), None, 0), None);
         }
     }
 }

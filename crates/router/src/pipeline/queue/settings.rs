@@ -1,9 +1,9 @@
 //! Checks the queue's settings against the rest of the configuration.
 
-use cairn_routing::QueueLimits;
+use cairn_routing::{Micros, QueueLimits};
 use cairn_telemetry::ConfigWarning;
 
-use crate::config::{Config, routing_policy};
+use crate::config::{Config, QueueConfig, routing_policy};
 
 pub(crate) fn limits(config: &Config) -> QueueLimits {
     QueueLimits {
@@ -14,6 +14,15 @@ pub(crate) fn limits(config: &Config) -> QueueLimits {
         refuses: config.queue.refuse_when_full,
         targets: config.queue.targets(),
     }
+}
+
+/// The classes that may have a TTFT SLO, including the default class; see [`cairn_routing::Setting::Classes`].
+pub(crate) fn classes(queue: &QueueConfig) -> Vec<(i32, Option<Micros>)> {
+    let with_slo = |(name, class): (&String, &i32)| {
+        let own_ms = queue.class_targets.get(name).and_then(|targets| targets.target_ttft_ms);
+        (own_ms != Some(0)).then(|| (*class, own_ms.map(Micros::from_ms)))
+    };
+    queue.classes.iter().filter_map(with_slo).chain([(0, None)]).collect()
 }
 
 /// Warnings about queue settings that won't have the stated effect.
@@ -56,6 +65,15 @@ pub(crate) fn warnings(config: &Config) -> impl Iterator<Item = ConfigWarning> {
         (
             config.picker.listen.is_empty() && queue.class_targets.keys().any(|name| !queue.classes.contains_key(name)),
             "queue.class_targets",
+            ("names a class that doesn't exist", "add it to queue.classes"),
+        ),
+        (
+            config.picker.listen.is_empty()
+                && queue
+                    .service_tiers
+                    .values()
+                    .any(|name| !queue.classes.contains_key(name)),
+            "queue.service_tiers",
             ("names a class that doesn't exist", "add it to queue.classes"),
         ),
         (

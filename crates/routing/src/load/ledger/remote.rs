@@ -109,6 +109,8 @@ pub struct RouterFrame {
     pub queues: Vec<PoolQueue>,
     /// The drains that a caller awaits at the sender.
     pub hand_overs: Vec<crate::HandOver>,
+    /// The sender's requests by pool and priority class. Routers up to 0.7.0 send none.
+    pub classes: Vec<crate::ClassLoad>,
 }
 
 /// The result of applying a frame.

@@ -39,6 +39,7 @@ fn frame(name: &str, boot: u64, n: u64, loads: &[(u32, u32, u64)]) -> RouterFram
     RouterFrame {
         queues: Vec::new(),
         hand_overs: Vec::new(),
+        classes: Vec::new(),
         turns: Vec::new(),
         deaths: Vec::new(),
         router: RouterName(name.to_owned()),

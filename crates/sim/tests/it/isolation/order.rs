@@ -50,8 +50,8 @@ impl Order {
                 && world.engines.iter().filter(|e| e.suits(&other.request)).count() > 1
         };
         let could_go = |other: &Call| {
-            // The slack of a higher class may suffice only for the shorter of two short prompts.
-            let short = if plan.has_token_target_above(other.request.claim.class) {
+            // The slack or the headroom of a higher class may suffice only for the shorter of two short prompts.
+            let short = if plan.has_slo_above(other.request.claim.class) {
                 0
             } else {
                 SHORT_PROMPT

@@ -66,6 +66,12 @@ impl Plan {
         (self.fleet.engines + self.changes.iter().filter(has_joined).count()) * self.fleet.shape.ranks as usize
     }
 
+    /// Whether a higher class has a TPOT SLO, or a TTFT SLO and so a headroom.
+    pub fn has_slo_above(&self, class: i32) -> bool {
+        let mut claims = self.clients.iter().map(|client| &client.claim);
+        claims.any(|claim| claim.class > class && claim.tpot_slo.or(claim.ttft_slo).is_some())
+    }
+
     /// Whether a higher class has a TPOT SLO.
     pub fn has_token_target_above(&self, class: i32) -> bool {
         let mut claims = self.clients.iter().map(|client| &client.claim);

@@ -104,11 +104,11 @@ impl Waits {
         }
         if !is_short {
             // A long prompt may also wait for the slack of its own class.
-            let has_no_reason =
-                !plan.has_token_target_above(class - 1) && fits_everywhere(plan, world, with_room, call);
+            let may_yield = plan.has_token_target_above(class - 1) || plan.has_slo_above(class);
+            let has_no_reason = !may_yield && fits_everywhere(plan, world, with_room, call);
             return Some((Rule::Slack, usable().take_while(|_| has_no_reason).next()?));
         }
-        if plan.has_token_target_above(class) {
+        if plan.has_slo_above(class) {
             let has_share = world.now.since(call.arrived) >= OVERDUE_AFTER
                 && !self.has_sent_overdue.contains(&call.router)
                 && world.waiting(call.router).all(|other| other.id >= call.id);

@@ -26,6 +26,8 @@ pub enum Arrivals {
     },
     /// This number of requests per second, at random times.
     Random(f64),
+    /// The same for this time, and then none for as long.
+    Waves(f64, Micros),
     /// This number of requests, at this interval.
     Burst(u32, Micros),
 }
@@ -170,7 +172,7 @@ impl Senders {
                 Arrivals::Users { count, spread, .. } | Arrivals::Steady { count, spread, .. } => {
                     (count.into(), spread)
                 }
-                Arrivals::Random(_) => (1, Micros(0)),
+                Arrivals::Random(_) | Arrivals::Waves(..) => (1, Micros(0)),
                 Arrivals::Burst(count, _) => (count.min(1).into(), Micros(0)),
             };
             senders.extend((0..count).map(|user: u64| Sender {
@@ -178,6 +180,7 @@ impl Senders {
                 client: *client,
                 dice: Dice::new(mix(scenario.settings.seed) ^ now.0 << 20 ^ (number as u64) << 12 ^ user),
                 next: Next::At(now.plus(client.start).plus(Micros(spread.0 * user / count))),
+                start: now.plus(client.start),
                 sent: 0,
                 prompt: Prompt::default(),
             }));
@@ -213,6 +216,7 @@ struct Sender {
     client: Client,
     dice: Dice,
     next: Next,
+    start: Micros,
     sent: u32,
     prompt: Prompt,
 }
@@ -231,6 +235,11 @@ impl Sender {
                 Arrivals::Random(per_s) => {
                     let gap_s = self.dice.exponential() / per_s;
                     Next::At(due.plus(Micros::from_seconds(gap_s)))
+                }
+                Arrivals::Waves(per_s, wave) => {
+                    let next = due.plus(Micros::from_seconds(self.dice.exponential() / per_s));
+                    let is_pause = next.since(self.start).0 / wave.0 % 2 == 1;
+                    Next::At(if is_pause { next.plus(wave) } else { next })
                 }
                 Arrivals::Burst(count, interval) if self.sent < count => Next::At(due.plus(interval)),
                 Arrivals::Burst(..) => Next::Never,

@@ -1,0 +1,42 @@
+//! Converts the loads of priority classes to and from their gRPC messages.
+
+use cairn_index::WorkerId;
+use cairn_proto::v1;
+use cairn_routing::{ClassLoad, Micros};
+
+pub(super) fn from_proto(load: v1::ClassLoad) -> ClassLoad {
+    ClassLoad {
+        pool: load.pool,
+        class: load.class,
+        has_slo: load.has_slo,
+        ttft_slo: load.ttft_slo_us.map(Micros),
+        waiting: load.waiting,
+        running: load.running,
+        tokens: load.tokens,
+        ended_per_hour: load.ended_per_hour,
+        freed_tokens_per_s: load.freed_tokens_per_s,
+        work_per_s: load.work_per_s,
+        peaks: load
+            .peaks
+            .iter()
+            .map(|peak| (WorkerId(peak.worker), peak.tokens))
+            .collect(),
+    }
+}
+
+pub(super) fn to_proto(load: ClassLoad) -> v1::ClassLoad {
+    let peak = |(WorkerId(worker), tokens)| v1::MemoryPeak { worker, tokens };
+    v1::ClassLoad {
+        pool: load.pool,
+        class: load.class,
+        has_slo: load.has_slo,
+        ttft_slo_us: load.ttft_slo.map(|slo| slo.0),
+        waiting: load.waiting,
+        running: load.running,
+        tokens: load.tokens,
+        ended_per_hour: load.ended_per_hour,
+        freed_tokens_per_s: load.freed_tokens_per_s,
+        work_per_s: load.work_per_s,
+        peaks: load.peaks.into_iter().map(peak).collect(),
+    }
+}

@@ -1,0 +1,97 @@
+//! The requests of one priority class in one router. Routers send these sums to each other.
+
+use cairn_index::WorkerId;
+
+use crate::{Claim, Micros};
+
+/// Maximum number of [`ClassLoad`]s in a frame: a few for each of hundreds of pools.
+pub const MAX_FRAME_CLASSES: usize = 4_096;
+
+/// The requests of one priority class for one pool in one router. Requests with other kinds of SLOs have separate sums.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct ClassLoad {
+    /// The pool.
+    pub pool: String,
+    /// The priority class.
+    pub class: i32,
+    /// Whether the requests have a TTFT SLO or a TPOT SLO.
+    pub has_slo: bool,
+    /// The TTFT SLO of the latest dispatched request.
+    pub ttft_slo: Option<Micros>,
+    /// Requests in the router's queue.
+    pub waiting: u32,
+    /// Sequences on the engines.
+    pub running: u32,
+    /// KV memory of those sequences, in the middle of their responses.
+    pub tokens: u64,
+    /// The recent rate at which sequences end.
+    pub ended_per_hour: u64,
+    /// The prompt tokens of the sequences that end. The output of the others refills the rest of their memory.
+    pub freed_tokens_per_s: u64,
+    /// Recent prefill work, in tokens at zero context.
+    pub work_per_s: u64,
+    /// The most KV memory that the running requests will take on each worker. Empty unless the class leaves headroom.
+    pub peaks: Vec<(WorkerId, u64)>,
+}
+
+impl ClassLoad {
+    pub(crate) fn is_background(&self) -> bool {
+        is_background(self.class, self.has_slo)
+    }
+}
+
+/// Identifies the requests that share a [`ClassLoad`].
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct ClassKey {
+    pub(crate) class: i32,
+    pub(crate) has_slo: bool,
+    has_ttft_slo: bool,
+}
+
+impl ClassKey {
+    pub(crate) fn of(claim: &Claim) -> Self {
+        Self {
+            class: claim.class,
+            has_slo: claim.ttft_slo.or(claim.tpot_slo).is_some(),
+            has_ttft_slo: claim.ttft_slo.is_some(),
+        }
+    }
+}
+
+impl Claim {
+    /// Whether the request only fills spare capacity: its class is negative, and it has no SLO. No pool is sized for
+    /// such requests.
+    #[must_use]
+    pub fn is_background(&self) -> bool {
+        is_background(self.class, ClassKey::of(self).has_slo)
+    }
+}
+
+fn is_background(class: i32, has_slo: bool) -> bool {
+    class < 0 && !has_slo
+}
+
+/// The part of a pool's load that is [background](Claim::is_background), in all routers.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Background {
+    pub(crate) waiting: u64,
+    pub(crate) running: u64,
+    /// The shares of the used KV memory, and of the recent prefill work.
+    pub(crate) memory_share: f64,
+    pub(crate) work_share: f64,
+}
+
+impl Background {
+    pub(crate) fn of<'a>(loads: impl Iterator<Item = &'a ClassLoad> + Clone) -> Self {
+        let background = loads.clone().filter(|load| load.is_background());
+        let share = |of: fn(&ClassLoad) -> f64| {
+            background.clone().map(of).sum::<f64>() / loads.clone().map(of).sum::<f64>().max(1.0)
+        };
+        Self {
+            waiting: background.clone().map(|load| u64::from(load.waiting)).sum(),
+            running: background.clone().map(|load| u64::from(load.running)).sum(),
+            memory_share: share(|load| load.tokens as f64),
+            work_share: share(|load| load.work_per_s as f64),
+        }
+    }
+}

@@ -1,0 +1,47 @@
+//! Keeps the load of each priority class, and the headroom, up to date.
+
+use super::{Decision, Routing, Ticket};
+use crate::fleet::classes::ClassDispatch;
+use crate::health::outcome::Outcome;
+use crate::load::growth::GrowingRequest;
+use crate::{AttemptResult, Micros, RequestFacts};
+
+impl Routing {
+    /// Updates a pool's headroom and background, if that is due.
+    pub(super) fn update_classes(&mut self, now: Micros, pool: &str) {
+        if self.fleet.are_classes_due(now, pool) {
+            self.queues.update_classes(now, pool, &mut self.fleet);
+        }
+    }
+
+    /// Adds a request that has left the queue to its class's load.
+    pub(super) fn add_to_class(&mut self, ticket: &mut Ticket, choice: &Decision, request: &RequestFacts<'_>) {
+        let Some(dispatch) = &ticket.dispatch else { return };
+        let own_tokens = ticket.turn.map_or(choice.terms.new_tokens, |turn| turn.own_tokens);
+        let own_tokens = own_tokens.max(choice.terms.new_tokens).min(request.prompt_tokens);
+        let added = ClassDispatch {
+            claim: &dispatch.claim,
+            worker: choice.answering_worker(),
+            token_us: ticket.token_us,
+            work: choice.terms.new_work,
+            request: GrowingRequest {
+                id: ticket.prefill,
+                sent: ticket.sent,
+                own_tokens,
+                shared_tokens: request.prompt_tokens - own_tokens,
+                sequences: request.sequences().get(),
+                limit: request.max_output,
+            },
+        };
+        ticket.class_share = self.fleet.add_to_class(&dispatch.pool, &added);
+    }
+
+    pub(super) fn remove_from_class(&mut self, ticket: &Ticket, outcome: &Outcome) {
+        let Some((dispatch, share)) = ticket.dispatch.as_ref().zip(ticket.class_share.as_ref()) else {
+            return;
+        };
+        let is_complete = matches!(outcome.ending, AttemptResult::Done { .. });
+        let output = is_complete.then_some(outcome.length.total / ticket.progress.sequences.get());
+        self.fleet.remove_from_class(outcome.at, &dispatch.pool, share, output);
+    }
+}
