@@ -19,6 +19,8 @@ pub struct TraceOptions<'a> {
     pub time_unit: Option<TimeUnit>,
     /// The user's own names of columns or JSON fields.
     pub fields: &'a [NamedField],
+    /// The user's own priorities of classes.
+    pub classes: &'a [cairn_replay::trace::ClassPriority],
     /// Directory of the model's tokenizer, for logs that contain prompts. The embedded tokenizer is used if absent.
     pub tokenizer: Option<&'a Path>,
     /// Keep only the requests of this model.
@@ -91,6 +93,7 @@ fn open_file(source: &str, options: &TraceOptions<'_>) -> anyhow::Result<Trace> 
         block: options.block_size,
         time_unit: options.time_unit,
         fields: options.fields,
+        classes: options.classes,
         model: options.model,
         tokenizer: Some(&tokenizer),
         ..ReadOptions::default()

@@ -27,6 +27,7 @@ mod search;
 mod settings;
 mod simulator;
 mod sizing;
+mod spare;
 mod trial;
 mod verify;
 
@@ -42,7 +43,7 @@ use cairn_page::Page;
 use cairn_replay::{Model, Options, Report};
 use serde_json::json;
 
-use self::answer::Answer;
+use self::answer::{Answer, Needs};
 use self::args::PolicyArg;
 pub use self::args::ReplayArgs;
 use self::assumptions::Assumptions;
@@ -189,13 +190,15 @@ impl Replay<'_> {
             plan.add_doubts(&mut self.assumptions);
             self.add_doubts(answer.doubt());
         }
+        let spare = spare::find(&self.simulator, plan.and_then(|(_, plan)| plan.best()))?;
         self.end_simulations();
         let (assumptions, costs) = (&self.assumptions, &self.costs);
         let (title, parts) = match plan {
-            Some((answer, plan)) => (
-                "Engines for",
-                plan.parts(options, assumptions, costs, answer.parts(costs, assumptions)),
-            ),
+            Some((answer, plan)) => {
+                let mut over_time = answer.parts(costs, assumptions);
+                over_time.extend(spare.iter().flat_map(spare::parts));
+                ("Engines for", plan.parts(options, assumptions, costs, over_time))
+            }
             None => ("Advice for", advice.parts(assumptions)),
         };
         if args.json {
@@ -203,6 +206,7 @@ impl Replay<'_> {
             if let Some((answer, plan)) = plan {
                 value["plan"] = answer.whole.as_ref().unwrap_or(plan).json(assumptions, costs);
                 value["plan"]["verdict"] = json!(plan.verdict(assumptions, costs));
+                value["plan"]["spare_batch"] = json!(spare);
                 value["plan"]["peak"] = answer.peak_json(costs, |plan| plan.json(assumptions, costs));
             }
             self.print_json(value);

@@ -17,6 +17,10 @@ impl Report {
             policies: self.by_policy(),
         };
         details.overview();
+        if let Some(table) = self.class_table() {
+            details.page.heading("Priority classes");
+            details.page.table(&table);
+        }
         details.times(
             "Time to first token (TTFT)",
             |run| Some(run.ttft_ms),

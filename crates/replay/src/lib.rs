@@ -9,6 +9,7 @@
 mod autoscaler;
 mod cache_size;
 pub mod calibrate;
+mod class_report;
 mod engine_kinds;
 mod generated;
 mod html;
@@ -26,6 +27,7 @@ mod tune;
 pub use autoscaler::Autoscaler;
 pub use cache_size::smallest_useful;
 pub use cairn_fleet::{Link, Network, SplitRule};
+pub use class_report::ClassResults;
 pub use engine_kinds::{EngineKind, EngineRole, Kinds, Member};
 pub use generated::{Comparison, GeneratedLoad, Served};
 pub use latency::{Latency, time_per_output_token};
@@ -33,7 +35,9 @@ pub use load::{Load, Period};
 pub use options::{ENGINES_MAX, InvalidOptions, Model, Options, ROUTERS_MAX, Scenario, reference_timing};
 pub use recorded_fleet::{Doubt, DoubtCode, RecordedFleet, RecordedRouting};
 pub use report::{Difference, Goodput, Report, Response, Run, Window};
-pub use run::{Conversations, InvalidRehearsal, Rehearsal, ReplayError, rehearse, run, run_until};
+pub use run::{
+    Conversations, InvalidRehearsal, Rehearsal, ReplayError, SpareBatch, rehearse, run, run_until, spare_batch,
+};
 pub use scaling_report::{RoleScaling, Scaling, ScalingStep};
 pub use stretch::Stretch;
 pub use tune::{best, grid};

@@ -90,6 +90,8 @@ impl<'a> Load<'a> {
             let decoding_s = (output - 1.0) * token_s / timing.accepted;
             for (sums, measure) in sums.iter_mut().zip(MEASURES) {
                 let own = match measure {
+                    // The background waits for quieter times.
+                    _ if trace.class(row).is_background => 0.0,
                     Measure::Work => new_s + decoding_s,
                     Measure::NewPrompts => new_s,
                     Measure::Prompts => prefill_s(0, row.input),

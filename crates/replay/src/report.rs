@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use cairn_routing::PolicyConfig;
 use serde::{Deserialize, Serialize};
 
+use crate::class_report::ClassResults;
 use crate::latency::Latency;
 use crate::scaling_report::Scaling;
 use crate::trace::{Trace, TraceSummary};
@@ -111,6 +112,10 @@ pub struct Run {
     pub scaling: Option<Scaling>,
     /// Results per time window.
     pub windows: Vec<Window>,
+    /// Results per priority class, the highest first; empty unless there are several. The run's own latencies and
+    /// goodput leave out the [background](crate::trace::TraceClass::is_background).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub classes: Vec<ClassResults>,
     /// With [`crate::Options::keeps_requests`], the response to each row; `None` for an unserved row.
     #[serde(skip)]
     pub requests: Vec<Option<Response>>,
@@ -236,7 +241,7 @@ impl Report {
             );
         }
         let scaling = Scaling::table(&self.by_policy(), width);
-        text + "\n" + &self.response_table(width) + "\n" + &scaling + &self.verdict + "\n"
+        text + "\n" + &self.response_table(width) + "\n" + &self.class_text() + &scaling + &self.verdict + "\n"
     }
 
     /// Renders the times per output token and of whole responses. `width` is that of the policies' names.

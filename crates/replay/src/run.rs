@@ -6,9 +6,11 @@ mod requests;
 mod results;
 mod scaling;
 mod signal;
+mod spare;
 mod users;
 
 pub use rehearsal::{InvalidRehearsal, Rehearsal, rehearse};
+pub use spare::{SpareBatch, spare_batch};
 pub use users::Conversations;
 
 use std::cmp::Reverse;
@@ -96,7 +98,7 @@ fn longest(trace: &Trace) -> u32 {
     trace.rows.iter().map(|row| row.input + row.output).max().unwrap_or(2)
 }
 
-fn settings(options: &Options, policy: &PolicyConfig, seed: u64) -> Settings {
+fn settings(trace: &Trace, options: &Options, policy: &PolicyConfig, seed: u64) -> Settings {
     let blocks = |tokens: u64| tokens / u64::from(options.block_size);
     Settings {
         seed,
@@ -110,6 +112,7 @@ fn settings(options: &Options, policy: &PolicyConfig, seed: u64) -> Settings {
             },
             ..QueueLimits::default()
         }),
+        classes: requests::configured_classes(trace),
         split: options.split,
         report_interval: options.load_period,
         finds_stalls: false,
@@ -142,6 +145,8 @@ enum Event {
     EngineAdded(usize),
     /// The request with this index arrives.
     Arrival(usize),
+    /// The job that fills the spare capacity sends a request.
+    JobRequest,
     /// The operator looks at the draining engines, after each of their load reports.
     Look,
 }
@@ -175,6 +180,8 @@ struct Simulation<'a> {
     extent: Extent,
     /// `None` unless a trial is rehearsed.
     turns: Option<Turns>,
+    /// `None` unless the spare capacity is measured.
+    job: Option<spare::Job>,
 }
 
 impl<'a> Simulation<'a> {
@@ -183,7 +190,7 @@ impl<'a> Simulation<'a> {
         Self {
             trace,
             options,
-            world: World::new(&settings(options, policy, seed)),
+            world: World::new(&settings(trace, options, policy, seed)),
             longest: longest(trace),
             requests: Requests::new(trace, options, policy),
             heap: BinaryHeap::new(),
@@ -196,6 +203,7 @@ impl<'a> Simulation<'a> {
             extent,
             changes: Vec::new(),
             turns: None,
+            job: None,
         }
     }
 
@@ -254,9 +262,13 @@ impl<'a> Simulation<'a> {
                         looks += 1;
                         looks
                             .is_multiple_of(LOOKS_EVERY)
-                            .then(|| arrived.min(self.extent.sent.len() - 1))
+                            .then(|| arrived.min(self.extent.sent.len().saturating_sub(1)))
                     }
-                    Event::FleetChange | Event::Autoscale | Event::EngineRestarted(_) | Event::EngineAdded(_) => None,
+                    Event::FleetChange
+                    | Event::JobRequest
+                    | Event::Autoscale
+                    | Event::EngineRestarted(_)
+                    | Event::EngineAdded(_) => None,
                 };
                 if let Some(before) = before
                     && (progress(before).is_break() || self.is_hopeless())
@@ -288,6 +300,7 @@ impl<'a> Simulation<'a> {
                 self.check_floor();
                 self.schedule(self.world.now.plus(self.options.load_period), Event::Look);
             }
+            Event::JobRequest => self.send_job_request(),
             Event::FleetChange => self.change_fleet(),
             Event::Autoscale => self.autoscale(),
             Event::EngineRestarted(engine) => {
@@ -313,7 +326,10 @@ impl<'a> Simulation<'a> {
         self.world.decided.clear();
         while !self.world.ended.is_empty() {
             for id in std::mem::take(&mut self.world.ended) {
-                if !self.world.calls[id].is_copy && !self.ends_primer(self.world.calls[id].request.client) {
+                if !self.world.calls[id].is_copy
+                    && !self.ends_job_request(id)
+                    && !self.ends_primer(self.world.calls[id].request.client)
+                {
                     self.read_response(id);
                 }
                 self.world.recycle(id);

@@ -3,6 +3,7 @@
 mod block_ids;
 mod builder;
 mod cached;
+mod classes;
 mod clock;
 mod conversation;
 mod date;
@@ -39,6 +40,7 @@ mod values;
 mod vllm_log;
 
 pub(crate) use builder::Builder;
+pub use classes::{ClassPriority, TraceClass};
 pub use clock::TimeUnit;
 pub use day::day;
 pub use error::{READ_BYTES_MAX, TraceError};
@@ -68,6 +70,8 @@ pub struct Row {
     pub session: u32,
     /// Number of what a recording has seen, 0 for none; [`Trace::recorded`] returns that.
     pub recorded: u32,
+    /// Position of the priority class, 0 for the default class; [`Trace::class`] returns that.
+    pub class: u8,
 }
 
 /// The blocks of a trace as a tree. A block is identified by parent and id, so equal numbers mean equal content and
@@ -165,6 +169,8 @@ pub struct Trace {
     pub chains: Chains,
     /// Session names; session number `n` is at index `n - 1`.
     pub sessions: Vec<String>,
+    /// The priority classes, beginning with the default class.
+    pub classes: Vec<TraceClass>,
     /// The observations of `cairn record` for the rows.
     pub recorded: RecordedRows,
     /// Step costs of the engines that the trace describes, if any. The default model then uses these costs.

@@ -73,9 +73,13 @@ pub struct ReplayArgs {
     #[arg(long, value_name = "UNIT")]
     time_unit: Option<TimeUnit>,
     /// Which column or JSON field of the trace holds what, such as time=received_at or prompt-tokens=prefix_len+input_len; repeat
-    /// for more. The meanings are time, prompt-tokens, output-tokens, session, block-ids, messages, prompt, status and model.
+    /// for more. The meanings are time, prompt-tokens, output-tokens, session, block-ids, messages, prompt, status, model and class.
     #[arg(long, value_name = "MEANING=NAME")]
     field: Vec<cairn_replay::trace::NamedField>,
+    /// The priority of a class that the trace names, such as evals=-1; repeat for more. Higher numbers go first, and SLOs don't
+    /// judge negative ones. flex and batch have -1, priority and interactive have 1, and other names have 0.
+    #[arg(long, value_name = "NAME=NUMBER")]
+    class: Vec<cairn_replay::trace::ClassPriority>,
     /// Directory with the model's tokenizer.json, for logs that contain prompts. By default, prompts are compared with a general
     /// tokenizer.
     #[arg(long, value_name = "DIR")]
@@ -261,6 +265,7 @@ impl ReplayArgs {
             block_size: self.trace_block_size,
             time_unit: self.time_unit,
             fields: &self.field,
+            classes: &self.class,
             model: self.trace_model.as_deref(),
             tokenizer: self.tokenizer.as_deref(),
             requests: self.requests,

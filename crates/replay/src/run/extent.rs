@@ -22,6 +22,8 @@ pub(super) struct Extent {
     /// The rows that clients send.
     pub(super) sent: Range<usize>,
     judged: Range<usize>,
+    /// The rows in `judged` that aren't background.
+    judged_requests: usize,
     /// Earlier rows that have yet to fill the caches, in reverse order, and the number under way.
     primers: Vec<usize>,
     priming: usize,
@@ -39,9 +41,12 @@ impl Extent {
         let ranks = u64::from(options.engines) * u64::from(options.ranks());
         let own = ranks.saturating_mul(options.capacity_tokens.max(options.cpu_tokens));
         let primers = stretch.map(|stretch| stretch.primers(own.max(options.shared_tokens)).rev().collect());
+        let judged = stretch.map_or(all.clone(), |stretch| stretch.judged.clone());
+        let rows = trace.rows[judged.clone()].iter();
         Self {
-            sent: stretch.map_or(all.clone(), |stretch| stretch.sent.clone()),
-            judged: stretch.map_or(all, |stretch| stretch.judged.clone()),
+            sent: stretch.map_or(all, |stretch| stretch.sent.clone()),
+            judged_requests: rows.filter(|row| !trace.class(row).is_background).count(),
+            judged,
             primers: primers.unwrap_or_default(),
             priming: 0,
             start: trace.rows.first().map_or(Micros(0), |row| row.at),
@@ -101,7 +106,8 @@ impl Simulation<'_> {
     }
 
     pub(super) fn note_end(&mut self, index: usize) {
-        let is_late = !self.results[index].is_in_time(&self.trace.rows[index], self.options);
+        let is_late =
+            !self.is_background(index) && !self.results[index].is_in_time(&self.trace.rows[index], self.options);
         self.extent.late += usize::from(is_late && self.extent.judged.contains(&index));
     }
 
@@ -119,10 +125,15 @@ impl Simulation<'_> {
                 overdue_in_lead += usize::from(call.request.client < extent.judged.start);
             }
         }
-        let requests = extent.judged.len() as f64;
+        let requests = extent.judged_requests as f64;
         let allowed = (options.target_share.late() * requests).ceil() as usize;
         let clear_miss = allowed + CLEAR_MISS.1.max((CLEAR_MISS.0 * requests) as usize);
         (overdue >= OVERDUE_MAX && late + overdue_in_lead > allowed) || (options.stretch.is_some() && late > clear_miss)
+    }
+
+    /// Whether no SLO judges a row.
+    pub(super) fn is_background(&self, index: usize) -> bool {
+        self.trace.class(&self.trace.rows[index]).is_background
     }
 
     /// Whether an open request has already taken longer than the SLOs allow.
@@ -131,6 +142,9 @@ impl Simulation<'_> {
         let Some(sent) = self.results[call.request.client].sent.filter(|_| !call.is_copy) else {
             return false;
         };
+        if self.is_background(call.request.client) {
+            return false;
+        }
         let later_tokens = u64::from(call.request.output.saturating_sub(1));
         match call.first_token {
             None => options.slo_ttft.is_some_and(|slo| now.since(sent) > slo),
@@ -157,7 +171,7 @@ impl Simulation<'_> {
         run.throughput_rps = rate - run.refused as f64 / seconds;
         run.goodput
             .iter_mut()
-            .for_each(|good| good.rps = good.request_share * rate);
+            .for_each(|good| good.rps = good.request_share * (self.extent.judged_requests as f64 / seconds));
         run.windows = Vec::new();
         run
     }

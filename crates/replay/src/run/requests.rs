@@ -1,6 +1,6 @@
 //! Turns the rows of a trace into the requests that clients send.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_blocks::BlockKey;
 use cairn_fleet::Request;
@@ -13,6 +13,19 @@ use crate::trace::{Recorded, Trace, block_hash};
 const BYTES_PER_TOKEN: u32 = 4;
 /// Longest wait in the queue of a request that isn't streamed: the default `max_silent_wait_ms` of live routers.
 const SILENT_WAIT_MAX: Micros = Micros(45_000_000);
+
+/// The classes that routers have in their configuration; see [`cairn_routing::Setting::Classes`].
+pub(super) fn configured_classes(trace: &Trace) -> Vec<(i32, Option<Micros>)> {
+    let mut classes = BTreeMap::from([(0, None)]);
+    let rows = if trace.classes.len() > 1 { &trace.rows[..] } else { &[] };
+    for row in rows.iter().filter(|row| !trace.class(row).is_background) {
+        let own_ms = trace.recorded(row).and_then(|recorded| recorded.target_ttft_ms);
+        if own_ms != Some(0) {
+            classes.insert(trace.class(row).priority, own_ms.map(|ms| Micros::from_ms(ms.into())));
+        }
+    }
+    classes.into_iter().collect()
+}
 
 pub(super) struct Requests<'a> {
     trace: &'a Trace,
@@ -53,8 +66,12 @@ impl<'a> Requests<'a> {
         self.trace.block_hashes(index, block_size, &self.path, &mut hashes);
         let session = if self.has_sessions { self.trace.session(row) } else { "" };
         let hidden = self.trace.hidden(row);
+        let class = self.trace.class(row);
+        let no_slo = class.is_background.then_some(0);
         let recorded = self.trace.recorded(row).copied().unwrap_or(Recorded {
             stream: true,
+            target_ttft_ms: no_slo,
+            target_tpot_ms: no_slo,
             ..Recorded::default()
         });
         let streamed = self.options.streamed && recorded.stream;
@@ -68,21 +85,21 @@ impl<'a> Requests<'a> {
             max_tokens: recorded.max_tokens,
             streamed,
             adapter: recorded.adapter.map(|number| number.to_string()).unwrap_or_default(),
-            claim: self.claim(&recorded, streamed),
+            claim: self.claim(class.priority, &recorded, streamed),
             affinity: session.into(),
             prefix: self.prefix(index),
             ..Request::default()
         }
     }
 
-    fn claim(&self, recorded: &Recorded, is_streamed: bool) -> Claim {
+    fn claim(&self, class: i32, recorded: &Recorded, is_streamed: bool) -> Claim {
         let usual = Claim::default();
         let target = |own: Option<u32>, general| own.map_or(general, |ms| (ms > 0).then(|| Micros::from_ms(ms.into())));
         Claim {
             tenant: recorded.tenant.into(),
             owner: recorded.tenant.into(),
             weight: recorded.weight.unwrap_or(usual.weight).max(1),
-            class: recorded.class,
+            class,
             ttft_slo: target(recorded.target_ttft_ms, self.options.target),
             tpot_slo: target(recorded.target_tpot_ms, self.options.target_tpot),
             is_sheddable: recorded.sheddable,

@@ -3,6 +3,7 @@
 use cairn_routing::{PolicyConfig, Reason};
 
 use super::Simulation;
+use crate::class_report::ClassResults;
 use crate::latency::{Latency, curve, quantile, time_per_output_token};
 use crate::options::Options;
 use crate::report::{Goodput, Response, Run, Window};
@@ -124,18 +125,17 @@ impl Simulation<'_> {
             of.filter(|one| one.done && one.first_us() <= rated_us).count() as f64 / (rated_us as f64 / 1e6)
         };
         let (slo_ttft, slo_tpot) = (self.options.slo_ttft, self.options.slo_tpot);
-        let is_good = |(one, row): &(&RequestResult, &Row)| one.is_in_time(row, self.options);
         let goodput = slo_ttft.or(slo_tpot).map(|_| {
+            let judged = || self.judged().filter(|(one, _)| one.sent.is_some());
             let good = || {
-                self.results
-                    .iter()
-                    .zip(&self.trace.rows)
-                    .filter(is_good)
+                judged()
+                    .filter(|(one, row)| one.is_in_time(row, self.options))
                     .map(|(one, _)| one)
             };
+            let tokens = judged().map(|(_, row)| u64::from(row.input)).sum::<u64>().max(1);
             Goodput {
-                request_share: good().count() as f64 / sent().count().max(1) as f64,
-                token_share: good().map(|one| u64::from(one.prompt)).sum::<u64>() as f64 / all,
+                request_share: good().count() as f64 / judged().count().max(1) as f64,
+                token_share: good().map(|one| u64::from(one.prompt)).sum::<u64>() as f64 / tokens as f64,
                 rps: rate(&mut good()),
             }
         });
@@ -188,8 +188,51 @@ impl Simulation<'_> {
             changes_s: self.changes.iter().map(|at| at.as_seconds()).collect(),
             scaling: self.options.autoscaler.map(|_| self.deployments.report()),
             windows: self.windows(),
+            classes: self.classes(),
             requests: kept.map(RequestResult::response).collect(),
         }
+    }
+
+    /// The results that SLOs and latencies cover: all but the background.
+    fn judged(&self) -> impl Iterator<Item = (&RequestResult, &Row)> {
+        let all = self.results.iter().zip(&self.trace.rows);
+        all.filter(|(_, row)| !self.trace.class(row).is_background)
+    }
+
+    /// The results of each class that has sent requests, the highest first; none unless there are several.
+    fn classes(&self) -> Vec<ClassResults> {
+        let options = self.options;
+        let mut classes = Vec::new();
+        for (at, class) in self.trace.classes.iter().enumerate() {
+            let all = self.results.iter().zip(&self.trace.rows);
+            let sent = all.filter(|(one, row)| usize::from(row.class) == at && one.sent.is_some());
+            let requests = sent.clone().count();
+            if requests == 0 || self.trace.classes.len() == 1 {
+                continue;
+            }
+            let served = sent.clone().filter(|(one, _)| one.done);
+            let served = served.map(|(one, row)| (one, u64::from(options.output_tokens(row))));
+            let latency =
+                |ms: fn((&RequestResult, u64)) -> Option<f64>| Latency::of_any(served.clone().filter_map(ms).collect());
+            let begin = sent.clone().filter_map(|(one, _)| one.sent).min().unwrap_or_default();
+            let end_us = served.clone().map(|(one, _)| one.first_us() + one.decode_us).max();
+            let span = Micros(end_us.unwrap_or(0)).since(begin).max(Micros(1));
+            let is_judged = !class.is_background && options.slo_ttft.or(options.slo_tpot).is_some();
+            let in_time = sent.clone().filter(|(one, row)| one.is_in_time(row, options)).count();
+            classes.push(ClassResults {
+                name: class.name.clone(),
+                priority: class.priority,
+                requests: requests as u64,
+                refused: sent.filter(|(one, _)| one.rejected).count() as u64,
+                slo_attainment: is_judged.then_some(in_time as f64 / requests as f64),
+                ttft_ms: latency(|(one, _)| Some(one.wait_ms())),
+                tpot_ms: latency(|(one, output)| time_per_output_token(one.decode_ms(), output)),
+                e2e_ms: latency(|(one, _)| Some(one.wait_ms() + one.decode_ms())),
+                output_tokens_per_s: served.map(|(_, output)| output).sum::<u64>() as f64 / span.as_seconds(),
+            });
+        }
+        classes.sort_by(|one, other| (other.priority, &one.name).cmp(&(one.priority, &other.name)));
+        if classes.len() > 1 { classes } else { Vec::new() }
     }
 
     /// The time in which engines were busy, summed over all engines.
@@ -200,9 +243,10 @@ impl Simulation<'_> {
 
     /// Seconds from the last request to the last first token.
     pub(super) fn backlog_s(&self) -> f64 {
-        let results = &self.results[self.extent.sent.clone()];
-        let last_sent = results.iter().filter_map(|one| one.sent).max();
-        let last_first = results.iter().filter(|one| one.done).map(RequestResult::first_us).max();
+        let judged = self.extent.sent.clone().filter(|index| !self.is_background(*index));
+        let results = judged.map(|index| &self.results[index]);
+        let last_sent = results.clone().filter_map(|one| one.sent).max();
+        let last_first = results.filter(|one| one.done).map(RequestResult::first_us).max();
         Micros(last_first.unwrap_or(0))
             .since(last_sent.unwrap_or_default())
             .as_seconds()
@@ -215,7 +259,7 @@ impl Simulation<'_> {
 
     /// Summary and curve of a time of the finished requests. `ms` gets a request with the number of output tokens.
     fn distribution(&self, ms: impl Fn(&RequestResult, u64) -> Option<f64>) -> (Option<Latency>, Vec<f64>) {
-        let finished = self.results.iter().zip(&self.trace.rows).filter(|(one, _)| one.done);
+        let finished = self.judged().filter(|(one, _)| one.done);
         let mut times: Vec<f64> = finished
             .filter_map(|(one, row)| ms(one, self.options.output_tokens(row).into()))
             .collect();
@@ -240,7 +284,9 @@ impl Simulation<'_> {
             window.requests += 1;
             window.prompt += u64::from(one.prompt);
             window.cached += u64::from(one.cached);
-            window.waits.push(one.wait_ms());
+            if !self.trace.class(row).is_background {
+                window.waits.push(one.wait_ms());
+            }
             window.work.resize(engines, 0);
             window.work[usize::from(one.engine)] += u64::from(one.prompt - one.cached);
         }

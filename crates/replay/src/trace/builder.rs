@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use super::error::{TraceError, invalid};
 use super::models::Models;
-use super::{Chains, Origin, Recorded, RecordedRows, Row, Trace};
+use super::{Chains, Origin, Recorded, RecordedRows, Row, Trace, TraceClass};
 use cairn_fleet::engine_model::hash::LookupMap;
 use cairn_numbers::mix;
 
@@ -20,6 +20,7 @@ pub(crate) struct Builder {
     pub(super) repeated: LookupMap<(u32, u64), Vec<u32>>,
     pub(super) sessions: Vec<String>,
     pub(super) recorded: Vec<Recorded>,
+    pub(super) classes: Vec<TraceClass>,
     pub(super) session_numbers: HashMap<String, u32>,
     /// Maximum number of distinct blocks.
     pub(super) blocks_max: usize,
@@ -42,6 +43,7 @@ impl Builder {
             repeated: LookupMap::default(),
             sessions: Vec::new(),
             recorded: Vec::new(),
+            classes: vec![TraceClass::default()],
             session_numbers: HashMap::new(),
             blocks_max: DISTINCT_BLOCKS_MAX,
             models: Models::default(),
@@ -151,6 +153,7 @@ impl Builder {
             rows: self.rows,
             chains: self.chains,
             sessions: self.sessions,
+            classes: self.classes,
             recorded: RecordedRows::new(self.recorded),
             timing: None,
         }

@@ -56,6 +56,7 @@ pub(super) fn read(
                 session: &id,
                 model: model.or(value["model"].as_str()).unwrap_or_default(),
                 salt: "",
+                class: "",
             };
             reading.request(line, facts)?;
             is_first = false;

@@ -34,6 +34,7 @@ pub fn day(seed: u64, length: Micros) -> Trace {
                 last,
                 session: name,
                 recorded: 0,
+                class: 0,
             });
             input += output + draw.integer(200, 3_000);
             at += 10.0 + draw.exponential(20.0);

@@ -77,6 +77,7 @@ fn entry(line: usize, text: &str, reading: &mut Reading<'_>) -> Result<(), Trace
         session: "",
         model: &record.pool,
         salt: "",
+        class: "",
     };
     reading.request(line, facts)
 }

@@ -45,6 +45,7 @@ pub(super) fn event(line: usize, text: &str, builder: &mut Builder) -> Result<Op
         last: builder.chain(ids),
         session: session.map_or(0, |name| builder.session(name)),
         recorded: 0,
+        class: 0,
     };
     builder.check_size(line)?;
     builder.push(row);

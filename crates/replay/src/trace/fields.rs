@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 use super::names::{Field, plain, plain_letters, unit_in};
 
 /// The possible meanings of a field, with the names for `--field`.
-pub(super) const MEANINGS: [(&str, Field); 9] = [
+pub(super) const MEANINGS: [(&str, Field); 10] = [
     ("time", Field::Time(None)),
     ("prompt-tokens", Field::Input),
     ("output-tokens", Field::Output),
@@ -18,6 +18,7 @@ pub(super) const MEANINGS: [(&str, Field); 9] = [
     ("prompt", Field::Prompt),
     ("status", Field::Status),
     ("model", Field::Model),
+    ("class", Field::Class),
 ];
 /// Most names in a list for people, and most letters of each.
 const NAMES_MAX: usize = 12;
@@ -85,7 +86,7 @@ pub struct UsedFields {
 impl UsedFields {
     /// `used` has the names for each meaning, in the order of [`MEANINGS`].
     pub(super) fn new<'a>(used: [Vec<&str>; MEANINGS.len()], all: impl Iterator<Item = &'a str> + Clone) -> Self {
-        let [.., model] = &used;
+        let [.., model, _] = &used;
         let models = all
             .clone()
             .filter(|name| model.is_empty() && plain(name).contains("model"));

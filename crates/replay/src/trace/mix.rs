@@ -92,6 +92,7 @@ pub(crate) fn generate(mix: &str, scale: f64, seed: u64, requests: usize) -> (Tr
                 last,
                 session: name,
                 recorded: 0,
+                class: 0,
             });
             // The time between two turns of a trace contains the response.
             let between = around(kind.pause.0, kind.pause.1).min(60.0) + 0.02 * f64::from(output);

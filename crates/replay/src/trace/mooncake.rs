@@ -1,5 +1,5 @@
 //! Reads the JSON lines of Mooncake traces: `timestamp` (ms), `input_length`, `output_length`, `hash_ids`, and
-//! optionally `session_id`, `model`, `block_size` and `recorded`.
+//! optionally `session_id`, `model`, `class`, `block_size` and `recorded`.
 //! Alibaba's Bailian traces add `chat_id` and `parent_chat_id`, and have times in seconds.
 
 use serde::Deserialize;
@@ -38,6 +38,9 @@ struct Fields<'a> {
     recorded: Option<&'a RawValue>,
     model: Option<Value>,
     model_name: Option<Value>,
+    class: Option<Value>,
+    priority_class: Option<Value>,
+    service_tier: Option<Value>,
     block_size: Option<Value>,
 }
 
@@ -77,6 +80,14 @@ pub(super) fn row(line: usize, text: &str, reading: &mut Reading<'_>) -> Result<
     }
     reading.origin.set_format("Mooncake trace");
     reading.clock.assume_unit(TimeUnit::Milliseconds);
+    let classes = [
+        ("class", &fields.class),
+        ("priority_class", &fields.priority_class),
+        ("service_tier", &fields.service_tier),
+    ];
+    let class = classes
+        .iter()
+        .find_map(|(name, value)| Some((*name, text_of(value.as_ref()?))));
     if reading.origin.fields.is_none() {
         let record = serde_json::from_str(text).unwrap_or_default();
         let mut all = members(&record);
@@ -97,6 +108,7 @@ pub(super) fn row(line: usize, text: &str, reading: &mut Reading<'_>) -> Result<
             "",
             "",
             if fields.model.is_some() { "model" } else { "model_name" },
+            class.as_ref().map_or("", |(name, _)| name),
         ];
         let used = used.map(|used| names().filter(|name| *name == used).collect());
         reading.origin.fields = Some(UsedFields::new(used, names()));
@@ -106,15 +118,22 @@ pub(super) fn row(line: usize, text: &str, reading: &mut Reading<'_>) -> Result<
         .map(|ids| reading.parse_ids(line, ids.get()))
         .unwrap_or_default();
     let arrival = Arrival::Number(number(line, "timestamp", fields.timestamp)?);
+    let recorded = fields
+        .recorded
+        .map_or(0, |value| reading.add_recorded(line, value.get()));
+    let seen = recorded.checked_sub(1).map(|at| reading.builder.recorded[at as usize]);
+    let class = match (class, seen) {
+        (None, Some(seen)) => reading.recorded_class(&seen),
+        (class, _) => reading.class(&class.unwrap_or_default().1),
+    };
     let row = Row {
         at: Micros(0),
         input: length(line, "input_length", fields.input_length)?,
         output: length(line, "output_length", fields.output_length)?,
         last: 0,
         session: session.map_or(0, |name| reading.builder.session(name)),
-        recorded: fields
-            .recorded
-            .map_or(0, |value| reading.add_recorded(line, value.get())),
+        recorded,
+        class,
     };
     reading.add_with_ids(line, arrival, row, &ids)
 }

@@ -25,6 +25,8 @@ pub(super) enum Field {
     Error,
     /// Name of the model.
     Model,
+    /// Name or number of the priority class.
+    Class,
     /// An adapter or a cache salt: only requests with equal values share blocks.
     Salt,
     /// Whether a proxy answered from its own cache, so that no engine got the request.
@@ -99,6 +101,8 @@ const MODELS: [&str; 8] = [
     "modelgroup",
     "modelid",
 ];
+/// `priority` is missing, because vLLM serves the lower number first, and SGLang the higher.
+const CLASSES: [&str; 4] = ["class", "priorityclass", "xcairnclass", "servicetier"];
 const SALTS: [&str; 6] = ["cachesalt", "loraname", "lorapath", "loraid", "lora", "adapter"];
 const CONTAINERS: [&str; 12] = [
     "fields",
@@ -141,6 +145,7 @@ pub(super) fn field(name: &str) -> Option<(Field, usize)> {
         (Field::Session, rank(&SESSIONS)),
         (Field::Container, rank(&CONTAINERS)),
         (Field::Model, rank(&MODELS)),
+        (Field::Class, rank(&CLASSES)),
         (Field::Salt, rank(&SALTS)),
         (Field::Ids, rank(&["hashids"])),
         (Field::Messages, rank(&["messages"])),

@@ -23,6 +23,8 @@ pub struct ReadOptions<'a> {
     pub time_unit: Option<TimeUnit>,
     /// The user's own names of columns or JSON fields.
     pub fields: &'a [NamedField],
+    /// The user's own priorities of classes.
+    pub classes: &'a [super::ClassPriority],
     /// The only model whose requests are read. `None`: all.
     pub model: Option<&'a str>,
     /// Tokenizer for prompts that are texts. `None`: only the lengths are used.

@@ -36,6 +36,8 @@ pub(super) struct Facts<'a> {
     pub(super) model: &'a str,
     /// Adapter and cache salt; empty for none.
     pub(super) salt: &'a str,
+    /// Name or number of the priority class; empty for none.
+    pub(super) class: &'a str,
 }
 
 /// The requests that were read so far.
@@ -193,6 +195,7 @@ impl<'a> Reading<'a> {
                 self.builder.session(facts.session)
             },
             recorded: 0,
+            class: self.class(facts.class),
         };
         if !facts.ids.is_empty() {
             return self.add_with_ids(line, facts.arrival, row, &facts.ids);
@@ -349,6 +352,7 @@ impl<'a> Reading<'a> {
             ..self.builder.build(name, block)
         };
         trace.check_duration()?;
+        trace.judge_lone_background();
         note_gaps(&mut trace);
         Ok(trace)
     }

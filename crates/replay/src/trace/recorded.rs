@@ -120,6 +120,7 @@ impl Trace {
         Self {
             origin: self.origin.clone(),
             timing: self.timing,
+            classes: self.classes.clone(),
             ..builder.build(&self.name, self.block)
         }
     }

@@ -45,6 +45,7 @@ struct Found<'v> {
     output: Option<(usize, &'v Value)>,
     session: Option<(usize, &'v Value)>,
     model: Option<(usize, &'v Value)>,
+    class: Option<(usize, &'v Value)>,
     /// Adapters and cache salts.
     salts: BTreeSet<String>,
     ids: Option<&'v Value>,
@@ -216,6 +217,7 @@ impl<'v> Found<'v> {
             Field::Session => self.session = given.map(|value| (0, value)),
             Field::Ids => self.ids = given,
             Field::Model => self.model = given.map(|value| (0, value)),
+            Field::Class => self.class = given.map(|value| (0, value)),
             Field::Messages => self.chat = value["messages"].as_array().map(|messages| (value, &messages[..])),
             Field::Prompt => (self.prompt, self.chat) = (given, None),
             Field::Status => self.failed = is_failure(&text_of(value)),
@@ -236,6 +238,7 @@ impl<'v> Found<'v> {
                 (None, Field::Messages) => self.chat.iter().filter_map(|chat| member(chat.0, "messages")).collect(),
                 (None, Field::Prompt) => self.prompt.into_iter().filter(|_| self.chat.is_none()).collect(),
                 (None, Field::Model) => self.model.iter().map(|model| model.1).collect(),
+                (None, Field::Class) => self.class.iter().map(|class| class.1).collect(),
                 (None, Field::Status | Field::Error | Field::Salt | Field::ProxyCacheHit | Field::Container) => {
                     Vec::new()
                 }
@@ -311,6 +314,7 @@ fn search<'v>(object: &'v Value, depth: u32, names: &mut KnownNames, found: &mut
             Field::Session if !value.is_object() => better(&mut found.session, rank, value),
             Field::Ids => found.ids = Some(value),
             Field::Model if !value.is_object() => better(&mut found.model, rank, value),
+            Field::Class if value.is_string() || value.is_number() => better(&mut found.class, rank, value),
             Field::Salt => found.salts.extend([text_of(value)]),
             Field::Messages => {
                 if let Some(messages) = value.as_array().filter(|list| !list.is_empty()) {
@@ -331,7 +335,13 @@ fn search<'v>(object: &'v Value, depth: u32, names: &mut KnownNames, found: &mut
                 found.proxy_cache_hit |= value == true || text.eq_ignore_ascii_case("true");
             }
             Field::Container if depth < DEPTH_MAX => search(value, depth + 1, names, found),
-            Field::Container | Field::Time(_) | Field::Input | Field::Model | Field::Session | Field::Prompt => {}
+            Field::Container
+            | Field::Time(_)
+            | Field::Input
+            | Field::Model
+            | Field::Class
+            | Field::Session
+            | Field::Prompt => {}
         }
     }
     if found.output_text.is_none() {
@@ -441,6 +451,7 @@ fn request(line: usize, record: &Value, found: &Found<'_>, reading: &mut Reading
         prompt,
         session: session.as_deref().unwrap_or_default(),
         model: model.as_deref().unwrap_or_default(),
+        class: &found.class.map(|(_, value)| text_of(value)).unwrap_or_default(),
         salt: &found.salts.iter().flat_map(|salt| [salt, "\n"]).collect::<String>(),
     };
     reading.request(line, facts)

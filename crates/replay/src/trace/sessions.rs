@@ -162,6 +162,7 @@ fn requests(line: usize, value: &Value, scope: &Scope, builder: &mut Builder) ->
             last,
             session,
             recorded: 0,
+            class: 0,
         });
     }
     Ok(())

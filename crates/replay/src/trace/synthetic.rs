@@ -389,6 +389,7 @@ fn push_request(builder: &mut Builder, at: f64, output: u32, segments: &[(u64, u
         last,
         session,
         recorded: 0,
+        class: 0,
     });
 }
 

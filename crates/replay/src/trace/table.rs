@@ -38,6 +38,7 @@ struct Columns {
     status: Option<(usize, usize)>,
     error: Option<(usize, usize)>,
     model: Option<(usize, usize)>,
+    class: Option<(usize, usize)>,
     proxy_cache_hit: Option<(usize, usize)>,
     parent_chat: Option<(usize, usize)>,
     /// The columns that may say what kind of span a row is.
@@ -107,6 +108,7 @@ impl Columns {
                 Field::Error => &mut columns.error,
                 Field::ProxyCacheHit => &mut columns.proxy_cache_hit,
                 Field::Model => &mut columns.model,
+                Field::Class => &mut columns.class,
                 Field::Salt => {
                     columns.added.push((field, at));
                     continue;
@@ -157,6 +159,7 @@ impl Columns {
             (Field::Prompt, self.prompt),
             (Field::Status, self.status),
             (Field::Model, self.model),
+            (Field::Class, self.class),
         ];
         let used = used.map(|(field, first)| self.parts(field, first).map(|at| self.names[at].as_str()).collect());
         UsedFields::new(used, self.names.iter().map(String::as_str))

@@ -72,6 +72,7 @@ pub(super) fn read(input: Content<'_>, reading: &mut Reading<'_>) -> Result<(), 
                 }),
                 session: "",
                 model: "",
+                class: "",
                 salt: &adapter(rest).unwrap_or_default(),
             };
             let row = reading.builder.rows().len();

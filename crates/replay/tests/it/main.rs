@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod autoscaling;
+mod classes;
 mod group_targets;
 mod groups;
 mod never_worse;

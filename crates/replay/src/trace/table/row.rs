@@ -137,6 +137,7 @@ pub(super) fn add_row(
             .or(text.as_deref().map(Prompt::Text)),
         session: session.as_deref().unwrap_or_default(),
         model: &value(columns.model).unwrap_or_default(),
+        class: &value(columns.class).unwrap_or_default(),
         salt: &salts.join("\n"),
     };
     reading.request(line, facts)

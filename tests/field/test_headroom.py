@@ -1,0 +1,61 @@
+"""A batch job leaves slots for a higher class, and asks for no engines. Its responses don't end, so only counts matter."""
+
+import json
+import re
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+from client import connect, get
+from test_isolation import ENDLESS, SLOW, request, series, waiting
+from test_sizing import PROFILE, cairn, report
+from testkit import wait_until
+
+SLOTS, OPEN = 24, 40
+QUEUE = {
+    "classes": {"interactive": 10, "batch": -10},
+    "class_targets": {"interactive": {"target_ttft_ms": 500}},
+    "service_tiers": {"flex": "batch", "priority": "interactive"},
+    "trust_headers": True,
+}
+
+
+def running(engine):
+    return float(re.search(r"^vllm:num_requests_running\S* (\S+)$", get(f"{engine.url}/metrics").body.decode(), re.M)[1])
+
+
+def engines_needed(router):
+    return max(value for _, value in series(router, "engines_needed"))
+
+
+def test_job_through_another_router_leaves_slots_and_needs_no_engine(today):
+    engine = today.engine(max_model_len=8_000, scheduler={"max_num_seqs": SLOTS}, timing=SLOW)
+    index = today.index()
+    today.agent(index, [{"url": engine.url, "max_num_seqs": SLOTS}])
+    for_chat, for_job = (today.router_of(index, [engine], queue=QUEUE) for _ in range(2))
+    with ExitStack() as connections:
+        for _ in range(OPEN):
+            connection = connections.enter_context(closing(connect(for_job.url)))
+            connection.request("POST", "/v1/completions", json.dumps(request(max_tokens=ENDLESS, service_tier="flex")))
+        # A twelfth of the slots stays free.
+        wait_until("the job has its slots", lambda: (running(engine), waiting(for_job)) == (22, OPEN - 22))
+        assert "headroom" in json.dumps(for_job.explain(request(service_tier="flex")))
+        wait_until("the other router knows of the job", lambda: "headroom" in json.dumps(for_chat.explain(request(service_tier="flex"))))
+        wait_until("the job needs no further engine", lambda: engines_needed(for_chat) <= 1 and engines_needed(for_job) <= 1)
+        assert for_chat.complete(request(service_tier="priority", stream=False)).status == 200
+        for tier in ["auto", None, 7]:
+            assert for_chat.explain(request(service_tier=tier))["candidates"]
+
+
+def test_plan_sizes_for_chat_and_names_the_spare_batch_tokens(tmp_path: Path) -> None:
+    chat = [f"{at * 500},300,60,priority" for at in range(120)]
+    job = [f"{at},800,200,evals" for at in range(600)]
+    trace = tmp_path / "log.csv"
+    trace.write_text("\n".join(["timestamp_ms,prompt_tokens,completion_tokens,class", *chat, *job]))
+    line = f"--trace {trace} --class evals=-1 --timing {PROFILE} --engines 2 --max-num-seqs 32 --slo-ttft 2s"
+    plan = report(f"{line} --advise")["plan"]
+    spare = plan["spare_batch"]
+    assert (plan["best"]["engines"], spare["engines"], spare["prompt_tokens"], spare["output_tokens"]) == (1, 1, 800, 200)
+    assert spare["output_tokens_per_day"] > 1e6
+    assert "batch tokens a day to spare" in cairn(f"replay {line} --advise")
+    [run] = report(f"{line} --policies kv --seeds 1 --target-ttft 2s --no-sizing")["runs"]
+    assert [(each["name"], each["requests"]) for each in run["classes"]] == [("priority", 120), ("evals", 600)]
