@@ -60,13 +60,13 @@ def slow(router):
 @pytest.mark.parametrize("stream", [True, False])
 def test_slots_of_vllm_are_learned_so_that_a_batch_waits_in_the_router(today, stream):
     engine = today.engine(timing=SLOW_STEPS, scheduler={"max_num_seqs": 8})
-    router = today.cluster([engine], queue={"classes": {"batch": -10}, "trust_headers": True}, drain_grace_ms=0)
+    router = today.cluster([engine], queue={"classes": {"batch": 0, "chat": 1}, "trust_headers": True}, drain_grace_ms=0)
     with users(router, 48, lambda: request(100, 40, stream), {"x-cairn-class": "batch"}):
         today.eventually("the slots are known", 0, lambda: router.status()["workers"][0]["max_num_seqs"] == 8)
         today.eventually("the batch waits in the router", 0, lambda: sum(series(router, "cairn_router_queue_requests").values()) >= 34)
         today.eventually("the pool needs six engines", 0, lambda: max(series(router, "cairn_router_engines_needed").values()) >= 6)
         before = served(router)
-        assert router.complete(request(100, 1)).status == 200
+        assert router.complete(request(100, 1), {"x-cairn-class": "chat"}).status == 200
         assert served(router) - before <= 24
 
 

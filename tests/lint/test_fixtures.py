@@ -25,7 +25,7 @@ def setup(folder, *parts):
 
 def test_every_trace_of_a_test_has_a_checksum():
     named = found(r'"(\w+\.(?:jsonl|csv|tar))\.gz"', "crates/replay/tests/it/*.rs", "crates/replay/tests/it/*/public.rs")
-    named |= {f"{name}.jsonl" for name in found(r'\("(\w+)", \d+\)', "crates/tier/tests/it/retention/traces.rs")}
+    named |= {f"{name}.jsonl" for name in found(r'\("(\w+)", \d+\)', "crates/retention/tests/it/traces.rs")}
     assert named == set(traces.CHECKSUMS)
 
 

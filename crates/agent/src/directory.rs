@@ -133,7 +133,8 @@ impl Context {
             .filter(|engine| engine.up)
             .filter_map(|engine| engine.owner.as_ref());
         let errors = owners.filter_map(|owner| owner.claim(&root.handle).err());
-        let error = errors.last()?;
+        // Each owner claims its files, also after an error.
+        let error = errors.collect::<Vec<_>>().pop()?;
         Some(format!(
             "can't record the engines' revision: {error}; give the agent's user write access to their folder"
         ))

@@ -71,7 +71,6 @@ fn learned_slots_keep_headroom() {
 }
 
 #[test]
-#[expect(clippy::print_stdout, reason = "the figures are for whoever repeats a seed")]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn random_jobs_leave_headroom() {
     let mut gate = Gate::default();
