@@ -128,7 +128,8 @@ def test_replay_advice_and_router_have_one_share() -> None:
         assert needed == {choice["policy"]: choice["engines"] for choice in plan["choices"][:2]}
         assert tomllib.loads(plan["settings"]["steps"][0]["text"])["queue"]["target_share"] == share
         fewer, enough = (report(f"{line} --no-sizing --policies kv --engines {needed['kv'] - n}")["runs"][0] for n in (1, 0))
-        assert fewer["goodput"]["request_share"] < share <= enough["goodput"]["request_share"]
+        assert fewer["goodput"]["request_share"] < share or fewer["ttft_ms"]["p99"] > 6 * 1_000
+        assert share <= enough["goodput"]["request_share"]
         needs.append(needed["kv"])
     assert needs[0] < needs[1]
     Path("role.toml").write_text("[queue]\ntarget_share = 95")
@@ -151,6 +152,16 @@ def test_fleet_that_falls_behind_is_not_enough() -> None:
     sized = report(f"--trace t.csv --seeds 1 --policies kv --engines 1 --timing {FIXED_COSTS} {targets}")
     assert sized["runs"][0]["goodput"]["request_share"] > 0.8
     assert sized["engines_needed"]["kv"] > 1 and "falls behind" in str(sized["doubts"])
+
+
+def test_fleet_whose_late_requests_wait_too_long_is_not_enough() -> None:
+    # One engine works a burst of long prompts off long before the trace ends.
+    rows = "".join(f"{at * 500},{40_000 if 40 <= at < 60 else 200},1\n" for at in range(800))
+    Path("t.csv").write_text("time_ms,prompt_tokens,completion_tokens\n" + rows)
+    targets = "--slo-ttft 4s --target-ttft 4s --target-share 0.8"
+    sized = report(f"--trace t.csv --seeds 1 --policies kv --engines 1 --timing {FIXED_COSTS} {targets}")
+    assert sized["runs"][0]["goodput"]["request_share"] > 0.8 and sized["runs"][0]["ttft_ms"]["p99"] > 6 * 4_000
+    assert sized["engines_needed"]["kv"] > 1 and "more than 6 times the SLO" in str(sized["doubts"])
 
 
 def test_autoscaler_follows_the_share_only_with_targets() -> None:

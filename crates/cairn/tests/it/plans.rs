@@ -76,10 +76,12 @@ fn day_leads_with_the_fleet_of_its_peak() {
 
     // The number for all requests is the smallest that serves the whole trace, and the number for the peak matches the
     // peak's load.
-    let share = |engines: u64| {
-        day.json(&format!("{options} --no-sizing --engines {engines}"))["runs"][0]["goodput"]["request_share"].as_f64()
-    };
-    assert!(share(engines(whole) - 1) < Some(0.8) && share(engines(whole)) == whole["share"].as_f64());
+    let run = |engines: u64| day.json(&format!("{options} --no-sizing --engines {engines}"))["runs"][0].take();
+    let [fewer, found] = [engines(whole) - 1, engines(whole)].map(run);
+    assert!(
+        fewer["goodput"]["request_share"].as_f64() < Some(0.8) || fewer["ttft_ms"]["p99"].as_f64() > Some(6.0 * 12e3)
+    );
+    assert_eq!(found["goodput"]["request_share"], whole["share"]);
     let even = Traffic::new(30, |_| 2.0).json(options);
     assert!(even["peak"].is_null());
     assert_eq!(engines(&even["sizing"][0]), engines(peak));

@@ -12,13 +12,11 @@ use super::assumptions::Assumptions;
 use super::choice::{Choice, Kind};
 use super::cost::Costs;
 use super::document::Part;
-use super::point::Point;
+use super::point::{Point, WAIT_PER_SLO_MAX};
 use super::scope;
 
 /// A result is narrow if the margin is less than this part of the late requests that are allowed.
 const MARGIN: f64 = 0.15;
-/// Late requests wait long from this multiple of the target on.
-const LONG_WAIT: f64 = 5.0;
 const OUT_OF_REACH: &str = "More engines may never meet these SLOs, because some requests take longer even on an idle engine. \
     Allow more time with --slo-ttft or --slo-tpot, or let the search go further with --engines.";
 
@@ -125,9 +123,17 @@ impl Need {
         let point = smaller
             .filter(|point| point.share >= f64::from(self.choice.options.target_share))
             .last()?;
-        let (name, engines, seconds) = (&self.choice.name, counted(point.engines, "engine"), point.behind_s?);
+        let reason = match point.behind_s {
+            Some(seconds) => format!("its queue keeps growing. It falls behind by {seconds:.0} s"),
+            None => format!(
+                "its late requests wait too long. Its TTFT p99 is {}, more than {WAIT_PER_SLO_MAX} times the SLO",
+                milliseconds(point.ttft_ms.p99)
+            ),
+        };
+        let name = &self.choice.name;
+        let engines = counted(point.engines, "engine");
         Some(format!(
-            "{engines} would look enough for {name}, but its queue keeps growing. It falls behind by {seconds:.0} s, so that fleet doesn't count."
+            "{engines} would look enough for {name}, but {reason}, so that fleet doesn't count."
         ))
     }
 
@@ -142,13 +148,6 @@ impl Need {
             assumptions.doubt(format!(
                 "On {engines}, {name} is only just enough, with {share}. Similar traffic may need one more."
             ));
-        }
-        if options
-            .slo_ttft
-            .is_some_and(|target| point.ttft_ms.p99 > LONG_WAIT * target.as_seconds() * 1e3)
-        {
-            let wait = milliseconds(point.ttft_ms.p99);
-            assumptions.doubt(format!("On {engines}, {name} has a TTFT p99 of {wait}. Shorter waits may take more engines. To see how many, raise --target-share."));
         }
         if point.engines > 1 && point.engines == options.engines_per_host {
             assumptions.doubt("Fewer engines than one host has may be enough. The search tried no such fleet.");
