@@ -223,12 +223,13 @@ impl Fleet {
         }
         let registered = pools.iter().flat_map(|pool| &pool.workers);
         let mut urls: HashSet<String> = registered.map(|worker| worker.engine.url.clone()).collect();
+        let mut positions = listed::Positions::of(&pools);
         for listed in listed {
             let Some(engine) = engine_of(&listed.config.url) else {
                 continue;
             };
             if urls.insert(engine.url.clone()) {
-                listed.add_to(&mut pools, &engine);
+                listed.add_to(&mut pools, &mut positions, &engine);
             }
         }
         // A store alone serves no model.

@@ -1,5 +1,6 @@
 //! The engines that a router knows without the index: configured engines, and engines that a trainer has registered.
 
+use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 
 use cairn_blocks::BlockSize;
@@ -32,6 +33,29 @@ pub(crate) struct Listed {
     /// The pool of a self-describing engine. The pool stays fixed, although SGLang renames the model after loading
     /// weights from another path.
     pool: Arc<OnceLock<String>>,
+}
+
+/// The position of the first pool with each name, and with each model.
+#[derive(Default)]
+pub(super) struct Positions {
+    by_name: HashMap<String, usize>,
+    by_model: HashMap<String, usize>,
+}
+
+impl Positions {
+    pub(super) fn of(pools: &[Pool]) -> Self {
+        let mut positions = Self::default();
+        pools.iter().enumerate().for_each(|(at, pool)| positions.note(at, pool));
+        positions
+    }
+
+    fn note(&mut self, at: usize, pool: &Pool) {
+        self.by_name.entry(pool.name.clone()).or_insert(at);
+        for model in &pool.models {
+            let first = self.by_model.entry(model.clone()).or_insert(at);
+            *first = at.min(*first);
+        }
+    }
 }
 
 /// All listed engines, and the next engine number.
@@ -88,7 +112,7 @@ impl Listed {
     }
 
     /// Adds the engine's ranks to the model's pool.
-    pub(super) fn add_to(&self, pools: &mut Vec<Pool>, engine: &Arc<Engine>) {
+    pub(super) fn add_to(&self, pools: &mut Vec<Pool>, positions: &mut Positions, engine: &Arc<Engine>) {
         let (configured, served) = (&self.config, engine.served().unwrap_or_default());
         let name = match (
             self.pool.get().unwrap_or(&configured.pool).as_str(),
@@ -98,9 +122,12 @@ impl Listed {
             ("", None) => UNKNOWN_POOL.to_string(),
             (pool, _) => pool.to_string(),
         };
-        let at = pools
-            .iter()
-            .position(|pool| pool.name == name || (configured.pool.is_empty() && pool.models.contains(&name)));
+        let by_model = configured
+            .pool
+            .is_empty()
+            .then(|| positions.by_model.get(&name))
+            .flatten();
+        let at = positions.by_name.get(&name).into_iter().chain(by_model).min().copied();
         let at = at.unwrap_or_else(|| {
             pools.push(Pool::new(name));
             pools.len() - 1
@@ -114,6 +141,7 @@ impl Listed {
                 pool.models.push(model.clone());
             }
         }
+        positions.note(at, pool);
         let mut first = engine.with_present_role(self.spec(engine));
         first.set_stages(
             configured

@@ -160,13 +160,13 @@ impl Memory {
             listed_adapters: listed,
             ..
         } = &mut *self.stored.lock();
+        let mut count: usize = listed.values().map(Vec::len).sum();
         for (pool, adapters) in running {
-            listed.remove(pool);
-            let room = MODELS_MAX.saturating_sub(listed.values().map(Vec::len).sum());
-            listed.insert(
-                pool.to_owned(),
-                adapters.into_iter().take(room).map(str::to_owned).collect(),
-            );
+            count -= listed.remove(pool).map_or(0, |old| old.len());
+            let room = MODELS_MAX.saturating_sub(count);
+            let adapters: Vec<String> = adapters.into_iter().take(room).map(str::to_owned).collect();
+            count += adapters.len();
+            listed.insert(pool.to_owned(), adapters);
         }
         listed.retain(|pool, adapters| models.contains_key(pool) && !adapters.is_empty());
         listed.clone()

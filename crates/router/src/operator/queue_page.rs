@@ -13,12 +13,7 @@ const SAMPLE_ROWS_MAX: usize = 32;
 const ROWS_MAX: usize = 1_000;
 
 fn tallies(operator: &Operator) -> Tallies {
-    let locked = operator.routing.lock();
-    let routing = locked.status();
-    operator
-        .waiting_room
-        .register
-        .tallies(|pool, id| routing.wait_reason(pool, id))
+    operator.waiting_room.register.tallies(&operator.routing)
 }
 
 fn rows(tallies: Tallies, most: usize) -> Vec<Row> {

@@ -8,6 +8,7 @@ use cairn_routing::{Claim, IN_USE_FOR, Micros, Occupancy, QueueId, QueueLimits, 
 use parking_lot::Mutex;
 
 use crate::error::ApiError;
+use crate::fleet::routing_core::RoutingCore;
 use crate::metrics::Metrics;
 use crate::metrics::exits::Left;
 use crate::metrics::queue::QueueMetrics;
@@ -40,6 +41,16 @@ pub(crate) struct Tally {
     pub longest: Duration,
 }
 
+impl Tally {
+    fn add(&mut self, other: Self) {
+        self.requests += other.requests;
+        self.longest = self.longest.max(other.longest);
+    }
+}
+
+/// The seats that a tally reads at a time.
+const SEATS_PER_LOCK: usize = 512;
+
 pub(crate) type Tallies = BTreeMap<(Group, WaitReason), Tally>;
 
 #[derive(Default)]
@@ -47,6 +58,7 @@ struct State {
     seats: BTreeMap<u64, Entry>,
     /// Of the requests without an engine. The routing core counts the others.
     occupancy: Occupancy,
+    without_engine: HashMap<String, usize>,
     /// When a request last found no engine in a known pool.
     asked: HashMap<String, Instant>,
     /// The longest waits that have ended since the last sample.
@@ -127,31 +139,41 @@ impl Register {
     /// engine there.
     pub(crate) fn without_engine(&self, pool: &str) -> (usize, bool) {
         let state = self.state.lock();
-        let entries = state.seats.values();
-        let waiting = entries.filter(|entry| entry.place == Where::NoEngine && entry.group.pool == pool);
         let is_recent = |asked: &Instant| asked.elapsed() < Duration::from_micros(IN_USE_FOR.0);
-        let waiting = waiting.count();
+        let waiting = state.without_engine.get(pool).copied().unwrap_or(0);
         (waiting, waiting > 0 || state.asked.get(pool).is_some_and(is_recent))
     }
 
-    /// The requests that wait now. `reason_of` gives the wait reason of queued requests, by pool and place.
-    pub(crate) fn tallies(&self, reason_of: impl Fn(&str, QueueId) -> Option<WaitReason>) -> Tallies {
-        let state = self.state.lock();
-        let mut by_group: BTreeMap<(&Group, WaitReason), Tally> = BTreeMap::new();
-        for entry in state.seats.values() {
-            let reason = match entry.place {
-                Where::Entering => None,
-                Where::Queued(id) => reason_of(&entry.group.pool, id),
-                Where::NoEngine => Some(WaitReason::NoEngine),
-            };
-            if let Some(reason) = reason {
-                let tally = by_group.entry((&entry.group, reason)).or_default();
-                tally.requests += 1;
-                tally.longest = tally.longest.max(entry.since.elapsed());
+    /// The requests that wait now. Requests need both locks, so these are released after every few hundred seats.
+    pub(crate) fn tallies(&self, routing: &RoutingCore) -> Tallies {
+        let mut tallies = Tallies::new();
+        let mut from = Some(0);
+        while let Some(first) = from {
+            let locked = routing.lock();
+            let status = locked.status();
+            let state = self.state.lock();
+            let mut seats = state.seats.range(first..);
+            let mut by_group: BTreeMap<(&Group, WaitReason), Tally> = BTreeMap::new();
+            for (_, entry) in seats.by_ref().take(SEATS_PER_LOCK) {
+                let reason = match entry.place {
+                    Where::Entering => None,
+                    Where::Queued(id) => status.wait_reason(&entry.group.pool, id),
+                    Where::NoEngine => Some(WaitReason::NoEngine),
+                };
+                if let Some(reason) = reason {
+                    let longest = entry.since.elapsed();
+                    by_group
+                        .entry((&entry.group, reason))
+                        .or_default()
+                        .add(Tally { requests: 1, longest });
+                }
             }
+            for ((group, reason), part) in by_group {
+                tallies.entry((group.clone(), reason)).or_default().add(part);
+            }
+            from = seats.next().map(|(number, _)| *number);
         }
-        let owned = |((group, reason), tally): ((&Group, WaitReason), Tally)| ((group.clone(), reason), tally);
-        by_group.into_iter().map(owned).collect()
+        tallies
     }
 
     /// The longest waits that have ended since the last call.
@@ -167,11 +189,31 @@ impl State {
         };
         if std::mem::replace(&mut entry.place, place) == Where::NoEngine {
             self.occupancy.remove(claim);
+            count_down(&mut self.without_engine, &entry.group.pool);
             self.asked.insert(entry.group.pool.clone(), Instant::now());
         }
         if place == Where::NoEngine {
             self.occupancy.add(claim);
+            *self.without_engine.entry(entry.group.pool.clone()).or_default() += 1;
         }
+    }
+
+    fn move_to(&mut self, number: u64, pool: &str) {
+        let Some(entry) = self.seats.get_mut(&number) else {
+            return;
+        };
+        if entry.place == Where::NoEngine {
+            count_down(&mut self.without_engine, &entry.group.pool);
+            *self.without_engine.entry(pool.to_owned()).or_default() += 1;
+        }
+        pool.clone_into(&mut entry.group.pool);
+    }
+}
+
+fn count_down(counts: &mut HashMap<String, usize>, pool: &str) {
+    match counts.get_mut(pool) {
+        Some(count @ 2..) => *count -= 1,
+        Some(_) | None => _ = counts.remove(pool),
     }
 }
 
@@ -186,9 +228,7 @@ impl Seat {
             return false;
         }
         pool.clone_into(&mut self.pool);
-        if let Some(entry) = self.register.state.lock().seats.get_mut(&self.number) {
-            pool.clone_into(&mut entry.group.pool);
-        }
+        self.register.state.lock().move_to(self.number, pool);
         true
     }
 
