@@ -3,6 +3,7 @@
 import itertools
 import json
 import random
+import re
 import signal
 import subprocess
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -116,14 +117,15 @@ def test_survey_names_what_is_wrong(tmp_path):
         assert done.returncode == 1 and expected in done.stderr, done.stderr
 
 
-def test_every_recent_request_of_a_large_pool_is_explained(today):
+@pytest.mark.parametrize(("policy", "rated"), [("kv", 24), ("least-requests", 200)])
+def test_every_recent_request_of_a_large_pool_is_explained(today, policy, rated):
     engines = [MockEngine("m") for _ in range(4)]
-    router = today._router({"engine": [{"url": engine.url, "ranks": 50} for engine in engines]}, engines)
+    router = today._router({"policy": policy, "engine": [{"url": engine.url, "ranks": 50} for engine in engines]}, engines)
     for number in range(20):
         assert router.complete({"model": "m", "prompt": f"hello {number}"}, {"x-request-id": f"q{number}"}).status == 200
     for number in range(20):
         text = cairn("explain", "--router", router.url, "--request", f"q{number}").stdout
-        assert "of 200 workers" in text and text.count("\n") < 60, text
+        assert int(re.search(r"of (\d+) workers", text)[1]) in range(rated, rated + 9) and text.count("\n") < 60, text
     last = json.loads(cairn("explain", "--router", router.url, "--last", "--json").stdout)
     assert last["request_id"] == "q19" and last["chosen"] in [candidate["worker"] for candidate in last["candidates"]]
 

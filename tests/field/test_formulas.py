@@ -11,9 +11,9 @@ from testkit import ROOT, cairn_binary
 GROUPS = f"--timing {fixed_costs('glm-5.2-8xb200')} --slo-ttft"
 
 
-def attainment(load: str) -> float:
-    command = [cairn_binary(), "replay", "--policies", "kv", "--seeds", "1", "--no-sizing", "--json", "--trace", *load.split()]
-    return json.loads(subprocess.check_output(command))["runs"][0]["goodput"]["request_share"]
+def attainment(load: str, seeds: int = 1) -> float:
+    command = [cairn_binary(), "replay", "--policies", "kv", "--seeds", str(seeds), "--no-sizing", "--json", "--trace", *load.split()]
+    return sum(run["goodput"]["request_share"] for run in json.loads(subprocess.check_output(command))["runs"]) / seeds
 
 
 def test_dp_groups_meet_their_slos():
@@ -27,7 +27,8 @@ def test_prefill_group_uses_all_ranks():
 
 def test_agents_keep_their_caches():
     fleet = f"--engines 4 --routers 2 --timing {fixed_costs('qwen3-32b-bf16-2xh100')}"
-    assert attainment(f"synthetic:agent --users 120 --duration 8m {fleet} --slo-ttft 10s") > 0.79
+    # Single runs range from 0.7 to 0.9.
+    assert attainment(f"synthetic:agent --users 120 --duration 8m {fleet} --slo-ttft 10s", seeds=4) > 0.75
 
 
 @pytest.mark.parametrize("page", ["docs/formulas.md", "docs/adr/0038-rules-earn-their-place.md"])

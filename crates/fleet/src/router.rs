@@ -67,6 +67,8 @@ struct Open {
 pub struct Router {
     /// Whether a gateway carries the requests. A picker can't retry or move a request.
     pub is_picker: bool,
+    /// When the router may send an early frame; `None` while one is under way.
+    pub(crate) early_frame_from: Option<Micros>,
     routing: Routing,
     open: LookupMap<u64, Open>,
     waiting: BTreeMap<QueueId, usize>,
@@ -149,6 +151,7 @@ impl Router {
     pub fn new(config: RoutingConfig, settings: &Settings) -> Self {
         let mut router = Self {
             is_picker: false,
+            early_frame_from: Some(Micros(0)),
             routing: Routing::new(config).expect("the default policies are valid"),
             open: LookupMap::default(),
             waiting: BTreeMap::new(),

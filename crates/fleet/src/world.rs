@@ -15,7 +15,7 @@ pub(crate) mod sequences;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use cairn_numbers::SplitMix;
-use cairn_routing::{Micros, RouterName, RoutingConfig, WaitReason};
+use cairn_routing::{FRAME_INTERVAL, Micros, RouterName, RoutingConfig, WaitReason};
 
 use crate::engine_model::{EngineModel, ModelConfig, StepOutcome};
 use crate::{Call, Engine, Group, Network, Occasion, Outcome, Request, Router, Settings, State, Timeline};
@@ -25,8 +25,6 @@ pub use control_plane::Errand;
 
 /// The time that [`World::tick`] lets pass. Events within a tick keep exact times.
 pub const TICK: Micros = Micros::from_ms(10);
-/// Time between two frames of a router.
-const FRAME_INTERVAL: Micros = Micros::from_ms(50);
 
 /// A fleet. The caller adds engines, sends requests, lets time pass, and reads the calls.
 pub struct World {
@@ -101,6 +99,8 @@ enum Event {
     Reports,
     /// Routers exchange their frames.
     Frames,
+    /// A router's early frame reaches the others.
+    EarlyFrame(usize),
     /// Routers check the open requests.
     Watch,
     /// An engine answers the probe of a router, unless the engine hangs.
@@ -259,6 +259,7 @@ impl World {
             Event::TransferDone { job, succeeded } => self.end_transfer(job, succeeded),
             Event::Reports => self.report(),
             Event::Frames => self.exchange_frames(),
+            Event::EarlyFrame(router) => self.send_early_frame(router),
             Event::Watch => self.watch(),
             Event::Probe { router, engine } => self.answer_probe(router, engine),
             Event::Retry(job) => self.retry_later(job),

@@ -2,7 +2,7 @@
 //! frames again.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Weak};
+use std::sync::Weak;
 use std::time::Duration;
 
 use cairn_proto::v1::{SoftFrame, SoftFrames};
@@ -116,20 +116,13 @@ async fn relay(peers: Peers, address: String, mut frames: broadcast::Receiver<Gr
 
 /// Collects the next frames for a few milliseconds; `None` when the node stops.
 async fn collect(frames: &mut broadcast::Receiver<Group>, metrics: &Metrics) -> Option<Vec<SoftFrame>> {
-    let first: Group = loop {
-        match frames.recv().await {
-            Ok(group) => break group,
-            Err(RecvError::Lagged(_)) => Metrics::count(&metrics.load_frames, "relay_lagged"),
-            Err(RecvError::Closed) => return None,
-        }
-    };
-    let mut all: Vec<SoftFrame> = Arc::unwrap_or_clone(first);
-    let closes = tokio::time::Instant::now() + COLLECT_FOR;
-    while all.len() < FRAMES_MAX {
-        match tokio::time::timeout_at(closes, frames.recv()).await {
-            Ok(Ok(group)) => all.extend(group.iter().cloned()),
-            Ok(Err(_)) | Err(_) => break,
-        }
+    let first = frames.recv().await;
+    if matches!(first, Err(RecvError::Closed)) {
+        return None;
+    }
+    let (all, has_missed) = crate::load_sync::collect(first, frames, COLLECT_FOR).await;
+    if has_missed {
+        Metrics::count(&metrics.load_frames, "relay_lagged");
     }
     Some(all)
 }

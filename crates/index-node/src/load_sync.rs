@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use cairn_proto::v1::soft_frame::Frame;
 use cairn_proto::v1::{Finding, LockstepGroup, PoolEngine, PoolSummary, Reused, RouterNotes, SoftFrame, SoftFrames};
 use parking_lot::Mutex;
-use tokio::sync::broadcast;
+use tokio::sync::broadcast::{self, error::RecvError};
 
 /// Reservations of a router expire this long after the router's last frame.
 const ROUTER_TTL: Duration = Duration::from_secs(1);
@@ -25,6 +25,10 @@ const LOADS_MAX: usize = 65_536;
 const ROUTERS_MAX: usize = 1_024;
 /// Maximum number of groups of frames that wait for a slow receiver. Above that, the receiver misses the oldest groups.
 const BACKLOG: usize = 1_024;
+/// A router's frame waits at most this long for other frames. Until it arrives, other routers may choose the same workers.
+const ROUTER_COLLECT_FOR: Duration = Duration::from_millis(1);
+/// So many frames don't wait for further ones.
+const COLLECTED_MAX: usize = 1_024;
 
 /// Frames that arrived together.
 pub(crate) type Group = Arc<Vec<SoftFrame>>;
@@ -53,6 +57,36 @@ pub(crate) struct Counts {
     pub(crate) old: usize,
     /// Ignored: too many senders.
     pub(crate) full: usize,
+}
+
+/// Receives the frames that arrive within a `time` after the `first` ones, or within [`ROUTER_COLLECT_FOR`] after a router's frame. Also
+/// returns whether the receiver has missed any.
+pub(crate) async fn collect(
+    first: Result<Group, RecvError>,
+    groups: &mut broadcast::Receiver<Group>,
+    time: Duration,
+) -> (Vec<SoftFrame>, bool) {
+    let mut frames = Vec::new();
+    let mut has_missed = false;
+    let mut closes = tokio::time::Instant::now() + time;
+    let mut next = Some(first);
+    while let Some(received) = next {
+        match received {
+            Ok(group) => {
+                if group.iter().any(|frame| matches!(frame.frame, Some(Frame::Router(_)))) {
+                    closes = closes.min(tokio::time::Instant::now() + ROUTER_COLLECT_FOR);
+                }
+                frames.extend(Arc::unwrap_or_clone(group));
+            }
+            Err(RecvError::Lagged(_)) => has_missed = true,
+            Err(RecvError::Closed) => break,
+        }
+        if frames.len() >= COLLECTED_MAX {
+            break;
+        }
+        next = tokio::time::timeout_at(closes, groups.recv()).await.ok();
+    }
+    (frames, has_missed)
 }
 
 /// The kept frames, and the channels that distribute new frames.
@@ -344,6 +378,19 @@ mod tests {
         assert!(agents.try_recv().is_ok() && relay.try_recv().is_err());
         assert!(feed.try_recv().is_err(), "not sent to feed subscribers");
         assert!(hub.subscribe().0.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn frame_of_a_router_does_not_wait_for_load_reports() {
+        let hub = LoadHub::default();
+        let (_, mut feed) = hub.subscribe();
+        let time = Duration::from_millis(10);
+        for (later, expected) in [(load("b", 1, 1), time), (router(1, 1), ROUTER_COLLECT_FOR)] {
+            publish(&hub, vec![later], false);
+            let start = tokio::time::Instant::now();
+            let (frames, _) = collect(Ok(Arc::new(vec![load("a", 1, 1)])), &mut feed, time).await;
+            assert_eq!((frames.len(), start.elapsed()), (2, expected));
+        }
     }
 
     #[test]

@@ -88,6 +88,12 @@ impl ReachTables {
                 }
                 prompt.reused_tokens(residency, &depths, gpu, reach.rule)
             });
+            let worker = reach.worker;
+            if !reach.reads_other_tiers {
+                let overlap = Overlap { gpu, cpu: 0, shared: 0 };
+                out.push(WorkerOverlap { worker, overlap });
+                continue;
+            }
             let end = |depth, unit| match reach.engine {
                 EngineType::Vllm => prompt.offloaded_tokens(depth, unit, gpu, reach.rule),
                 EngineType::Sglang => prompt.tokens(depth, unit),
@@ -105,10 +111,8 @@ impl ReachTables {
                 prompt.loaded_end(files, directory.fetch_unit, reach, gpu, have)
             };
             let shared = shared.max(reach.directories.iter().map(in_files).max().unwrap_or(have) - have);
-            out.push(WorkerOverlap {
-                worker: reach.worker,
-                overlap: Overlap { gpu, cpu, shared },
-            });
+            let overlap = Overlap { gpu, cpu, shared };
+            out.push(WorkerOverlap { worker, overlap });
         }
         DEPTHS.set(depths);
     }

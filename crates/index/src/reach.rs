@@ -59,6 +59,8 @@ pub(crate) struct WorkerReach {
     pub(crate) outer: OuterTiers,
     /// The directories whose files the worker loads. They belong to the shared tier.
     pub(crate) directories: Vec<ReachableHolder>,
+    /// Whether `outer` or `directories` has any cache. A query is several times as fast without.
+    pub(crate) reads_other_tiers: bool,
 }
 
 /// The workers of a pool, without stores.
@@ -121,6 +123,7 @@ impl ReachTables {
                 gpu: None,
                 outer: OuterTiers::default(),
                 directories: Vec::new(),
+                reads_other_tiers: false,
             };
             for host in [Some(worker.spec.host.as_str()), None] {
                 if let Some(tiers) = groups.get(&(worker.pool.as_str(), host)) {
@@ -157,6 +160,10 @@ impl ReachTables {
                     Tier::Cpu | Tier::Shared => reach.outer.of(found.spec.tier).own.push(reachable),
                 }
             }
+            let has_caches =
+                |tier: &TierReach| tier.own.len() + tier.sparse.len() + tier.common.len() + tier.stores.len() > 0;
+            reach.reads_other_tiers =
+                has_caches(&reach.outer.cpu) || has_caches(&reach.outer.shared) || !reach.directories.is_empty();
             pool.has_sparse |= reach.rule.sparse;
             pool.workers.push(reach);
         }

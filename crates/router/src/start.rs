@@ -277,6 +277,7 @@ fn configured(mut routing: Routing, config: &Config) -> Result<Routing, PolicyEr
     routing.configure(Setting::Classes(queue::settings::classes(&config.queue)))?;
     routing.configure(Setting::Training(config.training.enabled))?;
     routing.configure(Setting::LearnSpeeds(config.learn_speeds))?;
+    routing.configure(Setting::RateAll(!config.shadow_policy.is_empty()))?;
     Ok(routing)
 }
 

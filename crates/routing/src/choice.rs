@@ -5,6 +5,7 @@
 //!
 //! | File | Job |
 //! |---|---|
+//! | `shortlist` | finds the workers of a large pool that are worth a rating |
 //! | `rating` | builds the [`cost::Inputs`] of each worker, with the help of `cached`, `response_cost` and `risk` |
 //! | `cost` | turns inputs into cost terms |
 //! | `replication`, `hand_over`, `revisions` | adjust the candidates for hot prefixes, drains and engine revisions |
@@ -24,14 +25,14 @@
 //! 4. Show the term to operators in [`decision_record::CandidateTerms`].
 //! 5. Keep stored records valid. Each new field, including the field of step 4, needs
 //!    `#[serde(default, skip_serializing_if = ...)]`. The default must cost nothing. Raise
-//!    [`decision_record::RECORD_VERSION`]. Let `record_of` in `routing/decision.rs` write that version only if the term
+//!    [`decision_record::RECORD_VERSION`]. Let `DecisionRecord::with_rules` write that version only if the term
 //!    isn't 0.
 //! 6. In `tests/it/record_format.rs`, add a golden file for that version; the existing files must not change. List the
 //!    version in `docs/formats.md`.
 //! 7. Add a test of a user's situation that fails without the term, as in `crates/sim/tests/it/single_rules.rs`, and a row to
 //!    `docs/formulas.md`.
 
-mod cached;
+pub(crate) mod cached;
 pub(crate) mod cost;
 pub(crate) mod decision;
 pub(crate) mod decision_record;
@@ -45,3 +46,4 @@ mod response_cost;
 pub(crate) mod revisions;
 pub(crate) mod risk;
 pub(crate) mod selection;
+pub(crate) mod shortlist;

@@ -114,6 +114,20 @@ pub struct Reuse {
 }
 
 impl Reuse {
+    fn of(found: &WorkerOverlap) -> Self {
+        Self {
+            gpu: found.overlap.gpu,
+            cpu: found.overlap.cpu,
+            shared: found.overlap.shared,
+            peer: 0,
+        }
+    }
+
+    /// A token in another tier counts as three quarters, because it has to be fetched.
+    fn worth(self) -> u32 {
+        self.tokens() - (self.tokens() - self.gpu) / 4
+    }
+
     /// The sum over all tiers.
     #[must_use]
     pub fn tokens(self) -> u32 {
@@ -128,6 +142,30 @@ impl Reuse {
 pub trait ReuseByWorker {
     /// The worker's cached tokens; zero for an unknown worker.
     fn reuse(&self, worker: WorkerId) -> Reuse;
+
+    /// For each of the sorted `workers`, the tokens on the GPU that are worth about as much as the worker's hit in all tiers.
+    fn worth(&self, workers: &[WorkerId]) -> Vec<u32> {
+        workers.iter().map(|worker| self.reuse(*worker).worth()).collect()
+    }
+}
+
+/// [`ReuseByWorker::worth`] in one pass through the sorted `hits`.
+fn worth_of<T>(hits: &[T], parts: impl Fn(&T) -> (WorkerId, Reuse), workers: &[WorkerId]) -> Vec<u32> {
+    let mut rest = hits;
+    let worth = |worker: &WorkerId| {
+        while let [hit, later @ ..] = rest {
+            let (id, reuse) = parts(hit);
+            if id > *worker {
+                break;
+            }
+            rest = later;
+            if id == *worker {
+                return reuse.worth();
+            }
+        }
+        0
+    };
+    workers.iter().map(worth).collect()
 }
 
 /// Must be sorted by worker.
@@ -136,11 +174,9 @@ impl ReuseByWorker for [(WorkerId, Reuse)] {
         self.binary_search_by_key(&worker, |(w, _)| *w)
             .map_or_else(|_| Reuse::default(), |at| self[at].1)
     }
-}
 
-impl ReuseByWorker for Vec<(WorkerId, Reuse)> {
-    fn reuse(&self, worker: WorkerId) -> Reuse {
-        self.as_slice().reuse(worker)
+    fn worth(&self, workers: &[WorkerId]) -> Vec<u32> {
+        worth_of(self, |hit| *hit, workers)
     }
 }
 
@@ -148,18 +184,37 @@ impl ReuseByWorker for Vec<(WorkerId, Reuse)> {
 impl ReuseByWorker for [WorkerOverlap] {
     fn reuse(&self, worker: WorkerId) -> Reuse {
         let found = self.binary_search_by_key(&worker, |w| w.worker);
-        found.map_or(Reuse::default(), |at| Reuse {
-            gpu: self[at].overlap.gpu,
-            cpu: self[at].overlap.cpu,
-            shared: self[at].overlap.shared,
-            peer: 0,
-        })
+        found.map_or(Reuse::default(), |at| Reuse::of(&self[at]))
+    }
+
+    fn worth(&self, workers: &[WorkerId]) -> Vec<u32> {
+        worth_of(self, |hit| (hit.worker, Reuse::of(hit)), workers)
     }
 }
 
-impl ReuseByWorker for Vec<WorkerOverlap> {
+impl<T> ReuseByWorker for Vec<T>
+where
+    [T]: ReuseByWorker,
+{
     fn reuse(&self, worker: WorkerId) -> Reuse {
         self.as_slice().reuse(worker)
+    }
+
+    fn worth(&self, workers: &[WorkerId]) -> Vec<u32> {
+        self.as_slice().worth(workers)
+    }
+}
+
+/// Makes a trait object of a slice.
+pub(crate) struct Borrowed<'a, T: ?Sized>(pub(crate) &'a T);
+
+impl<T: ReuseByWorker + ?Sized> ReuseByWorker for Borrowed<'_, T> {
+    fn reuse(&self, worker: WorkerId) -> Reuse {
+        self.0.reuse(worker)
+    }
+
+    fn worth(&self, workers: &[WorkerId]) -> Vec<u32> {
+        self.0.worth(workers)
     }
 }
 

@@ -76,6 +76,8 @@ pub(crate) struct WorkerState {
     /// The classes and SLOs of the expected responses for which the worker reserves capacity.
     expected: SmallVec<[(i32, Micros); 1]>,
     pub(crate) highest_class: expected::HighestClass,
+    /// A number from 0 to 1 that says in which router's [`Ledger::share`] the worker is.
+    pub(crate) seat: f64,
 }
 
 impl WorkerState {
@@ -103,6 +105,7 @@ impl WorkerState {
             conversation_error: PredictionError::default(),
             expected: SmallVec::new(),
             highest_class: expected::HighestClass::default(),
+            seat: 0.0,
         }
     }
 
@@ -146,6 +149,7 @@ const MAX_CAPACITY_TOKENS: u64 = 1 << 40;
 struct Pool {
     /// Slots of the pool's workers, sorted by worker id.
     slots: Vec<Slot>,
+    ids: Vec<WorkerId>,
     utilization: Utilization,
     /// The utilization of the pool's DP groups.
     group_utilization: Utilization,
@@ -155,6 +159,7 @@ struct Pool {
     expected: expected::Expected,
     classes: classes::Classes,
     trial: trial::TrialSlice,
+    shortest_limit: Option<u32>,
 }
 
 /// The workers of all pools.
@@ -169,11 +174,17 @@ pub(crate) struct Fleet {
     departed: BTreeMap<WorkerId, Progress>,
     /// Whether measured times are ignored, so that all workers keep the default speeds.
     pub(crate) has_fixed_speeds: bool,
+    changes: u64,
 }
 
 impl Fleet {
     pub(crate) fn slot(&self, worker: WorkerId) -> Option<Slot> {
         self.by_id.get(&worker).copied()
+    }
+
+    /// How often a worker has joined or left a pool.
+    pub(crate) fn changes(&self) -> u64 {
+        self.changes
     }
 
     pub(crate) fn get(&self, slot: Slot) -> Option<&WorkerState> {
@@ -245,6 +256,11 @@ impl Fleet {
     /// Slots of a pool's workers, sorted by worker id.
     pub(crate) fn pool(&self, pool: &str) -> &[Slot] {
         self.pools.get(pool).map_or(&[], |pool| &pool.slots)
+    }
+
+    /// The sorted ids of a pool's workers.
+    pub(crate) fn ids(&self, pool: &str) -> &[WorkerId] {
+        self.pools.get(pool).map_or(&[], |pool| &pool.ids)
     }
 
     /// The workers of a pool that take requests and can compute prompts.
@@ -363,6 +379,7 @@ impl Fleet {
     /// Updates the slots and the group of a worker in the ledger.
     fn on_facts(&mut self, now: Micros, worker: WorkerId, ledger: &mut Ledger) {
         self.update_slots(worker, ledger);
+        self.note_limit(worker);
         if let Some((slot, state)) = self.slot(worker).zip(self.by_id_mut(worker)) {
             ledger.set_stages(slot, state.facts.stages);
             ledger.set_group(now, slot, state.facts.lockstep.then_some(state.facts.engine));
@@ -390,12 +407,35 @@ impl Fleet {
         let pool_slots = &mut self.pools.entry(pool.to_owned()).or_default().slots;
         let at = pool_slots.partition_point(|s| slots[s.at()].as_ref().is_some_and(|w| w.facts.worker < worker));
         pool_slots.insert(at, slot);
+        self.reseat(pool);
     }
 
     fn remove_from_pool(&mut self, pool: &str, slot: Slot) {
         if let Some(pool) = self.pools.get_mut(pool) {
             pool.slots.retain(|s| *s != slot);
             pool.expected.forget(slot);
+        }
+        self.reseat(pool);
+    }
+
+    /// Call when a pool's workers have changed. Spreads the seats of each role's workers evenly, in the order of their ids.
+    fn reseat(&mut self, pool: &str) {
+        self.changes += 1;
+        let ids = self.states(self.pool(pool)).map(|state| state.facts.worker).collect();
+        let Some(pool) = self.pools.get_mut(pool) else { return };
+        pool.ids = ids;
+        for role in [Role::Both, Role::Prefill, Role::Decode] {
+            let has_role = |slot: &&Slot| {
+                self.slots[slot.at()]
+                    .as_ref()
+                    .is_some_and(|state| state.facts.role == role)
+            };
+            let slots: Vec<&Slot> = pool.slots.iter().filter(has_role).collect();
+            for (at, slot) in slots.iter().enumerate() {
+                if let Some(state) = &mut self.slots[slot.at()] {
+                    state.seat = (at as f64 + 0.5) / slots.len() as f64;
+                }
+            }
         }
     }
 

@@ -85,8 +85,8 @@ pub use health::suspicion::{Examination, Liveness};
 pub use ids::{Fingerprint, RouterName};
 pub use load::class_load::{ClassLoad, MAX_FRAME_CLASSES};
 pub use load::ledger::{
-    FRAME_TTL, FrameOutcome, GroupLoad, Load, LoadReport, MAX_FRAME_QUEUES, MAX_REMOTE_ROUTERS, MAX_RESERVATIONS,
-    MAX_WORKERS_PER_FRAME, PoolQueue, REPORT_TTL, RemoteReservation, Reserved, RouterFrame,
+    FRAME_INTERVAL, FRAME_TTL, FrameOutcome, GroupLoad, Load, LoadReport, MAX_FRAME_QUEUES, MAX_REMOTE_ROUTERS,
+    MAX_RESERVATIONS, MAX_WORKERS_PER_FRAME, PoolQueue, REPORT_TTL, RemoteReservation, Reserved, RouterFrame,
 };
 pub use load::stall::ParallelPrefill;
 pub use model::accuracy::{Accuracy, Errors, Times};

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use cairn_index::WorkerId;
 
 use crate::cache::{Caches, hand_over::HandOvers};
+use crate::choice::shortlist::Screenings;
 use crate::fleet::Fleet;
-
 use crate::load::ledger::Ledger;
 use crate::policy::Policies;
 use crate::queue::Queues;
@@ -19,6 +19,7 @@ use crate::{
 mod aborts;
 mod admission;
 mod blame;
+mod candidates;
 mod classes;
 mod decision;
 mod frames;
@@ -75,6 +76,9 @@ pub struct Routing {
     policies: Policies,
     queues: Queues,
     arrivals: BTreeMap<String, Arrivals>,
+    /// The screenings of large pools, and whether decisions do without them.
+    screenings: BTreeMap<String, Screenings>,
+    rates_all: bool,
     hand_overs: HandOvers,
     aborts: Aborts,
     budget: RetryBudget,
@@ -99,6 +103,8 @@ impl Routing {
             policies: Policies { named, by_pool },
             queues,
             arrivals: BTreeMap::new(),
+            screenings: BTreeMap::new(),
+            rates_all: false,
             hand_overs: HandOvers::default(),
             aborts: Aborts::default(),
             budget: RetryBudget::default(),
@@ -130,6 +136,7 @@ impl Routing {
         state.facts.pool = pool;
         state.on_facts();
         self.fleet.update_slots(worker, &mut self.ledger);
+        self.fleet.note_limit(worker);
     }
 
     /// Removes a worker. The worker's requests in flight still have to be finished.

@@ -72,6 +72,9 @@ impl World {
     }
 
     fn follow(&mut self, id: usize, decision: &Decision, copy: Option<Ticket>) {
+        if decision.is_urgent() {
+            self.want_early_frame(self.calls[id].router);
+        }
         let engines = self.engines_of(id, decision.plan);
         let (fetch, predicted) = (self.tiers.fetch_of(decision, engines.0), decision.predicted);
         self.choices.predicted_tokens += u64::from(match fetch.has_source() {

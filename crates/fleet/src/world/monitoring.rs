@@ -10,6 +10,9 @@ use super::{Event, FRAME_INTERVAL, TICK, World};
 use crate::Call;
 use crate::engine::QUEUE_FULL;
 
+/// The time that an early frame takes through two index nodes, which each collect frames for 1 to 2 ms.
+const FRAME_DELAY: Micros = Micros::from_ms(6);
+
 impl World {
     pub(super) fn report(&mut self) {
         for (at, engine) in self.engines.iter().enumerate() {
@@ -34,6 +37,27 @@ impl World {
             }
         }
         self.schedule(self.now.plus(FRAME_INTERVAL), Event::Frames);
+    }
+
+    /// Has a router send a frame before the next exchange.
+    pub(super) fn want_early_frame(&mut self, router: usize) {
+        if self.routers.len() > 1
+            && !self.settings.has_control_plane
+            && let Some(at) = self.routers[router].early_frame_from.take()
+        {
+            self.schedule(at.max(self.now).plus(FRAME_DELAY), Event::EarlyFrame(router));
+        }
+    }
+
+    pub(super) fn send_early_frame(&mut self, from: usize) {
+        let Some(sender) = self.routers.get_mut(from) else {
+            return;
+        };
+        let frame = sender.frame(self.now);
+        sender.early_frame_from = Some(self.now.plus(frame.pause()));
+        for (_, router) in self.routers.iter_mut().enumerate().filter(|(to, _)| *to != from) {
+            assert_eq!(router.on_frame(self.now, &frame), FrameOutcome::Applied);
+        }
     }
 
     pub(super) fn begin_watching(&mut self) {

@@ -6,7 +6,6 @@ use std::time::Duration;
 use cairn_blocks::BlockKey;
 use cairn_index::{FeatureLevel, Query};
 use cairn_proto::{limits, v1};
-use tokio::sync::broadcast::{self, error::TryRecvError};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
@@ -15,7 +14,7 @@ use v1::feed_frame::Frame;
 use super::{Replies, Service, unknown_pool};
 use crate::feature_levels::{Subscribed, Subscribers};
 use crate::feed_log::Next;
-use crate::load_sync::Group;
+use crate::load_sync::collect;
 use crate::metrics::Metrics;
 use crate::node::Node;
 
@@ -247,7 +246,10 @@ impl Subscriber {
                 }
                 _ = idle.tick() => self.send(Frame::Idle(v1::Idle {})).await?,
                 group = loads.recv() => {
-                    let mut frames = collect(group, &mut loads, &node.metrics).await;
+                    let (mut frames, has_missed) = collect(group, &mut loads, LOADS_COLLECT_FOR).await;
+                    if has_missed {
+                        Metrics::count(&node.metrics.load_frames, "feed_lagged");
+                    }
                     frames.retain(|frame| !self.has_sent(frame));
                     for part in frames.chunks(LOADS_PER_FRAME) {
                         self.send(Frame::Soft(v1::SoftFrames { frames: part.to_vec(), relayed: true })).await?;
@@ -288,28 +290,5 @@ impl Subscriber {
             .await?;
         }
         Ok(())
-    }
-}
-
-/// Adds the frames that arrive within the next milliseconds to a group.
-async fn collect(
-    first: Result<Group, broadcast::error::RecvError>,
-    loads: &mut broadcast::Receiver<Group>,
-    metrics: &Metrics,
-) -> Vec<v1::SoftFrame> {
-    let mut frames = match first {
-        Ok(group) => Arc::unwrap_or_clone(group),
-        Err(_) => {
-            Metrics::count(&metrics.load_frames, "feed_lagged");
-            Vec::new()
-        }
-    };
-    tokio::time::sleep(LOADS_COLLECT_FOR).await;
-    loop {
-        match loads.try_recv() {
-            Ok(group) => frames.extend(group.iter().cloned()),
-            Err(TryRecvError::Lagged(_)) => Metrics::count(&metrics.load_frames, "feed_lagged"),
-            Err(TryRecvError::Empty | TryRecvError::Closed) => return frames,
-        }
     }
 }

@@ -5,6 +5,7 @@ mod autoscaling;
 mod classes;
 mod group_targets;
 mod groups;
+mod many_routers;
 mod never_worse;
 mod overload;
 mod recorded;

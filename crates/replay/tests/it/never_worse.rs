@@ -14,7 +14,7 @@ use serde_json::json;
 
 /// Tokens for each block id of the traces.
 const BLOCK: u32 = 512;
-const PLAIN: Timing = Timing {
+pub const PLAIN: Timing = Timing {
     step_base_s: 0.012,
     prefill_token_s: 4.4e-5,
     prefill_pair_s: 1e-9,
@@ -35,20 +35,20 @@ const PIPELINE: Timing = Timing {
 
 /// One kind of conversation. Lengths are means, in tokens.
 #[derive(Clone, Copy, Debug)]
-struct Traffic {
-    per_s: f64,
+pub struct Traffic {
+    pub per_s: f64,
     /// Conversations begin between these seconds.
-    span_s: [f64; 2],
+    pub span_s: [f64; 2],
     /// The number and the length of the system prompts.
-    prefixes: u32,
-    shared: u32,
+    pub prefixes: u32,
+    pub shared: u32,
     /// The new tokens of a first turn. Later turns add a block and the response.
-    own: u32,
-    output: u32,
-    turns: u32,
+    pub own: u32,
+    pub output: u32,
+    pub turns: u32,
 }
 
-const TRAFFIC: Traffic = Traffic {
+pub const TRAFFIC: Traffic = Traffic {
     per_s: 1.0,
     span_s: [0.0, 120.0],
     prefixes: 1,
@@ -58,7 +58,7 @@ const TRAFFIC: Traffic = Traffic {
     turns: 1,
 };
 
-fn trace(seed: u64, kinds: &[Traffic]) -> Trace {
+pub fn trace(seed: u64, kinds: &[Traffic]) -> Trace {
     let (mut random, mut rows, mut own_ids) = (SmallRng::seed_from_u64(seed), Vec::new(), 1 << 20);
     for (number, kind) in (0..).zip(kinds) {
         let mut begin_s = kind.span_s[0];
@@ -86,7 +86,7 @@ fn trace(seed: u64, kinds: &[Traffic]) -> Trace {
     read("drawn", String::from_iter(lines).as_bytes(), &ReadOptions::default()).unwrap()
 }
 
-fn fleet(engines: u32, timing: Timing) -> Options {
+pub fn fleet(engines: u32, timing: Timing) -> Options {
     Options {
         engines,
         timing: Some(timing),
@@ -98,7 +98,7 @@ fn fleet(engines: u32, timing: Timing) -> Options {
     }
 }
 
-fn with_slos(options: Options) -> Options {
+pub fn with_slos(options: Options) -> Options {
     Options {
         target: options.slo_ttft,
         target_tpot: options.slo_tpot,
@@ -126,9 +126,10 @@ fn figures(run: &Run) -> [f64; 3] {
 
 fn is_clearly_worse(one: &Run, other: &Run, options: &Options) -> bool {
     let [[mean, ttft, share], [other_mean, other_ttft, other_share]] = [one, other].map(figures);
+    let is_slower = mean > 1.25 * other_mean + 100.0;
     match options.target {
-        Some(_) => share < other_share - 0.05,
-        None => mean > 1.25 * other_mean + 100.0 || (ttft > 2.0 * other_ttft + 1_000.0 && mean > 0.95 * other_mean),
+        Some(_) => share < other_share - 0.05 || (is_slower && share < other_share + 0.01),
+        None => is_slower || (ttft > 2.0 * other_ttft + 1_000.0 && mean > 0.95 * other_mean),
     }
 }
 
@@ -279,6 +280,34 @@ fn decode_workers_are_neither_crowded_nor_stalled() {
     for kind in [short, long] {
         assert_not_worse(&trace(11, &[kind]), &options);
     }
+}
+
+#[test]
+fn loose_tpot_slo_crowds_no_decode_worker() {
+    let options = with_slos(Options {
+        prefill: 2,
+        slo_tpot: Some(Micros::from_ms(100)),
+        ..fleet(6, PLAIN)
+    });
+    let questions = Traffic {
+        per_s: 3.0,
+        shared: 16_384,
+        own: 300,
+        output: 300,
+        ..TRAFFIC
+    };
+    assert_not_worse(&trace(3, &[questions]), &options);
+}
+
+#[test]
+fn short_prompts_do_not_herd_on_one_pipeline() {
+    let chats = Traffic {
+        per_s: 10.0,
+        output: 300,
+        ..TRAFFIC
+    };
+    let [ours, plain] = both(&trace(1, &[chats]), &fleet(4, PIPELINE)).map(|run| run.ttft_ms.p90);
+    assert!(ours < 2.0 * plain, "{ours} against {plain}");
 }
 
 #[test]

@@ -34,8 +34,8 @@ use crate::fleet::routing_core::RoutingCore;
 use crate::fleet::view::LoadSink;
 use crate::metrics::{Metrics, Reason};
 
-/// Shortest time between two frames.
-const FRAME_INTERVAL: Duration = Duration::from_millis(50);
+/// Shortest time between two frames, unless one is urgent.
+const FRAME_INTERVAL: Duration = Duration::from_micros(cairn_routing::FRAME_INTERVAL.0);
 /// Time after which an unchanged frame is repeated while there are reservations. Other routers drop the reservations a
 /// second after the last frame.
 const FRAME_REPEAT: Duration = Duration::from_millis(300);
@@ -135,23 +135,21 @@ impl LoadSync {
         }
     }
 
-    /// Makes a frame after each change, at most one per [`FRAME_INTERVAL`]. Returns when the receiver is closed.
+    /// Makes a frame after each change, at most one per [`FRAME_INTERVAL`] unless it is urgent. Returns when the receiver is closed.
     async fn make_frames(&self, frames: mpsc::Sender<v1::SoftFrames>) {
-        let mut repeat = true;
+        let mut wait = FRAME_REPEAT;
         loop {
-            let wait = if repeat { FRAME_REPEAT } else { IDLE_WAIT };
             tokio::select! {
                 _ = tokio::time::timeout(wait, self.routing.reservations_changed()) => {}
                 () = self.frame_wanted.notified() => {}
             }
             let frame = {
                 let mut routing = self.routing.lock();
-                // After the last reservation has ended, one frame without reservations informs the others.
-                repeat = routing.status().reservations() > 0;
-                routing.frame(self.routing.now())
+                let frame = routing.frame(self.routing.now());
+                wait = lifetime(&frame, routing.status().reservations() > 0);
+                frame
             };
-            repeat |= !frame.prefixes.is_empty() || !frame.deaths.is_empty() || !frame.queues.is_empty();
-            repeat |= !frame.hand_overs.is_empty();
+            let pause = Duration::from_micros(frame.pause().0);
             let reuse_reports = std::mem::take(&mut *self.reuse_reports.lock());
             let message = v1::SoftFrames {
                 frames: std::iter::once(v1::soft_frame::Frame::Router(to_proto(frame, self.notes.lock().take())))
@@ -165,8 +163,30 @@ impl LoadSync {
                 Err(mpsc::error::TrySendError::Full(_)) => self.count_limit("soft"),
                 Err(mpsc::error::TrySendError::Closed(_)) => return,
             }
-            tokio::time::sleep(FRAME_INTERVAL).await;
+            let sent = tokio::time::Instant::now();
+            let urgent = tokio::time::timeout(FRAME_INTERVAL, self.routing.frame_urgent());
+            if urgent.await.is_ok() && sent.elapsed() < pause {
+                tokio::time::sleep_until(sent + pause).await;
+            }
         }
+    }
+}
+
+/// How long a frame holds if no reservation changes, beyond the [`FRAME_INTERVAL`]. After the last reservation has ended, one frame without
+/// reservations informs the others.
+fn lifetime(frame: &RouterFrame, has_reservations: bool) -> Duration {
+    // Other routers time their own prompts by the work that is left.
+    if frame.workers.iter().any(|worker| worker.prefill_work > 1) {
+        Duration::ZERO
+    } else if has_reservations
+        || !frame.queues.is_empty()
+        || !frame.prefixes.is_empty()
+        || !frame.deaths.is_empty()
+        || !frame.hand_overs.is_empty()
+    {
+        FRAME_REPEAT
+    } else {
+        IDLE_WAIT
     }
 }
 

@@ -22,6 +22,7 @@ pub(crate) struct RoutingCore {
     pub(crate) shadow_policy: Option<PolicyConfig>,
     /// Notified when this router's reservations changed.
     reservations_changed: Notify,
+    frame_urgent: Notify,
     /// Notified when the driver has to poll sooner than planned.
     task_due: Notify,
     /// Where the requests came from that the routing core suspects of killing engines.
@@ -41,6 +42,7 @@ impl RoutingCore {
             }),
             shadow_policy,
             reservations_changed: Notify::new(),
+            frame_urgent: Notify::new(),
             task_due: Notify::new(),
             suspects: Mutex::default(),
             next_large_record: AtomicU64::new(0),
@@ -94,6 +96,16 @@ impl RoutingCore {
     /// Has the next frame sent to the other routers soon.
     pub(crate) fn want_frame(&self) {
         self.reservations_changed.notify_one();
+    }
+
+    /// Has the frame sent without the usual wait. Call after [`RoutingCore::want_frame`].
+    pub(crate) fn hurry_frame(&self) {
+        self.frame_urgent.notify_waiters();
+    }
+
+    /// Waits until a frame is urgent.
+    pub(crate) async fn frame_urgent(&self) {
+        self.frame_urgent.notified().await;
     }
 
     /// Follows the routing core's regular review of suspected workers and requests.

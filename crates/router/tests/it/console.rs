@@ -191,6 +191,8 @@ async fn a_thousand_workers_have_a_page_and_one_recorded_decision_a_second() {
     let engine = Engine::start("m").await;
     let mut config = config(&[&engine]);
     config.engine[0].ranks = 1_000;
+    // Unlike `kv`, this policy has no shortlist.
+    config.policy = "least-requests".into();
     let router = router(config).await;
     for _ in 0..20 {
         ok(router.addr, post("/v1/completions", token_body(&tokens(1, 32)))).await;

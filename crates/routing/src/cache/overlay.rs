@@ -163,6 +163,11 @@ impl SpeculativeBlocks {
         self.workers.get(slot.at()).map_or(0, |worker| worker.blocks)
     }
 
+    /// The workers that will have leading blocks cached, with the number of blocks.
+    pub(crate) fn all(&self) -> impl Iterator<Item = (Slot, u32)> {
+        self.touched.iter().map(|slot| (*slot, self.blocks(*slot)))
+    }
+
     /// The greatest number of leading blocks on any worker.
     pub(crate) fn max(&self) -> u32 {
         self.touched.iter().map(|slot| self.blocks(*slot)).max().unwrap_or(0)

@@ -1,12 +1,10 @@
 //! Each worker's cached tokens of a request, from the index and from the router's own knowledge.
 
-use cairn_index::WorkerId;
-
 use crate::cache::Caches;
 use crate::cache::conversations::Prompt;
 use crate::fleet::{Fleet, WorkerState};
 use crate::ids::Slot;
-use crate::{KeySource, RequestFacts, Reuse, TRUST_FULL, ViewState};
+use crate::{KeySource, RequestFacts, Reuse, ReuseByWorker, TRUST_FULL, ViewState};
 
 /// The caches of all workers, looked up for one request.
 pub(super) struct Cached<'a> {
@@ -19,35 +17,39 @@ pub(super) struct Cached<'a> {
 
 /// The result of the index for one request.
 #[derive(Clone, Copy)]
-pub(super) struct IndexLookup<'a> {
-    pub(super) request: &'a RequestFacts<'a>,
-    pub(super) fleet: &'a Fleet,
-    pub(super) reuse: &'a dyn Fn(WorkerId) -> Reuse,
+pub(crate) struct IndexLookup<'a> {
+    pub(crate) request: &'a RequestFacts<'a>,
+    pub(crate) fleet: &'a Fleet,
+    pub(crate) reuse: &'a dyn ReuseByWorker,
 }
 
 impl IndexLookup<'_> {
     /// Keys that were made from text never match the index.
     fn on(&self, slot: Slot) -> Reuse {
         match self.fleet.get(slot) {
-            Some(state) if self.request.key_source != KeySource::Text => (self.reuse)(state.facts.worker),
+            Some(state) if self.request.key_source != KeySource::Text => self.reuse.reuse(state.facts.worker),
             Some(_) | None => Reuse::default(),
         }
     }
 }
 
+/// Fills [`Caches::found`] for a request.
+pub(crate) fn look_up(index: IndexLookup<'_>, caches: &mut Caches) {
+    let keys = index.request.keys;
+    let [speculative, approximate] = &mut caches.found;
+    let indexed_blocks = |slot| index.on(slot).gpu / index.request.block_tokens.max(1);
+    caches.speculative.look_up(keys, indexed_blocks, speculative);
+    caches.approximate.look_up(keys, |_| 0, approximate);
+}
+
 impl<'a> Cached<'a> {
-    pub(super) fn look_up(index: IndexLookup<'a>, caches: &'a mut Caches) -> Self {
-        let keys = index.request.keys;
-        let block_tokens = index.request.block_tokens.max(1);
-        let [speculative, approximate] = &mut caches.found;
-        let indexed_blocks = |slot| index.on(slot).gpu / block_tokens;
-        caches.speculative.look_up(keys, indexed_blocks, speculative);
-        caches.approximate.look_up(keys, |_| 0, approximate);
+    /// Call after [`look_up`].
+    pub(super) fn new(index: IndexLookup<'a>, caches: &'a Caches) -> Self {
         Self {
-            conversation: caches.conversations.find(keys),
+            conversation: caches.conversations.find(index.request.keys),
             caches,
             index,
-            block_tokens,
+            block_tokens: index.request.block_tokens.max(1),
         }
     }
 
@@ -70,6 +72,11 @@ impl<'a> Cached<'a> {
             cached.gpu = cached.gpu.max(trusted as u32);
         }
         cached
+    }
+
+    /// The leading tokens that a worker has in any tier, or is computing.
+    pub(super) fn most_tokens(&self, slot: Slot, state: &WorkerState) -> u32 {
+        self.on(slot, state).tokens().max(self.in_flight_tokens(slot))
     }
 
     /// The leading tokens that requests in flight are computing on a worker.

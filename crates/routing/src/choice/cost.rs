@@ -190,6 +190,15 @@ pub(crate) fn arrivals_penalty_percent(arriving: f64) -> u32 {
     (arriving * f64::from(ARRIVALS_PENALTY_PERCENT)).min(10_000.0) as u32
 }
 
+/// A prefill on a worker in another router's share costs this much more, with its load penalty, unless it has the longer hit. That
+/// router may be sending a prompt there at the same moment.
+const FOREIGN_PERCENT: u32 = 25;
+
+/// The further load penalty on a worker in another router's share, where the penalty is `percent` so far.
+pub(crate) fn foreign_penalty_percent(percent: u32) -> u32 {
+    percent.saturating_add(100).saturating_mul(FOREIGN_PERCENT) / 100
+}
+
 /// Value of [`Inputs::since_chosen`] for a worker that this router hasn't chosen yet.
 pub const NEVER_CHOSEN: u32 = u32::MAX;
 

@@ -2,8 +2,10 @@
 
 use cairn_index::WorkerId;
 
+use super::decision_record::ComparedPairs;
 use super::hand_over::reused;
 use super::rating::Rated;
+use crate::load::concurrency::LOOKAHEAD;
 use crate::working_set::gate::Gate;
 use crate::{Candidate, Choice, Micros, RequestFacts, Terms};
 
@@ -14,6 +16,7 @@ pub struct Decision {
     #[deref]
     pub choice: Choice,
     pub(crate) rated: Rated,
+    pub(crate) pairs: ComparedPairs,
     /// Whether the request needs admission to the working set, and whether the pool has more conversations than is
     /// optimal.
     pub(crate) begins: bool,
@@ -62,6 +65,13 @@ impl Decision {
         }
         ranked.sort_unstable_by_key(|(_, at)| *at);
         ranked.into_iter().map(|(_, at)| self.candidates()[at]).collect()
+    }
+
+    /// Whether the other routers get a frame at once. Meanwhile, they might send another long prompt to the same worker.
+    #[must_use]
+    pub fn is_urgent(&self) -> bool {
+        let is_in_group = |c: &Candidate| c.inputs.group.is_some();
+        self.terms.prefill_us > LOOKAHEAD.0 && !self.candidate(self.prefill_worker()).is_some_and(is_in_group)
     }
 
     /// The draining worker, if the decision keeps the turn there.

@@ -1,11 +1,13 @@
 //! Decision records, which hold all inputs needed to repeat a decision.
 
+use std::num::NonZeroU64;
+
 use cairn_index::WorkerId;
 use serde::{Deserialize, Serialize};
 
 use crate::choice::cost::sum;
 use crate::choice::policy::{Candidate, PolicyConfig, PolicyError, Reason};
-use crate::choice::selection::{ChoiceError, PairRule, STALLS_PER_TTFT, choose};
+use crate::choice::selection::{ChoiceError, PairRule, Rules, choose};
 use crate::{IneligibleReason, KeySource, Micros, Plan, Reuse, Terms, Times};
 
 /// The outcome of a decision, without the candidates.
@@ -93,12 +95,15 @@ pub struct DecisionRecord {
     pub priority: i32,
     /// Whether the request could be split into prefill and decode.
     pub may_split: bool,
+    /// The seconds of decode stalls that count as one second of TTFT, if `kv` could split the request. Before version 14, the version says so.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stalls_per_ttft: Option<NonZeroU64>,
     /// The pairs that the decision has compared, and couldn't use for a split.
     pub avoided: Vec<AvoidedPair>,
     /// The slow pairs that the decision has compared; empty before version 11.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub slow: Vec<SlowPair>,
-    /// All workers of the pool, sorted by id.
+    /// The rated workers, sorted by id: all of the pool, or the shortlist of a large one.
     pub candidates: Vec<Candidate>,
     /// The chosen worker; the prefill worker if the request is disaggregated.
     pub chosen: WorkerId,
@@ -110,32 +115,67 @@ pub struct DecisionRecord {
     pub reason: Reason,
 }
 
-/// The newest version that this release reads. A record gets that version only if the rules of version 12 choose otherwise.
-pub const RECORD_VERSION: u32 = 13;
-/// Version of the records in which a policy other than `kv` could choose a pair.
-pub(crate) const RECORD_VERSION_POLICY_PAIRS: u32 = 12;
-/// Version of the records with slow pairs.
-pub(crate) const RECORD_VERSION_SLOW_PAIRS: u32 = 11;
-/// Version of all other records that this release writes, so that earlier releases can read them.
-pub(crate) const RECORD_VERSION_PLAIN: u32 = 10;
+/// The newest version that this release reads and writes.
+pub const RECORD_VERSION: u32 = 14;
 /// Oldest version that this release reads.
 const RECORD_VERSION_MIN: u32 = 4;
 
-/// How a record of this `version` chooses a pair. From version 12, only `kv` compares costs.
-pub(crate) fn pair_rule(version: u32, policy: &PolicyConfig) -> PairRule {
-    match version {
-        ..=RECORD_VERSION_MIN => PairRule::Cheapest,
-        RECORD_VERSION_POLICY_PAIRS.. if !matches!(policy, PolicyConfig::Kv(_)) => PairRule::ByPolicy,
-        _ if version <= RECORD_VERSION_POLICY_PAIRS => PairRule::BothQueues { stalls_per_ttft: 128 },
-        _ => PairRule::BothQueues {
-            stalls_per_ttft: STALLS_PER_TTFT,
-        },
+/// The avoided and the slow pairs that a selection has looked up. A pool may have a million pairs, but a selection
+/// combines only a few prefill workers with the decode workers.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ComparedPairs {
+    pub(crate) avoided: Vec<AvoidedPair>,
+    pub(crate) slow: Vec<SlowPair>,
+}
+
+impl ComparedPairs {
+    pub(crate) fn note(&mut self, prefill: WorkerId, decode: WorkerId, extra_us: Option<u64>) {
+        match extra_us {
+            None => self.avoided.push(AvoidedPair { prefill, decode }),
+            Some(0) => {}
+            Some(extra_us) => self.slow.push(SlowPair {
+                prefill,
+                decode,
+                extra_us,
+            }),
+        }
     }
 }
 
-/// The counter of `round-robin` in a record of this `version`.
-pub(crate) fn turn(version: u32, ordinal: u64) -> Option<u64> {
-    (version <= RECORD_VERSION_POLICY_PAIRS).then_some(ordinal)
+impl DecisionRecord {
+    /// The rules that the record's version stands for. Only verification reads them here.
+    fn rules(&self) -> Rules {
+        let is_kv = matches!(self.policy, PolicyConfig::Kv(_));
+        let split = match (self.version, self.stalls_per_ttft) {
+            (..=4, _) => PairRule::Cheapest,
+            (12.., _) if !is_kv => PairRule::ByPolicy,
+            (14.., Some(weight)) => PairRule::BothQueues {
+                stalls_per_ttft: weight.get(),
+            },
+            (13.., _) => PairRule::HEAVY_STALLS,
+            _ => PairRule::LIGHT_STALLS,
+        };
+        Rules {
+            split: self.may_split.then_some(split),
+            turn: (self.version <= 12).then_some(self.ordinal),
+        }
+    }
+
+    /// Notes the `rules` of the decision, in the oldest version that can hold the record. Earlier releases can then verify most records.
+    pub(crate) fn with_rules(mut self, rules: Rules) -> Self {
+        self.version = match rules.split {
+            _ if self.candidates.iter().any(|c| c.inputs.speeds.is_shared_measured) => 14,
+            _ if matches!(self.policy, PolicyConfig::RoundRobin(_)) => 13,
+            Some(PairRule::HEAVY_STALLS) => 13,
+            Some(PairRule::ByPolicy) => 12,
+            _ if !self.slow.is_empty() => 11,
+            _ => 10,
+        };
+        if let (14.., Some(PairRule::BothQueues { stalls_per_ttft })) = (self.version, rules.split) {
+            self.stalls_per_ttft = NonZeroU64::new(stalls_per_ttft);
+        }
+        self
+    }
 }
 
 /// Why a record doesn't reproduce its decision.
@@ -219,10 +259,9 @@ impl DecisionRecord {
         let selection = choose(
             policy,
             &self.candidates,
-            turn(self.version, self.ordinal),
+            self.rules(),
             self.draw,
             self.identity,
-            self.may_split.then_some(pair_rule(self.version, &self.policy)),
             |prefill, &Candidate { worker: decode, .. }| {
                 (!self.avoided.contains(&AvoidedPair { prefill, decode })).then(|| self.extra_us(prefill, decode))
             },

@@ -3,6 +3,8 @@
 //! A new cost term begins here: [`Rater::inputs`] measures the input, and [`Inputs::terms`] computes the price.
 //! `choice.rs` has all steps.
 
+use std::ops::Range;
+
 use cairn_index::{Role, WorkerId};
 
 use super::cached::{Cached, IndexLookup};
@@ -17,15 +19,15 @@ use crate::cache::Caches;
 use crate::cache::conversations::Prompt;
 use crate::cache::hand_over::HandOvers;
 use crate::cache::hot_prefixes::KnownPrefix;
-use crate::fleet::suitability::Requirements;
+use crate::fleet::suitability::{PoolHealth, Requirements};
 use crate::fleet::{Fleet, PoolModel, WorkerState};
 use crate::ids::Slot;
 use crate::load::adapter_slots::Adapter;
 use crate::load::batch::Batch;
-use crate::load::ledger::Ledger;
+use crate::load::ledger::{Backlog, Ledger};
 use crate::model::paths::Paths;
 use crate::working_set::gate::Gate;
-use crate::{IneligibleReason, Load, Micros, RequestFacts, Reuse, Risk, Speeds, Terms, WorkerFacts};
+use crate::{IneligibleReason, Load, Micros, RequestFacts, ReuseByWorker, Risk, Speeds, Terms, WorkerFacts};
 
 /// The rated candidates of a request, with facts found during the rating.
 #[derive(Clone, Debug, Default)]
@@ -47,42 +49,46 @@ pub(crate) struct Rated {
     pub(crate) slos: RequestSlos,
     /// Whether the decision ignores what was learned about transfer paths.
     pub(crate) is_probe: bool,
+    /// Whether a TPOT SLO leaves the decode workers little room.
+    pub(crate) lacks_decode_room: bool,
     /// The decode stall that the response can make up for in a DP group; `None` if no stall matters.
     pub(crate) bearable_stall: Option<Micros>,
 }
 
 /// Everything that a rating reads, except for the caches.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub(crate) struct RatingInput<'a> {
     pub(crate) now: Micros,
     pub(crate) request: &'a RequestFacts<'a>,
+    /// The workers to rate, sorted by id, and the health of their pools.
+    pub(crate) slots: &'a [Slot],
+    pub(crate) health: PoolHealth,
     pub(crate) slos: RequestSlos,
     pub(crate) fleet: &'a Fleet,
     pub(crate) ledger: &'a Ledger,
     pub(crate) hand_overs: &'a HandOvers,
     /// The number of this decision.
     pub(crate) ordinal: u64,
+    /// The seats of the workers that this router prefers.
+    pub(crate) share: Range<f64>,
     /// The tokens that a worker has cached, by the index.
-    pub(crate) reuse: &'a dyn Fn(WorkerId) -> Reuse,
+    pub(crate) reuse: &'a dyn ReuseByWorker,
     /// The number and the prefill work of the queued requests that reserve a worker against a priority class.
     pub(crate) queued_ahead: &'a dyn Fn(WorkerId, i32) -> (u32, u64),
 }
 
-/// Rates each worker of the request's pools.
-pub(crate) fn rate(input: RatingInput<'_>, caches: &mut Caches) -> Rated {
+/// Rates each worker of the input. `caches` must have looked the request up.
+pub(crate) fn rate(input: RatingInput<'_>, caches: &Caches) -> Rated {
     let RatingInput {
         now,
         request,
         fleet,
+        ledger,
         reuse,
+        slots,
         ..
     } = input;
-    let slots = &*fleet.slots_of(request.pool, request.other_pools);
-    let rater = Rater::new(
-        input,
-        slots,
-        Cached::look_up(IndexLookup { request, fleet, reuse }, caches),
-    );
+    let rater = Rater::new(input, slots, Cached::new(IndexLookup { request, fleet, reuse }, caches));
     let is_cold_burst = rater.is_cold_burst;
     let mut rated = rater.rate_all(slots);
     // While a new prefix is being computed, requests wait for that prefill, not for another copy.
@@ -90,7 +96,7 @@ pub(crate) fn rate(input: RatingInput<'_>, caches: &mut Caches) -> Rated {
         caches.hot_prefixes.credit_replication(request, &mut rated);
     }
     if !is_cold_burst {
-        credit_comparison(now, fleet, input.ledger, request.pool, &mut rated.candidates);
+        credit_comparison(now, fleet, ledger, request.pool, &mut rated.candidates);
     }
     rated
 }
@@ -107,6 +113,10 @@ struct Rater<'a> {
     output_tokens: u32,
     response: Response,
     lacks_decoders: bool,
+    /// The work that other routers' queues hold for each prefill worker.
+    others_ahead: u64,
+    /// The longest hit in this router's share; `None` if the router is alone, or none of its workers is rated.
+    own_hit: Option<u32>,
     has_fresh_report: bool,
     is_cold_burst: bool,
     /// Whether any TPOT SLO can be at risk.
@@ -147,7 +157,7 @@ impl<'a> Rater<'a> {
         let has_tpot_slos = slos.tpot_slo.is_some() || fleet.has_targets(slots, slos.class, ledger);
         let mut paths = request.pools().filter_map(|pool| fleet.paths(pool));
         Self {
-            input,
+            own_hit: own_hit(&input, &cached),
             cached,
             model,
             gate: fleet.gate(request.pool),
@@ -159,7 +169,8 @@ impl<'a> Rater<'a> {
                 context: request.prompt_tokens.saturating_add(output_tokens / 2),
                 idle_step_us: model.map_or(0.0, |model| model.speeds.step_us.into()),
             },
-            lacks_decoders: fleet.lacks_decoders(slots),
+            others_ahead: queued_elsewhere(&input),
+            lacks_decoders: input.health.lacks_decoders,
             has_fresh_report: slots.iter().any(|slot| ledger.load(now, *slot).report_age.is_some()),
             is_cold_burst,
             has_tpot_risk: has_tpot_slos || fleet.expects_responses(request.pool),
@@ -173,6 +184,7 @@ impl<'a> Rater<'a> {
                 false,
                 has_tpot_slos,
             ),
+            input,
         }
     }
 
@@ -184,7 +196,7 @@ impl<'a> Rater<'a> {
         let keeper = conversation.and_then(|previous| self.input.hand_overs.keeper_of(now, &previous));
         let requirements = Requirements {
             keeper: keeper.filter(|keeper| fleet.by_id(*keeper).is_some_and(|state| state.facts.draining)),
-            ..Requirements::of(fleet, slots, request)
+            ..Requirements::of(fleet, request, self.input.health)
         };
         let mut candidates = Vec::with_capacity(slots.len());
         let mut doubted = Vec::new();
@@ -212,6 +224,7 @@ impl<'a> Rater<'a> {
         }
         Rated {
             bearable_stall: self.bearable_stall(&candidates),
+            lacks_decode_room: (self.input.slos.tpot_slo).is_some_and(|slo| lacks_decode_room(slo.token, &candidates)),
             candidates,
             conversation,
             keeper: requirements.keeper,
@@ -250,7 +263,10 @@ impl<'a> Rater<'a> {
         if let Some(usual) = self.model.and_then(|model| model.lengths.running()) {
             speeds.service_us = ((usual - 1.0) * costs.token_us) as u64;
         }
-        let (requests_ahead, work_ahead) = (self.input.queued_ahead)(state.facts.worker, slos.class);
+        let (requests_ahead, mut work_ahead) = (self.input.queued_ahead)(state.facts.worker, slos.class);
+        if role == Role::Prefill && !load.group.exists() {
+            work_ahead += self.others_ahead;
+        }
         WorkerEstimate {
             slot,
             state,
@@ -327,7 +343,7 @@ impl<'a> Rater<'a> {
         }
     }
 
-    /// The pool's load penalty, plus the worker's own for arriving requests and for evictions.
+    /// The pool's load penalty, plus the worker's own: for arriving requests, for evictions, and in another router's share.
     fn load_penalty_percent(&self, worker: &WorkerEstimate<'_>, cached_tokens: u32) -> u32 {
         let request = self.input.request;
         let speeds = &worker.speeds;
@@ -337,7 +353,14 @@ impl<'a> Rater<'a> {
             let arriving = worker.state.recent_prefills.rate(self.input.now) * speeds.prefill_us(work) as f64;
             percent += cost::arrivals_penalty_percent(arriving);
         }
-        percent + self.gate.map_or(0, |gate| gate.eviction_percent(&worker.state.facts))
+        percent += self.gate.map_or(0, |gate| gate.eviction_percent(&worker.state.facts));
+        let is_foreign = !worker.load.group.exists() && !self.input.share.contains(&worker.state.seat);
+        if is_foreign && (self.own_hit).is_some_and(|own| self.cached.most_tokens(worker.slot, worker.state) <= own) {
+            percent = percent.saturating_add(cost::foreign_penalty_percent(
+                percent.saturating_add(worker.costs.pause_percent),
+            ));
+        }
+        percent
     }
 
     fn group_inputs(&self, worker: &WorkerEstimate<'_>) -> GroupInputs {
@@ -393,12 +416,51 @@ impl<'a> Rater<'a> {
     }
 }
 
+fn own_hit(input: &RatingInput<'_>, cached: &Cached<'_>) -> Option<u32> {
+    if input.ledger.other_routers() == 0 {
+        return None;
+    }
+    let workers = input
+        .slots
+        .iter()
+        .filter_map(|slot| Some((*slot, input.fleet.get(*slot)?)));
+    let own = workers.filter(|(_, state)| input.share.contains(&state.seat));
+    own.map(|(slot, state)| cached.most_tokens(slot, state)).max()
+}
+
+/// Each router's scan reserves a prefill worker for one waiting request at a time. Without the other routers' reservations, prefill workers
+/// would seem less busy than they are, and decode workers would compute too few prompts.
+fn queued_elsewhere(input: &RatingInput<'_>) -> u64 {
+    let pool = input.request.pool;
+    if !input.request.may_split {
+        return 0;
+    }
+    let waiting = input.ledger.backlog(input.now, pool, Backlog::default()).all();
+    let ahead = waiting.saturating_sub(input.fleet.waiting_below(pool, input.slos.class));
+    let workers = input.fleet.used_workers(pool).max(1) as u64;
+    input.ledger.typical_work() * ahead.min(workers) / workers
+}
+
 /// Corrects the inputs of a pipeline, whose prefills overlap. A prompt waits only until earlier prompts have left the first
 /// stage. But a prefill stalls the responses during all stages, and prefills that overlap share that stall. Prompts at even
-/// intervals would stall every pipeline all the time.
+/// intervals would stall every pipeline all the time. Behind more prompts than half of the stages, a prompt only prolongs the stall.
 fn overlap_prefills(inputs: &mut Inputs, stages: u32) {
     inputs.queued_work /= u64::from(stages);
-    inputs.pause_percent = inputs.pause_percent.saturating_mul(stages) / inputs.waiting.saturating_add(1).min(stages);
+    let overlapping = if inputs.waiting <= stages / 2 {
+        inputs.waiting + 1
+    } else {
+        1
+    };
+    inputs.pause_percent = inputs.pause_percent.saturating_mul(stages) / overlapping;
+}
+
+/// Whether every decode worker has used half of its KV memory, or a tenth of the time between an empty step and the TPOT `slo`.
+fn lacks_decode_room(slo: Micros, candidates: &[Candidate]) -> bool {
+    candidates.iter().filter(|c| c.decode_leg).all(|c| {
+        let empty_us = u64::from(c.inputs.speeds.step_us);
+        let used_us = u64::from(c.inputs.token_us).saturating_sub(empty_us);
+        10 * used_us >= slo.0.saturating_sub(empty_us) || c.inputs.kv_usage >= 512
+    })
 }
 
 /// The share of a worker's KV memory in use once all waiting requests run; 0 if the capacity is unknown.

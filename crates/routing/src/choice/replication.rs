@@ -76,10 +76,10 @@ fn has_shared_prefix(request: &RequestFacts<'_>, rated: &Rated) -> bool {
 }
 
 /// The test of whether a candidate can take a copy. Prefill and decode workers take only prefixes that conversations share.
-/// With a TPOT SLO, the risk of misses already spreads the decode workers' load.
+/// Decode workers that lack room get none: their SLOs have no slack for a copy, and the risk of misses spreads their load anyway.
 fn takes_copies(rated: &Rated) -> impl Fn(&Candidate) -> bool + use<> {
     let is_shared = rated.is_shared;
-    let suits_decoders = is_shared && rated.slos.tpot_slo.is_none();
+    let suits_decoders = is_shared && !rated.lacks_decode_room;
     move |c| (c.ineligible_reason.is_none() && (suits_decoders || serves_whole(c))) || (is_shared && c.prefill_leg)
 }
 

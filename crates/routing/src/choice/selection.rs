@@ -66,8 +66,18 @@ pub(super) const PAIR_WIDTH: usize = 8;
 
 /// In the choice for or against disaggregation, 32 s of decode stalls cost as much as 1 s of TTFT. With 16, long prompts
 /// queue at scarce prefill workers. With 128, decode workers compute prompts for hardly any gain in TTFT.
-/// Only requests without a TPOT SLO have this weight.
-pub(crate) const STALLS_PER_TTFT: u64 = 32;
+const STALLS_PER_TTFT: u64 = 32;
+/// Replaces [`STALLS_PER_TTFT`] while decode workers are near a TPOT SLO. The risk of misses then counts the stalls already.
+const STALLS_PER_TTFT_AT_RISK: u64 = 128;
+
+/// The rules of a selection that aren't the policy's.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Rules {
+    /// How a pair is chosen; `None` if the request can't be split.
+    pub(crate) split: Option<PairRule>,
+    /// See [`PolicyInput::turn`].
+    pub(crate) turn: Option<u64>,
+}
 
 /// How a pair of a prefill and a decode worker is chosen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -79,6 +89,16 @@ pub(crate) enum PairRule {
     BothQueues { stalls_per_ttft: u64 },
     /// The policy chooses each of the two workers (see `policy_pair.rs`).
     ByPolicy,
+}
+
+impl PairRule {
+    /// The rules of `kv`, by the weight of decode stalls.
+    pub(crate) const HEAVY_STALLS: Self = Self::BothQueues {
+        stalls_per_ttft: STALLS_PER_TTFT,
+    };
+    pub(crate) const LIGHT_STALLS: Self = Self::BothQueues {
+        stalls_per_ttft: STALLS_PER_TTFT_AT_RISK,
+    };
 }
 
 /// Leaves half of the [`PAIR_WIDTH`] to prefill workers that aren't `cut_off`. Cut-off workers are idle, and would
@@ -96,10 +116,9 @@ pub(crate) fn limit_cut_off(candidates: &mut [Candidate], cut_off: impl Fn(Worke
 pub(crate) fn choose(
     policy: &dyn Policy,
     candidates: &[Candidate],
-    turn: Option<u64>,
+    Rules { split, turn }: Rules,
     draw: u64,
     identity: u64,
-    split: Option<PairRule>,
     path: impl Fn(WorkerId, &Candidate) -> Option<u64>,
 ) -> Result<Selection, ChoiceError> {
     if candidates.is_empty() {

@@ -106,7 +106,7 @@ fn response_sample(progressed: &Progressed, output: u32, speeds: &Speeds) -> Opt
 }
 
 impl Fleet {
-    fn with_pool(&mut self, slot: Slot) -> Option<(&mut WorkerState, &mut Pool)> {
+    pub(super) fn with_pool(&mut self, slot: Slot) -> Option<(&mut WorkerState, &mut Pool)> {
         let state = self.slots.get_mut(slot.at())?.as_mut()?;
         let pool = self.pools.get_mut(&state.facts.pool)?;
         Some((state, pool))

@@ -22,22 +22,69 @@ pub(crate) struct Requirements<'a> {
     pub(crate) ignores_pause: bool,
 }
 
+/// The faults of a whole pool that change which workers are eligible.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct PoolHealth {
+    pub(crate) lacks_decoders: bool,
+    pub(crate) doubts_checks: bool,
+}
+
+impl PoolHealth {
+    /// The health of two pools that serve one request.
+    pub(crate) fn and(self, other: Self) -> Self {
+        Self {
+            lacks_decoders: self.lacks_decoders && other.lacks_decoders,
+            doubts_checks: self.doubts_checks || other.doubts_checks,
+        }
+    }
+}
+
 impl Fleet {
+    pub(crate) fn health(&self, slots: &[Slot]) -> PoolHealth {
+        PoolHealth {
+            lacks_decoders: self.lacks_decoders(slots),
+            doubts_checks: self.doubts_checks(slots),
+        }
+    }
+
     /// Whether all workers that generate responses are dead or draining. A sleeping worker will be back.
     pub(crate) fn lacks_decoders(&self, slots: &[Slot]) -> bool {
         let mut decoders = (self.states(slots)).filter(|state| matches!(state.facts.role, Role::Both | Role::Decode));
         decoders.all(|state| !state.facts.healthy || state.facts.draining || state.suspicion.is_dead)
     }
+
+    /// The least `max_model_len` that any worker of the pool has ever had.
+    pub(crate) fn shortest_limit(&self, pool: &str) -> u32 {
+        self.pools
+            .get(pool)
+            .and_then(|pool| pool.shortest_limit)
+            .unwrap_or(u32::MAX)
+    }
+
+    /// Whether `tokens` certainly fit every worker of the request's pools.
+    pub(crate) fn all_fit(&self, request: &RequestFacts<'_>, tokens: u32) -> bool {
+        request.pools().all(|pool| tokens <= self.shortest_limit(pool))
+    }
+
+    /// Call when a worker's facts have changed.
+    pub(crate) fn note_limit(&mut self, worker: WorkerId) {
+        let with_pool = self.slot(worker).and_then(|slot| self.with_pool(slot));
+        if let Some((state, pool)) = with_pool
+            && (1..pool.shortest_limit.unwrap_or(u32::MAX)).contains(&state.facts.max_model_len)
+        {
+            pool.shortest_limit = Some(state.facts.max_model_len);
+        }
+    }
 }
 
 impl<'a> Requirements<'a> {
-    pub(crate) fn of(fleet: &Fleet, slots: &[Slot], request: &RequestFacts<'a>) -> Self {
+    pub(crate) fn of(fleet: &Fleet, request: &RequestFacts<'a>, health: PoolHealth) -> Self {
         let prompt = match request.longest_prompt {
             0 => request.prompt_tokens,
             longest => longest,
         };
         let whole = prompt.saturating_add(request.max_output.max(1));
-        let mut states = fleet.states(slots);
+        let mut states = request.pools().flat_map(|pool| fleet.states(fleet.pool(pool)));
         // If the whole output fits no engine, any engine that fits the prompt may shorten the output or report the
         // error.
         let fits = states.any(|state| !(1..whole).contains(&state.facts.max_model_len));
@@ -49,7 +96,7 @@ impl<'a> Requirements<'a> {
             adapter: request.adapter,
             excluded,
             length: if fits { whole } else { prompt.saturating_add(1) },
-            doubts_checks: fleet.doubts_checks(slots),
+            doubts_checks: health.doubts_checks,
             keeper: None,
             ignores_pause: request.ignores_pause,
         }

@@ -1,5 +1,7 @@
 //! Updates each worker's slack summary, and the capacity reserved for expected responses. Pools are independent.
 
+use smallvec::SmallVec;
+
 use super::{Fleet, Pool, PoolModel, WorkerState};
 use crate::Micros;
 use crate::ids::Slot;
@@ -38,10 +40,21 @@ impl Fleet {
         }
     }
 
+    /// Brings some workers and their groups up to date.
+    pub(crate) fn sum_up_workers(&self, now: Micros, slots: &[Slot], ledger: &mut Ledger) {
+        let mut leads: Vec<Slot> = slots.iter().map(|slot| ledger.ranks(slot)[0]).collect();
+        leads.dedup();
+        for lead in leads {
+            ledger.settle(now, lead);
+            self.sum_up_worker(now, lead, ledger);
+        }
+    }
+
     /// Brings one worker and its group up to date.
     pub(crate) fn sum_up_worker(&self, now: Micros, slot: Slot, ledger: &mut Ledger) {
-        for rank in ledger.ranks(&slot).to_vec() {
-            if let Some(state) = self.get(rank)
+        for rank in SmallVec::<[Slot; 16]>::from_slice(ledger.ranks(&slot)) {
+            if ledger.has_responses(rank)
+                && let Some(state) = self.get(rank)
                 && let Some(model) = self.model(&state.facts.pool)
             {
                 state.sum_up(now, rank, model, ledger);

@@ -20,8 +20,8 @@ use slotmap::SlotMap;
 pub use groups::GroupLoad;
 pub(crate) use remote::Backlog;
 pub use remote::{
-    FRAME_TTL, FrameOutcome, MAX_FRAME_QUEUES, MAX_REMOTE_ROUTERS, MAX_WORKERS_PER_FRAME, PoolQueue, RemoteReservation,
-    RouterFrame,
+    FRAME_INTERVAL, FRAME_TTL, FrameOutcome, MAX_FRAME_QUEUES, MAX_REMOTE_ROUTERS, MAX_WORKERS_PER_FRAME, PoolQueue,
+    RemoteReservation, RouterFrame,
 };
 pub use report::{LoadReport, REPORT_TTL};
 pub(crate) use sums::RequestLoad;
@@ -71,6 +71,8 @@ struct Reservation {
     includes_prefill: bool,
     /// Work of the prefills ahead of this request.
     ahead_work: u64,
+    /// The worker's `others_sent` when the request was sent.
+    others_sent: u64,
     /// The estimate of an unobservable first token; `None` if the first token will be observed.
     hidden: Option<Hidden>,
     /// Neighbours in the worker's linked list of waiting prefills.
@@ -86,7 +88,10 @@ struct WorkerLoad {
     newest: Option<ReservationId>,
     /// The start time and work of the oldest waiting prefill, cached because each decision reads both for every worker.
     head: Option<(Micros, u64)>,
-    /// Time that the oldest prefill has spent waiting for other ranks of the DP group.
+    /// All prefill work that other routers have announced, and that sum when the oldest waiting prefill was sent.
+    others_sent: u64,
+    others_before_head: u64,
+    /// Time that the oldest prefill has spent waiting for other routers' prefills, or for other ranks of the DP group.
     head_lag: Micros,
     /// Last time at which the worker finished one of this router's prefills.
     last_first_token: Option<Micros>,
@@ -107,6 +112,17 @@ struct WorkerLoad {
 }
 
 impl WorkerLoad {
+    /// Whether this router's oldest prefill waits for an earlier prefill of another router. In a DP group, the group's lag covers that.
+    fn is_behind(&self, others: &Reserved) -> bool {
+        self.group.is_none() && others.prefill_work > self.others_sent.wrapping_sub(self.others_before_head)
+    }
+
+    /// Time since this router's oldest prefill has no earlier one of this router.
+    fn head_time(&self, now: Micros) -> Micros {
+        let sent = self.head.map_or(now, |(sent, _)| sent);
+        now.since(self.last_first_token.map_or(sent, |last| last.max(sent)))
+    }
+
     fn limit(&self, now: Micros) -> Option<u32> {
         let reported = self.reported.fresh(now).and_then(|report| report.limit);
         reported.into_iter().chain((self.slots > 0).then_some(self.slots)).min()
@@ -124,6 +140,7 @@ pub struct Ledger {
     pub(crate) released_twice: u64,
     hidden: HiddenPrefills,
     typical_work: MovingMean<16>,
+    sent_work: remote::SentWork,
     /// Number of reservations with a TPOT SLO.
     followed: usize,
 }
@@ -173,6 +190,7 @@ impl Ledger {
     pub(crate) fn reserve(&mut self, now: Micros, slot: Slot, demand: RequestLoad) -> Option<ReservationId> {
         let id = self.add(now, slot, demand, Stage::Prefill)?;
         self.typical_work.add(demand.new_work as f64);
+        self.sent_work.add(now, demand.new_work as f64);
         self.extend_period(now, slot, &demand);
         let worker = self.worker_mut(slot);
         worker.untold_work = worker.untold_work.saturating_add(demand.new_work);
@@ -182,7 +200,10 @@ impl Ledger {
         worker.own.prefill_work += demand.new_work;
         let older = worker.newest.replace(id);
         worker.oldest.get_or_insert(id);
-        worker.head.get_or_insert((now, demand.new_work));
+        if worker.head.is_none() {
+            worker.head = Some((now, demand.new_work));
+            worker.others_before_head = worker.others_sent;
+        }
         if let Some(older) = older {
             self.entries[older].newer = Some(id);
         }
@@ -227,7 +248,9 @@ impl Ledger {
         worker.own.coming_tokens += u64::from(demand.context_tokens);
         let now_in_flight = worker.own.requests;
         worker.reported.on_in_flight(now, now_in_flight);
+        let others_sent = worker.others_sent;
         let id = self.entries.insert(Reservation {
+            others_sent,
             slot,
             demand,
             stage,
@@ -356,6 +379,7 @@ impl Ledger {
                 let next = found.newer.map(|id| &self.entries[id]);
                 (worker.oldest, worker.head) = (found.newer, next.map(|r| (r.since, r.demand.new_work)));
                 worker.head_lag = Micros(0);
+                worker.others_before_head = next.map_or(0, |r| r.others_sent);
             }
         }
         match found.newer {
@@ -388,6 +412,14 @@ impl Ledger {
         slot_of: impl Fn(WorkerId) -> Option<Slot>,
     ) -> FrameOutcome {
         self.settle_all(now);
+        for slot in self.remote_routers.prefilling(&frame.router) {
+            if let Some(worker) = self.workers.get_mut(slot.at())
+                && worker.head.is_some()
+                && worker.is_behind(&self.remote_routers.sum(slot))
+            {
+                worker.head_lag = worker.head_time(now);
+            }
+        }
         let outcome = self.remote_routers.apply(now, frame, &slot_of);
         self.settle_all(now);
         if outcome != FrameOutcome::Applied {
@@ -396,7 +428,9 @@ impl Ledger {
         for entry in frame.workers.iter().take(MAX_WORKERS_PER_FRAME) {
             let Some(slot) = slot_of(entry.worker) else { continue };
             let work = entry.sent_work.min(remote::TOKENS_MAX);
-            self.worker_mut(slot).meter.add_prefills(work, 0, work);
+            let worker = self.worker_mut(slot);
+            worker.meter.add_prefills(work, 0, work);
+            worker.others_sent = worker.others_sent.wrapping_add(work);
             self.update_meter(now, slot);
             self.advance_worker(now, slot);
         }
@@ -415,13 +449,11 @@ impl Ledger {
                 ..Load::default()
             };
         };
-        let (head_age, head_work) = worker.head.map_or((Micros(0), 0), |(sent, work)| {
-            (
-                now.since(worker.last_first_token.map_or(sent, |last| last.max(sent)))
-                    .since(worker.head_lag),
-                work,
-            )
-        });
+        let head_age = match worker.is_behind(&others) {
+            true => Micros(0),
+            false => worker.head_time(now).since(worker.head_lag),
+        };
+        let head_work = worker.head.map_or(0, |(_, work)| work);
         let fresh = worker.reported.fresh(now);
         Load {
             own: worker.own,

@@ -12,6 +12,7 @@ use super::entry::Footprint;
 use super::headroom::takes_headroom;
 use super::reservations::QueueReservations;
 use super::view::WorkerView;
+use crate::choice::shortlist::SMALL_POOL;
 use crate::load::concurrency::{self, LOOKAHEAD, PIPELINE_DEPTH_MIN};
 use crate::model::speeds::STEP_TOKENS;
 use crate::units::Prefills;
@@ -22,9 +23,6 @@ const LOOKAHEAD_STEPS: u64 = 4;
 /// Steps until the router has refilled a slot. When a response ends, the engine has begun the next step, and may have
 /// scheduled one more.
 const REFILL_STEPS: f64 = 2.0;
-/// A pool with more workers is *large*. A decision is expensive there, so the queue avoids waits that would need a
-/// second decision.
-const SMALL_POOL: u64 = 64;
 /// In a large pool, the chosen worker has rarely just become free. So the lookahead grows by this time for each worker
 /// of the pool, to at most twice the usual lookahead.
 const LARGE_POOL_US_PER_WORKER: u64 = 1_000;
@@ -91,6 +89,8 @@ pub(super) struct Precedence {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct AdmissionRequest {
     pub(super) part: Part,
+    /// Whether the request is overdue, has no TTFT SLO, or is in time and ranks before all that arrive from now on.
+    pub(super) is_next: bool,
     pub(super) size: Footprint,
     pub(super) precedence: Precedence,
     /// Whether the request has to wait for room in the working set.
@@ -106,6 +106,7 @@ impl AdmissionRequest {
     pub(super) fn least(part: Part, precedence: Precedence) -> Self {
         Self {
             part,
+            is_next: false,
             size: Footprint::default(),
             precedence,
             is_held: false,
@@ -131,7 +132,7 @@ pub(super) struct Contention<'a> {
 
 impl Contention<'_> {
     pub(super) fn is_large(&self) -> bool {
-        self.workers > SMALL_POOL
+        self.workers > SMALL_POOL as u64
     }
 }
 
@@ -156,7 +157,7 @@ pub(super) fn fit(
     if let Some(obstacle) = check.hard_limit() {
         Fit::Later(obstacle)
     } else if let Some(obstacle) = check.capacity_limit()
-        && !check.has_fair_share()
+        && !check.has_fair_share(obstacle)
     {
         Fit::Later(obstacle)
     } else if ahead.is_delayed_by(request, worker) {
@@ -357,7 +358,11 @@ impl AdmissionCheck<'_> {
 impl AdmissionCheck<'_> {
     /// A router may always have one request waiting in the engine, and more after falling behind. A long prompt first
     /// waits for the other routers' prompts.
-    fn has_fair_share(&self) -> bool {
+    fn has_fair_share(&self, obstacle: Obstacle) -> bool {
+        // In an engine's queue, a long prompt would delay the more urgent ones of all routers.
+        if obstacle == Obstacle::Prefills && self.is_long() && !self.request.is_next && self.worker.group.is_none() {
+            return false;
+        }
         (self.has_no_own_prefill() && (!self.is_long() || self.has_waited_for_others())) || self.router_is_behind()
     }
 

@@ -7,6 +7,8 @@ use super::fit::{AdmissionRequest, Contention, Fit, Part, Precedence, fit};
 use super::pool::Queue;
 use super::reservations::QueueReservations;
 use super::view::{View, WorkerView};
+use crate::choice::shortlist::SMALL_POOL;
+use crate::seeded_random;
 
 /// A scan gives up on a lane after one blocked request for each free worker, plus this number. Slurm's
 /// `bf_max_job_test` bounds backfilling in the same way.
@@ -27,6 +29,8 @@ pub(super) struct FreeWorkers {
     pub(super) blocked: usize,
     /// The number of requests that the scan may still read.
     pub(super) reads_left: u64,
+    /// Where the next request's checks begin.
+    checked: usize,
     adapter: String,
     precedence: Precedence,
 }
@@ -52,6 +56,7 @@ impl FreeWorkers {
             tokens,
             free,
             blocked: 0,
+            checked: seeded_random::mix(view.now.0) as u16 as usize,
             reads_left: READS_PER_WORKER * contention.workers + BACKFILL_DEPTH as u64,
             adapter: needs.adapter.clone(),
             precedence,
@@ -68,6 +73,17 @@ impl FreeWorkers {
             Some(worker) => self.free[at] = worker,
             None => drop(self.free.remove(at)),
         }
+    }
+
+    /// The free workers to check for the next request: all, or in a large pool the next [`SMALL_POOL`] in turn.
+    pub(super) fn next_to_check(&mut self) -> impl Iterator<Item = &WorkerView> {
+        let mut from = 0;
+        if self.free.len() > SMALL_POOL {
+            self.checked += SMALL_POOL;
+            from = self.checked % self.free.len();
+        }
+        let (before, after) = self.free.split_at(from);
+        after.iter().chain(before).take(SMALL_POOL)
     }
 
     /// The present state of any worker, free or not.

@@ -9,7 +9,7 @@ use super::allowance::{UNLIMITED, allowance, spare_time};
 use super::entry::{Entry, Footprint, Hold, Needs};
 use super::fit::{AdmissionRequest, Contention, Fit, MemoryWaits, Obstacle, Part, Precedence, fit};
 use super::hint::QueueingHint;
-use super::line::{FlowKey, Line};
+use super::line::{Cursor, FlowKey, Line};
 use super::overdue::OverdueShare;
 use super::reservations::QueueReservations;
 use super::scan::{Scan, Waiting};
@@ -133,6 +133,16 @@ impl Queue {
             });
         }
         self.line.insert(entry, needs);
+        if self.contention(view).is_large() {
+            // A scan would read all workers. So a request that isn't the first waits for the next one.
+            let is_first = self
+                .line
+                .find(&mut Cursor::default(), |_, _| true)
+                .is_some_and(|first| first.id == entry.id);
+            let is_owed = self.overdue(view.now, &self.contention(view)).next().is_some();
+            self.line.remove(entry.id);
+            return (is_first && !is_owed).then(|| Waiting::new(entry.id, Some(Exit::Turn)));
+        }
         let turn = Scan::new(view.now).next(self, view);
         self.line.remove(entry.id);
         // Drop a complete scan: the request would otherwise wait for a request that only the next scan finds.
@@ -361,6 +371,10 @@ impl Queue {
         if is_limited && entry.hold != Hold::None {
             return self.line.wait_in_flow(view.now, entry);
         }
+        let contention = self.contention(view);
+        if contention.is_large() {
+            return Micros(self.line.ahead_us(entry, entry.lane) / contention.workers);
+        }
         let workers_of = |lane| -> Vec<WorkerId> {
             let workers = view.workers(&self.pool, entry.claim.class, self.line.needs(lane));
             let suitable = workers.into_iter().filter(|worker| worker.unsuitable.is_none());
@@ -421,6 +435,7 @@ impl Queue {
 
         AdmissionRequest {
             part: Part::Prompt,
+            is_next: is_overdue || entry.claim.ttft_slo.is_none() || (!entry.flow.is_late() && now >= entry.rank),
             size: entry.size,
             precedence: Self::precedence(now, entry, exit),
             is_held: u64::from(entry.size.new_tokens) > room && !self.is_overfull,

@@ -41,6 +41,8 @@ pub struct Waiting {
     /// Whether a more urgent request has displaced this request from a full queue.
     pub(super) is_displaced: bool,
     pub(crate) ahead: Arc<QueueReservations>,
+    /// The worker that the scan has found to admit the request.
+    pub(crate) offered: Option<WorkerId>,
 }
 
 impl Waiting {
@@ -66,6 +68,7 @@ pub(super) struct Scan {
     /// The highest class in which a request is held for the working set.
     held: Option<i32>,
     has_gone_on: bool,
+    offered: Option<WorkerId>,
     /// Whether the scan has found that all further requests have to wait.
     pub(super) is_complete: bool,
 }
@@ -142,6 +145,7 @@ impl Scan {
             } else {
                 self.ahead.clone()
             },
+            offered: self.offered.take(),
             ..Waiting::new(entry.id, Some(exit))
         });
         (self.cursor, self.has_gone_on, self.is_complete) = (cursor, true, turn.is_none());
@@ -204,7 +208,10 @@ impl Scan {
             return false;
         };
         let obstacle = match fit {
-            Fit::Now if is_due && !workers.free.is_empty() => return true,
+            Fit::Now if is_due && !workers.free.is_empty() => {
+                self.offered = Some(worker);
+                return true;
+            }
             Fit::Now | Fit::Never(_) => Obstacle::Prefills,
             Fit::Later(obstacle) => obstacle,
         };
@@ -259,7 +266,7 @@ impl ScanInput<'_> {
                     .unwrap_or_else(|| at_own(own)),
             );
         }
-        if let Some(fitting) = workers.free.iter().find_map(fits) {
+        if let Some(fitting) = workers.next_to_check().find_map(fits) {
             return Some(fitting);
         }
         // A free worker will admit the request sooner than a busy worker.

@@ -6,7 +6,7 @@ use super::entry::{Footprint, Hold, Needs};
 use super::fit::{Contention, MemoryWaits};
 use crate::choice::selection::is_last_resort;
 use crate::fleet::classes::WorkerHeadroom;
-use crate::fleet::suitability::Requirements;
+use crate::fleet::suitability::{PoolHealth, Requirements};
 use crate::fleet::{Fleet, WorkerState};
 use crate::load::adapter_slots::Adapter;
 use crate::load::ledger::{Backlog, Ledger};
@@ -154,11 +154,16 @@ impl<'a> View<'a> {
 
     /// Requests that the same workers can serve have equal needs.
     pub(super) fn needs(self, request: &RequestFacts<'_>, keeper: Option<WorkerId>, hold: Hold) -> Needs {
-        let slots = self.fleet.slots_of(request.pool, request.other_pools);
-        let requirements = Requirements::of(self.fleet, &slots, request);
+        let requirements = Requirements::of(self.fleet, request, PoolHealth::default());
         let too_short = 1..requirements.length;
-        let limits = self.fleet.states(&slots).map(|state| state.facts.max_model_len);
-        let longest = limits.filter(|limit| too_short.contains(limit)).max();
+        let mut longest = None;
+        if !self.fleet.all_fit(request, requirements.length) {
+            let states = request
+                .pools()
+                .flat_map(|pool| self.fleet.states(self.fleet.pool(pool)));
+            let limits = states.map(|state| state.facts.max_model_len);
+            longest = limits.filter(|limit| too_short.contains(limit)).max();
+        }
         Needs {
             adapter: request.adapter.to_owned(),
             other_pools: request.other_pools.to_vec(),

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use cairn_index::WorkerId;
 
+use super::candidates::Occasion;
 use super::{Decision, Routing};
 use crate::choice::risk::RequestSlos;
 use crate::load::concurrency::Sending;
 use crate::queue::entry::{Entry, Hold};
 use crate::queue::pool::Dispatch;
-use crate::queue::reservations::QueueReservations;
 use crate::queue::view::View;
 use crate::{
     ChoiceError, Claim, Fit, Micros, Phase, PolicyConfig, QueueId, Refusal, RequestFacts, ReuseByWorker, Slot, Turn,
@@ -44,13 +44,8 @@ impl Routing {
         reuse: &(impl ReuseByWorker + ?Sized),
         claim: Claim,
     ) -> Admission {
-        let choice = match self.propose(
-            now,
-            request,
-            reuse,
-            QueueReservations::NONE,
-            RequestSlos::of(request, &claim, claim.waited),
-        ) {
+        let occasion = Occasion::new(RequestSlos::of(request, &claim, claim.waited));
+        let choice = match self.propose(now, request, reuse, occasion) {
             Ok(choice) => choice,
             Err(refusal) => return Admission::Refuse(refusal),
         };
@@ -106,8 +101,12 @@ impl Routing {
         let Some(mut entry) = self.queues.of(request.pool).remove(waiting.id) else {
             return Admission::Refuse(Refusal::NoWorker(ChoiceError::EmptyPool));
         };
-        let slos = RequestSlos::of(request, &entry.claim, now.since(entry.arrived));
-        let proposed = self.propose(now, request, reuse, &waiting.ahead, slos);
+        let occasion = Occasion {
+            ahead: &waiting.ahead,
+            offered: waiting.offered.as_slice(),
+            ..Occasion::new(RequestSlos::of(request, &entry.claim, now.since(entry.arrived)))
+        };
+        let proposed = self.propose(now, request, reuse, occasion);
         let admission = proposed.and_then(|mut choice| {
             let queue = self.queues.of(request.pool);
             let view = View::new(now, &self.fleet, &self.ledger);
@@ -140,7 +139,7 @@ impl Routing {
     }
 
     /// A dry run: the decision for a new request and, if the pool has a queue, each worker's admission result. The
-    /// decision isn't counted.
+    /// decision rates all workers, and isn't counted.
     pub fn explain(
         &mut self,
         now: Micros,
@@ -148,13 +147,11 @@ impl Routing {
         reuse: &(impl ReuseByWorker + ?Sized),
         claim: Claim,
     ) -> Result<(Decision, BTreeMap<WorkerId, Fit>), ChoiceError> {
-        let choice = self.consider(
-            now,
-            request,
-            reuse,
-            QueueReservations::NONE,
-            RequestSlos::of(request, &claim, claim.waited),
-        )?;
+        let occasion = Occasion {
+            rates_all: true,
+            ..Occasion::new(RequestSlos::of(request, &claim, claim.waited))
+        };
+        let choice = self.consider(now, request, reuse, occasion)?;
         let fits = self.is_queued(request).then(|| {
             let entry = self.queues.entry(now, request.pool, &choice, claim);
             let view = View::new(now, &self.fleet, &self.ledger);
@@ -204,14 +201,11 @@ impl Routing {
         now: Micros,
         request: &RequestFacts<'_>,
         reuse: &(impl ReuseByWorker + ?Sized),
-        ahead: &QueueReservations,
-        slos: RequestSlos,
+        occasion: Occasion<'_>,
     ) -> Result<Decision, Refusal> {
         match self.quarantined(now, request.fingerprint) {
             Some(rest) => Err(Refusal::Quarantined(rest)),
-            None => self
-                .consider(now, request, reuse, ahead, slos)
-                .map_err(Refusal::NoWorker),
+            None => self.consider(now, request, reuse, occasion).map_err(Refusal::NoWorker),
         }
     }
 

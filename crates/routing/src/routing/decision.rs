@@ -2,55 +2,33 @@
 
 use std::cell::RefCell;
 
-use cairn_index::WorkerId;
+use cairn_index::{Role, WorkerId};
 
 use super::Routing;
-
-use crate::choice::decision_record::{
-    AvoidedPair, RECORD_VERSION, RECORD_VERSION_PLAIN, RECORD_VERSION_POLICY_PAIRS, RECORD_VERSION_SLOW_PAIRS,
-    SlowPair, pair_rule, turn,
-};
-use crate::choice::policy_pair::has_both_roles;
-use crate::choice::rating::{Rated, RatingInput, rate};
+use super::candidates::Occasion;
+use crate::choice::decision_record::{ComparedPairs, RECORD_VERSION};
+use crate::choice::rating::Rated;
 use crate::choice::revisions::{may_be_equal, within_revisions};
 use crate::choice::risk::RequestSlos;
-use crate::choice::selection::{PairRule, Selection, choose, limit_cut_off};
-use crate::queue::reservations::QueueReservations;
+use crate::choice::selection::{PairRule, Rules, Selection, choose, limit_cut_off};
+use crate::facts::Borrowed;
 use crate::seeded_random;
 use crate::working_set::gate::Gate;
 use crate::{
-    Candidate, Choice, ChoiceError, Decision, DecisionRecord, IneligibleReason, Micros, Plan, PolicyConfig,
+    Candidate, Choice, ChoiceError, Decision, DecisionRecord, IneligibleReason, Micros, Plan, PolicyConfig, Reason,
     RequestFacts, Reuse, ReuseByWorker, WorkerFacts,
 };
 
-/// The record version whose rules decide. With a TPOT SLO, the risk of misses already counts decode stalls, so `kv` keeps
-/// their small weight of version 12. The greater weight costs agents up to five points of SLO attainment.
-fn rules_for(policy: &PolicyConfig, rated: &Rated) -> u32 {
-    match policy {
-        PolicyConfig::Kv(_) if rated.slos.tpot_slo.is_some() => RECORD_VERSION_POLICY_PAIRS,
-        _ => RECORD_VERSION,
-    }
-}
-
-/// The avoided and the slow pairs that a selection has looked up. A pool may have a million pairs, but a selection
-/// combines only a few prefill workers with the decode workers.
-#[derive(Default)]
-struct ComparedPairs {
-    avoided: Vec<AvoidedPair>,
-    slow: Vec<SlowPair>,
-}
-
-impl ComparedPairs {
-    fn note(&mut self, prefill: WorkerId, decode: WorkerId, extra_us: Option<u64>) {
-        match extra_us {
-            None => self.avoided.push(AvoidedPair { prefill, decode }),
-            Some(0) => {}
-            Some(extra_us) => self.slow.push(SlowPair {
-                prefill,
-                decode,
-                extra_us,
-            }),
-        }
+/// The rules by which a `policy` selects among rated workers.
+fn rules(policy: &PolicyConfig, request: &RequestFacts<'_>, rated: &Rated) -> Rules {
+    let split = match policy {
+        PolicyConfig::Kv(_) if rated.lacks_decode_room => PairRule::LIGHT_STALLS,
+        PolicyConfig::Kv(_) => PairRule::HEAVY_STALLS,
+        _ => PairRule::ByPolicy,
+    };
+    Rules {
+        split: request.may_split.then_some(split),
+        turn: None,
     }
 }
 
@@ -62,45 +40,54 @@ impl Routing {
         request: &RequestFacts<'_>,
         reuse: &(impl ReuseByWorker + ?Sized),
     ) -> Result<Decision, ChoiceError> {
-        let decision = self.consider(now, request, reuse, QueueReservations::NONE, RequestSlos::default())?;
+        let decision = self.consider(now, request, reuse, Occasion::new(RequestSlos::default()))?;
         Ok(self.commit(decision, request))
     }
 
-    /// Chooses a worker; only [`Routing::commit`] counts the decision. The requests `ahead` are dispatched first.
+    /// Chooses a worker; only [`Routing::commit`] counts the decision.
     pub(super) fn consider(
         &mut self,
         now: Micros,
         request: &RequestFacts<'_>,
         reuse: &(impl ReuseByWorker + ?Sized),
-        ahead: &QueueReservations,
-        slos: RequestSlos,
+        occasion: Occasion<'_>,
     ) -> Result<Decision, ChoiceError> {
+        self.update_pools(now, request);
+        let reuse = &Borrowed(reuse);
+        if let Some(rated) = self.rate_shortlist(now, request, reuse, occasion)
+            && let Ok(decision) = self.conclude(request, rated)
+            && self.had_a_choice(request, &decision)
+        {
+            return Ok(decision);
+        }
+        let rated = self.rate_all(now, request, reuse, occasion);
+        self.conclude(request, rated)
+    }
+
+    fn update_pools(&mut self, now: Micros, request: &RequestFacts<'_>) {
         self.catch_up(now);
         self.ledger.expire(now);
         self.caches.speculative.expire(now);
         self.caches.approximate.expire(now);
-        self.fleet.observe_utilization(now, request.pool, &self.ledger);
         self.fleet.update_speeds(now, request.pool, &self.ledger);
         self.update_gate(now, request.pool);
-        for pool in request.pools() {
-            if request.may_split {
-                self.fleet.update_paths(now, pool);
-            }
-            self.fleet.sum_up_responses(now, pool, &mut self.ledger);
+        if request.may_split {
+            request.pools().for_each(|pool| self.fleet.update_paths(now, pool));
         }
-        let input = RatingInput {
-            now,
-            request,
-            slos: self.queues.limits.map(|_| slos).unwrap_or_default(),
-            fleet: &self.fleet,
-            ledger: &self.ledger,
-            hand_overs: &self.hand_overs,
-            ordinal: self.ordinal,
-            reuse: &|worker| reuse.reuse(worker),
-            queued_ahead: &|worker, class| ahead.work_for(worker, class),
+    }
+
+    /// Whether a shortlist had an eligible worker, and a usable pair if it had prefill workers. Idle workers with faults can take all places.
+    fn had_a_choice(&self, request: &RequestFacts<'_>, decision: &Decision) -> bool {
+        let all = decision.candidates();
+        let is_prefill = |c: &&Candidate| {
+            request.may_split && self.worker(c.worker).is_some_and(|facts| facts.role == Role::Prefill)
         };
-        let rated = rate(input, &mut self.caches);
-        self.conclude(request, rated)
+        let has_partner = |prefill: &Candidate| {
+            let mut decoders = all.iter().filter(|c| c.decode_leg);
+            prefill.prefill_leg && decoders.any(|decode| self.path_us(prefill.worker, decode, false).is_some())
+        };
+        let mut prefills = all.iter().filter(is_prefill).peekable();
+        decision.reason != Reason::LastResort && (prefills.peek().is_none() || prefills.any(has_partner))
     }
 
     /// Chooses again among some sorted `workers` of a decision, without a new rating. At least one worker must be
@@ -124,7 +111,9 @@ impl Routing {
         let draw = seeded_random::hash_pair(self.config.seed, self.ordinal);
         let revision = |worker| self.worker(worker).map_or(0, WorkerFacts::revision);
         let is_probe = rated.is_probe;
-        let version = rules_for(self.policies.of(request), &rated);
+        let policy = self.policies.of(request);
+        let rules = rules(policy, request, &rated);
+        let pairs = RefCell::new(ComparedPairs::default());
         if request.may_split && !is_probe {
             let cut_off = |worker| {
                 self.fleet
@@ -134,8 +123,13 @@ impl Routing {
             limit_cut_off(&mut rated.candidates, cut_off);
         }
         let selection = within_revisions(revision, &mut rated.candidates, request.may_split, |candidates| {
-            let path = |prefill, decode: &Candidate| self.path_us(prefill, decode, is_probe);
-            self.select(request, self.policies.of(request), candidates, ordinal, version, path)
+            pairs.take();
+            let path = |prefill, decode: &Candidate| {
+                let extra_us = self.path_us(prefill, decode, is_probe);
+                pairs.borrow_mut().note(prefill, decode.worker, extra_us);
+                extra_us
+            };
+            self.select(request, policy, candidates, ordinal, rules, path)
         })?;
         let (Plan::Whole { worker } | Plan::Split { prefill: worker, .. }) = selection.plan;
         let inputs_of = |id| {
@@ -171,9 +165,9 @@ impl Routing {
         let mut decision = Decision {
             choice,
             rated,
+            pairs: pairs.into_inner(),
             begins: false,
             is_crowded: gate.and_then(Gate::plan).is_some_and(|plan| plan.is_crowded),
-
             is_copy: false,
         };
         decision.begins = gate.is_some_and(|gate| decision.has_to_pass(gate, request));
@@ -182,6 +176,11 @@ impl Routing {
 
     pub(super) fn commit(&mut self, decision: Decision, request: &RequestFacts<'_>) -> Decision {
         self.ordinal += 1;
+        for pool in request.pools() {
+            if let Some(screenings) = self.screenings.get_mut(pool) {
+                screenings.on_chosen(self.fleet.ids(pool), &decision);
+            }
+        }
         self.caches.hot_prefixes.account_replication(&decision, request);
         for worker in [decision.prefill_worker(), decision.answering_worker()] {
             if let Some(state) = self.fleet.by_id_mut(worker) {
@@ -197,23 +196,21 @@ impl Routing {
         decision
     }
 
-    /// Selects by the rules of a record `version`.
     fn select(
         &self,
         request: &RequestFacts<'_>,
         policy: &PolicyConfig,
         candidates: &[Candidate],
         ordinal: u64,
-        version: u32,
+        rules: Rules,
         path: impl Fn(WorkerId, &Candidate) -> Option<u64>,
     ) -> Result<Selection, ChoiceError> {
         choose(
             policy.policy(),
             candidates,
-            turn(version, ordinal),
+            rules,
             seeded_random::hash_pair(self.config.seed, ordinal),
             policy.policy().identity(request, self.config.identity_seed),
-            request.may_split.then_some(pair_rule(version, policy)),
             path,
         )
     }
@@ -228,32 +225,9 @@ impl Routing {
     ) -> DecisionRecord {
         let policy = self.policies.of(request);
         let (chosen, decode) = decision.plan.workers();
-        let older = RECORD_VERSION_POLICY_PAIRS;
-        let mut pairs = ComparedPairs::default();
-        let mut needs_newest = false;
-        if request.may_split || matches!(policy, PolicyConfig::RoundRobin(_)) {
-            // The repetition also shows whether an older version is enough, which earlier releases can verify.
-            let repeated = self.repeat(decision, request, candidates, older, &mut pairs);
-            needs_newest = repeated.is_ok_and(|old| (old.plan, old.runner_up) != (decision.plan, decision.runner_up));
-        }
-        if needs_newest && request.may_split {
-            let repeated = self.repeat(decision, request, candidates, RECORD_VERSION, &mut pairs);
-            debug_assert!(repeated.is_ok(), "all versions accept the same candidates");
-        }
-        let ComparedPairs { avoided, slow } = pairs;
+        let pairs = &decision.pairs;
         DecisionRecord {
-            version: if needs_newest {
-                RECORD_VERSION
-            } else if request.may_split
-                && pair_rule(older, policy) == PairRule::ByPolicy
-                && has_both_roles(decision.candidates())
-            {
-                RECORD_VERSION_POLICY_PAIRS
-            } else if slow.is_empty() {
-                RECORD_VERSION_PLAIN
-            } else {
-                RECORD_VERSION_SLOW_PAIRS
-            },
+            version: RECORD_VERSION,
             at_us: now,
             pool: request.pool.to_owned(),
             policy: policy.clone(),
@@ -264,34 +238,16 @@ impl Routing {
             key_source: request.key_source,
             priority: request.priority,
             may_split: request.may_split,
-            avoided,
-            slow,
+            stalls_per_ttft: None,
+            avoided: pairs.avoided.clone(),
+            slow: pairs.slow.clone(),
             candidates: candidates.to_vec(),
             chosen,
             decode,
             runner_up: decision.runner_up,
             reason: decision.reason,
         }
-    }
-
-    /// Repeats the selection of a decision by the rules of a record `version`, and sets `pairs`.
-    fn repeat(
-        &self,
-        decision: &Decision,
-        request: &RequestFacts<'_>,
-        candidates: &[Candidate],
-        version: u32,
-        pairs: &mut ComparedPairs,
-    ) -> Result<Selection, ChoiceError> {
-        *pairs = ComparedPairs::default();
-        let pairs = RefCell::new(pairs);
-        let path = |prefill, candidate: &Candidate| {
-            let extra_us = self.path_us(prefill, candidate, decision.rated.is_probe);
-            pairs.borrow_mut().note(prefill, candidate.worker, extra_us);
-            extra_us
-        };
-        let policy = self.policies.of(request);
-        self.select(request, policy, candidates, decision.ordinal, version, path)
+        .with_rules(rules(policy, request, &decision.rated))
     }
 
     /// The plan that `policy`, whose options must be valid, would have chosen from the candidates of a decision.
@@ -303,13 +259,11 @@ impl Routing {
     ) -> Option<Plan> {
         let path = |prefill, decode: &Candidate| self.path_us(prefill, decode, decision.rated.is_probe);
         // The last choices are the live policy's, so a rotation by them would always name a worker that this policy avoids.
-        let rotates = matches!(policy, PolicyConfig::RoundRobin(_));
-        let version = if rotates {
-            RECORD_VERSION_POLICY_PAIRS
-        } else {
-            rules_for(policy, &decision.rated)
+        let rules = Rules {
+            turn: Some(decision.ordinal),
+            ..rules(policy, request, &decision.rated)
         };
-        let selection = self.select(request, policy, decision.candidates(), decision.ordinal, version, path);
+        let selection = self.select(request, policy, decision.candidates(), decision.ordinal, rules, path);
         selection.ok().map(|selection| selection.plan)
     }
 

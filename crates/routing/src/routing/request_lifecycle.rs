@@ -3,13 +3,13 @@
 use cairn_index::{WorkerId, WorkerOverlap};
 
 use super::Routing;
+use super::candidates::Occasion;
 use super::ticket::{Awaited, Ticket};
 use crate::choice::risk::RequestSlos;
 use crate::fleet::paths::TransferStart;
 use crate::health::attempts::Spare;
 use crate::health::outcome::{Initiator, Outcome};
 use crate::load::ledger::{Progressed, ReservationId};
-use crate::queue::reservations::QueueReservations;
 use crate::units::Sequences;
 use crate::{AttemptResult, Failure, Micros, Phase, Plan, Reason, RequestFacts, Slot, Turn};
 
@@ -21,15 +21,8 @@ impl Routing {
     /// The best worker that can take a request; `None` if there is none.
     pub(super) fn spare(&mut self, now: Micros, request: &RequestFacts<'_>) -> Option<Spare> {
         let no_overlaps: &[WorkerOverlap] = &[];
-        let choice = self
-            .consider(
-                now,
-                request,
-                no_overlaps,
-                QueueReservations::NONE,
-                RequestSlos::default(),
-            )
-            .ok()?;
+        let occasion = Occasion::new(RequestSlos::default());
+        let choice = self.consider(now, request, no_overlaps, occasion).ok()?;
         Some(match choice.reason {
             Reason::LastResort => Spare::LastResort,
             _ => Spare::Eligible,

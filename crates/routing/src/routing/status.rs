@@ -140,6 +140,12 @@ impl<'a> Status<'a> {
 
 /// Requests.
 impl Status<'_> {
+    /// Number of the other routers that have requests.
+    #[must_use]
+    pub fn other_routers(self) -> u64 {
+        self.routing.ledger.other_routers()
+    }
+
     /// Number of reservations that haven't been released.
     #[must_use]
     pub fn reservations(self) -> usize {

@@ -2,11 +2,11 @@
 
 use cairn_index::WorkerId;
 
+use super::candidates::Occasion;
 use super::{Routing, Ticket};
 use crate::cache::conversations::{Phase, Prompt, Turn, mark_of, marked_tokens};
 use crate::choice::risk::RequestSlos;
 use crate::queue::pool::Dispatch;
-use crate::queue::reservations::QueueReservations;
 use crate::{Decision, DrainProgress, HandOver, KeySource, Micros, Plan, RequestFacts, ReuseByWorker, ViewState};
 
 impl Routing {
@@ -127,7 +127,8 @@ impl Routing {
         }
         self.hand_overs.take_census(now, &self.caches.conversations);
         let successor = self.hand_overs.take_successor(decision)?;
-        let workers = decision.candidates().iter().map(|c| c.worker);
+        let slots = self.fleet.slots_of(request.pool, request.other_pools);
+        let workers = self.fleet.states(&slots).map(|state| state.facts.worker);
         let excluded: Vec<WorkerId> = workers.filter(|worker| *worker != successor).collect();
         let copy = RequestFacts {
             excluded: &excluded,
@@ -138,7 +139,7 @@ impl Routing {
             ..request.clone()
         };
         let mut decision = self
-            .consider(now, &copy, reuse, QueueReservations::NONE, RequestSlos::default())
+            .consider(now, &copy, reuse, Occasion::new(RequestSlos::default()))
             .ok()?;
         decision.is_copy = true;
         self.reserve(now, &decision, &copy, None)

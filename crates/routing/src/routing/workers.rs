@@ -28,6 +28,8 @@ pub enum Setting<'a> {
     Training(bool),
     /// Whether measured times change the speeds of workers and KV transfers. On by default.
     LearnSpeeds(bool),
+    /// Whether decisions rate all workers of large pools too, as a shadow policy needs. The default is a shortlist.
+    RateAll(bool),
 }
 
 /// An event of a worker. For an unknown worker, routing ignores all events except `Facts`.
@@ -81,6 +83,7 @@ impl Routing {
             Setting::View(view) => self.caches.view = view,
             Setting::Training(is_on) => self.aborts.is_on = is_on,
             Setting::LearnSpeeds(is_on) => self.fleet.has_fixed_speeds = !is_on,
+            Setting::RateAll(is_on) => self.rates_all = is_on,
         }
         Ok(())
     }

@@ -103,3 +103,23 @@ fn work_is_linear_in_the_workers_needs_valgrind() {
         }
     });
 }
+
+#[test]
+#[ignore = "needs valgrind"]
+fn request_costs_little_more_in_a_large_pool_needs_valgrind() {
+    counting(|counter| {
+        for roles in [[Role::Both; 2], [Role::Prefill, Role::Decode]] {
+            let [small, large] = [40, 2_000].map(|size| {
+                let mut fleet = workers(size);
+                for facts in &mut fleet {
+                    facts.role = roles[facts.worker.0 as usize % 2];
+                }
+                let mut routing = core(1, &fleet);
+                let no_hits: Vec<(WorkerId, cairn_routing::Reuse)> = Vec::new();
+                let send = || (0..500).for_each(|_| _ = routing.send_and_cancel(ms(1), &splittable(), &no_hits));
+                counter.count(send).1
+            });
+            assert!(large < 3 * small, "{roles:?}: {small} and {large}");
+        }
+    });
+}

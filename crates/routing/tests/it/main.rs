@@ -24,6 +24,7 @@ mod record_format;
 mod retries;
 mod revisions;
 mod sequences;
+mod shortlist;
 mod slack;
 mod structure;
 mod token_counts;

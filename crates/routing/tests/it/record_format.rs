@@ -156,6 +156,32 @@ fn record_with_rotation() -> Value {
     entry(&mut routing, ms(20), &request(600))
 }
 
+/// A decision that could split a request, after a few loads from shared storage.
+fn record_with_measured_loads() -> Value {
+    let mut fleet = workers(2);
+    fleet[0].role = Role::Prefill;
+    fleet[1].role = Role::Decode;
+    let mut routing = core(3, &fleet);
+    let stored = |_| Reuse {
+        shared: 8_000,
+        ..Reuse::default()
+    };
+    for at in (0..50).map(|round| 1_000 * round) {
+        // Loads count once the cost of prefills is known.
+        let (_, mut ticket) = match at {
+            ..40_000 => routing.send(ms(at), &request(8_100), &fixtures::cold),
+            _ => routing.send(ms(at), &request(8_100), &stored),
+        };
+        routing.handle_response(ms(at + 400), &mut ticket, ResponseEvent::FirstToken);
+        routing.end(ms(at + 400), ticket, AttemptResult::Cancelled);
+    }
+    let facts = RequestFacts {
+        may_split: true,
+        ..request(8_100)
+    };
+    entry(&mut routing, ms(51_000), &facts)
+}
+
 fn records() -> Vec<Value> {
     let mut all = Vec::new();
     let prompt = keys(1, 120);
@@ -242,12 +268,21 @@ fn assert_same_form(path: &Path, written: &str) {
     }
 }
 
+/// Version 13 stands for other rules, and has no further field. In these decisions, the older rules choose the same.
+fn as_older(mut entry: Value, version: u32) -> Value {
+    if entry["record"]["version"] == 13 {
+        entry["record"]["version"] = json!(version);
+    }
+    entry
+}
+
 #[test]
 fn records_keep_their_json_form() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
-    let written: String = records().iter().map(|record| format!("{record}\n")).collect();
+    let line = |record| format!("{}\n", as_older(record, 10));
+    let written: String = records().into_iter().map(line).collect();
     assert_same_form(&folder.join("decision_records_v10.jsonl"), &written);
-    let slow = record_with_slow_pairs();
+    let slow = as_older(record_with_slow_pairs(), 11);
     assert_eq!(slow["record"]["version"], 11, "{slow}");
     assert_same_form(&folder.join("decision_records_v11.jsonl"), &format!("{slow}\n"));
     let pair = record_with_policy_pair();
@@ -256,11 +291,14 @@ fn records_keep_their_json_form() {
     let turn = record_with_rotation();
     assert_eq!(turn["record"]["version"], 13, "{turn}");
     assert_same_form(&folder.join("decision_records_v13.jsonl"), &format!("{turn}\n"));
-    let written = format!("{written}{slow}\n{pair}\n{turn}\n");
+    let loads = record_with_measured_loads();
+    assert_eq!(loads["record"]["version"], 14, "{loads}");
+    assert_same_form(&folder.join("decision_records_v14.jsonl"), &format!("{loads}\n"));
+    let written = format!("{written}{slow}\n{pair}\n{turn}\n{loads}\n");
     // Written by earlier releases.
     let read =
         |version: &str| std::fs::read_to_string(folder.join(format!("decision_records_v{version}.jsonl"))).unwrap();
-    let older = ["4", "5", "6", "7", "8", "9", "10", "10_avoided", "11", "12", "13"]
+    let older = ["4", "5", "6", "7", "8", "9", "10", "10_avoided", "11", "12", "13", "14"]
         .map(read)
         .concat();
     for line in written.lines().chain(older.lines()) {
@@ -306,7 +344,11 @@ fn changed_records_are_verified_without_a_panic() {
     let (mut read, mut differ) = (0, 0);
     for (number, entry) in records()
         .into_iter()
-        .chain([record_with_slow_pairs(), record_with_policy_pair()])
+        .chain([
+            record_with_slow_pairs(),
+            record_with_policy_pair(),
+            record_with_measured_loads(),
+        ])
         .enumerate()
     {
         for seed in 0..500 {

@@ -16,7 +16,7 @@ use crate::fleet::routing_core::RoutingCore;
 use crate::metrics::exits::Left;
 use crate::pipeline::choose::reservation::Reservation;
 
-/// With more workers than this, a decision's record is too large to be kept for every request.
+/// With more workers than this, a decision's record is too large to be kept for every request. A shortlist is always smaller.
 const RECORD_WORKERS_MAX: usize = 128;
 /// Candidates that are kept of the other decisions.
 const BEST_CANDIDATES: usize = 8;
@@ -52,11 +52,15 @@ impl RoutingCore {
         let workers = choice.candidates().len();
         let is_complete = workers <= RECORD_WORKERS_MAX || self.large_record_is_due(now);
         let mut record = status.record_of(&choice, request, if is_complete { choice.candidates() } else { &[] });
+        let is_urgent = choice.is_urgent() && status.other_routers() > 0;
         drop(routing);
         if !is_complete {
             record.candidates = choice.best_candidates(BEST_CANDIDATES);
         }
         self.want_frame();
+        if is_urgent {
+            self.hurry_frame();
+        }
         Ok(Decided::Goes(Decision {
             choice: choice.choice,
             exit: sent.exit,

@@ -5,6 +5,9 @@ use crate::Micros;
 use crate::ids::Slot;
 use crate::load::concurrency::{ComputedPrompt, Sending, allows_first_probe};
 
+/// The most workers whose first probes are limited together.
+const PROBED_TOGETHER: usize = 128;
+
 impl Ledger {
     /// The number of long prompts that a worker may have at once.
     pub(crate) fn depth(&self, slot: Slot) -> u32 {
@@ -18,8 +21,14 @@ impl Ledger {
     /// Whether a worker of this `pool` may begin its first probe of a greater depth.
     pub(crate) fn may_begin_probe(&self, slot: Slot, pool: &[Slot], waited: Micros) -> bool {
         let depth = |slot: &Slot| self.workers.get(slot.at()).map(|worker| &worker.depth);
+        // A large pool is judged in parts, so that the check doesn't grow with the pool.
+        let pool = || {
+            pool.chunks(PROBED_TOGETHER)
+                .find(|part| part.contains(&slot))
+                .unwrap_or(pool)
+        };
         depth(&slot).is_some_and(|own| own.awaits_first_probe(waited))
-            && allows_first_probe(pool.iter().filter_map(depth), pool.len())
+            && allows_first_probe(pool().iter().filter_map(depth), pool().len())
     }
 
     /// Call before a prefill is reserved.

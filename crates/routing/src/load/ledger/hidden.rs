@@ -16,6 +16,9 @@ use crate::ids::Slot;
 const RECHECK: Micros = Micros::from_ms(250);
 /// Number of a worker's oldest prefills that are searched for a hidden prefill.
 const SEARCHED: usize = 16;
+/// Each worker beyond this number adds a time to the pause between two passes.
+const UNPAUSED_WORKERS: usize = 64;
+const PAUSE_US_PER_WORKER: u64 = 5;
 
 /// The estimated timing of a hidden prefill.
 #[derive(Clone, Copy, Debug)]
@@ -85,6 +88,9 @@ impl Ledger {
                 hidden.is_listed = hidden.waiting > 0;
                 hidden.is_listed
             });
+            // A pass reads all these workers. In a large pool, some prefill is due at almost any moment.
+            let pause = Micros(workers.len().saturating_sub(UNPAUSED_WORKERS) as u64 * PAUSE_US_PER_WORKER);
+            self.hidden.next_due = self.hidden.next_due.max(now.plus(pause));
             self.hidden.workers = workers;
         }
         self.hidden.computed.drain(..)

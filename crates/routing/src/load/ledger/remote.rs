@@ -2,15 +2,23 @@
 //! second.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use cairn_index::WorkerId;
 
 use super::responses::CLASSES_MAX;
 use super::{Ledger, REQUESTS_MAX, Reserved};
+use crate::average::DecayingSum;
 use crate::ids::{RouterName, Slot};
 use crate::{Micros, Slack, SpeculativePrefix};
 
-/// Lifetime of a frame. Routers send one every 50 ms.
+/// Time between two frames of a busy router.
+pub const FRAME_INTERVAL: Micros = Micros::from_ms(50);
+
+const PAUSE_MIN: Micros = Micros::from_ms(5);
+const PAUSE_US_PER_WORKER: u64 = 100;
+
+/// Lifetime of a frame.
 pub const FRAME_TTL: Micros = Micros::from_ms(1_000);
 
 /// Maximum number of other routers. A deployment has one router per few thousand requests per second.
@@ -113,6 +121,14 @@ pub struct RouterFrame {
     pub classes: Vec<crate::ClassLoad>,
 }
 
+impl RouterFrame {
+    /// The least time until an [early frame](crate::Decision::is_urgent). A larger frame costs each receiver more, so it gets a longer pause.
+    #[must_use]
+    pub fn pause(&self) -> Micros {
+        Micros(PAUSE_MIN.0 + PAUSE_US_PER_WORKER * self.workers.len() as u64).min(FRAME_INTERVAL)
+    }
+}
+
 /// The result of applying a frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FrameOutcome {
@@ -124,11 +140,15 @@ pub enum FrameOutcome {
     TooManyRouters,
 }
 
+/// The prefill work that a router has recently sent to all workers.
+pub(super) type SentWork = DecayingSum<30>;
+
 #[derive(Debug)]
 struct RemoteRouter {
     boot: u64,
     n: u64,
     received_at: Micros,
+    sent_work: SentWork,
     has_slack: bool,
     loads: Vec<(Slot, Reserved)>,
     /// Tags the remote router's entries in [`Sum::slack`].
@@ -157,11 +177,7 @@ impl Ledger {
     }
 
     pub(super) fn others(&self, slot: Slot) -> Reserved {
-        self.remote_routers
-            .sums
-            .get(slot.at())
-            .map(|sum| sum.load)
-            .unwrap_or_default()
+        self.remote_routers.sum(slot)
     }
 
     /// The queues of the other routers, with the ages of their frames.
@@ -170,6 +186,22 @@ impl Ledger {
             let age = Some(now.since(router.received_at)).filter(|age| *age <= FRAME_TTL);
             age.zip(router.queues.iter().find(|queue| queue.pool == pool))
         })
+    }
+
+    /// The seats of the workers that the router with this `name` prefers. In the order of their names, routers get parts of 0 to 1 by their
+    /// recent prefill work. All routers see about the same work, so their shares hardly overlap (ADR 40).
+    pub(crate) fn share(&self, now: Micros, name: &RouterName) -> Range<f64> {
+        let own = self.sent_work.get(now) + 1.0;
+        let mut before = 0.0;
+        let mut all = own;
+        for (other, router) in &self.remote_routers.routers {
+            let work = router.sent_work.get(now);
+            all += work;
+            if other < name {
+                before += work;
+            }
+        }
+        before / all..(before + own) / all
     }
 
     /// Adds the requests that wait for a pool in the other routers.
@@ -208,6 +240,16 @@ impl Ledger {
 }
 
 impl RemoteRouters {
+    pub(super) fn sum(&self, slot: Slot) -> Reserved {
+        self.sums.get(slot.at()).map(|sum| sum.load).unwrap_or_default()
+    }
+
+    /// The workers on which a router has prefills, by its last frame.
+    pub(super) fn prefilling(&self, router: &RouterName) -> impl Iterator<Item = Slot> {
+        let loads = self.routers.get(router).map_or(&[][..], |router| &router.loads);
+        loads.iter().filter(|(_, load)| load.waiting > 0).map(|(slot, _)| *slot)
+    }
+
     pub(super) fn has_slack(&self) -> bool {
         self.routers.values().any(|router| router.has_slack)
     }
@@ -273,7 +315,15 @@ impl RemoteRouters {
             let classes = slack.iter().take(CLASSES_MAX);
             sum.slack.extend(classes.map(|slack| (self.frames, *slack)));
         }
+        let known = self.routers.get(&frame.router);
+        let mut sent_work = known.map(|known| known.sent_work).unwrap_or_default();
+        let entries = frame.workers.iter().take(MAX_WORKERS_PER_FRAME);
+        let work: u64 = entries.map(|entry| entry.sent_work.min(TOKENS_MAX)).sum();
+        if work > 0 {
+            sent_work.add(now, work as f64);
+        }
         let remote = RemoteRouter {
+            sent_work,
             boot: frame.boot,
             n: frame.n,
             received_at: now,

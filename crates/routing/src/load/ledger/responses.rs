@@ -112,6 +112,11 @@ impl Ledger {
         self.own_slack(slot).iter().chain(self.remote_routers.slack(Some(slot)))
     }
 
+    /// Whether a worker has responses of this router with a TPOT SLO.
+    pub(crate) fn has_responses(&self, slot: Slot) -> bool {
+        self.workers.get(slot.at()).is_some_and(|w| !w.responses.all.is_empty())
+    }
+
     /// The load of a worker, if its summary is out of date.
     pub(crate) fn load_to_sum_up(&self, now: Micros, slot: Slot) -> Option<Load> {
         let worker = self.workers.get(slot.at()).filter(|w| !w.responses.all.is_empty())?;

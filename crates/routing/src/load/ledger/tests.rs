@@ -259,6 +259,42 @@ fn invalid_kv_usage_is_clamped() {
     }
 }
 
+/// The frame of a router that has `left` work on the first worker, and has just sent `sent_work` of it.
+fn prefills(name: &str, n: u64, left: u64, sent_work: u64) -> RouterFrame {
+    let mut frame = frame(name, 1, n, &[(0, 1, left)]);
+    frame.workers[0].sent_work = sent_work;
+    frame
+}
+
+#[test]
+fn prefill_begins_after_the_earlier_ones_of_other_routers() {
+    let mut ledger = Ledger::default();
+    ledger.on_frame(ms(0), &prefills("r", 1, 4_000, 4_000), slot_of);
+    ledger.reserve(ms(10), A, demand(8_000)).unwrap();
+    ledger.on_frame(ms(500), &prefills("r", 2, 2_000 + 9_000, 9_000), slot_of);
+    assert_eq!(ledger.load(ms(900), A).head_age, ms(0));
+    // Only the later prefill is left.
+    ledger.on_frame(ms(1_000), &prefills("r", 3, 9_000, 0), slot_of);
+    assert_eq!(ledger.load(ms(1_300), A).head_age, ms(300));
+}
+
+#[test]
+fn share_follows_the_routers_and_their_work() {
+    let mut ledger = Ledger::default();
+    let percents = |ledger: &Ledger, at| {
+        let share = ledger.share(ms(at), &RouterName("b".to_owned()));
+        [share.start, share.end].map(|part| (100.0 * part).round())
+    };
+    assert_eq!(percents(&ledger, 0), [0.0, 100.0]);
+    ledger.reserve(ms(0), B, demand(10_000)).unwrap();
+    ledger.on_frame(ms(0), &prefills("a", 1, 1, 10_000), slot_of);
+    assert_eq!(percents(&ledger, 0), [50.0, 100.0]);
+    ledger.on_frame(ms(0), &prefills("c", 1, 1, 80_000), slot_of);
+    assert_eq!(percents(&ledger, 0), [10.0, 20.0]);
+    ledger.expire(ms(1_001));
+    assert_eq!(percents(&ledger, 1_001), [0.0, 100.0]);
+}
+
 #[test]
 fn frame_replaces_the_last_and_expires_after_a_second() {
     let mut ledger = Ledger::default();
