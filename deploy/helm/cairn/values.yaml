@@ -73,9 +73,10 @@ index:
   pod: {}
 
 router:
-  replicas: 2
+  # A number, or `auto`: one for each 200 of fleet.workers, plus one.
+  replicas: auto
   # Replaces `replicas`. Needs the metrics server.
-  autoscaling: {enabled: false, minReplicas: 2, maxReplicas: 10, cpuPercent: 70}
+  autoscaling: {enabled: false, minReplicas: auto, maxReplicas: 10, cpuPercent: 70}
   service: {type: ClusterIP, port: 443, annotations: {}}
   # Longest time that a stopping router waits for its streams.
   drainSeconds: 300

@@ -125,7 +125,8 @@ requests:
   memory: {{ add 192 (mul 3 $locationsMi) (min 48 $locationsMi) }}Mi
 {{- else if eq .role "router" }}
   cpu: 500m
-  memory: {{ add 512 $locationsMi }}Mi
+  {{- /* 20 waiting requests take 1 MiB. */}}
+  memory: {{ add 512 $locationsMi (min 500 $workers) }}Mi
 {{- else }}
   {{- $engines := ternary 8 $workers (eq .root.Values.agent.kind "DaemonSet") }}
   cpu: {{ add 50 (mul 5 $engines) }}m

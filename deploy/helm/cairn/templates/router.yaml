@@ -1,6 +1,8 @@
 {{- $root := dict "root" . "role" "router" }}
 {{- $name := printf "%s-router" (include "cairn.fullname" .) }}
 {{- $scaling := .Values.router.autoscaling }}
+{{- /* From docs/scale.md. */}}
+{{- $needed := add1 (max 1 (div (add (int64 .Values.fleet.workers) 199) 200)) }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -8,7 +10,7 @@ metadata:
   labels: {{ include "cairn.labels" $root | nindent 4 }}
 spec:
   {{- if not $scaling.enabled }}
-  replicas: {{ .Values.router.replicas }}
+  replicas: {{ ternary $needed .Values.router.replicas (eq (toString .Values.router.replicas) "auto") }}
   {{- else }}
   {{- /* Without the current number, Helm would reset it to 1 until the autoscaler raises it again. */}}
   {{- with (lookup "apps/v1" "Deployment" .Release.Namespace $name).spec }}
@@ -81,7 +83,7 @@ metadata:
   labels: {{ include "cairn.labels" $root | nindent 4 }}
 spec:
   scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: {{ $name }}}
-  minReplicas: {{ $scaling.minReplicas }}
+  minReplicas: {{ ternary (min $needed $scaling.maxReplicas) $scaling.minReplicas (eq (toString $scaling.minReplicas) "auto") }}
   maxReplicas: {{ $scaling.maxReplicas }}
   metrics:
     - type: Resource
