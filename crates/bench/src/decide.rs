@@ -1,5 +1,5 @@
 //! `cairn bench decide`: time of one routing decision, from token ids to the reservation, while the view changes. Then the
-//! time of a dispatch from a long queue, without and with latency targets.
+//! time of a dispatch from a long queue, without and with latency targets. Last, the cost of a whole request in a small and a large pool.
 
 mod dispatch;
 mod feed;
@@ -21,6 +21,8 @@ const PROMPT_TOKENS: [usize; 2] = [8_000, 128_000];
 const WORKERS: [u32; 4] = [8, 64, 256, 1_000];
 /// Requests that wait for the largest pool.
 const QUEUED: usize = 8_000;
+/// The pools whose costs of a request are compared.
+const SMALL_AND_LARGE: [u32; 2] = [40, 2_000];
 
 /// Arguments of `cairn bench decide`.
 #[derive(Args, Debug)]
@@ -61,15 +63,22 @@ pub fn run(args: &DecideBenchArgs) -> anyhow::Result<()> {
         (!interrupt.is_requested()).then(measure).transpose()
     };
     let (dispatch, with_targets) = (dispatch(false)?, dispatch(true)?);
+    let mut costs = Vec::new();
+    for is_split in [false, true] {
+        for workers in SMALL_AND_LARGE.into_iter().take_while(|_| !interrupt.is_requested()) {
+            costs.push(dispatch::request_cost(workers, is_split, args.decisions as usize)?);
+        }
+    }
     progress.clear();
     if args.json {
         crate::version::print_json(
-            &json!({ "rows": rows, "dispatch": dispatch, "dispatch_with_targets": with_targets }),
+            &json!({ "rows": rows, "dispatch": dispatch, "dispatch_with_targets": with_targets, "request_costs": costs }),
         )?;
     } else {
         crate::version::print()?;
         rows.iter().for_each(print);
         dispatch.iter().chain(&with_targets).for_each(print_dispatch);
+        costs.chunks_exact(2).for_each(|pair| print_costs(&pair[0], &pair[1]));
     }
     interrupt.check()
 }
@@ -79,6 +88,19 @@ fn print_dispatch(row: &dispatch::Dispatch) {
     output::line(format!(
         "{QUEUED:>7} queued, {:>5} workers{targets}: a dispatch takes {:.1} us and {:.2} choices, a decision without the queue {:.1} us",
         row.workers, row.dispatch_us, row.choices, row.decision_us
+    ));
+}
+
+fn print_costs(small: &dispatch::RequestCost, large: &dispatch::RequestCost) {
+    output::line(format!(
+        "{}, with SLOs and {} waiting per worker: a request takes {:.0} us on {} workers and {:.0} us on {}, {:.2} times as long",
+        if small.is_split { "P/D" } else { "aggregated" },
+        dispatch::QUEUED_PER_WORKER,
+        small.request_us,
+        small.workers,
+        large.request_us,
+        large.workers,
+        large.request_us / small.request_us
     ));
 }
 

@@ -28,8 +28,6 @@ use self::prompts::Sharing;
 use self::target::Target;
 use crate::other_routers::{DYNAMO, Installed, OTHER_ROUTERS};
 
-/// Number of mock engines behind each router.
-const ENGINES: usize = 4;
 /// Time between two chunks of a response when the CPU per chunk is measured.
 const CHUNK_GAP: Duration = Duration::from_millis(3);
 
@@ -51,6 +49,9 @@ pub struct RouterBenchArgs {
     /// Routing policy of the other routers, under their own name for it, such as `round_robin`.
     #[arg(long, alias = "peers-policy", value_name = "NAME", default_value = "cache_aware")]
     compare_policy: String,
+    /// Number of mock engines behind each router.
+    #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=4_096))]
+    engines: u16,
     /// Send only a few requests, to check that the benchmark works. The results are not reliable.
     #[arg(long)]
     quick: bool,
@@ -206,7 +207,7 @@ struct Setup {
 
 impl Setup {
     async fn start(args: &RouterBenchArgs, others: &[Installed], gap: Duration) -> anyhow::Result<Self> {
-        let engines = mock::Mocks::start(ENGINES, gap)?;
+        let engines = mock::Mocks::start(args.engines.into(), gap)?;
         let mut targets = vec![Target::cairn(&engines.urls).await?];
         if args.compare {
             targets.push(Target::relay(&engines.urls).await?);

@@ -1,4 +1,4 @@
-//! Times the dispatch of waiting requests, and decisions without a queue on the same fleet.
+//! Times the dispatch of waiting requests, decisions without a queue on the same fleet, and all routing work for a request.
 //!
 //! Time is virtual. Each worker computes one prompt after the other, and a new request arrives for each request that is
 //! sent. With targets, each response runs for some seconds after the first token, so that long prompts wait for slack.
@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use anyhow::bail;
 use cairn_blocks::{BlockSize, Chain, Token};
-use cairn_index::{IndexState, Query, WorkerId, WorkerOverlap};
+use cairn_index::{IndexState, Query, Role, WorkerId, WorkerOverlap};
 use cairn_routing::{
-    Action, AttemptResult, Claim, DISPATCH_INTERVAL, Micros, QueueId, RequestEvent, RequestFacts, ResponseEvent,
-    Routing, Sent, Setting, Task, Ticket,
+    Action, AttemptResult, Claim, DISPATCH_INTERVAL, Micros, Plan, QueueId, RequestEvent, RequestFacts, ResponseEvent,
+    Routing, Sent, Setting, Task, Ticket, WorkerEvent,
 };
 use rustix::time::{ClockId, clock_gettime};
 use serde::Serialize;
@@ -24,6 +24,7 @@ use super::workload::{self, POOL, PROMPTS, chain_root};
 const KNOWN_TOKENS: usize = 4_000;
 const NEW_TOKENS_MAX: usize = 8_000;
 const TENANTS: usize = 16;
+pub const QUEUED_PER_WORKER: usize = 2;
 /// With SLOs: the TTFT and TPOT SLOs of each request, and the actual time per output token.
 const TARGETS: [Micros; 2] = [Micros::from_ms(10_000), Micros::from_ms(50)];
 const TOKEN: Micros = Micros::from_ms(40);
@@ -46,6 +47,17 @@ pub struct Dispatch {
     pub choices: f64,
 }
 
+/// The mean CPU time of a request with SLOs in a pool with a standing queue.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+pub struct RequestCost {
+    /// Workers in the pool.
+    pub workers: u32,
+    /// Whether half of the workers are prefill workers, and half decode workers.
+    pub is_split: bool,
+    /// Block keys, all overlaps and choices, all queue scans, the reservation, and the events of the response.
+    pub request_us: f64,
+}
+
 struct Fleet {
     state: IndexState,
     routing: Routing,
@@ -59,6 +71,9 @@ struct Fleet {
     ends: BinaryHeap<Reverse<(Micros, u64)>>,
     tickets: BTreeMap<u64, Ticket>,
     has_targets: bool,
+    is_split: bool,
+    /// The CPU time of arrivals and responses so far.
+    other_time: Duration,
     /// The running responses, with end times.
     running: VecDeque<(Micros, Ticket)>,
 }
@@ -66,18 +81,6 @@ struct Fleet {
 /// The CPU time that this thread has used.
 fn cpu_time() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
-}
-
-fn facts(chain: &Chain, has_targets: bool) -> RequestFacts<'_> {
-    RequestFacts {
-        pool: POOL,
-        prompt_tokens: chain.keys.len() as u32 * 16,
-        block_tokens: 16,
-        expected_output: if has_targets { OUTPUT_TOKENS } else { 1 },
-        keys: &chain.keys,
-        streamed: true,
-        ..RequestFacts::default()
-    }
 }
 
 impl Fleet {
@@ -96,15 +99,43 @@ impl Fleet {
             ends: BinaryHeap::new(),
             tickets: BTreeMap::new(),
             has_targets,
+            is_split: false,
+            other_time: Duration::ZERO,
             running: VecDeque::new(),
         })
+    }
+
+    /// Makes every second worker a prefill worker, and the others decode workers.
+    fn split(&mut self) {
+        self.is_split = true;
+        for worker in self.state.registry().workers.keys() {
+            let role = [Role::Prefill, Role::Decode][worker.0 as usize % 2];
+            let facts = cairn_routing::WorkerFacts {
+                role,
+                ..cairn_routing::WorkerFacts::new(*worker, POOL)
+            };
+            self.routing.handle_worker(self.now, *worker, WorkerEvent::Facts(facts));
+        }
+    }
+
+    fn facts<'a>(&self, chain: &'a Chain) -> RequestFacts<'a> {
+        RequestFacts {
+            pool: POOL,
+            prompt_tokens: chain.keys.len() as u32 * 16,
+            block_tokens: 16,
+            expected_output: if self.has_targets { OUTPUT_TOKENS } else { 1 },
+            keys: &chain.keys,
+            streamed: true,
+            may_split: self.is_split,
+            ..RequestFacts::default()
+        }
     }
 
     fn look_up(&mut self, chain: &Chain) {
         let query = Query {
             pool: POOL,
             keys: &chain.keys,
-            prompt_tokens: facts(chain, self.has_targets).prompt_tokens,
+            prompt_tokens: self.facts(chain).prompt_tokens,
             block_size: BlockSize::DEFAULT,
             chunks: &[],
         };
@@ -130,7 +161,7 @@ impl Fleet {
         self.look_up(&chain);
         let action = self.routing.handle_request(
             self.now,
-            &facts(&chain, self.has_targets),
+            &self.facts(&chain),
             &self.overlaps,
             RequestEvent::Arrived(claim),
         );
@@ -163,6 +194,9 @@ impl Fleet {
             self.ends.pop();
             self.now = end;
             if let Some(mut ticket) = self.tickets.remove(&ordinal) {
+                if matches!(ticket.plan(), Plan::Split { .. }) {
+                    (self.routing).handle_response(self.now, &mut ticket, ResponseEvent::PrefillDone);
+                }
                 self.routing
                     .handle_response(self.now, &mut ticket, ResponseEvent::FirstToken);
                 let later_tokens = u64::from(self.has_targets) * u64::from(OUTPUT_TOKENS - 1);
@@ -182,10 +216,13 @@ impl Fleet {
         let (mut time, mut sent, mut choices) = (Duration::ZERO, 0, 0);
         while sent < requests {
             while self.waiting.len() < queued {
-                self.arrive()?;
+                let took = self.arrive()?;
+                self.other_time += took;
             }
+            let before = cpu_time();
             self.advance();
             let start = cpu_time();
+            self.other_time += start.saturating_sub(before);
             while let Some(task) = self.routing.poll(self.now) {
                 let Task::Turn(next) = task else { continue };
                 let Some(chain) = self.waiting.remove(&next.id) else {
@@ -194,7 +231,7 @@ impl Fleet {
                 self.look_up(&chain);
                 let action = self.routing.handle_request(
                     self.now,
-                    &facts(&chain, self.has_targets),
+                    &self.facts(&chain),
                     &self.overlaps,
                     RequestEvent::Turn(&next),
                 );
@@ -230,6 +267,25 @@ pub fn measure(workers: u32, queued: usize, requests: usize, has_targets: bool) 
         decision_us: decisions.as_secs_f64() * 1e6 / requests as f64,
         dispatch_us,
         choices,
+    })
+}
+
+/// Measures at least `requests` in a pool for which [`QUEUED_PER_WORKER`] wait for each worker.
+pub fn request_cost(workers: u32, is_split: bool, requests: usize) -> anyhow::Result<RequestCost> {
+    let mut fleet = Fleet::new(workers, true)?;
+    if is_split {
+        fleet.split();
+    }
+    let queued = QUEUED_PER_WORKER * workers as usize;
+    fleet.dispatch(queued, 12 * workers as usize)?;
+    // All workers get several requests, so that the measurement has its share of periodic work.
+    let requests = requests.max(2 * workers as usize);
+    fleet.other_time = Duration::ZERO;
+    let (dispatch_us, _) = fleet.dispatch(queued, requests)?;
+    Ok(RequestCost {
+        workers,
+        is_split,
+        request_us: dispatch_us + fleet.other_time.as_secs_f64() * 1e6 / requests as f64,
     })
 }
 
