@@ -21,6 +21,8 @@ from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parents[2]
 ATTAINMENT = 0.95
+# As in production, both sides have two routers. As in a plan, the TTFT p99 may be six times the SLO.
+ROUTERS, TTFT_P99_MAX_MS = 2, 60_000
 # Each copy of a trace begins this much later than the one before, so that their bursts don't coincide.
 COPY_DELAY_MS = 150_000
 ENGINES_MAX = 64
@@ -82,6 +84,11 @@ def overlaid(trace: Trace, copies: int, data: Path) -> str:
     return "".join(json.dumps(row) + "\n" for row in sorted(rows, key=lambda row: row["timestamp"]))
 
 
+def score(attainment: float, ttft_p99_ms: float) -> float:
+    """The SLO attainment; less than enough if late requests wait too long."""
+    return attainment if ttft_p99_ms <= TTFT_P99_MAX_MS else min(attainment, ATTAINMENT) * TTFT_P99_MAX_MS / ttft_p99_ms
+
+
 def smallest(replay: Callable[[Layout], float], guess: Layout) -> Layout:
     """The smallest fleet that reaches the attainment. `replay` returns the attainment of a layout."""
     attainment = functools.cache(replay)
@@ -141,7 +148,7 @@ def measure(name: str, page: str, program: Path, data: Path, folder: Path) -> li
     inputs = hashlib.sha256(program.read_bytes() + trace.read_bytes()).hexdigest()
 
     def replay(policy: str, layout: Layout) -> float:
-        options = f"{load.options} --block-size 512 --seeds 1 --threads 1 --no-sizing --json --policies {policy}"
+        options = f"{load.options} --block-size 512 --seeds 1 --threads 1 --routers {ROUTERS} --no-sizing --json --policies {policy}"
         for kind in ["slo", "target"] if policy == "kv" else ["slo"]:
             options += f" --{kind}-ttft 10s --{kind}-tpot {load.tpot_ms}ms"
         # Like other routers, the rival disaggregates every request.
@@ -150,9 +157,10 @@ def measure(name: str, page: str, program: Path, data: Path, folder: Path) -> li
         report = folder / f"{hashlib.sha256((inputs + options).encode()).hexdigest()[:16]}.json"
         if not report.exists():
             report.write_bytes(subprocess.check_output([program, "replay", "--trace", trace, *options.split()]))
-        share: float = json.loads(report.read_text())["runs"][0]["goodput"]["request_share"]
-        print(f"{name}, {policy} on {layout}: {share:.2%}", file=sys.stderr)
-        return share
+        run = json.loads(report.read_text())["runs"][0]
+        share, p99_ms = float(run["goodput"]["request_share"]), float(run["ttft_ms"]["p99"])
+        print(f"{name}, {policy} on {layout}: {share:.2%}, TTFT p99 {p99_ms / 1e3:.0f} s", file=sys.stderr)
+        return score(share, p99_ms)
 
     sides = zip(["kv", "lmetric"], layouts_in(row_of(load, page)) or load.guesses, strict=True)
     return [smallest(functools.partial(replay, policy), guess) for policy, guess in sides]

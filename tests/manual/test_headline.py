@@ -4,7 +4,7 @@ import gzip
 import json
 
 import pytest
-from headline import LOADS, Layout, Trace, layouts_in, overlaid, page_with, row_of, smallest
+from headline import LOADS, Layout, Trace, layouts_in, overlaid, page_with, row_of, score, smallest
 from testkit import ROOT
 
 
@@ -44,3 +44,7 @@ def test_copies_share_no_blocks(tmp_path):
     (tmp_path / "t.gz").write_bytes(gzip.compress("\n".join(map(json.dumps, turns)).encode()))
     blocks = [json.loads(line)["hash_ids"] for line in overlaid(Trace("t", 1), 2, tmp_path).splitlines()]
     assert [blocks.index(each) for each in blocks] == [0, 0, 2, 2]
+
+
+def test_fleet_whose_late_requests_wait_for_minutes_is_not_enough():
+    assert score(0.951, 59_000) >= 0.95 > score(0.99, 61_000) > score(0.99, 368_000)
