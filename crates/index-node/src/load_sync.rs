@@ -27,7 +27,7 @@ const ROUTERS_MAX: usize = 1_024;
 const BACKLOG: usize = 1_024;
 /// A router's frame waits at most this long for other frames. Until it arrives, other routers may choose the same workers.
 const ROUTER_COLLECT_FOR: Duration = Duration::from_millis(1);
-/// So many frames don't wait for further ones.
+/// A collection ends once it has this number of frames.
 const COLLECTED_MAX: usize = 1_024;
 
 /// Frames that arrived together.

@@ -55,7 +55,7 @@ impl Screenings {
     }
 }
 
-/// The position in [`SIZES`] that stands for a prefill of so many `tokens`.
+/// The position in [`SIZES`] that is closest to a prefill of `tokens`.
 pub(crate) fn size_of(tokens: u32) -> usize {
     SIZES.partition_point(|size| 2 * size <= tokens).min(SIZES.len() - 1)
 }

@@ -81,7 +81,7 @@ struct HeadroomLevel {
     tokens: ResourceDemand,
     /// The inverse of the class's TTFT SLO in seconds.
     urgency: RecentPeak,
-    /// The headroom as shares of the pool. Negative if so many requests end in time that some may wait in the engines.
+    /// The headroom as shares of the pool. Negative if turnover is fast enough for requests to wait in the engines.
     shares: Room,
     /// The sequences of lower classes that end on each worker while a request may wait.
     ending_in_time: f64,
