@@ -186,10 +186,16 @@ impl Queue {
         let needs = |entry: &Entry| view.needs(request, choice.keeper(), entry.hold);
         let mut room = u64::MAX;
         if entry.hold != Hold::None && view.is_limited(&self.pool) {
-            let workers = view.workers(&self.pool, entry.claim.class, &needs(&entry));
+            let mut workers = Vec::new();
+            let has_idle_worker = if view.is_large(&self.pool) {
+                choice.has_idle_worker()
+            } else {
+                workers = view.workers(&self.pool, entry.claim.class, &needs(&entry));
+                (workers.iter()).any(|worker| worker.unsuitable.is_none() && worker.load.in_flight() == 0)
+            };
             room = self.room_to_begin(view, &entry, &workers);
             let is_held = entry.hold == Hold::Possible && u64::from(entry.size.new_tokens) > room;
-            if is_held && self.spares(view, &entry, &workers) {
+            if is_held && self.spares(view, &entry, has_idle_worker) {
                 entry.hold = Hold::Ended;
             }
         }
@@ -256,16 +262,15 @@ impl Queue {
     }
 
     /// Whether a request is exempt from the hold for the working set. Three cases qualify: a light tenant, a TTFT SLO
-    /// while fewer requests wait than there are workers, not counting lower classes, and a small request while any of
-    /// `workers` is idle.
-    fn spares(&mut self, view: View<'_>, entry: &Entry, workers: &[WorkerView]) -> bool {
+    /// while fewer requests wait than there are workers, not counting lower classes, and a small request while a worker
+    /// is idle.
+    fn spares(&mut self, view: View<'_>, entry: &Entry, has_idle_worker: bool) -> bool {
         let contention = self.contention(view);
         let few = contention.workers + view.waiting_below(&self.pool, entry.claim.class);
         let is_rare = entry.claim.ttft_slo.is_some() && contention.own_queue + contention.other_queues < few;
         let share_us =
             SPARED_PARTS * (1 + contention.other_routers) * entry.size.prefill_us / contention.workers.max(1);
-        let is_idle = |worker: &WorkerView| worker.unsuitable.is_none() && worker.load.in_flight() == 0;
-        let fills_gap = !entry.size.is_bulky && workers.iter().any(is_idle);
+        let fills_gap = !entry.size.is_bulky && has_idle_worker;
         let is_spared = (is_rare || fills_gap || self.line.is_light(entry, contention.other_queues))
             && self.spared_until < view.now.plus(PATIENCE);
         if is_spared {

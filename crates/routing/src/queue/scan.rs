@@ -257,7 +257,7 @@ impl ScanInput<'_> {
             Some(fit_of(admission, worker)).filter(|(_, fit)| *fit == Fit::Now)
         };
         if let Some(own) = &own
-            && hint.holds(self.view.now, reservers(own.id))
+            && hint.holds(self.view.now, reservers(own.id), self.contention.is_large())
         {
             let equals = self.queue.equals.get(&entry.id).map_or(&[][..], Vec::as_slice);
             return Some(

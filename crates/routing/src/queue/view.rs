@@ -5,6 +5,7 @@ use cairn_index::{Role, WorkerId};
 use super::entry::{Footprint, Hold, Needs};
 use super::fit::{Contention, MemoryWaits};
 use crate::choice::selection::is_last_resort;
+use crate::choice::shortlist::SMALL_POOL;
 use crate::fleet::classes::WorkerHeadroom;
 use crate::fleet::suitability::{PoolHealth, Requirements};
 use crate::fleet::{Fleet, WorkerState};
@@ -12,7 +13,6 @@ use crate::load::adapter_slots::Adapter;
 use crate::load::ledger::{Backlog, Ledger};
 use crate::load::slack_budget::SlackBudget;
 use crate::load::stall::DecodeStall;
-use crate::working_set::gate::Gate;
 use crate::{IneligibleReason, Load, Micros, RequestFacts, Speeds};
 
 #[derive(Clone, Copy)]
@@ -195,11 +195,22 @@ impl<'a> View<'a> {
         self.fleet.limit(pool).is_some()
     }
 
-    /// Tokens of the largest conversation that may begin. Routers go first whose new conversations have `waited` longer.
+    pub(super) fn is_large(self, pool: &str) -> bool {
+        self.fleet.used_workers(pool) > SMALL_POOL
+    }
+
+    /// Tokens of the largest conversation that may begin. Routers go first whose new conversations have `waited` longer. A large pool
+    /// counts as a whole, and needs no `workers`.
     pub(super) fn room_to_begin(self, pool: &str, workers: &[WorkerView], waited: Micros) -> u64 {
-        let suitable = workers.iter().filter(|worker| worker.unsuitable.is_none());
-        let facts = suitable.filter_map(|worker| Some(&self.fleet.by_id(worker.id)?.facts));
-        let room = |gate: &Gate| gate.room(self.now, self.ledger.routers_ahead(self.now, pool, waited), facts);
-        self.fleet.limit(pool).map_or(u64::MAX, room)
+        let Some(gate) = self.fleet.limit(pool) else {
+            return u64::MAX;
+        };
+        let used = if self.is_large(pool) {
+            gate.use_of_pool()
+        } else {
+            let suitable = workers.iter().filter(|worker| worker.unsuitable.is_none());
+            gate.use_of(suitable.filter_map(|worker| Some(&self.fleet.by_id(worker.id)?.facts)))
+        };
+        gate.room(self.now, self.ledger.routers_ahead(self.now, pool, waited), used)
     }
 }

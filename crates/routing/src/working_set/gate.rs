@@ -184,11 +184,21 @@ impl Gate {
             .is_none_or(|plan| f64::from(tokens) >= SMALL_SHARE * plan.mean_tokens)
     }
 
-    /// Tokens of new conversations that `workers` have room for. `ahead` counts the routers whose new conversations are
-    /// older. Such routers get a head start, and then an equal share.
-    pub(crate) fn room<'a>(&self, now: Micros, ahead: u64, workers: impl Iterator<Item = &'a WorkerFacts>) -> u64 {
+    /// The tokens of the working set on `workers`, and their capacity.
+    pub(crate) fn use_of<'a>(&self, workers: impl Iterator<Item = &'a WorkerFacts>) -> (u64, u64) {
         let add = |(used, all), facts: &WorkerFacts| (used + self.set.on(facts.worker), all + capacity_of(facts));
-        match (workers.fold((0, 0), add), self.limit()) {
+        workers.fold((0, 0), add)
+    }
+
+    /// [`Gate::use_of`] all workers.
+    pub(crate) fn use_of_pool(&self) -> (u64, u64) {
+        (self.set.tokens(), self.capacity_tokens)
+    }
+
+    /// Tokens of new conversations that workers with this [use](Gate::use_of) have room for. `ahead` counts the routers whose new
+    /// conversations are older. Such routers get a head start, and then an equal share.
+    pub(crate) fn room(&self, now: Micros, ahead: u64, used_and_capacity: (u64, u64)) -> u64 {
+        match (used_and_capacity, self.limit()) {
             ((0, _), _) => u64::MAX,
             _ if self.is_holding => 0,
             (_, None) => u64::MAX,
