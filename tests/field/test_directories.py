@@ -65,9 +65,10 @@ class Fleet:
         stores = client.get(f"http://{agent.ready['ops']}/status").json().get("stores", {})
         return stores.get(str(self.tier), {}).get("directory", {})
 
-    def errors(self) -> set[tuple[str, str]]:
+    def errors(self, severity: str = "error", check: str = "") -> set[tuple[str, str]]:
         findings = json.loads(self.bed.run("doctor", "--json", "--index", self.index))["findings"]
-        return {(each["check"], place) for each in findings if each["severity"] == "error" for place in each["where"]}
+        matching = [each for each in findings if each["severity"] == severity and each["check"].startswith(check)]
+        return {(each["check"], place) for each in matching for place in each["where"]}
 
 
 def body(seed: int, files: int = 4, **more: object) -> dict:
@@ -145,6 +146,17 @@ def test_revisions_that_may_share_files_fail_doctor(today: Testbed, tier: Path, 
     wait_until("all stores are known", lambda: len(router.status()["stores"]) == len({"v1", folder}))
     assert credit(router, body(1), new) == 0
     assert fleet.errors() == ({("directory_revision", new.url)} if fails else set())
+
+
+def test_engine_that_writes_elsewhere_is_reported(today: Testbed, tier: Path) -> None:
+    fleet = Fleet(today, tier)
+    engine = fleet.engine("../elsewhere")
+    fleet.agent("a", {engine: "v1"})
+    router = today.router_of(fleet.index, [engine])
+    wait_until("the directory is a store", lambda: router.status()["stores"])
+    assert not fleet.errors() and not fleet.errors("warning", "directory")
+    engine.complete(body(1, files=20))
+    wait_until("doctor warns", lambda: fleet.errors("warning", "directory") == {("directory_unused", engine.url)})
 
 
 def test_other_names_than_computed_are_a_mismatch(today: Testbed, tier: Path) -> None:

@@ -28,7 +28,7 @@ use crate::source::SourceContext;
 use crate::status::DirectoryStatus;
 
 pub use metrics::DirectoryMetrics;
-pub use owner::Owner;
+pub use owner::{Owner, UNKNOWN_REVISION};
 use root::{Root, RootError};
 use sweeper::Sweeper;
 
@@ -110,7 +110,7 @@ impl Context {
         };
         let mut sweeper = None;
         while !self.stop.is_cancelled() && root.is_current() {
-            let problem = self.claim_folders(&root).or(self.lack_of_space(&root)?);
+            let problem = self.claim_folders(&root).or_else(|| self.config.lack_of_space());
             if sweeper.is_none() && root.try_lock()? {
                 sweeper = Some(Sweeper::new(self, &root, reach.clone())?);
             }
@@ -138,15 +138,6 @@ impl Context {
         Some(format!(
             "can't record the engines' revision: {error}; give the agent's user write access to their folder"
         ))
-    }
-
-    fn lack_of_space(&self, root: &Root) -> Result<Option<String>, RootError> {
-        let capacity = root.capacity()?;
-        let is_small = (1..self.config.limit_bytes()).contains(&capacity);
-        let gib = capacity as f64 / f64::from(1 << 30);
-        Ok(is_small.then(|| {
-            format!("the file system has only {gib:.1} GiB, so no file would ever be deleted; lower size_gib")
-        }))
     }
 
     fn show(&self, problem: Option<String>) {

@@ -39,6 +39,7 @@ pub use config::{
     Config, ConfigError, DirectoryConfig, EngineConfig, EngineTypeConfig, EventsAt, EventsConfig, Identity,
     KubernetesConfig, Limits, MetricsConfig, Poll, RoleConfig, StoreConfig, StoreReach,
 };
+pub use directory::UNKNOWN_REVISION;
 pub use engine_http::EngineHttpError;
 pub use running::{Running, StartError, check, start};
 pub use status::{DirectoryStatus, EngineStatus, SourceStatus, StorePoolStatus, StoreStatus, UnsafeClients};

@@ -48,6 +48,18 @@ impl DirectoryConfig {
         crate::directory::check(all)
     }
 
+    /// The problem, if the size exceeds that of the file system. The directory needn't exist yet.
+    #[must_use]
+    pub fn lack_of_space(&self) -> Option<String> {
+        let space = self.path.ancestors().find_map(|path| rustix::fs::statvfs(path).ok())?;
+        // A file system without a limit has no blocks.
+        let capacity = space.f_blocks.saturating_mul(space.f_frsize);
+        let gib = capacity as f64 / f64::from(1 << 30);
+        (1..self.limit_bytes()).contains(&capacity).then(|| {
+            format!("the file system has only {gib:.1} GiB, so no file would ever be deleted; choose a smaller size")
+        })
+    }
+
     pub(crate) fn limit_bytes(&self) -> u64 {
         (self.size_gib * f64::from(1 << 30)) as u64
     }

@@ -14,6 +14,8 @@ use super::names::{self, OWNER_PREFIX};
 use super::root::Handle;
 use crate::discovery::EngineFacts;
 
+/// The revision of files whose writer is unknown. No engine has it.
+pub const UNKNOWN_REVISION: &str = "unknown";
 const VERSION: u32 = 1;
 const BYTES_MAX: u64 = 1 << 20;
 
@@ -73,7 +75,7 @@ impl Owner {
     /// The same pool, with a revision that no engine has.
     pub(super) fn without_revision(&self) -> Self {
         Self {
-            revision: "unknown".to_owned(),
+            revision: UNKNOWN_REVISION.to_owned(),
             ..self.clone()
         }
     }

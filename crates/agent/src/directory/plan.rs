@@ -100,6 +100,13 @@ impl Plan {
                 store.layouts.insert(name.to_owned(), groups);
             }
         }
+        // A pool whose engines write elsewhere gets an empty store, which `cairn doctor` reports.
+        for (path, owner) in &owners {
+            if owner.file_hash().is_some() && !plan.stores.iter().any(|store| store.owner.pool == owner.pool) {
+                let rule = FileRule::new(FileHash::VllmPickle, 1, BlockSize::DEFAULT, None);
+                plan.store(split_folder(path).0, &owner.without_revision(), rule);
+            }
+        }
         plan
     }
 

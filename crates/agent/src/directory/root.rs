@@ -234,12 +234,6 @@ impl Root {
     pub(super) fn is_on_network(&self) -> io::Result<bool> {
         Ok(NETWORK_TYPES.contains(&(fs::fstatfs(&self.handle.0)?.f_type as u32)))
     }
-
-    /// The size of the file system in bytes; 0 if it has no limit.
-    pub(super) fn capacity(&self) -> io::Result<u64> {
-        let space = fs::fstatvfs(&self.handle.0)?;
-        Ok(space.f_blocks.saturating_mul(space.f_frsize))
-    }
 }
 
 pub(super) fn kind_of(stat: &Stat) -> FileType {

@@ -283,7 +283,7 @@ impl PoolReports {
             .update(stats.window_full, &m.window_full.get_or_create(&self.label));
         let last_error = self.registration.last_error();
         self.context.board.store(&self.store, |status| {
-let before = status.pools.insert(
+            let before = status.pools.insert(
                 self.name.clone(),
                 StorePoolStatus {
                     state,
@@ -293,11 +293,12 @@ let before = status.pools.insert(
                     pending: stats.outbox,
                     unacked: stats.unacked,
                     last_error,
-});
-let has_changed = before.and_then(|before| before.reason) != reason.map(DegradedReason::as_str);
-if has_changed && reason == Some(DegradedReason::Silent) {
-tracing::warn!(source = %self.spec.name, "keys of a store change without events; set its notify-keyspace-events to E$gxe");
-}
+                },
+            );
+            let has_changed = before.and_then(|before| before.reason) != reason.map(DegradedReason::as_str);
+            if has_changed && reason == Some(DegradedReason::Silent) {
+                tracing::warn!(source = %self.spec.name, "keys of a store change without events; set its notify-keyspace-events to E$gxe");
+            }
         });
     }
 }

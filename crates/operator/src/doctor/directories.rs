@@ -1,18 +1,24 @@
-//! Directories of KV files: engines that may load the files of other weights, and directories that an agent can't keep.
+//! Directories of KV files: engines that may load the files of other weights or write elsewhere, and directories that an agent can't keep.
 
+use cairn_agent::UNKNOWN_REVISION;
 use cairn_index::{Directory, Revision};
-use cairn_proto::v1::{StatusReply, StoreStatus};
+use cairn_proto::v1::{Role, StatusReply, StoreStatus};
 
 use super::finding::{Findings, Severity};
 use super::fleet::Fleet;
 
-const SEPARATE: &str = "give each revision a name (`revision` of the agent's engine, or the Pod's label cairn/revision), and let its engines \
-                        write to an empty subdirectory of that name: docs/tiering.md#revisions";
+/// An engine that has cached this many blocks has almost certainly had a prompt as long as a file.
+const WRITER_BLOCKS_MIN: u64 = 256;
+
+const SEPARATE: &str = "give each revision a name (`revision` of the agent's engine, the Pod's label cairn/revision, or cairn up --revision), \
+                        and let its engines write to an empty subdirectory of that name: docs/tiering.md#revisions";
+const UNUSED: &str = "the engine has cached prompts, but its directory has no KV file. If it writes to another directory, nothing limits that one";
+const POINT_HERE: &str = "set vLLM's `root_dir` or SGLang's `file_storage_path` to the subdirectory with the revision's name: docs/tiering.md#a-directory";
 
 /// Checks all directories.
 pub fn check(fleet: &Fleet, findings: &mut Findings) {
     if let Some(index) = &fleet.index {
-        check_revisions(index, findings);
+        check_writers(index, findings);
     }
     for agent in &fleet.agents {
         let stores = agent.status["stores"].as_object().into_iter().flatten();
@@ -51,22 +57,36 @@ pub fn check_state(store: &StoreStatus, findings: &mut Findings) -> bool {
 }
 
 /// No engine reports its directory. So each engine within reach of one must have files of its own revision, which names its weights.
-fn check_revisions(index: &StatusReply, findings: &mut Findings) {
+fn check_writers(index: &StatusReply, findings: &mut Findings) {
     let stores = index.stores.iter();
     let directories =
         Vec::from_iter(stores.filter_map(|store| Some((store, Directory::from_engine_kind(&store.kind)?))));
     for worker in &index.workers {
         let is_within_reach =
             |store: &StoreStatus| store.pool == worker.pool && (store.host.is_empty() || store.agent == worker.agent);
-        let mut within_reach = directories
-            .iter()
-            .filter(|(store, _)| is_within_reach(store))
-            .peekable();
-        let problem = if within_reach.peek().is_none() {
+        let mut within_reach = Vec::from_iter(directories.iter().filter(|(store, _)| is_within_reach(store)));
+        let must_have_files = worker.gpu_blocks >= WRITER_BLOCKS_MIN && worker.role() != Role::Decode;
+        let is_empty = within_reach.iter().all(|(store, _)| store.chunks == 0);
+        if must_have_files && is_empty && within_reach.iter().any(|(store, _)| store.exact) {
+            findings.add(
+                Severity::Warning,
+                "directory_unused",
+                &*worker.engine_url,
+                UNUSED,
+                POINT_HERE,
+            );
+        }
+        within_reach.retain(|(store, directory)| store.chunks > 0 || !directory.is_of(UNKNOWN_REVISION));
+        let is_own = |(store, directory): &&(&StoreStatus, Directory)| {
+            // An engine without a subdirectory of its own is only presumed to write to the root.
+            let is_refuted = store.source.contains("/#") && store.chunks == 0 && must_have_files && !is_empty;
+            directory.is_of(&worker.revision) && !is_refuted
+        };
+        let problem = if within_reach.is_empty() {
             continue;
         } else if !Revision::identifies_weights(&worker.revision) {
             "nothing identifies the engine's weights, so other weights under the same path would load its KV files and answer wrongly"
-        } else if !within_reach.any(|(_, directory)| directory.is_of(&worker.revision)) {
+        } else if !within_reach.iter().any(is_own) {
             "the directory has only KV files of other or unknown revisions. If the engine loads them, it answers wrongly"
         } else {
             continue;

@@ -232,7 +232,7 @@ pub fn print(plan: &Plan, processes: &[RoleProcess], model: &str, hit: Option<&s
     }
     if let Some(tier) = &plan.tier {
         output::line(format!(
-            "  tier     {} GiB; engines write to {}",
+            "  tier     {} GiB; engines must write to {}",
             tier.directory.size_gib,
             tier.folder().display()
         ));

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use ::http::Method;
 use anyhow::{Context, bail, ensure};
-use cairn_agent::{DirectoryConfig, StoreReach};
-use cairn_cli::http;
+use cairn_agent::{ConfigError, DirectoryConfig, StoreReach};
+use cairn_cli::{http, output};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -48,7 +48,14 @@ impl Tier {
             hash_seed: None,
         };
         // Simulated engines write to the directory before an agent has seen it.
-        directory.check().context("--tier-gib and --tier-dir")?;
+        match directory.check() {
+            Err(ConfigError::Field { field, fault }) if field.ends_with("path") => bail!("--tier-dir: {fault}"),
+            Err(ConfigError::Field { fault, .. }) => bail!("--tier-gib: {fault}"),
+            checked => checked?,
+        }
+        if let Some(problem) = directory.lack_of_space() {
+            output::note(format!("warning: --tier-gib: {problem}"));
+        }
         let revision = args.revision.as_deref().unwrap_or(SIMULATED_REVISION).to_owned();
         Ok(Some(Self { directory, revision }))
     }

@@ -8,7 +8,7 @@ use cairn_index::{Reach, Registry, WorkerId};
 /// The directories of one pool.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Directories {
-    /// The distinct rules by which files are named, sorted.
+    /// The distinct rules by which the workers name files, sorted.
     pub rules: Vec<FileRule>,
     /// The stores of each worker that has some.
     stores: BTreeMap<WorkerId, Vec<(WorkerId, FileRule)>>,
@@ -26,13 +26,10 @@ impl Directories {
                 Some(Reach::Worker) | None => continue,
             };
             by_host.entry(host).or_default().push((store, directory));
-            all.rules.push(directory.rule);
         }
-        if all.rules.is_empty() {
+        if by_host.is_empty() {
             return all;
         }
-        all.rules.sort_unstable();
-        all.rules.dedup();
         for (id, worker) in registry.engines().filter(|(_, worker)| worker.pool == pool) {
             let hosts = [Some(worker.spec.host.as_str()), None];
             for (store, directory) in hosts.iter().filter_map(|host| by_host.get(host)).flatten() {
@@ -41,6 +38,9 @@ impl Directories {
                 }
             }
         }
+        all.rules = all.stores.values().flatten().map(|(_, rule)| *rule).collect();
+        all.rules.sort_unstable();
+        all.rules.dedup();
         all
     }
 
