@@ -108,6 +108,9 @@ fn print(decision: &Value, shows_all: bool) {
         text("policy")
     ));
     output::line(format!("chosen: worker {} ({})", text("chosen"), text("reason")));
+    if decision["decode"].is_string() {
+        output::line(format!("decode: worker {}", text("decode")));
+    }
     if decision["wait_reason"].is_string() {
         output::line(format!(
             "waited {} ms in the queue ({})",
@@ -154,6 +157,12 @@ fn print(decision: &Value, shows_all: bool) {
         });
         candidates.truncate(if shows_all { usize::MAX } else { SHOWN_MAX });
     }
+    let is_chosen = |candidate: &Value| decision["chosen"] == candidate["worker"];
+    if decision["decode"].is_string() {
+        // The role only keeps a prefill worker from whole requests.
+        let prefills = candidates.iter_mut().filter(|candidate| is_chosen(candidate));
+        prefills.for_each(|prefill| prefill["why_not"] = Value::Null);
+    }
     for rows in table(&candidates) {
         output::line("");
         output::table(&rows);
@@ -161,8 +170,10 @@ fn print(decision: &Value, shows_all: bool) {
     if workers > candidates.len() as u64 {
         output::line(format!("these are the best {} of {workers} workers", candidates.len()));
     }
+    let has_hit = (candidates.iter()).any(|candidate| is_chosen(candidate) && candidate["why_zero"].is_null());
+    let place = if has_hit { " on other workers" } else { "" };
     for advice in advice(&candidates) {
-        wrapped(&format!("no cache hit: {advice}"));
+        wrapped(&format!("no cache hit{place}: {advice}"));
     }
 }
 
