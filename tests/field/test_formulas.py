@@ -1,6 +1,7 @@
 """The rules of docs/formulas.md whose gain shows only on a whole load (ADR 38)."""
 
 import json
+import random
 import re
 import subprocess
 
@@ -11,14 +12,32 @@ from testkit import ROOT, cairn_binary
 GROUPS = f"--timing {fixed_costs('glm-5.2-8xb200')} --slo-ttft"
 
 
-def attainment(load: str, seeds: int = 1) -> float:
+def replay(load: str, seeds: int = 1) -> list[dict]:
     command = [cairn_binary(), "replay", "--policies", "kv", "--seeds", str(seeds), "--no-sizing", "--json", "--trace", *load.split()]
-    return sum(run["goodput"]["request_share"] for run in json.loads(subprocess.check_output(command))["runs"]) / seeds
+    return json.loads(subprocess.check_output(command))["runs"]
+
+
+def attainment(load: str, seeds: int = 1) -> float:
+    return sum(run["goodput"]["request_share"] for run in replay(load, seeds)) / seeds
 
 
 def test_dp_groups_meet_their_slos():
     slos = "10s --target-ttft 10s --slo-tpot 33ms --target-tpot 33ms"
     assert attainment(f"synthetic:mixed --requests 2000 --speed 2 --engines 2 --routers 4 {GROUPS} {slos}") > 0.8
+
+
+def test_slos_do_not_crowd_short_responses_into_one_group(tmp_path):
+    rng = random.Random(1)
+    rows = [
+        {"timestamp": rng.randrange(60_000), "input_length": 5_000, "output_length": 2, "hash_ids": [*range(8), 10 + 2 * n, 11 + 2 * n]}
+        for n in range(720)
+    ]
+    trace = tmp_path / "trace.jsonl"
+    trace.write_text("".join(json.dumps(row) + "\n" for row in sorted(rows, key=lambda row: row["timestamp"])))
+    load = f"{trace} --trace-block-size 512 --block-size 64 --engines 8 --timing deepseek-r1-8xh200 --slo-ttft 5s"
+    [plain] = replay(load)
+    [with_slos] = replay(f"{load} --target-ttft 5s --target-tpot 50ms")
+    assert with_slos["e2e_ms"]["mean"] < 1.25 * plain["e2e_ms"]["mean"]
 
 
 def test_prefill_group_uses_all_ranks():

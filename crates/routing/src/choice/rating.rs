@@ -179,11 +179,7 @@ impl<'a> Rater<'a> {
                 is_cold_burst,
                 has_tpot_slos,
             ),
-            group_penalty_percent: cost::load_penalty_percent(
-                fleet.group_utilization(request.pool),
-                false,
-                has_tpot_slos,
-            ),
+            group_penalty_percent: group_penalty_percent(&input, has_tpot_slos),
             input,
         }
     }
@@ -414,6 +410,25 @@ impl<'a> Rater<'a> {
             self.input.ordinal.saturating_sub(last).min(u64::from(NEVER_CHOSEN - 1)) as u32
         })
     }
+}
+
+/// The load penalty of DP groups. Only running responses have slack to use up, so the higher penalty under TPOT SLOs counts for the share
+/// of the groups that have any. Otherwise, prompts with short responses would crowd into one group, and wait there for each other.
+fn group_penalty_percent(input: &RatingInput<'_>, has_tpot_slos: bool) -> u32 {
+    let utilization = input.fleet.group_utilization(input.request.pool);
+    let least = cost::load_penalty_percent(utilization, false, false);
+    if !has_tpot_slos || !input.ledger.has_groups() {
+        return least;
+    }
+    let most = cost::load_penalty_percent(utilization, false, true);
+    let groups = input.slots.iter().map(|slot| input.ledger.load(input.now, *slot).group);
+    let [ranks, decoding] = groups.fold([0, 0], |[ranks, decoding], group| {
+        [
+            ranks + u32::from(group.exists()),
+            decoding + u32::from(group.running > 0),
+        ]
+    });
+    least + (most - least) * decoding.min(ranks) / ranks.max(1)
 }
 
 fn own_hit(input: &RatingInput<'_>, cached: &Cached<'_>) -> Option<u32> {
