@@ -24,8 +24,6 @@ QUEUE = {
     "class_targets": {"interactive": {"target_ttft_ms": 1_000, "target_tpot_ms": 200}},
     "trust_headers": True,
 }
-# After an idle time, SGLang reserves memory for future tokens during 600 steps.
-ENVIRONMENT = {"SGLANG_NEW_TOKEN_RATIO_DECAY_STEPS": "150"}
 LEAD_S, DURATION_S = 15, 60
 GENERATED = re.compile(r'^(?:vllm:generation_tokens_total\{|sglang:realtime_tokens_total\{.*mode="decode").* (\S+)$', re.MULTILINE)
 # The job's mean output, whether chat comes in bursts, an engine's slots and KV tokens, and the limit of a job that limits itself.
@@ -45,7 +43,7 @@ def generated(fleet):
 def measure(kind, load, open_requests, folder):
     """The share of the chat that meets its TTFT SLO, and the output tokens per second of both classes."""
     output, has_bursts, slots, capacity, _ = LOADS[load]
-    engine = Deployment(COSTS, capacity_tokens=capacity, slots=slots, max_model_len=2_048, environment=ENVIRONMENT)
+    engine = Deployment(COSTS, capacity_tokens=capacity, slots=slots, max_model_len=2_048)
     is_over = Event()
 
     def job(user):

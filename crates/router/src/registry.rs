@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use cairn_index::{Command, IndexState, LogIndex, Registry, SourceSpec, Tier, WorkerId, codec};
+use cairn_index::{Command, EngineType, IndexState, LogIndex, Registry, SourceSpec, Tier, WorkerId, codec};
 use cairn_routing::{Routing, Setting, WorkerEvent, WorkerFacts};
 use tokio::task::JoinSet;
 
@@ -226,6 +226,7 @@ fn facts(pool: &Arc<Pool>, worker: &Worker, has_tier: bool) -> WorkerFacts {
         adapters: worker.adapters.clone(),
         max_num_seqs: spec.max_num_seqs,
         stages: spec.stages(),
+        reserves_output: spec.engine_type() == EngineType::Sglang,
         capacity_tokens: spec.capacity_blocks.saturating_mul(u64::from(spec.engine_block_size)),
         max_model_len: worker.engine.max_model_len().unwrap_or(0),
         has_tier,

@@ -56,6 +56,8 @@ pub struct RequestFacts<'a> {
     pub expected_output: u32,
     /// The client's limit for the response in tokens; 0 if there is none.
     pub max_output: u32,
+    /// Whether the response goes on until that limit (`ignore_eos`).
+    pub ignores_eos: bool,
     /// Whether the response is streamed, so that its first token can be observed.
     pub streamed: bool,
     /// Priority: higher is more urgent, 0 is normal. This field is only recorded; the queue uses
@@ -257,6 +259,8 @@ pub struct WorkerFacts {
     pub max_num_seqs: u32,
     /// Number of pipeline stages; 1 if unknown.
     pub stages: u32,
+    /// Whether the engine reserves KV memory for the future tokens of running requests, as SGLang does.
+    pub reserves_output: bool,
     /// KV cache capacity in tokens; 0 if unknown.
     pub capacity_tokens: u64,
     /// Whether the worker can load blocks from CPU memory or a store.
@@ -290,6 +294,7 @@ impl WorkerFacts {
             adapters: Vec::new(),
             max_num_seqs: 0,
             stages: 1,
+            reserves_output: false,
             capacity_tokens: 0,
             has_tier: false,
             max_model_len: 0,

@@ -38,6 +38,8 @@ pub(crate) struct Fields<'a> {
     pub stream: bool,
     /// `max_completion_tokens`, else `max_tokens`.
     pub max_tokens: Option<u32>,
+    /// `ignore_eos`; false if missing or invalid.
+    pub ignores_eos: bool,
     /// `cache_salt`.
     pub cache_salt: Option<String>,
     /// `prompt_cache_key`.
@@ -125,6 +127,10 @@ impl<'a> Fields<'a> {
             model: get.text("model")?,
             stream,
             max_tokens: get.max_tokens(endpoint, sampling.as_ref())?,
+            ignores_eos: match &sampling {
+                Some(object) => object["sampling_params"]["ignore_eos"] == true,
+                None => get.raw("ignore_eos").and_then(lax::flag) == Some(true),
+            },
             cache_salt: get.text("cache_salt")?,
             prompt_cache_key: get.text("prompt_cache_key")?,
             add_special_tokens: get.flag("add_special_tokens")?,

@@ -101,7 +101,9 @@ pub(super) struct Classes {
 impl Fleet {
     /// Adds a request to its class's load; `None` if the pool or the worker is unknown.
     pub(crate) fn add_to_class(&mut self, pool: &str, dispatch: &ClassDispatch<'_>) -> Option<ClassShare> {
-        let capacity_tokens = self.by_id(dispatch.worker)?.facts.capacity_tokens;
+        let facts = &self.by_id(dispatch.worker)?.facts;
+        let capacity_tokens = facts.capacity_tokens;
+        let reserves_output = facts.reserves_output;
         let classes = &mut self.pools.get_mut(pool)?.classes;
         let request = dispatch.request;
         let key = ClassKey::of(dispatch.claim);
@@ -111,6 +113,9 @@ impl Fleet {
         responses.expected.add(output);
         if classes.headroom.binds(key.class) && capacity_tokens > 0 {
             let growth = responses.growth.entry(dispatch.worker).or_default();
+            if reserves_output && growth.requests.is_empty() {
+                growth.reserving_since = Some(request.sent);
+            }
             growth.requests.push(request);
             growth.token_us = dispatch.token_us;
             growth.capacity_tokens = capacity_tokens;

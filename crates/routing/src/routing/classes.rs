@@ -31,6 +31,7 @@ impl Routing {
                 shared_tokens: request.prompt_tokens - own_tokens,
                 sequences: request.sequences().get(),
                 limit: request.max_output,
+                ignores_eos: request.ignores_eos,
             },
         };
         ticket.class_share = self.fleet.add_to_class(&dispatch.pool, &added);

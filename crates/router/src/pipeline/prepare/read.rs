@@ -171,6 +171,7 @@ impl Preparer {
         }
         request.token_ids = token_ids;
         request.max_tokens = fields.max_tokens;
+        request.ignores_eos = fields.ignores_eos;
         request.streamed = fields.stream && (is_sglang || !fields.hides_first_token);
         request.prompts = u32::try_from(count).unwrap_or(u32::MAX).max(1);
         request.choices = fields.choices.max(1);

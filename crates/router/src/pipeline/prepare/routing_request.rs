@@ -66,6 +66,8 @@ pub(crate) struct RoutingRequest {
     pub text: Vec<u8>,
     /// The client's limit of the output length in tokens.
     pub max_tokens: Option<u32>,
+    /// Whether the response goes on until that limit.
+    pub ignores_eos: bool,
     /// Policy that was selected for this request only.
     pub policy: Option<&'static str>,
     /// Whether prefill and decode may run on different workers.
@@ -172,6 +174,7 @@ impl RoutingRequest {
             affinity: Vec::new(),
             text: Vec::new(),
             max_tokens: None,
+            ignores_eos: false,
             policy: None,
             may_split: false,
             ignores_pause: false,
@@ -252,6 +255,7 @@ impl RoutingRequest {
             pool: &self.pool.name,
             other_pools: &self.other_pools,
             max_output: self.max_tokens.unwrap_or(0),
+            ignores_eos: self.ignores_eos,
             streamed: self.streamed,
             prompts: self.prompts,
             choices: self.choices,
