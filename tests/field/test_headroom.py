@@ -2,13 +2,15 @@
 
 import json
 import re
+import subprocess
 from contextlib import ExitStack, closing
 from pathlib import Path
 
 from client import connect, get
 from test_isolation import ENDLESS, SLOW, request, series, waiting
+from test_names import tenant
 from test_sizing import PROFILE, cairn, report
-from testkit import wait_until
+from testkit import cairn_binary, wait_until
 
 SLOTS, OPEN = 24, 40
 QUEUE = {
@@ -44,6 +46,22 @@ def test_job_through_another_router_leaves_slots_and_needs_no_engine(today):
         assert for_chat.complete(request(service_tier="priority", stream=False)).status == 200
         for tier in ["auto", None, 7]:
             assert for_chat.explain(request(service_tier=tier))["candidates"]
+
+
+def test_request_without_an_slo_shows_its_class_to_a_tenant(today):
+    engine = today.engine()
+    section, key = tenant(today, "job")
+    index = today.index()
+    today.agent(index, [{"url": engine.url}])
+    router = today.router_of(index, [engine], queue=QUEUE, tenant=[section])
+    body = request(service_tier="flex", stream=False)
+    assert router.complete(body, key).status == 200
+    [decision] = get(f"{router.url}/cairn/decisions?limit=1").json()["decisions"]
+    assert (decision["class"], decision["class_name"], decision["targets"]) == (-10, "batch", None)
+    (today.folder / "body.json").write_text(json.dumps(body))
+    explain = ["explain", "--router", router.url, "--body", today.folder / "body.json"]
+    assert "--api-key-file" in subprocess.run([cairn_binary(), *explain], capture_output=True, text=True, check=False).stderr
+    assert "class -10" in today.run(*explain, "--api-key-file", section["api_key_file"])
 
 
 def test_plan_sizes_for_chat_and_names_the_spare_batch_tokens(tmp_path: Path) -> None:

@@ -26,6 +26,8 @@ const MESSAGE_BYTES_MAX: usize = 500;
 pub struct Access<'a> {
     /// Bearer token.
     pub token: Option<&'a str>,
+    /// A tenant's key, for the header `x-api-key`.
+    pub api_key: Option<&'a str>,
     /// PEM file with the CA certificate of an `https` server; required for `https`, because the system's root
     /// certificates are not trusted.
     pub tls_ca_file: Option<&'a Path>,
@@ -89,6 +91,11 @@ pub async fn request_dated_json(
             bearer(token.as_bytes()).map_err(|_| anyhow!("the token has characters other than printable ASCII"));
         request = request.header("authorization", value?);
     }
+    if let Some(key) = access.api_key {
+        let value =
+            http::HeaderValue::from_str(key).map_err(|_| anyhow!("the key has characters other than printable ASCII"));
+        request = request.header("x-api-key", value?);
+    }
     let failed = |error: Error| {
         let context = match error {
             Error::Invalid(_) => format!("`{url}` is not a valid URL; use http://host:port"),
@@ -134,9 +141,8 @@ pub async fn request_dated_json(
 pub async fn get_json(url: &str) -> anyhow::Result<Value> {
     let tls_ca_file = std::env::var_os("CAIRN_TLS_CA_FILE").map(PathBuf::from);
     let access = Access {
-        token: None,
         tls_ca_file: tls_ca_file.as_deref(),
-        tls_cert_and_key_file: None,
+        ..Access::default()
     };
     request_json(Method::GET, url, access, Bytes::new()).await
 }

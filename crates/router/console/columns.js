@@ -69,16 +69,18 @@ const plainDecisionColumns = [
 
 const target = (key, label, hint) => ({ key, label, hint, width: "88px", number: true, value: (row) => row.targets?.[key], cell: (row) => duration(row.targets?.[key]) });
 
+const hasClass = (row) => Number.isInteger((row.targets ?? row).class);
+
 const targetColumns = [
-  { key: "class", label: "Class", width: "96px", value: (row) => row.targets?.class, cell: (row) => (row.targets ? classOf(row.targets) : NONE) },
+  { key: "class", label: "Class", width: "96px", value: (row) => (row.targets ?? row).class, cell: (row) => (hasClass(row) ? classOf(row.targets ?? row) : NONE) },
   target("ttft_ms", "TTFT SLO", "SLO for the time to first token"),
   target("tpot_ms", "TPOT SLO", "SLO for the time per output token"),
   { key: "outcome", label: "Outcome", width: "128px", value: (row) => row.targets && outcomeOf(row.targets), cell: (row) => (row.targets ? html`<${Badge} table=${OUTCOMES} name=${outcomeOf(row.targets)} />` : NONE) },
 ];
 const allDecisionColumns = [...plainDecisionColumns, ...targetColumns];
 
-/** `rows`: decisions, and requests that never got a worker. Targets have columns only if a row has any. */
-export const decisionColumns = (rows) => (rows.some((row) => row.targets) ? allDecisionColumns : plainDecisionColumns);
+/** `rows`: decisions, and requests that never got a worker. Class and targets have columns only if a row has any. */
+export const decisionColumns = (rows) => (rows.some(hasClass) ? allDecisionColumns : plainDecisionColumns);
 
 export const prefixColumns = [
   { key: "key", label: "Key", hint: "End of the key of the prefix's last block", width: "110px", value: (row) => row.key, cell: (row) => html`<span class="mono">${row.key}</span>` },

@@ -105,14 +105,15 @@ const Facts = ({ facts }) => html`<dl class="facts">
   ${facts.filter(Boolean).map(([name, value]) => html`<div><dt>${name}</dt><dd title=${value}>${value}</dd></div>`)}
 </dl>`;
 
-function requestFacts({ request_id, trace_id, at_ms, pool, targets }) {
+function requestFacts(request) {
+  const { request_id, trace_id, at_ms, pool, targets } = request;
   const facts = [
     ["Request", request_id],
     ["Trace", trace_id],
     ["Time", time(at_ms)],
     ["Pool", pool],
   ];
-  if (!targets) return facts;
+  if (!targets) return Number.isInteger(request.class) ? [...facts, ["Class", classOf(request)]] : facts;
   const named = [targets.ttft_ms && `TTFT ${duration(targets.ttft_ms)}`, targets.tpot_ms && `TPOT ${duration(targets.tpot_ms)}`];
   return [...facts, ["Class", classOf(targets)], ["SLOs", named.filter(Boolean).join(", ")], ["Outcome", look(OUTCOMES, outcomeOf(targets))[1]]];
 }

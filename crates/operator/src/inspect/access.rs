@@ -58,6 +58,9 @@ pub struct AccessArgs {
     /// PEM file with the private key of that certificate.
     #[arg(long, global = true, value_name = "FILE", env = "CAIRN_TLS_KEY_FILE")]
     tls_key_file: Option<PathBuf>,
+    /// The key of the tenant as which requests are sent.
+    #[arg(skip)]
+    pub(super) api_key: Option<String>,
 }
 
 /// The cluster as described by a role's configuration file.
@@ -212,15 +215,19 @@ impl AccessArgs {
         // The token with the fewest rights comes first.
         let configured = self.role_config()?.security.metrics_token_file;
         if let Some(file) = self.metrics_token_file.clone().or(configured).filter(|_| is_admitted) {
-            match Self::send(&security, Some(&file), method.clone(), url, body.clone()).await {
+            match self
+                .send(&security, Some(&file), method.clone(), url, body.clone())
+                .await
+            {
                 Err(error) if token_file.is_some() && is_unauthorized(&error) => {}
                 reply => return reply,
             }
         }
-        Self::send(&security, token_file, method, url, body).await
+        self.send(&security, token_file, method, url, body).await
     }
 
     async fn send(
+        &self,
         security: &Security,
         token_file: Option<&PathBuf>,
         method: Method,
@@ -235,6 +242,7 @@ impl AccessArgs {
         let token = tokens.first().map(|token| String::from_utf8_lossy(token.line()));
         let access = http::Access {
             token: token.as_deref(),
+            api_key: self.api_key.as_deref(),
             ..tls_access(security)
         };
         let reply = request_dated_json(method, url, access, body).await;
@@ -243,6 +251,9 @@ impl AccessArgs {
                 return error;
             }
             match token_file {
+                _ if error.to_string().contains("key of your tenant") => {
+                    error.context("the router has tenants; name a file with the key of one in --api-key-file")
+                }
                 Some(file) => error.context(format!("{url} rejects the token in {}", file.display())),
                 None => error.context(format!(
                     "{url} requires the operators' token; use --operator-token-file FILE"
@@ -260,6 +271,7 @@ fn is_unauthorized(error: &anyhow::Error) -> bool {
 fn tls_access(security: &Security) -> http::Access<'_> {
     http::Access {
         token: None,
+        api_key: None,
         tls_ca_file: security.tls_ca_file.as_deref(),
         tls_cert_and_key_file: security.tls_cert_file.as_deref().zip(security.tls_key_file.as_deref()),
     }

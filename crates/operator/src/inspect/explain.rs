@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use anyhow::Context;
 use bytes::Bytes;
 use cairn_cli::{block_on, output};
+use cairn_net::security::read_secret_to_send;
 use clap::{ArgGroup, Args};
 use http::Method;
 use serde_json::Value;
@@ -35,6 +36,9 @@ pub struct ExplainArgs {
     /// Routing policy to use instead of the pool's.
     #[arg(long, requires = "body")]
     policy: Option<String>,
+    /// File with the key of the tenant that would send the body, if the router has tenants.
+    #[arg(long, value_name = "FILE", requires = "body")]
+    api_key_file: Option<PathBuf>,
     /// Also print the token ids of each prompt, as the router computes them.
     #[arg(long, requires = "body")]
     token_ids: bool,
@@ -47,7 +51,12 @@ pub struct ExplainArgs {
 }
 
 /// Runs the command.
-pub fn run(args: ExplainArgs) -> anyhow::Result<()> {
+pub fn run(mut args: ExplainArgs) -> anyhow::Result<()> {
+    if let Some(file) = &args.api_key_file {
+        let key =
+            read_secret_to_send(file).with_context(|| format!("--api-key-file: cannot read {}", file.display()))?;
+        args.router.access.api_key = Some(key);
+    }
     let access = &args.router.access;
     let routers = block_on(access.live_routers(&args.router.router))?.up;
     let router = &routers[0];
@@ -113,7 +122,7 @@ fn print(decision: &Value, shows_all: bool) {
     }
     if decision["wait_reason"].is_string() {
         output::line(format!(
-            "waited {} ms in the queue ({})",
+            "waited {} ms in the queue ({}); the times below begin after that",
             text("wait_ms"),
             text("wait_reason")
         ));
@@ -127,6 +136,8 @@ fn print(decision: &Value, shows_all: bool) {
         ];
         let known = labelled(targets, &parts);
         output::line(format!("SLOs: {}", known.join(", ")));
+    } else if decision["class"].as_i64().is_some_and(|class| class != 0) {
+        output::line(format!("class {}", text("class")));
     }
     for (label, times) in ["predicted", "real"].map(|key| (key, &decision[key])) {
         let parts = [
@@ -159,9 +170,9 @@ fn print(decision: &Value, shows_all: bool) {
     }
     let is_chosen = |candidate: &Value| decision["chosen"] == candidate["worker"];
     if decision["decode"].is_string() {
-        // The role only keeps a prefill worker from whole requests.
-        let prefills = candidates.iter_mut().filter(|candidate| is_chosen(candidate));
-        prefills.for_each(|prefill| prefill["why_not"] = Value::Null);
+        // The role only keeps a worker from whole requests.
+        let of_one_role = candidates.iter_mut().filter(|candidate| candidate["why_not"] == "role");
+        of_one_role.for_each(|candidate| candidate["why_not"] = Value::Null);
     }
     for rows in table(&candidates) {
         output::line("");

@@ -103,6 +103,7 @@ pub fn run(args: ReportArgs) -> anyhow::Result<()> {
             let access = Access {
                 // The operators' token is for routers only.
                 token: None,
+                api_key: None,
                 tls_ca_file: security.tls_ca_file.as_deref(),
                 tls_cert_and_key_file: security.tls_cert_file.as_deref().zip(security.tls_key_file.as_deref()),
             };

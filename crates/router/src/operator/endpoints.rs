@@ -239,6 +239,7 @@ fn explanation(operator: &Operator, prepared: &Prepared) -> Result<Value, ApiErr
     for (at, candidate) in record.candidates.iter().enumerate() {
         value["candidates"][at]["fits"] = json!(fits.get(&candidate.worker));
     }
+    value["class"] = json!(prepared.parsed.claim.class);
     value["degraded"] = json!(request.degraded.map(Degraded::as_str));
     value["applied_index"] = json!(view.applied());
     value["view_age_ms"] = json!(view.age_ms());

@@ -383,6 +383,7 @@ impl Chooser {
             took_us: u64::try_from(decision.took.as_micros()).unwrap_or(u64::MAX),
             shadow: decision.shadow.map(|shadow| shadow.worker),
             times: decision.reservation.times.clone().unwrap_or_default(),
+            class: exchange.journal.class.clone(),
             targets: exchange.targets.clone(),
             workers: decision.workers,
             misses: Misses::new(view, fleet, request, &record),

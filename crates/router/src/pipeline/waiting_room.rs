@@ -23,7 +23,7 @@ use crate::pipeline::choose::{Chooser, Chosen, Waited, decision_span, overlap_sp
 use crate::pipeline::prepare::{ExplainOptions, Parsed, Prepared, Preparer, Received, RequestHead};
 use crate::pipeline::queue::{Place, Queue, claim, settings};
 use crate::pipeline::track::Exchange;
-use crate::pipeline::track::targets::TargetedRequest;
+use crate::pipeline::track::targets::{RequestClass, TargetedRequest};
 use crate::pipeline::track::timeliness::Timeliness;
 use register::{Register, Seat};
 
@@ -406,26 +406,27 @@ impl WaitingRoom {
         Ok(self.chooser.routing.lock().status().has_usable_worker(pool))
     }
 
-    /// Has a request judged by its targets. Only the first call for a request with a target counts.
+    /// Notes a request's class, and has the request judged by its targets. Only the first call for a request with a target counts.
     pub(crate) fn time(&self, exchange: &mut Exchange, pool: &str, head: &RequestHead, parsed: &Parsed) {
         let targets = [parsed.claim.ttft_slo, parsed.claim.tpot_slo];
-        if targets == [None; 2] || parsed.endpoint == Endpoint::Other || exchange.targets.is_some() {
+        let is_judged = targets != [None; 2] && parsed.endpoint != Endpoint::Other;
+        let queue = head.queue(&self.chooser.config);
+        if exchange.targets.is_some() || (!is_judged && queue.classes.is_empty()) {
             return;
         }
-        let class = parsed.claim.class;
-        let queue = head.queue(&self.chooser.config);
+        let number = parsed.claim.class;
+        let sources = (&head.headers, parsed.tier_class.as_deref());
+        let name = claim::class_name(queue, sources, parsed.tenant.as_deref(), number).map(Arc::from);
+        let class = RequestClass { number, name };
+        exchange.journal.class = Some(class.clone());
+        if !is_judged {
+            return;
+        }
         let request = Arc::new(TargetedRequest {
             request_id: exchange.request_id.clone(),
             trace: exchange.trace,
             pool: pool.to_owned(),
             class,
-            class_name: claim::class_name(
-                queue,
-                (&head.headers, parsed.tier_class.as_deref()),
-                parsed.tenant.as_deref(),
-                class,
-            )
-            .map(str::to_owned),
             targets: targets.map(|time| time.map(|Micros(us)| Duration::from_micros(us))),
             outcome: Default::default(),
         });

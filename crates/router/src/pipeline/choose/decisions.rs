@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::fleet::Fleet;
 use crate::pipeline::choose::explain::{Misses, explain, times_to_json, worker_name};
-use crate::pipeline::track::targets::{TargetedRequest, UnsentRequests};
+use crate::pipeline::track::targets::{RequestClass, TargetedRequest, UnsentRequests};
 
 /// Maximum number of decisions kept: a few seconds of a busy router, minutes of a quiet router.
 const DECISIONS_MAX: usize = 1_024;
@@ -41,6 +41,8 @@ pub(crate) struct PastDecision {
     pub shadow: Option<WorkerId>,
     /// The real times, once the response is complete.
     pub times: Arc<OnceLock<Times>>,
+    /// The request's priority class, if that matters.
+    pub class: Option<RequestClass>,
     /// The request's SLOs and the outcome.
     pub targets: Option<Arc<TargetedRequest>>,
     /// Why candidates had no cache hit.
@@ -106,6 +108,8 @@ fn summary(fleet: &Fleet, decision: &PastDecision) -> Value {
         "decode": record.decode.map(|id| worker_name(fleet, id)),
         "reason": record.reason.as_str(),
         "candidates": decision.workers,
+        "class": decision.class.as_ref().map(|class| class.number),
+        "class_name": decision.class.as_ref().and_then(|class| class.name.as_deref()),
         "targets": decision.targets.as_deref().map(TargetedRequest::to_json),
     })
 }
@@ -191,6 +195,8 @@ impl RecentDecisions {
                 value["shadow"] = json!(worker_name(fleet, shadow));
             }
             value["real"] = json!(decision.times.get().map(times_to_json));
+            value["class"] = json!(decision.class.as_ref().map(|class| class.number));
+            value["class_name"] = json!(decision.class.as_ref().and_then(|class| class.name.as_deref()));
             value["targets"] = json!(decision.targets.as_deref().map(TargetedRequest::to_json));
             value["workers"] = json!(decision.workers);
             value["record"] = json!(decision.is_complete().then_some(&decision.record));

@@ -17,7 +17,7 @@ use crate::pipeline::prepare::routing_request::RoutingRequest;
 use crate::pipeline::track::cache_tier;
 use crate::pipeline::track::recordings::Followed;
 use crate::pipeline::track::slow_requests::SlowRequests;
-use crate::pipeline::track::targets::TargetedRequest;
+use crate::pipeline::track::targets::{RequestClass, TargetedRequest};
 use crate::pipeline::track::timeliness::Timeliness;
 use crate::pipeline::trials::participant::Participant;
 use crate::record::{Fate, Outcome, Sender};
@@ -38,6 +38,8 @@ pub(crate) struct Journal {
     /// `None` unless somebody records.
     pub followed: Option<Box<Followed>>,
     pub timeliness: Timeliness,
+    /// `None` unless the request has an SLO, or the router has classes.
+    pub class: Option<RequestClass>,
     /// `None` unless the request's pool has a trial.
     pub trial: Option<Participant>,
 }
@@ -129,6 +131,7 @@ impl Journal {
                 followed,
                 timeliness: Timeliness::default(),
                 trial: None,
+                class: None,
             };
         }
         let entries = Some(Box::new(Entries {
@@ -163,6 +166,7 @@ impl Journal {
             followed,
             timeliness: Timeliness::default(),
             trial: None,
+            class: None,
         }
     }
 
@@ -297,12 +301,13 @@ impl Journal {
             let _entered = entries.span.enter();
             propagation::annotate(&entries.span, ended.has_failed(), || {
                 let mut attributes = entries.attributes(ended, notable);
+                attributes.extend(self.class.iter().flat_map(class_attributes));
                 attributes.extend(targeted.into_iter().flat_map(target_attributes));
                 attributes
             });
         }
         if entries.logs {
-            entries.log(duration, ended, targeted);
+            entries.log(duration, ended, self.class.as_ref(), targeted);
         }
     }
 
@@ -489,7 +494,13 @@ impl Entries {
     }
 
     /// Writes the access log line. `cairn replay` reads the line's times and token counts.
-    fn log(&self, duration: Duration, ended: RequestSummary, targeted: Option<&TargetedRequest>) {
+    fn log(
+        &self,
+        duration: Duration,
+        ended: RequestSummary,
+        class: Option<&RequestClass>,
+        targeted: Option<&TargetedRequest>,
+    ) {
         let [target_ttft_ms, target_tpot_ms] = targeted.map(TargetedRequest::targets_ms).unwrap_or_default();
         let arrived_at = DateTime::<Utc>::from(self.arrived_at).to_rfc3339_opts(SecondsFormat::Micros, true);
         let account = self.account.as_ref();
@@ -517,8 +528,8 @@ impl Entries {
             retry_reasons = retries,
             wait_ms = self.waited.map(|(time, _)| rounded_ms(time)),
             wait_reason = self.waited.map(|(_, reason)| reason),
-            class = targeted.map(|request| request.class),
-            class_name = targeted.and_then(|request| request.class_name.as_deref()),
+            class = class.map(|class| class.number),
+            class_name = class.and_then(|class| class.name.as_deref()),
             target_ttft_ms,
             target_tpot_ms,
             target_outcome = targeted.and_then(TargetedRequest::outcome).map(TargetOutcome::as_str),
@@ -527,14 +538,16 @@ impl Entries {
     }
 }
 
+fn class_attributes(class: &RequestClass) -> impl Iterator<Item = KeyValue> {
+    let name = class.name.clone().map(|name| KeyValue::new("cairn.class_name", name));
+    std::iter::once(KeyValue::new("cairn.class", i64::from(class.number))).chain(name)
+}
+
 /// The root span's attributes of a request with targets.
 fn target_attributes(request: &TargetedRequest) -> impl Iterator<Item = KeyValue> {
     let [first_token, later_tokens] = request.targets_ms();
-    let name = request.class_name.clone();
     let outcome = request.outcome();
     let all = [
-        Some(KeyValue::new("cairn.class", i64::from(request.class))),
-        name.map(|name| KeyValue::new("cairn.class_name", name)),
         first_token.map(|ms| KeyValue::new("cairn.target_ttft_ms", integer(ms))),
         later_tokens.map(|ms| KeyValue::new("cairn.target_tpot_ms", integer(ms))),
         outcome.map(|outcome| KeyValue::new("cairn.target_outcome", outcome.as_str())),

@@ -1,4 +1,4 @@
-//! A request's SLOs and outcome, as shown in the trace, the access log line and the console.
+//! A request's class, SLOs and outcome, as shown in the trace, the access log line and the console.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock};
@@ -14,14 +14,20 @@ use crate::metrics::targets::Outcome;
 /// Maximum number of unsent requests kept: as many as decisions.
 const UNSENT_MAX: usize = 1_024;
 
+/// The priority class that a request has got.
+#[derive(Clone)]
+pub(crate) struct RequestClass {
+    pub number: i32,
+    /// Only configured names are kept, since others are content.
+    pub name: Option<Arc<str>>,
+}
+
 /// A request with at least one SLO.
 pub(crate) struct TargetedRequest {
     pub request_id: HeaderValue,
     pub trace: TraceContext,
     pub pool: String,
-    pub class: i32,
-    /// Only configured names are kept, since others are content.
-    pub class_name: Option<String>,
+    pub class: RequestClass,
     /// The TTFT SLO and the TPOT SLO.
     pub targets: [Option<Duration>; 2],
     /// Set when the request ends; to `None` if the request can't be judged.
@@ -44,8 +50,8 @@ impl TargetedRequest {
         json!({
             "ttft_ms": ttft_ms,
             "tpot_ms": tpot_ms,
-            "class": self.class,
-            "class_name": self.class_name,
+            "class": self.class.number,
+            "class_name": self.class.name.as_deref(),
             "ended": outcome.is_some(),
             "outcome": outcome.copied().flatten().map(Outcome::as_str),
         })
