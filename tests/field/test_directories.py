@@ -232,14 +232,27 @@ def test_router_learns_a_load_that_is_slower_than_computing(today: Testbed, tier
     assert 700 < fetch_ms() < 2_000
 
 
-def test_one_command_shows_a_hit() -> None:
-    cluster = testkit.Role("up", "--tier-gib", "1", "--port", "0", "--engines", "sim:2", "--index-nodes", "1", "--routers", "1")
-    try:
-        command = [cairn_binary(), "explain", "--router", cluster.ready["routers"][0], "--last"]
-        shown = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-        assert "SHARED" in shown and "4096" in shown, shown
-    finally:
-        cluster.stop()
+UP = ["up", "--tier-gib", "1", "--port", "0", "--engines", "sim:2", "--index-nodes", "1", "--routers", "1"]
+
+
+def test_one_command_shows_a_hit_also_with_a_token_and_after_a_restart(tmp_path: Path) -> None:
+    token = tmp_path / "token"
+    token.write_text("a" * 32)
+    (tmp_path / "router.toml").write_text(f'operator_token_file = "{token}"')
+    for _ in range(2):
+        cluster = testkit.Role(*UP, "--data", tmp_path / "data", "--router-config", tmp_path / "router.toml")
+        try:
+            command = [cairn_binary(), "explain", "--router", cluster.ready["routers"][0], "--last", "--operator-token-file", token]
+            shown = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+            assert "SHARED" in shown and "4096" in shown, shown
+        finally:
+            cluster.stop()
+
+
+def test_one_command_starts_a_tier_for_tenants(tmp_path: Path) -> None:
+    (tmp_path / "key").write_text("a" * 32)
+    (tmp_path / "router.toml").write_text(f'[[tenant]]\nname = "a"\napi_key_file = "{tmp_path}/key"')
+    testkit.Role(*UP, "--router-config", tmp_path / "router.toml").stop()
 
 
 @pytest.fixture

@@ -46,7 +46,7 @@ pub struct UpArgs {
     role: Vec<String>,
     /// Size in GiB of a directory in which all engines keep KV blocks. Simulated engines then show a hit from it. Running engines need
     /// the flags in docs/tiering.md, and --revision.
-    #[arg(long, value_name = "GIB")]
+    #[arg(long, value_name = "GIB", value_parser = tier::parse_gib)]
     tier_gib: Option<f64>,
     /// Path of that directory [default: /dev/shm/cairn-tier; for simulated engines, in --data].
     #[arg(long, value_name = "DIR", requires = "tier_gib")]

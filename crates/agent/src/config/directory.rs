@@ -88,7 +88,10 @@ impl DirectoryConfig {
                 return invalid("path", "overlaps another directory; list each tier once");
             }
             if !(directory.size_gib > 0.0 && directory.size_gib <= SIZE_GIB_MAX) {
-                return invalid("size_gib", "must be a positive number of GiB, such as 512");
+                return invalid(
+                    "size_gib",
+                    "must be a positive number of GiB up to a billion, such as 512",
+                );
             }
         }
         Ok(())

@@ -233,12 +233,16 @@ impl SourceRegistration {
                 None
             }
             RegisterOutcome::Invalid { reason } => {
-                if self.last_error.as_deref() != Some(reason.as_str()) {
+                let is_store = self.registered_spec.as_ref().is_some_and(|spec| spec.worker.is_store());
+                let is_new = self.last_error.as_deref() != Some(reason.as_str());
+                // A new cluster rejects stores until it has raised its feature level.
+                if is_new && is_store {
+                    tracing::warn!(source = name, %reason, "the index rejected this source; trying again");
+                } else if is_new {
                     tracing::error!(source = name, %reason, "the index rejected this source");
                 }
                 self.state = "refused";
                 self.last_error = Some(reason);
-                let is_store = self.registered_spec.as_ref().is_some_and(|spec| spec.worker.is_store());
                 let delay = if is_store { RETRY_STORE } else { RETRY_INVALID };
                 self.phase = Phase::Waiting(Instant::now() + delay);
                 None

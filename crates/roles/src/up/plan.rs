@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use cairn_cli::http::base_url;
+use cairn_cli::http::{Access, base_url};
 use cairn_cli::role_process::RoleSpec;
 use cairn_cli::settings::commented;
 use cairn_cli::{config_file, output};
@@ -49,6 +49,10 @@ pub struct Plan {
     /// API key of the engines, if any.
     pub engine_key: Option<String>,
     engine_key_file: Option<PathBuf>,
+    /// The token for the routers' own pages, if they have one.
+    operator_token: Option<String>,
+    /// Whether the routers serve only tenants.
+    pub has_tenants: bool,
     /// Directory with state, configurations and logs.
     pub data: PathBuf,
     temporary: Option<tempfile::TempDir>,
@@ -121,7 +125,14 @@ impl Plan {
             }
             None => None,
         };
+        let setting = |key: &str| settings.as_ref()?.get(key);
+        let token_file = setting("operator_token_file").and_then(toml::Value::as_str);
+        let read_token = |file: &str| {
+            read_secret_to_send(Path::new(file)).with_context(|| format!("operator_token_file: cannot read {file}"))
+        };
         let mut plan = Self {
+            operator_token: token_file.filter(|file| !file.is_empty()).map(read_token).transpose()?,
+            has_tenants: setting("tenant").is_some(),
             routers,
             index,
             engines,
@@ -139,6 +150,14 @@ impl Plan {
         };
         plan.write(args, settings.as_ref(), &engine_ports, &metrics)?;
         Ok(plan)
+    }
+
+    /// The credentials for the routers' own pages.
+    pub fn operator_access(&self) -> Access<'_> {
+        Access {
+            token: self.operator_token.as_deref(),
+            ..Access::default()
+        }
     }
 
     /// Base URLs of the routers.

@@ -35,7 +35,7 @@ pub async fn wait_until_serving(plan: &Plan, processes: &[RoleProcess]) -> anyho
     let (mut note_at, mut interval) = (begun + NOTE_INTERVAL, NOTE_INTERVAL);
     for port in &plan.routers {
         loop {
-            let status = http::get_json(&format!("http://127.0.0.1:{port}/cairn/status")).await;
+            let status = status_of(plan, *port).await;
             let waiting_for = match &status {
                 Ok(status) => match missing(plan, status) {
                     None => break warn_of_roles(plan, *port, status),
@@ -73,6 +73,11 @@ pub async fn wait_until_serving(plan: &Plan, processes: &[RoleProcess]) -> anyho
         }
     }
     Ok(())
+}
+
+async fn status_of(plan: &Plan, port: u16) -> anyhow::Result<Value> {
+    let url = format!("http://127.0.0.1:{port}/cairn/status");
+    http::request_json(Method::GET, &url, plan.operator_access(), Bytes::new()).await
 }
 
 /// The problem of the first engine that doesn't list models, from this process's own request.
@@ -155,8 +160,7 @@ fn warn_of_roles(plan: &Plan, port: u16, status: &Value) {
 /// The first model name that the first router serves.
 pub async fn served_model(plan: &Plan) -> String {
     // `/v1/models` may pass through to a router that requires a key.
-    let url = format!("http://127.0.0.1:{}/cairn/status", plan.routers[0]);
-    let status = http::get_json(&url).await;
+    let status = status_of(plan, plan.routers[0]).await;
     let first = status
         .ok()
         .and_then(|status| Some(status.pointer("/pools/0/models/0")?.as_str()?.to_owned()));

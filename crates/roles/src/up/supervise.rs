@@ -76,10 +76,11 @@ async fn serve(plan: &Plan, json: bool) -> anyhow::Result<()> {
 async fn prepare(plan: &Plan, processes: &[RoleProcess]) -> anyhow::Result<(String, Option<String>)> {
     report::wait_until_serving(plan, processes).await?;
     let model = report::served_model(plan).await;
-    if !plan.simulated || plan.tier.is_none() {
+    // Each tenant has its own files, and only its key could ask for them.
+    if !plan.simulated || plan.tier.is_none() || plan.has_tenants {
         return Ok((model, None));
     }
-    let hit = tier::show_hit(&plan.engines[0], &plan.router_urls()[0], &model).await?;
+    let hit = tier::show_hit(plan, &model).await?;
     report::wait_until_serving(plan, processes).await?;
     Ok((model, Some(hit)))
 }

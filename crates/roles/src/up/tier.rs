@@ -6,11 +6,13 @@ use std::time::Duration;
 use ::http::Method;
 use anyhow::{Context, bail, ensure};
 use cairn_agent::{ConfigError, DirectoryConfig, StoreReach};
-use cairn_cli::{http, output};
+use cairn_cli::http::{self, Access};
+use cairn_cli::output;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::UpArgs;
+use super::plan::Plan;
 
 /// The revision of simulated engines, unless the user names one.
 const SIMULATED_REVISION: &str = "demo";
@@ -19,6 +21,12 @@ const PROMPT_TOKENS: u32 = 4_200;
 /// Longest wait for the routers to learn of the files.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Reads the value of `--tier-gib`.
+pub fn parse_gib(text: &str) -> Result<f64, &'static str> {
+    text.parse()
+        .map_err(|_| "write the number of GiB without a unit, such as 512 or 0.5")
+}
 
 /// The directory that all engines have.
 pub struct Tier {
@@ -67,32 +75,52 @@ impl Tier {
 }
 
 /// Lets a simulated engine compute a prompt, restarts that engine, and sends the prompt through the router. Returns what happened.
-pub async fn show_hit(engine: &str, router: &str, model: &str) -> anyhow::Result<String> {
+pub async fn show_hit(plan: &Plan, model: &str) -> anyhow::Result<String> {
+    let engine = &plan.engines[0];
+    let router = &plan.router_urls()[0];
     let prompt = Vec::from_iter((0..PROMPT_TOKENS).map(|at| 10 + at % 200));
     let body = json!({"model": model, "prompt": prompt, "max_tokens": 1});
-    post(&format!("{engine}/v1/completions"), &body).await?;
-    post(&format!("{engine}/sim/restart"), &json!({})).await?;
+    post(&format!("{engine}/v1/completions"), Access::default(), &body).await?;
+    post(&format!("{engine}/sim/restart"), Access::default(), &json!({})).await?;
     let deadline = Instant::now() + TIMEOUT;
-    while !is_only_in_files(router, &body).await {
-        if Instant::now() > deadline {
-            bail!("the router hasn't learned of the tier's files after {TIMEOUT:?}; see the logs of the agents");
+    let in_files = loop {
+        let explained = post(&format!("{router}/cairn/explain"), plan.operator_access(), &body).await;
+        match explained
+            .as_ref()
+            .ok()
+            .and_then(|explained| only_in_files(plan, explained))
+        {
+            Some(tokens) => break tokens,
+            None if Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
+            None => {
+                explained?;
+                bail!("the router hasn't learned of the tier's files after {TIMEOUT:?}; see the logs of the agents");
+            }
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    let response = post(&format!("{router}/v1/completions"), &body).await?;
-    let cached = &response["usage"]["prompt_tokens_details"]["cached_tokens"];
+    };
+    let response = post(&format!("{router}/v1/completions"), Access::default(), &body).await?;
+    // A decode engine also reports transferred tokens as cached.
+    let reported = response["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64();
+    let cached = reported.unwrap_or(0).min(in_files);
     Ok(format!(
         "An engine computed a prompt of {PROMPT_TOKENS} tokens, and was restarted. The same prompt then found {cached} tokens in the tier."
     ))
 }
 
-async fn is_only_in_files(router: &str, body: &Value) -> bool {
-    let explained = post(&format!("{router}/cairn/explain"), body).await.unwrap_or_default();
-    let candidates = explained["candidates"].as_array().map_or(&[][..], Vec::as_slice);
-    let has_files = |worker: &Value| worker["shared_tokens"].as_u64() > Some(u64::from(PROMPT_TOKENS - 256));
-    candidates.iter().any(has_files) && candidates.iter().all(|worker| worker["gpu_tokens"] == 0)
+/// The prompt's tokens in files, once the router knows of all, and of none on a GPU. The index may still list the engines of an earlier run.
+fn only_in_files(plan: &Plan, explained: &Value) -> Option<u64> {
+    let is_running = |worker: &&Value| {
+        let name = worker["worker"].as_str().and_then(|name| name.split_once('#'));
+        name.is_some_and(|(url, _)| plan.engines.iter().any(|engine| engine == url))
+    };
+    let mut workers = explained["candidates"].as_array()?.iter().filter(is_running);
+    let most = workers
+        .clone()
+        .filter_map(|worker| worker["shared_tokens"].as_u64())
+        .max()?;
+    (most > u64::from(PROMPT_TOKENS - 256) && workers.all(|worker| worker["gpu_tokens"] == 0)).then_some(most)
 }
 
-async fn post(url: &str, body: &Value) -> anyhow::Result<Value> {
-    http::request_json(Method::POST, url, http::Access::default(), body.to_string().into()).await
+async fn post(url: &str, access: Access<'_>, body: &Value) -> anyhow::Result<Value> {
+    http::request_json(Method::POST, url, access, body.to_string().into()).await
 }
