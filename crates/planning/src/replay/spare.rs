@@ -24,7 +24,7 @@ pub fn parts(spare: &SpareBatch) -> [Part; 2] {
             // A few windows give about two digits.
             let unit = 10u64.pow(digits.saturating_sub(1));
             format!(
-                "With kv and these SLOs, a fleet of {fleet} has about {} batch tokens a day to spare. That is the output of a job in a lower priority class, with {} prompt and {} output tokens in each request.",
+                "With kv and these SLOs, a fleet of {fleet} has about {} batch tokens a day to spare. That is the output of a job in a lower priority class, with {} prompt and {} output tokens in each request. The job needs the policy kv and a class without SLOs: docs/targets.md#a-batch-job-next-to-chat.",
                 grouped((spare.output_tokens_per_day + unit / 2) / unit * unit),
                 grouped(spare.prompt_tokens.into()),
                 grouped(spare.output_tokens.into()),

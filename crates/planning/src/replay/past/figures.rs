@@ -64,7 +64,7 @@ impl Figures {
                 RecordedOutcome::Left => targets_ms[0].is_some_and(|target| seen.e2e_ms.map(f64::from) > Some(target)),
                 RecordedOutcome::Unknown => false,
             };
-            if !is_known {
+            if !is_known || trace.class(row).is_background {
                 continue;
             }
             let is_served = seen.outcome == RecordedOutcome::Served;
