@@ -108,7 +108,7 @@ async fn log_and_decision_have_targets_class_and_outcome() {
 }
 
 #[tokio::test]
-async fn request_without_targets_has_no_such_fields() {
+async fn request_without_targets_has_only_its_class() {
     let engine = Engine::start("m").await;
     let router = trusting(&engine, |_| {}).await;
     ok(
@@ -116,7 +116,7 @@ async fn request_without_targets_has_no_such_fields() {
         post("/v1/completions", WHOLE).with("x-request-id", "untargeted"),
     )
     .await;
-    assert_eq!(logged("untargeted").await, "");
+    assert_eq!(logged("untargeted").await, "class=0");
     let page = ok(router.addr, get("/cairn/decisions")).await.json();
     assert_eq!(page["decisions"][0].get("targets"), Some(&Value::Null));
 }

@@ -172,7 +172,7 @@ mod tests {
     /// The peak of one request without a limit, after `steps`.
     fn peak(reserves: bool, ignores_eos: bool, steps: u64) -> u64 {
         let request = GrowingRequest {
-            id: ReservationId(1),
+            id: ReservationId::default(),
             sent: Micros(steps * 1_000),
             own_tokens: 100,
             shared_tokens: 0,
