@@ -71,16 +71,21 @@ const target = (key, label, hint) => ({ key, label, hint, width: "88px", number:
 
 const hasClass = (row) => Number.isInteger((row.targets ?? row).class);
 
+const classColumn = { key: "class", label: "Class", width: "96px", value: (row) => (row.targets ?? row).class, cell: (row) => (hasClass(row) ? classOf(row.targets ?? row) : NONE) };
+
 const targetColumns = [
-  { key: "class", label: "Class", width: "96px", value: (row) => (row.targets ?? row).class, cell: (row) => (hasClass(row) ? classOf(row.targets ?? row) : NONE) },
   target("ttft_ms", "TTFT SLO", "SLO for the time to first token"),
   target("tpot_ms", "TPOT SLO", "SLO for the time per output token"),
   { key: "outcome", label: "Outcome", width: "128px", value: (row) => row.targets && outcomeOf(row.targets), cell: (row) => (row.targets ? html`<${Badge} table=${OUTCOMES} name=${outcomeOf(row.targets)} />` : NONE) },
 ];
-const allDecisionColumns = [...plainDecisionColumns, ...targetColumns];
+const columnsWithClass = [...plainDecisionColumns, classColumn];
+const allDecisionColumns = [...columnsWithClass, ...targetColumns];
 
 /** `rows`: decisions, and requests that never got a worker. Class and targets have columns only if a row has any. */
-export const decisionColumns = (rows) => (rows.some(hasClass) ? allDecisionColumns : plainDecisionColumns);
+export function decisionColumns(rows) {
+  if (rows.some((row) => row.targets)) return allDecisionColumns;
+  return rows.some(hasClass) ? columnsWithClass : plainDecisionColumns;
+}
 
 export const prefixColumns = [
   { key: "key", label: "Key", hint: "End of the key of the prefix's last block", width: "110px", value: (row) => row.key, cell: (row) => html`<span class="mono">${row.key}</span>` },
