@@ -413,7 +413,7 @@ impl<'a> Rater<'a> {
 }
 
 /// The load penalty of DP groups. Only running responses have slack to use up, so the higher penalty under TPOT SLOs counts for the share
-/// of the groups that have any. Otherwise, prompts with short responses would crowd into one group, and wait there for each other.
+/// of the decoding groups that have any. Otherwise, prompts with short responses would crowd into one group, and wait there for each other.
 fn group_penalty_percent(input: &RatingInput<'_>, has_tpot_slos: bool) -> u32 {
     let utilization = input.fleet.group_utilization(input.request.pool);
     let least = cost::load_penalty_percent(utilization, false, false);
@@ -421,7 +421,9 @@ fn group_penalty_percent(input: &RatingInput<'_>, has_tpot_slos: bool) -> u32 {
         return least;
     }
     let most = cost::load_penalty_percent(utilization, false, true);
-    let groups = input.slots.iter().map(|slot| input.ledger.load(input.now, *slot).group);
+    let decodes = |slot: &&Slot| (input.fleet.get(**slot)).is_some_and(|state| state.facts.role != Role::Prefill);
+    let slots = input.slots.iter().filter(decodes);
+    let groups = slots.map(|slot| input.ledger.load(input.now, *slot).group);
     let [ranks, decoding] = groups.fold([0, 0], |[ranks, decoding], group| {
         [
             ranks + u32::from(group.exists()),
