@@ -1,6 +1,7 @@
 """Scenarios of real fleets. One that is about a fault of a release must pass today. In the soak, that release must fail it."""
 
 import os
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -37,3 +38,10 @@ def today(tmp_path):
     """For scenarios that only today's program plays."""
     with Testbed(cairn_binary(), cairn_binary(), tmp_path) as testbed:
         yield testbed
+
+
+@pytest.fixture
+def in_memory():
+    """A directory in tmpfs."""
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
+        yield Path(folder)

@@ -5,9 +5,7 @@ import json
 import os
 import shutil
 import subprocess
-import tempfile
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import client
@@ -253,12 +251,6 @@ def test_one_command_starts_a_tier_for_tenants(tmp_path: Path) -> None:
     (tmp_path / "key").write_text("a" * 32)
     (tmp_path / "router.toml").write_text(f'[[tenant]]\nname = "a"\napi_key_file = "{tmp_path}/key"')
     testkit.Role(*UP, "--router-config", tmp_path / "router.toml").stop()
-
-
-@pytest.fixture
-def in_memory() -> Iterator[Path]:
-    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
-        yield Path(folder)
 
 
 @pytest.mark.soak
