@@ -79,10 +79,19 @@ impl Routing {
             reading: self.ledger.reading(now, slot),
             had_room: self.ledger.has_room(now, slot),
         });
-        let has_room = ticket.transfer.is_some_and(|start| start.had_room);
+        self.assume_transfer(now, ticket);
+    }
+
+    /// Without a stream, a disaggregated request counts as decoding once its prefill is done and the decode worker has room. vLLM
+    /// reports each transfer as a waiting request, so a worker often seems full for a moment.
+    pub(super) fn assume_transfer(&mut self, now: Micros, ticket: &Ticket) {
         if let Some(id) = ticket.decode
             && !ticket.is_streamed
-            && has_room
+            && ticket.transfer.is_some()
+            && self
+                .ledger
+                .slot_of(id)
+                .is_some_and(|slot| self.ledger.has_room(now, slot))
         {
             self.ledger.transfer_done(now, id);
         }

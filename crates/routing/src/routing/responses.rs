@@ -135,6 +135,7 @@ impl Routing {
         reach: &dyn Fn(WorkerId) -> Reach,
         movable: Option<(&RequestFacts<'_>, &Attempts)>,
     ) -> Verdict {
+        self.assume_transfer(now, ticket);
         self.count_tokens(now, ticket, shown);
         let has_output = std::mem::replace(&mut ticket.progress.shown, shown).parts != shown.parts;
         let verdict = self.watch(now, ticket, has_output, reach);

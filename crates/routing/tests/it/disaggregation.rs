@@ -3,7 +3,8 @@
 use crate::fixtures::{self, Drive, core, ms, request, workers};
 use cairn_index::{Role, WorkerId};
 use cairn_routing::{
-    AttemptReport, AttemptResult, Failure, Micros, Plan, Reason, RequestFacts, ResponseEvent, Reuse, WorkerFacts,
+    AttemptReport, AttemptResult, Failure, LoadReport, Micros, Plan, Reach, Reason, RequestFacts, ResponseEvent, Reuse,
+    Shown, WorkerEvent, WorkerFacts,
 };
 
 const NONE: fn(WorkerId) -> Reuse = |_| Reuse::default();
@@ -106,6 +107,41 @@ fn split_releases_both_workers_for_every_outcome() {
             assert_eq!(routing.status(Micros(0)).released_twice(), 0);
         }
     }
+}
+
+/// vLLM reports a request as waiting during its transfer.
+#[test]
+fn split_without_a_stream_runs_once_its_decode_worker_has_room() {
+    let mut fleet = split_fleet()[1..3].to_vec();
+    fleet[1].decode_serves_whole = false;
+    let decode = fleet[1].worker;
+    let mut routing = core(1, &fleet);
+    let facts = RequestFacts {
+        streamed: false,
+        ..splittable(4_000)
+    };
+    let [mut first, mut second] = [0, 1].map(|at| routing.send(ms(at), &facts, &NONE).1);
+    routing.handle_response(ms(2), &mut first, ResponseEvent::PrefillDone);
+    for (at, running, waiting) in [(500, 1, 1), (1_000, 1, 1), (1_500, 2, 0)] {
+        let report = LoadReport {
+            running,
+            waiting,
+            ..LoadReport::default()
+        };
+        routing.handle_worker(ms(at), decode, WorkerEvent::Load(report));
+        if at == 500 {
+            routing.handle_response(ms(at), &mut second, ResponseEvent::PrefillDone);
+        }
+        let watch = ResponseEvent::Watch {
+            shown: Shown::default(),
+            reach: &|_| Reach::Answers,
+            movable: None,
+        };
+        routing.handle_response(ms(at), &mut second, watch);
+        assert_eq!(routing.status(ms(at)).load(decode).running(), running, "{at}");
+    }
+    fixtures::keep(first);
+    fixtures::keep(second);
 }
 
 #[test]
