@@ -63,25 +63,34 @@ pub(crate) fn warnings(config: &Config) -> impl Iterator<Item = ConfigWarning> {
             ),
         ),
         (
-            config.picker.listen.is_empty() && queue.class_targets.keys().any(|name| !queue.classes.contains_key(name)),
-            "queue.class_targets",
-            ("names a class that doesn't exist", "add it to queue.classes"),
-        ),
-        (
-            config.picker.listen.is_empty()
-                && queue
-                    .service_tiers
-                    .values()
-                    .any(|name| !queue.classes.contains_key(name)),
-            "queue.service_tiers",
-            ("names a class that doesn't exist", "add it to queue.classes"),
-        ),
-        (
             queue.engine_priorities && no_classes,
             "queue.engine_priorities",
             ("has no effect without classes", "set queue.classes"),
         ),
     ];
     let found = checks.into_iter().filter(|check| check.0);
-    found.map(|(_, field, (problem, remedy))| ConfigWarning::new(field, problem, remedy))
+    let found = found.map(|(_, field, (problem, remedy))| ConfigWarning::new(field, problem, remedy));
+    found.chain(missing_classes(config))
+}
+
+/// A batch job whose class is missing competes with chat, or gets the SLOs of the chat.
+fn missing_classes(config: &Config) -> impl Iterator<Item = ConfigWarning> {
+    let queue = &config.queue;
+    // A gateway's objectives are classes too, and appear later.
+    let is_missing = |name: &&String| config.picker.listen.is_empty() && !queue.classes.contains_key(*name);
+    let settings = [
+        (
+            "queue.class_targets",
+            Vec::from_iter(queue.class_targets.keys().filter(is_missing)),
+        ),
+        (
+            "queue.service_tiers",
+            Vec::from_iter(queue.service_tiers.values().filter(is_missing)),
+        ),
+    ];
+    let wrong = settings.into_iter().filter(|(_, names)| !names.is_empty());
+    wrong.map(|(setting, names)| {
+        let problem = format!("names a class that doesn't exist: {names:?}");
+        ConfigWarning::new(setting, problem, "correct the name, or add it to queue.classes").costly()
+    })
 }
