@@ -93,22 +93,43 @@ impl Reading<'_> {
             return 0;
         }
         let name = class_name(value);
-        let given = self.options.classes.iter().rfind(|given| given.name == name);
-        let known = KNOWN_PRIORITIES.iter().find(|(known, _)| *known == name);
-        let priority = given.map(|given| given.priority);
-        let priority = priority
-            .or(whole_number(&name))
-            .or(known.map(|(_, priority)| *priority));
-        if priority.is_none() {
-            let note = "classes of unknown priority count as 0; set each with --class NAME=NUMBER";
-            self.note(note, || name.clone());
-        }
-        let priority = priority.unwrap_or(0);
+        let priority = self.priority(&name).unwrap_or(0);
         self.add_class(TraceClass {
             name,
             priority,
             is_background: priority < 0,
         })
+    }
+
+    fn priority(&self, name: &str) -> Option<i32> {
+        let given = self.options.classes.iter().rfind(|given| given.name == name);
+        let known = KNOWN_PRIORITIES.iter().find(|(known, _)| *known == name);
+        (given.map(|given| given.priority))
+            .or(whole_number(name))
+            .or(known.map(|(_, priority)| *priority))
+    }
+
+    /// Notes on the classes that have no priority, and on the user's priorities that have no class.
+    pub(super) fn class_notes(&self) -> impl Iterator<Item = String> {
+        let classes = &self.builder.classes;
+        let unknown = (classes.iter().filter(|class| class.priority == 0))
+            .map(|class| class.name.as_str())
+            .filter(|name| self.priority(name).is_none());
+        let unused = (self.options.classes.iter())
+            .map(|given| given.name.as_str())
+            .filter(|name| classes.iter().all(|class| class.name != *name));
+        let notes = [
+            (
+                "classes of unknown priority count as 0; set each with --class NAME=NUMBER",
+                Vec::from_iter(unknown),
+            ),
+            (
+                "--class names classes that no request has; check the spelling, or add --field class=NAME",
+                Vec::from_iter(unused),
+            ),
+        ];
+        let notes = notes.into_iter().filter(|(_, names)| !names.is_empty());
+        notes.map(|(note, names)| format!("{note} ({})", names.join(", ")))
     }
 
     /// The position of a recorded request's class.

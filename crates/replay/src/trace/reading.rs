@@ -361,6 +361,7 @@ impl<'a> Reading<'a> {
     fn describe(&self, origin: &mut Origin) {
         let notes = &mut origin.notes;
         notes.extend(self.notes.iter().map(|(note, example)| format!("{note} ({example})")));
+        notes.extend(self.class_notes());
         notes.extend(
             origin
                 .fields

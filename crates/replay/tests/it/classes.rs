@@ -71,6 +71,19 @@ fn user_names_the_field_and_the_priorities() {
 }
 
 #[test]
+fn notes_name_each_unknown_class_and_each_unused_priority() {
+    let options = ReadOptions {
+        classes: &["eval=-2".parse().unwrap(), "voice=0".parse().unwrap()],
+        ..ReadOptions::default()
+    };
+    let table = "time_ms,input_tokens,output_tokens,class\n0,9,9,evals\n1,9,9,voice\n2,9,9,crawl\n3,9,9,\n";
+    let summary = open(table, &options).summary().to_string();
+    for note in ["NAME=NUMBER (evals, crawl)", "--field class=NAME (eval)"] {
+        assert!(summary.contains(note), "{summary}");
+    }
+}
+
+#[test]
 fn recording_keeps_classes_and_their_slos() {
     let line = |at: u32, more: &str| {
         let recorded = format!(r#"{{"outcome":"served","stream":true{more}}}"#);
