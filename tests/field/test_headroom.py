@@ -3,6 +3,7 @@
 import json
 import re
 import subprocess
+import tomllib
 from contextlib import ExitStack, closing
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from test_sizing import PROFILE, cairn, report
 from testkit import cairn_binary, wait_until
 
 SLOTS, OPEN = 24, 40
+INDEX = 'index = ["http://127.0.0.1:7400"]\n'
 QUEUE = {
     "classes": {"interactive": 10, "batch": -10},
     "class_targets": {"interactive": {"target_ttft_ms": 500}},
@@ -64,6 +66,13 @@ def test_request_without_an_slo_shows_its_class_to_a_tenant(today):
     assert "class -10" in today.run(*explain, "--api-key-file", section["api_key_file"])
 
 
+def test_warning_names_each_class_that_is_missing(tmp_path: Path) -> None:
+    file = tmp_path / "router.toml"
+    file.write_text(INDEX + '[queue]\nclasses.batch = -1\nservice_tiers.flex = "bacth"\nclass_targets.btach.target_ttft_ms = 0')
+    message = cairn(f"router --check-config --config {file}", fails=True)
+    assert "bacth" in message and "btach" in message
+
+
 def test_plan_sizes_for_chat_and_names_the_spare_batch_tokens(tmp_path: Path) -> None:
     chat = [f"{at * 500},300,60,priority" for at in range(120)]
     job = [f"{at},800,200,evals" for at in range(600)]
@@ -74,6 +83,12 @@ def test_plan_sizes_for_chat_and_names_the_spare_batch_tokens(tmp_path: Path) ->
     spare = plan["spare_batch"]
     assert (plan["best"]["engines"], spare["engines"], spare["prompt_tokens"], spare["output_tokens"]) == (1, 1, 800, 200)
     assert spare["output_tokens_per_day"] > 1e6
+    [settings] = [step["text"] for step in plan["settings"]["steps"] if step["program"] == "router"]
+    queue = tomllib.loads(settings)["queue"]
+    assert (queue["classes"], queue["service_tiers"]) == ({"priority": 1, "evals": -1}, {"priority": "priority"})
+    assert queue["class_targets"] == {"evals": {"target_ttft_ms": 0, "target_tpot_ms": 0}}
+    (tmp_path / "router.toml").write_text(INDEX + settings)
+    cairn(f"router --check-config --config {tmp_path}/router.toml")
     assert "batch tokens a day to spare" in cairn(f"replay {line} --advise")
     [run] = report(f"{line} --policies kv --seeds 1 --target-ttft 2s --no-sizing")["runs"]
     assert [(each["name"], each["requests"]) for each in run["classes"]] == [("priority", 120), ("evals", 600)]

@@ -7,6 +7,7 @@ mod args;
 mod assumptions;
 mod autoscale;
 mod choice;
+mod classes;
 mod connectors;
 mod cost;
 mod course;

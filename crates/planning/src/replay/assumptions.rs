@@ -13,6 +13,7 @@ pub use self::forecast::Forecast;
 use self::forecast::LiveFleet;
 use self::terms::{cache_owner, hardware, shape, slos, traffic};
 use super::args::ReplayArgs;
+use super::classes;
 use super::document::Part;
 use super::fleet::{Fleet, Hardware, Recording};
 use super::need::Need;
@@ -44,6 +45,8 @@ pub struct Assumptions {
     pub unknowns: Vec<&'static str>,
     /// The name of the model, if known from a recording or the trace.
     pub model: Option<String>,
+    /// The lines of `[queue]` for the trace's priority classes.
+    pub class_settings: Vec<String>,
     /// `None` until a search has found a smaller fleet than the live fleet.
     pub forecast: Option<Forecast>,
     live_fleet: Option<LiveFleet>,
@@ -81,6 +84,7 @@ impl Assumptions {
             forecast: None,
             live_fleet: LiveFleet::of(args, fleet, options, model.as_deref()),
             model,
+            class_settings: classes::queue_settings(trace),
             past,
             fleet: json!({
                 "hardware": hardware, "engines": options.engines, "routers": options.routers,

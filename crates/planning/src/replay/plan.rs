@@ -226,11 +226,7 @@ impl Plan {
     }
 
     fn settings(&self, assumptions: &Assumptions) -> Option<Settings> {
-        Settings::of(
-            self.best()?,
-            assumptions.model.as_deref(),
-            assumptions.kv_bytes_per_token,
-        )
+        Settings::of(self.best()?, assumptions)
     }
 
     pub fn json(&self, assumptions: &Assumptions, costs: &Costs) -> Value {

@@ -5,6 +5,7 @@ use cairn_fleet::engine_model::Micros;
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use super::assumptions::Assumptions;
 use super::choice::{Choice, Kind};
 use super::connectors::{Connector, HOST_DIRECTORY, POOL_DIRECTORY, REVISION, flags};
 use super::document::Part;
@@ -53,10 +54,15 @@ fn step(program: &'static str, place: impl Into<String>, text: impl Into<String>
 
 impl Settings {
     /// `None` if no fleet was enough.
-    pub fn of(need: &Need, model: Option<&str>, kv_bytes_per_token: u64) -> Option<Self> {
+    pub fn of(need: &Need, assumptions: &Assumptions) -> Option<Self> {
+        let kv_bytes_per_token = assumptions.kv_bytes_per_token;
         let (choice, point) = (&need.choice, need.found()?);
         let gib = choice.gib.unwrap_or_default();
-        let mut steps = vec![step("router", "In each router's configuration", router(choice, model))];
+        let mut steps = vec![step(
+            "router",
+            "In each router's configuration",
+            router(choice, assumptions),
+        )];
         let is_group = choice.options.ranks() > 1;
         let lockstep = is_group.then(|| format!("\nlockstep = {}", choice.options.lockstep_known));
         let stages = choice.options.default_timing().stages;
@@ -226,13 +232,14 @@ fn up(choice: &Choice, point: &Point, directory: Option<&str>) -> Step {
     step("up", place, text)
 }
 
-/// The router's settings. With a known `model`, they leave the other pools alone where a pool can have the setting.
+/// The router's settings. If the model is known, they leave the other pools alone where a pool can have the setting.
 fn router(
     Choice {
         policy, options, kind, ..
     }: &Choice,
-    model: Option<&str>,
+    assumptions: &Assumptions,
 ) -> String {
+    let model = assumptions.model.as_deref();
     let has_options = policy.label.contains(':');
     let pool = model.or(has_options.then_some("YOUR-MODEL"));
     // A JSON string is a valid TOML string.
@@ -260,6 +267,9 @@ fn router(
             .map(|_| format!("target_share = {:?}", f64::from(options.target_share))),
     );
     queue.extend(line("deadline_ms", deadline));
+    if options.queue && policy.config.name() == "kv" {
+        queue.extend_from_slice(&assumptions.class_settings);
+    }
     if !queue.is_empty() {
         lines.push(pool.map_or("[queue]", |_| "[queue]    # for all pools").to_owned());
     }

@@ -142,3 +142,23 @@ fn judge(
         Some(_) => Judgement::InTime,
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use cairn_replay::trace::{ReadOptions, read};
+
+    use super::*;
+
+    #[test]
+    fn slos_do_not_judge_batch_requests() {
+        let line = |class: i32, ms: u32| {
+            let recorded =
+                format!(r#"{{"outcome":"served","stream":true,"class":{class},"ttft_ms":{ms},"e2e_ms":{ms}}}"#);
+            format!("{{\"timestamp\":0,\"input_length\":9,\"output_length\":9,\"recorded\":{recorded}}}\n")
+        };
+        let text = line(0, 100) + &line(0, 900) + &line(-1, 9_000);
+        let trace = read("test", text.as_bytes(), &ReadOptions::default()).unwrap();
+        let figures = Figures::recorded(&trace, [Some(500.0), None]);
+        assert_eq!((figures.requests, figures.in_time), (2, Some(0.5)));
+    }
+}
