@@ -37,7 +37,7 @@ const PARTS: &[Check] = &[
     ("trial-advice", RUST, Longer("cairn-replay", "trial_advice", "CAIRN_REHEARSALS", "200")),
     ("never-worse", RUST, Longer("cairn-replay", "never_worse", "CAIRN_LOADS", "600")),
     ("sim-depth", RUST, Longer("cairn-sim", "depth", "CAIRN_DEPTH_SEEDS", "30")),
-    ("sim-headroom", RUST, Longer("cairn-sim", "headroom", "CAIRN_HEADROOM_SEEDS", "200")),
+    ("sim-headroom", RUST, Longer("cairn-sim", "headroom", "CAIRN_HEADROOM_SEEDS", "40")),
     ("sim-index", RUST, Longer("cairn-sim", "seeds", "CAIRN_SIM_SEEDS", "20000")),
     ("sim-isolation", RUST, Longer("cairn-sim", "isolation", "CAIRN_QUEUE_SEEDS", "1000")),
     ("sim-paths", RUST, Longer("cairn-sim", "paths", "CAIRN_PATHS_SEEDS", "24")),

@@ -58,6 +58,8 @@ pub(crate) struct WorkerHeadroom {
     pub(crate) peak_tokens: f64,
     /// The usual length of the class's responses.
     pub(crate) output_tokens: f64,
+    /// Whether the class has enough of the pool that even its overdue requests leave the headroom free.
+    pub(crate) is_served: bool,
 }
 
 /// This router's requests with one [`ClassKey`].
@@ -272,6 +274,7 @@ impl Fleet {
             kept: classes.headroom.on_worker(class, resources, rounding),
             peak_tokens: peaks.map(|tokens| tokens as f64).sum::<f64>() + higher_tokens,
             output_tokens: responses.and_then(|responses| responses.expected.get()).unwrap_or(0.0),
+            is_served: classes.headroom.is_served(class),
         })
     }
 }

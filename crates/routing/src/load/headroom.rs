@@ -21,6 +21,8 @@ const MARGIN_DEVIATIONS: f64 = 2.0;
 const SHARE_MAX: f64 = 0.5;
 /// A request may wait for a slot or memory for this share of its TTFT SLO. The rest is for prefills.
 const WAITING_SHARE: f64 = 0.5;
+/// The share of a pool's running sequences or KV memory that a class with overdue requests gets in any case.
+const SERVED_SHARE: f64 = 0.1;
 /// Maximum number of classes with a headroom in a pool, the highest first.
 const LEVELS_MAX: usize = 16;
 
@@ -91,8 +93,8 @@ struct HeadroomLevel {
 #[derive(Debug, Default)]
 pub(crate) struct Headroom {
     levels: BTreeMap<i32, HeadroomLevel>,
-    /// The share of the pool's KV memory that each class uses.
-    memory_shares: BTreeMap<i32, f64>,
+    /// Each class's share of the pool's running sequences, and of the pool's KV memory.
+    shares: BTreeMap<i32, Room>,
 }
 
 /// What the headroom is computed from.
@@ -140,9 +142,12 @@ impl Headroom {
             }
         }
         self.levels.retain(|class, level| level.update(*class, sample));
-        self.memory_shares.clear();
+        self.shares.clear();
+        let running: f64 = sample.loads.iter().map(|load| f64::from(load.running)).sum();
         for load in sample.loads {
-            *self.memory_shares.entry(load.class).or_default() += load.tokens as f64 / sample.pool.tokens.max(1.0);
+            let shares = self.shares.entry(load.class).or_default();
+            shares.slots += f64::from(load.running) / running.max(1.0);
+            shares.tokens += load.tokens as f64 / sample.pool.tokens.max(1.0);
         }
     }
 
@@ -170,8 +175,13 @@ impl Headroom {
 
     /// The share of the pool's KV memory that the classes above this one use.
     pub(crate) fn memory_share_above(&self, class: i32) -> f64 {
-        let higher = self.memory_shares.iter().filter(|(higher, _)| **higher > class);
-        higher.map(|(_, share)| share).sum()
+        let higher = self.shares.iter().filter(|(higher, _)| **higher > class);
+        higher.map(|(_, shares)| shares.tokens).sum()
+    }
+
+    /// Whether a class runs so many requests that it doesn't starve, however long its queue is.
+    pub(crate) fn is_served(&self, class: i32) -> bool {
+        (self.shares.get(&class)).is_some_and(|shares| shares.slots.max(shares.tokens) >= SERVED_SHARE)
     }
 }
 

@@ -3,13 +3,13 @@
 use super::fit::{AdmissionRequest, Contention};
 use super::view::WorkerView;
 
-/// An idle worker admits any request, and so does any worker for a starved request (INV-15).
+/// An idle worker admits any request, and so does any worker for a starved request of a class that gets little (INV-15).
 pub(super) fn takes_headroom(request: &AdmissionRequest, worker: &WorkerView, contention: &Contention<'_>) -> bool {
     let Some(headroom) = worker.headroom else {
         return false;
     };
     let in_flight = worker.load.in_flight();
-    if in_flight == 0 || request.precedence.is_starved {
+    if in_flight == 0 || (request.precedence.is_starved && !headroom.is_served) {
         return false;
     }
     let requests = if leaves_next_place(worker, contention) {

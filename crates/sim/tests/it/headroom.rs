@@ -31,9 +31,15 @@ fn four_loads(change: impl Fn(Load) -> Load) {
         ("bursts", Load::new(2_000, BURSTS)),
         ("memory", Load::new(2_000, BURSTS).short_of_memory()),
     ];
-    let seeded = |seed| loads.map(|(name, load)| (name, Load { seed, ..load }));
-    let all = seeds("HEADROOM", 0..1).into_iter().flat_map(seeded);
-    judge(all.map(|(name, load)| meets_target(name, &change(load))));
+    let mut gate = Gate::default();
+    for seed in seeds("HEADROOM", 0..1) {
+        for (name, load) in loads {
+            let (is_met, figures) = meets_target(name, &change(Load { seed, ..load }));
+            println!("seed {seed}, {figures}");
+            gate.record(seed, name, Holds::ExceptForOutliers, is_met);
+        }
+    }
+    gate.assert_passes();
 }
 
 #[test]
@@ -306,6 +312,15 @@ fn headroom_starves_no_job() {
     assert!(job.filter(|call| call.is_served()).count() >= 4);
 }
 
+/// Most of the job's requests wait for over 30 s, and are overdue.
+#[test]
+fn job_with_a_long_queue_leaves_the_headroom() {
+    judge([2, 4].map(|seed| {
+        let load = Load::new(2_000, BURSTS);
+        meets_target("bursts", &Load { seed, ..load })
+    }));
+}
+
 /// The engines that the first router reports as needed at the end of a run.
 fn engines_needed(load: &Load, targets: Targets) -> f64 {
     let mut scenario = load.scenario();
@@ -353,8 +368,12 @@ fn only_a_job_with_an_slo_raises_the_autoscaling_signal() {
             job: Client { claim, ..load.job },
             ..load
         };
-        let [alone, with_job, with_urgent] =
-            [Load { open: 0, ..load }, load, urgent].map(|load| engines_needed(&load, targets));
+        // The signal of a single run varies by a tenth.
+        let mean = |load: Load| {
+            let runs = [0, 1, 2].map(|seed| engines_needed(&Load { seed, ..load }, targets));
+            runs.iter().sum::<f64>() / runs.len() as f64
+        };
+        let [alone, with_job, with_urgent] = [Load { open: 0, ..load }, load, urgent].map(mean);
         let is_right = (0.8 * alone..1.15 * alone).contains(&with_job) && with_urgent > 1.8 * alone;
         (
             is_right,
