@@ -24,6 +24,7 @@ fn meets_target(name: &str, load: &Load) -> (bool, String) {
     (figures.in_time >= 0.9 && share >= 0.97, text)
 }
 
+#[expect(clippy::print_stdout, reason = "the figures are for whoever repeats a seed")]
 fn four_loads(change: impl Fn(Load) -> Load) {
     let loads = [
         ("short responses", Load::new(256, STEADY)),
