@@ -14,6 +14,8 @@ const REPEATED_MAX: usize = 5;
 /// The filter for the ignored Rust tests that only the soak runs: long searches and measurements.
 const SOAK_ONLY: &str = "(test(/^trial_accuracy::|::advice_meets_its_targets_|::waits_for_slack_cost_|needs_idle_cpu/) \
     | test(/::kv_beats_tuned_policies_|::router_beats_the_best_threshold_|::is_never_much_worse_than_lru_/))";
+/// The filter for a long test that has its own part of the soak. Fewer rehearsals say nothing about its targets.
+const OWN_PART: &str = "test(/::advice_meets_its_targets_/)";
 /// The filter for Rust tests that only compute, so that a busy machine can't change their results.
 const CLOCKLESS: &str = "(package(/^cairn-(blocks|fleet|index|ingest|replay|routing|sim|survey|tokens)$/) \
     | test(/needs_valgrind|^(decide|retention)::/))";
@@ -108,7 +110,7 @@ impl<'a> Runner<'a> {
             Action::ClocklessRustTests => {
                 self.run_ignored(step, &format!("{CLOCKLESS} - {SOAK_ONLY}"), at_lowest_priority)
             }
-            Action::SoakRustTests => self.run_ignored(step, SOAK_ONLY, identity),
+            Action::SoakRustTests => self.run_ignored(step, &format!("{SOAK_ONLY} - {OWN_PART}"), identity),
             Action::Longer(package, module, variable, value) => {
                 let filter = format!("binary_id({package}::it) & test(/(^|::){module}::/)");
                 let mut tests = self.nextest(Some(package), "all", &skip_unmet_needs(root, step, &filter));

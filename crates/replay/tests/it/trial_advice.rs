@@ -151,9 +151,9 @@ fn advice_is_right_on_a_few_drawn_rehearsals() {
 }
 
 #[test]
-#[ignore = "takes minutes with CAIRN_REHEARSALS=200"]
+#[ignore = "takes a quarter of an hour; the soak runs it"]
 fn advice_meets_its_targets_on_drawn_rehearsals() {
     let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
     let first = number("CAIRN_FIRST_REHEARSAL", 2_000);
-    check(first..first + number("CAIRN_REHEARSALS", 20));
+    check(first..first + number("CAIRN_REHEARSALS", 200));
 }
