@@ -269,12 +269,14 @@ impl Fleet {
         let shown_slots = f64::from(state.counters.peak);
         let further_slots = (PROBE_SHARE * shown_slots).max(PROBE_SLOTS_MIN);
         let probed_slots = shown_slots + further_slots + classes.headroom.ending_in_time(class);
+        // Another router's small requests would otherwise keep a large one out for ever.
+        let runs_here = || (classes.own.iter()).any(|(key, own)| key.class == class && own.running > 0);
         Some(WorkerHeadroom {
             probed_slots: (!classes.headroom.protects(class)).then_some(probed_slots),
             kept: classes.headroom.on_worker(class, resources, rounding),
             peak_tokens: peaks.map(|tokens| tokens as f64).sum::<f64>() + higher_tokens,
             output_tokens: responses.and_then(|responses| responses.expected.get()).unwrap_or(0.0),
-            is_served: classes.headroom.is_served(class),
+            is_served: classes.headroom.is_served(class) && runs_here(),
         })
     }
 }

@@ -322,6 +322,27 @@ fn job_with_a_long_queue_leaves_the_headroom() {
     }));
 }
 
+/// The job takes all memory that comes free, except for the headroom (INV-15).
+#[test]
+fn job_of_another_router_starves_no_large_request() {
+    let load = Load {
+        routers: 2,
+        open: 400,
+        ..Load::new(1_000, STEADY).short_of_memory()
+    };
+    let mut scenario = load.scenario();
+    let large = Client {
+        arrivals: Arrivals::ONCE,
+        prompt: [16_000; 2],
+        ..load.job
+    };
+    scenario.clients.push(large.through(0).after(seconds(20)));
+    let (_, world) = load.measure(&scenario);
+    let last = scenario.clients.len() - 1;
+    let call = world.calls.iter().find(|call| call.request.client == last).unwrap();
+    assert!(call.sent.is_some());
+}
+
 /// The engines that the first router reports as needed at the end of a run.
 fn engines_needed(load: &Load, targets: Targets) -> f64 {
     let mut scenario = load.scenario();
