@@ -12,6 +12,7 @@ import contextlib
 import json
 import os
 import random
+import uuid
 
 import pytest
 import split_endings
@@ -118,7 +119,7 @@ def check(n, length, cluster, path="/v1/completions", stream=False):
     engines, url = cluster.engines, cluster.router_urls[0]
     for attempt in range(ATTEMPTS):
         body = request_of(path, 900 + 10 * n + attempt, length) | {"stream": stream}
-        trace_id = f"{0xA4000 + 16 * n + attempt:032x}"
+        trace_id = uuid.uuid4().hex
         status, _, response = disaggregate(url, path, engines, body, {"traceparent": f"00-{trace_id}-00000000000000a4-01"})
         assert status == 200, response
         plan = next(d for d in call_json(url + "/cairn/decisions?limit=10")["decisions"] if d["trace_id"] == trace_id)
