@@ -179,7 +179,7 @@ impl Headroom {
         higher.map(|(_, shares)| shares.tokens).sum()
     }
 
-    /// Whether a class runs so many requests that it doesn't starve, however long its queue is.
+    /// Whether a class has `SERVED_SHARE` of the pool. Its overdue requests then leave the headroom free too.
     pub(crate) fn is_served(&self, class: i32) -> bool {
         (self.shares.get(&class)).is_some_and(|shares| shares.slots.max(shares.tokens) >= SERVED_SHARE)
     }
