@@ -80,6 +80,12 @@ def reserved(engine: Engine) -> float:
     return engine.metric("vllm:kv_cache_usage_perc")
 
 
+def errors_in(stream: bytes) -> list[dict[str, Any]]:
+    """The events that report an error. The model can generate the word too."""
+    events = [json.loads(line[5:]) for line in stream.splitlines() if line.startswith(b"data: {")]
+    return [event for event in events if "error" in event or any(choice["finish_reason"] == "error" for choice in event["choices"])]
+
+
 def client_gone(url: str, prefill: Engine, decode: Engine) -> None:
     request = start(url, prefill, max_tokens=2_000)
     before = decode.metric("vllm:generation_tokens_total")
@@ -107,7 +113,7 @@ def decode_killed(url: str, prefill: Engine, decode: Engine) -> None:
     response = start(url, prefill, max_tokens=2_000).connection.getresponse()
     response.readline()
     decode.kill()
-    assert b"error" in response.read(), "the stream ended without an error"
+    assert errors_in(response.read()), "the stream ended without an error"
 
 
 def prefill_killed(url: str, prefill: Engine, decode: Engine) -> None:
@@ -132,7 +138,8 @@ def prefill_killed_before_transfer(url: str, prefill: Engine, decode: Engine) ->
         prefill.kill()
     response = request.connection.getresponse()
     text = response.read()
-    assert response.status == 200 and b'"error"' not in text and text.endswith(b"data: [DONE]\n\n"), text[-300:]
+    assert not errors_in(text)
+    assert response.status == 200 and text.endswith(b"data: [DONE]\n\n"), text[-300:]
 
 
 ALL = (client_gone, decode_refuses, decode_cannot_parse, decode_killed, prefill_killed)

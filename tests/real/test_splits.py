@@ -111,6 +111,12 @@ def text_of_stream(response):
     return "".join(delta if isinstance(delta, str) else delta["text"] for delta in deltas)
 
 
+def restart_router(cluster):
+    cluster.routers[0].stop()
+    cluster.routers[0].start()
+    cluster.wait()
+
+
 def check(n, length, cluster, path="/v1/completions", stream=False):
     """Tests a prompt of `length` tokens and returns its trace id.
 
@@ -125,9 +131,7 @@ def check(n, length, cluster, path="/v1/completions", stream=False):
         plan = next(d for d in call_json(url + "/cairn/decisions?limit=10")["decisions"] if d["trace_id"] == trace_id)
         if not plan["decode"]:
             print(f"{length} tokens: {plan['reason']}", flush=True)
-            cluster.routers[0].stop()
-            cluster.routers[0].start()
-            cluster.wait()
+            restart_router(cluster)
             continue
         call_json(engines[0].url + "/reset_prefix_cache", b"", method="POST")
         split, whole = (
@@ -206,6 +210,7 @@ def test_usage_has_the_cache_hit_of_the_prefill_engine(cluster, trace_ids):
         if call_json(f"{url}/cairn/decisions?request_id={request_id}")["decisions"][0]["decode"]:
             assert (usage["prompt_tokens"], usage["prompt_tokens_details"]["cached_tokens"]) == (LENGTHS[0], split_endings.PREFIX)
             return
+        restart_router(cluster)
     pytest.fail(f"the router disaggregated none of {ATTEMPTS} requests")
 
 
@@ -249,9 +254,8 @@ def test_early_end_frees_all_blocks(cluster, trace_ids, ending):
     if has_old_mooncake and ending is split_endings.prefill_killed_before_transfer:
         pytest.skip("an older MooncakeConnector keeps waiting for a dead prefill engine")
     # Slow transfers of earlier tests would keep the router from disaggregating.
-    cluster.routers[0].stop()
-    cluster.routers[0].start()
-    ending(cluster.wait().router_urls[0], *cluster.engines)
+    restart_router(cluster)
+    ending(cluster.router_urls[0], *cluster.engines)
     left = [each for each in cluster.engines if each.alive()]
     wait_until("free caches", lambda: all(split_endings.reserved(each) < split_endings.FREE for each in left))
     assert not any(each.metric("vllm:nixl_num_kv_expired_reqs_total") for each in left), "blocks stayed reserved until their lease expired"
