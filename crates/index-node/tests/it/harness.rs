@@ -138,6 +138,10 @@ impl Cluster {
     pub async fn stop(&mut self, i: usize) {
         if let Some(node) = self.nodes[i].take() {
             node.stop().await;
+            // The lock can outlast the node for a moment, such as in a process that another test is starting.
+            let lock = std::fs::File::open(self.configs[i].data_dir.join("lock")).unwrap();
+            eventually("the data directory is unlocked", async || lock.try_lock()).await;
+            lock.unlock().unwrap();
         }
     }
 
