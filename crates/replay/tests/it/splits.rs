@@ -8,6 +8,8 @@ use cairn_replay::{Link, Network, Options, Response, SplitRule};
 use cairn_routing::PolicyConfig;
 use cairn_testkit::fixture;
 
+use crate::never_worse::{TRAFFIC, Traffic, trace, with_slos};
+
 /// Mean TTFT and latency with 2 prefill and 6 decode engines. The queue would hide a part of what a bad threshold costs.
 fn mean_times(trace: &Trace, split: SplitRule) -> [f64; 2] {
     let options = Options {
@@ -119,6 +121,50 @@ fn slow_link_costs_at_most_two_points_after_two_minutes() {
         assert!(
             known > 0.8 && learned >= known - 0.02,
             "{learned:.3}, inside networks {known:.3}"
+        );
+    }
+}
+
+/// Decode engines recompute after a failed transfer, so only the times show that two of three paths are broken.
+#[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
+fn three_zones_without_paths_cost_little() {
+    let (ttft, tpot) = (Micros::from_ms(10_000), Micros::from_ms(25));
+    let traffic = Traffic {
+        per_s: 6.0,
+        span_s: [0.0, 400.0],
+        shared: 512,
+        own: 11_000,
+        output: 350,
+        ..TRAFFIC
+    };
+    for (seed, routers) in [(1, 2), (2, 1)] {
+        let [learned, known] = [false, true].map(|networks_known| {
+            let options = Options {
+                engines: 15,
+                prefill: 9,
+                routers,
+                timing: Some("qwen3-32b-bf16-2xh100".parse::<Profile>().unwrap().bare().timing),
+                capacity_tokens: 300_000,
+                block_size: 512,
+                network: Network {
+                    networks: 3,
+                    between: Link::Broken,
+                    recomputes: true,
+                    ..Network::default()
+                },
+                networks_known,
+                slo_ttft: Some(ttft),
+                slo_tpot: Some(tpot),
+                ..Options::default()
+            };
+            let trace = trace(seed, &[traffic]);
+            let run = cairn_replay::run(&trace, &PolicyConfig::default(), seed, &with_slos(options), &mut |_| {});
+            run.unwrap().goodput.unwrap().request_share
+        });
+        assert!(
+            known > 0.95 && learned >= known - 0.1,
+            "{learned:.3}, inside zones {known:.3}"
         );
     }
 }

@@ -68,7 +68,7 @@ pub(crate) struct Transfer {
     pub(crate) took_us: u64,
     /// The part of that time for which the decode worker may have been busy with other requests.
     pub(crate) waited_us: u64,
-    /// The time in which the decode worker would compute the tokens; `None` if that worker can't prefill.
+    /// The time in which the tokens could be computed again; `None` if the decode worker can't prefill.
     pub(crate) prefill_us: Option<u64>,
 }
 
@@ -105,6 +105,14 @@ impl Trouble {
     fn time_us(&self, tokens: u32) -> u64 {
         self.took_us.saturating_mul(tokens.into()) / u64::from(self.tokens.max(LONG_TOKENS))
     }
+
+    /// What such a transfer costs a pool. The time of a known failure has [`FAILURE_PREFILLS`] already.
+    fn cost_us(&self, tokens: u32, hides_failures: bool) -> u64 {
+        match self.fault {
+            PathFault::AsSlowAsPrefill if hides_failures => self.time_us(tokens).saturating_mul(FAILURE_PREFILLS),
+            PathFault::Slow | PathFault::AsSlowAsPrefill | PathFault::Fails => self.time_us(tokens),
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -116,6 +124,8 @@ struct Path {
     failures: u16,
     /// Whether a transfer has failed without an error. Only a long and quick transfer then counts as a success.
     fails_silently: bool,
+    /// Whether a transfer was ever too quick for a prefill.
+    was_quick: bool,
 }
 
 impl Path {
@@ -150,8 +160,12 @@ impl Paths {
         let path = self.known.get(&pair);
         let usual_us = self.usual.time_us(tokens);
         let Some(trouble) = path.and_then(Path::confirmed).or_else(|| self.ends.trouble(pair)) else {
-            let inferred_us = path.map_or_else(|| self.ends.inferred_us(pair, tokens), |_| 0);
-            return Some(inferred_us.saturating_sub(usual_us));
+            // Where failures hide, a slow first contact was probably one of them, and no handshake.
+            let is_doubtful = |path: &Path| self.ends.hides_failures() && !path.was_quick && path.trouble.is_some();
+            if path.is_some_and(|path| !is_doubtful(path)) {
+                return Some(0);
+            }
+            return Some(self.ends.inferred_us(pair, tokens).saturating_sub(usual_us));
         };
         let time_us = trouble.time_us(tokens);
         let is_avoided = match trouble.fault {
@@ -184,7 +198,12 @@ impl Paths {
         } else {
             is_slow(own_us, usual_us).then_some(PathFault::Slow)
         };
-        if (transfer.waited_us == 0 || took_us < usual_us) && self.usual.observe(now, tokens, took_us) {
+        // Hidden failures would become the usual time, and then count as successes.
+        let has_likely_failed = fault == Some(PathFault::AsSlowAsPrefill) && self.ends.has_quick_path();
+        if !has_likely_failed
+            && (transfer.waited_us == 0 || took_us < usual_us)
+            && self.usual.observe(now, tokens, took_us)
+        {
             self.probes = 0;
         }
         self.noise.on_transfer();
@@ -212,6 +231,7 @@ impl Paths {
         let disproved = path.trouble.take_if(is_disproved);
         path.failures <<= 1;
         path.fails_silently = false;
+        path.was_quick |= tokens >= 2 * LONG_TOKENS;
         if was_feared && path.trouble.is_none() {
             // One repair usually mends many paths.
             self.probes = 0;

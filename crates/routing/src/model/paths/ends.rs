@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use cairn_index::{ByWorker, WorkerId};
 
-use super::{Evidence, Pair, Path, Trouble};
+use super::{Evidence, Pair, Path, PathFault, Trouble};
 use crate::Micros;
 
 /// A worker is blamed once three paths to working peers have turned bad since the worker's last good transfer.
@@ -17,7 +17,7 @@ const TOKENS: u32 = 4_096;
 struct WorkerPaths {
     is_prefill: bool,
     paths: u64,
-    /// Total transfer time of the bad paths.
+    /// Total cost of the bad paths.
     bad_us: u64,
     /// End time of the latest transfer on a sound path.
     worked: Option<Micros>,
@@ -44,6 +44,10 @@ impl WorkerPaths {
 pub(super) struct PathsByWorker {
     ends: ByWorker<WorkerPaths>,
     has_sound_path: bool,
+    /// Whether a sound path has shown that the network is quicker than a prefill.
+    has_quick_path: bool,
+    /// Whether a path has only ever been as slow as a prefill, and more than once.
+    hides_failures: bool,
 }
 
 impl PathsByWorker {
@@ -51,6 +55,11 @@ impl PathsByWorker {
         if known.values().all(|path| path.trouble.is_none()) {
             return Self::default();
         }
+        let has_quick_path = known.values().any(|path| path.was_quick && path.trouble.is_none());
+        let is_like_prefill = |trouble: Trouble| trouble.fault == PathFault::AsSlowAsPrefill;
+        let hides_failures = known
+            .values()
+            .any(|path| !path.was_quick && path.confirmed().is_some_and(is_like_prefill));
         let mut ends = ByWorker::<WorkerPaths>::default();
         for (&(prefill, decode), path) in known {
             for worker in [prefill, decode] {
@@ -59,7 +68,7 @@ impl PathsByWorker {
                 match path.trouble {
                     None => end.worked = end.worked.max(Some(path.at)),
                     Some(trouble) if trouble.evidence == Evidence::Suspected => {}
-                    Some(trouble) => end.bad_us = end.bad_us.saturating_add(trouble.time_us(TOKENS)),
+                    Some(trouble) => end.bad_us = end.bad_us.saturating_add(trouble.cost_us(TOKENS, hides_failures)),
                 }
             }
         }
@@ -79,7 +88,12 @@ impl PathsByWorker {
             (end.blamed, end.least) = (end.blamed + 1, end.least.into_iter().chain([trouble]).min_by_key(harm));
         }
         let has_sound_path = ends.values().any(|end| end.worked.is_some());
-        Self { ends, has_sound_path }
+        Self {
+            ends,
+            has_sound_path,
+            has_quick_path,
+            hides_failures,
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -88,6 +102,14 @@ impl PathsByWorker {
 
     pub(super) fn has_sound_path(&self) -> bool {
         self.has_sound_path
+    }
+
+    pub(super) fn has_quick_path(&self) -> bool {
+        self.has_quick_path
+    }
+
+    pub(super) fn hides_failures(&self) -> bool {
+        self.hides_failures
     }
 
     pub(super) fn is_cut_off(&self, worker: WorkerId) -> bool {
