@@ -811,7 +811,7 @@ pub struct WorkerReservation {
     /// requests that don't run yet
     #[prost(uint32, tag = "5")]
     pub waiting: u32,
-    /// the prompt tokens of `prefill_tokens`
+    /// all prompt tokens of the waiting requests
     #[prost(uint64, tag = "6")]
     pub waiting_tokens: u64,
     /// prefill work that was sent since the router's previous frame
@@ -832,6 +832,9 @@ pub struct WorkerReservation {
     /// among `waiting`: the prompts and choices of a request after its first one
     #[prost(uint32, tag = "12")]
     pub extra_sequences: u32,
+    /// the part of `waiting_tokens` that is computed already
+    #[prost(uint64, tag = "13")]
+    pub done_tokens: u64,
 }
 /// The responses of one class that have a target for each token, on one worker.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -861,6 +864,7 @@ pub struct SpeculativePrefix {
     /// blocks
     #[prost(uint32, tag = "3")]
     pub stride: u32,
+    /// 0: the index won't show the prefix, so receivers keep it in their history
     #[prost(uint32, tag = "4")]
     pub ttl_ms: u32,
     /// strides before keys\[0\], omitted because the worker already had these blocks

@@ -3,6 +3,7 @@
 pub(crate) mod contradictions;
 pub(crate) mod conversations;
 pub(crate) mod hand_over;
+pub(crate) mod history;
 pub(crate) mod hot_prefixes;
 pub(crate) mod no_hit;
 pub(crate) mod overlay;
@@ -10,6 +11,7 @@ pub(crate) mod prediction_error;
 
 use crate::Slot;
 use conversations::Conversations;
+use history::History;
 use hot_prefixes::HotPrefixes;
 use overlay::{Overlay, OverlayLimits, SpeculativeBlocks};
 
@@ -17,12 +19,6 @@ use overlay::{Overlay, OverlayLimits, SpeculativeBlocks};
 const SPECULATIVE: OverlayLimits = OverlayLimits {
     entries: 8_192,
     keys: 262_144,
-};
-
-/// Limits for prefixes sent to workers that report no KV events: minutes' worth.
-const APPROXIMATE: OverlayLimits = OverlayLimits {
-    entries: 16_384,
-    keys: 1_048_576,
 };
 
 /// Whether the router's view of the index is up to date.
@@ -43,7 +39,7 @@ pub enum ViewState {
 pub(crate) struct Caches {
     pub(crate) view: ViewState,
     pub(crate) speculative: Overlay,
-    pub(crate) approximate: Overlay,
+    pub(crate) approximate: History,
     /// Scratch buffers for lookups in the two overlays, valid only during a decision.
     pub(crate) found: [SpeculativeBlocks; 2],
     pub(crate) hot_prefixes: HotPrefixes,
@@ -55,7 +51,7 @@ impl Caches {
         Self {
             view: ViewState::Current,
             speculative: Overlay::new(SPECULATIVE),
-            approximate: Overlay::new(APPROXIMATE),
+            approximate: History::default(),
             found: Default::default(),
             hot_prefixes: HotPrefixes::default(),
             conversations: Conversations::default(),

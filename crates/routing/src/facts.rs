@@ -88,6 +88,12 @@ impl<'a> RequestFacts<'a> {
         Sequences::new(self.prompts.max(1).saturating_mul(self.choices.max(1)))
     }
 
+    /// The prompt tokens that each decode step reads. The choices of a prompt share blocks, but each reads the whole prompt.
+    pub(crate) fn read_tokens(&self) -> u32 {
+        let choices = self.sequences().get().div_ceil(self.prompts.max(1));
+        self.prompt_tokens.saturating_mul(choices)
+    }
+
     /// The names of all pools that serve the request.
     pub(crate) fn pools(&self) -> impl Iterator<Item = &'a str> + use<'a> {
         std::iter::once(self.pool).chain(self.other_pools.iter().map(String::as_str))

@@ -7,6 +7,7 @@ mod learning;
 pub(crate) mod paths;
 mod pauses;
 mod pool_model;
+mod senders;
 pub(crate) mod suitability;
 mod targets;
 mod trial;
@@ -76,7 +77,7 @@ pub(crate) struct WorkerState {
     /// The classes and SLOs of the expected responses for which the worker reserves capacity.
     expected: SmallVec<[(i32, Micros); 1]>,
     pub(crate) highest_class: expected::HighestClass,
-    /// A number from 0 to 1 that says in which router's [`Ledger::share`] the worker is.
+    /// A number from 0 to 1 that says in which router's [`Fleet::share`] the worker is.
     pub(crate) seat: f64,
 }
 
@@ -158,6 +159,7 @@ struct Pool {
     paths: Paths,
     expected: expected::Expected,
     classes: classes::Classes,
+    senders: senders::Senders,
     trial: trial::TrialSlice,
     shortest_limit: Option<u32>,
 }

@@ -105,6 +105,7 @@ pub use scaling::demand::{Demand, IN_USE_FOR};
 pub use scaling::sizing::Sizing;
 pub use slo::{InvalidShare, TargetShare, Targets};
 pub use time::Micros;
+pub use units::{PromptTokens, Work};
 
 use health::retry_budget::RetryBudget;
 use ids::Slot;

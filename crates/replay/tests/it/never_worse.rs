@@ -353,3 +353,26 @@ fn prefills_of_pipelines_share_their_stalls() {
     };
     assert_not_worse(&trace(1, &[long]), &with_slos(fleet(4, PIPELINE)));
 }
+
+#[test]
+fn idle_prefill_workers_take_the_stalls() {
+    let options = Options {
+        prefill: 4,
+        ..fleet(10, PLAIN)
+    };
+    let long = Traffic {
+        per_s: 3.3,
+        span_s: [0.0, 60.0],
+        own: 16_000,
+        output: 300,
+        ..TRAFFIC
+    };
+    let frequent = Traffic {
+        per_s: 12.0,
+        shared: 4_096,
+        own: 4_000,
+        ..long
+    };
+    assert_not_worse(&trace(1, &[long]), &options);
+    assert_not_worse(&trace(1, &[frequent]), &with_slos(Options { routers: 3, ..options }));
+}

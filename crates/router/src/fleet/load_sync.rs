@@ -19,8 +19,8 @@ use cairn_proto::limits::MESSAGE_BYTES_MAX;
 use cairn_proto::v1;
 use cairn_proto::v1::soft_client::SoftClient;
 use cairn_routing::{
-    Counters, Death, Fingerprint, LoadReport, Micros, Phase, PoolQueue, RemoteReservation, RouterFrame, RouterName,
-    Routing, Setting, SpeculativePrefix, ViewState, WorkerEvent,
+    Counters, Death, Fingerprint, LoadReport, Micros, Phase, PoolQueue, PromptTokens, RemoteReservation, RouterFrame,
+    RouterName, Routing, Setting, SpeculativePrefix, ViewState, Work, WorkerEvent,
 };
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
@@ -176,7 +176,7 @@ impl LoadSync {
 /// reservations informs the others.
 fn lifetime(frame: &RouterFrame, has_reservations: bool) -> Duration {
     // Other routers time their own prompts by the work that is left.
-    if frame.workers.iter().any(|worker| worker.prefill_work > 1) {
+    if frame.workers.iter().any(|worker| worker.prefill_work > Work(1)) {
         Duration::ZERO
     } else if has_reservations
         || !frame.queues.is_empty()
@@ -274,10 +274,7 @@ fn watch_pauses(routing: &Routing, fleet: &Fleet, rank: &Worker, report: &v1::Lo
         return;
     };
     let status = routing.status(at);
-    let prefill_tokens = |worker: WorkerId| {
-        let load = status.load(worker);
-        load.own.prefill_tokens + load.others.prefill_tokens
-    };
+    let prefill_tokens = |worker: WorkerId| status.load(worker).prefill_tokens().0;
     let mut siblings = fleet.siblings_of(rank);
     let reading = Reading {
         at,
@@ -356,12 +353,13 @@ fn from_proto(frame: v1::RouterFrame) -> RouterFrame {
             .map(|w| RemoteReservation {
                 worker: WorkerId(w.worker),
                 requests: w.requests,
-                prefill_work: w.prefill_tokens,
+                prefill_work: Work(w.prefill_tokens),
                 slack: slack::from_proto(w.harm, w.slack),
                 waiting: w.waiting,
                 extra_sequences: w.extra_sequences,
-                prefill_tokens: w.waiting_tokens,
-                sent_work: w.sent_work,
+                prefill_tokens: PromptTokens(w.waiting_tokens),
+                done_tokens: PromptTokens(w.done_tokens),
+                sent_work: Work(w.sent_work),
                 context_tokens: w.context_tokens,
                 coming_tokens: w.coming_tokens,
                 decode_tokens: w.decode_tokens,
@@ -437,13 +435,14 @@ fn to_proto(frame: RouterFrame, notes: Option<v1::RouterNotes>) -> v1::RouterFra
             .map(|w| v1::WorkerReservation {
                 worker: w.worker.0,
                 requests: w.requests,
-                prefill_tokens: w.prefill_work,
+                prefill_tokens: w.prefill_work.0,
                 harm: slack::total_harm(&w.slack),
                 slack: w.slack.iter().map(slack::to_proto).collect(),
                 waiting: w.waiting,
                 extra_sequences: w.extra_sequences,
-                waiting_tokens: w.prefill_tokens,
-                sent_work: w.sent_work,
+                waiting_tokens: w.prefill_tokens.0,
+                done_tokens: w.done_tokens.0,
+                sent_work: w.sent_work.0,
                 context_tokens: w.context_tokens,
                 coming_tokens: w.coming_tokens,
                 decode_tokens: w.decode_tokens,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cairn_index::{Command, Op, Role};
+use cairn_index::{Command, DegradedReason, Op, Role, SyncState};
 use cairn_proto::v1::{feed_frame, soft_frame};
 use cairn_router::{Config, Running};
 use cairn_testkit::engine::{Engine, Mode};
@@ -275,6 +275,26 @@ async fn router_counts_the_load_of_other_routers() {
     drop(streams);
     eventually("the engine to cancel the streams", async || {
         cluster.engines[0].running() == 0
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn router_learns_the_history_of_other_routers() {
+    let cluster = TestCluster::start(4).await;
+    for worker in &cluster.workers {
+        let state = SyncState::Degraded(DegradedReason::NoEvents);
+        cluster.index.ops(worker, vec![Op::SyncState(state)]);
+    }
+    let (a, b) = (cluster.router().await, cluster.router().await);
+    let body = token_body(&tokens(70, 2000));
+    let response = ok(a.addr, post("/v1/completions", body.clone()).with("x-cairn-debug", "1")).await;
+    // A prefix in flight isn't among the `gpu_tokens`, and is forgotten within seconds.
+    eventually("the other router to know the prompt", async || {
+        let explained = explain(&b, body.clone()).await;
+        let mut candidates = explained["candidates"].as_array().unwrap().iter();
+        candidates.any(|candidate| candidate["gpu_tokens"] == 1920)
+            && explained["chosen"] == response.headers["x-cairn-worker"].to_str().unwrap()
     })
     .await;
 }

@@ -43,7 +43,7 @@ pub struct SpeculativePrefix {
     pub stride: u32,
     /// Number of keys left out before `keys[0]` because the worker has their blocks cached.
     pub first: u32,
-    /// Remaining lifetime.
+    /// Remaining lifetime. With 0, the prefix isn't speculative: the index won't show it, so receivers add it to their history.
     pub ttl: Micros,
     /// Whether the request had a first token: the blocks exist, and no reservation of the sender waits for the prefill.
     pub ready: bool,
@@ -226,6 +226,22 @@ impl Overlay {
         })
     }
 
+    /// Adds an entry with keys as in [`SpeculativePrefix`].
+    pub(crate) fn insert_strided(&mut self, slot: Slot, first: u32, keys: &[BlockKey], expires: Micros) {
+        self.add(OverlayEntry {
+            slot,
+            router: None,
+            first: first.min(MAX_KEYS_PER_ENTRY as u32),
+            keys: keys.iter().copied().take(MAX_KEYS_PER_ENTRY).collect(),
+            expires,
+            ready: false,
+        });
+    }
+
+    pub(crate) fn get(&self, id: OverlayId) -> Option<&OverlayEntry> {
+        self.entries.get(id)
+    }
+
     fn add(&mut self, prefix: OverlayEntry) -> Option<OverlayId> {
         if prefix.keys.is_empty() || prefix.keys.len() > self.limits.keys {
             return None;
@@ -369,6 +385,20 @@ impl Overlay {
     pub(crate) fn own_prefixes(&self) -> impl Iterator<Item = &OverlayEntry> {
         let all = self.by_expiry.iter().rev().map(|(_, id)| &self.entries[*id]);
         all.filter(|prefix| prefix.router.is_none())
+    }
+
+    /// Finds each worker's deepest key of a request. A key stands for all earlier blocks, also if no entry has theirs.
+    pub(crate) fn look_up_deepest(&self, keys: &[BlockKey], out: &mut SpeculativeBlocks) {
+        out.clear();
+        if self.by_expiry.is_empty() {
+            return;
+        }
+        for at in (STRIDE as usize - 1..keys.len()).step_by(STRIDE as usize) {
+            for id in self.by_key.get(&keys[at]).into_iter().flatten() {
+                let blocks = at as u32 + 1;
+                out.raise(self.entries[*id].slot, Computed { blocks, before: 0 });
+            }
+        }
     }
 
     /// Finds the speculative blocks of a request with these `keys`. `committed` returns how many leading blocks a

@@ -39,7 +39,7 @@ pub(crate) fn look_up(index: IndexLookup<'_>, caches: &mut Caches) {
     let [speculative, approximate] = &mut caches.found;
     let indexed_blocks = |slot| index.on(slot).gpu / index.request.block_tokens.max(1);
     caches.speculative.look_up(keys, indexed_blocks, speculative);
-    caches.approximate.look_up(keys, |_| 0, approximate);
+    caches.approximate.look_up(keys, approximate);
 }
 
 impl<'a> Cached<'a> {
@@ -53,7 +53,7 @@ impl<'a> Cached<'a> {
         }
     }
 
-    /// The tokens that a worker has cached. Where the index has no data, the router's own history stands in.
+    /// The tokens that a worker has cached. Where the index has no data, the routers' history stands in.
     pub(super) fn on(&self, slot: Slot, state: &WorkerState) -> Reuse {
         let request = self.index.request;
         let mut cached = self.index.on(slot);

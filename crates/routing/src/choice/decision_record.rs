@@ -165,6 +165,7 @@ impl DecisionRecord {
     pub(crate) fn with_rules(mut self, rules: Rules) -> Self {
         self.version = match rules.split {
             _ if self.candidates.iter().any(|c| c.inputs.speeds.is_shared_measured) => 14,
+            Some(PairRule::NEEDLESS_STALLS) => 14,
             _ if matches!(self.policy, PolicyConfig::RoundRobin(_)) => 13,
             Some(PairRule::HEAVY_STALLS) => 13,
             Some(PairRule::ByPolicy) => 12,

@@ -26,6 +26,7 @@ use crate::load::adapter_slots::Adapter;
 use crate::load::batch::Batch;
 use crate::load::ledger::{Backlog, Ledger};
 use crate::model::paths::Paths;
+use crate::units::{PrefillSize, Sequences};
 use crate::working_set::gate::Gate;
 use crate::{IneligibleReason, Load, Micros, RequestFacts, ReuseByWorker, Risk, Speeds, Terms, WorkerFacts};
 
@@ -46,11 +47,16 @@ pub(crate) struct Rated {
     pub(crate) reusable_blocks: u32,
     /// Expected length of the response in tokens.
     pub(crate) output_tokens: u32,
+    pub(crate) sequences: Sequences,
+    /// See [`RequestFacts::read_tokens`].
+    pub(crate) read_tokens: u32,
     pub(crate) slos: RequestSlos,
     /// Whether the decision ignores what was learned about transfer paths.
     pub(crate) is_probe: bool,
     /// Whether a TPOT SLO leaves the decode workers little room.
     pub(crate) lacks_decode_room: bool,
+    /// Whether the selection has split the request only because a prefill worker is idle.
+    pub(crate) spares_stalls: bool,
     /// The decode stall that the response can make up for in a DP group; `None` if no stall matters.
     pub(crate) bearable_stall: Option<Micros>,
 }
@@ -73,8 +79,8 @@ pub(crate) struct RatingInput<'a> {
     pub(crate) share: Range<f64>,
     /// The tokens that a worker has cached, by the index.
     pub(crate) reuse: &'a dyn ReuseByWorker,
-    /// The number and the prefill work of the queued requests that reserve a worker against a priority class.
-    pub(crate) queued_ahead: &'a dyn Fn(WorkerId, i32) -> (u32, u64),
+    /// The number and the prefills of the queued requests that reserve a worker against a priority class.
+    pub(crate) queued_ahead: &'a dyn Fn(WorkerId, i32) -> (u32, PrefillSize),
 }
 
 /// Rates each worker of the input. `caches` must have looked the request up.
@@ -113,8 +119,10 @@ struct Rater<'a> {
     output_tokens: u32,
     response: Response,
     lacks_decoders: bool,
-    /// The work that other routers' queues hold for each prefill worker.
-    others_ahead: u64,
+    /// The estimate for a prefill that no router has reserved.
+    typical: PrefillSize,
+    /// The prefills that other routers' queues hold for each prefill worker.
+    others_ahead: PrefillSize,
     /// The longest hit in this router's share; `None` if the router is alone, or none of its workers is rated.
     own_hit: Option<u32>,
     has_fresh_report: bool,
@@ -135,9 +143,9 @@ struct WorkerEstimate<'a> {
     speeds: Speeds,
     batch: Batch,
     costs: Costs,
-    /// The number and the prefill work of the queued requests that go there first.
+    /// The number and the prefills of the queued requests that go there first.
     requests_ahead: u32,
-    work_ahead: u64,
+    ahead: PrefillSize,
 }
 
 impl<'a> Rater<'a> {
@@ -155,6 +163,7 @@ impl<'a> Rater<'a> {
         let output_tokens = model.map_or(guess, |model| model.lengths.expected(request.max_output, guess));
         let is_cold_burst = cached.is_cold_burst(slots);
         let has_tpot_slos = slos.tpot_slo.is_some() || fleet.has_targets(slots, slos.class, ledger);
+        let typical = fleet.typical_prefill(request.pool);
         let mut paths = request.pools().filter_map(|pool| fleet.paths(pool));
         Self {
             own_hit: own_hit(&input, &cached),
@@ -169,7 +178,8 @@ impl<'a> Rater<'a> {
                 context: request.prompt_tokens.saturating_add(output_tokens / 2),
                 idle_step_us: model.map_or(0.0, |model| model.speeds.step_us.into()),
             },
-            others_ahead: queued_elsewhere(&input),
+            typical,
+            others_ahead: queued_elsewhere(&input, typical),
             lacks_decoders: input.health.lacks_decoders,
             has_fresh_report: slots.iter().any(|slot| ledger.load(now, *slot).report_age.is_some()),
             is_cold_burst,
@@ -225,6 +235,8 @@ impl<'a> Rater<'a> {
             conversation,
             keeper: requirements.keeper,
             output_tokens: self.output_tokens,
+            sequences: request.sequences(),
+            read_tokens: request.read_tokens(),
             slos: self.input.slos,
             is_probe: self.probed.is_some(),
             ..Rated::default()
@@ -259,9 +271,9 @@ impl<'a> Rater<'a> {
         if let Some(usual) = self.model.and_then(|model| model.lengths.running()) {
             speeds.service_us = ((usual - 1.0) * costs.token_us) as u64;
         }
-        let (requests_ahead, mut work_ahead) = (self.input.queued_ahead)(state.facts.worker, slos.class);
+        let (requests_ahead, mut ahead) = (self.input.queued_ahead)(state.facts.worker, slos.class);
         if role == Role::Prefill && !load.group.exists() {
-            work_ahead += self.others_ahead;
+            ahead += self.others_ahead;
         }
         WorkerEstimate {
             slot,
@@ -272,7 +284,7 @@ impl<'a> Rater<'a> {
             batch,
             costs,
             requests_ahead,
-            work_ahead,
+            ahead,
         }
     }
 
@@ -286,11 +298,10 @@ impl<'a> Rater<'a> {
             ..
         } = *worker;
         let cached = self.cached.on(slot, state);
-        let typical_work = self.input.ledger.typical_work();
         let freed_tokens = freed_tokens(&state.facts, load);
         let duplicates = self.cached.duplicate_tokens(slot);
-        let unreserved = u64::from(load.unexplained_waiting) * typical_work + worker.work_ahead;
-        let queued = |own: u64, others: u64| (own + others).saturating_sub(duplicates) + unreserved;
+        let mut unreserved = self.typical.times(load.unexplained_waiting.into(), 1);
+        unreserved += worker.ahead;
         Inputs {
             prompt_tokens: self.input.request.prompt_tokens,
             expected_output: self.output_tokens,
@@ -302,9 +313,9 @@ impl<'a> Rater<'a> {
             trust: state.prediction_error.trust(),
             in_flight: load.in_flight() + worker.requests_ahead,
             waiting: load.prefills().0 + load.unexplained_waiting + worker.requests_ahead,
-            queued_work: queued(load.own.prefill_work, load.others.prefill_work),
-            queued_tokens: queued(load.own.prefill_tokens, load.others.prefill_tokens),
-            done_tokens: load.done_tokens(&state.speeds),
+            queued_work: load.prefill_work().0.saturating_sub(duplicates) + unreserved.work.0,
+            queued_tokens: load.prefill_tokens().0.saturating_sub(duplicates) + unreserved.tokens.0,
+            done_tokens: u32::try_from(load.done_tokens(&state.speeds).0).unwrap_or(u32::MAX),
             head_done_us: load.head_done_us(&state.speeds),
             context_tokens: load.own.decode_tokens + load.others.decode_tokens,
             max_num_seqs: state.slots,
@@ -312,12 +323,13 @@ impl<'a> Rater<'a> {
             kv_usage: load.kv_usage,
             freed_tokens,
             // Excludes the tokens that `queued_tokens` already counts for the same requests.
-            unexplained_tokens: u64::from(load.unexplained_waiting) * freed_tokens.saturating_sub(typical_work),
+            unexplained_tokens: u64::from(load.unexplained_waiting)
+                * freed_tokens.saturating_sub(self.typical.tokens.0),
             stale: self.has_fresh_report && load.report_age.is_none(),
             since_chosen: self.decisions_since(state.last_chosen),
             // Other clients' requests were prefills not long ago.
             recent_work: state.recent_work.get(self.input.now) as u64
-                + u64::from(load.unexplained_running) * typical_work,
+                + u64::from(load.unexplained_running) * self.typical.work.0,
             load_penalty_percent: self.load_penalty_percent(worker, cached.gpu),
             replication_credit_us: 0,
             adapter_slot_us: self.adapter.map_or(0, |adapter| {
@@ -383,7 +395,7 @@ impl<'a> Rater<'a> {
         let effect = Effect {
             load: &worker.load,
             speeds: &worker.speeds,
-            ahead_work: worker.work_ahead,
+            ahead: worker.ahead,
             work: terms.new_work,
             new_tokens: terms.new_tokens,
             first_token: terms.ttft(),
@@ -434,7 +446,7 @@ fn group_penalty_percent(input: &RatingInput<'_>, has_tpot_slos: bool) -> u32 {
 }
 
 fn own_hit(input: &RatingInput<'_>, cached: &Cached<'_>) -> Option<u32> {
-    if input.ledger.other_routers() == 0 {
+    if input.fleet.other_routers(input.now, input.request.pool) == 0 {
         return None;
     }
     let workers = input
@@ -447,15 +459,15 @@ fn own_hit(input: &RatingInput<'_>, cached: &Cached<'_>) -> Option<u32> {
 
 /// Each router's scan reserves a prefill worker for one waiting request at a time. Without the other routers' reservations, prefill workers
 /// would seem less busy than they are, and decode workers would compute too few prompts.
-fn queued_elsewhere(input: &RatingInput<'_>) -> u64 {
+fn queued_elsewhere(input: &RatingInput<'_>, typical: PrefillSize) -> PrefillSize {
     let pool = input.request.pool;
     if !input.request.may_split {
-        return 0;
+        return PrefillSize::default();
     }
     let waiting = input.ledger.backlog(input.now, pool, Backlog::default()).all();
     let ahead = waiting.saturating_sub(input.fleet.waiting_below(pool, input.slos.class));
     let workers = input.fleet.used_workers(pool).max(1) as u64;
-    input.ledger.typical_work() * ahead.min(workers) / workers
+    typical.times(ahead.min(workers), workers)
 }
 
 /// Corrects the inputs of a pipeline, whose prefills overlap. A prompt waits only until earlier prompts have left the first
@@ -486,7 +498,7 @@ fn usage(capacity_tokens: u64, load: &Load) -> f64 {
         return 0.0;
     }
     let reserved = load.running_tokens(capacity_tokens);
-    ((reserved + load.own.prefill_tokens + load.others.prefill_tokens) as f64 / capacity_tokens as f64).min(1.0)
+    ((reserved + load.prefill_tokens().0) as f64 / capacity_tokens as f64).min(1.0)
 }
 
 /// KV tokens of one running request, on average. Requests of other clients are assumed to be of this size.

@@ -8,6 +8,7 @@ use crate::load::slack_budget::{SlackBudget, of_delay};
 use crate::load::stall::DecodeStall;
 use crate::model::lengths::Lengths;
 use crate::model::slack::{ONE_MISS, ResponseProgress, TpotSlo};
+use crate::units::PrefillSize;
 use crate::{Claim, Load, Micros, RequestFacts, Speeds};
 
 /// A missed SLO costs as much as this wait for a first token.
@@ -30,8 +31,9 @@ pub(crate) struct RequestSlos {
 pub(crate) struct Effect<'a> {
     pub(crate) load: &'a Load,
     pub(crate) speeds: &'a Speeds,
-    /// The prefill work of the queued requests that go to the worker first, and of this request.
-    pub(crate) ahead_work: u64,
+    /// The prefills of the queued requests that go to the worker first.
+    pub(crate) ahead: PrefillSize,
+    /// The prefill of this request.
     pub(crate) work: u64,
     pub(crate) new_tokens: u32,
     pub(crate) first_token: Micros,
@@ -86,10 +88,10 @@ impl RequestSlos {
         let late = slack_budget.late.div_ceil(effect.load.group.ranks.max(1));
         let stall = DecodeStall::at(speeds, effect.load);
         let step_us = effect.batch.later_step_us;
-        let before_us = stall.us(effect.ahead_work, effect.ahead_work);
+        let before_us = stall.us(effect.ahead.work.0, effect.ahead.tokens.0);
         let after_us = (stall.us(
-            effect.ahead_work + effect.work,
-            effect.ahead_work + u64::from(effect.new_tokens),
+            effect.ahead.work.0 + effect.work,
+            effect.ahead.tokens.0 + u64::from(effect.new_tokens),
         ))
         .max(before_us);
         risk.paused = harm.of_stall(after_us).saturating_sub(harm.of_stall(before_us));

@@ -69,6 +69,8 @@ pub(super) const PAIR_WIDTH: usize = 8;
 const STALLS_PER_TTFT: u64 = 32;
 /// Replaces [`STALLS_PER_TTFT`] while decode workers are near a TPOT SLO. The risk of misses then counts the stalls already.
 const STALLS_PER_TTFT_AT_RISK: u64 = 128;
+/// Replaces both while a prefill worker is idle, unless the split would cost much TTFT. Decode workers would otherwise compute most prompts of a fleet with ample prefill workers.
+const STALLS_PER_TTFT_WHILE_IDLE: u64 = 4;
 
 /// The rules of a selection that aren't the policy's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -98,6 +100,9 @@ impl PairRule {
     };
     pub(crate) const LIGHT_STALLS: Self = Self::BothQueues {
         stalls_per_ttft: STALLS_PER_TTFT_AT_RISK,
+    };
+    pub(crate) const NEEDLESS_STALLS: Self = Self::BothQueues {
+        stalls_per_ttft: STALLS_PER_TTFT_WHILE_IDLE,
     };
 }
 

@@ -51,8 +51,7 @@ pub(crate) struct ClassShare {
 pub(crate) struct WorkerHeadroom {
     /// The slots and the KV memory that stay free. With negative slots, as many requests may wait in the engine.
     pub(crate) kept: Room,
-    /// The most sequences while the slots are unknown. `None` for a class with a TTFT SLO, whose bursts can't wait for
-    /// the engine's reports.
+    /// The most sequences while the slots are unknown. `None` unless the class [must probe](Headroom::must_probe).
     pub(crate) probed_slots: Option<f64>,
     /// The most KV memory that will be in use without further requests of this or lower classes.
     pub(crate) peak_tokens: f64,
@@ -272,7 +271,7 @@ impl Fleet {
         // Another router's small requests would otherwise keep a large one out for ever.
         let runs_here = || (classes.own.iter()).any(|(key, own)| key.class == class && own.running > 0);
         Some(WorkerHeadroom {
-            probed_slots: (!classes.headroom.protects(class)).then_some(probed_slots),
+            probed_slots: classes.headroom.must_probe(class).then_some(probed_slots),
             kept: classes.headroom.on_worker(class, resources, rounding),
             peak_tokens: peaks.map(|tokens| tokens as f64).sum::<f64>() + higher_tokens,
             output_tokens: responses.and_then(|responses| responses.expected.get()).unwrap_or(0.0),

@@ -9,7 +9,7 @@ use crate::load::meter::Span;
 use crate::model::loads::ExpectedLoad;
 use crate::model::speeds::STEP_TOKENS;
 use crate::model::step::{Amounts, Sample};
-use crate::{LoadReport, Micros, Speeds};
+use crate::{LoadReport, Micros, Speeds, Work};
 
 /// After this number of observations, a role's model ignores times with work that the router didn't see, or that a trial's rival routed.
 const BETTER_THAN_NOTHING: u32 = 64;
@@ -69,14 +69,10 @@ fn response_sample(progressed: &Progressed, output: u32, speeds: &Speeds) -> Opt
         return None;
     }
     let (trips, own_work, first_work) = match ahead_work {
-        Some(ahead) => (
-            1.0,
-            demand.new_work as f64,
-            demand.new_work.saturating_add(ahead) as f64,
-        ),
+        Some(ahead) => (1.0, demand.new_work.0 as f64, (demand.new_work + ahead).0 as f64),
         None => (0.0, 0.0, 0.0),
     };
-    let first_tokens = first_work * f64::from(demand.new_tokens) / demand.new_work.max(1) as f64;
+    let first_tokens = first_work * f64::from(demand.new_tokens) / demand.new_work.0.max(1) as f64;
     let steps = later_steps + trips * (1.0 + first_tokens / STEP_TOKENS as f64);
     // Later prompts delay the response by at most one step for each token. Some engines have larger steps. In a group, the prompts of other
     // ranks also delay the steps of its prefill, and the one that it waits for.
@@ -100,7 +96,7 @@ fn response_sample(progressed: &Progressed, output: u32, speeds: &Speeds) -> Opt
     let mut sample = sample_of(&span, trips, steps, work * share - own_work, speeds);
     sample.amounts.awaited_tokens = first_tokens;
     // The span lacks the prompt that is being computed.
-    let (head_age, head_work) = head;
+    let (head_age, Work(head_work)) = head;
     sample.doubt_us += head_age.0.min(speeds.prefill_us(head_work)).min(span.took.0) as f64;
     (steps > 0.0).then_some(sample)
 }
@@ -330,7 +326,7 @@ impl Fleet {
         let Some((state, pool)) = self.with_pool(slot) else {
             return;
         };
-        if state.facts.lockstep && ledger.other_routers() > 0 {
+        if state.facts.lockstep && pool.senders.others(now) > 0 {
             sample.doubt_us += UNSEEN_PAUSE_US;
         }
         let steps = &pool.model.role(state.facts.role).steps;

@@ -70,7 +70,10 @@ impl Fleet {
         let span = ledger.reading(now, slot).since(&start.reading);
         // Any prefill of the decode worker may have been in the step that made the first token.
         let ended = span.prefill_tokens + span.prefill_pairs / f64::from(speeds.attention_tokens.max(1));
-        let open = (load.own.prefill_work + load.others.prefill_work).max(load.group.backlog_work.into());
+        let open = load.prefill_work().0.max(load.group.backlog_work.into());
+        // Prefills that no router has sent, as after hidden failures, make a decode worker's own prefills seem slow.
+        let computing = self.by_id(pair.0).map_or(speeds, |state| &state.speeds);
+        let again_us = prefill_us(speeds, tokens, prompt_tokens).min(prefill_us(computing, tokens, prompt_tokens));
         let transfer = Transfer {
             tokens,
             took_us: span.took.0,
@@ -78,7 +81,7 @@ impl Fleet {
                 true => time_us((ended as u64).saturating_add(open), speeds.prefill_ns_per_token),
                 false => span.took.0,
             },
-            prefill_us: (state.facts.decode_serves_whole).then(|| prefill_us(speeds, tokens, prompt_tokens)),
+            prefill_us: (state.facts.decode_serves_whole).then_some(again_us),
         };
         match (self.has_fixed_speeds, self.paths_mut(pair)) {
             (false, Some(paths)) => paths.on_transfer(now, pair, transfer),

@@ -270,7 +270,7 @@ impl PrefillConcurrency {
     pub(crate) fn on_sent(&mut self, reading: Reading, sending: &Sending<'_>) {
         let Sending { load, speeds, .. } = *sending;
         let waiting = load.prefills();
-        let backlog = load.own.prefill_work + load.others.prefill_work;
+        let backlog = load.prefill_work().0;
         self.speeds = *speeds;
         self.end_step(reading.at);
         if self.may_ascend(sending) {
@@ -278,9 +278,9 @@ impl PrefillConcurrency {
         }
         if self.began.is_none() {
             // The meter will count the whole work of the prompts that are under way.
-            let work = load.own.prefill_work as f64;
-            let tokens = load.own.prefill_tokens as f64;
-            let done = (load.head_done_work(speeds) as f64 / work.max(1.0)).max(0.5);
+            let work = load.own.prefill_work.0 as f64;
+            let tokens = load.own.prefill_tokens.0 as f64;
+            let done = (load.head_done_work(speeds).0 as f64 / work.max(1.0)).max(0.5);
             (self.began, self.counted) = (Some(reading.at), reading);
             self.tally.tokens = -done * tokens;
             self.tally.pairs = -done * (work - tokens) * f64::from(speeds.attention_tokens);
@@ -305,9 +305,9 @@ impl PrefillConcurrency {
         let latency = reading.at.since(prompt.sent);
         self.last = (reading.at, latency);
         let demand = prompt.demand;
-        let count = (demand.new_work as f64 / step_work(&self.speeds) as f64).min(1.0);
+        let count = (demand.new_work.0 as f64 / step_work(&self.speeds) as f64).min(1.0);
         if count < 1.0 && prompt.is_seen {
-            self.pace_alone = self.pace_alone.min(latency.0 as f64 / demand.new_work as f64);
+            self.pace_alone = self.pace_alone.min(latency.0 as f64 / demand.new_work.0 as f64);
         }
         let span = reading.since(&std::mem::replace(&mut self.counted, reading));
         if self.was_full < Some(prompt.sent) {
@@ -333,7 +333,7 @@ impl PrefillConcurrency {
         tally.tokens = kept * tally.tokens + span.prefill_tokens - doubt * f64::from(demand.new_tokens);
         tally.pairs = kept * tally.pairs + span.prefill_pairs - doubt * demand.new_pairs as f64;
         tally.latency_us = kept * tally.latency_us + latency.0 as f64 - same_step.0 as f64;
-        tally.own_work = kept * tally.own_work + demand.new_work as f64;
+        tally.own_work = kept * tally.own_work + demand.new_work.0 as f64;
         tally.prompts += if prompt.sent >= began { count } else { 0.0 };
         self.pause -= count;
         self.judge(prompt.is_oldest);

@@ -83,6 +83,8 @@ struct HeadroomLevel {
     tokens: ResourceDemand,
     /// The inverse of the class's TTFT SLO in seconds.
     urgency: RecentPeak,
+    /// Whether the pool has had a request of the class.
+    has_sent: bool,
     /// The headroom as shares of the pool. Negative if turnover is fast enough for requests to wait in the engines.
     shares: Room,
     /// The sequences of lower classes that end on each worker while a request may wait.
@@ -113,16 +115,24 @@ pub(crate) struct HeadroomSample<'a> {
 }
 
 impl Headroom {
-    /// Whether requests of this class leave headroom.
-    pub(crate) fn binds(&self, class: i32) -> bool {
-        self.levels
-            .last_key_value()
-            .is_some_and(|(highest, _)| *highest > class)
+    /// The levels for which a class leaves headroom. A configured class may be meant for other pools. So until its first request, only
+    /// negative classes make room for it.
+    fn above(&self, class: i32) -> impl Iterator<Item = &HeadroomLevel> {
+        let higher = self.levels.iter().rev().take_while(move |(higher, _)| **higher > class);
+        higher
+            .map(|(_, level)| level)
+            .filter(move |level| class < 0 || level.has_sent)
     }
 
-    /// Whether this class has a TTFT SLO.
-    pub(crate) fn protects(&self, class: i32) -> bool {
-        self.levels.contains_key(&class)
+    /// Whether requests of this class leave headroom.
+    pub(crate) fn binds(&self, class: i32) -> bool {
+        self.above(class).next().is_some()
+    }
+
+    /// Whether a class has to approach unknown slots in small steps. That delays bursts by seconds. So it never applies to a class with a
+    /// TTFT SLO, and to ordinary requests only while a higher class has recent ones.
+    pub(crate) fn must_probe(&self, class: i32) -> bool {
+        !self.levels.contains_key(&class) && self.above(class).any(|level| class < 0 || level.slots.peak > 0.0)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -158,7 +168,7 @@ impl Headroom {
             slots: f64::MIN,
             tokens: 0.0,
         };
-        for (_, level) in self.levels.iter().filter(|(higher, _)| **higher > class) {
+        for level in self.above(class) {
             kept.slots = kept
                 .slots
                 .max((level.shares.slots * resources.slots + rounding).floor());
@@ -169,8 +179,9 @@ impl Headroom {
 
     /// The sequences that may wait in a worker's engine, because as many end in time for the classes above this one.
     pub(crate) fn ending_in_time(&self, class: i32) -> f64 {
-        let higher = self.levels.iter().filter(|(higher, _)| **higher > class);
-        higher.map(|(_, level)| level.ending_in_time).fold(f64::MAX, f64::min)
+        self.above(class)
+            .map(|level| level.ending_in_time)
+            .fold(f64::MAX, f64::min)
     }
 
     /// The share of the pool's KV memory that the classes above this one use.
@@ -193,6 +204,7 @@ impl HeadroomLevel {
         if urgency == 0.0 {
             return false;
         }
+        self.has_sent |= sample.loads.iter().any(|load| load.class == class);
         let mut demand = Room::default();
         let mut freed_per_s = Room::default();
         for load in sample.loads {

@@ -31,9 +31,8 @@ pub(crate) use timing::{PrefillPeriod, Progressed};
 use super::adapter_slots::AdapterSlots;
 use super::meter::{Meter, Reading};
 use crate::Micros;
-use crate::average::MovingMean;
 use crate::ids::Slot;
-use crate::units::Sequences;
+use crate::units::{Sequences, Work};
 use groups::{GroupId, Groups};
 use hidden::{Hidden, HiddenPrefills};
 use remote::RemoteRouters;
@@ -70,7 +69,7 @@ struct Reservation {
     from: Reading,
     includes_prefill: bool,
     /// Work of the prefills ahead of this request.
-    ahead_work: u64,
+    ahead_work: Work,
     /// The worker's `others_sent` when the request was sent.
     others_sent: u64,
     /// The estimate of an unobservable first token; `None` if the first token will be observed.
@@ -87,7 +86,7 @@ struct WorkerLoad {
     oldest: Option<ReservationId>,
     newest: Option<ReservationId>,
     /// The start time and work of the oldest waiting prefill, cached because each decision reads both for every worker.
-    head: Option<(Micros, u64)>,
+    head: Option<(Micros, Work)>,
     /// All prefill work that other routers have announced, and that sum when the oldest waiting prefill was sent.
     others_sent: u64,
     others_before_head: u64,
@@ -102,7 +101,7 @@ struct WorkerLoad {
     /// The current period with prefills of this router; `None` if there is no measurable period.
     period: Option<Period>,
     /// Prefill work not yet announced to the other routers in a frame.
-    untold_work: u64,
+    untold_work: Work,
     /// The reservations with several sequences, each with the load of all sequences.
     several: Vec<(ReservationId, RequestLoad)>,
     hidden: hidden::OfWorker,
@@ -114,7 +113,7 @@ struct WorkerLoad {
 impl WorkerLoad {
     /// Whether this router's oldest prefill waits for an earlier prefill of another router. In a DP group, the group's lag covers that.
     fn is_behind(&self, others: &Reserved) -> bool {
-        self.group.is_none() && others.prefill_work > self.others_sent.wrapping_sub(self.others_before_head)
+        self.group.is_none() && others.prefill_work > Work(self.others_sent.wrapping_sub(self.others_before_head))
     }
 
     /// Time since this router's oldest prefill has no earlier one of this router.
@@ -139,18 +138,11 @@ pub struct Ledger {
     /// Releases of reservations that were released before.
     pub(crate) released_twice: u64,
     hidden: HiddenPrefills,
-    typical_work: MovingMean<16>,
-    sent_work: remote::SentWork,
     /// Number of reservations with a TPOT SLO.
     followed: usize,
 }
 
 impl Ledger {
-    /// Mean prefill work of about the last 16 requests: the estimate for a request that no router has reserved.
-    pub(crate) fn typical_work(&self) -> u64 {
-        self.typical_work.get().map_or(512, |work| work as u64)
-    }
-
     /// Number of reservations that haven't been released.
     #[must_use]
     pub fn live(&self) -> usize {
@@ -189,14 +181,12 @@ impl Ledger {
     /// Adds a reservation that begins with a prefill. Returns `None` if there are [`MAX_RESERVATIONS`] already.
     pub(crate) fn reserve(&mut self, now: Micros, slot: Slot, demand: RequestLoad) -> Option<ReservationId> {
         let id = self.add(now, slot, demand, Stage::Prefill)?;
-        self.typical_work.add(demand.new_work as f64);
-        self.sent_work.add(now, demand.new_work as f64);
         self.extend_period(now, slot, &demand);
         let worker = self.worker_mut(slot);
-        worker.untold_work = worker.untold_work.saturating_add(demand.new_work);
+        worker.untold_work = Work(worker.untold_work.0.saturating_add(demand.new_work.0));
         worker.own.waiting += demand.count();
         worker.own.extra_sequences += demand.count() - 1;
-        worker.own.prefill_tokens += u64::from(demand.new_tokens);
+        worker.own.prefill_tokens += demand.new_tokens.into();
         worker.own.prefill_work += demand.new_work;
         let older = worker.newest.replace(id);
         worker.oldest.get_or_insert(id);
@@ -243,7 +233,7 @@ impl Ledger {
         self.settle(now, slot);
         let from = self.reading_with_head(now, slot, demand.done_work);
         let worker = self.worker_mut(slot);
-        let ahead_work = (worker.own.prefill_work + others_work).saturating_sub(demand.done_work);
+        let ahead_work = (worker.own.prefill_work + others_work).less(demand.done_work);
         worker.own.requests += demand.count();
         worker.own.coming_tokens += u64::from(demand.context_tokens);
         let now_in_flight = worker.own.requests;
@@ -317,7 +307,7 @@ impl Ledger {
         worker.last_first_token = worker.last_first_token.max(Some(now));
         worker
             .meter
-            .add_prefills(demand.new_tokens.into(), demand.new_pairs, demand.new_work);
+            .add_prefills(demand.new_tokens.into(), demand.new_pairs, demand.new_work.0);
         self.note_computed(now, &found);
         self.enter_decode(now, id);
     }
@@ -357,6 +347,10 @@ impl Ledger {
         let worker = &mut self.workers[found.slot.at()];
         worker.own.requests -= found.demand.count();
         worker.several.retain(|(other, _)| *other != id);
+        if found.stage == Stage::Decode {
+            self.pass_on_sequences(&found);
+        }
+        let worker = &mut self.workers[found.slot.at()];
         worker.reported.on_in_flight(now, worker.own.requests);
         if found.stage == Stage::Prefill {
             worker.depth.on_abandoned(worker.meter.read(now));
@@ -427,7 +421,7 @@ impl Ledger {
         }
         for entry in frame.workers.iter().take(MAX_WORKERS_PER_FRAME) {
             let Some(slot) = slot_of(entry.worker) else { continue };
-            let work = entry.sent_work.min(remote::TOKENS_MAX);
+            let Work(work) = entry.bounded_sent_work();
             let worker = self.worker_mut(slot);
             worker.meter.add_prefills(work, 0, work);
             worker.others_sent = worker.others_sent.wrapping_add(work);
@@ -442,9 +436,11 @@ impl Ledger {
     #[inline(always)]
     pub(crate) fn load(&self, now: Micros, slot: Slot) -> Load {
         let others = self.others(slot);
+        let others_done = self.remote_routers.done(slot);
         let Some(worker) = self.workers.get(slot.at()) else {
             return Load {
                 others,
+                others_done,
                 own_idle: now,
                 ..Load::default()
             };
@@ -453,11 +449,12 @@ impl Ledger {
             true => Micros(0),
             false => worker.head_time(now).since(worker.head_lag),
         };
-        let head_work = worker.head.map_or(0, |(_, work)| work);
+        let head_work = worker.head.map_or(Work(0), |(_, work)| work);
         let fresh = worker.reported.fresh(now);
         Load {
             own: worker.own,
             others,
+            others_done,
             unexplained_running: fresh.map_or(0, |r| r.running),
             unexplained_waiting: fresh.map_or(0, |r| r.waiting),
             kv_usage: fresh.map_or(0, |r| r.kv_usage),
@@ -486,9 +483,9 @@ impl Ledger {
     }
 
     /// The workers with reservations of this router, and the prefill work that each has been sent since the last call.
-    pub(crate) fn take_own(&mut self) -> Vec<(Slot, u64)> {
+    pub(crate) fn take_own(&mut self) -> Vec<(Slot, Work)> {
         let workers = (0..).map(Slot).zip(&mut self.workers);
-        let busy = workers.filter(|(_, w)| w.own.requests > 0 || w.untold_work > 0);
+        let busy = workers.filter(|(_, w)| w.own.requests > 0 || w.untold_work > Work(0));
         busy.map(|(slot, w)| (slot, std::mem::take(&mut w.untold_work)))
             .collect()
     }

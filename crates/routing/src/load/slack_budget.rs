@@ -1,6 +1,7 @@
 //! The SLOs that a request must respect on a worker: the SLOs of the same and of higher priority classes (ADR 26).
 
 use crate::model::slack::{Harm, Slack};
+use crate::units::Sequences;
 use crate::{Load, Micros, Speeds};
 
 /// Lower classes may fill this share of the time between an empty step and a TPOT SLO. The rest is for decode stalls,
@@ -74,20 +75,20 @@ impl SlackBudget {
         self.has_higher && (self.higher.of_stall(stall_us) > 0 || of_delay(self.higher_late, stall_us as f64) > 0)
     }
 
-    /// Whether one more response with `context` tokens would take the time that higher classes need in each step.
-    pub(crate) fn crowds_higher_class(&self, load: &Load, speeds: &Speeds, context: u32) -> bool {
+    /// Whether further sequences, with `context` tokens in all, would take the time that higher classes need in each step.
+    pub(crate) fn crowds_higher_class(&self, load: &Load, speeds: &Speeds, added: Sequences, context: u32) -> bool {
         if load.in_flight() == 0 {
             return false;
         }
         self.pace.is_some_and(|pace| {
             let [own, others] = [load.own, load.others].map(|all| all.context_tokens + all.coming_tokens);
-            let sequences = f64::from(load.in_flight()) + 1.0;
+            let sequences = f64::from(load.in_flight() + added.get());
             let context = own + others + u64::from(context);
             let room_us = match pace.0.saturating_sub(speeds.step_us.into()) {
                 0 => LEAST_ROOM * f64::from(speeds.step_us),
                 room_us => room_us as f64,
             };
-            let experts_us = speeds.experts_us(f64::from(load.group.in_flight) + 1.0);
+            let experts_us = speeds.experts_us(f64::from(load.group.in_flight + added.get()));
             speeds.batch_us(sequences, context as f64) + experts_us > LOWER_SHARE * room_us
         })
     }

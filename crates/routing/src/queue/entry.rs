@@ -7,6 +7,7 @@ use super::allowance::spare_time;
 use super::hint::QueueingHint;
 use super::line::{FlowKey, LaneId};
 use crate::load::concurrency::LOOKAHEAD;
+use crate::units::Sequences;
 use crate::{Claim, DEFAULT_SPEEDS, Decision, Micros, QueueId, Speeds};
 
 /// Each second of prefill ranks like arriving about 10 s later. The sum approaches [`OVERTAKEN_MAX`] for the longest
@@ -61,6 +62,9 @@ pub(crate) struct Footprint {
     /// KV memory and engine time until the response ends.
     pub(crate) memory_tokens: u32,
     pub(crate) engine_us: u64,
+    /// The sequences, which each take a slot, and the tokens that a step reads for all of them.
+    pub(crate) sequences: Sequences,
+    pub(super) context_tokens: u32,
     /// The prefill time that `work` doesn't explain, such as a prefix fetch.
     pub(super) other_us: u64,
     /// Whether the prefill takes longer than the [`LOOKAHEAD`].
@@ -80,6 +84,8 @@ impl Footprint {
     pub(super) fn of(choice: &Decision, takes_prefix: bool) -> Self {
         let terms = &choice.terms;
         let output = choice.rated.output_tokens;
+        let sequences = choice.rated.sequences;
+        let all_output = output.saturating_mul(sequences.get());
         let prefill_us = terms.prefill_us.saturating_add(terms.fetch_us).min(TIME_MAX_US);
         let inputs = choice.candidate(choice.answering_worker()).map(|c| &c.inputs);
         let decode_us = inputs.map_or(0, |i| i.speeds.response_us(i.prompt_tokens, output, i.in_flight + 1));
@@ -94,7 +100,9 @@ impl Footprint {
             work: terms.new_work,
             prefill_us,
             start_tokens,
-            memory_tokens: inputs.map_or(0, |i| i.prompt_tokens.saturating_add(output)),
+            memory_tokens: inputs.map_or(0, |i| i.prompt_tokens.saturating_add(all_output)),
+            sequences,
+            context_tokens: choice.rated.read_tokens.saturating_add(all_output),
             engine_us: prefill_us + decode_us.min(TIME_MAX_US),
             other_us: prefill_us.saturating_sub(speeds.prefill_us(terms.new_work)),
             bearable_stall: if choice.prefill_worker() == choice.answering_worker() {

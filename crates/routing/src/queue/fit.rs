@@ -124,6 +124,7 @@ pub(super) type MemoryWaits = BTreeMap<WorkerId, (i32, Micros)>;
 pub(super) struct Contention<'a> {
     pub(super) awaited: &'a MemoryWaits,
     pub(super) workers: u64,
+    /// The other routers that have requests for the pool.
     pub(super) other_routers: u64,
     /// Requests that wait in this router, and in the others.
     pub(super) own_queue: u64,
@@ -205,8 +206,9 @@ impl AdmissionCheck<'_> {
             speeds,
             ..
         } = self.worker;
+        let size = self.request.size;
         !self.request.precedence.is_starved
-            && slack_budget.crowds_higher_class(load, speeds, self.request.size.memory_tokens)
+            && slack_budget.crowds_higher_class(load, speeds, size.sequences, size.context_tokens)
     }
 
     /// The prefill would put any response of a higher class at risk, or more responses of the same class than the
@@ -334,7 +336,7 @@ impl AdmissionCheck<'_> {
     fn has_idle_part(&self) -> bool {
         let worker = self.worker;
         let load = &self.worker.load;
-        let work = load.own.prefill_work + load.others.prefill_work;
+        let work = load.prefill_work().0;
         let is_deep = worker.depth > 1 && !self.avoids_probe();
         (is_deep && !concurrency::is_full(worker.depth, load.prefills(), work, &worker.speeds))
             || self.would_idle_in_group()
@@ -350,7 +352,7 @@ impl AdmissionCheck<'_> {
     /// step.
     fn would_idle_in_group(&self) -> bool {
         let load = &self.worker.load;
-        load.group.waiting > load.waiting() && load.own.prefill_tokens + load.others.prefill_tokens < 2 * STEP_TOKENS
+        load.group.waiting > load.waiting() && load.prefill_tokens().0 < 2 * STEP_TOKENS
     }
 }
 
@@ -403,7 +405,7 @@ impl AdmissionCheck<'_> {
 
     fn prefills_us(&self) -> u64 {
         let load = &self.worker.load;
-        (self.worker.speeds).prefill_us(load.own.prefill_work + load.others.prefill_work)
+        (self.worker.speeds).prefill_us(load.prefill_work().0)
     }
 
     fn lookahead_us(&self) -> u64 {

@@ -12,19 +12,21 @@ pub(super) fn takes_headroom(request: &AdmissionRequest, worker: &WorkerView, co
     if in_flight == 0 || (request.precedence.is_starved && !headroom.is_served) {
         return false;
     }
-    let requests = if leaves_next_place(worker, contention) {
-        2.0
-    } else {
-        1.0
+    let requests = if leaves_next_place(worker, contention) { 2 } else { 1 };
+    let size = request.size;
+    let takes_slots = match worker.slots {
+        // One request may exceed the probe. A request with many choices could otherwise never raise it.
+        0 => worker
+            .load
+            .report_age
+            .and(headroom.probed_slots)
+            .is_some_and(|slots| f64::from(in_flight + requests) > slots),
+        slots => f64::from(in_flight + requests * size.sequences.get()) > f64::from(slots) - headroom.kept.slots,
     };
-    let slots = match worker.slots {
-        0 if worker.load.report_age.is_some() => headroom.probed_slots.unwrap_or(f64::MAX),
-        0 => f64::MAX,
-        slots => f64::from(slots) - headroom.kept.slots,
-    };
-    let own_tokens = f64::from(request.size.start_tokens) + headroom.output_tokens;
-    let tokens = headroom.peak_tokens.max(worker.used_tokens() as f64) + requests * own_tokens + headroom.kept.tokens;
-    f64::from(in_flight) + requests > slots || (worker.capacity_tokens > 0 && tokens > worker.capacity_tokens as f64)
+    let own_tokens = f64::from(size.start_tokens) + f64::from(size.sequences.get()) * headroom.output_tokens;
+    let used_tokens = headroom.peak_tokens.max(worker.used_tokens() as f64);
+    let tokens = used_tokens + f64::from(requests) * own_tokens + headroom.kept.tokens;
+    takes_slots || (worker.capacity_tokens > 0 && tokens > worker.capacity_tokens as f64)
 }
 
 /// Requests wait in other routers, which have fewer requests on the worker. A router learns first when its own request

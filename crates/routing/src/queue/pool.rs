@@ -123,7 +123,7 @@ impl Queue {
         if let Some(scan) = scan
             && !view.is_limited(&self.pool)
             && scan.has_offered(worker, entry.claim.class)
-            && scan.ahead.work_for(worker, entry.claim.class).0 == 0
+            && scan.ahead.waiting_for(worker, entry.claim.class).0 == 0
         {
             let ahead = scan.ahead.clone();
             let id = entry.id;

@@ -6,13 +6,14 @@ use cairn_index::WorkerId;
 
 use super::fit::{AdmissionRequest, Obstacle};
 use super::view::WorkerView;
+use crate::units::{PrefillSize, Work};
 
 /// The requests of one class that reserve one worker. The size doesn't depend on the number of requests.
 #[derive(Clone, Copy, Debug, Default)]
 struct Reservers {
     class: i32,
     requests: u32,
-    work: u64,
+    prefills: PrefillSize,
     /// Whether any request waits for something that every request takes, such as a slot.
     needs_next_place: bool,
     /// The least prefill work among the requests that wait for slack, and the fewest tokens among the requests that
@@ -43,7 +44,10 @@ impl QueueReservations {
         own.requests += 1;
         // The engine computes other prompts first while an adapter has no slot.
         if obstacle != Obstacle::AdapterSlot {
-            own.work += size.work;
+            own.prefills += PrefillSize {
+                tokens: size.new_tokens.into(),
+                work: Work(size.work),
+            };
         }
         match obstacle {
             Obstacle::Slots | Obstacle::Prefills | Obstacle::Steps | Obstacle::Headroom => own.needs_next_place = true,
@@ -106,9 +110,14 @@ impl QueueReservations {
         (self.workers.iter()).filter_map(move |(id, all)| Some((*id, all.iter().filter_map(class).max()?)))
     }
 
-    /// The number of requests that reserve a worker against a class, and their prefill work.
-    pub(crate) fn work_for(&self, worker: WorkerId, class: i32) -> (u32, u64) {
-        let all = self.against(worker, class);
-        all.fold((0, 0), |(count, sum), first| (count + first.requests, sum + first.work))
+    /// The number of requests that reserve a worker against a class, and their prefills.
+    pub(crate) fn waiting_for(&self, worker: WorkerId, class: i32) -> (u32, PrefillSize) {
+        let mut requests = 0;
+        let mut prefills = PrefillSize::default();
+        for first in self.against(worker, class) {
+            requests += first.requests;
+            prefills += first.prefills;
+        }
+        (requests, prefills)
     }
 }

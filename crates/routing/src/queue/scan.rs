@@ -251,7 +251,7 @@ impl ScanInput<'_> {
                 own,
             )
         };
-        let reservers = |worker| ahead.work_for(worker, admission.precedence.class).0;
+        let reservers = |worker| ahead.waiting_for(worker, admission.precedence.class).0;
         let mut fits = |worker: &WorkerView| {
             *checks += 1;
             Some(fit_of(admission, worker)).filter(|(_, fit)| *fit == Fit::Now)

@@ -78,7 +78,7 @@ impl WorkerView {
     }
 
     pub(super) fn used_tokens(&self) -> u64 {
-        self.load.running_tokens(self.capacity_tokens) + self.load.own.prefill_tokens + self.load.others.prefill_tokens
+        self.load.running_tokens(self.capacity_tokens) + self.load.prefill_tokens().0
     }
 }
 
@@ -179,7 +179,7 @@ impl<'a> View<'a> {
         let other_queues = self.ledger.backlog(self.now, pool, Backlog::default()).all();
         Contention {
             workers: self.fleet.used_workers(pool) as u64,
-            other_routers: self.ledger.other_routers(),
+            other_routers: self.fleet.other_routers(self.now, pool),
             own_queue,
             awaited,
             other_queues,

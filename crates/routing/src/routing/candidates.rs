@@ -202,9 +202,9 @@ impl Routing {
             ledger: &self.ledger,
             hand_overs: &self.hand_overs,
             ordinal: self.ordinal,
-            share: self.ledger.share(now, &self.config.router),
+            share: self.fleet.share(now, request.pool, &self.config.router),
             reuse,
-            queued_ahead: &|worker, class| occasion.ahead.work_for(worker, class),
+            queued_ahead: &|worker, class| occasion.ahead.waiting_for(worker, class),
         };
         rate(input, &self.caches)
     }

@@ -1,6 +1,6 @@
 //! Makes a [`Decision`] and its record. Nothing of a decision stays in [`Routing`].
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 
 use cairn_index::{Role, WorkerId};
 
@@ -22,6 +22,7 @@ use crate::{
 /// The rules by which a `policy` selects among rated workers.
 fn rules(policy: &PolicyConfig, request: &RequestFacts<'_>, rated: &Rated) -> Rules {
     let split = match policy {
+        PolicyConfig::Kv(_) if rated.spares_stalls => PairRule::NEEDLESS_STALLS,
         PolicyConfig::Kv(_) if rated.lacks_decode_room => PairRule::LIGHT_STALLS,
         PolicyConfig::Kv(_) => PairRule::HEAVY_STALLS,
         _ => PairRule::ByPolicy,
@@ -30,6 +31,18 @@ fn rules(policy: &PolicyConfig, request: &RequestFacts<'_>, rated: &Rated) -> Ru
         split: request.may_split.then_some(split),
         turn: None,
     }
+}
+
+/// Whether `kv` has left a prompt to a decode worker, although a prefill worker is idle.
+fn leaves_prefill_worker_idle(rules: Rules, selection: &Selection, candidates: &[Candidate]) -> bool {
+    matches!(rules.split, Some(PairRule::BothQueues { .. }))
+        && matches!(selection.plan, Plan::Whole { .. })
+        && candidates.iter().any(|c| c.prefill_leg && c.inputs.queued_work == 0)
+}
+
+/// Whether `other` is a split whose first token takes at most 1.5 times as long as that of the `whole` request.
+fn is_quick_split(other: &Selection, whole: &Selection) -> bool {
+    matches!(other.plan, Plan::Split { .. }) && other.terms.ttft().0 / 3 <= whole.terms.ttft().0 / 2
 }
 
 impl Routing {
@@ -112,7 +125,9 @@ impl Routing {
         let revision = |worker| self.worker(worker).map_or(0, WorkerFacts::revision);
         let is_probe = rated.is_probe;
         let policy = self.policies.of(request);
+        rated.spares_stalls = false;
         let rules = rules(policy, request, &rated);
+        let spares_stalls = Cell::new(false);
         let pairs = RefCell::new(ComparedPairs::default());
         if request.may_split && !is_probe {
             let cut_off = |worker| {
@@ -129,8 +144,23 @@ impl Routing {
                 pairs.borrow_mut().note(prefill, decode.worker, extra_us);
                 extra_us
             };
-            self.select(request, policy, candidates, ordinal, rules, path)
+            spares_stalls.set(false);
+            let selection = self.select(request, policy, candidates, ordinal, rules, path)?;
+            if leaves_prefill_worker_idle(rules, &selection, candidates) {
+                let eager = Rules {
+                    split: Some(PairRule::NEEDLESS_STALLS),
+                    ..rules
+                };
+                pairs.take();
+                let split = self.select(request, policy, candidates, ordinal, eager, path)?;
+                if is_quick_split(&split, &selection) {
+                    spares_stalls.set(true);
+                    return Ok(split);
+                }
+            }
+            Ok(selection)
         })?;
+        rated.spares_stalls = spares_stalls.get();
         let (Plan::Whole { worker } | Plan::Split { prefill: worker, .. }) = selection.plan;
         let inputs_of = |id| {
             let at = rated.candidates.binary_search_by_key(&id, |c| c.worker);

@@ -10,7 +10,8 @@ use crate::load::ledger::{RequestLoad, ReservationId};
 
 use crate::model::speeds::pairs;
 use crate::queue::{pool::Dispatch, view::View};
-use crate::{Decision, Inputs, KeySource, Micros, Plan, RequestFacts, Slot, ViewState};
+use crate::units::PrefillSize;
+use crate::{Decision, Inputs, KeySource, Micros, Plan, RequestFacts, Slot, ViewState, Work};
 
 /// Longest time from a prompt's first token until a healthy index shows the blocks.
 const EVENT_DELAY_MAX: Micros = Micros::from_ms(400);
@@ -20,9 +21,6 @@ const SPECULATIVE_TTL_MIN: Micros = Micros::from_ms(2_000);
 
 /// Maximum lifetime of a speculative prefix during the prefill. A prefill that takes longer has probably been lost.
 const SPECULATIVE_TTL_MAX: Micros = Micros::from_ms(60_000);
-
-/// Lifetime of a prefix in the approximate cache of a worker without KV events.
-const APPROXIMATE_TTL: Micros = Micros::from_ms(600_000);
 
 /// A request that is being sent to the chosen workers.
 #[derive(Clone, Copy)]
@@ -104,11 +102,9 @@ impl Routing {
         let Outgoing {
             now, request, choice, ..
         } = sending;
-        // The choices of a prompt share blocks, but each choice reads the whole prompt.
         let sequences = request.sequences();
         let output = (choice.rated.output_tokens / 2).saturating_mul(sequences.get());
-        let choices = sequences.get().div_ceil(request.prompts.max(1));
-        let context_tokens = request.prompt_tokens.saturating_mul(choices).saturating_add(output);
+        let context_tokens = request.read_tokens().saturating_add(output);
         let adapter_slots = &self.fleet.get(sending.prefill)?.adapter_slots;
         // The engine computes later prompts first while the adapter has no slot.
         let (new_tokens, new_work) = match Adapter::named(request.adapter) {
@@ -118,7 +114,7 @@ impl Routing {
         let decodes_here = sending.decode.is_none();
         let demand = RequestLoad {
             new_tokens,
-            new_work,
+            new_work: Work(new_work),
             new_pairs: pairs(new_tokens, request.prompt_tokens.saturating_sub(new_tokens)),
             memory_tokens: if decodes_here {
                 choice.terms.new_tokens.saturating_add(output)
@@ -135,6 +131,11 @@ impl Routing {
         };
         self.note_sending(now, sending.prefill, choice, dispatch, new_work);
         let prefill = self.ledger.reserve(now, sending.prefill, demand)?;
+        let size = PrefillSize {
+            tokens: new_tokens.into(),
+            work: demand.new_work,
+        };
+        self.fleet.note_prefill(now, sending.prefill, size);
         let decode =
             (sending.decode).and_then(|slot| self.ledger.reserve_transfer(now, slot, context_tokens, sequences));
         if !decodes_here && decode.is_none() {
@@ -205,7 +206,7 @@ impl Routing {
         let caches = &mut self.caches;
         let keys = request.keys;
         let speculative = (!is_text).then(|| caches.speculative.insert(slot, keys, cached_blocks, expires));
-        let approximate = is_unindexed.then(|| caches.approximate.insert(slot, keys, 0, now.plus(APPROXIMATE_TTL)));
+        let approximate = is_unindexed.then(|| caches.approximate.add(now, slot, keys, cached_blocks));
         ExpectedPrefix {
             speculative: speculative.flatten(),
             approximate: approximate.flatten(),

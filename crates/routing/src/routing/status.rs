@@ -140,7 +140,7 @@ impl<'a> Status<'a> {
 
 /// Requests.
 impl Status<'_> {
-    /// Number of the other routers that have requests.
+    /// Number of the other routers that send frames.
     #[must_use]
     pub fn other_routers(self) -> u64 {
         self.routing.ledger.other_routers()

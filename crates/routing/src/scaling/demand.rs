@@ -114,10 +114,7 @@ impl Use {
         self.memory += f64::from(load.kv_usage) / 1024.0;
         self.prefills += batch.prefill_share;
         self.steps += (1.0 - batch.prefill_share) * (1.0 - f64::from(speeds.step_us) / batch.step_us);
-        self.backlog_us += time_us(
-            load.own.prefill_work + load.others.prefill_work,
-            speeds.prefill_ns_per_token,
-        ) as f64;
+        self.backlog_us += time_us(load.prefill_work().0, speeds.prefill_ns_per_token) as f64;
     }
 
     /// Takes the background out. `request_share` is its share of the role's requests.

@@ -73,8 +73,8 @@ impl Sizer<'_> {
         entries.filter(|entry| !entry.claim.is_background())
     }
 
-    fn routers(&self) -> f64 {
-        (1 + self.ledger.other_routers()) as f64
+    fn routers(&self, pool: &str) -> f64 {
+        (1 + self.fleet.other_routers(self.now, pool)) as f64
     }
 
     /// The arrival of a turn that starts. A conversation that moves counts as if it had stayed, since engines come and go.
@@ -111,10 +111,12 @@ impl Sizer<'_> {
     pub(crate) fn count_sent(&mut self, choice: &crate::Decision, arrived: Micros, tokens: u32, turn: Option<&Turn>) {
         if let Some(turn) = turn {
             self.count_turn(turn, turn.previous.and(choice.rated.conversation));
-        } else if !choice.is_copy {
+        } else if !choice.is_copy
+            && let Some(state) = self.fleet.by_id(choice.prefill_worker())
+        {
             let arrival = Arrival {
                 at: arrived,
-                count: self.routers(),
+                count: self.routers(&state.facts.pool),
                 work: choice.terms.new_work,
                 prompt: Some(SentPrompt {
                     tokens,
@@ -144,7 +146,7 @@ impl Sizer<'_> {
         if entry.claim.is_background() {
             return;
         }
-        let arrival = unsent(entry, self.routers());
+        let arrival = unsent(entry, self.routers(pool));
         let waited = self.now.since(entry.arrived);
         let is_late = self.targets(pool).is_some_and(|targets| waited > longest_wait(targets));
         if let (now, Some(arrivals)) = (self.now, self.arrivals(pool)) {

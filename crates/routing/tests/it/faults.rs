@@ -341,7 +341,10 @@ fn assumed_first_token_ends_prefill_without_learning() {
     let due = Micros(0).plus(choice.terms.ttft());
     routing.handle_response(due, &mut ticket, ResponseEvent::FirstTokenDue);
     let load = routing.status(due).load(WorkerId(0));
-    assert_eq!((load.own.requests, load.own.waiting, load.own.prefill_work), (1, 0, 0));
+    assert_eq!(
+        (load.own.requests, load.own.waiting, load.own.prefill_work.0),
+        (1, 0, 0)
+    );
     assert!(load.own.decode_tokens > 0);
     routing.handle_response(due.plus(ms(9_000)), &mut ticket, ResponseEvent::FirstToken);
     assert_eq!(

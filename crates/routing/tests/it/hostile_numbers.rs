@@ -4,8 +4,8 @@ use crate::fixtures::{Drive, POOL, core, keys, request, workers};
 use cairn_blocks::BlockKey;
 use cairn_index::WorkerId;
 use cairn_routing::{
-    Claim, FrameOutcome, LoadReport, Micros, Phase, PolicyConfig, PoolQueue, RemoteReservation, RequestEvent,
-    RequestFacts, Reuse, RouterFrame, RouterName, Setting, Turn, WorkerEvent,
+    Claim, FrameOutcome, LoadReport, Micros, Phase, PolicyConfig, PoolQueue, PromptTokens, RemoteReservation,
+    RequestEvent, RequestFacts, Reuse, RouterFrame, RouterName, Setting, Turn, Work, WorkerEvent,
 };
 
 #[test]
@@ -35,12 +35,13 @@ fn largest_numbers_of_all_reports_allow_decisions() {
         let reservation = |worker: u32| RemoteReservation {
             worker: WorkerId(worker % 3),
             requests: u32::MAX,
-            prefill_tokens: u64::MAX,
+            prefill_tokens: PromptTokens(u64::MAX),
+            done_tokens: PromptTokens(u64::MAX),
             decode_tokens: u64::MAX,
-            prefill_work: u64::MAX,
+            prefill_work: Work(u64::MAX),
             waiting: u32::MAX / (1 + worker),
             extra_sequences: u32::MAX,
-            sent_work: u64::MAX,
+            sent_work: Work(u64::MAX),
             context_tokens: u64::MAX,
             coming_tokens: u64::MAX,
             slack: Vec::from_iter((-20..20).map(|class| cairn_routing::Slack {

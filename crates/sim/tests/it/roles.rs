@@ -112,6 +112,7 @@ impl Plan {
             clients: vec![users],
             changes: Vec::new(),
             duration: DURATION,
+            spare_routers: 0,
         }
     }
 
@@ -240,7 +241,7 @@ fn almost_unused_prefill_role_asks_for_no_more_engines() {
         routers: 2,
         decode_engines: 2,
         prefill_slots: 16,
-        prefill_step_s: 0.3,
+        prefill_step_s: 0.4,
         decode_step_tokens: 1_536,
         ..RECIPE
     };

@@ -110,15 +110,16 @@ impl Group {
 impl Load {
     /// Prompt tokens per unit of the worker's prefill work.
     fn tokens_per_work(&self) -> f64 {
-        let [own, others] = [self.own, self.others].map(|part| part.prefill_tokens.min(part.prefill_work));
-        (own + others).max(1) as f64 / (self.own.prefill_work + self.others.prefill_work).max(1) as f64
+        // Other routers report only the work that is left.
+        let tokens = self.prefill_tokens().less(self.others_done);
+        (tokens.0.max(1) as f64 / self.prefill_work().0.max(1) as f64).min(1.0)
     }
 
     /// The prefill work by which the group's busiest rank outlasts this worker.
     pub(crate) fn lead_work(&self, speeds: &Speeds) -> u64 {
         match self.group.backlog_work {
             0 => 0,
-            most => u64::from(most).saturating_sub(self.backlog_work(speeds)),
+            most => u64::from(most).saturating_sub(self.backlog_work(speeds).0),
         }
     }
 
@@ -128,7 +129,7 @@ impl Load {
         if group.backlog_work == 0 {
             return ParallelPrefill::default();
         }
-        let own = self.backlog_work(speeds) as f64;
+        let own = self.backlog_work(speeds).0 as f64;
         let running = f64::from(group.running_work) / f64::from(group.step_work.max(1)) * STEP_TOKENS as f64;
         ParallelPrefill {
             work: group.backlog_work.saturating_sub(group.running_work.max(own as u32)),
@@ -239,7 +240,7 @@ impl Ledger {
             .take_while(|_| passed > 0.0 && group.load.waiting > 0)
         {
             let worker = &mut self.workers[rank.at()];
-            let work_per_token = worker.own.prefill_work as f64 / worker.own.prefill_tokens.max(1) as f64;
+            let work_per_token = worker.own.prefill_work.0 as f64 / worker.own.prefill_tokens.0.max(1) as f64;
             let own_share = work_per_token * f64::from(group.speeds.prefill_ns_per_token) / group.token_ns.max(1.0);
             if worker.head.is_some() {
                 worker.head_lag.0 += (passed * (1.0 - own_share)) as u64;
@@ -262,7 +263,7 @@ impl Ledger {
             let load = self.load(now, rank);
             let all = load.in_flight().min(load.limit.unwrap_or(u32::MAX));
             let running = load.running();
-            let work = load.backlog_work(speeds) as f64;
+            let work = load.backlog_work(speeds).0 as f64;
             let mix = load.tokens_per_work();
             let context = (load.own.context_tokens + load.others.context_tokens) as f64;
             let coming = (load.own.coming_tokens + load.others.coming_tokens) as f64;

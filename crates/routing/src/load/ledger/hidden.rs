@@ -154,7 +154,7 @@ impl Ledger {
                 // Exclude the wait, which says nothing about the engine's speed.
                 let from = self.reading(at, slot);
                 let reservation = &mut self.entries[id];
-                (reservation.from, reservation.ahead_work) = (from, 0);
+                (reservation.from, reservation.ahead_work) = (from, crate::Work(0));
                 // An engine's report is too old to say when the wait has ended.
                 reservation.demand.is_opaque |= !has_slots;
             }

@@ -2,15 +2,13 @@
 //! second.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 
 use cairn_index::WorkerId;
 
 use super::responses::CLASSES_MAX;
 use super::{Ledger, REQUESTS_MAX, Reserved};
-use crate::average::DecayingSum;
 use crate::ids::{RouterName, Slot};
-use crate::{Micros, Slack, SpeculativePrefix};
+use crate::{Micros, PromptTokens, Slack, SpeculativePrefix, Work};
 
 /// Time between two frames of a busy router.
 pub const FRAME_INTERVAL: Micros = Micros::from_ms(50);
@@ -31,7 +29,7 @@ pub const MAX_WORKERS_PER_FRAME: usize = 8_192;
 pub const MAX_FRAME_QUEUES: usize = 1_024;
 
 /// Limits numbers of tokens to far more than an engine can have, so that no frame can overflow the sums.
-pub(super) const TOKENS_MAX: u64 = 1 << 36;
+const TOKENS_MAX: u64 = 1 << 36;
 
 /// Another router's reservations on one worker.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -40,24 +38,33 @@ pub struct RemoteReservation {
     pub worker: WorkerId,
     /// Number of requests.
     pub requests: u32,
-    /// Outstanding prefill work, in tokens at zero context.
-    pub prefill_work: u64,
+    /// The prefill work that is left.
+    pub prefill_work: Work,
     /// KV memory of running requests.
     pub decode_tokens: u64,
     /// Requests that don't run yet. Routers up to 0.3.0 send 0 for this and the following fields.
     pub waiting: u32,
     /// See [`Reserved::extra_sequences`]. Routers up to 0.5.0 send 0.
     pub extra_sequences: u32,
-    /// The prompt tokens of `prefill_work`.
-    pub prefill_tokens: u64,
+    /// All prompt tokens of the waiting requests.
+    pub prefill_tokens: PromptTokens,
+    /// The part of `prefill_tokens` that is computed already. Routers up to 0.8.0 send 0.
+    pub done_tokens: PromptTokens,
     /// Prefill work that was sent since the router's previous frame.
-    pub sent_work: u64,
+    pub sent_work: Work,
     /// Tokens that each step reads for the running requests.
     pub context_tokens: u64,
     /// Tokens that each step will read for the other requests, once they run.
     pub coming_tokens: u64,
     /// The slack of the responses with a TPOT SLO, the highest class first.
     pub slack: Vec<Slack>,
+}
+
+impl RemoteReservation {
+    /// `sent_work`, within a limit that no sum can overflow.
+    pub(crate) fn bounded_sent_work(&self) -> Work {
+        self.sent_work.min(Work(TOKENS_MAX))
+    }
 }
 
 /// The requests that wait for one pool in one router.
@@ -140,17 +147,13 @@ pub enum FrameOutcome {
     TooManyRouters,
 }
 
-/// The prefill work that a router has recently sent to all workers.
-pub(super) type SentWork = DecayingSum<30>;
-
 #[derive(Debug)]
 struct RemoteRouter {
     boot: u64,
     n: u64,
     received_at: Micros,
-    sent_work: SentWork,
     has_slack: bool,
-    loads: Vec<(Slot, Reserved)>,
+    loads: Vec<(Slot, Reserved, PromptTokens)>,
     /// Tags the remote router's entries in [`Sum::slack`].
     mark: u64,
     queues: Vec<PoolQueue>,
@@ -167,11 +170,12 @@ pub(super) struct RemoteRouters {
 #[derive(Clone, Debug, Default)]
 struct Sum {
     load: Reserved,
+    done: PromptTokens,
     slack: Vec<(u64, Slack)>,
 }
 
 impl Ledger {
-    /// Number of the other routers that have requests.
+    /// Number of the other routers that send frames, for any pool.
     pub(crate) fn other_routers(&self) -> u64 {
         self.remote_routers.routers.len() as u64
     }
@@ -186,22 +190,6 @@ impl Ledger {
             let age = Some(now.since(router.received_at)).filter(|age| *age <= FRAME_TTL);
             age.zip(router.queues.iter().find(|queue| queue.pool == pool))
         })
-    }
-
-    /// The seats of the workers that the router with this `name` prefers. In the order of their names, routers get parts of 0 to 1 by their
-    /// recent prefill work. All routers see about the same work, so their shares hardly overlap (ADR 40).
-    pub(crate) fn share(&self, now: Micros, name: &RouterName) -> Range<f64> {
-        let own = self.sent_work.get(now) + 1.0;
-        let mut before = 0.0;
-        let mut all = own;
-        for (other, router) in &self.remote_routers.routers {
-            let work = router.sent_work.get(now);
-            all += work;
-            if other < name {
-                before += work;
-            }
-        }
-        before / all..(before + own) / all
     }
 
     /// Adds the requests that wait for a pool in the other routers.
@@ -244,10 +232,17 @@ impl RemoteRouters {
         self.sums.get(slot.at()).map(|sum| sum.load).unwrap_or_default()
     }
 
+    pub(super) fn done(&self, slot: Slot) -> PromptTokens {
+        self.sums.get(slot.at()).map(|sum| sum.done).unwrap_or_default()
+    }
+
     /// The workers on which a router has prefills, by its last frame.
     pub(super) fn prefilling(&self, router: &RouterName) -> impl Iterator<Item = Slot> {
         let loads = self.routers.get(router).map_or(&[][..], |router| &router.loads);
-        loads.iter().filter(|(_, load)| load.waiting > 0).map(|(slot, _)| *slot)
+        loads
+            .iter()
+            .filter(|(_, load, _)| load.waiting > 0)
+            .map(|(slot, ..)| *slot)
     }
 
     pub(super) fn has_slack(&self) -> bool {
@@ -276,7 +271,7 @@ impl RemoteRouters {
         let mut loads = Vec::with_capacity(frame.workers.len().min(MAX_WORKERS_PER_FRAME));
         for entry in frame.workers.iter().take(MAX_WORKERS_PER_FRAME) {
             let Some(slot) = slot_of(entry.worker) else { continue };
-            let has_prefills = entry.prefill_work > 0;
+            let has_prefills = entry.prefill_work > Work(0);
             let idle = entry
                 .waiting
                 .max(has_prefills.into())
@@ -289,10 +284,11 @@ impl RemoteRouters {
                 extra_sequences: entry.extra_sequences.min(waiting.saturating_sub(1)),
                 transferring: if has_prefills { 0 } else { idle },
                 prefill_tokens: match entry.waiting {
-                    0 => entry.prefill_work.min(TOKENS_MAX),
-                    _ => entry.prefill_tokens.min(TOKENS_MAX),
+                    // Routers up to 0.3.0 send only the work.
+                    0 => PromptTokens(entry.prefill_work.0.min(TOKENS_MAX)),
+                    _ => entry.prefill_tokens.min(PromptTokens(TOKENS_MAX)),
                 },
-                prefill_work: entry.prefill_work.min(TOKENS_MAX),
+                prefill_work: entry.prefill_work.min(Work(TOKENS_MAX)),
                 decode_tokens: entry.decode_tokens.min(TOKENS_MAX),
                 context_tokens: match entry.waiting > 0 || entry.context_tokens > 0 {
                     true => entry.context_tokens.min(TOKENS_MAX),
@@ -300,35 +296,31 @@ impl RemoteRouters {
                 },
                 coming_tokens: entry.coming_tokens.min(TOKENS_MAX),
             };
-            loads.push((slot, load, &entry.slack));
+            loads.push((slot, load, entry.done_tokens.min(load.prefill_tokens), &entry.slack));
         }
         // A frame has one entry for each worker. More could overflow the sums.
         loads.sort_by_key(|(slot, ..)| slot.at());
         loads.dedup_by_key(|(slot, ..)| slot.at());
         self.frames += 1;
-        for &(slot, load, slack) in &loads {
+        for &(slot, load, done, slack) in &loads {
             if self.sums.len() <= slot.at() {
                 self.sums.resize(slot.at() + 1, Sum::default());
             }
             let sum = &mut self.sums[slot.at()];
             sum.load += load;
+            sum.done += done;
             let classes = slack.iter().take(CLASSES_MAX);
             sum.slack.extend(classes.map(|slack| (self.frames, *slack)));
         }
-        let known = self.routers.get(&frame.router);
-        let mut sent_work = known.map(|known| known.sent_work).unwrap_or_default();
-        let entries = frame.workers.iter().take(MAX_WORKERS_PER_FRAME);
-        let work: u64 = entries.map(|entry| entry.sent_work.min(TOKENS_MAX)).sum();
-        if work > 0 {
-            sent_work.add(now, work as f64);
-        }
         let remote = RemoteRouter {
-            sent_work,
             boot: frame.boot,
             n: frame.n,
             received_at: now,
             has_slack: loads.iter().any(|(.., slack)| !slack.is_empty()),
-            loads: loads.into_iter().map(|(slot, load, _)| (slot, load)).collect(),
+            loads: loads
+                .into_iter()
+                .map(|(slot, load, done, _)| (slot, load, done))
+                .collect(),
             mark: self.frames,
             queues: frame.queues.iter().take(MAX_FRAME_QUEUES).cloned().collect(),
         };
@@ -338,9 +330,10 @@ impl RemoteRouters {
 }
 
 fn subtract(sums: &mut [Sum], router: &RemoteRouter) {
-    for (slot, load) in &router.loads {
+    for (slot, load, done) in &router.loads {
         let sum = &mut sums[slot.at()];
         sum.load -= *load;
+        sum.done -= *done;
         sum.slack.retain(|(mark, _)| *mark != router.mark);
     }
 }

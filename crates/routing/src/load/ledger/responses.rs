@@ -174,7 +174,8 @@ impl Ledger {
         let experts_us = |tokens: f64| tokens * f64::from(speeds.expert_ns_per_token) * 1e-3;
         // The busiest rank continues after this rank's prefills are done.
         let mut behind_us = stall_us(load.lead_work(speeds));
-        let backlog_us = stall_us(load.backlog_work(speeds)) + behind_us + experts_us(load.group.backlog_tokens.into());
+        let backlog_us =
+            stall_us(load.backlog_work(speeds).0) + behind_us + experts_us(load.group.backlog_tokens.into());
         let reading = self.reading_with_head(now, slot, done);
         let samples = (GROUP_SAMPLES / load.group.ranks.max(1) as usize).clamp(2, SAMPLES);
         responses.rchunks(responses.len().div_ceil(samples)).map(move |alike| {
@@ -191,7 +192,7 @@ impl Ledger {
                 let tokens = seen.1 + steps.max(span.prefill_tokens / STEP_TOKENS as f64);
                 (tokens, now.since(found.since).0 as f64 + backlog_us)
             } else {
-                let own_us = alike.len() as f64 * stall_us(found.demand.new_work);
+                let own_us = alike.len() as f64 * stall_us(found.demand.new_work.0);
                 behind_us += own_us;
                 (1.0, behind_us - own_us)
             };

@@ -3,7 +3,7 @@
 //! Choices end at different times, and a response that isn't streamed doesn't show when. Finished choices would
 //! otherwise keep slots and memory from other requests.
 
-use super::{Ledger, LoadReport, RequestLoad, Stage};
+use super::{Ledger, LoadReport, RequestLoad, Reservation, Reserved, Stage};
 use crate::Micros;
 use crate::ids::Slot;
 use crate::units::Sequences;
@@ -27,7 +27,32 @@ impl RequestLoad {
     }
 }
 
+/// Counts about this number of a decoding request's sequences as running. Returns the exact number.
+fn recount(found: &mut Reservation, whole: &RequestLoad, sequences: u32, own: &mut Reserved) -> u32 {
+    let new = whole.of(sequences.clamp(1, whole.count()));
+    let old = std::mem::replace(&mut found.demand, new);
+    found.demand.is_opaque = old.is_opaque;
+    own.requests = own.requests - old.count() + new.count();
+    own.decode_tokens = own.decode_tokens - u64::from(old.memory_tokens) + u64::from(new.memory_tokens);
+    own.context_tokens = own.context_tokens - u64::from(old.context_tokens) + u64::from(new.context_tokens);
+    new.count()
+}
+
 impl Ledger {
+    /// Call when a request has `ended`. Reports don't say whose sequences run, and perhaps only one of this request's did. So its
+    /// others count for the remaining requests until the next report.
+    pub(super) fn pass_on_sequences(&mut self, ended: &Reservation) {
+        let worker = &mut self.workers[ended.slot.at()];
+        let mut left = ended.demand.count() - 1;
+        for (id, whole) in &worker.several {
+            let found = &mut self.entries[*id];
+            if left > 0 && found.stage == Stage::Decode {
+                let before = found.demand.count();
+                left -= recount(found, whole, before + left, &mut worker.own) - before;
+            }
+        }
+    }
+
     /// Corrects the running sequences of a worker by its report.
     pub(super) fn count_sequences(&mut self, now: Micros, slot: Slot, report: &LoadReport) {
         if self.worker_mut(slot).several.is_empty() {
@@ -63,14 +88,7 @@ impl Ledger {
             let found = &mut entries[*id];
             if found.stage == Stage::Decode && found.since < read_at {
                 left += share * f64::from(whole.count());
-                let new = whole.of((left.round() as u32).clamp(1, whole.count()));
-                left -= f64::from(new.count());
-                let own = &mut worker.own;
-                let old = std::mem::replace(&mut found.demand, new);
-                found.demand.is_opaque = old.is_opaque;
-                own.requests = own.requests - old.count() + new.count();
-                own.decode_tokens = own.decode_tokens - u64::from(old.memory_tokens) + u64::from(new.memory_tokens);
-                own.context_tokens = own.context_tokens - u64::from(old.context_tokens) + u64::from(new.context_tokens);
+                left -= f64::from(recount(found, whole, left.round() as u32, &mut worker.own));
             }
         }
         worker.reported.on_in_flight(now, worker.own.requests);

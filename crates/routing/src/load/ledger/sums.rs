@@ -1,7 +1,7 @@
 //! The load of a request, and its sums for a worker.
 
 use super::{GroupLoad, Stage};
-use crate::units::{Prefills, Sequences};
+use crate::units::{Prefills, PromptTokens, Sequences, Work};
 use crate::{Micros, Speeds};
 
 /// The load that a request puts on a worker.
@@ -10,7 +10,7 @@ pub(crate) struct RequestLoad {
     /// Prompt tokens that the worker computes.
     pub new_tokens: u32,
     /// Prefill work of the new tokens (see [`crate::Speeds::work`]).
-    pub new_work: u64,
+    pub new_work: Work,
     /// Attention pairs of the new tokens with earlier tokens.
     pub new_pairs: u64,
     /// Tokens that the request adds to the KV cache while the response is generated. Requests with a common prefix
@@ -19,7 +19,7 @@ pub(crate) struct RequestLoad {
     /// Context tokens that each decode step reads.
     pub context_tokens: u32,
     /// Work that the worker has already done on earlier waiting prefills.
-    pub done_work: u64,
+    pub done_work: Work,
     /// Whether the prefill waits for something that the model doesn't know, such as an image or an adapter.
     pub is_opaque: bool,
     /// The sequences that the engine generates for the request.
@@ -38,9 +38,9 @@ pub struct Reserved {
     /// Requests that wait for KV blocks from a prefill worker; not counted in `waiting`.
     pub transferring: u32,
     /// Prompt tokens of waiting requests that the worker computes.
-    pub prefill_tokens: u64,
-    /// Prefill work of waiting requests.
-    pub prefill_work: u64,
+    pub prefill_tokens: PromptTokens,
+    /// Prefill work of waiting requests. For other routers, only the work that is left.
+    pub prefill_work: Work,
     /// KV memory of running requests, and of those that wait for KV blocks.
     pub decode_tokens: u64,
     /// Tokens that each step reads for the running requests.
@@ -65,7 +65,7 @@ impl Reserved {
             Stage::Prefill => {
                 self.waiting -= demand.count();
                 self.extra_sequences -= demand.count() - 1;
-                self.prefill_tokens -= u64::from(demand.new_tokens);
+                self.prefill_tokens -= demand.new_tokens.into();
                 self.prefill_work -= demand.new_work;
                 self.coming_tokens -= u64::from(demand.context_tokens);
             }
@@ -93,6 +93,8 @@ pub struct Load {
     pub own: Reserved,
     /// Reservations of all other routers.
     pub others: Reserved,
+    /// The part of the other routers' prefill tokens that is computed already.
+    pub others_done: PromptTokens,
     /// Running requests in the engine's report that belong to no reservation.
     pub unexplained_running: u32,
     /// Waiting requests in the engine's report that belong to no reservation.
@@ -104,7 +106,7 @@ pub struct Load {
     /// Time since this router's oldest waiting prefill reached the head of the worker's queue.
     pub head_age: Micros,
     /// Work of that prefill.
-    pub head_work: u64,
+    pub head_work: Work,
     /// Time since the worker last finished a prefill of this router.
     pub own_idle: Micros,
     /// The engine's current limit on running requests, from the slots and the report; `None` if no limit is known.
@@ -121,24 +123,42 @@ impl Load {
 
     /// Estimated time that the worker has already spent on the prefill at the head of its queue, at most the whole prefill.
     pub(crate) fn head_done_us(&self, speeds: &Speeds) -> u64 {
-        self.head_age.0.min(speeds.prefill_us(self.head_work))
+        self.head_age.0.min(speeds.prefill_us(self.head_work.0))
     }
 
     /// [`Load::head_done_us`] as prefill work.
-    pub(crate) fn head_done_work(&self, speeds: &Speeds) -> u64 {
+    pub(crate) fn head_done_work(&self, speeds: &Speeds) -> Work {
         let done_ns = self.head_done_us(speeds).saturating_mul(1_000);
-        (done_ns / u64::from(speeds.prefill_ns_per_token.max(1))).min(self.head_work)
+        Work(done_ns / u64::from(speeds.prefill_ns_per_token.max(1))).min(self.head_work)
+    }
+
+    /// The prefill work of all routers' waiting requests.
+    pub(crate) fn prefill_work(&self) -> Work {
+        self.own.prefill_work + self.others.prefill_work
+    }
+
+    /// The prompt tokens of all routers' waiting requests, also those that are computed already.
+    #[must_use]
+    pub fn prefill_tokens(&self) -> PromptTokens {
+        self.own.prefill_tokens + self.others.prefill_tokens
     }
 
     /// The prefill work that is left.
-    pub(crate) fn backlog_work(&self, speeds: &Speeds) -> u64 {
-        (self.own.prefill_work + self.others.prefill_work).saturating_sub(self.head_done_work(speeds))
+    pub(crate) fn backlog_work(&self, speeds: &Speeds) -> Work {
+        self.prefill_work().less(self.head_done_work(speeds))
     }
 
-    /// The tokens of waiting requests that are computed already. Other routers report only the work that is left.
-    pub(crate) fn done_tokens(&self, speeds: &Speeds) -> u32 {
-        let own = self.own.prefill_tokens.saturating_mul(self.head_done_work(speeds)) / self.own.prefill_work.max(1);
-        u32::try_from(own + self.others.prefill_tokens.saturating_sub(self.others.prefill_work)).unwrap_or(u32::MAX)
+    /// The part of this router's prefill tokens that is computed already.
+    #[must_use]
+    pub fn own_done(&self, speeds: &Speeds) -> PromptTokens {
+        let own = &self.own;
+        PromptTokens(own.prefill_tokens.0.saturating_mul(self.head_done_work(speeds).0) / own.prefill_work.0.max(1))
+    }
+
+    /// The part of [`Load::prefill_tokens`] that is computed already.
+    #[must_use]
+    pub fn done_tokens(&self, speeds: &Speeds) -> PromptTokens {
+        self.own_done(speeds) + self.others_done
     }
 
     /// Requests on the worker, from all sources.

@@ -1,6 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::PromptTokens;
 use crate::ids::RouterName;
 use crate::units::Sequences;
 
@@ -14,7 +15,7 @@ fn ms(ms: u64) -> Micros {
 fn demand(tokens: u32) -> RequestLoad {
     RequestLoad {
         new_tokens: tokens,
-        new_work: u64::from(tokens),
+        new_work: Work(tokens.into()),
         memory_tokens: tokens + 10,
         ..RequestLoad::default()
     }
@@ -25,13 +26,14 @@ fn frame(name: &str, boot: u64, n: u64, loads: &[(u32, u32, u64)]) -> RouterFram
         .iter()
         .map(|&(worker, requests, prefill_tokens)| RemoteReservation {
             requests,
-            prefill_work: prefill_tokens,
+            prefill_work: Work(prefill_tokens),
             decode_tokens: 7 * u64::from(requests),
             worker: WorkerId(worker),
             waiting: 0,
             extra_sequences: 0,
-            prefill_tokens: 0,
-            sent_work: 0,
+            prefill_tokens: PromptTokens(0),
+            done_tokens: PromptTokens(0),
+            sent_work: Work(0),
             context_tokens: 0,
             coming_tokens: 0,
             slack: Vec::new(),
@@ -60,7 +62,7 @@ fn request_counts_as_prefill_then_as_context_until_release() {
     let id = ledger.reserve(ms(0), A, demand(100)).unwrap();
     let own = ledger.load(ms(1), A).own;
     assert_eq!(
-        (own.requests, own.waiting, own.prefill_tokens, own.decode_tokens),
+        (own.requests, own.waiting, own.prefill_tokens.0, own.decode_tokens),
         (1, 1, 100, 0)
     );
     let seen = ledger.first_token(ms(50), id).unwrap();
@@ -70,7 +72,7 @@ fn request_counts_as_prefill_then_as_context_until_release() {
     );
     let own = ledger.load(ms(51), A).own;
     assert_eq!(
-        (own.requests, own.waiting, own.prefill_tokens, own.decode_tokens),
+        (own.requests, own.waiting, own.prefill_tokens.0, own.decode_tokens),
         (1, 0, 0, 110)
     );
     let span = ledger.progressed(ms(80), id).unwrap().span;
@@ -88,7 +90,7 @@ fn second_release_is_only_counted() {
     assert!(!ledger.release(ms(3), id));
     assert!(ledger.first_token(ms(3), id).is_none());
     assert_eq!(ledger.released_twice, 1);
-    assert_eq!(ledger.load(ms(4), A).own.prefill_tokens, 30);
+    assert_eq!(ledger.load(ms(4), A).own.prefill_tokens.0, 30);
     assert!(ledger.release(ms(5), other));
     assert_eq!(ledger.live(), 0);
 }
@@ -262,7 +264,7 @@ fn invalid_kv_usage_is_clamped() {
 /// The frame of a router that has `left` work on the first worker, and has just sent `sent_work` of it.
 fn prefills(name: &str, n: u64, left: u64, sent_work: u64) -> RouterFrame {
     let mut frame = frame(name, 1, n, &[(0, 1, left)]);
-    frame.workers[0].sent_work = sent_work;
+    frame.workers[0].sent_work = Work(sent_work);
     frame
 }
 
@@ -276,23 +278,6 @@ fn prefill_begins_after_the_earlier_ones_of_other_routers() {
     // Only the later prefill is left.
     ledger.on_frame(ms(1_000), &prefills("r", 3, 9_000, 0), slot_of);
     assert_eq!(ledger.load(ms(1_300), A).head_age, ms(300));
-}
-
-#[test]
-fn share_follows_the_routers_and_their_work() {
-    let mut ledger = Ledger::default();
-    let percents = |ledger: &Ledger, at| {
-        let share = ledger.share(ms(at), &RouterName("b".to_owned()));
-        [share.start, share.end].map(|part| (100.0 * part).round())
-    };
-    assert_eq!(percents(&ledger, 0), [0.0, 100.0]);
-    ledger.reserve(ms(0), B, demand(10_000)).unwrap();
-    ledger.on_frame(ms(0), &prefills("a", 1, 1, 10_000), slot_of);
-    assert_eq!(percents(&ledger, 0), [50.0, 100.0]);
-    ledger.on_frame(ms(0), &prefills("c", 1, 1, 80_000), slot_of);
-    assert_eq!(percents(&ledger, 0), [10.0, 20.0]);
-    ledger.expire(ms(1_001));
-    assert_eq!(percents(&ledger, 1_001), [0.0, 100.0]);
 }
 
 #[test]
@@ -422,8 +407,8 @@ impl Model {
                 sum.decode_tokens += u64::from(tokens) + 10;
             } else {
                 sum.waiting += 1;
-                sum.prefill_tokens += u64::from(tokens);
-                sum.prefill_work += u64::from(tokens);
+                sum.prefill_tokens += tokens.into();
+                sum.prefill_work += Work(tokens.into());
             }
         }
         sum

@@ -5,9 +5,9 @@
 //! seconds later.
 
 use super::{Ledger, Load, LoadReport, RequestLoad, ReservationId, Stage};
-use crate::Micros;
 use crate::ids::Slot;
 use crate::load::meter::{Reading, Span};
+use crate::{Micros, Work};
 
 /// A period ends at a first token after this time, although further prompts wait. The time is long compared with a
 /// step.
@@ -37,9 +37,9 @@ pub(crate) struct Progressed {
     pub(crate) span: Span,
     pub(crate) demand: RequestLoad,
     /// Work of the prefills that were before the request's; `None` if the span begins at its first token.
-    pub(crate) ahead_work: Option<u64>,
+    pub(crate) ahead_work: Option<Work>,
     /// Age and work of a later prefill that is being computed.
-    pub(crate) head: (Micros, u64),
+    pub(crate) head: (Micros, Work),
 }
 
 /// Whether a worker or its group has prefills of this router, and prefills from any source.
@@ -59,8 +59,9 @@ impl Ledger {
     }
 
     /// The reading with the `done_work` of the prefill that is under way. A group's meter has that already.
-    pub(super) fn reading_with_head(&self, now: Micros, slot: Slot, done_work: u64) -> Reading {
-        self.reading(now, slot).after(self.group(slot).map_or(done_work, |_| 0))
+    pub(super) fn reading_with_head(&self, now: Micros, slot: Slot, done_work: Work) -> Reading {
+        self.reading(now, slot)
+            .after(self.group(slot).map_or(done_work.0, |_| 0))
     }
 
     /// Recent prefill work of a worker per microsecond. In a DP group, the busiest rank at each moment counts.
@@ -90,7 +91,7 @@ impl Ledger {
         let worker = self.worker_mut(slot);
         let running = f64::from(worker.own.running() + others.running());
         let context = (worker.own.context_tokens + others.context_tokens) as f64;
-        worker.meter.set_load(now, running, context, others.prefill_work);
+        worker.meter.set_load(now, running, context, others.prefill_work.0);
     }
 
     /// Marks the meter if a report shows unseen work or waits for capacity. Reports and reservations are never quite of
@@ -168,16 +169,16 @@ impl Ledger {
             return None;
         }
         if found.stage == Stage::Prefill {
-            span.prefill_tokens += (u64::from(found.demand.new_tokens) + found.ahead_work) as f64;
+            span.prefill_tokens += (u64::from(found.demand.new_tokens) + found.ahead_work.0) as f64;
             span.prefill_pairs += found.demand.new_pairs as f64;
         }
         let load = self.load(now, found.slot);
         Some(Progressed {
             head: match found.stage {
                 // The router doesn't know how far a group's step has come, nor which prompts share it.
-                _ if load.group.waiting > 0 => (span.took, load.group.step_work.into()),
+                _ if load.group.waiting > 0 => (span.took, Work(load.group.step_work.into())),
                 Stage::Decode => (load.head_age, load.head_work),
-                Stage::Prefill | Stage::Transfer => (Micros(0), 0),
+                Stage::Prefill | Stage::Transfer => (Micros(0), Work(0)),
             },
             span,
             demand: found.demand,
