@@ -340,6 +340,22 @@ impl EngineModel {
         running.map(|sequence| (sequence.id, sequence.output_len() as u32, sequence.output_steps))
     }
 
+    /// The prompt tokens that no step has begun to compute. No metric shows them.
+    #[must_use]
+    pub fn uncomputed_prompt_tokens(&self) -> u64 {
+        let left = |id: &RequestId| {
+            let sequence = self.sequences.get(&id.0)?;
+            let cached = self.gpu_blocks_of(&sequence.hashes) * self.config.block_size as usize;
+            let received = sequence.remote_tokens as usize;
+            Some(
+                sequence
+                    .prompt_len
+                    .saturating_sub(sequence.computed.max(cached).max(received)) as u64,
+            )
+        };
+        self.running.iter().chain(&self.waiting).filter_map(left).sum()
+    }
+
     /// Current state.
     #[must_use]
     pub fn gauges(&self) -> Gauges {

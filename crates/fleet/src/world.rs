@@ -157,6 +157,12 @@ impl World {
         world
     }
 
+    /// The settings with which the world began.
+    #[must_use]
+    pub fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
     /// Gives a request to a router, and returns the id of the call.
     pub fn send(&mut self, router: usize, request: Request) -> usize {
         if request.streamed && request.claim.tpot_slo.is_some() {

@@ -46,6 +46,9 @@ const PARTS: &[Check] = &[
     ("sim-sick-fleets", RUST, Longer("cairn-sim", "sick_fleets", "CAIRN_SICK_SEEDS", "150")),
     ("sim-targets", RUST, Longer("cairn-sim", "targets", "CAIRN_TARGETS_SEEDS", "500")),
     ("sim-training", RUST, Longer("cairn-sim", "training", "CAIRN_TRAINING_SEEDS", "200")),
+    ("sim-twins", RUST, Longer("cairn-sim", "twins", "CAIRN_TWINS_SEEDS", "100")),
+    // The scenarios of all other simulations, each under a random pair of differences.
+    ("sim-twins-of-all", RUST, Longer("cairn-sim", "[a-z_]+", "CAIRN_TWINS_OF_ALL", "true")),
     ("sim-units", RUST, Longer("cairn-sim", "units", "CAIRN_UNITS_SEEDS", "100")),
     ("log-kills", RUST, Longer("cairn-raft-store", "kill", "CAIRN_CRASH_ROUNDS", "200")),
     ("log-power-cuts", RUST, Longer("cairn-raft-store", "power_cut", "CAIRN_POWER_ROUNDS", "60")),

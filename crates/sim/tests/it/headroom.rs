@@ -2,7 +2,7 @@
 //!
 //! Variables select the [seeds](crate::scenario::seeds).
 
-mod load;
+pub mod load;
 
 use cairn_routing::{Claim, Micros, QueueLimits, Targets};
 

@@ -23,5 +23,6 @@ mod sick_fleets;
 mod single_rules;
 mod targets;
 mod training;
+mod twins;
 mod units;
 mod world;

@@ -2,21 +2,26 @@
 //!
 //! Each simulation draws the scenarios in which its rules apply, and checks the calls.
 
+pub mod audit;
 mod clients;
 mod dice;
+mod differences;
 mod gate;
 mod operator;
 mod run;
 pub mod shapes;
+pub mod twin;
 
+use cairn_fleet::POOL;
 use cairn_fleet::engine_model::ModelConfig;
-use cairn_index::Role;
+use cairn_index::{DegradedReason, Role, SyncState};
 use cairn_routing::Micros;
 
 use crate::world::{Settings, World};
 use clients::Senders;
 pub use clients::{Arrivals, Client, Limit, Texts};
 pub use dice::{Dice, seeds, seeds_with_shapes};
+pub use differences::Difference;
 pub use gate::{Gate, Holds};
 pub use operator::{Change, Fault, Operator, Stop};
 pub use run::{Run, Sample, judge};
@@ -29,6 +34,8 @@ pub struct Scenario {
     /// Times count from the start of [`Scenario::play`].
     pub changes: Vec<(Micros, Change)>,
     pub duration: Micros,
+    /// The last routers, which get only the clients that name them.
+    pub spare_routers: usize,
 }
 
 /// Equal engines, and what routers know of them.
@@ -36,6 +43,7 @@ pub struct Scenario {
 pub struct Engines {
     pub count: usize,
     pub model: ModelConfig,
+    pub pool: &'static str,
     pub role: Role,
     /// Whether a decode engine also computes prompts.
     pub serves_whole: bool,
@@ -51,6 +59,7 @@ impl Engines {
         Self {
             count,
             model,
+            pool: POOL,
             role: Role::Both,
             serves_whole: true,
             names_slots: false,
@@ -62,9 +71,14 @@ impl Engines {
 
     pub fn add_to(&self, world: &mut World) {
         let model = self.model;
+        let lacks_events = world.settings().caches.lost_one_in == 1;
         for _ in 0..self.count {
             world.add_engine(model, |facts| {
                 (facts.role, facts.decode_serves_whole) = (self.role, self.serves_whole);
+                facts.pool = self.pool.to_owned();
+                if lacks_events {
+                    facts.sync_state = SyncState::Degraded(DegradedReason::NoEvents);
+                }
                 facts.max_model_len = self.max_model_len;
                 facts.adapters = self.adapters.iter().map(|name| (*name).to_owned()).collect();
                 if self.names_slots {
@@ -87,7 +101,12 @@ impl Scenario {
     }
 
     /// Lets the clients and the operator act on a world. `look` sees the world after the arrivals and after each tick.
-    pub fn play(&self, world: &mut World, mut look: impl FnMut(&mut World, &Operator<'_>)) {
+    pub fn play(&self, world: &mut World, look: impl FnMut(&mut World, &Operator<'_>)) {
+        twin::check_in_the_soak(self, world);
+        self.play_alone(world, look);
+    }
+
+    fn play_alone(&self, world: &mut World, mut look: impl FnMut(&mut World, &Operator<'_>)) {
         let (mut operator, mut senders) = (Operator::new(self, world.now), Senders::new(self, world.now));
         let end = world.now.plus(self.duration);
         while world.now < end {
@@ -95,6 +114,7 @@ impl Scenario {
             senders.act(world);
             look(world, &operator);
             world.tick();
+            audit::check_reservations(world);
             look(world, &operator);
         }
     }

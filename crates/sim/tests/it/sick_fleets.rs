@@ -91,6 +91,7 @@ fn draw(seed: u64) -> Scenario {
         clients: vec![client],
         changes,
         duration: seconds(180),
+        spare_routers: 0,
     }
 }
 
@@ -190,6 +191,7 @@ fn engine_with_the_hot_prefix_becomes_slow() {
             },
         )],
         duration: seconds(180),
+        spare_routers: 0,
     };
     for seed in 0..5 {
         let before = Scenario {
@@ -234,6 +236,7 @@ fn long_prefills_and_responses_of_a_quarter_of_an_hour_are_never_cut() {
             clients: vec![client],
             changes: Vec::new(),
             duration: seconds(1),
+            spare_routers: 0,
         };
         let results = run(scenario, "kv");
         assert_eq!((results.failed, results.avoided), (0, 0));

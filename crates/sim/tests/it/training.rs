@@ -107,6 +107,7 @@ impl Job {
             clients: clients.concat(),
             changes,
             duration: now.plus(TICK),
+            spare_routers: 0,
         }
     }
 

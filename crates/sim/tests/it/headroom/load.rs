@@ -202,6 +202,7 @@ impl Load {
             clients: vec![self.chat.through(0).after(LEAD), job, first_round],
             changes: Vec::new(),
             duration: LEAD.plus(self.duration),
+            spare_routers: 0,
         }
     }
 

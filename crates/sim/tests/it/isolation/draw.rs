@@ -27,6 +27,7 @@ impl Plan {
             clients,
             changes: changes(dice, &fleet),
             duration: DURATION,
+            spare_routers: 0,
         };
         Self {
             scenario,

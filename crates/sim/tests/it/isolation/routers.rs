@@ -26,6 +26,7 @@ fn run(fleet: Fleet, clients: Vec<Client>) -> World {
         clients,
         changes: Vec::new(),
         duration: seconds(90),
+        spare_routers: 0,
     };
     scenario.run(|_, _| {})
 }

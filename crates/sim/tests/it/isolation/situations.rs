@@ -39,6 +39,7 @@ fn plan(fleet: Fleet, routers: usize, duration_s: u64, clients: &[Client]) -> Pl
         clients: clients.into(),
         changes: Vec::new(),
         duration: seconds(duration_s),
+        spare_routers: 0,
     };
     Plan {
         scenario,

@@ -1,5 +1,6 @@
 //! Clients, and when they send what. Each user has its own random numbers, so it sends the same in runs that differ otherwise.
 
+use cairn_fleet::POOL;
 use cairn_numbers::mix;
 use cairn_routing::{Claim, Micros};
 
@@ -91,6 +92,7 @@ impl Limit {
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Client {
     pub claim: Claim,
+    pub pool: &'static str,
     /// The router that gets all requests; `None` for a random router each time.
     pub router: Option<usize>,
     pub start: Micros,
@@ -120,6 +122,7 @@ impl Client {
     pub fn new(claim: Claim, arrivals: Arrivals, prompt: u32, output: u32) -> Self {
         Self {
             claim,
+            pool: POOL,
             router: None,
             start: Micros(0),
             arrivals,
@@ -178,6 +181,7 @@ impl Senders {
             senders.extend((0..count).map(|user: u64| Sender {
                 number,
                 client: *client,
+                spare_routers: scenario.spare_routers,
                 dice: Dice::new(mix(scenario.settings.seed) ^ now.0 << 20 ^ (number as u64) << 12 ^ user),
                 next: Next::At(now.plus(client.start).plus(Micros(spread.0 * user / count))),
                 start: now.plus(client.start),
@@ -214,6 +218,7 @@ struct Prompt {
 struct Sender {
     number: usize,
     client: Client,
+    spare_routers: usize,
     dice: Dice,
     next: Next,
     start: Micros,
@@ -224,7 +229,7 @@ struct Sender {
 impl Sender {
     fn act(&mut self, world: &mut World) {
         while let Some(due) = self.due(world).filter(|due| *due <= world.now) {
-            let any = self.dice.within(0..60) % world.routers.len();
+            let any = self.dice.within(0..60) % (world.routers.len() - self.spare_routers);
             let request = self.request(world.engines[0].model.config().block_size);
             let id = world.send(self.client.router.unwrap_or(any), request);
             self.sent += 1;
@@ -300,6 +305,9 @@ impl Sender {
         let (output, shared_blocks) = (self.dice.length(client.output), client.shared / block);
         Request {
             client: self.number,
+            pool: client.pool,
+            affinity: text.to_le_bytes().into(),
+            prefix: (if client.shared > 0 { document } else { text }).to_le_bytes().into(),
             keys: [
                 keys(document, shared_blocks),
                 keys(text, tokens / block - shared_blocks),

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 
-use cairn_fleet::Network;
+use cairn_fleet::{Network, POOL};
 use cairn_routing::{Micros, WorkerFacts};
 
 use super::{Engines, Scenario};
@@ -137,6 +137,7 @@ impl<'a> Operator<'a> {
             }
             Change::Fault { engine, fault, lasts } => {
                 let healthy = (0..world.engines.len()).filter(|at| !self.phases.contains_key(at));
+                let healthy = healthy.filter(|at| world.engines[*at].facts.pool == POOL);
                 let busiest = healthy.max_by_key(|at| world.engines[*at].received);
                 let sick = (Phase::Sick { fault, since: now }, now.plus(lasts));
                 self.phases.entry(engine.or(busiest).unwrap()).or_insert(sick);

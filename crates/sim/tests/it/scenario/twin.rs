@@ -1,0 +1,170 @@
+//! Compares a scenario with its twin: the same load with [`Difference`]s that must not matter.
+//!
+//! Any difference gives a run other random events. So a twin that seems worse is repeated with other arrivals, and the means decide.
+#![expect(clippy::print_stdout, reason = "the figures are for whoever repeats a seed")]
+
+use cairn_fleet::POOL;
+use cairn_numbers::{mix, quantile};
+use cairn_routing::Micros;
+use cairn_testkit::env_or;
+
+use super::audit::MeanLoad;
+use super::{Dice, Difference, Engines, Scenario};
+use crate::world::{Call, Outcome, World};
+
+/// The most runs of each side.
+const DRAWS_MAX: usize = 4;
+
+/// What the clients of a scenario measure, apart from background jobs. A call that is still open counts as if it ended with the run.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Figures {
+    pub hit_rate: f64,
+    /// Until the engine has the first token, also without a stream.
+    pub ttft_p90_s: f64,
+    pub mean_latency_s: f64,
+    pub attainment: f64,
+}
+
+impl Figures {
+    fn of(world: &World, clients: usize) -> Self {
+        let is_judged =
+            |call: &&Call| call.request.client < clients && !call.is_copy && !call.request.claim.is_background();
+        let calls = Vec::from_iter(world.calls.iter().filter(is_judged));
+        let until = |call: &Call, event: Option<Micros>| event.or(call.ended).unwrap_or(world.now).since(call.arrived);
+        let cached = |call: &Call| match call.outcome() {
+            Some(Outcome::Served { cached_tokens }) => Some((*cached_tokens, call.request.tokens)),
+            _ => None,
+        };
+        let hits = calls.iter().filter_map(|call| cached(call));
+        let meets_slos = |call: &Call| {
+            let claim = &call.request.claim;
+            let ttft = until(call, call.first_token);
+            let tpot = Micros(until(call, None).since(ttft).0 / u64::from(call.generated.max(2) - 1));
+            (call.is_served() || call.ended.is_none())
+                && claim.ttft_slo.is_none_or(|slo| ttft <= slo)
+                && claim.tpot_slo.is_none_or(|slo| tpot <= slo || call.ended.is_none())
+        };
+        let count = calls.len().max(1) as f64;
+        let ttfts = calls.iter().map(|call| until(call, call.first_token).as_seconds());
+        Self {
+            hit_rate: hits.clone().map(|(cached, _)| f64::from(cached)).sum::<f64>()
+                / hits.map(|(_, tokens)| f64::from(tokens)).sum::<f64>().max(1.0),
+            ttft_p90_s: quantile(ttfts, 0.9).unwrap_or(0.0),
+            mean_latency_s: calls.iter().map(|call| until(call, None).as_seconds()).sum::<f64>() / count,
+            attainment: calls.iter().filter(|call| meets_slos(call)).count() as f64 / count,
+        }
+    }
+
+    fn mean(runs: &[Self]) -> Self {
+        let mean = |of: fn(&Self) -> f64| runs.iter().map(of).sum::<f64>() / runs.len() as f64;
+        Self {
+            hit_rate: mean(|run| run.hit_rate),
+            ttft_p90_s: mean(|run| run.ttft_p90_s),
+            mean_latency_s: mean(|run| run.mean_latency_s),
+            attainment: mean(|run| run.attainment),
+        }
+    }
+
+    fn is_as_good_as(&self, original: &Self) -> bool {
+        self.hit_rate >= original.hit_rate - 0.04
+            && self.ttft_p90_s <= 1.5 * original.ttft_p90_s + 0.1
+            && self.mean_latency_s <= 1.15 * original.mean_latency_s + 0.05
+            && self.attainment >= original.attainment - 0.04
+    }
+}
+
+/// A scenario, and the figures of its runs so far.
+pub struct Original<'a> {
+    scenario: &'a Scenario,
+    runs: Vec<Figures>,
+    /// Whether the routers have known the engines' mean load in all runs, also in those of twins.
+    pub is_load_known: bool,
+}
+
+impl<'a> Original<'a> {
+    pub fn new(scenario: &'a Scenario) -> Self {
+        Self {
+            scenario,
+            runs: Vec::new(),
+            is_load_known: true,
+        }
+    }
+
+    /// Whether the twin with these differences does as well; `None` if one of them doesn't apply.
+    pub fn equals_twin(&mut self, differences: &[Difference]) -> Option<bool> {
+        let original = self.scenario;
+        let twin = (differences.iter()).try_fold(original.clone(), |twin, difference| difference.apply(&twin))?;
+        let mut runs = Vec::new();
+        for draw in 0..DRAWS_MAX {
+            if self.runs.len() == draw {
+                let figures = self.run(original, draw);
+                self.runs.push(figures);
+            }
+            runs.push(self.run(&twin, draw));
+            if Figures::mean(&runs).is_as_good_as(&Figures::mean(&self.runs[..=draw])) {
+                return Some(true);
+            }
+        }
+        let [before, after] = [&self.runs, &runs].map(|runs| Figures::mean(runs));
+        println!("{differences:?} matter:\n  from {before:.3?}\n  to   {after:.3?}\n{original}");
+        Some(false)
+    }
+
+    fn run(&mut self, scenario: &Scenario, draw: usize) -> Figures {
+        let mut scenario = scenario.clone();
+        scenario.settings.seed ^= (draw as u64) << 40;
+        let mut world = scenario.world();
+        let mut load = MeanLoad::default();
+        scenario.play_alone(&mut world, |world, _| load.look(world));
+        let step_tokens = scenario
+            .engines
+            .iter()
+            .map(|engines| engines.model.max_batched_tokens)
+            .max();
+        if !load.is_right(step_tokens.unwrap().into()) {
+            println!("with {} routers, the ledgers are wrong: {load:?}", world.routers.len());
+            self.is_load_known = false;
+        }
+        Figures::of(&world, self.scenario.clients.len())
+    }
+}
+
+/// With `CAIRN_TWINS_OF_ALL=true`, every scenario that any simulation plays also has to equal a twin with two random differences.
+pub(super) fn check_in_the_soak(scenario: &Scenario, world: &World) {
+    if !env_or("CAIRN_TWINS_OF_ALL", false) || !world.calls.is_empty() {
+        return;
+    }
+    let mut scenario = scenario.clone();
+    if scenario.engines.is_empty() {
+        scenario.engines = engines_of(world);
+        scenario.settings = world.settings().clone();
+    }
+    let dice = &mut Dice::new(mix(scenario.settings.seed ^ scenario.clients.len() as u64));
+    let pair = Difference::pair(&scenario, dice);
+    assert_ne!(
+        Original::new(&scenario).equals_twin(&pair),
+        Some(false),
+        "{pair:?} matter"
+    );
+}
+
+/// The engines of a world that a simulation has built by itself.
+fn engines_of(world: &World) -> Vec<Engines> {
+    let first_ranks = (0..world.engines.len()).filter(|at| world.ranks_of(*at).start == *at);
+    let describe = |at: usize| {
+        let engine = &world.engines[at];
+        let facts = &engine.facts;
+        let name = |name: &String| &*name.clone().leak();
+        Engines {
+            pool: if facts.pool == POOL { POOL } else { name(&facts.pool) },
+            role: facts.role,
+            serves_whole: facts.decode_serves_whole,
+            names_slots: facts.max_num_seqs > 0,
+            names_capacity: facts.capacity_tokens > 0,
+            max_model_len: facts.max_model_len,
+            adapters: Vec::from_iter(facts.adapters.iter().map(name)).leak(),
+            ..Engines::new(1, *engine.model.config())
+        }
+    };
+    first_ranks.map(describe).collect()
+}
