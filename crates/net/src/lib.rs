@@ -2,8 +2,10 @@
 //!
 //! [`security`] has tokens and TLS for all ports. [`http`] and [`redis`] are the clients for these protocols.
 //! [`HeldPort`] reserves a port for a process that isn't running. [`IndexMembers`] lists the index nodes to call.
+//! [`ConfigWarning`] has the wrong settings and files with which this process runs.
 
 mod cause;
+mod config_warning;
 pub mod http;
 mod index_members;
 pub mod kubernetes;
@@ -14,6 +16,7 @@ mod socket;
 pub mod tls;
 
 pub use cause::{cause_of, cause_text, innermost, is_from_http_server, why_not_listening};
+pub use config_warning::ConfigWarning;
 pub use index_members::{IndexMembers, NotSaved};
 pub use port::HeldPort;
 pub use socket::{Socket, within};

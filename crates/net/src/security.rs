@@ -39,8 +39,8 @@ pub use credentials::Credentials;
 pub use link_local::{is_link_local, names_link_local};
 pub use metrics_port::{Admits, CurrentTls};
 pub use reloaded::{CredentialFiles, Reloaded};
-pub use secret::Secret;
-pub use text_file::{read_secret_to_send, read_text_file};
+pub use secret::{DOUBTFUL_LINES, Secret, SecretFile};
+pub use text_file::{read_secret_to_send, read_text_file, read_token_to_send};
 pub use token::equals_secret;
 
 /// Shortest accepted token in bytes. 16 random bytes can't be guessed over the network.

@@ -17,7 +17,7 @@ use tracing_subscriber::{EnvFilter, Layer};
 use crate::collector::{Collector, Sampling, batch_spans, process_env, sampling};
 use crate::exporter::exporter;
 use crate::tail_sampling::{TailProcessor, TailSampler};
-use crate::{ConfigWarning, LogFormat, TelemetryConfig, config_warning};
+use crate::{ConfigWarning, LogFormat, TelemetryConfig};
 
 /// Target of access log lines. The log filter doesn't apply to this target.
 pub const ACCESS_LOG: &str = "cairn_router::access";
@@ -162,7 +162,7 @@ fn log_filter(configured: &str) -> Result<EnvFilter, InitError> {
         ConfigWarning::new("telemetry.log", problem, remedy).report();
         filter = format!("{level},{filter}");
     }
-    let warnings = config_warning::TARGET;
+    let warnings = ConfigWarning::TARGET;
     let filter = format!("openraft=off,{filter},cairn::trace=off,{ACCESS_LOG}=info,{warnings}=warn");
     EnvFilter::try_new(filter).map_err(|source| InitError::Filter {
         filter: configured.to_owned(),

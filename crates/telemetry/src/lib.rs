@@ -5,7 +5,6 @@
 mod collector;
 mod config;
 pub mod config_text;
-mod config_warning;
 mod credential_metrics;
 mod exporter;
 mod init;
@@ -14,8 +13,8 @@ mod ops;
 pub mod propagation;
 mod tail_sampling;
 
+pub use cairn_net::ConfigWarning;
 pub use config::{LogFormat, TelemetryConfig};
-pub use config_warning::ConfigWarning;
 pub use credential_metrics::credential_metrics;
 pub use init::{ACCESS_LOG, Guard, InitError, check, init};
 pub use metrics::SharedRegistry;

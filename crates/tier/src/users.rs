@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use cairn_net::security::{CredentialFiles, Credentials, Reloaded, Secret, read_text_file};
+use cairn_net::security::{CredentialFiles, Credentials, Reloaded, Secret, SecretFile, read_text_file};
 
 use crate::config::{ConfigError, UserConfig, field};
 use crate::partition::UserId;
@@ -116,7 +116,7 @@ impl Users {
     }
 }
 
-/// Reads a password file. The error doesn't show the content.
+/// Reads a password file, and warns of lines in doubt. The error doesn't show the content.
 fn read(path: &Path) -> Result<Passwords, String> {
     let failed = |error: std::io::Error| format!("can't read {}: {error}", path.display());
     if std::fs::metadata(path).map_err(failed)?.len() > FILE_BYTES_MAX {
@@ -127,8 +127,15 @@ fn read(path: &Path) -> Result<Passwords, String> {
     }
     let content = read_text_file(path).map_err(failed)?;
     let is_long = |password: &[u8]| password.len() >= PASSWORD_BYTES_MIN;
-    let passwords = Secret::all_in(&content).into_iter();
+    let file = SecretFile::parse(&content, "password_file");
+    let passwords = file.secrets.iter().cloned();
     let passwords: Passwords = passwords.map(|password| password.or_whole_line(is_long)).collect();
+    if let Some(doubt) = file.doubt().filter(|_| passwords.is_empty()) {
+        return Err(format!(
+            "{} has no password: {doubt}; write a random one, in quotes if it has other signs than - and _",
+            path.display()
+        ));
+    }
     if passwords.is_empty() || passwords.len() > PASSWORDS_MAX {
         return Err(format!(
             "{} has {} passwords; write one, or up to {PASSWORDS_MAX} during a rotation, one a line, in quotes if it begins with #",
@@ -142,6 +149,7 @@ fn read(path: &Path) -> Result<Passwords, String> {
             path.display()
         ));
     }
+    file.report(path);
     Ok(passwords)
 }
 
@@ -192,19 +200,30 @@ mod tests {
     }
 
     #[test]
-    fn comment_admits_nobody() {
+    fn comment_and_other_setting_admit_nobody() {
         let dir = tempfile::tempdir().unwrap();
         let revoked = format!("#old-{PASSWORD}");
-        let configured = [user(dir.path(), "a", &format!("{revoked}\n'{PASSWORD}' # engines"))];
+        let url = "redis://tier.example:6379";
+        let configured = [user(
+            dir.path(),
+            "a",
+            &format!("{revoked}\n'{PASSWORD}' # engines\nURL={url}"),
+        )];
         let users = Users::load(&configured, &Credentials::default()).unwrap();
         assert_eq!(users.authenticate(b"a", PASSWORD.as_bytes()), Some(0));
         assert_eq!(users.authenticate(b"a", revoked.as_bytes()), None);
+        assert_eq!(users.authenticate(b"a", url.as_bytes()), None);
     }
 
     #[test]
     fn invalid_files_are_reported_without_their_content() {
         let dir = tempfile::tempdir().unwrap();
-        for text in ["", "short-secret", &format!("{PASSWORD}\n").repeat(9)] {
+        for text in [
+            "",
+            "short-secret",
+            "PASSWORD=${tier_secret_1}",
+            &format!("{PASSWORD}\n").repeat(9),
+        ] {
             let Err(error) = Users::load(&[user(dir.path(), "a", text)], &Credentials::default()) else {
                 panic!("{text} was accepted");
             };

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use super::Secret;
+use super::{Caller, Secret, SecretFile};
 
 /// Reads a file with a password, a key or certificates.
 ///
@@ -23,6 +23,19 @@ pub fn read_text_file(path: &Path) -> io::Result<Vec<u8>> {
 pub fn read_secret_to_send(path: &Path) -> io::Result<String> {
     let content = read_text_file(path)?;
     Ok(String::from_utf8_lossy(Secret::to_send(&content).unwrap_or_default()).into_owned())
+}
+
+/// Reads the token that a command sends to Cairn's processes: the first line with a token of `caller`.
+///
+/// # Errors
+/// The error of the operating system, or the numbers of the lines if all are in doubt.
+pub fn read_token_to_send(caller: Caller, path: &Path) -> io::Result<Option<String>> {
+    let file = SecretFile::parse(&read_text_file(path)?, caller.setting());
+    match (file.secrets.first(), file.doubt()) {
+        (Some(token), _) => Ok(Some(String::from_utf8_lossy(token.line()).into_owned())),
+        (None, Some(doubt)) => Err(io::Error::new(io::ErrorKind::InvalidData, doubt)),
+        (None, None) => Ok(None),
+    }
 }
 
 fn plain(content: Vec<u8>) -> Vec<u8> {

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use tonic::metadata::{Ascii, MetadataValue};
 
-use super::{Caller, Secret, SecurityError, TOKEN_BYTES_MIN, TOKENS_MAX};
+use super::{Caller, Secret, SecretFile, SecurityError, TOKEN_BYTES_MIN, TOKENS_MAX};
 
 /// The tokens of one file, one a line. `Debug` hides the tokens.
 #[derive(Clone)]
@@ -22,7 +22,7 @@ impl fmt::Debug for Tokens {
 }
 
 impl Tokens {
-    /// Parses the content of a token file.
+    /// Parses the content of a token file, and warns of lines in doubt.
     ///
     /// # Errors
     /// [`SecurityError::Content`], without the content.
@@ -38,11 +38,16 @@ impl Tokens {
             Caller::IndexNode | Caller::Agent | Caller::Router | Caller::Scraper => byte.is_ascii_graphic(),
         };
         let is_valid = |token: &[u8]| token.len() >= TOKEN_BYTES_MIN && token.iter().all(fits);
-        let tokens = Secret::all_in(content).into_iter();
+        let file = SecretFile::parse(content, caller.setting());
+        let tokens = file.secrets.iter().cloned();
         let tokens = Vec::from_iter(tokens.map(|token| token.or_whole_line(is_valid)));
         let Some(first) = tokens.first() else {
+            let fault = file.doubt().map_or_else(
+                || "is empty, or has only comments".to_owned(),
+                |doubt| format!("has no token: {doubt}"),
+            );
             return Err(problem(format!(
-                "is empty, or has only comments; write a token of at least {TOKEN_BYTES_MIN} random characters, in quotes if it begins with #"
+                "{fault}; write a token of at least {TOKEN_BYTES_MIN} random characters, in quotes if it has other signs than - and _"
             )));
         };
         let sent = if is_valid(first.line()) {
@@ -71,6 +76,7 @@ impl Tokens {
                 )));
             }
         }
+        file.report(path);
         Ok(Self { all: tokens, sent })
     }
 
@@ -152,6 +158,17 @@ mod tests {
     }
 
     #[test]
+    fn other_setting_is_no_token_and_is_not_sent() {
+        const URL: &str = "https://llm.example.com/v1";
+        for caller in Caller::ALL {
+            let tokens = parse(caller, &format!("BASE_URL={URL}\nTOKEN={FIRST}\nHF_TOKEN={SECOND}")).unwrap();
+            assert!(tokens.matches(FIRST.as_bytes()));
+            assert!(!tokens.matches(URL.as_bytes()) && !tokens.matches(SECOND.as_bytes()));
+            assert_eq!(tokens.header().unwrap(), format!("Bearer TOKEN={FIRST}").as_str());
+        }
+    }
+
+    #[test]
     fn line_in_quotes_works_with_old_and_new_peers() {
         let line = format!("TOKEN='{FIRST}'");
         let header = parse(Caller::Agent, &line).unwrap().header().unwrap();
@@ -185,8 +202,9 @@ mod tests {
         let long = format!("{FIRST}\n").repeat(TOKENS_MAX + 1);
         for (text, word) in [
             ("short", "at least"),
-            ("0123456789 abcdef0123", "white space"),
-            ("0123456789abcdef0123\nshort", "at least"),
+            ("'0123456789 abcdef0123'", "white space"),
+            ("export TOKEN=\"<no value at all>\"", "line 1 admits nobody"),
+            ("0123456789abcdef0123\n'short'", "at least"),
             ("\n \n", "empty"),
             (&long, "at most"),
         ] {

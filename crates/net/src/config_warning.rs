@@ -8,9 +8,6 @@ use std::fmt;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// Target of the log lines. The log filter doesn't apply to this target, because the filter may be the wrong setting.
-pub(crate) const TARGET: &str = "cairn::config";
-
 /// At most one warning for each setting.
 static WARNINGS: Mutex<Vec<ConfigWarning>> = Mutex::new(Vec::new());
 
@@ -29,6 +26,9 @@ pub struct ConfigWarning {
 }
 
 impl ConfigWarning {
+    /// Target of the log lines. The log filter doesn't apply to this target, because the filter may be the wrong setting.
+    pub const TARGET: &str = "cairn::config";
+
     /// A warning that costs neither requests nor cache hits.
     pub fn new(setting: impl Into<String>, problem: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self {
@@ -44,8 +44,8 @@ impl ConfigWarning {
         Self { costly: true, ..self }
     }
 
-    /// Records the setting's warning, and logs the warning if new. [`crate::init`] logs the warnings reported before
-    /// initialization.
+    /// Records the setting's warning, and logs the warning if new. The start of logging repeats the warnings reported
+    /// before it.
     pub fn report(self) {
         let mut warnings = WARNINGS.lock();
         if !warnings.contains(&self) {
@@ -66,8 +66,9 @@ impl ConfigWarning {
         WARNINGS.lock().clone()
     }
 
-    pub(crate) fn log(&self) {
-        tracing::warn!(target: TARGET, "{self}");
+    /// Writes the warning to the log.
+    pub fn log(&self) {
+        tracing::warn!(target: ConfigWarning::TARGET, "{self}");
     }
 }
 

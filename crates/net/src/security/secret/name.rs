@@ -1,0 +1,93 @@
+//! Tells from a variable's name whether it has the file's secret.
+
+use super::text;
+
+/// The last words of the names of secrets.
+const KINDS: [&str; 4] = ["key", "token", "secret", "password"];
+/// The words that tell the secrets of a rotation apart, as numbers do.
+const VERSIONS: [&str; 7] = ["old", "new", "next", "previous", "current", "primary", "secondary"];
+/// The other words in the names under which Cairn's clients keep their secret.
+const OWN: [&str; 9] = [
+    "api",
+    "auth",
+    "x",
+    "cairn",
+    "llm",
+    "openai",
+    "anthropic",
+    "vllm",
+    "sglang",
+];
+/// The words of names whose values are public, withdrawn, or the secrets of other services on most GPU hosts.
+const FOREIGN: [&str; 9] = [
+    "public",
+    "publishable",
+    "revoked",
+    "hf",
+    "hugging",
+    "huggingface",
+    "aws",
+    "github",
+    "wandb",
+];
+
+/// How well the name of a secret fits a file, best first. The examples are for `api_key_file`.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Fit {
+    /// `OPENAI_API_KEY`.
+    Own,
+    /// `ANTHROPIC_AUTH_TOKEN`.
+    OwnOfOtherKind,
+    /// `ALICE_KEY`.
+    SameKind,
+    /// `DB_PASSWORD`.
+    Other,
+}
+
+impl Fit {
+    /// The fit for the file that `setting` names. `None` if the variable has no secret for Cairn.
+    pub(super) fn of(name: &[u8], setting: &str) -> Option<Self> {
+        let words = words(name);
+        let (kind, rest) = words.split_last().filter(|(kind, _)| KINDS.contains(&kind.as_str()))?;
+        if rest.iter().any(|word| FOREIGN.contains(&word.as_str())) {
+            return None;
+        }
+        let is_of_setting = |word: &String| setting.split('_').any(|own| own == word);
+        let is_own = |word: &String| OWN.contains(&word.as_str()) || is_of_setting(word);
+        Some(match (rest.iter().all(is_own), is_of_setting(kind)) {
+            (true, true) => Self::Own,
+            (true, false) => Self::OwnOfOtherKind,
+            (false, true) => Self::SameKind,
+            (false, false) => Self::Other,
+        })
+    }
+}
+
+/// Whether the text before `=` is a name, and not the start of a random secret.
+pub(super) fn is_name(text: &[u8]) -> bool {
+    let begins_well = text.first().is_some_and(|first| !first.is_ascii_digit());
+    let is_variable = !text.iter().any(u8::is_ascii_lowercase) && (text.len() == 1 || text.contains(&b'_'));
+    is_of_secret(text) || (begins_well && (is_variable || (text.len() > 1 && text::is_words(text))))
+}
+
+pub(super) fn is_of_secret(name: &[u8]) -> bool {
+    words(name).last().is_some_and(|kind| KINDS.contains(&kind.as_str()))
+}
+
+pub(super) fn is_of_api_key(name: &[u8]) -> bool {
+    words(name).ends_with(&["api".to_owned(), "key".to_owned()])
+}
+
+pub(super) fn is_separator(byte: u8) -> bool {
+    matches!(byte, b'_' | b'-' | b'.')
+}
+
+/// The words in lower case, without versions.
+fn words(name: &[u8]) -> Vec<String> {
+    let name = String::from_utf8_lossy(name).to_ascii_lowercase();
+    let name = name.replace("apikey", "_api_key");
+    let words = name.split(|c| u8::try_from(c).is_ok_and(is_separator));
+    let words = words.map(|word| word.trim_end_matches(|c: char| c.is_ascii_digit()));
+    let words = words.filter(|word| !word.is_empty() && !VERSIONS.contains(word));
+    words.map(str::to_owned).collect()
+}
