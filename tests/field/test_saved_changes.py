@@ -2,6 +2,7 @@
 
 import json
 import signal
+import tomllib
 from types import SimpleNamespace
 
 import pytest
@@ -27,6 +28,15 @@ def remove(router, text):
     router.role.signal(signal.SIGHUP)
 
 
+def change(router, **settings):
+    """An empty list removes a setting."""
+    file = router.role.log.with_suffix(".toml")
+    written = file.with_suffix(".new")
+    written.write_text(toml({key: value for key, value in (tomllib.loads(file.read_text()) | settings).items() if value != []}))
+    written.replace(file)
+    router.role.signal(signal.SIGHUP)
+
+
 def test_tenants_come_and_go_without_a_restart(today):
     router = today.router([MockEngine()])
     (first, first_key), (second, second_key) = tenant(today, "a"), tenant(today, "b")
@@ -47,16 +57,49 @@ def test_tenants_come_and_go_without_a_restart(today):
     assert "line" in problems(router, "credentials")
     remove(router, "[[pool")
     remove(router, sections[1])
-    await_statuses(401, 401, 401)
-    assert "would need no key" in str(router.status()["config_warnings"])
+    wait_until("the finding", lambda: "would need no key" in problems(router, "unapplied_change"))
+    await_statuses(401, 200, 401)
+    add(router, sections[0])
+    await_statuses(200, 401, 401)
     wait_until("no finding", lambda: not problems(router, "unapplied_change") + problems(router, "credentials"))
+
+
+def test_tenants_move_into_a_file_that_is_saved_later(today):
+    (moved, moved_key), (new, new_key), file = tenant(today, "a"), tenant(today, "b"), today.folder / "tenants.toml"
+    router = today.router([MockEngine()], tenant=[moved])
+    change(router, tenant=[], tenants_file=str(file))
+    wait_until("the finding", lambda: "tenants.toml" in problems(router, "credentials"))
+    assert ask(router, "m", moved_key).status == 200
+    file.write_text(toml({"tenant": [moved, new]}))
+    wait_until("the new tenant works", lambda: ask(router, "m", new_key).status == 200)
+    assert ask(router, "m", moved_key).status == 200
+    assert not problems(router, "unapplied_change") + problems(router, "credentials")
+
+
+def test_aliases_and_tenants_wait_for_a_setting_that_needs_a_restart(today):
+    (team, key), (gone, gone_key), file = tenant(today, "a", models=["gpt"]), tenant(today, "b"), today.folder / "aliases.toml"
+    router = today.router([MockEngine()], tenant=[team, gone], pool=[{"name": "m", "aliases": ["gpt"]}])
+    file.write_text(toml({"pool": [{"name": "m", "aliases": ["new"]}]}))
+    change(router, aliases_file=str(file), pool=[], tenant=[team | {"models": ["new"]}])
+    wait_until("the finding", lambda: "because aliases_file has changed" in problems(router, "unapplied_change"))
+    wait_until("the warning", lambda: "previous aliases stay" in str(router.status()))
+    assert [ask(router, "gpt", each).status for each in (key, gone_key)] == [200, 401]
+
+
+def test_first_tenant_ends_the_other_routers_key_check(today):
+    (team, key), other = tenant(today, "a"), MockEngine()
+    router = today.router([MockEngine()], policy="pass-through", pass_through_url=other.url)
+    change(router, tenant=[team])
+    wait_until("a key is needed", lambda: ask(router, "m").status == 401)
+    assert ask(router, "m", key).status == 200
+    assert "authorization" not in [request for request in other.seen if request.path == "/v1/completions"][-1].headers
 
 
 def test_other_change_is_a_finding_until_it_is_undone(today):
     index, engine = today.index(), MockEngine()
     today.agent(index, [{"url": engine.url}])
-    router, change = today.router_of(index, [engine]), "[queue]\ntarget_ttft_ms = 5\n"
-    add(router, change)
+    router, setting = today.router_of(index, [engine]), "[queue]\ntarget_ttft_ms = 5\n"
+    add(router, setting)
     wait_until("the finding", lambda: "queue.target_ttft_ms" in problems(router, "unapplied_change"))
     file = next(today.folder.glob("index-*.toml"))
     file.write_text("max_connections_typo = 1\n" + file.read_text())
@@ -66,7 +109,7 @@ def test_other_change_is_a_finding_until_it_is_undone(today):
 
     wait_until("doctor names the index node's file", lambda: f"{file.name} is invalid" in said(), pause=0.5)
     assert said().count("queue.target_ttft_ms") == 1
-    remove(router, change)
+    remove(router, setting)
     wait_until("the finding ends", lambda: not problems(router, "unapplied_change"))
 
 
@@ -91,10 +134,33 @@ def test_router_starts_with_emptied_key_files(today, text):
     assert "tenant b" in problems(router, "credentials") and "engine_api_key_file" in str(router.status()["config_warnings"])
 
 
-def test_label_that_counts_as_a_key_is_a_warning(today):
-    team, _ = tenant(today, "a")
-    (today.folder / "a").write_text(f"Research\n{'f' * 64}\n")
-    assert "looks like a label" in str(today.router([MockEngine()], tenant=[team]).status()["config_warnings"])
+def test_lines_in_doubt_admit_nobody_and_are_named_by_number(today):
+    (team, _), key, url = tenant(today, "a"), "f" * 64, "https://llm.example.com/v1"
+    (today.folder / "a").write_text(f'\nResearch\nBASE_URL={url}\nAPI_KEY={key}\nAPI_KEY_OLD="<no value>"\n')
+    (today.folder / "token").write_text(f"OPERATOR_TOKEN={'e' * 64}\nBASE_URL={url}\n")
+    router = today.router([MockEngine()], tenant=[team], security={"metrics_token_file": str(today.folder / "token")})
+    sent = key, "Research", url, "<no value>"
+    assert [ask(router, "m", {"authorization": f"Bearer {each}"}).status for each in sent] == [200, 401, 401, 401]
+    report = today.run("doctor", "--router", router.url, "--index", today.index())
+    assert report.count("lines 2, 3, 5 admit nobody") == report.count("line 2 admits nobody") == 1, report
+    assert not [each for each in sent if each in report + router.role.log.read_text()]
+    for name in ("a", "token"):
+        (today.folder / name).write_text(key)
+    wait_until("the findings end", lambda: not problems(router, "credentials"))
+
+
+def test_up_and_commands_read_settings_as_the_router_does(today):
+    file, token, unused, tenants = (today.folder / name for name in ("router.toml", "token", "unused", "tenants.toml"))
+    token.write_text(f"BASE_URL=https://llm.example.com/v1\nTOKEN={'e' * 64}")
+    unused.write_text("f" * 64)
+    tenants.touch()
+    file.write_text(toml({"tenants_file": str(tenants), "security": {"operator_token_file": str(token)}}))
+    arguments = ["up", "--engines", "sim:1", "--routers", "1", "--index-nodes", "1", "--tier-gib", "0.1", "--port", "0", "--json"]
+    [url] = json.loads(today.start("up", [*arguments, "--router-config", str(file)]).first_line())["routers"]
+    both = {"operator_token_file": str(token), "security": {"operator_token_file": str(unused)}}
+    own = today.folder / "own.toml"
+    own.write_text(toml({"listen": url.removeprefix("http://"), **both}))
+    assert today.run("report", "--config", str(own))
 
 
 def test_engine_gets_the_key_without_its_name_and_comment(today):

@@ -4,6 +4,7 @@ mod agents;
 mod load;
 mod plan;
 mod report;
+mod router_settings;
 mod supervise;
 mod tier;
 

@@ -22,8 +22,19 @@ pub use pool::{PASS_THROUGH, PoolConfig};
 pub use queue::{QueueConfig, TargetsConfig};
 pub use training::TrainingConfig;
 
-/// The subject of the warning about saved changes that aren't in effect.
+/// The start of the subject of warnings about saved changes that aren't in effect.
 pub const SAVED_FILE: &str = "saved configuration";
+
+/// The check of the finding as which a router also reports a warning; `None` for most warnings.
+#[must_use]
+pub fn finding_of(warning: &ConfigWarning) -> Option<&'static str> {
+    let checks = [
+        (SAVED_FILE, "unapplied_change"),
+        (cairn_net::security::DOUBTFUL_LINES, "credentials"),
+    ];
+    let found = checks.into_iter().find(|(start, _)| warning.setting.starts_with(start));
+    found.map(|(_, check)| check)
+}
 
 /// The configuration of a router.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -358,9 +369,20 @@ impl ConfigError {
 }
 
 impl Config {
-    /// Whether the router has started with tenants. More can be added later.
-    pub(crate) fn has_tenants(&self) -> bool {
+    /// Whether a router that starts with these settings serves only tenants.
+    #[must_use]
+    pub fn has_tenants(&self) -> bool {
         !self.tenant.is_empty() || !self.tenants_file.is_empty()
+    }
+
+    /// `security`, with the operators' token from the top of the file if it is set there.
+    #[must_use]
+    pub fn effective_security(&self) -> cairn_net::security::Security {
+        let mut security = self.security.clone();
+        if !self.operator_token_file.is_empty() {
+            security.operator_token_file = Some(self.operator_token_file.clone().into());
+        }
+        security
     }
 
     /// The warnings about tenants whose class doesn't exist.
@@ -382,8 +404,8 @@ impl Config {
     }
 
     /// Whether the router at `pass_through_url` gets the clients' keys, and decides by them.
-    pub(crate) fn other_router_checks_keys(&self) -> bool {
-        self.pass_through_checks_keys.unwrap_or(!self.has_tenants())
+    pub(crate) fn other_router_checks_keys(&self, has_tenants: bool) -> bool {
+        self.pass_through_checks_keys.unwrap_or(!has_tenants)
     }
 
     /// The number of I/O threads on this machine.

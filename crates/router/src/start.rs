@@ -342,11 +342,7 @@ fn spawn_background(
 /// Rejects a configuration that names no engines, or files that don't exist: such a router would start but never serve
 /// a request.
 fn check_sources(config: &Config) -> Result<(), ConfigError> {
-    if config.index.is_empty() && config.engine.is_empty() && !config.training.enabled {
-        let problem = "no index node and no engine is configured; write for example index = \
-                       [\"http://127.0.0.1:7400\"], or list engines under [[engine]]";
-        return Err(ConfigError::new("index", problem.to_string()));
-    }
+    config.validate_sources()?;
     let of_pools = config.pool.iter().enumerate();
     let of_pools = of_pools.map(|(i, pool)| (format!("pool[{i}].tokenizer"), &pool.tokenizer));
     for (field, directory) in std::iter::once(("tokenizer".to_string(), &config.tokenizer)).chain(of_pools) {
@@ -371,13 +367,8 @@ fn check_sources(config: &Config) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// The operator token has a setting of its own outside `[security]`.
 fn load_credentials(config: &Config) -> Result<Credentials, SecurityError> {
-    let mut security = config.security.clone();
-    if !config.operator_token_file.is_empty() {
-        security.operator_token_file = Some(config.operator_token_file.clone().into());
-    }
-    security.load_for(Caller::Router)
+    config.effective_security().load_for(Caller::Router)
 }
 
 /// Reads the keys and makes the parts.
@@ -415,12 +406,11 @@ fn build(config: Config, credentials: &Credentials) -> Result<Front, StartError>
     for problem in tenants.tolerated_problems() {
         tracing::warn!(problem, "a file of the tenants can't be used; the other files are used");
     }
+    let (is_held, has_own_aliases) = (tenants.hold_check(), config.aliases_file == config.source_file);
     let front = assemble(config, name, routing, engine_keys, tenants, credentials);
     if !front.config.aliases_file.is_empty() {
-        front
-            .cluster
-            .aliases
-            .follow(front.config.aliases_file.as_ref(), credentials);
+        let (aliases, path) = (&front.cluster.aliases, front.config.aliases_file.as_ref());
+        aliases.follow(path, credentials, move || has_own_aliases && is_held());
     }
     Ok(front)
 }

@@ -1,6 +1,6 @@
 //! Wrong settings with which roles run all the same.
 
-use cairn_router::SAVED_FILE;
+use cairn_router::finding_of;
 use cairn_telemetry::ConfigWarning;
 use serde::Deserialize;
 
@@ -29,8 +29,8 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
     }
     for router in &fleet.routers {
         let warnings = Vec::<ConfigWarning>::deserialize(&router.status["config_warnings"]).unwrap_or_default();
-        // Routers report their saved changes as a finding too.
-        for warning in warnings.into_iter().filter(|warning| warning.setting != SAVED_FILE) {
+        // Routers report some warnings as findings too.
+        for warning in warnings.into_iter().filter(|warning| finding_of(warning).is_none()) {
             add(&router.url, warning);
         }
     }

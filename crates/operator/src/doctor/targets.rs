@@ -3,15 +3,13 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use anyhow::Context;
 use cairn_agent::{EngineConfig, StoreConfig};
-use cairn_cli::config_file;
 use cairn_cli::http::without_path;
 use cairn_proto::v1::StoreStatus;
 
 use super::DoctorArgs;
 use super::fleet::Service;
-use crate::inspect::access::reachable;
+use crate::inspect::access::{self, reachable};
 
 /// An engine to check.
 #[derive(Clone, Debug)]
@@ -28,6 +26,8 @@ pub struct RoleFile {
     engines: Vec<EngineConfig>,
     stores: Vec<StoreConfig>,
     api_key_file: Option<PathBuf>,
+    /// The key files that a router has for single engines, by URL.
+    own_key_files: BTreeMap<String, PathBuf>,
     /// Base URL of the agent's metrics port.
     pub agent: Option<String>,
 }
@@ -38,25 +38,31 @@ impl RoleFile {
         let Some(path) = args.index.access.config_path() else {
             return Ok(Self::default());
         };
-        let text = config_file::text(path)?;
-        // Files of other roles have keys that an agent's can't have.
-        if let Ok(mut config) = toml::from_str::<cairn_agent::Config>(&text) {
-            config.tolerate();
-            let listen = config.metrics.listen;
-            let scheme = if listen.ip().is_loopback() { "http" } else { "https" };
-            return Ok(Self {
-                agent: (listen.port() != 0).then(|| format!("{scheme}://{}", reachable(&listen.to_string()))),
-                engines: config.engines,
-                stores: config.stores,
-                api_key_file: config.engine_api_key_file,
-            });
-        }
-        let table: toml::Table =
-            toml::from_str(&text).with_context(|| format!("--config: {} is invalid", path.display()))?;
-        let key = table.get("engine_api_key_file").and_then(toml::Value::as_str);
-        Ok(Self {
-            api_key_file: key.filter(|key| !key.is_empty()).map(PathBuf::from),
-            ..Self::default()
+        Ok(match access::RoleFile::read(path)? {
+            access::RoleFile::Index(_) => Self::default(),
+            access::RoleFile::Agent(mut config) => {
+                config.tolerate();
+                let listen = config.metrics.listen;
+                let scheme = if listen.ip().is_loopback() { "http" } else { "https" };
+                Self {
+                    agent: (listen.port() != 0).then(|| format!("{scheme}://{}", reachable(&listen.to_string()))),
+                    engines: config.engines,
+                    stores: config.stores,
+                    api_key_file: config.engine_api_key_file,
+                    own_key_files: BTreeMap::new(),
+                }
+            }
+            access::RoleFile::Router(config) => {
+                let file = |path: &str| (!path.is_empty()).then(|| PathBuf::from(path));
+                let of_engine = |engine: &cairn_router::EngineConfig| {
+                    Some((without_path(&engine.url).to_owned(), file(&engine.api_key_file)?))
+                };
+                Self {
+                    api_key_file: file(&config.engine_api_key_file),
+                    own_key_files: config.engine.iter().filter_map(of_engine).collect(),
+                    ..Self::default()
+                }
+            }
         })
     }
 }
@@ -65,7 +71,12 @@ impl RoleFile {
 pub fn targets(args: &DoctorArgs, file: &RoleFile, agents: &[Service], known: Vec<String>) -> Vec<Target> {
     let key = args.engine_api_key_file.as_ref().or(file.api_key_file.as_ref());
     let with_key = |config: EngineConfig| EngineConfig {
-        api_key_file: config.api_key_file.clone().or_else(|| key.cloned()),
+        api_key_file: config
+            .api_key_file
+            .as_ref()
+            .or(file.own_key_files.get(&config.url))
+            .or(key)
+            .cloned(),
         ca_file: config
             .ca_file
             .clone()

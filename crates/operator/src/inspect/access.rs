@@ -1,5 +1,6 @@
 //! Tokens and certificates of operator commands: the same options, environment variables and configuration file for all.
 
+mod role_file;
 mod routers;
 
 use std::path::{Path, PathBuf};
@@ -7,12 +8,12 @@ use std::path::{Path, PathBuf};
 use ::http::Method;
 use anyhow::Context;
 use bytes::Bytes;
-use cairn_cli::config_file;
 use cairn_cli::http::{self, base_url, request_dated_json};
-use cairn_net::security::{Secret, Security, SecurityError, read_text_file};
+use cairn_net::security::{Caller, Security, SecurityError, read_token_to_send};
 use clap::Args;
 use serde_json::Value;
 
+pub use role_file::RoleFile;
 pub use routers::ProbedRouters;
 
 /// Options with tokens and certificates.
@@ -75,45 +76,27 @@ pub struct RoleConfig {
 
 impl RoleConfig {
     fn read(path: &Path) -> anyhow::Result<Self> {
-        let text = config_file::text(path)?;
-        let invalid = || format!("--config: the configuration {} is invalid", path.display());
-        // Files of agents and routers have keys that an index node's can't have.
-        if let Ok(node) = toml::from_str::<cairn_index_node::Config>(&text) {
-            let own = match node.advertise.as_str() {
-                "" => reachable(&node.listen.to_string()),
-                advertised => advertised.to_owned(),
-            };
-            let members = node.initial_members.into_iter().map(|member| member.address);
-            return Ok(Self {
-                index: std::iter::once(own).chain(members).collect(),
-                router: None,
-                security: node.security,
-            });
-        }
-        let table: toml::Table = toml::from_str(&text).with_context(invalid)?;
-        let mut security: Security = match table.get("security") {
-            Some(section) => section.clone().try_into().with_context(invalid)?,
-            None => Security::default(),
+        let (mut index, router, security) = match RoleFile::read(path)? {
+            RoleFile::Index(node) => {
+                let own = match node.advertise.as_str() {
+                    "" => reachable(&node.listen.to_string()),
+                    advertised => advertised.to_owned(),
+                };
+                let members = node.initial_members.into_iter().map(|member| member.address);
+                (std::iter::once(own).chain(members).collect(), None, node.security)
+            }
+            RoleFile::Agent(agent) => (agent.index, None, agent.security),
+            RoleFile::Router(router) => {
+                let security = router.effective_security();
+                let scheme = security.tls_cert_file.as_ref().map_or("http", |_| "https");
+                let url = (!router.listen.is_empty()).then(|| format!("{scheme}://{}", reachable(&router.listen)));
+                (router.index, url, security)
+            }
         };
-        // Routers have this setting outside [security].
-        let operator_token_file = table.get("operator_token_file").and_then(toml::Value::as_str);
-        if let Some(file) = operator_token_file.filter(|file| !file.is_empty()) {
-            security.operator_token_file.get_or_insert_with(|| file.into());
-        }
-        let index = table.get("index").and_then(toml::Value::as_array);
-        let index = index.into_iter().flatten().filter_map(toml::Value::as_str);
-        // Agents have no such key.
-        let listen = table.get("listen").and_then(toml::Value::as_str);
-        let scheme = if security.tls_cert_file.is_some() {
-            "https"
-        } else {
-            "http"
-        };
-        let mut index: Vec<String> = index.map(str::to_owned).collect();
         cairn_roles::index_paths(&mut index);
         Ok(Self {
             index,
-            router: listen.map(|listen| format!("{scheme}://{}", reachable(listen))),
+            router,
             security,
         })
     }
@@ -211,12 +194,22 @@ impl AccessArgs {
         // A port without TLS is on loopback and needs no token.
         let is_admitted = server == Server::Agent && url.starts_with("https:");
         let for_agent = security.cluster_token_file.as_ref().filter(|_| is_admitted);
-        let token_file = security.operator_token_file.as_ref().or(for_agent);
+        let of_operators = security
+            .operator_token_file
+            .as_ref()
+            .map(|file| (Caller::Operator, file));
+        let token_file = of_operators.or(for_agent.map(|file| (Caller::IndexNode, file)));
         // The token with the fewest rights comes first.
         let configured = self.role_config()?.security.metrics_token_file;
         if let Some(file) = self.metrics_token_file.clone().or(configured).filter(|_| is_admitted) {
             match self
-                .send(&security, Some(&file), method.clone(), url, body.clone())
+                .send(
+                    &security,
+                    Some((Caller::Scraper, &file)),
+                    method.clone(),
+                    url,
+                    body.clone(),
+                )
                 .await
             {
                 Err(error) if token_file.is_some() && is_unauthorized(&error) => {}
@@ -229,17 +222,15 @@ impl AccessArgs {
     async fn send(
         &self,
         security: &Security,
-        token_file: Option<&PathBuf>,
+        token_file: Option<(Caller, &PathBuf)>,
         method: Method,
         url: &str,
         body: Bytes,
     ) -> anyhow::Result<(Value, Option<String>)> {
-        let read = |file: &PathBuf| {
-            read_text_file(file).with_context(|| format!("cannot read the token file {}", file.display()))
+        let read = |(caller, file): (Caller, &PathBuf)| {
+            read_token_to_send(caller, file).with_context(|| format!("cannot read the token file {}", file.display()))
         };
-        let tokens = Secret::all_in(&token_file.map(read).transpose()?.unwrap_or_default());
-        // During a rotation the file has several tokens. The first token is sent.
-        let token = tokens.first().map(|token| String::from_utf8_lossy(token.line()));
+        let token = token_file.map(read).transpose()?.flatten();
         let access = http::Access {
             token: token.as_deref(),
             api_key: self.api_key.as_deref(),
@@ -254,7 +245,7 @@ impl AccessArgs {
                 _ if error.to_string().contains("key of your tenant") => {
                     error.context("the router has tenants; name a file with the key of one in --api-key-file")
                 }
-                Some(file) => error.context(format!("{url} rejects the token in {}", file.display())),
+                Some((_, file)) => error.context(format!("{url} rejects the token in {}", file.display())),
                 None => error.context(format!(
                     "{url} requires the operators' token; use --operator-token-file FILE"
                 )),

@@ -173,6 +173,7 @@ impl Role for RouterRole {
     fn remove_followed(saved: &mut toml::Table, at_start: &toml::Table) {
         saved.remove("index");
         saved.remove("tenant");
+        saved.remove("tenants_file");
         let Some(toml::Value::Array(mut pools)) = saved.remove("pool") else {
             return;
         };

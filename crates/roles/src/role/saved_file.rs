@@ -165,7 +165,7 @@ mod tests {
         let at_start = format!("{pool}aliases = ['a']\n");
         for saved in [
             format!("# a comment\n{at_start}[queue]"),
-            format!("index = ['a:1']\n{pool}"),
+            format!("index = ['a:1']\ntenants_file = 't'\n{pool}"),
             format!("{pool}[[pool]]\nname = 'new'\naliases = ['a']"),
             format!("{at_start}[[tenant]]\nname = 't'\napi_key_file = 'k'"),
         ] {

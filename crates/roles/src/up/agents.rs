@@ -6,12 +6,13 @@ use cairn_cli::output;
 use toml::{Table, Value};
 
 use super::UpArgs;
+use super::router_settings::RouterSettings;
 
 /// The keys that routers take from the index for a registered engine. So the agent has to get these keys.
 const REGISTERED_KEYS: [&str; 6] = ["role", "lockstep", "stages", "bootstrap", "pool", "ranks"];
 
 /// The `[[engine]]` table of each URL. Tables in the `routers`' settings override the options.
-pub fn engines(args: &UpArgs, urls: &[String], routers: Option<&Table>) -> anyhow::Result<Vec<Table>> {
+pub fn engines(args: &UpArgs, urls: &[String], routers: &RouterSettings) -> anyhow::Result<Vec<Table>> {
     let mut engines = Vec::new();
     for (at, url) in urls.iter().enumerate() {
         let mut engine = Table::from_iter([("url".to_owned(), Value::from(url.as_str()))]);
@@ -23,9 +24,8 @@ pub fn engines(args: &UpArgs, urls: &[String], routers: Option<&Table>) -> anyho
         }
         engines.push(engine);
     }
-    let listed = routers.and_then(|settings| settings.get("engine")?.as_array());
-    for given in listed.into_iter().flatten() {
-        let url = given.get("url").and_then(Value::as_str).unwrap_or_default();
+    for (config, given) in routers.engines() {
+        let url = &config.url;
         let Some(at) = urls.iter().position(|own| own == without_path(url)) else {
             output::note(format!(
                 "warning: --router-config lists {url}, which is no --engine. Routers use it as a further engine, whose cache they don't know. \
@@ -41,7 +41,7 @@ pub fn engines(args: &UpArgs, urls: &[String], routers: Option<&Table>) -> anyho
     }
     let is_prefill = |engine: &Table| role(engine) == Some("prefill");
     ensure!(
-        !engines.iter().all(is_prefill) || listed.is_some(),
+        !engines.iter().all(is_prefill) || !routers.config.engine.is_empty(),
         "all engines have the role prefill, so none would answer; give --role once for each engine, in their order"
     );
     Ok(engines)

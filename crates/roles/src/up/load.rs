@@ -12,10 +12,12 @@ use cairn_cli::role_process::log_tail;
 use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 
+use super::router_settings::RouterSettings;
+
 /// Requests per second for each engine.
 const RATE_PER_ENGINE: f64 = 1.25;
-const SLO_TTFT_MS: i64 = 2_000;
-const SLO_TPOT_MS: i64 = 70;
+const SLO_TTFT_MS: u32 = 2_000;
+const SLO_TPOT_MS: u32 = 70;
 
 /// An 8B model in 16 bits on an A10G-class GPU with 24 GB, estimated from 600 GB/s and 67 TFLOP/s. Faster engines would need more
 /// traffic than a laptop can tokenize. These lines continue the engines' `[timing]`, and end in `[cache]`.
@@ -27,7 +29,7 @@ pub const ENGINE_SETTINGS: &str = "custom = { step_base_s = 0.03, prefill_token_
 pub struct Load {
     engines: usize,
     /// The routers' TTFT and TPOT SLOs; 0: none.
-    slos_ms: [i64; 2],
+    slos_ms: [u64; 2],
     log: PathBuf,
 }
 
@@ -39,15 +41,12 @@ pub struct Running {
 
 impl Load {
     /// Adds the SLOs to the routers' `settings`, unless already set there.
-    pub fn new(engines: usize, settings: &mut toml::Table, data: &Path) -> anyhow::Result<Self> {
-        let queue = settings.entry("queue").or_insert_with(|| toml::Table::new().into());
-        let queue = queue.as_table_mut().context("--router-config: `queue` is no table")?;
-        let slos = [("target_ttft_ms", SLO_TTFT_MS), ("target_tpot_ms", SLO_TPOT_MS)];
-        Ok(Self {
+    pub fn new(engines: usize, settings: &mut RouterSettings, data: &Path) -> Self {
+        Self {
             engines,
-            slos_ms: slos.map(|(key, ms)| queue.entry(key).or_insert(ms.into()).as_integer().unwrap_or(ms)),
+            slos_ms: settings.default_slos(SLO_TTFT_MS, SLO_TPOT_MS),
             log: data.join("log").join("load.log"),
-        })
+        }
     }
 
     /// Requests per second.

@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use cairn_cli::http::{Access, base_url};
+use cairn_cli::output;
 use cairn_cli::role_process::RoleSpec;
-use cairn_cli::settings::commented;
-use cairn_cli::{config_file, output};
 use cairn_net::HeldPort;
-use cairn_net::security::read_secret_to_send;
+use cairn_net::security::{Caller, read_secret_to_send, read_token_to_send};
 
 use super::load::{self, Load};
+use super::router_settings::{CLUSTER, RouterSettings};
 use super::tier::Tier;
 use super::{EngineSource, UpArgs, agents};
 
@@ -46,8 +46,8 @@ pub struct Plan {
     pub load: Option<Load>,
     /// The directory of KV files, if requested.
     pub tier: Option<Tier>,
-    /// API key of the engines, if any.
-    pub engine_key: Option<String>,
+    /// API key of each engine, if it has one.
+    pub engine_keys: Vec<Option<String>>,
     engine_key_file: Option<PathBuf>,
     /// The token for the routers' own pages, if they have one.
     operator_token: Option<String>,
@@ -97,11 +97,10 @@ impl Plan {
                 .map(|url| base_url("--engine", url))
                 .collect::<anyhow::Result<_>>()?,
         };
-        let settings = args.router_config.as_deref().map(router_settings).transpose();
-        let mut settings = settings.context("cannot use --router-config")?;
-        let load = || Load::new(engines.len(), settings.get_or_insert_default(), &data);
-        let load = args.load.then(load).transpose()?;
-        let mut engine_settings = agents::engines(args, &engines, settings.as_ref())?;
+        let settings = args.router_config.as_deref().map(RouterSettings::read).transpose();
+        let mut settings = settings.context("cannot use --router-config")?.unwrap_or_default();
+        let load = args.load.then(|| Load::new(engines.len(), &mut settings, &data));
+        let mut engine_settings = agents::engines(args, &engines, &settings)?;
         let tier = Tier::of(args, &data)?;
         for engine in &mut engine_settings {
             engine.extend(
@@ -117,22 +116,27 @@ impl Plan {
             .as_deref()
             .map(std::path::absolute)
             .transpose()?;
-        let engine_key = match &engine_key_file {
-            Some(path) => {
-                let key = read_secret_to_send(path)
-                    .with_context(|| format!("--engine-api-key-file: cannot read {}", path.display()))?;
-                Some(key)
-            }
-            None => None,
+        let mut engine_keys = Vec::new();
+        for (url, engine) in engines.iter().zip(&mut engine_settings) {
+            let named = settings.engine_key_file(url).filter(|_| !simulated);
+            let file = engine_key_file.as_deref().or(named);
+            let read = |file: &Path| {
+                let setting = engine_key_file
+                    .as_ref()
+                    .map_or("--router-config", |_| "--engine-api-key-file");
+                read_secret_to_send(file).with_context(|| format!("{setting}: cannot read {}", file.display()))
+            };
+            engine_keys.push(file.map(read).transpose()?);
+            engine.extend(file.map(|file| ("api_key_file".to_owned(), file.display().to_string().into())));
+        }
+        let read_token = |file: PathBuf| {
+            read_token_to_send(Caller::Operator, &file)
+                .with_context(|| format!("operator_token_file: cannot read {}", file.display()))
         };
-        let setting = |key: &str| settings.as_ref()?.get(key);
-        let token_file = setting("operator_token_file").and_then(toml::Value::as_str);
-        let read_token = |file: &str| {
-            read_secret_to_send(Path::new(file)).with_context(|| format!("operator_token_file: cannot read {file}"))
-        };
+        let token_file = settings.config.effective_security().operator_token_file;
         let mut plan = Self {
-            operator_token: token_file.filter(|file| !file.is_empty()).map(read_token).transpose()?,
-            has_tenants: setting("tenant").is_some(),
+            operator_token: token_file.map(read_token).transpose()?.flatten(),
+            has_tenants: settings.config.has_tenants(),
             routers,
             index,
             engines,
@@ -140,7 +144,7 @@ impl Plan {
             simulated,
             load,
             tier,
-            engine_key,
+            engine_keys,
             engine_key_file,
             data,
             temporary,
@@ -148,7 +152,7 @@ impl Plan {
             _ports: ports.held,
             stages: Vec::new(),
         };
-        plan.write(args, settings.as_ref(), &engine_ports, &metrics)?;
+        plan.write(args, &settings, &engine_ports, &metrics)?;
         Ok(plan)
     }
 
@@ -190,7 +194,7 @@ impl Plan {
     fn write(
         &mut self,
         args: &UpArgs,
-        settings: Option<&toml::Table>,
+        settings: &RouterSettings,
         engine_ports: &[u16],
         metrics: &[u16],
     ) -> anyhow::Result<()> {
@@ -216,12 +220,7 @@ impl Plan {
             second.push(self.role_spec(&format!("agent-{}", agent + 1), "agent", &text)?);
         }
         for (i, port) in self.routers.clone().iter().enumerate() {
-            let mut text = self.router_config(i, *port, args, &telemetry);
-            if let Some(settings) = settings.cloned() {
-                let mut all: toml::Table = text.parse()?;
-                all.extend(settings);
-                text = all.to_string();
-            }
+            let text = settings.added_to(&self.router_config(i, *port, args, &telemetry))?;
             second.push(self.role_spec(&format!("router-{}", i + 1), "router", &text)?);
         }
         self.stages = vec![first, second];
@@ -251,7 +250,7 @@ impl Plan {
 
     fn index_config(&self, i: usize, port: u16, metrics: u16, telemetry: &str) -> String {
         let mut text = format!(
-            "cluster = \"cairn-up\"\nnode_id = {}\nlisten = \"127.0.0.1:{port}\"\nadvertise = \"127.0.0.1:{port}\"\n\
+            "cluster = \"{CLUSTER}\"\nnode_id = {}\nlisten = \"127.0.0.1:{port}\"\nadvertise = \"127.0.0.1:{port}\"\n\
              data_dir = {}\nmetrics_listen = \"127.0.0.1:{metrics}\"\n",
             i + 1,
             quoted(&self.data.join(format!("index-{}", i + 1))),
@@ -287,9 +286,6 @@ impl Plan {
         );
         for engine in engines {
             let _ = write!(text, "\n[[engine]]\n{}", self.engine_settings[engine]);
-            if let Some(file) = &self.engine_key_file {
-                let _ = writeln!(text, "api_key_file = {}", quoted(file));
-            }
         }
         if let Some(tier) = &self.tier {
             let _ = write!(text, "\n[[directory]]\n{}", toml::to_string(&tier.directory)?);
@@ -324,27 +320,6 @@ impl Plan {
         }
         text + telemetry
     }
-}
-
-/// The settings that all routers get from a file.
-fn router_settings(file: &Path) -> anyhow::Result<toml::Table> {
-    let text = config_file::text(file)?;
-    config_file::parse::<cairn_router::Config>(&text, &commented::<cairn_router::Config>())?;
-    let mut settings: toml::Table = text.parse()?;
-    if let Some(key) = ["listen", "name", "index", "data_dir"]
-        .into_iter()
-        .find(|key| settings.contains_key(*key))
-    {
-        bail!("`cairn up` sets `{key}` itself; remove it from {}", file.display());
-    }
-    // Routers get a copy of the settings, but follow the user's file. A path in /dev is this process's own.
-    if file.is_file()
-        && !file.starts_with("/dev")
-        && let Some(path) = std::path::absolute(file)?.to_str()
-    {
-        settings.insert("source_file".into(), path.into());
-    }
-    Ok(settings)
 }
 
 fn data_dir(wanted: Option<&Path>) -> anyhow::Result<(PathBuf, Option<tempfile::TempDir>)> {

@@ -85,9 +85,9 @@ async fn status_of(plan: &Plan, port: u16) -> anyhow::Result<Value> {
 /// # Errors
 /// The engine rejects the API key: waiting longer doesn't help.
 async fn engine_problem(plan: &Plan) -> anyhow::Result<Option<String>> {
-    for engine in &plan.engines {
+    for (engine, key) in plan.engines.iter().zip(&plan.engine_keys) {
         let access = http::Access {
-            token: plan.engine_key.as_deref(),
+            token: key.as_deref(),
             ..http::Access::default()
         };
         let url = format!("{engine}/v1/models");
@@ -100,9 +100,9 @@ async fn engine_problem(plan: &Plan) -> anyhow::Result<Option<String>> {
             .iter()
             .any(|status| error.contains(status))
         {
-            let remedy = match plan.engine_key {
+            let remedy = match key {
                 None => "it requires an API key; add --engine-api-key-file FILE",
-                Some(_) => "it has another API key than the one in --engine-api-key-file",
+                Some(_) => "it has another API key than the one in --engine-api-key-file or --router-config",
             };
             bail!("{engine} rejects requests: {remedy}");
         }

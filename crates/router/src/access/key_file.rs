@@ -7,7 +7,7 @@ use cairn_net::security::read_text_file;
 /// Largest key file in bytes.
 const KEY_BYTES_MAX: u64 = 64 << 10;
 
-/// Reads a file with keys, without surrounding white space.
+/// Reads a file with keys.
 ///
 /// # Errors
 /// What is wrong with the file and what to do.
@@ -17,5 +17,5 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, String> {
     if size > KEY_BYTES_MAX {
         return Err(format!("has {size} bytes; a key file may have at most {KEY_BYTES_MAX}"));
     }
-    Ok(read_text_file(path).map_err(unreadable)?.trim_ascii().to_vec())
+    read_text_file(path).map_err(unreadable)
 }

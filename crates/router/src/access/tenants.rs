@@ -4,8 +4,10 @@ mod files;
 mod list;
 mod reader;
 mod roster;
+mod saved;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use cairn_net::security::{Credentials, Reloaded, Secret, equals_secret};
 
@@ -17,7 +19,10 @@ use roster::{KeyHash, hash, hmac};
 
 /// All tenants. If there are none, all clients share their caches.
 #[derive(Default)]
-pub(crate) struct Tenants(Option<Reloaded<TenantFiles>>);
+pub(crate) struct Tenants {
+    files: Option<Reloaded<TenantFiles>>,
+    is_held: Arc<AtomicBool>,
+}
 
 impl Tenants {
     /// Reads the tenants of a configuration and their files, and again after each change, as long as `credentials` are
@@ -28,30 +33,41 @@ impl Tenants {
     pub(crate) fn load(config: &Config, credentials: &Credentials) -> Result<Self, String> {
         // A trainer's router can't have tenants.
         if config.training.enabled || (!config.has_tenants() && config.source_file.is_empty()) {
-            return Ok(Self(None));
+            return Ok(Self::default());
         }
-        let Ok(files) = Reloaded::load(TenantFiles::new(config));
+        let files = TenantFiles::new(config)?;
+        let is_held = Arc::clone(&files.is_held);
+        let Ok(files) = Reloaded::load(files);
         if let Some(problem) = files.current().problems.first() {
             return Err(problem.clone());
         }
         credentials.watch_files(&files);
-        Ok(Self(Some(files)))
+        Ok(Self {
+            files: Some(files),
+            is_held,
+        })
+    }
+
+    /// Returns a check whether the saved configuration is kept from taking effect.
+    pub(crate) fn hold_check(&self) -> impl Fn() -> bool + Send + Sync + use<> {
+        let is_held = Arc::clone(&self.is_held);
+        move || is_held.load(Ordering::Relaxed)
     }
 
     /// Whether every client has to be a tenant. Removing the last tenant doesn't open the router to everybody.
     pub(crate) fn are_required(&self) -> bool {
-        self.0.as_ref().is_some_and(|files| files.current().is_required)
+        self.files.as_ref().is_some_and(|files| files.current().is_required)
     }
 
     /// The problems with which a router starts.
     pub(crate) fn tolerated_problems(&self) -> Vec<String> {
-        let roster = self.0.as_ref().map(Reloaded::current);
+        let roster = self.files.as_ref().map(Reloaded::current);
         roster.map_or_else(Vec::new, |roster| roster.tolerated.clone())
     }
 
     /// The tenants in force.
     pub(crate) fn all(&self) -> Vec<Arc<TenantConfig>> {
-        let roster = self.0.as_ref().map(Reloaded::current);
+        let roster = self.files.as_ref().map(Reloaded::current);
         let tenants = roster.iter().flat_map(|roster| &roster.tenants);
         tenants.map(|tenant| Arc::clone(&tenant.config)).collect()
     }
@@ -71,7 +87,7 @@ impl Tenants {
         headers: &http::HeaderMap,
         client_salt: Option<&str>,
     ) -> Result<(String, Option<Arc<TenantConfig>>), ApiError> {
-        let roster = self.0.as_ref().map(Reloaded::current);
+        let roster = self.files.as_ref().map(Reloaded::current);
         let Some(roster) = roster.filter(|roster| roster.is_required) else {
             return Ok((client_salt.unwrap_or_default().to_string(), None));
         };
@@ -85,7 +101,9 @@ impl Tenants {
             bearer_token(headers),
             headers.get(API_KEY).map(|key| key.as_bytes()).or(further),
         ];
-        let sent = sent.map(|key| hash(key.and_then(Secret::value_in).unwrap_or_default()));
+        let sent = sent.map(Option::unwrap_or_default);
+        let sent = sent.map(|key| [key, Secret::value_in(key).unwrap_or_default()].map(hash));
+        let sent = sent.as_flattened();
         let mut found = None;
         // Compares all, so that the duration doesn't reveal which tenant has a similar key.
         for tenant in &roster.tenants {
@@ -150,7 +168,7 @@ mod tests {
     }
 
     fn read_again(tenants: &Tenants) {
-        tenants.0.as_ref().unwrap().read_again();
+        tenants.files.as_ref().unwrap().read_again();
     }
 
     #[test]
@@ -280,10 +298,10 @@ mod tests {
     fn only_the_listed_keys_admit_a_client() {
         let dir = tempfile::tempdir().unwrap();
         let configured = [tenant(dir.path(), "a")];
-        let text = "# support\n#old\nfirst # alice\nAPI_KEY=\"second\"\nAPI_KEY=\n";
+        let text = "# support\n#old\nfirst # alice\nAPI_KEY=\"second\"\nAPI_KEY=\n'#third'\n";
         std::fs::write(&configured[0].api_key_file, text).unwrap();
         let tenants = load(&configured).unwrap();
-        for key in ["first", "second", "API_KEY=\"second\""] {
+        for key in ["first", "second", "#third", "API_KEY=\"second\""] {
             salt(&tenants, key, None).unwrap();
         }
         for other in ["# support", "support", "#old", "old", "alice", "API_KEY=", ""] {

@@ -211,6 +211,16 @@ impl Config {
         Ok(())
     }
 
+    /// Checks that the router can learn of an engine.
+    pub(crate) fn validate_sources(&self) -> Result<(), ConfigError> {
+        if self.index.is_empty() && self.engine.is_empty() && !self.training.enabled {
+            let problem = "no index node and no engine is configured; write for example index = \
+                           [\"http://127.0.0.1:7400\"], or list engines under [[engine]]";
+            return Err(ConfigError::new("index", problem.to_string()));
+        }
+        Ok(())
+    }
+
     /// Checks the names and policies under `[[pool]]`.
     pub(crate) fn validate_pools(&self) -> Result<(), ConfigError> {
         let wrong = |field: &str, problem: String| Err(ConfigError::new(field, problem));

@@ -27,6 +27,7 @@ pub(crate) struct Aliases {
 
 struct AliasFile {
     path: PathBuf,
+    is_held: Box<dyn Fn() -> bool + Send + Sync>,
     current: Arc<ArcSwap<AliasMap>>,
     changed: Arc<Notify>,
 }
@@ -53,8 +54,14 @@ impl Aliases {
     }
 
     /// Takes the aliases from a file, now and whenever `credentials` find the file changed.
+    /// While `is_held`, the file's other settings aren't in effect, and so its aliases wait too.
     /// An unusable file is only a warning: `cairn up` may restart a router while the user edits the file.
-    pub(crate) fn follow(&self, path: &Path, credentials: &Credentials) {
+    pub(crate) fn follow(
+        &self,
+        path: &Path,
+        credentials: &Credentials,
+        is_held: impl Fn() -> bool + Send + Sync + 'static,
+    ) {
         if !path.is_file() {
             let problem = format!("{} is missing, or no regular file", path.display());
             ConfigWarning::new(SETTING, problem, "create the file, or correct `aliases_file`")
@@ -71,6 +78,7 @@ impl Aliases {
         }
         let Ok(file) = Reloaded::load(AliasFile {
             path: path.to_owned(),
+            is_held: Box::new(is_held),
             current: Arc::clone(&self.current),
             changed: Arc::clone(&self.changed),
         });
@@ -84,7 +92,15 @@ impl CredentialFiles for AliasFile {
     type Error = Infallible;
 
     fn read(&self) -> Result<Self::Content, Infallible> {
-        Ok(read(&self.path))
+        let found = read(&self.path);
+        if (self.is_held)() && found.as_ref().is_ok_and(|aliases| *aliases != **self.current.load()) {
+            let path = self.path.display();
+            return Ok(Err(Rejection {
+                problem: format!("{path} has other changes that are invalid or need a restart"),
+                mentions_aliases: true,
+            }));
+        }
+        Ok(found)
     }
 
     fn parse(&self, content: &Self::Content) -> Result<(), Infallible> {
@@ -97,7 +113,8 @@ impl CredentialFiles for AliasFile {
             // A router without aliases needs its configuration file only to start.
             Err(rejection) if !rejection.mentions_aliases && self.current.load().is_empty() => {}
             Err(rejection) => {
-                let remedy = "correct the file; the previous aliases stay until then";
+                let remedy =
+                    "correct the file, or restart the router if it is valid; the previous aliases stay until then";
                 ConfigWarning::new(SETTING, &rejection.problem, remedy)
                     .costly()
                     .report();

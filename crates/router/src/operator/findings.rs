@@ -10,9 +10,9 @@ pub(crate) mod objectives;
 mod other_traffic;
 mod pass_through;
 mod revisions;
-mod saved_file;
 pub(crate) mod switch;
 mod transfers;
+mod watched_files;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -125,7 +125,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
     let (fleet, mut findings) = (operator.cluster.fleet(), Findings::default());
     of_responses(operator, &mut findings);
     of_quarantine(operator, &mut findings);
-    saved_file::check(&operator.name, &mut findings);
+    watched_files::check(&operator.name, &mut findings);
     features::check(&operator.metrics.features, &mut findings);
     findings
         .all

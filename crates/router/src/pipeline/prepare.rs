@@ -208,10 +208,15 @@ impl Preparer {
         parsed.set_targets(self.cluster.fleet().targets_of(&self.config, pool));
     }
 
+    /// Whether the other router decides by the clients' keys. The default follows the tenants in force.
+    pub(crate) fn other_router_checks_keys(&self) -> bool {
+        self.config.other_router_checks_keys(self.tenants.are_required())
+    }
+
     /// Whether Cairn serves a pool only to callers that another router has approved.
     pub(crate) fn needs_approval(&self, pool: &Pool) -> bool {
         self.cluster.other_routers.of(Some(pool)).is_some()
-            && self.config.other_router_checks_keys()
+            && self.other_router_checks_keys()
             && policies::is_behind_other_router(&self.config, Some(pool))
     }
 

@@ -260,7 +260,7 @@ impl Proxy {
             Some(check) => check.admit().then_some(Clearance::Approved(passing.router.id())),
             // Cairn's status 404 for an alias would keep clients from retrying.
             None if passing.known.is_none() && passing.route != Route::Own => (passing.route.reaches_an_engine()
-                && !self.preparer.config.other_router_checks_keys())
+                && !self.preparer.other_router_checks_keys())
             .then_some(Clearance::None),
             None => Some(Clearance::None),
         };

@@ -1,121 +1,96 @@
-//! All files of the tenants. The files are read together, but accepted or rejected separately.
+//! All files of the tenants. The files are read together, but each key file is accepted or rejected separately.
 
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use cairn_net::security::{CredentialFiles, Secret};
+use cairn_net::security::{CredentialFiles, SecretFile};
 use cairn_telemetry::ConfigWarning;
 use parking_lot::Mutex;
 
-use super::list::List;
 use super::reader::{Content, Reader};
 use super::roster::{Roster, Section};
+use super::saved::{Lists, Obstacles, OwnFile, Restart};
 use crate::access::key_file;
-use crate::config::{Config, TenantConfig};
+use crate::config::{Config, SAVED_FILE, TenantConfig};
 
 /// The router's configuration file and `tenants_file`, with the key files named there.
 pub(super) struct TenantFiles {
     /// The configuration at the router's start.
     config: Config,
+    own_file: OwnFile,
     reader: Mutex<Reader>,
     in_force: Mutex<InForce>,
+    /// Whether the latest read has found files that can't take effect.
+    pub is_held: Arc<AtomicBool>,
 }
 
 struct InForce {
     lists: Lists,
     roster: Arc<Roster>,
-    warnings: Vec<ConfigWarning>,
-}
-
-/// While a file is rejected, its list is the remainder of the last valid list.
-#[derive(Clone, Default, PartialEq)]
-struct Lists {
-    configured: List,
-    of_tenants_file: List,
 }
 
 /// The contents of the files.
 #[derive(Clone, PartialEq)]
 pub(super) struct Contents {
     lists: Lists,
-    configuration_problem: Option<String>,
-    tenants_file_problem: Option<String>,
+    obstacles: Obstacles,
     sections: Vec<Section>,
 }
 
 impl TenantFiles {
-    pub(super) fn new(config: &Config) -> Self {
-        let mut lists = Lists::default();
-        lists.configured.tenants.clone_from(&config.tenant);
-        let roster = Roster {
-            is_required: config.has_tenants(),
+    /// # Errors
+    /// The fault of `tenants_file`.
+    pub(super) fn new(config: &Config) -> Result<Self, String> {
+        let mut reader = Reader::default();
+        let lists = Lists::at_start(&mut reader, config)?;
+        let roster = Arc::new(Roster {
+            is_required: lists.require_keys(),
             ..Roster::default()
-        };
-        Self {
+        });
+        Ok(Self {
             config: config.clone(),
-            reader: Mutex::default(),
-            in_force: Mutex::new(InForce {
-                lists,
-                roster: Arc::new(roster),
-                warnings: Vec::new(),
-            }),
-        }
+            own_file: OwnFile::new(&mut reader, config),
+            reader: Mutex::new(reader),
+            in_force: Mutex::new(InForce { lists, roster }),
+            is_held: Arc::default(),
+        })
     }
 
-    /// Brings `list` up to date as far as the router's saved configuration allows. Returns the file's problem.
-    fn read_configuration(&self, reader: &mut Reader, list: &mut List) -> Option<String> {
-        let path = Path::new(&self.config.source_file);
-        // A router needs this file only to start.
-        if !path.is_file() {
-            return None;
-        }
-        let had_tenants = !list.tenants.is_empty();
-        let problem = read_list(reader, path, list, List::of_configuration).err()?;
-        had_tenants.then(|| format!("tenants: {}: {problem}", path.display()))
-    }
-
-    /// The same for `tenants_file`.
-    fn read_tenants_file(&self, reader: &mut Reader, list: &mut List) -> Option<String> {
-        let path = &self.config.tenants_file;
-        if path.is_empty() {
-            return None;
-        }
-        let problem = read_list(reader, path.as_ref(), list, List::of_tenants_file).err()?;
-        Some(format!("tenants_file: {path}: {problem}"))
-    }
-
-    fn warnings(&self, contents: &Contents, is_required: bool) -> Vec<ConfigWarning> {
+    fn warnings(&self, contents: &Contents) -> Vec<ConfigWarning> {
         let Lists {
-            configured,
-            of_tenants_file,
+            own, of_tenants_file, ..
         } = &contents.lists;
         let mut warnings = of_tenants_file.warnings.clone();
         warnings.extend(TenantConfig::warnings(&of_tenants_file.tenants));
         for warning in &mut warnings {
             warning.setting.insert_str(0, "tenants_file: ");
         }
-        warnings.extend(TenantConfig::warnings(&configured.tenants));
-        warnings.extend(self.config.class_warnings(&configured.tenants));
-        for section in &contents.sections {
-            let keys = section.keys.as_deref().unwrap_or_default();
-            if let Some(at) = keys.iter().position(|key| key.looks_unintended(keys)) {
-                let path = section.config.api_key_file.display();
-                let problem = format!(
-                    "key {} in {path} looks like a label or has a remark, but the whole line is a valid key",
-                    at + 1
-                );
-                let remedy = "begin a comment with a space and #, or put the key into quotes";
-                warnings.push(ConfigWarning::new(format!("tenant {}", section.config.name), problem, remedy).costly());
-            }
+        warnings.extend(TenantConfig::warnings(own));
+        warnings.extend(self.config.class_warnings(own));
+        for Section { config, keys, .. } in &contents.sections {
+            warnings.extend(keys.iter().filter_map(|keys| keys.warning(&config.api_key_file)));
         }
-        if is_required && configured.tenants.is_empty() && self.config.tenants_file.is_empty() {
-            let problem =
-                "the last one was removed, so the router serves nobody. After a restart, it would need no key";
-            let remedy = "add a [[tenant]], or set tenants_file to an empty file before the restart";
-            warnings.push(ConfigWarning::new("tenant", problem, remedy).costly());
+        if contents.obstacles.tenants_differ {
+            warnings.extend(contents.obstacles.restart.map(restart_warning));
         }
         warnings
     }
+}
+
+fn restart_warning(restart: Restart) -> ConfigWarning {
+    let (problem, remedy) = match restart {
+        Restart::Setting(setting) => (
+            format!("no tenant is added or changed, because {setting} has changed too"),
+            "restart the router, or undo that change",
+        ),
+        Restart::NoTenants => (
+            "the last tenants were removed, but their keys stay valid. After a restart, the router would need no key"
+                .into(),
+            "restart the router to serve everybody; to serve nobody, set tenants_file to an empty file",
+        ),
+    };
+    ConfigWarning::new(format!("{SAVED_FILE} of tenants"), problem, remedy).costly()
 }
 
 impl CredentialFiles for TenantFiles {
@@ -125,21 +100,20 @@ impl CredentialFiles for TenantFiles {
 
     fn read(&self) -> Result<Contents, Self::Error> {
         let reader = &mut *self.reader.lock();
-        let mut lists = self.in_force.lock().lists.clone();
-        let configuration_problem = self.read_configuration(reader, &mut lists.configured);
-        let tenants_file_problem = self.read_tenants_file(reader, &mut lists.of_tenants_file);
-        let tenants = lists.configured.tenants.iter().chain(&lists.of_tenants_file.tenants);
-        let sections = tenants.map(|config| Section {
+        let in_force = self.in_force.lock();
+        let mut lists = in_force.lists.clone();
+        let obstacles = self.own_file.follow(reader, &mut lists, in_force.roster.is_required);
+        self.is_held.store(!obstacles.are_absent(), Ordering::Relaxed);
+        let sections = lists.tenants().map(|config| Section {
             config: config.clone(),
             keys: read_keys(reader, &config.api_key_file),
-            secret: config.secret_file.as_deref().map(|path| reader.read(path, read_secret)),
+            secret: config.secret_file.as_deref().map(|path| read_secret(reader, path)),
         });
         let sections = sections.collect();
         reader.finish();
         Ok(Contents {
             lists,
-            configuration_problem,
-            tenants_file_problem,
+            obstacles,
             sections,
         })
     }
@@ -147,21 +121,26 @@ impl CredentialFiles for TenantFiles {
     fn parse(&self, contents: &Contents) -> Result<Arc<Roster>, Self::Error> {
         let in_force = &mut *self.in_force.lock();
         let mut next = in_force.roster.next(&contents.sections);
-        next.is_required = in_force.roster.is_required || !contents.sections.is_empty();
-        if let Some(problem) = &contents.tenants_file_problem {
-            next.problems.insert(0, problem.clone());
-        }
+        next.is_required = in_force.roster.is_required || contents.lists.require_keys();
         // `cairn up` may restart a router while the user edits the file.
-        next.tolerated.extend(contents.configuration_problem.clone());
-        let warnings = self.warnings(contents, next.is_required);
-        for corrected in in_force.warnings.iter().filter(|old| !warnings.contains(old)) {
+        let obstacles = contents.obstacles.clone();
+        next.tolerated.extend(obstacles.tenants_file_fault);
+        if next.is_required {
+            next.tolerated.extend(obstacles.own_fault);
+        }
+        next.warnings = self.warnings(contents);
+        for corrected in in_force
+            .roster
+            .warnings
+            .iter()
+            .filter(|old| !next.warnings.contains(old))
+        {
             ConfigWarning::withdraw(&corrected.setting);
         }
-        warnings.iter().cloned().for_each(ConfigWarning::report);
+        next.warnings.iter().cloned().for_each(ConfigWarning::report);
         *in_force = InForce {
             lists: contents.lists.clone(),
             roster: Arc::new(next),
-            warnings,
         };
         Ok(Arc::clone(&in_force.roster))
     }
@@ -179,32 +158,19 @@ impl CredentialFiles for TenantFiles {
     }
 }
 
-/// Brings `list` up to date as far as the file allows.
-fn read_list(
-    reader: &mut Reader,
-    path: &Path,
-    list: &mut List,
-    parse: fn(&[u8]) -> Result<List, String>,
-) -> Result<(), String> {
-    let read = |path: &Path| std::fs::read(path).map_err(|error| format!("can't be read: {error}"));
-    let content = reader.read(path, read)?;
-    *list = parse(&content).inspect_err(|_| list.keep_named_in(&content))?;
-    Ok(())
-}
-
 /// A deleted file has no keys. A missing directory is a fault, such as a volume that isn't mounted.
-fn read_keys(reader: &mut Reader, path: &Path) -> Result<Vec<Secret>, String> {
+fn read_keys(reader: &mut Reader, path: &Path) -> Result<SecretFile, String> {
     let has_directory = || path.parent().is_some_and(|parent| parent.join(".").is_dir());
     match reader.read(path, key_file::read) {
-        Ok(content) => Ok(Secret::all_in(&content)),
-        Err(_) if matches!(path.try_exists(), Ok(false)) && has_directory() => Ok(Vec::new()),
+        Ok(content) => Ok(SecretFile::parse(&content, "api_key_file")),
+        Err(_) if matches!(path.try_exists(), Ok(false)) && has_directory() => Ok(SecretFile::default()),
         Err(problem) => Err(problem),
     }
 }
 
 /// The whole content is the secret, which may be binary. Nobody sends the secret, and another one would cost the cache.
-fn read_secret(path: &Path) -> Content {
-    let secret = key_file::read(path)?;
+fn read_secret(reader: &mut Reader, path: &Path) -> Content {
+    let secret = reader.read(path, key_file::read)?.trim_ascii().to_vec();
     if secret.is_empty() {
         return Err("is empty; write the secret into it".into());
     }

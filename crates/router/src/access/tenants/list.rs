@@ -7,7 +7,7 @@ use cairn_telemetry::{ConfigWarning, config_text};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use crate::config::TenantConfig;
+use crate::config::{Config, TenantConfig};
 
 /// The TOML keys of the file, so that an error can say where a misplaced key belongs.
 const KEYS: &str =
@@ -21,14 +21,7 @@ struct OnlyTenants {
     tenant: Vec<TenantConfig>,
 }
 
-/// The content of the router's configuration. A wrong setting elsewhere must not hold up a change of tenants.
-#[derive(Deserialize)]
-struct AmongSettings {
-    #[serde(default)]
-    tenant: Vec<TenantConfig>,
-}
-
-/// The tenants of a file.
+/// The tenants of `tenants_file`.
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct List {
     pub tenants: Vec<TenantConfig>,
@@ -41,35 +34,43 @@ impl List {
     ///
     /// # Errors
     /// Names the line, the fault and the correction.
-    pub(super) fn of_tenants_file(content: &[u8]) -> Result<Self, String> {
+    pub(super) fn parse(content: &[u8]) -> Result<Self, String> {
         let text = config_text::decode(content)?;
         Ok(Self {
             tenants: parse::<OnlyTenants>(&text)?.tenant,
             warnings: config_text::warnings(&text),
         })
     }
+}
 
-    /// Reads the tenants in the router's own file.
-    ///
-    /// # Errors
-    /// The same.
-    pub(super) fn of_configuration(content: &[u8]) -> Result<Self, String> {
-        Ok(Self {
-            tenants: parse::<AmongSettings>(&config_text::decode(content)?)?.tenant,
-            warnings: Vec::new(),
-        })
-    }
+/// Reads the router's own file.
+///
+/// # Errors
+/// Names the line, the fault and the correction.
+pub(super) fn parse_configuration(content: &[u8]) -> Result<Config, String> {
+    parse(&config_text::decode(content)?)
+}
 
-    /// Removes the tenants whose key files an invalid `content` no longer names, so that a mistake in one section
-    /// doesn't keep the key of another section valid. A text without any key file is no list, and removes nobody.
-    pub(super) fn keep_named_in(&mut self, content: &[u8]) {
-        let text = config_text::decode(content).unwrap_or_else(|_| String::from_utf8_lossy(content).into_owned());
-        let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
-        if lines.clone().any(|line| line.contains("api_key_file")) {
-            let named: HashSet<PathBuf> = lines.flat_map(words).map(PathBuf::from).collect();
-            self.tenants.retain(|tenant| named.contains(&tenant.api_key_file));
-        }
-    }
+/// All that may be the path of a key file in an invalid `content`. `None` if no line has `api_key_file`.
+pub(super) fn key_files_in(content: &[u8]) -> Option<HashSet<PathBuf>> {
+    let lines = code_lines(content);
+    let is_list = lines.iter().any(|line| line.contains("api_key_file"));
+    is_list.then(|| lines.iter().flat_map(|line| words(line)).map(PathBuf::from).collect())
+}
+
+/// The value of `tenants_file` in an invalid `content`, even if that key is misspelt.
+pub(super) fn tenants_file_in(content: &[u8]) -> Option<String> {
+    let lines = code_lines(content);
+    let sets_file = |line: &&String| line.starts_with("tenant") && !line.contains("api_key_file");
+    words(lines.iter().find(sets_file)?)
+        .into_iter()
+        .rfind(|word| !word.is_empty())
+}
+
+fn code_lines(content: &[u8]) -> Vec<String> {
+    let text = config_text::decode(content).unwrap_or_else(|_| String::from_utf8_lossy(content).into_owned());
+    let lines = text.lines().map(str::trim_start);
+    lines.filter(|line| !line.starts_with('#')).map(str::to_owned).collect()
 }
 
 fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {

@@ -7,7 +7,8 @@ use std::collections::{HashMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 
-use cairn_net::security::Secret;
+use cairn_net::security::{Secret, SecretFile};
+use cairn_telemetry::ConfigWarning;
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::{Digest, Sha256};
 
@@ -25,7 +26,7 @@ pub(super) type KeyHash = [u8; 32];
 pub(super) struct Section {
     pub config: TenantConfig,
     /// Empty if the file was deleted.
-    pub keys: Result<Vec<Secret>, String>,
+    pub keys: Result<SecretFile, String>,
     pub secret: Option<Content>,
 }
 
@@ -46,13 +47,15 @@ pub(super) struct Roster {
     pub problems: Vec<String>,
     /// Further problems, with which a router starts.
     pub tolerated: Vec<String>,
+    /// The warnings about the tenants' files.
+    pub warnings: Vec<ConfigWarning>,
     /// Whether clients need a key.
     pub is_required: bool,
 }
 
 impl Section {
     fn keys(&self) -> impl Iterator<Item = &[u8]> {
-        self.keys.iter().flatten().map(Secret::value)
+        self.keys.iter().flat_map(|file| &file.secrets).map(Secret::value)
     }
 
     fn problem(&self, path: &Path, problem: &str) -> String {
@@ -150,8 +153,8 @@ mod tests {
 
     fn random_section(random: &mut SmallRng) -> Section {
         let keys =
-            (0..[1, 1, 2, KEYS_MAX + 1][random.random_range(0..4)]).map(|_| random.random_range(0..12).to_string());
-        let keys = Secret::all_in(keys.collect::<Vec<_>>().join("\n").as_bytes());
+            (0..[1, 1, 2, KEYS_MAX + 1][random.random_range(0..4)]).map(|_| random.random_range(10..22).to_string());
+        let keys = SecretFile::parse(keys.collect::<Vec<_>>().join("\n").as_bytes(), "api_key_file");
         let secret = random.random_bool(0.1).then(|| Err("is empty".to_owned()));
         Section {
             config: TenantConfig {

@@ -56,7 +56,7 @@ struct Switch<'a> {
 
 impl Switch<'_> {
     fn keys(&mut self) {
-        let (config, denials) = (&self.operator.config, self.seen(Duty::DeniesCallers));
+        let (preparer, denials) = (&self.operator.preparer, self.seen(Duty::DeniesCallers));
         let fact = match &denials {
             Some(statuses) => format!("checks API keys (status {statuses})"),
             None if self.seen(Duty::TakesKeys).is_some() => "may check the API keys that clients send".into(),
@@ -65,7 +65,10 @@ impl Switch<'_> {
         let later = format!(
             "{KEEP_IN_FRONT}, or give each key a [[tenant]] before you remove pass_through_url. {TENANTS_SPLIT_CACHES}"
         );
-        let (is_immediate, effect, change) = match (config.other_router_checks_keys(), config.has_tenants()) {
+        let (is_immediate, effect, change) = match (
+            preparer.other_router_checks_keys(),
+            preparer.tenants.are_required(),
+        ) {
             (true, true) => return,
             (false, _) if denials.is_none() => return,
             (false, true) => (
@@ -89,12 +92,12 @@ impl Switch<'_> {
     }
 
     fn engine_key(&mut self) {
-        let config = &self.operator.config;
+        let preparer = &self.operator.preparer;
         if self.pool.workers.iter().any(|worker| worker.engine.refuses_key()) {
             let fact = "may add the engines' API key, which Cairn lacks. Cairn's requests would get status 401";
             self.add("switch_engine_key", true, fact, "set engine_api_key_file");
-        } else if self.seen(Duty::AddsEngineKey).is_some() && !config.has_tenants() {
-            let is_kept = self.stays_behind && config.other_router_checks_keys();
+        } else if self.seen(Duty::AddsEngineKey).is_some() && !preparer.tenants.are_required() {
+            let is_kept = self.stays_behind && preparer.other_router_checks_keys();
             let fact =
                 "adds the engines' API key. Cairn adds it only for tenants, and for clients that this router approves";
             let later = format!(
@@ -115,7 +118,7 @@ impl Switch<'_> {
             let change = format!("{KEEP_IN_FRONT}. If its status 429 only means overload, add --accept-changes");
             self.add(
                 "switch_quotas",
-                self.operator.config.other_router_checks_keys(),
+                self.operator.preparer.other_router_checks_keys(),
                 fact,
                 &change,
             );

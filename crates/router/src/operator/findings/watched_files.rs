@@ -1,17 +1,25 @@
-//! The finding about saved changes of the router's configuration that aren't in effect.
+//! Findings about saved changes that aren't in effect, and about lines of key files that admit nobody.
 
 use cairn_telemetry::ConfigWarning;
 
 use super::list::{Findings, WARNING};
-use crate::config::SAVED_FILE;
+use crate::config::finding_of;
 
-/// The process watches the file. As a finding, the warning also reaches the index, the console and the alerts.
+/// Maximum number of findings. A broken template for all tenants would otherwise displace all other findings.
+const FINDINGS_MAX: usize = 10;
+
+/// The process watches the files. As a finding, a warning also reaches the index, the console and the alerts.
 pub(super) fn check(router: &str, findings: &mut Findings) {
-    for warning in ConfigWarning::all()
-        .iter()
-        .filter(|warning| warning.setting == SAVED_FILE)
-    {
-        let problem = format!("{router}: {}", warning.problem);
-        findings.add(WARNING, "unapplied_change", problem, &warning.remedy);
+    let warnings = ConfigWarning::all();
+    let mut found = Vec::from_iter(
+        warnings
+            .iter()
+            .filter_map(|warning| Some((finding_of(warning)?, warning))),
+    );
+    // Saved changes come first.
+    found.sort_by_key(|(check, _)| std::cmp::Reverse(*check));
+    for (check, warning) in found.into_iter().take(FINDINGS_MAX) {
+        let problem = format!("{router}: {}: {}", warning.setting, warning.problem);
+        findings.add(WARNING, check, problem, &warning.remedy);
     }
 }

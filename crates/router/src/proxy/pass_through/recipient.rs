@@ -70,7 +70,7 @@ pub(super) fn of_the_rest<'a>(preparer: &'a Preparer, fleet: &Fleet) -> Option<&
     let is_behind = is_behind_other_router(config, only.map(AsRef::as_ref))
         || (!fleet.pools.is_empty() && has_all_pools(preparer, fleet));
     // Otherwise nobody would check a tenant's key.
-    let is_checked = !preparer.tenants.are_required() || config.other_router_checks_keys();
+    let is_checked = !preparer.tenants.are_required() || preparer.other_router_checks_keys();
     let router = preparer.cluster.other_routers.of(only.map(AsRef::as_ref));
     if is_behind && is_checked { router } else { None }
 }

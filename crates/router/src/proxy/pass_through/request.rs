@@ -56,7 +56,7 @@ pub(super) fn build(
     let engines = || pool.workers.iter().map(|worker| &worker.engine);
     let is_tenant = parsed.tenant.is_some();
     request.remove.extend(is_tenant.then_some(OVERRIDE_ID));
-    if is_tenant && !config.other_router_checks_keys() {
+    if is_tenant && !config.other_router_checks_keys(is_tenant) {
         request.remove.extend([header::AUTHORIZATION, API_KEY]);
         request.remove.extend(FURTHER_KEYS.clone());
         let key = engines().find_map(|engine| engine.key.header());

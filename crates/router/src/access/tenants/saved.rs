@@ -1,0 +1,270 @@
+//! Decides which tenants of the saved files are in force.
+//!
+//! The router's own file and its `tenants_file` take effect together or not at all. While they can't, the router keeps
+//! its tenants, except those that the files have clearly revoked.
+
+use std::collections::HashSet;
+use std::path::{Path, PathBuf};
+
+use super::list::{self, List};
+use super::reader::{Content, Reader};
+use crate::access::key_file;
+use crate::config::{Config, PASS_THROUGH, TenantConfig};
+
+/// The tenants of both files.
+#[derive(Clone, PartialEq)]
+pub(super) struct Lists {
+    pub own: Vec<TenantConfig>,
+    /// The setting's value; empty for none.
+    pub tenants_file: String,
+    pub of_tenants_file: List,
+}
+
+/// Why the saved files aren't in force. Empty if they are.
+#[derive(Clone, Default, PartialEq)]
+pub(super) struct Obstacles {
+    pub own_fault: Option<String>,
+    pub tenants_file_fault: Option<String>,
+    pub restart: Option<Restart>,
+    /// Whether the files are valid, and have other tenants than the router.
+    pub tenants_differ: bool,
+}
+
+/// Why valid files need a restart.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Restart {
+    /// This setting has changed. Without the change, tenants could be locked out, or others get in.
+    Setting(&'static str),
+    /// The router would need no key. A slip in an editor must not open a running router.
+    NoTenants,
+}
+
+/// The router's own file.
+pub(super) struct OwnFile {
+    path: PathBuf,
+    /// The file at the router's start, without what flags or `cairn up` have added.
+    at_start: Config,
+}
+
+/// A file with tenants, valid or not.
+struct Saved<T> {
+    content: Vec<u8>,
+    parsed: Result<T, String>,
+}
+
+impl<T> Saved<T> {
+    fn read(reader: &mut Reader, path: &Path, parse: impl FnOnce(&[u8]) -> Result<T, String>) -> Self {
+        let read = |path: &Path| -> Content { std::fs::read(path).map_err(|error| format!("can't be read: {error}")) };
+        let content = reader.read(path, read);
+        let parsed = content.clone().and_then(|content| parse(&content));
+        Self {
+            content: content.unwrap_or_default(),
+            parsed: parsed.map_err(|problem| format!("{}: {problem}", path.display())),
+        }
+    }
+
+    /// The key files that the file names. `None` for an invalid file without any, which may be half written.
+    fn key_files(&self, tenants: impl FnOnce(&T) -> &[TenantConfig]) -> Option<HashSet<PathBuf>> {
+        match &self.parsed {
+            Ok(valid) => Some(tenants(valid).iter().map(|one| one.api_key_file.clone()).collect()),
+            Err(_) => list::key_files_in(&self.content),
+        }
+    }
+}
+
+impl Saved<List> {
+    fn tenants_file(reader: &mut Reader, path: &str) -> Self {
+        if path.is_empty() {
+            return Self {
+                content: Vec::new(),
+                parsed: Ok(List::default()),
+            };
+        }
+        Self::read(reader, path.as_ref(), List::parse)
+    }
+
+    fn fault(&self) -> Option<String> {
+        let problem = self.parsed.as_ref().err()?;
+        Some(format!("tenants_file: {problem}"))
+    }
+}
+
+impl Obstacles {
+    pub(super) fn are_absent(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+impl Lists {
+    /// The lists with which a router starts.
+    ///
+    /// # Errors
+    /// The fault of `tenants_file`.
+    pub(super) fn at_start(reader: &mut Reader, config: &Config) -> Result<Self, String> {
+        let file = Saved::tenants_file(reader, &config.tenants_file);
+        if let Some(fault) = file.fault() {
+            return Err(fault);
+        }
+        Ok(Self {
+            own: config.tenant.clone(),
+            tenants_file: config.tenants_file.clone(),
+            of_tenants_file: file.parsed?,
+        })
+    }
+
+    pub(super) fn tenants(&self) -> impl Iterator<Item = &TenantConfig> {
+        self.own.iter().chain(&self.of_tenants_file.tenants)
+    }
+
+    /// Whether a router that starts with these lists requires keys.
+    pub(super) fn require_keys(&self) -> bool {
+        !self.own.is_empty() || !self.tenants_file.is_empty()
+    }
+}
+
+impl OwnFile {
+    pub(super) fn new(reader: &mut Reader, config: &Config) -> Self {
+        let path = PathBuf::from(&config.source_file);
+        let saved = path
+            .is_file()
+            .then(|| Saved::read(reader, &path, list::parse_configuration));
+        let at_start = saved.and_then(|saved| saved.parsed.ok());
+        Self {
+            path,
+            at_start: at_start.unwrap_or_else(|| config.clone()),
+        }
+    }
+
+    /// Brings `lists` up to date as far as the saved files allow.
+    pub(super) fn follow(&self, reader: &mut Reader, lists: &mut Lists, are_keys_required: bool) -> Obstacles {
+        let own = self.read(reader, lists);
+        let path = match &own.parsed {
+            Ok(config) => config.tenants_file.clone(),
+            Err(_) => list::tenants_file_in(&own.content).unwrap_or_else(|| lists.tenants_file.clone()),
+        };
+        let file = Saved::tenants_file(reader, &path);
+        let mut obstacles = Obstacles {
+            own_fault: own.parsed.as_ref().err().map(|problem| format!("tenants: {problem}")),
+            tenants_file_fault: file.fault(),
+            ..Obstacles::default()
+        };
+        if own.parsed.as_ref().is_ok_and(|config| !config.has_tenants()) && are_keys_required {
+            // After a restart, the router would serve the removed tenants too.
+            obstacles.restart = Some(Restart::NoTenants);
+            obstacles.tenants_differ = true;
+            return obstacles;
+        }
+        let (Ok(config), Ok(list)) = (&own.parsed, &file.parsed) else {
+            revoke(reader, lists, &own, &file, &path);
+            return obstacles;
+        };
+        let saved = Lists {
+            own: config.tenant.clone(),
+            tenants_file: path.clone(),
+            of_tenants_file: list.clone(),
+        };
+        obstacles.restart = changed_setting(&self.at_start, config).map(Restart::Setting);
+        if obstacles.restart.is_some() {
+            revoke(reader, lists, &own, &file, &path);
+            obstacles.tenants_differ = *lists != saved;
+        } else {
+            *lists = saved;
+        }
+        obstacles
+    }
+
+    fn read(&self, reader: &mut Reader, lists: &Lists) -> Saved<Config> {
+        // A router needs this file only to start.
+        if !self.path.is_file() {
+            let unchanged = Config {
+                tenant: lists.own.clone(),
+                tenants_file: lists.tenants_file.clone(),
+                ..self.at_start.clone()
+            };
+            return Saved {
+                content: Vec::new(),
+                parsed: Ok(unchanged),
+            };
+        }
+        Saved::read(reader, &self.path, |content| {
+            let config = list::parse_configuration(content)?;
+            // Flags may complete a file that is invalid alone.
+            for check in [Config::validate, Config::validate_sources] {
+                if check(&self.at_start).is_ok() {
+                    check(&config).map_err(|error| error.to_string())?;
+                }
+            }
+            Ok(config)
+        })
+    }
+}
+
+/// Removes the tenants whose keys neither file names any longer, so that a mistake doesn't keep a revoked key valid.
+/// `path` is that of `file`.
+fn revoke(reader: &mut Reader, lists: &mut Lists, own: &Saved<Config>, file: &Saved<List>, path: &str) {
+    let mut in_own = own.key_files(|config| &config.tenant);
+    let mut in_file = file.key_files(|list| &list.tenants);
+    let mut named = HashSet::<PathBuf>::from_iter(in_own.iter().chain(&in_file).flatten().cloned());
+    // Tenants may be on their way to a new file, which isn't there yet.
+    if in_file.is_none() && path != lists.tenants_file {
+        in_own = None;
+        in_file = Saved::tenants_file(reader, &lists.tenants_file).key_files(|list| &list.tenants);
+        named.extend(in_file.iter().flatten().cloned());
+    }
+    // The same keys may be in a file with another name.
+    let mut read = |path: &PathBuf| path.is_file().then(|| reader.read(path, key_file::read).ok())?;
+    let keys = HashSet::<Vec<u8>>::from_iter(named.iter().filter_map(&mut read));
+    let mut is_named = |tenant: &TenantConfig| {
+        named.contains(&tenant.api_key_file)
+            || read(&tenant.api_key_file).is_some_and(|content| keys.contains(&content))
+    };
+    if in_own.is_some() {
+        lists.own.retain(&mut is_named);
+    }
+    if in_file.is_some() {
+        lists.of_tenants_file.tenants.retain(is_named);
+    }
+}
+
+/// A changed setting that needs a restart, and that decides with the tenants and aliases who is served.
+fn changed_setting(old: &Config, new: &Config) -> Option<&'static str> {
+    fn engines(config: &Config) -> HashSet<[&str; 3]> {
+        let engines = config.engine.iter();
+        engines.map(|one| [&*one.url, &one.pool, &one.api_key_file]).collect()
+    }
+    /// The other routers and the policies that use them, by pool.
+    fn other_routers(config: &Config) -> HashSet<(&str, &str, bool)> {
+        let pools = config.pool.iter();
+        let pools = pools.map(|pool| (&*pool.name, &*pool.pass_through_url, &pool.policy));
+        let all = pools.chain([("", &*config.pass_through_url, &config.policy)]);
+        all.map(|(name, url, policy)| (name, url, policy == PASS_THROUGH))
+            .filter(|(_, url, passes)| *passes || !url.is_empty())
+            .collect()
+    }
+    let changes = [
+        ("engine", engines(old) != engines(new)),
+        (
+            "engine_api_key_file",
+            old.engine_api_key_file != new.engine_api_key_file,
+        ),
+        (
+            "pass_through_url or the policy pass-through",
+            other_routers(old) != other_routers(new),
+        ),
+        (
+            "pass_through_checks_keys",
+            old.pass_through_checks_keys != new.pass_through_checks_keys,
+        ),
+        (
+            "security.tls_client_ca_file",
+            old.security.tls_client_ca_file != new.security.tls_client_ca_file,
+        ),
+        ("training.enabled", old.training.enabled != new.training.enabled),
+        ("aliases_file", old.aliases_file != new.aliases_file),
+        ("source_file", old.source_file != new.source_file),
+    ];
+    changes.into_iter().find(|(_, differs)| *differs).map(|(name, _)| name)
+}
+
+#[cfg(test)]
+mod tests;
