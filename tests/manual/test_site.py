@@ -12,7 +12,6 @@ from testkit import CACHE, HANG_SECONDS, ROOT, chromium_options, tool
 
 BOOK = tomllib.loads((ROOT / "book.toml").read_text())
 DOCS = ROOT / BOOK["book"]["src"]
-REPOSITORY = BOOK["output"]["html"]["git-repository-url"] + "/blob/main/"
 LISTED = re.findall(r"\]\((.+)\)", (DOCS / "SUMMARY.md").read_text())
 
 
@@ -31,9 +30,7 @@ def broken_links(site):
     pages = {path: Page(path) for path in site.rglob("*.html") if path.name != "404.html"}
 
     def works(path, link):
-        url = urlsplit(link.removeprefix(REPOSITORY))
-        if link.startswith(REPOSITORY):
-            return (ROOT / url.path).is_file()
+        url = urlsplit(link)
         if url.scheme:
             return True
         target = (path.parent / unquote(url.path)).resolve() if url.path else path
@@ -55,7 +52,7 @@ def test_summary_lists_every_page():
 
 
 def test_links_and_images_work_on_the_site(site):
-    assert broken_links(site) == [], f"a link to a file outside docs/ must begin with {REPOSITORY}"
+    assert broken_links(site) == [], "name a file outside docs/ by its path, without a link"
 
 
 def test_search_covers_every_page(site):
@@ -83,8 +80,8 @@ def test_tables_and_commands_are_not_cut_off(site):
 
 
 def test_broken_links_are_found(tmp_path):
-    broken = ["b.html", "#other", "../outside", ".", REPOSITORY + "missing"]
-    links = [*broken, "a.html#here", REPOSITORY + "LICENSE", "https://example.com/"]
+    broken = ["b.html", "#other", "../outside", "."]
+    links = [*broken, "a.html#here", "https://example.com/"]
     (tmp_path / "outside").touch()
     (tmp_path / "site").mkdir()
     (tmp_path / "site/a.html").write_text('<img id="here" src="a.png">' + "".join(f'<a href="{link}"></a>' for link in links))

@@ -6,5 +6,4 @@ version: 0.9.0
 appVersion: 0.9.0
 # The preStop action `sleep` needs no shell in the image.
 kubeVersion: ">=1.30.0-0"
-home: https://github.com/cairn-kv/cairn
 keywords: [llm, inference, vllm, sglang, kv-cache, router]

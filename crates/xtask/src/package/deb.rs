@@ -77,12 +77,11 @@ pub fn build(root: &Path, program: &Path, output: &Path, tool_args: &[OsString])
     let version = env!("CARGO_PKG_VERSION");
     let control = format!(
         "Package: cairn\nVersion: {version}\nArchitecture: {architecture}\nSection: net\nPriority: optional\n\
-         Maintainer: The Cairn authors <{repository}>\nHomepage: {repository}\n\
+         Maintainer: The Cairn authors <nobody@cairn.invalid>\n\
          Depends: libc6 (>= {glibc}), libgcc-s1, systemd | systemd-standalone-sysusers\n\
          Description: KV-cache-aware router for LLM inference\n \
          Routes each request to the vLLM or SGLang engine that will answer it soonest,\n \
          because it knows which KV-cache blocks every engine holds.\n",
-        repository = env!("CARGO_PKG_REPOSITORY"),
         glibc = glibc_version(&binary).context("the program isn't linked to glibc")?,
     );
     tree.write("DEBIAN/control", 0o644, control)?;
