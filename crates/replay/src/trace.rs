@@ -1,5 +1,6 @@
 //! Request traces: arrival times, prompt and output lengths, and the leading blocks that requests share.
 
+mod bench_results;
 mod block_ids;
 mod builder;
 mod cached;
@@ -24,6 +25,7 @@ mod named_values;
 mod names;
 mod number;
 mod order;
+mod outcome;
 mod prompt;
 mod read;
 mod reading;

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::names::{Field, plain, plain_letters, unit_in};
+use super::outcome::Marker;
 
 /// The possible meanings of a field, with the names for `--field`.
 pub(super) const MEANINGS: [(&str, Field); 10] = [
@@ -16,7 +17,7 @@ pub(super) const MEANINGS: [(&str, Field); 10] = [
     ("block-ids", Field::Ids),
     ("messages", Field::Messages),
     ("prompt", Field::Prompt),
-    ("status", Field::Status),
+    ("status", Field::Status(Marker::Status)),
     ("model", Field::Model),
     ("class", Field::Class),
 ];
@@ -51,9 +52,20 @@ impl FromStr for NamedField {
             Field::Input | Field::Output => *field,
             _ if names.len() > 1 => return Err("only numbers of tokens can be added with +".into()),
             Field::Time(_) => Field::Time(unit_in(&names[0])),
+            Field::Status(_) => Field::Status(marker_of(&names[0])),
             other => *other,
         };
         Ok(Self { field, names })
+    }
+}
+
+/// How to read the field that the user has named as the status. An unknown name may still say that it is one for errors.
+fn marker_of(path: &str) -> Marker {
+    let known = Marker::named(path).or_else(|| Marker::named(path.rsplit('.').next()?));
+    match known {
+        Some(marker) => marker,
+        None if has_word(path, &["error", "err", "exception", "failed"]) => Marker::Error,
+        None => Marker::Status,
     }
 }
 

@@ -2,6 +2,8 @@
 //! optionally `session_id`, `model`, `class`, `block_size` and `recorded`.
 //! Alibaba's Bailian traces add `chat_id` and `parent_chat_id`, and have times in seconds.
 
+use std::collections::BTreeMap;
+
 use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -10,8 +12,10 @@ use super::Row;
 use super::clock::{Arrival, TimeUnit};
 use super::error::{LENGTH_MAX, TraceError, invalid, json};
 use super::fields::{UsedFields, hint, members};
+use super::names::Field;
+use super::outcome::{self, Outcome};
 use super::reading::Reading;
-use super::request_log::{has_failed, text_of};
+use super::request_log::{has_failed, known_field, text_of};
 use cairn_fleet::engine_model::Micros;
 
 /// Name of Alibaba's format.
@@ -53,13 +57,17 @@ pub(super) fn row(line: usize, text: &str, reading: &mut Reading<'_>) -> Result<
         if value.is_none() {
             let record = json(line, text)?;
             match has_failed(&record, reading) {
-                true => reading.leave_out("that failed"),
+                true => reading.leave_out(outcome::REASON),
                 false => {
                     reading.leave_incomplete(|| invalid(line, name, format!("is missing; {}", hint(meaning, &record))))
                 }
             }
             return Ok(());
         }
+    }
+    if !outcome_of(line, text, reading)?.was_served(length(line, "output_length", fields.output_length).ok()) {
+        reading.leave_out(outcome::REASON);
+        return Ok(());
     }
     let model = fields.model.as_ref().or(fields.model_name.as_ref()).map(text_of);
     if !reading.builder.begin(&model.unwrap_or_default(), "") {
@@ -136,6 +144,17 @@ pub(super) fn row(line: usize, text: &str, reading: &mut Reading<'_>) -> Result<
         class,
     };
     reading.add_with_ids(line, arrival, row, &ids)
+}
+
+/// Parses only the members that tell the outcome, because the list of ids is long.
+fn outcome_of(line: usize, text: &str, reading: &mut Reading<'_>) -> Result<Outcome, TraceError> {
+    let mut outcome = Outcome::Served;
+    for (name, value) in json::<BTreeMap<String, &RawValue>>(line, text)? {
+        if let Some((Field::Status(marker), _)) = known_field(&name, &mut reading.names) {
+            outcome = outcome.max(marker.read(&json(line, value.get())?));
+        }
+    }
+    Ok(outcome)
 }
 
 fn unquoted(value: &RawValue) -> &str {

@@ -1,6 +1,7 @@
 //! Names of columns and JSON fields in the traces and logs that people have.
 
 use super::clock::TimeUnit;
+use super::outcome::Marker;
 
 /// The meaning of a column or field.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -20,9 +21,7 @@ pub(super) enum Field {
     /// The text of a prompt.
     Prompt,
     /// Whether the request succeeded.
-    Status,
-    /// Why the request failed; empty on success.
-    Error,
+    Status(Marker),
     /// Name of the model.
     Model,
     /// Name or number of the priority class.
@@ -135,8 +134,8 @@ const UNITS: [(&str, TimeUnit); 13] = [
 ];
 
 /// Returns what a name stands for, and the name's rank among the names for the same thing; 0 is the best.
-pub(super) fn field(name: &str) -> Option<(Field, usize)> {
-    let name = plain(name);
+pub(super) fn field(written: &str) -> Option<(Field, usize)> {
+    let name = plain(written);
     let rank = |names: &[&str]| names.iter().position(|known| *known == name);
     let listed = [
         (Field::Time(None), rank(&TIMES)),
@@ -150,15 +149,13 @@ pub(super) fn field(name: &str) -> Option<(Field, usize)> {
         (Field::Ids, rank(&["hashids"])),
         (Field::Messages, rank(&["messages"])),
         (Field::Prompt, rank(&["prompt", "prompttext", "text"])),
-        (Field::Status, rank(&["status", "statuscode", "httpstatus"])),
-        (
-            Field::Error,
-            rank(&["error", "errormessage", "errortype", "errorcode", "exception"]),
-        ),
         (Field::ProxyCacheHit, rank(&["cachehit"])),
     ];
     if let Some((field, Some(rank))) = listed.into_iter().find(|(_, rank)| rank.is_some()) {
         return Some((field, rank));
+    }
+    if let Some(marker) = Marker::named(written) {
+        return Some((Field::Status(marker), 0));
     }
     UNITS.iter().find_map(|(suffix, unit)| {
         let rank = rank_of_time(name.strip_suffix(suffix)?)?;

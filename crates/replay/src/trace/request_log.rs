@@ -11,10 +11,11 @@ use super::error::{TraceError, invalid};
 use super::fields::{MEANINGS, NamedField, UsedFields, hint, member, members, owner};
 use super::named_values::combined;
 use super::names::{Field, field, plain};
+use super::outcome::{self, Marker, Outcome};
 use super::prompt::Prompt;
 use super::reading::{Facts, Reading};
 use super::values::without_nan;
-use super::{cached, conversation, keyed, number, spans};
+use super::{bench_results, cached, conversation, keyed, number, spans};
 
 /// Maximum depth of objects that are searched for fields.
 const DEPTH_MAX: u32 = 5;
@@ -29,8 +30,6 @@ const LISTS: [&str; 8] = [
     "hits",
     "observations",
 ];
-/// Lowest HTTP status of a failed request.
-const FAILED_FROM: f64 = 400.0;
 /// Maximum number of remembered names. Logs have a few dozen; more come from content.
 const NAMES_MAX: usize = 10_000;
 
@@ -53,7 +52,9 @@ struct Found<'v> {
     chat: Option<(&'v Value, &'v [Value])>,
     prompt: Option<&'v Value>,
     output_text: Option<&'v str>,
-    failed: bool,
+    outcome: Outcome,
+    /// What the log level says. A server's other messages have one too.
+    outcome_by_level: Outcome,
     proxy_cache_hit: bool,
     is_litellm: bool,
     /// Whether the record has a log level, as each line of a server's log.
@@ -63,6 +64,9 @@ struct Found<'v> {
 /// Adds the request that a record describes, or the requests that it holds.
 pub(super) fn read(line: usize, mut record: Value, reading: &mut Reading<'_>) -> Result<(), TraceError> {
     if let Some(fields) = record.as_object_mut() {
+        if let Some(mut records) = bench_results::records(fields) {
+            return records.try_for_each(|record| read_one(line, &record, reading));
+        }
         let is_log = |name: &&&str| {
             let list = fields.get(**name).and_then(Value::as_array);
             list.is_some_and(|list| list.first().is_some_and(Value::is_object))
@@ -84,21 +88,24 @@ pub(super) fn read(line: usize, mut record: Value, reading: &mut Reading<'_>) ->
         }
         parse_embedded(fields, 0);
     }
-    if record.as_object().is_some_and(keyed::has_records)
-        && !is_request(&record, reading)
-        && let Value::Object(log) = record
-    {
-        let mut records = keyed::records(log).into_iter();
-        return records.try_for_each(|record| read(line, record, reading));
+    if record.as_object().is_some_and(keyed::has_records) && !is_request(&record, reading) {
+        // A failed request may have no prompt. A log may have a column of errors, or count them.
+        let is_failure = has_failed(&record, reading);
+        let records = keyed::records(record.as_object_mut().map(std::mem::take).unwrap_or_default());
+        if is_failure && !records.iter().any(|inner| is_request(inner, reading)) {
+            reading.leave_out(outcome::REASON);
+            return Ok(());
+        }
+        return records.into_iter().try_for_each(|record| read(line, record, reading));
     }
     read_one(line, &record, reading)
 }
 
-/// Whether a record has a request's own prompt or failure, or a single value that `--field` names.
+/// Whether a record has a request's own prompt, or a single value that `--field` names.
 fn is_request(record: &Value, reading: &mut Reading<'_>) -> bool {
-    let found = Found::of(record, reading);
     let mut names = reading.options.fields.iter().flat_map(|field| &field.names);
-    found.has_prompt() || found.failed || names.any(|name| member(record, name).is_some_and(|value| !value.is_object()))
+    Found::of(record, reading).has_prompt()
+        || names.any(|name| member(record, name).is_some_and(|value| !value.is_object()))
 }
 
 fn read_one(line: usize, record: &Value, reading: &mut Reading<'_>) -> Result<(), TraceError> {
@@ -112,11 +119,15 @@ fn read_one(line: usize, record: &Value, reading: &mut Reading<'_>) -> Result<()
         reading.leave_out(spans::REASON);
         return Ok(());
     }
-    let is_ordinary = !found.is_message() && !found.failed;
+    // A failure may lack the other fields, so its status is needed first.
+    for field in named.iter().filter(|field| matches!(field.field, Field::Status(_))) {
+        found.set(field.field, member(record, &field.names[0]).unwrap_or(&Value::Null));
+    }
+    let is_ordinary = !found.is_message() && !found.has_failed();
     let Some(parts) = reading.named.of(line, record, named, is_ordinary) else {
-        match (is_ordinary, found.failed) {
+        match (is_ordinary, found.has_failed()) {
             (true, _) => reading.leave_unread("without a field that --field names"),
-            (false, true) => reading.leave_out("that failed"),
+            (false, true) => reading.leave_out(outcome::REASON),
             (false, false) => reading.leave_out("without a field that --field names"),
         }
         return Ok(());
@@ -138,7 +149,7 @@ fn read_one(line: usize, record: &Value, reading: &mut Reading<'_>) -> Result<()
         found.set(Field::Input, total);
     }
     found.check_cached(line, record, &inputs, reading);
-    if reading.origin.fields.is_none() && found.has_prompt() && !(found.failed && found.output.is_none()) {
+    if reading.origin.fields.is_none() && found.has_prompt() && !(found.has_failed() && found.output.is_none()) {
         reading.origin.fields = Some(found.describe(record, named, &inputs));
     }
     if found.has_prompt() && reading.time_fields.begin_record() {
@@ -153,9 +164,21 @@ fn read_one(line: usize, record: &Value, reading: &mut Reading<'_>) -> Result<()
     request(line, record, &found, reading)
 }
 
+/// The meaning of a name, and its rank.
+pub(super) fn known_field(name: &str, names: &mut KnownNames) -> Option<(Field, usize)> {
+    if let Some(known) = names.get(name) {
+        return *known;
+    }
+    let known = field(name);
+    if names.len() < NAMES_MAX {
+        names.insert(name.to_owned(), known);
+    }
+    known
+}
+
 /// Whether a record says that the request failed.
 pub(super) fn has_failed(record: &Value, reading: &mut Reading<'_>) -> bool {
-    Found::of(record, reading).failed
+    Found::of(record, reading).has_failed()
 }
 
 pub(super) fn text_of(value: &Value) -> String {
@@ -167,6 +190,19 @@ impl<'v> Found<'v> {
         let mut found = Self::default();
         search(record, 0, &mut reading.names, &mut found);
         found
+    }
+
+    fn outcome(&self) -> Outcome {
+        if self.has_prompt() {
+            self.outcome.max(self.outcome_by_level)
+        } else {
+            self.outcome
+        }
+    }
+
+    /// Whether the request ended early, and so may lack fields.
+    fn has_failed(&self) -> bool {
+        self.outcome() != Outcome::Served
     }
 
     fn has_prompt(&self) -> bool {
@@ -220,8 +256,11 @@ impl<'v> Found<'v> {
             Field::Class => self.class = given.map(|value| (0, value)),
             Field::Messages => self.chat = value["messages"].as_array().map(|messages| (value, &messages[..])),
             Field::Prompt => (self.prompt, self.chat) = (given, None),
-            Field::Status => self.failed = is_failure(&text_of(value)),
-            Field::Salt | Field::Error | Field::ProxyCacheHit | Field::Container => {}
+            Field::Status(marker) => {
+                self.outcome = marker.read(value);
+                self.outcome_by_level = Outcome::Served;
+            }
+            Field::Salt | Field::ProxyCacheHit | Field::Container => {}
         }
     }
 
@@ -239,9 +278,7 @@ impl<'v> Found<'v> {
                 (None, Field::Prompt) => self.prompt.into_iter().filter(|_| self.chat.is_none()).collect(),
                 (None, Field::Model) => self.model.iter().map(|model| model.1).collect(),
                 (None, Field::Class) => self.class.iter().map(|class| class.1).collect(),
-                (None, Field::Status | Field::Error | Field::Salt | Field::ProxyCacheHit | Field::Container) => {
-                    Vec::new()
-                }
+                (None, Field::Status(_) | Field::Salt | Field::ProxyCacheHit | Field::Container) => Vec::new(),
             };
             let found = all
                 .iter()
@@ -277,16 +314,7 @@ fn search<'v>(object: &'v Value, depth: u32, names: &mut KnownNames, found: &mut
         if value.is_null() {
             continue;
         }
-        let known = match names.get(name) {
-            Some(known) => *known,
-            None => {
-                let known = field(name);
-                if names.len() < NAMES_MAX {
-                    names.insert(name.clone(), known);
-                }
-                known
-            }
-        };
+        let known = known_field(name, names);
         found.is_litellm |= name == "call_type";
         found.has_level |= name == "level";
         let Some((field, rank)) = known else { continue };
@@ -323,13 +351,10 @@ fn search<'v>(object: &'v Value, depth: u32, names: &mut KnownNames, found: &mut
             }
             Field::Input | Field::Prompt if value.is_string() || value.is_array() => found.prompt = Some(value),
             Field::Output => found.output_text = value.as_str(),
-            Field::Status => {
-                found.failed |= match value {
-                    Value::String(status) => is_failure(status),
-                    other => other.as_f64().is_some_and(|code| code >= FAILED_FROM),
-                };
-            }
-            Field::Error => found.failed |= names_error(&text_of(value)),
+            Field::Status(Marker::Level) => found.outcome_by_level = Marker::Level.read(value),
+            // Further in, such an object is the client's own, like the `metadata` of a body.
+            Field::Status(Marker::Group) if depth > 0 => {}
+            Field::Status(marker) => found.outcome = found.outcome.max(marker.read(value)),
             Field::ProxyCacheHit => {
                 let text = value.as_str().unwrap_or_default();
                 found.proxy_cache_hit |= value == true || text.eq_ignore_ascii_case("true");
@@ -350,24 +375,6 @@ fn search<'v>(object: &'v Value, depth: u32, names: &mut KnownNames, found: &mut
             .or(object.pointer("/choices/0/text"));
         found.output_text = text.and_then(Value::as_str);
     }
-}
-
-/// Whether a request failed, by the HTTP status or a word such as `failure`.
-pub(super) fn is_failure(status: &str) -> bool {
-    match status.trim().parse::<f64>() {
-        Ok(code) => code >= FAILED_FROM,
-        Err(_) => ["failure", "failed", "error"]
-            .iter()
-            .any(|word| status.trim().eq_ignore_ascii_case(word)),
-    }
-}
-
-/// Whether a field for errors names an error. Logs have many ways to say that there is none.
-pub(super) fn names_error(text: &str) -> bool {
-    ![
-        "", "null", "none", "nil", "false", "no", "0", "na", "nan", "ok", "200", "success",
-    ]
-    .contains(&plain(text).as_str())
 }
 
 fn better<'v>(best: &mut Option<(usize, &'v Value)>, rank: usize, value: &'v Value) {
@@ -398,14 +405,13 @@ fn request(line: usize, record: &Value, found: &Found<'_>, reading: &mut Reading
             .map(|text| number::count(&text).map_err(|problem| invalid(line, field, problem)))
             .transpose()
     };
-    let (input, output) = (
-        count("prompt tokens", found.input)?,
-        count("output tokens", found.output)?,
-    );
-    if found.failed && output.unwrap_or(0) == 0 {
-        reading.leave_out("that failed");
+    let output = count("output tokens", found.output);
+    if !found.outcome().was_served(output.as_ref().ok().copied().flatten()) {
+        reading.leave_out(outcome::REASON);
         return Ok(());
     }
+    let input = count("prompt tokens", found.input)?;
+    let output = output?;
     let arrival = match found.time {
         None => Arrival::Unknown,
         Some((_, value, unit)) => {

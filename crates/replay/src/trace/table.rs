@@ -16,6 +16,7 @@ use super::error::{RECORD_BYTES_MAX, TraceError, invalid};
 use super::fields::{NamedField, UsedFields, shortened};
 use super::mooncake::BAILIAN;
 use super::names::{Field, field, plain};
+use super::outcome::Marker;
 use super::reading::Reading;
 use super::spans::{self, KindField};
 use super::unpack::Content;
@@ -36,7 +37,8 @@ struct Columns {
     messages: Option<(usize, usize)>,
     prompt: Option<(usize, usize)>,
     status: Option<(usize, usize)>,
-    error: Option<(usize, usize)>,
+    /// The columns that may say that a request failed. Only one if `--field` names the status.
+    markers: Vec<(Marker, usize)>,
     model: Option<(usize, usize)>,
     class: Option<(usize, usize)>,
     proxy_cache_hit: Option<(usize, usize)>,
@@ -104,8 +106,14 @@ impl Columns {
                 Field::Ids => &mut columns.ids,
                 Field::Messages => &mut columns.messages,
                 Field::Prompt => &mut columns.prompt,
-                Field::Status => &mut columns.status,
-                Field::Error => &mut columns.error,
+                Field::Status(_) if matches!(columns.status, Some((0, _))) => continue,
+                Field::Status(marker) => {
+                    columns.markers.push((marker, at));
+                    if rank > 0 && marker != Marker::Status {
+                        continue;
+                    }
+                    &mut columns.status
+                }
                 Field::ProxyCacheHit => &mut columns.proxy_cache_hit,
                 Field::Model => &mut columns.model,
                 Field::Class => &mut columns.class,
@@ -157,7 +165,7 @@ impl Columns {
             (Field::Ids, self.ids),
             (Field::Messages, self.messages),
             (Field::Prompt, self.prompt),
-            (Field::Status, self.status),
+            (Field::Status(Marker::Status), self.status),
             (Field::Model, self.model),
             (Field::Class, self.class),
         ];

@@ -3,6 +3,7 @@
 use cairn_testkit::damage;
 mod assumptions;
 mod damaged;
+mod failures;
 mod formats;
 mod forms;
 mod gateways;

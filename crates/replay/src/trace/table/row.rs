@@ -8,9 +8,10 @@ use crate::trace::clock::Arrival;
 use crate::trace::error::{TraceError, invalid};
 use crate::trace::names::Field;
 use crate::trace::number;
+use crate::trace::outcome::{self, Marker};
 use crate::trace::prompt::Prompt;
 use crate::trace::reading::{Facts, Reading};
-use crate::trace::request_log::{is_failure, names_error, parse_arrival};
+use crate::trace::request_log::parse_arrival;
 use crate::trace::spans::{self, KindField};
 
 pub(super) fn add_row(
@@ -42,12 +43,19 @@ pub(super) fn add_row(
         return Ok(());
     }
     let value = |column| cell(column).filter(|cell| !number::is_missing(cell));
-    // Such rows often have no numbers of tokens.
-    let has_no_output = || value(columns.output).is_none_or(|cell| number::count(&cell) == Ok(0));
-    let has_failed = cell(columns.status).is_some_and(|status| is_failure(&status))
-        || cell(columns.error).is_some_and(|error| names_error(&error));
-    if has_failed && has_no_output() {
-        reading.leave_out("that failed");
+    let read_marker = |(marker, at): &(Marker, usize)| {
+        let text = cell(Some((0, *at)))?;
+        let object = text.starts_with('{').then(|| serde_json::from_str::<Value>(&text).ok());
+        Some(
+            object
+                .flatten()
+                .map_or_else(|| marker.read_text(&text), |object| marker.read(&object)),
+        )
+    };
+    let outcome = columns.markers.iter().filter_map(read_marker).max().unwrap_or_default();
+    // Rows of failures often have no numbers of tokens.
+    if !outcome.was_served(value(columns.output).and_then(|cell| number::count(&cell).ok())) {
+        reading.leave_out(outcome::REASON);
         return Ok(());
     }
     let is_empty = |at| cell(Some((0, at))).is_some_and(|cell| number::is_missing(&cell));
