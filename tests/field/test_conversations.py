@@ -1,17 +1,22 @@
 """Later turns of a conversation stay on their engine, whatever the router knows of their token ids."""
 
+import itertools
 import json
 import os.path
 import random
 
 import pytest
 from client import post
-from mock_engine import MockEngine, Reply, Request
+from mock_engine import MockEngine, Reply, Request, sglang
 from testkit import ROOT, wait_until
 
 CHAT, MESSAGES, RESPONSES = "/v1/chat/completions", "/v1/messages", "/v1/responses"
 TOKENIZER = str(ROOT / "crates" / "tokens" / "assets")
 CONVERSATIONS, TURNS = 10, 4
+FIRST_SYSTEM_ONLY = (
+    "{% for m in messages %}{% if m.role == 'system' and not loop.first %}{{ raise_exception('too late') }}{% endif %}"
+    "{{ m.role }}: {{ m.content }}\n{% endfor %}"
+)
 
 
 class CachingEngine(MockEngine):
@@ -75,6 +80,9 @@ def test_later_turns_stay_on_their_engine_through_two_routers(today, tokenizer, 
     routers = [today.router_of(index, engines, **settings) for _ in range(2)]
     wait_until("the routers have a tokenizer", lambda: not settings or all(r.status()["pools"][0]["tokenizer_loaded"] for r in routers))
     rng, stayed, first_engines = random.Random(1), {}, set()
+    # Each router learns from a response of its own that its ids are wrong.
+    for router, path in itertools.product(routers, (CHAT, MESSAGES) if tokenizer == "wrong" else ()):
+        post(router.url + path, {"model": "m", "max_tokens": 1, "messages": text(rng, 0)})
     for path, next_turn in cases:
         histories: list[list[object]] = [[] for _ in range(CONVERSATIONS)]
         served: list[list[str]] = [[] for _ in histories]
@@ -101,6 +109,64 @@ def wait_for_other_router(sender, other, rng):
     body = {"model": "m", "messages": image_first(rng, 0)}
     post(sender.url + CHAT, body)
     wait_until("the other router knows the conversation", lambda: len({c["new_tokens"] for c in other.explain(body)["candidates"]}) > 1)
+
+
+def notes_kept(today, **settings):
+    """How many later turns return to their engine, if each turn adds a system message. These engines leave it in place, whatever the
+    template. Routers imitate no such engine."""
+    engines = [CachingEngine(counts_prompts=True) for _ in range(4)]
+    router = today.router(engines, tokenize_budget_ms=5_000, **settings)
+    wait_until("the router has a tokenizer", lambda: not settings or router.status()["pools"][0]["tokenizer_loaded"])
+    rng, stayed = random.Random(1), 0
+    for conversation in range(1 + CONVERSATIONS):
+        history, served = text(rng, 0), []
+        for _ in range(TURNS):
+            history.append({"role": "system", "content": words(rng, 20)})
+            served.append(post(router.url + MESSAGES, {"model": "m", "max_tokens": 1, "messages": history}).json()["engine"])
+            history += [{"role": "assistant", "content": "yes"}, {"role": "user", "content": words(rng, 20)}]
+        # The first conversation shows that the ids are wrong.
+        stayed += sum(one == other for one, other in itertools.pairwise(served)) if conversation else 0
+    return stayed
+
+
+def test_wrong_ids_route_no_worse_than_no_ids(today, tmp_path):
+    template = tmp_path / "chat.jinja"
+    template.write_text(FIRST_SYSTEM_ONLY)
+    with_wrong_ids = notes_kept(today, tokenizer=TOKENIZER, pool=[{"name": "m", "chat_template": str(template)}])
+    assert with_wrong_ids == notes_kept(today) == CONVERSATIONS * (TURNS - 1)
+
+
+def test_doubted_ids_still_find_blocks_in_the_index(today):
+    """One odd response must not cost the running conversations their engines."""
+    holder = today.engine()
+    odd = MockEngine("m", routes={MESSAGES: lambda _: Reply(200, {"usage": {"input_tokens": 1}})})
+    odd.routes["/tokenize"] = lambda request: Reply(200, post(f"{holder.url}/tokenize", request.json()).json())
+    router = today.cluster([holder, odd], [{}, {"events": "off"}], policy="round-robin", tokenize_budget_ms=5_000)
+    wait_until("the router has a tokenizer", lambda: router.status()["pools"][0]["tokenizer_loaded"])
+    rng = random.Random(1)
+    body = {"model": "m", "max_tokens": 1, "messages": text(rng, 0)}
+    assert post(holder.url + CHAT, body).status == 200
+
+    def is_found_by_doubted_ids():
+        post(router.url + MESSAGES, {**body, "messages": text(rng, 0)})
+        decision = router.explain(body, "endpoint=messages")
+        return decision["key_source"] == "text" and min(each["new_tokens"] for each in decision["candidates"]) < 100
+
+    wait_until("the hit", is_found_by_doubted_ids)
+
+
+@pytest.mark.parametrize(("info", "is_attached"), [({}, False), ({"supports_inline_system": False}, True)], ids=["0.5.23", "1.0.1"])
+def test_later_system_message_follows_sglangs_release(today, tmp_path, info, is_attached):
+    template = tmp_path / "chat.jinja"
+    template.write_text(FIRST_SYSTEM_ONLY)
+    router = today.router([sglang(**info)], tokenizer=TOKENIZER, tokenize_budget_ms=5_000, pool=[{"name": "m", "chat_template": str(template)}])
+    user, note = {"role": "user", "content": "Hello"}, {"role": "system", "content": "Be brief."}
+    rendered = [{"role": "user", "content": "Hello\n\n<system>Be brief.</system>"}] if is_attached else [note, user]
+
+    def ids(messages, endpoint):
+        return router.explain({"model": "m", "messages": messages}, f"token_ids=true&endpoint={endpoint}")["token_ids"]
+
+    wait_until("equal ids", lambda: ids([user, note], "messages") == ids(rendered, "chat") != [])
 
 
 @pytest.mark.parametrize("header", ["x-session-id", "x-claude-code-session-id", "x-dynamo-session-id", "x-thread"])

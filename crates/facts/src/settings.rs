@@ -52,6 +52,8 @@ pub struct Settings {
     pub has_default_usage: bool,
     /// Whether the engine truncates every prompt that is too long.
     pub truncates: bool,
+    /// Whether SGLang's chat template takes system messages inside a conversation. SGLang reports that since 1.0.1.
+    pub supports_inline_system: Option<bool>,
     /// The last answer of vLLM's development mode.
     configuration: vllm::Configuration,
 }

@@ -53,6 +53,7 @@ pub(super) fn settings(info: &ServerInfo, metrics: &EngineMetrics) -> Settings {
             .or(Some(DEFAULT_BOOTSTRAP_PORT)),
         has_default_usage: info.get("stream_response_default_include_usage") == true,
         truncates: info.get("allow_auto_truncate") == true,
+        supports_inline_system: info.get("supports_inline_system").as_bool(),
         ..Settings::default()
     }
 }

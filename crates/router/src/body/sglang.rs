@@ -1,9 +1,10 @@
-//! Converts bodies of `/v1/messages` and `/v1/responses` to chat completion bodies, as SGLang 0.5.23 does before
+//! Converts bodies of `/v1/messages` and `/v1/responses` to chat completion bodies, as SGLang 0.5.23 and 1.0.1 do before
 //! rendering the prompt. [`super::convert`] and [`super::responses`] do so for vLLM.
 //!
 //! A body with anything else than texts, tools and tool calls gives `None`. The prompt isn't known then. The same goes
 //! for reasoning in `/v1/messages`.
 
+use cairn_facts::Settings;
 use serde_json::{Map, Value, json};
 
 use super::endpoint::Endpoint;
@@ -12,21 +13,49 @@ use super::responses::messages_of;
 /// Marks the instructions of a developer, which SGLang gives to the model as a system message.
 const DEVELOPER_LABEL: &str = "Developer instructions:\n";
 
-/// The chat of a body of either endpoint. `keeps_later_system` tells whether system messages in the middle of the
-/// conversation stay there. Otherwise the texts are moved to the start.
-pub(crate) fn chat_of(
-    endpoint: Endpoint,
-    body: &Map<String, Value>,
-    keeps_later_system: Option<bool>,
-) -> Option<Value> {
-    match endpoint {
-        Endpoint::Messages => from_messages(body, keeps_later_system),
-        Endpoint::Responses => from_responses(body, keeps_later_system),
-        _ => None,
+/// The versions of SGLang that convert `/v1/messages` in different ways.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Release {
+    /// 0.5.23 moves a system message to the start, unless the chat template takes it in place.
+    V0,
+    /// 1.0.1 adds such a message to the preceding one, and reports whether the template takes it.
+    V1 { keeps_later_system: bool },
+}
+
+impl Release {
+    /// The release of an engine with these settings.
+    pub(crate) fn of(settings: &Settings) -> Self {
+        (settings.supports_inline_system).map_or(Self::V0, |keeps_later_system| Self::V1 { keeps_later_system })
     }
 }
 
-fn from_messages(body: &Map<String, Value>, keeps_later_system: Option<bool>) -> Option<Value> {
+/// The chat of a body of either endpoint, if all `releases` make the same. `template_keeps` tells whether the router's
+/// copy of the chat template takes system messages in the middle of the conversation.
+pub(crate) fn chat_of(
+    endpoint: Endpoint,
+    body: &Map<String, Value>,
+    releases: &[Release],
+    template_keeps: Option<bool>,
+) -> Option<Value> {
+    let convert = |release: &Release| {
+        let keeps_later_system = match release {
+            Release::V0 => template_keeps,
+            Release::V1 { keeps_later_system } => Some(*keeps_later_system),
+        };
+        match endpoint {
+            Endpoint::Messages => from_messages(body, *release, keeps_later_system),
+            Endpoint::Responses => from_responses(body, keeps_later_system),
+            _ => None,
+        }
+    };
+    let (first, others) = releases.split_first().unwrap_or((&Release::V0, &[]));
+    let chat = convert(first)?;
+    let is_common = others.iter().all(|other| convert(other).as_ref() == Some(&chat));
+    is_common.then_some(chat)
+}
+
+fn from_messages(body: &Map<String, Value>, release: Release, keeps_later_system: Option<bool>) -> Option<Value> {
+    let is_v1 = release != Release::V0;
     let system: Vec<&str> = match body.get("system") {
         None | Some(Value::Null) => Vec::new(),
         Some(Value::String(text)) => Some(text.as_str())
@@ -38,12 +67,23 @@ fn from_messages(body: &Map<String, Value>, keeps_later_system: Option<bool>) ->
     };
     let mut system: Vec<&str> = system.into_iter().filter(|text| !text.is_empty()).collect();
     let mut messages = Vec::new();
-    for message in body.get("messages")?.as_array()? {
+    let sent = body.get("messages")?.as_array()?;
+    let leading = sent.iter().take_while(|message| message["role"] == "system").count();
+    let last_user = sent.iter().rposition(|message| message["role"] == "user");
+    for (at, message) in sent.iter().enumerate() {
         let role = message["role"].as_str()?;
+        if is_v1 && message["clear_at"] == "next_user_message" && Some(at) < last_user {
+            continue;
+        }
         match &message["content"] {
             content if role == "system" && !keeps_later_system? => {
                 let texts = texts_of(content)?.into_iter().map(str::trim);
-                system.extend(texts.filter(|text| !text.is_empty()));
+                let texts: Vec<&str> = texts.filter(|text| !text.is_empty()).collect();
+                if !is_v1 || at < leading {
+                    system.extend(texts);
+                } else if !texts.is_empty() {
+                    attach_system(&mut messages, &texts.join("\n"));
+                }
             }
             Value::String(text) => messages.push(json!({"role": role, "content": text})),
             Value::Array(blocks) => push_blocks(&mut messages, role, blocks)?,
@@ -83,7 +123,7 @@ fn from_messages(body: &Map<String, Value>, keeps_later_system: Option<bool>) ->
     let tools = tools.filter(|tool| tool["type"].is_null() || tool["type"] == "custom");
     let tools: Vec<Value> = tools
         .map(|tool| {
-            let description = tool["description"].as_str().unwrap_or_default();
+            let description = tool["description"].as_str().or((!is_v1).then_some(""));
             let function = json!({"name": tool["name"], "description": description,
                 "parameters": tool["input_schema"], "strict": tool["strict"]});
             json!({"type": "function", "function": function, "defer_loading": tool["defer_loading"]})
@@ -100,6 +140,19 @@ fn from_messages(body: &Map<String, Value>, keeps_later_system: Option<bool>) ->
         },
     );
     Some(chat)
+}
+
+/// Adds a system message's text to the preceding message of the user or a tool, or else as a message of the user.
+fn attach_system(messages: &mut Vec<Value>, text: &str) {
+    let note = format!("<system>{text}</system>");
+    let previous = messages.last_mut();
+    let previous = previous.filter(|message| message["role"] == "user" || message["role"] == "tool");
+    match previous.and_then(|message| message.get_mut("content")) {
+        Some(Value::String(content)) if content.is_empty() => *content = note,
+        Some(Value::String(content)) => content.extend(["\n\n", &note]),
+        Some(Value::Array(parts)) => parts.push(json!({"type": "text", "text": note})),
+        Some(_) | None => messages.push(json!({"role": "user", "content": note})),
+    }
 }
 
 /// Adds the messages for a list of content blocks. A tool's result ends the preceding user message.
@@ -323,7 +376,7 @@ mod tests {
     use super::*;
 
     fn check(endpoint: Endpoint, body: Value, want: Value) {
-        let got = chat_of(endpoint, body.as_object().unwrap(), None);
+        let got = chat_of(endpoint, body.as_object().unwrap(), &[], None);
         assert_eq!(got.unwrap_or_default(), want, "{body}");
     }
 
@@ -390,12 +443,73 @@ mod tests {
         );
     }
 
+    const ATTACHES: Release = Release::V1 {
+        keeps_later_system: false,
+    };
+
+    fn say(role: &str, content: impl Into<Value>) -> Value {
+        json!({"role": role, "content": content.into()})
+    }
+
+    /// The engine's report counts, not the router's copy of the template.
+    fn messages_at(releases: &[Release], messages: &[Value]) -> Value {
+        let body = json!({"messages": messages});
+        let chat = chat_of(Endpoint::Messages, body.as_object().unwrap(), releases, Some(true));
+        chat.unwrap_or_default()["messages"].take()
+    }
+
+    #[test]
+    fn release_1_attaches_later_system_messages() {
+        let part = |text: &str| json!({"type": "text", "text": text});
+        let result = json!([{"type": "tool_result", "tool_use_id": "t", "content": ""}]);
+        let sent = [
+            say("system", " Be brief. "),
+            say("user", "Hello"),
+            say("system", json!([part(" a "), part("b")])),
+            say("system", " "),
+            say("assistant", "Hi"),
+            say("system", "c"),
+            say("user", result),
+            say("system", "d"),
+            say("user", json!([part("x"), part("y")])),
+            say("system", "e"),
+        ];
+        let rendered = json!([
+            say("system", "Be brief."),
+            say("user", "Hello\n\n<system>a\nb</system>"),
+            say("assistant", "Hi"),
+            say("user", "<system>c</system>"),
+            {"role": "tool", "tool_call_id": "t", "content": "<system>d</system>"},
+            say("user", json!([part("x"), part("y"), part("<system>e</system>")])),
+        ]);
+        assert_eq!(messages_at(&[ATTACHES], &sent), rendered);
+    }
+
+    #[test]
+    fn release_1_drops_cleared_messages_and_no_description() {
+        let note = json!({"role": "system", "content": "a", "clear_at": "next_user_message"});
+        let (user, answer) = (say("user", "Hello"), say("assistant", "Hi"));
+        let sent = [user.clone(), note.clone(), answer.clone(), user.clone(), note];
+        let rendered = json!([user, answer, say("user", "Hello\n\n<system>a</system>")]);
+        assert_eq!(messages_at(&[ATTACHES], &sent), rendered);
+        let body = json!({"messages": [user], "tools": [{"name": "f", "input_schema": {}}]});
+        let chat = chat_of(Endpoint::Messages, body.as_object().unwrap(), &[ATTACHES], None);
+        assert!(chat.unwrap()["tools"][0]["function"]["description"].is_null());
+    }
+
+    #[test]
+    fn mixed_releases_give_only_chats_that_all_agree_on() {
+        let (both, user) = ([Release::V0, ATTACHES], say("user", "Hello"));
+        assert_eq!(messages_at(&both, std::slice::from_ref(&user)), json!([user]));
+        assert_eq!(messages_at(&both, &[user, say("system", "a")]), Value::Null);
+    }
+
     #[test]
     fn later_system_messages_stay_or_move_to_the_start() {
         let system = |text: &str| json!({"role": "system", "content": text});
         let user = json!({"role": "user", "content": "Hello"});
         let check = |endpoint, body: &Value, keeps, want: Value| {
-            let chat = chat_of(endpoint, body.as_object().unwrap(), keeps);
+            let chat = chat_of(endpoint, body.as_object().unwrap(), &[Release::V0], keeps);
             assert_eq!(chat.unwrap_or_default()["messages"], want, "{keeps:?}");
         };
         let messages = json!({"system": "Be brief.", "messages": [user, system(" Now in French. "), user]});

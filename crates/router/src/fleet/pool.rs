@@ -9,6 +9,7 @@ use cairn_index::{EngineType, Lockstep, Role, SyncState, WorkerId, WorkerSpec};
 use cairn_routing::Condition;
 
 use crate::body::Endpoint;
+use crate::body::sglang::Release;
 use crate::config::PoolConfig;
 use crate::fleet::engines::Engine;
 use crate::fleet::revision::Revision;
@@ -51,6 +52,8 @@ pub(crate) struct Pool {
     pub shares_blocks: bool,
     /// Whether any engine truncates every prompt that is too long.
     pub truncates: bool,
+    /// The distinct releases that the engines report, if they are SGLang.
+    pub sglang_releases: Vec<Release>,
     /// Identifies the tokenizer: equal for all engines of a pool that tokenize prompts alike.
     pub variant: u64,
     /// If the engines tokenize differently, a pool for each group of equal engines, the largest first. See
@@ -213,6 +216,7 @@ impl Pool {
             directories: Default::default(),
             shares_blocks: false,
             truncates: false,
+            sglang_releases: Vec::new(),
             variant: 0,
             variants: Vec::new(),
         }
@@ -347,11 +351,15 @@ impl Pool {
         self.engine_types = self.workers.iter().map(|worker| worker.spec.engine_type()).collect();
         self.engine_types.sort_unstable();
         self.engine_types.dedup();
-        self.truncates = self
-            .workers
-            .iter()
-            .filter_map(|worker| worker.engine.settings())
-            .any(|settings| settings.truncates);
+        self.truncates = false;
+        self.sglang_releases.clear();
+        for settings in self.workers.iter().filter_map(|worker| worker.engine.settings()) {
+            self.truncates |= settings.truncates;
+            let release = Release::of(&settings);
+            if !self.sglang_releases.contains(&release) {
+                self.sglang_releases.push(release);
+            }
+        }
         let mut prefill = self.workers.iter().filter(|worker| worker.spec.role == Role::Prefill);
         self.prefill_type = prefill.next().map(|worker| worker.spec.engine_type());
         self.shares_blocks = self.workers.iter().filter(|worker| worker.is_readable()).count() > 1;

@@ -73,7 +73,7 @@ impl Tokenizers {
         let tokenizer = self.of(pool);
         let audit = &tokenizer.audit;
         let plan = tokenizer.plan(input, &pool.engine_types);
-        let kind = original.map_or_else(|| input.kinds().iter().last().unwrap_or(Kind::Text), |body| body.kind);
+        let kind = kind_of(Some(input), original);
         // Boxed, so that this rare path doesn't enlarge every request's future.
         let ask = || Box::pin(self.engine.encode(pool, Some(input), original, self.budget));
         if plan.is_none_or(|plan| !plan.doubtful.is_empty())
@@ -118,6 +118,11 @@ impl Tokenizers {
         Ok(checked(audit, Source::Router, kind, tokens.prompts))
     }
 
+    /// Whether the router's own ids of a recent prompt of this kind were wrong.
+    pub(crate) fn doubts(&self, pool: &Pool, kind: Kind) -> bool {
+        self.of(pool).audit.doubts(Source::Router, kind)
+    }
+
     /// The tokens of a body that the router can't convert to a chat, if an engine can render the body.
     pub(crate) async fn render(&self, pool: &Pool, original: &Original) -> Option<Tokens> {
         let prompts = self.engine.encode(pool, None, Some(original), self.budget).await?;
@@ -130,6 +135,12 @@ impl Tokenizers {
         engine_check::verify(&self.engine, pool, &tokenizer).await;
         tokenizer.drop_if_replaceable(&pool.engine_types)
     }
+}
+
+/// The kind under which the ids of a request are compared with responses.
+pub(crate) fn kind_of(input: Option<&EncodeInput>, original: Option<&Original>) -> Kind {
+    let of_input = || input?.kinds().iter().last();
+    original.map(|body| body.kind).or_else(of_input).unwrap_or(Kind::Text)
 }
 
 /// The result for whole prompts, with the values to check the response against.

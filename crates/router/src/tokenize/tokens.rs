@@ -47,6 +47,8 @@ pub(crate) struct Tokens {
     pub degraded: Option<Degraded>,
     /// Hashes of the content after the token ids, one for each block.
     pub content: Vec<u64>,
+    /// Whether the ids may be wrong. `content` then covers the whole prompt.
+    pub is_doubted: bool,
     /// Estimated length of the part without token ids, in tokens.
     pub estimated_rest: u32,
     /// Compares the ids with the engine's response.
@@ -81,6 +83,15 @@ impl Tokens {
         if self.prompts.len() <= 1 {
             self.content = content.hashes(skipped, block_tokens);
         }
+    }
+
+    /// Gives the prompt the hashes that it would have without ids, and at least that length. Hits are counted in hashes, so a
+    /// shorter prompt would seem complete on every worker that has its start.
+    pub(crate) fn distrust(&mut self, content: &Content, block_tokens: u32) {
+        let known = u32::try_from(self.known()).unwrap_or(u32::MAX);
+        self.estimated_rest = content.tokens_after(0).saturating_sub(known);
+        self.content = content.hashes(0, block_tokens);
+        self.is_doubted = true;
     }
 
     fn known(&self) -> usize {

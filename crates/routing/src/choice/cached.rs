@@ -24,11 +24,11 @@ pub(crate) struct IndexLookup<'a> {
 }
 
 impl IndexLookup<'_> {
-    /// Keys that were made from text never match the index.
+    /// A request whose keys were made from text has hits here too, if the caller has looked up doubted token ids.
     fn on(&self, slot: Slot) -> Reuse {
         match self.fleet.get(slot) {
-            Some(state) if self.request.key_source != KeySource::Text => self.reuse.reuse(state.facts.worker),
-            Some(_) | None => Reuse::default(),
+            Some(state) => self.reuse.reuse(state.facts.worker),
+            None => Reuse::default(),
         }
     }
 }

@@ -10,7 +10,7 @@ use crate::choice::shortlist::{SIZES, SMALL_POOL, Screening, size_of};
 use crate::fleet::suitability::{PoolHealth, Requirements};
 use crate::load::adapter_slots::Adapter;
 use crate::queue::reservations::QueueReservations;
-use crate::{KeySource, Micros, PolicyConfig, RequestFacts, Reuse, ReuseByWorker, Slot};
+use crate::{Micros, PolicyConfig, RequestFacts, Reuse, ReuseByWorker, Slot};
 
 /// The circumstances of a decision.
 #[derive(Clone, Copy)]
@@ -164,10 +164,7 @@ impl Routing {
 
     /// Roughly the cached tokens of each of the sorted `workers`, by the index and by the router's own knowledge.
     fn cached_tokens(&self, request: &RequestFacts<'_>, reuse: &dyn ReuseByWorker, workers: &[WorkerId]) -> Vec<u32> {
-        let mut cached = match request.key_source {
-            KeySource::Text => vec![0; workers.len()],
-            KeySource::Exact | KeySource::PartialTokens => reuse.worth(workers),
-        };
+        let mut cached = reuse.worth(workers);
         for (slot, blocks) in self.caches.found.iter().flat_map(|found| found.all()) {
             let worker = self.fleet.get(slot).map(|state| state.facts.worker);
             if let Some(at) = worker.and_then(|worker| workers.binary_search(&worker).ok()) {

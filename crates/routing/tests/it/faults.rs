@@ -314,11 +314,7 @@ fn equal_text_finds_its_cache_without_tokenizer() {
             key_source: KeySource::Text,
             ..request(tokens)
         };
-        // Overlap from the index must be ignored, since text keys don't match block keys.
-        let (choice, mut ticket) = routing.send(now, &facts, &|_: WorkerId| Reuse {
-            gpu: 4_000,
-            ..Reuse::default()
-        });
+        let (choice, mut ticket) = routing.send(now, &facts, &NONE);
         routing.handle_response(now.plus(ms(100)), &mut ticket, ResponseEvent::FirstToken);
         routing.end(now.plus(ms(200)), ticket, AttemptResult::Done { cached_tokens: None });
         (whole(&choice), choice.predicted.gpu)

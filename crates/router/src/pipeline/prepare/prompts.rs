@@ -14,7 +14,7 @@ use crate::error::ApiError;
 use crate::fleet::pool::Pool;
 use crate::metrics::Metrics;
 use crate::tokenize::from_engine::Original;
-use crate::tokenize::pools::Tokenizers;
+use crate::tokenize::pools::{Tokenizers, kind_of};
 use crate::tokenize::{Degraded, EncodeInput, Tokens, start_of};
 
 /// Number of tokens at the end of an earlier turn's prompt that later prompts may lack: the start of the answer.
@@ -86,6 +86,7 @@ impl Reader<'_> {
         };
         let original = Original::new(self.endpoint, self.body.strict());
         let is_converted = input.is_some();
+        let kind = kind_of(input.as_ref(), original.as_ref());
         let mut tokens = Tokens::unknown(Degraded::Unsupported);
         if let Some(input) = input.map(Arc::new) {
             text = needs_text.then(|| input.text());
@@ -103,6 +104,16 @@ impl Reader<'_> {
             for prompt in &mut tokens.prompts {
                 *prompt = truncated(std::mem::take(prompt), fields.truncate);
             }
+        }
+        let is_doubted = match tokens.degraded {
+            None => false,
+            Some(Degraded::Doubtful) => true,
+            // The ids of a prompt's start are no better than those of whole prompts.
+            Some(_) => !tokens.prompts.is_empty() && self.tokenizers.doubts(self.pool, kind),
+        };
+        if is_doubted {
+            let body = parse_object(self.body.strict()).unwrap_or_default();
+            tokens.distrust(&Content::of(&body), self.pool.block_size.tokens());
         }
         // Engines count the prompts of these requests in several ways, or have read other values.
         tokens
@@ -205,8 +216,8 @@ fn chat_for(
             None
         }
         [EngineType::Sglang] => body().and_then(|body| {
-            let keeps_later_system = keeps_later_system(tokens, ChatRules::Sglang);
-            sglang::chat_of(endpoint, &body, keeps_later_system)
+            let template_keeps = keeps_later_system(tokens, ChatRules::Sglang);
+            sglang::chat_of(endpoint, &body, &pool.sglang_releases, template_keeps)
         }),
         [_, _, ..] => None,
     };

@@ -21,7 +21,7 @@ use crate::metrics::Reason;
 use crate::pipeline::choose::policies;
 use crate::pipeline::track::journal::Journal;
 use crate::pipeline::trials::participant::Participant;
-use crate::tokenize::{Degraded, too_long};
+use crate::tokenize::too_long;
 
 /// Selects the policy of a request, if the configuration allows that.
 static POLICY_HEADER: HeaderName = HeaderName::from_static("x-cairn-policy");
@@ -135,7 +135,7 @@ impl Preparer {
         let truncates = fields.truncates || pool.truncates;
         let limit = if truncates { None } else { max };
         let Prompts { tokens, text, count } = reader.tokenize(fields, limit, needs_text).await?;
-        let is_doubtful = tokens.degraded == Some(Degraded::Doubtful);
+        let is_doubtful = tokens.is_doubted;
         if let Some(max) = max
             && !truncates
             && !is_doubtful

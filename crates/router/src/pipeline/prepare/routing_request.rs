@@ -40,6 +40,9 @@ pub(crate) struct RoutingRequest {
     pub keys: Vec<BlockKey>,
     /// The number of leading `keys` that are block keys.
     blocks: usize,
+    /// Block keys of ids that may be wrong. They are only looked up in the index, where wrong ones find nothing. `keys` then
+    /// follow the content alone, so the request is recognised like one without ids.
+    doubted_keys: Vec<BlockKey>,
     /// Compares the token ids with the engine's response.
     pub check: Option<Check>,
     /// Block keys and length in tokens of each further prompt. All prompts of a request are sent to one worker.
@@ -106,7 +109,7 @@ impl RoutingRequest {
         let mut more_prompts = Vec::new();
         let mut first_prompt_tokens = prompt_tokens;
         let key_source = match tokens.degraded {
-            _ if tokens.prompts.is_empty() => KeySource::Text,
+            _ if tokens.prompts.is_empty() || tokens.is_doubted => KeySource::Text,
             Some(_) => KeySource::PartialTokens,
             None => KeySource::Exact,
         };
@@ -124,6 +127,11 @@ impl RoutingRequest {
                 more_prompts.push((chain.keys, length));
             }
         }
+        let doubted_keys = if tokens.is_doubted {
+            std::mem::take(&mut keys)
+        } else {
+            Vec::new()
+        };
         let blocks = keys.len();
         let parent = keys.last().copied().unwrap_or(root);
         let content_key = |hash: &u64| BlockKey(xxh3_64_with_seed(&hash.to_le_bytes(), parent.0));
@@ -161,6 +169,7 @@ impl RoutingRequest {
             root,
             keys,
             blocks,
+            doubted_keys,
             check: tokens.check,
             more_prompts,
             chunks,
@@ -188,7 +197,9 @@ impl RoutingRequest {
 
     /// Limits every worker's reuse to the first `tokens` tokens.
     pub(super) fn reuse_at_most(&mut self, tokens: usize) {
-        self.keys.truncate(tokens / self.pool.block_size.tokens() as usize);
+        let blocks = tokens / self.pool.block_size.tokens() as usize;
+        self.keys.truncate(blocks);
+        self.doubted_keys.truncate(blocks);
         self.blocks = self.blocks.min(self.keys.len());
         self.more_prompts.clear();
         self.chunks.clear();
@@ -203,6 +214,7 @@ impl RoutingRequest {
             self.longest_prompt = self.longest_prompt.min(tokens);
             self.reuse_at_most(tokens as usize);
             (self.key_source, self.check) = (KeySource::Text, None);
+            self.doubted_keys.clear();
         }
     }
 
@@ -212,6 +224,7 @@ impl RoutingRequest {
         let hash = xxh3_64_with_seed(key.as_bytes(), self.root.0);
         self.keys.iter_mut().for_each(|block| block.0 ^= hash);
         (self.key_source, self.blocks) = (KeySource::Text, 0);
+        self.doubted_keys.clear();
         self.files.clear();
     }
 
@@ -222,6 +235,9 @@ impl RoutingRequest {
 
     /// The keys of the first prompt that the index may have.
     pub(crate) fn block_keys(&self) -> &[BlockKey] {
+        if !self.doubted_keys.is_empty() {
+            return &self.doubted_keys;
+        }
         self.keys.get(..self.blocks).unwrap_or_default()
     }
 
@@ -299,7 +315,7 @@ impl RoutingRequest {
 
     fn own_overlap(&self, view: &View) -> Vec<WorkerOverlap> {
         let mut total = Vec::new();
-        if self.key_source == KeySource::Text {
+        if self.key_source == KeySource::Text && self.doubted_keys.is_empty() {
             return total;
         }
         let index = view.index();

@@ -10,7 +10,6 @@ use crate::fleet::load_sync::LoadSync;
 use crate::fleet::pool::Worker;
 use crate::fleet::view::View;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
-use crate::tokenize::Degraded;
 
 /// The reports to send once the engine's number of cached tokens is known.
 #[derive(Default)]
@@ -80,8 +79,7 @@ impl CacheFeedback {
 }
 
 fn can_report(request: &RoutingRequest, worker: &Worker) -> bool {
-    let is_certain = request.key_source != KeySource::Text && request.degraded != Some(Degraded::Doubtful);
-    is_certain && request.more_prompts.is_empty() && !worker.source.is_empty()
+    request.key_source != KeySource::Text && request.more_prompts.is_empty() && !worker.source.is_empty()
 }
 
 /// Sends the names of a prompt's files to the agents of a worker's directories, because a hit on the GPU touches no file. Sends the
