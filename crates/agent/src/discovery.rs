@@ -213,7 +213,7 @@ pub async fn discover(
         },
         first_rank_seen: metrics.as_ref().and_then(|metrics| metrics.ranks.keys().min().copied()),
         events,
-        events_note: lacks_events.then(|| sources::remedy(engine_type, &settings.events, is_nim).to_owned()),
+        events_note: lacks_events.then(|| sources::remedy(engine_type, http.base(), &settings.events, is_nim)),
         start_time: metrics.and_then(|metrics| metrics.start_time),
         settings,
     })

@@ -14,7 +14,7 @@ use crate::engine::reject_link_local;
 use crate::engine_http::{EngineHttp, EngineHttpError};
 
 pub use block_watch::BlockWatch;
-pub use cairn_facts::GENERIC_NAME;
+pub use cairn_facts::{EventFlags, GENERIC_NAME};
 
 /// Why an engine can't be inspected.
 #[derive(Debug, thiserror::Error)]
@@ -82,6 +82,8 @@ pub struct Inspection {
     pub block_size: u32,
     /// KV events by data-parallel rank, as requests number the ranks.
     pub events: BTreeMap<u32, Events>,
+    /// Whether the engine reports that its event sockets listen on IPv6.
+    pub has_ipv6_events: bool,
     /// Whether requests reuse cached prefixes.
     pub prefix_caching: Option<bool>,
     /// Algorithm of the block hashes.
@@ -143,6 +145,7 @@ impl EngineClient {
             models: facts.models,
             block_size: facts.block_size,
             events: events.collect(),
+            has_ipv6_events: settings.events.listens_on_ipv6(),
             prefix_caching: settings.cache.prefix_caching,
             hash_algorithm: settings.cache.hash_algorithm,
             missing_metrics: facts.missing_metrics,

@@ -40,6 +40,15 @@ pub struct Sockets {
 }
 
 impl Events {
+    /// Whether all ranks report an IPv6 address at which they listen, as vLLM's do after `tcp://*:0`.
+    #[must_use]
+    pub fn listens_on_ipv6(&self) -> bool {
+        match self {
+            Self::ByRank(ranks) => ranks.values().flatten().all(|own| own.endpoint.starts_with("tcp://[")),
+            Self::Unknown | Self::Off | Self::FromFirst(_) | Self::Invalid(_) => false,
+        }
+    }
+
     pub(crate) async fn read_vllm<A: Api>(api: &A) -> Result<Self, ReadError<A::Error>> {
         let sources = match EVENT_SOURCES.json(api).await {
             Ok(sources) => sources,

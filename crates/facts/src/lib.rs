@@ -16,6 +16,7 @@
 mod activity;
 mod api;
 mod cache;
+mod event_flags;
 mod events;
 mod followers;
 mod generic;
@@ -31,6 +32,7 @@ mod stepping;
 pub use activity::{Activity, NIM_HEALTH_PATH, health_path};
 pub use api::{Api, Effort, ReadError, Route, is_absent};
 pub use cache::CacheFacts;
+pub use event_flags::EventFlags;
 pub use events::{Events, Sockets};
 pub use followers::{followers, set_followers};
 pub use generic::{GENERIC_NAME, engine_name, set_generic};

@@ -25,17 +25,18 @@ spec:
           args:
             - --enable-prefix-caching
             - --enable-prompt-tokens-details
-            # `*` makes the engine listen for the agent. Lost events are requested again at the replay endpoint.
+            # The engine listens on free ports, and names them to the agent. Fixed ports would work only over IPv4.
+            # Lost events are requested again at the replay endpoint.
             - >-
               --kv-events-config={"enable_kv_cache_events":true,"publisher":"zmq",
-              "endpoint":"tcp://*:5557","replay_endpoint":"tcp://*:5657"}
+              "endpoint":"tcp://*:0","replay_endpoint":"tcp://*:0"}
           env:
+            - name: VLLM_HOST_IP # the address of the event sockets
+              valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - name: VLLM_API_KEY
               valueFrom: {secretKeyRef: {name: engines, key: api-key}}
           ports:
             - {name: http, containerPort: 8000}
-            - {name: kv-events, containerPort: 5557}
-            - {name: kv-replay, containerPort: 5657}
           resources:
             limits: {nvidia.com/gpu: 1}
           startupProbe:
@@ -67,7 +68,7 @@ spec:
         - {name: cache, emptyDir: {}}
         - {name: shm, emptyDir: {medium: Memory}}
 ---
-# Event sockets have no authentication. Only agents may connect to them; the API stays open to the namespace.
+# Event sockets have no authentication. Only agents may connect to them, on any port; the API stays open to the namespace.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -84,6 +85,3 @@ spec:
     - from:
         - podSelector:
             matchLabels: {app.kubernetes.io/name: cairn, app.kubernetes.io/component: agent}
-      ports:
-        - {port: 5557}
-        - {port: 5657}

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cairn_facts::{Events, Settings, Sockets};
+use cairn_facts::{EventFlags, Events, Settings, Sockets};
 use cairn_index::EngineType;
 
 use super::DiscoveryError;
@@ -58,27 +58,20 @@ pub(super) fn find(
 }
 
 /// What to do about an engine that names no event sockets.
-pub(super) fn remedy(engine_type: EngineType, events: &Events, is_nim: bool) -> &'static str {
+pub(super) fn remedy(engine_type: EngineType, url: &str, events: &Events, is_nim: bool) -> String {
+    const NAME_THEM: &str = "name the sockets in the configuration: \
+                             events = { endpoint = \"tcp://HOST:5557\", replay_endpoint = \"tcp://HOST:5657\" }";
+    let flags = EventFlags::new(engine_type, url);
+    let relay = flags.with_fixed_ports().ipv6_remedy();
+    let relay = relay.map(|relay| format!(". Also {relay}")).unwrap_or_default();
     match (engine_type, events) {
-        (_, Events::Unknown) if is_nim => {
-            "NVIDIA NIM hides the engine's event sockets; pass --kv-events-config to the container, and name the sockets \
-             in the configuration: \
-             events = { endpoint = \"tcp://HOST:5557\", replay_endpoint = \"tcp://HOST:5657\" }"
-        }
-        (EngineType::Vllm, Events::Unknown) => {
-            "this vLLM has no route /kv_event_sources (older than 0.31, or KV events are disabled); name its event \
-             sockets in the configuration: \
-             events = { endpoint = \"tcp://HOST:5557\", replay_endpoint = \"tcp://HOST:5657\" }"
-        }
-        (EngineType::Vllm, _) => {
-            "the engine publishes no KV events; start it with --kv-events-config \
-             '{\"enable_kv_cache_events\":true,\"publisher\":\"zmq\",\"endpoint\":\"tcp://*:5557\",\
-             \"replay_endpoint\":\"tcp://*:5657\"}'"
-        }
-        (EngineType::Sglang, _) => {
-            "the engine publishes no KV events; start it with --kv-events-config \
-             '{\"publisher\":\"zmq\",\"endpoint\":\"tcp://*:5557\",\"replay_endpoint\":\"tcp://*:5657\"}'"
-        }
+        (_, Events::Unknown) if is_nim => format!(
+            "NVIDIA NIM hides the engine's event sockets; pass --kv-events-config to the container, and {NAME_THEM}{relay}"
+        ),
+        (EngineType::Vllm, Events::Unknown) => format!(
+            "this vLLM has no route /kv_event_sources (older than 0.31, or KV events are disabled); {NAME_THEM}{relay}"
+        ),
+        _ => format!("the engine publishes no KV events; start it with {}", flags.advice()),
     }
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
-use cairn_facts::{EngineMetrics, RankMetrics};
+use cairn_facts::{EngineMetrics, EventFlags, RankMetrics};
 use cairn_index::{EngineType, Role};
 use cairn_survey::{Counters, Observation, Worker};
 use tokio::sync::mpsc;
@@ -109,7 +109,7 @@ fn with_remedy(error: &EngineHttpError) -> String {
 
 /// Returns when the engine has restarted or changed, or the context stops.
 async fn follow_process(http: &EngineHttp, config: &EngineConfig, facts: &EngineFacts, context: &Context) {
-    context.report(http.base(), without_events(facts)).await;
+    context.report(http.base(), without_events(facts, http.base())).await;
     let mut ranks = Vec::new();
     for (rank, source) in &facts.events {
         let (id, is_connected) = (
@@ -134,6 +134,7 @@ async fn follow_process(http: &EngineHttp, config: &EngineConfig, facts: &Engine
                 id,
                 place,
                 source.endpoint.clone(),
+                connection_remedy(facts, &source.endpoint),
                 is_connected.clone(),
                 context.clone(),
             );
@@ -151,7 +152,7 @@ async fn follow_process(http: &EngineHttp, config: &EngineConfig, facts: &Engine
         .ok()
         .flatten()
         .map(|page| (Instant::now(), page));
-    if let Some(problem) = shown_by_metrics(facts, last.as_ref().map(|(_, page)| page)) {
+    if let Some(problem) = shown_by_metrics(facts, http.base(), last.as_ref().map(|(_, page)| page)) {
         context.report(http.base(), Some(problem)).await;
     }
     // A discovery can take as long as a scheduler step, and runs separately so that the counters aren't delayed.
@@ -226,8 +227,8 @@ fn prompt_tokens(rank: &RankMetrics) -> u64 {
 }
 
 /// A cause of missing events that only the metrics page shows.
-fn shown_by_metrics(facts: &EngineFacts, page: Option<&EngineMetrics>) -> Option<String> {
-    let events = without_events(facts);
+fn shown_by_metrics(facts: &EngineFacts, url: &str, page: Option<&EngineMetrics>) -> Option<String> {
+    let events = without_events(facts, url);
     let Some(page) = page.filter(|page| page.engine_type.is_some()) else {
         return events.map(|problem| format!(
             "it has no metrics of vLLM or SGLang. If it is a router or a load balancer, name the engines behind it instead. \
@@ -239,19 +240,43 @@ fn shown_by_metrics(facts: &EngineFacts, page: Option<&EngineMetrics>) -> Option
 }
 
 /// What to change if an engine publishes no events.
-fn without_events(facts: &EngineFacts) -> Option<String> {
-    let remedy = match facts.engine_type {
+fn without_events(facts: &EngineFacts, url: &str) -> Option<String> {
+    let flags = EventFlags::new(facts.engine_type, url);
+    let older = match facts.engine_type {
         EngineType::Vllm => {
-            "'{\"enable_kv_cache_events\":true,\"publisher\":\"zmq\",\"endpoint\":\"tcp://*:5557\"}'. vLLM before 0.31 \
-             doesn't report that endpoint; name it with --events 'tcp://*:5557'"
+            ". vLLM before 0.31 doesn't report its endpoint; give it a fixed port, and name that as in --events 'tcp://*:5557'"
         }
-        EngineType::Sglang => "'{\"publisher\":\"zmq\",\"endpoint\":\"tcp://*:5557\"}'",
+        EngineType::Sglang => "",
     };
     let has_none = facts.events.values().all(Option::is_none);
-    has_none.then(|| format!("no KV events are published; start the engine with --kv-events-config {remedy}"))
+    has_none.then(|| {
+        format!(
+            "no KV events are published; start the engine with {}{older}",
+            flags.advice()
+        )
+    })
 }
 
-async fn forward_events(id: u32, place: String, endpoint: Endpoint, is_connected: Arc<AtomicBool>, context: Context) {
+/// What to change if the socket at `endpoint` can't be reached.
+fn connection_remedy(facts: &EngineFacts, endpoint: &Endpoint) -> String {
+    match EventFlags::new(facts.engine_type, &endpoint.to_string()).ipv6_remedy() {
+        Some(remedy) if !facts.settings.events.listens_on_ipv6() => {
+            format!("with a fixed port, the engine listens only on IPv4, so {remedy}")
+        }
+        Some(_) | None => {
+            "open its port to this host. The engine listens only if its endpoint begins with tcp://*".to_owned()
+        }
+    }
+}
+
+async fn forward_events(
+    id: u32,
+    place: String,
+    endpoint: Endpoint,
+    remedy: String,
+    is_connected: Arc<AtomicBool>,
+    context: Context,
+) {
     let limits = Limits {
         max_queued_bytes: QUEUED_BYTES_MAX,
         ..Limits::default()
@@ -266,10 +291,7 @@ async fn forward_events(id: u32, place: String, endpoint: Endpoint, is_connected
             // The engine has stopped. Tokens computed without a connection count as not understood.
             SocketEvent::Lost(_) if is_connected.swap(false, Ordering::Relaxed) => {}
             SocketEvent::Lost(error) => {
-                let problem = format!(
-                    "no connection to the socket with KV events ({error}); open its port to this host. The engine listens \
-                     only if its endpoint begins with tcp://*"
-                );
+                let problem = format!("no connection to the socket with KV events ({error}); {remedy}");
                 context.report(&place, Some(problem)).await;
             }
             SocketEvent::Message(message) => {

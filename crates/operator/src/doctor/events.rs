@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use cairn_agent::EventsConfig;
-use cairn_agent::inspection::{EventSockets, Events, GENERIC_NAME};
+use cairn_agent::inspection::{EventFlags, EventSockets, Events, GENERIC_NAME, Inspection};
 use cairn_index::EngineType;
 use cairn_proto::v1::WorkerStatus;
 use serde_json::Value;
@@ -23,7 +23,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
             if !check_engine(engine, *rank, events, worker, source, findings)
                 && let Some(worker) = worker
             {
-                check_worker(worker, source, findings);
+                check_worker(worker, Some(&engine.inspection), source, findings);
             }
         }
     }
@@ -36,7 +36,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
         !(read.contains(engine) || dead.contains(engine) || (is_pooling && is_alive(worker)))
     });
     for worker in others {
-        check_worker(worker, fleet.source(&worker.engine_url, worker.rank), findings);
+        check_worker(worker, None, fleet.source(&worker.engine_url, worker.rank), findings);
     }
     check_agents(fleet, findings);
 }
@@ -68,6 +68,7 @@ fn check_engine(
         return worker.is_none_or(|worker| worker.reason == "no_events");
     }
     let place = place(&engine.name, rank);
+    let flags = EventFlags::new(engine.inspection.engine_type, &engine.name);
     let at = match events {
         Events::At(at) => at,
         Events::Unknown if engine.inspection.is_nim && worker.is_some_and(|worker| worker.reason == "no_events") => {
@@ -77,8 +78,8 @@ fn check_engine(
                 place,
                 "NVIDIA NIM hides the engine's event sockets, so its cache is estimated",
                 format!(
-                    "pass {} to the container, and name these sockets in `events` under [[engine]] in the agent's configuration",
-                    events_flag(engine.inspection.engine_type)
+                    "name the sockets in `events` under [[engine]] in the agent's configuration, and start the container with {}",
+                    flags.with_fixed_ports().advice()
                 ),
             );
             return true;
@@ -90,18 +91,19 @@ fn check_engine(
                 "events_off",
                 place,
                 "the engine publishes no KV events, so its cache is estimated",
-                format!("start the engine with {}", events_flag(engine.inspection.engine_type)),
+                format!("start the engine with {}", flags.advice()),
             );
             return true;
         }
     };
     if at.replay.is_none() {
+        let [_, replay] = flags.endpoints();
         findings.add(
             Severity::Warning,
             "replay_off",
             &*place,
             "the engine has no replay socket, so blocks whose events are lost stay unknown",
-            "add \"replay_endpoint\":\"tcp://*:5657\" to the engine's --kv-events-config",
+            format!("add \"replay_endpoint\":\"{replay}\" to the engine's --kv-events-config"),
         );
     }
     if worker.is_some_and(|worker| worker.reason == "no_events") {
@@ -180,7 +182,22 @@ fn port(endpoint: &str) -> &str {
 }
 
 /// Reports why the index doesn't know the worker's cache.
-fn check_worker(worker: &WorkerStatus, source: Option<&Value>, findings: &mut Findings) {
+fn check_worker(
+    worker: &WorkerStatus,
+    inspection: Option<&Inspection>,
+    source: Option<&Value>,
+    findings: &mut Findings,
+) {
+    let flags = flags_of(worker, inspection, source);
+    let ipv6_remedy = match inspection {
+        Some(engine) if engine.has_ipv6_events => None,
+        Some(_) | None => flags.ipv6_remedy(),
+    };
+    if let ("silent" | "replaying", Some(remedy)) = (worker.reason.as_str(), ipv6_remedy) {
+        let problem = "no KV events arrive: the engine's address is IPv6, and on a fixed port it listens only on IPv4";
+        let place = place(&worker.engine_url, worker.rank);
+        return findings.add(Severity::Warning, "events_ipv6", place, problem, remedy);
+    }
     let last_error = source.and_then(|source| source["trouble"].as_str());
     let cause = last_error.map_or_else(String::new, |error| format!(" ({error})"));
     let (severity, check, problem, change) = match worker.reason.as_str() {
@@ -198,19 +215,18 @@ fn check_worker(worker: &WorkerStatus, source: Option<&Value>, findings: &mut Fi
             "start `cairn agent` on the engine's host, and check that it reaches the index".to_owned(),
         ),
         "no_events" if worker.revision.starts_with(GENERIC_NAME) => return,
-        // The engine's type isn't known here. SGLang ignores the keys that only vLLM has.
         "no_events" => (
             Severity::Warning,
             "events_off",
             "no KV events are read, so the cache is estimated".to_owned(),
-            format!("start the engine with {}", events_flag(EngineType::Vllm)),
+            format!("start the engine with {}", flags.advice()),
         ),
         "silent" => (
             Severity::Warning,
             "silent_rank",
             "this data-parallel rank computes prompts, but no KV event of it arrives".to_owned(),
             "open the rank's event port (the port in --kv-events-config plus the rank) to the agent. If ranks run on several hosts, \
-             name them in `rank_hosts` under [[engine]] in the agent's configuration"
+             name them in `rank_hosts` under [[engine]] in the agent's configuration. For a host with only IPv6, see docs/connect.md#ipv6"
                 .to_owned(),
         ),
         "replaying" => (
@@ -218,7 +234,8 @@ fn check_worker(worker: &WorkerStatus, source: Option<&Value>, findings: &mut Fi
             "events_lost",
             format!("the agent has no connection to the engine's event socket{cause}"),
             "in the engine's --kv-events-config, write `\"endpoint\":\"tcp://*:PORT\"`: with another address, engines don't listen. \
-             Check that the agent reaches the port, and `events` under [[engine]] in its configuration"
+             Check that the agent reaches the port, and `events` under [[engine]] in its configuration. For a host with only IPv6, see \
+             docs/connect.md#ipv6"
                 .to_owned(),
         ),
         "gap" => (
@@ -289,14 +306,17 @@ fn check_agents(fleet: &Fleet, findings: &mut Findings) {
     }
 }
 
-fn events_flag(engine_type: EngineType) -> &'static str {
-    match engine_type {
-        EngineType::Vllm => {
-            "--kv-events-config '{\"enable_kv_cache_events\":true,\"publisher\":\"zmq\",\"endpoint\":\"tcp://*:5557\",\
-             \"replay_endpoint\":\"tcp://*:5657\"}'"
+/// Without an inspection, only the revision may name the engine's type. SGLang ignores the keys that only vLLM has.
+fn flags_of(worker: &WorkerStatus, inspection: Option<&Inspection>, source: Option<&Value>) -> EventFlags {
+    // The agent reads the events of a dual-stack Pod at another address than its API.
+    let read_from = source.and_then(|source| source["events"].as_str());
+    let address = read_from.unwrap_or(&worker.engine_url);
+    match inspection {
+        Some(engine) if engine.is_nim => EventFlags::new(engine.engine_type, address).with_fixed_ports(),
+        Some(engine) => EventFlags::new(engine.engine_type, address),
+        None if worker.revision.starts_with(EngineType::Sglang.as_str()) => {
+            EventFlags::new(EngineType::Sglang, address)
         }
-        EngineType::Sglang => {
-            "--kv-events-config '{\"publisher\":\"zmq\",\"endpoint\":\"tcp://*:5557\",\"replay_endpoint\":\"tcp://*:5657\"}'"
-        }
+        None => EventFlags::new(EngineType::Vllm, address),
     }
 }
