@@ -159,7 +159,8 @@ def test_doubted_ids_still_find_blocks_in_the_index(today):
 def test_later_system_message_follows_sglangs_release(today, tmp_path, info, is_attached):
     template = tmp_path / "chat.jinja"
     template.write_text(FIRST_SYSTEM_ONLY)
-    router = today.router([sglang(**info)], tokenizer=TOKENIZER, tokenize_budget_ms=5_000, pool=[{"name": "m", "chat_template": str(template)}])
+    pool = {"name": "m", "chat_template": str(template)}
+    router = today.router([sglang(**info)], tokenizer=TOKENIZER, tokenize_budget_ms=5_000, pool=[pool])
     user, note = {"role": "user", "content": "Hello"}, {"role": "system", "content": "Be brief."}
     rendered = [{"role": "user", "content": "Hello\n\n<system>Be brief.</system>"}] if is_attached else [note, user]
 

@@ -1,4 +1,4 @@
-"""KV moves only between engines of one revision."""
+"""KV moves only between engines of one revision. `test_transfer_domains.py` has the pairs of domains."""
 
 import json
 import os
@@ -119,9 +119,13 @@ def test_name_alone_pairs_engines_that_differ(today: Testbed) -> None:
     assert not checks(router)
 
 
-@pytest.mark.parametrize("path", ["/v1/chat/completions", "/v1/messages", "/v1/responses"])
-def test_blocks_are_fetched_from_the_own_revision(today: Testbed, path: str) -> None:
-    """The first engine of each revision has the prompt cached, and is drained. The other one has to read from it."""
+@pytest.mark.parametrize(
+    ("path", "setting"),
+    [(path, "revision") for path in ("/v1/chat/completions", "/v1/messages", "/v1/responses")]
+    + [("/v1/chat/completions", "transfer_domain")],
+)
+def test_blocks_are_fetched_within_revision_and_domain(today: Testbed, path: str, setting: str) -> None:
+    """The first engine of each name has the prompt cached, and is drained. The other one has to read from it."""
     text = "A cairn is a pile of stones that marks a path. " * 200
     chat = {"messages": [{"role": "user", "content": text}], "max_tokens": 1}
     body = {"model": "m", **({"input": text, "max_output_tokens": 1} if path == "/v1/responses" else chat)}
@@ -135,7 +139,7 @@ def test_blocks_are_fetched_from_the_own_revision(today: Testbed, path: str) -> 
     engines: list[Engine] = [*holders, *readers]
     index = today.index()
     sections = [
-        {"url": engine.url, "revision": name, "revision_only": True, "bootstrap": f"127.0.0.1:{port}"}
+        {"url": engine.url, "revision": "a", "revision_only": True, setting: name, "bootstrap": f"127.0.0.1:{port}"}
         for port, (engine, name) in enumerate(zip(engines, names, strict=True), 1)
     ]
     today.agent(index, sections)

@@ -40,6 +40,7 @@ GOOD = [
     (["engines.namespaces={*}"], ["kind: ClusterRole", "namespaces = []"]),
     (["engines.namespaces={ml,serving}"], ["name: serving-cairn-agent\n  namespace: ml", "name: cairn-agent\n  namespace: serving", 'namespaces = ["ml","serving"]']),
     (["engines.deletionCost=true"], ["kubernetes.deletion_cost = true", "resources: [pods], verbs: [list, watch, patch]}"]),
+    (["engines.transferDomainNodeLabel=a.io/zone"], ['transfer_domain_node_label = "a.io/zone"', "resources: [nodes], verbs: [get]}"]),
     (["engines.port=8200"], ['port = "8200"']),
     (["ipv6=true"], [f'listen = "[::]:{port}"' for port in (7400, 7401, 8443, 8444, 7402)]),
     (["engines.apiKeySecret=mine"], ['engine_api_key_file = "/etc/cairn-credentials/engine-api-key"', "path: engine-api-key"]),
@@ -65,6 +66,7 @@ BAD = [
     ("router.replicas=none", "replicas"),
     ("engines.selectors={}", "selectors"),
     ("engines.port=70000", "port"),
+    ("engines.transferDomainNodeLabel=zone=a", "transferDomainNodeLabel"),
     ("agent.kind=Pod", "kind"),
     ("agent.hostPath=data", "hostPath"),
     ("tier.memoryMiB=16Gi", "memoryMiB"),
@@ -148,6 +150,23 @@ def test_pod_fields_and_long_names():
     # Releases with long names have objects of their own, and names that the alert CairnTargetDown recognises.
     names = [re.search("name: (.*)-index\n", template(release="a" * 49 + end, show=["templates/index.yaml"]).stdout)[1] for end in "xy"]
     assert names[0] != names[1] and all(len(name) <= 40 and "cairn" in name for name in names), names
+
+
+@pytest.mark.parametrize("role", ["index", "router"])
+def test_pods_prefer_other_hosts_and_zones(role):
+    def rendered(*values):
+        return template(*values, show=[f"templates/{role}.yaml"]).stdout
+
+    pod = rendered()
+    assert sorted(re.findall("topologyKey: (.*)", pod)) == ["kubernetes.io/hostname", "topology.kubernetes.io/zone"]
+    # A node without zone would lose the score of a second spread constraint too.
+    assert re.findall("whenUnsatisfiable: (.*)", pod) == ["ScheduleAnyway"] and "requiredDuring" not in pod
+    own = rendered(f"{role}.pod.topologySpreadConstraints[0].topologyKey=rack", f"{role}.pod.affinity.nodeAffinity.a=b")
+    assert re.findall("topologyKey: (.*)", own) == ["rack"]
+
+
+def test_default_needs_no_rights_in_the_cluster():
+    assert "ClusterRole" not in template().stdout
 
 
 def test_values_of_a_role_go_before_those_for_all():

@@ -201,6 +201,21 @@ class TestChart(Release):
         wait_until("the Pod to serve again", lambda: url not in self.draining(), pause=0.2)
         assert self.workers()[url]["incarnation"] == incarnation
 
+    def test_transfer_domains(self):
+        """With the chart's rights, agents give each engine the domain in its node's label."""
+        if not self.cluster.starts:
+            pytest.skip("the test doesn't label the nodes of an existing cluster")
+        for node in self.cluster.items("nodes"):
+            name = node["metadata"]["name"]
+            self.cluster.kubectl("label", "node", name, f"topology.kubernetes.io/zone=zone-of-{name}")
+        self.upgrade("engines.transferDomainNodeLabel=topology.kubernetes.io/zone")
+
+        def have_domains():
+            expected = {url_of(pod): f"zone-of-{pod['spec']['nodeName']}" for pod in self.cluster.items("pods", "app=vllm") if serves(pod)}
+            return expected and expected.items() <= {url: each["transfer_domain"] for url, each in self.workers().items()}.items()
+
+        wait_until("the domains", have_domains, pause=0.5)
+
     def test_objects(self):
         """The API server accepts all optional objects of the chart."""
         self.define_kinds()

@@ -25,6 +25,7 @@ mod reuse;
 mod revision;
 mod stages;
 mod state;
+mod transfer_domain;
 
 pub use command::{BatchOutcome, Command, RegisterOutcome, Reply};
 pub use digest::{HolderDigest, mix, mix_sum};
@@ -43,3 +44,4 @@ pub use residency::{DEPTH_MAX, READ_AHEAD, Removed, Residency, Stored, WEIGHT_MA
 pub use reuse::{CacheNotes, Inexact, ReuseRule};
 pub use revision::Revision;
 pub use state::{IndexState, SourceAudit, StateDigest};
+pub use transfer_domain::check_transfer_domain;

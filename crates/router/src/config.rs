@@ -185,6 +185,10 @@ pub struct EngineConfig {
     /// 8998 of the engine's host.
     #[serde(default)]
     pub bootstrap: String,
+    /// A name for the engines that can reach each other, such as their zone. KV moves only within a domain. Empty: this engine may
+    /// exchange KV with any other.
+    #[serde(default)]
+    pub transfer_domain: String,
     /// Name of its pool; empty for the name of its model.
     #[serde(default)]
     pub pool: String,
@@ -215,6 +219,7 @@ impl EngineConfig {
             lockstep: cairn_index::LockstepSetting::Auto,
             stages: None,
             bootstrap: String::new(),
+            transfer_domain: String::new(),
             pool: String::new(),
             allow_link_local: false,
             api_key_file: String::new(),

@@ -205,6 +205,7 @@ impl Fleet {
                 id,
                 adapters: adapters_of(&worker.spec.adapters, &engine),
                 revision: worker.spec.revision().map(|text| Revision::present(text, &engine)),
+                transfer_domain: worker.spec.transfer_domain().map(Arc::from),
                 // Agents of earlier releases don't report lockstep.
                 lockstep: Some(worker.spec.lockstep())
                     .filter(|registered| *registered != Lockstep::default())

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use cairn_index::{Command, EngineType, IndexState, LogIndex, Registry, SourceSpec, Tier, WorkerId, codec};
+use cairn_index::{Command, EngineType, IndexState, LogIndex, Registry, Role, SourceSpec, Tier, WorkerId, codec};
 use cairn_routing::{Routing, Setting, WorkerEvent, WorkerFacts};
 use tokio::task::JoinSet;
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::config::Config;
 use crate::fleet::cluster::Cluster;
@@ -98,9 +99,11 @@ pub(crate) fn rebuild(parts: &Followers, registry: &Registry, tasks: &mut JoinSe
     parts.tokenizers.follow(fleet.pools.iter().flat_map(variants_of));
     let with_tiers = pools_with_tiers(&cluster.view().index());
     // The facts and the previous fleet have a copy of each adapter's name, so both are made and freed outside of the lock.
-    let facts = fleet
-        .workers()
-        .map(|(pool, worker)| facts(pool, worker, with_tiers.contains(&pool.name)));
+    let facts = fleet.pools.iter().flat_map(|pool| {
+        let has_tier = with_tiers.contains(&pool.name);
+        let unpaired = pool.domains_without_decoders();
+        (pool.workers.iter()).map(move |worker| facts(pool, worker, has_tier, &unpaired))
+    });
     let mut facts: Vec<WorkerFacts> = facts.collect();
     // Both change under one lock, so that the fleet has every worker that the routing core has just chosen.
     let mut routing = parts.routing.lock();
@@ -209,14 +212,23 @@ fn configure_pools(parts: &Followers, routing: &mut Routing, fleet: &Fleet) {
     }
 }
 
-fn facts(pool: &Arc<Pool>, worker: &Worker, has_tier: bool) -> WorkerFacts {
+/// `unpaired` has the pool's transfer domains without decode engines. Their prefill engines serve whole requests, if they can.
+fn facts(pool: &Arc<Pool>, worker: &Worker, has_tier: bool, unpaired: &BTreeSet<&str>) -> WorkerFacts {
     let spec = &worker.spec;
+    let domain = worker.transfer_domain.as_deref();
+    let is_unpaired = spec.role == Role::Prefill && domain.is_some_and(|name| unpaired.contains(name));
+    let serves_whole = decode_serves_whole(spec.engine_type());
     let tokenizer = variants_of(pool).iter().find(|variant| variant.has(worker.id));
     WorkerFacts {
         engine: worker.engine_id(),
         lockstep: worker.group().is_some(),
-        role: spec.role,
-        decode_serves_whole: decode_serves_whole(spec.engine_type()),
+        role: if is_unpaired && serves_whole {
+            Role::Both
+        } else {
+            spec.role
+        },
+        decode_serves_whole: serves_whole,
+        transfer_domain: domain.map_or(0, |name| (xxh3_64(name.as_bytes()) as u32).max(1)),
         healthy: !worker.engine.is_down(),
         fails_checks: worker.engine.health() == Health::Unhealthy,
         variant: WorkerFacts::variant_of(tokenizer.map_or(0, |own| own.variant), worker.revision_id()),

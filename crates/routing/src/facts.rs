@@ -279,6 +279,8 @@ pub struct WorkerFacts {
     pub engine_block_tokens: u32,
     /// Workers of the same variant tokenize prompts identically, and so can use each other's blocks.
     pub variant: u64,
+    /// KV moves only between workers with the same number. 0 matches any.
+    pub transfer_domain: u32,
 }
 
 impl WorkerFacts {
@@ -307,6 +309,7 @@ impl WorkerFacts {
             max_in_flight: 0,
             engine_block_tokens: 0,
             variant: 0,
+            transfer_domain: 0,
         }
     }
 

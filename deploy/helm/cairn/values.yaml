@@ -15,7 +15,7 @@ podAnnotations: {}
 podLabels: {}
 env: []
 
-# true: listen at IPv6 addresses too, for clusters whose Pods have no IPv4 address.
+# true: listen at IPv6 addresses too, for clusters whose Pods have no IPv4 address. docs/connect.md#ipv6 has the engines' flags.
 ipv6: false
 
 # Memory and CPU requests follow from the size of the fleet: engine ranks, and KV blocks that each can cache.
@@ -40,6 +40,9 @@ engines:
   # Let agents set the deletion cost of the engines' Pods, so that a scale-in removes the engine that loses the least. This gives agents the
   # right to patch all Pods in the engines' namespaces.
   deletionCost: false
+  # A label of nodes, such as topology.kubernetes.io/zone. KV then moves only between engines whose nodes have the same value. This gives
+  # agents the right to get nodes, so Helm needs rights in the whole cluster.
+  transferDomainNodeLabel: ""
 
 # Token and TLS certificate of all Pods. By default the chart generates them once.
 credentials:
@@ -52,7 +55,7 @@ credentials:
 # that these settings name. The file already has the section [security], and [kubernetes] or [metrics] if the role has them. Write more of
 # their settings above all sections, as in: security.tls_client_ca_file = "/etc/clients/ca.crt".
 # `resources` replaces the computed requests. `pod` adds fields to the Pods' spec, such as nodeSelector, tolerations or priorityClassName, or
-# replaces the chart's, such as securityContext.
+# replaces the chart's, such as securityContext, or affinity and topologySpreadConstraints, which spread index nodes and routers.
 index:
   # 1, 3 or 5. New nodes join by themselves. Before an upgrade to fewer, remove the others with `cairn members remove`, and confirm it
   # with membersRemoved.

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use cairn_blocks::BlockSize;
 use cairn_facts::MAX_RANKS;
-use cairn_index::{EngineType, LockstepSetting, Role};
+use cairn_index::{EngineType, LockstepSetting, Role, check_transfer_domain};
 use cairn_net::security::names_link_local;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -100,6 +100,10 @@ pub struct EngineConfig {
     /// If the engine has a `revision`, compare only that. For engines that can exchange KV although their versions or paths differ.
     #[serde(default)]
     pub revision_only: bool,
+    /// A name for the engines that can reach each other, such as their zone. KV moves only within a domain. Empty: this engine may
+    /// exchange KV with any other.
+    #[serde(default)]
+    pub transfer_domain: String,
     /// Allow a link-local address (169.254.0.0/16, fe80::/10) for the engine.
     #[serde(default)]
     pub allow_link_local: bool,
@@ -271,6 +275,7 @@ impl EngineConfig {
             stages: None,
             revision: String::new(),
             revision_only: false,
+            transfer_domain: String::new(),
             allow_link_local: false,
         }
     }
@@ -291,6 +296,7 @@ impl EngineConfig {
         }
         self.check_link_local(&name("url"), url.host_str())?;
         self.validate_rank_hosts(&name("rank_hosts"))?;
+        check_transfer_domain(&self.transfer_domain).map_err(|fault| field(&name("transfer_domain"), &fault))?;
         if let Err(error) = BlockSize::new(self.block_size) {
             return Err(field(&name("block_size"), &error.to_string()));
         }

@@ -34,6 +34,9 @@ pub struct KubernetesConfig {
     /// Ports of the engines' HTTP API: names, numbers or ranges such as `8200-8207`, separated by commas. Empty: the first port
     /// of a Pod, and those of the other ranks if its name is like `rank0`. A Pod's annotation `cairn/port` takes precedence.
     pub port: String,
+    /// A label of nodes, such as `topology.kubernetes.io/zone`, whose value is the `transfer_domain` of the node's engines. The agent
+    /// then needs the right to get nodes. A Pod's label `cairn/transfer-domain` takes precedence.
+    pub transfer_domain_node_label: String,
     /// Whether the agent sets the annotation `controller.kubernetes.io/pod-deletion-cost`, so that a scale-in removes the engine
     /// that loses the least. The agent then needs the right to patch Pods.
     pub deletion_cost: bool,
@@ -63,6 +66,7 @@ impl Default for KubernetesConfig {
             inference_pools: Vec::new(),
             node: String::new(),
             port: String::new(),
+            transfer_domain_node_label: String::new(),
             deletion_cost: false,
             deletion_cost_interval_s: 60,
             api_server: String::new(),
@@ -147,6 +151,13 @@ impl KubernetesConfig {
                 "must be from 1 to 65535, or the name of a port",
             ));
         }
+        let is_in_key = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
+        if !self.transfer_domain_node_label.chars().all(is_in_key) {
+            return Err(field(
+                "kubernetes.transfer_domain_node_label",
+                "must be the key of one label, without a value, such as \"topology.kubernetes.io/zone\"",
+            ));
+        }
         if self.deletion_cost_interval_s == 0 {
             return Err(field("kubernetes.deletion_cost_interval_s", "must be at least 1"));
         }
@@ -192,7 +203,7 @@ impl KubernetesConfig {
             return Err(field(
                 "kubernetes.engine.events.bind",
                 "isn't possible for engines that are found in Kubernetes; let each engine publish on a port of its own Pod \
-                 (vLLM: \"endpoint\":\"tcp://*:5557\")",
+                 (vLLM: \"endpoint\":\"tcp://*:0\")",
             ));
         }
         let sample = EngineConfig {

@@ -2,13 +2,15 @@
 //!
 //! One task (`watcher`) per selector and namespace, or per `InferencePool` (`pool`), lists the Pods through the API
 //! (`api`) and then follows the changes (`events`). All tasks write to one table (`table`), in which a Pod has a state
-//! (`pod`) and an engine at each port (`ports`, `shared_ports`), with its own `settings`. The other Pods of a leader's
+//! (`pod`) and an engine at each port (`ports`, `shared_ports`), with its own `settings` and the transfer domain of
+//! its node (`nodes`). The other Pods of a leader's
 //! `LeaderWorkerSet` group have separate watches (`followers`). `crate::pod_engines` starts and stops the tasks of the
 //! engines accordingly. A failure of the API changes nothing in the table.
 
 mod api;
 mod events;
 mod followers;
+mod nodes;
 mod pod;
 mod pool;
 mod ports;

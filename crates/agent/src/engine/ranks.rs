@@ -207,6 +207,7 @@ impl Ranks {
             cairn_facts::set_generic(&mut spec.worker);
         }
         spec.worker.set_revision(&facts.revision);
+        spec.worker.set_transfer_domain(&self.config.transfer_domain);
         spec.worker
             .set_lockstep(&facts.lockstep(&self.config, advertised, number));
         spec.worker

@@ -26,6 +26,8 @@ struct Store {
     patches: u64,
     /// Ports of the `InferencePool` `ns/pool`; `None` if the pool doesn't exist.
     pool: Option<Vec<u16>>,
+    /// The label `zone` of `node-1`; `None` if the agent may not read nodes.
+    zone: Option<String>,
 }
 
 pub struct FakeKubernetes {
@@ -73,6 +75,11 @@ impl FakeKubernetes {
     /// Creates, changes or deletes the `InferencePool` `ns/pool`.
     pub fn set_pool(&self, ports: Option<&[u16]>) {
         self.store.lock().pool = ports.map(<[u16]>::to_vec);
+    }
+
+    /// Labels `node-1`, and lets the agent read it.
+    pub fn set_zone(&self, zone: &str) {
+        self.store.lock().zone = Some(zone.to_owned());
     }
 
     pub fn delete(&self, name: &str) {
@@ -132,6 +139,12 @@ fn respond(uri: &http::Uri, store: Arc<Mutex<Store>>, mut wakes: watch::Receiver
         let ports: Vec<Value> = ports.iter().map(|port| json!({"number": port})).collect();
         let spec = json!({"selector": {"matchLabels": {"app": "vllm"}}, "targetPorts": ports});
         return reply(200, json!({"spec": spec}));
+    }
+    if uri.path() == "/api/v1/nodes/node-1" {
+        return match &store.lock().zone {
+            Some(zone) => reply(200, json!({"metadata": {"labels": {"zone": zone}}})),
+            None => reply(403, json!({"message": "cannot get resource nodes"})),
+        };
     }
     if uri.path().starts_with("/api/v1/namespaces/ns/pods/") {
         store.lock().patches += 1;

@@ -245,3 +245,57 @@ async fn changed_annotation_reaches_only_its_pods_worker() {
     .await;
     agent.stop().await;
 }
+
+/// Starts an agent that takes transfer domains from the label `zone`.
+async fn start_with_zones(index: &Index, kubernetes: &FakeKubernetes, dir: &Path) -> Running {
+    let mut config = discovering(index, kubernetes, dir);
+    config.kubernetes.as_mut().unwrap().transfer_domain_node_label = "zone".into();
+    cairn_agent::start(config).await.unwrap()
+}
+
+async fn domain(index: &Index, engine: &Engine, expected: &str) {
+    eventually(expected, async || {
+        let mut workers = index.workers().into_iter();
+        workers.any(|own| own.engine_url == engine.url() && own.transfer_domain() == Some(expected))
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn engine_waits_for_the_transfer_domain_of_its_node() {
+    let (index, kubernetes) = (Index::start().await, FakeKubernetes::start().await);
+    let dir = tempfile::tempdir().unwrap();
+    let engines = engines(2).await;
+    kubernetes.put("a", engines[0].addr.port(), |_| ());
+    let agent = start_with_zones(&index, &kubernetes, dir.path()).await;
+    eventually("the missing right", async || {
+        status(&agent).await.contains("to get nodes")
+    })
+    .await;
+    assert!(index.workers().is_empty());
+    kubernetes.set_zone("east");
+    domain(&index, &engines[0], "east").await;
+    kubernetes.put("b", engines[1].addr.port(), |_| ());
+    domain(&index, &engines[1], "east").await;
+    kubernetes.put("b", engines[1].addr.port(), |pod| {
+        pod["metadata"]["labels"]["cairn/transfer-domain"] = json!("rack-7");
+    });
+    domain(&index, &engines[1], "rack-7").await;
+    agent.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; `cargo xtask verify` runs it"]
+async fn transfer_domain_follows_the_nodes_label() {
+    let (index, kubernetes) = (Index::start().await, FakeKubernetes::start().await);
+    let dir = tempfile::tempdir().unwrap();
+    let engines = engines(1).await;
+    kubernetes.set_zone("");
+    kubernetes.put("a", engines[0].addr.port(), |_| ());
+    let agent = start_with_zones(&index, &kubernetes, dir.path()).await;
+    workers(&index, "the engine", &[&engines[0]]).await;
+    assert_eq!(index.workers()[0].transfer_domain(), None);
+    kubernetes.set_zone("west");
+    domain(&index, &engines[0], "west").await;
+    agent.stop().await;
+}

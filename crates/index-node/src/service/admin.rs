@@ -327,6 +327,7 @@ impl Service {
                     lease_live: source.lease == LeaseState::Live,
                     draining: worker.draining,
                     revision: worker.spec.revision().unwrap_or_default().to_owned(),
+                    transfer_domain: worker.spec.transfer_domain().unwrap_or_default().to_owned(),
                     inexact: inexact.as_ref().map(Inexact::name).unwrap_or_default(),
                     lag_ms: node.leases.silent_ms(worker.source).map_or(0, |ms| ms.max(1)),
                     ..v1::WorkerStatus::default()

@@ -74,6 +74,7 @@ fn worker_json(worker: &WorkerStatus, groups: &[LockstepGroup]) -> Value {
         "incarnation": worker.incarnation, "seq": worker.seq, "exact": worker.exact, "reason": reason(&worker.reason),
         "lease_live": worker.lease_live, "draining": worker.draining, "group": group.map(|group| &group.name),
         "revision": (!worker.revision.is_empty()).then_some(&worker.revision),
+        "transfer_domain": (!worker.transfer_domain.is_empty()).then_some(&worker.transfer_domain),
         "inexact": (!worker.inexact.is_empty()).then_some(&worker.inexact),
         "blocks": {"gpu": worker.gpu_blocks, "cpu": worker.cpu_blocks, "shared": worker.shared_blocks},
         "lag_ms": last_heartbeat_ms(worker.lag_ms),
@@ -334,25 +335,43 @@ fn print_groups(groups: &[LockstepGroup], workers: &[WorkerStatus]) {
     output::table(&rows);
 }
 
-/// Prints the revisions of each pool, unless none is known.
+/// Prints the revisions and transfer domains of each pool, unless none is known.
 fn print_revisions(workers: &[WorkerStatus]) {
-    if workers.iter().all(|worker| worker.revision.is_empty()) {
+    let has_domains = workers.iter().any(|worker| !worker.transfer_domain.is_empty());
+    if !has_domains && workers.iter().all(|worker| worker.revision.is_empty()) {
         return;
     }
-    let mut groups: BTreeMap<(&str, &str), BTreeMap<&str, usize>> = BTreeMap::new();
+    let mut groups: BTreeMap<[&str; 3], BTreeMap<&str, usize>> = BTreeMap::new();
     for worker in workers {
-        let roles = groups.entry((&worker.pool, &worker.revision)).or_default();
+        let roles = groups
+            .entry([&worker.pool, &worker.transfer_domain, &worker.revision])
+            .or_default();
         *roles.entry(role_name(worker)).or_default() += 1;
     }
-    let mut rows = vec![["POOL", "WORKERS", "REVISION"].map(String::from).to_vec()];
-    for ((pool, revision), roles) in groups {
+    let mut rows = vec![
+        ["POOL", "TRANSFER DOMAIN", "WORKERS", "REVISION"]
+            .map(String::from)
+            .to_vec(),
+    ];
+    for ([pool, domain, revision], roles) in groups {
         let count = |(role, count): (&&str, &usize)| match *role {
             "both" => count.to_string(),
             role => format!("{count} {role}"),
         };
         let counts: Vec<String> = roles.iter().map(count).collect();
         let revision = if revision.is_empty() { "unknown" } else { revision };
-        rows.push(vec![pool.to_owned(), counts.join(", "), revision.to_owned()]);
+        let domain = if domain.is_empty() { "any" } else { domain };
+        rows.push(vec![
+            pool.to_owned(),
+            domain.to_owned(),
+            counts.join(", "),
+            revision.to_owned(),
+        ]);
+    }
+    if !has_domains {
+        for row in &mut rows {
+            row.remove(1);
+        }
     }
     output::line("");
     output::table(&rows);

@@ -160,6 +160,9 @@ impl Config {
                 let problem = "must be HOST:PORT, such as \"10.0.0.5:8998\", and needs role = \"prefill\"";
                 return wrong(&format!("engine[{i}].bootstrap"), problem.into());
             }
+            if let Err(problem) = cairn_index::check_transfer_domain(&engine.transfer_domain) {
+                return wrong(&format!("engine[{i}].transfer_domain"), problem);
+            }
             if engine.ranks == 0 || engine.ranks > RANKS_MAX {
                 return wrong(&format!("engine[{i}].ranks"), format!("must be 1 to {RANKS_MAX}"));
             }

@@ -180,6 +180,7 @@ mod tests {
                     engine: Arc::clone(&engine),
                     spec: Arc::new(spec),
                     revision: None,
+                    transfer_domain: None,
                     lockstep: Lockstep {
                         is_on: None,
                         group: group.into(),

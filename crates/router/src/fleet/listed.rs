@@ -152,18 +152,23 @@ impl Listed {
         if served.is_generic {
             cairn_facts::set_generic(&mut first);
         }
-        pool.workers.extend((0..first.ranks).map(|rank| Worker {
-            id: WorkerId(IDS_FROM + self.number * IDS_PER_ENGINE + rank),
-            engine: Arc::clone(engine),
-            spec: Arc::new(WorkerSpec { rank, ..first.clone() }),
-            revision: None,
-            lockstep: configured.lockstep.apply(engine.lockstep(rank, first.ranks)),
-            group: None,
-            draining: false,
-            sync_state: SyncState::Degraded(DegradedReason::NoEvents),
-            source: String::new(),
-            incarnation: 0,
-            adapters: served.adapters.keys().cloned().collect(),
+        pool.workers.extend((0..first.ranks).map(|rank| {
+            Worker {
+                id: WorkerId(IDS_FROM + self.number * IDS_PER_ENGINE + rank),
+                engine: Arc::clone(engine),
+                spec: Arc::new(WorkerSpec { rank, ..first.clone() }),
+                revision: None,
+                transfer_domain: Some(configured.transfer_domain.as_str())
+                    .filter(|name| !name.is_empty())
+                    .map(Arc::from),
+                lockstep: configured.lockstep.apply(engine.lockstep(rank, first.ranks)),
+                group: None,
+                draining: false,
+                sync_state: SyncState::Degraded(DegradedReason::NoEvents),
+                source: String::new(),
+                incarnation: 0,
+                adapters: served.adapters.keys().cloned().collect(),
+            }
         }));
     }
 

@@ -1,6 +1,6 @@
 //! A pool and its workers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
@@ -72,6 +72,8 @@ pub(crate) struct Worker {
     pub spec: Arc<WorkerSpec>,
     /// `None` without an agent, or with an agent of an earlier release.
     pub revision: Option<Revision>,
+    /// The name of the workers that this one can exchange KV with; `None` for all.
+    pub transfer_domain: Option<Arc<str>>,
     /// Evidence of lockstep from the configuration, the engine and the Pod.
     pub lockstep: Lockstep,
     /// The ranks in lockstep with this worker; see [`Worker::group`].
@@ -147,7 +149,18 @@ impl Worker {
         self.revision.as_ref().map(|revision| revision.id)
     }
 
-    /// Whether KV blocks may move between the two. An unknown revision may be any.
+    /// Whether KV blocks may move between the two.
+    pub(crate) fn can_exchange_kv(&self, other: &Self) -> bool {
+        self.shares_revision(other) && self.shares_domain(other)
+    }
+
+    /// Whether the two are in one transfer domain. A worker without a domain is in all.
+    pub(crate) fn shares_domain(&self, other: &Self) -> bool {
+        let named = self.transfer_domain.as_ref().zip(other.transfer_domain.as_ref());
+        named.is_none_or(|(own, other)| own == other)
+    }
+
+    /// Whether the two have one revision. An unknown revision may be any.
     pub(crate) fn shares_revision(&self, other: &Self) -> bool {
         let known = self.revision_id().zip(other.revision_id());
         known.is_none_or(|(own, other)| own == other)
@@ -299,6 +312,27 @@ impl Pool {
     /// Whether KV blocks move between the pool's engines.
     pub(crate) fn exchanges_kv(&self) -> bool {
         self.prefill_type.is_some() || self.shares_blocks
+    }
+
+    /// The transfer domains that have a worker with one of the `roles`, but none with one of the `partners`. Workers that are
+    /// down or draining don't count. Empty if the whole pool lacks such partners.
+    pub(crate) fn domains_without(&self, roles: &[Role], partners: &[Role]) -> BTreeSet<&str> {
+        let domains_of = |roles: &[Role]| -> BTreeSet<Option<&str>> {
+            let counts =
+                |worker: &&Worker| roles.contains(&worker.spec.role) && !worker.draining && !worker.engine.is_down();
+            let workers = self.workers.iter().filter(counts);
+            workers.map(|worker| worker.transfer_domain.as_deref()).collect()
+        };
+        let served = domains_of(partners);
+        if served.is_empty() || served.contains(&None) {
+            return BTreeSet::new();
+        }
+        domains_of(roles).difference(&served).copied().flatten().collect()
+    }
+
+    /// The transfer domains whose prefill engines have no engine to generate their responses.
+    pub(crate) fn domains_without_decoders(&self) -> BTreeSet<&str> {
+        self.domains_without(&[Role::Prefill], &[Role::Decode, Role::Both])
     }
 
     /// The age of the latest pause among the pool's engines.

@@ -41,7 +41,7 @@ fn can_respond(config: &Config, pool: &Pool) -> Result<(), &'static str> {
         return Ok(());
     }
     let with_role = |role| healthy().filter(move |worker| worker.spec.role == role);
-    let has_partner = |prefill: &Worker| with_role(Role::Decode).any(|decode| decode.shares_revision(prefill));
+    let has_partner = |prefill: &Worker| with_role(Role::Decode).any(|decode| decode.can_exchange_kv(prefill));
     match (with_role(Role::Prefill).next(), with_role(Role::Decode).next()) {
         (None, None) => Err("no healthy engine"),
         (None, Some(_)) => Err("no healthy prefill engine"),
@@ -50,7 +50,7 @@ fn can_respond(config: &Config, pool: &Pool) -> Result<(), &'static str> {
             Err("only prefill and decode engines; remove `disaggregation = false`")
         }
         (Some(_), Some(_)) if with_role(Role::Prefill).any(has_partner) => Ok(()),
-        (Some(_), Some(_)) => Err("no prefill and decode engine of one revision"),
+        (Some(_), Some(_)) => Err("no prefill and decode engine of one revision and transfer domain"),
     }
 }
 

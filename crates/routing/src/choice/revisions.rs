@@ -1,7 +1,7 @@
-//! Keeps splits within one revision of engines.
+//! Keeps splits within one revision and one transfer domain of engines.
 //!
-//! Unlike other avoided pairs, a pair of different revisions is never a last resort. So the rule takes roles away from
-//! the candidates, and a record of the decision can be verified without knowing revisions.
+//! Unlike other avoided pairs, a pair that crosses either is never a last resort. So the rule takes roles away from
+//! the candidates, and a record of the decision can be verified without knowing revisions and domains.
 
 use std::num::NonZeroU32;
 
@@ -22,9 +22,24 @@ impl WorkerFacts {
         self.variant as u32
     }
 
-    /// The revision's hash; 0 if unknown.
-    pub(crate) fn revision(&self) -> u32 {
-        (self.variant >> 32) as u32
+    pub(crate) fn kv_scope(&self) -> KvScope {
+        KvScope {
+            revision: (self.variant >> 32) as u32,
+            domain: self.transfer_domain,
+        }
+    }
+}
+
+/// What two workers must have in common to exchange KV. Each part is 0 if unknown.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct KvScope {
+    revision: u32,
+    domain: u32,
+}
+
+impl KvScope {
+    pub(crate) fn admits(self, other: Self) -> bool {
+        may_be_equal(self.revision, other.revision) && may_be_equal(self.domain, other.domain)
     }
 }
 
@@ -33,9 +48,9 @@ pub(crate) fn may_be_equal(one: u32, other: u32) -> bool {
     one == other || one == 0 || other == 0
 }
 
-/// Calls `select`, and prevents pairs of workers with different revisions.
+/// Calls `select`, and prevents pairs of workers with different revisions or transfer domains.
 pub(crate) fn within_revisions(
-    revision: impl Fn(WorkerId) -> u32,
+    scope: impl Fn(WorkerId) -> KvScope,
     candidates: &mut [Candidate],
     may_split: bool,
     select: impl Fn(&[Candidate]) -> Result<Selection, ChoiceError>,
@@ -44,7 +59,7 @@ pub(crate) fn within_revisions(
         return select(candidates);
     }
     let mut decoding = Vec::new();
-    for own in candidates.iter().filter(|c| c.decode_leg).map(|c| revision(c.worker)) {
+    for own in candidates.iter().filter(|c| c.decode_leg).map(|c| scope(c.worker)) {
         if !decoding.contains(&own) {
             decoding.push(own);
         }
@@ -53,8 +68,8 @@ pub(crate) fn within_revisions(
     // first.
     let mut lacks_partner = false;
     for prefill in candidates.iter_mut().filter(|c| c.prefill_leg && !decoding.is_empty()) {
-        let own = revision(prefill.worker);
-        prefill.prefill_leg = decoding.iter().any(|other| may_be_equal(own, *other));
+        let own = scope(prefill.worker);
+        prefill.prefill_leg = decoding.iter().any(|other| own.admits(*other));
         lacks_partner |= !prefill.prefill_leg;
     }
     let selection = select(candidates).map_err(|error| match error {
@@ -65,11 +80,11 @@ pub(crate) fn within_revisions(
         ChoiceError::NoneEligible { .. } | ChoiceError::EmptyPool => error,
     })?;
     match selection.plan {
-        // The last resort takes any pair. The chosen prefill worker does have a partner of the same revision.
-        Plan::Split { prefill, decode } if !may_be_equal(revision(prefill), revision(decode)) => {
+        // The last resort takes any pair. The chosen prefill worker does have a partner.
+        Plan::Split { prefill, decode } if !scope(prefill).admits(scope(decode)) => {
             for candidate in candidates.iter_mut() {
                 candidate.prefill_leg &= candidate.worker == prefill;
-                candidate.decode_leg &= may_be_equal(revision(prefill), revision(candidate.worker));
+                candidate.decode_leg &= scope(prefill).admits(scope(candidate.worker));
             }
             select(candidates)
         }

@@ -26,7 +26,7 @@ pub enum ChoiceError {
 
 fn explain(reason: IneligibleReason) -> String {
     let advice = if reason == IneligibleReason::Role {
-        "; it needs an engine that serves whole requests, or a prefill and a decode engine of one revision"
+        "; it needs an engine that serves whole requests, or a prefill and a decode engine of one revision and transfer domain"
     } else {
         ""
     };

@@ -122,7 +122,7 @@ impl Routing {
     fn conclude(&self, request: &RequestFacts<'_>, mut rated: Rated) -> Result<Decision, ChoiceError> {
         let ordinal = self.ordinal;
         let draw = seeded_random::hash_pair(self.config.seed, self.ordinal);
-        let revision = |worker| self.worker(worker).map_or(0, WorkerFacts::revision);
+        let scope = |worker| self.worker(worker).map(WorkerFacts::kv_scope).unwrap_or_default();
         let is_probe = rated.is_probe;
         let policy = self.policies.of(request);
         rated.spares_stalls = false;
@@ -137,7 +137,7 @@ impl Routing {
             };
             limit_cut_off(&mut rated.candidates, cut_off);
         }
-        let selection = within_revisions(revision, &mut rated.candidates, request.may_split, |candidates| {
+        let selection = within_revisions(scope, &mut rated.candidates, request.may_split, |candidates| {
             pairs.take();
             let path = |prefill, decode: &Candidate| {
                 let extra_us = self.path_us(prefill, decode, is_probe);
@@ -298,12 +298,12 @@ impl Routing {
     }
 
     /// The time that a transfer takes beyond the usual time. `None` if the pair shouldn't be used: the path is avoided,
-    /// or the block sizes, tokens or revisions of the workers differ.
+    /// or the block sizes, tokens, revisions or transfer domains of the workers differ.
     fn path_us(&self, prefill: WorkerId, decode: &Candidate, is_probe: bool) -> Option<u64> {
         let facts = |worker| self.fleet.by_id(worker).map(|state| &state.facts);
         let differ = |(from, to): (&WorkerFacts, &WorkerFacts)| {
             from.tokenizer() != to.tokenizer()
-                || !may_be_equal(from.revision(), to.revision())
+                || !from.kv_scope().admits(to.kv_scope())
                 || !may_be_equal(from.engine_block_tokens, to.engine_block_tokens)
         };
         if facts(prefill).zip(facts(decode.worker)).is_some_and(differ) {

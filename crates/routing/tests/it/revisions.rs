@@ -1,4 +1,4 @@
-//! Splits in pools with several revisions of engines.
+//! Splits in pools with several revisions or transfer domains of engines.
 
 use std::num::NonZeroU32;
 
@@ -9,7 +9,7 @@ use crate::fixtures::{Drive, core, keep, request, workers};
 
 const NONE: fn(WorkerId) -> Reuse = |_| Reuse::default();
 
-/// Random fleets. Revision 0 is unknown. Unequal block sizes make pairs a last resort.
+/// Random fleets. Revision 0 and domain 0 are unknown. Unequal block sizes make pairs a last resort.
 #[test]
 fn request_is_split_within_a_revision_or_served_whole_or_refused() {
     let (mut random, mut outcomes) = (1u64, [0; 3]);
@@ -22,15 +22,19 @@ fn request_is_split_within_a_revision_or_served_whole_or_refused() {
     for seed in 0..300 {
         let (prefills, serves_whole, sizes_differ) = (1 + next(14), next(3) == 0, next(2) == 0);
         let mut fleet = workers(prefills + 1 + next(3));
-        let revisions: Vec<u32> = fleet.iter().map(|_| next(12)).collect();
-        for (facts, revision) in fleet.iter_mut().zip(&revisions) {
+        let (revision_count, domain_count) = [(12, 1), (1, 12), (4, 4)][seed as usize % 3];
+        let scope = |_| (next(revision_count), next(domain_count));
+        let revisions: Vec<(u32, u32)> = fleet.iter().map(scope).collect();
+        for (facts, (revision, domain)) in fleet.iter_mut().zip(&revisions) {
             let is_prefill = facts.worker.0 < prefills;
             facts.role = if is_prefill { Role::Prefill } else { Role::Decode };
             facts.decode_serves_whole = serves_whole;
             facts.engine_block_tokens = if is_prefill && sizes_differ { 32 } else { 16 };
             facts.variant = WorkerFacts::variant_of(u64::MAX, NonZeroU32::new(*revision));
+            facts.transfer_domain = *domain;
         }
-        let fits = |one: u32, other: u32| one == other || one == 0 || other == 0;
+        let equal = |one: u32, other: u32| one == other || one == 0 || other == 0;
+        let fits = |one: (u32, u32), other: (u32, u32)| equal(one.0, other.0) && equal(one.1, other.1);
         let (prefilling, decoding) = revisions.split_at(prefills as usize);
         let has_pair = prefilling.iter().any(|p| decoding.iter().any(|d| fits(*p, *d)));
         let mut routing = core(seed, &fleet);

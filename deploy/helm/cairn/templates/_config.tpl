@@ -97,6 +97,9 @@ kubernetes.port = {{ .Values.engines.port | toString | quote }}
 {{- if .Values.engines.deletionCost }}
 kubernetes.deletion_cost = true
 {{- end }}
+{{- with .Values.engines.transferDomainNodeLabel }}
+kubernetes.transfer_domain_node_label = {{ quote . }}
+{{- end }}
 metrics.listen = "{{ include "cairn.any" . }}:7402"
 {{ include "cairn.security" . }}
 {{- end }}

@@ -189,27 +189,35 @@ securityContext:
   runAsGroup: 65532
   fsGroup: 65532
   seccompProfile: {type: RuntimeDefault}
+{{- /* Both roles prefer different hosts and zones, by one rule of each kind. The scheduler ignores all spread constraints on a node that
+lacks the key of one, so two of them would end the spread over hosts in a cluster without zones. */}}
 {{- if eq .role "index" }}
 {{- if (.root.Values.index.priorityClass).create }}
 priorityClassName: {{ include "cairn.priorityClass" .root }}
 {{- end }}
+{{ include "cairn.spread" (dict "root" .root "role" .role "evenly" "topology.kubernetes.io/zone" "apart" "kubernetes.io/hostname") }}
+{{- else if eq .role "router" }}
+{{ include "cairn.spread" (dict "root" .root "role" .role "evenly" "kubernetes.io/hostname" "apart" "topology.kubernetes.io/zone") }}
+terminationGracePeriodSeconds: {{ add .root.Values.router.drainSeconds 15 }}
+{{- end }}
+{{- end }}
+
+{{/* Preferences that never keep a Pod from being scheduled. Arguments: root, role, and the labels of nodes `evenly` and `apart`. */}}
+{{- define "cairn.spread" -}}
+topologySpreadConstraints:
+  - maxSkew: 1
+    topologyKey: {{ .evenly }}
+    whenUnsatisfiable: ScheduleAnyway
+    labelSelector:
+      matchLabels: {{ include "cairn.selector" . | nindent 8 }}
 affinity:
   podAntiAffinity:
     preferredDuringSchedulingIgnoredDuringExecution:
       - weight: 100
         podAffinityTerm:
-          topologyKey: kubernetes.io/hostname
+          topologyKey: {{ .apart }}
           labelSelector:
             matchLabels: {{ include "cairn.selector" . | nindent 14 }}
-{{- else if eq .role "router" }}
-topologySpreadConstraints:
-  - maxSkew: 1
-    topologyKey: kubernetes.io/hostname
-    whenUnsatisfiable: ScheduleAnyway
-    labelSelector:
-      matchLabels: {{ include "cairn.selector" . | nindent 8 }}
-terminationGracePeriodSeconds: {{ add .root.Values.router.drainSeconds 15 }}
-{{- end }}
 {{- end }}
 
 {{/* Not empty if the agents keep a directory of KV files. Values of earlier releases lack the section. */}}

@@ -1,4 +1,4 @@
-{{- /* Agents list and watch Pods, may set their deletion costs, and read their InferencePools. picker.yaml has the only right of routers. */}}
+{{- /* Agents list and watch Pods, may set their deletion costs, and read their InferencePools and nodes. picker.yaml has the only right of routers. */}}
 {{- $name := include "cairn.fullname" . }}
 {{- range $role := splitList " " (include "cairn.roles" .) }}
 ---
@@ -47,4 +47,24 @@ roleRef:
   name: {{ $role }}
 subjects:
   - {kind: ServiceAccount, name: {{ $name }}-agent, namespace: {{ $.Release.Namespace }}}
+{{- end }}
+{{- if .Values.engines.transferDomainNodeLabel }}
+{{- $role := printf "%s-%s-agent-nodes" .Release.Namespace $name }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $role }}
+  labels: {{ include "cairn.labels" (dict "root" $ "role" "agent") | nindent 4 }}
+rules:
+  - {apiGroups: [""], resources: [nodes], verbs: [get]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ $role }}
+  labels: {{ include "cairn.labels" (dict "root" $ "role" "agent") | nindent 4 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $role }}}
+subjects:
+  - {kind: ServiceAccount, name: {{ $name }}-agent, namespace: {{ .Release.Namespace }}}
 {{- end }}

@@ -1,4 +1,4 @@
-//! A client for the calls that the agent needs: list, watch and annotate Pods, and read an `InferencePool`.
+//! A client for the calls that the agent needs: list, watch and annotate Pods, and read a node or an `InferencePool`.
 //!
 //! The module uses the HTTP client that the agent has for engines. The crate `kube` would add another HTTP stack and
 //! the types of the whole API, which take longer to compile than this file saves.
@@ -85,6 +85,11 @@ pub enum ApiError {
     /// The agent may not read an `InferencePool`.
     #[error("the agent may not read the InferencePool {0}; allow its service account to get inferencepools")]
     PoolForbidden(String),
+    /// The agent may not read a node.
+    #[error(
+        "the agent may not read the node {0}; allow its service account to get nodes, or remove kubernetes.transfer_domain_node_label"
+    )]
+    NodeForbidden(String),
     /// The agent may not change the Pods of a namespace.
     #[error("the agent may not change the Pods in namespace {0}; allow its service account to patch pods")]
     PatchForbidden(String),
@@ -113,9 +118,12 @@ impl ApiError {
         match self {
             Self::Token { .. } | Self::Certificate { .. } | Self::Connect { .. } | Self::Body(_) => true,
             Self::Status { status, .. } => status.is_server_error() || *status == StatusCode::TOO_MANY_REQUESTS,
-            Self::Expired | Self::Unusable(_) | Self::NoPool(_) | Self::PoolForbidden(_) | Self::PatchForbidden(_) => {
-                false
-            }
+            Self::Expired
+            | Self::Unusable(_)
+            | Self::NoPool(_)
+            | Self::PoolForbidden(_)
+            | Self::NodeForbidden(_)
+            | Self::PatchForbidden(_) => false,
         }
     }
 }
@@ -251,6 +259,29 @@ impl PodApi {
             other => other,
         })?;
         InferencePool::read(&response.bytes().await.map_err(ApiError::Body)?)
+    }
+
+    /// The value of a node's label, which is empty if the node lacks the label. `None` if there is no such node.
+    ///
+    /// # Errors
+    /// When the request fails.
+    pub(super) async fn node_label(&self, node: &str, key: &str) -> Result<Option<String>, ApiError> {
+        match self
+            .get(&format!("/api/v1/nodes/{node}?resourceVersion=0"), OBJECT)
+            .await
+        {
+            Ok(mut response) => {
+                let node: serde_json::Value = parse(&response.bytes().await.map_err(ApiError::Body)?)?;
+                Ok(Some(
+                    node["metadata"]["labels"][key].as_str().unwrap_or_default().to_owned(),
+                ))
+            }
+            Err(ApiError::Status { status, .. }) if status == StatusCode::NOT_FOUND => Ok(None),
+            Err(ApiError::Status { status, .. }) if status == StatusCode::FORBIDDEN => {
+                Err(ApiError::NodeForbidden(node.to_owned()))
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// Sets an annotation of a Pod, unless the Pod is gone.

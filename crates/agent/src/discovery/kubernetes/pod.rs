@@ -1,7 +1,7 @@
 //! The state that the agent reads of a Pod: whether requests are allowed, and the engines' addresses and role.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use cairn_index::LockstepSetting;
 use serde::Deserialize;
@@ -15,6 +15,8 @@ const ROLE_LABEL: &str = "llm-d.ai/role";
 /// Labels that name the revision of an engine: Cairn's own, and the label by which llm-d pairs prefill and decode
 /// engines.
 const REVISION_LABELS: [&str; 2] = ["cairn/revision", "disaggregatedset.x-k8s.io/revision"];
+/// Label with the transfer domain of a Pod's engines.
+const DOMAIN_LABEL: &str = "cairn/transfer-domain";
 /// Label with the setting `lockstep` for a Pod's engines.
 const LOCKSTEP_LABEL: &str = "cairn/lockstep";
 /// Labels that are equal for the Pods of one group of a `LeaderWorkerSet`.
@@ -38,6 +40,9 @@ pub(super) struct Pod {
     pub metadata: Metadata,
     spec: Spec,
     status: Status,
+    /// The transfer domain of the Pod's node; empty if there is none.
+    #[serde(skip)]
+    pub node_domain: String,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -73,7 +78,16 @@ struct Status {
     phase: String,
     #[serde(rename = "podIP")]
     pod_ip: String,
+    /// An address of each IP version.
+    #[serde(rename = "podIPs")]
+    pod_ips: Option<Vec<PodIp>>,
     conditions: Option<Vec<Condition>>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+struct PodIp {
+    ip: String,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -207,6 +221,11 @@ impl Pod {
         }
     }
 
+    /// The name of the Pod's node; empty until scheduled.
+    pub(super) fn node(&self) -> &str {
+        &self.spec.node_name
+    }
+
     fn member(&self) -> Option<SetMember> {
         let [set, group] = SET_LABELS.map(|label| self.label(label).map(str::to_owned));
         Some(SetMember {
@@ -248,6 +267,12 @@ impl Pod {
         ip.map_err(|_| "it has no address yet".to_owned())
     }
 
+    fn ipv4_address(&self) -> Option<Ipv4Addr> {
+        let all = self.status.pod_ips.iter().flatten();
+        all.filter_map(|own| own.ip.parse::<Ipv4Addr>().ok())
+            .find(|ip| !ip.is_link_local())
+    }
+
     fn engine_at(
         &self,
         address: SocketAddr,
@@ -269,6 +294,14 @@ impl Pod {
         let labelled = REVISION_LABELS.into_iter().filter_map(|label| self.label(label));
         let names = [config.engine.revision.as_str()].into_iter().chain(labelled);
         engine.revision = names.filter(|name| !name.is_empty()).collect::<Vec<_>>().join("+");
+        let domains = [self.label(DOMAIN_LABEL).unwrap_or_default(), &self.node_domain];
+        if let Some(domain) = domains.into_iter().find(|name| !name.is_empty()) {
+            engine.transfer_domain = domain.to_owned();
+        }
+        // With a fixed port, an engine's event sockets listen only on IPv4.
+        if address.is_ipv6() {
+            engine.rank_hosts.extend(self.ipv4_address().map(|ip| ip.to_string()));
+        }
         if let [Some(set), Some(group)] = SET_LABELS.map(|label| self.label(label)) {
             engine.pod_group = format!("{}/{set}-{group}", self.metadata.namespace);
         }
@@ -408,6 +441,30 @@ mod tests {
         };
         assert_eq!(bootstrap("prefill", "8200").unwrap(), "10.1.2.3:8998");
         assert_eq!(bootstrap("decode", "8200").or(bootstrap("prefill", "8200-8201")), None);
+    }
+
+    #[test]
+    fn pod_label_precedes_node_label_and_setting() {
+        let mut config = KubernetesConfig::default();
+        config.engine.transfer_domain = "setting".into();
+        for (label, node, expected) in [("pod", "node", "pod"), ("", "node", "node"), ("", "", "setting")] {
+            let mut pod = pod(|p| p["metadata"]["labels"][DOMAIN_LABEL] = json!(label));
+            pod.node_domain = node.into();
+            assert_eq!(pod.engines(&config, None).engines.unwrap()[0].transfer_domain, expected);
+        }
+    }
+
+    #[test]
+    fn events_of_a_dual_stack_pod_are_read_over_ipv4() {
+        let hosts = |ips: &[&str]| {
+            let found = engine(|p| {
+                p["status"]["podIP"] = json!(ips[0]);
+                p["status"]["podIPs"] = ips.iter().map(|ip| json!({"ip": ip})).collect();
+            });
+            found.unwrap().rank_hosts
+        };
+        assert_eq!(hosts(&["fd00::7", "10.0.0.7"]), ["10.0.0.7"]);
+        assert!(hosts(&["fd00::7"]).is_empty() && hosts(&["10.0.0.7", "fd00::7"]).is_empty());
     }
 
     #[test]

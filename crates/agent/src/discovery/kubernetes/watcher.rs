@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use super::PodTable;
 use super::api::{ApiError, PodApi, PodQuery};
 use super::events::PodEvent;
+use super::nodes::NodeDomains;
 use super::pool::InferencePool;
 use crate::clock::Backoff;
 use crate::config::KubernetesConfig;
@@ -63,6 +64,7 @@ pub(super) struct Watcher {
     origin: Origin,
     /// The pool as last read, if the origin is a pool.
     pool: Option<InferencePool>,
+    nodes: Arc<NodeDomains>,
     api: Arc<PodApi>,
     config: Arc<KubernetesConfig>,
     table: Arc<watch::Sender<PodTable>>,
@@ -83,6 +85,7 @@ impl Watcher {
             number,
             origin,
             pool: None,
+            nodes: Arc::new(NodeDomains::new(api.clone(), &config.transfer_domain_node_label)),
             api,
             config,
             table,
@@ -94,9 +97,17 @@ impl Watcher {
     /// Runs until the task is aborted.
     pub(super) async fn run(mut self, metrics: Metrics) {
         let mut backoff = Backoff::new(RETRY_FIRST, RETRY_LAST);
+        let nodes = self.nodes.clone();
         loop {
             let started = Instant::now();
-            if let Err(error) = self.follow().await {
+            let ended = tokio::select! {
+                ended = self.follow() => ended,
+                () = nodes.changed() => {
+                    self.position = None;
+                    Ok(())
+                }
+            };
+            if let Err(error) = ended {
                 if !error.keeps_position() {
                     self.position = None;
                 }
@@ -163,7 +174,10 @@ impl Watcher {
         let position = match &self.position {
             Some(position) => position.clone(),
             None => {
-                let (pods, position) = self.api.list(query).await?;
+                let (mut pods, position) = self.api.list(query).await?;
+                for pod in &mut pods {
+                    pod.node_domain = self.nodes.of(pod.node()).await?;
+                }
                 let engines = pods.iter().map(|pod| pod.engines(&self.config, ports)).collect();
                 self.table.send_modify(|table| {
                     table.replace(self.number, engines);
@@ -176,7 +190,7 @@ impl Watcher {
         let mut events = self.api.watch(query, &position).await?;
         self.recovered();
         while let Some(event) = events.next().await? {
-            let (pod, removed) = match event {
+            let (mut pod, removed) = match event {
                 PodEvent::Bookmark(pod) => {
                     self.position = Some(pod.metadata.resource_version);
                     continue;
@@ -184,6 +198,9 @@ impl Watcher {
                 PodEvent::Changed(pod) => (pod, false),
                 PodEvent::Removed(pod) => (pod, true),
             };
+            if !removed {
+                pod.node_domain = self.nodes.of(pod.node()).await?;
+            }
             let engine = pod.engines(&self.config, ports);
             self.table.send_if_modified(|table| match removed {
                 true => table.remove(self.number, &engine.uid),

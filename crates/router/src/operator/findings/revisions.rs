@@ -1,32 +1,40 @@
-//! Findings about the revisions of engines that exchange KV blocks.
+//! Findings about the revisions and transfer domains of engines that exchange KV blocks.
 
 use cairn_index::{Revision, Role};
 
 use super::list::{Findings, NOTE, WARNING};
 use crate::fleet::pool::{Pool, Worker};
+use crate::proxy::split::decode_serves_whole;
 
 /// Finds nothing in a pool whose engines exchange no KV blocks.
 pub(super) fn check(pool: &Pool, findings: &mut Findings) {
     if !pool.exchanges_kv() {
         return;
     }
+    check_domains(pool, findings);
     let with_role = |role| {
         let serving = pool
             .workers
             .iter()
             .filter(move |worker| !worker.draining && worker.spec.role == role);
-        // One worker for each revision.
+        // One worker for each revision and domain.
+        let key = |worker: &Worker| (worker.revision_id(), worker.transfer_domain.clone());
         let mut all: Vec<&Worker> = serving.collect();
-        all.sort_by_key(|worker| worker.revision_id());
-        all.dedup_by_key(|worker| worker.revision_id());
+        all.sort_by_key(|worker| key(worker));
+        all.dedup_by_key(|worker| key(worker));
         all
     };
     let (prefills, decodes) = (with_role(Role::Prefill), with_role(Role::Decode));
-    let has_pair = prefills
-        .iter()
-        .any(|prefill| decodes.iter().any(|decode| decode.shares_revision(prefill)));
-    let first = |workers: &[&Worker]| Some(workers.first()?.revision.as_ref()?.text.clone());
-    if let (false, Some(prefill), Some(decode)) = (has_pair, first(&prefills), first(&decodes)) {
+    let pairs = || {
+        let all = prefills
+            .iter()
+            .flat_map(|prefill| decodes.iter().map(move |decode| (*prefill, *decode)));
+        all.filter(|(prefill, decode)| prefill.shares_domain(decode))
+    };
+    let has_pair = pairs().any(|(prefill, decode)| prefill.shares_revision(decode));
+    let first = pairs().find_map(|(prefill, decode)| prefill.revision.as_ref().zip(decode.revision.as_ref()));
+    if let (false, Some((prefill, decode))) = (has_pair, first) {
+        let (prefill, decode) = (&prefill.text, &decode.text);
         let problem = format!(
             "no request is split, because the revisions differ: prefill has `{prefill}`, and decode `{decode}`"
         );
@@ -51,5 +59,34 @@ pub(super) fn check(pool: &Pool, findings: &mut Findings) {
         let problem = "its engines exchange KV, and new weights under the same model name would go unnoticed";
         let change = "name the weights: `revision` in the agent's [[engine]], or the label cairn/revision of the Pods";
         findings.add(NOTE, "revision_unknown", problem, change);
+    }
+}
+
+fn check_domains(pool: &Pool, findings: &mut Findings) {
+    let without_decode = pool.domains_without_decoders().into_iter();
+    let without_prefill = pool.domains_without(&[Role::Decode], &[Role::Prefill]).into_iter();
+    let lacks: Vec<String> = without_decode
+        .map(|domain| format!("{domain} has no decode engine"))
+        .chain(without_prefill.map(|domain| format!("{domain} has no prefill engine")))
+        .collect();
+    if !lacks.is_empty() {
+        let fate = if pool.prefill_type.is_some_and(decode_serves_whole) {
+            "serve whole requests"
+        } else {
+            "get no requests"
+        };
+        let problem = format!("the engines of some transfer domains {fate}: {}", lacks.join(", "));
+        let change = "start an engine of the missing role in each of these domains, or end a drain";
+        findings.add(WARNING, "domain_unpaired", problem, change);
+    }
+    let has_domain = |worker: &&Worker| worker.transfer_domain.is_some();
+    if pool.workers.iter().any(|worker| has_domain(&worker))
+        && let Some(without) = pool.workers.iter().find(|worker| !has_domain(worker))
+    {
+        let url = &without.engine.url;
+        let problem =
+            format!("some engines have no transfer domain, such as {url}, so their KV may move to any domain");
+        let change = "set `transfer_domain` in their [[engine]], or label their Pods or nodes: docs/disaggregation.md#transfer-domains";
+        findings.add(WARNING, "domain_unknown", problem, change);
     }
 }

@@ -15,7 +15,7 @@ use crate::fleet::pool::{Pool, Worker};
 /// The workers that other workers of the pool can fetch a prompt's blocks from.
 pub(crate) struct KvSource<'a> {
     pool: &'a Pool,
-    /// For each revision, the worker with the longest cached prefix, and the prefix length in tokens. Engines copy the
+    /// For each revision and transfer domain, the worker with the longest cached prefix, and the prefix length in tokens. Engines copy the
     /// blocks of each prompt to CPU memory at once, so blocks that the index lists for the GPU count.
     longest: Vec<(&'a Worker, u32)>,
 }
@@ -39,10 +39,9 @@ impl<'a> KvSource<'a> {
         });
         let mut longest: Vec<(&Worker, u32)> = Vec::new();
         for (worker, tokens) in cached {
-            match longest
-                .iter_mut()
-                .find(|(best, _)| best.revision_id() == worker.revision_id())
-            {
+            match longest.iter_mut().find(|(best, _)| {
+                best.revision_id() == worker.revision_id() && best.transfer_domain == worker.transfer_domain
+            }) {
                 Some(best) if best.1 <= tokens => *best = (worker, tokens),
                 Some(_) => {}
                 None => longest.push((worker, tokens)),
@@ -57,7 +56,7 @@ impl<'a> KvSource<'a> {
         if !reader.is_readable() || reader.spec.role == Role::Prefill {
             return None;
         }
-        let equal = self.longest.iter().filter(|(source, _)| source.shares_revision(reader));
+        let equal = self.longest.iter().filter(|(source, _)| source.can_exchange_kv(reader));
         equal.max_by_key(|(_, tokens)| *tokens).copied()
     }
 

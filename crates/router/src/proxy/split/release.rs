@@ -120,6 +120,7 @@ fn other_decode_worker<'a>(fleet: &'a Fleet, decode: &Worker) -> Option<&'a Work
     let usable = |worker: &&Worker| {
         worker.spec.role == Role::Decode
             && worker.engine.url != decode.engine.url
+            && worker.shares_domain(decode)
             && worker.engine.health() == Health::Healthy
     };
     pool.workers.iter().find(usable)
