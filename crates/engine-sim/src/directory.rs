@@ -6,6 +6,7 @@ use std::io;
 use std::path::PathBuf;
 
 use cairn_blocks::{BlockSize, FileDigest, FileHash, FileRule, Token};
+use cairn_fleet::engine_model::EngineHash;
 use serde_json::json;
 
 use crate::config::Config;
@@ -20,6 +21,8 @@ const CONTENT: [u8; 4_096] = [0; 4_096];
 pub(crate) struct Directory {
     files: PathBuf,
     rule: FileRule,
+    /// Whether events show the buffer through which files are loaded. With a CPU tier, only the engine model announces that medium.
+    announces_loads: bool,
 }
 
 impl Directory {
@@ -44,7 +47,13 @@ impl Directory {
             fs::write(path, settings.to_string())?;
         }
         let files = root.join(format!("{name}_r0"));
-        Ok(Some(Self { files, rule }))
+        let announces_loads =
+            !config.events.self_describing && !config.events.event_format.is_sglang() && config.cache.cpu_blocks == 0;
+        Ok(Some(Self {
+            files,
+            rule,
+            announces_loads,
+        }))
     }
 
     /// The digests of a prompt's files, and the number of leading tokens whose files exist.
@@ -52,6 +61,16 @@ impl Directory {
         let digests = self.rule.digests(salt, prompt);
         let found = digests.iter().take_while(|digest| self.path(digest).exists()).count();
         (digests, found as u32 * self.rule.tokens())
+    }
+
+    /// The hashes by which vLLM announces the chunks in these blocks when it loads them: the last of each, except for those on the GPU.
+    pub(crate) fn announced(&self, blocks: &[EngineHash], block_tokens: u32, gpu_tokens: u32) -> Vec<EngineHash> {
+        if !self.announces_loads {
+            return Vec::new();
+        }
+        let chunks = blocks.chunks_exact((self.rule.tokens() / block_tokens) as usize);
+        let loaded = chunks.skip((gpu_tokens / self.rule.tokens()) as usize);
+        loaded.filter_map(|chunk| chunk.last().copied()).collect()
     }
 
     /// Writes the missing files of a prompt, except those of the tokens that the engine had on the GPU.

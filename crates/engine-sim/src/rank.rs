@@ -189,6 +189,8 @@ struct Client {
     remote: Option<RemoteKv>,
     /// The digests of the prompt's files in the directory.
     files: Vec<cairn_blocks::FileDigest>,
+    /// The chunks that are loaded from there, by the hashes of their last blocks.
+    loaded: Vec<cairn_fleet::engine_model::EngineHash>,
     arrived: Micros,
     last_token_at: Option<Micros>,
 }

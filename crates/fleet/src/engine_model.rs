@@ -380,6 +380,18 @@ impl EngineModel {
         blocks * size
     }
 
+    /// The hashes of a prompt's full blocks, without an adapter.
+    #[must_use]
+    pub fn block_hashes(&self, prompt: &[cairn_blocks::Token], salt: Option<&str>) -> Vec<EngineHash> {
+        let mut salt = salt;
+        let blocks = prompt.chunks_exact(self.config.block_size as usize);
+        let next = |parent: &mut EngineHash, block| {
+            *parent = hash::next(*parent, block, None, salt.take());
+            Some(*parent)
+        };
+        blocks.scan(self.root, next).collect()
+    }
+
     /// Number of leading blocks of `hashes` that are in the GPU cache.
     #[must_use]
     pub fn gpu_blocks_of(&self, hashes: &[EngineHash]) -> usize {

@@ -27,7 +27,7 @@ pub enum RefusalReason {
     UnknownParent,
     /// Several blocks have the parent's hash.
     AmbiguousParent,
-    /// A block without tokens whose hash is unknown. The block waits in the quarantine.
+    /// A block without tokens was dropped from the full quarantine before an event described it.
     Unresolved,
     /// A removal of an unknown hash.
     UnknownHash,
@@ -35,7 +35,7 @@ pub enum RefusalReason {
     AmbiguousRemoval,
     /// Another block of this worker already has the hash.
     Collision,
-    /// The quarantine was full, so the oldest block was dropped.
+    /// The quarantine was full, so the oldest block with an unknown parent was dropped.
     QuarantineFull,
     /// The mirror is full, so blocks are left out.
     MirrorFull,

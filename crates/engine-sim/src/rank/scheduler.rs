@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use cairn_fleet::engine_model::{
-    EngineModel, InvalidModel, Micros, ModelConfig, Output, StepOutcome, Timing, TransferStart,
+    CacheEvent, EngineModel, InvalidModel, Medium, Micros, ModelConfig, Output, StepOutcome, Timing, TransferStart,
 };
 use tokio::sync::mpsc;
 
@@ -129,6 +129,14 @@ impl Scheduler {
             {
                 tracing::warn!(%error, "writing KV files failed");
             }
+            // The simulated buffer keeps nothing.
+            if let Some(events) = self.events.as_mut().filter(|_| !client.loaded.is_empty()) {
+                let removed = client.loaded.iter().map(|hash| CacheEvent::Removed {
+                    hashes: vec![*hash],
+                    medium: Medium::Cpu,
+                });
+                events.publish(&Vec::from_iter(removed));
+            }
             let span = |end: Micros| end.since(finish.arrived).as_seconds() / self.pace;
             self.histograms.queue.observe(span(finish.scheduled));
             if let Some(first_token) = finish.first_token {
@@ -245,6 +253,7 @@ impl Scheduler {
             accepted,
         } = submission;
         let mut files = Vec::new();
+        let mut loaded = Vec::new();
         if let Some(directory) = &self.directory
             && request.adapter.is_none()
         {
@@ -252,11 +261,30 @@ impl Scheduler {
             (files, found) = directory.find(request.salt.as_deref().unwrap_or_default(), &request.prompt);
             if remote.is_none() {
                 request.remote_tokens = found;
+                let prompt = &request.prompt[..found as usize];
+                let blocks = self.model.block_hashes(prompt, request.salt.as_deref());
+                let block_tokens = self.model.config().block_size;
+                loaded = directory.announced(
+                    &blocks,
+                    block_tokens,
+                    self.model.gpu_blocks_of(&blocks) as u32 * block_tokens,
+                );
             }
         }
         let id = request.id;
         let result = self.model.submit(arrived, request);
         if result.is_ok() {
+            // vLLM loads files into its buffer in CPU memory before it schedules the request, so these events precede the GPU's.
+            if let Some(events) = self.events.as_mut().filter(|_| !loaded.is_empty()) {
+                events.publish(&Vec::from_iter(loaded.iter().map(|hash| CacheEvent::Stored {
+                    hashes: vec![*hash],
+                    parent: None,
+                    tokens: Vec::new(),
+                    medium: Medium::Cpu,
+                    adapter: None,
+                    salt: None,
+                })));
+            }
             self.clients.waiting.insert(
                 id,
                 Client {
@@ -264,6 +292,7 @@ impl Scheduler {
                     outputs,
                     remote,
                     files,
+                    loaded,
                     arrived,
                     last_token_at: None,
                 },

@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use cairn_blocks::Token;
 
 use super::TIERS;
-use crate::EngineHash;
 use crate::seeded_hash::SeededMap;
+use crate::{EngineHash, RefusalCounts, RefusalReason};
 
 /// Most blocks in the quarantine: about 16 MB, including tokens. Blocks below a prefix that many prompts share must
 /// wait until a router reports the end of a request, which can take several seconds.
@@ -124,15 +124,15 @@ impl Quarantine {
         *self = Self::default();
     }
 
-    /// Adds copies of a block. Returns how many blocks were dropped to make space.
-    pub(super) fn add(&mut self, hash: EngineHash, tier: usize, copies: u32, origin: Option<Origin>) -> u64 {
+    /// Adds copies of a block. Call [`Quarantine::shrink`] next.
+    pub(super) fn add(&mut self, hash: EngineHash, tier: usize, copies: u32, origin: Option<Origin>) {
         let mut all = [0; TIERS];
         if let Some(waiting) = self.blocks.get_mut(&hash) {
             let was_orphan = waiting.is_orphan();
             waiting.copies[tier] = waiting.copies[tier].saturating_add(copies);
             self.orphans += usize::from(waiting.is_orphan() && !was_orphan);
             if waiting.origin.is_some() || origin.is_none() {
-                return 0;
+                return;
             }
             // Only the block's hash was known before.
             all = waiting.copies;
@@ -151,18 +151,19 @@ impl Quarantine {
         let waiting = Waiting { origin, copies, ticket };
         self.orphans += usize::from(waiting.is_orphan());
         self.blocks.insert(hash, waiting);
-        self.shrink()
     }
 
-    fn shrink(&mut self) -> u64 {
-        let mut dropped = 0;
+    /// Drops the oldest blocks above the limits, and counts them.
+    pub(super) fn shrink(&mut self, refused: &mut RefusalCounts) {
         while self.blocks.len() > MAX_BLOCKS || self.tokens > MAX_TOKENS {
             let Some((hash, ticket)) = self.queue.pop_front() else {
                 break;
             };
             if self.blocks.get(&hash).is_some_and(|w| w.ticket == ticket) {
-                self.take(hash);
-                dropped += 1;
+                refused.add(match self.take(hash).and_then(|dropped| dropped.origin) {
+                    Some(_) => RefusalReason::QuarantineFull,
+                    None => RefusalReason::Unresolved,
+                });
             }
         }
         if self.queue.len() > 2 * self.blocks.len() + 64 {
@@ -170,7 +171,6 @@ impl Quarantine {
             self.queue
                 .retain(|(hash, ticket)| blocks.get(hash).is_some_and(|w| w.ticket == *ticket));
         }
-        dropped
     }
 
     /// Removes one copy, or all but the `left` that the engine counts. Returns whether there was one.

@@ -207,11 +207,9 @@ impl Mirror {
                 }
                 self.resolve(*hash);
             } else {
-                match above {
-                    Some(_) => self.refuse(RefusalReason::UnknownParent),
-                    // The GPU has published this tail.
-                    None if self.groups.tail_unit > 0 && self.quarantine.contains(*hash) => {}
-                    None => self.refuse(RefusalReason::Unresolved),
+                // A hash alone is no fault: vLLM announces what it loads from a directory for the CPU first, and for the GPU a step later.
+                if above.is_some() {
+                    self.refuse(RefusalReason::UnknownParent);
                 }
                 let origin = above.map(|parent| Origin::new(parent, tokens, &[]));
                 self.quarantine(*hash, tier, total, origin);
@@ -297,8 +295,8 @@ impl Mirror {
     }
 
     pub(super) fn quarantine(&mut self, hash: EngineHash, tier: usize, copies: Option<u32>, origin: Option<Origin>) {
-        let dropped = self.quarantine.add(hash, tier, copies.unwrap_or(1), origin);
-        self.stats.refused.add_many(RefusalReason::QuarantineFull, dropped);
+        self.quarantine.add(hash, tier, copies.unwrap_or(1), origin);
+        self.quarantine.shrink(&mut self.stats.refused);
     }
 
     /// Takes blocks out of the quarantine that waited for this hash.
@@ -325,7 +323,9 @@ impl Mirror {
 
     fn add_waiting(&mut self, slot: Slot, copies: [u32; TIERS]) {
         for (tier, copies) in copies.into_iter().enumerate().filter(|(_, c)| *c > 0) {
-            self.add_copies(slot, tier, copies, None);
+            for slot in self.blocks_meant(slot, tier) {
+                self.add_copies(slot, tier, copies, None);
+            }
         }
     }
 }

@@ -118,3 +118,35 @@ fn tier_without_removals_keeps_a_multiple_of_the_gpu_cache() {
     assert_eq!(held, (200 - 4 * 32..200).collect::<Vec<u32>>());
     assert_eq!(rig.audit(0), AuditOutcome::Equal);
 }
+
+#[test]
+fn chunks_loaded_from_a_directory_precede_their_gpu_blocks() {
+    let mut rig = Rig::with_defaults();
+    let last_of_chunks = |first: u64| {
+        let chunk = |chunk: u64| {
+            EngineEvent::Stored(Stored {
+                hashes: hashes(&[first + 4 * chunk + 3]),
+                medium: Medium::Cpu,
+                group: Some(0),
+                ..Stored::default()
+            })
+        };
+        Vec::from_iter((0..6).map(chunk))
+    };
+    let on_gpu = |blocks: &[u64], prompt: &[Token]| {
+        EngineEvent::Stored(Stored {
+            group: Some(0),
+            ..cairn_testkit::rig::stored(blocks, None, prompt, 16)
+        })
+    };
+    // A computed prompt shows the size of a chunk.
+    rig.live(0, batch(0, vec![on_gpu(&Vec::from_iter(100..124), &tokens(0, 384))]));
+    rig.live(0, batch(1, last_of_chunks(100)));
+    let loaded = tokens(1_000, 384);
+    let blocks = Vec::from_iter(200..224);
+    rig.live(0, batch(2, last_of_chunks(200)));
+    rig.live(0, batch(3, vec![on_gpu(&blocks, &loaded)]));
+    rig.live(0, batch(4, vec![remove(&blocks)]));
+    assert_eq!(rig.hit(&loaded), (0, 384));
+    assert!(RefusalReason::ALL.into_iter().all(|reason| rig.refused(reason) == 0));
+}

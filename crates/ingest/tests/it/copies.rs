@@ -88,7 +88,7 @@ fn cpu_copy_without_tokens_is_matched_by_hash() {
     let mut rig = Rig::with_defaults();
     let (a, b) = (tokens(0, 32), tokens(100, 32));
     rig.live(0, batch(0, vec![offload(&[2, 1])]));
-    assert_eq!(rig.refused(RefusalReason::Unresolved), 2);
+    assert_eq!(rig.refused(RefusalReason::Unresolved), 0);
     rig.live(0, batch(1, vec![store(&[1, 2], None, &a, 16), remove(&[2, 1])]));
     assert_eq!(rig.hit(&a), (0, 32));
     // The CPU copy is announced after the GPU has evicted the block.

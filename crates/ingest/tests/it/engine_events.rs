@@ -346,7 +346,7 @@ fn cpu_blocks_wait_until_a_gpu_event_shows_their_salt() {
     };
     rig.live(0, batch(0, vec![EngineEvent::Stored(start)]));
     assert_eq!(rig.hit(&prompt), (0, 0));
-    assert_eq!(rig.refused(RefusalReason::Unresolved), 1);
+    assert_eq!(rig.refused(RefusalReason::Unresolved), 0);
     rig.live(
         0,
         batch(
