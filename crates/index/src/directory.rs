@@ -3,12 +3,14 @@
 //! The rule and the revision are in the name of the store's program, which earlier releases don't read. A chunk rule of LMCache
 //! follows, which they require. So their index nodes accept the store, and their routers find no chunks in it.
 
-use cairn_blocks::FileRule;
+use cairn_blocks::{BlockKey, FileRule};
 
 use crate::digest::scramble;
 use crate::{Registry, Role, WorkerId, WorkerSpec};
 
 const PROGRAM: &str = "directory of revision ";
+/// The parameter of a store that lists where hits can end. A store's type can have no further parameter, and its bootstrap address is free.
+const LISTS_ENDS: &str = "lists_ends";
 
 /// The files of one revision in a directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -59,6 +61,12 @@ impl Directory {
         engine.role != Role::Decode && self.is_of(engine.revision().unwrap_or_default())
     }
 
+    /// The key that says that a hit can end with the chunk of this key. Models with windows or states need further files there.
+    #[must_use]
+    pub fn end_key(chunk: BlockKey) -> BlockKey {
+        BlockKey(scramble(chunk.0))
+    }
+
     fn digest(revision: &str) -> u64 {
         revision.bytes().fold(0, |hash, byte| scramble(hash ^ u64::from(byte)))
     }
@@ -69,6 +77,17 @@ impl WorkerSpec {
     #[must_use]
     pub fn directory(&self) -> Option<Directory> {
         Directory::from_engine_kind(self.is_store().then_some(&self.engine_kind)?)
+    }
+
+    /// Whether a hit in this directory ends only at a chunk whose [`Directory::end_key`] is stored too.
+    #[must_use]
+    pub fn lists_ends(&self) -> bool {
+        self.parameter(LISTS_ENDS).is_some()
+    }
+
+    /// Sets [`WorkerSpec::lists_ends`] for a directory.
+    pub fn list_ends(&mut self) {
+        self.bootstrap = Some(format!("; {LISTS_ENDS}"));
     }
 }
 

@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use cairn_blocks::{BlockKey, BlockSize, Depth};
 
-use crate::reach::{CommonCache, ReachTables, ReachableHolder, TierReach, WorkerReach};
+use crate::reach::{CommonCache, ReachTables, ReachableDirectory, ReachableHolder, TierReach, WorkerReach};
 use crate::{EngineType, HolderId, Residency, ReuseRule, WorkerId};
 
 /// SGLang loads nothing from storage if it finds fewer tokens there (`prefetch_threshold`).
@@ -106,9 +106,9 @@ impl ReachTables {
             let shared = prompt.additional_tokens(residency, &depths, &mut common, shared_reach, have, whole_units);
             let shared = shared.max(prompt.chunk_tokens(&shared_reach.stores, &chunks).saturating_sub(have));
             let shared = shared.max(prompt.sparse_tokens(residency, shared_reach, have, reach.engine));
-            let in_files = |directory: &ReachableHolder| {
+            let in_files = |directory: &ReachableDirectory| {
                 let files = files_end(residency, query.chunks, &chunks, *directory, have);
-                prompt.loaded_end(files, directory.fetch_unit, reach, gpu, have)
+                prompt.loaded_end(files, directory.store.fetch_unit, reach, gpu, have)
             };
             let shared = shared.max(reach.directories.iter().map(in_files).max().unwrap_or(have) - have);
             let overlap = Overlap { gpu, cpu, shared };
@@ -131,13 +131,27 @@ impl ReachTables {
 
 /// The number of tokens up to which a directory has all files of a prompt after the first `have` tokens. An engine needs no file of what
 /// it has itself. `held` is the number of leading files in each holder.
-fn files_end(residency: &Residency, rules: &[Vec<BlockKey>], held: &[u32], store: ReachableHolder, have: u32) -> u32 {
+fn files_end(
+    residency: &Residency,
+    rules: &[Vec<BlockKey>],
+    held: &[u32],
+    directory: ReachableDirectory,
+    have: u32,
+) -> u32 {
+    let store = directory.store;
+    let exists = |key: BlockKey| residency.match_from(store.holder, &[key], Depth(0)).0 > 0;
     let first = have / store.fetch_unit;
     let mut files = held.get(store.holder.0 as usize).copied().unwrap_or(0);
     if files < first {
-        let exists = |key: &&BlockKey| residency.match_from(store.holder, &[**key], Depth(0)).0 > 0;
-        let run = |keys: &Vec<BlockKey>| keys.iter().skip(first as usize).take_while(exists).count();
+        let run = |keys: &Vec<BlockKey>| keys.iter().skip(first as usize).take_while(|key| exists(**key)).count();
         files = first + rules.iter().map(run).max().unwrap_or(0) as u32;
+    }
+    if directory.lists_ends {
+        let is_end = |files: &u32| {
+            let mut last = rules.iter().filter_map(|keys| keys.get(*files as usize - 1));
+            last.any(|key| exists(crate::Directory::end_key(*key)))
+        };
+        files = (first + 1..=files).rev().find(is_end).unwrap_or(0);
     }
     files.saturating_mul(store.fetch_unit)
 }

@@ -12,6 +12,14 @@ pub(crate) struct ReachableHolder {
     pub(crate) fetch_unit: u32,
 }
 
+/// A directory whose files a worker loads.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReachableDirectory {
+    pub(crate) store: ReachableHolder,
+    /// See [`crate::WorkerSpec::lists_ends`].
+    pub(crate) lists_ends: bool,
+}
+
 /// A cache that several engines use. Each engine reports only its own writes, so the cache's content is the union of
 /// these holders.
 #[derive(Clone, Debug)]
@@ -58,7 +66,7 @@ pub(crate) struct WorkerReach {
     pub(crate) gpu: Option<ReachableHolder>,
     pub(crate) outer: OuterTiers,
     /// The directories whose files the worker loads. They belong to the shared tier.
-    pub(crate) directories: Vec<ReachableHolder>,
+    pub(crate) directories: Vec<ReachableDirectory>,
     /// Whether `outer` or `directories` has any cache. A query is several times as fast without.
     pub(crate) reads_other_tiers: bool,
 }
@@ -85,7 +93,7 @@ struct Group {
     /// By tier and fetch unit.
     common: BTreeMap<(Tier, u32), Vec<HolderId>>,
     stores: Vec<(Tier, ReachableHolder)>,
-    directories: Vec<(Directory, ReachableHolder)>,
+    directories: Vec<(Directory, ReachableDirectory)>,
 }
 
 impl ReachTables {
@@ -205,7 +213,12 @@ fn read_groups(registry: &Registry) -> BTreeMap<(&str, Option<&str>), Group> {
             // Without an agent, a store's evictions go unreported.
             let store = ReachableHolder { holder: id, fetch_unit };
             match worker.spec.directory() {
-                Some(directory) => group.directories.push((directory, store)),
+                Some(directory) => {
+                    let lists_ends = worker.spec.lists_ends();
+                    group
+                        .directories
+                        .push((directory, ReachableDirectory { store, lists_ends }));
+                }
                 None => group.stores.push((tier, store)),
             }
         }

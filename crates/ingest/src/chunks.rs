@@ -7,8 +7,8 @@ mod stored;
 
 use std::sync::Arc;
 
-use cairn_blocks::ClusterSeed;
-use cairn_index::{Batch, BatchOutcome, HolderDigest, Incarnation, Seq, SyncState};
+use cairn_blocks::{BlockKey, ClusterSeed, chunk_key};
+use cairn_index::{Batch, BatchOutcome, Directory, HolderDigest, Incarnation, Seq, SyncState};
 
 use crate::outbox::{NextStep, Outbox, ReportedBlocks};
 use crate::{AuditOutcome, Effect, HolderAudit, Millis, Registration};
@@ -21,6 +21,25 @@ pub struct ChunkId {
     pub hash: u64,
     /// Cache salt of the request that stored the chunk, if the store separates chunks by salt.
     pub salt: Option<Arc<str>>,
+}
+
+impl ChunkId {
+    /// Stands in the place of a salt. Directories have their salts in the hashes.
+    const END: &str = "\0end";
+
+    /// The entry that says that a hit can end with a chunk of a directory. The index has it under [`cairn_index::Directory::end_key`].
+    #[must_use]
+    pub fn end_of(hash: u64) -> Self {
+        let salt = Some(Self::END.into());
+        Self { hash, salt }
+    }
+
+    fn key(&self, seed: ClusterSeed, pool: &str) -> BlockKey {
+        match self.salt.as_deref() {
+            Some(Self::END) => Directory::end_key(chunk_key(seed, pool, None, self.hash)),
+            salt => chunk_key(seed, pool, salt, self.hash),
+        }
+    }
 }
 
 /// One of the keys that make up a chunk.

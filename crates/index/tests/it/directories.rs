@@ -15,6 +15,16 @@ fn revision(name: &str) -> Revision {
 
 /// An engine of this type, role and revision has `gpu_blocks` of a prompt. The host `host-0` has these files of 64 tokens for `v1`.
 fn state(engine: (u32, &str, Role, &str), gpu_blocks: u64, files: std::ops::Range<usize>) -> IndexState {
+    state_with_ends(engine, gpu_blocks, files, None)
+}
+
+/// With `ends`, a hit can end only with these files.
+fn state_with_ends(
+    engine: (u32, &str, Role, &str),
+    gpu_blocks: u64,
+    files: std::ops::Range<usize>,
+    ends: Option<&[usize]>,
+) -> IndexState {
     let mut state = latest_state();
     let (number, kind, role, name) = engine;
     let mut engine = spec(number);
@@ -33,10 +43,18 @@ fn state(engine: (u32, &str, Role, &str), gpu_blocks: u64, files: std::ops::Rang
     let directory = Directory::new(FileRule::parse("sglang 1x64").unwrap(), &revision("v1").to_string());
     let mut spec = store_spec(1, 64, Tier::Shared, Reach::Host("host-0".into()));
     spec.worker.engine_kind = directory.engine_kind();
+    if ends.is_some() {
+        spec.worker.list_ends();
+    }
     assert_eq!(spec.worker.directory(), Some(directory));
     let registered = register(&mut state, spec);
     let chunks = keys(1_000..1_010);
-    let ops = chunks[files].iter().map(|key| store(registered.holders[0], &[*key]));
+    let ends = ends
+        .unwrap_or_default()
+        .iter()
+        .map(|at| Directory::end_key(chunks[*at]));
+    let stored = chunks[files].iter().copied().chain(ends);
+    let ops = stored.map(|key| store(registered.holders[0], &[key]));
     push(&mut state, &registered, 1, ops.collect());
     state
 }
@@ -52,6 +70,18 @@ fn engine_gets_credit_for_the_files_that_it_would_load() {
         ("the GPU has the first files' tokens", state(vllm, 9, 2..8), 512 - 144),
         ("less than a chunk", state(vllm, 9, 0..3), 0),
         ("less than SGLang's threshold", state(sglang, 4, 0..4), 0),
+        ("the last end", state_with_ends(vllm, 0, 0..10, Some(&[1, 6])), 448),
+        (
+            "an end behind a gap",
+            state_with_ends(vllm, 0, 0..5, Some(&[1, 6])),
+            128,
+        ),
+        (
+            "an end that the GPU has",
+            state_with_ends(vllm, 9, 0..10, Some(&[1])),
+            0,
+        ),
+        ("no end", state_with_ends(sglang, 0, 0..10, Some(&[])), 0),
         ("another host", state((2, "vllm", Role::Both, "v1"), 0, 0..10), 0),
         ("another revision", state((1, "vllm", Role::Both, "v2"), 0, 0..10), 0),
         ("a decode engine", state((1, "vllm", Role::Decode, "v1"), 0, 0..10), 0),

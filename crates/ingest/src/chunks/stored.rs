@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
-use cairn_blocks::{BlockKey, ClusterSeed, Depth, chunk_key, chunk_root};
+use cairn_blocks::{BlockKey, ClusterSeed, Depth, chunk_root};
 use cairn_index::{DegradedReason, HolderDigest, HolderId, Op, SyncState};
 use smallvec::SmallVec;
 
@@ -353,7 +353,7 @@ impl ReportedBlocks for StoredChunks {
                 continue;
             };
             chunk.is_queued = false;
-            let key = chunk_key(names.seed, &names.pool, id.salt.as_deref(), id.hash);
+            let key = id.key(names.seed, &names.pool);
             match (chunk.is_complete, chunk.is_reported) {
                 (true, false) => {
                     changes.ops.push(Op::Store {
