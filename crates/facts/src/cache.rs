@@ -28,6 +28,8 @@ pub struct CacheFacts {
     pub has_states: bool,
     /// Like `has_states`, for layers with a sliding window.
     pub has_windows: bool,
+    /// Whether SGLang stores pages in a directory. vLLM doesn't say.
+    pub has_directory: Option<bool>,
 }
 
 impl CacheFacts {
@@ -77,6 +79,10 @@ impl CacheFacts {
             prefix_caching: info.get("disable_radix_cache").as_bool().map(|disabled| !disabled),
             has_states: info.get("uses_mamba_radix_cache") == true || ranks().any(|rank| rank.holds_states),
             has_windows: has_windows || ranks().any(|rank| rank.holds_windows),
+            has_directory: Some(matches!(
+                info.live("hicache_storage_backend").as_str(),
+                Some("file" | "fast_file")
+            )),
             ..Self::default()
         }
     }

@@ -64,6 +64,7 @@ pub(super) fn behind_nim(metrics: &EngineMetrics) -> Settings {
         ranks: described.ranks,
         cache: CacheFacts {
             block_size: 0,
+            has_directory: None,
             ..described.cache
         },
         bootstrap_port: described.bootstrap_port,

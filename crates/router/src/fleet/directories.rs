@@ -1,9 +1,10 @@
 //! The directories of KV files that a pool's engines use.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_blocks::FileRule;
 use cairn_index::{Reach, Registry, WorkerId};
+use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 /// The directories of one pool.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -12,6 +13,8 @@ pub(crate) struct Directories {
     pub rules: Vec<FileRule>,
     /// The stores of each worker that has some.
     stores: BTreeMap<WorkerId, Vec<(WorkerId, FileRule)>>,
+    /// The stores that all hosts have.
+    shared: BTreeSet<WorkerId>,
 }
 
 impl Directories {
@@ -25,6 +28,7 @@ impl Directories {
                 Some(Reach::Pool) => None,
                 Some(Reach::Worker) | None => continue,
             };
+            all.shared.extend(host.is_none().then_some(store));
             by_host.entry(host).or_default().push((store, directory));
         }
         if by_host.is_empty() {
@@ -44,10 +48,20 @@ impl Directories {
         all
     }
 
+    /// Whether engines on other hosts than its agent's write to a store.
+    pub(crate) fn is_shared(&self, store: WorkerId) -> bool {
+        self.shared.contains(&store)
+    }
+
     /// The stores that a worker writes to, with their rules.
     pub(crate) fn of_worker(&self, worker: WorkerId) -> impl Iterator<Item = (WorkerId, FileRule)> {
         self.stores.get(&worker).into_iter().flatten().copied()
     }
+}
+
+/// The `cache_salt` of a request for an engine that has a [salt of its own](cairn_facts::salt). Engines limit the length and the characters.
+pub(crate) fn salted(of_request: &str, of_engine: u64) -> String {
+    format!("{:032x}", xxh3_128_with_seed(of_request.as_bytes(), of_engine))
 }
 
 /// The reach of a store, if it belongs to the pool.

@@ -53,7 +53,9 @@ pub(crate) struct Pool {
     pub truncates: bool,
     /// Identifies the tokenizer: equal for all engines of a pool that tokenize prompts alike.
     pub variant: u64,
-    /// If the engines tokenize differently, a pool for each group of equal engines, the largest first. See
+    /// The [salt](cairn_facts::salt) that all workers have.
+    pub salt: Option<u64>,
+    /// If the engines tokenize differently or have different salts, a pool for each group of equal engines, the largest first. See
     /// [`variants_of`].
     pub variants: Vec<Arc<Pool>>,
 }
@@ -214,6 +216,7 @@ impl Pool {
             shares_blocks: false,
             truncates: false,
             variant: 0,
+            salt: None,
             variants: Vec::new(),
         }
     }
@@ -229,11 +232,24 @@ impl Pool {
         let mut groups: Vec<_> = groups.into_iter().collect();
         groups.sort_by_key(|(_, workers)| std::cmp::Reverse(workers.len()));
         self.describe_workers(groups.first().and_then(|(fingerprint, _)| *fingerprint));
+        match groups.first_mut() {
+            // Engines with unknown tokenization are assumed to be like most others.
+            Some((_, largest)) => largest.extend(unknown),
+            None => groups.push((None, unknown)),
+        }
+        let groups = Vec::from_iter(groups.into_iter().flat_map(|(fingerprint, positions)| {
+            let mut by_salt: BTreeMap<Option<u64>, Vec<usize>> = BTreeMap::new();
+            for at in positions {
+                by_salt
+                    .entry(cairn_facts::salt(&self.workers[at].spec))
+                    .or_default()
+                    .push(at);
+            }
+            by_salt.into_values().map(move |positions| (fingerprint, positions))
+        }));
         if groups.len() < 2 {
             return;
         }
-        // Engines with unknown tokenization are assumed to be like most others.
-        groups[0].1.extend(unknown);
         let all = std::mem::take(&mut self.workers);
         let variant = |(fingerprint, mut positions): (Option<u64>, Vec<usize>)| {
             positions.sort_unstable();
@@ -316,6 +332,11 @@ impl Pool {
         let mut hasher = DefaultHasher::new();
         (&self.name, fingerprint).hash(&mut hasher);
         self.variant = hasher.finish();
+        let mut salts = self.workers.iter().map(|worker| cairn_facts::salt(&worker.spec));
+        self.salt = salts
+            .next()
+            .flatten()
+            .filter(|first| salts.all(|salt| salt == Some(*first)));
         let served: Vec<_> = self
             .workers
             .iter()

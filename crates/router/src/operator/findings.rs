@@ -337,10 +337,10 @@ fn of_pool(pool: &Pool, config: &Config, findings: &mut Findings) {
             "nothing, or start all engines with the same limit",
         );
     }
-    if pool.variants.len() > 1 {
+    let tokenizers = std::collections::BTreeSet::from_iter(pool.variants.iter().map(|group| group.variant)).len();
+    if tokenizers > 1 {
         let problem = format!(
-            "its engines make tokens of prompts in {} ways, so each prompt is tokenized for each of them",
-            pool.variants.len()
+            "its engines make tokens of prompts in {tokenizers} ways, so each prompt is tokenized for each of them"
         );
         let change =
             "nothing during a rolling update; else start all engines with the same tokenizer and chat template";

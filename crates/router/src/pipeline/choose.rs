@@ -246,7 +246,8 @@ impl Chooser {
             .into_iter()
             .filter_map(|id| fleet.worker(id?))
         {
-            announce_prompt(request.routing.at(worker.id), worker, &self.load_sync);
+            let cached = choice.predicted.gpu + choice.predicted.cpu + choice.predicted.shared;
+            announce_prompt(request.routing.at(worker.id), worker, cached, &self.load_sync);
         }
         self.record(&fleet, request, &mut decision, waited, exchange, span);
         Chosen {

@@ -168,6 +168,16 @@ pub(crate) struct Parsed {
     pub trial: Option<Participant>,
 }
 
+impl Parsed {
+    /// The `cache_salt` for an engine with this [salt of its own](cairn_facts::salt); `None` if the body's stays.
+    pub(crate) fn salt_to_send(&self, of_engine: Option<u64>) -> Option<String> {
+        match of_engine {
+            Some(of_engine) => Some(crate::fleet::directories::salted(&self.salt, of_engine)),
+            None => self.tenant.as_ref().map(|_| self.salt.clone()),
+        }
+    }
+}
+
 /// The stage that prepares requests.
 pub(crate) struct Preparer {
     pub config: Arc<Config>,

@@ -44,7 +44,6 @@ impl Attempt<'_> {
         let parsed = &self.request.parsed;
         // Outside of the endpoints that the router reads, only vLLM's have a salt. SGLang's reject unknown fields.
         let has_salt = parsed.endpoint != Endpoint::Other || worker.engine.engine_type() == EngineType::Vllm;
-        let replaces_salt = parsed.tenant.is_some() && has_salt;
         let mut extra = self.rank_at(worker);
         let has_own_id = || {
             self.request
@@ -66,7 +65,9 @@ impl Attempt<'_> {
             removes_priority: parsed.priority.is_some(),
             has_default_usage: worker.engine.has_default_usage(),
             removes_ids: parsed.tenant.is_some() && (is_sglang || parsed.endpoint == Endpoint::Responses),
-            cache_salt: replaces_salt.then(|| parsed.salt.clone()),
+            cache_salt: parsed
+                .salt_to_send(cairn_facts::salt(&worker.spec))
+                .filter(|_| has_salt),
             model: self.model_at(worker),
             request_usage: self.needs_usage() && allows(Edit::Usage),
             replaced: Vec::from_iter(self.asks_for_ids(worker).then(|| ("return_token_ids", "true".into()))),

@@ -146,12 +146,14 @@ impl Preparer {
         }
         let token_ids = reading.token_ids.then(|| tokens.prompts.clone());
         let adapter = parsed.adapter(&target);
+        let own_salt = pool
+            .salt
+            .map(|own| crate::fleet::directories::salted(&parsed.salt, own));
+        let salt = own_salt.as_ref().unwrap_or(&parsed.salt);
         if !pool.chunk_rules.is_empty() && adapter.is_none() && !is_doubtful {
-            self.cluster
-                .store_check()
-                .offer(&pool.name, &parsed.salt, &tokens.prompts);
+            self.cluster.store_check().offer(&pool.name, salt, &tokens.prompts);
         }
-        let mut request = RoutingRequest::new(reading.fleet, pool, adapter.unwrap_or_default(), &parsed.salt, tokens);
+        let mut request = RoutingRequest::new(reading.fleet, pool, adapter.unwrap_or_default(), salt, tokens);
         if let Some(first) = fields.computes_from {
             request.reuse_at_most(first);
         }

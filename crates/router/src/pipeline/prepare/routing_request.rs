@@ -46,8 +46,8 @@ pub(crate) struct RoutingRequest {
     pub more_prompts: Vec<(Vec<BlockKey>, u32)>,
     /// Keys of the chunks of each prompt, for each rule of the pool's stores. Empty if no store can have the chunks.
     pub chunks: Vec<Vec<Vec<BlockKey>>>,
-    /// The hashes that name the files of each prompt, for each rule of the pool's directories.
-    pub files: Vec<(FileRule, Vec<u64>)>,
+    /// The digests that name the files of each prompt, as four words each, for each rule of the pool's directories.
+    pub files: Vec<(FileRule, Vec<[u64; 4]>)>,
     /// Length of the first prompt in tokens.
     pub first_prompt_tokens: u32,
     /// Length of all prompts in tokens.
@@ -84,6 +84,11 @@ pub(crate) struct RoutingRequest {
     pub unsuitable: Vec<WorkerId>,
     /// The unsuitable workers that a trial leaves unused. The caches of these workers aren't read either.
     pub spare: Vec<WorkerId>,
+}
+
+fn words(digest: &cairn_blocks::FileDigest) -> [u64; 4] {
+    let (words, _) = digest.as_chunks();
+    std::array::from_fn(|at| u64::from_be_bytes(words[at]))
 }
 
 impl RoutingRequest {
@@ -137,9 +142,10 @@ impl RoutingRequest {
                 let of_store = |rule: &ChunkRule| chunk_keys(fleet.seed, &pool.name, Some(salt), &rule.hashes(prompt));
                 let mut keys: Vec<_> = pool.chunk_rules.iter().map(of_store).collect();
                 for rule in &pool.directories.rules {
-                    let hashes = rule.hashes(salt, prompt);
+                    let digests = Vec::from_iter(rule.digests(salt, prompt).iter().map(words));
+                    let hashes = Vec::from_iter(digests.iter().map(|words| words[0]));
                     keys.push(chunk_keys(fleet.seed, &pool.name, None, &hashes));
-                    files.push((*rule, hashes));
+                    files.push((*rule, digests));
                 }
                 keys
             };
@@ -235,7 +241,7 @@ impl RoutingRequest {
             let own = std::mem::replace(&mut request.pool, Arc::clone(pool));
             (request.seed, own.block_size, own.prefill_type) == (fleet.seed, pool.block_size, pool.prefill_type)
                 && (own.variant, &own.chunk_rules) == (pool.variant, &pool.chunk_rules)
-                && own.directories.rules == pool.directories.rules
+                && (own.salt, &own.directories.rules) == (pool.salt, &pool.directories.rules)
         });
         self.variants = others;
         fits && pools.next().is_none()

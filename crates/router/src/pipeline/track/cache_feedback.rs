@@ -1,7 +1,7 @@
 //! Reports to agents what an engine's number of cached tokens says about caches whose events are missing or incomplete.
 
 use cairn_blocks::{BlockKey, Depth};
-use cairn_index::{DegradedReason, IndexState, Reach, SyncState, Tier, WorkerId};
+use cairn_index::{DegradedReason, EngineType, IndexState, Reach, SyncState, Tier, WorkerId};
 use cairn_proto::limits::REUSED_KEYS_MAX;
 use cairn_proto::v1;
 use cairn_routing::{Choice, KeySource, Plan};
@@ -25,6 +25,11 @@ pub(crate) struct CacheFeedback {
     /// every such cache reports evictions.
     outer: Vec<BlockKey>,
     block_tokens: u32,
+    /// The worker's directories, if it should have loaded files. Their agents compare that credit with the hit.
+    directories: Vec<WorkerId>,
+    /// The predicted tokens in the worker's own caches, and those in files.
+    own_tokens: u32,
+    file_tokens: u32,
 }
 
 impl CacheFeedback {
@@ -37,7 +42,15 @@ impl CacheFeedback {
         let keys = || request.block_keys().iter().take(REUSED_KEYS_MAX);
         let lost_events = matches!(worker.sync_state, SyncState::Degraded(DegradedReason::Gap));
         let loads = choice.predicted.cpu + choice.predicted.shared > 0;
+        let directories = request.pool.directories.of_worker(worker.id).map(|(store, _)| store);
         Self {
+            directories: if choice.predicted.shared > 0 {
+                directories.collect()
+            } else {
+                Vec::new()
+            },
+            own_tokens: choice.predicted.gpu + choice.predicted.cpu,
+            file_tokens: choice.predicted.shared,
             reuse: lost_events.then(|| v1::Reused {
                 worker: worker.id.0,
                 root: request.root.0,
@@ -60,6 +73,19 @@ impl CacheFeedback {
             report.tokens = cached;
             report.end.iter_mut().for_each(|end| end.predicted = Some(predicted));
             load_sync.report_reuse(report);
+        }
+        for store in self.directories {
+            load_sync.report_reuse(v1::Reused {
+                worker: store.0,
+                tokens: cached.saturating_sub(self.own_tokens),
+                // Equal reports would count once.
+                root: self.outer.last().map_or(0, |key| key.0),
+                end: Some(v1::PromptEnd {
+                    predicted: Some(self.file_tokens),
+                    ..v1::PromptEnd::default()
+                }),
+                ..v1::Reused::default()
+            });
         }
         let blocks = cached.checked_div(self.block_tokens).unwrap_or(0);
         let Some(missed) = self.outer.get(blocks as usize) else {
@@ -85,19 +111,39 @@ fn can_report(request: &RoutingRequest, worker: &Worker) -> bool {
 }
 
 /// Sends the names of a prompt's files to the agents of a worker's directories, because a hit on the GPU touches no file. Sends the
-/// last keys of the prompt to the worker's agent, if that agent needs them to place the prompt's tail.
-pub(crate) fn announce_prompt(request: &RoutingRequest, worker: &Worker, load_sync: &LoadSync) {
+/// last keys of the prompt to the worker's agent, if that agent needs them to place the prompt's tail. The first `cached` tokens get no new file.
+pub(crate) fn announce_prompt(request: &RoutingRequest, worker: &Worker, cached: u32, load_sync: &LoadSync) {
     for (store, rule) in request.pool.directories.of_worker(worker.id) {
         let prompts = request
             .files
             .iter()
-            .filter(|(of, hashes)| *of == rule && !hashes.is_empty());
-        for (_, hashes) in prompts {
+            .filter(|(of, digests)| *of == rule && !digests.is_empty());
+        for (_, digests) in prompts {
             load_sync.report_reuse(v1::Reused {
                 worker: store.0,
-                keys: hashes.iter().copied().take(REUSED_KEYS_MAX).collect(),
+                keys: digests.iter().map(|words| words[0]).take(REUSED_KEYS_MAX).collect(),
                 ..v1::Reused::default()
             });
+            // The agent asks for other hosts' files. The first word leads to those of vLLM, and SGLang's need the whole name.
+            let known = if request.more_prompts.is_empty() {
+                cached / rule.tokens()
+            } else {
+                0
+            };
+            let new = digests.get(known as usize..).unwrap_or_default();
+            if worker.spec.engine_type() == EngineType::Sglang
+                && request.pool.directories.is_shared(store)
+                && !new.is_empty()
+            {
+                load_sync.report_reuse(v1::Reused {
+                    worker: store.0,
+                    end: Some(v1::PromptEnd {
+                        keys: new.iter().flatten().copied().take(REUSED_KEYS_MAX).collect(),
+                        ..v1::PromptEnd::default()
+                    }),
+                    ..v1::Reused::default()
+                });
+            }
         }
     }
     if let Some(report) = prompt_end(request, worker, false)

@@ -67,14 +67,14 @@ pub(super) fn build(
         && StreamFormat::of(parsed.endpoint) == StreamFormat::Chunks
         && engines().all(|engine| engine.edits.allows(Edit::Usage));
     let members = body.members();
-    if members.is_empty() || !(is_tenant || needs_usage) {
+    if members.is_empty() || !(is_tenant || needs_usage || pool.salt.is_some()) {
         return Ok((request, false));
     }
     let has_sglang = pool.engine_types.contains(&EngineType::Sglang);
     let has_salt = parsed.endpoint != Endpoint::Other || !has_sglang;
     let plan = EditPlan {
         keeps_reserved: !is_tenant,
-        cache_salt: (is_tenant && has_salt).then(|| parsed.salt.clone()),
+        cache_salt: parsed.salt_to_send(pool.salt).filter(|_| has_salt),
         removes_ids: is_tenant && (has_sglang || parsed.endpoint == Endpoint::Responses),
         removes_priority: is_tenant && parsed.priority.is_some(),
         request_usage: needs_usage,
