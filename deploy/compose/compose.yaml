@@ -3,7 +3,7 @@
 #
 #   docker compose up -d                                     # your own engines
 #   docker compose --profile vllm up -d                      # and vLLM, with MODEL
-#   docker compose --profile tier up -d                      # and a store for KV blocks in CPU memory (docs/tiering.md)
+#   docker compose --profile tier up -d                      # and a store for KV blocks in CPU memory (docs/lmcache.md)
 #   docker compose --profile demo up -d                      # a simulated engine instead: needs no GPU
 #   docker compose --profile monitoring up -d                # and Prometheus and Grafana on ports 9090 and 3000
 #   docker compose --profile "*" down                        # stop everything

@@ -6,7 +6,9 @@ import os
 import shutil
 import subprocess
 import time
+from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 import client
 import pytest
@@ -54,7 +56,7 @@ class Fleet:
     def engine(self, folder: str = "v1", **settings: object) -> SimulatedEngine:
         return self.bed.engine(cache={"directory": str(self.tier / folder)}, **settings)
 
-    def agent(self, host: str, engines: dict[SimulatedEngine, str], **directory: object) -> Role:
+    def agent(self, host: str, engines: Mapping[Any, str], **directory: object) -> Role:
         """`engines` have their revisions."""
         own = {"agent": {"id": host, "host": host}, "data_dir": str(self.bed.folder / host), "directory": [self.directory | directory]}
         return self.bed.agent(self.index, [{"url": each.url, "revision": name} for each, name in engines.items()], **own)
@@ -62,6 +64,14 @@ class Fleet:
     def state(self, agent: Role) -> dict:
         stores = client.get(f"http://{agent.ready['ops']}/status").json().get("stores", {})
         return stores.get(str(self.tier), {}).get("directory", {})
+
+    def troubles(self) -> set[str]:
+        """What a plain `cairn doctor` says about directories."""
+        findings = json.loads(self.bed.run("doctor", "--json", "--index", self.index))["findings"]
+        return {f"{each['severity']}: {each['problem']}" for each in findings if each["check"] == "directory"}
+
+    def wait_for_trouble(self, start: str, words: str) -> None:
+        wait_until(f"doctor says: {words}", lambda: any(each.startswith(start) and words in each for each in self.troubles()), pause=0.5)
 
     def errors(self, severity: str = "error", check: str = "") -> set[tuple[str, str]]:
         findings = json.loads(self.bed.run("doctor", "--json", "--index", self.index))["findings"]
@@ -146,6 +156,122 @@ def test_revisions_that_may_share_files_fail_doctor(today: Testbed, tier: Path, 
     assert fleet.errors() == ({("directory_revision", new.url)} if fails else set())
 
 
+@pytest.mark.parametrize(("pool", "revision"), [("other", "v1"), ("m", "v2"), ("other", "")])
+def test_later_weights_in_a_folder_get_a_salt(today: Testbed, tier: Path, pool: str, revision: str) -> None:
+    fleet = Fleet(today, tier)
+    first, later = fleet.engine(), fleet.engine(model=pool)
+    first.complete(body(1))
+    agent = fleet.agent("a", {first: "v1"}, reach="pool")
+    router = today.router_of(fleet.index, [first])
+    wait_until("the directory is a store", lambda: router.status()["stores"])
+    fleet.agent("b", {later: revision}, reach="pool")
+    router.wait_for([later])
+    first.control("/sim/restart")
+    wait_until("the first engine keeps its files", lambda: credit(router, body(1), first) == 1_024)
+    today.run("drain", "--index", fleet.index, first.url)
+    wait_until("only the later engine takes requests", lambda: not router.reaches([first]))
+    request = body(1, model=pool)
+    assert cached(router.complete(request)) == 0
+    # Without a name, the engine of another pool may as well have no directory.
+    if revision:
+        wait_until("doctor fails", lambda: fleet.errors(check="directory") == {("directory_revision", later.url)})
+
+    # The salt outlives agents and engines, and so do the hits.
+    agent.stop()
+    later.control("/sim/restart")
+    if revision == "v1":
+        wait_until("the later engine has credit", lambda: credit(router, request, later) == 1_024)
+    wait_until("the later engine loads its own files", lambda: (response := router.complete(request)).status == 200 and cached(response))
+
+
+def test_folder_that_two_models_have_shared_is_left_by_both(today: Testbed, tier: Path) -> None:
+    """Release 0.8.0 wrote a record for each pool, and let both use the same names."""
+    fleet = Fleet(today, tier)
+    engine = fleet.engine()
+    agent = fleet.agent("a", {engine: "v1"})
+    [record] = wait_until("the engine has a record", lambda: list(tier.glob("v1/cairn-revision-*")))
+    engine.complete(body(1))
+    agent.stop()
+    record.with_name(f"cairn-revision-{'0' * 16}").write_text(json.dumps(json.loads(record.read_text()) | {"pool": "other"}))
+    engine.control("/sim/restart")
+    fleet.agent("a", {engine: "v1"})
+    wait_until("doctor fails", lambda: fleet.errors() == {("directory_revision", engine.url)})
+    assert cached(today.router_of(fleet.index, [engine]).complete(body(1))) == 0
+
+
+def test_each_name_of_a_folder_is_swept_and_credited(today: Testbed, tier: Path) -> None:
+    folders = {"m/v1": "v1", "qwen_1a2b3c4d5e6f": "qwen_1a2b3c4d5e6f", "llama/v2": "llama/v2", "m/v3": "v3+7f3a", "short/v4": "v4"}
+    fleet = Fleet(today, tier, files=24)
+    engines = {fleet.engine(folder): revision for folder, revision in folders.items()}
+    fleet.agent("a", engines)
+    router = today.router_of(fleet.index, list(engines))
+    for seed, engine in enumerate(engines):
+        engine.complete(body(seed, files=10))
+        engine.control("/sim/restart")
+        wait_until("the engine has credit", lambda seed=seed, engine=engine: credit(router, body(seed, files=10), engine))
+    wait_until("the directory has its size", lambda: count(tier) <= 24)
+    assert not fleet.errors()
+
+
+def test_sglang_without_a_directory_is_no_finding(today: Testbed, tier: Path) -> None:
+    fleet = Fleet(today, tier)
+    engine = today.engine(events={"event_format": "sglang-0.5.23"})
+    fleet.agent("a", {engine: ""})
+    router = today.router_of(fleet.index, [engine])
+    router.complete(body(1, files=20))
+    assert not fleet.errors() and not list(tier.glob("cairn-*"))
+
+
+def test_hit_in_a_directory_is_no_rejected_event(today: Testbed, tier: Path) -> None:
+    fleet = Fleet(today, tier)
+    writer, reader = fleet.engine(), fleet.engine()
+    agent = fleet.agent("a", {reader: "v1"})
+    router = today.router_of(fleet.index, [reader])
+    writer.complete(body(1))
+    assert cached(router.complete(body(1))) == 1_024
+    wait_until("the events have arrived", lambda: router.explain(body(1))["candidates"][0]["gpu_tokens"] >= 1_024)
+    time.sleep(0.5)  # The agent updates its metrics every 300 ms.
+    assert not testkit.rejected_events(client.get(f"http://{agent.ready['ops']}/metrics").body.decode())
+
+
+def test_credit_for_windows_ends_at_their_file(today: Testbed, tier: Path) -> None:
+    fleet = Fleet(today, tier)
+    writer, reader = fleet.engine(), fleet.engine("../unused")
+    writer.complete(body(1, files=6))
+    [settings] = tier.glob("v1/*/config.json")
+    settings.write_text(json.dumps(json.loads(settings.read_text()) | {"kv_cache_groups": [{"tokens_per_block": 16}] * 2}))
+    six = set(tier.glob("v1/*/*/*_g0/*.bin"))
+    writer.control("/sim/restart")
+    writer.complete(body(1, files=7))
+    [seventh] = set(tier.glob("v1/*/*/*_g0/*.bin")) - six
+    window = Path(str(seventh).replace("_g0/", "_g1/"))
+    window.parent.mkdir()
+    shutil.copy(seventh, window)
+    fleet.agent("a", {reader: "v1"})
+    router = today.router_of(fleet.index, [reader])
+    wait_until("the prompt has credit up to the window", lambda: credit(router, body(1, files=9), reader) == 7 * 256)
+    assert credit(router, body(1, files=6), reader) == 0
+
+
+def test_credit_that_hits_contradict_is_suspended(today: Testbed, tier: Path) -> None:
+    fleet = Fleet(today, tier)
+    writer, reader = fleet.engine(), fleet.engine("../unused")
+    for seed in range(100):
+        writer.complete(body(seed))
+    fleet.agent("a", {reader: "v1"})
+    router = today.router_of(fleet.index, [reader])
+    wait_until("the reader has credit", lambda: credit(router, body(0), reader) == 1_024)
+    seeds = iter(range(1, 100))
+
+    def is_gone() -> bool:
+        router.complete(body(next(seeds, 1)))
+        return credit(router, body(0), reader) == 0
+
+    wait_until("the credit is gone", is_gone, pause=0.1)
+    fleet.wait_for_trouble("warning", "suspended")
+    assert len(fleet.troubles()) == 1
+
+
 def test_engine_that_writes_elsewhere_is_reported(today: Testbed, tier: Path) -> None:
     fleet = Fleet(today, tier)
     engine = fleet.engine("../elsewhere")
@@ -196,6 +322,13 @@ def test_only_engines_files_below_no_link_are_deleted(today: Testbed, tier: Path
     os.utime(abandoned, (0, 0))
     agent = fleet.agent("a", {})
     wait_until("the agent knows the first file", lambda: fleet.state(agent).get("files") == 1)
+    # Another program has files with digests in their names, and a draft like SGLang's.
+    foreign = [tier / "uploads" / name for name in (f"{'a' * 64}_pytorch_model.bin", f".{'a' * 32}.tmp")]
+    (tier / "draft").mkdir()
+    for path in foreign:
+        (tier / "draft" / path.name).touch()
+        os.utime(tier / "draft" / path.name, (0, 0))
+    (tier / "draft").rename(tier / "uploads")
     # A link takes the place of a folder whose file the agent knows.
     (tier / "v0").rename(outside)
     (tier / "v0").symlink_to(outside)
@@ -208,7 +341,7 @@ def test_only_engines_files_below_no_link_are_deleted(today: Testbed, tier: Path
     for number in range(2, 200):
         write(tier / "v1", number, layout)
     wait_until("the directory has its size", lambda: count(tier / "v1") == 10 + 2)
-    assert all(map(os.path.exists, [known, fresh, linked, *others])) and not os.path.exists(abandoned)
+    assert all(map(os.path.exists, [known, fresh, linked, *others, *foreign])) and not os.path.exists(abandoned)
     assert layout != "vllm" or len(list((tier / "v1" / LAYOUT).glob("*/*"))) == 10 + 1, "empty directories are removed"
 
 
@@ -284,6 +417,4 @@ def test_size_holds_at_2000_files_a_second(in_memory: Path, today: Testbed, layo
     cores = (agent.cpu_seconds() - cpu_before) / seconds
     print(f"\n{layout}: {rate * seconds / took:.0f} files a second, at most {most / limit:.2%} above the limit, {cores:.3f} cores")
     wait_until("the directory has its size", lambda: count(in_memory) == limit)
-    assert most <= 0.05 * limit and cores < 0.3
-    if cores >= 0.1:
-        pytest.xfail(f"the agent took {cores:.3f} cores, and the target is a tenth")
+    assert most <= 0.05 * limit and cores <= 0.2

@@ -40,7 +40,7 @@ def environment(version: str) -> dict[str, str]:
 
 def documented(option: str) -> Any:
     """The JSON value that the manual recommends for an option."""
-    text = (ROOT / "docs" / "tiering.md").read_text().partition("pip install")[2]
+    text = (ROOT / "docs" / "lmcache.md").read_text().partition("pip install")[2]
     return json.loads(re.findall(rf"{option} '(.*?)'", text, re.DOTALL)[0])
 
 

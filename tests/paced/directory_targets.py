@@ -11,13 +11,13 @@ from testkit import wait_until
 
 TURN_TOKENS = 150
 OUTPUT_TOKENS = 8
-MANUAL_FOLDER = "/dev/shm/cairn-tier/v1"
+MANUAL_FOLDER = "/dev/shm/cairn-tier/POOL/v1"
 
 
-def manual_flags(kind: str, page: str, tier: Path) -> list[list[str]]:
+def manual_flags(kind: str, page: str, tier: Path, model: str) -> list[list[str]]:
     """The flags of each command with a directory on a page of the manual, for the directory `tier`."""
     commands = [each for each in documented() if (each.kind, each.place) == (kind, page) and MANUAL_FOLDER in str(each.flags)]
-    return [[flag.replace(MANUAL_FOLDER, str(tier / "v1")) for flag in command.flags] for command in commands]
+    return [[flag.replace(MANUAL_FOLDER, str(tier / model / "v1")) for flag in command.flags] for command in commands]
 
 
 @dataclass(frozen=True)

@@ -115,7 +115,8 @@ def test_engines_get_the_connectors_that_a_plan_simulated(plans: dict[Command, d
         directories = tier.get("secondary_tiers", [])
         # A tier that the plan adds to aggregated engines is a directory.
         has_own = cpu_tokens > 0 and simulated.get("engines-per-host", 1) == 1 and (role != "both" or "--cpu-tokens" in command.place)
-        expected = ["/dev/shm/cairn-tier/v1"] * (cpu_tokens > 0 and not has_own) + ["/mnt/cairn-tier/v1"] * ("shared-tokens" in simulated)
+        expected = ["/dev/shm/cairn-tier/POOL/v1"] * (cpu_tokens > 0 and not has_own)
+        expected += ["/mnt/cairn-tier/POOL/v1"] * ("shared-tokens" in simulated)
         assert [each["root_dir"] for each in directories] == expected, command
         assert all((each.get("access_mode") == "write") == (role == "decode") for each in directories), command
         assert not has_own or tier["cpu_bytes_to_use"] // TOKEN_BYTES == cpu_tokens, command

@@ -14,7 +14,7 @@ CAPACITY_TOKENS = 6_400
 @pytest.mark.parametrize("backend", ["fast_file", pytest.param("file", marks=pytest.mark.soak)])
 def test_sglang_meets_the_targets_of_a_directory(tmp_path: Path, backend: str) -> None:
     tier = tmp_path / "tier"
-    [flags] = manual_flags("sglang", "tiering.md", tier)
+    [flags] = manual_flags("sglang", "tiering.md", tier, MODEL)
     flags[flags.index("fast_file")] = backend
     engine = deployment("llama-8b-bf16-1xh100", capacity_tokens=CAPACITY_TOKENS, block_size=64, arguments=flags)
     # The third engine gets no request before the others are killed.

@@ -1,46 +1,66 @@
 //! Follows a directory in which engines store KV blocks, and keeps it within a size.
 //!
 //! The agent needs no events of the engines for that. `inventory` finds the files, and `names` reads the hash of each. Routers compute
-//! the same hashes from a prompt, so the index lists the files as the chunks of a store (`plan`, `stores`). Routers also announce each
-//! prompt, from which `sweeper` learns what to keep. `owner` ties the files to a revision, and `root` guards all access.
+//! the same hashes from a prompt, so the index lists the files as the chunks of a store (`survey`, `plan`, `stores`, `credit`). Routers also
+//! announce each prompt, from which `sweeper` learns what to keep and `probes` what to expect. `claims` keeps different weights apart, and
+//! `root` guards all access.
 //!
-//! If several agents see one directory, the one with its lock sweeps and reports. File systems block, so each directory has a thread.
+//! File systems block and can hang. So `keeper` and `claims` have threads, nothing waits for them without a limit, and `health` watches.
 
+mod claims;
+mod credit;
+mod health;
 mod inventory;
+mod keeper;
 mod metrics;
 pub mod names;
 mod order;
 mod owner;
 mod plan;
+mod probes;
 mod root;
+mod source;
+mod space;
 mod stores;
+mod survey;
 mod sweeper;
+mod trouble;
 mod watches;
 
-use std::time::Duration;
+use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver};
+use std::time::{Duration, Instant};
 
-use cairn_index::Reach;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{ConfigError, DirectoryConfig, StoreReach, field};
+use crate::config::{ConfigError, DirectoryConfig, field};
 use crate::engine::EngineContext;
 use crate::source::SourceContext;
 use crate::status::DirectoryStatus;
 
+use claims::Question;
+pub use claims::{Claims, Verdict};
+use health::Health;
 pub use metrics::DirectoryMetrics;
-pub use owner::{Owner, UNKNOWN_REVISION};
+pub use owner::UNKNOWN_REVISION;
+pub use plan::SALTED_STORE;
 use root::{Root, RootError};
-use sweeper::Sweeper;
+pub use trouble::Trouble;
 
-/// Time between two looks at the lock, the owners and the engines' settings.
+/// Time between two looks at the lock, the lease, the owners and the engines' settings.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Longest wait for a file system while the agent starts or stops.
+const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Rejects a directory that isn't a tier. Other failures may pass, so the running agent reports them and tries again.
 pub fn check(directories: &[DirectoryConfig]) -> Result<(), ConfigError> {
     for (i, directory) in directories.iter().enumerate() {
-        match Root::check(&directory.path) {
-            Ok(()) | Err(RootError::Io(_)) => {}
-            Err(error) => {
+        let path = directory.path.clone();
+        match unless_hung(move || Root::check(&path)) {
+            None | Some(Ok(()) | Err(RootError::Io(_) | RootError::ReadOnly)) => {}
+            Some(Err(error)) => {
                 return Err(field(
                     &format!("directory[{i}].path"),
                     &format!("{}: {error}", directory.path.display()),
@@ -51,101 +71,83 @@ pub fn check(directories: &[DirectoryConfig]) -> Result<(), ConfigError> {
     Ok(())
 }
 
+/// The result of a call to a file system; `None` if it doesn't return soon.
+pub fn unless_hung<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+    let (sender, result) = mpsc::channel();
+    std::thread::Builder::new()
+        .spawn(move || drop(sender.send(call())))
+        .ok()?;
+    result.recv_timeout(PATIENCE).ok()
+}
+
 /// Follows one directory until `stop` is cancelled.
-pub async fn run(config: DirectoryConfig, source: SourceContext, engines: EngineContext, stop: CancellationToken) {
+pub async fn run(
+    config: DirectoryConfig,
+    questions: Receiver<Question>,
+    source: SourceContext,
+    engines: EngineContext,
+    stop: CancellationToken,
+) {
     // The thread also ends if this task is dropped.
     let _guard = stop.clone().drop_guard();
-    let context = Context {
+    let context = Arc::new(Context {
         name: config.path.display().to_string(),
         runtime: tokio::runtime::Handle::current(),
+        health: Health::default(),
+        claim_error: Mutex::default(),
         config,
         source,
         engines,
         stop,
+    });
+    // A runtime would wait for a blocking task of its own when it ends.
+    let (has_ended, mut ended) = oneshot::channel();
+    let of_claims = context.clone();
+    let of_keeper = context.clone();
+    let named = |name: &str| std::thread::Builder::new().name(name.into());
+    let thread = named("claims")
+        .spawn(move || claims::answer(&of_claims, &questions))
+        .and_then(|_| {
+            named("directory").spawn(move || {
+                keeper::run(&of_keeper);
+                let _ = has_ended.send(());
+            })
+        });
+    let thread = match thread {
+        Ok(thread) => thread,
+        Err(error) => return tracing::error!(directory = %context.name, %error, "can't start the directory's threads"),
     };
-    if let Err(error) = tokio::task::spawn_blocking(move || context.follow()).await
-        && error.is_panic()
-    {
-        std::panic::resume_unwind(error.into_panic());
+    tokio::select! {
+        () = health::watch(&context) => {}
+        () = context.stop.cancelled() => drop(tokio::time::timeout(PATIENCE, ended).await),
+        result = &mut ended => {
+            if let (Err(_), Err(panic)) = (result, thread.join()) {
+                std::panic::resume_unwind(panic);
+            }
+        }
     }
 }
 
-/// What the parts of a directory's thread share.
+/// What the parts of a directory share.
 struct Context {
     config: DirectoryConfig,
     /// The directory's name in status and logs.
     name: String,
     source: SourceContext,
     engines: EngineContext,
+    health: Health,
+    /// The last failure to record an owner.
+    claim_error: Mutex<Option<(String, Instant)>>,
     runtime: tokio::runtime::Handle,
     stop: CancellationToken,
 }
 
 impl Context {
-    fn follow(&self) {
-        while !self.stop.is_cancelled() {
-            self.source.board.store(&self.name, |status| {
-                status.up = false;
-                status.directory = Some(DirectoryStatus::default());
-            });
-            if let Err(error) = self.follow_root() {
-                self.show(Some(error.to_string()));
-                std::thread::sleep(CHECK_INTERVAL);
-            }
-        }
-    }
-
-    /// Follows the directory until it is replaced, or the agent stops.
-    fn follow_root(&self) -> Result<(), RootError> {
-        let root = Root::open(&self.config.path)?;
-        let is_shared = match self.config.reach {
-            StoreReach::Auto => root.is_on_network()?,
-            StoreReach::Host => false,
-            StoreReach::Pool => true,
-        };
-        let reach = if is_shared {
-            Reach::Pool
-        } else {
-            Reach::Host(self.engines.host.clone())
-        };
-        let mut sweeper = None;
-        while !self.stop.is_cancelled() && root.is_current() {
-            let problem = self.claim_folders(&root).or_else(|| self.config.lack_of_space());
-            if sweeper.is_none() && root.try_lock()? {
-                sweeper = Some(Sweeper::new(self, &root, reach.clone())?);
-            }
-            if let Some(sweeper) = &mut sweeper {
-                self.show(sweeper.publish().or(problem));
-                sweeper.sweep_for(CHECK_INTERVAL);
-            } else {
-                self.show(problem);
-                std::thread::sleep(CHECK_INTERVAL);
-            }
-        }
-        Ok(())
-    }
-
-    /// Records the revisions of the running engines. Returns the problem, if any.
-    fn claim_folders(&self, root: &Root) -> Option<String> {
-        let engines = self.source.board.engines();
-        let owners = engines
-            .values()
-            .filter(|engine| engine.up)
-            .filter_map(|engine| engine.owner.as_ref());
-        let errors = owners.filter_map(|owner| owner.claim(&root.handle).err());
-        // Each owner claims its files, also after an error.
-        let error = errors.collect::<Vec<_>>().pop()?;
-        Some(format!(
-            "can't record the engines' revision: {error}; give the agent's user write access to their folder"
-        ))
-    }
-
-    fn show(&self, problem: Option<String>) {
-        let before = self.source.board.store(&self.name, |status| {
-            std::mem::replace(&mut status.last_error, problem.clone())
+    fn show(&self, directory: DirectoryStatus, unknown_models: Vec<String>) {
+        self.source.board.store(&self.name, |status| {
+            status.up = directory.sweeps;
+            status.unknown_models = unknown_models;
+            status.directory = Some(directory);
         });
-        if let Some(problem) = problem.filter(|problem| before.as_ref() != Some(problem)) {
-            tracing::warn!(directory = %self.name, "{problem}");
-        }
     }
 }

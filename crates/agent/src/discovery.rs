@@ -60,6 +60,16 @@ impl EngineFacts {
         name_of(self.engine_type, self.is_generic)
     }
 
+    /// Name of the engine's pool.
+    #[must_use]
+    pub fn pool<'a>(&'a self, config: &'a EngineConfig) -> &'a str {
+        if config.pool.is_empty() {
+            &self.models[0]
+        } else {
+            &config.pool
+        }
+    }
+
     /// Number of ranks that the engine serves.
     #[must_use]
     pub fn ranks(&self) -> u32 {

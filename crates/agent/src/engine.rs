@@ -16,6 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::advertise::Advertiser;
 use crate::clock::Backoff;
 use crate::config::EngineConfig;
+use crate::directory::{Claims, Verdict};
 use crate::discovery::{DiscoveryError, EngineFacts, discover};
 use crate::engine_http::{EngineHttp, EngineHttpError};
 use crate::load_sync::LoadPublisher;
@@ -50,6 +51,8 @@ pub struct EngineContext {
     pub advertiser: Arc<Advertiser>,
     /// The addresses of the engine's further Pods, registered at each discovery.
     pub followers: Arc<parking_lot::Mutex<Vec<std::net::IpAddr>>>,
+    /// Asks the directories whether an engine needs a salt.
+    pub claims: Claims,
 }
 
 /// Runs the task of one engine until `stop` is cancelled. Returns the names of the engine's sources.
@@ -75,6 +78,8 @@ struct Found {
     facts: EngineFacts,
     /// The engine's URL for routers.
     advertised: String,
+    /// What the directories say about the engine.
+    verdict: Option<Verdict>,
 }
 
 struct EngineTask {
@@ -158,9 +163,13 @@ impl EngineTask {
                 self.engine_context.advertiser.clone(),
             );
             let before = self.found.as_ref().map(|found| found.facts.settings.clone());
-            self.discovery = Some(AbortOnDropHandle::new(tokio::spawn(find(
-                http, config, advertiser, before,
-            ))));
+            let claims = self.engine_context.claims.clone();
+            let verdict = self.found.as_ref().and_then(|found| found.verdict.clone());
+            self.discovery = Some(AbortOnDropHandle::new(tokio::spawn(async move {
+                let mut found = find(http, &config, advertiser, before).await?;
+                found.verdict = claims.ask(&found.facts, found.facts.pool(&config), verdict).await;
+                Ok(found)
+            })));
         }
         let Some(found) = &self.found else { return };
         let health = match found.facts.is_nim {
@@ -303,7 +312,20 @@ impl EngineTask {
         if let Some(note) = note.as_ref().filter(|note| known != Some(*note)) {
             tracing::warn!(engine = %self.label.engine, "{note}");
         }
-        self.ranks.adopt(&found.facts, &found.advertised).await;
+        let salt = found.verdict.as_ref().and_then(Verdict::salt);
+        if salt.is_some()
+            && self
+                .found
+                .as_ref()
+                .and_then(|old| old.verdict.as_ref()?.salt())
+                .is_none()
+        {
+            tracing::warn!(
+                engine = %self.label.engine,
+                "the engine may share a directory's files with other weights, so routers add a salt to its requests: docs/tiering.md#revisions"
+            );
+        }
+        self.ranks.adopt(&found.facts, &found.advertised, salt).await;
         if self.found.is_none() {
             // Routers wait for the first load report.
             self.ticks.reset_immediately();
@@ -346,14 +368,18 @@ async fn read_metrics(http: &EngineHttp, facts: &EngineFacts) -> Result<Option<E
 /// Finds out what the engine is and how routers reach it.
 async fn find(
     http: EngineHttp,
-    config: EngineConfig,
+    config: &EngineConfig,
     advertiser: Arc<Advertiser>,
     before: Option<Settings>,
 ) -> Result<Found, DiscoveryError> {
-    reject_link_local(&http, &config).await?;
-    let facts = discover(&http, &config, before.as_ref()).await?;
-    let advertised = advertiser.reachable_url(&config).await?;
-    Ok(Found { facts, advertised })
+    reject_link_local(&http, config).await?;
+    let facts = discover(&http, config, before.as_ref()).await?;
+    let advertised = advertiser.reachable_url(config).await?;
+    Ok(Found {
+        facts,
+        advertised,
+        verdict: None,
+    })
 }
 
 /// Fails if the engine's host name resolves to a link-local address. Cloud metadata services at such addresses hand out

@@ -86,6 +86,8 @@ pub struct Inspection {
     pub prefix_caching: Option<bool>,
     /// Algorithm of the block hashes.
     pub hash_algorithm: Option<String>,
+    /// Whether the engine stores KV blocks in a directory; `None` if it doesn't say.
+    pub has_directory: Option<bool>,
     /// Metrics that the agent needs and the engine lacks.
     pub missing_metrics: Vec<&'static str>,
     /// `config_warnings` of a simulated engine; null for others.
@@ -145,6 +147,7 @@ impl EngineClient {
             events: events.collect(),
             prefix_caching: settings.cache.prefix_caching,
             hash_algorithm: settings.cache.hash_algorithm,
+            has_directory: settings.cache.has_directory,
             missing_metrics: facts.missing_metrics,
             config_warnings: self.http.json("/version").await.unwrap_or_default()["config_warnings"].clone(),
             // Read last, so that the date is current.

@@ -39,7 +39,7 @@ pub use config::{
     Config, ConfigError, DirectoryConfig, EngineConfig, EngineTypeConfig, EventsAt, EventsConfig, Identity,
     KubernetesConfig, Limits, MetricsConfig, Poll, RoleConfig, StoreConfig, StoreReach,
 };
-pub use directory::UNKNOWN_REVISION;
+pub use directory::{SALTED_STORE, Trouble as DirectoryTrouble, UNKNOWN_REVISION};
 pub use engine_http::EngineHttpError;
 pub use running::{Running, StartError, check, start};
 pub use status::{DirectoryStatus, EngineStatus, SourceStatus, StorePoolStatus, StoreStatus, UnsafeClients};

@@ -174,7 +174,15 @@ async fn open(mut config: Config) -> Result<Running, StartError> {
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default()
         .as_millis();
+    let mut claims = directory::Claims::default();
+    let directories = Vec::from_iter(
+        config
+            .directories
+            .iter()
+            .map(|each| (each.clone(), claims.add_directory())),
+    );
     let engine_context = EngineContext {
+        claims,
         agent: agent_id.clone(),
         host,
         boot: u64::try_from(boot).unwrap_or(u64::MAX),
@@ -211,9 +219,10 @@ async fn open(mut config: Config) -> Result<Running, StartError> {
             run.await;
         });
     }
-    for directory in config.directories {
+    for (directory, questions) in directories {
         engines.spawn(directory::run(
             directory,
+            questions,
             context.clone(),
             engine_context.clone(),
             stop.child_token(),

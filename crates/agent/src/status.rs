@@ -26,9 +26,6 @@ pub struct EngineStatus {
     pub models: Vec<String>,
     /// Number of data-parallel ranks.
     pub ranks: u32,
-    /// How the engine is recorded as the writer of a directory's files.
-    #[serde(skip)]
-    pub owner: Option<crate::directory::Owner>,
     /// The current problem; `None` if there is none.
     #[serde(rename = "trouble")]
     pub last_error: Option<String>,

@@ -112,7 +112,7 @@ pub struct CacheConfig {
     pub cpu_chunk_blocks: u32,
     /// Directory in which the engine stores and finds the chunks of prompts, like `root_dir` of vLLM's `fs` tier. A file has 256 tokens in
     /// 4 KiB, and a load takes the time of `shared_load_token_s`.
-    #[schemars(example = "/dev/shm/cairn-tier/v1")]
+    #[schemars(example = "/dev/shm/cairn-tier/POOL/v1")]
     pub directory: Option<PathBuf>,
     /// Whether requests reuse cached prefixes.
     pub prefix_caching: bool,

@@ -89,7 +89,7 @@ struct GenerateArgs {
     #[arg(long, value_name = "FILE")]
     engine_api_key_file: Option<PathBuf>,
     /// Keep KV blocks in the CPU memory of each GPU host: the size in GiB of the directory /dev/shm/cairn-tier. The engines must write to
-    /// its subdirectory v1, as docs/tiering.md shows.
+    /// POOL/v1 in it, where POOL is their served model's name, as docs/tiering.md shows.
     #[arg(long, value_name = "GIB", value_parser = clap::value_parser!(u32).range(1..=1 << 20))]
     tier_gib: Option<u32>,
     /// Name of the cluster.

@@ -102,6 +102,11 @@ impl FileRetention {
         self.sums.bytes
     }
 
+    /// Changes the limit. The next sweep applies it.
+    pub fn set_limit(&mut self, limit: u64) {
+        self.limit = limit;
+    }
+
     /// A prompt with these chunks was sent to an engine.
     pub fn used(&mut self, keys: &[u64]) {
         if keys.is_empty() {

@@ -51,7 +51,7 @@ pub struct UpArgs {
     /// Path of that directory [default: /dev/shm/cairn-tier; for simulated engines, in --data].
     #[arg(long, value_name = "DIR", requires = "tier_gib")]
     tier_dir: Option<PathBuf>,
-    /// Name of the engines' revision, which is also their subdirectory of the tier. Change it with the weights.
+    /// Name of the engines' revision, which write to POOL/NAME in the tier. Change it with the weights.
     #[arg(long, value_name = "NAME", requires = "tier_gib", value_parser = parse_revision)]
     revision: Option<String>,
     /// URL of a store that the engines use through LMCache, such as redis://store:6379; repeat for more. Routers then know its chunks.

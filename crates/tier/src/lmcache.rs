@@ -114,7 +114,7 @@ impl NativeClients {
             ),
         };
         if open.inc() == 0 {
-            tracing::warn!("{problem}; use LMCache's server with the L2 adapter \"valkey\" (docs/tiering.md)");
+            tracing::warn!("{problem}; use LMCache's server with the L2 adapter \"valkey\" (docs/lmcache.md)");
         }
     }
 

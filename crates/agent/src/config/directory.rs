@@ -17,8 +17,8 @@ const PATH_BYTES_MAX: usize = 256;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DirectoryConfig {
-    /// Absolute path. Engines write to the subdirectory that has their `revision` as its name. The agent deletes their files there, and
-    /// rejects a directory with other content.
+    /// Absolute path. Engines write to `POOL/REVISION` below it: their pool's name and their `revision`. The agent deletes their files there,
+    /// and rejects a directory with other content.
     #[schemars(example = "/dev/shm/cairn-tier")]
     pub path: PathBuf,
     /// Size of all files in GiB, which may be a fraction.
@@ -32,6 +32,10 @@ pub struct DirectoryConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(example = 42)]
     pub hash_seed: Option<u32>,
+    /// Id of the engines' user. The agent gives the directory to it, which needs the capability `CHOWN`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(example = 2000)]
+    pub user: Option<u32>,
 }
 
 impl DirectoryConfig {
@@ -51,12 +55,14 @@ impl DirectoryConfig {
     /// The problem, if the size exceeds that of the file system. The directory needn't exist yet.
     #[must_use]
     pub fn lack_of_space(&self) -> Option<String> {
-        let space = self.path.ancestors().find_map(|path| rustix::fs::statvfs(path).ok())?;
+        let path = self.path.clone();
+        let space =
+            crate::directory::unless_hung(move || path.ancestors().find_map(|path| rustix::fs::statvfs(path).ok()))??;
         // A file system without a limit has no blocks.
         let capacity = space.f_blocks.saturating_mul(space.f_frsize);
         let gib = capacity as f64 / f64::from(1 << 30);
         (1..self.limit_bytes()).contains(&capacity).then(|| {
-            format!("the file system has only {gib:.1} GiB, so no file would ever be deleted; choose a smaller size")
+            format!("the file system has only {gib:.1} GiB, so the directory stays below that; choose a smaller size")
         })
     }
 
@@ -86,6 +92,9 @@ impl DirectoryConfig {
                 .any(|other| other.path.starts_with(path) || path.starts_with(&other.path))
             {
                 return invalid("path", "overlaps another directory; list each tier once");
+            }
+            if directory.user == Some(u32::MAX) {
+                return invalid("user", "must be the id of a user, such as 2000");
             }
             if !(directory.size_gib > 0.0 && directory.size_gib <= SIZE_GIB_MAX) {
                 return invalid(

@@ -1,16 +1,17 @@
 //! The record of the revision whose files a folder has for a pool.
 //!
 //! File names don't identify the weights. So the agent of the first engine writes this record into the folder, and nobody changes it. It
-//! outlives engines and agents, and lets an agent report the files of other hosts' engines.
+//! outlives engines and agents, and lets an agent report the files of other hosts' engines. A second record has the pool's latest engines
+//! that use the folder under a salt.
 
-use std::io::{self, ErrorKind};
+use std::io;
 
 use cairn_blocks::FileHash;
-use cairn_index::{EngineType, Revision};
+use cairn_index::EngineType;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::names::{self, OWNER_PREFIX};
+use super::names::{OWNER_PREFIX, SALTED_PREFIX};
 use super::root::Handle;
 use crate::discovery::EngineFacts;
 
@@ -32,11 +33,14 @@ pub struct Owner {
     /// `sglang`, or vLLM's `--prefix-caching-hash-algo`.
     pub(super) hash: String,
     pub(super) block_size: u32,
+    /// Whether SGLang's hits need a state or a window at their end.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_states: bool,
 }
 
 impl Owner {
     /// The record for an engine of this pool; `None` if Cairn knows nothing of the engine's caches.
-    pub(crate) fn of(facts: &EngineFacts, pool: &str) -> Option<Self> {
+    pub(super) fn of(facts: &EngineFacts, pool: &str) -> Option<Self> {
         let hash = match facts.engine_type {
             EngineType::Vllm => facts.settings.cache.hash_algorithm.as_deref().unwrap_or("sha256"),
             EngineType::Sglang => "sglang",
@@ -49,6 +53,7 @@ impl Owner {
             model_root: facts.model_root.clone(),
             hash: hash.to_owned(),
             block_size: facts.block_size,
+            has_states: facts.settings.cache.hides_states(),
         })
     }
 
@@ -60,16 +65,45 @@ impl Owner {
         Ok(owner)
     }
 
-    /// Records the engines as the owner of their folder, unless it has one. Engines create that folder when they start. Those without
-    /// a folder of their revision's name are taken to write to the root.
-    pub(super) fn claim(&self, root: &Handle) -> io::Result<()> {
-        let exists = |name: &&str| names::is_folder(name) && root.directory(name).is_ok();
-        let folder = Revision::name_in(&self.revision).filter(exists).unwrap_or_default();
-        let name = format!("{OWNER_PREFIX}{:016x}", xxh3_64(self.pool.as_bytes()));
-        match root.directory(folder)?.create(&name, &serde_json::to_vec(self)?) {
-            Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
-            result => result,
+    /// The name of the pool's record in a folder.
+    pub(super) fn record_name(&self, is_salted: bool) -> String {
+        let prefix = if is_salted { SALTED_PREFIX } else { OWNER_PREFIX };
+        format!("{prefix}{:016x}", xxh3_64(self.pool.as_bytes()))
+    }
+
+    /// The salt that keeps the engines apart from all others. Files keep their names only while this formula stays.
+    pub(super) fn salt(&self) -> u64 {
+        xxh3_64(format!("{}\0{}", self.pool, self.revision).as_bytes())
+    }
+
+    /// Whether both have the same weights, as far as Cairn knows.
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        (&self.pool, &self.revision) == (&other.pool, &other.revision)
+    }
+
+    /// Whether the engines of both could load each other's files in one folder. vLLM's paths have only the model's path and shape, and
+    /// SGLang's only the served name.
+    pub(super) fn has_names_of(&self, other: &Self) -> bool {
+        match (self.is_sglang(), other.is_sglang()) {
+            (true, true) => self.models.iter().any(|name| other.serves(&name.replace('/', "-"))),
+            (false, false) => match self.model_root.as_deref().zip(other.model_root.as_deref()) {
+                Some((own, others)) => is_same_model(own, others) || is_same_model(others, own),
+                None => true,
+            },
+            (true, false) | (false, true) => false,
         }
+    }
+
+    pub(super) fn is_sglang(&self) -> bool {
+        self.hash == "sglang"
+    }
+
+    /// Whether this is the model in the names of SGLang's files.
+    pub(super) fn serves(&self, in_file: &str) -> bool {
+        let in_name = |c| if c == '/' { '-' } else { c };
+        self.models
+            .iter()
+            .any(|name| name.chars().map(in_name).eq(in_file.chars()))
     }
 
     /// The same pool, with a revision that no engine has.
@@ -90,13 +124,16 @@ impl Owner {
         }
     }
 
-    /// Whether the `model_name` in vLLM's `config.json` is the engines' model. Without network access, vLLM replaces a repository's name
-    /// by its directory in Hugging Face's cache.
+    /// Whether the `model_name` in vLLM's `config.json` is the engines' model. vLLM has its local copy there for a model in object storage.
     pub(super) fn is_vllm_of(&self, model: &str) -> bool {
-        let is_same = |root: &str| {
-            model.trim_end_matches('/') == root.trim_end_matches('/')
-                || model.contains(&format!("/models--{}/", root.replace('/', "--")))
-        };
-        self.hash != "sglang" && self.model_root.as_deref().is_some_and(is_same)
+        let is_copy = |root: &str| root.contains("://") && model.contains("/model_streamer/");
+        let is_own = |root: &str| is_same_model(root, model) || is_copy(root);
+        !self.is_sglang() && self.model_root.as_deref().is_some_and(is_own)
     }
+}
+
+/// Without network access, vLLM replaces a repository's name by its directory in Hugging Face's cache.
+fn is_same_model(root: &str, model: &str) -> bool {
+    model.trim_end_matches('/') == root.trim_end_matches('/')
+        || model.contains(&format!("/models--{}/", root.replace('/', "--")))
 }

@@ -5,13 +5,17 @@ use std::io::{self, Read as _, Write as _};
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use rustix::fs::{self, AtFlags, FileType, FlockOperation, Mode, OFlags, RawDir, ResolveFlags, Stat};
+use rustix::fs::{
+    self, AtFlags, FileType, FlockOperation, Mode, OFlags, RawDir, ResolveFlags, Stat, StatxFlags, Timespec,
+    Timestamps, UTIME_NOW, Uid,
+};
 use rustix::io::Errno;
 
 use super::names::{self, DirectoryKind, split_name};
 
-/// The file that marks a directory as a tier. The agent that sweeps holds a lock on it.
+/// The file that marks a directory as a tier. The agent that sweeps holds a lock on it, and keeps changing its time.
 const MARKER: &str = ".cairn-tier";
 /// `statfs` types of NFS, Lustre, GPFS, CephFS, BeeGFS, WEKA, SMB 2, CIFS and FUSE.
 const NETWORK_TYPES: [u32; 9] = [
@@ -26,6 +30,9 @@ const NETWORK_TYPES: [u32; 9] = [
     0x6573_5546,
 ];
 
+/// Whether `openat2` has failed as a system call. Linux before 5.6 lacks it, and systemd's `RestrictSUIDSGID` blocks it.
+static LACKS_OPENAT2: AtomicBool = AtomicBool::new(false);
+
 /// Why a directory can't be a tier.
 #[derive(Debug, thiserror::Error)]
 pub enum RootError {
@@ -37,9 +44,9 @@ pub enum RootError {
     /// The path ends in a link or a file.
     #[error("the path is a link or a file; name the directory itself")]
     NoDirectory,
-    /// The kernel lacks `openat2`.
-    #[error("the system call openat2 is missing; a directory needs Linux 5.6 or later")]
-    OldKernel,
+    /// The agent sees the file system as read-only.
+    #[error("{}; {}", super::Trouble::ReadOnly.problem(), super::Trouble::ReadOnly.remedy())]
+    ReadOnly,
     /// Another failure.
     #[error("can't use the directory: {0}; the agent must be able to list, create and delete files there")]
     Io(io::Error),
@@ -48,7 +55,7 @@ pub enum RootError {
 impl From<io::Error> for RootError {
     fn from(error: io::Error) -> Self {
         match Errno::from_io_error(&error) {
-            Some(Errno::NOSYS) => Self::OldKernel,
+            Some(Errno::ROFS) => Self::ReadOnly,
             _ => Self::Io(error),
         }
     }
@@ -68,6 +75,12 @@ impl Handle {
     pub(super) fn directory(&self, path: &str) -> io::Result<Self> {
         let path = if path.is_empty() { "." } else { path };
         self.open(path, OFlags::RDONLY | OFlags::DIRECTORY).map(Self)
+    }
+
+    /// Like [`Handle::directory`], but not for listings. That saves two round trips on a network file system.
+    pub(super) fn place(&self, path: &str) -> io::Result<Self> {
+        let path = if path.is_empty() { "." } else { path };
+        self.open(path, OFlags::PATH | OFlags::DIRECTORY).map(Self)
     }
 
     pub(super) fn list(&self) -> io::Result<Vec<Entry>> {
@@ -140,15 +153,42 @@ impl Handle {
 
     fn open(&self, path: &str, flags: OFlags) -> io::Result<OwnedFd> {
         let mode = Mode::from_raw_mode(if flags.contains(OFlags::CREATE) { 0o666 } else { 0 });
-        let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
-        // Without `NONBLOCK`, a named pipe in place of a file would stop the agent.
-        Ok(fs::openat2(
-            &self.0,
-            path,
-            flags | OFlags::CLOEXEC | OFlags::NONBLOCK,
-            mode,
-            resolve,
-        )?)
+        // Without `NONBLOCK`, a named pipe in place of a file would stop the agent. `PATH` allows no such flag.
+        let mut flags = flags | OFlags::CLOEXEC;
+        flags.set(OFlags::NONBLOCK, !flags.contains(OFlags::PATH));
+        if !LACKS_OPENAT2.load(Ordering::Relaxed) {
+            let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
+            match fs::openat2(&self.0, path, flags, mode, resolve) {
+                Err(Errno::NOSYS) => LACKS_OPENAT2.store(true, Ordering::Relaxed),
+                // Older container runtimes return this for system calls that they don't know.
+                Err(Errno::PERM) => {}
+                opened => return Ok(opened?),
+            }
+        }
+        Ok(self.open_stepwise(path, flags, mode)?)
+    }
+
+    /// Keeps the rules of `openat2` with one `openat` for each part of the path.
+    fn open_stepwise(&self, path: &str, flags: OFlags, mode: Mode) -> Result<OwnedFd, Errno> {
+        let mount = mount_of(&self.0)?;
+        let step = |from: &OwnedFd, name: &str, flags: OFlags, mode| {
+            let opened = match name {
+                ".." => return Err(Errno::XDEV),
+                _ => fs::openat(from, name, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, mode)?,
+            };
+            if mount_of(&opened)? == mount {
+                Ok(opened)
+            } else {
+                Err(Errno::XDEV)
+            }
+        };
+        let (parents, name) = split_name(path);
+        let mut parent = None;
+        for name in parents.split('/').filter(|name| !name.is_empty()) {
+            let from = parent.as_ref().unwrap_or(&self.0);
+            parent = Some(step(from, name, OFlags::PATH | OFlags::DIRECTORY, Mode::empty())?);
+        }
+        step(parent.as_ref().unwrap_or(&self.0), name, flags, mode)
     }
 
     fn of_root(path: &Path) -> Result<Self, RootError> {
@@ -198,13 +238,20 @@ impl Root {
         Handle::of_root(path)?.check_content()
     }
 
-    /// Opens a tier. Creates and marks the directory if necessary.
-    pub(super) fn open(path: &Path) -> Result<Self, RootError> {
+    /// Opens a tier. Creates and marks the directory if necessary, and gives it to `user`.
+    pub(super) fn open(path: &Path, user: Option<u32>) -> Result<Self, RootError> {
         if path.symlink_metadata().is_err() {
             std::fs::create_dir_all(path)?;
         }
         let handle = Handle::of_root(path)?;
         handle.check_content()?;
+        if let Some(user) = user
+            && handle.stat("")?.st_uid != user
+        {
+            let failed =
+                |error| io::Error::other(format!("giving it to user {user} needs the capability CHOWN ({error})"));
+            fs::fchown(&handle.0, Some(Uid::from_raw(user)), None).map_err(failed)?;
+        }
         Ok(Self {
             marker: handle.open(MARKER, OFlags::RDWR | OFlags::CREATE)?,
             path: path.to_owned(),
@@ -212,15 +259,27 @@ impl Root {
         })
     }
 
-    /// Takes the lock of the sweeping agent. Returns `false` if another agent has it.
-    pub(super) fn try_lock(&self) -> io::Result<bool> {
-        match fs::flock(&self.marker, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => Ok(true),
-            Err(Errno::WOULDBLOCK) => Ok(false),
-            Err(error) => Err(io::Error::other(format!(
-                "its file system has no working flock ({error})"
-            ))),
-        }
+    /// Takes the lock of the sweeping agent. Returns `false` if another agent has it. Without working locks, the index's lease alone decides.
+    pub(super) fn try_lock(&self) -> bool {
+        fs::flock(&self.marker, FlockOperation::NonBlockingLockExclusive) != Err(Errno::WOULDBLOCK)
+    }
+
+    /// Shows the other agents that this one sweeps.
+    pub(super) fn beat(&self) -> io::Result<()> {
+        let now = Timespec {
+            tv_sec: 0,
+            tv_nsec: UTIME_NOW,
+        };
+        let times = Timestamps {
+            last_access: now,
+            last_modification: now,
+        };
+        Ok(fs::futimens(&self.marker, &times)?)
+    }
+
+    /// A number that changes with each [`Root::beat`] of any agent.
+    pub(super) fn last_beat(&self) -> Option<i64> {
+        fs::fstat(&self.marker).ok().map(|stat| stat.st_mtime)
     }
 
     /// Whether the path still leads to this directory and its marker.
@@ -236,6 +295,19 @@ impl Root {
     }
 }
 
+/// Identifies the mount of a file. Before Linux 5.8, only its file system is known.
+fn mount_of(file: &OwnedFd) -> Result<u64, Errno> {
+    match fs::statx(
+        file,
+        "",
+        AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC,
+        StatxFlags::MNT_ID,
+    ) {
+        Ok(stat) if stat.stx_mask & StatxFlags::MNT_ID.bits() != 0 => Ok(stat.stx_mnt_id),
+        Ok(_) | Err(_) => Ok(fs::fstat(file)?.st_dev),
+    }
+}
+
 pub(super) fn kind_of(stat: &Stat) -> FileType {
     FileType::from_raw_mode(stat.st_mode)
 }
@@ -246,4 +318,30 @@ pub(super) fn is_gone(error: &io::Error) -> bool {
         Errno::from_io_error(error),
         Some(Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::XDEV)
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stepwise_open_follows_no_link_and_stays_below() {
+        let top = tempfile::tempdir().unwrap();
+        std::fs::create_dir_all(top.path().join("tier/a/b")).unwrap();
+        std::fs::write(top.path().join("tier/a/b/file"), "").unwrap();
+        std::os::unix::fs::symlink("a", top.path().join("tier/link")).unwrap();
+        let root = Handle::of_root(&top.path().join("tier")).unwrap();
+        let open = |path, flags| root.open_stepwise(path, flags, Mode::empty()).map_err(io::Error::from);
+        assert!(open("a/b/file", OFlags::RDONLY).is_ok() && open(".", OFlags::DIRECTORY).is_ok());
+        for path in ["link", "link/b", "..", "a/../../tier"] {
+            for flags in [OFlags::RDONLY, OFlags::PATH | OFlags::DIRECTORY] {
+                assert!(is_gone(&open(path, flags).unwrap_err()), "{path}");
+            }
+        }
+        let system = Handle::of_root(Path::new("/")).unwrap();
+        assert_eq!(
+            system.open_stepwise("proc/1", OFlags::PATH, Mode::empty()).err(),
+            Some(Errno::XDEV)
+        );
+    }
 }

@@ -1,81 +1,126 @@
-//! Reports the files of a directory to the index, with one store for each [`StorePlan`]. Receives the prompts that routers announce.
+//! Reports the files of a directory to the index, with one store for each [`StorePlan`]. Receives what routers report about them.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::time::Instant;
 
-use cairn_index::{Directory, HolderSpec, PoolSpec, Reach, Role, SourceSpec, Tier, WorkerSpec};
+use cairn_index::{Directory, Reach};
 use cairn_ingest::{ChunkId, ChunkPart, ChunkSource};
-use tokio::sync::watch;
-use tokio::task::JoinHandle;
-use tokio_util::sync::CancellationToken;
+use parking_lot::Mutex;
 
-use super::Context;
+use super::credit::{Layouts, Trust};
 use super::inventory::{Inventory, chunk_file};
-use super::names::{ChunkFile, Writer, join};
+use super::names::{ChunkFile, Writer};
 use super::plan::StorePlan;
-use crate::config::StoreConfig;
-use crate::store::reports::{PoolReports, SharedChunks};
+use super::source::{Description, Source};
+use super::{Context, Trouble};
+use crate::uplink::IndexMessage;
 
 /// Prompts that wait for the sweeper. Further ones are dropped and counted.
 const PROMPTS_MAX: usize = 8_192;
 /// A store has other names than routers compute, if this many prompts and this many new files have no name in common.
 const MISMATCH_AFTER: u32 = 64;
 
-/// The hashes of a prompt's files in a folder.
+/// What a router has announced about a prompt's files in a folder.
 pub(super) struct Prompt {
     pub(super) folder: Arc<str>,
-    pub(super) hashes: Vec<u64>,
+    pub(super) names: Names,
+}
+
+/// The names of a prompt's files.
+pub(super) enum Names {
+    /// The first word of each digest.
+    Hashes(Vec<u64>),
+    /// The whole digests of SGLang's new pages, which are needed to ask for a file. A prompt's hashes arrive too.
+    Digests(Vec<[u64; 4]>),
 }
 
 struct Store {
     plan: StorePlan,
-    chunks: Arc<SharedChunks>,
+    source: Source,
     /// Prompts and new files since one of each had the same name.
     unmatched: [u32; 2],
-    stop: CancellationToken,
-    task: JoinHandle<()>,
+    layouts: Layouts,
+    trust: Arc<Mutex<Trust>>,
+    /// Whether the files get no credit, because the engines' hits contradict it.
+    is_suspended: bool,
+    /// Whether the chunks must be listed anew.
+    is_outdated: bool,
+}
+
+/// What a file is to a store.
+struct Share {
+    /// Engines with other layouts can't load the file. `None` for SGLang's states, whose layout is that of their pages.
+    layout: Option<u16>,
+    /// The file as a part of its chunk, and as a part of what a hit needs at its end.
+    of_chunk: Option<ChunkPart>,
+    of_end: Option<ChunkPart>,
 }
 
 impl Store {
-    /// The part of a chunk that a file is, if it belongs to this store.
-    fn part(&self, file: &ChunkFile<'_>) -> Option<ChunkPart> {
-        if file.folder != self.plan.folder {
+    /// `None` if the file doesn't belong to this store.
+    fn share(&self, file: &ChunkFile<'_>) -> Option<Share> {
+        let plan = &self.plan;
+        if file.folder != plan.folder {
             return None;
         }
-        let (layout, (position, count)) = match file.writer {
-            Writer::Vllm { settings, rank, group } => {
-                let (number, (_, groups)) = (0_u16..)
-                    .zip(&self.plan.layouts)
-                    .find(|(_, (name, _))| *name == settings)?;
-                (rank.wrapping_shl(8) | number, (group, *groups))
-            }
-            Writer::Sglang { model, part } if self.plan.layouts.is_empty() => {
-                self.plan
-                    .owner
-                    .models
-                    .iter()
-                    .find(|name| name.replace('/', "-") == model)?;
-                (part.1, part)
-            }
-            Writer::Sglang { .. } | Writer::Unknown => return None,
+        let is_own = |model| plan.owner.is_sglang() && plan.owner.serves(model);
+        let part = |layout, (position, count)| {
+            (position < count).then_some(ChunkPart {
+                layout,
+                position,
+                count,
+            })
         };
-        (position < count).then_some(ChunkPart {
-            layout,
-            position,
-            count,
-        })
+        match file.writer {
+            Writer::Vllm { settings, rank, group } => {
+                let (number, (_, groups)) = (0_u16..).zip(&plan.layouts).find(|(_, (name, _))| *name == settings)?;
+                let whole = part(rank.wrapping_shl(8) | number, (group, *groups))?;
+                // vLLM doesn't say which groups are windows. A hit passes a chunk with any file, and ends at one with all.
+                Some(Share {
+                    layout: Some(number),
+                    of_chunk: Some(ChunkPart { count: 1, ..whole }),
+                    of_end: plan.lists_ends().then_some(whole),
+                })
+            }
+            Writer::Sglang { model, part: own } if is_own(model) => Some(Share {
+                layout: Some(own.1),
+                of_chunk: part(own.1, own),
+                of_end: None,
+            }),
+            Writer::SglangState { model, part: own } if is_own(model) && plan.lists_ends() => Some(Share {
+                layout: None,
+                of_chunk: None,
+                of_end: part(own.1, own),
+            }),
+            Writer::Sglang { .. } | Writer::SglangState { .. } | Writer::Unknown => None,
+        }
     }
 
-    /// Returns whether the file belongs to this store.
-    fn apply(&self, file: &ChunkFile<'_>, change: fn(&mut ChunkSource, &ChunkId, ChunkPart)) -> bool {
-        let Some(part) = self.part(file) else { return false };
-        let id = ChunkId {
-            hash: file.hash,
-            salt: None,
-        };
-        self.chunks.change(|chunks| change(chunks, &id, part));
-        true
+    fn apply(&mut self, file: &ChunkFile<'_>, change: fn(&mut ChunkSource, &ChunkId, ChunkPart)) {
+        let Some(share) = self.share(file) else { return };
+        if self.is_suspended || share.layout.is_some_and(|layout| !self.layouts.counts(layout)) {
+            return;
+        }
+        let hash = file.hash;
+        self.source.chunks.change(|chunks| {
+            if let Some(part) = share.of_chunk {
+                change(chunks, &ChunkId { hash, salt: None }, part);
+            }
+            if let Some(part) = share.of_end {
+                change(chunks, &ChunkId::end_of(hash), part);
+            }
+        });
+    }
+
+    fn list(&mut self, inventory: &Inventory<'_>) {
+        self.is_outdated = false;
+        self.source.chunks.change(ChunkSource::begin_listing);
+        for file in inventory.paths().filter_map(chunk_file) {
+            self.apply(&file, ChunkSource::listed);
+        }
+        self.source.chunks.change(ChunkSource::end_listing);
+        self.source.chunks.notify();
     }
 
     fn count(&mut self, kind: usize, is_match: bool) {
@@ -83,6 +128,10 @@ impl Store {
         if is_match {
             self.unmatched = [0; 2];
         }
+    }
+
+    fn is_mismatch(&self) -> bool {
+        self.unmatched.iter().all(|count| *count >= MISMATCH_AFTER)
     }
 }
 
@@ -111,142 +160,122 @@ impl<'a> Stores<'a> {
         self.prompts.try_iter().take(PROMPTS_MAX).collect()
     }
 
-    /// A prompt was announced for a folder. `has_file`: one of its files exists.
-    pub(super) fn used(&mut self, folder: &str, has_file: bool) {
-        let stores = self.stores.iter_mut().filter(|store| store.plan.folder == folder);
-        stores.for_each(|store| store.count(0, has_file));
+    /// A prompt was announced for a folder. `has_file`: one of its files exists. Returns whether the names of prompts match the files.
+    pub(super) fn used(&mut self, folder: &str, has_file: bool) -> bool {
+        let mut is_match = false;
+        for store in self.stores.iter_mut().filter(|store| store.plan.folder == folder) {
+            store.count(0, has_file);
+            is_match |= !store.is_mismatch();
+        }
+        is_match
     }
 
     /// A file was written. `is_announced`: a recent prompt has its name.
     pub(super) fn written(&mut self, file: &ChunkFile<'_>, is_announced: bool) {
         for store in &mut self.stores {
-            if store.apply(file, ChunkSource::stored) {
-                store.count(1, is_announced);
-            }
+            let Some(share) = store.share(file) else { continue };
+            store.is_outdated |= share.layout.is_some_and(|layout| store.layouts.written(layout));
+            store.apply(file, ChunkSource::stored);
+            store.count(1, is_announced);
         }
     }
 
-    pub(super) fn deleted(&self, file: &ChunkFile<'_>) {
-        for store in &self.stores {
+    pub(super) fn deleted(&mut self, file: &ChunkFile<'_>) {
+        for store in &mut self.stores {
             store.apply(file, ChunkSource::removed);
         }
     }
 
-    /// Starts and removes stores to match the plans, and updates their states. `has_failed`: the directory can't be kept within its size.
-    pub(super) fn follow(&mut self, plans: Vec<StorePlan>, inventory: &Inventory<'_>, has_failed: bool) {
-        let outdated: Vec<Store> = self
-            .stores
-            .extract_if(.., |store| !plans.contains(&store.plan))
-            .collect();
-        self.end(outdated);
+    /// Lists the files of new stores, and of those whose credit has changed.
+    pub(super) fn list_outdated(&mut self, inventory: &Inventory<'_>) {
+        for store in self.stores.iter_mut().filter(|store| store.is_outdated) {
+            store.list(inventory);
+            self.context.health.progress();
+        }
+    }
+
+    /// Starts and removes stores to match the plans.
+    pub(super) fn follow(&mut self, plans: &[StorePlan]) {
+        for store in Vec::from_iter(self.stores.extract_if(.., |store| !plans.contains(&store.plan))) {
+            self.context.runtime.block_on(store.source.end());
+            self.context.health.progress();
+        }
         for plan in plans {
-            if !self.stores.iter().any(|store| store.plan == plan) {
-                let store = self.start(plan, inventory);
+            if !self.stores.iter().any(|store| store.plan == *plan) {
+                let store = self.start(plan.clone());
                 self.stores.push(store);
             }
         }
-        for store in &self.stores {
-            store.chunks.change(|chunks| {
-                chunks.set_mismatch(store.unmatched.iter().all(|count| *count >= MISMATCH_AFTER));
-                chunks.set_bounded(has_failed);
-            });
-        }
     }
 
-    fn start(&self, plan: StorePlan, inventory: &Inventory<'_>) -> Store {
+    /// Updates the stores' states, and returns their troubles. `has_failed`: the directory can't be kept within its size.
+    pub(super) fn check(&mut self, has_failed: bool) -> Vec<Trouble> {
+        let mut troubles = Vec::new();
+        for store in &mut self.stores {
+            let is_suspended = store.trust.lock().is_suspended(Instant::now());
+            store.is_outdated |= is_suspended != store.is_suspended;
+            store.is_suspended = is_suspended;
+            store.source.chunks.change(|chunks| {
+                chunks.set_mismatch(store.is_mismatch() || is_suspended);
+                chunks.set_bounded(has_failed);
+            });
+            troubles.extend(is_suspended.then_some(Trouble::Contradicted));
+            troubles.extend(store.layouts.are_several().then_some(Trouble::Layouts));
+        }
+        troubles
+    }
+
+    fn start(&self, plan: StorePlan) -> Store {
         let context = self.context;
-        let chunks = Arc::new(SharedChunks::new(&plan.owner.pool));
-        let name = format!("{}#{}@{}", plan.folder, plan.owner.pool, plan.rule.tokens());
-        let held = watch::Sender::new(BTreeSet::new());
-        let mut reports = PoolReports::new(
-            &context.name,
-            &name,
-            self.spec(&plan, &name),
-            chunks.clone(),
-            context.source.clone(),
-            held,
-        );
+        let description = Description {
+            name: &plan.name(),
+            pool: &plan.owner.pool,
+            models: &plan.owner.models,
+            directory: Directory::new(plan.rule, &plan.owner.revision),
+            lists_ends: plan.lists_ends(),
+            reach: self.reach.clone(),
+        };
         let folder: Arc<str> = plan.folder.as_str().into();
         let announce = self.announce.clone();
         let dropped = context.source.metrics.directories.of(&context.name).dropped_prompts;
-        reports.on_prompt(move |hashes| {
+        let trust: Arc<Mutex<Trust>> = Arc::default();
+        let shared_trust = trust.clone();
+        let source = Source::start(context, &description, move |report| {
+            let names = match report {
+                IndexMessage::CachedPrefix { keys, .. } => Names::Hashes(keys.into_iter().map(|key| key.0).collect()),
+                IndexMessage::Prompt(end) => match end.hit {
+                    Some((credited, loaded)) => return shared_trust.lock().hit(credited, loaded, Instant::now()),
+                    None => Names::Digests(
+                        end.keys
+                            .as_chunks::<4>()
+                            .0
+                            .iter()
+                            .map(|words| words.map(|word| word.0))
+                            .collect(),
+                    ),
+                },
+                // Routers of earlier releases take a directory for a store of LMCache, and miss its chunks.
+                IndexMessage::MissedBlock(_) | IndexMessage::Ack { .. } | IndexMessage::Audit { .. } => return,
+            };
             let folder = folder.clone();
-            if announce.try_send(Prompt { folder, hashes }).is_err() {
+            if announce.try_send(Prompt { folder, names }).is_err() {
                 dropped.inc();
             }
         });
-        let stop = context.stop.child_token();
-        let agent_stop = context.stop.clone();
-        let store = Store {
-            task: context
-                .runtime
-                .spawn(reports.run_until_removed(stop.clone(), agent_stop)),
+        Store {
             plan,
-            chunks,
+            source,
             unmatched: [0; 2],
-            stop,
-        };
-        for file in inventory.paths().filter_map(chunk_file) {
-            store.apply(&file, ChunkSource::stored);
-        }
-        store.chunks.change(ChunkSource::end_listing);
-        store
-    }
-
-    /// Waits until the stores' tasks have ended, so that a new store can take one of their names.
-    fn end(&self, stores: Vec<Store>) {
-        stores.iter().for_each(|store| store.stop.cancel());
-        for store in stores {
-            if let Err(error) = self.context.runtime.block_on(store.task) {
-                tracing::error!(directory = %self.context.name, %error, "the task of a store failed");
-            }
-        }
-    }
-
-    /// All agents of a shared directory register the same name, so that one can take over from another.
-    fn spec(&self, plan: &StorePlan, name: &str) -> SourceSpec {
-        let engines = &self.context.engines;
-        let host = if self.reach == Reach::Pool { "" } else { &engines.host };
-        let path = self.context.config.path.to_string_lossy();
-        let path = join(path.trim_end_matches('/'), name);
-        SourceSpec {
-            name: format!("file://{host}{path}"),
-            agent: engines.agent.clone(),
-            // The pool's engines replace this description.
-            pool: PoolSpec {
-                name: plan.owner.pool.clone(),
-                models: plan.owner.models.iter().take(1).cloned().collect(),
-                block_size: StoreConfig::BLOCK_SIZE,
-                max_model_len: None,
-                model_root: None,
-            },
-            worker: WorkerSpec {
-                // Index nodes accept no URL of a file. Nothing connects to this one.
-                engine_url: format!("http://directory.invalid/{host}{path}"),
-                rank: 0,
-                ranks: 1,
-                host: engines.host.clone(),
-                role: Role::Store,
-                engine_kind: Directory::new(plan.rule, &plan.owner.revision).engine_kind(),
-                engine_block_size: plan.rule.tokens(),
-                capacity_blocks: 0,
-                max_num_seqs: 0,
-                max_batched_tokens: 0,
-                adapters: Vec::new(),
-                bootstrap: None,
-            },
-            holders: vec![HolderSpec {
-                tier: Tier::Shared,
-                fetch_unit: plan.rule.tokens(),
-                reach: self.reach.clone(),
-            }],
+            layouts: Layouts::default(),
+            trust,
+            is_suspended: false,
+            is_outdated: true,
         }
     }
 }
 
 impl Drop for Stores<'_> {
     fn drop(&mut self) {
-        let stores = std::mem::take(&mut self.stores);
-        self.end(stores);
+        self.follow(&[]);
     }
 }

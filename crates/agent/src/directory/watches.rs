@@ -1,11 +1,11 @@
 //! Learns of this host's changes in a directory tree from inotify.
 
 use std::collections::HashMap;
-use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
+use rustix::io::Errno;
 
 use super::names;
 use super::root::Handle;
@@ -32,7 +32,8 @@ struct Watched {
 }
 
 pub(super) struct Watches {
-    inotify: OwnedFd,
+    /// `None` if the kernel has none left for this user.
+    inotify: Option<OwnedFd>,
     /// By watch descriptor.
     watched: HashMap<i32, Watched>,
     /// Descriptors grow. No leaf has a lower one than this.
@@ -40,19 +41,23 @@ pub(super) struct Watches {
     limit: usize,
     /// Whether some directory has no watch.
     pub(super) has_gaps: bool,
+    /// Whether the kernel has denied inotify or a watch.
+    pub(super) is_denied: bool,
 }
 
 impl Watches {
-    pub(super) fn new() -> io::Result<Self> {
+    pub(super) fn new() -> Self {
         let of_user = std::fs::read_to_string(LIMIT_FILE).ok();
         let of_user = of_user.and_then(|text| text.trim().parse::<usize>().ok());
-        Ok(Self {
-            inotify: inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?,
+        let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok();
+        Self {
+            has_gaps: inotify.is_none(),
+            is_denied: inotify.is_none(),
+            inotify,
             watched: HashMap::new(),
             oldest_leaf: 0,
             limit: of_user.map_or(WATCHES_MAX, |watches| WATCHES_MAX.min(watches / 2)),
-            has_gaps: false,
-        })
+        }
     }
 
     /// Whether a further watch would replace that of a leaf.
@@ -62,13 +67,18 @@ impl Watches {
 
     /// Watches an open directory. At the limit, the oldest leaf loses its watch: most leaves get only one file.
     pub(super) fn add(&mut self, directory: &Handle, path: &str, is_leaf: bool) {
+        let Some(inotify) = &self.inotify else { return };
         let arrivals = WatchFlags::CREATE | WatchFlags::MOVED_TO | WatchFlags::CLOSE_WRITE;
         let flags = arrivals | WatchFlags::DELETE | WatchFlags::MOVED_FROM;
         // inotify takes no handle.
         let handle = format!("/proc/self/fd/{}", directory.0.as_raw_fd());
-        let Ok(watch) = inotify::add_watch(&self.inotify, handle, flags) else {
-            self.has_gaps = true;
-            return;
+        let watch = match inotify::add_watch(inotify, handle, flags) {
+            Ok(watch) => watch,
+            Err(error) => {
+                self.has_gaps = true;
+                self.is_denied |= error == Errno::NOSPC;
+                return;
+            }
         };
         let path = path.to_owned();
         self.watched.insert(watch, Watched { path, is_leaf });
@@ -77,16 +87,24 @@ impl Watches {
                 self.watched.remove(&self.oldest_leaf);
                 self.has_gaps = true;
                 // The call fails only if the directory is gone.
-                let _ = inotify::remove_watch(&self.inotify, self.oldest_leaf);
+                let _ = inotify::remove_watch(inotify, self.oldest_leaf);
             }
             self.oldest_leaf += 1;
+        }
+        if self.watched.len() > self.limit {
+            self.watched.remove(&watch);
+            self.has_gaps = true;
+            let _ = inotify::remove_watch(inotify, watch);
         }
     }
 
     /// The changes since the last call.
     pub(super) fn changes(&mut self) -> Vec<Change> {
+        let Some(inotify) = &self.inotify else {
+            return Vec::new();
+        };
         let mut buffer = [MaybeUninit::uninit(); 32 << 10];
-        let mut reader = inotify::Reader::new(&self.inotify, &mut buffer);
+        let mut reader = inotify::Reader::new(inotify, &mut buffer);
         let mut changes = Vec::new();
         while (changes.len() < EVENTS_MAX || !reader.is_buffer_empty())
             && let Ok(event) = reader.next()

@@ -63,18 +63,11 @@ impl Ranks {
     }
 
     /// Starts, updates and stops sources to match the engine's facts. `advertised` is the engine's URL for routers.
-    pub(super) async fn adopt(&mut self, facts: &EngineFacts, advertised: &str) {
+    pub(super) async fn adopt(&mut self, facts: &EngineFacts, advertised: &str, salt: Option<u64>) {
         let Ok(block_size) = BlockSize::new(self.config.block_size) else {
             return;
         };
-        let pool = match self.config.pool.as_str() {
-            "" => facts.models[0].clone(),
-            configured => configured.to_owned(),
-        };
-        let url = self.config.url.trim_end_matches('/');
-        self.context
-            .board
-            .engine(url, |status| status.owner = crate::directory::Owner::of(facts, &pool));
+        let pool = facts.pool(&self.config).to_owned();
         let start = facts.start_time.map(f64::to_bits);
         for (&rank, events) in &facts.events {
             // The rank's number in requests.
@@ -90,7 +83,7 @@ impl Ranks {
                 multimodal: self.config.multimodal,
                 events: events.clone(),
             };
-            let spec = Arc::new(self.spec(facts, &plan, advertised, number));
+            let spec = Arc::new(self.spec(facts, &plan, advertised, number, salt));
             let mut traits = CacheTraits {
                 block_tokens: facts.block_size,
                 counts_blocks: facts.settings.cache.counts_blocks,
@@ -159,7 +152,14 @@ impl Ranks {
     }
 
     /// The registration of one rank.
-    fn spec(&self, facts: &EngineFacts, plan: &SourcePlan, advertised: &str, number: u32) -> SourceSpec {
+    fn spec(
+        &self,
+        facts: &EngineFacts,
+        plan: &SourcePlan,
+        advertised: &str,
+        number: u32,
+        salt: Option<u64>,
+    ) -> SourceSpec {
         let mut models = facts.models.clone();
         models.truncate(limits::MODELS_MAX);
         let mut adapters = facts.adapters.clone();
@@ -207,6 +207,9 @@ impl Ranks {
             cairn_facts::set_generic(&mut spec.worker);
         }
         spec.worker.set_revision(&facts.revision);
+        if let Some(salt) = salt {
+            cairn_facts::set_salt(&mut spec.worker, salt);
+        }
         spec.worker
             .set_lockstep(&facts.lockstep(&self.config, advertised, number));
         spec.worker

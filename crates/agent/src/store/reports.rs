@@ -69,8 +69,8 @@ pub struct PoolReports {
     held: watch::Sender<BTreeSet<String>>,
     resent: RunningTotal,
     window_full: RunningTotal,
-    /// Gets the file hashes of each prompt that a router announces. Only directories have one.
-    on_prompt: Option<Box<dyn Fn(Vec<u64>) + Send + Sync>>,
+    /// Gets what routers report. Only directories have one.
+    on_report: Option<Box<dyn Fn(IndexMessage) + Send + Sync>>,
 }
 
 impl PoolReports {
@@ -108,14 +108,14 @@ impl PoolReports {
             held,
             resent: RunningTotal::default(),
             window_full: RunningTotal::default(),
-            on_prompt: None,
+            on_report: None,
             context,
         }
     }
 
-    /// Takes the routers' reports for the file hashes of prompts, and passes them to `on_prompt`.
-    pub fn on_prompt(&mut self, on_prompt: impl Fn(Vec<u64>) + Send + Sync + 'static) {
-        self.on_prompt = Some(Box::new(on_prompt));
+    /// Passes the routers' reports to `on_report`.
+    pub fn on_report(&mut self, on_report: impl Fn(IndexMessage) + Send + Sync + 'static) {
+        self.on_report = Some(Box::new(on_report));
     }
 
     /// Reports until `stop` is cancelled.
@@ -247,14 +247,11 @@ impl PoolReports {
                         self.context.metrics.index_mismatches.get_or_create(&self.label).inc();
                     }
                 }
-                IndexMessage::CachedPrefix { keys, .. } if self.on_prompt.is_some() => {
-                    let hashes = keys.into_iter().map(|key| key.0).collect();
-                    if let Some(on_prompt) = &self.on_prompt {
-                        on_prompt(hashes);
+                report if self.on_report.is_some() => {
+                    if let Some(on_report) = &self.on_report {
+                        on_report(report);
                     }
                 }
-                // Routers of earlier releases take a directory for a store of LMCache, and miss its chunks.
-                IndexMessage::MissedBlock(_) if self.on_prompt.is_some() => {}
                 // Routers report whether the store has the chunks of prompts under the computed names.
                 IndexMessage::CachedPrefix { .. } => self.chunks.change(|chunks| chunks.set_mismatch(false)),
                 IndexMessage::MissedBlock(_) => self.chunks.change(|chunks| chunks.set_mismatch(true)),

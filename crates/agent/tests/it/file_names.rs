@@ -14,7 +14,17 @@ fn random_paths_of_engines_are_read_exactly() {
         let mut random = SmallRng::seed_from_u64(seed);
         let hash: u64 = random.random();
         let digest = format!("{hash:016x}{:048x}", random.random::<u128>());
-        let folder = *["", "v1", "2027.01_a"].choose(&mut random).unwrap();
+        let folder = *[
+            "",
+            "v1",
+            "2027.01_a",
+            "org/m/v1",
+            ".v1",
+            "qwen_1a2b3c4d5e6f",
+            "a_0123456789ab_r1",
+        ]
+        .choose(&mut random)
+        .unwrap();
         let at = if folder.is_empty() {
             String::new()
         } else {
@@ -48,13 +58,18 @@ fn random_paths_of_engines_are_read_exactly() {
             (String::new(), (0, 1)),
             (format!("_{rank}_8"), (rank, 8)),
             (format!("_{rank}_8_2_1"), (8 + rank, 16)),
+            (format!("_cp{rank}_8"), (rank, 8)),
+            (format!("_2_1_tp8_dcp{rank}_8_page64"), (2 * rank + 1, 16)),
         ] {
-            let path = format!("{at}{namespace}{digest}_{model}-dtype_{dtype}{ranks}.bin");
+            let format = *["", "-hnd", "-unified-token-major"].choose(&mut random).unwrap();
+            let path = format!("{at}{namespace}{digest}_{model}{format}-dtype_{dtype}{ranks}.bin");
             assert_eq!(file(&path), chunk(Writer::Sglang { model, part }), "{path}");
             assert_eq!(file(&format!("{path}.tmp.1.2.{seed:x}")), Some(FileKind::Temporary));
         }
         let state = format!("{at}{namespace}{digest}.mamba_{model}-dtype_{dtype}_0_1.bin");
-        assert_eq!(file(&state), chunk(Writer::Unknown));
+        assert_eq!(file(&state), chunk(Writer::SglangState { model, part: (0, 1) }));
+        let unified = format!("{at}{namespace}{digest}_ukv1-{seed:016x}_L0-32_H{rank}.bin");
+        assert_eq!(file(&unified), chunk(Writer::Unknown));
     }
 }
 
@@ -80,10 +95,13 @@ fn damaged_path_counts_only_with_a_digest_in_its_place() {
     });
     for path in [
         format!("{digest}.bin"),
-        format!("a/b/{digest}_m.bin"),
-        format!("../{digest}_m.bin"),
+        format!("uploads/{digest}_pytorch_model.bin"),
+        format!("{digest}_shard_0_8.bin"),
+        format!("{digest}.v2_dtype_fp16.bin"),
+        format!(".snapshot/daily/{digest}_m-dtype_bfloat16_0_1.bin"),
+        format!("../{digest}_m-dtype_bfloat16_0_1.bin"),
         format!("m_0123456789ab_r0/abc/ff_g0/{digest}.bin"),
-        format!("{digest}_m.bin.bak"),
+        format!("{digest}_m-dtype_bfloat16_0_1.bin.bak"),
         "m_0123456789ab/config.json".to_owned(),
         "model.bin".to_owned(),
     ] {

@@ -14,8 +14,7 @@ pub const AGENT_METRICS_PORT: u16 = 7402;
 const ROUTER_PORT: u16 = 8080;
 
 /// The line that names the revision of an engine with a directory.
-const REVISION: &str =
-    "revision = \"v1\" # the engine's subdirectory of the tier; change both with the weights or the engine's version\n";
+const REVISION: &str = "revision = \"v1\" # the engine writes to POOL/v1 in the tier; change both with the weights or the engine's version\n";
 
 /// File with the API key of the engines.
 pub const ENGINE_KEY: &str = "engine-key";

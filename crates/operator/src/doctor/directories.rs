@@ -1,6 +1,8 @@
 //! Directories of KV files: engines that may load the files of other weights or write elsewhere, and directories that an agent can't keep.
 
-use cairn_agent::UNKNOWN_REVISION;
+use std::collections::BTreeSet;
+
+use cairn_agent::{DirectoryTrouble, SALTED_STORE, UNKNOWN_REVISION};
 use cairn_index::{Directory, Revision};
 use cairn_proto::v1::{Role, StatusReply, StoreStatus};
 
@@ -11,14 +13,14 @@ use super::fleet::Fleet;
 const WRITER_BLOCKS_MIN: u64 = 256;
 
 const SEPARATE: &str = "give each revision a name (`revision` of the agent's engine, the Pod's label cairn/revision, or cairn up --revision), \
-                        and let its engines write to an empty subdirectory of that name: docs/tiering.md#revisions";
+                        and let its engines write to an empty POOL/REVISION in the directory: docs/tiering.md#revisions";
 const UNUSED: &str = "the engine has cached prompts, but its directory has no KV file. If it writes to another directory, nothing limits that one";
-const POINT_HERE: &str = "set vLLM's `root_dir` or SGLang's `file_storage_path` to the subdirectory with the revision's name: docs/tiering.md#a-directory";
+const POINT_HERE: &str = "set vLLM's `root_dir` or SGLang's `file_storage_path` to POOL/REVISION in the directory: docs/tiering.md#a-directory";
 
 /// Checks all directories.
 pub fn check(fleet: &Fleet, findings: &mut Findings) {
     if let Some(index) = &fleet.index {
-        check_writers(index, findings);
+        check_writers(index, fleet, findings);
     }
     for agent in &fleet.agents {
         let stores = agent.status["stores"].as_object().into_iter().flatten();
@@ -37,9 +39,26 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
 }
 
 /// Reports a state that only directories have in this sense. Returns `false` for other states and stores.
-pub fn check_state(store: &StoreStatus, findings: &mut Findings) -> bool {
+pub fn check_state(store: &StoreStatus, fleet: &Fleet, findings: &mut Findings) -> bool {
+    if let Some((directory, trouble)) = DirectoryTrouble::of_store(&store.source) {
+        let severity = if trouble.is_error() {
+            Severity::Error
+        } else {
+            Severity::Warning
+        };
+        // An agent that has stopped leaves its stores behind for a while.
+        if store.lease_live {
+            findings.add(severity, "directory", directory, trouble.problem(), trouble.remedy());
+        }
+        return true;
+    }
+    let is_contradicted = |other: &StoreStatus| {
+        let trouble = DirectoryTrouble::of_store(&other.source).map(|(_, trouble)| trouble);
+        other.agent == store.agent && trouble == Some(DirectoryTrouble::Contradicted)
+    };
     let (severity, problem, change) = match store.reason.as_str() {
         _ if Directory::from_engine_kind(&store.kind).is_none() => return false,
+        "mismatch" if fleet.index.iter().flat_map(|index| &index.stores).any(is_contradicted) => return true,
         "mismatch" => (
             Severity::Warning,
             "the files have other names than routers compute, so routers never credit them",
@@ -56,12 +75,24 @@ pub fn check_state(store: &StoreStatus, findings: &mut Findings) -> bool {
     true
 }
 
-/// No engine reports its directory. So each engine within reach of one must have files of its own revision, which names its weights.
-fn check_writers(index: &StatusReply, findings: &mut Findings) {
-    let stores = index.stores.iter();
+/// vLLM doesn't report its directory. So each engine within reach of one must have files of its own revision, which names its weights.
+fn check_writers(index: &StatusReply, fleet: &Fleet, findings: &mut Findings) {
+    let stores = index
+        .stores
+        .iter()
+        .filter(|store| DirectoryTrouble::of_store(&store.source).is_none());
+    let without = fleet
+        .engines
+        .iter()
+        .filter(|engine| engine.inspection.has_directory == Some(false));
+    let without_directory = BTreeSet::from_iter(without.map(|engine| &engine.name));
     let directories =
         Vec::from_iter(stores.filter_map(|store| Some((store, Directory::from_engine_kind(&store.kind)?))));
-    for worker in &index.workers {
+    for worker in index
+        .workers
+        .iter()
+        .filter(|worker| !without_directory.contains(&worker.engine_url))
+    {
         let is_within_reach =
             |store: &StoreStatus| store.pool == worker.pool && (store.host.is_empty() || store.agent == worker.agent);
         let mut within_reach = Vec::from_iter(directories.iter().filter(|(store, _)| is_within_reach(store)));
@@ -84,10 +115,16 @@ fn check_writers(index: &StatusReply, findings: &mut Findings) {
         };
         let problem = if within_reach.is_empty() {
             continue;
+        } else if within_reach
+            .iter()
+            .any(|own| is_own(own) && own.0.source.ends_with(SALTED_STORE))
+        {
+            "the engine shares its folder in the directory with another model or revision. Routers keep their requests apart by a salt, \
+             but a request that bypasses them loads the other's KV files and is answered wrongly"
         } else if !Revision::identifies_weights(&worker.revision) {
             "nothing identifies the engine's weights, so other weights under the same path would load its KV files and answer wrongly"
         } else if !within_reach.iter().any(is_own) {
-            "the directory has only KV files of other or unknown revisions. If the engine loads them, it answers wrongly"
+            "the directory has only KV files of other or unknown revisions. If a request that bypasses the routers loads them, it is answered wrongly"
         } else {
             continue;
         };

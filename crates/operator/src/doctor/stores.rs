@@ -11,9 +11,9 @@ use super::fleet::{Fleet, Service};
 const TURN_EVENTS_ON: &str =
     "set `notify-keyspace-events` to `E$gxe` on every node of the store, for a managed one in its provider's settings";
 const USE_VALKEY_ADAPTER: &str = "use LMCache's multiprocess server with an --l2-adapter of the type \"valkey\", or from vLLM 0.34 on vLLM's own \
-                                  offloading: docs/tiering.md#other-clients-of-lmcache";
+                                  offloading: docs/lmcache.md#other-clients-of-lmcache";
 const ISOLATE: &str = "use LMCache's multiprocess server, or from vLLM 0.34 on vLLM's own offloading; or give each tenant its own engines \
-                       and store: docs/tiering.md#tenants";
+                       and store: docs/lmcache.md#tenants";
 
 /// Checks all stores.
 pub fn check(fleet: &Fleet, findings: &mut Findings) {
@@ -26,7 +26,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
             .flatten()
             .filter(|known| known["source"] == *store.source)
             .collect();
-        if !super::directories::check_state(store, findings) {
+        if !super::directories::check_state(store, fleet, findings) {
             check_state(store, &of_routers, findings);
         }
         check_tenants(store, &of_routers, findings);

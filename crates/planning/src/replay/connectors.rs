@@ -11,7 +11,7 @@ const RECOMPUTE: &str = r#","kv_load_failure_policy":"recompute""#;
 /// The directory in each host's CPU memory, and the one on a file system that all hosts have.
 pub const HOST_DIRECTORY: &str = "/dev/shm/cairn-tier";
 pub const POOL_DIRECTORY: &str = "/mnt/cairn-tier";
-/// The name of the engines' revision, and so of their subdirectory.
+/// The name of the engines' revision, and so of their subdirectory below that of their pool.
 pub const REVISION: &str = "v1";
 /// Loads pass through the engine's buffer, so it has space for a long prompt.
 const BUFFER_TOKENS: u64 = 131_072;
@@ -53,7 +53,7 @@ impl Directories {
         } else {
             ""
         };
-        let tier = |path| format!(r#"{{"type":"fs","root_dir":"{path}/{REVISION}"{access}}}"#);
+        let tier = |path| format!(r#"{{"type":"fs","root_dir":"{path}/POOL/{REVISION}"{access}}}"#);
         let tiers = Vec::from_iter(self.paths().map(tier)).join(",");
         let buffer = format!(r#""cpu_bytes_to_use":{},"blocks_per_chunk":16"#, self.buffer_bytes);
         format!(

@@ -201,7 +201,13 @@ fn connectors(kind: &str, all: &[Connector]) -> Step {
     let place = format!(
         "In each {kind}'s `vllm serve` command, in place of any other `--kv-transfer-config` and `--kv-offloading-size`"
     );
-    step("vllm", place, flags(all))
+    let flags = flags(all);
+    let pool = if flags.contains("/POOL/") {
+        ". Replace POOL by the served model's name"
+    } else {
+        ""
+    };
+    step("vllm", place + pool, flags)
 }
 
 /// The options of `cairn up` that take the place of the routers' and agents' configuration.

@@ -410,7 +410,7 @@ fn engine_config(port: u16, args: &UpArgs, tier: Option<&Tier>, telemetry: &str)
     } else {
         "\n[cache]\n"
     };
-    let directory = tier.map(|tier| format!("directory = {}\n", quoted(&tier.folder())));
+    let directory = tier.map(|tier| format!("directory = {}\n", quoted(&tier.folder("cairn-demo"))));
     let directory = directory.unwrap_or_default();
     // All engines hash blocks equally, as vLLM 0.32 does by default.
     format!(

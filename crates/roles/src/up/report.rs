@@ -236,9 +236,9 @@ pub fn print(plan: &Plan, processes: &[RoleProcess], model: &str, hit: Option<&s
     }
     if let Some(tier) = &plan.tier {
         output::line(format!(
-            "  tier     {} GiB; engines must write to {}",
+            "  tier     {} GiB; engines must write to {}, where POOL is their served model's name",
             tier.directory.size_gib,
-            tier.folder().display()
+            tier.folder("POOL").display()
         ));
     }
     if let Some(hit) = hit {

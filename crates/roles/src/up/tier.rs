@@ -42,7 +42,7 @@ impl Tier {
         ensure!(
             is_simulated || args.revision.is_some(),
             "--tier-gib needs --revision NAME, because the engines' files don't say which weights they belong to. Let the engines \
-             write to the subdirectory NAME"
+             write to POOL/NAME in the directory, where POOL is their served model's name"
         );
         let path = match &args.tier_dir {
             Some(path) => std::path::absolute(path).context("--tier-dir")?,
@@ -54,6 +54,7 @@ impl Tier {
             size_gib,
             reach: StoreReach::Pool,
             hash_seed: None,
+            user: None,
         };
         // Simulated engines write to the directory before an agent has seen it.
         match directory.check() {
@@ -68,9 +69,12 @@ impl Tier {
         Ok(Some(Self { directory, revision }))
     }
 
-    /// Where the engines write.
-    pub fn folder(&self) -> PathBuf {
-        self.directory.path.join(&self.revision)
+    /// Where the engines of a pool write.
+    pub fn folder(&self, pool: &str) -> PathBuf {
+        self.directory
+            .path
+            .join(pool.trim_start_matches('/'))
+            .join(&self.revision)
     }
 }
 
