@@ -9,6 +9,7 @@ import textwrap
 import tomllib
 
 import pytest
+import yaml
 from testkit import ROOT, run, tool
 
 CHART = ROOT / "deploy" / "helm" / "cairn"
@@ -48,6 +49,8 @@ GOOD = [
     (["credentials.certManager.enabled=true", "credentials.existingSecret=mine"], ["name: mine", "kind: Certificate", "name: cairn-tls"]),
     (["credentials.certManager.enabled=true", "credentials.certManager.issuerRef.name=ours"], ['issuerRef: {"name":"ours"}']),
     (["directory.sizeGiB=512"], ['path = "/kv"', "size_gib = 512", "mountPath: /kv", '{path: "/dev/shm/cairn-tier"', "add: [DAC_OVERRIDE]"]),
+    (["directory.sizeGiB=10240", "directory.user=2000"], ["user = 2000", "add: [DAC_OVERRIDE, CHOWN]", "memory: 741Mi"]),
+    (["directory.sizeGiB=1", "directory.claim=kv", "agent.kind=Deployment"], ['{claimName: "kv"}', 'reach = "pool"']),
     (["tier.enabled=true"], ["limits: {memory: 16640Mi}", "internalTrafficPolicy: Local", "path: tier-password", "name: cairn-tier-siblings"]),
     (["tier.enabled=true", "tier.memoryMiB=1024", "tier.passwordSecret=mine"], ["limits: {memory: 1280Mi}", "name: mine"]),
     (["tier.enabled=true", "monitoring.serviceMonitor=true"], ["name: cairn-tier-metrics"]),
@@ -77,6 +80,7 @@ BAD = [
     ("agent.config=[ metrics ]", "metrics.NAME = VALUE"),
     ("directory.sizeGiB=1,agent.kind=Deployment", "DaemonSet"),
     ("directory.path=/", "path"),
+    ("directory.claim=/kv", "claim"),
     ("tier.chunks=512", "chunks"),
     ("image.digest=abc", "digest"),
     ("fullnameOverride=Cairn", "fullnameOverride"),
@@ -118,6 +122,17 @@ def test_good_values_are_rendered(values, parts):
 def test_bad_values_are_rejected(value, word):
     done = template(value)
     assert done.returncode != 0 and word in done.stderr
+
+
+@pytest.mark.parametrize("user", [0, 2000])
+def test_directory_on_a_claim_is_restricted(user):
+    """Pod security `restricted`, as far as a directory changes the Pod."""
+    rendered = template("directory.sizeGiB=512", "directory.claim=kv", f"directory.user={user}", show=["templates/agent.yaml"]).stdout
+    pod = yaml.safe_load(rendered)["spec"]["template"]["spec"]
+    context = pod["securityContext"] | pod["containers"][0]["securityContext"]
+    assert (context["runAsNonRoot"], context["runAsUser"], context["capabilities"]) == (True, user or 65532, {"drop": ["ALL"]})
+    kinds = {kind for volume in pod["volumes"] for kind in volume}
+    assert kinds <= {"name", "emptyDir", "downwardAPI", "projected", "secret", "persistentVolumeClaim"}
 
 
 def test_configuration_files():

@@ -116,15 +116,22 @@ agent:
   pod:
     tolerations: [{key: nvidia.com/gpu, operator: Exists}]
 
-# A directory on each node in which the engines store KV blocks. Agents keep it within its size, and run as root to delete the engines'
-# files. docs/tiering.md has the engines' flags and their memory limit.
+# A directory in which the engines store KV blocks. Agents keep it within its size. docs/tiering.md has the engines' flags and their memory
+# limit. Each engine writes to POOL/REVISION in it.
 directory:
   # 0: no directory.
   sizeGiB: 0
-  # Path on the node: in CPU memory, on a local disk, or on a network file system that all nodes have.
+  # Path on each node: in CPU memory, on a local disk, or on a network file system. Agents then run as root, and the namespace's Pod security
+  # level must be `privileged`.
   path: /dev/shm/cairn-tier
+  # A PersistentVolumeClaim with ReadWriteMany that all engines mount, instead of `path`. Agents then run as `user`, without root.
+  claim: ""
+  # Id of the engines' user, who gets the directory. 0: root with `path`, and the agents' usual user with `claim`.
+  user: 0
+  # Usual size of a file, from which the agents' memory request follows. 256 tokens of an 8B model take 32 MiB.
+  fileMiB: 32
 
-# A store for KV blocks in the CPU memory of each node, as the L2 of LMCache's server with the adapter "valkey". docs/tiering.md has its
+# A store for KV blocks in the CPU memory of each node, as the L2 of LMCache's server with the adapter "valkey". docs/lmcache.md has its
 # settings. LMCache 0.5.7 needs vLLM 0.32 or 0.33. Don't use resp://: it can load the KV cache of another prompt.
 tier:
   enabled: false

@@ -105,6 +105,11 @@ metrics.listen = "{{ include "cairn.any" . }}:7402"
 [[directory]]
 path = "/kv"
 size_gib = {{ int64 .Values.directory.sizeGiB }}
+{{- if .Values.directory.claim }}
+reach = "pool"
+{{- else if .Values.directory.user }}
+user = {{ int64 .Values.directory.user }}
+{{- end }}
 {{- end }}
 {{- if include "cairn.followsTier" . }}
 # The Service leads to the tier of this node.

@@ -130,7 +130,9 @@ requests:
 {{- else }}
   {{- $engines := ternary 8 $workers (eq .root.Values.agent.kind "DaemonSet") }}
   cpu: {{ add 50 (mul 5 $engines) }}m
-  memory: {{ add 64 $engines (div (mul $engines $blocks 39) 1048576) }}Mi
+  {{- /* A file takes 1 KiB, and so does the kernel's watch of its directory. */}}
+  {{- $filesMi := div (mul 2 (int64 (.root.Values.directory).sizeGiB)) (int64 ((.root.Values.directory).fileMiB | default 32)) }}
+  memory: {{ add 64 $engines (div (mul $engines $blocks 39) 1048576) $filesMi }}Mi
 {{- end }}
 {{- end -}}
 {{- end -}}
@@ -188,6 +190,10 @@ securityContext:
   runAsUser: 65532
   runAsGroup: 65532
   fsGroup: 65532
+  {{- if and (eq .role "agent") (.root.Values.directory).claim }}
+  # The kubelet would otherwise visit each file of the directory before each start.
+  fsGroupChangePolicy: OnRootMismatch
+  {{- end }}
   seccompProfile: {type: RuntimeDefault}
 {{- if eq .role "index" }}
 {{- if (.root.Values.index.priorityClass).create }}
@@ -215,8 +221,8 @@ terminationGracePeriodSeconds: {{ add .root.Values.router.drainSeconds 15 }}
 {{/* Not empty if the agents keep a directory of KV files. Values of earlier releases lack the section. */}}
 {{- define "cairn.hasDirectory" -}}
 {{- if (.Values.directory).sizeGiB -}}
-{{- if ne .Values.agent.kind "DaemonSet" -}}
-{{- fail "directory.sizeGiB: the directory of each node needs an agent on that node. Set agent.kind=DaemonSet." -}}
+{{- if and (ne .Values.agent.kind "DaemonSet") (not .Values.directory.claim) -}}
+{{- fail "directory.sizeGiB: the directory of each node needs an agent on that node. Set agent.kind=DaemonSet, or directory.claim." -}}
 {{- end -}}
 true
 {{- end -}}
@@ -232,12 +238,16 @@ args: [{{ .role }}, --config, /etc/cairn/{{ .role }}.toml]
 securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
-  {{- if $sweeps }}
+  {{- if and $sweeps (not .root.Values.directory.claim) }}
   # The engines' files belong to other users.
   runAsNonRoot: false
   runAsUser: 0
-  capabilities: {drop: [ALL], add: [DAC_OVERRIDE]}
+  capabilities: {drop: [ALL], add: [DAC_OVERRIDE{{ if .root.Values.directory.user }}, CHOWN{{ end }}]}
   {{- else }}
+  {{- if and $sweeps .root.Values.directory.user }}
+  # Only the engines' own user can delete their files.
+  runAsUser: {{ int64 .root.Values.directory.user }}
+  {{- end }}
   capabilities: {drop: [ALL]}
   {{- end }}
 resources: {{ include "cairn.resources" . | nindent 2 }}

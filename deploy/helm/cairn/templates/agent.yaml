@@ -41,6 +41,10 @@ spec:
           {{- end }}
         {{- if include "cairn.hasDirectory" . }}
         - name: directory
+          {{- with .Values.directory.claim }}
+          persistentVolumeClaim: {claimName: {{ quote . }}}
+          {{- else }}
           hostPath: {path: {{ .Values.directory.path | default "/dev/shm/cairn-tier" | quote }}, type: DirectoryOrCreate}
+          {{- end }}
         {{- end }}
         {{- include "cairn.volumes" $root | nindent 8 }}
