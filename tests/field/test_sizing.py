@@ -106,9 +106,11 @@ def test_settings_name_the_recorded_model_and_routers() -> None:
 
 def test_split_is_advised_if_prefills_disturb_responses() -> None:
     trace = lengths(120, 50, 2_000, 100)
-    plan = report(f"{trace} --advise --engines 4 --timing {PROFILE} --slo-ttft 500ms --slo-tpot 16ms")["plan"]
+    advice = report(f"{trace} --advise --engines 4 --timing {PROFILE} --slo-ttft 500ms --slo-tpot 16ms")
+    plan = advice["plan"]
     assert plan["best"]["kind"] == "split", [(choice["name"], choice["engines"]) for choice in plan["choices"]]
     assert [choice["kind"] for choice in plan["choices"]] == ["policy", "kv_without_targets", "kv", "split"]
+    assert "only kv was tried on those" in str(advice["doubts"])
     flags = [step["text"] for step in plan["settings"]["steps"] if step["program"] == "vllm"]
     assert len(flags) == 2 and all(each in (ROOT / "docs/disaggregation.md").read_text() for each in flags) and "kv_consumer" in flags[1]
     check_settings(plan)
@@ -327,3 +329,43 @@ def test_local_cluster_takes_the_advised_settings() -> None:
         cluster.terminate()
     used = tomllib.loads(Path("state/config/router-1.toml").read_text())
     assert is_ready and (used["policy"], used["queue"]) == ("kv", {"target_ttft_ms": 2_000})
+
+
+def test_tuning_finds_the_highest_attainment_if_there_are_slos() -> None:
+    line = f"{documents()} --timing {FIXED_COSTS} --engines 3 --capacity-tokens 20000 --no-sizing --slo-ttft 150ms --policies"
+    labels = [f"sticky:cached_percent={cached}:tau_tokens={tau}" for cached in (30, 80) for tau in (0, 2_048, 8_192, 16_384, 286_704)]
+    runs = report(f"{line} {','.join(labels)}")["runs"]
+    [tuned] = report(f"{line} sticky --tune")["runs"]
+    assert tuned["goodput"]["request_share"] >= max(run["goodput"]["request_share"] for run in runs)
+
+
+def test_rival_gets_its_own_threshold_for_disaggregation() -> None:
+    line = f"{lengths(40, 50, 2_000, 20)} --timing {PROFILE} --prefill 1 --decode 1 --policies kv,lmetric"
+    usual, fair = report(line), report(f"{line} --rival-split 4096")
+    assert [each["runs"][1]["split_share"] for each in (usual, fair)] == [1, 0] and usual["runs"][0] == fair["runs"][0]
+    assert "--rival-split" in str(usual["doubts"]) and "--rival-split" not in str(fair["doubts"])
+
+
+@pytest.mark.parametrize(
+    ("options", "is_doubted"),
+    [
+        ("--compare kv,sticky", True),
+        ("--advise --present-policy sticky", True),
+        ("--policies kv,sticky:tau_tokens=286704", False),
+        ("--policies kv,sticky --tune", False),
+    ],
+)
+def test_rival_with_default_parameters_is_a_doubt(options: str, is_doubted: bool) -> None:
+    doubts = report(f"{lengths(10, 50, 2_000, 2)} --engines 2 {options}")["doubts"]
+    assert ("sticky:tau_tokens=286704" in str(doubts)) == is_doubted
+
+
+def test_advised_trial_keeps_the_parameters_of_the_rival() -> None:
+    advice = report(f"{documents()} --advise --engines 8 --timing {FIXED_COSTS} {TARGETS} --present-policy sticky:tau_tokens=286704")
+    assert "--against sticky " in advice["trial"]["command"] and "sticky:tau_tokens=286704" in advice["trial"]["preparation"]
+
+
+def test_policies_that_stand_in_for_other_routers_exist() -> None:
+    table = (ROOT / "docs/switching.md").read_text().split("### Policies")[1]
+    labels = re.findall(r"\| `([^` ]+)`[^|]*\|$", table, re.MULTILINE)
+    assert len(report(f"{lengths(10, 50, 2_000, 2)} --policies {','.join(labels)}")["runs"]) == len(labels) == 8

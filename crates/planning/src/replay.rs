@@ -22,6 +22,7 @@ mod plan;
 mod point;
 mod policies;
 mod profiles;
+mod rivals;
 mod run;
 mod scope;
 mod search;
@@ -96,13 +97,31 @@ pub fn run(args: ReplayArgs) -> anyhow::Result<()> {
         &options,
     )?;
     let trace = options.scenario.shape(trace);
-    let replay = Replay {
+    let mut replay = Replay {
         assumptions: Assumptions::new(&args, &fleet, &trace, &options, past),
         simulator: Simulator::new(&trace, run::threads(&args), &interrupt),
         costs: Costs::new(&args.cost, fleet.profile()),
         args: &args,
         options: &options,
     };
+    let rivals = match &rehearsal {
+        Some(rehearsal) => vec![PolicyArg {
+            label: rehearsal.design.rival.clone(),
+            config: rehearsal.rival.clone(),
+        }],
+        None if args.advise => Vec::from_iter(present.clone()),
+        None if policies.iter().any(|policy| policy.label == "kv") => policies.clone(),
+        None => Vec::new(),
+    };
+    // A recorded policy stands in for nothing.
+    for rival in rivals
+        .iter()
+        .filter(|rival| Some(&rival.label) != fleet.policy_label().as_ref())
+    {
+        for doubt in rivals::doubts(rival, &options, args.tune && !args.advise) {
+            replay.assumptions.doubt(doubt);
+        }
+    }
     if let Some(rehearsal) = rehearsal {
         replay.rehearse(rehearsal)?;
     } else if args.advise {
@@ -117,6 +136,9 @@ fn warn_of_options(args: &ReplayArgs, options: &Options, policies: &[PolicyArg])
     let has_queue = options.queue && policies.iter().any(|policy| policy.label.starts_with("kv"));
     if options.deadline.is_some() && !has_queue {
         output::note("warning: only the queue of the policy kv refuses requests, so --deadline is ignored");
+    }
+    if options.rival_split.is_some() && options.prefill == 0 {
+        output::note("warning: without prefill engines, --rival-split is ignored");
     }
     if options.timing.is_some() && options.model == Model::Reference {
         output::note("warning: the reference model has its own costs, so those of --timing are ignored");

@@ -40,4 +40,4 @@ pub use run::{
 };
 pub use scaling_report::{RoleScaling, Scaling, ScalingStep};
 pub use stretch::Stretch;
-pub use tune::{best, grid};
+pub use tune::{LLM_D_TAU_TOKENS, best, grid};

@@ -172,6 +172,8 @@ pub struct Options {
     pub decode_step_tokens: Option<u32>,
     /// Which requests are split if there are prefill engines.
     pub split: SplitRule,
+    /// Replaces `split` for other policies than `kv`.
+    pub rival_split: Option<SplitRule>,
     /// Whether decode engines can also serve whole requests. vLLM's can, and SGLang's can't.
     pub decoders_serve_whole: bool,
     /// The paths between prefill and decode engines.
@@ -239,6 +241,7 @@ impl Default for Options {
             prefill_max_num_seqs: None,
             decode_step_tokens: None,
             split: SplitRule::Auto,
+            rival_split: None,
             decoders_serve_whole: true,
             network: Network::default(),
             networks_known: false,

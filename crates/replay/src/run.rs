@@ -113,7 +113,10 @@ fn settings(trace: &Trace, options: &Options, policy: &PolicyConfig, seed: u64) 
             ..QueueLimits::default()
         }),
         classes: requests::configured_classes(trace),
-        split: options.split,
+        split: match options.rival_split {
+            Some(rule) if *policy != PolicyConfig::default() => rule,
+            _ => options.split,
+        },
         report_interval: options.load_period,
         finds_stalls: false,
         caches: Caches {

@@ -16,7 +16,7 @@ use super::simulator::{Effort, Simulator};
 
 /// Expected simulations for the changes, for the parameters of `prefix`, and in all.
 const CHANGE_RUNS: u64 = 14;
-const PREFIX_RUNS: u64 = 28;
+const PREFIX_RUNS: u64 = 30;
 pub const RUNS: u64 = CHANGE_RUNS + PREFIX_RUNS / 2;
 
 /// With more requests, the search for `prefix` begins with every third parameter set. These sets still have each length
@@ -189,9 +189,10 @@ fn try_engines(simulator: &Simulator, options: &Options, advice: &mut Advice) ->
     Ok(())
 }
 
+/// The advice compares the TTFT p90, so that alone ranks the parameters.
 fn try_prefix(simulator: &Simulator, options: &Options, current: &Run, advice: &mut Advice) -> anyhow::Result<()> {
     let runs = prefix_runs(simulator, options)?;
-    let best_prefix = best(&runs).context("no parameter set was simulated completely")?;
+    let best_prefix = best(&runs, |_| 0.0).context("no parameter set was simulated completely")?;
     let PolicyConfig::Prefix(Prefix {
         prefix_length,
         concurrency_threshold,
@@ -227,7 +228,7 @@ fn prefix_runs(simulator: &Simulator, options: &Options) -> anyhow::Result<Vec<R
     let [of_first, of_next] = simulator.stages([first.len() as u64, 4].map(|runs| Effort { runs, requests: 1 }));
     let simulate = |simulator: &Simulator, set: &&PolicyConfig| simulator.one("prefix", set, options);
     let mut runs = of_first.each(&first, |_| 1, simulate)?;
-    let at = best(&runs).and_then(|run| all.iter().position(|set| *set == run.parameters));
+    let at = best(&runs, |_| 0.0).and_then(|run| all.iter().position(|set| *set == run.parameters));
     let around = at.map_or(0..0, |at| at.saturating_sub(every - 1)..all.len().min(at + every));
     let next: Vec<_> = all[around].iter().filter(|set| !first.contains(set)).collect();
     runs.extend(of_next.each(&next, |_| 1, simulate)?);

@@ -39,7 +39,8 @@ pub struct ReplayArgs {
     /// parameters as in prefix:prefix_length=4096:concurrency_threshold=16. Default: kv and the present policy, or else kv,prefix,random.
     #[arg(long, value_name = "A,B,...")]
     policies: Option<String>,
-    /// The policy that routes these requests today, such as least-requests. Default: the recorded one.
+    /// The policy that routes these requests today, such as least-requests; docs/switching.md has those of other routers.
+    /// Default: the recorded one.
     #[arg(long, value_name = "POLICY")]
     present_policy: Option<String>,
     /// Number of engines at the start; a data-parallel (DP) group is one engine. A recorded fleet keeps its mix of kinds and roles. Default: the recorded number, or else 8.
@@ -109,6 +110,9 @@ pub struct ReplayArgs {
     /// engines serve all), or a number: those with more uncached tokens. Default: as recorded, or else auto.
     #[arg(long, value_name = "auto|never|TOKENS", requires = "prefill", value_parser = split_rule)]
     split: Option<SplitRule>,
+    /// The same for all policies but kv, such as 4096 for a router that disaggregates above that threshold. Default: as --split.
+    #[arg(long, value_name = "auto|never|TOKENS", conflicts_with = "trial_against", value_parser = split_rule)]
+    rival_split: Option<SplitRule>,
     #[command(flatten)]
     network: super::network::NetworkArgs,
     /// Let engines fetch blocks from each other.
@@ -209,7 +213,8 @@ pub struct ReplayArgs {
     /// Time for which the --users send requests.
     #[arg(long, value_name = "TIME", value_parser = time, default_value = "3600s")]
     duration: Micros,
-    /// First find the best parameters of each policy that has any, by a grid search with the first seed.
+    /// First find the best parameters of each policy that has any, by a grid search with the first seed. With SLOs, the
+    /// highest SLO attainment wins, and otherwise the lowest TTFT p90.
     #[arg(long)]
     pub tune: bool,
     /// Compare two policies metric by metric, with confidence intervals. Replaces --policies.
@@ -411,6 +416,7 @@ impl ReplayArgs {
     pub fn described_engines(&self, defaults: Options) -> Options {
         Options {
             split: self.split.unwrap_or(defaults.split),
+            rival_split: self.rival_split,
             capacity_tokens: self.capacity_tokens.unwrap_or(defaults.capacity_tokens),
             max_num_seqs: self.max_num_seqs.unwrap_or(defaults.max_num_seqs),
             prefill_max_num_seqs: self.prefill_max_num_seqs,

@@ -110,6 +110,15 @@ impl Plan {
             need.add_doubts(assumptions);
         }
         self.best().into_iter().for_each(|best| assumptions.advise(best));
+        if let Some((best, present)) = self.best().zip(self.present())
+            && best.choice.kind >= Kind::Unsplit
+            && present.choice.kind == Kind::Policy
+        {
+            assumptions.doubt(format!(
+                "The best choice also changes the engines, and only kv was tried on those. So {} may save a part of that without kv.",
+                present.name()
+            ));
+        }
         if self.best().is_some_and(|best| best.choice.kind >= Kind::CpuTier) {
             assumptions.doubt(
                 "The best choice copies caches between GPUs or hosts, and yours may do that more slowly. Try it before you give up engines.",

@@ -9,11 +9,13 @@ use anyhow::Context;
 use cairn_cli::interrupt::Interrupt;
 use cairn_cli::output;
 use cairn_cli::progress::Progress;
+use cairn_page::percent;
 use cairn_replay::trace::Trace;
 use cairn_replay::{Options, Run, best, grid};
 use cairn_routing::PolicyConfig;
 
 use super::args::{PolicyArg, ReplayArgs};
+use super::point::Point;
 
 /// One simulation to run.
 struct Job {
@@ -48,7 +50,7 @@ pub fn all(
     let (mut jobs, mut best_of_tuning) = (Vec::new(), Vec::new());
     for policy in policies {
         let config = if args.tune {
-            let (config, best) = tune(trace, &policy.label, &policy.config, options, threads, interrupt)?;
+            let (config, best) = tune(trace, policy, args, options, interrupt)?;
             best_of_tuning.extend(best);
             config
         } else {
@@ -107,14 +109,13 @@ pub fn until_interrupted(
     })?)
 }
 
-/// The parameters with the lowest P90 time to first token, and the resulting run. A policy without parameters is
+/// The parameters that do best by the report's own measure, and the resulting run. A policy without parameters is
 /// returned unchanged. After an interruption, the parameters are the best so far.
 fn tune(
     trace: &Trace,
-    label: &str,
-    config: &PolicyConfig,
+    PolicyArg { label, config }: &PolicyArg,
+    args: &ReplayArgs,
     options: &Options,
-    threads: usize,
     interrupt: &Interrupt,
 ) -> anyhow::Result<(PolicyConfig, Option<Run>)> {
     let sets = grid(config);
@@ -124,13 +125,13 @@ fn tune(
     let jobs: Vec<Job> = sets
         .into_iter()
         .map(|config| Job {
-            label: label.to_owned(),
+            label: label.clone(),
             config,
             seed: 1,
         })
         .collect();
     let task = format!("tuning {label}");
-    let (mut runs, partial): (Vec<Run>, Vec<Run>) = run_all(trace, &task, &jobs, options, threads, interrupt)?
+    let (mut runs, partial): (Vec<Run>, Vec<Run>) = run_all(trace, &task, &jobs, options, threads(args), interrupt)?
         .into_iter()
         .partition(|run| run.simulated >= 1.0);
     if runs.is_empty() && interrupt.is_requested() {
@@ -138,13 +139,24 @@ fn tune(
         runs.sort_by(|a, b| b.simulated.total_cmp(&a.simulated));
         return Ok((config.clone(), runs.into_iter().next()));
     }
-    let best = best(&runs).context("no parameter set was simulated completely")?;
+    let score = |run: &Run| {
+        if args.searches_fleet() {
+            Point::of(run, trace, options).score()
+        } else {
+            run.goodput.map_or(0.0, |goodput| goodput.request_share)
+        }
+    };
+    let best = best(&runs, score).context("no parameter set was simulated completely")?;
+    let attainment = best
+        .goodput
+        .map(|goodput| format!(", SLO attainment {}", percent(goodput.request_share)));
     output::note(format!(
-        "{}: best of {} parameter sets: {}, P90 {:.0} ms",
+        "{}: best of {} parameter sets: {}, P90 {:.0} ms{}",
         label,
         runs.len(),
         serde_json::to_string(&best.parameters)?,
-        best.ttft_ms.p90
+        best.ttft_ms.p90,
+        attainment.unwrap_or_default()
     ));
     Ok((best.parameters.clone(), Some(best.clone())))
 }

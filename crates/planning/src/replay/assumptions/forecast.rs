@@ -30,6 +30,8 @@ pub struct LiveFleet {
     model: Option<String>,
     /// The value of `--against`.
     routing: &'static str,
+    /// The present policy with its parameters, if the routers may lack these. `--against` takes only a name.
+    unset_policy: Option<String>,
     /// Whether the replay has the traffic that a trial would see.
     has_replayed_traffic: bool,
 }
@@ -68,7 +70,10 @@ impl LiveFleet {
         };
         let passes_through = recording.is_some_and(|recording| recording.fleet.passes_through);
         let present = args.present_policy(fleet).ok()?.filter(|_| !passes_through);
+        let label = present.as_ref().map(|present| present.label.clone());
+        let unset_policy = label.filter(|label| label.contains(':') && Some(label) != fleet.policy_label().as_ref());
         (options.model != Model::Reference).then(|| Self {
+            unset_policy,
             engines,
             is_recorded: recording.is_some(),
             passes_through,
@@ -106,6 +111,9 @@ impl LiveFleet {
         let sentences = [
             (!self.is_recorded).then(|| "Put Cairn's routers in front of the engines (docs/switching.md).".to_owned()),
             Some(format!("Keep all {} engines, and the present routing.", self.engines)),
+            self.unset_policy.as_ref().map(|label| {
+                format!("Set {label} as `policy` and `options` of the routers' [[pool]], or the rival has its default parameters.")
+            }),
             (!is_kv).then(|| format!("Cairn's side of a trial uses kv, not {}.", choice.policy.label)),
             (choice.kind >= Kind::Unsplit).then(|| {
                 "A trial doesn't change engines, so apply their settings too. Both sides then have them.".to_owned()
