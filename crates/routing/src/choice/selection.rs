@@ -189,6 +189,24 @@ pub(crate) fn choose(
     choose_last_resort(candidates, split, &mut pick_for)
 }
 
+/// The split that [`PairRule::NEEDLESS_STALLS`] would `select`, if the `usual` selection leaves the prompt to a decode worker while a
+/// prefill worker is idle. The split may have 1.5 times the TTFT.
+pub(crate) fn spare_stalls(
+    usual: &Selection,
+    rules: Rules,
+    candidates: &[Candidate],
+    select: impl Fn(Rules) -> Result<Selection, ChoiceError>,
+) -> Option<Selection> {
+    let weighs_stalls = matches!(rules.split, Some(PairRule::BothQueues { .. }));
+    let is_whole = |selection: &Selection| matches!(selection.plan, Plan::Whole { .. });
+    if !weighs_stalls || !is_whole(usual) || !candidates.iter().any(|c| c.prefill_leg && c.inputs.queued_work == 0) {
+        return None;
+    }
+    let split = Some(PairRule::NEEDLESS_STALLS);
+    let other = select(Rules { split, ..rules }).ok()?;
+    (!is_whole(&other) && other.terms.ttft().0 / 3 <= usual.terms.ttft().0 / 2).then_some(other)
+}
+
 /// The cost of stalling a worker's running responses with this prefill.
 fn decode_delay_us(c: &Candidate, rule: PairRule) -> u64 {
     let delay_us = c.inputs.decode_delay_us(c.terms.prefill_us);

@@ -10,7 +10,7 @@ use crate::choice::decision_record::{ComparedPairs, RECORD_VERSION};
 use crate::choice::rating::Rated;
 use crate::choice::revisions::{may_be_equal, within_revisions};
 use crate::choice::risk::RequestSlos;
-use crate::choice::selection::{PairRule, Rules, Selection, choose, limit_cut_off};
+use crate::choice::selection::{PairRule, Rules, Selection, choose, limit_cut_off, spare_stalls};
 use crate::facts::Borrowed;
 use crate::seeded_random;
 use crate::working_set::gate::Gate;
@@ -31,18 +31,6 @@ fn rules(policy: &PolicyConfig, request: &RequestFacts<'_>, rated: &Rated) -> Ru
         split: request.may_split.then_some(split),
         turn: None,
     }
-}
-
-/// Whether `kv` has left a prompt to a decode worker, although a prefill worker is idle.
-fn leaves_prefill_worker_idle(rules: Rules, selection: &Selection, candidates: &[Candidate]) -> bool {
-    matches!(rules.split, Some(PairRule::BothQueues { .. }))
-        && matches!(selection.plan, Plan::Whole { .. })
-        && candidates.iter().any(|c| c.prefill_leg && c.inputs.queued_work == 0)
-}
-
-/// Whether `other` is a split whose first token takes at most 1.5 times as long as that of the `whole` request.
-fn is_quick_split(other: &Selection, whole: &Selection) -> bool {
-    matches!(other.plan, Plan::Split { .. }) && other.terms.ttft().0 / 3 <= whole.terms.ttft().0 / 2
 }
 
 impl Routing {
@@ -138,27 +126,19 @@ impl Routing {
             limit_cut_off(&mut rated.candidates, cut_off);
         }
         let selection = within_revisions(scope, &mut rated.candidates, request.may_split, |candidates| {
-            pairs.take();
             let path = |prefill, decode: &Candidate| {
                 let extra_us = self.path_us(prefill, decode, is_probe);
                 pairs.borrow_mut().note(prefill, decode.worker, extra_us);
                 extra_us
             };
-            spares_stalls.set(false);
-            let selection = self.select(request, policy, candidates, ordinal, rules, path)?;
-            if leaves_prefill_worker_idle(rules, &selection, candidates) {
-                let eager = Rules {
-                    split: Some(PairRule::NEEDLESS_STALLS),
-                    ..rules
-                };
+            let select = |rules| {
                 pairs.take();
-                let split = self.select(request, policy, candidates, ordinal, eager, path)?;
-                if is_quick_split(&split, &selection) {
-                    spares_stalls.set(true);
-                    return Ok(split);
-                }
-            }
-            Ok(selection)
+                self.select(request, policy, candidates, ordinal, rules, path)
+            };
+            let usual = select(rules)?;
+            let sparing = spare_stalls(&usual, rules, candidates, select);
+            spares_stalls.set(sparing.is_some());
+            Ok(sparing.unwrap_or(usual))
         })?;
         rated.spares_stalls = spares_stalls.get();
         let (Plan::Whole { worker } | Plan::Split { prefill: worker, .. }) = selection.plan;
