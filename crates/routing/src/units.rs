@@ -19,25 +19,28 @@ pub struct PromptTokens(pub u64);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, AddAssign, SubAssign)]
 pub struct Work(pub u64);
 
-macro_rules! amounts {
-    ($($unit:ident),*) => {$(
-        impl $unit {
-            /// What is left without `part`. Estimates of progress may exceed the whole.
-            pub(crate) fn less(self, part: Self) -> Self {
-                Self(self.0.saturating_sub(part.0))
-            }
-        }
-
-        impl Add for $unit {
-            type Output = Self;
-
-            fn add(self, other: Self) -> Self {
-                Self(self.0 + other.0)
-            }
-        }
-    )*};
+impl Work {
+    /// What is left without `part`. Estimates of progress may exceed the whole.
+    pub(crate) fn less(self, part: Self) -> Self {
+        Self(self.0.saturating_sub(part.0))
+    }
 }
-amounts!(PromptTokens, Work);
+
+impl Add for Work {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self(self.0 + other.0)
+    }
+}
+
+impl Add for PromptTokens {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self(self.0 + other.0)
+    }
+}
 
 impl From<u32> for PromptTokens {
     fn from(tokens: u32) -> Self {

@@ -23,6 +23,7 @@ pub struct SoakArgs {
     report: bool,
 }
 
+const ANY_MODULE: &str = "[a-z_]+";
 const RUST: &[&str] = &["install-nextest"];
 const PYTHON: &[&str] = &["install", "build"];
 
@@ -48,7 +49,7 @@ const PARTS: &[Check] = &[
     ("sim-training", RUST, Longer("cairn-sim", "training", "CAIRN_TRAINING_SEEDS", "200")),
     ("sim-twins", RUST, Longer("cairn-sim", "twins", "CAIRN_TWINS_SEEDS", "100")),
     // The scenarios of all other simulations, each under a random pair of differences.
-    ("sim-twins-of-all", RUST, Longer("cairn-sim", "[a-z_]+", "CAIRN_TWINS_OF_ALL", "true")),
+    ("sim-twins-of-all", RUST, Longer("cairn-sim", ANY_MODULE, "CAIRN_TWINS_OF_ALL", "true")),
     ("sim-units", RUST, Longer("cairn-sim", "units", "CAIRN_UNITS_SEEDS", "100")),
     ("log-kills", RUST, Longer("cairn-raft-store", "kill", "CAIRN_CRASH_ROUNDS", "200")),
     ("log-power-cuts", RUST, Longer("cairn-raft-store", "power_cut", "CAIRN_POWER_ROUNDS", "60")),
@@ -116,7 +117,9 @@ mod tests {
         for (name, needs, action) in PARTS {
             let is_step = |need: &&str| verify::checks().any(|step| step.0 == *need);
             assert!(needs.iter().all(is_step), "{name}");
-            if let Longer(package, module, ..) = action {
+            if let Longer(package, module, ..) = action
+                && *module != ANY_MODULE
+            {
                 let folder = package.trim_start_matches("cairn-");
                 let found = output(
                     &crate::root(),

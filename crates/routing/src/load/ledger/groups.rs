@@ -110,9 +110,10 @@ impl Group {
 impl Load {
     /// Prompt tokens per unit of the worker's prefill work.
     fn tokens_per_work(&self) -> f64 {
-        // Other routers report only the work that is left.
-        let tokens = self.prefill_tokens().less(self.others_done);
-        (tokens.0.max(1) as f64 / self.prefill_work().0.max(1) as f64).min(1.0)
+        // Other routers report only the work that is left, so their tokens count too high. Exact counts cost four routers a point of
+        // SLO attainment on DP groups.
+        let [own, others] = [self.own, self.others].map(|part| part.prefill_tokens.0.min(part.prefill_work.0));
+        (own + others).max(1) as f64 / self.prefill_work().0.max(1) as f64
     }
 
     /// The prefill work by which the group's busiest rank outlasts this worker.
