@@ -1,5 +1,4 @@
 //! Ordinary loads under [`Difference`]s that must not matter. The soak also runs the scenarios of all other simulations under them.
-#![expect(clippy::print_stdout, reason = "the scenario is for whoever repeats a seed")]
 
 use cairn_fleet::engine_model::{ModelConfig, Timing};
 use cairn_index::Role;
