@@ -1,32 +1,39 @@
-"""Writes the table of the README: the engines that Cairn and `lmetric` need, if each may choose its layout.
+"""Writes the table of the README: the engines that Cairn, the best cache-aware rival and a plain balancer need.
 
-A layout is aggregated, or P/D in any ratio. The search begins at the table's present figures. It assumes that more engines never
-lower the SLO attainment, and that the attainment has one peak over the ratios. Each row is written as soon as it is known. Replays are
-cached for each build of the program, so an interrupted run continues. CAIRN_DATA names the directory of the public traces."""
+docs/replay-results.md gets the winning set-ups, at which the next search begins. A row is written only when its searches have ended.
+Replays are cached for each build of the program, so an interrupted run continues. CAIRN_DATA names the directory of the public traces."""
 
 import argparse
 import functools
 import gzip
 import hashlib
 import json
+import math
 import os
 import random
 import re
 import subprocess
 import sys
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 from typing import NamedTuple
 
+from fleet_search import ENOUGH, LEADING_POLICIES, Score, Setup, cairn_setups, rival_setups, smallest, smallest_balanced
+
 ROOT = Path(__file__).resolve().parents[2]
+README, MANUAL = "README.md", "docs/replay-results.md"
 ATTAINMENT = 0.95
-# As in production, both sides have two routers. As in a plan, the TTFT p99 may be six times the SLO.
-ROUTERS, TTFT_P99_MAX_MS = 2, 60_000
-# Each copy of a trace begins this much later than the one before, so that their bursts don't coincide.
-COPY_DELAY_MS = 150_000
-ENGINES_MAX = 64
-TABLE_HEAD = "| load and engines | TPOT SLO | Cairn | `lmetric` | saving |\n|---|---|---|---|---|\n"
+# As in a plan, the TTFT p99 may be six times the SLO.
+TTFT_P99_MAX_MS = 60_000
+# In each overlay, a copy of the trace begins this much later than the one before, so that their bursts don't coincide.
+COPY_DELAYS_MS = (150_000, 210_000)
+# A plain balancer gets at most this multiple of Cairn's engines.
+BALANCED_MAX = 2
+README_HEAD = "| load and engines | TPOT SLO | Cairn | best rival | saving | plain balancer |\n|---|---|---|---|---|---|\n"
+MANUAL_HEAD = (
+    "| load and engines | TPOT SLO | set-up | SLO attainment | TTFT p99 in s | best with one engine fewer |\n|---|---|---|---|---|---|\n"
+)
+PRICE = re.compile(r"(?<=wait up to )[\d.]+(?= times as long)")
 
 
 class Trace(NamedTuple):
@@ -35,135 +42,173 @@ class Trace(NamedTuple):
     tick_ms: int
 
 
-class Layout(NamedTuple):
-    engines: int
-    # 0: aggregated.
-    prefill: int
-
-    def __str__(self) -> str:
-        return f"{self.engines} ({self.prefill}P + {self.engines - self.prefill}D)" if self.prefill else str(self.engines)
-
-
 class Load(NamedTuple):
     label: str
     trace: Trace
     copies: int
     tpot_ms: int
     options: str
-    # Where the searches for Cairn and for the rival begin, if the table lacks the row.
-    guesses: list[Layout]
 
     def first_cells(self) -> str:
         return f"| {self.label} | {self.tpot_ms} ms |"
 
 
 CHAT, AGENTS = Trace("mooncake_conversation.jsonl", 3_000), Trace("claudecode_60min_b512.jsonl", 1)
-QWEN, LLAMA, GLM = "--timing qwen3-32b-bf16-2xh100", "--timing llama-70b-fp8-4xh100", "--timing glm-5.2-8xb200"
+QWEN, LLAMA = "--timing qwen3-32b-bf16-2xh100", "--timing llama-70b-fp8-4xh100"
 TIER = f"{LLAMA} --cpu-tokens 4000000"
 LOADS = {
-    "chat-tight": Load("chat, Qwen3-32B", CHAT, 2, 25, QWEN, [Layout(12, 7), Layout(13, 8)]),
-    "chat": Load("chat, Qwen3-32B", CHAT, 2, 50, QWEN, [Layout(10, 6), Layout(12, 8)]),
-    "agents": Load("coding agents, Llama-70B", AGENTS, 5, 50, LLAMA, [Layout(14, 0), Layout(18, 0)]),
-    "agents-tier-tight": Load("coding agents, Llama-70B with a CPU tier", AGENTS, 5, 25, TIER, [Layout(12, 6), Layout(15, 9)]),
-    "agents-tier": Load("coding agents, Llama-70B with a CPU tier", AGENTS, 5, 50, TIER, [Layout(9, 5), Layout(12, 8)]),
-    "chat-glm": Load("chat at 12 times its speed, GLM-5.2 groups", CHAT, 1, 33, f"{GLM} --speed 12", [Layout(7, 6), Layout(7, 6)]),
-    "agents-glm": Load("agents at 6 times their speed, GLM-5.2 groups", AGENTS, 5, 25, f"{GLM} --speed 6", [Layout(7, 5), Layout(8, 5)]),
+    "chat": Load("chat, Qwen3-32B", CHAT, 2, 50, QWEN),
+    "agents": Load("coding agents, Llama-70B", AGENTS, 5, 50, LLAMA),
+    "agents-tier-tight": Load("coding agents, Llama-70B with a CPU tier", AGENTS, 5, 25, TIER),
+    "agents-tier": Load("coding agents, Llama-70B with a CPU tier", AGENTS, 5, 50, TIER),
 }
+# Where the searches begin if the manual lacks the row. As in production, Cairn has two routers.
+GUESSES = [Setup("kv", 2, 12), Setup(LEADING_POLICIES[0], 1, 12)]
 
 
-def overlaid(trace: Trace, copies: int, data: Path) -> str:
+class Result(NamedTuple):
+    attainment: float
+    ttft_p99_ms: float
+
+    def margin(self) -> float:
+        """The SLO attainment minus the goal; negative if late requests wait too long."""
+        if self.ttft_p99_ms <= TTFT_P99_MAX_MS:
+            return self.attainment - ATTAINMENT
+        return min(self.attainment, ATTAINMENT) * TTFT_P99_MAX_MS / self.ttft_p99_ms - ATTAINMENT
+
+    def percent(self) -> str:
+        """Rounded down, so that a miss never looks like the goal."""
+        return f"{math.floor(1_000 * self.attainment + 1e-9) / 10:.1f} %"
+
+    def shortfall(self) -> str:
+        return self.percent() + (f", p99 {self.ttft_p99_ms / 1e3:.0f} s" if self.ttft_p99_ms > TTFT_P99_MAX_MS else "")
+
+
+class Need(NamedTuple):
+    """The smallest fleet of one side."""
+
+    setup: Setup
+    # One for each overlay.
+    results: list[Result]
+    # Of the best set-up with one engine fewer, on the overlay that it failed.
+    fewer: Result | None
+
+    def amount(self) -> str:
+        engines, prefill = self.setup.engines, self.setup.prefill
+        return f"{engines} ({prefill}P + {engines - prefill}D)" if prefill else str(engines)
+
+    def cells(self) -> str:
+        attainments = ", ".join(result.percent() for result in self.results)
+        waits = ", ".join(f"{result.ttft_p99_ms / 1e3:.1f}" for result in self.results)
+        return f"`{self.setup.options()}` | {attainments} | {waits} | {self.fewer.shortfall() if self.fewer else ''} |"
+
+
+def overlaid(trace: Trace, copies: int, data: Path, overlay: int = 0) -> str:
     """The traffic of `copies` times the users. The copies share no block and no session."""
     originals = [json.loads(line) for line in gzip.decompress((data / f"{trace.file}.gz").read_bytes()).splitlines()]
-    draw, rows = random.Random(1), []
+    draw, rows = random.Random(1 + overlay), []
     for copy in range(copies):
         for row in originals:
-            ms = row["timestamp"] + draw.randrange(trace.tick_ms) + copy * COPY_DELAY_MS
+            ms = row["timestamp"] + draw.randrange(trace.tick_ms) + copy * COPY_DELAYS_MS[overlay]
             moved = {"timestamp": ms, "block_size": 512, "hash_ids": [copies * block + copy for block in row["hash_ids"]]}
             moved |= {"session_id": f"{copy}:{row['session_id']}"} if "session_id" in row else {}
             rows.append(moved | {key: row[key] for key in ("input_length", "output_length")})
     return "".join(json.dumps(row) + "\n" for row in sorted(rows, key=lambda row: row["timestamp"]))
 
 
-def score(attainment: float, ttft_p99_ms: float) -> float:
-    """The SLO attainment; less than enough if late requests wait too long."""
-    return attainment if ttft_p99_ms <= TTFT_P99_MAX_MS else min(attainment, ATTAINMENT) * TTFT_P99_MAX_MS / ttft_p99_ms
+class Replays:
+    """The replays of one load."""
+
+    def __init__(self, name: str, program: Path, data: Path, folder: Path) -> None:
+        self.load, self.program, self.folder = LOADS[name], program, folder
+        self.traces = [folder / f"{name}-{overlay + 1}.jsonl" for overlay in range(len(COPY_DELAYS_MS))]
+        inputs = hashlib.sha256(program.read_bytes())
+        for overlay, trace in enumerate(self.traces):
+            trace.write_text(overlaid(self.load.trace, self.load.copies, data, overlay))
+            inputs.update(trace.read_bytes())
+        self.inputs, self.results = inputs.hexdigest(), functools.cache(self._results)
+
+    def _replay(self, setup: Setup, trace: Path) -> Result:
+        options = f"{self.load.options} --block-size 512 --seeds 1 --threads 1 --no-sizing --json {setup.options()}"
+        for kind in ["slo", "target"] if setup.policy == "kv" else ["slo"]:
+            options += f" --{kind}-ttft 10s --{kind}-tpot {self.load.tpot_ms}ms"
+        report = self.folder / f"{hashlib.sha256((self.inputs + trace.name + options).encode()).hexdigest()[:16]}.json"
+        if not report.exists():
+            done = subprocess.run([self.program, "replay", "--trace", trace, *options.split()], capture_output=True, text=True, check=False)
+            if done.returncode:
+                raise RuntimeError(f"`cairn replay {options}` failed:\n{done.stderr}")
+            report.write_text(done.stdout)
+        run = json.loads(report.read_text())["runs"][0]
+        result = Result(float(run["goodput"]["request_share"]), float(run["ttft_ms"]["p99"]))
+        print(f"{trace.stem}, {setup.options()}: {result.shortfall()}", file=sys.stderr)
+        return result
+
+    def _results(self, setup: Setup) -> list[Result]:
+        """Up to the first overlay on which the set-up isn't enough."""
+        results = []
+        for trace in self.traces:
+            results.append(self._replay(setup, trace))
+            if results[-1].margin() < 0:
+                break
+        return results
+
+    def judge(self, setup: Setup) -> Score:
+        return score(self.results(setup))
 
 
-def smallest(replay: Callable[[Layout], float], guess: Layout) -> Layout:
-    """The smallest fleet that reaches the attainment. `replay` returns the attainment of a layout."""
-    attainment = functools.cache(replay)
-
-    def resized(layout: Layout, engines: int) -> Layout:
-        prefill = max(1, round(engines * layout.prefill / layout.engines)) if layout.prefill else 0
-        return Layout(engines, min(prefill, engines - 1))
-
-    def improved(layout: Layout) -> Layout:
-        """A layout of the same size that is enough, or else the best one."""
-        if attainment(layout) >= ATTAINMENT or layout.engines == 1:
-            return layout
-        split = layout if layout.prefill else Layout(layout.engines, layout.engines // 2)
-        for step in (1, -1):
-            while attainment(split) < ATTAINMENT and 0 < (other := Layout(split.engines, split.prefill + step)).prefill < split.engines:
-                if attainment(other) <= attainment(split):
-                    break
-                split = other
-        return split if attainment(split) >= ATTAINMENT else max(Layout(layout.engines, 0), split, key=attainment)
-
-    # Showing that a size is too small takes four replays or more, so the search first looks for any fleet that is enough.
-    larger = (resized(guess, guess.engines + more) for more in range(3))
-    best = next((layout for layout in larger if attainment(layout) >= ATTAINMENT), guess)
-    while attainment(best) < ATTAINMENT:
-        if best.engines >= ENGINES_MAX:
-            raise ValueError(f"{best.engines} engines are too few; check that an idle engine meets the SLOs")
-        best = improved(resized(best, best.engines + 2))
-    while best.engines > 1 and attainment(fewer := improved(resized(best, best.engines - 1))) >= ATTAINMENT:
-        best = fewer
-    return best
+def score(results: list[Result]) -> Score:
+    margin = results[-1].margin()
+    return ENOUGH if margin >= 0 else Score(len(results) - 1 - len(COPY_DELAYS_MS), margin)
 
 
-def row_of(load: Load, page: str) -> str:
-    """The load's line in the table; empty if there is none."""
-    return next((line for line in page.splitlines(keepends=True) if line.startswith(load.first_cells())), "")
+def measure(replays: Replays, manual: str) -> tuple[Need, Need, str]:
+    """The needs of Cairn and of the best rival, and the engines behind a plain balancer."""
+    needs = []
+    for space, guess in zip([cairn_setups, rival_setups], setups_in(rows_of(replays.load, manual)) or GUESSES, strict=True):
+        best, fewer = smallest(replays.judge, space, guess)
+        needs.append(Need(best, replays.results(best), replays.results(fewer)[-1] if fewer else None))
+    balanced = smallest_balanced(replays.judge, BALANCED_MAX * needs[0].setup.engines)
+    last = replays.results(balanced)[-1]
+    return needs[0], needs[1], str(balanced.engines) if last.margin() >= 0 else f"over {balanced.engines} ({last.percent()})"
 
 
-def layouts_in(row: str) -> list[Layout]:
-    cells = re.findall(r"\| (\d+)(?: \((\d+)P \+ \d+D\))?(?= \|)", row)
-    return [Layout(int(engines), int(prefill or 0)) for engines, prefill in cells]
+def rows_of(load: Load, page: str) -> str:
+    """The load's lines in the page's table."""
+    return "".join(line for line in page.splitlines(keepends=True) if line.startswith(load.first_cells()))
 
 
-def page_with(page: str, load: Load, ours: Layout, theirs: Layout) -> str:
-    """The page with this row added or replaced."""
-    row = f"{load.first_cells()} {ours} | {theirs} | {100 * (1 - ours.engines / theirs.engines):.0f} % |\n"
-    rows = "".join(row if each == load else row_of(each, page) for each in LOADS.values())
-    written, tables = re.subn(re.escape(TABLE_HEAD) + r"(\|.*\n)*", TABLE_HEAD + rows, page)
+def setups_in(rows: str) -> list[Setup]:
+    return [Setup.parse(options) for options in re.findall(r"`(--policies [^`]*)`", rows)]
+
+
+def page_with(page: str, head: str, load: Load, rows: list[str]) -> str:
+    """The page with the load's rows added or replaced."""
+    own = "".join(f"{load.first_cells()} {row}\n" for row in rows)
+    table = head + "".join(own if each == load else rows_of(each, page) for each in LOADS.values())
+    written, tables = re.subn(re.escape(head) + r"(\|.*\n)*", table, page)
     if tables != 1:
-        raise ValueError(f"the page needs one table that begins with:\n{TABLE_HEAD}")
+        raise ValueError(f"the page needs one table that begins with:\n{head}")
     return written
 
 
-def measure(name: str, page: str, program: Path, data: Path, folder: Path) -> list[Layout]:
-    """The smallest fleets of Cairn and of the rival."""
-    load, trace = LOADS[name], folder / f"{name}.jsonl"
-    trace.write_text(overlaid(load.trace, load.copies, data))
-    inputs = hashlib.sha256(program.read_bytes() + trace.read_bytes()).hexdigest()
+def price(manual: str) -> str:
+    """The highest ratio of Cairn's TTFT p99 to the rival's, on any load and overlay."""
+    ratios: list[float] = []
+    for rows in filter(None, (rows_of(load, manual) for load in LOADS.values())):
+        ours, theirs = (map(float, row.split("|")[-3].split(",")) for row in rows.splitlines())
+        ratios += (our / their for our, their in zip(ours, theirs, strict=True))
+    return f"{max(ratios):.1f}"
 
-    def replay(policy: str, layout: Layout) -> float:
-        options = f"{load.options} --block-size 512 --seeds 1 --threads 1 --routers {ROUTERS} --no-sizing --json --policies {policy}"
-        for kind in ["slo", "target"] if policy == "kv" else ["slo"]:
-            options += f" --{kind}-ttft 10s --{kind}-tpot {load.tpot_ms}ms"
-        # Like other routers, the rival disaggregates every request.
-        roles = f" --prefill {layout.prefill} --decode {layout.engines - layout.prefill} --split {'auto' if policy == 'kv' else 0}"
-        options += roles if layout.prefill else f" --engines {layout.engines}"
-        report = folder / f"{hashlib.sha256((inputs + options).encode()).hexdigest()[:16]}.json"
-        if not report.exists():
-            report.write_bytes(subprocess.check_output([program, "replay", "--trace", trace, *options.split()]))
-        run = json.loads(report.read_text())["runs"][0]
-        share, p99_ms = float(run["goodput"]["request_share"]), float(run["ttft_ms"]["p99"])
-        print(f"{name}, {policy} on {layout}: {share:.2%}, TTFT p99 {p99_ms / 1e3:.0f} s", file=sys.stderr)
-        return score(share, p99_ms)
 
-    sides = zip(["kv", "lmetric"], layouts_in(row_of(load, page)) or load.guesses, strict=True)
-    return [smallest(functools.partial(replay, policy), guess) for policy, guess in sides]
+def pages_with(readme: str, manual: str, load: Load, needs: tuple[Need, Need, str]) -> tuple[str, str]:
+    ours, theirs, balanced = needs
+    saving = 1 - ours.setup.engines / theirs.setup.engines
+    row = f"{ours.amount()} | {theirs.amount()} | {f'{100 * saving:.0f} %' if saving else 'none'} | {balanced} |"
+    manual = page_with(manual, MANUAL_HEAD, load, [ours.cells(), theirs.cells()])
+    readme, prices = PRICE.subn(price(manual), page_with(readme, README_HEAD, load, [row]))
+    if prices != 1:
+        raise ValueError("the README needs one sentence with `wait up to N times as long`")
+    return readme, manual
 
 
 def main() -> None:
@@ -172,7 +217,6 @@ def main() -> None:
     parser.add_argument("--load", action="append", choices=LOADS, help="renew only this row; repeat for more")
     parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="rows that are measured at the same time")
     parser.add_argument("--cache", type=Path, default=ROOT / "target/headline", help="directory for traces and reports")
-    parser.add_argument("--page", type=Path, default=ROOT / "README.md")
     parser.add_argument("--print-chat", action="store_true", help="only print one copy of the chat trace, for `cairn bench live`")
     arguments = parser.parse_args()
     data = Path(os.environ.get("CAIRN_DATA") or parser.error("set CAIRN_DATA; `tests/fixtures/setup.sh traces` downloads the traces"))
@@ -180,13 +224,15 @@ def main() -> None:
         print(overlaid(CHAT, 1, data), end="")
         return
     arguments.cache.mkdir(parents=True, exist_ok=True)
-    page, pool = arguments.page, ThreadPoolExecutor(arguments.jobs)
+    readme, manual, pool = ROOT / README, ROOT / MANUAL, ThreadPoolExecutor(arguments.jobs)
     try:
-        inputs = page.read_text(), arguments.program.resolve(), data, arguments.cache
-        jobs = {pool.submit(measure, name, *inputs): LOADS[name] for name in dict.fromkeys(arguments.load or LOADS)}
+        replays = [Replays(name, arguments.program.resolve(), data, arguments.cache) for name in dict.fromkeys(arguments.load or LOADS)]
+        jobs = {pool.submit(measure, each, manual.read_text()): each.load for each in replays}
         for job in as_completed(jobs):
-            page.write_text(page_with(page.read_text(), jobs[job], *job.result()))
-            print(row_of(jobs[job], page.read_text()), end="", flush=True)
+            needs = job.result()
+            for page, text in zip((readme, manual), pages_with(readme.read_text(), manual.read_text(), jobs[job], needs), strict=True):
+                page.write_text(text)
+            print(rows_of(jobs[job], readme.read_text()), end="", flush=True)
     finally:
         pool.shutdown(cancel_futures=True)
 

@@ -1,50 +1,93 @@
-"""The search and the traffic behind the table of the README."""
+"""The searches and the traffic behind the table of the README."""
 
+import functools
 import gzip
 import json
+import math
 
 import pytest
-from headline import LOADS, Layout, Trace, layouts_in, overlaid, page_with, row_of, score, smallest
+from fleet_search import ENOUGH, Score, Setup, cairn_setups, rival_setups, smallest, smallest_balanced
+from headline import LOADS, MANUAL, PRICE, README, Need, Result, Trace, overlaid, pages_with, price, rows_of, score, setups_in
 from testkit import ROOT
 
+STICKY = "sticky:cached_percent=50:tau_tokens=286704"
 
-def attainment(layout, aggregated):
+
+def judge_by(attainment):
+    return functools.cache(lambda setup: score([Result(attainment(setup), 0)] * 2))
+
+
+def layouts(aggregated):
     """P/D needs 7 prefill and 4 decode engines."""
-    engines, prefill = layout
-    return min(1, prefill / 7, (engines - prefill) / 4) if prefill else min(1, engines / aggregated)
+    return judge_by(lambda it: min(it.prefill / 7, (it.engines - it.prefill) / 4) if it.prefill else it.engines / aggregated)
 
 
-@pytest.mark.parametrize("guess", [Layout(1, 0), Layout(4, 3), Layout(11, 0), Layout(30, 2)], ids=str)
-@pytest.mark.parametrize(("aggregated", "best"), [(1, Layout(1, 0)), (9, Layout(9, 0)), (14, Layout(11, 7))])
+@pytest.mark.parametrize("guess", [(1, 0), (4, 3), (11, 0), (30, 2)], ids=str)
+@pytest.mark.parametrize(("aggregated", "best"), [(1, (1, 0)), (9, (9, 0)), (14, (11, 7))])
 def test_search_finds_the_best_layout_from_any_guess(guess, aggregated, best):
-    assert smallest(lambda layout: attainment(layout, aggregated), guess) == best
+    assert smallest(layouts(aggregated), cairn_setups, Setup("kv", 2, *guess))[0] == Setup("kv", 2, *best)
 
 
 def test_right_guess_needs_five_replays():
-    replayed = []
-    smallest(lambda layout: replayed.append(layout) or attainment(layout, 14), Layout(11, 7))
-    assert len(replayed) == 5
+    judge = layouts(14)
+    smallest(judge, cairn_setups, Setup("kv", 2, 11, 7))
+    assert judge.cache_info().misses == 5
+
+
+@pytest.mark.parametrize("guess", [Setup("lmetric", 1, 16), Setup("max-hit", 2, 9, 6)], ids=str)
+def test_rival_gets_its_best_policy_threshold_ratio_and_routers(guess):
+    def attainment(setup):
+        """Ten engines are enough only at the peak."""
+        distance = abs(setup.prefill - 4) + abs(math.log2((setup.threshold + 1) / 12_000))
+        losses = 0.02 * max(0, distance - 0.2) + 0.005 * (setup.policy != STICKY) + 0.005 * (setup.routers != 2)
+        return 0.951 + 0.02 * (setup.engines - 10) - losses
+
+    judge = judge_by(attainment)
+    best, fewer = smallest(judge, rival_setups, guess)
+    assert best[:4] == (STICKY, 2, 10, 4) and fewer.engines == 9
+
+
+@pytest.mark.parametrize(("most", "engines"), [(30, 17), (17, 17), (12, 12)])
+def test_balancer_gets_its_better_policy_up_to_the_cap(most, engines):
+    judge = judge_by(lambda it: 0.95 + 0.01 * (it.engines - (17 if it.policy == "round-robin" else 20)))
+    assert smallest_balanced(judge, most) == Setup("round-robin", 1, engines)
 
 
 def test_slos_out_of_reach_are_an_error():
     with pytest.raises(ValueError, match="too few"):
-        smallest(lambda _: 0.5, Layout(8, 0))
+        smallest(lambda _: Score(-2, -0.4), cairn_setups, Setup("kv", 2, 8))
 
 
-def test_rows_are_added_to_the_readme_and_replaced():
-    page = (ROOT / "README.md").read_text()
-    for layouts in [Layout(11, 7), Layout(14, 0)], [Layout(3, 0), Layout(4, 1)]:
-        for load in reversed(LOADS.values()):
-            page = page_with(page, load, *layouts)
-        assert all(layouts_in(row_of(load, page)) == layouts and page.count(load.first_cells()) == 1 for load in LOADS.values())
-
-
-def test_copies_share_no_blocks(tmp_path):
-    turns = [{"timestamp": ms, "input_length": 512, "output_length": 1, "hash_ids": [7]} for ms in (0, 10)]
-    (tmp_path / "t.gz").write_bytes(gzip.compress("\n".join(map(json.dumps, turns)).encode()))
-    blocks = [json.loads(line)["hash_ids"] for line in overlaid(Trace("t", 1), 2, tmp_path).splitlines()]
-    assert [blocks.index(each) for each in blocks] == [0, 0, 2, 2]
+def test_count_must_hold_on_both_overlays():
+    good, close = Result(0.96, 0), Result(0.949, 0)
+    assert ENOUGH == score([good, good]) > score([good, close]) > score([close])
 
 
 def test_fleet_whose_late_requests_wait_for_minutes_is_not_enough():
-    assert score(0.951, 59_000) >= 0.95 > score(0.99, 61_000) > score(0.99, 368_000)
+    assert Result(0.951, 59_000).margin() >= 0 > Result(0.99, 61_000).margin() > Result(0.99, 368_000).margin()
+
+
+def test_rows_and_price_are_written_and_replaced():
+    pages = (ROOT / README).read_text(), (ROOT / MANUAL).read_text()
+    for setups, wait_ms in ([Setup("kv", 2, 11, 7), Setup(STICKY, 1, 14)], 26e3), ([Setup("kv", 2, 3), Setup(STICKY, 2, 4, 1, 512)], 13e3):
+        ours, theirs = (Need(it, [Result(0.96, 1e4), Result(0.96, ms)], None) for it, ms in zip(setups, (wait_ms, 1e4), strict=True))
+        for load in reversed(LOADS.values()):
+            pages = pages_with(*pages, load, (ours, theirs, "20"))
+        assert all(setups_in(rows_of(load, pages[1])) == setups and pages[0].count(load.first_cells()) == 1 for load in LOADS.values())
+        assert PRICE.findall(pages[0]) == [str(wait_ms / 1e4)]
+
+
+def test_readme_agrees_with_the_recorded_setups():
+    readme, manual = (ROOT / README).read_text(), (ROOT / MANUAL).read_text()
+    assert PRICE.findall(readme) == [price(manual)]
+    for load in LOADS.values():
+        ours, theirs = (Need(setup, [], None).amount() for setup in setups_in(rows_of(load, manual)))
+        assert rows_of(load, readme).startswith(f"{load.first_cells()} {ours} | {theirs} |")
+
+
+def test_copies_share_no_blocks_and_overlays_differ(tmp_path):
+    turns = [{"timestamp": ms, "input_length": 512, "output_length": 1, "hash_ids": [7]} for ms in (0, 10)]
+    (tmp_path / "t.gz").write_bytes(gzip.compress("\n".join(map(json.dumps, turns)).encode()))
+    first, second = (overlaid(Trace("t", 1), 2, tmp_path, overlay) for overlay in (0, 1))
+    blocks = [json.loads(line)["hash_ids"] for line in first.splitlines()]
+    assert [blocks.index(each) for each in blocks] == [0, 0, 2, 2] and first != second

@@ -1,0 +1,164 @@
+"""Searches the smallest fleet for Cairn, for the best cache-aware rival, and for a plain balancer.
+
+The searches assume that more engines never lower the SLO attainment. They stop at the first set-up of a size that is enough, so most
+replays go into showing that one engine fewer is too few."""
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import NamedTuple
+
+ENGINES_MAX = 64
+# llm-d's default, and the value with which `sticky` never leaves a cache.
+LLM_D_TAU, ENDLESS_TAU = 286_704, 1 << 30
+LEADING_POLICIES = ["lmetric", f"sticky:tau_tokens={LLM_D_TAU}"]
+POLICIES = [
+    *LEADING_POLICIES,
+    *(f"sticky:cached_percent={percent}:tau_tokens={LLM_D_TAU}" for percent in (30, 50, 70, 90)),
+    *(f"sticky:tau_tokens={tau}" for tau in (16_384, 131_072, ENDLESS_TAU)),
+    "max-hit",
+    "least-tokens",
+]
+# These ignore caches and the length of prompts, so only aggregated fleets try them.
+HASHING_POLICIES = ["session", "prefix:prefix_length=65536", "chwbl:prefix_length=65536:load_percent=300"]
+BALANCERS = ["least-requests", "round-robin"]
+THRESHOLDS = [0, 2_048, 4_096, 8_192, 16_384, 32_768, 65_536, 131_072]
+# The search goes on from so many P/D set-ups, unless their SLO attainment is hopeless.
+PD_STARTS, HOPELESS = 3, 0.05
+# A set-up that lacks less SLO attainment than this tries every policy, and finer thresholds.
+CLOSE = 0.015
+
+
+class Setup(NamedTuple):
+    policy: str
+    routers: int
+    engines: int
+    # 0: aggregated.
+    prefill: int = 0
+    # Requests with more uncached tokens are disaggregated. `kv` chooses by itself.
+    threshold: int = 0
+
+    def options(self) -> str:
+        fleet = f"--prefill {self.prefill} --decode {self.engines - self.prefill}" if self.prefill else f"--engines {self.engines}"
+        split = f" --split {self.threshold}" if self.prefill and self.policy != "kv" else ""
+        return f"--policies {self.policy} --routers {self.routers} {fleet}{split}"
+
+    @classmethod
+    def parse(cls, options: str) -> "Setup":
+        words = options.split()
+        values = dict(zip(words[::2], words[1::2], strict=True))
+        routers, engines, prefill, decode, split = (
+            int(values.get(f"--{name}", 0)) for name in ("routers", "engines", "prefill", "decode", "split")
+        )
+        return cls(values["--policies"], routers, engines + prefill + decode, prefill, split)
+
+    def resized(self, engines: int) -> "Setup":
+        prefill = max(1, round(engines * self.prefill / self.engines)) if self.prefill else 0
+        return self._replace(engines=engines, prefill=min(prefill, engines - 1))
+
+
+class Score(NamedTuple):
+    """Higher is better."""
+
+    # Minus the number of overlays that the set-up hasn't passed. A search tries them in order, until one fails.
+    overlays: int
+    # The SLO attainment on the overlay that failed, minus the goal.
+    margin: float
+
+
+ENOUGH = Score(0, 0.0)
+Judge = Callable[[Setup], Score]
+# The set-ups that are worth a replay, given one of the same size.
+Space = Callable[[Judge, Setup], Iterator[Setup]]
+
+
+def best_of(judge: Judge, setups: Iterable[Setup]) -> Setup:
+    """The first set-up that is enough, or else the best one."""
+    tried = []
+    for setup in setups:
+        if judge(setup) >= ENOUGH:
+            return setup
+        tried.append(setup)
+    return max(tried, key=judge)
+
+
+def climb(judge: Judge, setup: Setup, neighbours: Space) -> Setup:
+    """Hill climbing: goes to the first better neighbour, until the set-up is enough or has none."""
+    while judge(setup) < ENOUGH and (better := next((it for it in neighbours(judge, setup) if judge(it) > judge(setup)), None)):
+        setup = better
+    return setup
+
+
+def ratios(_: Judge, setup: Setup) -> Iterator[Setup]:
+    if setup.prefill:
+        yield from (setup._replace(prefill=n) for n in (setup.prefill - 1, setup.prefill + 1) if 0 < n < setup.engines)
+
+
+def small_changes(judge: Judge, setup: Setup) -> Iterator[Setup]:
+    def scaled(factor: float, prefill: int) -> Setup:
+        return setup._replace(prefill=prefill, threshold=round(setup.threshold * factor / 256) * 256 if setup.threshold else 1_024)
+
+    is_close = judge(setup).margin > -CLOSE
+    yield from (setup._replace(policy=policy) for policy in LEADING_POLICIES)
+    if setup.prefill:
+        for factor in (3 / 4, 7 / 8, 15 / 16) if is_close else (3 / 4,):
+            yield from (scaled(each, setup.prefill) for each in (1 / factor, factor))
+    yield from ratios(judge, setup)
+    yield setup._replace(routers=3 - setup.routers)
+    if is_close:
+        yield from (scaled(3 / 4 if other.prefill > setup.prefill else 4 / 3, other.prefill) for other in ratios(judge, setup))
+        yield from (setup._replace(policy=policy) for policy in POLICIES)
+
+
+def cairn_setups(judge: Judge, seed: Setup) -> Iterator[Setup]:
+    """Only the layout varies."""
+    yield seed
+    yield seed._replace(prefill=0)
+    if seed.engines > 1:
+        yield climb(judge, seed._replace(prefill=seed.prefill or seed.engines // 2), ratios)
+
+
+def rival_setups(judge: Judge, seed: Setup) -> Iterator[Setup]:
+    """Races every policy on aggregated engines, and every threshold at its best ratio. Then climbs from the best of both kinds."""
+    yield seed
+    aggregated = best_of(judge, (Setup(policy, 1, seed.engines) for policy in POLICIES + HASHING_POLICIES))
+    yield aggregated
+    # The higher the threshold, the fewer prefill engines are best. So each ratio begins at the one before.
+    ridge, prefill = [], seed.engines * 2 // 3
+    for threshold in THRESHOLDS if prefill else []:
+        ridge.append(climb(judge, Setup("lmetric", 1, seed.engines, prefill, threshold), ratios))
+        prefill = ridge[-1].prefill
+        yield ridge[-1]
+    starts = sorted(dict.fromkeys([seed, aggregated, *sorted(ridge, key=judge)[-PD_STARTS:]]), key=judge, reverse=True)
+    for start in starts:
+        if start == starts[0] or judge(start).margin > -HOPELESS:
+            yield climb(judge, start, small_changes)
+
+
+def smallest(judge: Judge, space: Space, guess: Setup) -> tuple[Setup, Setup | None]:
+    """The smallest set-up that is enough, and the best one with one engine fewer. `judge` must cache its results."""
+    # Showing that a size is too small takes many replays, so the search first looks for any fleet that is enough.
+    best = best_of(judge, (guess.resized(guess.engines + more) for more in range(4)))
+    while judge(best) < ENOUGH:
+        if best.engines >= ENGINES_MAX:
+            raise ValueError(f"{best.engines} engines are too few; check that an idle engine meets the SLOs")
+        best = best_of(judge, space(judge, best.resized(best.engines + 2)))
+    while best.engines > 1:
+        fewer = best_of(judge, space(judge, best.resized(best.engines - 1)))
+        if judge(fewer) < ENOUGH:
+            return best, fewer
+        best = fewer
+    return best, None
+
+
+def smallest_balanced(judge: Judge, most: int) -> Setup:
+    """The smallest aggregated fleet behind a plain balancer; or the best of `most` engines, if those are too few."""
+
+    def best_with(engines: int) -> Setup:
+        return best_of(judge, (Setup(policy, 1, engines) for policy in BALANCERS))
+
+    too_few, best = 0, best_with(most)
+    while judge(best) >= ENOUGH and best.engines > too_few + 1:
+        if judge(middle := best_with((too_few + best.engines) // 2)) >= ENOUGH:
+            best = middle
+        else:
+            too_few = middle.engines
+    return best
