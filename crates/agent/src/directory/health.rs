@@ -63,9 +63,16 @@ pub(super) async fn watch(context: &Context) {
             state.error = Some(format!("{}; {}", Trouble::Hung.problem(), Trouble::Hung.remedy()));
         }
         show(context, state.error);
-        let ended = Vec::from_iter(known.extract_if(.., |trouble, _| !state.troubles.contains(trouble)));
-        for source in ended.into_iter().filter_map(|(_, (_, source))| source) {
-            source.end().await;
+        let ended = Vec::from_iter(
+            known
+                .keys()
+                .copied()
+                .filter(|trouble| !state.troubles.contains(trouble)),
+        );
+        for trouble in ended {
+            if let Some((_, Some(source))) = known.remove(&trouble) {
+                source.end().await;
+            }
         }
         for trouble in state.troubles {
             let (since, source) = known.entry(trouble).or_insert_with(|| {
