@@ -112,6 +112,6 @@ class Role:
 
 
 def rejected_events(metrics: str) -> list[str]:
-    """The lines of an agent's metrics that count rejected KV events. A duplicate, which arrives both live and in a replay, loses nothing."""
+    """The lines of an agent's metrics that count rejected KV events. A duplicate, from both the stream and a replay, loses nothing."""
     lines = [line for line in metrics.splitlines() if line.startswith("cairn_agent_refused_total") and '"duplicate"' not in line]
     return [line for line in lines if float(line.split()[-1]) > 0]
