@@ -101,7 +101,7 @@ fn add_other_model(twin: &mut Scenario) -> bool {
     true
 }
 
-/// With `round-robin`, each router has its own rotation.
+/// With `round-robin`, each router has its own rotation. Classes go first only within each router.
 fn add_routers(twin: &mut Scenario) -> bool {
     // Spare routers stay the last ones.
     let shared = twin.settings.routers - twin.spare_routers;
@@ -109,6 +109,13 @@ fn add_routers(twin: &mut Scenario) -> bool {
         *router += if *router >= shared { 2 } else { 0 };
     }
     twin.settings.routers += 2;
+    if twin
+        .clients
+        .iter()
+        .any(|client| client.claim.class != twin.clients[0].claim.class)
+    {
+        return false;
+    }
     twin.clients.iter().any(|client| client.router.is_none())
         && !matches!(twin.settings.policy, PolicyConfig::RoundRobin(_))
 }
