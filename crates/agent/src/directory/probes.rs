@@ -42,7 +42,7 @@ struct Awaited {
 #[derive(Default)]
 pub(super) struct Probes {
     prompts: VecDeque<Awaited>,
-    /// By folder: the directories of SGLang's files, each with what follows the digest in a name.
+    /// By folder: the directories of SGLang's files, each with the suffix of its file names.
     forms: BTreeMap<String, BTreeSet<(String, String)>>,
 }
 
