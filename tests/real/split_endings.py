@@ -49,7 +49,15 @@ class Request:
 @contextlib.contextmanager
 def busy(url: str) -> Iterator[None]:
     """Lets the decode engine compute a long prompt, so that the router disaggregates the next one. Aborts it at the end."""
-    request = Request(url, next(NUMBERS), 64)
+    number = next(NUMBERS)
+
+    def is_idle() -> bool:
+        candidates = call_json(url + "/cairn/explain", {"model": MODEL, "prompt": prompt_of(number)})["candidates"]
+        return all(candidate["in_flight"] == 0 for candidate in candidates if candidate["why_not"] is None)
+
+    # A load report can still show an earlier response. The router would spare that response, and disaggregate this prompt instead.
+    wait_until("a report of an idle decode engine", is_idle)
+    request = Request(url, number, 64)
     wait_until("the router's decision", lambda: request.plan(url))
     try:
         yield
