@@ -5,6 +5,7 @@
             print(reply.ttft_s, reply.tpot_s, reply.decision)
 """
 
+import copy
 import json
 import random
 import subprocess
@@ -114,6 +115,12 @@ class Fleet:
         self._router.stop()
         self._start_router(settings or {})
 
+    def with_further_router(self, settings: Settings) -> Self:
+        """The same fleet, seen through one more router."""
+        further = copy.copy(self)
+        further._start_router(settings, "router-2")
+        return further
+
     def get(self, path: str) -> Any:
         """A JSON page of the router, such as /cairn/status."""
         response = client.get(self.url + path)
@@ -205,13 +212,13 @@ class Fleet:
         with ThreadPoolExecutor(users) as pool:
             return sorted((reply for replies in pool.map(converse, range(users)) for reply in replies), key=lambda reply: reply.sent_at)
 
-    def _start(self, role: str, settings: Settings) -> Role:
-        started = Role(cairn_binary(), role, role, settings, self.folder)
+    def _start(self, role: str, settings: Settings, name: str = "") -> Role:
+        started = Role(cairn_binary(), role, name or role, settings, self.folder)
         self._processes.callback(started.stop)
         return started
 
-    def _start_router(self, settings: Settings) -> None:
-        self._router = self._start("router", {"listen": "127.0.0.1:0", "index": [f"http://{self.index}"], **settings})
+    def _start_router(self, settings: Settings, name: str = "") -> None:
+        self._router = self._start("router", {"listen": "127.0.0.1:0", "index": [f"http://{self.index}"], **settings}, name)
         self.url: str = self._router.ready["http"]
 
         def knows_all_caches() -> bool:

@@ -7,7 +7,7 @@ import { Decision, requestsOf } from "./decision.js";
 import { Findings } from "./findings.js";
 import { Queue } from "./queue.js";
 import { Table } from "./table.js";
-import { NONE, STATES, SYNC, count, duration, look, percent, roundDuration, short, syncOf } from "./format.js";
+import { NONE, STATES, SYNC, count, duration, look, percent, roundDuration, short, stateOf, syncOf } from "./format.js";
 
 const POLL_MS = 2_000;
 const HISTORY_MS = 5_000;
@@ -264,10 +264,10 @@ class App extends Component {
 
   workers({ fleet, text, pool, only, worker }) {
     const words = text.toLowerCase().split(/\s+/).filter(Boolean);
-    const states = Map.groupBy(fleet.workers, (row) => row.state);
+    const states = Map.groupBy(fleet.workers, stateOf);
     const matches = (row) => {
       const all = `${row.worker} ${row.pool} ${row.host} ${row.role} ${row.engine} ${row.group ?? ""}`.toLowerCase();
-      const right = only === "" || (only === "inexact" ? row.sync_state !== "exact" : row.state === only);
+      const right = only === "" || (only === "inexact" ? row.sync_state !== "exact" : stateOf(row) === only);
       return right && (pool === "" || row.pool === pool) && words.every((word) => all.includes(word));
     };
     const rows = fleet.workers.filter(matches);
@@ -309,7 +309,7 @@ class Worker extends Component {
     const meaning = (table, name) => html`<${Badge} table=${table} name=${name} /><p class="hint">${look(table, name)[2]}</p>`;
     const { draining } = row;
     const facts = [
-      ["State", meaning(STATES, row.state)],
+      ["State", meaning(STATES, stateOf(row))],
       ["Cache data", meaning(SYNC, syncOf(row))],
       ["Pool", row.pool || "unknown"],
       ["Engine", `${row.engine}${row.host && ` on ${row.host}`}`],

@@ -1,7 +1,7 @@
 // The columns of all tables except that of candidates.
 import { html } from "./html.js";
 import { Name } from "./decision.js";
-import { NONE, OUTCOMES, STATES, SYNC, bytes, classOf, count, duration, look, outcomeOf, percent, reusedShare, short, syncOf, time, whyUnsent } from "./format.js";
+import { NONE, OUTCOMES, STATES, SYNC, bytes, classOf, count, duration, look, outcomeOf, percent, reusedShare, short, stateOf, syncOf, time, whyUnsent } from "./format.js";
 
 export const Badge = ({ table, name }) => {
   const [kind, text, meaning] = look(table, name);
@@ -36,7 +36,7 @@ export const modelColumns = [
 
 export const workerColumns = (busiest) => [
   { key: "worker", label: "Worker", width: "240px", least: "180px", value: (row) => row.worker, cell: (row) => html`<${Name} name=${row.worker} />` },
-  { key: "state", label: "State", width: "112px", value: (row) => row.state, cell: (row) => html`<${Badge} table=${STATES} name=${row.state} />` },
+  { key: "state", label: "State", width: "112px", value: stateOf, cell: (row) => html`<${Badge} table=${STATES} name=${stateOf(row)} />` },
   poolColumn,
   groupColumn,
   { key: "role", label: "Role", width: "72px", value: (row) => row.role },

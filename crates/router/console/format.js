@@ -45,6 +45,7 @@ export function splitName(name) {
 /** How each state of a worker is shown: class, text, and what it means. */
 export const STATES = {
   ready: ["good", "Ready", "Takes requests."],
+  lent: ["good", "Lent", "Runs a batch job, because the other requests don't need it. They get it back when they do."],
   failing: ["bad", "Failing", "Its engine doesn't pass health checks, or refused a connection. It gets no requests."],
   stalled: ["bad", "Stalled", "It accepts requests and makes no progress. It gets requests again when it answers a probe."],
   sibling_failed: ["bad", "Group failed", "A rank of its group is dead or stalled. It gets requests again when it answers a probe."],
@@ -56,6 +57,9 @@ export const STATES = {
   asleep: ["idle", "Asleep", "The engine is paused or asleep."],
   unchecked: ["idle", "Unchecked", "No health check has finished yet."],
 };
+
+/** A lent worker is ready too. */
+export const stateOf = (row) => (row.lent && row.state === "ready" ? "lent" : row.state);
 
 /** Why the index doesn't know a worker's caches exactly. */
 export const SYNC = {

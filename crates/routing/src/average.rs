@@ -1,5 +1,5 @@
 //! The two kinds of [exponentially weighted moving average](https://en.wikipedia.org/wiki/Exponential_smoothing): one forgets with
-//! time, the other with each new value.
+//! time, the other with each new value. Also a maximum that forgets.
 
 use crate::Micros;
 
@@ -52,6 +52,27 @@ impl<const COUNT: u32> MovingMean<COUNT> {
     /// `None` before the first value.
     pub(crate) fn get(&self) -> Option<f64> {
         (self.count > 0).then_some(self.mean)
+    }
+}
+
+/// The largest value of the last six periods of `PERIOD_S` seconds, and of the current one.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct RecentPeak<const PERIOD_S: u64> {
+    /// The peak of each period, the latest first.
+    peaks: [f64; 7],
+    period: u64,
+}
+
+impl<const PERIOD_S: u64> RecentPeak<PERIOD_S> {
+    /// Adds a value, and returns the peak.
+    pub(crate) fn add(&mut self, now: Micros, value: f64) -> f64 {
+        let passed = (now.0 / (1_000_000 * PERIOD_S)).saturating_sub(self.period);
+        self.period += passed;
+        let expired = passed.min(self.peaks.len() as u64) as usize;
+        self.peaks.rotate_right(expired);
+        self.peaks[..expired].fill(0.0);
+        self.peaks[0] = self.peaks[0].max(value);
+        self.peaks.into_iter().fold(0.0, f64::max)
     }
 }
 

@@ -373,6 +373,8 @@ pub enum IneligibleReason {
     Stalled,
     /// The engine answers health checks late or with an error (last resort).
     FailsChecks,
+    /// The request is background, and higher classes need the worker (last resort).
+    NotLent,
 }
 
 impl IneligibleReason {

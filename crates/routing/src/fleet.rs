@@ -3,7 +3,9 @@
 pub(crate) mod classes;
 mod expected;
 mod failed_ranks;
+mod gates;
 mod learning;
+mod loans;
 pub(crate) mod paths;
 mod pauses;
 mod pool_model;
@@ -28,12 +30,11 @@ use crate::ids::Slot;
 use crate::load::adapter_slots::AdapterSlots;
 use crate::load::batch::Batch;
 use crate::load::counters::EngineCounters;
-use crate::load::ledger::{Backlog, FRAME_TTL, Ledger};
+use crate::load::ledger::{FRAME_TTL, Ledger};
 use crate::load::utilization::Utilization;
 use crate::model::pace::Pace;
 use crate::model::paths::Paths;
-use crate::working_set::controller::Supply;
-use crate::working_set::gate::{Gate, capacity_of};
+use crate::working_set::gate::Gate;
 use crate::{DEFAULT_SPEEDS, Load, Micros, Speeds, WorkerFacts};
 pub(crate) use learning::OVERDUE_FACTOR;
 pub(crate) use pool_model::PoolModel;
@@ -79,6 +80,8 @@ pub(crate) struct WorkerState {
     pub(crate) highest_class: expected::HighestClass,
     /// A number from 0 to 1 that says in which router's [`Fleet::share`] the worker is.
     pub(crate) seat: f64,
+    /// Set if the worker isn't lent to the pool's background: the longest background prompt that may share it, in tokens.
+    pub(crate) kept: Option<u32>,
 }
 
 impl WorkerState {
@@ -107,6 +110,7 @@ impl WorkerState {
             expected: SmallVec::new(),
             highest_class: expected::HighestClass::default(),
             seat: 0.0,
+            kept: None,
         }
     }
 
@@ -155,7 +159,9 @@ struct Pool {
     /// The utilization of the pool's DP groups.
     group_utilization: Utilization,
     model: PoolModel,
-    gate: Gate,
+    /// The working sets of the other requests, and of the background.
+    gates: [Gate; 2],
+    loans: loans::Loans,
     paths: Paths,
     expected: expected::Expected,
     classes: classes::Classes,
@@ -231,18 +237,21 @@ impl Fleet {
 
     /// Takes a sample of how many workers of a pool have prefills to do.
     pub(crate) fn observe_utilization(&mut self, now: Micros, pool: &str, ledger: &Ledger) {
-        let workers = self.used_workers(pool);
         let Some(pool) = self.pools.get_mut(pool) else { return };
-        let busy = pool.used_slots().filter(|slot| ledger.load(now, *slot).waiting() > 0);
-        let busy = busy.count();
-        pool.utilization.observe(now, busy.min(workers) as u64, workers as u64);
+        // Lent workers are always busy, which says nothing about the others.
+        let is_exclusive = pool.loans.is_exclusive();
+        let is_kept = |slot: &Slot| self.slots[slot.at()].as_ref().is_some_and(|state| state.kept.is_some());
+        let slots = || pool.used_slots().filter(|slot| !is_exclusive || is_kept(slot));
+        let busy = slots().filter(|slot| ledger.load(now, *slot).waiting() > 0).count();
+        let workers = slots().count();
         if ledger.has_groups() {
-            let groups = pool.used_slots().filter(|slot| ledger.leads_group(*slot));
+            let groups = slots().filter(|slot| ledger.leads_group(*slot));
             let busy = groups.clone().filter(|slot| ledger.load(now, *slot).group.waiting > 0);
             let busy = busy.count();
             let groups = groups.count();
             (pool.group_utilization).observe(now, busy as u64, groups as u64);
         }
+        pool.utilization.observe(now, busy as u64, workers as u64);
     }
 
     /// Recent utilization of a pool's groups: a group is busy if any rank has prefills to do.
@@ -263,63 +272,6 @@ impl Fleet {
     /// The sorted ids of a pool's workers.
     pub(crate) fn ids(&self, pool: &str) -> &[WorkerId] {
         self.pools.get(pool).map_or(&[], |pool| &pool.ids)
-    }
-
-    /// The workers of a pool that take requests and can compute prompts.
-    pub(crate) fn supply(&self, pool: &str) -> Supply {
-        self.supply_of(pool, self.pool(pool))
-    }
-
-    fn supply_of(&self, pool: &str, slots: &[Slot]) -> Supply {
-        let states = self.states(slots);
-        let model = self.model(pool);
-        let computes = |facts: &WorkerFacts| facts.role != Role::Decode || facts.decode_serves_whole;
-        let mut supply = Supply {
-            workers: 0,
-            capacity_tokens: 0,
-            slots: 0.0,
-            is_capacity_known: true,
-            has_tier: false,
-            speeds: model.map_or(DEFAULT_SPEEDS, |model| model.speeds),
-            output_tokens: model.and_then(|model| model.lengths.running()).unwrap_or(1.0),
-        };
-        for state in states.filter(|state| state.is_usable() && computes(&state.facts)) {
-            supply.workers += 1;
-            supply.capacity_tokens += capacity_of(&state.facts);
-            supply.slots += if state.slots > 0 {
-                state.slots.into()
-            } else {
-                f64::INFINITY
-            };
-            supply.is_capacity_known &= state.facts.capacity_tokens > 0;
-            supply.has_tier |= state.facts.has_tier;
-        }
-        supply
-    }
-
-    pub(crate) fn gate(&self, pool: &str) -> Option<&Gate> {
-        self.pools.get(pool).map(|pool| &pool.gate)
-    }
-
-    /// The gate of a pool whose new conversations may have to wait.
-    pub(crate) fn limit(&self, pool: &str) -> Option<&Gate> {
-        self.gate(pool).filter(|gate| gate.is_limited())
-    }
-
-    /// The gate of a worker's pool.
-    pub(crate) fn gate_of(&mut self, worker: WorkerId) -> Option<&mut Gate> {
-        let state = self.slots[self.by_id.get(&worker)?.at()].as_ref()?;
-        self.pools.get_mut(&state.facts.pool).map(|pool| &mut pool.gate)
-    }
-
-    /// Brings a pool's gate up to date, with the requests that wait in all routers.
-    pub(crate) fn update_gate(&mut self, now: Micros, name: &str, backlog: impl FnOnce() -> Backlog) {
-        if self.gate(name).is_some_and(|gate| gate.is_due(now)) {
-            let supply = self.supply_of(name, &Vec::from_iter(self.pools[name].used_slots()));
-            if let Some(pool) = self.pools.get_mut(name) {
-                pool.gate.update(now, &supply, backlog().beginning);
-            }
-        }
     }
 
     /// Slots of each pool.
@@ -420,17 +372,19 @@ impl Fleet {
         self.reseat(pool);
     }
 
-    /// Call when a pool's workers have changed. Spreads the seats of each role's workers evenly, in the order of their ids.
+    /// Call when a pool's workers have changed. Spreads the seats of each role's workers evenly, in the order of their ids. Lent workers have
+    /// seats of their own.
     fn reseat(&mut self, pool: &str) {
         self.changes += 1;
         let ids = self.states(self.pool(pool)).map(|state| state.facts.worker).collect();
         let Some(pool) = self.pools.get_mut(pool) else { return };
         pool.ids = ids;
-        for role in [Role::Both, Role::Prefill, Role::Decode] {
+        let roles = [Role::Both, Role::Prefill, Role::Decode];
+        for group in roles.into_iter().flat_map(|role| [(role, false), (role, true)]) {
             let has_role = |slot: &&Slot| {
                 self.slots[slot.at()]
                     .as_ref()
-                    .is_some_and(|state| state.facts.role == role)
+                    .is_some_and(|state| (state.facts.role, state.kept == Some(0)) == group)
             };
             let slots: Vec<&Slot> = pool.slots.iter().filter(has_role).collect();
             for (at, slot) in slots.iter().enumerate() {

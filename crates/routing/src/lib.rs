@@ -83,7 +83,7 @@ pub use health::retry_budget::{RETRY_FLOOR, RETRY_PERCENT};
 pub use health::suspicion::{Examination, Liveness};
 
 pub use ids::{Fingerprint, RouterName};
-pub use load::class_load::{ClassLoad, MAX_FRAME_CLASSES};
+pub use load::class_load::{ClassLoad, MAX_FRAME_CLASSES, Need};
 pub use load::ledger::{
     FRAME_INTERVAL, FRAME_TTL, FrameOutcome, GroupLoad, Load, LoadReport, MAX_FRAME_QUEUES, MAX_REMOTE_ROUTERS,
     MAX_RESERVATIONS, MAX_WORKERS_PER_FRAME, PoolQueue, REPORT_TTL, RemoteReservation, Reserved, RouterFrame,

@@ -172,7 +172,7 @@ impl Routing {
     pub fn demand(&mut self, now: Micros, pool: &str) -> Demand {
         self.catch_up(now);
         self.update_gate(now, pool);
-        self.queues.update_classes(now, pool, &mut self.fleet);
+        self.update_classes(now, pool);
         self.sizer(now).demand(pool)
     }
 
@@ -226,7 +226,7 @@ impl Routing {
             self.fleet.observe_report(now, slot, report, &mut self.ledger);
             let pool = self.fleet.get(slot).map(|state| &state.facts.pool);
             if let Some(pool) = pool.filter(|pool| self.fleet.are_classes_due(now, pool)).cloned() {
-                self.queues.update_classes(now, &pool, &mut self.fleet);
+                self.update_classes(now, &pool);
             }
         }
     }

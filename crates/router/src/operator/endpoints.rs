@@ -286,6 +286,7 @@ struct RoutingState {
     is_asleep: bool,
     slots: Option<u32>,
     depth: Option<u32>,
+    is_lent: bool,
 }
 
 impl RoutingState {
@@ -297,6 +298,7 @@ impl RoutingState {
             is_asleep: routing.worker(worker).is_some_and(|facts| facts.asleep),
             slots: routing.slots(worker),
             depth: routing.depth(worker),
+            is_lent: routing.is_lent(worker),
         }
     }
 }
@@ -360,6 +362,7 @@ pub(crate) fn status(operator: &Operator) -> Value {
                 "slowdown": condition.slowdown,
                 "max_num_seqs": state.slots,
                 "prefill_depth": state.depth,
+                "lent": state.is_lent,
                 "max_model_len": worker.engine.max_model_len(),
                 "draining": worker.draining,
                 "claim": worker.sync_state_name(condition),

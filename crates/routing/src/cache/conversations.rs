@@ -103,6 +103,7 @@ pub(crate) struct Prompt {
     /// Unshared tokens added since the previous turn; `None` for a first turn.
     pub(crate) added_tokens: Option<u32>,
     pub(crate) earlier_turns: u16,
+    pub(crate) is_background: bool,
 }
 
 impl Prompt {
@@ -119,6 +120,7 @@ impl Prompt {
             is_continued: false,
             added_tokens: None,
             earlier_turns: 0,
+            is_background: false,
         }
     }
 }
@@ -192,6 +194,7 @@ impl Conversations {
             own_tokens: turn.own_tokens,
             added_tokens: previous.map(|previous| turn.own_tokens.saturating_sub(previous.own_tokens)),
             earlier_turns: previous.map_or(0, |previous| previous.earlier_turns.saturating_add(1)),
+            is_background: turn.is_background,
             ..Prompt::first(turn.mark, turn.worker, turn.tokens, now)
         };
         self.order.push_back((now, turn.mark));

@@ -199,6 +199,11 @@ pub(crate) fn foreign_penalty_percent(percent: u32) -> u32 {
     percent.saturating_add(100).saturating_mul(FOREIGN_PERCENT) / 100
 }
 
+/// The further load penalty on a lent worker, where the penalty is `percent` so far. The job there soon evicts what the request computes.
+pub(crate) fn lent_penalty_percent(percent: u32) -> u32 {
+    percent.saturating_add(100).saturating_mul(2)
+}
+
 /// Value of [`Inputs::since_chosen`] for a worker that this router hasn't chosen yet.
 pub const NEVER_CHOSEN: u32 = u32::MAX;
 

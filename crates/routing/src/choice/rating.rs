@@ -51,6 +51,8 @@ pub(crate) struct Rated {
     /// See [`RequestFacts::read_tokens`].
     pub(crate) read_tokens: u32,
     pub(crate) slos: RequestSlos,
+    /// See [`Requirements::borrowing_tokens`].
+    pub(crate) borrowing_tokens: u32,
     /// Whether the decision ignores what was learned about transfer paths.
     pub(crate) is_probe: bool,
     /// Whether a TPOT SLO leaves the decode workers little room.
@@ -70,6 +72,7 @@ pub(crate) struct RatingInput<'a> {
     pub(crate) slots: &'a [Slot],
     pub(crate) health: PoolHealth,
     pub(crate) slos: RequestSlos,
+    pub(crate) borrowing_tokens: u32,
     pub(crate) fleet: &'a Fleet,
     pub(crate) ledger: &'a Ledger,
     pub(crate) hand_overs: &'a HandOvers,
@@ -127,6 +130,8 @@ struct Rater<'a> {
     own_hit: Option<u32>,
     has_fresh_report: bool,
     is_cold_burst: bool,
+    /// Whether the request belongs on the workers that aren't lent.
+    avoids_lent: bool,
     /// Whether any TPOT SLO can be at risk.
     has_tpot_risk: bool,
     /// The load penalties that follow from the utilization of the pool's workers and DP groups.
@@ -169,7 +174,8 @@ impl<'a> Rater<'a> {
             own_hit: own_hit(&input, &cached),
             cached,
             model,
-            gate: fleet.gate(request.pool),
+            gate: fleet.gate(request.pool, slos.is_background),
+            avoids_lent: !slos.is_background && fleet.is_exclusive(request.pool),
             probed: paths.find(|paths| request.may_split && paths.is_probe(now, request)),
             adapter: Adapter::named(request.adapter),
             output_tokens,
@@ -202,6 +208,7 @@ impl<'a> Rater<'a> {
         let keeper = conversation.and_then(|previous| self.input.hand_overs.keeper_of(now, &previous));
         let requirements = Requirements {
             keeper: keeper.filter(|keeper| fleet.by_id(*keeper).is_some_and(|state| state.facts.draining)),
+            borrowing_tokens: self.input.borrowing_tokens,
             ..Requirements::of(fleet, request, self.input.health)
         };
         let mut candidates = Vec::with_capacity(slots.len());
@@ -238,6 +245,7 @@ impl<'a> Rater<'a> {
             sequences: request.sequences(),
             read_tokens: request.read_tokens(),
             slos: self.input.slos,
+            borrowing_tokens: self.input.borrowing_tokens,
             is_probe: self.probed.is_some(),
             ..Rated::default()
         }
@@ -351,7 +359,7 @@ impl<'a> Rater<'a> {
         }
     }
 
-    /// The pool's load penalty, plus the worker's own: for arriving requests, for evictions, and in another router's share.
+    /// The pool's load penalty, plus the worker's own: for arriving requests, for evictions, while it is lent, and in another router's share.
     fn load_penalty_percent(&self, worker: &WorkerEstimate<'_>, cached_tokens: u32) -> u32 {
         let request = self.input.request;
         let speeds = &worker.speeds;
@@ -362,6 +370,9 @@ impl<'a> Rater<'a> {
             percent += cost::arrivals_penalty_percent(arriving);
         }
         percent += self.gate.map_or(0, |gate| gate.eviction_percent(&worker.state.facts));
+        if self.avoids_lent && worker.state.kept.is_none() {
+            percent = percent.saturating_add(cost::lent_penalty_percent(percent));
+        }
         let is_foreign = !worker.load.group.exists() && !self.input.share.contains(&worker.state.seat);
         if is_foreign && (self.own_hit).is_some_and(|own| self.cached.most_tokens(worker.slot, worker.state) <= own) {
             percent = percent.saturating_add(cost::foreign_penalty_percent(

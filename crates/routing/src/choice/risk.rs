@@ -24,6 +24,8 @@ pub(crate) struct RequestSlos {
     /// Time left until the deadline, if any.
     pub(crate) deadline: Option<Micros>,
     pub(crate) class: i32,
+    /// See [`Claim::is_background`].
+    pub(crate) is_background: bool,
     pub(crate) tpot_slo: Option<TpotSlo>,
 }
 
@@ -57,6 +59,7 @@ impl RequestSlos {
                 claim.deadline.map(|all| all.since(waited))
             },
             class,
+            is_background: claim.is_background(),
             tpot_slo: match claim.tpot_slo {
                 Some(token) if limit != 1 => Some(TpotSlo {
                     token,

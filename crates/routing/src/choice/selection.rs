@@ -56,8 +56,17 @@ impl Selection {
 
 /// Whether a worker with this reason may still be used if no other worker is eligible.
 pub(crate) fn is_last_resort(reason: IneligibleReason) -> bool {
-    use IneligibleReason::{AtLimit, Backpressure, BreakerOpen, FailsChecks, Stalled, TransfersFail};
-    [BreakerOpen, Backpressure, AtLimit, TransfersFail, Stalled, FailsChecks].contains(&reason)
+    use IneligibleReason::{AtLimit, Backpressure, BreakerOpen, FailsChecks, NotLent, Stalled, TransfersFail};
+    [
+        BreakerOpen,
+        Backpressure,
+        AtLimit,
+        TransfersFail,
+        Stalled,
+        FailsChecks,
+        NotLent,
+    ]
+    .contains(&reason)
 }
 
 /// Number of best prefill workers to combine with decode workers. The cost of a pair is a sum, so others hardly ever

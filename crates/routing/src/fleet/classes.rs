@@ -7,7 +7,7 @@ use cairn_index::{Role, WorkerId};
 use super::{Fleet, WorkerState};
 use crate::average::{DecayingSum, MovingMean};
 use crate::ids::RouterName;
-use crate::load::class_load::{Background, ClassKey, ClassLoad, MAX_FRAME_CLASSES};
+use crate::load::class_load::{Background, ClassKey, ClassLoad, MAX_FRAME_CLASSES, Need};
 use crate::load::growth::{GrowingRequest, Growth, OutputLengths};
 use crate::load::headroom::{Headroom, HeadroomSample, Room};
 use crate::load::ledger::{FRAME_TTL, MAX_WORKERS_PER_FRAME, ReservationId};
@@ -94,6 +94,7 @@ pub(super) struct Classes {
     remote_peaks: BTreeMap<(WorkerId, i32), u64>,
     headroom: Headroom,
     background: Background,
+    has_own_foreground: bool,
     /// The requests of each class that waited in all routers at the last update.
     waiting: BTreeMap<i32, u64>,
     updated: Option<Micros>,
@@ -105,9 +106,13 @@ impl Fleet {
         let facts = &self.by_id(dispatch.worker)?.facts;
         let capacity_tokens = facts.capacity_tokens;
         let reserves_output = facts.reserves_output;
-        let classes = &mut self.pools.get_mut(pool)?.classes;
+        let pool = self.pools.get_mut(pool)?;
         let request = dispatch.request;
         let key = ClassKey::of(dispatch.claim);
+        if key.is_background() {
+            pool.loans.served = request.sent;
+        }
+        let classes = &mut pool.classes;
         let responses = classes.responses.entry(key.class).or_default();
         responses.lengths.on_sent(request.sent);
         let output = responses.lengths.expected(request.limit, capacity_tokens);
@@ -161,6 +166,7 @@ impl Fleet {
             let mut last_class = None;
             for mut load in pool.classes.own_loads(now, waiting(name)) {
                 load.pool.clone_from(name);
+                load.need = pool.loans.own_need.filter(|_| !load.is_background());
                 if last_class.replace(load.class) != Some(load.class) {
                     let responses = pool.classes.responses.get(&load.class);
                     let growth = responses.into_iter().flat_map(|responses| &responses.growth);
@@ -207,6 +213,10 @@ impl Fleet {
         let remote = classes.remote.values().flat_map(|(_, loads)| loads);
         let loads: Vec<&ClassLoad> = own.iter().chain(remote).collect();
         classes.background = Background::of(loads.iter().copied());
+        if classes.background.running > 0 {
+            pool.loans.served = now;
+        }
+        classes.has_own_foreground = own.iter().any(|load| !load.is_background());
         classes.waiting.clear();
         for load in loads.iter().filter(|load| load.waiting > 0) {
             *classes.waiting.entry(load.class).or_default() += u64::from(load.waiting);
@@ -240,6 +250,17 @@ impl Fleet {
             .unwrap_or_default()
     }
 
+    /// Counts a pool's background as present until the next update. Returns whether that is new.
+    pub(crate) fn expect_background(&mut self, pool: &str) -> bool {
+        let pool = self.pools.get_mut(pool);
+        pool.is_some_and(|pool| !std::mem::replace(&mut pool.classes.background.is_present, true))
+    }
+
+    /// Whether this router had recent requests other than background at the last update.
+    pub(crate) fn has_own_foreground(&self, pool: &str) -> bool {
+        self.pools.get(pool).is_some_and(|pool| pool.classes.has_own_foreground)
+    }
+
     /// The requests of lower classes that waited for a pool at the last update.
     pub(crate) fn waiting_below(&self, pool: &str, class: i32) -> u64 {
         let waiting = self.pools.get(pool).map(|pool| pool.classes.waiting.range(..class));
@@ -248,7 +269,8 @@ impl Fleet {
 
     /// `None` if the class leaves no headroom on the worker. A prefill worker frees its slots within a few steps.
     pub(crate) fn headroom(&self, state: &WorkerState, class: i32) -> Option<WorkerHeadroom> {
-        let classes = &self.pools.get(&state.facts.pool)?.classes;
+        let pool = self.pools.get(&state.facts.pool)?;
+        let classes = &pool.classes;
         if !classes.headroom.binds(class) || state.facts.role == Role::Prefill {
             return None;
         }
@@ -264,7 +286,8 @@ impl Fleet {
             .map(|growth| growth.peak_tokens)
             .chain(remote.map(|(_, tokens)| *tokens));
         let responses = classes.responses.get(&class);
-        let higher_tokens = classes.headroom.memory_share_above(class) * resources.tokens;
+        let is_lent = pool.loans.is_exclusive() && state.kept.is_none();
+        let higher_tokens = f64::from(!is_lent) * classes.headroom.memory_share_above(class) * resources.tokens;
         let shown_slots = f64::from(state.counters.peak);
         let further_slots = (PROBE_SHARE * shown_slots).max(PROBE_SLOTS_MIN);
         let probed_slots = shown_slots + further_slots + classes.headroom.ending_in_time(class);
@@ -272,7 +295,7 @@ impl Fleet {
         let runs_here = || (classes.own.iter()).any(|(key, own)| key.class == class && own.running > 0);
         Some(WorkerHeadroom {
             probed_slots: classes.headroom.must_probe(class).then_some(probed_slots),
-            kept: classes.headroom.on_worker(class, resources, rounding),
+            kept: classes.headroom.on_worker(class, resources, rounding, is_lent),
             peak_tokens: peaks.map(|tokens| tokens as f64).sum::<f64>() + higher_tokens,
             output_tokens: responses.and_then(|responses| responses.expected.get()).unwrap_or(0.0),
             is_served: classes.headroom.is_served(class) && runs_here(),
@@ -294,6 +317,11 @@ impl ClassResponses {
 }
 
 impl Classes {
+    pub(super) fn remote_needs(&self) -> impl Iterator<Item = Need> {
+        let loads = self.remote.values().flat_map(|(_, loads)| loads);
+        loads.filter_map(|load| load.need)
+    }
+
     /// The loads of the classes that have requests in this router, in ascending order, without pool and peaks.
     fn own_loads(&self, now: Micros, waiting: &WaitingByClass) -> Vec<ClassLoad> {
         let only_waiting = waiting.keys().filter(|key| !self.own.contains_key(key));

@@ -6,7 +6,7 @@ use cairn_index::{Role, WorkerId};
 
 use super::{Fleet, WorkerState};
 use crate::ids::Slot;
-use crate::{BreakerState, IneligibleReason, Load, Micros, RequestFacts};
+use crate::{BreakerState, IneligibleReason, Load, Micros, RequestFacts, WorkerFacts};
 
 /// The requirements that a worker must meet to serve a request.
 pub(crate) struct Requirements<'a> {
@@ -20,6 +20,8 @@ pub(crate) struct Requirements<'a> {
     /// The draining worker that holds the request's conversation, and so may serve the request.
     pub(crate) keeper: Option<WorkerId>,
     pub(crate) ignores_pause: bool,
+    /// The length of the prompt, if the request is confined to lent workers; else 0.
+    pub(crate) borrowing_tokens: u32,
 }
 
 /// The faults of a whole pool that change which workers are eligible.
@@ -99,21 +101,32 @@ impl<'a> Requirements<'a> {
             doubts_checks: health.doubts_checks,
             keeper: None,
             ignores_pause: request.ignores_pause,
+            borrowing_tokens: 0,
         }
+    }
+
+    /// Why a worker can't serve the request in any state.
+    #[inline]
+    pub(super) fn mismatch(&self, facts: &WorkerFacts) -> Option<IneligibleReason> {
+        let has_adapter = || facts.adapters.binary_search_by(|a| (**a).cmp(self.adapter)).is_ok();
+        Some(match () {
+            () if self.excluded.binary_search(&facts.worker).is_ok() => IneligibleReason::Excluded,
+            () if !self.adapter.is_empty() && !has_adapter() => IneligibleReason::AdapterMissing,
+            () if (1..self.length).contains(&facts.max_model_len) => IneligibleReason::TooLong,
+            () => return None,
+        })
     }
 
     /// Why a worker can't serve the request in any role.
     pub(crate) fn ineligible_reason(&self, now: Micros, state: &WorkerState, load: &Load) -> Option<IneligibleReason> {
         let facts = &state.facts;
         let progress = &state.progress;
-        let has_adapter = || facts.adapters.binary_search_by(|a| (**a).cmp(self.adapter)).is_ok();
+        let mismatch = self.mismatch(facts);
         Some(match state.circuit_breaker.state(now) {
             _ if !facts.healthy => IneligibleReason::Unhealthy,
             _ if facts.asleep && !self.ignores_pause => IneligibleReason::Asleep,
             _ if facts.draining && self.keeper != Some(facts.worker) => IneligibleReason::Draining,
-            _ if self.excluded.binary_search(&facts.worker).is_ok() => IneligibleReason::Excluded,
-            _ if !self.adapter.is_empty() && !has_adapter() => IneligibleReason::AdapterMissing,
-            _ if (1..self.length).contains(&facts.max_model_len) => IneligibleReason::TooLong,
+            _ if mismatch.is_some() => return mismatch,
             _ if (state.is_stalled(now) || progress.may_hang(now)) && !progress.is_trial_due(now) => {
                 IneligibleReason::Stalled
             }
@@ -123,6 +136,7 @@ impl<'a> Requirements<'a> {
             BreakerState::Open => IneligibleReason::BreakerOpen,
             BreakerState::Paused => IneligibleReason::Backpressure,
             _ if (1..=load.in_flight()).contains(&facts.max_in_flight) => IneligibleReason::AtLimit,
+            _ if !state.lends_to(self.borrowing_tokens) => IneligibleReason::NotLent,
             BreakerState::Closed | BreakerState::Trial => return None,
         })
     }

@@ -32,6 +32,27 @@ pub struct ClassLoad {
     pub work_per_s: u64,
     /// The most KV memory that the running requests will take on each worker. Empty unless the class leaves headroom.
     pub peaks: Vec<(WorkerId, u64)>,
+    /// What the router's requests other than background need of the pool. `None` for background, and in a pool without any.
+    pub need: Option<Need>,
+}
+
+/// The part of a pool that isn't lent to [background](Claim::is_background) requests.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Need {
+    /// The workers that only prefill, and the others.
+    pub workers: [u32; 2],
+    /// Background prompts of up to this length may use those workers too.
+    pub shared_prompt_tokens: u32,
+}
+
+impl Need {
+    /// The need that covers both.
+    pub(crate) fn and(self, other: Self) -> Self {
+        Self {
+            workers: [0, 1].map(|role| self.workers[role].max(other.workers[role])),
+            shared_prompt_tokens: self.shared_prompt_tokens.min(other.shared_prompt_tokens),
+        }
+    }
 }
 
 impl ClassLoad {
@@ -56,6 +77,10 @@ impl ClassKey {
             has_ttft_slo: claim.ttft_slo.is_some(),
         }
     }
+
+    pub(crate) fn is_background(self) -> bool {
+        is_background(self.class, self.has_slo)
+    }
 }
 
 impl Claim {
@@ -63,7 +88,7 @@ impl Claim {
     /// such requests.
     #[must_use]
     pub fn is_background(&self) -> bool {
-        is_background(self.class, ClassKey::of(self).has_slo)
+        ClassKey::of(self).is_background()
     }
 }
 
@@ -74,6 +99,10 @@ fn is_background(class: i32, has_slo: bool) -> bool {
 /// The part of a pool's load that is [background](Claim::is_background), in all routers.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Background {
+    /// Whether any router has such requests, or has lately had some.
+    pub(crate) is_present: bool,
+    /// The sequences of all other requests that wait or run.
+    pub(crate) others: u64,
     pub(crate) waiting: u64,
     pub(crate) running: u64,
     /// The shares of the used KV memory, and of the recent prefill work.
@@ -87,7 +116,12 @@ impl Background {
         let share = |of: fn(&ClassLoad) -> f64| {
             background.clone().map(of).sum::<f64>() / loads.clone().map(of).sum::<f64>().max(1.0)
         };
+        let others = loads.clone().filter(|load| !load.is_background());
         Self {
+            is_present: background.clone().next().is_some(),
+            others: others
+                .map(|load| u64::from(load.waiting) + u64::from(load.running))
+                .sum(),
             waiting: background.clone().map(|load| u64::from(load.waiting)).sum(),
             running: background.clone().map(|load| u64::from(load.running)).sum(),
             memory_share: share(|load| load.tokens as f64),

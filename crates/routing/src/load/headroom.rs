@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 use super::class_load::ClassLoad;
 use crate::Micros;
 
-/// A peak is remembered for this number of periods, and for the rest of the current one.
-const PERIODS: usize = 6;
-const PERIOD: Micros = Micros::from_ms(10_000);
+/// The largest value of about the last minute.
+type RecentPeak = crate::average::RecentPeak<10>;
+
 /// The share of a pool that stays free for a burst that nothing has announced.
 const FLOOR_SHARE: f64 = 1.0 / 12.0;
 /// The next peak may exceed the last one by this number of standard deviations of random arrivals.
@@ -31,27 +31,6 @@ const LEVELS_MAX: usize = 16;
 pub(crate) struct Room {
     pub(crate) slots: f64,
     pub(crate) tokens: f64,
-}
-
-/// The largest value of about the last minute.
-#[derive(Clone, Copy, Debug, Default)]
-struct RecentPeak {
-    /// The peak of each period, the latest first.
-    peaks: [f64; PERIODS + 1],
-    period: u64,
-}
-
-impl RecentPeak {
-    /// Adds a value, and returns the peak.
-    fn add(&mut self, now: Micros, value: f64) -> f64 {
-        let passed = (now.0 / PERIOD.0).saturating_sub(self.period);
-        self.period += passed;
-        let expired = passed.min(self.peaks.len() as u64) as usize;
-        self.peaks.rotate_right(expired);
-        self.peaks[..expired].fill(0.0);
-        self.peaks[0] = self.peaks[0].max(value);
-        self.peaks.into_iter().fold(0.0, f64::max)
-    }
 }
 
 /// The demand of the higher classes for one resource.
@@ -163,7 +142,9 @@ impl Headroom {
 
     /// What a class leaves free on a worker with these `resources`. `rounding` is from 0 to 1, and evenly spread over
     /// the workers, so that small workers keep only their share of a slot on average.
-    pub(crate) fn on_worker(&self, class: i32, resources: Room, rounding: f64) -> Room {
+    pub(crate) fn on_worker(&self, class: i32, resources: Room, rounding: f64, is_lent: bool) -> Room {
+        // The higher classes' usual bursts go to their own workers.
+        let most = if is_lent { FLOOR_SHARE } else { SHARE_MAX };
         let mut kept = Room {
             slots: f64::MIN,
             tokens: 0.0,
@@ -171,8 +152,8 @@ impl Headroom {
         for level in self.above(class) {
             kept.slots = kept
                 .slots
-                .max((level.shares.slots * resources.slots + rounding).floor());
-            kept.tokens = kept.tokens.max(level.shares.tokens * resources.tokens);
+                .max((level.shares.slots.min(most) * resources.slots + rounding).floor());
+            kept.tokens = kept.tokens.max(level.shares.tokens.min(most) * resources.tokens);
         }
         kept
     }

@@ -65,6 +65,8 @@ pub(crate) struct Footprint {
     /// The sequences, which each take a slot, and the tokens that a step reads for all of them.
     pub(crate) sequences: Sequences,
     pub(super) context_tokens: u32,
+    /// The length of the prompt, if the request is confined to lent workers; else 0.
+    pub(super) borrowing_tokens: u32,
     /// The prefill time that `work` doesn't explain, such as a prefix fetch.
     pub(super) other_us: u64,
     /// Whether the prefill takes longer than the [`LOOKAHEAD`].
@@ -102,6 +104,7 @@ impl Footprint {
             start_tokens,
             memory_tokens: inputs.map_or(0, |i| i.prompt_tokens.saturating_add(all_output)),
             sequences,
+            borrowing_tokens: choice.rated.borrowing_tokens,
             context_tokens: choice.rated.read_tokens.saturating_add(all_output),
             engine_us: prefill_us + decode_us.min(TIME_MAX_US),
             other_us: prefill_us.saturating_sub(speeds.prefill_us(terms.new_work)),

@@ -59,6 +59,8 @@ pub enum Obstacle {
     Steps,
     /// Slots or KV memory that stay free for the TTFT SLO of a higher priority class.
     Headroom,
+    /// Higher classes need the worker, so a background request has to wait for a lent one.
+    NotLent,
     /// A slot for the request's adapter.
     AdapterSlot,
     /// A request further ahead in the queue, which has reserved the worker.
@@ -83,6 +85,8 @@ pub(super) struct Precedence {
     /// Whether the request has waited for 30 s and uses the overdue share. Only such a request may spend the slack and the
     /// headroom of higher classes.
     pub(super) is_starved: bool,
+    /// Whether the request is confined to lent workers.
+    pub(super) borrows: bool,
 }
 
 /// The properties of a request that decide its admission.
@@ -181,6 +185,8 @@ impl AdmissionCheck<'_> {
     fn hard_limit(&self) -> Option<Obstacle> {
         Some(if self.request.is_held {
             Obstacle::WorkingSet
+        } else if self.needs_loan() {
+            Obstacle::NotLent
         } else if self.worker.refuses_adapter {
             Obstacle::AdapterSlot
         } else if self.crowds_higher_class() {
@@ -196,6 +202,15 @@ impl AdmissionCheck<'_> {
         } else {
             return None;
         })
+    }
+
+    /// The request is background, and the worker is neither lent nor shared with such prompts.
+    fn needs_loan(&self) -> bool {
+        let Precedence {
+            borrows, is_starved, ..
+        } = self.request.precedence;
+        let is_too_long = |longest| self.request.size.borrowing_tokens.max(1) > longest;
+        borrows && self.worker.kept.is_some_and(is_too_long) && !(is_starved && self.worker.starves_background)
     }
 
     /// The response would make the steps too slow for the TPOT SLO of a higher class.

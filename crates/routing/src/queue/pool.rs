@@ -121,7 +121,7 @@ impl Queue {
     fn turn_of(&mut self, view: View<'_>, entry: Entry, needs: Needs, worker: WorkerId) -> Option<Waiting> {
         let scan = self.scan.as_ref().filter(|scan| scan.is_valid(view.now));
         if let Some(scan) = scan
-            && !view.is_limited(&self.pool)
+            && !view.is_limited(&self.pool, &entry.claim)
             && scan.has_offered(worker, entry.claim.class)
             && scan.ahead.waiting_for(worker, entry.claim.class).0 == 0
         {
@@ -185,7 +185,7 @@ impl Queue {
         entry.spare_time = entry.spare_time.min(spare_time(&entry.claim, entry.size));
         let needs = |entry: &Entry| view.needs(request, choice.keeper(), entry.hold);
         let mut room = u64::MAX;
-        if entry.hold != Hold::None && view.is_limited(&self.pool) {
+        if entry.hold != Hold::None && view.is_limited(&self.pool, &entry.claim) {
             let mut workers = Vec::new();
             let has_idle_worker = if view.is_large(&self.pool) {
                 choice.has_idle_worker()
@@ -372,7 +372,7 @@ impl Queue {
     /// Lower bound on the wait of a newly enqueued request. Only lanes that compete for all of the request's workers
     /// count.
     fn expected_wait(&self, view: View<'_>, entry: &Entry) -> Micros {
-        let is_limited = view.is_limited(&self.pool);
+        let is_limited = view.is_limited(&self.pool, &entry.claim);
         if is_limited && entry.hold != Hold::None {
             return self.line.wait_in_flow(view.now, entry);
         }
@@ -431,6 +431,7 @@ impl Queue {
         Precedence {
             class: entry.claim.class,
             is_starved: exit == Exit::Overdue && now.since(entry.arrived) >= PATIENCE,
+            borrows: entry.size.borrowing_tokens > 0,
         }
     }
 
@@ -454,7 +455,12 @@ impl Queue {
             return u64::MAX;
         }
         let longest = self.line.longest_wait(view.now, true);
-        view.room_to_begin(&self.pool, workers, longest.max(view.now.since(entry.arrived)))
+        view.room_to_begin(
+            &self.pool,
+            &entry.claim,
+            workers,
+            longest.max(view.now.since(entry.arrived)),
+        )
     }
 
     pub(super) fn contention(&self, view: View<'_>) -> Contention<'_> {

@@ -56,7 +56,11 @@ impl QueueReservations {
                 own.tokens_for_memory = Some(size.start_tokens.min(own.tokens_for_memory.unwrap_or(u32::MAX)));
                 own.is_bulky_for_memory |= size.is_bulky;
             }
-            Obstacle::AdapterSlot | Obstacle::OtherRanks | Obstacle::Reserved | Obstacle::WorkingSet => {}
+            Obstacle::AdapterSlot
+            | Obstacle::NotLent
+            | Obstacle::OtherRanks
+            | Obstacle::Reserved
+            | Obstacle::WorkingSet => {}
         }
     }
 

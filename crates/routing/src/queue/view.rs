@@ -13,7 +13,7 @@ use crate::load::adapter_slots::Adapter;
 use crate::load::ledger::{Backlog, Ledger};
 use crate::load::slack_budget::SlackBudget;
 use crate::load::stall::DecodeStall;
-use crate::{IneligibleReason, Load, Micros, RequestFacts, Speeds};
+use crate::{Claim, IneligibleReason, Load, Micros, RequestFacts, Speeds};
 
 #[derive(Clone, Copy)]
 pub(crate) struct View<'a> {
@@ -46,6 +46,10 @@ pub(super) struct WorkerView {
     pub(super) slack_budget: SlackBudget,
     /// `None` unless a higher class has a TTFT SLO.
     pub(super) headroom: Option<WorkerHeadroom>,
+    /// See [`WorkerState::kept`].
+    pub(super) kept: Option<u32>,
+    /// Whether the pool's background has got nothing for too long.
+    pub(super) starves_background: bool,
     /// Whether the adapter has no slot, and enough requests wait in the engine.
     pub(super) refuses_adapter: bool,
     /// The class with which another router waits for this worker's memory, and since when.
@@ -104,6 +108,8 @@ impl<'a> View<'a> {
             capacity_tokens: state.facts.capacity_tokens,
             slack_budget: state.slack_budget(class, slot, self.ledger),
             headroom: self.fleet.headroom(state, class),
+            kept: state.kept,
+            starves_background: state.kept.is_some() && self.fleet.starves_background(self.now, &state.facts.pool),
             refuses_adapter: Adapter::named(adapter).is_some_and(|adapter| state.adapter_slots.refuses(adapter)),
             awaited: self.ledger.awaited(self.now, &state.facts.pool, id),
         })
@@ -131,6 +137,7 @@ impl<'a> View<'a> {
             doubts_checks: self.fleet.doubts_checks(&slots),
             keeper: needs.keeper,
             ignores_pause: false,
+            borrowing_tokens: 0,
         };
         let lacks_decoders = self.fleet.lacks_decoders(&slots);
         let judge = |slot: &_| {
@@ -191,8 +198,8 @@ impl<'a> View<'a> {
     }
 
     /// Whether a pool's new conversations may have to wait.
-    pub(super) fn is_limited(self, pool: &str) -> bool {
-        self.fleet.limit(pool).is_some()
+    pub(super) fn is_limited(self, pool: &str, claim: &Claim) -> bool {
+        self.fleet.limit(pool, claim.is_background()).is_some()
     }
 
     pub(super) fn is_large(self, pool: &str) -> bool {
@@ -201,14 +208,15 @@ impl<'a> View<'a> {
 
     /// Tokens of the largest conversation that may begin. Routers go first whose new conversations have `waited` longer. A large pool
     /// counts as a whole, and needs no `workers`.
-    pub(super) fn room_to_begin(self, pool: &str, workers: &[WorkerView], waited: Micros) -> u64 {
-        let Some(gate) = self.fleet.limit(pool) else {
+    pub(super) fn room_to_begin(self, pool: &str, claim: &Claim, workers: &[WorkerView], waited: Micros) -> u64 {
+        let Some(gate) = self.fleet.limit(pool, claim.is_background()) else {
             return u64::MAX;
         };
         let used = if self.is_large(pool) {
             gate.use_of_pool()
         } else {
             let suitable = workers.iter().filter(|worker| worker.unsuitable.is_none());
+            let suitable = suitable.filter(|worker| !claim.is_background() || worker.kept != Some(0));
             gate.use_of(suitable.filter_map(|worker| Some(&self.fleet.by_id(worker.id)?.facts)))
         };
         gate.room(self.now, self.ledger.routers_ahead(self.now, pool, waited), used)

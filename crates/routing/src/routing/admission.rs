@@ -30,7 +30,8 @@ pub(super) enum Admission {
 impl Routing {
     /// Why a request waits now; `None` if the request has left the queue.
     pub(super) fn wait_reason(&self, pool: &str, id: QueueId) -> Option<WaitReason> {
-        match self.queues.line(pool)?.get(id)?.hold != Hold::None && self.fleet.limit(pool).is_some() {
+        let entry = self.queues.line(pool)?.get(id)?;
+        match entry.hold != Hold::None && self.fleet.limit(pool, entry.claim.is_background()).is_some() {
             true => Some(WaitReason::WorkingSet),
             false => Some(WaitReason::Busy),
         }
@@ -44,6 +45,9 @@ impl Routing {
         reuse: &(impl ReuseByWorker + ?Sized),
         claim: Claim,
     ) -> Admission {
+        if claim.is_background() && self.is_queued(request) {
+            request.pools().for_each(|pool| self.on_background(now, pool));
+        }
         let occasion = Occasion::new(RequestSlos::of(request, &claim, claim.waited));
         let choice = match self.propose(now, request, reuse, occasion) {
             Ok(choice) => choice,
@@ -76,10 +80,11 @@ impl Routing {
     pub(super) fn next_waiting(&mut self, now: Micros) -> Option<Waiting> {
         self.catch_up(now);
         self.ledger.expire(now);
+        let due = (self.queues.lines()).filter(|(pool, _)| self.fleet.are_classes_due(now, pool));
+        for pool in Vec::from_iter(due.map(|(pool, _)| pool.to_owned())) {
+            self.update_classes(now, &pool);
+        }
         for (pool, _) in self.queues.lines() {
-            if self.fleet.are_classes_due(now, pool) {
-                self.queues.update_classes(now, pool, &mut self.fleet);
-            }
             self.fleet
                 .update_gate(now, pool, || self.queues.backlog(now, pool, &self.ledger));
         }
@@ -192,7 +197,7 @@ impl Routing {
     }
 
     /// Only `kv` queues requests. The other policies imitate other routers, which dispatch at once.
-    fn is_queued(&self, request: &RequestFacts<'_>) -> bool {
+    pub(super) fn is_queued(&self, request: &RequestFacts<'_>) -> bool {
         self.queues.limits.is_some() && matches!(self.policies.of(request), PolicyConfig::Kv(_))
     }
 

@@ -78,7 +78,7 @@ impl Routing {
                 self.look_up(request, reuse);
             }
             let screening = self.screenings.get(pool)?.0[size].as_ref()?;
-            self.add_promising(now, request, screening, &cached, &mut slots);
+            self.add_promising(now, (request, occasion.slos), screening, &cached, &mut slots);
             health = Some(screening.health.and(health.unwrap_or(screening.health)));
         }
         slots.sort_by_cached_key(|slot| self.fleet.get(*slot).map(|state| state.facts.worker));
@@ -122,6 +122,7 @@ impl Routing {
         let slos = RequestSlos {
             left: Micros(0),
             deadline: None,
+            is_background: false,
             ..slos
         };
         let rated = self.rate_all(now, &uncached, &|_| Reuse::default(), Occasion::new(slos));
@@ -135,15 +136,19 @@ impl Routing {
     fn add_promising(
         &self,
         now: Micros,
-        request: &RequestFacts<'_>,
+        (request, slos): (&RequestFacts<'_>, RequestSlos),
         screening: &Screening,
         cached: &[u32],
         slots: &mut Vec<Slot>,
     ) {
         let fleet = &self.fleet;
-        let requirements = Requirements::of(fleet, request, screening.health);
+        let requirements = Requirements {
+            borrowing_tokens: self.borrowing_tokens(request, slos),
+            ..Requirements::of(fleet, request, screening.health)
+        };
         let adapter = Adapter::named(request.adapter);
         let suits_all = adapter.is_none() && request.excluded.is_empty() && fleet.all_fit(request, requirements.length);
+        let suits_all = suits_all && requirements.borrowing_tokens == 0;
         let extra_us = |slot| {
             if suits_all {
                 return Some(0);
@@ -174,6 +179,12 @@ impl Routing {
         cached
     }
 
+    /// See [`Requirements::borrowing_tokens`]. Without the queue, a request couldn't wait for a lent worker.
+    fn borrowing_tokens(&self, request: &RequestFacts<'_>, slos: RequestSlos) -> u32 {
+        let borrows = slos.is_background && self.is_queued(request) && self.fleet.confines(request);
+        if borrows { request.prompt_tokens.max(1) } else { 0 }
+    }
+
     fn look_up(&mut self, request: &RequestFacts<'_>, reuse: &dyn ReuseByWorker) {
         let fleet = &self.fleet;
         look_up(IndexLookup { request, fleet, reuse }, &mut self.caches);
@@ -195,6 +206,7 @@ impl Routing {
             slots,
             health,
             slos: self.queues.limits.map(|_| occasion.slos).unwrap_or_default(),
+            borrowing_tokens: self.borrowing_tokens(request, occasion.slos),
             fleet: &self.fleet,
             ledger: &self.ledger,
             hand_overs: &self.hand_overs,

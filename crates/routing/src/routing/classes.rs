@@ -1,4 +1,4 @@
-//! Keeps the load of each priority class, and the headroom, up to date.
+//! Keeps the load of each priority class, the headroom and the lent workers up to date.
 
 use super::{Decision, Routing, Ticket};
 use crate::fleet::classes::ClassDispatch;
@@ -7,11 +7,26 @@ use crate::load::growth::GrowingRequest;
 use crate::{AttemptResult, Micros, RequestFacts};
 
 impl Routing {
-    /// Updates a pool's headroom and background, if that is due.
+    /// Updates a pool's headroom, background and lent workers, if that is due.
     pub(super) fn update_classes(&mut self, now: Micros, pool: &str) {
         if self.fleet.are_classes_due(now, pool) {
             self.queues.update_classes(now, pool, &mut self.fleet);
+            self.lend(now, pool);
         }
+    }
+
+    /// Call before the decision about a background request. A job's first request finds the pool divided.
+    pub(super) fn on_background(&mut self, now: Micros, pool: &str) {
+        self.update_classes(now, pool);
+        if self.fleet.expect_background(pool) {
+            self.lend(now, pool);
+        }
+    }
+
+    fn lend(&mut self, now: Micros, pool: &str) {
+        let has_background = self.fleet.background(pool).is_present;
+        let need = has_background.then(|| self.sizer(now).need(pool)).flatten();
+        self.fleet.divide(pool, need, has_background);
     }
 
     /// Adds a request that has left the queue to its class's load.

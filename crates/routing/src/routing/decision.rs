@@ -171,7 +171,7 @@ impl Routing {
             ordinal,
             draw,
         };
-        let gate = self.fleet.gate(request.pool);
+        let gate = self.fleet.gate(request.pool, rated.slos.is_background);
         let mut decision = Decision {
             choice,
             rated,

@@ -87,6 +87,11 @@ impl Routing {
         if !ticket.is_background() {
             self.sizer(now)
                 .count_sent(choice, arrived, request.prompt_tokens, turn.as_ref());
+            if let Some(dispatch) = &ticket.dispatch
+                && let Some(arrivals) = self.arrivals.get_mut(&*dispatch.pool)
+            {
+                arrivals.lenders.on_sent(&dispatch.claim);
+            }
         }
         self.add_to_class(&mut ticket, choice, request);
         self.update_scans(sending);

@@ -102,6 +102,9 @@ impl Routing {
             let worker = ticket.awaited.worker;
             let waited = ticket.sent.since(dispatch.arrived);
             self.sizer(now).count_times(worker, waited, &times);
+            if let Some(arrivals) = self.arrivals.get_mut(&*dispatch.pool) {
+                arrivals.lenders.on_response(now, &dispatch.claim, waited, &times);
+            }
         }
         self.aborts.on_ended(&ticket, is_served, &self.fleet);
         self.finish(now, ticket, ended.ending, ended.blamed);

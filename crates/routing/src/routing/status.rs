@@ -50,6 +50,13 @@ impl<'a> Status<'a> {
         state.map_or(0, |w| w.recent_tokens.get(self.now) as u64)
     }
 
+    /// Whether a worker is lent to a batch job, while other requests have workers of their own.
+    #[must_use]
+    pub fn is_lent(self, worker: WorkerId) -> bool {
+        let fleet = &self.routing.fleet;
+        fleet.by_id(worker).is_some_and(|state| fleet.is_lent(state))
+    }
+
     /// The load of a worker, separated by source.
     #[must_use]
     pub fn load(self, worker: WorkerId) -> Load {

@@ -84,7 +84,9 @@ impl Routing {
         }
         if turn.phase != Phase::Started {
             let changed = self.caches.conversations.change(now, turn.mark, turn.phase);
-            if let Some((prompts, gate)) = changed.zip(self.fleet.gate_of(turn.worker)) {
+            if let Some(prompts) = changed
+                && let Some(gate) = self.fleet.gate_of(turn.worker, prompts[0].is_background)
+            {
                 gate.on_change(&prompts);
             }
             return;
@@ -94,8 +96,19 @@ impl Routing {
             let state = self.fleet.by_id(previous.worker);
             state.is_some_and(|state| state.is_usable() && previous.started >= state.cached_since)
         });
-        if let Some(gate) = self.fleet.gate_of(turn.worker) {
-            gate.on_start(turn, &prompt, replaced, was_kept);
+        let is_alike = |previous: &Prompt| previous.is_background == turn.is_background;
+        for other in replaced.iter().flatten().filter(|previous| !is_alike(previous)) {
+            if let Some(gate) = self.fleet.gate_of(turn.worker, other.is_background) {
+                gate.forget(other);
+            }
+        }
+        if let Some(gate) = self.fleet.gate_of(turn.worker, turn.is_background) {
+            gate.on_start(
+                turn,
+                &prompt,
+                replaced.map(|previous| previous.filter(is_alike)),
+                was_kept,
+            );
         }
         if let Some(state) = self.fleet.by_id_mut(turn.worker) {
             state.recent_tokens.add(now, turn.own_tokens.into());

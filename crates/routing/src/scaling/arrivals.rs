@@ -1,5 +1,6 @@
 //! Measures a pool's workload: the request rate, and the sizes of prompts and responses.
 
+use super::lending::Lenders;
 use super::seen::Seen;
 use crate::{Micros, average};
 
@@ -91,6 +92,7 @@ pub(crate) struct Arrivals {
     output_tokens: WeightedMean,
     pause_s: WeightedMean,
     pub(crate) seen: Seen,
+    pub(crate) lenders: Lenders,
 }
 
 /// The weights of something of this age: in the rate, and in the lengths.
@@ -113,6 +115,7 @@ impl Arrivals {
             output_tokens: WeightedMean::default(),
             pause_s: WeightedMean::default(),
             seen: Seen::default(),
+            lenders: Lenders::default(),
         }
     }
 
@@ -171,6 +174,11 @@ impl Arrivals {
             self.in_progress.add(1.0 - earlier, in_progress as f64);
             self.sampled = now;
         }
+    }
+
+    /// The mean length of the prompts' unshared parts, weighted by that length.
+    pub(crate) fn weighted_own_tokens(&self) -> f64 {
+        self.own_tokens_squared.get() / self.own_tokens.get().max(1.0)
     }
 
     /// The workload with the requests that are still `waiting`. `None` if too few responses have ended lately.

@@ -180,7 +180,7 @@ impl Sizer<'_> {
     }
 
     /// The engines that take requests, and the most common number of ranks for each role.
-    fn engines(&self, pool: &str) -> (u32, [u32; 2]) {
+    pub(super) fn engines(&self, pool: &str) -> (u32, [u32; 2]) {
         let mut engines = BTreeMap::<u64, (bool, u32, bool)>::new();
         for state in self.fleet.states(self.fleet.pool(pool)) {
             let (is_prefill, ranks, is_usable) = engines.entry(state.facts.engine).or_default();
@@ -201,14 +201,22 @@ impl Sizer<'_> {
 
     /// The demand without SLOs, and the use of the prefill workers and of the others.
     fn demand_by_use(&self, pool: &str) -> (Demand, [Use; 2]) {
-        let (supply, Some(gate)) = (self.fleet.supply(pool), self.fleet.gate(pool)) else {
+        let [Some(gate), Some(background_gate)] = [false, true].map(|side| self.fleet.gate(pool, side)) else {
             return Default::default();
         };
+        let supply = self.fleet.supply(pool);
         let line = self.queues.line(pool);
         let own = line.map(|line| line.backlog).unwrap_or_default();
         let all = self.ledger.backlog(self.now, pool, own);
         let plan = gate.plan();
-        let held = |backlog: Backlog| if gate.is_limited() { backlog.beginning } else { 0 };
+        let is_limited = gate.is_limited() || background_gate.is_limited();
+        let held = |backlog: Backlog| if is_limited { backlog.beginning } else { 0 };
+        // The working set that is shown is the one that makes requests wait.
+        let shown = if background_gate.is_limited() && !gate.is_limited() {
+            background_gate
+        } else {
+            gate
+        };
         let mut prefill = Use::default();
         let mut decode = Use::default();
         let slots = Slots::of(self.fleet.states(self.fleet.pool(pool)));
@@ -255,12 +263,14 @@ impl Sizer<'_> {
             workers: supply.workers,
             workers_for_compute: (by_prefills + decode.steps).max(by_responses) / TARGET_USE,
             workers_by_role: by_role,
-            workers_for_working_set: plan.map_or(0.0, |plan| {
-                let conversations = plan.conversations - (background.waiting + background.running) as f64;
-                conversations.max(0.0) / plan.per_worker / TARGET_USE
-            }),
-            working_set_tokens: plan.map_or(0, |plan| gate.tokens() + (held(all) as f64 * plan.mean_tokens) as u64),
-            working_set_limit: plan.filter(|plan| plan.is_limited).map(|plan| plan.tokens_max as u64),
+            workers_for_working_set: plan.map_or(0.0, |plan| plan.conversations / plan.per_worker / TARGET_USE),
+            working_set_tokens: shown
+                .plan()
+                .map_or(0, |plan| shown.tokens() + (held(all) as f64 * plan.mean_tokens) as u64),
+            working_set_limit: shown
+                .plan()
+                .filter(|plan| plan.is_limited)
+                .map(|plan| plan.tokens_max as u64),
             ..Demand::default()
         };
         (demand, [prefill, decode])

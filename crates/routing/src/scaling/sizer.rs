@@ -13,7 +13,7 @@ use crate::fleet::{Fleet, WorkerState};
 use crate::load::ledger::Ledger;
 use crate::policy::{Policies, PolicyConfig};
 use crate::queue::{Queues, entry::Entry};
-use crate::scaling::arrivals::{Arrival, Arrivals, SentPrompt};
+use crate::scaling::arrivals::{Arrival, Arrivals, SentPrompt, Workload};
 use crate::scaling::seen::{Punctuality, longest_wait};
 use crate::scaling::sizing::{WorkerModel, size};
 use crate::{Micros, Sizing, Targets, Times, Turn};
@@ -35,9 +35,17 @@ impl Sizer<'_> {
             .filter(|targets| targets.first_token.or(targets.output_token).is_some())
     }
 
-    /// The arrivals of a pool; `None` without any SLO.
-    fn arrivals(&mut self, pool: &str) -> Option<&mut Arrivals> {
-        self.targets(pool)?;
+    /// Whether anything needs a pool's workload.
+    fn is_measured(&self, pool: &str) -> bool {
+        self.targets(pool).is_some() || self.fleet.background(pool).is_present
+    }
+
+    /// The arrivals of a pool; `None` without any SLO and without background.
+    pub(super) fn arrivals(&mut self, pool: &str) -> Option<&mut Arrivals> {
+        if !self.is_measured(pool) {
+            self.arrivals.remove(pool);
+            return None;
+        }
         if !self.arrivals.contains_key(pool) {
             self.arrivals.insert(pool.to_owned(), Arrivals::new(self.now));
         }
@@ -80,7 +88,9 @@ impl Sizer<'_> {
     /// The arrival of a turn that starts. A conversation that moves counts as if it had stayed, since engines come and go.
     fn arrival_of(&self, turn: &Turn, previous: Option<Previous>) -> Option<Arrival> {
         let state = self.fleet.by_id(turn.worker)?;
-        self.targets(&state.facts.pool)?;
+        if !self.is_measured(&state.facts.pool) {
+            return None;
+        }
         let speeds = state.speeds;
         let at = self.now.since(turn.waited);
         let new = previous.map_or(turn.own_tokens, |previous| {
@@ -177,22 +187,27 @@ impl Sizer<'_> {
         }
     }
 
-    /// `None` without any SLO, and until the router has seen some responses.
-    pub(crate) fn size_for_targets(&mut self, pool: &str, splits: bool, ranks_by_role: [u32; 2]) -> Option<Sizing> {
+    /// `None` until the router has seen some responses.
+    pub(super) fn workload(&mut self, pool: &str) -> Option<Workload> {
         self.arrivals(pool)?;
         let all = self.queues.backlog(self.now, pool, self.ledger).all();
         let all = all.saturating_sub(self.fleet.background(pool).waiting);
         // Assume that the other routers' waiting requests are like this router's.
         let count = all as f64 / self.waiting(pool).count().max(1) as f64;
         let waiting = self.waiting(pool).map(|entry| unsent(entry, count));
-        let load = self.arrivals.get(pool)?.workload(self.now, waiting)?;
+        self.arrivals.get(pool)?.workload(self.now, waiting)
+    }
+
+    /// `None` without any SLO, and until the router has seen some responses.
+    pub(crate) fn size_for_targets(&mut self, pool: &str, splits: bool, ranks_by_role: [u32; 2]) -> Option<Sizing> {
+        let targets = self.targets(pool)?;
+        let load = self.workload(pool)?;
         let prefill = if splits {
             self.mean_worker(pool, true, ranks_by_role)
         } else {
             None
         };
         let worker = self.mean_worker(pool, false, ranks_by_role)?;
-        let targets = self.targets(pool)?;
         let mut sizing = size(&load, &worker, prefill.as_ref(), targets);
         if self.arrivals.get(pool)?.seen.meets(self.now, targets) {
             (sizing.least_first_token, sizing.least_output_token) = (None, None);
@@ -201,7 +216,7 @@ impl Sizer<'_> {
     }
 
     /// The speeds and the mean limits of a pool's prefill workers, or of the other workers.
-    fn mean_worker(&self, pool: &str, is_prefill: bool, ranks_by_role: [u32; 2]) -> Option<WorkerModel> {
+    pub(super) fn mean_worker(&self, pool: &str, is_prefill: bool, ranks_by_role: [u32; 2]) -> Option<WorkerModel> {
         let states = self.fleet.states(self.fleet.pool(pool));
         let slots = Slots::of(states.clone());
         let of_role = states.filter(|state| (state.facts.role == Role::Prefill) == is_prefill);

@@ -46,6 +46,8 @@ pub(crate) struct Gate {
     retention_since: Micros,
     /// Total GPU cache of the workers at the last update.
     capacity_tokens: u64,
+    /// The part of that cache which isn't lent; `None` unless the conversations have workers of their own.
+    kept_tokens: Option<u64>,
     /// `None` if the caches hardly matter for throughput, or nothing is known.
     plan: Option<WorkingSetPlan>,
     is_repeated: bool,
@@ -72,7 +74,7 @@ impl Gate {
                     && is_telling
                 {
                     let used = self.set.running_tokens() + self.traffic.paused_since(ended);
-                    let used = used as f64 / self.capacity_tokens.max(1) as f64;
+                    let used = used as f64 / self.kept_tokens.unwrap_or(self.capacity_tokens).max(1) as f64;
                     self.retention.observe(used, lost > previous.own_tokens / 2);
                 }
             }
@@ -108,17 +110,22 @@ impl Gate {
         self.set.add(after);
     }
 
+    /// A conversation has moved to another gate.
+    pub(crate) fn forget(&mut self, prompt: &Prompt) {
+        self.set.remove(prompt);
+    }
+
     /// Whether [`Gate::update`] is due.
     pub(crate) fn is_due(&self, now: Micros) -> bool {
         now >= self.next_update
     }
 
     /// Computes the limit again. `waiting` is the number of new conversations that wait in all routers.
-    pub(crate) fn update(&mut self, now: Micros, supply: &Supply, waiting: u64) {
+    pub(crate) fn update(&mut self, now: Micros, supply: &Supply, kept_tokens: Option<u64>, waiting: u64) {
         self.next_update = now.plus(BUCKET);
         let is_bounded = supply.is_capacity_known && !supply.has_tier;
         if supply.workers > 0 {
-            self.capacity_tokens = supply.capacity_tokens;
+            (self.capacity_tokens, self.kept_tokens) = (supply.capacity_tokens, kept_tokens);
             if self.retention.set_bounded(is_bounded) {
                 self.retention_since = now;
             }
@@ -134,7 +141,9 @@ impl Gate {
             let conversations = (running as f64 + shape.returning_tokens) / shape.own_tokens + waiting as f64;
             plan(&shape, retention, supply, conversations, was_limited)
         });
-        self.set.set_pause(now, self.plan.map_or(Micros(0), |plan| plan.pause));
+        let long_pause = shape.filter(|_| self.is_confined()).map(|shape| shape.long_pause());
+        let pause = self.plan.map(|plan| plan.pause).or(long_pause);
+        self.set.set_pause(now, pause.unwrap_or_default());
         if shape.is_none() && is_bounded && waiting > 0 && running > supply.capacity_tokens / 2 {
             self.first_hold.get_or_insert(now);
         }
@@ -161,6 +170,20 @@ impl Gate {
     /// Whether most prompt tokens are repeated by a later turn, or the caches decide how much the pool serves.
     pub(crate) fn has_valuable_caches(&self) -> bool {
         self.is_repeated || self.plan.is_some()
+    }
+
+    /// Whether conversations depend on caches of which some are lent.
+    fn is_confined(&self) -> bool {
+        self.is_repeated && self.kept_tokens.is_some()
+    }
+
+    /// The share of a worker's caches that the working set fills; 0 if the caches hardly matter. Losses on a crowded worker lower
+    /// the retention, and don't count.
+    pub(crate) fn fill(&self, facts: &WorkerFacts) -> f64 {
+        let retention = self.retention.factor().filter(|_| self.has_valuable_caches());
+        retention.map_or(0.0, |retention| {
+            self.set.on(facts.worker) as f64 / (retention.max(1.0) * capacity_of(facts) as f64)
+        })
     }
 
     fn limit(&self) -> Option<WorkingSetPlan> {
@@ -213,10 +236,14 @@ impl Gate {
     /// The eviction cost of new tokens on a worker, in percent of the prefill time. The cost keeps conversations in
     /// place, and sends new conversations to free caches. Only nearly full caches have a notable cost.
     pub(crate) fn eviction_percent(&self, facts: &WorkerFacts) -> u32 {
-        self.plan.map_or(0, |plan| {
-            let full = self.set.on(facts.worker) as f64 / (plan.retention * capacity_of(facts) as f64);
-            (EVICTION_PERCENT * full.min(1.25).powi(4)) as u32
-        })
+        let of_confined = self.retention.factor().filter(|_| self.is_confined());
+        self.plan
+            .map(|plan| plan.retention)
+            .or(of_confined)
+            .map_or(0, |retention| {
+                let full = self.set.on(facts.worker) as f64 / (retention * capacity_of(facts) as f64);
+                (EVICTION_PERCENT * full.min(1.25).powi(4)) as u32
+            })
     }
 
     /// The tokens of the conversations that are about to be continued.
@@ -266,7 +293,7 @@ mod tests {
                 lost_tokens: Some(lost * 20_000),
                 ..Turn::later(BlockKey(at), WorkerId(0), Phase::Started)
             };
-            gate.update(now, &supply, 500);
+            gate.update(now, &supply, None, 500);
             let (prompt, replaced) = conversations.start(now, &turn);
             gate.on_start(&turn, &prompt, replaced, true);
             gate.on_change(&conversations.change(now, turn.mark, Phase::Ended).unwrap());

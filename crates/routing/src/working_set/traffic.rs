@@ -2,7 +2,7 @@
 //!
 //! The estimates are properties of the clients, not of the queue, so the controller doesn't disturb its own inputs.
 
-use super::pauses::{BINS, Pauses, bucket, weight};
+use super::pauses::{BINS, Pauses, bin_end_s, bucket, weight};
 use crate::Micros;
 use crate::cache::conversations::{Prompt, Turn};
 use crate::model::speeds::pairs;
@@ -29,6 +29,17 @@ pub(crate) struct Shape {
     pub(crate) growth_pause_s: f64,
     /// Own tokens of the paused conversations that will continue.
     pub(crate) returning_tokens: f64,
+}
+
+impl Shape {
+    /// The pause within which all but a twentieth of the repeated tokens are repeated.
+    pub(crate) fn long_pause(&self) -> Micros {
+        let never = self.unrepeated[BINS - 1];
+        let bin = self
+            .unrepeated
+            .partition_point(|share| share - never > (1.0 - never) / 20.0);
+        Micros((bin_end_s(bin) * 1e6) as u64)
+    }
 }
 
 /// Sums over turns that decay with time.

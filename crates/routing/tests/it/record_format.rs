@@ -5,8 +5,8 @@ use std::path::Path;
 
 use cairn_index::{DegradedReason, Role, SyncState, WorkerId};
 use cairn_routing::{
-    AttemptResult, CandidateTerms, DecisionRecord, Failure, IneligibleReason, KeySource, LoadReport, Micros,
-    PolicyConfig, RequestFacts, ResponseEvent, Reuse, Routing, Setting, WorkerEvent, WorkerFacts,
+    Action, AttemptResult, CandidateTerms, Claim, DecisionRecord, Failure, IneligibleReason, KeySource, LoadReport,
+    Micros, PolicyConfig, RequestEvent, RequestFacts, ResponseEvent, Reuse, Routing, Setting, WorkerEvent, WorkerFacts,
 };
 use cairn_testkit::golden;
 use rand::rngs::SmallRng;
@@ -182,6 +182,28 @@ fn record_with_measured_loads() -> Value {
     entry(&mut routing, ms(51_000), &facts)
 }
 
+/// A background request beside a long prompt, whose worker isn't lent.
+fn record_with_lent_worker() -> Value {
+    let mut routing = core(3, &workers(2));
+    let job = Claim {
+        class: -1,
+        ..Claim::default()
+    };
+    let records = [(0, Claim::default(), &[WorkerId(1)][..]), (200, job, &[])].map(|(at, claim, excluded)| {
+        let facts = RequestFacts {
+            excluded,
+            ..request(30_000)
+        };
+        let Action::Send(sent) = routing.handle_request(ms(at), &facts, &fixtures::cold, RequestEvent::Arrived(claim))
+        else {
+            panic!("a worker is free");
+        };
+        fixtures::keep(sent.ticket);
+        routing.status(ms(at)).record(&sent.decision, &facts)
+    });
+    entry_of(&records[1])
+}
+
 fn records() -> Vec<Value> {
     let mut all = Vec::new();
     let prompt = keys(1, 120);
@@ -294,13 +316,30 @@ fn records_keep_their_json_form() {
     let loads = record_with_measured_loads();
     assert_eq!(loads["record"]["version"], 14, "{loads}");
     assert_same_form(&folder.join("decision_records_v14.jsonl"), &format!("{loads}\n"));
-    let written = format!("{written}{slow}\n{pair}\n{turn}\n{loads}\n");
+    let lent = record_with_lent_worker();
+    assert_eq!(lent["record"]["version"], 15, "{lent}");
+    assert_same_form(&folder.join("decision_records_v15.jsonl"), &format!("{lent}\n"));
+    let written = format!("{written}{slow}\n{pair}\n{turn}\n{loads}\n{lent}\n");
     // Written by earlier releases.
     let read =
         |version: &str| std::fs::read_to_string(folder.join(format!("decision_records_v{version}.jsonl"))).unwrap();
-    let older = ["4", "5", "6", "7", "8", "9", "10", "10_avoided", "11", "12", "13", "14"]
-        .map(read)
-        .concat();
+    let older = [
+        "4",
+        "5",
+        "6",
+        "7",
+        "8",
+        "9",
+        "10",
+        "10_avoided",
+        "11",
+        "12",
+        "13",
+        "14",
+        "15",
+    ]
+    .map(read)
+    .concat();
     for line in written.lines().chain(older.lines()) {
         let entry: Value = serde_json::from_str(line).unwrap();
         let record: DecisionRecord = serde_json::from_value(entry["record"].clone()).unwrap();

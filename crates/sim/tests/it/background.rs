@@ -29,7 +29,7 @@ fn run(routers: usize, [tokens, output]: [u32; 2], tpot_slo: Option<Micros>) -> 
             tokens,
             output,
             claim,
-            streamed: claim.class == 0,
+            streamed: claim.class > 0,
             ..Request::default()
         };
         world.send(world.calls.len() % routers, request)
@@ -41,20 +41,14 @@ fn run(routers: usize, [tokens, output]: [u32; 2], tpot_slo: Option<Micros>) -> 
             500,
             40 + second * 37 % 300,
             Claim {
+                class: 10,
                 tpot_slo,
                 ..Claim::default()
             },
         ));
         while second >= 20 && world.open.len() < 300 {
-            send(
-                &mut world,
-                tokens,
-                output,
-                Claim {
-                    class: -10,
-                    ..Claim::default()
-                },
-            );
+            // A negative class would get an engine of its own.
+            send(&mut world, tokens, output, Claim::default());
         }
         world.run(seconds(1));
     }
@@ -67,7 +61,7 @@ fn run(routers: usize, [tokens, output]: [u32; 2], tpot_slo: Option<Micros>) -> 
     let batch = world
         .calls
         .iter()
-        .filter(|call| call.request.claim.class < 0 && call.is_served());
+        .filter(|call| call.request.claim.class == 0 && call.is_served());
     (in_time.count() as f64 / 130.0, batch.count())
 }
 

@@ -166,8 +166,7 @@ fn headroom_has_a_margin_for_random_arrivals() {
     judge([(figures.in_time >= 0.86, format!("{figures:?}"))]);
 }
 
-/// The job and the chat behind a plain balancer, with a limit that the job keeps, and with Cairn's queue. The README
-/// quotes these figures.
+/// The job and the chat behind a plain balancer, with a limit that the job keeps, and with Cairn's queue.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn queue_beats_a_plain_balancer_and_a_fixed_limit() {
@@ -305,6 +304,8 @@ fn jobs_of_two_routers_share_the_spare_slots() {
 fn headroom_starves_no_job() {
     let mut load = Load::new(256, Arrivals::users(126));
     load.open = 4;
+    // A negative class would wait for a lent engine.
+    load.job.claim.class = 0;
     load.chat.output = [200, 600];
     let mut scenario = load.scenario();
     scenario.clients[JOB].start = seconds(20);

@@ -12,6 +12,7 @@ mod injected_bugs;
 mod instructions;
 mod isolation;
 mod learning;
+mod lending;
 mod order;
 mod paths;
 mod queue;

@@ -114,7 +114,7 @@ fn draw(seed: u64) -> Scenario {
 }
 
 #[test]
-#[ignore = "slow; ten runs for each seed"]
+#[ignore = "slow; eleven runs for each seed"]
 fn ordinary_differences_change_no_random_load() {
     let mut gate = Gate::default();
     for seed in seeds("TWINS", 0..5) {
@@ -169,6 +169,13 @@ fn routers_know_the_progress_of_each_others_prefills() {
     let mut scenario = scenario(vec![engines(4, 600_000)], vec![conversations(8, [40_000, 90_000])]);
     scenario.settings.policy = policy("lmetric");
     assert_equals_twin(&scenario, Difference::MoreRouters);
+}
+
+#[test]
+#[ignore = "slow; full engines"]
+fn job_in_a_lower_class_takes_no_hits() {
+    let chat = conversations(12, [15_000, 30_000]);
+    assert_equals_twin(&scenario(vec![engines(4, 200_000)], vec![chat]), Difference::LowerJob);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use cairn_index::WorkerId;
 use cairn_proto::v1;
-use cairn_routing::{ClassLoad, Micros};
+use cairn_routing::{ClassLoad, Micros, Need};
 
 pub(super) fn from_proto(load: v1::ClassLoad) -> ClassLoad {
     ClassLoad {
@@ -21,6 +21,10 @@ pub(super) fn from_proto(load: v1::ClassLoad) -> ClassLoad {
             .iter()
             .map(|peak| (WorkerId(peak.worker), peak.tokens))
             .collect(),
+        need: load.need.map(|need| Need {
+            workers: [need.prefill_workers, need.other_workers],
+            shared_prompt_tokens: need.shared_prompt_tokens,
+        }),
     }
 }
 
@@ -38,5 +42,10 @@ pub(super) fn to_proto(load: ClassLoad) -> v1::ClassLoad {
         freed_tokens_per_s: load.freed_tokens_per_s,
         work_per_s: load.work_per_s,
         peaks: load.peaks.into_iter().map(peak).collect(),
+        need: load.need.map(|need| v1::PoolNeed {
+            prefill_workers: need.workers[0],
+            other_workers: need.workers[1],
+            shared_prompt_tokens: need.shared_prompt_tokens,
+        }),
     }
 }

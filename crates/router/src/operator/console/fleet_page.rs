@@ -61,6 +61,8 @@ struct WorkerRow<'a> {
     state: &'static str,
     /// Whether an operator drains the worker, whatever the state.
     draining: bool,
+    /// Whether a batch job has borrowed the worker.
+    lent: bool,
     /// `exact`, or why the index doesn't know the caches exactly.
     sync_state: &'static str,
     in_flight: u32,
@@ -86,10 +88,17 @@ pub(super) fn make(operator: &Operator, at_ms: u64) -> Bytes {
     let (fleet, view) = (operator.cluster.fleet(), operator.cluster.view());
     let listed: Vec<_> = fleet.workers().take(WORKERS_MAX).collect();
     // Each lock is held as briefly as possible, because every request needs the locks.
-    let loads: Vec<(Load, Option<BreakerState>, Condition)> = {
+    let loads: Vec<(Load, Option<BreakerState>, Condition, bool)> = {
         let locked = operator.routing.lock();
         let routing = locked.status();
-        let of = |id| (routing.load(id), routing.breaker(id), routing.condition(id));
+        let of = |id| {
+            (
+                routing.load(id),
+                routing.breaker(id),
+                routing.condition(id),
+                routing.is_lent(id),
+            )
+        };
         listed.iter().map(|(_, worker)| of(worker.id)).collect()
     };
     let caches: Vec<Option<Cached>> = {
@@ -101,30 +110,33 @@ pub(super) fn make(operator: &Operator, at_ms: u64) -> Bytes {
     };
     let rows = listed.iter().zip(loads).zip(caches);
     let workers: Vec<WorkerRow<'_>> = rows
-        .map(|(((pool, worker), (load, breaker, condition)), cached)| WorkerRow {
-            worker: worker.name(),
-            id: worker.id.0,
-            pool: &pool.name,
-            host: &worker.spec.host,
-            group: worker.group().map(|group| group.name.as_str()),
-            engine: cairn_facts::engine_name(&worker.spec),
-            role: match worker.spec.role {
-                Role::Prefill => "prefill",
-                Role::Decode => "decode",
-                Role::Both => "both",
-                Role::Store => "store",
+        .map(
+            |(((pool, worker), (load, breaker, condition, lent)), cached)| WorkerRow {
+                worker: worker.name(),
+                id: worker.id.0,
+                pool: &pool.name,
+                host: &worker.spec.host,
+                group: worker.group().map(|group| group.name.as_str()),
+                engine: cairn_facts::engine_name(&worker.spec),
+                role: match worker.spec.role {
+                    Role::Prefill => "prefill",
+                    Role::Decode => "decode",
+                    Role::Both => "both",
+                    Role::Store => "store",
+                },
+                state: state(worker, breaker, condition),
+                draining: worker.draining,
+                lent,
+                sync_state: worker.sync_state_name(condition),
+                in_flight: load.in_flight(),
+                waiting: load.waiting(),
+                kv_usage: load
+                    .report_age
+                    .filter(|_| worker.engine.serves())
+                    .map(|_| load.kv_usage as f32 / KV_USAGE_FULL),
+                cached,
             },
-            state: state(worker, breaker, condition),
-            draining: worker.draining,
-            sync_state: worker.sync_state_name(condition),
-            in_flight: load.in_flight(),
-            waiting: load.waiting(),
-            kv_usage: load
-                .report_age
-                .filter(|_| worker.engine.serves())
-                .map(|_| load.kv_usage as f32 / KV_USAGE_FULL),
-            cached,
-        })
+        )
         .collect();
     let mut rest = workers.iter();
     let pools = fleet.pools.iter().map(|pool| PoolRow {

@@ -27,10 +27,12 @@ pub enum Difference {
     NoStreams,
     /// Jobs send their sequences as the choices of fewer requests.
     Choices,
+    /// A job of a lower class without SLOs could fill the fleet.
+    LowerJob,
 }
 
 impl Difference {
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::OtherModel,
         Self::MoreRouters,
         Self::IdleRouter,
@@ -39,6 +41,7 @@ impl Difference {
         Self::UnusedAdapter,
         Self::NoStreams,
         Self::Choices,
+        Self::LowerJob,
     ];
 
     /// Two differences that apply to a scenario, in the order of [`Difference::ALL`].
@@ -67,6 +70,7 @@ impl Difference {
             Self::UnusedAdapter => add_adapter(&mut twin),
             Self::NoStreams => end_streams(&mut twin),
             Self::Choices => bundle_jobs(&mut twin),
+            Self::LowerJob => add_job(&mut twin),
         };
         applies.then_some(twin)
     }
@@ -150,6 +154,23 @@ fn end_streams(twin: &mut Scenario) -> bool {
         has_changed |= std::mem::take(&mut client.streamed);
     }
     has_changed && twin.changes.is_empty() && twin.clients.iter().all(|client| client.claim.tpot_slo.is_none())
+}
+
+/// Only the queue of `kv` knows classes. Lent engines come back too late for a fault.
+fn add_job(twin: &mut Scenario) -> bool {
+    let has_job = twin.clients.iter().any(|client| client.claim.class < 0);
+    let claim = Claim {
+        class: -1,
+        tenant: STRANGER + 1,
+        owner: STRANGER + 1,
+        ..Claim::default()
+    };
+    let engines = twin.engines.iter().map(|engines| engines.count as u32).sum::<u32>();
+    let prompt = (twin.engines[0].model.max_model_len / 2).min(4_000);
+    twin.clients
+        .push(Client::new(claim, Arrivals::users(32 * engines), prompt, 100));
+    let has_queue = twin.settings.queue.is_some() && matches!(twin.settings.policy, PolicyConfig::Kv(_));
+    has_queue && !has_job && twin.changes.is_empty()
 }
 
 /// A request with choices isn't disaggregated.

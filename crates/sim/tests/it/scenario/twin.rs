@@ -26,7 +26,7 @@ pub struct Figures {
 }
 
 impl Figures {
-    fn of(world: &World, clients: usize) -> Self {
+    pub fn of(world: &World, clients: usize) -> Self {
         let is_judged =
             |call: &&Call| call.request.client < clients && !call.is_copy && !call.request.claim.is_background();
         let calls = Vec::from_iter(world.calls.iter().filter(is_judged));
@@ -65,11 +65,13 @@ impl Figures {
         }
     }
 
-    fn is_as_good_as(&self, original: &Self) -> bool {
+    /// Beside a job, clients have fewer engines, and are promised only their SLOs and their hits.
+    fn is_as_good_as(&self, original: &Self, has_job: bool) -> bool {
+        let is_as_fast = self.ttft_p90_s <= 1.5 * original.ttft_p90_s + 0.1
+            && self.mean_latency_s <= 1.15 * original.mean_latency_s + 0.05;
         self.hit_rate >= original.hit_rate - 0.04
-            && self.ttft_p90_s <= 1.5 * original.ttft_p90_s + 0.1
-            && self.mean_latency_s <= 1.15 * original.mean_latency_s + 0.05
             && self.attainment >= original.attainment - 0.04
+            && (is_as_fast || has_job)
     }
 }
 
@@ -101,7 +103,8 @@ impl<'a> Original<'a> {
                 self.runs.push(figures);
             }
             runs.push(self.run(&twin, draw));
-            if Figures::mean(&runs).is_as_good_as(&Figures::mean(&self.runs[..=draw])) {
+            let has_job = differences.contains(&Difference::LowerJob);
+            if Figures::mean(&runs).is_as_good_as(&Figures::mean(&self.runs[..=draw]), has_job) {
                 return Some(true);
             }
         }

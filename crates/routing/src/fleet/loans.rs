@@ -1,0 +1,103 @@
+//! Which workers of a pool are lent to [background](crate::Claim::is_background) requests (ADR 41).
+
+use std::collections::BTreeSet;
+
+use cairn_index::Role;
+
+use super::suitability::{PoolHealth, Requirements};
+use super::{Fleet, WorkerState};
+use crate::load::class_load::Need;
+use crate::{Micros, RequestFacts};
+
+/// Background that has had no request on any worker for this time may send one to a worker that isn't lent (INV-15).
+const STARVED_AFTER: Micros = Micros::from_ms(30_000);
+
+/// The division of one pool.
+#[derive(Debug, Default)]
+pub(super) struct Loans {
+    /// What this router's other requests need; `None` without such requests, or without background.
+    pub(super) own_need: Option<Need>,
+    /// The largest need of all routers; `None` while the pool isn't divided.
+    need: Option<Need>,
+    /// The last time at which a background request was on a worker.
+    pub(super) served: Micros,
+}
+
+impl Loans {
+    /// Whether each kind of traffic has workers of its own.
+    pub(super) fn is_exclusive(&self) -> bool {
+        self.need.is_some_and(|need| need.shared_prompt_tokens == 0)
+    }
+}
+
+impl WorkerState {
+    /// Whether the worker takes a background request of this length.
+    pub(crate) fn lends_to(&self, prompt_tokens: u32) -> bool {
+        self.kept.is_none_or(|longest| prompt_tokens <= longest)
+    }
+}
+
+impl Fleet {
+    /// Divides a pool by the needs of this router and the others. All routers keep the engines with the lowest worker ids.
+    pub(crate) fn divide(&mut self, name: &str, own_need: Option<Need>, has_background: bool) {
+        let Some(pool) = self.pools.get_mut(name) else { return };
+        let needs = pool.classes.remote_needs().chain(own_need);
+        let need = needs.reduce(Need::and).filter(|_| has_background);
+        pool.loans.own_need = own_need;
+        if std::mem::replace(&mut pool.loans.need, need).or(need).is_none() {
+            return;
+        }
+        let mut missing = need.map_or([0; 2], |need| need.workers);
+        let mut engines = BTreeSet::new();
+        let mut has_changed = false;
+        for slot in &pool.slots {
+            let Some(state) = &mut self.slots[slot.at()] else {
+                continue;
+            };
+            let role = usize::from(state.facts.role != Role::Prefill);
+            // A worker that fails stays on its side, and the next one stands in for it.
+            let is_kept = missing[role] > 0 || engines.contains(&state.facts.engine);
+            if is_kept && state.facts.lockstep {
+                engines.insert(state.facts.engine);
+            }
+            if is_kept && state.is_usable() && !state.fails_checks() && !state.suspicion.is_dead {
+                missing[role] = missing[role].saturating_sub(1);
+            }
+            let kept = need.filter(|_| is_kept).map(|need| need.shared_prompt_tokens);
+            has_changed |= (state.kept == Some(0)) != (kept == Some(0));
+            state.kept = kept;
+        }
+        if has_changed {
+            self.reseat(name);
+        }
+    }
+
+    /// Whether a worker is lent, while other requests have workers of their own.
+    pub(crate) fn is_lent(&self, state: &WorkerState) -> bool {
+        let is_divided = |pool: &super::Pool| pool.loans.need.is_some();
+        state.kept.is_none() && self.pools.get(&state.facts.pool).is_some_and(is_divided)
+    }
+
+    /// Whether a pool's background has only the lent workers.
+    pub(crate) fn is_exclusive(&self, pool: &str) -> bool {
+        self.pools.get(pool).is_some_and(|pool| pool.loans.is_exclusive())
+    }
+
+    /// Whether a pool's background has got nothing for too long.
+    pub(crate) fn starves_background(&self, now: Micros, pool: &str) -> bool {
+        (self.pools.get(pool)).is_some_and(|pool| now.since(pool.loans.served) >= STARVED_AFTER)
+    }
+
+    /// Whether a background request has to stay on lent workers. It needn't if it can use none of them, for example because they lack its adapter.
+    pub(crate) fn confines(&self, request: &RequestFacts<'_>) -> bool {
+        let requirements = Requirements::of(self, request, PoolHealth::default());
+        if request.adapter.is_empty() && request.excluded.is_empty() && self.all_fit(request, requirements.length) {
+            return true;
+        }
+        let states = request.pools().flat_map(|pool| self.states(self.pool(pool)));
+        let mut lent = states
+            .filter(|state| state.kept.is_none() && state.is_usable())
+            .peekable();
+        lent.peek().is_none() || lent.any(|state| requirements.mismatch(&state.facts).is_none())
+    }
+}

@@ -1,0 +1,185 @@
+//! The workers that a pool's other requests need while [background](crate::Claim::is_background) requests want the rest (ADR 41).
+//!
+//! The estimate is the autoscaler's. A request may still use a lent worker, so the estimate needs no reserve for bursts.
+
+use cairn_index::Role;
+
+use super::seen::Punctuality;
+use super::sizer::{Sizer, Slots};
+use super::sizing::size;
+use crate::average::{self, DecayingSum, MovingMean, RecentPeak};
+use crate::load::class_load::Need;
+use crate::{Claim, Micros, Speeds, TargetShare, Targets, Times};
+
+/// Time between two estimates, and the time over which they are averaged. Rare long prompts make single ones jump.
+const INTERVAL: Micros = Micros::from_ms(250);
+const MEMORY: Micros = Micros::from_ms(15_000);
+/// A worker is lent again once the need would do without it even if it grew by this factor.
+const HYSTERESIS: f64 = 1.1;
+/// A rate counts as measured from this number of recent responses.
+const RESPONSES_MIN: f64 = 20.0;
+/// The margin approaches this multiple of the share of late responses beyond [`LATE_TOLERATED`], with the time constant
+/// [`MARGIN_MEMORY`]. No more than [`LATE_MAX`] counts, so a single burst adds little.
+const MARGIN_PER_LATE: f64 = 10.0;
+const LATE_TOLERATED: f64 = 0.02;
+const LATE_MAX: f64 = 0.15;
+const MARGIN_MEMORY: Micros = Micros::from_ms(300_000);
+/// With a larger margin, short prompts get engines of their own too.
+const SHARING_MARGIN_MAX: f64 = 0.4;
+/// Conversations grow, and can't move without losing their cache. So they get this multiple of their present size.
+const GROWTH: f64 = 2.0;
+/// Long prompts of up to this number of concurrent requests get an engine each. Means say little about so few.
+const FEW: f64 = 3.0;
+/// Neither rule takes more than this share of a role. Requests that need less are light.
+const LIGHT_SHARE: f64 = 0.5;
+/// A prompt is short if its prefill takes at most this time, and at most a quarter of the TTFT SLO.
+const SHORT: Micros = Micros::from_ms(250);
+
+/// Values for the workers that only prefill, and for the others.
+type ByRole = [f64; 2];
+
+/// This router's view of the requests that aren't background.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Lenders {
+    /// The inverses of the latest requests' TTFT SLOs and TPOT SLOs in seconds; 0 without an SLO.
+    urgency: [MovingMean<32>; 2],
+    responses: DecayingSum<30>,
+    late: DecayingSum<30>,
+    /// The share by which the need exceeds the estimate.
+    margin: f64,
+    in_progress: RecentPeak<10>,
+    estimate: Option<ByRole>,
+    latest: Option<(Micros, Need)>,
+}
+
+impl Lenders {
+    pub(crate) fn on_sent(&mut self, claim: &Claim) {
+        for (mean, slo) in self.urgency.iter_mut().zip([claim.ttft_slo, claim.tpot_slo]) {
+            mean.add(slo.map_or(0.0, |slo| 1e6 / slo.0.max(1) as f64));
+        }
+    }
+
+    /// `waited` is the queue time, which `times` excludes.
+    pub(crate) fn on_response(&mut self, now: Micros, claim: &Claim, waited: Micros, times: &Times) {
+        let targets = Targets {
+            first_token: claim.ttft_slo,
+            output_token: claim.tpot_slo,
+            ..Targets::default()
+        };
+        if let Some(punctuality) = Punctuality::of(waited, times, targets) {
+            self.responses.add(now, 1.0);
+            self.late.add(now, f64::from(punctuality != Punctuality::InTime));
+        }
+    }
+
+    /// The harmonic means of the SLOs, in which tight ones count most.
+    fn targets(&self, share: TargetShare) -> Targets {
+        let slo = |mean: MovingMean<32>| Some(Micros((1e6 / mean.get().filter(|mean| *mean > 1e-4)?) as u64));
+        let [first_token, output_token] = self.urgency.map(slo);
+        Targets {
+            first_token,
+            output_token,
+            share,
+        }
+    }
+
+    /// The need that follows from a sample.
+    fn update(&mut self, now: Micros, sample: &Sample) -> Need {
+        let span = self.latest.map_or(Micros(0), |(at, _)| now.since(at));
+        let late_share = self.late.get(now) / self.responses.get(now).max(RESPONSES_MIN);
+        let wanted = MARGIN_PER_LATE * (late_share.min(LATE_MAX) - LATE_TOLERATED);
+        self.margin = (wanted + (self.margin - wanted) * average::weight(span, MARGIN_MEMORY)).max(0.0);
+        let kept = average::weight(span, MEMORY);
+        let averaged = |new: ByRole, old: ByRole| [0, 1].map(|role| kept * old[role] + (1.0 - kept) * new[role]);
+        self.estimate = sample.estimate.map(|new| averaged(new, self.estimate.unwrap_or(new)));
+        let few = self.in_progress.add(now, sample.in_progress).min(FEW);
+        let is_short = sample.own_tokens <= f64::from(sample.short_tokens);
+        let workers = [0, 1].map(|role| {
+            // Until some responses have ended, each request keeps a worker.
+            let for_compute = self.estimate.map_or(sample.in_progress, |workers| workers[role]);
+            let for_few = f64::from(!is_short) * few * sample.ranks[role];
+            let with_room = (GROWTH * sample.caches[role]).max(for_few);
+            let least = with_room.min(LIGHT_SHARE * sample.workers[role]);
+            ((1.0 + self.margin) * for_compute.max(sample.caches[role])).max(least)
+        });
+        let is_light = (self.estimate).is_none_or(|[prefill, other]| {
+            (1.0 + self.margin) * (prefill + other) <= LIGHT_SHARE * (sample.workers[0] + sample.workers[1])
+        });
+        let shares = is_short && is_light && self.margin < SHARING_MARGIN_MAX;
+        let need = Need {
+            workers: [0, 1].map(|role| {
+                let [least, most] = [1.0, HYSTERESIS].map(|factor| (factor * workers[role]).ceil() as u32);
+                let before = self.latest.map_or(0, |(_, need)| need.workers[role]);
+                // Room is generous as it is.
+                let is_room = workers[role] == LIGHT_SHARE * sample.workers[role];
+                before.clamp(least, if is_room { least } else { most }).max(1)
+            }),
+            shared_prompt_tokens: if shares { sample.short_tokens } else { 0 },
+        };
+        self.latest = Some((now, need));
+        need
+    }
+}
+
+/// A pool, and its requests other than background.
+struct Sample {
+    /// The usable workers, and those of one engine.
+    workers: ByRole,
+    ranks: ByRole,
+    /// The workers that meet the SLOs; `None` until some responses have ended.
+    estimate: Option<ByRole>,
+    /// The workers whose caches the conversations fill.
+    caches: ByRole,
+    in_progress: f64,
+    /// The usual length of what a prompt would lose by an eviction, and the longest short prompt.
+    own_tokens: f64,
+    short_tokens: u32,
+}
+
+impl Sizer<'_> {
+    /// The need of a pool's other requests; `None` if this router has none.
+    pub(crate) fn need(&mut self, pool: &str) -> Option<Need> {
+        let now = self.now;
+        if !self.fleet.has_own_foreground(pool) {
+            return None;
+        }
+        let latest = self.arrivals(pool)?.lenders.latest;
+        if let Some((_, need)) = latest.filter(|(at, _)| now.since(*at) < INTERVAL) {
+            return Some(need);
+        }
+        let sample = self.sample(pool)?;
+        Some(self.arrivals.get_mut(pool)?.lenders.update(now, &sample))
+    }
+
+    fn sample(&mut self, pool: &str) -> Option<Sample> {
+        let load = self.workload(pool);
+        let arrivals = self.arrivals.get(pool)?;
+        let targets = arrivals.lenders.targets(self.targets(pool).unwrap_or_default().share);
+        let states = self.fleet.states(self.fleet.pool(pool));
+        let (_, ranks) = self.engines(pool);
+        let splits = Slots::of(states.clone()).splits;
+        let prefill = self.mean_worker(pool, true, ranks).filter(|_| splits);
+        let worker = self.mean_worker(pool, false, ranks)?;
+        let sizing = load.map(|load| size(&load, &worker, prefill.as_ref(), targets));
+        let mut workers = [0.0; 2];
+        for state in states.filter(|state| state.is_usable()) {
+            workers[usize::from(state.facts.role != Role::Prefill)] += 1.0;
+        }
+        Some(Sample {
+            workers,
+            ranks: [prefill.map_or(0.0, |prefill| prefill.ranks), worker.ranks],
+            estimate: sizing.map(|sizing| sizing.by_role.unwrap_or([0.0, sizing.workers])),
+            caches: self.fleet.filled_caches(pool),
+            in_progress: self.fleet.background(pool).others as f64,
+            own_tokens: arrivals.weighted_own_tokens(),
+            short_tokens: short_prompt_tokens(&prefill.unwrap_or(worker).speeds, targets),
+        })
+    }
+}
+
+/// The longest prompt that is too quick to matter: to compute it again after an eviction, or to wait for it.
+fn short_prompt_tokens(speeds: &Speeds, targets: Targets) -> u32 {
+    let time = targets.first_token.map_or(SHORT, |slo| SHORT.min(Micros(slo.0 / 4)));
+    let token_ns = speeds.prefill_ns_per_token.saturating_add(speeds.expert_ns_per_token);
+    (time.0 * 1_000 / u64::from(token_ns.max(1))) as u32
+}

@@ -1,0 +1,251 @@
+//! A batch job gets the engines that other requests don't need, and nothing else.
+
+use cairn_fleet::engine_model::{ModelConfig, Timing};
+use cairn_index::WorkerId;
+use cairn_routing::{Claim, Micros, QueueLimits, Targets};
+
+use crate::scenario::twin::Figures;
+use crate::scenario::{Arrivals, Client, Engines, Limit, Scenario, Texts, judge};
+use crate::world::{Settings, World, seconds};
+
+const TPOT_SLO: Option<Micros> = Some(Micros::from_ms(50));
+
+/// Engines like those of Qwen3-32B on two H100s.
+fn engines(count: usize) -> Engines {
+    let model = ModelConfig {
+        block_size: 256,
+        gpu_blocks: 300_000 / 256,
+        max_model_len: 100_000,
+        max_num_seqs: 256,
+        timing: Timing {
+            step_base_s: 0.014,
+            prefill_token_s: 5.2e-5,
+            prefill_pair_s: 2e-9,
+            decode_sequence_s: 1e-4,
+            decode_context_s: 4e-8,
+            ..Timing::default()
+        },
+        ..ModelConfig::default()
+    };
+    Engines {
+        names_slots: true,
+        ..Engines::new(count, model)
+    }
+}
+
+fn users(arrivals: Arrivals, prompt: [u32; 2], ttft_slo: Micros) -> Client {
+    let claim = Claim {
+        ttft_slo: Some(ttft_slo),
+        tpot_slo: TPOT_SLO,
+        ..Claim::default()
+    };
+    Client {
+        prompt,
+        output: [50, 500],
+        limit: Limit::None,
+        ..Client::new(claim, arrivals, 0, 0)
+    }
+}
+
+/// Users who read for about 30 s between turns. Their conversations fill the caches of over two engines.
+fn readers() -> Client {
+    let arrivals = Arrivals::Users {
+        count: 18,
+        spread: seconds(120),
+        pause: [seconds(20), seconds(40)],
+    };
+    Client {
+        texts: Texts::Conversations {
+            turns: 20,
+            added: [200, 1_000],
+            longest: 60_000,
+        },
+        ..users(arrivals, [28_000, 36_000], seconds(3))
+    }
+}
+
+/// A job that keeps more requests open than any of these fleets runs.
+fn job(open: u32, prompt: u32, output: u32) -> Client {
+    let claim = Claim {
+        class: -1,
+        ..Claim::default()
+    };
+    Client {
+        prompt: [prompt / 2, prompt * 3 / 2],
+        output: [output / 2, output * 3 / 2],
+        streamed: false,
+        ..Client::new(claim, Arrivals::users_within(open, seconds(5)), 0, 0)
+    }
+}
+
+fn scenario(engines: Engines, clients: &[Client], duration: Micros) -> Scenario {
+    Scenario {
+        settings: Settings {
+            routers: 2,
+            finds_stalls: false,
+            ..Settings::default()
+        },
+        engines: vec![engines],
+        clients: clients.into(),
+        duration,
+        ..Scenario::default()
+    }
+}
+
+/// The users' figures, and the job's output tokens per second.
+fn run(scenario: &Scenario) -> (Figures, f64) {
+    let world = scenario.run(|_, _| {});
+    let of_job = world.calls.iter().filter(|call| call.request.claim.is_background());
+    let tokens: f64 = of_job.map(|call| f64::from(call.generated)).sum();
+    (
+        Figures::of(&world, scenario.clients.len()),
+        tokens / scenario.duration.as_seconds(),
+    )
+}
+
+/// Whether the users keep their SLOs and hits beside a job, and the job gets what it would on `spare` engines of its own.
+fn divides(engines: Engines, users: Client, job: Client, spare: usize, duration: Micros) -> (bool, String) {
+    let (alone, _) = run(&scenario(engines, &[users], duration));
+    let (beside, tokens) = run(&scenario(engines, &[users, job], duration));
+    let own = Engines {
+        count: spare,
+        ..engines
+    };
+    let (_, apart) = run(&scenario(own, &[job], duration));
+    (
+        beside.attainment >= alone.attainment - 0.05
+            && beside.hit_rate >= alone.hit_rate - 0.05
+            && tokens >= 0.85 * apart,
+        format!("from {alone:.3?} to {beside:.3?}; {tokens:.0} tokens/s, and {apart:.0} on {spare} engines"),
+    )
+}
+
+/// Only the first router has users, so the second one knows their need from its frames.
+#[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
+fn job_leaves_conversations_their_caches() {
+    let job = job(400, 4_000, 200).through(1);
+    judge([divides(engines(6), readers().through(0), job, 3, seconds(360))]);
+}
+
+#[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
+fn job_leaves_long_prompts_their_slack() {
+    let users = users(Arrivals::Random(1.0), [1_000, 40_000], seconds(10));
+    judge([divides(engines(10), users, job(2_000, 1_000, 500), 2, seconds(150))]);
+}
+
+#[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
+fn long_prompts_of_a_job_stay_in_their_own_dp_group() {
+    let mut groups = engines(2);
+    groups.model.timing.ranks = 4;
+    let mut users = users(Arrivals::Random(3.0), [500, 1_500], seconds(1));
+    users.claim.tpot_slo = None;
+    judge([divides(groups, users, job(100, 24_000, 300), 1, seconds(120))]);
+}
+
+/// The job's prompts are never repeated, and would make the users' conversations seem small and many.
+#[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
+fn job_asks_for_no_engines_for_the_working_set() {
+    let needed = |clients: &[Client]| {
+        let mut scenario = scenario(engines(3), clients, seconds(360));
+        scenario.settings.queue = Some(QueueLimits {
+            targets: Targets {
+                first_token: clients[0].claim.ttft_slo,
+                output_token: TPOT_SLO,
+                ..Targets::default()
+            },
+            ..QueueLimits::default()
+        });
+        let mut world = scenario.run(|_, _| {});
+        let now = world.now;
+        let [compute, working_set] = world.routers[0].demand(now).engines_needed();
+        compute.max(working_set)
+    };
+    let [alone, beside] = [needed(&[readers()]), needed(&[readers(), job(400, 4_000, 200)])];
+    judge([(
+        beside <= alone + 1.0,
+        format!("{alone:.1} engines, and {beside:.1} with the job"),
+    )]);
+}
+
+/// The workers that each router has lent.
+fn lent(world: &World) -> Vec<Vec<u32>> {
+    let of_router = |router: usize| {
+        let status = world.routers[router].status(world.now);
+        let workers = status.workers().map(|facts| facts.worker);
+        Vec::from_iter(workers.filter(|worker| status.is_lent(*worker)).map(|WorkerId(id)| id))
+    };
+    (0..world.routers.len()).map(of_router).collect()
+}
+
+#[test]
+fn routers_lend_the_same_engines_until_the_job_ends() {
+    let users = users(Arrivals::Random(1.0), [6_000, 10_000], seconds(5)).through(0);
+    let job = Client {
+        arrivals: Arrivals::Burst(120, Micros::from_ms(250)),
+        ..job(0, 4_000, 20).through(1)
+    };
+    let mut during = Vec::new();
+    let world = scenario(engines(6), &[users, job], seconds(170)).run(|world, _| {
+        if world.now == seconds(25) {
+            during = lent(world);
+        }
+    });
+    assert_eq!(during, [[3, 4, 5]; 2]);
+    assert!(lent(&world).concat().is_empty());
+}
+
+/// The users need more than the fleet (INV-15).
+#[test]
+fn job_without_lent_engines_gets_a_request_through_now_and_then() {
+    let users = users(Arrivals::Random(2.0), [6_000, 10_000], seconds(2));
+    let job = job(8, 8_000, 20).after(seconds(15));
+    let world = scenario(engines(1), &[users, job], seconds(120)).run(|_, _| {});
+    let of_job = world.calls.iter().filter(|call| call.request.claim.is_background());
+    let served = of_job.filter(|call| call.is_served()).count();
+    assert!((2..=8).contains(&served), "{served}");
+}
+
+#[test]
+fn job_may_use_the_only_engine_with_its_adapter() {
+    let users = users(Arrivals::Random(0.3), [6_000, 10_000], seconds(5));
+    let job = Client {
+        adapters: &["own"],
+        ..job(4, 1_000, 20).after(seconds(10))
+    };
+    let mut scenario = scenario(engines(3), &[users, job], seconds(40));
+    let with_adapter = Engines {
+        adapters: &["own"],
+        ..engines(1)
+    };
+    scenario.engines.insert(0, with_adapter);
+    let (_, tokens) = run(&scenario);
+    assert!(tokens > 20.0, "{tokens}");
+}
+
+/// The load rises in steps from a quarter of its peak, and falls again. The README quotes these figures.
+#[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
+fn day_gives_a_job_more_than_any_fixed_division() {
+    const FLEET: usize = 10;
+    let step = |count: u64| seconds(150 * count);
+    let quarter = |length| users(Arrivals::Waves(4.0, length), [1_000, 12_000], seconds(2));
+    let day = [(0, 8), (2, 6), (3, 4), (4, 2)].map(|(start, length)| quarter(step(length)).after(step(start)));
+    let job = job(1_000, 4_000, 300);
+    let attainment = |count| run(&scenario(engines(count), &day, step(8))).0.attainment;
+    let alone = attainment(FLEET);
+    let too_few = (1..FLEET - 1).rev().find(|count| attainment(*count) < alone - 0.02);
+    let needed = too_few.unwrap() + 1;
+    let (_, fixed) = run(&scenario(engines(FLEET - needed), &[job], step(2)));
+    let (beside, tokens) = run(&scenario(engines(FLEET), &[&day[..], &[job]].concat(), step(8)));
+    let (in_time, gain) = (beside.attainment, tokens / fixed);
+    judge([(
+        in_time >= alone - 0.02 && gain >= 1.5,
+        format!(
+            "{alone:.3} in time alone, {in_time:.3} beside the job; {gain:.2} times the tokens of {needed} engines for the users"
+        ),
+    )]);
+}
