@@ -74,13 +74,12 @@ impl Fleet {
 
     /// Whether a worker is lent, while other requests have workers of their own.
     pub(crate) fn is_lent(&self, state: &WorkerState) -> bool {
-        let is_divided = |pool: &super::Pool| pool.loans.need.is_some();
-        state.kept.is_none() && self.pools.get(&state.facts.pool).is_some_and(is_divided)
+        state.kept.is_none() && self.is_divided(&state.facts.pool)
     }
 
-    /// Whether a pool's background has only the lent workers.
-    pub(crate) fn is_exclusive(&self, pool: &str) -> bool {
-        self.pools.get(pool).is_some_and(|pool| pool.loans.is_exclusive())
+    /// Whether a pool has both background and other requests.
+    pub(crate) fn is_divided(&self, pool: &str) -> bool {
+        self.pools.get(pool).is_some_and(|pool| pool.loans.need.is_some())
     }
 
     /// Whether a pool's background has got nothing for too long.
