@@ -128,7 +128,7 @@ def wait_for_arrival(router, engine, count):
     wait_until(f"{count} requests have arrived", lambda: len(order(engine)) + waiting(router) == count)
 
 
-@pytest.mark.parametrize(("limit", "streams"), [("max_silent_wait_ms", False), ("max_wait_ms", True), ("max_requests", True)])
+@pytest.mark.parametrize(("limit", "streams"), [("max_silent_wait_ms", False), ("max_wait_ms", True)])
 def test_flood_beyond_a_limit_does_not_pass_a_higher_class(queue_bed, send, limit, streams):
     engine, router = full_engine(queue_bed, send, **{limit: 4})
     flood = [send(router, request("low", stream=streams), LOW) for _ in range(16)]
@@ -140,6 +140,50 @@ def test_flood_beyond_a_limit_does_not_pass_a_higher_class(queue_bed, send, limi
     assert {outcome(connection) for connection in [urgent, *flood]} == {"served"}
     # One may be overdue, and two that are sent together may arrive in either order.
     assert order(engine).index("high") <= 2
+
+
+def test_lower_class_gets_429_beyond_its_share_of_the_queue(today, send):
+    engine, router = full_engine(today, send, max_requests=8)
+    flood = [send(router, request("low"), LOW) for _ in range(6)]
+    wait_for_arrival(router, engine, 6)
+    assert outcome(send(router, request("low"), LOW)) == "queue_full"
+    # The highest class may exceed the limit.
+    urgent = [send(router, request("high"), HIGH) for _ in range(9)]
+    wait_for_arrival(router, engine, 15)
+    engine.release()
+    assert {outcome(connection) for connection in [*urgent, *flood]} == {"served"}
+    assert exits(router)["queue_full"] == 1
+
+
+@pytest.mark.parametrize("ttft_ms", [0, 1_000], ids=["no_slo", "late"])
+def test_without_classes_the_queue_follows_the_priority_field(today, send, ttft_ms):
+    engine, router = full_engine(today, send, classes={}, target_ttft_ms=ttft_ms)
+    sent = [send(router, request("job", priority=10)) for _ in range(4)]
+    sent += [send(router, request("chat")), send(router, request("header", priority=10), {"x-vllm-priority": "-1"})]
+    wait_for_arrival(router, engine, 6)
+    time.sleep(ttft_ms / 1_000)
+    sent += [send(router, request("job", priority=10)) for _ in range(4)]
+    wait_for_arrival(router, engine, 10)
+    engine.release()
+    assert {outcome(connection) for connection in sent} == {"served"}
+    # One may be overdue.
+    assert [name for name in order(engine)[:3] if name != "job"] == ["header", "chat"]
+
+
+def test_job_is_rejected_while_its_response_could_still_end_in_time(today, send):
+    engine = OneSlotEngine()
+    router = router_for(today, engine)
+    headers = LOW | {"x-stainless-read-timeout": "3"}
+    slow = request("slow", max_tokens=60, stream=False)
+    assert router.complete(slow, LOW | {"x-stainless-read-timeout": "600"}).status == 200
+    fill(send, router, engine)
+    began = time.monotonic()
+    response = router.complete(slow, headers)
+    assert (response.status, response.json()["error"]["code"], response.headers["retry-after"]) == (429, "deadline", "5")
+    # Such a response takes 1.2 s.
+    assert time.monotonic() - began < 2.4
+    assert exits(router)["client_timeout"] == 1
+    engine.release()
 
 
 @pytest.mark.parametrize(("max_requests", "places"), [(3, 3), (8, 6)], ids=["whole_queue", "part_of_one_tenant"])

@@ -13,6 +13,7 @@ use crate::cache::CacheFacts;
 use crate::events::Events;
 use crate::metrics::EngineMetrics;
 use crate::present::Present;
+use crate::priorities::Priorities;
 use crate::server_info::ServerInfo;
 use crate::stepping::Stepping;
 
@@ -54,6 +55,8 @@ pub struct Settings {
     pub truncates: bool,
     /// Whether SGLang's chat template takes system messages inside a conversation. SGLang reports that since 1.0.1.
     pub supports_inline_system: Option<bool>,
+    /// How SGLang reads `priority`.
+    pub priorities: Option<Priorities>,
     /// The last answer of vLLM's development mode.
     configuration: vllm::Configuration,
 }

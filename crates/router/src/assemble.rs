@@ -17,6 +17,7 @@ use crate::front::Front;
 use crate::metrics::Metrics;
 use crate::operator::Operator;
 use crate::pipeline::admit::Admission;
+use crate::pipeline::admit::shares::Shares;
 use crate::pipeline::choose::Chooser;
 use crate::pipeline::prepare::Preparer;
 use crate::pipeline::track::Tracker;
@@ -108,6 +109,8 @@ fn proxy(
     let preparer = Arc::new(Preparer {
         target_headers: Default::default(),
         trials: Default::default(),
+        shares: Shares::new(config),
+        urgencies: Default::default(),
         config: config.clone(),
         cluster: cluster.clone(),
         on_demand: Arc::new(OnDemand::new(cluster.clone(), upstream.clone())),

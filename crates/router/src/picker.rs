@@ -7,7 +7,6 @@ mod health;
 mod messages;
 pub(crate) mod objectives;
 mod request;
-mod reserve;
 mod response;
 pub(crate) mod server;
 mod stream;

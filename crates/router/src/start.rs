@@ -310,7 +310,11 @@ fn spawn_background(
     let (routing, waiting_room) = (proxy.chooser.routing.clone(), proxy.waiting_room.clone());
     tasks.spawn(Driver::new(cluster.clone(), routing, waiting_room, proxy.upstream.clone()).run());
     tasks.spawn(console::watch(front.operator.clone()));
-    if proxy.chooser.config.training.enabled {
+    let pools_have_slo = || {
+        let own = config.pool.iter().filter_map(|pool| pool.target_ttft_ms);
+        own.chain([config.queue.target_ttft_ms]).any(|ms| ms > 0)
+    };
+    if config.training.enabled || queue::settings::needs_headroom(&config.queue, pools_have_slo) {
         tasks.spawn(crate::fleet::loads::run(
             cluster.clone(),
             proxy.chooser.routing.clone(),

@@ -305,13 +305,14 @@ impl PoolTokenizer {
     }
 
     /// Encodes `input` within `budget`, by a plan of [`Self::plan`]. Rejects a prompt that must be longer than
-    /// `tokens_max`, however tokenized.
+    /// `tokens_max`, however tokenized. A request that `can_wait` doesn't encode on its I/O thread.
     pub(crate) async fn encode(
         &self,
         input: &Arc<EncodeInput>,
         plan: Option<Plan>,
         budget: Budget,
         tokens_max: Option<u32>,
+        can_wait: bool,
     ) -> Result<Tokens, ApiError> {
         let Some(tokens) = self.get() else {
             return Ok(Tokens::unknown(Degraded::NoTokenizer));
@@ -329,11 +330,7 @@ impl PoolTokenizer {
         }
         let started = Instant::now();
         let limit = self.limit_for(bytes, budget);
-        let inline = match tokens.pipeline() {
-            Pipeline::Fast => INLINE_BYTES_FAST,
-            Pipeline::Reference { .. } => INLINE_BYTES_REFERENCE,
-        };
-        let encoded = if bytes <= inline {
+        let encoded = if bytes <= inline_bytes(&tokens) && !can_wait {
             run(&tokens, input, plan, started + limit)
         } else {
             let encoded = Box::pin(self.run_blocking(tokens, (Arc::clone(input), plan), started, limit)).await;
@@ -373,6 +370,14 @@ impl PoolTokenizer {
             .await
             .ok()
             .flatten()
+    }
+}
+
+/// The longest text that is encoded on an I/O thread.
+fn inline_bytes(tokens: &ModelTokens) -> usize {
+    match tokens.pipeline() {
+        Pipeline::Fast => INLINE_BYTES_FAST,
+        Pipeline::Reference { .. } => INLINE_BYTES_REFERENCE,
     }
 }
 
@@ -417,7 +422,10 @@ mod tests {
             add_special: true,
         };
         let plan = tokenizer.plan(&input, &[EngineType::Vllm]);
-        let got = tokenizer.encode(&Arc::new(input), plan, BUDGET, None).await.unwrap();
+        let got = tokenizer
+            .encode(&Arc::new(input), plan, BUDGET, None, false)
+            .await
+            .unwrap();
         assert_eq!(got.prompts, [want]);
         assert_eq!(got.degraded, None);
     }
@@ -430,7 +438,10 @@ mod tests {
         let chat = serde_json::json!({"messages": [{"role": "user", "content": content}]});
         let input = Arc::new(EncodeInput::Chat(chat));
         let plan = tokenizer.plan(&input, &[EngineType::Vllm]);
-        let error = tokenizer.encode(&input, plan, BUDGET, Some(4096)).await.unwrap_err();
+        let error = tokenizer
+            .encode(&input, plan, BUDGET, Some(4096), false)
+            .await
+            .unwrap_err();
         assert_eq!(error.code, "context_length_exceeded");
         assert!(error.message.contains("4096") && error.message.contains("at least"));
     }
@@ -455,7 +466,7 @@ mod tests {
         ] {
             let input = Arc::new(EncodeInput::Chat(chat));
             let plan = tokenizer.plan(&input, &engines);
-            let got = tokenizer.encode(&input, plan, BUDGET, None).await.unwrap();
+            let got = tokenizer.encode(&input, plan, BUDGET, None, true).await.unwrap();
             assert_eq!(got.degraded, degraded);
             let text = tokenizer.get().unwrap().decode(&got.prompts[0], false).unwrap();
             assert!(text.contains(&system[..400]), "{text}");

@@ -13,6 +13,8 @@ pub struct Claim {
     pub weight: u32,
     /// The priority class. Higher classes are dispatched first.
     pub class: i32,
+    /// The order among the requests of one tenant and class, from the engines' own `priority`. Higher numbers go first.
+    pub urgency: i64,
     /// The TTFT SLO. Requests that can still meet this SLO are dispatched first.
     pub ttft_slo: Option<Micros>,
     /// The TPOT SLO: the mean time per output token after the first.
@@ -40,6 +42,7 @@ impl Default for Claim {
             owner: 0,
             weight: 1,
             class: 0,
+            urgency: 0,
             ttft_slo: None,
             tpot_slo: None,
             is_sheddable: false,

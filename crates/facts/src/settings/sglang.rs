@@ -7,6 +7,7 @@ use crate::cache::CacheFacts;
 use crate::events::Events;
 use crate::metrics::{EngineMetrics, MAX_RANKS};
 use crate::present::{Present, role_named};
+use crate::priorities::Priorities;
 use crate::server_info::{ServerInfo, count};
 use crate::stepping::Stepping;
 
@@ -54,6 +55,7 @@ pub(super) fn settings(info: &ServerInfo, metrics: &EngineMetrics) -> Settings {
         has_default_usage: info.get("stream_response_default_include_usage") == true,
         truncates: info.get("allow_auto_truncate") == true,
         supports_inline_system: info.get("supports_inline_system").as_bool(),
+        priorities: Some(Priorities::of_sglang(info)),
         ..Settings::default()
     }
 }

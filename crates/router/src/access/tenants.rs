@@ -59,6 +59,13 @@ impl Tenants {
         self.files.as_ref().is_some_and(|files| files.current().is_required)
     }
 
+    /// Whether more than one tenant is in force.
+    pub(crate) fn are_several(&self) -> bool {
+        self.files
+            .as_ref()
+            .is_some_and(|files| files.current().tenants.len() > 1)
+    }
+
     /// The problems with which a router starts.
     pub(crate) fn tolerated_problems(&self) -> Vec<String> {
         let roster = self.files.as_ref().map(Reloaded::current);

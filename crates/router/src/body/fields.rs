@@ -46,6 +46,8 @@ pub(crate) struct Fields<'a> {
     pub prompt_cache_key: Option<String>,
     /// `service_tier`, if that is a text.
     pub service_tier: Option<String>,
+    /// `priority`, if that is a number.
+    pub priority: Option<i64>,
     /// `add_special_tokens`.
     pub add_special_tokens: Option<bool>,
     /// Whether the engine shortens a prompt that is too long.
@@ -101,6 +103,7 @@ impl<'a> Fields<'a> {
                 model: text("model"),
                 cache_salt: text("cache_salt"),
                 service_tier: text("service_tier"),
+                priority: get.raw("priority").and_then(lax::integer),
                 ..Self::default()
             });
         }
@@ -154,6 +157,7 @@ impl<'a> Fields<'a> {
                 None
             },
             service_tier: get.raw("service_tier").and_then(|raw| serde_json::from_slice(raw).ok()),
+            priority: get.raw("priority").and_then(lax::integer),
             extra_key: get.raw("extra_key").and_then(|raw| serde_json::from_slice(raw).ok()),
             adapter: get.raw("lora_path").and_then(|raw| serde_json::from_slice(raw).ok()),
         })

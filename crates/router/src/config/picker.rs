@@ -26,8 +26,8 @@ pub struct PickerConfig {
     pub tls: PickerTls,
     /// Longest wait in ms for room in the working set. The client gets no byte meanwhile, so keep it below the gateway's timeouts.
     pub max_wait_ms: u64,
-    /// Requests that gateways send to this router at a time, such as Envoy's `max_requests`. In the last quarter of
-    /// this limit, a request gets status 429 instead of waiting if there are higher classes. 0: gateways have no limit.
+    /// Requests that gateways send to this router at a time, such as Envoy's `max_requests`. Beyond its share of
+    /// this limit, a lower class or a tenant gets status 429 instead of waiting. 0: gateways have no limit.
     pub max_streams: usize,
     /// Time in ms for which a stopping router fails its health checks and still takes new requests. Keep it above the interval of
     /// the gateway's checks.

@@ -24,7 +24,7 @@ pub struct QueueConfig {
     /// both.
     pub max_requests: usize,
     /// Whether a full queue refuses the request that ranks last, with status 429. If not, further requests wait in order too, and
-    /// none is held for the working set.
+    /// none is held for the working set. A lower class or a tenant then gets status 429 beyond its share.
     pub refuse_when_full: bool,
     /// SLO for the time to first token (TTFT), in ms. Requests that can still meet it go first, and late ones keep a tenth of the
     /// engines' time. No request is rejected for it. `cairn_router_engines_needed` sizes the pool for it. 0: no SLO.

@@ -1,7 +1,7 @@
-//! Reads the load of engines that have no agent for that: for a trainer's router, and for recordings.
+//! Reads the load of engines that have no agent for that: for a trainer's router, for headroom, and for recordings.
 //!
 //! Rollouts aren't streamed, so only a report shows that rollouts wait for an engine's memory. Without reports, the
-//! queue would hold none back.
+//! queue would hold none back. Headroom needs the reports to find an engine's slots.
 
 use std::collections::HashSet;
 use std::sync::Arc;

@@ -5,6 +5,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use cairn_blocks::{BlockSize, ChunkRule};
+use cairn_facts::Priorities;
 use cairn_index::{EngineType, Lockstep, Role, SyncState, WorkerId, WorkerSpec};
 use cairn_routing::Condition;
 
@@ -52,6 +53,8 @@ pub(crate) struct Pool {
     pub shares_blocks: bool,
     /// Whether any engine truncates every prompt that is too long.
     pub truncates: bool,
+    /// How the engines read `priority`; `None` if they all ignore it, or read it in different ways.
+    pub priorities: Option<Priorities>,
     /// The distinct releases that the engines report, if they are SGLang.
     pub sglang_releases: Vec<Release>,
     /// Identifies the tokenizer: equal for all engines of a pool that tokenize prompts alike.
@@ -168,6 +171,17 @@ impl Worker {
         known.is_none_or(|(own, other)| own == other)
     }
 
+    /// How the worker's engine reads `priority`.
+    pub(crate) fn priorities(&self) -> Priorities {
+        match self.engine.engine_type() {
+            EngineType::Vllm => Priorities::VLLM,
+            EngineType::Sglang => {
+                let reported = self.engine.settings().and_then(|settings| settings.priorities);
+                reported.unwrap_or(Priorities::SGLANG)
+            }
+        }
+    }
+
     /// Display name: the engine's URL and the rank.
     pub(crate) fn name(&self) -> String {
         format!("{}#{}", self.engine.url, self.spec.rank)
@@ -231,6 +245,7 @@ impl Pool {
             directories: Default::default(),
             shares_blocks: false,
             truncates: false,
+            priorities: None,
             sglang_releases: Vec::new(),
             variant: 0,
             salt: None,
@@ -406,6 +421,10 @@ impl Pool {
         self.engine_types = self.workers.iter().map(|worker| worker.spec.engine_type()).collect();
         self.engine_types.sort_unstable();
         self.engine_types.dedup();
+        let all = self.workers.iter().map(Worker::priorities);
+        let mut in_use = all.filter(|priorities| !priorities.are_ignored);
+        let first = in_use.next();
+        self.priorities = first.filter(|first| in_use.all(|other| other == *first));
         self.truncates = false;
         self.sglang_releases.clear();
         for settings in self.workers.iter().filter_map(|worker| worker.engine.settings()) {

@@ -158,8 +158,9 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let client = Client::new(front, peer);
+    let of_requests = Arc::clone(&client);
     let service = service_fn(move |request| {
-        let client = Arc::clone(&client);
+        let client = Arc::clone(&of_requests);
         async move { Ok::<_, Infallible>(serve_request(client, request).await) }
     });
     // Requests are tasks of the connection's I/O thread.
@@ -171,7 +172,7 @@ where
     let mut connection = pin!(connection);
     let served = tokio::select! {
         served = connection.as_mut() => served,
-        () = close.cancelled() => {
+        _ = close.run_until_cancelled(client.must_close.notified()) => {
             connection.as_mut().graceful_shutdown();
             connection.await
         }

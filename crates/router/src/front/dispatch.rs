@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use http::{Method, Request, Response, StatusCode, header};
 use hyper::body::{Body, Incoming};
+use tokio::sync::Notify;
 use tracing::Instrument;
 
 use crate::body::{Endpoint, form, may_be_object};
@@ -20,6 +21,8 @@ use crate::front::origin_form::to_origin_form;
 use crate::headers::{REQUEST_ID, add_forwarded_for, forwarded_for, request_id};
 use crate::operator::readiness::{ready, ready_without_engines};
 use crate::operator::{adapters, endpoints};
+use crate::pipeline::admit::ConnectionPortion;
+use crate::pipeline::admit::rejections::SHARE_EXCEEDED;
 use crate::pipeline::prepare::RequestHead;
 use crate::pipeline::track::Exchange;
 use crate::pipeline::track::journal::RequestSummary;
@@ -35,6 +38,9 @@ pub(crate) struct Client {
     front: Arc<Front>,
     peer: SocketAddr,
     forwarded_for: http::HeaderValue,
+    portion: ConnectionPortion,
+    /// Tells an HTTP/2 connection to close after its open requests. HTTP/1 has a header for that.
+    pub must_close: Notify,
 }
 
 impl Client {
@@ -43,6 +49,8 @@ impl Client {
             front,
             peer,
             forwarded_for: forwarded_for(peer.ip()),
+            portion: ConnectionPortion::default(),
+            must_close: Notify::new(),
         })
     }
 }
@@ -122,13 +130,18 @@ async fn dispatch(
         headers: parts.headers,
         gateway: None,
         clearance: Default::default(),
+        party: Default::default(),
     };
     let (mut exchange, span) = front.proxy.tracker.begin(&head, request_id, debug);
     // The future is pinned first. Instrumented by value, the large future would be copied.
-    let served = pin!(forward(front, (route, &uri), head, body, &mut exchange))
+    let served = pin!(forward(client, (route, &uri), head, body, &mut exchange))
         .instrument(span.clone())
         .await;
     let request_id = exchange.request_id.clone();
+    let exceeds_share = matches!(&served, Err(error) if error.code == SHARE_EXCEEDED);
+    if exceeds_share {
+        client.must_close.notify_one();
+    }
     let mut response = match served {
         Ok(Forwarded::Response(response)) => return response,
         Ok(Forwarded::Stream(entered)) => {
@@ -145,7 +158,7 @@ async fn dispatch(
     };
     let headers = response.headers_mut();
     headers.insert(REQUEST_ID, request_id);
-    if front.admission.is_draining() {
+    if exceeds_share || front.admission.is_draining() {
         headers.insert(header::CONNECTION, http::HeaderValue::from_static("close"));
     }
     response
@@ -171,13 +184,15 @@ enum Forwarded {
 
 /// Admits, reads and prepares a request, and calls the proxy. `target` is the client's original path and query.
 async fn forward(
-    front: &Front,
+    client: &Client,
     (route, target): (Route, &http::Uri),
     mut head: RequestHead,
     body: &mut Incoming,
     exchange: &mut Exchange,
 ) -> Result<Forwarded, ApiError> {
-    exchange.admitted = Some(front.admission.admit()?);
+    let front = &*client.front;
+    exchange.admitted = Some(front.admission.admit(&client.portion)?);
+    let announced = front.proxy.preparer.expect_body(&head)?;
     let expects_continue = head.headers.contains_key(header::EXPECT);
     // The model has to be known to choose an engine. The rest of a large form is streamed to the engine, and thus
     // without edits. So the form must not also be JSON.
@@ -186,7 +201,8 @@ async fn forward(
             && !may_be_object(start)
             && form::field(&head.headers, start, "model").is_some()
     };
-    let held = front.bodies.read_until(body, expects_continue, has_model).await?;
+    let mut held = front.bodies.read_until(body, expects_continue, has_model).await?;
+    held.portion = announced;
     let mut upload = (!held.is_whole).then(|| Upload::new(held.bytes.clone(), body, front.bodies.limits()));
     if !front.cluster.other_routers.is_empty() {
         // Boxed, so that this rare path doesn't enlarge every request's future.

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cairn_net::security::Credentials;
 use tokio::net::{TcpListener, TcpStream};
@@ -16,6 +16,9 @@ use crate::runtime::io_threads::IoThreads;
 
 /// Pause after a failed accept, for example without free file descriptors, so that the loop doesn't spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// Shortest time between two warnings that all connections are in use.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
 /// The two steps of a shutdown.
 #[derive(Clone, Default)]
 pub(crate) struct Shutdown {
@@ -36,7 +39,12 @@ pub(crate) async fn accept(
     shutdown: Shutdown,
 ) {
     let permits = Arc::new(Semaphore::new(front.config.max_connections));
+    let mut warned: Option<Instant> = None;
     while let Some(Some((stream, peer, permit))) = shutdown.stop.run_until_cancelled(next(&listener, &permits)).await {
+        if permits.available_permits() == 0 && warned.is_none_or(|at| at.elapsed() > WARNING_INTERVAL) {
+            warned = Some(Instant::now());
+            tracing::warn!("all connections are in use, so further clients wait; raise max_connections");
+        }
         let front = Arc::clone(&front);
         let tls = credentials.http2_server_tls().map(tokio_rustls::TlsAcceptor::from);
         let close = if front.admission.is_draining() {

@@ -224,6 +224,7 @@ async fn explain_request(
         headers: parts.headers.clone(),
         gateway: None,
         clearance: Default::default(),
+        party: Default::default(),
     };
     let preparing = operator.preparer.prepare(Received::new(head, held)?, &options, None);
     let prepared = preparing.await.map_err(|failed| failed.1)?;

@@ -4,6 +4,7 @@ mod adapters;
 mod caches;
 mod features;
 mod groups;
+mod limits;
 mod list;
 mod names;
 pub(crate) mod objectives;
@@ -125,6 +126,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
     let (fleet, mut findings) = (operator.cluster.fleet(), Findings::default());
     of_responses(operator, &mut findings);
     of_quarantine(operator, &mut findings);
+    limits::check_shares(operator, &mut findings);
     watched_files::check(&operator.name, &mut findings);
     features::check(&operator.metrics.features, &mut findings);
     findings
@@ -144,6 +146,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
             of_pool(pool, &operator.config, &mut findings);
         }
         adapters::check(pool, &mut findings);
+        limits::check_headroom(operator, pool, &mut findings);
         revisions::check(pool, &mut findings);
         pass_through::check(operator, pool, &mut findings);
         switch::check(operator, pool, &mut findings);

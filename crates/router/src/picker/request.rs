@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cairn_routing::{Micros, Plan, Refusal};
+use cairn_routing::Plan;
 use futures::future::BoxFuture;
 use http::{HeaderName, HeaderValue, Response, header};
 use http_body_util::{BodyExt, StreamBody};
@@ -15,7 +15,6 @@ use tracing::Instrument;
 
 use super::messages::{DESTINATION, Edits, Head, Mode, Part, Reply, Side};
 use super::objectives::Classes;
-use super::reserve::Streams;
 use super::response::{self, Sent};
 use super::stream::{Handler, Stream, out_of_order};
 use crate::error::ApiError;
@@ -26,6 +25,7 @@ use crate::headers::{DATA_PARALLEL_RANK, PREFILLER, REQUEST_ID, request_id, with
 use crate::metrics::Reason;
 use crate::operator::endpoints::wants_debug_headers;
 use crate::pipeline::admit::body_memory::HeldBody;
+use crate::pipeline::admit::rejections::SHARE_EXCEEDED;
 use crate::pipeline::choose::Chosen;
 use crate::pipeline::prepare::gateway::Gateway;
 use crate::pipeline::prepare::{Prepared, RequestHead};
@@ -39,8 +39,6 @@ use crate::proxy::routes::route;
 
 /// Says why a request was shed, as llm-d does.
 const DROPPED_REASON: &str = "x-llm-d-request-dropped-reason";
-/// Pause for a client whose request can't wait, because the gateway runs out of streams.
-const RETRY_AFTER: Micros = Micros::from_ms(5_000);
 /// Stands for the client, which isn't on this host only because its gateway is.
 const CLIENT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
@@ -48,7 +46,6 @@ const CLIENT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::UNSPEC
 pub(super) struct Picker {
     pub front: Arc<Front>,
     pub classes: Arc<Classes>,
-    pub streams: Streams,
 }
 
 /// Why a request gets no engine's response.
@@ -107,7 +104,6 @@ impl Handler for Picker {
 impl Picker {
     async fn serve_stream(&self, stream: &mut Stream) -> Result<(), Status> {
         let front = &*self.front;
-        let _open = self.streams.open();
         let first = tokio::time::timeout(front.bodies.limits().timeout, stream.next()).await;
         let (Side::Request, Part::Head(sent)) = first.map_err(|_| Status::deadline_exceeded("no headers came"))??
         else {
@@ -133,6 +129,7 @@ impl Picker {
             headers,
             gateway: None,
             clearance: Default::default(),
+            party: Default::default(),
         };
         let (mut exchange, span) = front.proxy.tracker.begin(&head, id, debug);
         // A gateway can't send a rejected request to another picker. So a router that stops takes all that still reach it.
@@ -174,18 +171,18 @@ impl Picker {
             subset: sent.subset(),
             buffers_response: stream.modes.1 == Mode::Buffered,
         }));
-        let (held, framing) = self.read_body(stream, sent, &head).await?;
+        let announced = self.front.proxy.preparer.expect_body(&head)?;
+        let (mut held, framing) = self.read_body(stream, sent, &head).await?;
+        held.portion = announced;
         let room = &self.front.waiting_room;
-        let most = self.front.config.picker.max_streams;
         let choosing = async {
             match room.enter(head, held, exchange).await? {
-                Entered::Chosen(request, chosen) => Ok((request, chosen, Duration::ZERO)),
-                Entered::Waiting(waiting) if self.streams.may_wait(most, waiting.class, &self.classes.queue()) => {
+                Entered::Chosen(request, chosen) => Ok::<_, ApiError>((request, chosen, Duration::ZERO)),
+                Entered::Waiting(waiting) => {
                     let since = Instant::now();
                     let (request, chosen) = Box::pin(room.wait(waiting, exchange)).await?;
                     Ok((request, chosen, since.elapsed()))
                 }
-                Entered::Waiting(waiting) => Err(waiting.refuse(Refusal::Full(RETRY_AFTER))),
             }
         };
         let (request, chosen, waited) = tokio::select! {
@@ -343,7 +340,7 @@ fn rejection(path: &str, error: &ApiError, id: HeaderValue) -> Response<Response
     let headers = response.headers_mut();
     headers.insert(REQUEST_ID, id);
     let reason = match error.code {
-        "queue_full" => "rejected-saturated",
+        "queue_full" | SHARE_EXCEEDED => "rejected-saturated",
         "deadline" => "rejected-ttl-expired",
         "no_engine" | "no_endpoint" => "rejected-no-endpoints",
         "draining" => "rejected-shutting-down",

@@ -79,7 +79,6 @@ impl Server {
         let picker = Picker {
             front: front.clone(),
             classes,
-            streams: Default::default(),
         };
         Ok(Self {
             self_signed: self_signed

@@ -1,14 +1,25 @@
-//! Admits and counts requests unless the router is stopping, so that a shutdown can wait for the last request.
+//! Admits requests unless the router is stopping or their party has used up its share of a limit. Counts them, so that
+//! a shutdown can wait for the last request.
 
 pub(crate) mod body_memory;
+pub(crate) mod limit;
+pub(crate) mod party;
+pub(crate) mod rejections;
+pub(crate) mod response_times;
+pub(crate) mod shares;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::Notify;
 
 use crate::error::ApiError;
+use limit::Limit;
+use party::Party;
+use response_times::Stopwatch;
+use shares::{Portion, Shares};
 
 /// The requests in flight.
 pub(crate) struct Admission {
@@ -19,7 +30,17 @@ pub(crate) struct Admission {
 }
 
 /// Counts a request as in flight until dropped.
-pub(crate) struct Admitted(Arc<Admission>);
+pub(crate) struct Admitted {
+    admission: Arc<Admission>,
+    /// `None` for a gateway's request.
+    connection: Option<ConnectionPortion>,
+    /// The request's files, or its stream.
+    portion: Option<Portion>,
+    pub stopwatch: Option<Stopwatch>,
+}
+
+/// Counts a client's connection for the party of its latest request.
+pub(crate) type ConnectionPortion = Arc<Mutex<Option<Portion>>>;
 
 impl Admission {
     /// A counter that also maintains `gauge`.
@@ -41,13 +62,19 @@ impl Admission {
     pub(crate) fn count(self: &Arc<Self>) -> Admitted {
         self.count.fetch_add(1, Ordering::AcqRel);
         self.gauge.inc();
-        Admitted(Arc::clone(self))
+        Admitted {
+            admission: Arc::clone(self),
+            connection: None,
+            portion: None,
+            stopwatch: None,
+        }
     }
 
-    /// Admits one more request.
-    pub(crate) fn admit(self: &Arc<Self>) -> Result<Admitted, ApiError> {
+    /// Admits one more request on a client's connection.
+    pub(crate) fn admit(self: &Arc<Self>, connection: &ConnectionPortion) -> Result<Admitted, ApiError> {
         // Counted first, so that a router that begins to stop now waits for the request.
-        let admitted = self.count();
+        let mut admitted = self.count();
+        admitted.connection = Some(Arc::clone(connection));
         if self.is_draining() {
             let message = "this router is shutting down; send the request to another one";
             return Err(ApiError::unavailable("draining", message));
@@ -80,11 +107,33 @@ impl Admission {
     }
 }
 
+impl Admitted {
+    /// Charges a party for the request, in place of any earlier party.
+    pub(crate) fn charge(&mut self, shares: &Arc<Shares>, party: &Party) -> Result<(), ApiError> {
+        self.portion = None;
+        let Some(connection) = &self.connection else {
+            // The gateway's limit is only a setting here. So it rejects no request that an engine takes at once.
+            self.portion = Some(shares.hold(party, Limit::Streams, 1));
+            return Ok(());
+        };
+        let mut connection = connection.lock();
+        *connection = None;
+        *connection = Some(shares.take(party, Limit::Connections, 1)?);
+        self.portion = Some(shares.take(party, Limit::Files, 1)?);
+        Ok(())
+    }
+
+    /// Whether a gateway's request is beyond its party's share of the streams.
+    pub(crate) fn exceeds_streams(&self) -> bool {
+        self.portion.as_ref().is_some_and(|portion| !portion.fits)
+    }
+}
+
 impl Drop for Admitted {
     fn drop(&mut self) {
-        self.0.gauge.dec();
-        if self.0.count.fetch_sub(1, Ordering::AcqRel) == 1 {
-            self.0.idle.notify_waiters();
+        self.admission.gauge.dec();
+        if self.admission.count.fetch_sub(1, Ordering::AcqRel) == 1 {
+            self.admission.idle.notify_waiters();
         }
     }
 }

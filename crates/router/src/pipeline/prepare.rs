@@ -10,9 +10,11 @@ mod prompts;
 pub(crate) mod read;
 pub(crate) mod routing_request;
 pub(crate) mod sender;
+pub(crate) mod shares;
 pub(crate) mod spare_engines;
 mod split_rules;
 pub(crate) mod stored_responses;
+pub(crate) mod urgency;
 pub(crate) mod wanted;
 
 use std::sync::Arc;
@@ -34,10 +36,13 @@ use crate::fleet::pool::Pool;
 use crate::metrics::Metrics;
 use crate::metrics::savings::Account;
 use crate::pipeline::admit::body_memory::HeldBody;
+use crate::pipeline::admit::party::Party;
+use crate::pipeline::admit::shares::Shares;
 use crate::pipeline::choose::policies;
 use crate::pipeline::prepare::gateway::Gateway;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
 use crate::pipeline::prepare::stored_responses::StoredResponse;
+use crate::pipeline::prepare::urgency::Urgencies;
 use crate::pipeline::queue::claim::class_name;
 use crate::pipeline::queue::target_headers::TargetHeaders;
 use crate::pipeline::track::journal::Journal;
@@ -64,6 +69,8 @@ pub(crate) struct RequestHead {
     /// The gateway that carries the request; `None` if the router does.
     pub gateway: Option<Arc<Gateway>>,
     pub clearance: Clearance,
+    /// Whose share of the router's limits the request uses. The waiting room sets it.
+    pub party: Party,
 }
 
 /// Why Cairn may route a request for a pool whose keys another router checks.
@@ -100,7 +107,7 @@ pub(crate) struct ExplainOptions {
 pub(crate) struct Received {
     pub head: RequestHead,
     pub body: ScannedBody,
-    held: HeldBody,
+    pub held: HeldBody,
 }
 
 impl Received {
@@ -187,6 +194,8 @@ pub(crate) struct Preparer {
     pub target_headers: TargetHeaders,
     pub trials: Trials,
     pub tokenizers: Arc<Tokenizers>,
+    pub shares: Arc<Shares>,
+    pub urgencies: Urgencies,
     pub metrics: Metrics,
 }
 

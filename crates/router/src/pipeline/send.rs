@@ -16,7 +16,7 @@ use crate::fleet::{Fleet, edit_tests};
 use crate::headers::{API_KEY, DATA_PARALLEL_RANK, FURTHER_KEYS, OVERRIDE_ID};
 use crate::output::reader::Expected;
 use crate::output::sse::StreamFormat;
-use crate::pipeline::prepare::{Clearance, Prepared, stored_responses};
+use crate::pipeline::prepare::{Clearance, Prepared, stored_responses, urgency};
 use crate::pipeline::track::Exchange;
 use crate::upstream::Upstream;
 
@@ -92,16 +92,12 @@ impl Attempt<'_> {
     }
 
     /// The priority class as the `priority` value for a worker's engine.
-    fn priority_at(&self, worker: &Worker) -> Option<i32> {
+    fn priority_at(&self, worker: &Worker) -> Option<i64> {
         let class = self.class()?;
         if !worker.engine.edits.allows(Edit::Priority) {
             return None;
         }
-        Some(match worker.engine.engine_type() {
-            // vLLM schedules lower numbers first.
-            EngineType::Vllm => class.saturating_neg(),
-            EngineType::Sglang => class,
-        })
+        Some(worker.priorities().orient(class.into()))
     }
 
     fn needs_usage(&self) -> bool {
@@ -221,14 +217,13 @@ impl Attempt<'_> {
             set.extend(worker.engine.key.header().map(|key| (header::AUTHORIZATION, key)));
         }
         if self.request.parsed.priority.is_some() {
-            let [of_vllm, of_sglang] = ["x-vllm-priority", "x-override-priority"].map(http::HeaderName::from_static);
-            remove.extend([of_vllm.clone(), of_sglang.clone()]);
+            let name = |engine_type| http::HeaderName::from_static(urgency::header_of(engine_type));
+            remove.extend([EngineType::Vllm, EngineType::Sglang].map(name));
             // Anthropic's format has no such member.
             if let Some(priority) = self.priority_at(worker)
                 && self.request.parsed.endpoint == Endpoint::Messages
             {
-                let is_vllm = worker.engine.engine_type() == EngineType::Vllm;
-                set.insert(if is_vllm { of_vllm } else { of_sglang }, priority.into());
+                set.insert(name(worker.engine.engine_type()), priority.into());
             }
         }
         worker.engine.edits.want(|| self.wanted_edits(worker));

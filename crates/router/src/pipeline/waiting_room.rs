@@ -2,6 +2,7 @@
 //! queue. A request changes between the two as engines come and go.
 
 pub(crate) mod register;
+mod timeouts;
 mod ttl;
 
 use std::sync::Arc;
@@ -17,7 +18,10 @@ use crate::metrics::Metrics;
 use crate::metrics::exits::Left;
 use crate::pipeline::aborts::Aborts;
 use crate::pipeline::aborts::answer::aborted;
+use crate::pipeline::admit::Admitted;
 use crate::pipeline::admit::body_memory::HeldBody;
+use crate::pipeline::admit::limit::Limit;
+use crate::pipeline::admit::party::Party;
 use crate::pipeline::choose::decision::{Decided, refused};
 use crate::pipeline::choose::{Chooser, Chosen, Waited, decision_span, overlap_span};
 use crate::pipeline::prepare::{ExplainOptions, Parsed, Prepared, Preparer, Received, RequestHead};
@@ -26,6 +30,7 @@ use crate::pipeline::track::Exchange;
 use crate::pipeline::track::targets::{RequestClass, TargetedRequest};
 use crate::pipeline::track::timeliness::Timeliness;
 use register::{Register, Seat};
+use timeouts::Timeouts;
 
 /// Time between two looks for an engine.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -46,6 +51,7 @@ pub(crate) struct WaitingRoom {
     pub register: Arc<Register>,
     /// `None` unless the router is a trainer's.
     pub aborts: Option<Arc<Aborts>>,
+    timeouts: Timeouts,
     is_stopping: AtomicBool,
 }
 
@@ -63,20 +69,12 @@ pub(crate) enum Entered {
 pub(crate) struct Waiting {
     pub endpoint: Endpoint,
     pub is_streamed: bool,
-    pub class: i32,
     /// The time after which its client gives up, if it names that.
     pub timeout: Option<Duration>,
     /// The wait after which the queue rejects the request. As in llm-d, a wait for the pool's first engine may take longer.
     ttl: Option<Duration>,
     seat: Seat,
     stage: Stage,
-}
-
-impl Waiting {
-    /// Ends the wait.
-    pub(crate) fn refuse(mut self: Box<Self>, refusal: Refusal) -> ApiError {
-        self.seat.fail(refused(refusal))
-    }
 }
 
 #[expect(clippy::large_enum_variant, reason = "it is part of a box")]
@@ -105,6 +103,7 @@ impl WaitingRoom {
                 .training
                 .enabled
                 .then(|| Arc::new(Aborts::new(chooser.cluster.clone(), chooser.routing.clone()))),
+            timeouts: Timeouts::new(preparer.clone()),
             preparer,
             chooser,
             is_stopping: AtomicBool::new(false),
@@ -130,14 +129,21 @@ impl WaitingRoom {
             } else {
                 None
             };
-            let about = (parsed.endpoint, parsed.streamed, parsed.claim.class, ttl);
+            let about = (parsed.endpoint, parsed.streamed, ttl);
             (
                 about,
                 claim::timeout_of(&head.headers),
                 self.register.seat(pool, parsed),
             )
         };
-        let request = Received::new(head, held)?;
+        let mut request = Received::new(head, held)?;
+        let party = self
+            .preparer
+            .admit(&request.head, &request.body, exchange.admitted.as_mut())?;
+        // The announced length must not count against the body itself.
+        request.held.portion = None;
+        request.held.portion = self.preparer.take_body(&party, request.body.byte_len())?;
+        request.head.party = party.clone();
         exchange.rollout = self
             .aborts
             .as_ref()
@@ -152,8 +158,11 @@ impl WaitingRoom {
         if let Offered::Chosen(request, _) | Offered::Queued(request, _) = &offered {
             self.preparer.share_adapter(request);
         }
-        let (((endpoint, is_streamed, class, ttl), timeout, seat), stage) = match offered {
-            Offered::Chosen(request, chosen) => return Ok(Entered::Chosen(request, chosen)),
+        let (((endpoint, is_streamed, ttl), timeout, mut seat), stage) = match offered {
+            Offered::Chosen(request, chosen) => {
+                self.timeouts.on_dispatch(&request, exchange);
+                return Ok(Entered::Chosen(request, chosen));
+            }
             Offered::Queued(request, place) => {
                 let about = waiting(&request.head, &request.parsed, &request.routing.pool.name);
                 about.2.queued(place.id());
@@ -163,6 +172,9 @@ impl WaitingRoom {
                 let Some(pool) = &error.pool else { return Err(error) };
                 let (mut parsed, _) = self.preparer.parse(&request.head, &request.body)?;
                 parsed.set_targets(self.chooser.cluster.fleet().targets_of(&self.chooser.config, pool));
+                let tenant = parsed.tenant.as_ref().map_or("", |tenant| &tenant.name);
+                let account = self.metrics.savings.account(pool, tenant);
+                exchange.journal.target(parsed.model.as_deref(), &account, None);
                 self.time(exchange, pool, &request.head, &parsed);
                 self.register.note_demand(pool);
                 let until = self.engine_due(parsed.claim, Duration::ZERO, error.clone())?;
@@ -171,15 +183,25 @@ impl WaitingRoom {
                 (about, Stage::NoEngine(request, until))
             }
         };
+        self.check_shares(&party, &mut seat, &stage, exchange)?;
         Ok(Entered::Waiting(Box::new(Waiting {
             endpoint,
             is_streamed,
-            class,
             timeout,
             ttl,
             seat,
             stage,
         })))
+    }
+
+    /// Fails if a wait would exceed the party's share of the queue, or of a gateway's streams.
+    fn check_shares(&self, party: &Party, seat: &mut Seat, stage: &Stage, exchange: &Exchange) -> Result<(), ApiError> {
+        let shares = &self.preparer.shares;
+        let taken = match exchange.admitted.as_ref().is_some_and(Admitted::exceeds_streams) {
+            true => Err(shares.rejections.reject(party, Limit::Streams)),
+            false => seat.take_portions(shares, party, matches!(stage, Stage::Queued(..))),
+        };
+        taken.inspect_err(|_| seat.left = Left::Full)
     }
 
     /// Offers a request again after the engines were read, and once more if one of them loads its adapter.
@@ -207,9 +229,14 @@ impl WaitingRoom {
                 .ttl
                 .unwrap_or(Duration::MAX)
                 .saturating_sub(waiting.seat.waited());
-            let time = match waiting.stage {
-                Stage::Queued(..) if rest.is_zero() => return Err(waiting.refuse(Refusal::Deadline(RETRY_AFTER_TTL))),
-                Stage::Queued(..) => rest,
+            let time = match &waiting.stage {
+                Stage::Queued(..) if rest.is_zero() => {
+                    return Err(waiting.seat.fail(refused(Refusal::Deadline(RETRY_AFTER_TTL))));
+                }
+                Stage::Queued(request, _) => match self.timeouts.next_check(request) {
+                    Ok(check) => rest.min(check),
+                    Err(error) => return Err(waiting.seat.fail(error)),
+                },
                 Stage::NoEngine(..) => rest.max(POLL_INTERVAL),
             };
             match self
@@ -283,6 +310,7 @@ impl WaitingRoom {
             waiting.stage = match (offered, engine_due) {
                 (Offered::Chosen(request, chosen), _) => {
                     seat.left = Left::Sent(exit.unwrap_or(Exit::Turn));
+                    self.timeouts.on_dispatch(&request, exchange);
                     return Ok(Entered::Chosen(request, chosen));
                 }
                 (Offered::Queued(request, place), _) => {

@@ -101,6 +101,9 @@ impl Proxy {
             .reaches_an_engine()
             .then(|| scan(head, &held.bytes).ok())
             .flatten();
+        if let Some(body) = &body {
+            preparer.admit(head, body, exchange.admitted.as_mut())?;
+        }
         let mut parsed = body.as_ref().and_then(|body| Some(preparer.parse(head, body).ok()?.0));
         if let Some((parsed, body)) = parsed.as_ref().zip(body.as_ref()) {
             parsed.check_permission(&fleet, body)?;

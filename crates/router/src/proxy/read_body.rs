@@ -10,11 +10,8 @@ use hyper::body::{Body, Incoming};
 use tokio::time::{Instant, timeout_at};
 
 use crate::error::ApiError;
-use crate::pipeline::admit::body_memory::{BodyMemory, HeldBody};
+use crate::pipeline::admit::body_memory::{BodyMemory, FREE_BYTES, HeldBody};
 
-/// Number of bytes at the start of each body that don't count towards the memory budget. Ordinary requests are
-/// therefore read even while large bodies wait for memory. The number of connections bounds the total.
-const FREE_BYTES: usize = 64 * 1024;
 /// Maximum number of bytes that are read and discarded of a rejected body. A client that reads the response only after
 /// sending the whole body would otherwise see a broken connection and no error message.
 const DISCARDED_MAX: u64 = 256 << 20;
@@ -159,6 +156,7 @@ impl BodyReader {
             bytes: bytes.into_boxed_slice().into(),
             is_whole,
             _share: share,
+            portion: None,
         })
     }
 }

@@ -11,7 +11,7 @@ use crate::fleet::pool::Pool;
 use crate::tokenize::audit::{Audit, Check, Source};
 use crate::tokenize::engine_check;
 use crate::tokenize::from_engine::{EngineTokenizer, Original};
-use crate::tokenize::{Budget, Degraded, EncodeInput, Kind, PoolTokenizer, Tokens};
+use crate::tokenize::{BLOCKING_MAX, Budget, Degraded, EncodeInput, Kind, PoolTokenizer, Tokens, inline_bytes};
 
 /// One tokenizer for each variant of each pool, and the engines' own where that is missing or wrong.
 pub(crate) struct Tokenizers {
@@ -61,14 +61,31 @@ impl Tokenizers {
             .collect()
     }
 
+    /// Whether a text of this size is encoded on a blocking thread.
+    pub(crate) fn needs_thread(&self, pool: &Pool, bytes: usize) -> bool {
+        let tokens = self.of(pool).get();
+        tokens.is_some_and(|tokens| bytes > inline_bytes(&tokens))
+    }
+
+    /// The number of long prompts that are encoded at once: by the router's threads, or else by the engines.
+    pub(crate) fn concurrency(&self, pool: &Pool) -> usize {
+        let places = if self.of(pool).is_loaded() {
+            1
+        } else {
+            pool.workers.len()
+        };
+        BLOCKING_MAX * places
+    }
+
     /// Encodes a request's prompts. `original` is the body that `input` was converted from, if any. Rejects a prompt that must be
-    /// longer than `tokens_max`.
+    /// longer than `tokens_max`. A request that `can_wait` doesn't encode on its I/O thread.
     pub(crate) async fn encode(
         &self,
         pool: &Arc<Pool>,
         input: &Arc<EncodeInput>,
         original: Option<&Original>,
         tokens_max: Option<u32>,
+        can_wait: bool,
     ) -> Result<Tokens, ApiError> {
         let tokenizer = self.of(pool);
         let audit = &tokenizer.audit;
@@ -81,7 +98,7 @@ impl Tokenizers {
         {
             return Ok(checked(audit, Source::Engine, kind, prompts));
         }
-        let tokens = tokenizer.encode(input, plan, self.budget, tokens_max).await?;
+        let tokens = tokenizer.encode(input, plan, self.budget, tokens_max, can_wait).await?;
         let known = tokens.prompts.first().map_or(0, Vec::len);
         match tokens.degraded {
             None => {}

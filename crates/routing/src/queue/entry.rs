@@ -135,7 +135,7 @@ pub(crate) struct Entry {
     pub(crate) id: QueueId,
     pub(crate) claim: Claim,
     pub(crate) arrived: Micros,
-    /// Sort key within the flow: the lowest rank is dispatched first.
+    /// Among equally urgent requests of the flow, the lowest rank is dispatched first.
     pub(super) rank: Micros,
     /// Time from which the request can't meet the TTFT SLO.
     pub(super) late_from: Micros,

@@ -1,14 +1,15 @@
 //! The requests that wait for one pool, in the order of dispatch.
 //!
 //! Higher classes go first, and within a class the requests that can still meet the TTFT SLO. Next, the tenant with the
-//! least engine time per weight goes first. Within a tenant, the earliest rank goes first. The order among tenants is
-//! [weighted fair queueing](https://en.wikipedia.org/wiki/Weighted_fair_queueing), with engine time in place of bytes.
+//! least engine time per weight goes first. Within a tenant, the highest urgency goes first, and then the earliest rank.
+//! The order among tenants is [weighted fair queueing](https://en.wikipedia.org/wiki/Weighted_fair_queueing), with engine time in place of bytes.
 //!
 //! Requests with the same requirements on a worker form a lane. A blocked lane is skipped as a whole, which avoids
 //! head-of-line blocking.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 use super::entry::{Entry, Hold, Needs};
 use crate::fleet::classes::WaitingByClass;
@@ -21,7 +22,7 @@ const FLOWS_MAX: usize = 4_096;
 /// Maximum lead of a flow over the virtual clock, which a skipped flow holds back. New flows start at the clock.
 const CREDIT_MAX_US: u64 = 60_000_000;
 
-/// The requests of one tenant that are equally urgent. The smaller key is more urgent.
+/// The requests of one tenant on one level. The smaller key goes first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct FlowKey {
     level: Level,
@@ -30,6 +31,13 @@ pub(crate) struct FlowKey {
 
 /// A class, and whether the requests are late.
 type Level = (Reverse<i32>, bool);
+
+/// The sort key of a request within its flow.
+type FlowOrder = (Reverse<i64>, Micros, QueueId);
+
+fn order_of(entry: &Entry) -> FlowOrder {
+    (Reverse(entry.claim.urgency), entry.rank, entry.id)
+}
 
 impl FlowKey {
     pub(super) fn is_late(self) -> bool {
@@ -47,14 +55,14 @@ pub(super) type Closed = BTreeMap<LaneId, i32>;
 #[derive(Debug, Default)]
 pub(super) struct Cursor {
     pub(super) closed: Closed,
-    /// For each flow and lane, the first request that hasn't been passed over.
-    next: BTreeMap<(FlowKey, LaneId), (Micros, QueueId)>,
+    /// For each flow and lane, the last request that has been passed over.
+    passed: BTreeMap<(FlowKey, LaneId), FlowOrder>,
 }
 
 /// The requests of one flow in one lane, and their prefill time.
 #[derive(Debug, Default)]
 struct Ranks {
-    waiting: BTreeSet<(Micros, QueueId)>,
+    waiting: BTreeSet<FlowOrder>,
     prefill_us: u64,
 }
 
@@ -93,6 +101,8 @@ pub(crate) struct Line {
     /// The virtual time of each level: the used time of the flow that was served last. A flow can't save up time while
     /// idle.
     clocks: BTreeMap<Level, u64>,
+    /// Whether requests with different urgencies have waited together.
+    has_urgencies: bool,
     pub(crate) backlog: Backlog,
     pub(super) by_class: WaitingByClass,
     pub(crate) occupancy: Occupancy,
@@ -127,10 +137,10 @@ impl Line {
         self.lane_ids.get(&Needs { hold, ..needs.clone() }).copied()
     }
 
-    /// Whether the pool has had several tenants or classes.
+    /// Whether the pool has had several tenants, classes or urgencies.
     pub(super) fn has_rivals(&self) -> bool {
         let mut clients = self.flows.keys().map(|key| (key.level.0, key.tenant));
-        clients.next().is_some_and(|first| clients.any(|other| other != first))
+        self.has_urgencies || clients.next().is_some_and(|first| clients.any(|other| other != first))
     }
 
     /// Whether a request is short, and other flows have at least three quarters of the waiting requests, including
@@ -174,6 +184,8 @@ impl Line {
     /// Adds a request to the lane with these `needs`.
     pub(super) fn insert(&mut self, mut entry: Entry, needs: Needs) -> LaneId {
         *self.backlog.count_of(entry.hold != Hold::None) += 1;
+        let oldest = self.entries.values().next();
+        self.has_urgencies |= oldest.is_some_and(|oldest| oldest.claim.urgency != entry.claim.urgency);
         self.last_lane.0 += 1;
         entry.lane = *self.lane_ids.entry(needs.clone()).or_insert(self.last_lane);
         let (_, ids) = self.lanes.entry(entry.lane).or_insert((needs, BTreeSet::new()));
@@ -182,7 +194,7 @@ impl Line {
         *self.by_class.entry(ClassKey::of(&entry.claim)).or_default() += 1;
         let flow = self.flows.entry(entry.flow).or_default();
         let ranks = flow.by_lane.entry(entry.lane).or_default();
-        ranks.waiting.insert((entry.rank, entry.id));
+        ranks.waiting.insert(order_of(&entry));
         ranks.prefill_us += entry.size.prefill_us;
         flow.since.get_or_insert(entry.id);
         self.turns.extend(flow.place(entry.flow));
@@ -205,7 +217,7 @@ impl Line {
         let flow = self.flows.get_mut(&entry.flow)?;
         let ranks = flow.by_lane.get_mut(&entry.lane)?;
         ranks.prefill_us -= entry.size.prefill_us;
-        if ranks.waiting.remove(&(entry.rank, id)) && ranks.waiting.is_empty() {
+        if ranks.waiting.remove(&order_of(&entry)) && ranks.waiting.is_empty() {
             flow.by_lane.remove(&entry.lane);
         }
         if flow.by_lane.is_empty() {
@@ -217,12 +229,28 @@ impl Line {
 
     /// Applies the time limits of a request that is out of the line. Among late requests, the least work goes first.
     pub(super) fn age(&mut self, now: Micros, entry: &mut Entry) {
+        if now >= entry.late_from && !entry.flow.is_late() && self.has_less_urgent(entry) {
+            // As a late request, it would wait behind each new request that its client has ranked lower.
+            entry.late_from = Micros::NEVER;
+        }
         if now >= entry.late_from {
             (entry.flow, entry.rank) = (self.flow_of(&entry.claim, true), Micros(entry.size.prefill_us));
         }
         if entry.hold == Hold::Possible && now >= entry.arrived.plus(entry.claim.max_wait) {
             entry.hold = Hold::Ended;
         }
+    }
+
+    /// Whether a less urgent request of the same tenant and class waits.
+    fn has_less_urgent(&self, entry: &Entry) -> bool {
+        let flows = [false, true].map(|is_late| FlowKey {
+            level: (entry.flow.level.0, is_late),
+            ..entry.flow
+        });
+        let flows = flows.iter().filter_map(|key| self.flows.get(key));
+        let lanes = flows.flat_map(|flow| flow.by_lane.values());
+        let mut lasts = lanes.filter_map(|ranks| ranks.waiting.last());
+        self.has_urgencies && lasts.any(|(urgency, ..)| urgency.0 < entry.claim.urgency)
     }
 
     /// Applies the expired time limits. Returns a request that may have to be rejected as a result.
@@ -248,7 +276,7 @@ impl Line {
         cursor: &mut Cursor,
         mut visit: impl FnMut(&Entry, &mut Closed) -> bool,
     ) -> Option<&Entry> {
-        let Cursor { closed, next } = cursor;
+        let Cursor { closed, passed } = cursor;
         let mut heads = Vec::new();
         for (key, flow) in self.waiting_flows() {
             let is_open = |lane: &LaneId, closed: &Closed| closed.get(lane) < Some(&key.level.0.0);
@@ -257,8 +285,11 @@ impl Line {
             }
             heads.clear();
             heads.extend(flow.by_lane.iter().map(|(lane, ranks)| {
-                let from = next.get(&(key, *lane)).copied().unwrap_or_default();
-                let mut rest = ranks.waiting.range(from..);
+                let from = passed
+                    .get(&(key, *lane))
+                    .copied()
+                    .map_or(Bound::Unbounded, Bound::Excluded);
+                let mut rest = ranks.waiting.range((from, Bound::Unbounded));
                 (*lane, rest.next(), rest)
             }));
             while let Some((lane, head, rest)) = heads
@@ -266,22 +297,23 @@ impl Line {
                 .filter(|(lane, head, _)| head.is_some() && is_open(lane, closed))
                 .min_by_key(|(_, head, _)| *head)
             {
-                let &(rank, id) = std::mem::replace(head, rest.next())?;
-                if let Some(entry) = self.get(id).filter(|entry| visit(entry, closed)) {
+                let order = *std::mem::replace(head, rest.next())?;
+                if let Some(entry) = self.get(order.2).filter(|entry| visit(entry, closed)) {
                     return Some(entry);
                 }
-                next.insert((key, *lane), (rank, QueueId(id.0 + 1)));
+                passed.insert((key, *lane), order);
             }
         }
         None
     }
 
-    /// The last request of each flow, with the flow's level and length. A `new` request is the last of its flow.
+    /// The last request of each flow, with the flow's level and length. A `new` request is the last of its urgency.
     pub(super) fn last_of_flows(&self, new: QueueId) -> impl Iterator<Item = ((Level, usize), &Entry)> {
         self.waiting_flows().filter_map(move |(key, flow)| {
             let lanes = || flow.by_lane.values().map(|ranks| &ranks.waiting);
-            let last = self.get(lanes().filter_map(BTreeSet::last).max()?.1)?;
-            let last = self.get(new).filter(|new| new.flow == key).unwrap_or(last);
+            let last = self.get(lanes().filter_map(BTreeSet::last).max()?.2)?;
+            let is_last = |new: &&Entry| new.flow == key && new.claim.urgency == last.claim.urgency;
+            let last = self.get(new).filter(is_last).unwrap_or(last);
             Some(((key.level, lanes().map(BTreeSet::len).sum()), last))
         })
     }
@@ -332,8 +364,8 @@ impl Line {
     pub(super) fn ahead_us(&self, entry: &Entry, lane: LaneId) -> u64 {
         let own_us = self.flows[&entry.flow].by_lane.get(&lane).map_or(0, |own| {
             // Few requests have a later rank than a new request.
-            let behind = own.waiting.range((entry.rank, entry.id)..);
-            own.prefill_us - behind.map(|(_, id)| self.entries[id].size.prefill_us).sum::<u64>()
+            let behind = own.waiting.range(order_of(entry)..);
+            own.prefill_us - behind.map(|(.., id)| self.entries[id].size.prefill_us).sum::<u64>()
         });
         let of_flow = |(key, flow): (FlowKey, &Flow)| match (flow.by_lane.get(&lane), key.level) {
             _ if key == entry.flow => own_us,
@@ -347,7 +379,7 @@ impl Line {
     /// Age of the first request in the flow and the lane of `entry`.
     pub(super) fn wait_in_flow(&self, now: Micros, entry: &Entry) -> Micros {
         let first = self.flows[&entry.flow].by_lane[&entry.lane].waiting.first();
-        first.map_or(Micros(0), |(_, id)| now.since(self.entries[id].arrived))
+        first.map_or(Micros(0), |(.., id)| now.since(self.entries[id].arrived))
     }
 
     /// Age of the oldest request; with `only_beginning`, of the oldest request that begins a conversation.

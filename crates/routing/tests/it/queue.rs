@@ -197,3 +197,31 @@ fn requests_for_a_busy_adapter_cause_no_decisions_and_delay_no_others() {
         ));
     }
 }
+
+/// The position of the request that goes first, of requests with these claims that wait for the only engine.
+fn first_of(claims: &[Claim]) -> usize {
+    let routing = &mut core(1, &workers(1));
+    let now = Micros(1);
+    let Action::Send(sent) = offer(routing, now, 20_000, of_tenant(9, 1)) else {
+        panic!("the engine is idle")
+    };
+    let ids = claims.iter().map(|claim| match offer(routing, now, 20_000, *claim) {
+        Action::Wait(id, _) => id,
+        other => panic!("{other:?}"),
+    });
+    let ids = Vec::from_iter(ids);
+    let now = now.plus(Micros::from_ms(2_000));
+    routing.handle_end(now, sent.ticket, served(1));
+    let turn = routing.next_turn(now).unwrap();
+    ids.iter().position(|id| *id == turn.id).unwrap()
+}
+
+#[test]
+fn urgency_orders_only_the_requests_of_its_tenant() {
+    let of = |tenant, urgency| Claim {
+        urgency,
+        ..of_tenant(tenant, 1)
+    };
+    assert_eq!(first_of(&[of(0, i64::MIN), of(0, -10), of(0, 5), of(0, 5)]), 2);
+    assert_eq!(first_of(&[of(1, -10), of(0, i64::MAX)]), 0);
+}

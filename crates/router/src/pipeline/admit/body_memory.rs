@@ -10,6 +10,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use tokio::sync::Notify;
 
+use super::shares::Portion;
+
+/// Number of bytes at the start of each body that don't count towards the memory budget. Ordinary requests are
+/// therefore read even while large bodies wait for memory. The number of connections bounds the total.
+pub(crate) const FREE_BYTES: usize = 64 * 1024;
+
 /// The memory for bodies.
 pub(crate) struct BodyMemory {
     free: AtomicUsize,
@@ -30,6 +36,8 @@ pub(crate) struct HeldBody {
     pub is_whole: bool,
     /// `None` for a small body.
     pub _share: Option<Share>,
+    /// Counts the same memory for the request's party.
+    pub portion: Option<Portion>,
 }
 
 impl BodyMemory {

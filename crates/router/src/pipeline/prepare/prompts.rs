@@ -37,6 +37,8 @@ pub(super) struct Reader<'a> {
     pub pool: &'a Arc<Pool>,
     pub endpoint: Endpoint,
     pub body: &'a ScannedBody,
+    /// Whether the request will probably wait, and so can leave the I/O thread to others.
+    pub has_backlog: bool,
 }
 
 impl Reader<'_> {
@@ -91,9 +93,9 @@ impl Reader<'_> {
         if let Some(input) = input.map(Arc::new) {
             text = needs_text.then(|| input.text());
 
-            let encoding = self
-                .tokenizers
-                .encode(self.pool, &input, original.as_ref(), max_model_len);
+            let encoding =
+                self.tokenizers
+                    .encode(self.pool, &input, original.as_ref(), max_model_len, self.has_backlog);
             tokens = encoding.instrument(span.clone()).await?;
         }
         if tokens.degraded.is_some_and(|reason| reason != Degraded::Doubtful) {
@@ -156,7 +158,8 @@ impl Reader<'_> {
             return None;
         };
         let input = Arc::new(EncodeInput::Chat(chat));
-        let mut tokens = self.tokenizers.encode(self.pool, &input, None, None).await.ok()?;
+        let encoding = self.tokenizers.encode(self.pool, &input, None, None, self.has_backlog);
+        let mut tokens = encoding.await.ok()?;
         let mut ids = tokens.prompts.pop()?;
         if tokens.degraded.is_some_and(|reason| reason != Degraded::Doubtful) {
             let bytes = ids.len() * crate::body::BYTES_PER_TOKEN;

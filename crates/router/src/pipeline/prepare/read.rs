@@ -10,6 +10,7 @@ use super::parse::fields_of;
 use super::prompts::{Prompts, Reader};
 use super::routing_request::RoutingRequest;
 use super::split_rules::{can_split, check_outputs};
+use super::urgency::Priority;
 use super::{ExplainOptions, Parsed, Preparer, RequestHead, identity, policy_by_name};
 use crate::body::{Fields, ScannedBody};
 use crate::config::Config;
@@ -18,6 +19,7 @@ use crate::fleet::Fleet;
 use crate::fleet::pool::Pool;
 use crate::fleet::target::Target;
 use crate::metrics::Reason;
+use crate::pipeline::admit::party::Party;
 use crate::pipeline::choose::policies;
 use crate::pipeline::track::journal::Journal;
 use crate::pipeline::trials::participant::Participant;
@@ -33,6 +35,7 @@ struct Reading<'a> {
     target: Target<'a>,
     body: &'a ScannedBody,
     parsed: &'a Parsed,
+    party: &'a Party,
     policy: Option<&'static str>,
     /// Whether to keep the token ids.
     token_ids: bool,
@@ -57,6 +60,7 @@ impl Preparer {
         let mut variants = target.variants();
         let pool = variants.next().unwrap_or(target.pool);
         self.join_pool(&mut parsed, &pool.name, head, journal.as_deref_mut());
+        self.follow_priority(&mut parsed, target.pool, head, fields.priority);
         let selected = options.policy.or(selected_policy(&self.config, &head.headers)?);
         parsed.account = journal.as_mut().map(|journal| {
             let account = self
@@ -72,6 +76,7 @@ impl Preparer {
             target,
             body,
             parsed: &parsed,
+            party: &head.party,
             policy: parsed.policy(selected, head),
             token_ids: options.token_ids,
         };
@@ -107,6 +112,20 @@ impl Preparer {
         Ok((parsed, request))
     }
 
+    /// Gives a request the urgency of its `priority`.
+    fn follow_priority(&self, parsed: &mut Parsed, pool: &Pool, head: &RequestHead, in_body: Option<i64>) {
+        let queue = head.queue(&self.config);
+        let Some(priority) = Priority::of(queue, pool, (Some(parsed.endpoint), &head.headers), in_body) else {
+            return;
+        };
+        parsed.claim.urgency = priority.urgency();
+        let has_queue = || queue.enabled && policies::pool_policy_name(&self.config, pool) == "kv";
+        if head.party.has_other_owners && priority.is_raised() && has_queue() {
+            // In the engine, the request would overtake those that the queue has dispatched for other tenants.
+            parsed.priority = Some(None);
+        }
+    }
+
     /// Computes the keys of a request's prompts for the engines of `pool`.
     async fn read_prompts(
         &self,
@@ -118,7 +137,14 @@ impl Preparer {
             target, parsed, policy, ..
         } = *reading;
         let needs_text = policies::read_text(&self.config, pool, policy);
+        let has_backlog = self.shares.has_backlog(reading.party);
+        let mut turn = Vec::new();
+        if has_backlog || (reading.party.yields() && self.tokenizers.needs_thread(pool, reading.body.byte_len())) {
+            let threads = self.tokenizers.concurrency(pool);
+            turn = Box::pin(self.shares.tokenizer_turn(reading.party, pool.variant, threads)).await?;
+        }
         let reader = Reader {
+            has_backlog,
             tokenizers: &self.tokenizers,
             metrics: &self.metrics,
             pool,
@@ -135,6 +161,7 @@ impl Preparer {
         let truncates = fields.truncates || pool.truncates;
         let limit = if truncates { None } else { max };
         let Prompts { tokens, text, count } = reader.tokenize(fields, limit, needs_text).await?;
+        drop(turn);
         let is_doubtful = tokens.is_doubted;
         if let Some(max) = max
             && !truncates

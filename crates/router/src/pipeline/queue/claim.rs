@@ -46,6 +46,18 @@ pub(crate) fn objective_of(headers: &HeaderMap) -> Option<&str> {
     first_value(headers, OBJECTIVE)
 }
 
+/// Whether a request has a fairness id that the router follows.
+pub(crate) fn has_fairness_id(config: &QueueConfig, headers: &HeaderMap) -> bool {
+    config.trust_headers && first_value(headers, FAIRNESS_ID).is_some()
+}
+
+/// Whether a request's `service_tier` may select its class, because no header does.
+pub(crate) fn tier_may_decide(config: &QueueConfig, headers: &HeaderMap) -> bool {
+    !config.service_tiers.is_empty()
+        && !headers.contains_key(CLASS)
+        && objective_or_tier(config, (headers, None)).is_none()
+}
+
 /// The value under a header's current or earlier name. As in llm-d, an empty value doesn't hide the other one.
 fn first_value<'a>(headers: &'a HeaderMap, names: [&str; 2]) -> Option<&'a str> {
     let values = names.into_iter().filter_map(|name| headers.get(name)?.to_str().ok());
@@ -167,6 +179,7 @@ pub(crate) fn claim_of(
         owner: number(if tenant.is_none() { trusted(FAIRNESS_ID) } else { None }),
         weight: tenant.map_or(1, |tenant| tenant.weight),
         class: class.min(highest),
+        urgency: 0,
         ttft_slo: targets.first_token,
         tpot_slo: targets.output_token,
         // As in llm-d, only these classes are refused for a target.

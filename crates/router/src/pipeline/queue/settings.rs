@@ -25,6 +25,12 @@ pub(crate) fn classes(queue: &QueueConfig) -> Vec<(i32, Option<Micros>)> {
     queue.classes.iter().filter_map(with_slo).chain([(0, None)]).collect()
 }
 
+/// Whether the configuration has priority classes and a TTFT SLO, for which lower classes leave headroom.
+pub(crate) fn needs_headroom(queue: &QueueConfig, pool_has_slo: impl FnOnce() -> bool) -> bool {
+    let class_has_slo = || queue.class_targets.values().any(|own| own.target_ttft_ms > Some(0));
+    queue.enabled && !queue.classes.is_empty() && (class_has_slo() || pool_has_slo())
+}
+
 /// Warnings about queue settings that won't have the stated effect.
 pub(crate) fn warnings(config: &Config) -> impl Iterator<Item = ConfigWarning> {
     let queue = &config.queue;

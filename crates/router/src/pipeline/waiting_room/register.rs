@@ -12,6 +12,9 @@ use crate::fleet::routing_core::RoutingCore;
 use crate::metrics::Metrics;
 use crate::metrics::exits::Left;
 use crate::metrics::queue::QueueMetrics;
+use crate::pipeline::admit::limit::Limit;
+use crate::pipeline::admit::party::Party;
+use crate::pipeline::admit::shares::{Portion, Shares};
 use crate::pipeline::choose::Waited;
 use crate::pipeline::choose::decision::refused;
 use crate::pipeline::prepare::Parsed;
@@ -89,6 +92,8 @@ pub(crate) struct Seat {
     since: Instant,
     reason: Option<WaitReason>,
     span: tracing::Span,
+    /// Counts the request's place and bytes for its party.
+    _portions: Option<[Portion; 2]>,
     /// The exit reason that is recorded if the wait ends now.
     pub(super) left: Left,
 }
@@ -125,6 +130,7 @@ impl Register {
             claim: request.claim,
             since,
             reason: None,
+            _portions: None,
             left: Left::ClientGone,
             span: tracing::info_span!("queue", reason = tracing::field::Empty),
         }
@@ -238,6 +244,23 @@ impl Seat {
 
     pub(super) fn waited(&self) -> Duration {
         self.since.elapsed()
+    }
+
+    /// Fails if the wait exceeds the party's share of the queue. A request that waits for an engine isn't queued.
+    pub(super) fn take_portions(
+        &mut self,
+        shares: &Arc<Shares>,
+        party: &Party,
+        is_queued: bool,
+    ) -> Result<(), ApiError> {
+        // A queue that rejects makes room when it is needed, by displacing the requests that rank last.
+        let may_be_displaced = self.register.limits.refuses && is_queued;
+        let take = |limit, amount| match may_be_displaced {
+            true => Ok(shares.hold(party, limit, amount)),
+            false => shares.take(party, limit, amount),
+        };
+        self._portions = Some([take(Limit::QueuePlaces, 1)?, take(Limit::QueueBytes, self.claim.bytes)?]);
+        Ok(())
     }
 
     /// The request has a place in the queue.

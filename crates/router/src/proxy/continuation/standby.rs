@@ -19,6 +19,8 @@ use crate::fleet::Fleet;
 use crate::metrics::interruption::Interruption;
 use crate::output::recorder::Recording;
 use crate::pipeline::admit::body_memory::HeldBody;
+use crate::pipeline::admit::limit::Limit;
+use crate::pipeline::admit::shares::Portion;
 use crate::pipeline::choose::decision::Unsent;
 use crate::pipeline::choose::{Cause, Chosen};
 use crate::pipeline::prepare::{ExplainOptions, Prepared, Received, RequestHead};
@@ -37,6 +39,8 @@ pub(crate) struct Share {
     all: Gauge,
     all_max: usize,
     bytes: usize,
+    /// Counts the body and the prompt's ids for the request's party.
+    portion: Portion,
 }
 
 /// A request whose stream may be continued.
@@ -106,14 +110,15 @@ impl Eligible {
             .of(pool)
             .get()
             .ok_or(Interruption::NoTokenizer)?;
+        let bytes = request.body.bytes().len() + size_of::<u32>() * request.routing.prompt_tokens as usize;
+        let shares = &proxy.preparer.shares;
         let mut share = Share {
             all: proxy.metrics.kept_bytes.clone(),
             all_max: proxy.tracker.config.body_memory_bytes,
             bytes: 0,
+            portion: shares.hold(&request.head.party, Limit::KeptMemory, bytes as u64),
         };
-        let bytes = request.body.bytes().len() + size_of::<u32>() * request.routing.prompt_tokens as usize;
-        share
-            .grow(bytes)
+        (share.portion.fits && share.grow(bytes))
             .then_some(Self { options, share })
             .ok_or(Interruption::Memory)
     }
@@ -138,6 +143,7 @@ impl Eligible {
                 uri: head.uri.clone(),
                 headers: head.headers.clone(),
                 gateway: None,
+                party: head.party.clone(),
                 ..*head
             },
             body: request.body.bytes().clone(),
@@ -259,6 +265,7 @@ async fn prepare(
         bytes,
         is_whole: true,
         _share: None,
+        portion: None,
     };
     let received = Received::new(head, held).map_err(|_| Interruption::Prompt)?;
     let options = ExplainOptions::default();
