@@ -55,18 +55,20 @@ impl<const COUNT: u32> MovingMean<COUNT> {
     }
 }
 
-/// The largest value of the last six periods of `PERIOD_S` seconds, and of the current one.
+/// The largest value of about the last minute.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct RecentPeak<const PERIOD_S: u64> {
+pub(crate) struct RecentPeak {
     /// The peak of each period, the latest first.
     peaks: [f64; 7],
     period: u64,
 }
 
-impl<const PERIOD_S: u64> RecentPeak<PERIOD_S> {
+impl RecentPeak {
+    const PERIOD: Micros = Micros::from_ms(10_000);
+
     /// Adds a value, and returns the peak.
     pub(crate) fn add(&mut self, now: Micros, value: f64) -> f64 {
-        let passed = (now.0 / (1_000_000 * PERIOD_S)).saturating_sub(self.period);
+        let passed = (now.0 / Self::PERIOD.0).saturating_sub(self.period);
         self.period += passed;
         let expired = passed.min(self.peaks.len() as u64) as usize;
         self.peaks.rotate_right(expired);

@@ -175,7 +175,7 @@ impl<'a> Rater<'a> {
             cached,
             model,
             gate: fleet.gate(request.pool, slos.is_background),
-            avoids_lent: !slos.is_background && fleet.is_divided(request.pool),
+            avoids_lent: !slos.is_background && fleet.is_exclusive(request.pool),
             probed: paths.find(|paths| request.may_split && paths.is_probe(now, request)),
             adapter: Adapter::named(request.adapter),
             output_tokens,

@@ -71,6 +71,7 @@ struct OwnClass {
     freed_tokens: DecayingSum<10>,
     work: DecayingSum<10>,
     duration_s: MovingMean<32>,
+    prompt_tokens: MovingMean<32>,
 }
 
 /// This router's responses of one class.
@@ -93,7 +94,7 @@ pub(super) struct Classes {
     /// The sums of [`ClassLoad::peaks`] over `remote`.
     remote_peaks: BTreeMap<(WorkerId, i32), u64>,
     headroom: Headroom,
-    background: Background,
+    pub(super) background: Background,
     has_own_foreground: bool,
     /// The requests of each class that waited in all routers at the last update.
     waiting: BTreeMap<i32, u64>,
@@ -133,6 +134,8 @@ impl Fleet {
         own.ttft_slo = dispatch.claim.ttft_slo;
         own.running += request.sequences;
         own.tokens += tokens;
+        own.prompt_tokens
+            .add((request.own_tokens + request.shared_tokens).into());
         own.work.add(request.sent, dispatch.work as f64);
         Some(ClassShare {
             key,
@@ -341,6 +344,7 @@ impl Classes {
                 ended_per_hour: (lasting_share * observed_per_s * 3_600.0) as u64,
                 freed_tokens_per_s: (lasting_share * own.freed_tokens.rate(now) * 1e6) as u64,
                 work_per_s: (own.work.rate(now) * 1e6) as u64,
+                prompt_tokens: own.prompt_tokens.get().unwrap_or(0.0) as u32,
                 ..ClassLoad::default()
             }
         };

@@ -42,7 +42,13 @@ impl Fleet {
     pub(crate) fn divide(&mut self, name: &str, own_need: Option<Need>, has_background: bool) {
         let Some(pool) = self.pools.get_mut(name) else { return };
         let needs = pool.classes.remote_needs().chain(own_need);
-        let need = needs.reduce(Need::and).filter(|_| has_background);
+        let mut need = needs.reduce(Need::and).filter(|_| has_background);
+        // Responses on a lent worker would hold up the long prompts of a job.
+        if let Some(need) = &mut need
+            && pool.classes.background.prompt_tokens > need.shared_prompt_tokens
+        {
+            need.shared_prompt_tokens = 0;
+        }
         pool.loans.own_need = own_need;
         if std::mem::replace(&mut pool.loans.need, need).or(need).is_none() {
             return;
@@ -74,12 +80,13 @@ impl Fleet {
 
     /// Whether a worker is lent, while other requests have workers of their own.
     pub(crate) fn is_lent(&self, state: &WorkerState) -> bool {
-        state.kept.is_none() && self.is_divided(&state.facts.pool)
+        let is_divided = |pool: &super::Pool| pool.loans.need.is_some_and(|need| need.shared_prompt_tokens < u32::MAX);
+        state.kept.is_none() && self.pools.get(&state.facts.pool).is_some_and(is_divided)
     }
 
-    /// Whether a pool has both background and other requests.
-    pub(crate) fn is_divided(&self, pool: &str) -> bool {
-        self.pools.get(pool).is_some_and(|pool| pool.loans.need.is_some())
+    /// Whether a pool's background has only the lent workers.
+    pub(crate) fn is_exclusive(&self, pool: &str) -> bool {
+        self.pools.get(pool).is_some_and(|pool| pool.loans.is_exclusive())
     }
 
     /// Whether a pool's background has got nothing for too long.

@@ -30,6 +30,8 @@ pub struct ClassLoad {
     pub freed_tokens_per_s: u64,
     /// Recent prefill work, in tokens at zero context.
     pub work_per_s: u64,
+    /// The mean length of the latest dispatched prompts.
+    pub prompt_tokens: u32,
     /// The most KV memory that the running requests will take on each worker. Empty unless the class leaves headroom.
     pub peaks: Vec<(WorkerId, u64)>,
     /// What the router's requests other than background need of the pool. `None` for background, and in a pool without any.
@@ -101,6 +103,8 @@ fn is_background(class: i32, has_slo: bool) -> bool {
 pub(crate) struct Background {
     /// Whether any router has such requests, or has lately had some.
     pub(crate) is_present: bool,
+    /// The mean length of the prompts, in the router with the longest ones.
+    pub(crate) prompt_tokens: u32,
     /// The sequences of all other requests that wait or run.
     pub(crate) others: u64,
     pub(crate) waiting: u64,
@@ -119,6 +123,7 @@ impl Background {
         let others = loads.clone().filter(|load| !load.is_background());
         Self {
             is_present: background.clone().next().is_some(),
+            prompt_tokens: background.clone().map(|load| load.prompt_tokens).max().unwrap_or(0),
             others: others
                 .map(|load| u64::from(load.waiting) + u64::from(load.running))
                 .sum(),

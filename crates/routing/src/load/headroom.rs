@@ -9,9 +9,7 @@ use std::collections::BTreeMap;
 
 use super::class_load::ClassLoad;
 use crate::Micros;
-
-/// The largest value of about the last minute.
-type RecentPeak = crate::average::RecentPeak<10>;
+use crate::average::RecentPeak;
 
 /// The share of a pool that stays free for a burst that nothing has announced.
 const FLOOR_SHARE: f64 = 1.0 / 12.0;

@@ -48,6 +48,8 @@ pub(super) struct Needs {
     /// The draining worker that may still serve the requests.
     pub(super) keeper: Option<WorkerId>,
     pub(super) hold: Hold,
+    /// Whether the requests wait for lent workers. They must not hold up others of their class.
+    pub(super) borrows: bool,
 }
 
 /// The resources that a request needs on the best worker.

@@ -183,7 +183,7 @@ impl Queue {
         // class could have gone first.
         entry.size = Footprint::of(choice, entry.previous.is_some() && self.line.has_rivals());
         entry.spare_time = entry.spare_time.min(spare_time(&entry.claim, entry.size));
-        let needs = |entry: &Entry| view.needs(request, choice.keeper(), entry.hold);
+        let needs = |entry: &Entry| view.needs(request, choice.keeper(), entry);
         let mut room = u64::MAX;
         if entry.hold != Hold::None && view.is_limited(&self.pool, &entry.claim) {
             let mut workers = Vec::new();
@@ -348,7 +348,7 @@ impl Queue {
         entry: &Entry,
         (request, choice): Proposal<'_>,
     ) -> BTreeMap<WorkerId, Fit> {
-        let needs = view.needs(request, choice.keeper(), entry.hold);
+        let needs = view.needs(request, choice.keeper(), entry);
         let workers = view.workers(&self.pool, entry.claim.class, &needs);
         let admission = self.admission(view.now, entry, Exit::Turn, self.room_to_begin(view, entry, &workers));
         let mut scan = Scan::new(view.now);

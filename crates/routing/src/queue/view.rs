@@ -2,7 +2,7 @@
 
 use cairn_index::{Role, WorkerId};
 
-use super::entry::{Footprint, Hold, Needs};
+use super::entry::{Entry, Footprint, Needs};
 use super::fit::{Contention, MemoryWaits};
 use crate::choice::selection::is_last_resort;
 use crate::choice::shortlist::SMALL_POOL;
@@ -160,7 +160,7 @@ impl<'a> View<'a> {
     }
 
     /// Requests that the same workers can serve have equal needs.
-    pub(super) fn needs(self, request: &RequestFacts<'_>, keeper: Option<WorkerId>, hold: Hold) -> Needs {
+    pub(super) fn needs(self, request: &RequestFacts<'_>, keeper: Option<WorkerId>, entry: &Entry) -> Needs {
         let requirements = Requirements::of(self.fleet, request, PoolHealth::default());
         let too_short = 1..requirements.length;
         let mut longest = None;
@@ -178,7 +178,8 @@ impl<'a> View<'a> {
             length: longest.map_or(0, |limit| limit + 1),
             may_split: request.may_split,
             keeper,
-            hold,
+            hold: entry.hold,
+            borrows: entry.size.borrowing_tokens > 0,
         }
     }
 

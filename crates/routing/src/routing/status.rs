@@ -57,6 +57,13 @@ impl<'a> Status<'a> {
         fleet.by_id(worker).is_some_and(|state| fleet.is_lent(state))
     }
 
+    /// Whether a worker is lent, or shared with background prompts of this length.
+    #[must_use]
+    pub fn lends_to(self, worker: WorkerId, prompt_tokens: u32) -> bool {
+        let state = self.routing.fleet.by_id(worker);
+        state.is_some_and(|state| state.lends_to(prompt_tokens))
+    }
+
     /// The load of a worker, separated by source.
     #[must_use]
     pub fn load(self, worker: WorkerId) -> Load {

@@ -26,6 +26,8 @@ const LATE_MAX: f64 = 0.15;
 const MARGIN_MEMORY: Micros = Micros::from_ms(300_000);
 /// With a larger margin, short prompts get engines of their own too.
 const SHARING_MARGIN_MAX: f64 = 0.4;
+/// An SLO of hours is none.
+const URGENCY_MIN: f64 = 1e-4;
 /// Conversations grow, and can't move without losing their cache. So they get this multiple of their present size.
 const GROWTH: f64 = 2.0;
 /// Long prompts of up to this number of concurrent requests get an engine each. Means say little about so few.
@@ -47,7 +49,7 @@ pub(crate) struct Lenders {
     late: DecayingSum<30>,
     /// The share by which the need exceeds the estimate.
     margin: f64,
-    in_progress: RecentPeak<10>,
+    in_progress: RecentPeak,
     estimate: Option<ByRole>,
     latest: Option<(Micros, Need)>,
 }
@@ -74,13 +76,18 @@ impl Lenders {
 
     /// The harmonic means of the SLOs, in which tight ones count most.
     fn targets(&self, share: TargetShare) -> Targets {
-        let slo = |mean: MovingMean<32>| Some(Micros((1e6 / mean.get().filter(|mean| *mean > 1e-4)?) as u64));
+        let slo = |mean: MovingMean<32>| Some(Micros((1e6 / mean.get().filter(|mean| *mean > URGENCY_MIN)?) as u64));
         let [first_token, output_token] = self.urgency.map(slo);
         Targets {
             first_token,
             output_token,
             share,
         }
+    }
+
+    /// Requests that were sent before the background came count as having an SLO.
+    fn has_slo(&self) -> bool {
+        (self.urgency.iter()).any(|mean| mean.get().is_none_or(|mean| mean > URGENCY_MIN))
     }
 
     /// The need that follows from a sample.
@@ -114,7 +121,11 @@ impl Lenders {
                 let is_room = workers[role] == LIGHT_SHARE * sample.workers[role];
                 before.clamp(least, if is_room { least } else { most }).max(1)
             }),
-            shared_prompt_tokens: if shares { sample.short_tokens } else { 0 },
+            shared_prompt_tokens: match (self.has_slo() || sample.caches != [0.0; 2], shares) {
+                (false, _) => u32::MAX,
+                (true, true) => sample.short_tokens,
+                (true, false) => 0,
+            },
         };
         self.latest = Some((now, need));
         need

@@ -95,6 +95,7 @@ fn largest_numbers_of_all_reports_allow_decisions() {
                     freed_tokens_per_s: u64::MAX,
                     work_per_s: u64::MAX,
                     peaks: Vec::from_iter((0..64).map(|bits| (WorkerId(bits % 3), u64::MAX >> bits))),
+                    prompt_tokens: u32::MAX,
                     need: Some(cairn_routing::Need {
                         workers: [u32::MAX; 2],
                         shared_prompt_tokens: u32::MAX,

@@ -16,6 +16,7 @@ pub(super) fn from_proto(load: v1::ClassLoad) -> ClassLoad {
         ended_per_hour: load.ended_per_hour,
         freed_tokens_per_s: load.freed_tokens_per_s,
         work_per_s: load.work_per_s,
+        prompt_tokens: load.prompt_tokens,
         peaks: load
             .peaks
             .iter()
@@ -41,6 +42,7 @@ pub(super) fn to_proto(load: ClassLoad) -> v1::ClassLoad {
         ended_per_hour: load.ended_per_hour,
         freed_tokens_per_s: load.freed_tokens_per_s,
         work_per_s: load.work_per_s,
+        prompt_tokens: load.prompt_tokens,
         peaks: load.peaks.into_iter().map(peak).collect(),
         need: load.need.map(|need| v1::PoolNeed {
             prefill_workers: need.workers[0],

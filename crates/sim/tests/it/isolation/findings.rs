@@ -19,7 +19,7 @@ pub enum Rule {
     FairShare,
     /// A light client is not noticeably worse off than under `least-requests`.
     LightClient,
-    /// No request waits next to an idle engine, except for its cache or the working set.
+    /// No request waits next to an idle engine, except for its cache, the working set, or a lent engine.
     IdleEngine,
     /// A waiting request reserves one worker at most, and none against higher classes.
     Reservation,

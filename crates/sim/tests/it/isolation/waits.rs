@@ -91,6 +91,11 @@ impl Waits {
         with_room: &[&'a Engine],
         call: &Call,
     ) -> Option<(Rule, &'a Engine)> {
+        let status = world.routers[call.router].status(world.now);
+        let may_use = |engine: &&Engine| {
+            !call.request.claim.is_background() || status.lends_to(engine.facts.worker, call.request.tokens)
+        };
+        let with_room = &Vec::from_iter(with_room.iter().copied().filter(may_use));
         let (is_short, class) = (call.request.tokens <= SHORT_PROMPT, call.request.claim.class);
         let usable = || (with_room.iter().copied()).filter(|engine| is_as_good_as_any(world, engine, call));
         let mut idle = with_room
