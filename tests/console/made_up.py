@@ -74,6 +74,7 @@ def history() -> Json:
                 "predicted_tokens": int(prompt * min(1, hits + 0.01)),
                 "reported_prompt_tokens": prompt,
                 "reported_cached_tokens": int(prompt * hits),
+                "reported_predicted_tokens": int(prompt * min(1, hits + 0.01)),
                 "ttft_p50_ms": ttft,
                 "ttft_p95_ms": ttft * 3.1,
             }

@@ -215,6 +215,42 @@ def test_share_within_targets_is_the_first_figure(browser: Browser, start, tmp_p
     watched.check()
 
 
+def test_small_class_that_misses_its_slo_is_the_first_row(browser: Browser, start, tmp_path: Path, engines: list[Role]) -> None:
+    classes = "trust_headers = true, classes = { voice = 10, batch = -10 }, class_targets.voice = { target_ttft_ms = 1, target_tpot_ms = 1 }"
+    (tmp_path / "router.toml").write_text(f'listen = "127.0.0.1:0"\nqueue = {{ {classes} }}')
+    url = start(Role("router", "--config", tmp_path / "router.toml", "--engine", engines[1].ready["http"])).ready["http"]
+    for name in ["batch", "batch", "voice"]:
+        assert post(f"{url}/v1/completions", {"prompt": "a", "max_tokens": 7, "ignore_eos": True, "stream": True}, {"x-cairn-class": name}).status == 200
+    watched = Watched(browser, url)
+    page = watched.open("#traffic")
+    expect(page.locator("tbody tr")).to_contain_text([re.compile(r"voice10\s*0 %.*7$"), re.compile(r"batch20.*14$")])
+    expect(page.get_by_text("TTFT without batch classes")).to_be_visible()
+    watched.check()
+
+
+def test_reported_and_predicted_cover_the_same_requests(browser: Browser, up: Role) -> None:
+    samples = history()
+    samples["samples"][-1] |= {"prompt_tokens": 1_000, "predicted_tokens": 760, "reported_prompt_tokens": 100}
+    samples["samples"][-1] |= {"reported_cached_tokens": 38, "reported_predicted_tokens": 38}
+    watched = Watched(browser, up.ready["routers"][0])
+    watched.page.route(re.compile("/cairn/history"), lambda route: route.fulfill(body=json.dumps(samples), content_type="application/json"))
+    expect(watched.open().get_by_role("img", name=re.compile("reported 38 %, predicted 38 %"))).to_be_visible()
+
+
+def test_savings_show_tiers_and_causes(browser: Browser, up: Role) -> None:
+    cause = {"cause": "system_prompt", "tokens": 300, "seconds": 1.5, "text": "the client changed its system prompt", "remedy": "keep it fixed"}
+    computed = [cause, {"cause": "new", "tokens": 100, "seconds": 0.5, "text": "new text", "remedy": ""}]
+    account = {"pool": "m", "requests": 1, "prompt_tokens": 500, "saved_tokens": 100, "saved_seconds": 0.5, "prefill_seconds": 2, "computed": computed}
+    accounts = [account | {"tenant": tenant, "saved_tokens_by_tier": {"gpu": 60, "shared": 40}} for tenant in "ab"]
+    body = json.dumps({"seconds": 60, "accounts": accounts})
+    watched = Watched(browser, up.ready["routers"][0])
+    watched.page.route(re.compile(r"/cairn/savings(\?|$)"), lambda route: route.fulfill(body=body, content_type="application/json"))
+    tiers, causes = (watched.open("#savings").locator(".shares").nth(at) for at in range(2))
+    expect(tiers).to_contain_text(re.compile(r"GPU\s*60 %, 120 tokens\s*Shared tier\s*40 %, 80 tokens"))
+    expect(causes).to_contain_text(re.compile(r"system prompt\s*75 %, 600 tokens, 3.00 s\s*new text\s*25 %"))
+    watched.check()
+
+
 def test_decisions_show_targets_and_outcomes(browser: Browser, start, tmp_path: Path) -> None:
     own = start(engine(tmp_path, "engine"))
     queue = "queue = { trust_headers = true, wait_for_engine_ms = 60000, classes = { voice = 10, batch = -10 } }"
@@ -415,7 +451,7 @@ def test_live_cluster(browser: Browser, up: Role, engines: list[Role], pytestcon
     dark.check()
     if pytestconfig.option.pictures:
         dark.picture("dark", height=440)
-    for view in ["prefixes", "index", "events", "savings"]:
+    for view in ["prefixes", "index", "events", "savings", "traffic"]:
         dark.open(f"#{view}")
         if view != "events":
             expect(page.locator("tbody tr")).not_to_have_count(0)

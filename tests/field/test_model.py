@@ -133,7 +133,7 @@ def test_predicted_and_real_times_are_shown(today):
     text = today.run("explain", "--last", "--router", router.url)
     assert "\npredicted: " in text and "\nreal: " in text
     assert len(series(router, "cairn_router_model_error_ratio")) == 2
-    assert series(router, "cairn_router_tpot_seconds_count") == {"cairn_router_tpot_seconds_count": 1}
+    assert series(router, "cairn_router_tpot_seconds_count") == {'cairn_router_tpot_seconds_count{pool="m"}': 1}
 
 
 def last(router):

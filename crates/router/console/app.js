@@ -2,11 +2,13 @@
 import { Component, Fragment, html, render } from "./html.js";
 import { Denied, dropToken, get, hasToken, setToken } from "./api.js";
 import { Chart } from "./chart.js";
-import { Badge, decisionColumns, eventColumns, memberColumns, modelColumns, prefixColumns, savingsColumns, workerColumns } from "./columns.js";
+import { Badge, decisionColumns, eventColumns, memberColumns, modelColumns, prefixColumns, workerColumns } from "./columns.js";
 import { Decision, requestsOf } from "./decision.js";
 import { Findings } from "./findings.js";
 import { Queue } from "./queue.js";
+import { Savings } from "./savings.js";
 import { Table } from "./table.js";
+import { Traffic } from "./traffic.js";
 import { NONE, STATES, SYNC, count, duration, look, percent, roundDuration, short, syncOf } from "./format.js";
 
 const POLL_MS = 2_000;
@@ -20,6 +22,7 @@ const VIEWS = [
   ["events", "Events"],
   ["savings", "Savings"],
   ["queue", "Queue"],
+  ["traffic", "Traffic"],
 ];
 const RANGES = [
   [5, "5 min"],
@@ -159,6 +162,9 @@ class App extends Component {
       reads.push(get(`queue?after=${known.at(-1)?.at_ms ?? 0}`).then((page) => ({ queue: { ...page, samples: merge(page) } })));
     } else if (view === "savings") {
       reads.push(get("savings").then((savings) => ({ savings })));
+      reads.push(get(`savings?since_s=${HOUR_MS / 1_000}`).then((recentSavings) => ({ recentSavings })));
+    } else if (view === "traffic") {
+      reads.push(get("traffic").then((traffic) => ({ traffic })));
     }
     return Object.assign({}, ...(await Promise.all(reads)));
   }
@@ -176,6 +182,7 @@ class App extends Component {
       <header>
         <h1><img src="console/icon.svg" alt="" width="20" height="20" />Cairn</h1>
         <span class="router" title=${`Version ${fleet.version}`}>${fleet.router}</span>
+        ${fleet.other_routers > 0 && html`<span class="hint" title="Workers are those of the whole fleet. Requests are only this router's; cairn report adds up all routers.">1 of ${count(fleet.other_routers + 1)} routers</span>`}
         <nav aria-label="Views">
           ${VIEWS.map(([name, label], at) => html`<a href=${`#${name}`} aria-current=${name === view ? "page" : undefined} title=${`Key ${at + 1}`}>${label}</a>`)}
         </nav>
@@ -247,17 +254,8 @@ class App extends Component {
         <${Table} label="Events" columns=${eventColumns} rows=${state.events ?? []} id=${(row) => `${row.at_ms}-${row.kind}-${row.pool}`} empty=${state.events ? "Nothing has changed since this router started." : "Loading…"} />
       </section>`;
     }
-    if (view === "savings") {
-      const { savings } = state;
-      const since = savings && `In the ${duration(savings.seconds * 1_000)} since this router started, at the speeds learned from the engines.`;
-      return html`<section class="page">
-        <div class="bar-of-tools">
-          <h2>Savings</h2>
-          <p class="hint">${since}</p>
-        </div>
-        <${Table} label="Savings" columns=${savingsColumns} rows=${savings?.accounts ?? []} id=${(row) => `${row.pool}-${row.tenant}`} sort="-saved_seconds" empty=${savings ? "No requests yet." : "Loading…"} />
-      </section>`;
-    }
+    if (view === "savings") return html`<${Savings} savings=${state.savings} recent=${state.recentSavings} />`;
+    if (view === "traffic") return html`<${Traffic} traffic=${state.traffic} />`;
     if (view === "queue") return html`<${Queue} queue=${state.queue} range=${state.range} colours=${state.colours} />`;
     return this.workers(state);
   }
@@ -340,10 +338,12 @@ function Summary({ fleet, samples, stepMs, range, colours }) {
   const failing = fleet.workers.filter((row) => look(STATES, row.state)[0] === "bad").length;
   const reported = sum(minute, "reported_prompt_tokens");
   const hits = reported ? sum(minute, "reported_cached_tokens") / reported : sum(minute, "predicted_tokens") / sum(minute, "prompt_tokens");
+  // Both lines cover the same requests. Only where engines report nothing does the prediction cover all.
+  const predicted = sum(shown, "reported_prompt_tokens") ? share("reported_predicted_tokens", "reported_prompt_tokens") : share("predicted_tokens", "prompt_tokens");
   const tiles = [
     ["Workers ready", html`${count(ready)}<small> of ${count(fleet.workers_total)}</small>`, failing ? html`<span class="bad">${count(failing)} failing</span>` : "none failing"],
     ["Requests / s", seconds ? (sum(minute, "requests") / seconds).toFixed(1) : NONE, `${count(fleet.in_flight)} in flight`],
-    ["Tokens reused", percent(hits), `of ${short(sum(minute, "prompt_tokens"))} a minute`],
+    ["Tokens reused", percent(hits), `of ${short(reported || sum(minute, "prompt_tokens"))} a minute`],
     ["Failed requests", count(sum(minute, "failures")), "in the last minute"],
   ];
   // With targets, the failed requests are among the missed ones.
@@ -358,9 +358,9 @@ function Summary({ fleet, samples, stepMs, range, colours }) {
     </dl>
     <${Chart} label="Prompt tokens reused" theme=${colours} times=${times} span=${span} format=${percent} max=${1} series=${[
       { label: "reported", colour: "a", values: share("reported_cached_tokens", "reported_prompt_tokens") },
-      { label: "predicted", colour: "b", dashed: true, values: share("predicted_tokens", "prompt_tokens") },
+      { label: "predicted", colour: "b", dashed: true, values: predicted },
     ]} />
-    <${Chart} label="Time to first token (TTFT)" theme=${colours} times=${times} span=${span} format=${duration} tick=${roundDuration} none="Only for streams" series=${[
+    <${Chart} label=${fleet.has_batch_class ? "TTFT without batch classes" : "Time to first token (TTFT)"} theme=${colours} times=${times} span=${span} format=${duration} tick=${roundDuration} none="Only for streams" series=${[
       { label: "p50", colour: "a", values: shown.map((sample) => sample.ttft_p50_ms) },
       { label: "p95", colour: "c", values: shown.map((sample) => sample.ttft_p95_ms) },
     ]} />

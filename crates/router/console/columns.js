@@ -114,10 +114,39 @@ export const savingsColumns = [
   { key: "tenant", label: "Tenant", width: "200px", value: (row) => row.tenant, cell: (row) => row.tenant || NONE },
   cells("requests", "Requests", "Completed requests", "110px", count),
   cells("prompt_tokens", "Prompt tokens", "Prompt tokens of these requests", "130px", short),
+  cells("output_tokens", "Output tokens", "Also those of responses that ended early", "130px", short),
   cells("saved_tokens", "Tokens saved", "Prompt tokens that were cached", "200px", (n, row) => html`<${Fill} share=${n / Math.max(row.prompt_tokens, 1)} text=${`${short(n)}, ${percent(n / Math.max(row.prompt_tokens, 1))}`} />`),
   cells("saved_seconds", "Prefill time saved", "Time that engines would have spent on the cached tokens", "160px", hours),
   cells("prefill_seconds", "Prefill time spent", "Time that engines spent on the other tokens", "160px", hours),
 ];
+
+// Pools are sized for nine requests in ten.
+const ATTAINMENT_MIN = 0.9;
+const attainment = (row) => (row.slo_requests ? row.slo_met / row.slo_requests : null);
+const latency = (key, label, hint) => cells(key, label, hint, "92px", duration);
+
+const allTrafficColumns = [
+  { ...poolColumn, label: "Model" },
+  { key: "class", label: "Class", width: "80px", fit: true, optional: true, value: (row) => row.class, cell: (row) => row.class || NONE },
+  { key: "tenant", label: "Tenant", width: "90px", fit: true, optional: true, value: (row) => row.tenant, cell: (row) => row.tenant || NONE },
+  cells("requests", "Requests", "Requests that have ended", "90px", count),
+  cells("failed", "Failed", "Status 429 or 5xx, or the response broke off", "72px", (n) => (n ? html`<span class="badge bad">${count(n)}</span>` : "0")),
+  {
+    ...cells("slo_attainment", "SLO attainment", "Share of the requests with SLOs that met them", "130px"),
+    value: attainment,
+    cell: (row) => html`<span class=${row.slo_requests && attainment(row) < ATTAINMENT_MIN ? "badge warn" : ""} title=${`${row.slo_met} of ${row.slo_requests}`}>${percent(attainment(row))}</span>`,
+  },
+  latency("ttft_p50_ms", "TTFT p50", "Time to first token, with all waits and retries"),
+  latency("ttft_p95_ms", "TTFT p95", "Time to first token, with all waits and retries"),
+  latency("tpot_p50_ms", "TPOT p50", "Time per output token"),
+  latency("tpot_p95_ms", "TPOT p95", "Time per output token"),
+  { ...latency("duration_p95_ms", "End-to-end p95", "Time to the end of a complete response"), width: "124px" },
+  cells("input_tokens", "Prompt tokens", "Of requests that an engine has begun to answer", "116px", short),
+  cells("output_tokens", "Output tokens", "Also those of responses that ended early", "116px", short),
+];
+const trafficColumnsWithoutSlos = allTrafficColumns.filter((column) => column.key !== "slo_attainment");
+
+export const trafficColumns = (rows) => (rows.some((row) => row.slo_requests) ? allTrafficColumns : trafficColumnsWithoutSlos);
 
 const EVENTS = {
   joined: ["good", "Joined"],

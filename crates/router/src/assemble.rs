@@ -20,6 +20,7 @@ use crate::pipeline::admit::Admission;
 use crate::pipeline::choose::Chooser;
 use crate::pipeline::prepare::Preparer;
 use crate::pipeline::track::Tracker;
+use crate::pipeline::track::consumers::Consumers;
 use crate::pipeline::waiting_room::WaitingRoom;
 use crate::proxy::Proxy;
 use crate::proxy::read_body::{BodyLimits, BodyReader};
@@ -63,7 +64,7 @@ pub(crate) fn assemble(
         bodies: bodies.clone(),
         upstream: proxy.upstream.clone(),
         metrics: proxy.metrics.clone(),
-        history: proxy.tracker.history.clone(),
+        history: proxy.tracker.consumers.history.clone(),
         recent: Default::default(),
         recordings: proxy.tracker.recordings.clone(),
     });
@@ -122,8 +123,7 @@ fn proxy(
         tracker: Arc::new(Tracker {
             config: config.clone(),
             metrics: metrics.clone(),
-            history: Arc::default(),
-            slow: Arc::default(),
+            consumers: Arc::new(Consumers::new(config.clone(), metrics.clone())),
             recordings: Arc::default(),
             timers: Arc::default(),
             view: cluster.view().clone(),

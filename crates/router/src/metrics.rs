@@ -1,5 +1,7 @@
-//! The router's metrics: names, units, label values and bucket borders. All label sets are closed.
+//! The router's metrics: names, units, label values and bucket borders. Label values are constants, or names from
+//! the configuration or the fleet.
 
+pub(crate) mod distribution;
 pub(crate) mod exits;
 pub(crate) mod features;
 pub(crate) mod history;
@@ -9,10 +11,13 @@ pub(crate) mod queue;
 pub(crate) mod queue_history;
 pub(crate) mod savings;
 pub(crate) mod targets;
+pub(crate) mod traffic;
+mod traffic_series;
 
 use std::hash::Hash;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 
 use cairn_telemetry::SharedRegistry;
 use cairn_telemetry::metrics::LATENCY_SECONDS;
@@ -20,7 +25,7 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Metric, Registry};
 
 use crate::metrics::interruption::Interruption;
@@ -139,9 +144,6 @@ pub(crate) struct Metrics {
     pub reservations: Gauge,
     pub router_seconds: Histogram,
     pub tokenize_seconds: Histogram,
-    pub ttft_seconds: Histogram,
-    pub tpot_seconds: Histogram,
-    pub response_seconds: Histogram,
     pub overlap_tokens: Counter,
     pub overlap_tier_tokens: Family<TierLabel, Counter>,
     pub prompt_tokens: Counter,
@@ -161,6 +163,7 @@ pub(crate) struct Metrics {
     pub queue: queue::QueueMetrics,
     pub targets: targets::TargetMetrics,
     pub savings: Arc<Savings>,
+    pub traffic: Arc<traffic::Traffic>,
 }
 
 impl Metrics {
@@ -169,6 +172,8 @@ impl Metrics {
         let registry = SharedRegistry::new();
         let metrics = registry.with(|r| {
             let r = r.sub_registry_with_prefix("cairn_router");
+            let traffic = Arc::new(traffic::Traffic::new(Instant::now()));
+ traffic_series::register(r, &traffic);
             Self {
                 registry: registry.clone(),
                 requests: CachedFamily::new(add(r, "requests", "Responses by endpoint and status class")),
@@ -250,23 +255,6 @@ impl Metrics {
                     "Time from a request's arrival until the router sends it to an engine or lets it wait",
                 ),
                 tokenize_seconds: add_seconds(r, "tokenize_seconds", "Time to tokenize a request's prompts"),
-                ttft_seconds: add_seconds(
-                    r,
-                    "ttft_seconds",
-                    "Time from a request's arrival to the first token of a streamed response",
-                ),
-                tpot_seconds: add_histogram(
-                    r,
-                    "tpot_seconds",
-                    "Mean time for each output token after the first, of a complete streamed response",
-                    exponential_buckets(0.001, std::f64::consts::SQRT_2, 22),
-                ),
-                response_seconds: add_histogram(
-                    r,
-                    "response_seconds",
-                    "Time from a request's arrival to the end of its complete response",
-                    exponential_buckets(0.01, 2.0, 18),
-                ),
                 overlap_tokens: add(
                     r,
                     "overlap_tokens",
@@ -345,7 +333,8 @@ key_checks: add(r, "key_checks", "Requests for one token that asked another rout
                      different",
                 ),
                 queue: queue::QueueMetrics::new(r),
-                targets: targets::TargetMetrics::new(r),
+                targets: targets::TargetMetrics::default(),
+ traffic,
                 savings: Arc::new(Savings::new(r)),
             }
         });
@@ -376,11 +365,7 @@ fn add<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &
 
 /// Registers and returns a histogram of latencies.
 fn add_seconds(registry: &mut Registry, name: &str, help: &str) -> Histogram {
-    add_histogram(registry, name, help, LATENCY_SECONDS)
-}
-
-fn add_histogram(registry: &mut Registry, name: &str, help: &str, buckets: impl IntoIterator<Item = f64>) -> Histogram {
-    let histogram = Histogram::new(buckets);
+    let histogram = Histogram::new(LATENCY_SECONDS);
     registry.register(name, help, histogram.clone());
     histogram
 }

@@ -47,7 +47,10 @@ const NOT_ALWAYS: [(&str, &str, &str); 5] = [
 
 /// The sources that register metrics, with the prefix of the metric names.
 const REGISTERED: [(&str, &str); 9] = [
-    ("cairn_router_", include_str!("../../../router/src/metrics/targets.rs")),
+    (
+        "cairn_router_",
+        include_str!("../../../router/src/metrics/traffic_series.rs"),
+    ),
     ("cairn_router_", include_str!("../../../router/src/metrics/queue.rs")),
     ("cairn_router_", include_str!("../../../router/src/metrics.rs")),
     ("cairn_router_", include_str!("../../../router/src/metrics/savings.rs")),

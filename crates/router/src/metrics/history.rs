@@ -43,6 +43,8 @@ struct Counts {
     reported_prompt_tokens: u64,
     /// The part of `reported_prompt_tokens` that was cached.
     reported_cached_tokens: u64,
+    /// The part of `reported_prompt_tokens` that the router had predicted as cached.
+    reported_predicted_tokens: u64,
     /// Requests with an SLO, and requests that have met every SLO.
     target_requests: u64,
     requests_in_time: u64,
@@ -61,7 +63,7 @@ struct Sample {
 }
 
 impl History {
-    /// Adds a stream's time to first token.
+    /// Adds a stream's time to first token. Batch classes are left out, since their waits are intended.
     pub(crate) fn add_ttft(&self, ttft: Duration) {
         self.ttft.add(ttft);
     }
@@ -74,6 +76,7 @@ impl History {
             prompt_tokens: metrics.prompt_tokens.get(),
             predicted_tokens: metrics.overlap_tokens.get(),
             reported_prompt_tokens: metrics.audited_prompt_tokens.get(),
+            reported_predicted_tokens: metrics.predicted_tokens.get(),
             reported_cached_tokens: metrics.cached_tokens.get(),
             requests_in_time: metrics.targets.in_time.get(),
             target_requests: metrics.targets.all.get(),
@@ -101,6 +104,7 @@ impl History {
                 predicted_tokens: now.predicted_tokens - before.predicted_tokens,
                 reported_prompt_tokens: now.reported_prompt_tokens - before.reported_prompt_tokens,
                 reported_cached_tokens: now.reported_cached_tokens - before.reported_cached_tokens,
+                reported_predicted_tokens: now.reported_predicted_tokens - before.reported_predicted_tokens,
                 target_requests: now.target_requests - before.target_requests,
                 requests_in_time: now.requests_in_time - before.requests_in_time,
             },

@@ -18,10 +18,8 @@ pub(crate) struct PoolLabel {
 }
 
 impl PoolLabel {
-    /// The library writes the values of labels without escapes.
     pub(crate) fn of(pool: &str) -> Self {
-        let pool = pool.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-        Self { pool }
+        Self { pool: pool.to_owned() }
     }
 }
 

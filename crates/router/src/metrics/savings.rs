@@ -27,6 +27,9 @@ const ACCOUNTS_MAX: usize = 10_000;
 /// Maximum number of engine ranks whose counters are remembered: as many as index nodes know.
 const RANKS_MAX: usize = 65_536;
 
+/// The places that saved tokens come from.
+const TIERS: [&str; 5] = ["gpu", "cpu", "peer", "shared", "unknown"];
+
 /// A counter of seconds.
 type Seconds = Counter<f64, AtomicU64>;
 
@@ -42,6 +45,12 @@ struct PoolLabel {
     pool: String,
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct TierLabels {
+    pool: String,
+    tier: &'static str,
+}
+
 /// The cache savings of one tenant's requests to one pool.
 pub(crate) struct Account {
     labels: AccountLabels,
@@ -54,6 +63,9 @@ pub(crate) struct Account {
     /// Requests for embeddings, scores or classes, and requests for text.
     pooled: Counter,
     generated: Counter,
+    output_tokens: Counter,
+    /// The saved tokens by [`TIERS`]: those of this account, and those of the whole pool.
+    tier_tokens: [[Counter; 2]; 5],
 }
 
 /// The sums of a pool's accounts since the router's start.
@@ -90,24 +102,38 @@ impl Account {
         &self.labels.tenant
     }
 
-    /// Adds a request that an engine completed.
-    pub(crate) fn add(&self, used: CacheUse) {
+    /// Adds a request that an engine completed. Returns the saved tokens.
+    pub(crate) fn add(&self, used: CacheUse) -> u32 {
         self.generated.inc_by((used.prompt_tokens > 0).into());
-        self.count(used);
+        self.count(used)
     }
 
     /// Adds a completed pooling request, with the engine's token counts. Routers learn no speeds from such requests.
-    pub(crate) fn add_pooled(&self, prompt_tokens: u32, reported: Option<u64>) {
+    pub(crate) fn add_pooled(&self, prompt_tokens: u32, reported: Option<u64>) -> u32 {
         self.pooled.inc();
         self.count(CacheUse {
             prompt_tokens,
             reported,
             predicted: 0,
             speeds: None,
-        });
+        })
     }
 
-    fn count(&self, used: CacheUse) {
+    /// Adds the places of a request's saved tokens, in the order of [`TIERS`].
+    pub(crate) fn add_tiers(&self, tokens: [u64; 5]) {
+        for (counters, tokens) in self.tier_tokens.iter().zip(tokens).filter(|(_, tokens)| *tokens > 0) {
+            for counter in counters {
+                counter.inc_by(tokens);
+            }
+        }
+    }
+
+    /// Adds the output of a request, whether it was completed or not.
+    pub(crate) fn add_output(&self, tokens: u64) {
+        self.output_tokens.inc_by(tokens);
+    }
+
+    fn count(&self, used: CacheUse) -> u32 {
         let prompt = used.prompt_tokens;
         let reported = used.reported.map(|tokens| u32::try_from(tokens).unwrap_or(u32::MAX));
         let cached = reported.unwrap_or(used.predicted).min(prompt);
@@ -124,6 +150,7 @@ impl Account {
             self.prefill_seconds.inc_by(seconds(computed));
             self.saved_seconds.inc_by(seconds(whole.saturating_sub(computed)));
         }
+        cached
     }
 
     fn totals(&self) -> Totals {
@@ -134,12 +161,15 @@ impl Account {
             assumed_tokens: self.assumed_tokens.get(),
             saved_seconds: self.saved_seconds.get(),
             prefill_seconds: self.prefill_seconds.get(),
+            output_tokens: self.output_tokens.get(),
+            tier_tokens: self.tier_tokens.each_ref().map(|[own, _]| own.get()),
         }
     }
 
     /// The increase of the counters since `before`.
     fn json(&self, before: Totals) -> Value {
         let counted = self.totals().since(before);
+        let by_tier: BTreeMap<&str, u64> = TIERS.into_iter().zip(counted.tier_tokens).collect();
         json!({
             "pool": self.pool(),
             "tenant": self.tenant(),
@@ -149,6 +179,8 @@ impl Account {
             "assumed_tokens": counted.assumed_tokens,
             "saved_seconds": counted.saved_seconds,
             "prefill_seconds": counted.prefill_seconds,
+            "output_tokens": counted.output_tokens,
+            "saved_tokens_by_tier": by_tier,
         })
     }
 }
@@ -159,6 +191,9 @@ pub(crate) struct Savings {
     past: Mutex<Past>,
     /// Accounts are only added, at the end.
     accounts: ArcSwap<Vec<Arc<Account>>>,
+    /// The same accounts, sorted by pool and tenant.
+    sorted: ArcSwap<Vec<Arc<Account>>>,
+    tier_tokens: Family<TierLabels, Counter>,
     requests: Family<AccountLabels, Counter>,
     prompt_tokens: Family<AccountLabels, Counter>,
     saved_tokens: Family<AccountLabels, Counter>,
@@ -196,6 +231,8 @@ impl Savings {
             started,
             past: Mutex::new(Past::new(started)),
             accounts: ArcSwap::default(),
+            sorted: ArcSwap::default(),
+            tier_tokens: Family::default(),
             requests: Family::default(),
             prompt_tokens: Family::default(),
             saved_tokens: Family::default(),
@@ -256,24 +293,34 @@ impl Savings {
             "The tokens among them that were cached",
             &savings.engine_cached,
         );
+        registry.register(
+            "saved_tier_tokens",
+            "Prompt tokens that engines had cached, by pool and tier: gpu, cpu, peer, shared, unknown",
+            savings.tier_tokens.clone(),
+        );
         savings
     }
 
     /// The account of a tenant's requests to a pool.
     pub(crate) fn account(&self, pool: &str, tenant: &str) -> Arc<Account> {
-        let find = |accounts: &[Arc<Account>]| {
-            let is_it = |account: &&Arc<Account>| account.pool() == pool && account.tenant() == tenant;
-            accounts.iter().find(is_it).cloned()
+        let find = |sorted: &[Arc<Account>]| {
+            let at = sorted.binary_search_by(|account| (account.pool(), account.tenant()).cmp(&(pool, tenant)));
+            at.map(|at| Arc::clone(&sorted[at]))
         };
-        if let Some(known) = find(&self.accounts.load()) {
+        if let Ok(known) = find(&self.sorted.load()) {
             return known;
         }
         // Serializes changes, so that no account is lost.
         let _changing = self.engines.lock();
-        let accounts = self.accounts.load_full();
-        if let Some(known) = find(&accounts) {
-            return known;
-        }
+        let sorted = self.sorted.load_full();
+        let at = match find(&sorted) {
+            Ok(known) => return known,
+            Err(at) => at,
+        };
+        let of_pool = |tier| {
+            let pool = pool.to_owned();
+            self.tier_tokens.get_or_create(&TierLabels { pool, tier }).clone()
+        };
         let labels = AccountLabels {
             pool: pool.to_owned(),
             tenant: tenant.to_owned(),
@@ -287,12 +334,17 @@ impl Savings {
             prefill_seconds: self.prefill_seconds.get_or_create(&labels).clone(),
             pooled: Counter::default(),
             generated: Counter::default(),
+            output_tokens: Counter::default(),
+            tier_tokens: TIERS.map(|tier| [Counter::default(), of_pool(tier)]),
             labels,
         });
-        if accounts.len() < ACCOUNTS_MAX {
-            let mut accounts = Vec::clone(&accounts);
+        if sorted.len() < ACCOUNTS_MAX {
+            let mut accounts = Vec::clone(&self.accounts.load());
             accounts.push(Arc::clone(&new));
             self.accounts.store(Arc::new(accounts));
+            let mut sorted = Vec::clone(&sorted);
+            sorted.insert(at, Arc::clone(&new));
+            self.sorted.store(Arc::new(sorted));
         }
         new
     }

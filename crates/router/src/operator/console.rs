@@ -17,6 +17,7 @@ pub(crate) use assets::serve as serve_asset;
 
 use crate::error::ApiError;
 use crate::metrics::history::STEP;
+use crate::metrics::traffic::Period;
 use crate::operator::recent::now_ms;
 use crate::operator::{Operator, pool_summaries, queue_page};
 use crate::pipeline::choose::explain::worker_name;
@@ -31,7 +32,8 @@ const PREFIXES_DEFAULT: usize = 50;
 const PREFIXES_MAX: usize = 1_000;
 
 /// The paths of the routes that this module serves with `GET`.
-const PATHS: [&str; 6] = [
+const PATHS: [&str; 7] = [
+    "/cairn/traffic",
     "/cairn/fleet",
     "/cairn/queue",
     "/cairn/history",
@@ -51,6 +53,7 @@ pub(crate) async fn watch(operator: Arc<Operator>) {
         let condition = |worker| operator.routing.lock().status().condition(worker);
         recent.events.observe(now_ms(), &operator.cluster.fleet(), condition);
         operator.metrics.savings.remember(Instant::now());
+        operator.metrics.traffic.advance(Instant::now());
         pool_summaries::sample(&operator);
         if sampled.elapsed() >= STEP {
             sampled = Instant::now();
@@ -78,6 +81,14 @@ pub(crate) async fn serve(operator: &Arc<Operator>, path: &str, query: &str) -> 
         "/cairn/queue" => {
             let after_ms = number(query, "after")?.unwrap_or(0);
             let page = move |operator: &Operator| queue_page::to_json(operator, now_ms(), after_ms);
+            operator.page(page).await?
+        }
+        "/cairn/traffic" => {
+            let period = match number(query, "total")? {
+                None | Some(0) => Period::Recent,
+                Some(_) => Period::SinceStart,
+            };
+            let page = move |operator: &Operator| json!(operator.metrics.traffic.rows(Instant::now(), period));
             operator.page(page).await?
         }
         "/cairn/events" => {

@@ -97,7 +97,7 @@ pub(crate) async fn serve(
             "unknown_path",
             format!(
                 "no such operator endpoint: {method} {path}; use GET /cairn/console, /cairn/status, /cairn/fleet, \
-                 /cairn/history, /cairn/queue, /cairn/events, /cairn/prefixes, /cairn/members, /cairn/savings or \
+                 /cairn/history, /cairn/traffic, /cairn/queue, /cairn/events, /cairn/prefixes, /cairn/members, /cairn/savings or \
                  /cairn/decisions, or POST /cairn/explain, /cairn/record, /cairn/retire, /cairn/trial or /cairn/drain"
             ),
         )),

@@ -12,6 +12,7 @@ mod pass_through;
 mod revisions;
 pub(crate) mod switch;
 mod transfers;
+mod waits;
 mod watched_files;
 
 use std::collections::BTreeSet;
@@ -135,6 +136,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
         objectives.check(Instant::now(), &mut findings);
     }
     names::check(operator, &fleet, &mut findings);
+    let mut waits = waits::Waits::default();
     for pool in &fleet.pools {
         findings.pool.clone_from(&pool.name);
         findings.worker.clear();
@@ -148,25 +150,10 @@ fn find(operator: &Operator) -> Vec<Finding> {
         pass_through::check(operator, pool, &mut findings);
         switch::check(operator, pool, &mut findings);
         groups::check(&fleet, pool, operator.cluster.experts.of(&pool.name), &mut findings);
-        let demand = crate::operator::demand::of(operator, &pool.name);
         // A trainer sends all rollouts of a step at once.
         let is_training = operator.config.training.enabled;
-        if demand.longest_wait >= cairn_routing::Micros::from_ms(5_000) && !is_training {
-            let problem = format!(
-                "{} requests wait for busy engines and {} for room in the caches, for up to {} s",
-                demand.waiting_for_engines,
-                demand.waiting_for_working_set,
-                demand.longest_wait.0 / 1_000_000
-            );
-            let change = match crate::operator::demand::engines(&demand) {
-                (engines, 0) => {
-                    format!("nothing if this is a burst: the pool's {engines} engines are enough for its demand")
-                }
-                (engines, missing) => {
-                    format!("add engines: the pool has {engines}, and its demand needs {missing} more")
-                }
-            };
-            findings.add(WARNING, "queue", problem, &change);
+        if !is_training {
+            waits.check(operator, &fleet, &pool.name, &mut findings);
         }
         let locked = operator.routing.lock();
         let routing = locked.status();

@@ -74,7 +74,7 @@ pub fn pool_summary_json(pool: &PoolSummary) -> Value {
 }
 
 fn counts(operator: &Operator, pool: &str, totals: PoolTotals) -> Counts {
-    let (judged, missed) = operator.metrics.targets.judged_and_missed(pool);
+    let (judged, missed) = operator.metrics.traffic.judged_and_missed(pool);
     [
         totals.requests,
         totals.prompt_tokens,

@@ -2,7 +2,10 @@
 
 pub(crate) mod cache_feedback;
 mod cache_tier;
+pub(crate) mod consumers;
 pub(crate) mod decode_span;
+mod description;
+pub(crate) mod finished;
 pub(crate) mod journal;
 pub(crate) mod recordings;
 pub(crate) mod response;
@@ -12,7 +15,6 @@ pub(crate) mod timeliness;
 pub(crate) mod watch;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use cairn_routing::Choice;
 use cairn_telemetry::{TraceContext, propagation};
@@ -24,12 +26,14 @@ use crate::error::ApiError;
 use crate::fleet::load_sync::LoadSync;
 use crate::fleet::pool::Worker;
 use crate::fleet::view::View;
-use crate::metrics::history::History;
 use crate::metrics::{Metrics, PoolLabel, Reason, RequestLabels, status_class};
 use crate::pipeline::aborts::Rollout;
 use crate::pipeline::admit::Admitted;
 use crate::pipeline::prepare::RequestHead;
-use crate::pipeline::track::journal::{Arrival, Journal, RequestSummary, Slow, Wanted};
+use crate::pipeline::track::consumers::Consumers;
+use crate::pipeline::track::description::{Arrival, Description, Wanted};
+use crate::pipeline::track::finished::{Progress, RequestSummary};
+use crate::pipeline::track::journal::Journal;
 use crate::pipeline::track::targets::TargetedRequest;
 use crate::runtime::timers::CoarseTimers;
 
@@ -37,8 +41,7 @@ use crate::runtime::timers::CoarseTimers;
 pub(crate) struct Tracker {
     pub config: Arc<Config>,
     pub metrics: Metrics,
-    pub history: Arc<History>,
-    pub slow: Arc<Slow>,
+    pub consumers: Arc<Consumers>,
     pub recordings: Arc<recordings::Recordings>,
     pub timers: Arc<CoarseTimers>,
     pub view: Arc<View>,
@@ -102,15 +105,12 @@ impl Tracker {
             uri: &head.uri,
             scheme: self.config.security.tls_cert_file.as_ref().map_or("http", |_| "https"),
             headers: &head.headers,
-            request_id: &request_id,
         };
         let exchange = Exchange {
             journal: Journal::new(
-                &arrival,
-                &span,
-                known_trace,
-                wanted,
-                &self.slow,
+                Progress::new(request_id.clone(), head.received),
+                &self.consumers,
+                Description::new(&arrival, &span, known_trace, wanted),
                 self.recordings.follow(head.received),
             ),
             request_id,
@@ -127,10 +127,10 @@ impl Tracker {
 
     /// Ends a request with an error from the router.
     pub(crate) fn reject(&self, exchange: &mut Exchange, endpoint: Option<Endpoint>, error: &ApiError) {
-        exchange.journal.timeliness.failed(error.status);
         exchange.journal.end(RequestSummary {
             status: error.status.as_u16(),
             error: Some(error.code),
+            unserved: Some(error.status),
             ..RequestSummary::default()
         });
         if let Some(pool) = error.pool.as_deref() {
@@ -139,32 +139,6 @@ impl Tracker {
         let reason = error.code;
         self.metrics.rejected.get_or_create(&Reason { reason }).inc();
         self.count_response(endpoint.map_or("invocations", Endpoint::label), error.status);
-    }
-
-    /// Records the first token of a stream. `after` is the TTFT.
-    pub(crate) fn first_token(&self, journal: &mut Journal, after: Duration) {
-        self.metrics.ttft_seconds.observe(after.as_secs_f64());
-        self.history.add_ttft(after);
-        journal.first_token(after);
-    }
-
-    /// Judges the times of a complete response, by the `tokens` of the longest choice. `shows_tpot`: the token count is
-    /// exact enough for the histogram of TPOT.
-    pub(crate) fn served(
-        &self,
-        journal: &Journal,
-        received: Instant,
-        first_token: Option<Instant>,
-        tokens: Option<u32>,
-        shows_tpot: bool,
-    ) {
-        let now = Instant::now();
-        journal.served(tokens);
-        self.metrics.response_seconds.observe((now - received).as_secs_f64());
-        if let (Some(first), Some(tokens @ 2..), true) = (first_token, tokens, shows_tpot) {
-            let each_s = (now - first).as_secs_f64() / f64::from(tokens - 1);
-            self.metrics.tpot_seconds.observe(each_s);
-        }
     }
 
     pub(crate) fn count_response(&self, endpoint: &'static str, status: StatusCode) {

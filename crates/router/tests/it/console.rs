@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::cluster::{TestCluster, token_body, tokens, workers};
 use super::{config, router};
 
-const PATHS: [&str; 5] = ["fleet", "history", "events", "prefixes", "members"];
+const PATHS: [&str; 6] = ["traffic", "fleet", "history", "events", "prefixes", "members"];
 
 #[tokio::test]
 async fn page_needs_no_token_but_its_data_does() {
@@ -81,6 +81,13 @@ async fn routes_describe_workers_requests_and_prefixes() {
     for (key, value) in expected.as_object().unwrap() {
         assert_eq!(&worker[key], value, "{key}: {worker}");
     }
+
+    let is_counted = |savings: &Value| savings["accounts"][0]["requests"] == 6;
+    let account = &json_when(router.addr, "/cairn/savings", is_counted).await["accounts"][0];
+    assert_eq!(
+        account["saved_tokens_by_tier"]["gpu"], account["saved_tokens"],
+        "{account}"
+    );
 
     let prefixes = send(router.addr, get("/cairn/prefixes")).await.json();
     let first = &prefixes["prefixes"][0];

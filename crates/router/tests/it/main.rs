@@ -26,6 +26,7 @@ mod routing;
 mod split_apis;
 mod targets;
 mod traces;
+mod traffic;
 mod training;
 mod uploads;
 

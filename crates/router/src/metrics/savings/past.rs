@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 const STEP: Duration = Duration::from_secs(600);
 /// Longest time for which earlier counters are kept.
 const AGE_MAX: Duration = Duration::from_secs(7 * 86_400);
-/// Maximum number of accounts and pools in all moments together, about 50 to 150 bytes each.
+/// Maximum number of accounts and pools in all moments together, about 100 to 150 bytes each.
 const ENTRIES_MAX: usize = 200_000;
 
 /// The counter values of an account.
@@ -19,6 +19,8 @@ pub(super) struct Totals {
     pub assumed_tokens: u64,
     pub saved_seconds: f64,
     pub prefill_seconds: f64,
+    pub output_tokens: u64,
+    pub tier_tokens: [u64; 5],
 }
 
 impl Totals {
@@ -31,6 +33,8 @@ impl Totals {
             assumed_tokens: self.assumed_tokens - before.assumed_tokens,
             saved_seconds: self.saved_seconds - before.saved_seconds,
             prefill_seconds: self.prefill_seconds - before.prefill_seconds,
+            output_tokens: self.output_tokens - before.output_tokens,
+            tier_tokens: std::array::from_fn(|at| self.tier_tokens[at] - before.tier_tokens[at]),
         }
     }
 }

@@ -18,7 +18,7 @@ const JS: &str = "text/javascript; charset=utf-8";
 const TEXT: &str = "text/plain; charset=utf-8";
 
 /// Path below `/cairn/console`, content type and content of each file.
-static FILES: [(&str, &str, &[u8]); 18] = [
+static FILES: [(&str, &str, &[u8]); 20] = [
     ("", HTML, include_bytes!("../../../console/index.html")),
     ("/console.css", CSS, include_bytes!("../../../console/console.css")),
     (
@@ -35,6 +35,8 @@ static FILES: [(&str, &str, &[u8]); 18] = [
     ("/format.js", JS, include_bytes!("../../../console/format.js")),
     ("/html.js", JS, include_bytes!("../../../console/html.js")),
     ("/queue.js", JS, include_bytes!("../../../console/queue.js")),
+    ("/savings.js", JS, include_bytes!("../../../console/savings.js")),
+    ("/traffic.js", JS, include_bytes!("../../../console/traffic.js")),
     ("/table.js", JS, include_bytes!("../../../console/table.js")),
     (
         "/vendor/preact.js",

@@ -18,6 +18,10 @@ const KV_USAGE_FULL: f32 = 1_024.0;
 #[derive(Serialize)]
 struct Page<'a> {
     router: &'a str,
+    /// The number of further routers, whose requests the console doesn't show.
+    other_routers: usize,
+    /// Whether the history leaves out the TTFT of a class.
+    has_batch_class: bool,
     version: &'static str,
     at_ms: u64,
     draining: bool,
@@ -140,6 +144,8 @@ pub(super) fn make(operator: &Operator, at_ms: u64) -> Bytes {
     });
     let page = Page {
         router: &operator.name,
+        other_routers: operator.cluster.routers.list(std::time::Instant::now()).len(),
+        has_batch_class: operator.metrics.traffic.has_batch_class(),
         version: env!("CARGO_PKG_VERSION"),
         at_ms,
         draining: operator.admission.is_draining(),

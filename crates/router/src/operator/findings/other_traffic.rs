@@ -74,7 +74,7 @@ impl OtherTraffic {
                 let requests = Requests::of_engine(&pairs.collect::<Option<Vec<_>>>()?)?;
                 Some((ranks[0].engine.url.clone(), requests))
             });
-            let (judged, missed) = operator.metrics.targets.judged_and_missed(&pool.name);
+            let (judged, missed) = operator.metrics.traffic.judged_and_missed(&pool.name);
             let mut window = before.remove(&pool.name).unwrap_or_default();
             window.push(Sample {
                 engines: engines.collect(),

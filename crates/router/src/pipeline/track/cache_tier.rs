@@ -20,6 +20,19 @@ pub(super) fn attributes(predicted: Reuse, cached: Option<u64>, tolerated: u64) 
         .chain(tier.map(|tier| KeyValue::new("cairn.cache_tier", tier)))
 }
 
+/// Splits a hit of `cached` tokens into the tiers `gpu`, `cpu`, `peer`, `shared` and `unknown`. A small excess over the
+/// prediction is usually the previous response, which the GPU has.
+pub(super) fn split(predicted: Reuse, cached: u64, tolerated: u64) -> [u64; 5] {
+    let mut rest = cached;
+    let [gpu, cpu, peer, shared] = [predicted.gpu, predicted.cpu, predicted.peer, predicted.shared].map(|tokens| {
+        let reached = rest.min(tokens.into());
+        rest -= reached;
+        reached
+    });
+    let unknown = if rest > tolerated { rest } else { 0 };
+    [gpu + rest - unknown, cpu, peer, shared, unknown]
+}
+
 /// The tier in which a hit of `cached` tokens ends; `None` without a hit.
 fn farthest(predicted: Reuse, cached: u64, tolerated: u64) -> Option<&'static str> {
     if cached == 0 {
@@ -64,6 +77,9 @@ mod tests {
         ] {
             assert_eq!(farthest(predicted, cached, 64), tier, "{cached}");
         }
+        assert_eq!(split(predicted, 250, 64), [100, 150, 0, 0, 0]);
+        assert_eq!(split(predicted, 664, 64), [164, 200, 0, 300, 0]);
+        assert_eq!(split(predicted, 665, 64), [100, 200, 0, 300, 65]);
         assert_eq!(farthest(Reuse::default(), 16, 64), Some("unknown"));
     }
 }

@@ -11,14 +11,14 @@ use http::HeaderMap;
 
 use super::cache_feedback::CacheFeedback;
 use super::decode_span::DecodeSpan;
-use super::journal::{Journal, RequestSummary};
+use super::finished::{Completion, RequestSummary};
+use super::journal::Journal;
 use super::watch::Watch;
 use super::{Exchange, Tracker, add_debug_headers};
 use crate::headers::REQUEST_ID;
+use crate::metrics::Reason;
 use crate::metrics::features::Feature;
 use crate::metrics::interruption::Interruption;
-use crate::metrics::savings::{Account, CacheUse};
-use crate::metrics::{Metrics, Reason};
 use crate::output::fault::Fault;
 use crate::output::reader::ResponseReader;
 use crate::output::recorder::Recorder;
@@ -29,9 +29,6 @@ use crate::pipeline::choose::Chosen;
 use crate::pipeline::choose::reservation::Reservation;
 use crate::pipeline::prepare::Prepared;
 use crate::tokenize::Check;
-
-/// Weight of one request in the running mean of the prediction error.
-const PREDICTION_ERROR_WEIGHT: f64 = 0.05;
 
 /// The start of an engine's response.
 pub(crate) struct ResponseHead<'a> {
@@ -62,7 +59,6 @@ pub(crate) struct TrackedResponse {
     stage: Stage,
     /// `None` after the end.
     reservation: Option<Reservation>,
-    account: Option<Arc<Account>>,
     /// Sent once the engine reports the cached tokens.
     feedback: Option<CacheFeedback>,
     /// Whether the predicted cache hit can be compared with the engine's number, because all token ids are known.
@@ -125,7 +121,6 @@ impl TrackedResponse {
                 Stage::Output
             },
             reservation: Some(chosen.reservation),
-            account: parsed.account.clone(),
             feedback: addressed.map(|worker| CacheFeedback::new(routing, &chosen.choice, worker)),
             comparable: routing.key_source == KeySource::Exact && addressed.is_some(),
             uses_cache: parsed.uses_cache,
@@ -138,6 +133,7 @@ impl TrackedResponse {
             carried: None,
             rollout: exchange.rollout.take(),
         };
+        tracked.journal.answered(parsed.account.clone(), routing.prompt_tokens);
         tracked.reader.note_request(&request.body);
         tracked.follow_stage();
         tracked
@@ -193,7 +189,7 @@ impl TrackedResponse {
     fn note_first_token(&mut self) {
         if let (None, Some(at)) = (self.first_token, self.reader.first_token()) {
             let ttft = self.first_token.insert(at).duration_since(self.received);
-            self.tracker.first_token(&mut self.journal, ttft);
+            self.journal.first_token(ttft);
         }
     }
 
@@ -333,7 +329,6 @@ impl TrackedResponse {
             ended => ended,
         };
         metrics.responses_ended.inc(&Reason { reason });
-        metrics.failed.inc_by(u64::from(has_failed));
         if let Some(interruption) = self.interruption
             && (has_failed || observed.is_aborted || self.carried.is_some())
         {
@@ -360,21 +355,11 @@ impl TrackedResponse {
         };
         let pooled_tokens = self.reader.pooled_tokens();
         let with_carried = |tokens: u32| u64::from(tokens) + u64::from(self.carried.unwrap_or(0));
-        if has_failed || !status.is_success() {
-            self.journal.timeliness.failed(status);
-        }
-        if let AttemptResult::Done { .. } = ending {
-            let tokens = length.map(|length| length.longest.saturating_add(self.carried.unwrap_or(0)));
-            self.tracker.served(
-                &self.journal,
-                self.received,
-                self.first_token,
-                tokens.or(pooled_tokens.map(|_| 0)),
-                counted.is_some(),
-            );
-        } else if self.first_token.is_none() && shown.events > 0 {
-            self.journal.timeliness.left_after_unseen_token();
-        }
+        let longest = length.map(|length| length.longest.saturating_add(self.carried.unwrap_or(0)));
+        let completion = matches!(ending, AttemptResult::Done { .. }).then_some(Completion {
+            longest: longest.or(pooled_tokens.map(|_| 0)),
+            shows_tpot: counted.is_some(),
+        });
         // The prompt of a continued stream ends with the carried tokens.
         let without_carried = |tokens: u64| tokens.saturating_sub(self.carried.unwrap_or(0).into());
         // SGLang's decode engines report the prefill engine's hit.
@@ -382,21 +367,27 @@ impl TrackedResponse {
             Some(EngineType::Sglang) if self.uses_cache => cached.or(usage.and_then(|usage| usage.cached())),
             Some(EngineType::Sglang | EngineType::Vllm) | None => cached,
         };
-        self.journal.end(RequestSummary {
+        let summary = RequestSummary {
             status: match observed.error {
                 Some(error) if !observed.has_output => error,
                 Some(_) | None => status.as_u16(),
             },
             error: (reason != "done").then_some(reason),
             failed: has_failed,
+            unserved: (has_failed || !status.is_success()).then_some(status),
+            completion,
+            hides_first_token: self.first_token.is_none() && shown.events > 0,
             input_tokens: self.reader.input_tokens().map(without_carried),
             output_tokens: observed.output_tokens.map(with_carried),
             estimated_tokens: length.map_or(0, |length| with_carried(length.total)),
             cached_tokens: reported,
             pooled_tokens,
+            skips_cache: !self.uses_cache,
             comparable: self.comparable,
+            is_hit_relayed: reported != cached,
             prefilled: reservation.prefilled(),
-        });
+            speeds: None,
+        };
         let predicted = reservation.predicted();
         if let (AttemptResult::Done { .. }, Some(check), Some(usage)) = (ending, &self.check, &usage) {
             // A prediction lacks at most the blocks of the previous answer, unless ids or events are wrong.
@@ -404,13 +395,10 @@ impl TrackedResponse {
             let is_surprise = self.comparable && cached_tokens.is_some_and(|cached| cached > expected);
             check.finish(usage.whole_prompt(), is_surprise);
         }
-        if let (AttemptResult::Done { .. }, Some(cached)) = (ending, cached_tokens) {
-            if self.comparable {
-                record_prediction(metrics, predicted, cached.into(), self.prompt_tokens);
-            }
-            if let Some((feedback, worker)) = self.feedback.take().zip(self.worker) {
-                feedback.send(view, load_sync, worker, predicted, cached);
-            }
+        if let (AttemptResult::Done { .. }, Some(cached)) = (ending, cached_tokens)
+            && let Some((feedback, worker)) = self.feedback.take().zip(self.worker)
+        {
+            feedback.send(view, load_sync, worker, predicted, cached);
         }
         // The cache writes of vLLM's decode engines show a failed transfer.
         if self.prefill_type == Some(EngineType::Vllm)
@@ -420,17 +408,7 @@ impl TrackedResponse {
         }
         let worker = if self.is_of_sidecar { None } else { self.worker };
         let speeds = reservation.finish(ending, worker);
-        if let (AttemptResult::Done { .. }, Some(account)) = (ending, &self.account) {
-            match pooled_tokens {
-                Some(tokens) => account.add_pooled(tokens, cached),
-                None => account.add(CacheUse {
-                    prompt_tokens: self.prompt_tokens,
-                    reported: if self.uses_cache { cached } else { Some(0) },
-                    predicted,
-                    speeds,
-                }),
-            }
-        }
+        self.journal.end(RequestSummary { speeds, ..summary });
         self.admitted = None;
     }
 }
@@ -439,17 +417,4 @@ impl Drop for TrackedResponse {
     fn drop(&mut self) {
         self.end(ExchangeEnd::ClientGone);
     }
-}
-
-/// Compares the predicted with the actual number of cached prompt tokens.
-fn record_prediction(metrics: &Metrics, predicted: u32, cached: u64, prompt_tokens: u32) {
-    metrics.predicted_tokens.inc_by(u64::from(predicted));
-    metrics.cached_tokens.inc_by(cached);
-    metrics.audited_prompt_tokens.inc_by(u64::from(prompt_tokens));
-    let error = (f64::from(predicted) - cached as f64).abs() / f64::from(prompt_tokens.max(1));
-    let mean = metrics.prediction_error_ratio.get();
-    // Not an atomic update: losing an update barely changes a running mean.
-    metrics
-        .prediction_error_ratio
-        .set(mean + (error - mean) * PREDICTION_ERROR_WEIGHT);
 }

@@ -1,5 +1,6 @@
 //! A request's class, SLOs and outcome, as shown in the trace, the access log line and the console.
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -9,6 +10,7 @@ use http::HeaderValue;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
+use crate::config::QueueConfig;
 use crate::metrics::targets::Outcome;
 
 /// Maximum number of unsent requests kept: as many as decisions.
@@ -20,6 +22,24 @@ pub(crate) struct RequestClass {
     pub number: i32,
     /// Only configured names are kept, since others are content.
     pub name: Option<Arc<str>>,
+}
+
+impl RequestClass {
+    /// The value of the metrics' label. Only the configuration gives a request a number other than 0.
+    pub(super) fn label(&self, queue: &QueueConfig) -> Cow<'_, str> {
+        match (self.name.as_deref(), self.number) {
+            (Some(name), _) => name.into(),
+            (None, 0) if queue.classes.is_empty() => "".into(),
+            (None, 0) => "default".into(),
+            (None, number) => number.to_string().into(),
+        }
+    }
+}
+
+/// Whether a class is meant to wait: it ranks below the default class, or its TTFT SLO is turned off.
+pub(crate) fn is_batch_class(queue: &QueueConfig, number: i32, name: Option<&str>) -> bool {
+    let own_targets = name.and_then(|name| queue.class_targets.get(name));
+    number < 0 || own_targets.is_some_and(|targets| targets.target_ttft_ms == Some(0))
 }
 
 /// A request with at least one SLO.

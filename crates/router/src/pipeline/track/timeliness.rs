@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 use http::StatusCode;
 
 use crate::metrics::targets::{Outcome, TargetMetrics};
+use crate::pipeline::track::finished::RequestSummary;
 use crate::pipeline::track::targets::{TargetedRequest, UnsentRequests};
 
-/// The SLO state of a request, ended by the journal. Only the first outcome counts.
+/// The SLO state of a request, ended by the journal.
 #[derive(Default)]
 pub(crate) struct Timeliness(Option<Box<Timed>>);
 
@@ -20,7 +21,6 @@ struct Timed {
     unsent: Option<Arc<UnsentRequests>>,
     received: Instant,
     is_streamed: bool,
-    first_token: Option<Duration>,
 }
 
 impl Timeliness {
@@ -37,7 +37,6 @@ impl Timeliness {
             unsent: Some(Arc::clone(unsent)),
             received,
             is_streamed,
-            first_token: None,
         })))
     }
 
@@ -48,66 +47,53 @@ impl Timeliness {
         }
     }
 
-    pub(crate) fn first_token(&mut self, after: Duration) {
-        if let Some(timed) = &mut self.0 {
-            timed.first_token = Some(after);
-        }
+    /// The pool whose SLOs apply; `None` without SLOs.
+    pub(super) fn pool(&self) -> Option<&str> {
+        self.0.as_ref().map(|timed| timed.request.pool.as_str())
     }
 
-    /// The response is complete. `tokens` is the length of the longest choice; `None` if unknown.
-    pub(crate) fn served(&self, tokens: Option<u32>) {
-        self.conclude(|timed| {
-            judge(
-                timed.request.targets,
-                timed.first_token,
-                timed.received.elapsed(),
-                tokens,
-            )
-        });
-    }
-
-    /// A client's own mistake has no outcome.
-    pub(crate) fn failed(&self, status: StatusCode) {
-        self.conclude(|_| {
-            (!status.is_client_error() || status == StatusCode::TOO_MANY_REQUESTS).then_some(Outcome::Unserved)
-        });
-    }
-
-    /// The client has left a stream that has hidden the first token. Whether the token was late is unknown.
-    pub(crate) fn left_after_unseen_token(&self) {
-        self.conclude(|_| None);
-    }
-
-    /// Ends the request. If the request was neither served nor has failed, the client has left.
-    pub(crate) fn end(&mut self, status: u16, code: Option<&'static str>) -> Option<Arc<TargetedRequest>> {
-        // A client that gives up after the SLO has passed must not raise SLO attainment.
-        self.conclude(|timed| {
-            let waited = timed.first_token.unwrap_or_else(|| timed.received.elapsed());
-            let outcome = if timed.is_streamed {
-                Outcome::LateFirstToken
-            } else {
-                Outcome::Unserved
-            };
-            (waited > timed.request.targets[0]?).then_some(outcome)
-        });
+    /// Judges a request that ends `now`. Returns the request, and its outcome if that counts for SLO attainment.
+    pub(super) fn end(
+        &mut self,
+        ended: &RequestSummary,
+        ttft: Option<Duration>,
+        now: Instant,
+    ) -> Option<(Arc<TargetedRequest>, Option<Outcome>)> {
         let timed = self.0.take()?;
-        if let Some(unsent) = timed.unsent {
-            unsent.push(Arc::clone(&timed.request), status, code);
+        let outcome = timed.outcome(ended, ttft, now.saturating_duration_since(timed.received));
+        timed.request.outcome.get_or_init(|| outcome);
+        // If the request couldn't have counted as meeting the SLO, a failure doesn't count either.
+        let counts = outcome != Some(Outcome::Unserved) || timed.is_streamed || !timed.request.targets.contains(&None);
+        let counted = if counts { outcome } else { None };
+        if let Some(outcome) = counted {
+            timed.metrics.count(outcome);
         }
-        Some(timed.request)
+        if let Some(unsent) = &timed.unsent {
+            unsent.push(Arc::clone(&timed.request), ended.status, ended.error);
+        }
+        Some((timed.request, counted))
     }
+}
 
-    fn conclude(&self, outcome: impl FnOnce(&Timed) -> Option<Outcome>) {
-        let Some(timed) = &self.0 else { return };
-        let request = &timed.request;
-        let outcome = outcome(timed);
-        if request.outcome.set(outcome).is_ok()
-            && let Some(outcome) = outcome
-            // If the request couldn't have counted as meeting the SLO, a failure doesn't count either.
-            && (outcome != Outcome::Unserved || timed.is_streamed || !request.targets.contains(&None))
-        {
-            timed.metrics.count(&request.pool, outcome);
+impl Timed {
+    fn outcome(&self, ended: &RequestSummary, ttft: Option<Duration>, duration: Duration) -> Option<Outcome> {
+        if let Some(status) = ended.unserved {
+            // A client's own mistake has no outcome.
+            return (!status.is_client_error() || status == StatusCode::TOO_MANY_REQUESTS).then_some(Outcome::Unserved);
         }
+        if let Some(completion) = ended.completion {
+            return judge(self.request.targets, ttft, duration, completion.longest);
+        }
+        if ended.hides_first_token {
+            return None;
+        }
+        // The client has left. One that gives up after the SLO has passed must not raise SLO attainment.
+        let outcome = if self.is_streamed {
+            Outcome::LateFirstToken
+        } else {
+            Outcome::Unserved
+        };
+        (ttft.unwrap_or(duration) > self.request.targets[0]?).then_some(outcome)
     }
 }
 

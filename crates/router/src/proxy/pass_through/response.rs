@@ -17,13 +17,13 @@ use crate::fleet::other_routers::caller::Caller;
 use crate::fleet::other_routers::{InFlight, OtherRouter};
 use crate::headers::REQUEST_ID;
 use crate::metrics::Reason;
-use crate::metrics::savings::{Account, CacheUse};
 use crate::output::reader::{Expected, ResponseReader};
 use crate::output::sse::Stage;
 use crate::pipeline::admit::Admitted;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
 use crate::pipeline::prepare::{Parsed, RequestHead};
-use crate::pipeline::track::journal::{Journal, RequestSummary};
+use crate::pipeline::track::finished::{Completion, RequestSummary};
+use crate::pipeline::track::journal::Journal;
 use crate::pipeline::track::{Exchange, Tracker};
 use crate::proxy::relay::RelayError;
 use crate::upstream::EngineBody;
@@ -58,8 +58,6 @@ pub(crate) struct PassedResponse {
     received: Instant,
     first_token: Option<Instant>,
     sequences: u32,
-    prompt_tokens: u32,
-    account: Option<Arc<Account>>,
     /// `None` unless a recording waits for the request's worker.
     recorded: Option<Recorded>,
     /// `None` once the caller is approved.
@@ -103,11 +101,7 @@ impl PassedResponse {
         }
         head.headers.entry(REQUEST_ID).or_insert(exchange.request_id.clone());
         let in_flight = routing.map(|routing| passed.router.count(&routing.pool.name, sequences));
-        let prompt_tokens = routing.map_or(0, |routing| routing.prompt_tokens);
-        let (parsed, recorded) = passed
-            .read
-            .map(|(parsed, routing, before)| (parsed, (routing, before)))
-            .unzip();
+        let recorded = passed.read.map(|(_, routing, before)| (routing, before));
         let mut body = Box::new(Self {
             length: if !is_filtered {
                 upstream.size_hint().exact()
@@ -121,8 +115,6 @@ impl PassedResponse {
             received: passed.head.received,
             first_token: None,
             sequences,
-            prompt_tokens,
-            account: parsed.and_then(|parsed| parsed.account),
             recorded: exchange
                 .journal
                 .followed
@@ -186,8 +178,7 @@ impl PassedResponse {
     fn note_first_token(&mut self) {
         if let (None, Some(at)) = (self.first_token, self.reader.first_token()) {
             self.first_token = Some(at);
-            self.tracker
-                .first_token(&mut self.journal, at.duration_since(self.received));
+            self.journal.first_token(at.duration_since(self.received));
         }
     }
 
@@ -207,9 +198,7 @@ impl PassedResponse {
         let shown = self.reader.shown();
         let status = self.reader.status();
         let (reason, has_failed) = self.reader.end_reason();
-        let metrics = &self.tracker.metrics;
-        metrics.responses_ended.inc(&Reason { reason });
-        metrics.failed.inc_by(u64::from(has_failed));
+        self.tracker.metrics.responses_ended.inc(&Reason { reason });
         let counted = if observed.end == Some(ExchangeEnd::Complete) {
             observed.output_tokens
         } else {
@@ -218,27 +207,15 @@ impl PassedResponse {
         let streamed = shown.tokens.unwrap_or(shown.events);
         let cached_tokens = observed.cached_tokens.map(u64::from);
         let pooled_tokens = self.reader.pooled_tokens();
-        if has_failed || !status.is_success() {
-            self.journal.timeliness.failed(status);
-        }
+        let mut completion = None;
         if let Some(AttemptResult::Done { .. }) = observed.ending() {
             self.note_first_token();
             let longest = counted.map(|total| streamed.clamp(total.div_ceil(self.sequences), total));
-            let longest = longest.or((streamed > 0 || pooled_tokens.is_some()).then_some(streamed));
-            // Without the usage, TPOT is the time for each event.
-            self.tracker
-                .served(&self.journal, self.received, self.first_token, longest, true);
-            if let Some(account) = &self.account {
-                match pooled_tokens {
-                    Some(tokens) => account.add_pooled(tokens, cached_tokens),
-                    None => account.add(CacheUse {
-                        prompt_tokens: self.prompt_tokens,
-                        reported: cached_tokens,
-                        predicted: 0,
-                        speeds: None,
-                    }),
-                }
-            }
+            completion = Some(Completion {
+                longest: longest.or((streamed > 0 || pooled_tokens.is_some()).then_some(streamed)),
+                // Without the usage, TPOT is the time for each event.
+                shows_tpot: true,
+            });
         }
         self.find_worker(true);
         self.journal.end(RequestSummary {
@@ -248,6 +225,8 @@ impl PassedResponse {
             },
             error: (reason != "done").then_some(reason),
             failed: has_failed,
+            unserved: (has_failed || !status.is_success()).then_some(status),
+            completion,
             input_tokens: self.reader.input_tokens(),
             output_tokens: observed.output_tokens.map(u64::from),
             estimated_tokens: u64::from(streamed) * u64::from(self.sequences),

@@ -1,0 +1,138 @@
+//! Hands the record of a finished request to everything that counts or shows requests.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::cache_tier;
+use super::description::{Description, Slow};
+use super::finished::{FinishedRequest, Progress};
+use super::targets::{RequestClass, is_batch_class};
+use crate::config::Config;
+use crate::metrics::Metrics;
+use crate::metrics::distribution::Latency;
+use crate::metrics::history::History;
+use crate::metrics::savings::{Account, CacheUse};
+use crate::metrics::traffic::{Group, Names};
+
+/// Weight of one request in the running mean of the prediction error.
+const PREDICTION_ERROR_WEIGHT: f64 = 0.05;
+
+/// The consumers of the records.
+pub(crate) struct Consumers {
+    config: Arc<Config>,
+    metrics: Metrics,
+    pub history: Arc<History>,
+    slow: Slow,
+}
+
+impl Consumers {
+    pub(crate) fn new(config: Arc<Config>, metrics: Metrics) -> Self {
+        Self {
+            config,
+            metrics,
+            history: Arc::default(),
+            slow: Slow::default(),
+        }
+    }
+
+    /// The group that a request counts for. `pool` stands in for the pool of a request without an account.
+    pub(super) fn group(&self, progress: &Progress, pool: Option<&str>, class: Option<&RequestClass>) -> Arc<Group> {
+        let queue = &self.config.queue;
+        let label = class.map(|class| class.label(queue)).unwrap_or_default();
+        let names = Names {
+            pool: progress.pool().or(pool).unwrap_or_default(),
+            class: &label,
+            tenant: progress.tenant().unwrap_or_default(),
+        };
+        let is_batch = class.is_some_and(|class| is_batch_class(queue, class.number, class.name.as_deref()));
+        self.metrics.traffic.group(names, is_batch)
+    }
+
+    /// Counts the TTFT at once, because a stream may go on for minutes. The record has the same value.
+    pub(super) fn first_token(&self, group: &Group, ttft: Duration) {
+        group.counts().observe(Latency::Ttft, ttft);
+        if !group.is_batch() {
+            self.history.add_ttft(ttft);
+        }
+    }
+
+    /// `description` is `None` unless a span or a log line is wanted.
+    pub(super) fn finish(&self, request: &FinishedRequest<'_>, group: &Group, description: Option<&Description>) {
+        count_traffic(request, group);
+        self.count_prediction(request);
+        if let Some(account) = &request.progress.account {
+            count_savings(request, account);
+        }
+        self.metrics.failed.inc_by(request.ended.failed.into());
+        if let Some(description) = description {
+            description.write(request, &self.slow);
+        }
+    }
+
+    /// Compares the predicted with the actual number of cached prompt tokens.
+    fn count_prediction(&self, request: &FinishedRequest<'_>) {
+        let ended = &request.ended;
+        if ended.completion.is_none() || ended.is_hit_relayed {
+            return;
+        }
+        let Some((error, cached)) = request.prediction_error().zip(ended.cached_tokens) else {
+            return;
+        };
+        let metrics = &self.metrics;
+        let prompt_tokens = request.progress.prompt_tokens.unwrap_or(0);
+        metrics
+            .predicted_tokens
+            .inc_by(request.progress.predicted.tokens().into());
+        metrics.cached_tokens.inc_by(cached);
+        metrics.audited_prompt_tokens.inc_by(prompt_tokens.into());
+        let error = error as f64 / f64::from(prompt_tokens.max(1));
+        let mean = metrics.prediction_error_ratio.get();
+        // Not an atomic update: losing an update barely changes a running mean.
+        metrics
+            .prediction_error_ratio
+            .set(mean + (error - mean) * PREDICTION_ERROR_WEIGHT);
+    }
+}
+
+fn count_traffic(request: &FinishedRequest<'_>, group: &Group) {
+    let mut counts = group.counts();
+    counts.requests += 1;
+    counts.failed += u64::from(request.has_failed());
+    counts.input_tokens = counts.input_tokens.saturating_add(request.input_tokens());
+    counts.output_tokens = counts.output_tokens.saturating_add(request.output_tokens());
+    if request.ended.completion.is_some() {
+        counts.observe(Latency::Duration, request.duration);
+    }
+    if let Some(tpot) = request.tpot() {
+        counts.observe(Latency::Tpot, tpot);
+    }
+    if let Some(targeted) = request.targeted {
+        counts.ttft_slo = targeted.targets[0];
+    }
+    if let Some(outcome) = request.attainment {
+        counts.judge(outcome);
+    }
+}
+
+fn count_savings(request: &FinishedRequest<'_>, account: &Account) {
+    let ended = &request.ended;
+    account.add_output(request.output_tokens());
+    if ended.completion.is_none() {
+        return;
+    }
+    let predicted = request.progress.predicted;
+    let saved = match ended.pooled_tokens {
+        Some(tokens) => account.add_pooled(tokens, ended.cached_tokens),
+        None => account.add(CacheUse {
+            prompt_tokens: request.progress.prompt_tokens.unwrap_or(0),
+            reported: if ended.skips_cache {
+                Some(0)
+            } else {
+                ended.cached_tokens
+            },
+            predicted: predicted.tokens(),
+            speeds: ended.speeds,
+        }),
+    };
+    account.add_tiers(cache_tier::split(predicted, saved.into(), request.tolerated_error()));
+}
