@@ -31,6 +31,8 @@ IMAGES = ROOT / "docs" / "images"
 WIDTH, CELL = 1360, 38
 SCRAPE_SECONDS = 2
 CONVERSATIONS = 24
+# The rows that docs/monitoring.md shows.
+SHOWN = ("is-it-serving", "which-engine-is-wrong")
 
 
 def free_port():
@@ -103,7 +105,7 @@ class Quiet(http.server.SimpleHTTPRequestHandler):
 
 
 def screenshots(folder, prometheus, end, seconds):
-    """A picture for each row of the dashboard, with the data of the last `seconds` before the Unix time `end`."""
+    """A picture for each shown row of the dashboard, with the data of the last `seconds` before the Unix time `end`."""
     panels = json.loads((ROOT / "deploy/grafana/cairn.json").read_text())["panels"]
     rows = [panel for panel in panels if panel["type"] == "row"]
     tops = [row["gridPos"]["y"] for row in rows] + [max(panel["gridPos"]["y"] + panel["gridPos"]["h"] for panel in panels)]
@@ -118,6 +120,8 @@ def screenshots(folder, prometheus, end, seconds):
         IMAGES.mkdir(exist_ok=True)
         for number, row in enumerate(rows):
             name = re.sub(r"\W+", "-", row["title"].lower()).strip("-")
+            if name not in SHOWN:
+                continue
             height = (tops[number + 1] - tops[number]) * CELL + 8
             subprocess.run([*command, f"--window-size={WIDTH},{height}", f"--screenshot={folder}/{name}.png", f"{page}&row={number}"],
                            check=True, stderr=subprocess.DEVNULL)
