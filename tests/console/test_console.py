@@ -216,11 +216,12 @@ def test_share_within_targets_is_the_first_figure(browser: Browser, start, tmp_p
 
 
 def test_small_class_that_misses_its_slo_is_the_first_row(browser: Browser, start, tmp_path: Path, engines: list[Role]) -> None:
-    classes = "trust_headers = true, classes = { voice = 10, batch = -10 }, class_targets.voice = { target_ttft_ms = 1, target_tpot_ms = 1 }"
+    classes = "trust_headers = true, classes = { voice = 10, batch = -10 }, class_targets.voice.target_ttft_ms = 1"
     (tmp_path / "router.toml").write_text(f'listen = "127.0.0.1:0"\nqueue = {{ {classes} }}')
     url = start(Role("router", "--config", tmp_path / "router.toml", "--engine", engines[1].ready["http"])).ready["http"]
+    body = {"prompt": "a", "max_tokens": 7, "ignore_eos": True, "stream": True}
     for name in ["batch", "batch", "voice"]:
-        assert post(f"{url}/v1/completions", {"prompt": "a", "max_tokens": 7, "ignore_eos": True, "stream": True}, {"x-cairn-class": name}).status == 200
+        assert post(f"{url}/v1/completions", body, {"x-cairn-class": name}).status == 200
     watched = Watched(browser, url)
     page = watched.open("#traffic")
     expect(page.locator("tbody tr")).to_contain_text([re.compile(r"voice10\s*0 %.*7$"), re.compile(r"batch20.*14$")])
@@ -238,9 +239,10 @@ def test_reported_and_predicted_cover_the_same_requests(browser: Browser, up: Ro
 
 
 def test_savings_show_tiers_and_causes(browser: Browser, up: Role) -> None:
-    cause = {"cause": "system_prompt", "tokens": 300, "seconds": 1.5, "text": "the client changed its system prompt", "remedy": "keep it fixed"}
+    cause = {"cause": "system_prompt", "tokens": 300, "seconds": 1.5, "text": "the client changed its system prompt", "remedy": "fix it"}
     computed = [cause, {"cause": "new", "tokens": 100, "seconds": 0.5, "text": "new text", "remedy": ""}]
-    account = {"pool": "m", "requests": 1, "prompt_tokens": 500, "saved_tokens": 100, "saved_seconds": 0.5, "prefill_seconds": 2, "computed": computed}
+    account = {"pool": "m", "requests": 1, "prompt_tokens": 500, "saved_tokens": 100, "saved_seconds": 0.5}
+    account |= {"prefill_seconds": 2, "computed": computed}
     accounts = [account | {"tenant": tenant, "saved_tokens_by_tier": {"gpu": 60, "shared": 40}} for tenant in "ab"]
     body = json.dumps({"seconds": 60, "accounts": accounts})
     watched = Watched(browser, up.ready["routers"][0])

@@ -46,7 +46,8 @@ def test_header_replaces_the_targets_of_a_class_and_those_the_ones_of_a_pool(tod
     expected = dict.fromkeys(["in_time", "late_first_token", "slow_response", "unserved"], 0)
 
     def counted():
-        return {name.split('"')[1]: count for name, count in series(router, "cairn_router_target_requests_total").items()}
+        of_classes = [(name.split('"')[1], count) for name, count in series(router, "cairn_router_target_requests_total").items()]
+        return {outcome: sum(count for other, count in of_classes if other == outcome) for outcome, _ in of_classes}
 
     for headers, stream, outcome in [
         ({}, True, "slow_response"),

@@ -51,6 +51,17 @@ def test_higher_class_overtakes_and_clients_that_leave_free_their_places(today):
     assert 0 < total(router, "cairn_router_decisions_total") < 55
 
 
+def test_waits_of_a_batch_job_are_only_a_note(today):
+    router = today.router([today.engine(timing={"speed": 0.001})], queue={"classes": {"batch": -10}})
+    connections = [connect(router.url) for _ in range(40)]
+    for number, connection in enumerate(connections):
+        connection.request("POST", "/v1/completions", json.dumps(request(number + 1)), {"x-cairn-class": "batch"})
+    [found] = today.eventually("a finding", 0, lambda: [one for one in router.status()["findings"] if one["check"] == "queue"])
+    assert found["severity"] == "note"
+    for connection in connections:
+        connection.close()
+
+
 def test_operators_see_who_waits_and_calls_without_a_gpu_do_not(today):
     router = today.router([today.engine(timing={"speed": 0.001})])
     connections = flood(today, router, 40)
@@ -59,7 +70,7 @@ def test_operators_see_who_waits_and_calls_without_a_gpu_do_not(today):
     assert (row["pool"], row["class"], row["reason"]) == ("m", 0, "engines_busy")
     assert "engines_busy" in today.run("top", "--queue", "--once", "--router", router.url)
     [found] = today.eventually("a finding", 0, lambda: [one for one in router.status()["findings"] if one["check"] == "queue"])
-    assert "engines" in found["change"]
+    assert found["severity"] == "warning" and "engines" in found["change"]
     for connection in connections:
         connection.close()
     today.eventually("the queue is empty", 0, lambda: page(router)["waiting"] == [])

@@ -141,8 +141,8 @@ const allTrafficColumns = [
   latency("tpot_p50_ms", "TPOT p50", "Time per output token"),
   latency("tpot_p95_ms", "TPOT p95", "Time per output token"),
   { ...latency("duration_p95_ms", "End-to-end p95", "Time to the end of a complete response"), width: "124px" },
-  cells("input_tokens", "Prompt tokens", "Of requests that an engine has begun to answer", "116px", short),
-  cells("output_tokens", "Output tokens", "Also those of responses that ended early", "116px", short),
+  cells("input_tokens", "Prompt", "Prompt tokens of requests that an engine has begun to answer", "84px", short),
+  cells("output_tokens", "Output", "Output tokens, also of responses that ended early", "84px", short),
 ];
 const trafficColumnsWithoutSlos = allTrafficColumns.filter((column) => column.key !== "slo_attainment");
 

@@ -144,7 +144,13 @@ pub(super) fn make(operator: &Operator, at_ms: u64) -> Bytes {
     });
     let page = Page {
         router: &operator.name,
-        other_routers: operator.cluster.routers.list(std::time::Instant::now()).len(),
+        other_routers: operator
+            .cluster
+            .routers
+            .list(std::time::Instant::now())
+            .iter()
+            .filter(|router| router.name != operator.name)
+            .count(),
         has_batch_class: operator.metrics.traffic.has_batch_class(),
         version: env!("CARGO_PKG_VERSION"),
         at_ms,

@@ -35,10 +35,16 @@ impl Waits {
             .0
             .get_or_insert_with(|| operator.waiting_room.register.tallies(&operator.routing));
         let targets = fleet.targets_of(&operator.config, pool);
-        let is_overdue = tallies.iter().any(|((group, _), tally)| {
-            group.pool == pool && tally.longest >= allowed_wait(&operator.config.queue, targets, group.class)
-        });
-        if !is_overdue {
+        // The demand's waits include the time before the queue, so these may be shorter.
+        let notable = || {
+            let of_pool = tallies.iter().filter(|((group, _), _)| group.pool == pool);
+            of_pool.filter(|(_, tally)| tally.longest >= NOTABLE)
+        };
+        if notable().next().is_none() {
+            return;
+        }
+        let queue = &operator.config.queue;
+        if notable().all(|((group, _), tally)| tally.longest < allowed_wait(queue, targets, group.class)) {
             let change = "nothing: these requests are in a batch class, or can still meet their TTFT SLO";
             findings.add(NOTE, "queue", problem, change);
             return;
