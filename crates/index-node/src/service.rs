@@ -9,6 +9,7 @@ mod load_sync;
 mod members;
 mod push;
 mod raft;
+mod shared_stores;
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -8,6 +8,7 @@ use cairn_proto::{limits, v1};
 use cairn_raft_store::MemberView;
 use tonic::{Request, Response, Status};
 
+use super::shared_stores::SharedStores;
 use super::{Service, unknown_pool};
 use crate::node::Target;
 use crate::peers::{FORWARDED, forwarded};
@@ -301,6 +302,7 @@ impl Service {
         let unreachable = node.loads.unreachable_sources();
         node.consensus.read(|state| {
             let registry = state.registry();
+            let stores = SharedStores::of(state);
             let mut workers = Vec::with_capacity(registry.workers.len());
             for (id, worker) in registry.engines() {
                 let Some(source) = registry.sources.get(&worker.source) else {
@@ -330,6 +332,7 @@ impl Service {
                     transfer_domain: worker.spec.transfer_domain().unwrap_or_default().to_owned(),
                     inexact: inexact.as_ref().map(Inexact::name).unwrap_or_default(),
                     lag_ms: node.leases.silent_ms(worker.source).map_or(0, |ms| ms.max(1)),
+                    shared_blocks: stores.blocks_of(worker),
                     ..v1::WorkerStatus::default()
                 };
                 for holder in &source.holders {
