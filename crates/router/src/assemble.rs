@@ -116,6 +116,7 @@ fn proxy(
         tokenizers: Arc::new(Tokenizers::new(budget, from_engine)),
         metrics: metrics.clone(),
     });
+    let notable = chooser.decisions.notable.clone();
     Proxy {
         waiting_room: Arc::new(WaitingRoom::new(preparer.clone(), chooser.clone())),
         preparer,
@@ -123,7 +124,7 @@ fn proxy(
         tracker: Arc::new(Tracker {
             config: config.clone(),
             metrics: metrics.clone(),
-            consumers: Arc::new(Consumers::new(config.clone(), metrics.clone())),
+            consumers: Arc::new(Consumers::new(config.clone(), metrics.clone(), notable)),
             recordings: Arc::default(),
             timers: Arc::default(),
             view: cluster.view().clone(),

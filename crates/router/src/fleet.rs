@@ -26,6 +26,7 @@ pub(crate) mod names;
 pub(crate) mod on_demand;
 pub(crate) mod origin;
 pub(crate) mod other_routers;
+pub(crate) mod outcomes;
 pub(crate) mod own_requests;
 pub(crate) mod pause;
 pub(crate) mod pool;

@@ -14,6 +14,7 @@ pub(crate) mod readiness;
 mod recent;
 pub(crate) mod record;
 pub(crate) mod retire;
+mod revisions;
 pub(crate) mod trial;
 
 use std::sync::Arc;

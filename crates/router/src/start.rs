@@ -147,7 +147,7 @@ async fn open(config: Config) -> Result<Running, StartError> {
     })
 }
 
-/// Finds the URL under which `cairn trial` reaches this router. The names of index nodes may not resolve at first.
+/// Finds the URL under which commands reach this router. The names of index nodes may not resolve at first.
 async fn find_own_url(operator: Arc<crate::operator::Operator>, bound: SocketAddr) {
     const RETRY_AFTER: std::time::Duration = std::time::Duration::from_secs(5);
     while !operator.config.index.is_empty() {

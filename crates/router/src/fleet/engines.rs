@@ -90,6 +90,7 @@ pub(crate) struct Engine {
     pub pauses: Mutex<CommonPauses>,
     /// The endpoint of the last request that failed, and whether that request was streamed.
     last_failed: Mutex<(Endpoint, bool)>,
+    pub outcomes: super::outcomes::Outcomes,
     health: AtomicU8,
     /// Why the engine is unhealthy.
     failure: Mutex<Option<CheckFailure>>,
@@ -176,6 +177,7 @@ impl Engine {
             adapter_slots: AtomicU32::new(0),
             pauses: Mutex::default(),
             last_failed: Mutex::new((Endpoint::Completions, false)),
+            outcomes: Default::default(),
             failure: Mutex::new(None),
             serves: AtomicBool::new(false),
             awaited: Mutex::new(None),

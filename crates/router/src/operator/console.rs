@@ -89,7 +89,9 @@ pub(crate) async fn serve(operator: &Arc<Operator>, path: &str, query: &str) -> 
                 Some(_) => Period::SinceStart,
             };
             let page = move |operator: &Operator| json!(operator.metrics.traffic.rows(Instant::now(), period));
-            operator.page(page).await?
+            let mut page = operator.page(page).await?;
+            page["router"] = json!(operator.name);
+            page
         }
         "/cairn/events" => {
             no_parameters(query)?;

@@ -80,6 +80,8 @@ pub(crate) async fn serve(
         (path, &Method::GET) if console::has(path) => json_or_error(console::serve(operator, path, query).await),
         ("/cairn/status", &Method::GET) => json_or_error(operator.page(|operator| status(operator).to_string()).await),
         ("/cairn/savings", &Method::GET) => json_or_error(savings(operator, query).map(|value| value.to_string())),
+        ("/cairn/routers", &Method::GET) => response::json(StatusCode::OK, routers(operator).to_string()),
+        ("/cairn/revisions", &Method::GET) => response::json(StatusCode::OK, revisions(operator).to_string()),
         ("/cairn/decisions", &Method::GET) => json_or_error(decisions(operator, query).await),
         ("/cairn/record", &Method::POST) => match Box::pin(record::serve(operator, body)).await {
             Ok(page) => response::json(StatusCode::OK, page),
@@ -97,8 +99,9 @@ pub(crate) async fn serve(
             "unknown_path",
             format!(
                 "no such operator endpoint: {method} {path}; use GET /cairn/console, /cairn/status, /cairn/fleet, \
-                 /cairn/history, /cairn/traffic, /cairn/queue, /cairn/events, /cairn/prefixes, /cairn/members, /cairn/savings or \
-                 /cairn/decisions, or POST /cairn/explain, /cairn/record, /cairn/retire, /cairn/trial or /cairn/drain"
+                 /cairn/history, /cairn/traffic, /cairn/queue, /cairn/events, /cairn/prefixes, /cairn/members, /cairn/savings, \
+                 /cairn/routers, /cairn/revisions or /cairn/decisions, or POST /cairn/explain, /cairn/record, /cairn/retire, \
+                 /cairn/trial or /cairn/drain"
             ),
         )),
     }
@@ -149,7 +152,25 @@ pub(crate) fn update_gauges(operator: &Operator) {
 
 fn savings(operator: &Operator, query: &str) -> Result<Value, ApiError> {
     let period = console::number(query, "since_s")?.map(Duration::from_secs);
-    Ok(operator.metrics.savings.json(Instant::now(), period))
+    let mut page = operator.metrics.savings.json(Instant::now(), period);
+    page["router"] = json!(operator.name);
+    Ok(page)
+}
+
+/// This router, and the others that it hears of through the index.
+fn routers(operator: &Operator) -> Value {
+    let mut others = operator.cluster.routers.list(Instant::now());
+    others.retain(|other| other.name != operator.name);
+    json!({
+        "router": operator.name,
+        "url": operator.url.get(),
+        "has_index": !operator.config.index.is_empty(),
+        "routers": (operator.cluster.view().state() == cairn_routing::ViewState::Current).then_some(others),
+    })
+}
+
+fn revisions(operator: &Operator) -> Value {
+    json!({"router": operator.name, "revisions": operator.recent.revisions.lock().all()})
 }
 
 async fn decisions(operator: &Arc<Operator>, query: &str) -> Result<String, ApiError> {
@@ -186,7 +207,9 @@ async fn decisions(operator: &Arc<Operator>, query: &str) -> Result<String, ApiE
             json_list(decisions.find(&fleet, &filter, limit), DECISIONS_BYTES_MAX)
         };
         let unsent = Value::from(decisions.find_unsent(&filter, limit));
-        format!(r#"{{"decisions":{found},"unsent":{unsent}}}"#)
+        let undecided = Value::from(decisions.find_undecided(&filter, limit));
+        let router = json!(operator.name);
+        format!(r#"{{"router":{router},"decisions":{found},"unsent":{unsent},"undecided":{undecided}}}"#)
     };
     operator.page(page).await
 }

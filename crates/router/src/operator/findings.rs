@@ -54,6 +54,9 @@ pub(crate) async fn publish(operator: Arc<Operator>) {
         let has_trial = |pool: &Pool| operator.preparer.trials.recent(&pool.name, Instant::now()).is_some();
         let is_passed_through = |pool: &Pool| operator.passes_through(pool) || has_trial(pool);
         *operator.recent.other_traffic.lock() = other_traffic.check(&operator, is_passed_through);
+        let (fleet, now) = (operator.cluster.fleet(), Instant::now());
+        operator.recent.revisions.lock().sample(&fleet, &operator.routing, now);
+        drop(fleet);
         let notes = notes(&operator);
         let has_notes = notes != RouterNotes::default();
         if std::mem::replace(&mut had_notes, has_notes) || has_notes {
@@ -147,6 +150,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
         }
         adapters::check(pool, &mut findings);
         revisions::check(pool, &mut findings);
+        revisions::check_worse(&operator.recent.revisions.lock().of(&pool.name), &mut findings);
         pass_through::check(operator, pool, &mut findings);
         switch::check(operator, pool, &mut findings);
         groups::check(&fleet, pool, operator.cluster.experts.of(&pool.name), &mut findings);

@@ -27,6 +27,8 @@ pub(crate) struct Recent {
     pub objectives: OnceLock<Arc<ObjectiveFaults>>,
     /// The counters of each pool at each of the last seconds.
     pub pools: crate::metrics::savings::minute::Minute,
+    /// The comparison of each pool's revisions.
+    pub revisions: parking_lot::Mutex<super::revisions::Revisions>,
     /// The queue at the end of each step.
     pub queue: crate::metrics::queue_history::Samples,
     pub pages: super::pages::PageMaker,

@@ -4,6 +4,9 @@ pub(crate) mod decision;
 pub(crate) mod decisions;
 pub(crate) mod explain;
 mod kv_source;
+pub(crate) mod notable_requests;
+pub(crate) mod past_decision;
+pub(crate) mod past_request;
 pub(crate) mod policies;
 pub(crate) mod reservation;
 
@@ -32,9 +35,10 @@ use crate::pipeline::track::Exchange;
 use crate::pipeline::track::cache_feedback::announce_prompt;
 use crate::tokenize::Degraded;
 use decision::{Decided, Decision, Explained, Unsent};
-use decisions::{PastDecision, RecentDecisions};
+use decisions::RecentDecisions;
 use explain::Misses;
 use kv_source::KvSource;
+use past_decision::PastDecision;
 use reservation::Reservation;
 
 /// Maximum number of candidates that are recorded as events of a `select_worker` span.
@@ -86,6 +90,16 @@ pub(crate) enum Cause {
     Correction,
     /// The stream continues at another engine.
     BrokenStream,
+}
+
+impl Cause {
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Failure(failure) => failure.as_str(),
+            Self::Correction => "rejected",
+            Self::BrokenStream => "broken_stream",
+        }
+    }
 }
 
 /// The span of a request's lookup in the view.
@@ -148,6 +162,7 @@ impl Chooser {
         let span = decision_span();
         let routing = &request.routing;
         let claim = request.parsed.claim;
+        exchange.past.fail_attempt(cause.as_str());
         // A trace shows only the first lookup.
         let mut lookup = Some(span.in_scope(|| overlap_span(routing)));
         loop {
@@ -186,6 +201,7 @@ impl Chooser {
         let span = decision_span();
         let routing = &request.routing;
         let claim = request.parsed.claim;
+        exchange.past.fail_attempt("gateway");
         let attempts = &mut Attempts::default();
         let ids = fleet.workers().map(|(_, other)| other.id);
         attempts.excluded.extend(ids.filter(|id| *id != worker));
@@ -237,6 +253,7 @@ impl Chooser {
             is_streamed: request.parsed.streamed,
             has_gateway: request.head.gateway.is_some(),
             engines: [choice.prefill_worker(), choice.answering_worker()].map(engine_of),
+            predicted: decision.record.as_ref().and_then(DecisionRecord::predicted),
         });
         let copy = decision.copy.as_ref().and_then(|copy| copy.plan());
         let copy = copy.map(|(Plan::Whole { worker } | Plan::Split { prefill: worker, .. })| worker);
@@ -373,9 +390,8 @@ impl Chooser {
         if tracing::enabled!(target: "cairn::trace", tracing::Level::INFO) {
             record_candidates(fleet, &record);
         }
-        self.decisions.push(PastDecision {
-            request_id: exchange.request_id.clone(),
-            trace: exchange.trace,
+        let workers = [Some(record.chosen), record.decode].map(|id| Some(Arc::clone(&fleet.worker(id?)?.1.spec)));
+        let past = Arc::new(PastDecision {
             waited: waited.map(|waited| (waited.time, waited.reason.as_str())),
             at_ms: crate::runtime::now_ms(),
             endpoint: prepared.parsed.endpoint.label(),
@@ -390,6 +406,8 @@ impl Chooser {
             misses: Misses::new(view, fleet, request, &record),
             record,
         });
+        exchange.past.add_attempt(&past, workers);
+        self.decisions.push(past, Arc::clone(&exchange.past));
     }
 }
 

@@ -29,6 +29,7 @@ use crate::fleet::view::View;
 use crate::metrics::{Metrics, PoolLabel, Reason, RequestLabels, status_class};
 use crate::pipeline::aborts::Rollout;
 use crate::pipeline::admit::Admitted;
+use crate::pipeline::choose::past_request::PastRequest;
 use crate::pipeline::prepare::RequestHead;
 use crate::pipeline::track::consumers::Consumers;
 use crate::pipeline::track::description::{Arrival, Description, Wanted};
@@ -61,6 +62,8 @@ pub(crate) struct Exchange {
     pub debug: bool,
     /// The request's journal, which later moves to the response.
     pub journal: Journal,
+    /// The request's attempts, for operators.
+    pub past: Arc<PastRequest>,
     /// The request's SLOs and outcome, for the recorded decisions; `None` without SLOs.
     pub targets: Option<Arc<TargetedRequest>>,
     /// Counts the request as in flight. The guard later moves to the response.
@@ -77,6 +80,7 @@ impl Exchange {
         Self {
             request_id: self.request_id.clone(),
             journal: Journal::default(),
+            past: Arc::clone(&self.past),
             admitted: None,
             targets: self.targets.clone(),
             rollout: None,
@@ -106,15 +110,18 @@ impl Tracker {
             scheme: self.config.security.tls_cert_file.as_ref().map_or("http", |_| "https"),
             headers: &head.headers,
         };
+        let trace = known_trace.unwrap_or_else(|| TraceContext::generate(false));
+        let past = Arc::new(PastRequest::new(request_id.clone(), trace, head.received));
         let exchange = Exchange {
             journal: Journal::new(
-                Progress::new(request_id.clone(), head.received),
+                Progress::new(Arc::clone(&past), head.received),
                 &self.consumers,
                 Description::new(&arrival, &span, known_trace, wanted),
                 self.recordings.follow(head.received),
             ),
             request_id,
-            trace: known_trace.unwrap_or_else(|| TraceContext::generate(false)),
+            trace,
+            past,
             is_recorded: known_trace.is_some(),
             debug,
             admitted: None,

@@ -1,10 +1,35 @@
-//! Findings about the revisions and transfer domains of engines that exchange KV blocks.
+//! Findings about revisions that are worse than others, and about the revisions and transfer domains of engines that exchange KV blocks.
 
 use cairn_index::{Revision, Role};
 
 use super::list::{Findings, NOTE, WARNING};
 use crate::fleet::pool::{Pool, Worker};
+use crate::operator::revisions::Summary;
 use crate::proxy::split::decode_serves_whole;
+
+/// Names the first revision of a pool that is clearly worse than another one. A faster successor is good news.
+pub(super) fn check_worse(revisions: &[Summary], findings: &mut Findings) {
+    let describe = |(own, other): (&Summary, &Summary)| {
+        let slower = if own.is_incumbent { None } else { own.slower_than(other) };
+        let slower = slower.map(|factor| format!("takes {factor:.2} times as long for equal work"));
+        let fails = own.fails_more_than(other).then(|| {
+            format!(
+                "failed {} of its {} requests at one router, against {} of {}",
+                own.failures, own.requests, other.failures, other.requests
+            )
+        });
+        let faults = Vec::from_iter(slower.into_iter().chain(fails)).join(", and ");
+        let (own, other) = (&own.revision, &other.revision);
+        (!faults.is_empty()).then(|| format!("the revision `{own}` is worse than `{other}`: it {faults}"))
+    };
+    let running = revisions.iter().filter(|own| own.engines > 0);
+    let pairs = running.flat_map(|own| revisions.iter().map(move |other| (own, other)));
+    if let Some(problem) = pairs.filter(|(own, other)| own.role == other.role).find_map(describe) {
+        let change =
+            "pause its rollout or roll it back, unless its GPUs are slower; `cairn status` compares the revisions";
+        findings.add(WARNING, "revision_worse", problem, change);
+    }
+}
 
 /// Finds nothing in a pool whose engines exchange no KV blocks.
 pub(super) fn check(pool: &Pool, findings: &mut Findings) {

@@ -103,6 +103,17 @@ pub(crate) fn explain(fleet: &Fleet, misses: &Misses, record: &DecisionRecord) -
     explained
 }
 
+impl Misses {
+    /// The same for a record that has only the candidates at these `positions`.
+    pub(crate) fn only(&self, positions: &[usize]) -> Self {
+        let moved = |(at, facts): &(usize, NoHitFacts)| Some((positions.iter().position(|kept| kept == at)?, *facts));
+        Self {
+            candidates: self.candidates.iter().filter_map(moved).collect(),
+            ..self.clone()
+        }
+    }
+}
+
 pub(crate) fn times_to_json(times: &Times) -> Value {
     json!({
         "ttft_ms": times.first_token.map(|time| time.ms()),

@@ -11,6 +11,7 @@ use cairn_routing::{
 use parking_lot::Mutex;
 
 use crate::fleet::origin::Origin;
+use crate::fleet::outcomes;
 use crate::fleet::routing_core::RoutingCore;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
 
@@ -170,7 +171,8 @@ impl Reservation {
     /// worker that computed the prompt.
     pub(crate) fn finish(&self, ending: AttemptResult, blamed: Option<WorkerId>) -> Option<Speeds> {
         let ticket = self.ticket.lock().take()?;
-        let (Plan::Whole { worker } | Plan::Split { prefill: worker, .. }) = ticket.plan();
+        let plan = ticket.plan();
+        let (Plan::Whole { worker } | Plan::Split { prefill: worker, .. }) = plan;
         let ending = match (ending, &self.origin) {
             (AttemptResult::Cancelled, Some(origin)) if origin.has_gateway => AttemptResult::Interrupted,
             _ => ending,
@@ -207,7 +209,14 @@ impl Reservation {
             }
         }
         let speeds = status.speeds(worker);
+        let paces = match self.origin.as_ref().and_then(|origin| origin.predicted) {
+            Some(predicted) if is_done => outcomes::paces(status, plan, predicted, times),
+            Some(_) | None => [None; 2],
+        };
         drop(routing);
+        if let Some(origin) = &self.origin {
+            origin.count(plan, ending, blamed, paces);
+        }
         core.want_frame();
         speeds
     }

@@ -13,6 +13,8 @@ use crate::metrics::distribution::Latency;
 use crate::metrics::history::History;
 use crate::metrics::savings::{Account, CacheUse};
 use crate::metrics::traffic::{Group, Names};
+use crate::pipeline::choose::notable_requests::NotableRequests;
+use crate::pipeline::choose::past_request::End;
 
 /// Weight of one request in the running mean of the prediction error.
 const PREDICTION_ERROR_WEIGHT: f64 = 0.05;
@@ -23,15 +25,17 @@ pub(crate) struct Consumers {
     metrics: Metrics,
     pub history: Arc<History>,
     slow: Slow,
+    notable: Arc<NotableRequests>,
 }
 
 impl Consumers {
-    pub(crate) fn new(config: Arc<Config>, metrics: Metrics) -> Self {
+    pub(crate) fn new(config: Arc<Config>, metrics: Metrics, notable: Arc<NotableRequests>) -> Self {
         Self {
             config,
             metrics,
             history: Arc::default(),
             slow: Slow::default(),
+            notable,
         }
     }
 
@@ -64,9 +68,25 @@ impl Consumers {
             count_savings(request, account);
         }
         self.metrics.failed.inc_by(request.ended.failed.into());
+        self.keep_if_notable(request);
         if let Some(description) = description {
             description.write(request, &self.slow);
         }
+    }
+
+    fn keep_if_notable(&self, request: &FinishedRequest<'_>) {
+        let progress = request.progress;
+        let end = End {
+            status: request.ended.status,
+            code: request.ended.error,
+            has_failed: request.has_failed(),
+            is_late: request.is_late(),
+            waited: progress.waited,
+            ttft: progress.ttft,
+            duration: request.duration,
+        };
+        let now = progress.received + request.duration;
+        self.notable.end(Arc::clone(&progress.past), end, now);
     }
 
     /// Compares the predicted with the actual number of cached prompt tokens.

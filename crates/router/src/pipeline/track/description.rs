@@ -174,7 +174,7 @@ impl Description {
             text("tokens", prompt_tokens.map(|tokens| tokens.to_string()).as_deref()),
             text("status", Some(&status.to_string())),
             label("code", ended.error),
-            text("cairn.request_id", progress.request_id.to_str().ok()),
+            text("cairn.request_id", progress.past.request_id.to_str().ok()),
             text("cairn.tenant", progress.tenant()),
             number(
                 "cairn.predicted_cached_tokens",
@@ -240,7 +240,7 @@ impl Description {
         tracing::info!(
             target: ACCESS_LOG,
             arrived_at,
-            request_id = progress.request_id.to_str().unwrap_or_default(),
+            request_id = progress.past.request_id.to_str().unwrap_or_default(),
             trace_id = self.trace.map(TraceContext::trace_id_hex),
             tenant = progress.tenant(),
             model = self.model.as_deref(),

@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cairn_routing::{Reuse, Speeds};
-use http::{HeaderValue, StatusCode};
+use http::StatusCode;
 
 use crate::body::Endpoint;
 use crate::metrics::savings::Account;
 use crate::metrics::targets::Outcome as TargetOutcome;
+use crate::pipeline::choose::past_request::PastRequest;
 use crate::pipeline::track::targets::{RequestClass, TargetedRequest};
 use crate::record::{Fate, Outcome};
 use crate::trial::Outcome as TrialOutcome;
@@ -37,7 +38,8 @@ pub(crate) struct FinishedRequest<'a> {
 
 /// What becomes known while a request is served.
 pub(crate) struct Progress {
-    pub request_id: HeaderValue,
+    /// The request's ids, and the decision of each attempt.
+    pub past: Arc<PastRequest>,
     /// The arrival time.
     pub received: Instant,
     pub endpoint: Option<Endpoint>,
@@ -115,9 +117,9 @@ pub(crate) struct Completion {
 }
 
 impl Progress {
-    pub(super) fn new(request_id: HeaderValue, received: Instant) -> Self {
+    pub(super) fn new(past: Arc<PastRequest>, received: Instant) -> Self {
         Self {
-            request_id,
+            past,
             received,
             endpoint: None,
             account: None,

@@ -1,0 +1,141 @@
+//! One routing decision, as it is kept for operators.
+
+use std::sync::{Arc, OnceLock};
+
+use cairn_index::WorkerId;
+use cairn_routing::{Candidate, CandidateTerms, DecisionRecord, Times};
+use serde_json::{Value, json};
+
+use crate::fleet::Fleet;
+use crate::pipeline::choose::explain::{Misses, explain, times_to_json, worker_name};
+use crate::pipeline::track::targets::{RequestClass, TargetedRequest};
+
+/// Candidates of a decision that stay with its request.
+const BRIEF_CANDIDATES: usize = 8;
+
+/// A past decision.
+#[derive(Clone)]
+pub(crate) struct PastDecision {
+    /// Time of the decision in ms since the Unix epoch.
+    pub at_ms: u64,
+    /// For how long and why the request waited in the queue.
+    pub waited: Option<(std::time::Duration, &'static str)>,
+    /// The request's endpoint.
+    pub endpoint: &'static str,
+    /// Why token ids were missing or incomplete.
+    pub degraded: Option<&'static str>,
+    /// Log index of the view at the decision.
+    pub applied: u64,
+    /// Duration of the decision in µs.
+    pub took_us: u64,
+    /// The worker that the shadow policy would have chosen.
+    pub shadow: Option<WorkerId>,
+    /// The real times, once the response is complete.
+    pub times: Arc<OnceLock<Times>>,
+    /// The request's priority class, if that matters.
+    pub class: Option<RequestClass>,
+    /// The request's SLOs and the outcome.
+    pub targets: Option<Arc<TargetedRequest>>,
+    /// Why candidates had no cache hit.
+    pub misses: Misses,
+    /// The inputs of the decision; in a large pool mostly only for the best candidates.
+    pub record: DecisionRecord,
+    /// Number of all candidates.
+    pub workers: usize,
+}
+
+impl PastDecision {
+    pub(super) fn is_complete(&self) -> bool {
+        self.record.candidates.len() == self.workers
+    }
+
+    /// The decision with only its best candidates, so that its size doesn't depend on the pool's.
+    pub(super) fn brief(self: &Arc<Self>) -> Arc<Self> {
+        let record = &self.record;
+        if record.candidates.len() <= BRIEF_CANDIDATES {
+            return Arc::clone(self);
+        }
+        let rank = |candidate: &Candidate| {
+            let is_chosen = candidate.worker == record.chosen || Some(candidate.worker) == record.decode;
+            (
+                !is_chosen,
+                candidate.ineligible_reason.is_some(),
+                candidate.terms.cost(),
+            )
+        };
+        let mut ranked: Vec<_> = record.candidates.iter().map(rank).zip(0usize..).collect();
+        ranked.select_nth_unstable(BRIEF_CANDIDATES);
+        let mut best = Vec::from_iter(ranked[..BRIEF_CANDIDATES].iter().map(|(_, at)| *at));
+        best.sort_unstable();
+        Arc::new(Self {
+            times: Arc::clone(&self.times),
+            class: self.class.clone(),
+            targets: self.targets.clone(),
+            misses: self.misses.only(&best),
+            record: DecisionRecord {
+                pool: record.pool.clone(),
+                policy: record.policy.clone(),
+                avoided: Vec::new(),
+                slow: Vec::from_iter(
+                    record
+                        .slow
+                        .iter()
+                        .filter(|pair| Some(pair.decode) == record.decode)
+                        .copied(),
+                ),
+                candidates: best.iter().map(|at| record.candidates[*at]).collect(),
+                ..*record
+            },
+            ..**self
+        })
+    }
+
+    /// About how much memory the decision takes.
+    pub(super) fn bytes(&self) -> usize {
+        // The reasons for a miss take less than a candidate.
+        size_of::<Self>() + 2 * size_of_val(self.record.candidates.as_slice())
+    }
+
+    /// The decision without its candidates.
+    pub(super) fn summary(&self, fleet: &Fleet) -> Value {
+        let record = &self.record;
+        let chosen = record.candidates.iter().find(|c| c.worker == record.chosen);
+        let terms = chosen.map(CandidateTerms::from);
+        self.with_circumstances(json!({
+            "pool": record.pool,
+            "tokens": record.prompt_tokens,
+            "new_tokens": terms.as_ref().map(|terms| terms.new_tokens),
+            "cost_ms": terms.as_ref().map(|terms| terms.cost_ms),
+            "chosen": worker_name(fleet, record.chosen),
+            "decode": record.decode.map(|id| worker_name(fleet, id)),
+            "reason": record.reason.as_str(),
+            "candidates": self.workers,
+        }))
+    }
+
+    /// The decision with its candidates.
+    pub(super) fn explained(&self, fleet: &Fleet) -> Value {
+        let mut value = self.with_circumstances(explain(fleet, &self.misses, &self.record));
+        value["applied_index"] = json!(self.applied);
+        if let Some(shadow) = self.shadow {
+            value["shadow"] = json!(worker_name(fleet, shadow));
+        }
+        value["real"] = json!(self.times.get().map(times_to_json));
+        value["workers"] = json!(self.workers);
+        value["record"] = json!(self.is_complete().then_some(&self.record));
+        value
+    }
+
+    fn with_circumstances(&self, mut value: Value) -> Value {
+        value["at_ms"] = json!(self.at_ms);
+        value["endpoint"] = json!(self.endpoint);
+        value["degraded"] = json!(self.degraded);
+        value["took_us"] = json!(self.took_us);
+        value["wait_ms"] = json!(self.waited.map(|(time, _)| time.as_millis()));
+        value["wait_reason"] = json!(self.waited.map(|(_, reason)| reason));
+        value["class"] = json!(self.class.as_ref().map(|class| class.number));
+        value["class_name"] = json!(self.class.as_ref().and_then(|class| class.name.as_deref()));
+        value["targets"] = json!(self.targets.as_deref().map(TargetedRequest::to_json));
+        value
+    }
+}
