@@ -1,6 +1,9 @@
 //! Sends one HTTP request to a router, agent, engine or Prometheus server, and reads the JSON response. Over plain HTTP or TLS.
 
+mod either_name;
+
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
@@ -12,6 +15,8 @@ use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::Value;
+
+use either_name::EitherName;
 
 /// Limits of a response.
 const LIMITS: Limits = Limits {
@@ -33,6 +38,9 @@ pub struct Access<'a> {
     pub tls_ca_file: Option<&'a Path>,
     /// PEM files with a client certificate and its key, for a server that requires client certificates.
     pub tls_cert_and_key_file: Option<(&'a Path, &'a Path)>,
+    /// A name for which the server's certificate may be valid instead of the URL's host, such as the name of a Service in
+    /// front of the server.
+    pub tls_server_name: Option<&'a str>,
 }
 
 /// The base URL in `text`, as returned by [`without_path`]. `option` is named in the error.
@@ -182,8 +190,9 @@ pub fn client(url: &str, access: Access<'_>) -> anyhow::Result<Client> {
             roots = tls::authorities(&pem).map_err(|fault| anyhow!("the CA certificate {} {fault}", path.display()))?;
         }
     }
+    let verifier = access.tls_server_name.and_then(|name| EitherName::new(&roots, name));
     let tls = tls::trusting(roots);
-    let tls = match access.tls_cert_and_key_file {
+    let mut tls = match access.tls_cert_and_key_file {
         None => tls.with_no_client_auth(),
         Some((cert, key)) => with_client_certificate(tls, cert, key).with_context(|| {
             format!(
@@ -193,6 +202,9 @@ pub fn client(url: &str, access: Access<'_>) -> anyhow::Result<Client> {
             )
         })?,
     };
+    if let Some(verifier) = verifier {
+        tls.dangerous().set_certificate_verifier(Arc::new(verifier));
+    }
     Ok(Client::new(tls.into(), None))
 }
 

@@ -43,7 +43,7 @@ const UNCHECKED: u8 = 2;
 pub struct DoctorArgs {
     #[command(flatten)]
     index: IndexAccess,
-    /// Base URL of a router; repeat for more [default: http://127.0.0.1:8080].
+    /// Base URL of any router; repeat for more [default: http://127.0.0.1:8080]. That router or the index names the others.
     #[arg(long, value_name = "URL", env = "CAIRN_ROUTER", value_delimiter = ',')]
     router: Vec<String>,
     /// Address of an agent's metrics port; repeat for more. Agents know why events don't arrive.

@@ -32,7 +32,7 @@ use serde_json::json;
 
 use self::recording::Recording;
 use self::trace::TraceWriter;
-use crate::inspect::access::{AccessArgs, ProbedRouters};
+use crate::inspect::access::{AccessArgs, Routers};
 
 /// Time between two polls: the time in which 60 million prompt tokens per second fill a router's buffer.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -48,7 +48,7 @@ const SAVE_PAUSE_FACTOR: u32 = 100;
 /// Arguments of `cairn record`.
 #[derive(Args, Debug)]
 pub struct RecordArgs {
-    /// Base URL of a router [default: http://127.0.0.1:8080]; repeat for more. Name every router, not their load balancer.
+    /// Base URL of any router, which names the others [default: http://127.0.0.1:8080]; repeat for more.
     #[arg(long, value_name = "URL", env = "CAIRN_ROUTER", value_delimiter = ',')]
     router: Vec<String>,
     /// New file for the trace. Each kind of engine goes to FILE.fleet.json.
@@ -79,7 +79,9 @@ fn block_size(text: &str) -> Result<u32, &'static str> {
 
 /// Runs the command.
 pub fn run(args: &RecordArgs) -> anyhow::Result<()> {
-    let (routers, name) = (block_on(args.access.live_routers(&args.router))?, args.output.display());
+    let routers = block_on(Routers::find(&args.access, &args.router))?;
+    routers.missing.iter().for_each(|router| output::note(router.warning()));
+    let name = args.output.display();
     ensure!(
         args.output.as_os_str() != "-",
         "a recording has two files; give --output the name of a file"
@@ -162,12 +164,12 @@ struct Poller<'a> {
 
 impl Poller<'_> {
     /// Returns the number of rows, and the recorded fleet.
-    async fn record(&self, routers: &ProbedRouters, file: File) -> anyhow::Result<(u64, RecordedFleet)> {
-        let urls = &routers.up;
+    async fn record(&self, routers: &Routers, file: File) -> anyhow::Result<(u64, RecordedFleet)> {
+        let urls = &routers.urls();
         let following = async {
             let recording = RefCell::new(self.start(urls, file).await?);
-            for (url, _) in &routers.down {
-                recording.borrow_mut().lose(url, Duration::ZERO);
+            for router in &routers.missing {
+                recording.borrow_mut().lose(router.place(), Duration::ZERO);
             }
             let seconds = self.args.duration.as_seconds();
             output::note(format!(

@@ -33,7 +33,8 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
         let is_pooling = fleet
             .pool_of(engine)
             .is_some_and(|pool| pool.has_pooled && !pool.has_generated);
-        !(read.contains(engine) || dead.contains(engine) || (is_pooling && is_alive(worker)))
+        // An operator may have drained it to stop it.
+        !(worker.draining || read.contains(engine) || dead.contains(engine) || (is_pooling && is_alive(worker)))
     });
     for worker in others {
         check_worker(worker, None, fleet.source(&worker.engine_url, worker.rank), findings);

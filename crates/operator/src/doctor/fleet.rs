@@ -25,7 +25,7 @@ use super::targets::{RoleFile, Target, stores, targets};
 use super::tokens::{self, Samples};
 use super::views;
 use crate::inspect::IndexAccess;
-use crate::inspect::access::{DEFAULT_ROUTER, Server};
+use crate::inspect::access::{DEFAULT_ROUTER, Routers, Server};
 
 /// Longest time for one engine, without the probe.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(8);
@@ -124,13 +124,21 @@ impl Fleet {
             std::fs::File::open(file)
                 .with_context(|| format!("--engine-api-key-file: cannot read {}", file.display()))?;
         }
-        let (index, routers, agents, tiers) = tokio::join!(
-            read_index(&args.index),
-            read_services(args, Server::Router, router_urls),
+        let index_and_routers = async {
+            let index = read_index(&args.index).await;
+            let source = index.as_ref().ok().map(|status| (&args.index, status));
+            let found = Routers::discover(&args.index.access, router_urls.clone(), source).await;
+            let routers = read_services(args, Server::Router, found.urls()).await;
+            (index, found, routers)
+        };
+        let ((index, found, mut routers), agents, tiers) = tokio::join!(
+            index_and_routers,
             read_services(args, Server::Agent, metrics_urls(args.agent.iter().chain(&file.agent))),
             read_services(args, Server::Agent, metrics_urls(args.tier.iter()))
         );
-        let services = routers.iter().chain(&agents).chain(&tiers).map(|(url, _)| url.as_str());
+        let services = routers.iter().chain(&agents).chain(&tiers).map(|(url, _)| url);
+        // A router's certificate may be valid only for the name of a load balancer.
+        let services = services.chain(&router_urls).map(String::as_str);
         let members = index.as_ref().map_or(&[][..], |index| &index.members);
         fleet.certificates = read_certificates(&args.index, members, services).await;
         fleet.is_training = index.is_err()
@@ -161,6 +169,17 @@ impl Fleet {
         }
         // There needn't be a router at the default address.
         let is_expected = |url: &str| url != DEFAULT_ROUTER || !args.router.is_empty();
+        if routers.iter().any(|(_, read)| read.is_ok()) {
+            routers.retain(|(url, read)| read.is_ok() || is_expected(url));
+        }
+        for router in &found.missing {
+            // The index has the router's findings, and the router may have just stopped.
+            let remedy = "run `cairn doctor` where it reaches this router, or name the router with --router URL";
+            fleet.skip(router.place(), &router.cause, remedy, false);
+        }
+        for doubt in &found.doubts {
+            fleet.skip("other routers", doubt, "name each one with --router URL", false);
+        }
         fleet.routers = fleet.keep(routers, "name another one with --router URL", is_expected);
         fleet.agents = fleet.keep(agents, "name another one with --agent HOST:PORT", |_| true);
         fleet.tiers = fleet.keep(tiers, "name its metrics port with --tier HOST:PORT", |_| true);
@@ -178,6 +197,12 @@ impl Fleet {
     /// All workers that the index knows.
     pub fn workers(&self) -> impl Iterator<Item = &WorkerStatus> {
         self.index.iter().flat_map(|index| &index.workers)
+    }
+
+    /// Whether all ranks of an engine drain. An operator may then have stopped the engine.
+    pub fn is_drained(&self, engine: &str) -> bool {
+        let mut ranks = self.workers().filter(|worker| worker.engine_url == engine).peekable();
+        ranks.peek().is_some() && ranks.all(|worker| worker.draining)
     }
 
     /// The summary of an engine's pool; `None` without a running router.
@@ -303,6 +328,10 @@ impl Fleet {
             Unread::Key => {
                 let reason = "it requires an API key, or another one";
                 self.skip(&target.name, reason, "use --engine-api-key-file FILE", true);
+            }
+            Unread::Other(_) if self.is_drained(&target.name) => {
+                let remedy = "nothing if you have stopped it; else start it before you end the drain";
+                self.skip(&target.name, "it is drained, and doesn't respond", remedy, false);
             }
             Unread::Other(_) if is_live => {
                 let remedy = "its agent reaches it: run `cairn doctor --config FILE` on its host, with the agent's configuration";

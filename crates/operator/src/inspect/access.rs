@@ -1,7 +1,9 @@
 //! Tokens and certificates of operator commands: the same options, environment variables and configuration file for all.
 
+mod discovery;
 mod role_file;
 mod routers;
+mod vouched;
 
 use std::path::{Path, PathBuf};
 
@@ -13,8 +15,8 @@ use cairn_net::security::{Caller, Security, SecurityError, read_token_to_send};
 use clap::Args;
 use serde_json::Value;
 
+pub use discovery::Routers;
 pub use role_file::RoleFile;
-pub use routers::ProbedRouters;
 
 /// Options with tokens and certificates.
 #[derive(Args, Clone, Debug)]
@@ -62,6 +64,8 @@ pub struct AccessArgs {
     /// The key of the tenant as which requests are sent.
     #[arg(skip)]
     pub(super) api_key: Option<String>,
+    #[arg(skip)]
+    vouched: vouched::Vouched,
 }
 
 /// The cluster as described by a role's configuration file.
@@ -231,7 +235,9 @@ impl AccessArgs {
             read_token_to_send(caller, file).with_context(|| format!("cannot read the token file {}", file.display()))
         };
         let token = token_file.map(read).transpose()?.flatten();
+        let voucher = self.vouched.voucher_of(url);
         let access = http::Access {
+            tls_server_name: voucher.as_deref(),
             token: token.as_deref(),
             api_key: self.api_key.as_deref(),
             ..tls_access(security)
@@ -254,15 +260,21 @@ impl AccessArgs {
     }
 }
 
+/// Whether a request failed because the server lacks the path, as routers of earlier releases do.
+pub fn is_not_found(error: &anyhow::Error) -> bool {
+    error.to_string().contains("returned 404")
+}
+
 fn is_unauthorized(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| cause.to_string().contains("returned 401"))
 }
 
 /// The certificates for a request, without a token.
-fn tls_access(security: &Security) -> http::Access<'_> {
+pub(super) fn tls_access(security: &Security) -> http::Access<'_> {
     http::Access {
         token: None,
         api_key: None,
+        tls_server_name: None,
         tls_ca_file: security.tls_ca_file.as_deref(),
         tls_cert_and_key_file: security.tls_cert_file.as_deref().zip(security.tls_key_file.as_deref()),
     }
@@ -299,7 +311,7 @@ pub fn with_option_names(text: &str) -> String {
 /// Where the routers are, and how to authenticate there.
 #[derive(Args, Clone, Debug)]
 pub struct RouterAccess {
-    /// Base URL of a router [default: http://127.0.0.1:8080]; repeat for fallbacks.
+    /// Base URL of any router [default: http://127.0.0.1:8080]; repeat for fallbacks.
     #[arg(long, value_name = "URL", env = "CAIRN_ROUTER", value_delimiter = ',')]
     pub router: Vec<String>,
     #[command(flatten)]

@@ -1,6 +1,8 @@
 //! `cairn explain`: which worker a router chooses or chose, what each candidate costs, and why a candidate has no cache
 //! hit.
 
+mod past;
+
 use std::path::PathBuf;
 
 use anyhow::Context;
@@ -23,10 +25,10 @@ pub struct ExplainArgs {
     /// Explain this request body without sending it: a JSON file, or `-` for standard input.
     #[arg(long, value_name = "FILE")]
     body: Option<PathBuf>,
-    /// Explain a past request, by its `x-request-id` or trace id.
+    /// Explain a past request of any router, by its `x-request-id` or trace id.
     #[arg(long, value_name = "ID")]
     request: Option<String>,
-    /// Explain the last request.
+    /// Explain the last request of all routers.
     #[arg(long)]
     last: bool,
     /// Endpoint that the body is for: chat, completions, responses, messages, generate or embeddings. By default detected from
@@ -57,11 +59,10 @@ pub fn run(mut args: ExplainArgs) -> anyhow::Result<()> {
             read_secret_to_send(file).with_context(|| format!("--api-key-file: cannot read {}", file.display()))?;
         args.router.access.api_key = Some(key);
     }
-    let access = &args.router.access;
-    let routers = block_on(access.live_routers(&args.router.router))?.up;
-    let router = &routers[0];
-    let decision = match (&args.body, &args.request) {
-        (Some(file), _) => {
+    let decision = match &args.body {
+        Some(file) => {
+            let access = &args.router.access;
+            let router = block_on(access.live_routers(&args.router.router))?.up.swap_remove(0);
             let body = read_body(file)?;
             let mut query = Serializer::new(String::new());
             query.extend_pairs(args.endpoint.iter().map(|name| ("endpoint", name)));
@@ -70,27 +71,16 @@ pub fn run(mut args: ExplainArgs) -> anyhow::Result<()> {
             let url = format!("{router}/cairn/explain?{}", query.finish());
             block_on(access.request(Method::POST, &url, body))?
         }
-        (None, request) => {
-            let newest = |router: &str, query: &str| -> anyhow::Result<Value> {
-                let url = format!("{router}/cairn/decisions?limit=1&{query}");
-                let found = block_on(access.request(Method::GET, &url, Bytes::new()))?;
-                found.pointer("/decisions/0").cloned().with_context(|| {
-                    format!("{router} has no such decision; each router keeps only the latest requests that it served itself")
-                })
-            };
-            let find = |router: &str| {
-                // In a large pool, a list without an id has only some of the decisions. Old routers have no summaries.
-                let last = || Some(plain(&newest(router, "summary=true").ok()?["trace_id"]));
-                let id = request.clone().or_else(last).map(|id| ("id", id));
-                newest(router, &Serializer::new(String::new()).extend_pairs(id).finish())
-            };
-            // Only the router that served a request has the decision.
-            find(router).or_else(|error| routers[1..].iter().find_map(|other| find(other).ok()).ok_or(error))?
-        }
+        None => block_on(past::find(&args.router, args.request.as_deref()))?,
     };
     if args.json {
         output::line(serde_json::to_string(&decision)?);
-    } else {
+        return Ok(());
+    }
+    if args.body.is_none() {
+        past::print(&decision);
+    }
+    if !decision["chosen"].is_null() {
         print(&decision, args.all);
     }
     Ok(())
@@ -181,10 +171,35 @@ fn print(decision: &Value, shows_all: bool) {
     if workers > candidates.len() as u64 {
         output::line(format!("these are the best {} of {workers} workers", candidates.len()));
     }
+    print_causes(decision);
     let has_hit = (candidates.iter()).any(|candidate| is_chosen(candidate) && candidate["why_zero"].is_null());
     let place = if has_hit { " on other workers" } else { "" };
     for advice in advice(&candidates) {
         wrapped(&format!("no cache hit{place}: {advice}"));
+    }
+}
+
+/// Prints why prompt tokens are computed. Each cause has its tokens' share of the chosen worker's estimated prefill.
+fn print_causes(decision: &Value) {
+    let causes = decision["computed"].as_array().map_or(&[][..], Vec::as_slice);
+    let tokens = |cause: &Value| cause["tokens"].as_f64().unwrap_or_default();
+    let all_tokens: f64 = causes.iter().map(tokens).sum();
+    let mut candidates = decision["candidates"].as_array().into_iter().flatten();
+    let chosen = candidates.find(|candidate| candidate["worker"] == decision["chosen"]);
+    let prefill_ms = chosen.and_then(|chosen| chosen["prefill_ms"].as_f64());
+    if !causes.is_empty() {
+        output::line("");
+    }
+    for cause in causes {
+        let time = prefill_ms.map(|ms| format!(" (about {:.0} ms)", ms * tokens(cause) / all_tokens.max(1.0)));
+        let remedy = cause["remedy"].as_str().filter(|remedy| !remedy.is_empty());
+        wrapped(&format!(
+            "computed {} tokens{}: {}{}",
+            plain(&cause["tokens"]),
+            time.unwrap_or_default(),
+            plain(&cause["text"]),
+            remedy.map(|remedy| format!("; {remedy}")).unwrap_or_default()
+        ));
     }
 }
 

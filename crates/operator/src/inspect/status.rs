@@ -1,5 +1,8 @@
 //! `cairn status`: the models, the index nodes, the workers with the state and size of the caches, and the stores.
 
+mod revisions;
+mod routers;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_cli::{block_on, output};
@@ -10,6 +13,7 @@ use cairn_router::pool_summary_json;
 use clap::Args;
 use serde_json::{Value, json};
 
+use self::routers::OfRouters;
 use super::IndexAccess;
 
 /// Arguments of `cairn status`.
@@ -17,6 +21,10 @@ use super::IndexAccess;
 pub struct StatusArgs {
     #[command(flatten)]
     access: IndexAccess,
+    /// Base URL of any router, to compare revisions and show lent engines [default: during a rollout, those that the index
+    /// names].
+    #[arg(long, value_name = "URL", env = "CAIRN_ROUTER", value_delimiter = ',')]
+    router: Vec<String>,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -29,10 +37,21 @@ pub fn run(args: StatusArgs) -> anyhow::Result<()> {
             .call(|mut admin| async move { admin.status(StatusRequest {}).await }),
     )?;
     mark_mispredicted(&mut status);
+    let of_routers = block_on(OfRouters::read(&args.access, &args.router, &status))?;
     if args.json {
-        output::line(serde_json::to_string(&to_json(&status))?);
+        let mut value = to_json(&status);
+        value["comparison"] = json!(of_routers.comparison);
+        for (row, worker) in value["workers"]
+            .as_array_mut()
+            .into_iter()
+            .flatten()
+            .zip(&status.workers)
+        {
+            row["lent"] = json!(of_routers.is_lent(&name_of(worker)));
+        }
+        output::line(value.to_string());
     } else {
-        print(&status);
+        print(&status, &of_routers);
     }
     Ok(())
 }
@@ -226,7 +245,7 @@ fn print_models(pools: &[PoolSummary]) {
     output::line("");
 }
 
-fn print(status: &StatusReply) {
+fn print(status: &StatusReply, of_routers: &OfRouters) {
     print_models(&status.pools);
     let leader = match status.leader {
         0 => "no leader with a majority, so nothing is written".to_owned(),
@@ -274,6 +293,12 @@ fn print(status: &StatusReply) {
             (false, Some(reason)) => format!("degraded: {reason} ({})", w.inexact),
         };
         let name = name_of(w);
+        let lent = if of_routers.is_lent(&name) == Some(true) {
+            ", lent"
+        } else {
+            ""
+        };
+        let state = state + lent;
         let faults = status.findings.iter().filter(|found| found.worker == name);
         let state = faults.fold(state, |state, found| format!("{state}, {}", found.check));
         vec![
@@ -294,6 +319,9 @@ fn print(status: &StatusReply) {
     }
     print_groups(&status.groups, &status.workers);
     print_revisions(&status.workers);
+    if let Some(comparison) = &of_routers.comparison {
+        comparison.print();
+    }
     if !status.stores.is_empty() {
         output::line("");
         print_stores(&status.stores);

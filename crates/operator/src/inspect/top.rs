@@ -140,7 +140,12 @@ fn read(args: &TopArgs, router: &str) -> anyhow::Result<(Value, LastMinute, anyh
             let url = format!("{router}/cairn/{path}");
             access.request(Method::GET, &url, Bytes::new()).await
         };
-        let fleet = get("fleet").await?;
+        let mut fleet = get("fleet").await?;
+        // Routers up to 0.8.0 have no such page.
+        let others = get("routers").await.unwrap_or_default();
+        if let (Some(page), Some(others)) = (fleet.as_object_mut(), others["routers"].as_array()) {
+            page.insert("other_routers".to_owned(), json!(others.len()));
+        }
         let since = |ms| fleet["at_ms"].as_u64().unwrap_or_default().saturating_sub(ms);
         let history = get(&format!("history?after={}", since(60_000))).await?;
         let queue = get(&format!("queue?after={}", since(TREND_MS))).await;

@@ -1,14 +1,11 @@
 //! Polls the routers that the user has named, and those that these name.
 
-use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail};
-use cairn_net::security::names_link_local;
 use cairn_router::trial::{Page, Poll, Router};
 use futures::future::join_all;
 use http::Method;
-use url::Url;
 
 use super::parts::{Parts, Round};
 use crate::inspect::access::AccessArgs;
@@ -92,7 +89,7 @@ impl<'a> Routers<'a> {
         for (source, other) in listed() {
             let is_known = self.addresses.iter().any(|address| address.url == other.url)
                 || pages().any(|(url, page)| page.router == other.name && url != source);
-            if !is_known && self.addresses.len() < ROUTERS_MAX && may_follow(source, &other.url) {
+            if !is_known && self.addresses.len() < ROUTERS_MAX && self.access.follow(source, &other.url) {
                 self.addresses.push(Address {
                     url: other.url.clone(),
                     is_named: false,
@@ -139,36 +136,4 @@ async fn send(access: &AccessArgs, url: &str, poll: &Poll) -> anyhow::Result<Pag
     })?;
     serde_json::from_value(page)
         .with_context(|| format!("cannot read the response of {path}; use the router's release of Cairn"))
-}
-
-/// Whether the operators' token may go to a URL that the router at `source` has named. A loopback address means that router's host.
-fn may_follow(source: &str, named: &str) -> bool {
-    let ip = |url: &Url| url.host_str()?.trim_matches(['[', ']']).parse::<IpAddr>().ok();
-    let is_local = |url: &Url| url.host_str() == Some("localhost") || ip(url).is_some_and(|ip| ip.is_loopback());
-    let (Ok(source), Ok(named)) = (Url::parse(source), Url::parse(named)) else {
-        return false;
-    };
-    source.scheme() == named.scheme()
-        && ip(&named).is_some_and(|ip| !ip.is_unspecified() && !names_link_local(&ip.to_string()))
-        && (is_local(&source) || !is_local(&named))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn token_follows_only_to_plausible_routers() {
-        for (source, named, expected) in [
-            ("http://localhost:8080", "http://127.0.0.1:8081", true),
-            ("https://router:8080", "https://10.0.0.2:8080", true),
-            ("https://router:8080", "http://10.0.0.2:8080", false),
-            ("http://router:8080", "http://[::1]:8080", false),
-            ("http://router:8080", "http://169.254.169.254", false),
-            ("http://router:8080", "http://example.org", false),
-            ("http://router:8080", "", false),
-        ] {
-            assert_eq!(may_follow(source, named), expected, "{source} {named}");
-        }
-    }
 }

@@ -41,6 +41,38 @@ pub fn explain_any_id(cluster: &Cluster) {
     assert_eq!(explained["request_id"], id);
 }
 
+/// As behind a Kubernetes Service, the certificate has a name, and none of the routers' addresses.
+#[test]
+fn other_routers_are_verified_by_the_name_of_the_first() {
+    let folder = tempfile::tempdir().unwrap();
+    let at = folder.path();
+    let secrets = Secrets::create(at, &["localhost"]);
+    let (port, data, section) = (free_port(), at.join("data"), &secrets.section);
+    let config =
+        format!("listen = \"127.0.0.1:{port}\"\nadvertise = \"localhost:{port}\"\ndata_dir = {data:?}\n{section}");
+    let _index = RoleProcess::start(at, "index", "index", &config);
+    let ports = [free_port(), free_port()];
+    let _routers = ports.map(|own| {
+        let config = format!("listen = \"127.0.0.1:{own}\"\nindex = [\"localhost:{port}\"]\n{section}");
+        RoleProcess::start(at, &format!("router-{own}"), "router", &config)
+    });
+    let [token, ca] = [&secrets.token, &secrets.ca].map(|path| path.to_str().unwrap());
+    let access = [
+        "report",
+        "--operator-token-file",
+        token,
+        "--tls-ca-file",
+        ca,
+        "--router",
+    ];
+    let [by_name, by_address] = ["localhost", "127.0.0.1"].map(|host| format!("https://{host}:{}", ports[0]));
+    eventually_blocking("the report has both routers", || {
+        run(&[&access[..], &[&by_name]].concat()).contains("by 2 routers")
+    });
+    let error = run_error(&[&access[..], &[&by_address]].concat());
+    assert_contains!(error, "certificate");
+}
+
 #[test]
 fn options_environment_and_configuration_file_are_the_same_for_all() {
     let folder = tempfile::tempdir().unwrap();

@@ -104,9 +104,11 @@ fn prometheus() -> String {
                 ("engine_queried_tokens", "10100"),
                 ("engine_cached_tokens", "6300"),
             ];
-            let (_, value) = values.iter().find(|(name, _)| head.contains(name)).unwrap();
-            let row = json!({"metric": {"pool": "llama"}, "value": [1.5, value]});
-            let body = json!({"status": "success", "data": {"resultType": "vector", "result": [row]}}).to_string();
+            // Routers up to 0.8.0 have no other counters.
+            let known = values.iter().find(|(name, _)| head.contains(name));
+            let rows =
+                Vec::from_iter(known.map(|(_, value)| json!({"metric": {"pool": "llama"}, "value": [1.5, value]})));
+            let body = json!({"status": "success", "data": {"resultType": "vector", "result": rows}}).to_string();
             let response = format!(
                 "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
                 body.len()

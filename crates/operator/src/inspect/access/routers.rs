@@ -46,7 +46,7 @@ impl AccessArgs {
         let results = join_all(urls.iter().map(|url| probe(url, tls_access(&security)))).await;
         for (url, result) in urls.into_iter().zip(results) {
             match result {
-                Ok(()) => routers.up.push(url),
+                Ok(_) => routers.up.push(url),
                 Err(error) => routers.down.push((url, format!("{error:#}"))),
             }
         }
@@ -61,13 +61,12 @@ impl AccessArgs {
     }
 }
 
-async fn probe(url: &str, access: http::Access<'_>) -> anyhow::Result<()> {
+/// Sends no token. Returns whether the response is that of a router.
+pub(super) async fn probe(url: &str, access: http::Access<'_>) -> anyhow::Result<bool> {
     let request = ::http::Request::get(format!("{url}/livez"));
-    let status = http::client(url, access)?
-        .send(request, Bytes::new(), PROBE)
-        .await?
-        .status;
+    let mut response = http::client(url, access)?.send(request, Bytes::new(), PROBE).await?;
+    let status = response.status;
     // A proxy responds so for a router that is down.
     ensure!(!status.is_server_error(), "status {status}");
-    Ok(())
+    Ok(response.bytes().await.is_ok_and(|body| body == b"live\n"))
 }

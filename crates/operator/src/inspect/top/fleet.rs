@@ -9,6 +9,9 @@ use serde_json::Value;
 pub struct Fleet {
     /// Name of the router.
     pub router: String,
+    /// Number of the routers whose requests the summary lacks.
+    #[serde(default)]
+    pub other_routers: usize,
     /// Requests that the router is serving.
     pub in_flight: u64,
     /// The router's copy of the index.
@@ -67,8 +70,12 @@ impl Fleet {
     pub fn summary(&self, last_minute: &LastMinute) -> String {
         let ready = self.workers.iter().filter(|worker| worker.state == "ready").count();
         let optional = |value: Option<String>| value.unwrap_or_else(|| "-".to_owned());
+        let part = match self.other_routers {
+            0 => String::new(),
+            others => format!(" (1 of {} routers)", others + 1),
+        };
         format!(
-            "{}  {ready} of {} workers ready  {} in flight  {:.1} requests/s  {} tokens reused  TTFT p95 {}",
+            "{}{part}  {ready} of {} workers ready  {} in flight  {:.1} requests/s  {} tokens reused  TTFT p95 {}",
             self.router,
             self.workers_total,
             self.in_flight,

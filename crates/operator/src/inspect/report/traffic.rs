@@ -1,0 +1,165 @@
+//! The work and the latency of each model, priority class and tenant.
+
+use std::collections::BTreeMap;
+
+use cairn_cli::output;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::cells::{count, head, or_dash, share};
+
+/// The requests of one group: a router's row, or a sum.
+#[derive(Clone, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Row {
+    pub pool: Option<String>,
+    pub class: Option<String>,
+    pub tenant: Option<String>,
+    pub requests: f64,
+    pub failed: f64,
+    pub input_tokens: f64,
+    pub output_tokens: f64,
+    pub slo_requests: f64,
+    pub slo_met: f64,
+    pub ttft_buckets: Vec<Bucket>,
+    pub tpot_buckets: Vec<Bucket>,
+}
+
+/// The lower bound in ms, the upper bound unless it is infinite, and the count.
+pub(super) type Bucket = (f64, Option<f64>, f64);
+
+/// Rows by the name of a pool or a tenant, and by class.
+pub(super) type Table = BTreeMap<(String, String), Row>;
+
+/// All requests, summed in two ways.
+#[derive(Default)]
+pub(super) struct Traffic {
+    pub seconds: u64,
+    pub by_pool: Table,
+    /// Without the requests that have no tenant.
+    pub by_tenant: Table,
+}
+
+impl Row {
+    fn add(&mut self, other: &Self) {
+        self.requests += other.requests;
+        self.failed += other.failed;
+        self.input_tokens += other.input_tokens;
+        self.output_tokens += other.output_tokens;
+        self.slo_requests += other.slo_requests;
+        self.slo_met += other.slo_met;
+        self.ttft_buckets.extend(&other.ttft_buckets);
+        self.tpot_buckets.extend(&other.tpot_buckets);
+    }
+
+    /// The median and the 95th percentile of TTFT and of TPOT, in ms.
+    fn latencies(&self) -> [Option<f64>; 4] {
+        let (ttft, tpot) = (&self.ttft_buckets, &self.tpot_buckets);
+        [(ttft, 0.5), (ttft, 0.95), (tpot, 0.5), (tpot, 0.95)].map(|(buckets, share)| quantile(buckets, share))
+    }
+}
+
+impl Traffic {
+    /// Adds a router's `/cairn/traffic`.
+    pub(super) fn add(&mut self, mut page: Value) -> serde_json::Result<()> {
+        self.seconds = self.seconds.max(page["seconds"].as_f64().unwrap_or(0.0) as u64);
+        let rows = page.get_mut("rows").map(Value::take).unwrap_or_default();
+        for row in serde_json::from_value::<Vec<Row>>(rows)? {
+            let [pool, tenant, class] =
+                [&row.pool, &row.tenant, &row.class].map(|name| name.clone().unwrap_or_default());
+            self.by_pool.entry((pool, class.clone())).or_default().add(&row);
+            if !tenant.is_empty() {
+                self.by_tenant.entry((tenant, class)).or_default().add(&row);
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn to_json(&self) -> Value {
+        let rows = |table: &Table, key: &str| {
+            let rows = table.iter().map(|((name, class), row)| {
+                let [ttft_p50_ms, ttft_p95_ms, tpot_p50_ms, tpot_p95_ms] = row.latencies();
+                json!({key: name, "class": class, "requests": row.requests, "failed": row.failed,
+                    "input_tokens": row.input_tokens, "output_tokens": row.output_tokens, "slo_requests": row.slo_requests,
+                    "slo_met": row.slo_met, "ttft_p50_ms": ttft_p50_ms, "ttft_p95_ms": ttft_p95_ms, "tpot_p50_ms": tpot_p50_ms,
+                    "tpot_p95_ms": tpot_p95_ms})
+            });
+            rows.collect::<Value>()
+        };
+        json!({"seconds": self.seconds, "by_pool": rows(&self.by_pool, "pool"), "by_tenant": rows(&self.by_tenant, "tenant")})
+    }
+
+    pub(super) fn print(&self) {
+        print_table(&self.by_pool, "POOL");
+        if !self.by_tenant.is_empty() {
+            output::line("");
+            print_table(&self.by_tenant, "TENANT");
+        }
+    }
+}
+
+fn print_table(table: &Table, first_head: &str) {
+    let mut rows = vec![head(&[
+        first_head,
+        "CLASS",
+        "FINISHED",
+        "FAILED",
+        "INPUT TOKENS",
+        "OUTPUT TOKENS",
+        "SLO ATTAINMENT",
+        "TTFT p50",
+        "TTFT p95",
+        "TPOT p50",
+        "TPOT p95",
+    ])];
+    for ((name, class), row) in table {
+        let mut cells = vec![or_dash(name), or_dash(class)];
+        cells.extend([row.requests, row.failed, row.input_tokens, row.output_tokens].map(count));
+        cells.push(share(row.slo_met, row.slo_requests));
+        cells.extend(row.latencies().map(|ms| match ms {
+            None => "-".to_owned(),
+            Some(ms) if ms >= 999.5 => format!("{:.1} s", ms / 1e3),
+            Some(ms) => format!("{ms:.0} ms"),
+        }));
+        rows.push(cells);
+    }
+    output::table(&rows);
+}
+
+/// Interpolates as Prometheus' `histogram_quantile` does. A bucket may be listed several times, in any order.
+fn quantile(buckets: &[Bucket], share: f64) -> Option<f64> {
+    let mut sorted = Vec::from_iter(buckets.iter().filter(|(_, _, count)| *count > 0.0));
+    sorted.sort_by(|a, b| a.0.total_cmp(&b.0));
+    let mut rank = share * sorted.iter().map(|(_, _, count)| count).sum::<f64>();
+    for equal in sorted.chunk_by(|a, b| a.0 == b.0) {
+        let (lower, upper, _) = *equal[0];
+        let count: f64 = equal.iter().map(|(_, _, count)| count).sum();
+        if rank <= count {
+            return Some(lower + (upper.unwrap_or(lower) - lower) * rank / count);
+        }
+        rank -= count;
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quantiles_are_those_of_all_routers_requests() {
+        let mut traffic = Traffic::default();
+        for (tenant, buckets) in [
+            ("a", json!([[10, 20, 40]])),
+            ("a", json!([[10, 20, 40], [1_000, 2_000, 10]])),
+            ("b", json!([[5_000, null, 10]])),
+        ] {
+            let row = json!({"pool": "m", "tenant": tenant, "requests": 1, "ttft_buckets": buckets});
+            traffic.add(json!({"seconds": 9, "rows": [row]})).unwrap();
+        }
+        let of = |table: &Table, name: &str| table[&(name.to_owned(), String::new())].latencies();
+        assert_eq!(of(&traffic.by_pool, "m"), [Some(16.25), Some(5_000.0), None, None]);
+        assert_eq!(of(&traffic.by_tenant, "a")[1], Some(1_550.0));
+        assert_eq!(traffic.to_json()["by_tenant"][0]["requests"], 2.0);
+    }
+}
