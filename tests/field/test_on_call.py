@@ -200,16 +200,18 @@ def test_slower_revision_is_named(today):
 
 def test_status_and_report_show_what_a_directory_does(today):
     fleet = Fleet(today, today.folder / "tier")
-    engine, other = fleet.engine(), fleet.engine("v2")
-    fleet.agent("a", {engine: "v1"})
-    today.agent(fleet.index, [{"url": other.url, "revision": "v1"}])
-    router = today.router_of(fleet.index, [engine, other])
-    today.run("drain", other.url, "--index", fleet.index)
-    engine.complete(body(1))
-    engine.control("/reset_prefix_cache")
-    wait_until("the files count", lambda: credit(router, body(1), engine) == 1_024)
-    assert {each["engine_url"]: each["blocks"]["shared"] for each in today.workers(fleet.index)} == {engine.url: 64, other.url: 0}
+    writer, reader, remote = engines = [fleet.engine() for _ in range(3)]
+    fleet.agent("a", {writer: "v1", reader: "v1"})
+    today.agent(fleet.index, [{"url": remote.url, "revision": "v1"}])
+    router = today.router_of(fleet.index, engines)
+    writer.complete(body(1))
+    wait_until("the files count", lambda: credit(router, body(1), reader) == 1_024)
+    shared = {each["engine_url"]: each["blocks"]["shared"] for each in today.workers(fleet.index)}
+    assert shared == {writer.url: 64, reader.url: 64, remote.url: 0}
 
+    for engine in (writer, remote):
+        today.run("drain", engine.url, "--index", fleet.index)
+    wait_until("only the reader serves", lambda: sum(worker["eligible"] for worker in router.status()["workers"]) == 1)
     assert cached(router.complete(body(1))) == 1_024
     options = "report", "--router", router.url
     report = wait_until("it is counted", lambda: (found := parsed(today, *options))["accounts"][0]["requests"] and found)
