@@ -29,18 +29,24 @@ groups:
             Start the process again; its log says why it ended. If it runs, check that Prometheus reaches its metrics port with a valid token
             and certificate. Requests succeed meanwhile: other routers and index nodes take over, and engines don't need their agent.
       - alert: CairnTargetsMissed
-        # Pools are sized for nine requests in ten.
+        # Pools are sized for nine requests in ten. A few misses are chance, unless they are most of a small class's requests.
         expr: |
-          sum by (namespace, pool) (rate(cairn_router_target_requests_total{outcome!="in_time"}[10m]))
-            / sum by (namespace, pool) (rate(cairn_router_target_requests_total[10m])) > 0.1
-            and sum by (namespace, pool) (increase(cairn_router_target_requests_total{outcome!="in_time"}[10m])) > 10
+          sum by (namespace, pool, class) (rate(cairn_router_target_requests_total{outcome!="in_time"}[10m]))
+            / sum by (namespace, pool, class) (rate(cairn_router_target_requests_total[10m])) > 0.1
+            and (
+              sum by (namespace, pool, class) (increase(cairn_router_target_requests_total{outcome!="in_time"}[10m])) > 10
+                or sum by (namespace, pool, class) (increase(cairn_router_target_requests_total{outcome!="in_time"}[10m]))
+                  > 3 + sum by (namespace, pool, class) (increase(cairn_router_target_requests_total{outcome="in_time"}[10m]))
+            )
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the requests for {{ $labels.pool }} miss their SLOs."
+          summary: >-
+            {{ $value | humanizePercentage }} of the requests for {{ $labels.pool }}{{ with $labels.class }} in the class {{ . }}{{ end }} miss
+            their SLOs.
           description: >-
-            `cairn doctor` says how many engines are missing. The metric's label `outcome` says which SLO is missed, and
-            `targets_out_of_reach` in /cairn/status names one that no fleet would meet.
+            `cairn doctor` names sick engines, and says how many engines are missing. The metric's labels `outcome` and `tenant` say which SLO
+            is missed, and for whom. `targets_out_of_reach` in /cairn/status names an SLO that no fleet would meet.
       - alert: CairnRequestsFailing
         # A request fails with status 429 or 5xx, or when its response breaks off. With few requests, a single failure is no outage.
         expr: |
@@ -73,7 +79,9 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Engines cut {{ $value | humanizePercentage }} of the responses that {{ $labels.instance }} passes on."
-          description: An engine crashes or is killed while it responds. Read the logs of engines that CairnEngineDown or `cairn status` names.
+          description: >-
+            An engine crashes or is killed while it responds. Read the logs of engines that CairnEngineDown or `cairn status` names. If they
+            name none, traces with `cairn.notable=failed` and the access log have the `worker` of each cut response.
       - alert: CairnCertificateExpiring
         # Adapt the limits if your certificates are renewed later than two weeks before their end.
         expr: cairn_certificate_expiration_timestamp_seconds - time() < 14 * 86400
@@ -105,12 +113,17 @@ groups:
   - name: cairn-speed
     rules:
       - alert: CairnSlowFirstToken
-        # Adapt the limit of 15 seconds to your prompts.
-        expr: histogram_quantile(0.95, sum by (le) (rate(cairn_router_ttft_seconds_bucket[10m]))) > 15
+        # Adapt both limits of 15 seconds to your prompts. A batch class is meant to wait, and CairnTargetsMissed covers a looser SLO.
+        expr: |
+          histogram_quantile(0.95, sum by (namespace, pool, class, le) (rate(cairn_router_ttft_seconds_bucket[10m]))) > 15
+            unless on (namespace, class) cairn_router_batch_class
+            unless on (namespace, pool, class) cairn_router_ttft_slo_seconds > 15
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "One streamed request in twenty waits longer than {{ $value | humanizeDuration }} for its first token."
+          summary: >-
+            One streamed request in twenty{{ with $labels.pool }} for {{ . }}{{ end }}{{ with $labels.class }} in the class {{ . }}{{ end }}
+            waits longer than {{ $value | humanizeDuration }} for its first token.
           description: >-
             If the dashboard shows more waiting requests than usual, add engines. If it shows fewer prompt tokens from caches, run
             `cairn doctor`, which says what to change.
@@ -144,6 +157,15 @@ groups:
           description: >-
             Often the router has no tokenizer for the model: set `tokenizer` in its configuration. cairn_router_tokenize_degraded_total
             names the reason, and `cairn doctor` what to change.
+      - alert: CairnDirectoryTrouble
+        expr: cairn_agent_directory_trouble == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The agent {{ $labels.instance }} reports `{{ $labels.trouble }}` for the KV directory {{ $labels.directory }}."
+          description: >-
+            Engines compute prompts that they could have loaded, or the directory grows beyond its size. `cairn doctor` says what is wrong, and
+            what to change.
 
   - name: cairn-engines
     rules:
@@ -182,7 +204,8 @@ groups:
             Some of its cached prefixes aren't used. `cairn status` names the reason, and `cairn doctor` what to change. After lost events,
             the agent learns the cache from further requests.
       - alert: CairnEventsRejected
-        expr: sum by (instance, source, reason) (rate(cairn_agent_refused_total[10m])) > 0
+        # A message that arrives both live and in a replay loses nothing.
+        expr: sum by (instance, source, reason) (rate(cairn_agent_refused_total{reason!="duplicate"}[10m])) > 0
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -42,6 +42,8 @@ tests:
       - {series: 'cairn_agent_silent{instance="a1", source="e1"}', values: "0x40"}
       - {series: 'cairn_agent_exact{instance="a1", source="e1"}', values: "1x40"}
       - {series: 'cairn_agent_refused_total{instance="a1", source="e1", reason="malformed"}', values: "2x40"}
+      - {series: 'cairn_agent_refused_total{instance="a1", source="e1", reason="duplicate"}', values: "0+1x40"}
+      - {series: 'cairn_agent_directory_trouble{instance="a1", directory="/kv", trouble="space"}', values: "0x40"}
       - {series: 'cairn_agent_index_connected{instance="a1"}', values: "1x40"}
       - {series: 'cairn_index_members{job="cairn-index", instance="i1"}', values: "2x40"}
       - {series: 'cairn_index_members{job="cairn-index", instance="i2"}', values: "2x40"}
@@ -96,6 +98,7 @@ tests:
       - {series: 'cairn_agent_silent{instance="a1", source="e1"}', values: "1x40"}
       - {series: 'cairn_agent_exact{instance="a1", source="e1"}', values: "0x40"}
       - {series: 'cairn_agent_refused_total{instance="a1", source="e1", reason="malformed"}', values: "0+5x40"}
+      - {series: 'cairn_agent_directory_trouble{instance="a1", directory="/kv", trouble="space"}', values: "1x40"}
       - {series: 'cairn_agent_index_connected{instance="a1"}', values: "0x40"}
       - {series: 'cairn_index_members{job="cairn-index", instance="i1"}', values: "3x40"}
       - {series: 'cairn_index_quorum_age_ms{job="cairn-index", instance="i1"}', values: "90000x40"}
@@ -124,6 +127,7 @@ tests:
           - {labels: '{alertname="CairnSlowRouter", severity="warning"}', value: 1}
           - {labels: '{alertname="CairnPredictionsWrong", severity="warning"}', value: 1}
           - {labels: '{alertname="CairnTokensUnknown", severity="warning"}', value: 1}
+          - {labels: '{alertname="CairnDirectoryTrouble", severity="warning"}', value: 1}
           - {labels: '{alertname="CairnManyEnginesDown", severity="critical"}', value: 1}
           - {labels: '{alertname="CairnEngineDown", severity="warning"}', value: 3}
           - {labels: '{alertname="CairnEngineSilent", severity="warning"}', value: 1}
@@ -175,6 +179,54 @@ tests:
         exp_samples:
           - {labels: '{instance="cut"}', value: 1}
           - {labels: '{instance="full"}', value: 1}
+
+  # The pool meets 98 % of its SLOs. `voice` misses all five in ten minutes, `rare` two of two, and `steady` five of twenty.
+  - name: a small class misses its SLO
+    interval: 2m
+    input_series:
+      - {series: 'cairn_router_target_requests_total{pool="m", class="default", outcome="in_time"}', values: "0+100x20"}
+      - {series: 'cairn_router_target_requests_total{pool="m", class="default", outcome="late_first_token"}', values: "0x20"}
+      - {series: 'cairn_router_target_requests_total{pool="m", class="voice", outcome="in_time"}', values: "0x20"}
+      - {series: 'cairn_router_target_requests_total{pool="m", class="voice", outcome="late_first_token"}', values: "0+1x20"}
+      - {series: 'cairn_router_target_requests_total{pool="m", class="rare", outcome="in_time"}', values: "0x20"}
+      - {series: 'cairn_router_target_requests_total{pool="m", class="rare", outcome="late_first_token"}', values: "0+0.4x20"}
+      - {series: 'cairn_router_target_requests_total{pool="m", class="steady", outcome="in_time"}', values: "0+3x20"}
+      - {series: 'cairn_router_target_requests_total{pool="m", class="steady", outcome="late_first_token"}', values: "0+1x20"}
+    alert_rule_test:
+      - alertname: CairnTargetsMissed
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: warning, pool: m, class: voice}
+            exp_annotations:
+              summary: 100% of the requests for m in the class voice miss their SLOs.
+              description: >-
+                `cairn doctor` names sick engines, and says how many engines are missing. The metric's labels `outcome` and `tenant` say which
+                SLO is missed, and for whom. `targets_out_of_reach` in /cairn/status names an SLO that no fleet would meet.
+
+  # In the release `b`, the class `batch` is an ordinary one.
+  - name: only a batch class, or one with a loose SLO, may wait long
+    interval: 1m
+    input_series:
+      - {series: 'cairn_router_batch_class{namespace="a", class="batch"}', values: "1x30"}
+      - {series: 'cairn_router_ttft_seconds_bucket{namespace="a", pool="m", class="batch", le="15"}', values: "0x30"}
+      - {series: 'cairn_router_ttft_seconds_bucket{namespace="a", pool="m", class="batch", le="45"}', values: "0+900x30"}
+      - {series: 'cairn_router_ttft_seconds_bucket{namespace="a", pool="m", class="batch", le="+Inf"}', values: "0+900x30"}
+      - {series: 'cairn_router_ttft_seconds_bucket{namespace="a", pool="m", class="default", le="15"}', values: "0+900x30"}
+      - {series: 'cairn_router_ttft_seconds_bucket{namespace="a", pool="m", class="default", le="+Inf"}', values: "0+900x30"}
+      - {series: 'cairn_router_ttft_seconds_bucket{namespace="a", pool="small", class="default", le="45"}', values: "0+5x30"}
+      - {series: 'cairn_router_ttft_seconds_bucket{namespace="a", pool="small", class="default", le="+Inf"}', values: "0+5x30"}
+      - {series: 'cairn_router_ttft_slo_seconds{namespace="a", pool="small", class="default"}', values: "10x30"}
+      - {series: 'cairn_router_ttft_slo_seconds{namespace="a", pool="long", class="default"}', values: "60x30"}
+      - {series: 'cairn_router_ttft_seconds_bucket{namespace="a", pool="long", class="default", le="45"}', values: "0+900x30"}
+      - {series: 'cairn_router_ttft_seconds_bucket{namespace="a", pool="long", class="default", le="+Inf"}', values: "0+900x30"}
+      - {series: 'cairn_router_ttft_seconds_bucket{namespace="b", pool="m", class="batch", le="45"}', values: "0+900x30"}
+      - {series: 'cairn_router_ttft_seconds_bucket{namespace="b", pool="m", class="batch", le="+Inf"}', values: "0+900x30"}
+    promql_expr_test:
+      - expr: count by (namespace, pool, class) (ALERTS{alertname="CairnSlowFirstToken", alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{namespace="a", pool="small", class="default"}', value: 1}
+          - {labels: '{namespace="b", pool="m", class="batch"}', value: 1}
 
   # Two releases. All index nodes of one are gone, so only its routers notice. The other's index is well.
   - name: index gone
