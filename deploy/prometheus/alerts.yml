@@ -69,7 +69,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "Routers report `{{ $labels.check }}` in the pool {{ $labels.pool }}."
+          summary: "Routers report `{{ $labels.check }}`{{ with $labels.pool }} in the pool {{ . }}{{ end }}."
           description: "`cairn doctor` names the engines, the cause and what to change. Routers avoid sick engines while others can serve."
       - alert: CairnStreamsCut
         expr: |
@@ -107,8 +107,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} rejects a changed file with tokens, keys or certificates."
           description: >-
-            It works with the previous content, except for the keys of tenants, and may not start again. Its log names the file and the problem.
-            Correct the file.
+            It works with the previous content, except for the keys of tenants, and may not start again. Its log names the file and the problem,
+            and so does `cairn doctor` for a router. Correct the file.
 
   - name: cairn-speed
     rules:

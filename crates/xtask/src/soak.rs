@@ -61,8 +61,10 @@ const PARTS: &[Check] = &[
     ("cargo-test", &[], Run("cargo test --workspace --no-fail-fast")),
     // All long Python tests that no other part has.
     ("field", PYTHON, Pytest(
-        "--soak -m soak --ignore=tests/kube --ignore=tests/lmcache --ignore=tests/paced --ignore=tests/real --ignore=tests/field/test_memory.py"
+        "--soak -m soak --ignore=tests/kube --ignore=tests/lmcache --ignore=tests/paced --ignore=tests/real --ignore=tests/reference \
+         --ignore=tests/field/test_memory.py"
     )),
+    ("reference", PYTHON, Pytest("tests/reference --soak -m soak")),
     ("memory", PYTHON, Pytest("tests/field/test_memory.py --soak -m soak")),
     ("kube", PYTHON, Pytest("tests/kube --soak -m soak")),
     ("lmcache", &["install", "install-vllm", "install-lmcache", "build"], Pytest("tests/lmcache --soak -m soak")),

@@ -15,7 +15,6 @@ pub fn command(root: &Path, line: &str) -> Command {
     if env::var_os("RUSTC_WRAPPER").is_none() && builds && line.contains("profile quick") {
         command.env("RUSTC_WRAPPER", root.join("tests/rustc_for_tests.sh"));
     }
-    command.envs(prometheus().map(|path| ("PROMETHEUS_BIN", path)));
     // `cargo run` sets these for xtask. Build scripts that watch them would run again after each build outside of xtask.
     for (name, _) in env::vars_os() {
         if ["CARGO_PKG_", "CARGO_MANIFEST_"]
@@ -78,7 +77,6 @@ pub fn skip_unmet_needs(root: &Path, step: &mut Step, filter: &str) -> String {
         ("data", is_set("CAIRN_DATA"), "set CAIRN_DATA"),
         ("releases", is_set("CAIRN_RELEASES"), "set CAIRN_RELEASES"),
         ("jaeger", is_set("JAEGER_BIN"), "set JAEGER_BIN"),
-        ("prometheus", prometheus().is_some(), "set PROMETHEUS_BIN"),
         ("redis", find("redis-server").is_some(), "install redis-server"),
         ("valgrind", find("valgrind").is_some(), "install valgrind"),
         ("netns", works("unshare --net ip link"), "run as root, with iproute2"),
@@ -102,11 +100,6 @@ fn cache() -> PathBuf {
 
 fn search_path() -> String {
     format!("{}:{}/bin", env::var("PATH").unwrap_or_default(), cache().display())
-}
-
-fn prometheus() -> Option<PathBuf> {
-    let given = env::var_os("PROMETHEUS_BIN").map(PathBuf::from);
-    given.or_else(|| find("prometheus"))
 }
 
 /// The path of an installed program.

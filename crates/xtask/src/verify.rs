@@ -70,6 +70,7 @@ const STAGES: &[&[&[Check]]] = &[
         &[("paced", &["install", "install-vllm", "install-sglang", "build"], Pytest("tests/paced"))],
         &[("real", &["install", "install-vllm", "build"], Pytest("tests/real"))],
         &[("lmcache", &["install", "install-vllm", "install-lmcache", "build"], Pytest("tests/lmcache -n 2 --dist loadfile"))],
+        &[("reference", &["install", "build"], Pytest("tests/reference"))],
         &[("console", &["install", "build"], Pytest("tests/console"))],
         &[("gateway", &["install", "build"], Pytest("tests/gateway -n 2 --dist loadfile"))],
         &[("clients", &["install", "build"], Pytest("tests/clients"))],
