@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 
 /// The sources that register metrics, with the prefix of the metric names.
 const REGISTERED: [(&str, &str); 9] = [
-    ("cairn_router_", include_str!("../../../router/src/metrics/targets.rs")),
+    (
+        "cairn_router_",
+        include_str!("../../../router/src/metrics/traffic_series.rs"),
+    ),
     ("cairn_router_", include_str!("../../../router/src/metrics/queue.rs")),
     ("cairn_router_", include_str!("../../../router/src/metrics.rs")),
     ("cairn_router_", include_str!("../../../router/src/metrics/savings.rs")),
