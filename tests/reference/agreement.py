@@ -41,7 +41,8 @@ class Period:
 
     def check_share(self, figure: float, part: Measure, whole: Measure) -> None:
         shares = [sum(map(part, each)) / max(1, sum(map(whole, each))) for each in (self.surely, self.maybe)]
-        assert min(shares) - 0.05 <= figure <= max(shares) + 0.05, f"{figure} isn't near the clients' {shares}"
+        error = 0.03 + 1 / max(1, len(self.surely))
+        assert min(shares) - error <= figure <= max(shares) + error, f"{figure} isn't near the clients' {shares}"
 
     def check_quantile(self, figure: float, quantile: float, measure: Measure, delay: float) -> None:
         """`delay` is what the way to a client on a busy machine may add."""

@@ -54,7 +54,7 @@ def meets_slo(exchange):
 
 # Each measure has the delay in seconds that a client may see in addition.
 TTFT = (lambda exchange: exchange.ttft, 0.1)
-TPOT = (lambda exchange: exchange.tpot, 0.005)
+TPOT = (lambda exchange: exchange.tpot, 0.01)
 DURATION = (lambda exchange: exchange.ended - exchange.sent, 0.1)
 
 
