@@ -99,7 +99,7 @@ def late_class(_: Fleet, traffic: Traffic) -> Symptom:
 
 def changing_prompt(_: Fleet, traffic: Traffic) -> Symptom:
     traffic.workloads["chat"].system_prompt_has_time = True
-    return Symptom(None, r"support.*\[lost_hits_system_prompt\]|" + finding("lost_hits_system_prompt", "support"))
+    return Symptom(None, "changed its system prompt.*tenant support.*" + finding("lost_hits_system_prompt", "pool chat"))
 
 
 FAULTS: dict[str, Callable[[Fleet, Traffic], Symptom]] = {

@@ -128,9 +128,9 @@ def test_rules_and_panels_have_their_metrics(fleet, traffic):
     assert [rule for rule in rules if rule["health"] != "ok"] == []
     named = set(re.findall(r"\bcairn_[a-z_]+", DASHBOARD + json.dumps(rules)))
     assert named - set(fleet.prometheus.api("label/__name__/values")) <= OF_FAULTS
-    assert [name for name in OF_FAULTS if f"`{name}`" not in (ROOT / "docs/metrics.md").read_text()] == []
     empty = {title for title, targets in PANELS.items() if not any([series(fleet, title, n) for n in range(len(targets))])}
     assert empty <= PANELS_OF_FAULTS
+    assert [name for name in OF_FAULTS if f"`{name}`" not in (ROOT / "docs/metrics.md").read_text()] == []
 
 
 def test_dashboard_counts_what_clients_got(fleet, traffic):
@@ -193,6 +193,12 @@ def test_console_has_its_routers_requests(fleet, traffic, router):
         assert sum(sample["failures"] for sample in samples) == 0 and last["ttft_p50_ms"] is not None
         step = own((last["at_ms"] - history["step_ms"]) / 1e3, last["at_ms"] / 1e3)
         step.where(has_slo).check_quantile(last["ttft_p50_ms"] / 1e3, 0.5, *TTFT)
+
+
+def test_console_counts_the_routers(fleet, traffic):
+    @soon
+    def one_other():
+        assert [fleet.page(router, "/cairn/fleet")["other_routers"] for router in traffic.routers] == [1, 1]
 
 
 def test_status_has_the_last_minute_of_both_routers(fleet, traffic):
