@@ -2,8 +2,8 @@
 //!
 //! The agent needs no events of the engines for that. `inventory` finds the files, and `names` reads the hash of each. Routers compute
 //! the same hashes from a prompt, so the index lists the files as the chunks of a store (`survey`, `plan`, `stores`, `credit`). Routers also
-//! announce each prompt, from which `sweeper` learns what to keep and `probes` what to expect. `claims` keeps different weights apart, and
-//! `root` guards all access.
+//! announce each prompt, from which `sweeper` learns what to keep and `probes` what to expect. `skims` and `unnamed` deal with the files that
+//! no announcement names. `claims` keeps different weights apart, and `root` guards all access.
 //!
 //! File systems block and can hang. So `keeper` and `claims` have threads, nothing waits for them without a limit, and `health` watches.
 
@@ -19,12 +19,14 @@ mod owner;
 mod plan;
 mod probes;
 mod root;
+mod skims;
 mod source;
 mod space;
 mod stores;
 mod survey;
 mod sweeper;
 mod trouble;
+mod unnamed;
 mod watches;
 
 use std::sync::Arc;

@@ -416,10 +416,10 @@ impl RunningTotal {
 pub struct RejectionTotals([RunningTotal; RefusalReason::ALL.len()]);
 
 impl RejectionTotals {
-    /// Updates the counters of `source`.
+    /// Updates the counters of `source`. A duplicate loses nothing: a message may arrive from both the stream and a replay.
     pub fn update(&mut self, source: &str, counts: &cairn_ingest::RefusalCounts, metrics: &Metrics) {
         for (known, (reason, total)) in self.0.iter_mut().zip(counts.iter()) {
-            if total != known.0 {
+            if total != known.0 && reason != RefusalReason::Duplicate {
                 let label = RejectionLabel {
                     source: source.to_owned(),
                     reason: reason.as_str(),

@@ -14,7 +14,7 @@ use cairn_ingest::HolderAudit;
 use cairn_net::cause_of;
 use cairn_proto::{RegisterAnswer, limits, v1};
 use dashmap::DashMap;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
@@ -99,6 +99,8 @@ struct Shared {
     nodes: Arc<IndexNodes>,
     metrics: Metrics,
     sources: DashMap<SourceId, AttachedSource>,
+    /// Notified of each new entry of `sources`.
+    attached: Notify,
     /// Length of a lease in milliseconds, as reported by the index; 0 until the first registration.
     lease_ms: std::sync::atomic::AtomicU32,
 }
@@ -141,6 +143,7 @@ impl Uplink {
             nodes,
             metrics,
             sources: DashMap::new(),
+            attached: Notify::new(),
             lease_ms: std::sync::atomic::AtomicU32::new(0),
         });
         let (outgoing, queue) = mpsc::channel(QUEUE_BATCHES);
@@ -221,6 +224,7 @@ impl Uplink {
         self.shared
             .sources
             .insert(source, AttachedSource { incarnation, messages });
+        self.shared.attached.notify_one();
         (
             SourceGuard {
                 shared: self.shared.clone(),

@@ -8,6 +8,9 @@
 //!   recently used chunks are protected, up to half of the directory.
 //!
 //! A chunk stays while it is protected or kept by `Retention`.
+//!
+//! With sliding windows or states, a hit needs a file that exists only where a prompt ends. The chunks since the previous end or branch are
+//! useless without it. So they form a *segment*, which goes as a whole, and leaves its space to prompts that can still hit.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, VecDeque};
@@ -42,6 +45,15 @@ impl Chunk {
     }
 }
 
+/// A chunk's place in the prompts that consist of segments.
+#[derive(Clone, Copy, Debug)]
+struct Link {
+    parent: Option<u64>,
+    has_child: bool,
+    /// Whether a prompt has ended here, or prompts have branched.
+    ends_segment: bool,
+}
+
 /// Sums over the chunks that stay and have files.
 #[derive(Debug, Default)]
 struct Sums {
@@ -66,6 +78,7 @@ impl Sums {
 pub struct FileRetention {
     limit: u64,
     chunks: HashMap<u64, Chunk>,
+    links: HashMap<u64, Link>,
     sums: Sums,
     /// The prompts that protect chunks, from the oldest one.
     recent: VecDeque<Vec<u64>>,
@@ -86,6 +99,7 @@ impl FileRetention {
         Self {
             limit,
             chunks: HashMap::new(),
+            links: HashMap::new(),
             sums: Sums::default(),
             recent: VecDeque::new(),
             recent_keys: 0,
@@ -152,6 +166,34 @@ impl FileRetention {
         }
     }
 
+    /// Hits of the prompt that was just [used](Self::used) need a window or a state at their end.
+    pub fn join(&mut self, keys: &[u64]) {
+        let mut parent = None;
+        for key in keys.iter().take_while(|key| self.chunks.contains_key(*key)) {
+            if !self.links.contains_key(key) {
+                if let Some(above) = parent.and_then(|parent| self.links.get_mut(&parent)) {
+                    above.ends_segment |= std::mem::replace(&mut above.has_child, true);
+                }
+                let link = Link {
+                    parent,
+                    has_child: false,
+                    ends_segment: false,
+                };
+                self.links.insert(*key, link);
+            }
+            parent = Some(*key);
+        }
+        if let Some(last) = parent.and_then(|last| self.links.get_mut(&last)) {
+            last.ends_segment = true;
+        }
+    }
+
+    /// Whether a chunk has files.
+    #[must_use]
+    pub fn has_files(&self, key: u64) -> bool {
+        self.chunks.get(&key).is_some_and(|chunk| chunk.bytes > 0)
+    }
+
     /// Whether a recent prompt has this chunk.
     #[must_use]
     pub fn is_expected(&self, key: u64) -> bool {
@@ -171,12 +213,14 @@ impl FileRetention {
     /// Returns the chunks to delete, so that the others fit into the limit. They count as deleted.
     pub fn sweep(&mut self) -> Vec<u64> {
         self.end_protections();
+        let mut checked = self.drop_segments(0);
         // Evicting a protected or missing chunk frees nothing, so chunks are evicted one by one.
         while self.sums.bytes > self.limit && self.retention.bytes() > 0 {
             let mut evicted = Vec::new();
             self.retention.set_share(self.retention.bytes() - 1, self.limit);
             self.retention.shrink(&mut evicted);
             self.evict(&mut evicted);
+            checked = self.drop_segments(checked);
         }
         let mut deleted = std::mem::take(&mut self.dropped);
         deleted.retain(|key| {
@@ -201,12 +245,34 @@ impl FileRetention {
         order.into_iter().map(|(_, key)| key).collect()
     }
 
-    /// Limits the protection to half of the directory. A prompt loses it from its end.
+    /// Drops the other chunks in the segments of `dropped[from..]`. Returns the new length of `dropped`.
+    fn drop_segments(&mut self, mut from: usize) -> usize {
+        while let Some(key) = self.dropped.get(from).copied() {
+            from += 1;
+            let is_kept = |key: &u64| self.chunks.get(key).is_some_and(|chunk| chunk.kept_bytes > 0);
+            let stays = self.chunks.get(&key).is_some_and(Chunk::stays);
+            if !stays && let Some(parent) = self.parent_in_segment(key).filter(is_kept) {
+                self.retention.remove(parent);
+                self.change(parent, |chunk| chunk.kept_bytes = 0);
+            }
+        }
+        from
+    }
+
+    fn parent_in_segment(&self, key: u64) -> Option<u64> {
+        let parent = self.links.get(&key)?.parent?;
+        (!self.links.get(&parent)?.ends_segment).then_some(parent)
+    }
+
+    /// Limits the protection to half of the directory. A prompt loses it from its end, in whole segments.
     fn end_protections(&mut self) {
-        while (self.sums.protected_bytes > self.limit / 2 || self.recent_keys > RECENT_KEYS_MAX)
+        let mut is_in_segment = false;
+        while (self.sums.protected_bytes > self.limit / 2 || self.recent_keys > RECENT_KEYS_MAX || is_in_segment)
             && let Some(oldest) = self.recent.front_mut()
         {
-            if let Some(key) = oldest.pop() {
+            let last = oldest.pop();
+            is_in_segment = last.is_some_and(|key| self.parent_in_segment(key).is_some());
+            if let Some(key) = last {
                 self.recent_keys -= 1;
                 self.change(key, |chunk| chunk.prompts -= 1);
             } else {
@@ -237,6 +303,7 @@ impl FileRetention {
             self.dropped.push(key);
         } else if !chunk.stays() && chunk.awaited == 0 {
             self.chunks.remove(&key);
+            self.links.remove(&key);
         }
     }
 }

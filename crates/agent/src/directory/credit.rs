@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 /// Number of the latest hits that are compared with their credit, and the least number that decides.
 const HITS_MAX: usize = 32;
 const HITS_MIN: usize = 16;
+/// Only hits of this age show that credit is too low. Routers report no request without credit and hit, so rare surprises would add up.
+const LOW_FOR: Duration = Duration::from_secs(600);
 /// Time without credit. Only credit can be checked, so it returns afterwards.
 const SUSPENDED_FOR: Duration = Duration::from_secs(600);
 /// A layout is out of use after this many new files of other layouts. The number grows by this factor whenever the layout returns.
@@ -14,8 +16,10 @@ const PATIENCE: u32 = 16;
 /// Compares credit with the hits that the engines report.
 #[derive(Default)]
 pub(super) struct Trust {
-    /// Credited and loaded tokens.
-    hits: VecDeque<(u64, u64)>,
+    /// For each of the latest requests with credit, whether the engine loaded less than half of it.
+    misses: VecDeque<bool>,
+    /// For each of the latest requests with a credit or a hit, its time if the engine loaded more than twice the credit.
+    surprises: VecDeque<Option<Instant>>,
     suspended_until: Option<Instant>,
 }
 
@@ -25,24 +29,43 @@ impl Trust {
         if self.is_suspended(now) {
             return;
         }
-        if self.hits.len() == HITS_MAX {
-            self.hits.pop_front();
+        push(
+            &mut self.surprises,
+            (loaded > credited.saturating_mul(2)).then_some(now),
+        );
+        if credited > 0 {
+            push(&mut self.misses, loaded.saturating_mul(2) < credited);
         }
-        self.hits.push_back((credited.into(), loaded.min(credited).into()));
-        let misses = self
-            .hits
-            .iter()
-            .filter(|(credited, loaded)| 2 * loaded < *credited)
-            .count();
-        if self.hits.len() >= HITS_MIN && 2 * misses > self.hits.len() {
-            self.hits.clear();
-            self.suspended_until = Some(now + SUSPENDED_FOR);
+        if is_usual(&self.misses, |is_miss| *is_miss) {
+            *self = Self {
+                suspended_until: Some(now + SUSPENDED_FOR),
+                ..Self::default()
+            };
         }
+    }
+
+    /// Whether the engines mostly load much more than routers credit. Less credit wouldn't help, so it stays.
+    pub(super) fn is_too_low(&self, now: Instant) -> bool {
+        is_usual(&self.surprises, |at| {
+            at.is_some_and(|at| now.duration_since(at) < LOW_FOR)
+        })
     }
 
     pub(super) fn is_suspended(&self, now: Instant) -> bool {
         self.suspended_until.is_some_and(|until| now < until)
     }
+}
+
+fn push<T>(latest: &mut VecDeque<T>, hit: T) {
+    if latest.len() == HITS_MAX {
+        latest.pop_front();
+    }
+    latest.push_back(hit);
+}
+
+/// Whether there are enough hits, and most of them pass the test.
+fn is_usual<T>(latest: &VecDeque<T>, test: impl Fn(&T) -> bool) -> bool {
+    latest.len() >= HITS_MIN && 2 * latest.iter().filter(|hit| test(hit)).count() > latest.len()
 }
 
 /// Finds the layouts that no engine writes any more. An engine loads only its own layout, which depends on its parallelism, and which it
@@ -112,6 +135,18 @@ mod tests {
         assert!(!trust.is_suspended(now));
         (0..16).for_each(|_| trust.hit(1_000, 256, now));
         assert!(trust.is_suspended(now) && !trust.is_suspended(now + SUSPENDED_FOR));
+    }
+
+    #[test]
+    fn credit_is_too_low_while_most_recent_hits_exceed_it() {
+        let now = Instant::now();
+        let mut trust = Trust::default();
+        for hit in 0..100 {
+            trust.hit(if hit % 3 == 0 { 0 } else { 1_000 }, 1_256, now);
+        }
+        assert!(!trust.is_too_low(now));
+        (0..16).for_each(|hit| trust.hit(hit % 2 * 256, 1_000, now));
+        assert!(trust.is_too_low(now) && !trust.is_suspended(now) && !trust.is_too_low(now + LOW_FOR));
     }
 
     #[test]

@@ -69,12 +69,15 @@ pub(super) async fn watch(context: &Context) {
                 .copied()
                 .filter(|trouble| !state.troubles.contains(trouble)),
         );
+        let metrics = &context.source.metrics.directories;
         for trouble in ended {
+            metrics.set_trouble(&context.name, trouble, false);
             if let Some((_, Some(source))) = known.remove(&trouble) {
                 source.end().await;
             }
         }
         for trouble in state.troubles {
+            metrics.set_trouble(&context.name, trouble, true);
             let (since, source) = known.entry(trouble).or_insert_with(|| {
                 if !trouble.is_error() {
                     tracing::warn!(directory = %context.name, "{}; {}", trouble.problem(), trouble.remedy());

@@ -1,7 +1,7 @@
 //! Knows the files in a directory.
 //!
 //! inotify shows this host's changes in as many directories as it can watch. Elsewhere, `probes` asks for the files of announced prompts.
-//! Scans find the rest.
+//! `skims` and scans find the rest.
 
 use std::collections::HashMap;
 use std::io;
@@ -20,8 +20,8 @@ const ABANDONED_AFTER_S: i64 = 600;
 /// Longest part of the first scan between two sweeps, and of a later one.
 const FIRST_SCAN_SLICE: Duration = Duration::from_millis(200);
 const SCAN_SLICE: Duration = Duration::from_millis(10);
-/// The pause after a scan as a multiple of its time, and the shortest pause: if inotify sees all changes, if it doesn't, and if the last
-/// scan has found more than a hundredth of the files.
+/// The pause after a scan as a multiple of its time, and the shortest pause: if inotify and skims find all files, if they don't, and if the
+/// last scan has found more than a hundredth of the files.
 const PAUSE_WATCHED: (u32, Duration) = (200, Duration::from_secs(30));
 const PAUSE_WITH_GAPS: (u32, Duration) = (20, Duration::from_secs(1));
 const PAUSE_AFTER_FINDS: (u32, Duration) = (3, Duration::from_secs(1));
@@ -42,7 +42,7 @@ pub(super) struct Update {
     pub(super) path: Box<str>,
     /// When the file was written, in seconds and nanoseconds; `None` if it is gone.
     pub(super) written: Option<(i64, i64)>,
-    /// The size of a new file that only a scan has found; else 0.
+    /// The size of a new file that only a scan or a skim has found; else 0.
     pub(super) late_bytes: u64,
 }
 
@@ -84,7 +84,7 @@ pub(super) struct Inventory<'a> {
     scan_time: Duration,
     /// The changes that the current scan has found.
     finds: u64,
-    /// Whether a scan runs that finds what inotify can't.
+    /// Whether a scan or a skim runs that finds what inotify can't.
     is_late: bool,
     /// When the next scan begins, unless an event asks for one.
     next_scan: Instant,
@@ -123,7 +123,18 @@ impl<'a> Inventory<'a> {
 
     /// Whether files can appear without an event.
     pub(super) fn has_gaps(&self) -> bool {
-        self.is_on_network || self.watches.has_gaps
+        self.needs_scans() || !self.watches.partly_watched.is_empty()
+    }
+
+    /// Whether only scans find some unannounced files.
+    fn needs_scans(&self) -> bool {
+        self.is_on_network || self.watches.misses_folders
+    }
+
+    /// The directories that skims must check, except for those of earlier calls.
+    pub(super) fn take_partly_watched(&mut self) -> Vec<String> {
+        let paths = std::mem::take(&mut self.watches.newly_partly_watched);
+        if self.is_on_network { Vec::new() } else { paths }
     }
 
     /// Whether the kernel has denied inotify to a directory that it would help.
@@ -164,6 +175,13 @@ impl<'a> Inventory<'a> {
                 self.measure(stat, key(file.folder, file.hash), &path);
             }
         }
+    }
+
+    /// The same for files that nobody has announced.
+    pub(super) fn look_late_at(&mut self, places: &[Place]) {
+        self.is_late = true;
+        self.look_at(places);
+        self.is_late = false;
     }
 
     fn new_files(&self, place: &Place) -> Vec<(String, io::Result<Stat>)> {
@@ -318,7 +336,7 @@ impl<'a> Inventory<'a> {
         for path in unseen.map(|file| file.path.clone()).collect::<Vec<_>>() {
             self.forget(&path);
         }
-        let (factor, least) = if !self.has_gaps() {
+        let (factor, least) = if !self.needs_scans() {
             PAUSE_WATCHED
         } else if self.finds * 100 > self.files {
             PAUSE_AFTER_FINDS
@@ -341,7 +359,7 @@ impl<'a> Inventory<'a> {
         if is_new || !is_leaf || !self.watches.is_full() {
             self.watches.add(&directory, path, is_leaf);
         } else {
-            self.watches.has_gaps = true;
+            self.watches.miss(path, is_leaf);
         }
         let entries = self.note("list", directory.list()).unwrap_or_default();
         if is_leaf && !is_new && entries.is_empty() && directory.stat("").is_ok_and(|stat| is_abandoned(&stat)) {

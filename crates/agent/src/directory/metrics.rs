@@ -6,9 +6,17 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 
+use super::Trouble;
+
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct Label {
     directory: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct TroubleLabel {
+    directory: String,
+    trouble: &'static str,
 }
 
 /// The metrics of all directories; cheap to clone.
@@ -17,6 +25,7 @@ pub struct DirectoryMetrics {
     bytes: Family<Label, Gauge>,
     deleted_files: Family<Label, Counter>,
     dropped_prompts: Family<Label, Counter>,
+    troubles: Family<TroubleLabel, Gauge>,
 }
 
 /// The metrics of one directory.
@@ -44,7 +53,20 @@ impl DirectoryMetrics {
                 "Prompts whose use of a directory wasn't counted, because too many waited",
                 self.dropped_prompts.clone(),
             );
+            r.register(
+                "cairn_agent_directory_trouble",
+                "1 while a directory has this problem",
+                self.troubles.clone(),
+            );
         });
+    }
+
+    pub(super) fn set_trouble(&self, directory: &str, trouble: Trouble, is_present: bool) {
+        let label = TroubleLabel {
+            directory: directory.to_owned(),
+            trouble: trouble.name(),
+        };
+        self.troubles.get_or_create(&label).set(is_present.into());
     }
 
     pub(super) fn of(&self, directory: &str) -> OfDirectory {

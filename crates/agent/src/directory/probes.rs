@@ -61,10 +61,11 @@ impl Probes {
         }
     }
 
-    pub(super) fn announced(&mut self, Prompt { folder, names }: Prompt, inventory: &Inventory<'_>) {
+    pub(super) fn announced(&mut self, Prompt { folder, names, .. }: Prompt, inventory: &Inventory<'_>) {
         let (mut missing, has_digests) = match names {
             Names::Hashes(hashes) => (Vec::from_iter(hashes.into_iter().map(|hash| [hash, 0, 0, 0])), false),
             Names::Digests(digests) => (digests, true),
+            Names::Unknown(_) => return,
         };
         missing.retain(|digest| inventory.bytes(key(&folder, digest[0])) == 0);
         if missing.is_empty() {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::time::Instant;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use cairn_index::{Directory, Reach};
 use cairn_ingest::{ChunkId, ChunkPart, ChunkSource};
@@ -25,6 +25,12 @@ const MISMATCH_AFTER: u32 = 64;
 pub(super) struct Prompt {
     pub(super) folder: Arc<str>,
     pub(super) names: Names,
+    /// Tokens in a file.
+    pub(super) chunk_tokens: u32,
+    /// Whether a hit needs a window or a state at its end.
+    pub(super) needs_end: bool,
+    /// When the announcement arrived, since the Unix epoch.
+    pub(super) at: Duration,
 }
 
 /// The names of a prompt's files.
@@ -33,6 +39,8 @@ pub(super) enum Names {
     Hashes(Vec<u64>),
     /// The whole digests of SGLang's new pages, which are needed to ask for a file. A prompt's hashes arrive too.
     Digests(Vec<[u64; 4]>),
+    /// Keys that stand for the files of an adapter, whose names routers can't compute.
+    Unknown(Vec<u64>),
 }
 
 struct Store {
@@ -220,6 +228,13 @@ impl<'a> Stores<'a> {
                 chunks.set_bounded(has_failed);
             });
             troubles.extend(is_suspended.then_some(Trouble::Contradicted));
+            troubles.extend(
+                store
+                    .trust
+                    .lock()
+                    .is_too_low(Instant::now())
+                    .then_some(Trouble::Uncredited),
+            );
             troubles.extend(store.layouts.are_several().then_some(Trouble::Layouts));
         }
         troubles
@@ -236,13 +251,21 @@ impl<'a> Stores<'a> {
             reach: self.reach.clone(),
         };
         let folder: Arc<str> = plan.folder.as_str().into();
+        let chunk_tokens = plan.rule.tokens();
+        let needs_end = plan.lists_ends();
         let announce = self.announce.clone();
         let dropped = context.source.metrics.directories.of(&context.name).dropped_prompts;
         let trust: Arc<Mutex<Trust>> = Arc::default();
         let shared_trust = trust.clone();
         let source = Source::start(context, &description, move |report| {
             let names = match report {
-                IndexMessage::CachedPrefix { keys, .. } => Names::Hashes(keys.into_iter().map(|key| key.0).collect()),
+                IndexMessage::CachedPrefix { root, keys, .. } => {
+                    let keys = keys.into_iter().map(|key| key.0).collect();
+                    match root {
+                        None => Names::Hashes(keys),
+                        Some(_) => Names::Unknown(keys),
+                    }
+                }
                 IndexMessage::Prompt(end) => match end.hit {
                     Some((credited, loaded)) => return shared_trust.lock().hit(credited, loaded, Instant::now()),
                     None => Names::Digests(
@@ -257,8 +280,14 @@ impl<'a> Stores<'a> {
                 // Routers of earlier releases take a directory for a store of LMCache, and miss its chunks.
                 IndexMessage::MissedBlock(_) | IndexMessage::Ack { .. } | IndexMessage::Audit { .. } => return,
             };
-            let folder = folder.clone();
-            if announce.try_send(Prompt { folder, names }).is_err() {
+            let prompt = Prompt {
+                folder: folder.clone(),
+                names,
+                chunk_tokens,
+                needs_end,
+                at: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
+            };
+            if announce.try_send(prompt).is_err() {
                 dropped.inc();
             }
         });

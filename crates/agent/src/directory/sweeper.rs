@@ -9,9 +9,11 @@ use super::inventory::{Inventory, chunk_file, key};
 use super::metrics::OfDirectory;
 use super::probes::Probes;
 use super::root::Root;
+use super::skims::Skims;
 use super::space::{Free, Space};
-use super::stores::{Names, Stores};
+use super::stores::{Names, Prompt, Stores};
 use super::survey::Survey;
+use super::unnamed::{Stored, Unnamed};
 use super::{Context, Trouble, order};
 use crate::status::DirectoryStatus;
 
@@ -25,10 +27,10 @@ const ERROR_SHOWN_FOR: Duration = Duration::from_secs(60);
 const EXCESS_PERCENT_MAX: u32 = 5;
 const EXCESS_SHOWN_FOR: Duration = Duration::from_secs(600);
 
-/// What the current scan has found.
+/// What the current scan or skim has found.
 #[derive(Default)]
 struct Late {
-    /// The number of complete scans, and the size of the files at the end of the last one.
+    /// The number of complete scans and skims, and the size of the files at the end of the last one.
     scans: u32,
     known_bytes: u64,
     bytes: u64,
@@ -43,6 +45,8 @@ pub(super) struct Sweeper<'a> {
     is_listed: bool,
     retention: FileRetention,
     probes: Probes,
+    skims: Skims,
+    unnamed: Unnamed,
     space: Space,
     next_space_reading: Instant,
     metrics: OfDirectory,
@@ -66,6 +70,8 @@ impl<'a> Sweeper<'a> {
             is_listed: false,
             retention: FileRetention::new(size),
             probes: Probes::default(),
+            skims: Skims::new(),
+            unnamed: Unnamed::default(),
             space: Space::new(size),
             next_space_reading: Instant::now(),
             metrics: context.source.metrics.directories.of(&context.name),
@@ -91,8 +97,11 @@ impl<'a> Sweeper<'a> {
         self.take_prompts(stores);
         self.probes.run(&mut self.inventory, survey);
         self.inventory.refresh();
-        self.take_updates(stores);
+        self.skims
+            .run(&mut self.inventory, &self.root.handle, &self.context.health);
+        // The limit must include the new files before the retention judges them.
         self.read_space();
+        self.take_updates(stores);
         let paths = self.inventory.delete(&self.retention.sweep());
         self.metrics.deleted_files.inc_by(paths.len() as u64);
         for file in paths.iter().filter_map(|path| chunk_file(path)) {
@@ -173,18 +182,49 @@ impl<'a> Sweeper<'a> {
     fn take_prompts(&mut self, stores: &mut Stores<'_>) {
         for prompt in stores.take_prompts() {
             self.context.health.progress();
-            if let Names::Hashes(hashes) = &prompt.names {
-                let keys = Vec::from_iter(hashes.iter().map(|hash| key(&prompt.folder, *hash)));
-                self.retention.used(&keys);
-                self.is_order_new = true;
-                if !stores.used(&prompt.folder, keys.iter().any(|key| self.inventory.bytes(*key) > 0)) {
-                    continue;
+            let keys_of = |hashes: &[u64]| Vec::from_iter(hashes.iter().map(|hash| key(&prompt.folder, *hash)));
+            let has_names = match &prompt.names {
+                Names::Hashes(hashes) => {
+                    let keys = keys_of(hashes);
+                    let has_file = keys.iter().any(|key| self.inventory.bytes(*key) > 0);
+                    if !has_file {
+                        self.guess_files(&prompt, &keys);
+                    }
+                    // The retention would keep space for files that never come.
+                    let has_names = stores.used(&prompt.folder, has_file);
+                    if has_names {
+                        self.use_prompt(&prompt, &keys);
+                    }
+                    has_names
                 }
-            }
-            if self.inventory.has_gaps() {
+                Names::Unknown(hashes) => {
+                    self.guess_files(&prompt, &keys_of(hashes));
+                    false
+                }
+                Names::Digests(_) => true,
+            };
+            if has_names && self.inventory.has_gaps() {
                 self.probes.announced(prompt, &self.inventory);
             }
         }
+    }
+
+    fn use_prompt(&mut self, prompt: &Prompt, keys: &[u64]) {
+        self.retention.used(keys);
+        if prompt.needs_end {
+            self.retention.join(keys);
+        }
+        self.is_order_new = true;
+    }
+
+    /// No file has the name of one of these keys, so the prompt's files may have other names.
+    fn guess_files(&mut self, prompt: &Prompt, keys: &[u64]) {
+        let chunks = (keys, prompt.chunk_tokens);
+        let used = self
+            .unnamed
+            .announced(&prompt.folder, chunks, prompt.at, &stored(&self.inventory));
+        self.retention.used(&used);
+        self.is_order_new |= !used.is_empty();
     }
 
     fn take_updates(&mut self, stores: &mut Stores<'_>) {
@@ -192,13 +232,25 @@ impl<'a> Sweeper<'a> {
             self.context.health.progress();
             let Some(file) = chunk_file(&update.path) else { continue };
             let key = key(file.folder, file.hash);
-            if update.written.is_none() {
-                stores.deleted(&file);
-            } else {
-                stores.written(&file, self.retention.is_expected(key));
+            if let Some((seconds, nanoseconds)) = update.written {
+                // A chunk's first file counts as a use, so its further ones seem expected.
+                let is_first = !self.retention.has_files(key);
+                let is_announced = is_first && self.retention.is_expected(key);
+                stores.written(&file, is_announced);
+                if is_announced {
+                    self.unnamed.expected(key);
+                } else if is_first {
+                    let at = Duration::new(seconds.try_into().unwrap_or(0), nanoseconds.try_into().unwrap_or(0));
+                    self.unnamed.unexpected(file.folder, key, at, &stored(&self.inventory));
+                    if update.late_bytes == 0 {
+                        self.skims.want();
+                    }
+                }
                 if self.inventory.has_gaps() {
                     self.probes.learn(&file, &update.path);
                 }
+            } else {
+                stores.deleted(&file);
             }
             self.late.bytes += update.late_bytes;
             self.retention.set_bytes(key, self.inventory.bytes(key));
@@ -206,15 +258,16 @@ impl<'a> Sweeper<'a> {
         self.note_excess();
     }
 
-    /// The files that only a scan has found were there in addition to the known ones.
+    /// The files that only a scan or a skim has found were there in addition to the known ones.
     fn note_excess(&mut self) {
-        if self.late.scans == self.inventory.scans() {
+        let scans = self.inventory.scans() + self.skims.count;
+        if self.late.scans == scans {
             return;
         }
         let size = self.context.config.limit_bytes().max(1);
         let total = self.late.known_bytes + self.late.bytes;
         self.late = Late {
-            scans: self.inventory.scans(),
+            scans,
             known_bytes: self.retention.bytes().min(size),
             bytes: 0,
         };
@@ -238,5 +291,12 @@ impl<'a> Sweeper<'a> {
                 .update(self.inventory.files, self.inventory.total_bytes, Free::of(&space), now);
             self.retention.set_limit(self.space.limit);
         }
+    }
+}
+
+fn stored(inventory: &Inventory<'_>) -> Stored<impl Fn(u64) -> bool> {
+    Stored {
+        files: inventory.files,
+        has: move |key| inventory.bytes(key) > 0,
     }
 }

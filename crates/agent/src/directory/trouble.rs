@@ -27,6 +27,8 @@ pub enum Trouble {
     TwoSweepers,
     /// The engines load much less than routers credit.
     Contradicted,
+    /// The engines load much more than routers credit.
+    Uncredited,
     /// The engines of one revision write several layouts.
     Layouts,
 }
@@ -49,6 +51,7 @@ impl Trouble {
             Self::NoInotify,
             Self::TwoSweepers,
             Self::Contradicted,
+            Self::Uncredited,
             Self::Layouts,
         ];
         let trouble = all.into_iter().find(|trouble| trouble.to_string() == code)?;
@@ -57,6 +60,22 @@ impl Trouble {
 
     pub(super) fn store_name(self, directory: &str) -> String {
         format!("{directory}{SEPARATOR}{self}")
+    }
+
+    /// The code without its number.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Hung => "hung",
+            Self::ReadOnly => "read_only",
+            Self::Failure => "failure",
+            Self::Space(_) => "space",
+            Self::Excess(_) => "excess",
+            Self::NoInotify => "no_inotify",
+            Self::TwoSweepers => "two_sweepers",
+            Self::Contradicted => "contradicted",
+            Self::Uncredited => "uncredited",
+            Self::Layouts => "layouts",
+        }
     }
 
     /// Whether the directory may grow without a limit.
@@ -77,6 +96,7 @@ impl Trouble {
             Self::NoInotify => "the kernel denies inotify, so the agent finds the directory's unannounced files late".into(),
             Self::TwoSweepers => "another agent reports the directory but doesn't seem to sweep it, so this one sweeps without knowing which files are in use".into(),
             Self::Contradicted => "the engines loaded less than half of what routers credited in the directory, so its credit is suspended".into(),
+            Self::Uncredited => "the engines loaded more than twice what routers credited in the directory, so routers overestimate the cost of those prompts".into(),
             Self::Layouts => "engines of one revision write several layouts to the directory, and can't load each other's files, which routers credit".into(),
         }
     }
@@ -101,6 +121,9 @@ impl Trouble {
             Self::Contradicted => {
                 "start all engines of the revision with the same flags for the directory: docs/tiering.md#credit"
             }
+            Self::Uncredited => {
+                "check that the engines write to this directory, and that `hash_seed` under [[directory]] is their PYTHONHASHSEED: docs/tiering.md#credit"
+            }
             Self::Layouts => {
                 "give them the same parallelism and data type. With P/D, only a response's tokens get too much credit: docs/tiering.md#credit"
             }
@@ -111,16 +134,10 @@ impl Trouble {
 /// The code.
 impl fmt::Display for Trouble {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Hung => f.write_str("hung"),
-            Self::ReadOnly => f.write_str("read_only"),
-            Self::Failure => f.write_str("failure"),
-            Self::Space(percent) => write!(f, "space:{percent}"),
-            Self::Excess(percent) => write!(f, "excess:{percent}"),
-            Self::NoInotify => f.write_str("no_inotify"),
-            Self::TwoSweepers => f.write_str("two_sweepers"),
-            Self::Contradicted => f.write_str("contradicted"),
-            Self::Layouts => f.write_str("layouts"),
+        f.write_str(self.name())?;
+        if let Self::Space(percent) | Self::Excess(percent) = self {
+            write!(f, ":{percent}")?;
         }
+        Ok(())
     }
 }

@@ -1,6 +1,6 @@
 //! Learns of this host's changes in a directory tree from inotify.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 
@@ -39,8 +39,11 @@ pub(super) struct Watches {
     /// Descriptors grow. No leaf has a lower one than this.
     oldest_leaf: i32,
     limit: usize,
-    /// Whether some directory has no watch.
-    pub(super) has_gaps: bool,
+    /// The directories that have leaves without a watch.
+    pub(super) partly_watched: BTreeSet<String>,
+    pub(super) newly_partly_watched: Vec<String>,
+    /// Whether another directory than a leaf has no watch.
+    pub(super) misses_folders: bool,
     /// Whether the kernel has denied inotify or a watch.
     pub(super) is_denied: bool,
 }
@@ -51,7 +54,9 @@ impl Watches {
         let of_user = of_user.and_then(|text| text.trim().parse::<usize>().ok());
         let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok();
         Self {
-            has_gaps: inotify.is_none(),
+            partly_watched: BTreeSet::new(),
+            newly_partly_watched: Vec::new(),
+            misses_folders: inotify.is_none(),
             is_denied: inotify.is_none(),
             inotify,
             watched: HashMap::new(),
@@ -65,6 +70,17 @@ impl Watches {
         self.watched.len() >= self.limit
     }
 
+    /// Notes that a directory has no watch.
+    pub(super) fn miss(&mut self, path: &str, is_leaf: bool) {
+        let (parent, _) = names::split_name(path);
+        if !is_leaf {
+            self.misses_folders = true;
+        } else if !self.partly_watched.contains(parent) {
+            self.partly_watched.insert(parent.to_owned());
+            self.newly_partly_watched.push(parent.to_owned());
+        }
+    }
+
     /// Watches an open directory. At the limit, the oldest leaf loses its watch: most leaves get only one file.
     pub(super) fn add(&mut self, directory: &Handle, path: &str, is_leaf: bool) {
         let Some(inotify) = &self.inotify else { return };
@@ -75,26 +91,35 @@ impl Watches {
         let watch = match inotify::add_watch(inotify, handle, flags) {
             Ok(watch) => watch,
             Err(error) => {
-                self.has_gaps = true;
                 self.is_denied |= error == Errno::NOSPC;
-                return;
+                return self.miss(path, is_leaf);
             }
         };
-        let path = path.to_owned();
-        self.watched.insert(watch, Watched { path, is_leaf });
+        self.watched.insert(
+            watch,
+            Watched {
+                path: path.to_owned(),
+                is_leaf,
+            },
+        );
         while self.watched.len() > self.limit && self.oldest_leaf < watch {
             if self.watched.get(&self.oldest_leaf).is_some_and(|old| old.is_leaf) {
-                self.watched.remove(&self.oldest_leaf);
-                self.has_gaps = true;
-                // The call fails only if the directory is gone.
-                let _ = inotify::remove_watch(inotify, self.oldest_leaf);
+                self.remove(self.oldest_leaf);
             }
             self.oldest_leaf += 1;
         }
         if self.watched.len() > self.limit {
-            self.watched.remove(&watch);
-            self.has_gaps = true;
+            self.remove(watch);
+        }
+    }
+
+    fn remove(&mut self, watch: i32) {
+        if let Some(inotify) = &self.inotify {
+            // The call fails only if the directory is gone.
             let _ = inotify::remove_watch(inotify, watch);
+        }
+        if let Some(old) = self.watched.remove(&watch) {
+            self.miss(&old.path, old.is_leaf);
         }
     }
 

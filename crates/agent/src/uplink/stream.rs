@@ -30,6 +30,8 @@ const BATCHES_PER_PUSH: usize = 32;
 const LEASE_DEFAULT: Duration = Duration::from_secs(3);
 /// Number of renewals per lease. A lease stays valid if two in succession are lost.
 const RENEWALS_PER_LEASE: u32 = 4;
+/// A node passes on routers' reports only for the sources of the last renewal. So new sources are renewed after this time, all at once.
+const FIRST_RENEWAL_AFTER: Duration = Duration::from_millis(50);
 /// Delays between attempts to open a stream.
 const RECONNECT_FIRST: Duration = Duration::from_millis(50);
 const RECONNECT_LAST: Duration = Duration::from_secs(2);
@@ -124,6 +126,7 @@ async fn serve(
     let mut waiting: VecDeque<v1::Batch> = VecDeque::with_capacity(BATCHES_PER_PUSH);
     let mut lease = lease(shared);
     let mut renew = renewal_ticks(lease);
+    let mut renews_early = false;
     loop {
         let ack_deadline = acks.deadline(lease);
         tokio::select! {
@@ -156,7 +159,12 @@ async fn serve(
                 acks.expired(lease);
                 return Status::deadline_exceeded("no acknowledgement in time");
             }
+            () = shared.attached.notified(), if !renews_early => {
+                renews_early = true;
+                renew.reset_after(FIRST_RENEWAL_AFTER);
+            },
             _ = renew.tick() => {
+                renews_early = false;
                 // If the queue is full, this renewal is skipped. The next renewal is still in time.
                 let _ = pushes.try_send(v1::PushRequest { batches: Vec::new(), renew: renewals(shared) });
                 let current = self::lease(shared);

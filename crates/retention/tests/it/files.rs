@@ -43,6 +43,41 @@ fn prefix_that_only_gpus_serve_outlives_newer_files() {
 }
 
 #[test]
+fn prompt_that_needs_its_end_stays_or_goes_as_a_whole() {
+    for seed in 0..10 {
+        let mut random = SmallRng::seed_from_u64(seed);
+        let mut retention = FileRetention::new(500);
+        // The turns of conversations, after a prefix that all share.
+        let mut conversations: Vec<Vec<Vec<u64>>> = Vec::new();
+        let mut next = 10;
+        for _ in 0..400 {
+            if conversations.is_empty() || random.random_bool(0.5) {
+                conversations.push(Vec::new());
+            }
+            let count = conversations.len();
+            let turns = &mut conversations[count - 1 - random.random_range(0..count.min(8))];
+            let length = random.random_range(2..30);
+            turns.push(Vec::from_iter(next..next + length));
+            next += length;
+            let prompt = [vec![1, 2], turns.concat()].concat();
+            retention.used(&prompt);
+            retention.join(&prompt);
+            prompt.iter().for_each(|key| retention.set_bytes(*key, 1));
+            retention.sweep();
+            for turn in conversations.iter().flatten() {
+                let has_end = retention.has_files(turn[turn.len() - 1]);
+                assert!(
+                    has_end || !turn.iter().any(|key| retention.has_files(*key)),
+                    "seed {seed}"
+                );
+            }
+            assert!(retention.has_files(1) && retention.has_files(2), "seed {seed}");
+        }
+        assert!(retention.bytes() > 400, "seed {seed}");
+    }
+}
+
+#[test]
 fn random_changes_keep_the_limit_and_the_count() {
     for seed in 0..30 {
         let mut random = SmallRng::seed_from_u64(seed);
@@ -53,7 +88,11 @@ fn random_changes_keep_the_limit_and_the_count() {
             let key = random.random_range(0..200);
             if random.random_bool(0.3) {
                 let keys = (0..random.random_range(0..9)).map(|step| key + step / 2);
-                retention.used(&keys.collect::<Vec<u64>>());
+                let keys = Vec::from_iter(keys);
+                retention.used(&keys);
+                if seed % 2 == 0 {
+                    retention.join(&keys);
+                }
             } else {
                 let bytes = random.random_range(0..12);
                 files.insert(key, bytes);

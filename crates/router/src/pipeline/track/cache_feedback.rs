@@ -24,8 +24,11 @@ pub(crate) struct CacheFeedback {
     /// every such cache reports evictions.
     outer: Vec<BlockKey>,
     block_tokens: u32,
-    /// The worker's directories, if it should have loaded files. Their agents compare that credit with the hit.
-    directories: Vec<WorkerId>,
+    /// The worker's directories, each with the tokens in a file. Their agents compare the credit with the hit.
+    directories: Vec<(WorkerId, u32)>,
+    last_key: u64,
+    /// Whether the worker's own caches are known, so that only files explain a larger hit.
+    is_exact: bool,
     /// The predicted tokens in the worker's own caches, and those in files.
     own_tokens: u32,
     file_tokens: u32,
@@ -41,13 +44,13 @@ impl CacheFeedback {
         let keys = || request.block_keys().iter().take(REUSED_KEYS_MAX);
         let lost_events = matches!(worker.sync_state, SyncState::Degraded(DegradedReason::Gap));
         let loads = choice.predicted.cpu + choice.predicted.shared > 0;
-        let directories = request.pool.directories.of_worker(worker.id).map(|(store, _)| store);
+        let directories = request.pool.directories.of_worker(worker.id);
         Self {
-            directories: if choice.predicted.shared > 0 {
-                directories.collect()
-            } else {
-                Vec::new()
-            },
+            directories: directories.map(|(store, rule)| (store, rule.tokens())).collect(),
+            last_key: request.block_keys().last().map_or(0, |key| key.0),
+            is_exact: matches!(worker.sync_state, SyncState::Exact)
+                && request.key_source == KeySource::Exact
+                && !request.files.is_empty(),
             own_tokens: choice.predicted.gpu + choice.predicted.cpu,
             file_tokens: choice.predicted.shared,
             reuse: lost_events.then(|| v1::Reused {
@@ -73,12 +76,18 @@ impl CacheFeedback {
             report.end.iter_mut().for_each(|end| end.predicted = Some(predicted));
             load_sync.report_reuse(report);
         }
-        for store in self.directories {
+        let loaded = cached.saturating_sub(self.own_tokens);
+        for (store, chunk_tokens) in self.directories {
+            // One chunk more may be the end of the previous turn, whose events or file were still on their way.
+            let is_surprise = self.is_exact && loaded >= 2 * chunk_tokens;
+            if self.file_tokens == 0 && !is_surprise {
+                continue;
+            }
             load_sync.report_reuse(v1::Reused {
                 worker: store.0,
-                tokens: cached.saturating_sub(self.own_tokens),
+                tokens: loaded,
                 // Equal reports would count once.
-                root: self.outer.last().map_or(0, |key| key.0),
+                root: self.last_key,
                 end: Some(v1::PromptEnd {
                     predicted: Some(self.file_tokens),
                     ..v1::PromptEnd::default()
@@ -112,6 +121,9 @@ fn can_report(request: &RoutingRequest, worker: &Worker) -> bool {
 /// last keys of the prompt to the worker's agent, if that agent needs them to place the prompt's tail. The first `cached` tokens get no new file.
 pub(crate) fn announce_prompt(request: &RoutingRequest, worker: &Worker, cached: u32, load_sync: &LoadSync) {
     for (store, rule) in request.pool.directories.of_worker(worker.id) {
+        if !request.adapter.is_empty() {
+            announce_adapter(request, store, rule.tokens(), load_sync);
+        }
         let prompts = request
             .files
             .iter()
@@ -148,6 +160,21 @@ pub(crate) fn announce_prompt(request: &RoutingRequest, worker: &Worker, cached:
         && can_report(request, worker)
     {
         load_sync.report_reuse(report);
+    }
+}
+
+/// The names of an adapter's files are unknown. So block keys stand for them, which the root tells from names.
+fn announce_adapter(request: &RoutingRequest, store: WorkerId, chunk_tokens: u32, load_sync: &LoadSync) {
+    let blocks = (chunk_tokens / request.pool.block_size.tokens()).max(1) as usize;
+    let chunks = request.block_keys().chunks_exact(blocks).take(REUSED_KEYS_MAX);
+    let keys = Vec::from_iter(chunks.map(|chunk| chunk[blocks - 1].0));
+    if !keys.is_empty() {
+        load_sync.report_reuse(v1::Reused {
+            worker: store.0,
+            root: request.root.0,
+            keys,
+            ..v1::Reused::default()
+        });
     }
 }
 
