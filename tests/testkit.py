@@ -8,6 +8,7 @@ import socket
 import subprocess
 import time
 import tomllib
+import urllib.request
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
@@ -111,7 +112,9 @@ class Role:
         self.process.wait(HANG_SECONDS)
 
 
-def rejected_events(metrics: str) -> list[str]:
-    """The lines of an agent's metrics that count rejected KV events. A duplicate, from both the stream and a replay, loses nothing."""
-    lines = [line for line in metrics.splitlines() if line.startswith("cairn_agent_refused_total") and '"duplicate"' not in line]
-    return [line for line in lines if float(line.split()[-1]) > 0]
+def check_no_rejected_events(agent: str) -> None:
+    """Fails if the agent with this metrics address has rejected a KV event. Each test on a real engine ends with this check."""
+    with urllib.request.urlopen(f"http://{agent}/metrics", timeout=HANG_SECONDS) as response:
+        lines = response.read().decode().splitlines()
+    rejected = [line for line in lines if line.startswith("cairn_agent_refused_total") and float(line.split()[-1]) > 0]
+    assert not rejected, f"the agent has rejected events: {rejected}"

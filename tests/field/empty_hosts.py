@@ -1,6 +1,6 @@
 """A workstation and empty hosts, each with namespaces of its own. Their network has no route to any other.
 
-Cairn, its units' commands and users, and the commands of a page are real. empty_hosts.sh stands in for ssh, apt, systemd and vLLM.
+Cairn, its units and the commands of a page are real. empty_hosts.sh stands in for ssh, apt and vLLM, and with service.py for systemd.
 """
 
 import os
@@ -28,7 +28,7 @@ class Workstation:
     """Runs commands as a user does in one terminal: functions and exported variables last from one call to the next."""
 
     def __init__(self, folder: Path) -> None:
-        for name in ("ip", "unshare", "nsenter", "setpriv", "systemd-sysusers", "curl", "openssl"):
+        for name in ("ip", "unshare", "nsenter", "systemd-analyze", "systemd-sysusers", "curl", "openssl"):
             tool(name)
         if os.geteuid() != 0:
             pytest.skip("network namespaces need root: docs/deployment.md is NOT tested")

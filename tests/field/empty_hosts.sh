@@ -35,16 +35,11 @@ install_package() {
     systemd-sysusers "$CAIRN_DEPLOY/systemd/cairn.sysusers"
 }
 
-# Starts a unit's command as its user, unless it runs. The unit vllm runs the commands in ~/vllm.sh.
+# Starts a unit's command under its restrictions, unless it runs. The unit vllm runs the commands in ~/vllm.sh.
 start_unit() {
     [ ! -e "/var/lib/$1.pid" ] || return 0
-    setting() { sed -n "s/^$1=//p" "$CAIRN_DEPLOY/systemd/$2.service" "$CAIRN_DEPLOY/systemd/cairn-.service.d/common.conf"; }
-    local user command=(bash vllm.sh)
-    if [ "$1" != vllm ]; then
-        user=$(setting User "$1")
-        install -d -o "$user" -m "$(setting StateDirectoryMode "$1")" "/var/lib/$(setting StateDirectory "$1")"
-        read -ra command <<<"env -C / setpriv --reuid $user --regid $user --init-groups $(setting ExecStart "$1")"
-    fi
+    local command=(bash vllm.sh)
+    [ "$1" = vllm ] || command=(python3 -B "$CAIRN_DEPLOY/../tests/field/service.py" "$1")
     # All processes of the unit inherit the lock.
     setsid flock "/var/lib/$1.lock" "${command[@]}" </dev/null >>"$LOGS/$(hostname)-$1.log" 2>&1 &
     echo $! >"/var/lib/$1.pid"

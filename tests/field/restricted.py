@@ -1,4 +1,4 @@
-"""Runs a command under restrictions of its host: `restricted.py RESTRICTION... -- COMMAND...`. All but the first two need root."""
+"""Runs a command under restrictions of its host: `restricted.py RESTRICTION... -- COMMAND...`. Mounts need root."""
 
 import ctypes
 import errno
@@ -8,7 +8,7 @@ import struct
 import sys
 
 LIBC = ctypes.CDLL(None, use_errno=True)
-NEW_MOUNTS, RECURSIVE_PRIVATE, BIND, REMOUNT_READ_ONLY = 0x20000, 0x44000, 0x1000, 0x21
+NEW_MOUNTS, RECURSIVE_PRIVATE, BIND = 0x20000, 0x44000, 0x1000
 OPENAT2, INOTIFY_INIT1 = 437, {"x86_64": 294, "aarch64": 26}[platform.machine()]
 
 
@@ -36,13 +36,10 @@ if __name__ == "__main__":
     end = sys.argv.index("--")
     for restriction in sys.argv[1:end]:
         match restriction.split(":"):
-            case ["RestrictSUIDSGID"]:
+            case ["no-openat2"]:
                 fail_call(OPENAT2, errno.ENOSYS)
             case ["no-inotify"]:
                 fail_call(INOTIFY_INIT1, errno.EMFILE)
-            case ["ProtectSystem", path]:
-                bind(path, path)
-                check(LIBC.mount(None, path.encode(), None, BIND | REMOUNT_READ_ONLY, None))
             case ["bind", source, path]:
                 bind(source, path)
             case _:

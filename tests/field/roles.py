@@ -61,6 +61,10 @@ class Process:
         fields = pathlib.Path(f"/proc/{self._process.pid}/stat").read_text().rpartition(")")[2].split()
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
+    def peak_bytes(self) -> int:
+        """The most memory that it has had."""
+        return int(pathlib.Path(f"/proc/{self._process.pid}/status").read_text().split("VmHWM:")[1].split()[0]) << 10
+
     def signal(self, number: int) -> None:
         self._process.send_signal(number)
 

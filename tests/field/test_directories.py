@@ -231,7 +231,7 @@ def test_hit_in_a_directory_is_no_rejected_event(today: Testbed, tier: Path) -> 
     assert cached(router.complete(body(1))) == 1_024
     wait_until("the events have arrived", lambda: router.explain(body(1))["candidates"][0]["gpu_tokens"] >= 1_024)
     time.sleep(0.5)  # The agent updates its metrics every 300 ms.
-    assert not testkit.rejected_events(client.get(f"http://{agent.ready['ops']}/metrics").body.decode())
+    testkit.check_no_rejected_events(agent.ready["ops"])
 
 
 def test_credit_for_windows_ends_at_their_file(today: Testbed, tier: Path) -> None:
@@ -270,6 +270,50 @@ def test_credit_that_hits_contradict_is_suspended(today: Testbed, tier: Path) ->
     wait_until("the credit is gone", is_gone, pause=0.1)
     fleet.wait_for_trouble("warning", "suspended")
     assert len(fleet.troubles()) == 1
+
+
+def test_hits_without_credit_are_a_finding(today: Testbed, tier: Path) -> None:
+    fleet = Fleet(today, tier)
+    writer, reader = fleet.engine(), fleet.engine()
+    fleet.agent("a", {reader: "v1"}, hash_seed=42)
+    router = today.router_of(fleet.index, [reader])
+    seeds = iter(range(10_000))
+
+    def is_reported() -> bool:
+        for request in (body(next(seeds)) for _ in range(8)):
+            writer.complete(request)
+            assert cached(router.complete(request)) == 1_024
+        return any("more than twice" in each for each in fleet.troubles())
+
+    wait_until("doctor warns", is_reported, pause=0.5)
+
+
+@pytest.mark.parametrize(("model", "directory"), [("m", {"hash_seed": 42}), ("sql", {})], ids=["seed", "adapter"])
+def test_hot_prompt_stays_though_its_names_are_unknown(today: Testbed, tier: Path, model: str, directory: dict) -> None:
+    fleet = Fleet(today, tier, files=120)
+    engine, empty = (fleet.engine(adapters=[{"name": "sql", "path": "/sql"}]) for _ in range(2))
+    fleet.agent("a", {engine: "v1"}, **directory)
+    router = today.router_of(fleet.index, [engine])
+    wait_until("the directory is a store", lambda: router.status()["stores"])
+    seeds = iter(range(1, 10_000))
+
+    def send(request: dict) -> None:
+        router.complete(request | {"model": model})
+        if model != "m":
+            # The simulator writes no files for adapters. These stand in for them, and no router announces their names.
+            engine.complete(request)
+
+    def send_new_hot_prompt() -> bool:
+        # On a busy machine, an announcement may come too late for the guess.
+        hot = body(next(seeds))
+        for _ in range(60):
+            send(hot)
+            send(body(next(seeds)))
+            time.sleep(0.1)
+        wait_until("the directory has its size", lambda: count(tier) <= 120)
+        return cached(empty.complete(hot)) == 1_024
+
+    assert any(send_new_hot_prompt() for _ in range(3))
 
 
 def test_engine_that_writes_elsewhere_is_reported(today: Testbed, tier: Path) -> None:

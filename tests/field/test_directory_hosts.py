@@ -1,4 +1,4 @@
-"""A directory on the hosts that users have: under our service's restrictions, on a full disk, and on a network file system."""
+"""A directory on the hosts that users have: without some system calls, with many files, on a full disk, and on a network file system."""
 
 import ctypes
 import hashlib
@@ -15,9 +15,9 @@ from typing import Any
 
 import pytest
 from roles import Role
-from test_directories import FILE_BYTES, Fleet, body, cached, count, credit, write
+from test_directories import FILE_BYTES, LAYOUT, Fleet, body, cached, count, credit, write
 from testbed import Testbed
-from testkit import ROOT, wait_until
+from testkit import wait_until
 
 HERE = Path(__file__).parent
 LIBC = ctypes.CDLL(None, use_errno=True)
@@ -67,9 +67,8 @@ def restricted(bed: Testbed, restrictions: list[str], start: Callable[[], Role])
         bed.program = program
 
 
-@pytest.mark.parametrize("restriction", ["RestrictSUIDSGID", "no-inotify"])
+@pytest.mark.parametrize("restriction", ["no-openat2", "no-inotify"])
 def test_missing_system_call_costs_no_function(today: Testbed, tmp_path: Path, restriction: str) -> None:
-    assert "RestrictSUIDSGID=true" in (ROOT / "deploy/systemd/cairn-.service.d/common.conf").read_text()
     fleet = Fleet(today, tmp_path / "tier", files=20)
     engine, other = fleet.engine(), fleet.engine()
     restricted(today, [restriction], lambda: fleet.agent("a", {engine: "v1"}))
@@ -84,12 +83,49 @@ def test_missing_system_call_costs_no_function(today: Testbed, tmp_path: Path, r
     assert not fleet.errors()
 
 
-def test_read_only_directory_is_a_finding(today: Testbed, tmp_path: Path, mounts: Mounts) -> None:
-    mounts.mount(tmp_path / "tier", "tmpfs", "size=1m")
-    fleet = Fleet(today, tmp_path / "tier", files=20)
-    agent = restricted(today, [f"ProtectSystem:{fleet.tier}"], lambda: fleet.agent("a", {fleet.engine(): "v1"}))
-    fleet.wait_for_trouble("error", "read-only")
-    assert "ReadWritePaths" in agent.text()
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_unannounced_files_are_found_without_a_watch(today: Testbed, tmp_path: Path) -> None:
+    def fill(digit: str) -> None:
+        for leaf in range(256):
+            path = fleet.tier / f"v1/{LAYOUT}/000/{leaf:02x}_g0/000{leaf:02x}{digit * 59}.bin"
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(b"x")
+
+    fleet = Fleet(today, tmp_path / "tier")
+    fill("0")
+    (tmp_path / "watches").write_text("64")
+    agent = restricted(today, [f"bind:{tmp_path}/watches:/proc/sys/fs/inotify/max_user_watches"], lambda: fleet.agent("a", {}))
+    wait_until("the agent knows the first files", lambda: fleet.state(agent).get("files") == 256)
+    fill("1")
+    # The next scan comes after 30 seconds.
+    wait_until("the agent knows the new files", lambda: fleet.state(agent)["files"] == 512, seconds=25)
+
+
+@pytest.mark.soak
+def test_million_files_get_credit_within_the_charts_memory(today: Testbed, tmp_path: Path, mounts: Mounts) -> None:
+    """No router announces the prompts. The chart requests 2 KiB a file, and the kernel takes 1 KiB for a watch."""
+    files = 1_000_000
+    mounts.mount(tmp_path / "tier", "tmpfs", "size=1g,nr_inodes=4m")
+    fleet = Fleet(today, tmp_path / "tier", files=2 * files)
+    writer, reader = fleet.engine(), fleet.engine()
+    [settings] = fleet.tier.glob("v1/*")
+    for number in range(files):
+        digest = hashlib.sha256(b"%d" % number).hexdigest()
+        leaf = f"{settings}_r0/{digest[:3]}/{digest[3:5]}_g0"
+        os.makedirs(leaf, exist_ok=True)
+        os.mknod(f"{leaf}/{digest}.bin")
+    agent = fleet.agent("a", {reader: "v1"})
+    router = today.router_of(fleet.index, [reader])
+    wait_until("the router has all files", lambda: [store["chunks"] for store in router.status()["stores"]] == [files], 600, pause=1)
+    start_s, waits = agent.cpu_seconds(), []
+    for seed in range(3):
+        writer.complete(body(seed, files=32))
+        written = time.monotonic()
+        wait_until("the prompt has credit", lambda seed=seed: credit(router, body(seed, files=32), reader) == 32 * 256)
+        waits.append(round(time.monotonic() - written, 1))
+    peak, further_s = agent.peak_bytes(), agent.cpu_seconds() - start_s
+    print(f"\nstart: {start_s:.0f} CPU seconds; credit after {waits} s, for {further_s:.1f} CPU seconds; at most {peak >> 20} MiB")
+    assert peak + (1 << 17) * 1_024 <= 2_048 * files and max(waits) <= 5
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")

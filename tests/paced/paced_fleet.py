@@ -21,7 +21,7 @@ import client
 from paced_engines import MODEL, TOKENIZER, Deployment, Engine
 from pacing import words
 from roles import Role, Settings
-from testkit import Port, cairn_binary, wait_until
+from testkit import Port, cairn_binary, check_no_rejected_events, wait_until
 
 WORD_IDS = words(TOKENIZER)
 WORDS = {number: word for word, number in WORD_IDS.items()}
@@ -70,7 +70,7 @@ class Reply:
 
 class Fleet:
     """One engine for each deployment. `router` has further settings of the router, and `directory` those of the agent's
-    directory, in which the engines have the revision `v1`. Logs are in `folder`."""
+    directory, in which the engines have the revision `v1`. Logs are in `folder`. `stop` fails if the agent has rejected an event."""
 
     def __init__(
         self, kind: str, deployments: Sequence[Deployment], folder: Path, router: Settings | None = None, directory: Settings | None = None
@@ -96,8 +96,9 @@ class Fleet:
             self._start("index", {**index, **({"feature_level_delay_s": 0} if directory else {})})
             sections = [{"url": engine.url, **({"revision": "v1"} if directory else {})} for engine in self.engines]
             agent = {"data_dir": str(data / "agent"), "index": [f"http://{self.index}"], "engine": sections}
-            self._start("agent", {**agent, **({"directory": [directory]} if directory else {})})
+            started = self._start("agent", {**agent, **({"directory": [directory]} if directory else {})})
             self._start_router(router or {})
+            self._processes.callback(check_no_rejected_events, started.ready["ops"])
             self._processes = self._processes.pop_all()
 
     def __enter__(self) -> Self:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from engine_commands import Command, documented, words
-from paced_engines import KINDS, LAUNCHER, START_SECONDS, installation
+from paced_engines import KINDS, LAUNCHER, START_SECONDS, installation, vllm_release
 from test_sizing import FIXED_COSTS, TARGETS, documents, lengths, recording, report
 
 TOKEN_BYTES = 163_840
@@ -57,6 +57,9 @@ def plans(tmp_path_factory: pytest.TempPathFactory) -> dict[Command, dict]:
 def results(plans: dict[Command, dict]) -> dict[Command, dict]:
     """What the engines make of all commands. Each engine type has one process."""
     commands, vllm, running = [*documented(), *plans, CONTROL], installation("vllm"), []
+    if vllm_release() > (0, 33):
+        # The manual gives LMCache only to earlier releases. vLLM 0.36 imports it whenever a command names its connector.
+        commands = [command for command in commands if "LMCache" not in str(command.flags)]
     env = os.environ | {"LD_LIBRARY_PATH": str(vllm / "stubs"), "VLLM_CACHE_ROOT": str(vllm / "cache"), "PYTHONPATH": str(LAUNCHER.parent)}
     env |= {"PYTHONDONTWRITEBYTECODE": "", "VLLM_NO_USAGE_STATS": "1"}
     for kind in KINDS:

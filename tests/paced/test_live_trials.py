@@ -11,7 +11,7 @@ import pytest
 from paced_engines import Engine, deployment
 from roles import Process
 from testbed import Testbed
-from testkit import ROOT, Port, cairn_binary, wait_until
+from testkit import ROOT, Port, cairn_binary, check_no_rejected_events, wait_until
 
 # As docs/bench.md installs it.
 ROUTERS = Path(os.environ.get("CAIRN_PEERS_DIR", ROOT / "target/peers-venv"))
@@ -65,12 +65,15 @@ def trial(stack, folder, engines, policy, rate, spare, seconds):
 
     wait_until("vllm-router knows all engines", knows_all, ignore=(OSError,))
     options = ["--port=0", "--index-nodes=1", "--json", "--pass-through", old, *[f"--engine={url}" for url in engines]]
-    routers = json.loads(start(stack, folder, "up", cairn_binary(), "up", *options).first_line())["routers"]
+    cluster = json.loads(start(stack, folder, "up", cairn_binary(), "up", *options).first_line())
+    routers = cluster["routers"]
     clients = run(stack, "bench", "chat", *[f"--url={url}" for url in routers], "--rate", rate, f"--duration={seconds * 1.1 + 5}s", *SLOS)
     options = ["--against", old, "--spare", spare, f"--duration={seconds}s", "--html", folder / "trial.html"]
     report = run(stack, "trial", "--router", routers[0], *options, *SLOS)()
     print(report["sentence"], report["conclusion"], report["warnings"], report["excluded"])
     assert report["ending"]["state"] == "complete" and report["pairs_counted"] >= 8
+    for agent in cluster["agents"]:
+        check_no_rejected_events(agent)
     return report, clients()
 
 

@@ -26,7 +26,7 @@ from paced_fleet import WORDS, text_of
 from pacing import COSTS
 from recipes import MULTI_PORT, RECIPES, Recipe, Role, nixl
 from testbed import Router, Testbed
-from testkit import cairn_binary, wait_until
+from testkit import cairn_binary, check_no_rejected_events, wait_until
 
 pytestmark = pytest.mark.soak
 
@@ -140,7 +140,7 @@ def deployed(recipe: Recipe, folder: Path) -> Iterator[Cluster]:
             engine.wait()
         bed = stack.enter_context(Testbed(cairn_binary(), cairn_binary(), folder))
         index = bed.index()
-        bed.agent(index, [], kubernetes={"api_server": f"http://127.0.0.1:{api.server_port}", "selectors": ["app=m"]})
+        agent = bed.agent(index, [], kubernetes={"api_server": f"http://127.0.0.1:{api.server_port}", "selectors": ["app=m"]})
         router = bed.router_of(index, [], check_interval_ms=1_000, learn_speeds=True)
         expected = [name for name, role in (("decode", recipe.decode), ("prefill", recipe.prefill)) for _ in range(role.pods * role.ranks)]
 
@@ -153,6 +153,7 @@ def deployed(recipe: Recipe, folder: Path) -> Iterator[Cluster]:
         assert router.complete({"model": MODEL, "prompt": "one two three", "max_tokens": 1}).status == 200
         wait_until("the router has all ranks again", has_all_ranks, START_SECONDS, pause=0.5)
         yield Cluster(recipe, bed, index, router)
+        check_no_rejected_events(agent.ready["ops"])
 
 
 def converse(router: Router, user: int) -> list[Turn]:

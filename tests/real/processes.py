@@ -196,9 +196,13 @@ def metric(url, name):
 
 
 class Cluster:
-    """A Cairn cluster for the given engines: index nodes, an agent and routers, each in its own process."""
+    """A Cairn cluster for the given engines: index nodes, an agent and routers, each in its own process.
 
-    def __init__(self, engines, *, index=3, routers=2, otlp="", router_extra="", agent_engines=None, index_extra=""):
+    `stop` fails if an agent has rejected an event, unless the test `loses_events` on purpose.
+    """
+
+    def __init__(self, engines, *, index=3, routers=2, otlp="", router_extra="", agent_engines=None, index_extra="", loses_events=False):
+        self.loses_events = loses_events
         self.directory = tempfile.mkdtemp(prefix="cairn-real-")
         print(f"logs of the cluster: {self.directory}")
         binary = cairn_binary()
@@ -229,6 +233,7 @@ class Cluster:
             start(f"router-{i + 1}", "router", f'listen = "127.0.0.1:{port}"\nname = "router-{i + 1}"\nindex = [{nodes}]\nallow_policy_header = true\n'
                   f'data_dir = "{self.directory}/router-{i + 1}"\n{router_extra}\n{telemetry}')
             for i, port in enumerate(self.router_ports)]
+        self.agents = {f"127.0.0.1:{agent_ops}": self.agent}
         self.agent_url = f"http://127.0.0.1:{agent_ops}"
         self.router_urls = [f"http://127.0.0.1:{port}" for port in self.router_ports]
         self.engines = engines
@@ -238,8 +243,11 @@ class Cluster:
         nodes = ", ".join(f'"http://127.0.0.1:{port}"' for port in self.index_ports)
         sections = "".join(f'\n[[engine]]\nurl = "{engine.url}"\n' for engine in engines)
         path = pathlib.Path(self.directory) / f"agent-{host}.toml"
-        path.write_text(f'data_dir = "{self.directory}/agent-{host}"\nindex = [{nodes}]\n\n[agent]\nid = "agent-{host}"\nhost = "{host}"\n{sections}')
-        self.processes.append(Process(f"agent-{host}", [cairn_binary(), "agent", "--config", path], self.directory))
+        address = f"127.0.0.1:{free_ports(1)[0]}"
+        path.write_text(f'data_dir = "{self.directory}/agent-{host}"\nindex = [{nodes}]\n\n[agent]\nid = "agent-{host}"\nhost = "{host}"\n'
+                        f'[ops]\nlisten = "{address}"\n{sections}')
+        self.agents[address] = Process(f"agent-{host}", [cairn_binary(), "agent", "--config", path], self.directory)
+        self.processes.append(self.agents[address])
 
     def wait(self):
         for url in self.router_urls:
@@ -255,5 +263,11 @@ class Cluster:
         return all(engine.url in fit for engine in self.engines)
 
     def stop(self):
-        for process in reversed(self.processes):
-            process.stop()
+        try:
+            for address, agent in self.agents.items():
+                if agent.alive() and not self.loses_events:
+                    wait_until("the agent's metrics", lambda address=address: call(f"http://{address}/livez"))
+                    testkit.check_no_rejected_events(address)
+        finally:
+            for process in reversed(self.processes):
+                process.stop()

@@ -42,7 +42,7 @@ def test_late_agent_learns_cached_blocks(start, tmp_path):
     engine = start(Engine("engine", tmp_path, buffer_steps=BUFFER_STEPS, one_layer=True)).wait()
     conversations = Conversations()
     conversations.send(engine.url, WARM_UP)
-    cluster = start(Cluster([engine], index=1, routers=1)).wait()
+    cluster = start(Cluster([engine], index=1, routers=1, loses_events=True)).wait()
     router, events = cluster.router_urls[0], start(Events(cluster))
     wait_until("the router to know that events are missing", lambda: call_json(router + "/cairn/status")["workers"][0]["claim"] == "gap")
     conversations.send(router, LEARNING, events)

@@ -1,19 +1,20 @@
 """Real vLLM with the manual's flags for a directory, and what a CPU needs."""
 
+import array
 import json
 import os
+import shutil
 import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import client
 import pytest
 import testkit
 from directory_targets import Conversations, manual_flags
 from load import tokens
 from paced_engines import need_vllm_release
-from processes import BLOCK, MODEL, Engine, call_json, wait_until
+from processes import BLOCK, MODEL, VLLM_DIR, Engine, call_json, wait_until
 from test_splits import ROLES, engine, jaeger, root_of_whole_trace  # noqa: F401
 
 pytestmark = pytest.mark.soak
@@ -43,7 +44,7 @@ def up(start, tier: Path, engines: list[Engine], *options: str) -> Iterator[str]
     wait_until("the directory is a store", lambda: call_json(router + "/cairn/status")["stores"])
     yield router
     for agent in cluster.ready["agents"]:
-        assert not testkit.rejected_events(client.get(f"http://{agent}/metrics").body.decode())
+        testkit.check_no_rejected_events(agent)
 
 
 def kill(each: Engine) -> None:
@@ -89,23 +90,53 @@ def test_vllm_meets_the_targets_of_a_directory(start, tmp_path, model):
         talks.check_targets(lambda: restart(engines, router, talks))
 
 
-def test_two_models_at_one_path_load_only_their_own_files(start, tmp_path):
+def reverse_weights(path: Path) -> None:
+    """Replaces a file of bfloat16 tensors by one in which each has its numbers backwards."""
+    data = bytearray(path.read_bytes())
+    start = 8 + int.from_bytes(data[:8], "little")
+    for tensor in json.loads(data[8:start]).values():
+        if "data_offsets" in tensor:
+            place = slice(*(start + offset for offset in tensor["data_offsets"]))
+            data[place] = array.array("H", data[place])[::-1].tobytes()
+    path.unlink()
+    path.write_bytes(data)
+
+
+def test_two_models_at_one_path_give_their_own_answers(start, tmp_path):
     """Both write to one folder, as release 0.8.0 advised."""
     [flags] = manual_flags("vllm", "tiering.md", tmp_path / "tier", "")
-    names = "legal", "medical"
-    arguments = ["--kv-transfer-config", json.dumps(on_cpu(flags)), "--served-model-name"]
-    engines = [start(Engine(name, tmp_path, arguments=[*arguments, name], **SIZES)) for name in names]
+    transfer = on_cpu(flags)
+    # The model has four layers here.
+    transfer["kv_connector_extra_config"]["cpu_bytes_to_use"] *= 4
+    arguments = ["--kv-transfer-config", json.dumps(transfer), "--model", shutil.copytree(VLLM_DIR / "model", tmp_path / "model")]
+    engines = {}
+    for name in "legal", "medical":
+        engines[name] = start(Engine(name, tmp_path, arguments=[*arguments, "--served-model-name", name])).wait()
+        reverse_weights(tmp_path / "model/model.safetensors")
 
-    def cached(router: str, name: str) -> int:
-        usage = call_json(router + "/v1/completions", {"model": name, "prompt": tokens(1, 2_100), "max_tokens": 1})["usage"]
-        return (usage.get("prompt_tokens_details") or {}).get("cached_tokens") or 0
+    def ask(url: str, name: str, seed: int, **more: str) -> tuple[list[int], int]:
+        body = {"model": name, "prompt": tokens(seed, 1_100), "max_tokens": 8, "temperature": 0, "ignore_eos": True}
+        response = call_json(url + "/v1/completions", body | {"return_token_ids": True} | more)
+        return response["choices"][0]["token_ids"], (response["usage"].get("prompt_tokens_details") or {}).get("cached_tokens") or 0
 
-    with up(start, tmp_path / "tier", engines) as router:
+    def wait_for_files(count: int) -> None:
+        wait_until("the engine has written its files", lambda: len(list(tmp_path.glob("tier/v1/**/*.bin"))) == count)
+
+    with up(start, tmp_path / "tier", list(engines.values())) as router:
         wait_until("both pools have a store", lambda: len(call_json(router + "/cairn/status")["stores"]) == 2)
-        for files, name in zip((8, 16), names, strict=True):
-            assert cached(router, name) == 0
-            wait_until("the model has written its own files", lambda files=files: len(list(tmp_path.glob("tier/v1/**/*.bin"))) == files)
-        assert min(cached(router, name) for name in names) >= 2_048
+        answers = {}
+        for seed in range(3):
+            for name in engines:
+                answers[name, seed] = ask(router, name, seed)
+                wait_for_files(4 * len(answers))
+        assert min(ask(router, name, 0)[1] for name in engines) >= 1_024
+        # The control: without the router, the later engine loads the files of the first.
+        direct = {(name, seed): ask(engines[name].url, name, seed) for name, seed in answers}
+        own = {(name, seed): ask(engines[name].url, name, seed, cache_salt=name) for name, seed in answers}
+        assert answers == own and all(own["legal", seed] != own["medical", seed] for seed in range(3))
+        wrong = [key for key in own if direct[key][0] != own[key][0]]
+        print(f"\nwrong answers without the router: {wrong}")
+        assert wrong and all(cached >= 1_024 for _, cached in direct.values())
 
 
 @pytest.mark.skipif(not os.environ.get("JAEGER_BIN"), reason="set JAEGER_BIN")

@@ -334,6 +334,7 @@ volumeMounts:
 {{- define "cairn.cli" -}}
 - {name: CAIRN_INDEX, value: {{ include "cairn.index.addresses" . | replace " " "," | quote }}}
 - {name: CAIRN_CLUSTER_TOKEN_FILE, value: /etc/cairn-credentials/token}
+- {name: CAIRN_OPERATOR_TOKEN_FILE, value: /etc/cairn-credentials/token}
 - {name: CAIRN_TLS_CA_FILE, value: /etc/cairn-credentials/ca.crt}
 - {name: CAIRN_TLS_CERT_FILE, value: /etc/cairn-credentials/tls.crt}
 - {name: CAIRN_TLS_KEY_FILE, value: /etc/cairn-credentials/tls.key}
