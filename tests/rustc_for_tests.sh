@@ -5,7 +5,7 @@ flags=()
 # Test programs compile without optimisation in a third of the time. The libraries that they link and the program `cairn` stay as the
 # profile says, and so do tests that compute much by themselves.
 case "${CARGO_PKG_NAME:-}/${CARGO_CRATE_NAME:-}" in
-cairn-fleet/it | cairn-index/it | cairn-ingest/it | cairn-replay/it | cairn-sim/it | cairn-survey/it | cairn-retention/it | cairn-tier/it) ;;
+cairn-fleet/it | cairn-index/it | cairn-ingest/it | cairn-misses/it | cairn-replay/it | cairn-sim/it | cairn-survey/it | cairn-retention/it | cairn-tier/it) ;;
 *) [[ " $* " != *" --test "* ]] || flags+=(-C opt-level=0 -C debug-assertions=off) ;;
 esac
 

@@ -44,6 +44,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         ],
     ),
     ("cairn-facts", &["cairn-index"]),
+    ("cairn-misses", &["cairn-blocks", "cairn-numbers"]),
     ("cairn-page", &[]),
     ("cairn-trial", &["cairn-numbers", "cairn-page"]),
     ("cairn-survey", &["cairn-ingest", "cairn-page"]),
@@ -83,6 +84,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "cairn-blocks",
             "cairn-facts",
             "cairn-index",
+            "cairn-misses",
             "cairn-routing",
             "cairn-tokens",
             "cairn-net",
@@ -199,7 +201,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
 ];
 
 /// The sans-IO core libraries.
-const CORES: [&str; 12] = [
+const CORES: [&str; 13] = [
+    "cairn-misses",
     "cairn-retention",
     "cairn-trial",
     "cairn-facts",
