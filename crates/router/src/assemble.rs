@@ -105,6 +105,7 @@ fn proxy(
         load_sync: load_sync.clone(),
         decisions: Default::default(),
         metrics: metrics.clone(),
+        diagnoser: Default::default(),
     });
     let preparer = Arc::new(Preparer {
         target_headers: Default::default(),

@@ -10,6 +10,7 @@ mod fields;
 pub(crate) mod form;
 mod json;
 pub(crate) mod lax;
+pub(crate) mod outline;
 mod responses;
 mod scan;
 pub(crate) mod sglang;

@@ -97,6 +97,12 @@ impl Turns {
             .collect()
     }
 
+    /// The role and the text of each message as they are in the body, with their escapes.
+    pub(super) fn raw(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let raw = |string: &JsonString| &self.body[string.inside.clone()];
+        self.turns.iter().map(move |turn| (raw(&turn.role), raw(&turn.content)))
+    }
+
     /// Length of all roles and texts in the body, in bytes.
     pub(crate) fn byte_len(&self) -> usize {
         let strings = self.turns.iter().flat_map(|turn| [&turn.role, &turn.content]);

@@ -1,6 +1,7 @@
 //! Counts the prompt tokens and the prefill time that caches save, by pool and tenant, and the engines' own counters for
 //! comparison.
 
+pub(crate) mod computed;
 pub(crate) mod minute;
 mod past;
 
@@ -11,6 +12,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
 use cairn_index::WorkerId;
+use cairn_misses::{Cause, Causes, Loss};
 use cairn_proto::v1;
 use cairn_routing::Speeds;
 use parking_lot::Mutex;
@@ -20,6 +22,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use serde_json::{Value, json};
 
+use computed::{Computed, ComputedFamilies};
 use past::{Moment, Past, Totals};
 
 /// Maximum number of accounts. Pools come and go.
@@ -63,6 +66,7 @@ pub(crate) struct Account {
     /// Requests for embeddings, scores or classes, and requests for text.
     pooled: Counter,
     generated: Counter,
+    computed: Computed,
     output_tokens: Counter,
     /// The saved tokens by [`TIERS`]: those of this account, and those of the whole pool.
     tier_tokens: [[Counter; 2]; 5],
@@ -89,6 +93,8 @@ pub(crate) struct CacheUse {
     pub predicted: u32,
     /// The learned speeds of the worker that computed the prompt; `None` if the worker was removed.
     pub speeds: Option<Speeds>,
+    /// Why the other tokens were computed; `None` if unknown.
+    pub causes: Option<Causes>,
 }
 
 impl Account {
@@ -116,6 +122,7 @@ impl Account {
             reported,
             predicted: 0,
             speeds: None,
+            causes: None,
         })
     }
 
@@ -143,13 +150,20 @@ impl Account {
         if reported.is_none() {
             self.assumed_tokens.inc_by(u64::from(cached));
         }
+        let mut spent_seconds = 0.0;
         if let Some(speeds) = used.speeds {
             let seconds = |work: u64| work as f64 * f64::from(speeds.prefill_ns_per_token) / 1e9;
             let computed = speeds.work(prompt - cached, cached);
             let whole = speeds.work(prompt, 0);
-            self.prefill_seconds.inc_by(seconds(computed));
+            spent_seconds = seconds(computed);
+            self.prefill_seconds.inc_by(spent_seconds);
             self.saved_seconds.inc_by(seconds(whole.saturating_sub(computed)));
         }
+        // The engine may have got the prompt by way of another tokenizer variant, and so with another length.
+        let causes = used.causes.filter(|causes| causes.total() == prompt - cached);
+        let causes = causes.unwrap_or_else(|| Causes::only(Cause::Unknown, prompt - cached));
+        let names = [self.pool(), self.tenant()];
+        self.computed.add(names, prompt, &causes, spent_seconds);
         cached
     }
 
@@ -161,13 +175,14 @@ impl Account {
             assumed_tokens: self.assumed_tokens.get(),
             saved_seconds: self.saved_seconds.get(),
             prefill_seconds: self.prefill_seconds.get(),
+            computed: self.computed.totals(),
             output_tokens: self.output_tokens.get(),
             tier_tokens: self.tier_tokens.each_ref().map(|[own, _]| own.get()),
         }
     }
 
     /// The increase of the counters since `before`.
-    fn json(&self, before: Totals) -> Value {
+    fn json(&self, before: &Totals) -> Value {
         let counted = self.totals().since(before);
         let by_tier: BTreeMap<&str, u64> = TIERS.into_iter().zip(counted.tier_tokens).collect();
         json!({
@@ -179,6 +194,7 @@ impl Account {
             "assumed_tokens": counted.assumed_tokens,
             "saved_seconds": counted.saved_seconds,
             "prefill_seconds": counted.prefill_seconds,
+            "computed": counted.computed.to_json(),
             "output_tokens": counted.output_tokens,
             "saved_tokens_by_tier": by_tier,
         })
@@ -200,6 +216,7 @@ pub(crate) struct Savings {
     assumed_tokens: Family<AccountLabels, Counter>,
     saved_seconds: Family<AccountLabels, Seconds>,
     prefill_seconds: Family<AccountLabels, Seconds>,
+    computed: ComputedFamilies,
     engines: Mutex<Engines>,
     engine_queried: Family<PoolLabel, Counter>,
     engine_cached: Family<PoolLabel, Counter>,
@@ -239,6 +256,7 @@ impl Savings {
             assumed_tokens: Family::default(),
             saved_seconds: Family::default(),
             prefill_seconds: Family::default(),
+            computed: ComputedFamilies::new(registry),
             engines: Mutex::default(),
             engine_queried: Family::default(),
             engine_cached: Family::default(),
@@ -334,6 +352,7 @@ impl Savings {
             prefill_seconds: self.prefill_seconds.get_or_create(&labels).clone(),
             pooled: Counter::default(),
             generated: Counter::default(),
+            computed: Computed::new(&self.computed),
             output_tokens: Counter::default(),
             tier_tokens: TIERS.map(|tier| [Counter::default(), of_pool(tier)]),
             labels,
@@ -347,6 +366,16 @@ impl Savings {
             self.sorted.store(Arc::new(sorted));
         }
         new
+    }
+
+    /// The changes of prompts that have lately lost much, with their accounts.
+    pub(crate) fn large_losses(&self) -> Vec<(Arc<Account>, Loss)> {
+        let mut found = Vec::new();
+        for account in self.accounts.load().iter() {
+            let losses = account.computed.large_losses().into_iter();
+            found.extend(losses.map(|loss| (Arc::clone(account), loss)));
+        }
+        found
     }
 
     /// The totals of each pool that has had a request.
@@ -431,7 +460,8 @@ impl Savings {
     pub(crate) fn json(&self, now: Instant, period: Option<Duration>) -> Value {
         let past = self.past.lock();
         let from = period.and_then(|period| past.closest(now, period));
-        let before = |at: usize| from.and_then(|from| from.accounts.get(at)).copied().unwrap_or_default();
+        let zero = Totals::default();
+        let before = |at: usize| from.and_then(|from| from.accounts.get(at)).unwrap_or(&zero);
         let accounts = self.accounts.load();
         let accounts = accounts.iter().enumerate();
         let accounts: Vec<Value> = accounts.map(|(at, account)| account.json(before(at))).collect();
@@ -478,6 +508,7 @@ mod tests {
             reported: Some(600),
             predicted: 900,
             speeds: Some(speeds),
+            causes: None,
         };
         account.add(used);
         let (saved, spent) = (account.saved_seconds.get(), account.prefill_seconds.get());
@@ -506,6 +537,7 @@ mod tests {
             reported: Some(10),
             predicted: 10,
             speeds: None,
+            causes: Some(Causes::only(Cause::Evicted, 90)),
         };
         let start = savings.started;
         let minutes = |minutes: u64| Duration::from_secs(60 * minutes);
@@ -520,6 +552,10 @@ mod tests {
             let requests = |at: usize| json["accounts"][at]["requests"].as_u64().unwrap();
             (json["seconds"].as_u64().unwrap(), requests(0), requests(1))
         };
+        let computed = |period| savings.json(now, period)["accounts"][0]["computed"][0].clone();
+        assert_eq!(computed(None)["tokens"], 180);
+        assert_eq!(computed(Some(minutes(65)))["tokens"], 90);
+        assert_eq!(computed(None)["cause"], "evicted");
         assert_eq!(report(None), (7_200, 2, 1));
         assert_eq!(report(Some(minutes(65))), (3_600, 1, 1));
         assert_eq!(report(Some(minutes(1_440))), (7_200, 2, 1));

@@ -5,6 +5,7 @@ mod caches;
 mod features;
 mod groups;
 mod list;
+mod lost_hits;
 mod names;
 pub(crate) mod objectives;
 mod other_traffic;
@@ -114,6 +115,12 @@ pub(crate) fn count(operator: &Operator) {
     } in findings
     {
         let pool = PoolLabel::of(&pool);
+        // Alerts leave out notes.
+        let severity = if lost_hits::is_check(&check) {
+            NOTE.to_owned()
+        } else {
+            severity
+        };
         operator
             .metrics
             .findings
@@ -135,6 +142,11 @@ fn find(operator: &Operator) -> Vec<Finding> {
     if let Some(objectives) = operator.recent.objectives.get() {
         objectives.check(Instant::now(), &mut findings);
     }
+    lost_hits::check(
+        &operator.metrics.savings,
+        operator.config.training.enabled,
+        &mut findings,
+    );
     names::check(operator, &fleet, &mut findings);
     let mut waits = waits::Waits::default();
     for pool in &fleet.pools {

@@ -30,6 +30,7 @@ use crate::pipeline::prepare::Prepared;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
 use crate::pipeline::track::Exchange;
 use crate::pipeline::track::cache_feedback::announce_prompt;
+use crate::pipeline::track::diagnosis::{Diagnoser, Diagnosis, PoolHit};
 use crate::tokenize::Degraded;
 use decision::{Decided, Decision, Explained, Unsent};
 use decisions::{PastDecision, RecentDecisions};
@@ -48,6 +49,7 @@ pub(crate) struct Chooser {
     pub load_sync: Arc<LoadSync>,
     pub decisions: RecentDecisions,
     pub metrics: Metrics,
+    pub diagnoser: Diagnoser,
 }
 
 /// The workers of one attempt.
@@ -129,8 +131,9 @@ impl Chooser {
             None => self.routing.decide(started, &facts, overlaps.as_slice(), event)?,
             Some(source) => self.routing.decide(started, &facts, &source.reuse(&overlaps), event)?,
         };
-        if let (Decided::Goes(decision), Some(source)) = (&mut decided, source) {
-            decision.kv_transfer_params = source.params(&decision.choice);
+        if let Decided::Goes(decision) = &mut decided {
+            decision.kv_transfer_params = source.and_then(|source| source.params(&decision.choice));
+            decision.pool_hit = PoolHit::new(&overlaps, facts.kept_tokens);
         }
         Ok(decided)
     }
@@ -226,6 +229,10 @@ impl Chooser {
             fleet = self.cluster.fleet();
         }
         exchange.journal.chosen(choice, || chosen_worker(&fleet, choice));
+        if let Some(record) = &decision.record {
+            let diagnosis = self.diagnose(request, &fleet, record, decision.pool_hit);
+            exchange.journal.diagnose(diagnosis);
+        }
         if let Some(followed) = &mut exchange.journal.followed {
             followed.send(&request.routing, choice, &fleet, self.cluster.view());
         }
@@ -263,12 +270,29 @@ impl Chooser {
     pub(crate) fn explain(&self, request: &Prepared) -> Result<Explained, ApiError> {
         let routing = &request.routing;
         let claim = request.parsed.claim;
-        let overlaps = routing.overlap(self.cluster.view());
+        let view = self.cluster.view();
+        let overlaps = routing.overlap(view);
         let facts = routing.facts(&routing.unsuitable);
-        Ok(match kv_source(routing, request.parsed.endpoint, &overlaps) {
+        let (record, fits) = match kv_source(routing, request.parsed.endpoint, &overlaps) {
             None => self.routing.explain(&facts, overlaps.as_slice(), claim)?,
             Some(source) => self.routing.explain(&facts, &source.reuse(&overlaps), claim)?,
-        })
+        };
+        let pool_hit = PoolHit::new(&overlaps, routing.kept_tokens(view));
+        let fleet = self.cluster.fleet();
+        if let Some(diagnosis) = self.diagnose(request, &fleet, &record, pool_hit) {
+            diagnosis.predict();
+        }
+        Ok((record, fits))
+    }
+
+    /// Begins to find the causes of the tokens that a decision leaves to compute.
+    fn diagnose(&self, request: &Prepared, fleet: &Fleet, record: &DecisionRecord, hit: PoolHit) -> Option<Diagnosis> {
+        if !request.parsed.uses_cache {
+            return None;
+        }
+        let tenant = request.parsed.tenant.as_ref().map_or("", |tenant| &tenant.name);
+        let view = self.cluster.view();
+        self.diagnoser.begin(&request.routing, tenant, fleet, view, record, hit)
     }
 
     /// Ends an attempt that failed at `worker`. Excludes that worker, or all ranks of the engine if the other ranks

@@ -5,6 +5,7 @@ mod cache_tier;
 pub(crate) mod consumers;
 pub(crate) mod decode_span;
 mod description;
+pub(crate) mod diagnosis;
 pub(crate) mod finished;
 pub(crate) mod journal;
 pub(crate) mod recordings;

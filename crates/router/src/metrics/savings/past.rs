@@ -3,15 +3,17 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
+use super::computed::ComputedTotals;
+
 /// Time between two moments that are kept.
 const STEP: Duration = Duration::from_secs(600);
 /// Longest time for which earlier counters are kept.
 const AGE_MAX: Duration = Duration::from_secs(7 * 86_400);
-/// Maximum number of accounts and pools in all moments together, about 100 to 150 bytes each.
+/// Maximum number of accounts and pools in all moments together, about 100 to 250 bytes each.
 const ENTRIES_MAX: usize = 200_000;
 
 /// The counter values of an account.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Default)]
 pub(super) struct Totals {
     pub requests: u64,
     pub prompt_tokens: u64,
@@ -19,13 +21,14 @@ pub(super) struct Totals {
     pub assumed_tokens: u64,
     pub saved_seconds: f64,
     pub prefill_seconds: f64,
+    pub computed: ComputedTotals,
     pub output_tokens: u64,
     pub tier_tokens: [u64; 5],
 }
 
 impl Totals {
     /// The increase since `before`.
-    pub(super) fn since(self, before: Self) -> Self {
+    pub(super) fn since(self, before: &Self) -> Self {
         Self {
             requests: self.requests - before.requests,
             prompt_tokens: self.prompt_tokens - before.prompt_tokens,
@@ -33,6 +36,7 @@ impl Totals {
             assumed_tokens: self.assumed_tokens - before.assumed_tokens,
             saved_seconds: self.saved_seconds - before.saved_seconds,
             prefill_seconds: self.prefill_seconds - before.prefill_seconds,
+            computed: self.computed.since(&before.computed),
             output_tokens: self.output_tokens - before.output_tokens,
             tier_tokens: std::array::from_fn(|at| self.tier_tokens[at] - before.tier_tokens[at]),
         }

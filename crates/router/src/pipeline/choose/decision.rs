@@ -15,6 +15,7 @@ use crate::error::ApiError;
 use crate::fleet::routing_core::RoutingCore;
 use crate::metrics::exits::Left;
 use crate::pipeline::choose::reservation::Reservation;
+use crate::pipeline::track::diagnosis::PoolHit;
 
 /// With more workers than this, a decision's record is too large to be kept for every request. A shortlist is always smaller.
 const RECORD_WORKERS_MAX: usize = 128;
@@ -72,6 +73,7 @@ impl RoutingCore {
             shadow,
             took: started.elapsed(),
             kv_transfer_params: None,
+            pool_hit: PoolHit::default(),
         }))
     }
 
@@ -179,6 +181,8 @@ pub(crate) enum Decided {
 pub(crate) struct Decision {
     /// `kv_transfer_params` for an engine that serves the whole request and fetches blocks from another engine.
     pub kv_transfer_params: Option<String>,
+    /// What the whole pool has cached of the prompt.
+    pub pool_hit: PoolHit,
     /// The chosen workers and the reason.
     pub choice: Choice,
     /// Why the queue has dispatched the request.

@@ -1,11 +1,15 @@
 //! Explains a routing decision as JSON: all candidates with costs, and why a candidate had no cache hit.
 
+use std::sync::{Arc, OnceLock};
+
 use cairn_index::WorkerId;
-use cairn_routing::{CandidateTerms, DecisionRecord, NoHitFacts, Times, no_hit_reasons};
+use cairn_misses::{Cause, Causes};
+use cairn_routing::{CandidateTerms, DecisionRecord, NoHitFacts, NoHitReason, Times, no_hit_reasons};
 use serde_json::{Value, json};
 
 use crate::fleet::Fleet;
 use crate::fleet::view::View;
+use crate::metrics::savings::computed::row;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
 
 /// The view's state of the candidates without a cache hit, captured at the decision. Serving the request soon changes
@@ -16,6 +20,8 @@ pub(crate) struct Misses {
     applied: u64,
     /// With the position of each candidate.
     candidates: Vec<(usize, NoHitFacts)>,
+    /// The causes of the computed tokens, once the response is complete.
+    computed: Arc<OnceLock<Causes>>,
 }
 
 impl Misses {
@@ -64,8 +70,27 @@ impl Misses {
             };
             candidates.push((at, facts));
         }
-        Self { applied, candidates }
+        Self {
+            applied,
+            candidates,
+            computed: Arc::clone(&request.computed),
+        }
     }
+}
+
+/// The advice for a candidate without a cache hit. The known `causes` replace the guess why the first block is missing.
+/// `has_hit`: another candidate has that block.
+fn advice(why: NoHitReason, causes: Option<&Causes>, has_hit: bool) -> String {
+    let (NoHitReason::FirstBlockMissing, Some(causes)) = (why, causes) else {
+        return why.advice().to_owned();
+    };
+    let cause = match causes.largest_miss() {
+        _ if has_hit => Cause::OtherWorker,
+        Some((Cause::Unknown, _)) | None => return why.advice().to_owned(),
+        Some((cause, _)) => cause,
+    };
+    let remedy = if has_hit { "no action is needed" } else { cause.remedy() };
+    format!("the prompt's first block isn't cached: {}; {remedy}", cause.text())
 }
 
 /// A decision with worker names, and the reasons of candidates without a cache hit.
@@ -81,9 +106,13 @@ pub(crate) fn explain(fleet: &Fleet, misses: &Misses, record: &DecisionRecord) -
             value
         })
         .collect();
+    let causes = misses.computed.get();
+    let has_hit = misses.candidates.len() < record.candidates.len();
     for (at, facts) in &misses.candidates {
         let reasons = no_hit_reasons(facts).into_iter();
-        candidates[*at]["why_zero"] = reasons.map(|why| json!({"why": why, "advice": why.advice()})).collect();
+        candidates[*at]["why_zero"] = reasons
+            .map(|why| json!({"why": why, "advice": advice(why, causes, has_hit)}))
+            .collect();
     }
     let mut explained = json!({
         "pool": record.pool,
@@ -96,6 +125,7 @@ pub(crate) fn explain(fleet: &Fleet, misses: &Misses, record: &DecisionRecord) -
         "reason": record.reason.as_str(),
         "predicted": record.predicted().as_ref().map(times_to_json),
         "candidates": null,
+        "computed": causes.map(|causes| Vec::from_iter(causes.iter().map(|(cause, tokens)| row(cause, tokens.into())))),
         "why_zero_applied_index": misses.applied,
     });
     // `json!` would copy the list.

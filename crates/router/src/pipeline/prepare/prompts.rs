@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use cairn_index::EngineType;
+use cairn_misses::Outline;
 use cairn_tokens::{ChatRules, ModelTokens};
 use serde_json::{Map, Value};
 use tracing::Instrument;
 
 use crate::body::{Chat, Content, Endpoint, Fields, PromptInput, ScannedBody, sglang};
-use crate::body::{earlier_turn, has_later_system, merge_system, parse_object};
+use crate::body::{earlier_turn, has_later_system, merge_system, outline, parse_object};
 use crate::error::ApiError;
 use crate::fleet::pool::Pool;
 use crate::metrics::Metrics;
@@ -28,6 +29,8 @@ pub(super) struct Prompts {
     pub text: Option<String>,
     /// The number of prompts, including prompts without tokens; 0 if unknown.
     pub count: usize,
+    /// `None` unless the prompt is a chat.
+    pub outline: Option<Arc<Outline>>,
 }
 
 /// Reads the prompts of one request for the engines of one pool.
@@ -54,10 +57,12 @@ impl Reader<'_> {
             degraded = tracing::field::Empty
         );
         let started = Instant::now();
+        let had_inline_system = outline::has_inline_system(fields.chat.as_ref(), self.endpoint);
         let chat = fields
             .chat
             .take()
             .map(|chat| self.convert(chat, || parse_object(self.body.strict())));
+        let outline = outline::of(chat.as_ref(), self.endpoint, had_inline_system);
         let mut text = None;
         let mut count = 1;
         let input = match (chat, fields.prompt) {
@@ -79,7 +84,12 @@ impl Reader<'_> {
                         prompts: prompts.into_iter().map(|ids| truncated(ids, fields.truncate)).collect(),
                         ..Tokens::default()
                     };
-                    return Ok(Prompts { tokens, text, count });
+                    return Ok(Prompts {
+                        tokens,
+                        text,
+                        count,
+                        outline,
+                    });
                 }
             },
             (None, None) => return Ok(Prompts::default()),
@@ -124,7 +134,12 @@ impl Reader<'_> {
         if let Some(degraded) = tokens.degraded {
             span.record("degraded", degraded.as_str());
         }
-        Ok(Prompts { tokens, text, count })
+        Ok(Prompts {
+            tokens,
+            text,
+            count,
+            outline,
+        })
     }
 
     /// Adds what can be known of a prompt whose tokens are missing or incomplete. `unconverted` is a body that only an engine can

@@ -134,7 +134,12 @@ impl Preparer {
         }
         let truncates = fields.truncates || pool.truncates;
         let limit = if truncates { None } else { max };
-        let Prompts { tokens, text, count } = reader.tokenize(fields, limit, needs_text).await?;
+        let Prompts {
+            tokens,
+            text,
+            count,
+            outline,
+        } = reader.tokenize(fields, limit, needs_text).await?;
         let is_doubtful = tokens.is_doubted;
         if let Some(max) = max
             && !truncates
@@ -172,6 +177,7 @@ impl Preparer {
             request.text = text.into_bytes();
         }
         request.token_ids = token_ids;
+        request.outline = outline;
         request.max_tokens = fields.max_tokens;
         request.ignores_eos = fields.ignores_eos;
         request.streamed = fields.stream && (is_sglang || !fields.hides_first_token);

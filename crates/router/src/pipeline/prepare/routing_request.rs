@@ -1,9 +1,10 @@
 //! Routing's form of a request: the pool, the prompts' block keys, and the inputs of policies.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use cairn_blocks::{BlockKey, Chain, ChunkRule, ClusterSeed, FileRule, Namespace, chunk_keys};
 use cairn_index::{Query, WorkerId, WorkerOverlap};
+use cairn_misses::{Causes, Outline};
 use cairn_routing::{Fingerprint, KeySource, RequestFacts};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -43,6 +44,10 @@ pub(crate) struct RoutingRequest {
     /// Block keys of ids that may be wrong. They are only looked up in the index, where wrong ones find nothing. `keys` then
     /// follow the content alone, so the request is recognised like one without ids.
     doubted_keys: Vec<BlockKey>,
+    /// The parts of a chat, which only serve to find the causes of computed tokens.
+    pub outline: Option<Arc<Outline>>,
+    /// Those causes, once the response is complete.
+    pub computed: Arc<OnceLock<Causes>>,
     /// Compares the token ids with the engine's response.
     pub check: Option<Check>,
     /// Block keys and length in tokens of each further prompt. All prompts of a request are sent to one worker.
@@ -176,6 +181,8 @@ impl RoutingRequest {
             keys,
             blocks,
             doubted_keys,
+            outline: None,
+            computed: Arc::default(),
             check: tokens.check,
             more_prompts,
             chunks,

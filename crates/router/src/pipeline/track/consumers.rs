@@ -125,13 +125,10 @@ fn count_savings(request: &FinishedRequest<'_>, account: &Account) {
         Some(tokens) => account.add_pooled(tokens, ended.cached_tokens),
         None => account.add(CacheUse {
             prompt_tokens: request.progress.prompt_tokens.unwrap_or(0),
-            reported: if ended.skips_cache {
-                Some(0)
-            } else {
-                ended.cached_tokens
-            },
+            reported: ended.reported_hit(),
             predicted: predicted.tokens(),
             speeds: ended.speeds,
+            causes: request.computed,
         }),
     };
     account.add_tiers(cache_tier::split(predicted, saved.into(), request.tolerated_error()));

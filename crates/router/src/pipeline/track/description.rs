@@ -164,6 +164,7 @@ impl Description {
         let of_header = || self.host.as_ref()?.to_str().ok()?.parse::<Authority>().ok();
         let server = self.uri.authority().cloned().or_else(of_header);
         let retries = retry_reasons(progress);
+        let miss = request.largest_miss();
         let status_text = ended.is_fault().then(|| ended.status.to_string());
         let error_type = status_text.as_deref().map(|status| ended.error.unwrap_or(status));
         let all = [
@@ -192,6 +193,8 @@ impl Description {
             request
                 .tpot()
                 .map(|time| KeyValue::new("cairn.tpot_ms", rounded_ms(time))),
+            label("cairn.miss_cause", miss.map(|(cause, _)| cause.as_str())),
+            number("cairn.miss_tokens", miss.map(|(_, tokens)| tokens.into())),
             label(NOTABLE, notable),
             text("http.request.method", Some(self.method.as_str())),
             number("http.response.status_code", Some(status)),
@@ -237,6 +240,7 @@ impl Description {
         let [target_ttft_ms, target_tpot_ms] = targeted.map(TargetedRequest::targets_ms).unwrap_or_default();
         let arrived_at = DateTime::<Utc>::from(self.arrived_at).to_rfc3339_opts(SecondsFormat::Micros, true);
         let retries = retry_reasons(progress);
+        let miss = request.largest_miss();
         tracing::info!(
             target: ACCESS_LOG,
             arrived_at,
@@ -256,6 +260,8 @@ impl Description {
             counted_output_tokens = other_than(request.output_tokens(), ended.output_tokens),
             predicted_cached_tokens = self.worker.is_some().then_some(progress.predicted.tokens()),
             cached_tokens = ended.cached_tokens,
+            miss_cause = miss.map(|(cause, _)| cause.as_str()),
+            miss_tokens = miss.map(|(_, tokens)| tokens),
             first_token_ms = progress.ttft.map(rounded_ms),
             tpot_ms = request.tpot().map(rounded_ms),
             duration_ms = rounded_ms(duration),

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairn_misses::{Cause, Causes};
 use cairn_routing::{Reuse, Speeds};
 use http::{HeaderValue, StatusCode};
 
@@ -33,6 +34,8 @@ pub(crate) struct FinishedRequest<'a> {
     pub targeted: Option<&'a TargetedRequest>,
     /// The outcome, if it counts for SLO attainment.
     pub attainment: Option<TargetOutcome>,
+    /// Why the engine computed prompt tokens; `None` unless the response is complete.
+    pub computed: Option<Causes>,
 }
 
 /// What becomes known while a request is served.
@@ -153,6 +156,11 @@ impl FinishedRequest<'_> {
         self.targeted?.outcome()
     }
 
+    /// The cause of the most computed tokens other than new text, and their number.
+    pub(crate) fn largest_miss(&self) -> Option<(Cause, u32)> {
+        self.computed?.largest_miss()
+    }
+
     /// Whether the request has missed an SLO.
     pub(crate) fn is_late(&self) -> bool {
         self.target_outcome()
@@ -205,6 +213,11 @@ impl FinishedRequest<'_> {
 }
 
 impl RequestSummary {
+    /// The prompt tokens that the engine has reused, if it says so.
+    pub(super) fn reported_hit(&self) -> Option<u64> {
+        if self.skips_cache { Some(0) } else { self.cached_tokens }
+    }
+
     pub(super) fn outcome(&self) -> Outcome {
         match (self.status, self.output_tokens) {
             (429 | CLIENT_GONE, _) => Outcome::Unknown,

@@ -3,10 +3,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairn_misses::{Cause, Causes};
 use cairn_routing::{Choice, Reason, Reuse};
 
 use super::consumers::Consumers;
 use super::description::Description;
+use super::diagnosis::Diagnosis;
 pub(crate) use super::finished::RequestSummary;
 use super::finished::{CLIENT_GONE, FinishedRequest, Progress, Retry};
 use super::recordings::Followed;
@@ -40,6 +42,8 @@ struct Entries {
     /// Looked up once, when the request is first counted.
     group: Option<Arc<Group>>,
     description: Option<Box<Description>>,
+    /// That of the last attempt.
+    diagnosis: Option<Diagnosis>,
 }
 
 impl Entries {
@@ -68,6 +72,7 @@ impl Journal {
                 consumers: Arc::clone(consumers),
                 group: None,
                 description,
+                diagnosis: None,
             })),
             followed,
             timeliness: Timeliness::default(),
@@ -148,11 +153,19 @@ impl Journal {
         progress.overflowed |= matches!(choice.reason, Reason::Overflow | Reason::LastResort);
     }
 
+    /// The prompt of an attempt was compared with earlier ones.
+    pub(crate) fn diagnose(&mut self, diagnosis: Option<Diagnosis>) {
+        if let Some(entries) = &mut self.entries {
+            entries.diagnosis = diagnosis;
+        }
+    }
+
     /// A gateway has overridden the choice of worker. `name` returns the name of the worker that was used.
     pub(crate) fn served_by(&mut self, name: impl FnOnce() -> String) {
         let Some(entries) = &mut self.entries else { return };
         entries.name_worker(name);
         entries.progress.predicted = Reuse::default();
+        entries.diagnosis = None;
     }
 
     /// The request is sent to another engine because of `reason`.
@@ -209,6 +222,7 @@ impl Journal {
         let now = Instant::now();
         let (targeted, attainment) = self.timeliness.end(&ended, progress.ttft, now).unzip();
         let request = FinishedRequest {
+            computed: causes(progress, &ended, entries.diagnosis.take()),
             duration: now.saturating_duration_since(progress.received),
             progress: &entries.progress,
             ended,
@@ -220,6 +234,18 @@ impl Journal {
             .consumers
             .finish(&request, &group, entries.description.as_deref());
     }
+}
+
+/// The causes of the prompt tokens that an engine has computed for a complete response.
+fn causes(progress: &Progress, ended: &RequestSummary, diagnosis: Option<Diagnosis>) -> Option<Causes> {
+    ended.completion?;
+    let tokens = progress.prompt_tokens.unwrap_or(0);
+    let cached = ended.reported_hit().unwrap_or(progress.predicted.tokens().into());
+    let cached = u32::try_from(cached).unwrap_or(u32::MAX).min(tokens);
+    Some(match diagnosis.filter(|_| ended.pooled_tokens.is_none()) {
+        Some(diagnosis) => diagnosis.finish(cached),
+        None => Causes::only(Cause::Unknown, tokens - cached),
+    })
 }
 
 impl Drop for Journal {
