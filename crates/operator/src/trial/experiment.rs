@@ -287,7 +287,7 @@ impl Experiment {
             .zip(&self.crossovers)
             .filter(|(_, [all, crossed])| crossed * CROSSOVER_ONE_IN > *all)
         {
-            let reason = "many requests couldn't go to their side: they came through a gateway, continued a stored response, \
+            let reason = "many requests couldn't go to their side: they came through the endpoint picker, continued a stored response, \
                           needed a spare engine, or the other router didn't respond or approve their clients";
             trial.exclude(pair * pair_ms, pair * pair_ms, reason);
         }

@@ -61,7 +61,7 @@ pub(super) fn fate(config: &Config) -> String {
     }
     if !config.picker.listen.is_empty() && config.picker.max_wait_ms < streamed.max(silent) {
         let seconds = config.picker.max_wait_ms.div_ceil(1_000);
-        text += &format!(", but at most {seconds} s behind a gateway (picker.max_wait_ms)");
+        text += &format!(", but at most {seconds} s with the endpoint picker (picker.max_wait_ms)");
     }
     text + ", and then get status 503"
 }
