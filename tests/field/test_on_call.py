@@ -240,3 +240,19 @@ def test_stopped_engine_is_no_fault_while_it_drains(today):
     report = parsed(today, "doctor", "--index", index, "--router", router.url)
     assert not [found for found in report["findings"] if engines[1].url in " ".join(found["where"]) and found["severity"] != "note"]
     assert [each["reason"] for each in report["not_checked"]] == ["it is drained, and doesn't respond"]
+
+
+def test_status_and_console_show_the_lent_engine(today):
+    queue = {"target_ttft_ms": 2_000, "classes": {"batch": -1}, "class_targets": {"batch": {"target_ttft_ms": 0}}, "trust_headers": True}
+    index, (first, second) = cluster(today, [today.engine() for _ in range(2)], 2, queue=queue)
+
+    def lent():
+        return [worker["worker"] for worker in parsed(today, "status", "--index", index)["workers"] if worker["lent"]]
+
+    assert lent() == []
+    with users(first, 1, lambda: request(100, 50)), users(second, 1, lambda: request(100, 50), {"x-cairn-class": "batch"}):
+        wait_until("one engine is lent", lambda: len(lent()) == 1)
+        wait_until("the table says so", lambda: today.run("status", "--index", index).count(", lent") == 1)
+        for router in (first, second):
+            page = f"{router.url}/cairn/fleet"
+            wait_until("the console knows", lambda page=page: [row["lent"] for row in client.get(page).json()["workers"]] == [False, True])

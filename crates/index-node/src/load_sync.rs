@@ -199,6 +199,9 @@ impl LoadHub {
                 all.slo_met = all.slo_met.saturating_add(part.slo_met);
                 all.has_generated |= part.has_generated;
                 all.has_pooled |= part.has_pooled;
+                if all.lent_workers.is_empty() {
+                    all.lent_workers.clone_from(&part.lent_workers);
+                }
             };
             pools.entry(&part.pool).and_modify(add).or_insert_with(|| part.clone());
         }

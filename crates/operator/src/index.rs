@@ -41,6 +41,7 @@ enum IndexCommand {
 }
 
 #[derive(Subcommand, Debug)]
+#[expect(clippy::large_enum_variant, reason = "a process has one command")]
 enum SnapshotCommand {
     /// Save the index of a running cluster to a file.
     Save {

@@ -228,7 +228,7 @@ fn changes_in_long_generated_conversations_are_named() {
     let mut step = |at: u64| Step {
         input: text(100 + 700 * (at % 3)),
         answer: text(50 + 150 * (at % 4)),
-        calls: at % 5 != 0,
+        calls: !at.is_multiple_of(5),
     };
     let conversations: Vec<Vec<Step>> = (0..6)
         .map(|first| (first..first + 30).map(&mut step).collect())

@@ -21,8 +21,7 @@ use super::IndexAccess;
 pub struct StatusArgs {
     #[command(flatten)]
     access: IndexAccess,
-    /// Base URL of any router, to compare revisions and show lent engines [default: during a rollout, those that the index
-    /// names].
+    /// Base URL of any router, to compare revisions [default: during a rollout, those that the index names].
     #[arg(long, value_name = "URL", env = "CAIRN_ROUTER", value_delimiter = ',')]
     router: Vec<String>,
     /// Print JSON.
@@ -47,7 +46,7 @@ pub fn run(args: StatusArgs) -> anyhow::Result<()> {
             .flatten()
             .zip(&status.workers)
         {
-            row["lent"] = json!(of_routers.is_lent(&name_of(worker)));
+            row["lent"] = json!(is_lent(&status, worker));
         }
         output::line(value.to_string());
     } else {
@@ -66,6 +65,12 @@ fn mark_mispredicted(status: &mut StatusReply) {
             (worker.exact, worker.reason) = (false, "mispredicted".to_owned());
         }
     }
+}
+
+/// Whether a batch job has borrowed the worker.
+fn is_lent(status: &StatusReply, worker: &WorkerStatus) -> bool {
+    let mut pools = status.pools.iter();
+    pools.any(|pool| pool.pool == worker.pool && pool.lent_workers.contains(&worker.worker))
 }
 
 /// A worker's name in findings.
@@ -293,11 +298,7 @@ fn print(status: &StatusReply, of_routers: &OfRouters) {
             (false, Some(reason)) => format!("degraded: {reason} ({})", w.inexact),
         };
         let name = name_of(w);
-        let lent = if of_routers.is_lent(&name) == Some(true) {
-            ", lent"
-        } else {
-            ""
-        };
+        let lent = if is_lent(status, w) { ", lent" } else { "" };
         let state = state + lent;
         let faults = status.findings.iter().filter(|found| found.worker == name);
         let state = faults.fold(state, |state, found| format!("{state}, {}", found.check));

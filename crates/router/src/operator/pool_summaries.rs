@@ -37,6 +37,12 @@ pub(super) fn all(operator: &Operator) -> Vec<PoolSummary> {
             operator.recent.pools.increase(pool, counts(operator, pool, totals));
         let (_, is_asked_for) = operator.waiting_room.register.without_engine(pool);
         let is_passed_through = fleet.pool(pool).is_some_and(|pool| operator.passes_through(pool));
+        let lent_workers = {
+            let routing = operator.routing.lock();
+            let workers = fleet.pool(pool).into_iter().flat_map(|pool| &pool.workers);
+            let lent = workers.filter(|worker| routing.status().is_lent(worker.id));
+            lent.map(|worker| worker.id.0).collect()
+        };
         PoolSummary {
             pool: pool.clone(),
             engines: demand.engines,
@@ -48,6 +54,7 @@ pub(super) fn all(operator: &Operator) -> Vec<PoolSummary> {
             slo_met,
             has_generated: totals.generated > 0,
             has_pooled: totals.pooled > 0,
+            lent_workers,
         }
     };
     let present = fleet.pools.iter().filter(|pool| pool.is_known()).map(|pool| &pool.name);

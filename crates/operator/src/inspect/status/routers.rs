@@ -1,7 +1,5 @@
 //! What `cairn status` shows of routers beyond what the index knows.
 
-use std::collections::BTreeSet;
-
 use cairn_cli::output;
 use cairn_proto::v1::StatusReply;
 
@@ -13,8 +11,6 @@ use crate::inspect::access::Routers;
 #[derive(Default)]
 pub(super) struct OfRouters {
     pub comparison: Option<Comparison>,
-    /// The workers that any router lends to a batch job.
-    lent: Option<BTreeSet<String>>,
 }
 
 impl OfRouters {
@@ -36,25 +32,12 @@ impl OfRouters {
             Vec::new()
         });
         let mut routers = Routers::discover(access, urls, Some((index, status))).await;
-        let pages = routers.read(access, "status").await.unwrap_or_else(|error| {
+        if let Err(error) = routers.read(access, "status").await {
             output::note(format!("warning: continuing without the routers ({error:#})"));
-            Vec::new()
-        });
+        }
         routers.warn();
-        let workers = pages
-            .iter()
-            .filter_map(|(_, page)| page["workers"].as_array())
-            .flatten();
-        let lent = workers.filter(|worker| worker["lent"] == true);
-        let lent = lent.filter_map(|worker| worker["worker"].as_str().map(str::to_owned));
         Ok(Self {
-            lent: (!pages.is_empty()).then(|| lent.collect()),
             comparison: Comparison::read(&mut routers, access, status).await,
         })
-    }
-
-    /// `None` if no router was read.
-    pub(super) fn is_lent(&self, worker: &str) -> Option<bool> {
-        self.lent.as_ref().map(|lent| lent.contains(worker))
     }
 }

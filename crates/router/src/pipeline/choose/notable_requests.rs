@@ -177,6 +177,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow; `cargo xtask verify` runs it"]
     fn flood_displaces_only_its_own_quickest_requests() {
         let notable = NotableRequests::default();
         end(&notable, "earlier", 0, failed(1));
