@@ -91,7 +91,7 @@ impl Lenders {
     }
 
     /// The need that follows from a sample.
-    fn update(&mut self, now: Micros, sample: &Sample) -> Need {
+    fn update(&mut self, now: Micros, sample: &LendingSample) -> Need {
         let span = self.latest.map_or(Micros(0), |(at, _)| now.since(at));
         let late_share = self.late.get(now) / self.responses.get(now).max(RESPONSES_MIN);
         let wanted = MARGIN_PER_LATE * (late_share.min(LATE_MAX) - LATE_TOLERATED);
@@ -133,7 +133,7 @@ impl Lenders {
 }
 
 /// A pool, and its requests other than background.
-struct Sample {
+struct LendingSample {
     /// The usable workers, and those of one engine.
     workers: ByRole,
     ranks: ByRole,
@@ -162,7 +162,7 @@ impl Sizer<'_> {
         Some(self.arrivals.get_mut(pool)?.lenders.update(now, &sample))
     }
 
-    fn sample(&mut self, pool: &str) -> Option<Sample> {
+    fn sample(&mut self, pool: &str) -> Option<LendingSample> {
         let load = self.workload(pool);
         let arrivals = self.arrivals.get(pool)?;
         let targets = arrivals.lenders.targets(self.targets(pool).unwrap_or_default().share);
@@ -176,7 +176,7 @@ impl Sizer<'_> {
         for state in states.filter(|state| state.is_usable()) {
             workers[usize::from(state.facts.role != Role::Prefill)] += 1.0;
         }
-        Some(Sample {
+        Some(LendingSample {
             workers,
             ranks: [prefill.map_or(0.0, |prefill| prefill.ranks), worker.ranks],
             estimate: sizing.map(|sizing| sizing.by_role.unwrap_or([0.0, sizing.workers])),
