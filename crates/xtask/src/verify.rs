@@ -66,7 +66,7 @@ const STAGES: &[&[&[Check]]] = &[
     // The long steps begin first, so that none runs alone at the end.
     &[
         &[("field", &["install", "build"], Pytest("tests/field -n 8 --dist worksteal"))],
-        &[("kube", &["install", "build"], Pytest("tests/kube/test_cluster.py tests/kube/test_procedures.py tests/kube/test_rollout.py"))],
+        &[("kube", &["install", "build"], Pytest("tests/kube/test_cluster.py tests/kube/test_procedures.py tests/kube/test_rollout.py tests/kube/test_volumes.py"))],
         &[("paced", &["install", "install-vllm", "install-sglang", "build"], Pytest("tests/paced"))],
         &[("real", &["install", "install-vllm", "build"], Pytest("tests/real"))],
         &[("lmcache", &["install", "install-vllm", "install-lmcache", "build"], Pytest("tests/lmcache -n 2 --dist loadfile"))],
