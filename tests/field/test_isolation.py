@@ -222,12 +222,12 @@ def test_longest_wait_ends_a_hold_for_the_working_set(today, send, limit, stream
         first.getresponse().readline()
         send(router, request(length=100, max_tokens=ENDLESS, ignore_eos=True))
         wait_until("the engine is full", lambda: state(engine)["waiting"] == 1)
-        # The limit doesn't apply to this one.
-        send(router, request(length=1_200, stream=not streams), LOW)
+        # The limit doesn't apply to this one. In a negative class, it would have another working set.
+        send(router, request(length=1_200, stream=not streams))
         wait_until("the hold begins", lambda: reasons(router) == ["working_set"])
         first.close()
         # A shorter prompt of this class would be spared the hold.
-        send(router, request(length=1_200, stream=streams))
+        send(router, request(length=1_200, stream=streams), HIGH)
         found = wait_until("one leaves the queue", lambda: exits(router))
         return found if reasons(router) == ["working_set"] else None
 
