@@ -259,6 +259,8 @@ def test_rolling_restart_is_silent(fleet, traffic):
         fleet.restart(f"agent-{host}")
     for host in ROUTER_HOSTS:
         traffic.routers.remove(f"router-{host}")
+        # As in the chart, the stop follows a pause. A stopping router closes the connections whose request it hasn't read.
+        time.sleep(1)
         fleet.restart(f"router-{host}")
         fleet.wait_for_routers()
         traffic.routers.append(f"router-{host}")

@@ -115,18 +115,19 @@ class Traffic:
         if trace:
             headers["traceparent"] = f"00-{trace}-{number:016x}-01"
         address = self.fleet.url(exchange.router).removeprefix("https://")
-        is_connected = False
+        is_written = False
         connection, output = http.client.HTTPSConnection(address, timeout=HANG_SECONDS, context=self.fleet.tls), ""
         try:
             connection.connect()
-            is_connected, exchange.sent = True, time.time()
+            exchange.sent = time.time()
             connection.request("POST", "/v1/chat/completions", json.dumps(body), headers)
+            is_written = True
             output = read_stream(connection.getresponse(), exchange)
         except (OSError, http.client.HTTPException) as error:
             exchange.failure = repr(error)
         finally:
             connection.close()
-        if exchange.router not in self.routers and (not is_connected or '"draining"' in exchange.failure):
+        if exchange.router not in self.routers and (not is_written or '"draining"' in exchange.failure):
             # The router was taken out a moment ago.
             return self.send(workload, messages, output_tokens, trace)
         exchange.ended = time.time()
