@@ -17,7 +17,7 @@ def test_gateway_takes_turns_between_policies_only(site, against):
         report = json.loads(site.run("trial", "--router", router.url, "--against", against, *options.split(), str(site.folder / "t.json")))
     assert set(statuses) == {200} and not other.seen
     if against == "pass-through":
-        assert report["pairs_counted"] == 0 and "gateway" in report["excluded"][0]["reason"]
+        assert report["pairs_counted"] == 0 and "endpoint picker" in report["excluded"][0]["reason"]
     else:
         assert report["all"]["cairn"]["met"] > 0 and report["all"]["rival"]["met"] > 0
         assert metric(router, 'decisions_total{policy="round-robin') > 0
