@@ -219,6 +219,7 @@ def test_small_class_that_misses_its_slo_is_the_first_row(browser: Browser, star
     classes = "trust_headers = true, classes = { voice = 10, batch = -10 }, class_targets.voice.target_ttft_ms = 1"
     (tmp_path / "router.toml").write_text(f'listen = "127.0.0.1:0"\nqueue = {{ {classes} }}')
     url = start(Role("router", "--config", tmp_path / "router.toml", "--engine", engines[1].ready["http"])).ready["http"]
+    wait_until("the router knows the model", lambda: b"cairn-demo" in get(f"{url}/v1/models").body)
     body = {"prompt": "a", "max_tokens": 7, "ignore_eos": True, "stream": True}
     for name in ["batch", "batch", "voice"]:
         assert post(f"{url}/v1/completions", body, {"x-cairn-class": name}).status == 200
