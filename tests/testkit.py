@@ -9,7 +9,6 @@ import subprocess
 import time
 import tomllib
 import urllib.request
-import warnings
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
@@ -113,12 +112,9 @@ class Role:
         self.process.wait(HANG_SECONDS)
 
 
-def check_no_rejected_events(agent: str, known_reason: str = "") -> None:
+def check_no_rejected_events(agent: str) -> None:
     """Fails if the agent with this metrics address has rejected a KV event. Each test on a real engine ends with this check."""
     with urllib.request.urlopen(f"http://{agent}/metrics", timeout=HANG_SECONDS) as response:
         lines = response.read().decode().splitlines()
     rejected = [line for line in lines if line.startswith("cairn_agent_refused_total") and float(line.split()[-1]) > 0]
-    if known := [line for line in rejected if f'reason="{known_reason}"' in line]:
-        warnings.warn(f"the agent has rejected events, a known fault: {known}", stacklevel=2)
-    rejected = [line for line in rejected if line not in known]
     assert not rejected, f"the agent has rejected events: {rejected}"

@@ -99,9 +99,7 @@ class Fleet:
             agent = {"data_dir": str(data / "agent"), "index": [f"http://{self.index}"], "engine": sections}
             started = self._start("agent", {**agent, **({"directory": [directory]} if directory else {})})
             self._start_router(router or {})
-            # SGLang's hits in a directory count as rejected events (see tiering.md).
-            known_reason = "unknown_parent" if kind == "sglang" and directory else ""
-            self._processes.callback(check_no_rejected_events, started.ready["ops"], known_reason)
+            self._processes.callback(check_no_rejected_events, started.ready["ops"])
             self._processes = self._processes.pop_all()
 
     def __enter__(self) -> Self:

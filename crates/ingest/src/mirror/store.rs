@@ -207,8 +207,9 @@ impl Mirror {
                 }
                 self.resolve(*hash);
             } else {
-                // A hash alone is no fault: vLLM announces what it loads from a directory for the CPU first, and for the GPU a step later.
-                if above.is_some() {
+                // Engines announce what they load from a directory for the CPU first, and for the GPU later. So neither a hash alone
+                // nor a block below a waiting parent is a fault.
+                if above.is_some_and(|parent| !self.quarantine.contains(parent)) {
                     self.refuse(RefusalReason::UnknownParent);
                 }
                 let origin = above.map(|parent| Origin::new(parent, tokens, &[]));

@@ -150,3 +150,25 @@ fn chunks_loaded_from_a_directory_precede_their_gpu_blocks() {
     assert_eq!(rig.hit(&loaded), (0, 384));
     assert!(RefusalReason::ALL.into_iter().all(|reason| rig.refused(reason) == 0));
 }
+
+/// SGLang's `insert_host` announces the pages of a prefetch with their tokens, and `load_back` announces them again for the GPU.
+#[test]
+fn pages_that_sglang_prefetches_precede_their_gpu_blocks() {
+    let mut rig = Rig::with_defaults();
+    let prompt = tokens(0, 64);
+    let pages = |medium: Medium, blocks: &[u64], parent: Option<u64>, prompt: &[Token]| {
+        EngineEvent::Stored(Stored {
+            medium,
+            ..cairn_testkit::rig::stored(blocks, parent, prompt, 16)
+        })
+    };
+    rig.live(0, batch(0, vec![pages(Medium::Cpu, &[1, 2], None, &prompt[..32])]));
+    rig.live(0, batch(1, vec![pages(Medium::Cpu, &[3, 4], Some(2), &prompt[32..])]));
+    rig.live(0, batch(2, vec![pages(Medium::Gpu, &[1, 2, 3, 4], None, &prompt)]));
+    rig.live(0, batch(3, vec![remove(&[1, 2, 3, 4])]));
+    assert_eq!(rig.hit(&prompt), (0, 64));
+    assert!(RefusalReason::ALL.into_iter().all(|reason| rig.refused(reason) == 0));
+
+    rig.live(0, batch(4, vec![pages(Medium::Cpu, &[8, 9], Some(7), &prompt[..32])]));
+    assert_eq!(rig.refused(RefusalReason::UnknownParent), 1, "an event was lost");
+}
