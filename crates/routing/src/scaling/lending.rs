@@ -15,17 +15,19 @@ use crate::{Claim, Micros, Speeds, TargetShare, Targets, Times};
 const INTERVAL: Micros = Micros::from_ms(250);
 const MEMORY: Micros = Micros::from_ms(15_000);
 /// A worker is lent again once the need would do without it even if it grew by this factor.
-const HYSTERESIS: f64 = 1.1;
+const HYSTERESIS: f64 = 1.05;
 /// A rate counts as measured from this number of recent responses.
 const RESPONSES_MIN: f64 = 20.0;
 /// The margin approaches this multiple of the share of late responses beyond [`LATE_TOLERATED`], with the time constant
-/// [`MARGIN_MEMORY`]. No more than [`LATE_MAX`] counts, so a single burst adds little.
-const MARGIN_PER_LATE: f64 = 10.0;
+/// [`MARGIN_MEMORY`]. So it is negative while fewer are late. No more than [`LATE_MAX`] counts, so a single burst adds little.
+const MARGIN_PER_LATE: f64 = 8.0;
 const LATE_TOLERATED: f64 = 0.02;
-const LATE_MAX: f64 = 0.15;
-const MARGIN_MEMORY: Micros = Micros::from_ms(300_000);
+const LATE_MAX: f64 = 0.2;
+const MARGIN_MEMORY: Micros = Micros::from_ms(60_000);
 /// With a larger margin, short prompts get engines of their own too.
 const SHARING_MARGIN_MAX: f64 = 0.4;
+/// The share of the estimate that is kept if [lent workers are as good](LendingSample::may_overflow) as others.
+const OVERFLOW_SHARE: f64 = 0.7;
 /// An SLO of hours is none.
 const URGENCY_MIN: f64 = 1e-4;
 /// Conversations grow, and can't move without losing their cache. So they get this multiple of their present size.
@@ -93,9 +95,13 @@ impl Lenders {
     /// The need that follows from a sample.
     fn update(&mut self, now: Micros, sample: &LendingSample) -> Need {
         let span = self.latest.map_or(Micros(0), |(at, _)| now.since(at));
-        let late_share = self.late.get(now) / self.responses.get(now).max(RESPONSES_MIN);
-        let wanted = MARGIN_PER_LATE * (late_share.min(LATE_MAX) - LATE_TOLERATED);
-        self.margin = (wanted + (self.margin - wanted) * average::weight(span, MARGIN_MEMORY)).max(0.0);
+        let [late, all] = [self.late.get(now), self.responses.get(now)];
+        let excess = (late - LATE_TOLERATED * all) / all.max(RESPONSES_MIN);
+        let wanted = MARGIN_PER_LATE * excess.min(LATE_MAX - LATE_TOLERATED);
+        self.margin = wanted + (self.margin - wanted) * average::weight(span, MARGIN_MEMORY);
+        // Only a lack of compute shows at once in late responses, so the other terms never fall.
+        let raised = 1.0 + self.margin.max(0.0);
+        let of_estimate = (1.0 + self.margin) * if sample.may_overflow { OVERFLOW_SHARE } else { 1.0 };
         let kept = average::weight(span, MEMORY);
         let averaged = |new: ByRole, old: ByRole| [0, 1].map(|role| kept * old[role] + (1.0 - kept) * new[role]);
         self.estimate = sample.estimate.map(|new| averaged(new, self.estimate.unwrap_or(new)));
@@ -103,14 +109,16 @@ impl Lenders {
         let is_short = sample.own_tokens <= f64::from(sample.short_tokens);
         let workers = [0, 1].map(|role| {
             // Until some responses have ended, each request keeps a worker.
-            let for_compute = self.estimate.map_or(sample.in_progress, |workers| workers[role]);
+            let for_compute = self
+                .estimate
+                .map_or(raised * sample.in_progress, |workers| of_estimate * workers[role]);
             let for_few = f64::from(!is_short) * few * sample.ranks[role];
             let with_room = (GROWTH * sample.caches[role]).max(for_few);
             let least = with_room.min(LIGHT_SHARE * sample.workers[role]);
-            ((1.0 + self.margin) * for_compute.max(sample.caches[role])).max(least)
+            for_compute.max(raised * sample.caches[role]).max(least)
         });
         let is_light = (self.estimate).is_none_or(|[prefill, other]| {
-            (1.0 + self.margin) * (prefill + other) <= LIGHT_SHARE * (sample.workers[0] + sample.workers[1])
+            raised * (prefill + other) <= LIGHT_SHARE * (sample.workers[0] + sample.workers[1])
         });
         let shares = is_short && is_light && self.margin < SHARING_MARGIN_MAX;
         let need = Need {
@@ -142,6 +150,8 @@ struct LendingSample {
     /// The workers whose caches the conversations fill.
     caches: ByRole,
     in_progress: f64,
+    /// A request meets its SLOs on a lent worker too: it has no TPOT SLO, and a prompt of the background takes at most half of its TTFT SLO.
+    may_overflow: bool,
     /// The usual length of what a prompt would lose by an eviction, and the longest short prompt.
     own_tokens: f64,
     short_tokens: u32,
@@ -176,14 +186,17 @@ impl Sizer<'_> {
         for state in states.filter(|state| state.is_usable()) {
             workers[usize::from(state.facts.role != Role::Prefill)] += 1.0;
         }
+        let (background, speeds) = (self.fleet.background(pool), prefill.unwrap_or(worker).speeds);
+        let stall = Micros(speeds.prefill_us(speeds.work(background.prompt_tokens, 0)));
         Some(LendingSample {
             workers,
             ranks: [prefill.map_or(0.0, |prefill| prefill.ranks), worker.ranks],
             estimate: sizing.map(|sizing| sizing.by_role.unwrap_or([0.0, sizing.workers])),
             caches: self.fleet.filled_caches(pool),
-            in_progress: self.fleet.background(pool).others as f64,
+            in_progress: background.others as f64,
+            may_overflow: targets.output_token.is_none() && targets.first_token.is_some_and(|slo| stall.0 <= slo.0 / 2),
             own_tokens: arrivals.weighted_own_tokens(),
-            short_tokens: short_prompt_tokens(&prefill.unwrap_or(worker).speeds, targets),
+            short_tokens: short_prompt_tokens(&speeds, targets),
         })
     }
 }

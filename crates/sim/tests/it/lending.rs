@@ -135,6 +135,17 @@ fn job_leaves_long_prompts_their_slack() {
     judge([divides(engines(10), users, job(2_000, 1_000, 500), 2, seconds(150))]);
 }
 
+/// Without a TPOT SLO, the users keep fewer engines, and overflow to lent ones. That must not cost them their TTFT SLO, also
+/// if the job's prompts take longer than that SLO, or its responses hold the memory for minutes.
+#[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
+fn users_without_a_tpot_slo_overflow_to_lent_engines() {
+    let mut users = users(Arrivals::Random(10.0), [1_000, 12_000], seconds(2));
+    users.claim.tpot_slo = None;
+    let jobs = [job(1_000, 4_000, 300), job(200, 40_000, 300), job(2_000, 1_000, 3_000)];
+    judge(jobs.map(|job| divides(engines(10), users, job, 2, seconds(150))));
+}
+
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn long_prompts_of_a_job_stay_in_their_own_dp_group() {
