@@ -293,7 +293,9 @@ impl Simulation {
         let (id, incarnation) = registered(process)?;
         let stats = source.stats();
         let all_seen = stats.engine_seq.map_or(0, |s| s + 1) == engine.seq;
-        let quiet = stats.unacked == 0 && stats.outbox == 0 && stats.quarantined == 0 && stats.buffered == 0;
+        // A checkpoint has no batches. Only the next registration shows whether the index lacks any.
+        let is_sent = process.ready && stats.unacked == 0 && stats.outbox == 0;
+        let quiet = is_sent && stats.quarantined == 0 && stats.buffered == 0;
         let found = self.cluster.reference.registry().sources.get(&id)?;
         let exact = found.incarnation == incarnation
             && found.sync_state == SyncState::Exact

@@ -100,6 +100,8 @@ impl Simulation {
         if self.routers[router].generation == generation && !self.routers[router].up {
             self.routers[router].up = true;
             self.record("router starts", &[router as u64]);
+            // Frames have only the latest deaths, so the router misses those from the time when it was down.
+            self.requests.iter_mut().for_each(|request| request.deaths = 0);
             self.start_router(router);
         }
     }
