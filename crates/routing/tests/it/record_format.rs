@@ -182,7 +182,7 @@ fn record_with_measured_loads() -> Value {
     entry(&mut routing, ms(51_000), &facts)
 }
 
-/// A background request beside a long prompt, whose worker isn't lent.
+/// A background request next to a long prompt, whose worker isn't lent.
 fn record_with_lent_worker() -> Value {
     let mut routing = core(3, &workers(2));
     let job = Claim {

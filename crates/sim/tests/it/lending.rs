@@ -103,20 +103,20 @@ fn run(scenario: &Scenario) -> (Figures, f64) {
     )
 }
 
-/// Whether the users keep their SLOs and hits beside a job, and the job gets what it would on `spare` engines of its own.
+/// Whether the users keep their SLOs and hits with a job, and the job gets what it would on `spare` engines of its own.
 fn divides(engines: Engines, users: Client, job: Client, spare: usize, duration: Micros) -> (bool, String) {
     let (alone, _) = run(&scenario(engines, &[users], duration));
-    let (beside, tokens) = run(&scenario(engines, &[users, job], duration));
+    let (shared, tokens) = run(&scenario(engines, &[users, job], duration));
     let own = Engines {
         count: spare,
         ..engines
     };
     let (_, apart) = run(&scenario(own, &[job], duration));
     (
-        beside.attainment >= alone.attainment - 0.05
-            && beside.hit_rate >= alone.hit_rate - 0.05
+        shared.attainment >= alone.attainment - 0.05
+            && shared.hit_rate >= alone.hit_rate - 0.05
             && tokens >= 0.85 * apart,
-        format!("from {alone:.3?} to {beside:.3?}; {tokens:.0} tokens/s, and {apart:.0} on {spare} engines"),
+        format!("from {alone:.3?} to {shared:.3?}; {tokens:.0} tokens/s, and {apart:.0} on {spare} engines"),
     )
 }
 
@@ -175,10 +175,10 @@ fn job_asks_for_no_engines_for_the_working_set() {
         let [compute, working_set] = world.routers[0].demand(now).engines_needed();
         compute.max(working_set)
     };
-    let [alone, beside] = [needed(&[readers()]), needed(&[readers(), job(400, 4_000, 200)])];
+    let [alone, shared] = [needed(&[readers()]), needed(&[readers(), job(400, 4_000, 200)])];
     judge([(
-        beside <= alone + 1.0,
-        format!("{alone:.1} engines, and {beside:.1} with the job"),
+        shared <= alone + 1.0,
+        format!("{alone:.1} engines, and {shared:.1} with the job"),
     )]);
 }
 
@@ -251,12 +251,12 @@ fn day_gives_a_job_more_than_any_fixed_division() {
     let too_few = (1..FLEET - 1).rev().find(|count| attainment(*count) < alone - 0.02);
     let needed = too_few.unwrap() + 1;
     let (_, fixed) = run(&scenario(engines(FLEET - needed), &[job], step(2)));
-    let (beside, tokens) = run(&scenario(engines(FLEET), &[&day[..], &[job]].concat(), step(8)));
-    let (in_time, gain) = (beside.attainment, tokens / fixed);
+    let (shared, tokens) = run(&scenario(engines(FLEET), &[&day[..], &[job]].concat(), step(8)));
+    let (in_time, gain) = (shared.attainment, tokens / fixed);
     judge([(
         in_time >= alone - 0.02 && gain >= 1.5,
         format!(
-            "{alone:.3} in time alone, {in_time:.3} beside the job; {gain:.2} times the tokens of {needed} engines for the users"
+            "{alone:.3} in time alone, {in_time:.3} with the job; {gain:.2} times the tokens of {needed} engines for the users"
         ),
     )]);
 }

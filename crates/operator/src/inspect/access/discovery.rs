@@ -80,7 +80,7 @@ impl Routers {
         Ok(routers)
     }
 
-    /// The routers at `urls`, and all that these know of. The `index` is asked if they know of none. A URL that doesn't
+    /// The routers at `urls`, and all that these name. If they name none, those that the `index` has. A URL that doesn't
     /// respond counts as up, so that the command's own request gives the error.
     pub async fn discover(access: &AccessArgs, urls: Vec<String>, index: Option<(&IndexAccess, &StatusReply)>) -> Self {
         let mut all = Self::default();

@@ -31,7 +31,7 @@ pub(super) struct Account {
     pub assumed_tokens: f64,
     pub saved_seconds: f64,
     pub prefill_seconds: f64,
-    /// Routers up to 0.8.0 count neither this nor what follows.
+    /// Routers up to 0.8.0 count neither this nor the later fields.
     pub output_tokens: Option<f64>,
     pub saved_tokens_by_tier: BTreeMap<String, f64>,
     pub computed: Vec<Computed>,
@@ -314,6 +314,9 @@ pub(super) fn print_comparison(pools: &[Comparison]) {
         ]
     }));
     output::table(&rows);
+    if pools.iter().any(|pool| pool.unexplained > pool.difference) {
+        output::line("vLLM doesn't count the tokens that it loads from tiers, so the difference leaves them out.");
+    }
     if pools.iter().any(|pool| pool.unexplained > 0.01 * pool.by_engines) {
         output::line("Engines also count unfinished requests, those of other clients, and both halves of a P/D split.");
     }

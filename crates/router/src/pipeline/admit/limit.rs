@@ -5,7 +5,7 @@ use rustix::process::{Resource, getrlimit};
 use crate::config::Config;
 use crate::pipeline::queue::settings;
 
-/// Something that a router has only so much of.
+/// A limited resource of a router.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Limit {
     /// Client connections. A connection belongs to the party of its latest request, also while idle.
