@@ -45,8 +45,8 @@ groups:
             {{ $value | humanizePercentage }} of the requests for {{ $labels.pool }}{{ with $labels.class }} in the class {{ . }}{{ end }} miss
             their SLOs.
           description: >-
-            `cairn doctor` names sick engines, and says how many engines are missing. The metric's labels `outcome` and `tenant` say which SLO
-            is missed, and for whom. `targets_out_of_reach` in /cairn/status names an SLO that no fleet would meet.
+            `cairn doctor` names sick engines, missing engines, and prompts that are too long for their SLO. The metric's labels `outcome` and
+            `tenant` say which SLO is missed, and for whom. `targets_out_of_reach` in /cairn/status names a pool's SLO that no fleet would meet.
       - alert: CairnRequestsFailing
         # A request fails with status 429 or 5xx, or when its response breaks off. With few requests, a single failure is no outage.
         expr: |

@@ -200,8 +200,9 @@ tests:
             exp_annotations:
               summary: 100% of the requests for m in the class voice miss their SLOs.
               description: >-
-                `cairn doctor` names sick engines, and says how many engines are missing. The metric's labels `outcome` and `tenant` say which
-                SLO is missed, and for whom. `targets_out_of_reach` in /cairn/status names an SLO that no fleet would meet.
+                `cairn doctor` names sick engines, missing engines, and prompts that are too long for their SLO. The metric's labels `outcome`
+                and `tenant` say which SLO is missed, and for whom. `targets_out_of_reach` in /cairn/status names a pool's SLO that no fleet
+                would meet.
 
   # In the release `b`, the class `batch` is an ordinary one.
   - name: only a batch class, or one with a loose SLO, may wait long

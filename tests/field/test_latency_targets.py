@@ -27,6 +27,25 @@ def test_router_sizes_a_pool_for_its_targets_and_names_one_out_of_reach(today):
         assert queue()["is_sized_for_targets"] and 1 <= max(series(router, "cairn_router_engines_needed").values()) < 50
 
 
+def test_doctor_and_explain_name_prompts_that_are_too_long_for_their_slo(today):
+    costs = {"step_base_s": 0.01, "prefill_token_s": 2e-4, "prefill_pair_s": 0.0, "decode_sequence_s": 0.0, "decode_context_s": 0.0}
+    # Both classes are late, but a prefill of 100 tokens isn't the cause.
+    targets = {"voice": {"target_ttft_ms": 200}, "short": {"target_ttft_ms": 200}}
+    queue = {"classes": {"voice": 1, "short": 1}, "class_targets": targets, "trust_headers": True}
+    router = today.cluster([today.engine(timing={"custom": costs})], queue=queue, drain_grace_ms=0, learn_speeds=True)
+
+    def problems():
+        return [each["problem"] for each in router.status()["findings"] if each["check"] == "prefill_exceeds_slo"]
+
+    with users(router, 1, lambda: request(3_000, 2), {"x-cairn-class": "voice"}):
+        with users(router, 1, lambda: request(100, 2), {"x-cairn-class": "short"}):
+            [problem] = today.eventually("the class is named", 0, problems)
+        assert problem.endswith("recent requests in the class voice")
+        explain = ["explain", "--last", "--router", router.url]
+        shown = today.eventually("a long prompt is the last", 0, lambda: "class name voice" in (text := today.run(*explain)) and text)
+        assert "which exceeds the TTFT SLO" in shown
+
+
 def test_replay_reports_engine_hours_and_the_share_within_the_targets(today):
     command = "replay --trace synthetic:unique --requests 600 --speed 2 --policies kv --seeds 1 --engines 1 --engine-start-s 10"
     scaling = "--autoscale 1..3 --autoscale-period 5s --target-ttft 2s --target-tpot 20ms --json"

@@ -57,3 +57,19 @@ def test_status_advises_no_removal_that_leaves_a_role_empty(today):
         assert least != prefill.url
         next(engine for engine in decode if engine.url != least).role.kill()
         today.eventually("no engine is named", 0, lambda: not named(), pause=0.5)
+
+
+def test_status_advises_no_removal_while_an_engine_hangs(today):
+    engines = [today.engine(timing=SLOW_STEPS) for _ in range(3)]
+    index = today.index()
+    today.agent(index, [{"url": engine.url} for engine in engines])
+    router = today.router_of(index, engines, drain_grace_ms=0)
+
+    def named():
+        return json.loads(today.run("status", "--json", "--index", index))["least_used"]
+
+    with users(router, 6, lambda: request(200, 10, stream=False)):
+        today.eventually("an engine is named", 0, named, pause=0.5)
+        engines[0].control("/sim/hang")
+        today.eventually("no engine is named", 0, lambda: not named(), pause=0.5)
+        engines[0].role.kill()

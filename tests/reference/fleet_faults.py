@@ -94,7 +94,8 @@ def invalid_certificate(fleet: Fleet, _: Traffic) -> Symptom:
 def late_class(_: Fleet, traffic: Traffic) -> Symptom:
     """The few requests of the class `voice` get prompts whose prefill alone exceeds their SLO."""
     traffic.workloads["voice"].first_words = 2_800
-    return Symptom("CairnTargetsMissed", "for chat in the class voice", {"pool": "chat", "class": "voice"})
+    cause = "(?s)for chat in the class voice.*requests in the class voice of tenant support " + finding("prefill_exceeds_slo", "pool chat")
+    return Symptom("CairnTargetsMissed", cause, {"pool": "chat", "class": "voice"})
 
 
 def changing_prompt(_: Fleet, traffic: Traffic) -> Symptom:

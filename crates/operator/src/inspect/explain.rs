@@ -122,6 +122,7 @@ fn print(decision: &Value, shows_all: bool) {
             ("ttft_ms", "TTFT ", " ms"),
             ("tpot_ms", "TPOT ", " ms"),
             ("class", "class ", ""),
+            ("class_name", "class name ", ""),
             ("outcome", "outcome ", ""),
         ];
         let known = labelled(targets, &parts);
@@ -189,6 +190,13 @@ fn print_causes(decision: &Value) {
     let prefill_ms = chosen.and_then(|chosen| chosen["prefill_ms"].as_f64());
     if !causes.is_empty() {
         output::line("");
+    }
+    if let (Some(prefill_ms), Some(slo_ms)) = (prefill_ms, decision["targets"]["ttft_ms"].as_f64())
+        && prefill_ms > slo_ms
+    {
+        output::line(format!(
+            "the prefill alone takes about {prefill_ms:.0} ms, which exceeds the TTFT SLO"
+        ));
     }
     for cause in causes {
         let time = prefill_ms.map(|ms| format!(" (about {:.0} ms)", ms * tokens(cause) / all_tokens.max(1.0)));

@@ -40,7 +40,7 @@ pub(crate) struct Group {
 }
 
 impl Group {
-    pub(super) fn names(&self) -> Names<'_> {
+    pub(crate) fn names(&self) -> Names<'_> {
         Names {
             pool: &self.pool,
             class: &self.class,
@@ -56,6 +56,14 @@ impl Group {
     pub(crate) fn counts(&self) -> MutexGuard<'_, Counts> {
         self.counts.lock()
     }
+
+    /// The [recent](Period::Recent) requests with [too long prefills](Counts::too_long), and all that had an SLO.
+    pub(crate) fn too_long_and_judged(&self) -> [u64; 2] {
+        let of = |counts: &Counts| [counts.too_long, counts.outcomes.iter().sum()];
+        let before = of(&self.earlier.lock()[0]);
+        let now = of(&self.counts());
+        [0, 1].map(|at| now[at] - before[at])
+    }
 }
 
 /// What the requests of a group add up to.
@@ -68,6 +76,8 @@ pub(crate) struct Counts {
     pub output_tokens: u64,
     /// The TTFT SLO of the last request.
     pub ttft_slo: Option<Duration>,
+    /// Late requests whose prefill alone exceeds their TTFT SLO.
+    pub too_long: u64,
     /// In the order of [`Outcome::ALL`].
     pub(super) outcomes: [u64; 4],
     latencies: [Distribution; 3],
@@ -90,6 +100,7 @@ impl Counts {
     fn add_increase(&mut self, now: &Self, before: &Self) {
         self.requests += now.requests - before.requests;
         self.failed += now.failed - before.failed;
+        self.too_long += now.too_long - before.too_long;
         self.input_tokens += now.input_tokens - before.input_tokens;
         self.output_tokens += now.output_tokens - before.output_tokens;
         for (at, count) in self.outcomes.iter_mut().enumerate() {
@@ -228,7 +239,7 @@ impl Traffic {
         new
     }
 
-    pub(super) fn groups(&self) -> Arc<Vec<Arc<Group>>> {
+    pub(crate) fn groups(&self) -> Arc<Vec<Arc<Group>>> {
         self.groups.load_full()
     }
 

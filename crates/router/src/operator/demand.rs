@@ -170,7 +170,7 @@ pub(crate) fn update_gauges(operator: &Operator) {
 }
 
 /// For each pool that is in use, the engine whose removal loses the least cache. The engine must be serving, as must
-/// another engine with the same role.
+/// another engine with the same role. A pool with a stalled or failing engine gets no advice.
 pub(crate) fn least_used(operator: &Operator) -> Vec<PoolEngine> {
     let least = |pool: &Pool| {
         let locked = operator.routing.lock();
@@ -178,14 +178,16 @@ pub(crate) fn least_used(operator: &Operator) -> Vec<PoolEngine> {
         let state = |id| (routing.condition(id), routing.cache_in_use(id));
         let states = Vec::from_iter(pool.workers.iter().map(|worker| state(worker.id)));
         drop(locked);
+        if (states.iter()).any(|(condition, _)| condition.stalled.is_some() || condition.failures.is_some()) {
+            return None;
+        }
         let mut engines = BTreeMap::new();
-        for (worker, (condition, cache_in_use)) in pool.workers.iter().zip(states) {
+        for (worker, (_, cache_in_use)) in pool.workers.iter().zip(states) {
             // A group is removed as a whole, and has the name of the first API server.
             let url = worker.group().map_or(&worker.engine.url, |group| &group.servers[0]);
             let (tokens, _, serves) = engines.entry(url).or_insert((0, worker.spec.role, true));
             *tokens += cache_in_use;
             *serves &= worker.engine.serves() && !worker.engine.is_asleep() && !worker.draining;
-            *serves &= condition.stalled.is_none() && condition.failures.is_none();
         }
         engines.retain(|_, (_, _, serves)| *serves);
         let mut in_role = BTreeMap::<u8, usize>::new();

@@ -6,6 +6,7 @@ mod features;
 mod groups;
 mod limits;
 mod list;
+mod long_prompts;
 mod lost_hits;
 mod names;
 pub(crate) mod objectives;
@@ -152,6 +153,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
         operator.config.training.enabled,
         &mut findings,
     );
+    long_prompts::check(&operator.metrics.traffic, &mut findings);
     names::check(operator, &fleet, &mut findings);
     let mut waits = waits::Waits::default();
     for pool in &fleet.pools {

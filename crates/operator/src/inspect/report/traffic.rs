@@ -57,6 +57,24 @@ impl Row {
         let (ttft, tpot) = (&self.ttft_buckets, &self.tpot_buckets);
         [(ttft, 0.5), (ttft, 0.95), (tpot, 0.5), (tpot, 0.95)].map(|(buckets, share)| quantile(buckets, share))
     }
+
+    /// The latencies as text. The last bucket has only a lower bound.
+    fn latency_cells(&self) -> [String; 4] {
+        let latencies = self.latencies();
+        std::array::from_fn(|at| {
+            let Some(ms) = latencies[at] else {
+                return "-".to_owned();
+            };
+            let buckets = [&self.ttft_buckets, &self.tpot_buckets][at / 2];
+            let is_open = |(lower, upper, count): &Bucket| upper.is_none() && *count > 0.0 && ms >= *lower;
+            let sign = if buckets.iter().any(is_open) { "> " } else { "" };
+            if ms >= 999.5 {
+                format!("{sign}{:.1} s", ms / 1e3)
+            } else {
+                format!("{sign}{ms:.0} ms")
+            }
+        })
+    }
 }
 
 impl Traffic {
@@ -116,11 +134,7 @@ fn print_table(table: &Table, first_head: &str) {
         let mut cells = vec![or_dash(name), or_dash(class)];
         cells.extend([row.requests, row.failed, row.input_tokens, row.output_tokens].map(count));
         cells.push(share(row.slo_met, row.slo_requests));
-        cells.extend(row.latencies().map(|ms| match ms {
-            None => "-".to_owned(),
-            Some(ms) if ms >= 999.5 => format!("{:.1} s", ms / 1e3),
-            Some(ms) => format!("{ms:.0} ms"),
-        }));
+        cells.extend(row.latency_cells());
         rows.push(cells);
     }
     output::table(&rows);
@@ -159,6 +173,8 @@ mod tests {
         }
         let of = |table: &Table, name: &str| table[&(name.to_owned(), String::new())].latencies();
         assert_eq!(of(&traffic.by_pool, "m"), [Some(16.25), Some(5_000.0), None, None]);
+        let cells = traffic.by_pool[&("m".to_owned(), String::new())].latency_cells();
+        assert_eq!(cells, ["16 ms", "> 5.0 s", "-", "-"]);
         assert_eq!(of(&traffic.by_tenant, "a")[1], Some(1_550.0));
         assert_eq!(traffic.to_json()["by_tenant"][0]["requests"], 2.0);
     }

@@ -45,7 +45,7 @@ impl Waits {
         }
         let queue = &operator.config.queue;
         if notable().all(|((group, _), tally)| tally.longest < allowed_wait(queue, targets, group.class)) {
-            let change = "nothing: these requests are in a batch class, or can still meet their TTFT SLO";
+            let change = "nothing: these requests can still meet their TTFT SLO, or are batch work, which waits for spare engines";
             findings.add(NOTE, "queue", problem, change);
             return;
         }

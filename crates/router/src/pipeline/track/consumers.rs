@@ -131,6 +131,7 @@ fn count_traffic(request: &FinishedRequest<'_>, group: &Group) {
     }
     if let Some(outcome) = request.attainment {
         counts.judge(outcome);
+        counts.too_long += u64::from(request.has_too_long_prefill());
     }
 }
 

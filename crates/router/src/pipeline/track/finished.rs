@@ -169,6 +169,19 @@ impl FinishedRequest<'_> {
             .is_some_and(|outcome| outcome != TargetOutcome::InTime)
     }
 
+    /// Whether the request is late, and an idle worker would have taken longer than the TTFT SLO to compute its prompt.
+    pub(super) fn has_too_long_prefill(&self) -> bool {
+        let slo = self.targeted.and_then(|targeted| targeted.targets[0]);
+        let (Some(slo), Some(speeds), true) = (slo, self.ended.speeds, self.is_late()) else {
+            return false;
+        };
+        let prompt = self.progress.prompt_tokens.unwrap_or(0);
+        let cached = (self.ended.reported_hit()).unwrap_or_else(|| self.progress.predicted.tokens().into());
+        let cached = u32::try_from(cached).unwrap_or(prompt).min(prompt);
+        let work = speeds.work(prompt - cached, cached);
+        Duration::from_nanos(work.saturating_mul(speeds.prefill_ns_per_token.into())) > slo
+    }
+
     /// The mean time for each token after the first; `None` unless a stream is complete.
     pub(crate) fn tpot(&self) -> Option<Duration> {
         let completion = self.ended.completion.filter(|completion| completion.shows_tpot)?;
