@@ -102,7 +102,10 @@ impl Routing {
             let worker = ticket.awaited.worker;
             let waited = ticket.sent.since(dispatch.arrived);
             self.sizer(now).count_times(worker, waited, &times);
-            if let Some(arrivals) = self.arrivals.get_mut(&*dispatch.pool) {
+            // No further worker would have shortened the prefill of a new prompt.
+            let is_new = ticket.turn.is_none_or(|turn| turn.previous.is_none());
+            let is_too_long = is_new && (dispatch.claim.ttft_slo).is_some_and(|slo| dispatch.size.prefill_us > slo.0);
+            if let Some(arrivals) = self.arrivals.get_mut(&*dispatch.pool).filter(|_| !is_too_long) {
                 arrivals.lenders.on_response(now, &dispatch.claim, waited, &times);
             }
         }

@@ -19,7 +19,7 @@ const HYSTERESIS: f64 = 1.05;
 /// A rate counts as measured from this number of recent responses.
 const RESPONSES_MIN: f64 = 20.0;
 /// The margin approaches this multiple of the share of late responses beyond [`LATE_TOLERATED`], with the time constant
-/// [`MARGIN_MEMORY`]. So it is negative while fewer are late. No more than [`LATE_MAX`] counts, so a single burst adds little.
+/// [`MARGIN_MEMORY`]. So it is negative while fewer are late. Beyond [`LATE_MAX`], the estimate is taken for wrong.
 const MARGIN_PER_LATE: f64 = 8.0;
 const LATE_TOLERATED: f64 = 0.02;
 const LATE_MAX: f64 = 0.2;
@@ -105,13 +105,14 @@ impl Lenders {
         let kept = average::weight(span, MEMORY);
         let averaged = |new: ByRole, old: ByRole| [0, 1].map(|role| kept * old[role] + (1.0 - kept) * new[role]);
         self.estimate = sample.estimate.map(|new| averaged(new, self.estimate.unwrap_or(new)));
+        let is_refuted = excess > LATE_MAX - LATE_TOLERATED;
+        let estimate = self.estimate.filter(|_| !is_refuted);
         let few = self.in_progress.add(now, sample.in_progress).min(FEW);
         let is_short = sample.own_tokens <= f64::from(sample.short_tokens);
         let workers = [0, 1].map(|role| {
-            // Until some responses have ended, each request keeps a worker.
-            let for_compute = self
-                .estimate
-                .map_or(raised * sample.in_progress, |workers| of_estimate * workers[role]);
+            // Without an estimate, each request keeps an engine.
+            let for_each = raised * sample.in_progress * sample.ranks[role];
+            let for_compute = estimate.map_or(for_each, |workers| of_estimate * workers[role]);
             let for_few = f64::from(!is_short) * few * sample.ranks[role];
             let with_room = (GROWTH * sample.caches[role]).max(for_few);
             let least = with_room.min(LIGHT_SHARE * sample.workers[role]);
@@ -120,7 +121,7 @@ impl Lenders {
         let is_light = (self.estimate).is_none_or(|[prefill, other]| {
             raised * (prefill + other) <= LIGHT_SHARE * (sample.workers[0] + sample.workers[1])
         });
-        let shares = is_short && is_light && self.margin < SHARING_MARGIN_MAX;
+        let shares = is_short && is_light && !is_refuted && self.margin < SHARING_MARGIN_MAX;
         let need = Need {
             workers: [0, 1].map(|role| {
                 let [least, most] = [1.0, HYSTERESIS].map(|factor| (factor * workers[role]).ceil() as u32);
@@ -151,6 +152,7 @@ struct LendingSample {
     caches: ByRole,
     in_progress: f64,
     /// A request meets its SLOs on a lent worker too: it has no TPOT SLO, and a prompt of the background takes at most half of its TTFT SLO.
+    /// Never in DP groups, where that prompt stalls all ranks.
     may_overflow: bool,
     /// The usual length of what a prompt would lose by an eviction, and the longest short prompt.
     own_tokens: f64,
@@ -194,7 +196,9 @@ impl Sizer<'_> {
             estimate: sizing.map(|sizing| sizing.by_role.unwrap_or([0.0, sizing.workers])),
             caches: self.fleet.filled_caches(pool),
             in_progress: background.others as f64,
-            may_overflow: targets.output_token.is_none() && targets.first_token.is_some_and(|slo| stall.0 <= slo.0 / 2),
+            may_overflow: worker.ranks <= 1.0
+                && targets.output_token.is_none()
+                && targets.first_token.is_some_and(|slo| stall.0 <= slo.0 / 2),
             own_tokens: arrivals.weighted_own_tokens(),
             short_tokens: short_prompt_tokens(&speeds, targets),
         })

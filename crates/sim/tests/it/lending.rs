@@ -220,6 +220,19 @@ fn job_without_lent_engines_gets_a_request_through_now_and_then() {
     assert!((2..=8).contains(&served), "{served}");
 }
 
+/// The estimate says that a few engines are enough. But all responses are late, because the SLO is below the time of one step.
+#[test]
+fn users_who_miss_their_slo_get_all_engines_back_at_once() {
+    let mut users = users(Arrivals::Random(3.0), [500, 1_500], seconds(2));
+    users.claim.tpot_slo = Some(Micros::from_ms(5));
+    let world = scenario(engines(8), &[users, job(100, 8_000, 20)], seconds(30)).run(|world, _| {
+        if world.now == seconds(29) {
+            assert!(lent(world).concat().is_empty());
+        }
+    });
+    assert!(world.now >= seconds(29));
+}
+
 #[test]
 fn job_may_use_the_only_engine_with_its_adapter() {
     let users = users(Arrivals::Random(0.3), [6_000, 10_000], seconds(5));
