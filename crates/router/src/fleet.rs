@@ -17,6 +17,7 @@ pub(crate) mod engines;
 pub(crate) mod examine;
 pub(crate) mod groups;
 pub(crate) mod health_checks;
+pub(crate) mod known_engines;
 pub(crate) mod listed;
 pub(crate) mod load_sync;
 pub(crate) mod loads;
@@ -49,7 +50,8 @@ use cairn_blocks::ClusterSeed;
 use cairn_index::{ByWorker, DegradedReason, Lockstep, Registry, Source, SyncState, WorkerId};
 
 use crate::config::PoolConfig;
-use crate::fleet::engines::{Engine, Engines};
+use crate::fleet::engines::Engine;
+use crate::fleet::known_engines::Engines;
 use crate::fleet::pool::{Group, Pool, Worker};
 use crate::fleet::revision::Revision;
 use adapter_versions::Kept;

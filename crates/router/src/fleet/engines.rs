@@ -4,8 +4,6 @@
 //! agent is down, and the reverse. Circuit breakers and back-pressure belong to `cairn-routing`. A refused connection
 //! counts as a failed check.
 
-mod known;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering};
@@ -27,7 +25,6 @@ use crate::fleet::pause::Pause;
 use crate::fleet::transfers::Transfers;
 use crate::runtime::fresh::Fresh;
 use crate::upstream::Origin;
-pub(crate) use known::Engines;
 
 /// An adapter on one engine.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -202,7 +202,7 @@ impl LoadSink for LoadSync {
                     let known = worker.and_then(|id| Some((id, fleet.worker(id)?)));
                     let Some((worker, (pool, rank))) = known else { continue };
                     let engine = &rank.engine;
-                    self.metrics.savings.on_load_report(worker, &pool.name, &load);
+                    self.metrics.savings.engines.on_load_report(worker, &pool.name, &load);
                     engine.pause.report_asleep(load.asleep);
                     engine.adapter_slots.store(load.adapter_slots, Ordering::Relaxed);
                     let was_asleep = routing.status().worker(worker).is_some_and(|facts| facts.asleep);

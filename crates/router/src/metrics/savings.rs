@@ -2,7 +2,7 @@
 //! comparison.
 
 pub(crate) mod computed;
-mod engines;
+pub(crate) mod engines;
 pub(crate) mod minute;
 mod past;
 
@@ -22,7 +22,7 @@ use prometheus_client::registry::Registry;
 use serde_json::{Value, json};
 
 use computed::{Computed, ComputedFamilies};
-use engines::Engines;
+use engines::EngineCounters;
 use past::{Moment, Past, Totals};
 
 /// Maximum number of accounts. Pools come and go.
@@ -39,11 +39,6 @@ struct AccountLabels {
     pool: String,
     /// Empty if there are no tenants.
     tenant: String,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct PoolLabel {
-    pool: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -215,9 +210,7 @@ pub(crate) struct Savings {
     saved_seconds: Family<AccountLabels, Seconds>,
     prefill_seconds: Family<AccountLabels, Seconds>,
     computed: ComputedFamilies,
-    engines: Mutex<Engines>,
-    engine_queried: Family<PoolLabel, Counter>,
-    engine_cached: Family<PoolLabel, Counter>,
+    pub engines: EngineCounters,
 }
 
 impl Savings {
@@ -237,9 +230,7 @@ impl Savings {
             saved_seconds: Family::default(),
             prefill_seconds: Family::default(),
             computed: ComputedFamilies::new(registry),
-            engines: Mutex::default(),
-            engine_queried: Family::default(),
-            engine_cached: Family::default(),
+            engines: EngineCounters::new(registry),
         };
         let mut add = |name: &str, help: &str, family: &Family<AccountLabels, Counter>| {
             registry.register(name, help, family.clone());
@@ -277,20 +268,6 @@ impl Savings {
             "Prefill time of the tokens that weren't cached, at the learned speeds of the engines",
             &savings.prefill_seconds,
         );
-        let mut add = |name: &str, help: &str, family: &Family<PoolLabel, Counter>| {
-            registry.register(name, help, family.clone());
-        };
-        add(
-            "engine_queried_tokens",
-            "Prompt tokens that engines looked up in their GPU caches, by their own counters, since this router's start. \
-             Each router counts all engines",
-            &savings.engine_queried,
-        );
-        add(
-            "engine_cached_tokens",
-            "The tokens among them that were cached",
-            &savings.engine_cached,
-        );
         registry.register(
             "saved_tier_tokens",
             "Prompt tokens that engines had cached, by pool and tier: gpu, cpu, peer, shared, unknown",
@@ -309,7 +286,7 @@ impl Savings {
             return known;
         }
         // Serializes changes, so that no account is lost.
-        let _changing = self.engines.lock();
+        let _changing = self.past.lock();
         let sorted = self.sorted.load_full();
         let at = match find(&sorted) {
             Ok(known) => return known,
@@ -378,7 +355,7 @@ impl Savings {
             return;
         }
         let accounts = self.accounts.load().iter().map(|account| account.totals()).collect();
-        let engines = self.engines.lock().pools.clone();
+        let engines = self.engines.by_pool();
         self.past.lock().add(Moment {
             at: now,
             accounts,
@@ -395,8 +372,8 @@ impl Savings {
         let accounts = self.accounts.load();
         let accounts = accounts.iter().enumerate();
         let accounts: Vec<Value> = accounts.map(|(at, account)| account.json(before(at))).collect();
-        let engines = self.engines.lock();
-        let mut pools: Vec<_> = engines.pools.iter().collect();
+        let engines = self.engines.by_pool();
+        let mut pools: Vec<_> = engines.iter().collect();
         pools.sort();
         let engines: Vec<Value> = pools
             .into_iter()

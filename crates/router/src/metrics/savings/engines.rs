@@ -4,11 +4,19 @@ use std::collections::HashMap;
 
 use cairn_index::WorkerId;
 use cairn_proto::v1;
-
-use super::{PoolLabel, Savings};
+use parking_lot::Mutex;
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::registry::Registry;
 
 /// Maximum number of engine ranks whose counters are remembered: as many as index nodes know.
 const RANKS_MAX: usize = 65_536;
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct PoolLabel {
+    pool: String,
+}
 
 /// The counters in a load report.
 struct Reported {
@@ -21,14 +29,47 @@ struct Reported {
 }
 
 #[derive(Default)]
-pub(super) struct Engines {
+struct Engines {
     /// The last counters of each worker.
     last: HashMap<WorkerId, Reported>,
     /// The increase of queried and cached tokens since this router's start, by pool.
-    pub(super) pools: HashMap<String, [u64; 2]>,
+    pools: HashMap<String, [u64; 2]>,
 }
 
-impl Savings {
+/// The counters of all engines, by pool.
+#[derive(Default)]
+pub(crate) struct EngineCounters {
+    engines: Mutex<Engines>,
+    queried: Family<PoolLabel, Counter>,
+    cached: Family<PoolLabel, Counter>,
+}
+
+impl EngineCounters {
+    /// Registers the metrics.
+    pub(super) fn new(registry: &mut Registry) -> Self {
+        let counters = Self::default();
+        let mut add = |name: &str, help: &str, family: &Family<PoolLabel, Counter>| {
+            registry.register(name, help, family.clone());
+        };
+        add(
+            "engine_queried_tokens",
+            "Prompt tokens that engines looked up in their GPU caches, by their own counters, since this router's start. \
+             Each router counts all engines",
+            &counters.queried,
+        );
+        add(
+            "engine_cached_tokens",
+            "The tokens among them that were cached",
+            &counters.cached,
+        );
+        counters
+    }
+
+    /// The queried and the cached tokens since this router's start.
+    pub(super) fn by_pool(&self) -> HashMap<String, [u64; 2]> {
+        self.engines.lock().pools.clone()
+    }
+
     /// Takes over a worker's counters of queried and cached tokens, which count from the start of the engine.
     pub(crate) fn on_load_report(&self, worker: WorkerId, pool: &str, load: &v1::LoadReport) {
         // The report about an engine that doesn't respond has no counters.
@@ -75,17 +116,13 @@ impl Savings {
         *total = [total[0] + added[0], total[1] + added[1]];
         drop(engines);
         let label = PoolLabel { pool: pool.to_owned() };
-        self.engine_queried.get_or_create(&label).inc_by(added[0]);
-        self.engine_cached.get_or_create(&label).inc_by(added[1]);
+        self.queried.get_or_create(&label).inc_by(added[0]);
+        self.cached.get_or_create(&label).inc_by(added[1]);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
-
-    use prometheus_client::registry::Registry;
-
     use super::*;
 
     #[test]
@@ -115,7 +152,7 @@ mod tests {
     /// The queried and cached tokens after load reports of one engine: each report's number, whether the engine
     /// responded, and the counters. Another engine has no counters.
     fn counted(reports: &[(u64, bool, u64, u64)]) -> (u64, u64) {
-        let savings = Savings::new(&mut Registry::default());
+        let counters = EngineCounters::default();
         for &(n, healthy, prefix_queries, prefix_hits) in reports {
             let load = v1::LoadReport {
                 n,
@@ -124,18 +161,16 @@ mod tests {
                 prefix_hits,
                 ..v1::LoadReport::default()
             };
-            savings.on_load_report(WorkerId(1), "m", &load);
+            counters.on_load_report(WorkerId(1), "m", &load);
             let without = v1::LoadReport {
                 n,
                 healthy,
                 ..v1::LoadReport::default()
             };
-            savings.on_load_report(WorkerId(2), "without-counters", &without);
+            counters.on_load_report(WorkerId(2), "without-counters", &without);
         }
-        let json = savings.json(Instant::now(), None);
-        assert_eq!(json["engines"].as_array().unwrap().len(), 1);
-        let engines = &json["engines"][0];
-        let number = |key: &str| engines[key].as_u64().unwrap();
-        (number("queried_tokens"), number("cached_tokens"))
+        let pools = counters.by_pool();
+        assert_eq!(pools.len(), 1);
+        pools["m"].into()
     }
 }

@@ -5,8 +5,8 @@ use std::sync::{Arc, Weak};
 use dashmap::DashMap;
 use parking_lot::Mutex;
 
-use super::Engine;
 use crate::access::engine_keys::EngineKeys;
+use crate::fleet::engines::Engine;
 
 /// All known engines by URL. An engine's state survives a rebuild of the fleet.
 #[derive(Default)]
@@ -55,7 +55,7 @@ impl Engines {
     }
 
     /// The removed engines that may still have requests.
-    pub(in crate::fleet) fn leaving(&self) -> Vec<Arc<Engine>> {
+    pub(super) fn leaving(&self) -> Vec<Arc<Engine>> {
         self.removed
             .lock()
             .iter()
