@@ -24,8 +24,9 @@ const MARGIN_PER_LATE: f64 = 8.0;
 const LATE_TOLERATED: f64 = 0.02;
 const LATE_MAX: f64 = 0.2;
 const MARGIN_MEMORY: Micros = Micros::from_ms(60_000);
-/// With a larger margin, short prompts get engines of their own too.
+/// With a larger mean margin over this time, short prompts get engines of their own too. Headroom learns from the first late burst.
 const SHARING_MARGIN_MAX: f64 = 0.4;
+const SHARING_MEMORY: Micros = Micros::from_ms(240_000);
 /// The share of the estimate that is kept if [lent workers are as good](LendingSample::may_overflow) as others.
 const OVERFLOW_SHARE: f64 = 0.7;
 /// An SLO of hours is none.
@@ -51,6 +52,7 @@ pub(crate) struct Lenders {
     late: DecayingSum<30>,
     /// The share by which the need exceeds the estimate.
     margin: f64,
+    mean_margin: f64,
     in_progress: RecentPeak,
     estimate: Option<ByRole>,
     latest: Option<(Micros, Need)>,
@@ -101,6 +103,7 @@ impl Lenders {
         self.margin = wanted + (self.margin - wanted) * average::weight(span, MARGIN_MEMORY);
         // Only a lack of compute shows at once in late responses, so the other terms never fall.
         let raised = 1.0 + self.margin.max(0.0);
+        self.mean_margin += (raised - 1.0 - self.mean_margin) * (1.0 - average::weight(span, SHARING_MEMORY));
         let of_estimate = (1.0 + self.margin) * if sample.may_overflow { OVERFLOW_SHARE } else { 1.0 };
         let kept = average::weight(span, MEMORY);
         let averaged = |new: ByRole, old: ByRole| [0, 1].map(|role| kept * old[role] + (1.0 - kept) * new[role]);
@@ -119,9 +122,9 @@ impl Lenders {
             for_compute.max(raised * sample.caches[role]).max(least)
         });
         let is_light = (self.estimate).is_none_or(|[prefill, other]| {
-            raised * (prefill + other) <= LIGHT_SHARE * (sample.workers[0] + sample.workers[1])
+            (1.0 + self.mean_margin) * (prefill + other) <= LIGHT_SHARE * (sample.workers[0] + sample.workers[1])
         });
-        let shares = is_short && is_light && !is_refuted && self.margin < SHARING_MARGIN_MAX;
+        let shares = is_short && is_light && !is_refuted && self.mean_margin < SHARING_MARGIN_MAX;
         let need = Need {
             workers: [0, 1].map(|role| {
                 let [least, most] = [1.0, HYSTERESIS].map(|factor| (factor * workers[role]).ceil() as u32);
