@@ -3,7 +3,11 @@
 use std::collections::BTreeSet;
 
 /// The sources that register metrics, with the prefix of the metric names.
-const REGISTERED: [(&str, &str); 10] = [
+const REGISTERED: [(&str, &str); 11] = [
+    (
+        "cairn_router_",
+        include_str!("../../../router/src/metrics/savings/engines.rs"),
+    ),
     (
         "cairn_router_",
         include_str!("../../../router/src/metrics/savings/computed.rs"),
