@@ -44,7 +44,10 @@ fn missed_target_is_in_trace_log_and_explanation() {
         (log.contains("target_outcome=\"slow_response\""), log)
     });
     let explained = run(&["explain", "--router", &router, "--request", "missed"]);
-    assert_contains!(explained, "TPOT 1 ms, class -5, outcome slow_response");
+    assert_contains!(
+        explained,
+        "TPOT 1 ms, class -5, class name batch, outcome slow_response"
+    );
 
     // A replay reads a log with these fields.
     let trace = ["replay", "--json", "--trace", process.log.to_str().unwrap()];
