@@ -80,8 +80,8 @@ groups:
         annotations:
           summary: "Engines cut {{ $value | humanizePercentage }} of the responses that {{ $labels.instance }} passes on."
           description: >-
-            An engine crashes or is killed while it responds. Read the logs of engines that CairnEngineDown or `cairn status` names. If they
-            name none, traces with `cairn.notable=failed` and the access log have the `worker` of each cut response.
+            An engine or its connection fails during a response. Read the logs of the engines that `cairn doctor` names. If it
+            names none, traces with `cairn.notable=failed` and the access log have the `worker` of each cut response.
       - alert: CairnCertificateExpiring
         # Adapt the limits if your certificates are renewed later than two weeks before their end.
         expr: cairn_certificate_expiration_timestamp_seconds - time() < 14 * 86400

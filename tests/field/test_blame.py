@@ -164,6 +164,17 @@ def test_errors_after_the_first_token_are_failures(today, path):
     assert path != RESPONSES or json.loads(texts["nothing"].split("data: ")[-1])["sequence_number"] == 3
 
 
+def test_engine_that_cuts_streams_and_passes_its_tests_is_named(today):
+    sick = FaultyEngine(lambda _, request: stream(answer_events(CHAT, 1)[:3]) if b"text" in request.body else None)
+    router = today.router([sick, FaultyEngine()], policy="round-robin")
+
+    def is_reported():
+        ask(router, f"text {random.random()}", stream=True)
+        return findings(router, "cuts_responses")
+
+    assert list(today.eventually("the finding", 0, is_reported)) == [sick.url]
+
+
 def with_ranks(first, accepted):
     """An engine with two ranks, whose metrics count from `first`."""
 

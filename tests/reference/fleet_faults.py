@@ -51,7 +51,8 @@ def hung_engine(fleet: Fleet, _: Traffic) -> Symptom:
 
 def cut_streams(fleet: Fleet, _: Traffic) -> Symptom:
     fleet.engine("coder-b").control("/sim/cut_streams", {"streams": None, "after_chunks": 2})
-    return Symptom("CairnStreamsCut", f"most failed traces: {fleet.url('coder-b')}#0" if fleet.jaeger else "access log", pages=True)
+    traces = f"most failed traces: {fleet.url('coder-b')}#0" if fleet.jaeger else "access log"
+    return Symptom("CairnStreamsCut", f"(?s){traces}.*" + finding("cuts_responses", fleet.url("coder-b")), pages=True)
 
 
 def lost_events(fleet: Fleet, _: Traffic) -> Symptom:

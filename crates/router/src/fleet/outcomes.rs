@@ -1,5 +1,7 @@
 //! Counts the attempts that an engine has served and failed, and compares their times with the model of its pool.
 
+use std::time::{Duration, Instant};
+
 use cairn_index::{Role, WorkerId};
 use cairn_routing::{AttemptResult, Failure, Micros, Plan, Status, Times};
 use parking_lot::Mutex;
@@ -10,11 +12,35 @@ const PACES_MAX: usize = 32;
 const OBSERVATIONS_MIN: u32 = 16;
 /// Shorter times are mostly the noise of hosts and network.
 const EXPECTED_MIN: Micros = Micros::from_ms(50);
+/// Fewer broken connections among the latest attempts can be chance.
+const CUTS_MIN: u32 = 3;
+/// The window of the alert on cut responses.
+const CUTS_REPORTED_FOR: Duration = Duration::from_secs(300);
 
-/// The attempts of one engine since they were last taken.
+/// What the attempts of one engine have shown.
 #[derive(Default)]
-pub(crate) struct Outcomes(Mutex<Taken>);
+pub(crate) struct Outcomes(Mutex<(Taken, Cuts)>);
 
+/// The latest attempts whose connection broke.
+#[derive(Default)]
+struct Cuts {
+    /// A bit for each attempt, set for a cut.
+    history: u128,
+    attempts: u32,
+    last: Option<Instant>,
+}
+
+impl Cuts {
+    fn add(&mut self, is_cut: bool) {
+        self.history = self.history << 1 | u128::from(is_cut);
+        self.attempts = u128::BITS.min(self.attempts + 1);
+        if is_cut {
+            self.last = Some(Instant::now());
+        }
+    }
+}
+
+/// The attempts since they were last taken.
 #[derive(Default)]
 pub(crate) struct Taken {
     pub served: u64,
@@ -65,14 +91,18 @@ pub(crate) fn paces(status: Status<'_>, plan: Plan, predicted: Times, real: Time
 impl Outcomes {
     /// Ignores what says nothing about the engine's software, such as a full queue or a stopped engine.
     pub(crate) fn count(&self, ending: AttemptResult, pace: Option<f64>) {
-        let mut own = self.0.lock();
+        let (own, cuts) = &mut *self.0.lock();
         if own.paces.len() < PACES_MAX {
             own.paces.extend(pace);
         }
         match ending {
-            AttemptResult::Done { .. } => own.served += 1,
+            AttemptResult::Done { .. } => {
+                own.served += 1;
+                cuts.add(false);
+            }
             AttemptResult::Failed(Failure::Errored | Failure::Empty | Failure::Broken | Failure::Stalled) => {
                 own.failed += 1;
+                cuts.add(ending.failure() == Some(Failure::Broken));
             }
             AttemptResult::Failed(
                 Failure::Unreachable
@@ -89,6 +119,36 @@ impl Outcomes {
 
     /// Returns the attempts, and begins anew.
     pub(crate) fn take(&self) -> Taken {
-        std::mem::take(&mut *self.0.lock())
+        std::mem::take(&mut self.0.lock().0)
+    }
+
+    /// How many of how many latest attempts were cut; `None` if cuts are rare or long past.
+    pub(crate) fn cuts(&self, now: Instant) -> Option<(u32, u32)> {
+        let cuts = &self.0.lock().1;
+        let count = cuts.history.count_ones();
+        (count >= CUTS_MIN && now.duration_since(cuts.last?) < CUTS_REPORTED_FOR).then_some((count, cuts.attempts))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cuts_are_reported_while_they_are_frequent_and_recent() {
+        let outcomes = Outcomes::default();
+        let count = |ending, times| (0..times).for_each(|_| outcomes.count(ending, None));
+        count(AttemptResult::Failed(Failure::Errored), 5);
+        count(AttemptResult::Failed(Failure::Broken), 2);
+        count(AttemptResult::Cancelled, 9);
+        assert_eq!(outcomes.cuts(Instant::now()), None);
+        count(AttemptResult::Failed(Failure::Broken), 1);
+        assert_eq!(outcomes.take().failed, 8);
+        assert_eq!(outcomes.cuts(Instant::now()), Some((3, 8)));
+        assert_eq!(outcomes.cuts(Instant::now() + CUTS_REPORTED_FOR), None);
+        count(AttemptResult::Done { cached_tokens: None }, 125);
+        assert_eq!(outcomes.cuts(Instant::now()), Some((3, 128)));
+        count(AttemptResult::Done { cached_tokens: None }, 1);
+        assert_eq!(outcomes.cuts(Instant::now()), None);
     }
 }

@@ -414,6 +414,11 @@ fn of_worker(worker: &Worker, condition: Condition, findings: &mut Findings) {
             format!("{failures} of its last 16 requests failed, and the requests aren't the cause"),
             LOG,
         );
+    } else if let Some((cut, all)) = worker.engine.outcomes.cuts(Instant::now()) {
+        // `failed_requests` and the alert on cut streams judge the harm. This only names the place.
+        let problem = format!("{cut} of its last {all} responses broke off");
+        let change = "read the engine's log, and check the time limits of any proxy in front of it";
+        findings.add(NOTE, "cuts_responses", problem, change);
     }
     if let Some(slowdown) = condition.slowdown {
         let problem = format!(
