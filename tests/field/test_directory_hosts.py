@@ -116,7 +116,8 @@ def test_million_files_get_credit_within_the_charts_memory(today: Testbed, tmp_p
         os.mknod(f"{leaf}/{digest}.bin")
     agent = fleet.agent("a", {reader: "v1"})
     router = today.router_of(fleet.index, [reader])
-    wait_until("the router has all files", lambda: [store["chunks"] for store in router.status()["stores"]] == [files], 600, pause=1)
+    # The agent also reports that empty files would use up the inodes before the size, and that report has no chunks.
+    wait_until("the router has all files", lambda: sum(store["chunks"] for store in router.status()["stores"]) == files, 600, pause=1)
     start_s, waits = agent.cpu_seconds(), []
     for seed in range(3):
         writer.complete(body(seed, files=32))
