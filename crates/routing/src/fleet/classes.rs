@@ -289,7 +289,8 @@ impl Fleet {
             .map(|growth| growth.peak_tokens)
             .chain(remote.map(|(_, tokens)| *tokens));
         let responses = classes.responses.get(&class);
-        let is_lent = pool.loans.is_exclusive() && state.kept.is_none();
+        // A decode worker comes back only as its long responses end, so it keeps the whole headroom while it is lent.
+        let is_lent = pool.loans.is_exclusive() && state.kept.is_none() && state.facts.role != Role::Decode;
         let higher_tokens = f64::from(!is_lent) * classes.headroom.memory_share_above(class) * resources.tokens;
         let shown_slots = f64::from(state.counters.peak);
         let further_slots = (PROBE_SHARE * shown_slots).max(PROBE_SLOTS_MIN);
