@@ -18,7 +18,8 @@ def requests(seed, burst_rate):
 
     times = [*arrivals(2, 0, 120), *(at for begin in (20, 60, 100) for at in arrivals(burst_rate, begin, begin + 10))]
     rows = [{"timestamp": at, "input_length": draw.randint(4_000, 24_000), "output_length": draw.randint(200, 800)} for at in times]
-    rows += [{"timestamp": at, "input_length": 1_000, "output_length": draw.randint(1_500, 4_500), "class": "batch"} for at in arrivals(6, 0, 120)]
+    job = {"input_length": 1_000, "class": "batch"}
+    rows += [job | {"timestamp": at, "output_length": draw.randint(1_500, 4_500)} for at in arrivals(6, 0, 120)]
     for number, row in enumerate(rows):
         row["hash_ids"] = list(range(64 * number, 64 * number + row["input_length"] // 512))
     return sorted(rows, key=lambda row: row["timestamp"])
