@@ -39,6 +39,8 @@ const NOISE: f64 = 0.12;
 const SURPRISE_MAX: f64 = 1.5;
 /// Time after which the covariance is back at the prior. Observations of a busy pool count for about a minute.
 const DRIFT_US: f64 = 2e10;
+/// A model that is off by this factor begins to learn anew.
+const REFUTED_FROM: f64 = 4.0;
 
 /// The work that an engine did in an interval.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
@@ -228,10 +230,14 @@ impl StepModel {
         }
     }
 
-    /// Multiplies all costs by `factor`.
+    /// Multiplies all costs by `factor`. A large error may have been in only one cost, so the others are no longer known.
     pub(crate) fn rescale(&mut self, factor: f64) {
         self.costs = self.costs.map(|cost| cost * factor);
         self.keep_plausible();
+        if factor.max(1.0 / factor) >= REFUTED_FROM {
+            self.covariance = from_fn(|row| from_fn(|column| unknown(row, column, self.further_spread)));
+            self.observations = 0;
+        }
     }
 
     /// Clamps the costs. The absolute limits cover every engine from a test model to the largest model on CPUs. The

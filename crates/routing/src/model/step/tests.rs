@@ -110,6 +110,25 @@ fn first_long_contexts_leave_the_time_of_short_ones_alone() {
 }
 
 #[test]
+fn model_recovers_soon_from_a_large_correction_that_was_wrong() {
+    for costs in ENGINES {
+        let mut model = learned(costs, 400, |_, _| 1.0);
+        model.rescale(1.0 / 40.0);
+        for amounts in [prefill(4e3, 0.0), decode(8.0, 4e3), prefill(3e4, 0.0)].repeat(8) {
+            let sample = Sample {
+                amounts,
+                took_us: true_us(costs, &amounts),
+                doubt_us: 0.0,
+            };
+            model.observe(Micros::from_ms(40_000), &sample);
+        }
+        let load = prefill(1e4, 0.0);
+        let ratio = model.time_us(&load) / true_us(costs, &load);
+        assert!((0.8..1.25).contains(&ratio), "{ratio}");
+    }
+}
+
+#[test]
 fn any_times_leave_usable_speeds() {
     for seed in 0..50 {
         let model = learned(ENGINES[0], 100 + seed, |_, random| {
