@@ -165,7 +165,8 @@ impl<'a> Rater<'a> {
         } = input;
         let model = fleet.model(request.pool);
         let guess = request.expected_output;
-        let output_tokens = model.map_or(guess, |model| model.lengths.expected(request.max_output, guess));
+        let lengths = model.map(|model| model.lengths_of(slos.is_background));
+        let output_tokens = lengths.map_or(guess, |lengths| lengths.expected(request.max_output, guess));
         let is_cold_burst = cached.is_cold_burst(slots);
         let has_tpot_slos = slos.tpot_slo.is_some() || fleet.has_targets(slots, slos.class, ledger);
         let typical = fleet.typical_prefill(request.pool);
@@ -411,7 +412,7 @@ impl<'a> Rater<'a> {
             new_tokens: terms.new_tokens,
             first_token: terms.ttft(),
             batch: &worker.batch,
-            lengths: self.model.map(|model| &model.lengths),
+            lengths: self.model.map(|model| model.lengths_of(slos.is_background)),
             response: (worker.role != Role::Prefill).then_some(&self.response),
         };
         slos.risk_of(&effect, &worker.state.slack_budget(slos.class, worker.slot, ledger))
@@ -425,7 +426,7 @@ impl<'a> Rater<'a> {
         }
         let in_groups = candidates.iter().filter(|c| c.inputs.group.is_some());
         let step_us = in_groups.map(|c| c.inputs.step_us).min()?;
-        tpot_slo.bearable_stall(&self.model?.lengths, step_us.into())
+        tpot_slo.bearable_stall(self.model?.lengths_of(false), step_us.into())
     }
 
     fn decisions_since(&self, ordinal: Option<u64>) -> u32 {

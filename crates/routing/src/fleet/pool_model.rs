@@ -57,7 +57,10 @@ pub(crate) struct PoolModel {
     /// The speeds of a whole request: prefill speeds from the role that computes prompts, and step times from the role
     /// that decodes.
     pub(crate) speeds: Speeds,
+    /// The lengths of all responses, which say how soon slots and memory come free.
     pub(crate) lengths: Lengths,
+    /// The same for the other requests, and for the background.
+    lengths_by_kind: [Lengths; 2],
     pub(super) loads: LoadTimes,
     /// Workers with a recent observation that aren't slow.
     pub(crate) measured: usize,
@@ -82,6 +85,7 @@ impl Default for PoolModel {
             }),
             speeds: DEFAULT_SPEEDS,
             lengths: Lengths::default(),
+            lengths_by_kind: Default::default(),
             loads: LoadTimes::default(),
             measured: 0,
             first_token_errors: ErrorLog::default(),
@@ -94,6 +98,16 @@ impl Default for PoolModel {
 }
 
 impl PoolModel {
+    /// The lengths to expect of one response. A job's long responses would make the others seem able to catch up after any stall.
+    pub(crate) fn lengths_of(&self, is_background: bool) -> &Lengths {
+        &self.lengths_by_kind[usize::from(is_background)]
+    }
+
+    /// The lengths in which a response counts.
+    pub(crate) fn lengths_with(&mut self, is_background: bool) -> [&mut Lengths; 2] {
+        [&mut self.lengths, &mut self.lengths_by_kind[usize::from(is_background)]]
+    }
+
     pub(super) fn role(&self, role: Role) -> &RoleModel {
         &self.roles[position(role)]
     }

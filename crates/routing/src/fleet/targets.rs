@@ -21,9 +21,10 @@ impl WorkerState {
     /// Brings the slack of the worker's responses up to date.
     fn sum_up(&self, now: Micros, slot: Slot, model: &PoolModel, ledger: &mut Ledger) {
         if let Some(load) = ledger.load_to_sum_up(now, slot) {
+            let lengths = model.lengths_of(false);
             let forecast = StepForecast {
-                lengths: &model.lengths,
-                usual_tokens: model.lengths.running().unwrap_or(USUAL_TOKENS),
+                lengths,
+                usual_tokens: lengths.running().unwrap_or(USUAL_TOKENS),
                 step_us: self.batch(&self.speeds, &load, 0.0).later_step_us,
                 empty_step_us: self.speeds.step_us.into(),
             };

@@ -224,9 +224,9 @@ impl Routing {
         let progress = ticket.progress;
         let total = outcome.length.total;
         if (is_done || is_left) && (ticket.usage.is_some() || progress.shown.events > 0) {
-            model
-                .lengths
-                .on_ended(total / progress.sequences.get(), output, ticket.max_output);
+            for lengths in model.lengths_with(ticket.is_background()) {
+                lengths.on_ended(total / progress.sequences.get(), output, ticket.max_output);
+            }
             // Sizing counts requests, so all choices of a request count as a single long response.
             if !ticket.is_background() {
                 self.sizer(now).count_response(worker, total);

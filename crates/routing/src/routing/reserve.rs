@@ -166,7 +166,9 @@ impl Routing {
             paths.on_probe(now, (prefill, decode), transfer_tokens(choice, request));
         }
         if let Some(model) = self.fleet.model_of(choice.prefill_worker()) {
-            model.lengths.on_sent(choice.rated.output_tokens);
+            for lengths in model.lengths_with(choice.rated.slos.is_background) {
+                lengths.on_sent(choice.rated.output_tokens);
+            }
         }
         for (slot, id) in sending.slots().zip(reservations) {
             let Some(state) = self.fleet.get_mut(slot) else {

@@ -2,11 +2,11 @@
 
 use cairn_index::WorkerId;
 use cairn_routing::{
-    Action, AttemptResult, Claim, Fit, Obstacle, Reach, RequestEvent, RequestFacts, ResponseEvent, Reuse, RouterName,
-    Routing, Sent, Shown, Ticket,
+    Action, AttemptReport, AttemptResult, Claim, Fit, ONE_MISS, Obstacle, Reach, RequestEvent, RequestFacts,
+    ResponseEvent, Reuse, RouterName, Routing, Sent, Shown, Ticket,
 };
 
-use crate::fixtures::{Drive, cold, core, ms, request, with_targets, workers};
+use crate::fixtures::{Drive, cold, core, ms, request, served, with_targets, workers};
 
 const LONG: u32 = 30_000;
 
@@ -36,6 +36,42 @@ fn chosen(routing: &mut Routing, at_ms: u64) -> u32 {
         .explain(ms(at_ms), &request(LONG), &cold, with_targets())
         .unwrap();
     decision.prefill_worker().0
+}
+
+/// Long responses have time to catch up after a stall. But those of a batch job say nothing about the others.
+#[test]
+fn long_responses_of_a_job_give_no_slack_to_others() {
+    let seen_after_long_responses = |class: i32| {
+        let mut routing = core(1, &workers(2));
+        let claim = Claim {
+            class,
+            ..Claim::default()
+        };
+        for (claim, tokens, first_ms) in [(with_targets(), 100, 0), (claim, 3_000, 10_000)] {
+            for at in (0..100).map(|number| ms(first_ms + 100 * number)) {
+                let Action::Send(sent) = routing.handle_request(at, &request(10), &cold, RequestEvent::Arrived(claim))
+                else {
+                    panic!("a short prompt waits")
+                };
+                // A client that leaves teaches a length, but no speed.
+                let report = AttemptReport {
+                    ending: AttemptResult::Cancelled,
+                    ..served(tokens)
+                };
+                routing.handle_end(at, sent.ticket, report);
+            }
+        }
+        let _young = start(&mut routing, 600_000, 0, true);
+        let (decision, _) = (routing.explain(ms(600_000), &request(4 * LONG), &cold, with_targets())).unwrap();
+        let inputs = &decision.candidate(WorkerId(0)).unwrap().inputs;
+        (
+            inputs.expected_output,
+            f64::from(inputs.risk.paused) / f64::from(ONE_MISS),
+        )
+    };
+    let [(tokens, misses), (long_tokens, long_misses)] = [-1, 0].map(seen_after_long_responses);
+    assert!(tokens == 100 && misses > 2.8, "{tokens}, {misses}");
+    assert!(long_tokens > 2_000 && long_misses < 2.0, "{long_tokens}, {long_misses}");
 }
 
 #[test]
