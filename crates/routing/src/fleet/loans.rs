@@ -11,6 +11,8 @@ use crate::{Micros, RequestFacts};
 
 /// Background that has had no request on any worker for this time may send one to a worker that isn't lent (INV-15).
 const STARVED_AFTER: Micros = Micros::from_ms(30_000);
+/// That request's prefill stalls the others. So the time is at least this multiple of a usual prefill of the background.
+const STARVED_AFTER_PREFILLS: u64 = 100;
 
 /// The division of one pool.
 #[derive(Debug, Default)]
@@ -21,6 +23,8 @@ pub(super) struct Loans {
     need: Option<Need>,
     /// The last time at which a background request was on a worker.
     pub(super) served: Micros,
+    /// The time of a usual prefill of the background.
+    prefill_us: u64,
 }
 
 impl Loans {
@@ -53,6 +57,8 @@ impl Fleet {
         if std::mem::replace(&mut pool.loans.need, need).or(need).is_none() {
             return;
         }
+        let speeds = &pool.model.speeds;
+        pool.loans.prefill_us = speeds.prefill_us(speeds.work(pool.classes.background.prompt_tokens, 0));
         let mut missing = need.map_or([0; 2], |need| need.workers);
         let mut engines = BTreeSet::new();
         let mut has_changed = false;
@@ -91,7 +97,10 @@ impl Fleet {
 
     /// Whether a pool's background has got nothing for too long.
     pub(crate) fn starves_background(&self, now: Micros, pool: &str) -> bool {
-        (self.pools.get(pool)).is_some_and(|pool| now.since(pool.loans.served) >= STARVED_AFTER)
+        self.pools.get(pool).is_some_and(|pool| {
+            let for_prefill = Micros(pool.loans.prefill_us.saturating_mul(STARVED_AFTER_PREFILLS));
+            now.since(pool.loans.served) >= STARVED_AFTER.max(for_prefill)
+        })
     }
 
     /// Whether a background request has to stay on lent workers. It needn't if it can use none of them, for example because they lack its adapter.

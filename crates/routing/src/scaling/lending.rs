@@ -4,6 +4,7 @@
 
 use cairn_index::Role;
 
+use super::arrivals::Workload;
 use super::seen::Punctuality;
 use super::sizer::{Sizer, Slots};
 use super::sizing::size;
@@ -37,6 +38,8 @@ const GROWTH: f64 = 2.0;
 const FEW: f64 = 3.0;
 /// Neither rule takes more than this share of a role. Requests that need less are light.
 const LIGHT_SHARE: f64 = 0.5;
+/// Long prompts arrive at random. They get this number of standard deviations more DP groups than they stall on average.
+const STALL_DEVIATIONS: f64 = 2.0;
 /// A prompt is short if its prefill takes at most this time, and at most a quarter of the TTFT SLO.
 const SHORT: Micros = Micros::from_ms(250);
 
@@ -112,13 +115,14 @@ impl Lenders {
         let estimate = self.estimate.filter(|_| !is_refuted);
         let few = self.in_progress.add(now, sample.in_progress).min(FEW);
         let is_short = sample.own_tokens <= f64::from(sample.short_tokens);
+        let most_room = sample.most_room();
         let workers = [0, 1].map(|role| {
             // Without an estimate, each request keeps an engine.
             let for_each = raised * sample.in_progress * sample.ranks[role];
             let for_compute = estimate.map_or(for_each, |workers| of_estimate * workers[role]);
             let for_few = f64::from(!is_short) * few * sample.ranks[role];
             let with_room = (GROWTH * sample.caches[role]).max(for_few);
-            let least = with_room.min(LIGHT_SHARE * sample.workers[role]);
+            let least = with_room.min(most_room[role]) + sample.stalled[role];
             for_compute.max(raised * sample.caches[role]).max(least)
         });
         let is_light = (self.estimate).is_none_or(|[prefill, other]| {
@@ -130,7 +134,7 @@ impl Lenders {
                 let [least, most] = [1.0, HYSTERESIS].map(|factor| (factor * workers[role]).ceil() as u32);
                 let before = self.latest.map_or(0, |(_, need)| need.workers[role]);
                 // Room is generous as it is.
-                let is_room = workers[role] == LIGHT_SHARE * sample.workers[role];
+                let is_room = workers[role] == most_room[role];
                 before.clamp(least, if is_room { least } else { most }).max(1)
             }),
             shared_prompt_tokens: match (self.has_slo() || sample.caches != [0.0; 2], shares) {
@@ -153,6 +157,8 @@ struct LendingSample {
     estimate: Option<ByRole>,
     /// The workers whose caches the conversations fill.
     caches: ByRole,
+    /// The ranks of the DP groups that long prompts take out of service.
+    stalled: ByRole,
     in_progress: f64,
     /// A request meets its SLOs on a lent worker too: it has no TPOT SLO, and a prompt of the background takes at most half of its TTFT SLO.
     /// Never in DP groups, where that prompt stalls all ranks.
@@ -160,6 +166,15 @@ struct LendingSample {
     /// The usual length of what a prompt would lose by an eviction, and the longest short prompt.
     own_tokens: f64,
     short_tokens: u32,
+}
+
+impl LendingSample {
+    /// The most workers that are kept only as room. A lent decode worker keeps the whole headroom, so half of one is lent too.
+    fn most_room(&self) -> ByRole {
+        let [prefill, other] = self.workers.map(|workers| LIGHT_SHARE * workers);
+        let splits = self.ranks[0] > 0.0;
+        [prefill, if splits { other.floor() } else { other }]
+    }
 }
 
 impl Sizer<'_> {
@@ -186,18 +201,24 @@ impl Sizer<'_> {
         let splits = Slots::of(states.clone()).splits;
         let prefill = self.mean_worker(pool, true, ranks).filter(|_| splits);
         let worker = self.mean_worker(pool, false, ranks)?;
-        let sizing = load.map(|load| size(&load, &worker, prefill.as_ref(), targets));
+        let sizing = load.as_ref().map(|load| size(load, &worker, prefill.as_ref(), targets));
         let mut workers = [0.0; 2];
         for state in states.filter(|state| state.is_usable()) {
             workers[usize::from(state.facts.role != Role::Prefill)] += 1.0;
         }
-        let (background, speeds) = (self.fleet.background(pool), prefill.unwrap_or(worker).speeds);
+        let computing = prefill.unwrap_or(worker);
+        let (background, speeds) = (self.fleet.background(pool), computing.speeds);
+        let mut stalled = [0.0; 2];
+        if let Some((load, slo)) = load.zip(targets.first_token).filter(|_| computing.ranks > 1.0) {
+            stalled[usize::from(prefill.is_none())] = computing.ranks * stalled_groups(&load, &speeds, slo);
+        }
         let stall = Micros(speeds.prefill_us(speeds.work(background.prompt_tokens, 0)));
         Some(LendingSample {
             workers,
             ranks: [prefill.map_or(0.0, |prefill| prefill.ranks), worker.ranks],
             estimate: sizing.map(|sizing| sizing.by_role.unwrap_or([0.0, sizing.workers])),
             caches: self.fleet.filled_caches(pool),
+            stalled,
             in_progress: background.others as f64,
             may_overflow: worker.ranks <= 1.0
                 && targets.output_token.is_none()
@@ -206,6 +227,15 @@ impl Sizer<'_> {
             short_tokens: short_prompt_tokens(&speeds, targets),
         })
     }
+}
+
+/// The DP groups that may be busy at once with prefills of over half the TTFT `slo`. Such a prefill slows the steps of all ranks so much
+/// that other prompts are late there. The autoscaler's estimate assumes that prompts share a group at little cost.
+fn stalled_groups(load: &Workload, speeds: &Speeds, slo: Micros) -> f64 {
+    let time = |work: f64| Micros(speeds.prefill_us(work as u64));
+    let long = load.prefills.iter().filter(|(_, work)| time(*work).0 > slo.0 / 2);
+    let mean = load.per_s * long.map(|(share, work)| share * time(*work).as_seconds()).sum::<f64>();
+    mean + STALL_DEVIATIONS * mean.sqrt()
 }
 
 /// The longest prompt that is too quick to matter: to compute it again after an eviction, or to wait for it.

@@ -1,7 +1,7 @@
 //! A batch job gets the engines that other requests don't need, and nothing else.
 
 use cairn_fleet::engine_model::{ModelConfig, Timing};
-use cairn_index::WorkerId;
+use cairn_index::{Role, WorkerId};
 use cairn_routing::{Claim, Micros, QueueLimits, Targets};
 
 use crate::scenario::twin::Figures;
@@ -207,6 +207,54 @@ fn routers_lend_the_same_engines_until_the_job_ends() {
     });
     assert_eq!(during, [[3, 4, 5]; 2]);
     assert!(lent(&world).concat().is_empty());
+}
+
+/// A long prompt takes about 8 s, so one or two groups are stalled at most times. Such prompts come at fixed times, which keeps the
+/// estimate steady.
+#[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
+fn long_prompts_keep_the_dp_groups_that_they_stall() {
+    let mut groups = engines(10);
+    groups.model.timing.ranks = 4;
+    let mut short = users(Arrivals::Random(2.0), [1_000, 8_000], seconds(10));
+    short.claim.tpot_slo = None;
+    let long = Client {
+        arrivals: Arrivals::Burst(100, seconds(6)),
+        prompt: [60_000, 70_000],
+        ..short
+    };
+    let mut lent_groups = 0;
+    scenario(groups, &[long, short, job(100, 4_000, 300)], seconds(121)).run(|world, _| {
+        if world.now == seconds(120) {
+            lent_groups = lent(world)[0].len() / 4;
+        }
+    });
+    judge([((2..=4).contains(&lent_groups), format!("{lent_groups} groups are lent"))]);
+}
+
+#[test]
+fn light_users_keep_one_of_three_decode_engines() {
+    let [prefill, decode] =
+        [(2, Role::Prefill), (3, Role::Decode)].map(|(count, role)| Engines { role, ..engines(count) });
+    let users = users(Arrivals::Random(0.5), [6_000, 10_000], seconds(5));
+    let mut scenario = scenario(prefill, &[users, job(10, 4_000, 20)], seconds(61));
+    scenario.engines.push(decode);
+    let mut during = Vec::new();
+    scenario.run(|world, _| {
+        if world.now == seconds(60) {
+            during = lent(world);
+        }
+    });
+    assert_eq!(during, [[1, 3, 4]; 2]);
+}
+
+/// Each prompt of the job stalls the only engine for longer than the users' TTFT SLO.
+#[test]
+fn job_without_lent_engines_gets_fewer_long_prompts_through() {
+    let users = users(Arrivals::Random(4.0), [500, 1_500], seconds(2));
+    let job = job(8, 50_000, 100).after(seconds(15));
+    let (shared, tokens) = run(&scenario(engines(1), &[users, job], seconds(300)));
+    assert!(shared.attainment > 0.95 && tokens > 0.0, "{shared:?}, {tokens}");
 }
 
 /// The users need more than the fleet (INV-15).
