@@ -123,7 +123,9 @@ impl Lenders {
             let for_few = f64::from(!is_short) * few * sample.ranks[role];
             let with_room = (GROWTH * sample.caches[role]).max(for_few);
             let least = with_room.min(most_room[role]) + sample.stalled[role];
-            for_compute.max(raised * sample.caches[role]).max(least)
+            for_compute
+                .max(sample.for_caches(raised * sample.caches[role]))
+                .max(least)
         });
         let is_light = (self.estimate).is_none_or(|[prefill, other]| {
             (1.0 + self.mean_margin) * (prefill + other) <= LIGHT_SHARE * (sample.workers[0] + sample.workers[1])
@@ -163,12 +165,23 @@ struct LendingSample {
     /// A request meets its SLOs on a lent worker too: it has no TPOT SLO, and a prompt of the background takes at most half of its TTFT SLO.
     /// Never in DP groups, where that prompt stalls all ranks.
     may_overflow: bool,
+    /// A conversation that has lost its cache still meets its TTFT SLO: a usual one takes at most half of it to compute again.
+    may_recompute: bool,
     /// The usual length of what a prompt would lose by an eviction, and the longest short prompt.
     own_tokens: f64,
     short_tokens: u32,
 }
 
 impl LendingSample {
+    /// The workers for conversations that fill this many caches. If losses cost little, the number is rounded, so that a small excess
+    /// doesn't take a job's last worker. A single worker gets no excess, because it would be up to half of its cache.
+    fn for_caches(&self, caches: f64) -> f64 {
+        match self.may_recompute {
+            true => (caches - 0.5).max(caches.min(1.5)),
+            false => caches,
+        }
+    }
+
     /// The most workers that are kept only as room. A lent decode worker keeps the whole headroom, so half of one is lent too.
     fn most_room(&self) -> ByRole {
         let [prefill, other] = self.workers.map(|workers| LIGHT_SHARE * workers);
@@ -212,7 +225,11 @@ impl Sizer<'_> {
         if let Some((load, slo)) = load.zip(targets.first_token).filter(|_| computing.ranks > 1.0) {
             stalled[usize::from(prefill.is_none())] = computing.ranks * stalled_groups(&load, &speeds, slo);
         }
-        let stall = Micros(speeds.prefill_us(speeds.work(background.prompt_tokens, 0)));
+        let own_tokens = arrivals.weighted_own_tokens();
+        let is_quick = |tokens: u32| {
+            let prefill_us = speeds.prefill_us(speeds.work(tokens, 0));
+            targets.first_token.is_some_and(|slo| prefill_us <= slo.0 / 2)
+        };
         Some(LendingSample {
             workers,
             ranks: [prefill.map_or(0.0, |prefill| prefill.ranks), worker.ranks],
@@ -220,10 +237,9 @@ impl Sizer<'_> {
             caches: self.fleet.filled_caches(pool),
             stalled,
             in_progress: background.others as f64,
-            may_overflow: worker.ranks <= 1.0
-                && targets.output_token.is_none()
-                && targets.first_token.is_some_and(|slo| stall.0 <= slo.0 / 2),
-            own_tokens: arrivals.weighted_own_tokens(),
+            may_overflow: worker.ranks <= 1.0 && targets.output_token.is_none() && is_quick(background.prompt_tokens),
+            may_recompute: is_quick(own_tokens as u32),
+            own_tokens,
             short_tokens: short_prompt_tokens(&speeds, targets),
         })
     }

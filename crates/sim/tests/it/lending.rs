@@ -248,6 +248,29 @@ fn light_users_keep_one_of_three_decode_engines() {
     assert_eq!(during, [[1, 3, 4]; 2]);
 }
 
+/// The conversations fill a little over two caches, and one takes about 3 s to compute again.
+#[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
+fn small_excess_of_conversations_takes_an_engine_only_if_a_loss_is_late() {
+    judge([(3, 0), (10, 1)].map(|(slo_s, expected)| {
+        let mut users = readers();
+        users.claim.ttft_slo = Some(seconds(slo_s));
+        let mut fleet = engines(3);
+        fleet.model.gpu_blocks = 260_000 / 256;
+        let mut engines_lent = 0;
+        let world = scenario(fleet, &[users, job(20, 4_000, 200)], seconds(240)).run(|world, _| {
+            if world.now == seconds(230) {
+                engines_lent = lent(world)[0].len();
+            }
+        });
+        let attainment = Figures::of(&world, 1).attainment;
+        (
+            engines_lent == expected && (expected == 0 || attainment >= 0.95),
+            format!("SLO of {slo_s} s: {engines_lent} lent, {attainment:.3} in time"),
+        )
+    }));
+}
+
 /// Each prompt of the job stalls the only engine for longer than the users' TTFT SLO.
 #[test]
 fn job_without_lent_engines_gets_fewer_long_prompts_through() {
