@@ -245,7 +245,7 @@ impl Sizer<'_> {
     }
 }
 
-/// The DP groups that may be busy at once with prefills of over half the TTFT `slo`. Such a prefill slows the steps of all ranks so much
+/// The DP groups that prefills of over half the TTFT `slo` may occupy concurrently. Such a prefill slows the steps of all ranks so much
 /// that other prompts are late there. The autoscaler's estimate assumes that prompts share a group at little cost.
 fn stalled_groups(load: &Workload, speeds: &Speeds, slo: Micros) -> f64 {
     let time = |work: f64| Micros(speeds.prefill_us(work as u64));
