@@ -13,6 +13,11 @@ use tokio::sync::Notify;
 
 use crate::fleet::origin::Origin;
 
+/// Reads tokio's clock, which is the system's unless a test has paused it.
+fn current_instant() -> Instant {
+    tokio::time::Instant::now().into_std()
+}
+
 /// The shared routing core.
 pub(crate) struct RoutingCore {
     /// Zero of the clock.
@@ -35,7 +40,7 @@ impl RoutingCore {
     /// Starts the clock. The options of `shadow_policy` must be valid.
     pub(crate) fn new(routing: Routing, shadow_policy: Option<PolicyConfig>) -> Self {
         Self {
-            started: Instant::now(),
+            started: current_instant(),
             state: Mutex::new(State {
                 routing,
                 next_poll: Micros(0),
@@ -51,7 +56,7 @@ impl RoutingCore {
 
     /// The current time of the router's monotonic clock.
     pub(crate) fn now(&self) -> Micros {
-        self.at(Instant::now())
+        self.at(current_instant())
     }
 
     /// An instant on that clock.

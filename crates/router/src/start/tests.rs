@@ -25,6 +25,7 @@ impl Idle {
         };
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
+            .start_paused(true)
             .build()
             .unwrap();
         let entered = runtime.enter();
@@ -81,9 +82,14 @@ const JOBS: [Job; 5] = [
     ("gauges", |router| endpoints::update_gauges(&router.front.operator)),
 ];
 
+/// A look at a pool also makes the updates that are due. So the clock moves only between jobs, and each job makes every update once.
 fn instructions(counter: &mut Counter, engines: u32) -> [u64; JOBS.len()] {
     let router = Idle::with_engines(engines);
-    JOBS.map(|(_, job)| counter.count(|| job(&router)).1)
+    JOBS.map(|(_, job)| {
+        router.runtime.block_on(tokio::time::advance(Duration::from_secs(2)));
+        let _entered = router.runtime.enter();
+        counter.count(|| job(&router)).1
+    })
 }
 
 #[test]
