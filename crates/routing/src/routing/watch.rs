@@ -11,9 +11,10 @@ use crate::{
 impl Routing {
     /// The remaining quarantine time of a request that crashed engines; `None` if not quarantined.
     pub(super) fn quarantined(&self, now: Micros, request: Fingerprint) -> Option<Micros> {
-        let until = self.health.quarantine.refused_since(request)?;
-        let until = until.plus(self.health.limits.quarantine);
-        (now < until).then(|| until.since(now))
+        // A caller may have read the clock before another thread made the charge.
+        let passed = now.since(self.health.quarantine.refused_since(request)?);
+        let limit = self.health.limits.quarantine;
+        (passed < limit).then(|| limit.since(passed))
     }
 
     /// Whether [`Routing::examinations`] will have more.

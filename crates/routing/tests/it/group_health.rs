@@ -3,7 +3,7 @@
 use cairn_index::WorkerId;
 use cairn_routing::{
     AttemptResult, BreakerState, Counters, Failure, Fingerprint, Inquiry, Probed, RequestFacts, ResponseEvent, Reuse,
-    Routing, Task, Ticket, WorkerEvent, WorkerFacts,
+    Routing, Setting, Task, Ticket, TimeLimits, WorkerEvent, WorkerFacts,
 };
 
 use crate::fixtures::{Drive, POOL, core, keep, ms, request, whole};
@@ -84,6 +84,23 @@ fn request_that_kills_two_groups_or_one_twice_is_refused() {
         die(&mut routing, 22_000, next, second);
         look(&mut routing, 22_100);
         assert!(is_refused(&routing, 22_100), "then on worker {next}");
+    }
+}
+
+#[test]
+fn quarantine_is_no_longer_for_a_caller_that_read_the_clock_before_the_death() {
+    for (limit_ms, rest) in [(0, None), (5_000, Some(ms(5_000)))] {
+        let mut routing = engines(&[1, 1], false);
+        let limits = TimeLimits {
+            quarantine: ms(limit_ms),
+            ..TimeLimits::default()
+        };
+        routing.configure(Setting::TimeLimits(limits)).unwrap();
+        for (worker, ticket) in [0, 1].map(|worker| (worker, send_to(&mut routing, 0, worker, 100))) {
+            die(&mut routing, 1_000, worker, ticket);
+        }
+        look(&mut routing, 1_100);
+        assert_eq!(routing.status(ms(1_099)).quarantined(REQUEST), rest);
     }
 }
 
