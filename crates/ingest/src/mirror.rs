@@ -138,6 +138,8 @@ pub(crate) struct Mirror {
     gpu_stores: u64,
     /// Blocks were left out since [`Mirror::take_overflow`] because the mirror was full.
     overflow: bool,
+    /// The mirror was cleared in this run of the engine, whose outer tiers may have kept their blocks.
+    was_cleared: bool,
     stats: MirrorStats,
 }
 
@@ -162,6 +164,7 @@ impl Mirror {
             unremoved: Unremoved::default(),
             gpu_stores: 0,
             overflow: false,
+            was_cleared: false,
             stats: MirrorStats::default(),
         }
     }
@@ -233,6 +236,7 @@ impl Mirror {
     /// Removes all blocks of all tiers.
     pub(crate) fn clear(&mut self) {
         self.stats.cleared_outer += (1..TIERS).map(|tier| self.blocks.held(tier)).sum::<u64>();
+        self.was_cleared = true;
         self.forget_blocks();
         self.reports.start_over(&mut self.blocks);
     }
@@ -248,6 +252,7 @@ impl Mirror {
         self.learned = Learned::default();
         self.unremoved = Unremoved::default();
         self.overflow = false;
+        self.was_cleared = false;
         self.set_traits(self.traits);
     }
 

@@ -47,15 +47,19 @@ impl Mirror {
         holding.retain(|slot| self.blocks.get(*slot).is_held(tier));
         match holding[..] {
             [slot] => self.remove_copy(slot, tier, left),
-            [] => {
-                if !self.quarantine.remove(hash, tier, left) {
-                    self.refuse(RefusalReason::UnknownHash);
-                }
-            }
+            [] => self.remove_unplaced(hash, tier, left),
             _ => {
                 holding.sort_unstable();
                 self.remove_ambiguous(holding, tier, left, salt);
             }
+        }
+    }
+
+    /// Removes a copy that no block has. The engine is right to evict a copy that has outlasted a clear.
+    pub(super) fn remove_unplaced(&mut self, hash: EngineHash, tier: usize, left: Option<u32>) {
+        let is_expected = self.quarantine.remove(hash, tier, left) || (tier > 0 && self.was_cleared);
+        if !is_expected {
+            self.refuse(RefusalReason::UnknownHash);
         }
     }
 

@@ -7,7 +7,7 @@ use super::Mirror;
 use super::blocks::{ROOT, Slot, UNVERIFIED};
 use super::guessed::END_TOKENS;
 use crate::hit_rule::greatest_common_divisor;
-use crate::{EngineReuse, Medium, RefusalReason, Removed, Stored};
+use crate::{EngineReuse, Medium, Removed, Stored};
 
 /// Net evidence, for or against, that decides a setting.
 const CERTAIN: i8 = 3;
@@ -228,9 +228,7 @@ impl Mirror {
         for hash in &removed.hashes {
             let held = |slot: &Slot| self.blocks.live(*slot).is_some_and(|node| node.is_held(tier));
             let Some(last) = self.blocks.only(*hash).filter(held) else {
-                if !self.quarantine.remove(*hash, tier, None) {
-                    self.refuse(RefusalReason::UnknownHash);
-                }
+                self.remove_unplaced(*hash, tier, None);
                 continue;
             };
             for slot in self.blocks_meant(last, tier) {

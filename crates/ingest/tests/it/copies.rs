@@ -203,6 +203,25 @@ fn clear_removes_all_tiers_of_that_rank_only() {
 }
 
 #[test]
+fn eviction_of_a_cpu_copy_that_outlasts_a_clear_is_no_fault() {
+    for (is_cleared, medium, faults) in [(true, Medium::Cpu, 0), (true, Medium::Gpu, 1), (false, Medium::Cpu, 1)] {
+        let mut rig = Rig::with_defaults();
+        let mut events = vec![store(&[1, 2], None, &tokens(0, 32), 16), offload(&[1])];
+        events.extend(is_cleared.then_some(EngineEvent::Cleared));
+        rig.live(0, batch(0, events));
+        rig.live(
+            0,
+            batch(1, vec![remove_from(&[if is_cleared { 1 } else { 9 }], medium)]),
+        );
+        assert_eq!(
+            rig.refused(RefusalReason::UnknownHash),
+            faults,
+            "{is_cleared} {medium:?}"
+        );
+    }
+}
+
+#[test]
 fn sleeping_engine_loses_its_blocks_without_a_clear_event() {
     let mut rig = Rig::with_defaults();
     let prompt = tokens(0, 64);
