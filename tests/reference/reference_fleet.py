@@ -33,7 +33,7 @@ PORTS = {"index": 7400, "index-metrics": 7401, "agent": 7402, "router": 8080}
 # Each host has an engine of each model, in this role.
 ROLES = {"chat": ("both", "both", "both"), "coder": ("prefill", "decode", "decode")}
 SLOTS = 8
-# The GPUs of `chat` keep a prompt for about half a minute, so users who return later need the directory.
+# The GPUs of `chat` keep a prompt for about a minute, so users who return later need the directory.
 GPU_BLOCKS = {"chat": 192, "coder": 512}
 # In seconds. Slow steps keep the machine's load low, and its noise small next to the engines' times.
 COSTS = {"step_base_s": 0.035, "decode_sequence_s": 0.0002, "decode_context_s": 2e-7, "prefill_token_s": 0.0005, "prefill_pair_s": 5e-9}

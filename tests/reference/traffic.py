@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from reference_fleet import ROUTER_HOSTS, Fleet
+from reference_fleet import HOSTS, ROUTER_HOSTS, Fleet
 from testkit import HANG_SECONDS, wait_until
 
 WORDS = "stone path river hill cloud morning signal lantern bridge valley harbour garden window letter engine market".split()
@@ -134,6 +134,24 @@ class Traffic:
         self.exchanges.append(exchange)
         return exchange, output
 
+    def reread_from_directory(self) -> None:
+        """A reader returns after the GPUs have lost the document. The engines must be idle.
+
+        Later evictions depend on chance, because the job stays on a lent engine.
+        """
+        readers = self.workloads["readers"]
+        document = words(random.Random("document"), readers.first_words)
+
+        def is_loaded() -> bool:
+            self.send(readers, [{"role": "user", "content": document}], 10)
+            for host in HOSTS:
+                self.fleet.engine(f"chat-{host}").control("/reset_prefix_cache")
+            # An engine publishes the reset with its next step. The document's beginning goes to the same engine.
+            self.send(readers, [{"role": "user", "content": document[: len(document) // 2]}], 10)
+            return bool(self.fleet.prometheus.query('cairn_router_saved_tier_tokens_total{tier="shared"} > 0'))
+
+        wait_until("an engine loads the document from its directory", is_loaded, pause=1)
+
     def warm_up(self) -> None:
         """Waits until the routers have seen enough responses to know the engines' usual speed."""
         wait_until("the fleet has served its first requests", lambda: sum(not each.failure for each in self.exchanges) >= 100)
@@ -176,6 +194,7 @@ def read_stream(response: http.client.HTTPResponse, exchange: Exchange) -> str:
 def running_traffic(fleet: Fleet) -> Iterator[Traffic]:
     """Starts all users. Their last requests end with the fleet."""
     traffic = Traffic(fleet)
+    traffic.reread_from_directory()
     for name, workload in traffic.workloads.items():
         for number in range(workload.users):
             threading.Thread(target=traffic.run_user, args=(name, number), daemon=True).start()
