@@ -216,7 +216,8 @@ def test_status_and_report_show_what_a_directory_does(today):
     options = "report", "--router", router.url
     report = wait_until("it is counted", lambda: (found := parsed(today, *options))["accounts"][0]["requests"] and found)
     assert report["tiers"][0]["saved_tokens"]["shared"] == 1_024 and report["tiers"][0]["tier_seconds"] > 0
-    assert [pool["unexplained"] for pool in report["comparison"]] == [0]
+    comparison = wait_until("the engine has counted it too", lambda: parsed(today, *options)["comparison"])
+    assert [pool["unexplained"] for pool in comparison] == [0]
     assert "1,024 (99.1 %)" in today.run(*options)
 
 
