@@ -327,6 +327,24 @@ def test_engine_that_writes_elsewhere_is_reported(today: Testbed, tier: Path) ->
     wait_until("doctor warns", lambda: fleet.errors("warning", "directory") == {("directory_unused", engine.url)})
 
 
+def test_lent_engine_with_short_prompts_needs_no_files(today: Testbed, tier: Path) -> None:
+    fleet = Fleet(today, tier)
+    engines = [fleet.engine(), fleet.engine()]
+    fleet.agent("a", dict.fromkeys(engines, "v1"))
+    queue = {"target_ttft_ms": 2_000, "classes": {"batch": -10}, "class_targets": {"batch": {"target_ttft_ms": 0}}}
+    router = today.router_of(fleet.index, engines, queue=queue)
+    for seed, engine in enumerate(20 * engines):
+        engine.complete(body(seed, prompt=tokens(seed, 250)))
+
+    def only_the_kept_engine_is_named() -> bool:
+        for headers in ({}, {"x-cairn-class": "batch"}):
+            assert router.complete(body(0, files=0), headers).status == 200
+        kept = {("directory_unused", worker["engine_url"]) for worker in today.workers(fleet.index) if not worker["lent"]}
+        return len(kept) == 1 and fleet.errors("warning", "directory") == kept
+
+    wait_until("doctor names only the engine that isn't lent", only_the_kept_engine_is_named)
+
+
 def test_other_names_than_computed_are_a_mismatch(today: Testbed, tier: Path) -> None:
     fleet = Fleet(today, tier)
     engine = fleet.engine()

@@ -8,8 +8,9 @@ use cairn_proto::v1::{Role, StatusReply, StoreStatus};
 
 use super::finding::{Findings, Severity};
 use super::fleet::Fleet;
+use crate::inspect::status::is_lent;
 
-/// An engine that has cached this many blocks has almost certainly had a prompt as long as a file.
+/// An engine that has cached this many blocks has almost certainly had a prompt as long as a file. But a lent engine may get only a job's short prompts.
 const WRITER_BLOCKS_MIN: u64 = 256;
 
 const SEPARATE: &str = "give each revision a name (`revision` of the agent's engine, the Pod's label cairn/revision, or cairn up --revision), \
@@ -96,7 +97,8 @@ fn check_writers(index: &StatusReply, fleet: &Fleet, findings: &mut Findings) {
         let is_within_reach =
             |store: &StoreStatus| store.pool == worker.pool && (store.host.is_empty() || store.agent == worker.agent);
         let mut within_reach = Vec::from_iter(directories.iter().filter(|(store, _)| is_within_reach(store)));
-        let must_have_files = worker.gpu_blocks >= WRITER_BLOCKS_MIN && worker.role() != Role::Decode;
+        let must_have_files =
+            worker.gpu_blocks >= WRITER_BLOCKS_MIN && worker.role() != Role::Decode && !is_lent(index, worker);
         let is_empty = within_reach.iter().all(|(store, _)| store.chunks == 0);
         if must_have_files && is_empty && within_reach.iter().any(|(store, _)| store.exact) {
             findings.add(

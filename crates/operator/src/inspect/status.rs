@@ -68,7 +68,7 @@ fn mark_mispredicted(status: &mut StatusReply) {
 }
 
 /// Whether a batch job has borrowed the worker.
-fn is_lent(status: &StatusReply, worker: &WorkerStatus) -> bool {
+pub(crate) fn is_lent(status: &StatusReply, worker: &WorkerStatus) -> bool {
     let mut pools = status.pools.iter();
     pools.any(|pool| pool.pool == worker.pool && pool.lent_workers.contains(&worker.worker))
 }
