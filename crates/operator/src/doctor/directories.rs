@@ -10,7 +10,7 @@ use super::finding::{Findings, Severity};
 use super::fleet::Fleet;
 use crate::inspect::status::is_lent;
 
-/// An engine that has cached this many blocks has almost certainly had a prompt as long as a file. But a lent engine may get only a job's short prompts.
+/// An engine that has cached this many blocks has almost certainly had a prompt as long as a file.
 const WRITER_BLOCKS_MIN: u64 = 256;
 
 const SEPARATE: &str = "give each revision a name (`revision` of the agent's engine, the Pod's label cairn/revision, or cairn up --revision), \
@@ -97,10 +97,11 @@ fn check_writers(index: &StatusReply, fleet: &Fleet, findings: &mut Findings) {
         let is_within_reach =
             |store: &StoreStatus| store.pool == worker.pool && (store.host.is_empty() || store.agent == worker.agent);
         let mut within_reach = Vec::from_iter(directories.iter().filter(|(store, _)| is_within_reach(store)));
-        let must_have_files =
-            worker.gpu_blocks >= WRITER_BLOCKS_MIN && worker.role() != Role::Decode && !is_lent(index, worker);
+        let must_have_files = worker.gpu_blocks >= WRITER_BLOCKS_MIN && worker.role() != Role::Decode;
         let is_empty = within_reach.iter().all(|(store, _)| store.chunks == 0);
-        if must_have_files && is_empty && within_reach.iter().any(|(store, _)| store.exact) {
+        let is_unused = must_have_files && is_empty && within_reach.iter().any(|(store, _)| store.exact);
+        // A lent engine may get only a job's short prompts.
+        if is_unused && !is_lent(index, worker) {
             findings.add(
                 Severity::Warning,
                 "directory_unused",
