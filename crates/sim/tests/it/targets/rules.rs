@@ -99,6 +99,15 @@ pub fn check(plan: &Plan, run: &Run) -> Vec<Finding> {
     findings
 }
 
+/// A client doesn't become background, because it would then leave the others engines of their own. It keeps an SLO that it can't miss.
+fn without_targets(client: &mut Client) {
+    let was_background = client.claim.is_background();
+    (client.claim.ttft_slo, client.claim.tpot_slo) = (None, None);
+    if client.claim.is_background() && !was_background {
+        client.claim.tpot_slo = Some(seconds(3_600));
+    }
+}
+
 /// The plan with which a rule compares, if it applies to this client.
 fn twin_for(rule: Rule, plan: &Plan, client: usize) -> Option<Plan> {
     let (kind, claim) = (plan.kinds[client], plan.clients[client].claim);
@@ -106,7 +115,6 @@ fn twin_for(rule: Rule, plan: &Plan, client: usize) -> Option<Plan> {
     let higher = || all().filter(|(kind, other)| other.claim.class > claim.class && **kind != Kind::Rare);
     // A client below a class with a TPOT SLO gets only what is left, and that may be little.
     let yields = higher().any(|(_, other)| other.claim.tpot_slo.is_some());
-    let without_targets = |client: &mut Client| (client.claim.ttft_slo, client.claim.tpot_slo) = (None, None);
     let change_lower = |change: &dyn Fn(&mut Client)| {
         plan.twin(|_, other| {
             if other.claim.class < claim.class {
