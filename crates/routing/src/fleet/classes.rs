@@ -95,7 +95,7 @@ pub(super) struct Classes {
     remote_peaks: BTreeMap<(WorkerId, i32), u64>,
     headroom: Headroom,
     pub(super) background: Background,
-    has_own_foreground: bool,
+    has_own_lenders: bool,
     /// The requests of each class that waited in all routers at the last update.
     waiting: BTreeMap<i32, u64>,
     updated: Option<Micros>,
@@ -134,8 +134,6 @@ impl Fleet {
         own.ttft_slo = dispatch.claim.ttft_slo;
         own.running += request.sequences;
         own.tokens += tokens;
-        own.prompt_tokens
-            .add((request.own_tokens + request.shared_tokens).into());
         own.work.add(request.sent, dispatch.work as f64);
         Some(ClassShare {
             key,
@@ -215,11 +213,13 @@ impl Fleet {
         let own = classes.own_loads(now, waiting);
         let remote = classes.remote.values().flat_map(|(_, loads)| loads);
         let loads: Vec<&ClassLoad> = own.iter().chain(remote).collect();
+        let was_present = classes.background.is_present;
         classes.background = Background::of(loads.iter().copied());
-        if classes.background.running > 0 {
+        if classes.background.running > 0 || !was_present {
             pool.loans.served = now;
         }
-        classes.has_own_foreground = own.iter().any(|load| !load.is_background());
+        classes.has_own_lenders =
+            (own.iter()).any(|load| !load.is_background() && classes.background.borrows_from(load.class));
         classes.waiting.clear();
         for load in loads.iter().filter(|load| load.waiting > 0) {
             *classes.waiting.entry(load.class).or_default() += u64::from(load.waiting);
@@ -253,15 +253,24 @@ impl Fleet {
             .unwrap_or_default()
     }
 
-    /// Counts a pool's background as present until the next update. Returns whether that is new.
-    pub(crate) fn expect_background(&mut self, pool: &str) -> bool {
-        let pool = self.pools.get_mut(pool);
-        pool.is_some_and(|pool| !std::mem::replace(&mut pool.classes.background.is_present, true))
+    /// Notes a background request's arrival, and counts the background as present until the next update. Returns whether that is new.
+    pub(crate) fn expect_background(&mut self, now: Micros, pool: &str, claim: &Claim, prompt_tokens: u32) -> bool {
+        let Some(pool) = self.pools.get_mut(pool) else {
+            return false;
+        };
+        let own = pool.classes.own.entry(ClassKey::of(claim)).or_default();
+        own.prompt_tokens.add(prompt_tokens.into());
+        let is_new = !std::mem::replace(&mut pool.classes.background.is_present, true);
+        if is_new {
+            pool.classes.background.prompt_tokens = prompt_tokens;
+            pool.loans.served = now;
+        }
+        is_new
     }
 
-    /// Whether this router had recent requests other than background at the last update.
-    pub(crate) fn has_own_foreground(&self, pool: &str) -> bool {
-        self.pools.get(pool).is_some_and(|pool| pool.classes.has_own_foreground)
+    /// Whether this router had recent requests that lend workers at the last update.
+    pub(crate) fn has_own_lenders(&self, pool: &str) -> bool {
+        self.pools.get(pool).is_some_and(|pool| pool.classes.has_own_lenders)
     }
 
     /// The requests of lower classes that waited for a pool at the last update.
@@ -289,9 +298,10 @@ impl Fleet {
             .map(|growth| growth.peak_tokens)
             .chain(remote.map(|(_, tokens)| *tokens));
         let responses = classes.responses.get(&class);
-        // A decode worker comes back only as its long responses end, so it keeps the whole headroom while it is lent.
-        let is_lent = pool.loans.is_exclusive() && state.kept.is_none() && state.facts.role != Role::Decode;
-        let higher_tokens = f64::from(!is_lent) * classes.headroom.memory_share_above(class) * resources.tokens;
+        let is_lent = pool.loans.is_exclusive() && state.kept.is_none();
+        // A decode worker comes back only as its responses end, so it leaves the higher classes their share of memory also while it is lent.
+        let expects_higher = !is_lent || state.facts.role == Role::Decode;
+        let higher_tokens = f64::from(expects_higher) * classes.headroom.memory_share_above(class) * resources.tokens;
         let shown_slots = f64::from(state.counters.peak);
         let further_slots = (PROBE_SHARE * shown_slots).max(PROBE_SLOTS_MIN);
         let probed_slots = shown_slots + further_slots + classes.headroom.ending_in_time(class);

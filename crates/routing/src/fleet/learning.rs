@@ -13,6 +13,9 @@ use crate::{LoadReport, Micros, Speeds, Work};
 
 /// After this number of observations, a role's model ignores times with work that the router didn't see, or that a trial's rival routed.
 const BETTER_THAN_NOTHING: u32 = 64;
+/// The relative doubt about a time on a lent worker. A job's many equal requests would otherwise fit the model to their own length, and
+/// the estimates for longer prompts could be several times too high.
+const LENT_DOUBT: f64 = 0.5;
 /// Prompts that a role's model needs before it can tell a load from the prefill after it.
 const PROMPTS_BEFORE_LOADS: u32 = 4;
 /// Error of any time that a router measures.
@@ -306,9 +309,10 @@ impl Fleet {
         if is_doubtful && model.role(state.facts.role).observations >= BETTER_THAN_NOTHING {
             return;
         }
+        let is_lent = pool.loans.is_exclusive() && state.kept.is_none();
         let of_role = Sample {
             took_us: sample.took_us / factor,
-            doubt_us: sample.doubt_us / factor,
+            doubt_us: (sample.doubt_us + f64::from(is_lent) * LENT_DOUBT * sample.took_us) / factor,
             ..sample
         };
         model.observe(now, state.facts.role, &of_role);

@@ -21,7 +21,7 @@ pub(super) struct Loans {
     pub(super) own_need: Option<Need>,
     /// The largest need of all routers; `None` while the pool isn't divided.
     need: Option<Need>,
-    /// The last time at which a background request was on a worker.
+    /// The last time at which a background request was on a worker, or at which the job began.
     pub(super) served: Micros,
     /// The time of a usual prefill of the background.
     prefill_us: u64,

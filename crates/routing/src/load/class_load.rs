@@ -30,7 +30,7 @@ pub struct ClassLoad {
     pub freed_tokens_per_s: u64,
     /// Recent prefill work, in tokens at zero context.
     pub work_per_s: u64,
-    /// The mean length of the latest dispatched prompts.
+    /// The mean length of the latest prompts. 0 unless the requests are background.
     pub prompt_tokens: u32,
     /// The most KV memory that the running requests will take on each worker. Empty unless the class leaves headroom.
     pub peaks: Vec<(WorkerId, u64)>,
@@ -105,8 +105,12 @@ pub(crate) struct Background {
     pub(crate) is_present: bool,
     /// The mean length of the prompts, in the router with the longest ones.
     pub(crate) prompt_tokens: u32,
-    /// The sequences of all other requests that wait or run.
-    pub(crate) others: u64,
+    /// The highest class of such requests.
+    class: Option<i32>,
+    /// The sequences that wait or run in the classes that lend workers.
+    pub(crate) lenders: u64,
+    /// The share of the other requests' load that is in lower classes.
+    pub(crate) outranked_share: f64,
     pub(crate) waiting: u64,
     pub(crate) running: u64,
     /// The shares of the used KV memory, and of the recent prefill work.
@@ -120,17 +124,29 @@ impl Background {
         let share = |of: fn(&ClassLoad) -> f64| {
             background.clone().map(of).sum::<f64>() / loads.clone().map(of).sum::<f64>().max(1.0)
         };
+        let class = background.clone().map(|load| load.class).max();
         let others = loads.clone().filter(|load| !load.is_background());
+        let outranked = others.clone().filter(|load| Some(load.class) < class);
+        let [of_others, of_outranked] = [Vec::from_iter(others), Vec::from_iter(outranked)];
+        let sum =
+            |loads: &[&ClassLoad], of: fn(&ClassLoad) -> u64| loads.iter().map(|load| of(load) as f64).sum::<f64>();
+        let outranked_share = |of| sum(&of_outranked, of) / sum(&of_others, of).max(1.0);
+        let sequences: fn(&ClassLoad) -> u64 = |load| u64::from(load.waiting) + u64::from(load.running);
         Self {
-            is_present: background.clone().next().is_some(),
+            is_present: class.is_some(),
+            class,
             prompt_tokens: background.clone().map(|load| load.prompt_tokens).max().unwrap_or(0),
-            others: others
-                .map(|load| u64::from(load.waiting) + u64::from(load.running))
-                .sum(),
+            lenders: (sum(&of_others, sequences) - sum(&of_outranked, sequences)) as u64,
+            outranked_share: outranked_share(sequences).min(outranked_share(|load| load.work_per_s)),
             waiting: background.clone().map(|load| u64::from(load.waiting)).sum(),
             running: background.clone().map(|load| u64::from(load.running)).sum(),
             memory_share: share(|load| load.tokens as f64),
             work_share: share(|load| load.work_per_s as f64),
         }
+    }
+
+    /// Whether workers are kept for the other requests of a class. An SLO gives a class no precedence over a higher one.
+    pub(crate) fn borrows_from(&self, class: i32) -> bool {
+        Some(class) >= self.class
     }
 }

@@ -46,7 +46,9 @@ impl Routing {
         claim: Claim,
     ) -> Admission {
         if claim.is_background() && self.is_queued(request) {
-            request.pools().for_each(|pool| self.on_background(now, pool));
+            request
+                .pools()
+                .for_each(|pool| self.on_background(now, pool, &claim, request.prompt_tokens));
         }
         let occasion = Occasion::new(RequestSlos::of(request, &claim, claim.waited));
         let choice = match self.propose(now, request, reuse, occasion) {

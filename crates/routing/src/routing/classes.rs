@@ -4,7 +4,7 @@ use super::{Decision, Routing, Ticket};
 use crate::fleet::classes::ClassDispatch;
 use crate::health::outcome::Outcome;
 use crate::load::growth::GrowingRequest;
-use crate::{AttemptResult, Micros, RequestFacts};
+use crate::{AttemptResult, Claim, Micros, RequestFacts};
 
 impl Routing {
     /// Updates a pool's headroom, background and lent workers, if that is due.
@@ -16,9 +16,9 @@ impl Routing {
     }
 
     /// Call before the decision about a background request. A job's first request finds the pool divided.
-    pub(super) fn on_background(&mut self, now: Micros, pool: &str) {
+    pub(super) fn on_background(&mut self, now: Micros, pool: &str, claim: &Claim, prompt_tokens: u32) {
         self.update_classes(now, pool);
-        if self.fleet.expect_background(pool) {
+        if self.fleet.expect_background(now, pool, claim, prompt_tokens) {
             self.lend(now, pool);
         }
     }

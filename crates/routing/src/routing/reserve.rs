@@ -88,6 +88,7 @@ impl Routing {
             self.sizer(now)
                 .count_sent(choice, arrived, request.prompt_tokens, turn.as_ref());
             if let Some(dispatch) = &ticket.dispatch
+                && self.fleet.background(&dispatch.pool).borrows_from(dispatch.claim.class)
                 && let Some(arrivals) = self.arrivals.get_mut(&*dispatch.pool)
             {
                 arrivals.lenders.on_sent(&dispatch.claim);

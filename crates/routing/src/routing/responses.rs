@@ -105,7 +105,8 @@ impl Routing {
             // No further worker would have shortened the prefill of a new prompt.
             let is_new = ticket.turn.is_none_or(|turn| turn.previous.is_none());
             let is_too_long = is_new && (dispatch.claim.ttft_slo).is_some_and(|slo| dispatch.size.prefill_us > slo.0);
-            if let Some(arrivals) = self.arrivals.get_mut(&*dispatch.pool).filter(|_| !is_too_long) {
+            let lends = self.fleet.background(&dispatch.pool).borrows_from(dispatch.claim.class);
+            if let Some(arrivals) = self.arrivals.get_mut(&*dispatch.pool).filter(|_| lends && !is_too_long) {
                 arrivals.lenders.on_response(now, &dispatch.claim, waited, &times);
             }
         }

@@ -1,9 +1,12 @@
 //! The workers that a pool's other requests need while [background](crate::Claim::is_background) requests want the rest (ADR 41).
 //!
-//! The estimate is the autoscaler's. A request may still use a lent worker, so the estimate needs no reserve for bursts.
+//! The estimate is the autoscaler's. A request may still use a lent worker, so only DP groups need a reserve for bursts.
+
+mod sample;
 
 use cairn_index::Role;
 
+use self::sample::{Demand, LendingSample};
 use super::arrivals::Workload;
 use super::seen::Punctuality;
 use super::sizer::{Sizer, Slots};
@@ -15,8 +18,6 @@ use crate::{Claim, Micros, Speeds, TargetShare, Targets, Times};
 /// Time between two estimates, and the time over which they are averaged. Rare long prompts make single ones jump.
 const INTERVAL: Micros = Micros::from_ms(250);
 const MEMORY: Micros = Micros::from_ms(15_000);
-/// A worker is lent again once the need would do without it even if it grew by this factor.
-const HYSTERESIS: f64 = 1.05;
 /// A rate counts as measured from this number of recent responses.
 const RESPONSES_MIN: f64 = 20.0;
 /// The margin approaches this multiple of the share of late responses beyond [`LATE_TOLERATED`], with the time constant
@@ -27,16 +28,13 @@ const LATE_MAX: f64 = 0.2;
 const MARGIN_MEMORY: Micros = Micros::from_ms(60_000);
 /// With a larger mean margin over this time, short prompts get engines of their own too. Headroom learns from the first late burst.
 const SHARING_MARGIN_MAX: f64 = 0.4;
+const SHARING_MARGIN_MAX_IN_GROUP: f64 = 0.01;
 const SHARING_MEMORY: Micros = Micros::from_ms(240_000);
-/// The share of the estimate that is kept if [lent workers are as good](LendingSample::may_overflow) as others.
-const OVERFLOW_SHARE: f64 = 0.7;
 /// An SLO of hours is none.
 const URGENCY_MIN: f64 = 1e-4;
-/// Conversations grow, and can't move without losing their cache. So they get this multiple of their present size.
-const GROWTH: f64 = 2.0;
 /// Long prompts of up to this number of concurrent requests get an engine each. Means say little about so few.
 const FEW: f64 = 3.0;
-/// Neither rule takes more than this share of a role. Requests that need less are light.
+/// Room for such prompts, or for conversations to grow, takes at most this share of a role. Requests that need less are light.
 const LIGHT_SHARE: f64 = 0.5;
 /// Long prompts arrive at random. They get this number of standard deviations more DP groups than they stall on average.
 const STALL_DEVIATIONS: f64 = 2.0;
@@ -46,7 +44,7 @@ const SHORT: Micros = Micros::from_ms(250);
 /// Values for the workers that only prefill, and for the others.
 type ByRole = [f64; 2];
 
-/// This router's view of the requests that aren't background.
+/// This router's view of the requests that [lend](crate::load::class_load::Background::borrows_from) workers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Lenders {
     /// The inverses of the latest requests' TTFT SLOs and TPOT SLOs in seconds; 0 without an SLO.
@@ -59,10 +57,12 @@ pub(crate) struct Lenders {
     in_progress: RecentPeak,
     estimate: Option<ByRole>,
     latest: Option<(Micros, Need)>,
+    lowest_class: Option<i32>,
 }
 
 impl Lenders {
     pub(crate) fn on_sent(&mut self, claim: &Claim) {
+        self.lowest_class = Some(claim.class.min(self.lowest_class.unwrap_or(i32::MAX)));
         for (mean, slo) in self.urgency.iter_mut().zip([claim.ttft_slo, claim.tpot_slo]) {
             mean.add(slo.map_or(0.0, |slo| 1e6 / slo.0.max(1) as f64));
         }
@@ -107,7 +107,6 @@ impl Lenders {
         // Only a lack of compute shows at once in late responses, so the other terms never fall.
         let raised = 1.0 + self.margin.max(0.0);
         self.mean_margin += (raised - 1.0 - self.mean_margin) * (1.0 - average::weight(span, SHARING_MEMORY));
-        let of_estimate = (1.0 + self.margin) * if sample.may_overflow { OVERFLOW_SHARE } else { 1.0 };
         let kept = average::weight(span, MEMORY);
         let averaged = |new: ByRole, old: ByRole| [0, 1].map(|role| kept * old[role] + (1.0 - kept) * new[role]);
         self.estimate = sample.estimate.map(|new| averaged(new, self.estimate.unwrap_or(new)));
@@ -115,30 +114,26 @@ impl Lenders {
         let estimate = self.estimate.filter(|_| !is_refuted);
         let few = self.in_progress.add(now, sample.in_progress).min(FEW);
         let is_short = sample.own_tokens <= f64::from(sample.short_tokens);
-        let most_room = sample.most_room();
-        let workers = [0, 1].map(|role| {
+        let demands = [0, 1].map(|role| {
             // Without an estimate, each request keeps an engine.
             let for_each = raised * sample.in_progress * sample.ranks[role];
-            let for_compute = estimate.map_or(for_each, |workers| of_estimate * workers[role]);
-            let for_few = f64::from(!is_short) * few * sample.ranks[role];
-            let with_room = (GROWTH * sample.caches[role]).max(for_few);
-            let least = with_room.min(most_room[role]) + sample.stalled[role];
-            for_compute
-                .max(sample.for_caches(raised * sample.caches[role]))
-                .max(least)
+            Demand {
+                compute: estimate.map_or(for_each, |workers| {
+                    (1.0 + self.margin) * sample.for_compute(role, workers[role])
+                }),
+                caches: sample.caches[role],
+                stalled: sample.stalled[role],
+                for_few: f64::from(!is_short) * few * sample.ranks[role],
+                workers: sample.workers[role],
+            }
         });
+        let before = self.latest.map_or([0; 2], |(_, need)| need.workers);
         let is_light = (self.estimate).is_none_or(|[prefill, other]| {
             (1.0 + self.mean_margin) * (prefill + other) <= LIGHT_SHARE * (sample.workers[0] + sample.workers[1])
         });
-        let shares = is_short && is_light && !is_refuted && self.mean_margin < SHARING_MARGIN_MAX;
+        let shares = is_short && is_light && !is_refuted && self.mean_margin < sample.sharing_margin_max();
         let need = Need {
-            workers: [0, 1].map(|role| {
-                let [least, most] = [1.0, HYSTERESIS].map(|factor| (factor * workers[role]).ceil() as u32);
-                let before = self.latest.map_or(0, |(_, need)| need.workers[role]);
-                // Room is generous as it is.
-                let is_room = workers[role] == most_room[role];
-                before.clamp(least, if is_room { least } else { most }).max(1)
-            }),
+            workers: sample.kept(demands, raised, before),
             shared_prompt_tokens: match (self.has_slo() || sample.caches != [0.0; 2], shares) {
                 (false, _) => u32::MAX,
                 (true, true) => sample.short_tokens,
@@ -150,55 +145,23 @@ impl Lenders {
     }
 }
 
-/// A pool, and its requests other than background.
-struct LendingSample {
-    /// The usable workers, and those of one engine.
-    workers: ByRole,
-    ranks: ByRole,
-    /// The workers that meet the SLOs; `None` until some responses have ended.
-    estimate: Option<ByRole>,
-    /// The workers whose caches the conversations fill.
-    caches: ByRole,
-    /// The ranks of the DP groups that long prompts take out of service.
-    stalled: ByRole,
-    in_progress: f64,
-    /// A request meets its SLOs on a lent worker too: it has no TPOT SLO, and a prompt of the background takes at most half of its TTFT SLO.
-    /// Never in DP groups, where that prompt stalls all ranks.
-    may_overflow: bool,
-    /// A conversation that has lost its cache still meets its TTFT SLO: a usual one takes at most half of it to compute again.
-    may_recompute: bool,
-    /// The usual length of what a prompt would lose by an eviction, and the longest short prompt.
-    own_tokens: f64,
-    short_tokens: u32,
-}
-
-impl LendingSample {
-    /// The workers for conversations that fill this many caches. If losses cost little, the number is rounded, so that a small excess
-    /// doesn't take a job's last worker. A single worker gets no excess, because it would be up to half of its cache.
-    fn for_caches(&self, caches: f64) -> f64 {
-        match self.may_recompute {
-            true => (caches - 0.5).max(caches.min(1.5)),
-            false => caches,
-        }
-    }
-
-    /// The most workers that are kept only as room. A lent decode worker keeps the whole headroom, so half of one is lent too.
-    fn most_room(&self) -> ByRole {
-        let [prefill, other] = self.workers.map(|workers| LIGHT_SHARE * workers);
-        let splits = self.ranks[0] > 0.0;
-        [prefill, if splits { other.floor() } else { other }]
-    }
-}
-
 impl Sizer<'_> {
     /// The need of a pool's other requests; `None` if this router has none.
     pub(crate) fn need(&mut self, pool: &str) -> Option<Need> {
         let now = self.now;
-        if !self.fleet.has_own_foreground(pool) {
+        if !self.fleet.has_own_lenders(pool) {
             return None;
         }
-        let latest = self.arrivals(pool)?.lenders.latest;
-        if let Some((_, need)) = latest.filter(|(at, _)| now.since(*at) < INTERVAL) {
+        let background = self.fleet.background(pool);
+        let lenders = &mut self.arrivals(pool)?.lenders;
+        // A class below the job was counted before the job came.
+        if lenders
+            .lowest_class
+            .is_some_and(|class| !background.borrows_from(class))
+        {
+            *lenders = Lenders::default();
+        }
+        if let Some((_, need)) = lenders.latest.filter(|(at, _)| now.since(*at) < INTERVAL) {
             return Some(need);
         }
         let sample = self.sample(pool)?;
@@ -216,7 +179,9 @@ impl Sizer<'_> {
         let worker = self.mean_worker(pool, false, ranks)?;
         let sizing = load.as_ref().map(|load| size(load, &worker, prefill.as_ref(), targets));
         let mut workers = [0.0; 2];
+        let mut shares_prompts = prefill.is_some();
         for state in states.filter(|state| state.is_usable()) {
+            shares_prompts &= state.facts.role != Role::Decode || state.facts.decode_serves_whole;
             workers[usize::from(state.facts.role != Role::Prefill)] += 1.0;
         }
         let computing = prefill.unwrap_or(worker);
@@ -230,14 +195,16 @@ impl Sizer<'_> {
             let prefill_us = speeds.prefill_us(speeds.work(tokens, 0));
             targets.first_token.is_some_and(|slo| prefill_us <= slo.0 / 2)
         };
+        let of_lenders = |workers: ByRole| workers.map(|workers| (1.0 - background.outranked_share) * workers);
         Some(LendingSample {
             workers,
             ranks: [prefill.map_or(0.0, |prefill| prefill.ranks), worker.ranks],
-            estimate: sizing.map(|sizing| sizing.by_role.unwrap_or([0.0, sizing.workers])),
-            caches: self.fleet.filled_caches(pool),
-            stalled,
-            in_progress: background.others as f64,
-            may_overflow: worker.ranks <= 1.0 && targets.output_token.is_none() && is_quick(background.prompt_tokens),
+            estimate: sizing.map(|sizing| of_lenders(sizing.by_role.unwrap_or([0.0, sizing.workers]))),
+            caches: of_lenders(self.fleet.filled_caches(pool)),
+            stalled: of_lenders(stalled),
+            in_progress: background.lenders as f64,
+            shares_prompts,
+            may_overflow: targets.output_token.is_none() && is_quick(background.prompt_tokens),
             may_recompute: is_quick(own_tokens as u32),
             own_tokens,
             short_tokens: short_prompt_tokens(&speeds, targets),
@@ -260,3 +227,6 @@ fn short_prompt_tokens(speeds: &Speeds, targets: Targets) -> u32 {
     let token_ns = speeds.prefill_ns_per_token.saturating_add(speeds.expert_ns_per_token);
     (time.0 * 1_000 / u64::from(token_ns.max(1))) as u32
 }
+
+#[cfg(test)]
+mod tests;

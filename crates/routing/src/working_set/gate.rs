@@ -42,7 +42,7 @@ pub(crate) struct Gate {
     set: WorkingSet,
     traffic: Traffic,
     retention: Retention,
-    /// When a tier was last added or removed. Earlier turns say nothing about the present caches.
+    /// When a tier or a kept worker was last added or removed. Earlier turns say nothing about the present caches.
     retention_since: Micros,
     /// Total GPU cache of the workers at the last update.
     capacity_tokens: u64,
@@ -125,8 +125,10 @@ impl Gate {
         self.next_update = now.plus(BUCKET);
         let is_bounded = supply.is_capacity_known && !supply.has_tier;
         if supply.workers > 0 {
-            (self.capacity_tokens, self.kept_tokens) = (supply.capacity_tokens, kept_tokens);
-            if self.retention.set_bounded(is_bounded) {
+            self.capacity_tokens = supply.capacity_tokens;
+            // A turn that began before a worker came back had less cache, and its loss would make all caches seem small.
+            let is_divided_anew = std::mem::replace(&mut self.kept_tokens, kept_tokens) != kept_tokens;
+            if self.retention.set_bounded(is_bounded) || is_divided_anew {
                 self.retention_since = now;
             }
         }
@@ -172,7 +174,7 @@ impl Gate {
         self.is_repeated || self.plan.is_some()
     }
 
-    /// Whether conversations depend on caches of which some are lent.
+    /// Whether conversations depend on caches of which some may be lent.
     fn is_confined(&self) -> bool {
         self.is_repeated && self.kept_tokens.is_some()
     }
@@ -236,7 +238,9 @@ impl Gate {
     /// The eviction cost of new tokens on a worker, in percent of the prefill time. The cost keeps conversations in
     /// place, and sends new conversations to free caches. Only nearly full caches have a notable cost.
     pub(crate) fn eviction_percent(&self, facts: &WorkerFacts) -> u32 {
-        let of_confined = self.retention.factor().filter(|_| self.is_confined());
+        // A job that has no worker changes no choice.
+        let has_lent = self.kept_tokens < Some(self.capacity_tokens);
+        let of_confined = self.retention.factor().filter(|_| self.is_confined() && has_lent);
         self.plan
             .map(|plan| plan.retention)
             .or(of_confined)
@@ -266,17 +270,62 @@ mod tests {
     use crate::DEFAULT_SPEEDS;
     use crate::cache::conversations::{Conversations, Phase};
 
+    const SUPPLY: Supply = Supply {
+        workers: 1,
+        capacity_tokens: 2_000_000,
+        slots: f64::INFINITY,
+        is_capacity_known: true,
+        has_tier: false,
+        speeds: DEFAULT_SPEEDS,
+        output_tokens: 50.0,
+    };
+
+    #[test]
+    fn loss_before_a_worker_came_back_leaves_the_retention_alone() {
+        let retentions = [1_000_000, 2_000_000].map(|kept_later| {
+            let (mut gate, mut conversations) = (Gate::default(), Conversations::default());
+            for (at, kept) in [(1, 1_000_000), (2, kept_later)] {
+                let now = Micros(BUCKET.0 * at);
+                let turn = Turn {
+                    previous: (at > 1).then_some(BlockKey(1)),
+                    tokens: 20_000,
+                    own_tokens: 20_000,
+                    lost_tokens: Some(20_000),
+                    ..Turn::later(BlockKey(at), WorkerId(0), Phase::Started)
+                };
+                gate.update(now, &SUPPLY, Some(kept), 0);
+                let (prompt, replaced) = conversations.start(now, &turn);
+                gate.on_start(&turn, &prompt, replaced, true);
+                gate.on_change(&conversations.change(now, turn.mark, Phase::Ended).unwrap());
+            }
+            gate.retention.factor().unwrap()
+        });
+        assert!(retentions[0] < 1.0 && retentions[1] == 1.0, "{retentions:?}");
+    }
+
+    #[test]
+    fn job_makes_evictions_cost_only_while_it_has_a_worker() {
+        let mut gate = Gate {
+            capacity_tokens: 2 * UNKNOWN_CAPACITY,
+            is_repeated: true,
+            ..Gate::default()
+        };
+        (0..100).for_each(|_| gate.retention.observe(1.0, true));
+        let turn = Turn {
+            own_tokens: UNKNOWN_CAPACITY as u32,
+            ..Turn::later(BlockKey(1), WorkerId(0), Phase::Started)
+        };
+        let (prompt, replaced) = Conversations::default().start(Micros(0), &turn);
+        gate.on_start(&turn, &prompt, replaced, true);
+        let costs = [1, 2].map(|kept| {
+            gate.kept_tokens = Some(kept * UNKNOWN_CAPACITY);
+            gate.eviction_percent(&WorkerFacts::new(WorkerId(0), "pool")) > 0
+        });
+        assert_eq!(costs, [true, false]);
+    }
+
     #[test]
     fn limit_recovers_after_another_client_has_stopped_evicting() {
-        let supply = Supply {
-            workers: 1,
-            capacity_tokens: 2_000_000,
-            slots: f64::INFINITY,
-            is_capacity_known: true,
-            has_tier: false,
-            speeds: DEFAULT_SPEEDS,
-            output_tokens: 50.0,
-        };
         let mut gate = Gate::default();
         let mut conversations = Conversations::default();
         let mut retentions = Vec::new();
@@ -293,7 +342,7 @@ mod tests {
                 lost_tokens: Some(lost * 20_000),
                 ..Turn::later(BlockKey(at), WorkerId(0), Phase::Started)
             };
-            gate.update(now, &supply, None, 500);
+            gate.update(now, &SUPPLY, None, 500);
             let (prompt, replaced) = conversations.start(now, &turn);
             gate.on_start(&turn, &prompt, replaced, true);
             gate.on_change(&conversations.change(now, turn.mark, Phase::Ended).unwrap());

@@ -232,20 +232,59 @@ fn long_prompts_keep_the_dp_groups_that_they_stall() {
     judge([((2..=4).contains(&lent_groups), format!("{lent_groups} groups are lent"))]);
 }
 
-#[test]
-fn light_users_keep_one_of_three_decode_engines() {
-    let [prefill, decode] =
-        [(2, Role::Prefill), (3, Role::Decode)].map(|(count, role)| Engines { role, ..engines(count) });
-    let users = users(Arrivals::Random(0.5), [6_000, 10_000], seconds(5));
+/// The lent workers of a disaggregated pool after a minute. The prefill workers have the lowest ids.
+fn lent_of_roles(counts: [usize; 2], serves_whole: bool, users: Client) -> Vec<u32> {
+    let [prefill, decode] = [(counts[0], Role::Prefill), (counts[1], Role::Decode)].map(|(count, role)| Engines {
+        role,
+        serves_whole,
+        ..engines(count)
+    });
     let mut scenario = scenario(prefill, &[users, job(10, 4_000, 20)], seconds(61));
     scenario.engines.push(decode);
     let mut during = Vec::new();
     scenario.run(|world, _| {
         if world.now == seconds(60) {
-            during = lent(world);
+            during = lent(world).remove(0);
         }
     });
-    assert_eq!(during, [[1, 3, 4]; 2]);
+    during
+}
+
+/// The prompts need between two and three prefill workers, and the responses less than one decode worker.
+#[test]
+fn kept_decode_engines_count_for_prompts_if_they_compute_any() {
+    let users = Client {
+        output: [20, 40],
+        ..users(
+            Arrivals::Burst(1_000, Micros::from_ms(250)),
+            [8_000, 10_000],
+            seconds(5),
+        )
+    };
+    assert_eq!(lent_of_roles([4, 4], true, users), [2, 3, 6, 7]);
+    assert_eq!(lent_of_roles([4, 4], false, users), [3, 6, 7]);
+}
+
+#[test]
+fn prefill_engines_are_lent_only_with_a_decode_engine() {
+    let users = users(Arrivals::Random(0.5), [6_000, 10_000], seconds(5));
+    assert_eq!(lent_of_roles([4, 2], true, users), [2, 3, 5]);
+    assert_eq!(lent_of_roles([4, 1], true, users), [0; 0]);
+}
+
+/// The lowest class would need the whole pool for its SLOs.
+#[test]
+fn slo_of_a_lower_class_takes_no_engines_from_a_job() {
+    let light = users(Arrivals::Random(0.5), [6_000, 10_000], seconds(5));
+    let mut lowest = users(Arrivals::users(40), [6_000, 10_000], seconds(1));
+    lowest.claim.class = -2;
+    let job = job(20, 4_000, 20).after(seconds(15));
+    let (_, without) = run(&scenario(engines(4), &[light, job], seconds(60)));
+    let (_, with) = run(&scenario(engines(4), &[light, lowest, job], seconds(60)));
+    assert!(
+        with > 0.5 * without,
+        "{with} tokens/s, and {without} without the lower class"
+    );
 }
 
 /// The conversations fill a little over two caches, and one takes about 3 s to compute again.
@@ -271,24 +310,32 @@ fn small_excess_of_conversations_takes_an_engine_only_if_a_loss_is_late() {
     }));
 }
 
-/// Each prompt of the job stalls the only engine for longer than the users' TTFT SLO.
-#[test]
-fn job_without_lent_engines_gets_fewer_long_prompts_through() {
-    let users = users(Arrivals::Random(4.0), [500, 1_500], seconds(2));
-    let job = job(8, 50_000, 100).after(seconds(15));
-    let (shared, tokens) = run(&scenario(engines(1), &[users, job], seconds(300)));
-    assert!(shared.attainment > 0.95 && tokens > 0.0, "{shared:?}, {tokens}");
+/// The times at which a job's requests were sent, if the users need the only engine. The job begins after `start_s`.
+fn sent_without_lent_engines(prompt: u32, start_s: u64, duration_s: u64) -> Vec<u64> {
+    let users = users(Arrivals::users(4), [6_000, 10_000], seconds(2));
+    let job = Client {
+        prompt: [prompt; 2],
+        ..job(8, 0, 20).after(seconds(start_s))
+    };
+    let world = scenario(engines(1), &[users, job], seconds(start_s + duration_s)).run(|_, _| {});
+    let of_job = world.calls.iter().filter(|call| call.request.claim.is_background());
+    let mut sent = Vec::from_iter(of_job.filter_map(|call| Some(call.sent?.0.as_seconds() as u64 - start_s)));
+    sent.sort_unstable();
+    sent
 }
 
-/// The users need more than the fleet (INV-15).
+/// INV-15.
 #[test]
 fn job_without_lent_engines_gets_a_request_through_now_and_then() {
-    let users = users(Arrivals::Random(2.0), [6_000, 10_000], seconds(2));
-    let job = job(8, 8_000, 20).after(seconds(15));
-    let world = scenario(engines(1), &[users, job], seconds(120)).run(|_, _| {});
-    let of_job = world.calls.iter().filter(|call| call.request.claim.is_background());
-    let served = of_job.filter(|call| call.is_served()).count();
-    assert!((2..=8).contains(&served), "{served}");
+    let sent = sent_without_lent_engines(8_000, 15, 170);
+    assert!((2..=8).contains(&sent.len()), "{sent:?}");
+}
+
+/// Each prompt stalls the engine for about 2.5 s. The first one waits too, also if the routers have run for long.
+#[test]
+fn job_without_lent_engines_gets_fewer_long_prompts_through() {
+    let sent = sent_without_lent_engines(30_000, 300, 330);
+    assert!(sent.first().is_some_and(|first| *first >= 180), "{sent:?}");
 }
 
 /// The estimate says that a few engines are enough. But all responses are late, because the SLO is below the time of one step.
