@@ -6,7 +6,7 @@ mod sample;
 
 use cairn_index::Role;
 
-use self::sample::{Demand, LendingSample};
+use self::sample::{LendingSample, RoleDemand};
 use super::arrivals::Workload;
 use super::seen::Punctuality;
 use super::sizer::{Sizer, Slots};
@@ -117,7 +117,7 @@ impl Lenders {
         let demands = [0, 1].map(|role| {
             // Without an estimate, each request keeps an engine.
             let for_each = raised * sample.in_progress * sample.ranks[role];
-            Demand {
+            RoleDemand {
                 compute: estimate.map_or(for_each, |workers| {
                     (1.0 + self.margin) * sample.for_compute(role, workers[role])
                 }),

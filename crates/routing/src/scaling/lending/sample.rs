@@ -39,7 +39,7 @@ pub(super) struct LendingSample {
 
 /// What the requests ask of the workers of one role, or of both.
 #[derive(Clone, Copy)]
-pub(super) struct Demand {
+pub(super) struct RoleDemand {
     pub(super) compute: f64,
     pub(super) caches: f64,
     pub(super) stalled: f64,
@@ -48,7 +48,7 @@ pub(super) struct Demand {
     pub(super) workers: f64,
 }
 
-impl Demand {
+impl RoleDemand {
     fn and(self, other: Self) -> Self {
         Self {
             compute: self.compute + other.compute,
@@ -89,7 +89,7 @@ impl LendingSample {
     }
 
     /// The workers to keep of each role. `raised` is the factor for late responses.
-    pub(super) fn kept(&self, demands: [Demand; 2], raised: f64, before: [u32; 2]) -> [u32; 2] {
+    pub(super) fn kept(&self, demands: [RoleDemand; 2], raised: f64, before: [u32; 2]) -> [u32; 2] {
         let [prefills, others] = self.workers.map(|workers| workers as u32);
         let [prefill, other] = if self.shares_prompts && !self.has_groups() {
             let both = demands[0].and(demands[1]);
@@ -101,7 +101,7 @@ impl LendingSample {
         } else {
             let prefill = self.workers_for(demands[0], raised, before[0]);
             let moved = f64::from(self.shares_prompts) * f64::from(prefill.saturating_sub(prefills));
-            let with_moved = Demand {
+            let with_moved = RoleDemand {
                 compute: demands[1].compute + moved,
                 ..demands[1]
             };
@@ -115,7 +115,7 @@ impl LendingSample {
         ]
     }
 
-    fn workers_for(&self, demand: Demand, raised: f64, before: u32) -> u32 {
+    fn workers_for(&self, demand: RoleDemand, raised: f64, before: u32) -> u32 {
         let most_room = LIGHT_SHARE * demand.workers;
         let room = (GROWTH * demand.caches).max(demand.for_few).min(most_room);
         let workers = (demand.compute)
