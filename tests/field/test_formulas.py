@@ -52,7 +52,8 @@ def test_agents_keep_their_caches():
 
 @pytest.mark.parametrize("page", ["docs/formulas.md", "docs/adr/0038-rules-earn-their-place.md"])
 def test_page_names_only_tests_that_exist(page):
-    files = [*ROOT.glob("crates/*/tests/**/*.rs"), *ROOT.glob("crates/bench/src/**/*.rs"), *ROOT.glob("tests/*/test_*.py")]
+    patterns = ["crates/*/tests/**/*.rs", "crates/*/src/**/tests.rs", "crates/bench/src/**/*.rs", "tests/*/test_*.py"]
+    files = [file for pattern in patterns for file in ROOT.glob(pattern)]
     tests = {name for file in files for name in re.findall(r"(?:fn|def) (\w+)\(", file.read_text())}
     named = set(re.findall(r"`(\w+(?:_\w+){3,})`", (ROOT / page).read_text()))
     assert named
