@@ -1,5 +1,7 @@
 //! Reserves the load of a decision, and writes the request's [`Ticket`].
 
+use cairn_index::Role;
+
 use super::ticket::{Awaited, Ticket};
 use super::token_count::TokenCount;
 use super::{CONFIRMATION_TTL, Routing};
@@ -10,7 +12,9 @@ use crate::load::ledger::{RequestLoad, ReservationId};
 
 use crate::model::speeds::pairs;
 use crate::queue::{pool::Dispatch, view::View};
+use crate::scaling::lending::PromptUse;
 use crate::units::PrefillSize;
+use crate::working_set::gate::capacity_of;
 use crate::{Decision, Inputs, KeySource, Micros, Plan, RequestFacts, Slot, ViewState, Work};
 
 /// Longest time from a prompt's first token until a healthy index shows the blocks.
@@ -90,8 +94,16 @@ impl Routing {
             if let Some(dispatch) = &ticket.dispatch
                 && self.fleet.background(&dispatch.pool).borrows_from(dispatch.claim.class)
                 && let Some(arrivals) = self.arrivals.get_mut(&*dispatch.pool)
+                && let Some(state) = self.fleet.get(sending.prefill)
             {
-                arrivals.lenders.on_sent(&dispatch.claim);
+                let prompt = PromptUse {
+                    keys: request.keys,
+                    block_tokens: request.block_tokens,
+                    cached_tokens: sending.inputs.gpu_tokens,
+                    role: usize::from(state.facts.role != Role::Prefill),
+                    capacity_tokens: capacity_of(&state.facts),
+                };
+                arrivals.lenders.on_sent(now, &dispatch.claim, &prompt);
             }
         }
         self.add_to_class(&mut ticket, choice, request);

@@ -2,10 +2,13 @@
 //!
 //! The estimate is the autoscaler's. A request may still use a lent worker, so only DP groups need a reserve for bursts.
 
+mod reuse;
 mod sample;
 
 use cairn_index::Role;
 
+pub(crate) use self::reuse::PromptUse;
+use self::reuse::Reuse;
 use self::sample::{LendingSample, RoleDemand};
 use super::arrivals::Workload;
 use super::seen::Punctuality;
@@ -30,6 +33,8 @@ const MARGIN_MEMORY: Micros = Micros::from_ms(60_000);
 const SHARING_MARGIN_MAX: f64 = 0.4;
 const SHARING_MARGIN_MAX_IN_GROUP: f64 = 0.01;
 const SHARING_MEMORY: Micros = Micros::from_ms(240_000);
+/// No headroom prevents slow tokens. So sharing ends if more than this share of the responses, and more than one, miss their TPOT SLO.
+const SHARING_SLOW_MAX: f64 = 0.01;
 /// An SLO of hours is none.
 const URGENCY_MIN: f64 = 1e-4;
 /// Long prompts of up to this number of concurrent requests get an engine each. Means say little about so few.
@@ -51,6 +56,9 @@ pub(crate) struct Lenders {
     urgency: [MovingMean<32>; 2],
     responses: DecayingSum<30>,
     late: DecayingSum<30>,
+    /// The responses that have missed their TPOT SLO, less [`SHARING_SLOW_MAX`] of all.
+    too_slow: DecayingSum<120>,
+    reuse: Reuse,
     /// The share by which the need exceeds the estimate.
     margin: f64,
     mean_margin: f64,
@@ -61,7 +69,8 @@ pub(crate) struct Lenders {
 }
 
 impl Lenders {
-    pub(crate) fn on_sent(&mut self, claim: &Claim) {
+    pub(crate) fn on_sent(&mut self, now: Micros, claim: &Claim, prompt: &PromptUse<'_>) {
+        self.reuse.add(now, prompt);
         self.lowest_class = Some(claim.class.min(self.lowest_class.unwrap_or(i32::MAX)));
         for (mean, slo) in self.urgency.iter_mut().zip([claim.ttft_slo, claim.tpot_slo]) {
             mean.add(slo.map_or(0.0, |slo| 1e6 / slo.0.max(1) as f64));
@@ -78,6 +87,8 @@ impl Lenders {
         if let Some(punctuality) = Punctuality::of(waited, times, targets) {
             self.responses.add(now, 1.0);
             self.late.add(now, f64::from(punctuality != Punctuality::InTime));
+            let is_slow = punctuality == Punctuality::SlowTokens;
+            self.too_slow.add(now, f64::from(is_slow) - SHARING_SLOW_MAX);
         }
     }
 
@@ -131,7 +142,8 @@ impl Lenders {
         let is_light = (self.estimate).is_none_or(|[prefill, other]| {
             (1.0 + self.mean_margin) * (prefill + other) <= LIGHT_SHARE * (sample.workers[0] + sample.workers[1])
         });
-        let shares = is_short && is_light && !is_refuted && self.mean_margin < sample.sharing_margin_max();
+        let is_punctual = self.too_slow.get(now) <= 1.0 && self.mean_margin < sample.sharing_margin_max();
+        let shares = is_short && is_light && !is_refuted && is_punctual;
         let need = Need {
             workers: sample.kept(demands, raised, before),
             shared_prompt_tokens: match (self.has_slo() || sample.caches != [0.0; 2], shares) {
@@ -190,17 +202,19 @@ impl Sizer<'_> {
         if let Some((load, slo)) = load.zip(targets.first_token).filter(|_| computing.ranks > 1.0) {
             stalled[usize::from(prefill.is_none())] = computing.ranks * stalled_groups(&load, &speeds, slo);
         }
-        let own_tokens = arrivals.weighted_own_tokens();
+        let of_lenders = |workers: ByRole| workers.map(|workers| (1.0 - background.outranked_share) * workers);
+        let hits = arrivals.lenders.reuse.demand(self.now);
+        let own_tokens = arrivals.weighted_own_tokens().max(hits.usual_tokens);
+        let conversations = of_lenders(self.fleet.filled_caches(pool));
         let is_quick = |tokens: u32| {
             let prefill_us = speeds.prefill_us(speeds.work(tokens, 0));
             targets.first_token.is_some_and(|slo| prefill_us <= slo.0 / 2)
         };
-        let of_lenders = |workers: ByRole| workers.map(|workers| (1.0 - background.outranked_share) * workers);
         Some(LendingSample {
             workers,
             ranks: [prefill.map_or(0.0, |prefill| prefill.ranks), worker.ranks],
             estimate: sizing.map(|sizing| of_lenders(sizing.by_role.unwrap_or([0.0, sizing.workers]))),
-            caches: of_lenders(self.fleet.filled_caches(pool)),
+            caches: [0, 1].map(|role| conversations[role].max(hits.caches[role])),
             stalled: of_lenders(stalled),
             in_progress: background.lenders as f64,
             shares_prompts,

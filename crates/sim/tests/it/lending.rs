@@ -128,6 +128,26 @@ fn job_leaves_conversations_their_caches() {
     judge([divides(engines(6), readers().through(0), job, 3, seconds(360))]);
 }
 
+/// The documents fill four caches, and a question about an evicted one is late. The users need six engines, and all while the caches are cold.
+#[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
+fn job_leaves_shared_documents_their_caches() {
+    let questions = Client {
+        shared: 20_000,
+        documents: [1, 60],
+        ..users(Arrivals::Random(3.0), [100, 4_000], seconds(1))
+    };
+    judge([divides(engines(8), questions, job(480, 4_000, 300), 1, seconds(600))]);
+}
+
+/// All prompts are short, so the job begins on all engines. Its prefills and responses then slow the users' tokens down.
+#[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
+fn job_stops_sharing_engines_when_tokens_are_late() {
+    let users = users(Arrivals::Random(4.0), [500, 6_000], seconds(3)).after(seconds(60));
+    judge([divides(engines(8), users, job(480, 4_000, 300), 6, seconds(180))]);
+}
+
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn job_leaves_long_prompts_their_slack() {

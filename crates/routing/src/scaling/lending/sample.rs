@@ -20,7 +20,7 @@ pub(super) struct LendingSample {
     pub(super) ranks: ByRole,
     /// The workers that meet the SLOs; `None` until some responses have ended.
     pub(super) estimate: Option<ByRole>,
-    /// The workers whose caches the conversations fill.
+    /// The workers whose caches the conversations fill, or the shared documents.
     pub(super) caches: ByRole,
     /// The ranks of the DP groups that long prompts take out of service.
     pub(super) stalled: ByRole,
