@@ -113,6 +113,20 @@ fn headroom_grows_to_the_bursts_of_another_router() {
     }));
 }
 
+/// A twelfth of each worker's slots would be rounded to none.
+#[test]
+fn small_workers_keep_their_share_of_a_slot() {
+    let load = Load {
+        workers: 12,
+        slots: 4,
+        open: 96,
+        self_limit: 36,
+        ..Load::new(2_000, Arrivals::Random(0.96))
+    };
+    let runs = [0, 1].map(|seed| Load { seed, ..load }.run().in_time);
+    judge([(runs[0] + runs[1] >= 2.0 * 0.8, format!("{runs:?}"))]);
+}
+
 /// The job frees slots faster than the bursts take them.
 #[test]
 fn quick_turnover_needs_little_headroom() {
@@ -275,6 +289,25 @@ fn burst_with_an_slo_does_not_wait_for_slots_to_be_learned() {
     scenario.settings.classes.push((20, Some(seconds(1))));
     let (figures, _) = load.measure(&scenario);
     judge([(figures.in_time >= 0.9, format!("{figures:?}"))]);
+}
+
+/// The responses have one token, so load reports show few of them running.
+#[test]
+fn short_responses_fill_unknown_slots() {
+    let mut known = Load {
+        slots: 256,
+        open: 768,
+        is_spread: false,
+        duration: seconds(15),
+        ..Load::new(0, Arrivals::Random(2.0))
+    };
+    (known.job.prompt, known.job.output) = ([20; 2], [1; 2]);
+    let unknown = Load {
+        names_slots: false,
+        ..known
+    };
+    let share = unknown.run().tokens_per_s / known.run().tokens_per_s;
+    judge([(share >= 0.85, format!("{share:.3} of the tokens"))]);
 }
 
 #[test]
