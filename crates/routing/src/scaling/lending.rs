@@ -7,8 +7,8 @@ mod sample;
 
 use cairn_index::Role;
 
+use self::reuse::HitHistory;
 pub(crate) use self::reuse::PromptUse;
-use self::reuse::Reuse;
 use self::sample::{LendingSample, RoleDemand};
 use super::arrivals::Workload;
 use super::seen::Punctuality;
@@ -58,7 +58,7 @@ pub(crate) struct Lenders {
     late: DecayingSum<30>,
     /// The responses that have missed their TPOT SLO, less [`SHARING_SLOW_MAX`] of all.
     too_slow: DecayingSum<120>,
-    reuse: Reuse,
+    reuse: HitHistory,
     /// The share by which the need exceeds the estimate.
     margin: f64,
     mean_margin: f64,

@@ -41,7 +41,7 @@ pub(super) struct CacheDemand {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Reuse {
+pub(super) struct HitHistory {
     last_used: ByKey<Micros>,
     /// The sample has one of 2^`halvings` keys.
     halvings: u32,
@@ -55,7 +55,7 @@ fn is_sampled(key: BlockKey, halvings: u32) -> bool {
     mix(key.0).trailing_zeros() >= halvings
 }
 
-impl Reuse {
+impl HitHistory {
     pub(super) fn add(&mut self, now: Micros, prompt: &PromptUse<'_>) {
         let hits = (prompt.cached_tokens / prompt.block_tokens.max(1)) as usize;
         let mut blocks_us = 0.0;
@@ -105,7 +105,7 @@ mod tests {
     /// Five minutes of ten requests a second, on workers with 100,000 tokens. Each prompt has a common prefix of 1,600 tokens, one of the
     /// documents of 8,000, and a question of 1,600.
     fn after_questions(documents: u64, cached_tokens: u32) -> CacheDemand {
-        let mut reuse = Reuse::default();
+        let mut reuse = HitHistory::default();
         let mut now = Micros(0);
         for request in 0..3_000 {
             now = Micros::from_ms(100 * request);
