@@ -210,7 +210,7 @@ def test_each_name_of_a_folder_is_swept_and_credited(today: Testbed, tier: Path)
         engine.control("/sim/restart")
         wait_until("the engine has credit", lambda seed=seed, engine=engine: credit(router, body(seed, files=10), engine))
     wait_until("the directory has its size", lambda: count(tier) <= 24)
-    assert not fleet.errors()
+    wait_until("the restarted engines pass their health checks", lambda: not fleet.errors())
 
 
 def test_sglang_without_a_directory_is_no_finding(today: Testbed, tier: Path) -> None:
