@@ -30,6 +30,7 @@ PROXIES = {name.lower(): value for name, value in isolate().items() if name.uppe
 
 def pytest_addoption(parser):
     parser.addoption("--soak", action="store_true", help="also run the long tests")
+    parser.addoption("--full", action="store_true", help="run the long tests at their full size")
     parser.addoption("--pictures", action="store_true", help="draw the console's pictures in docs/images")
 
 

@@ -63,7 +63,7 @@ jobs:
         run: |
           python -m venv target/peers-venv/sglang-router
           target/peers-venv/sglang-router/bin/pip install --only-binary :all: sglang-router==0.3.2 aiohttp
-          CAIRN_CHURN_HOURS=0.5 xargs cargo xtask soak <<< "$PARTS"
+          xargs cargo xtask soak <<< "$PARTS"
       - if: always() && github.event_name == 'workflow_dispatch'
         uses: actions/upload-artifact@v4
         with:
@@ -93,7 +93,7 @@ jobs:
         with:
           python-version: "3.11"
       - uses: Swatinem/rust-cache@v2
-      - run: cargo xtask soak memory
+      - run: cargo xtask soak --full memory
 
   newest-vllm:
     if: github.event_name == 'schedule'

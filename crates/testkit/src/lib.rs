@@ -25,6 +25,7 @@ pub mod otlp;
 mod process;
 pub mod resp;
 pub mod rig;
+mod search;
 pub mod sources;
 pub mod tls;
 mod wait;
@@ -34,6 +35,7 @@ pub use inputs::{copy_dir, env_or, fixture, golden, write_file};
 pub use metrics::metric;
 pub use process::{Process, child_process, free_port};
 pub use rustix::process::Signal;
+pub use search::{SeedSearch, seeds};
 pub use wait::{Check, HANG, bounded, eventually, eventually_blocking, with_frozen_clock};
 
 /// Asserts that a text contains each of the parts.

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::step::{Step, Steps};
-use crate::tools::{at_lowest_priority, command, pytest, skip_unmet_needs, target};
+use crate::tools::{at_lowest_priority, command, pytest, python, skip_unmet_needs, target};
 use crate::{links, rust_tests};
 
 /// More failed tests than this in one step are no accident, so none of them is repeated.
@@ -41,6 +41,11 @@ pub enum Action {
     SoakRustTests,
     /// Rust tests that a variable makes longer: package, module, variable and value. nextest fails if it finds no such test.
     Longer(&'static str, &'static str, &'static str, &'static str),
+    /// Rust tests that search random seeds for faults: package, module, the name that the tests give to `cairn_testkit::seeds`, the most
+    /// seeds, and the seconds that each test may search.
+    Search(&'static str, &'static str, &'static str, u64, u64),
+    /// A Python script with its arguments: at the usual size, and at the full size.
+    Python(&'static str, &'static str),
     /// A command line, and its last argument: a trace in `CAIRN_DATA`.
     OnTrace(&'static str, &'static str),
     /// The links in Markdown files.
@@ -53,12 +58,21 @@ pub struct Runner<'a> {
     /// Further arguments for pytest or nextest.
     pub args: &'a [String],
     pub steps: Steps,
+    /// Searches have no time budget, and measurements have their full size.
+    pub is_full: bool,
+    /// The seed with which searches begin.
+    pub first_seed: u64,
 }
 
 impl<'a> Runner<'a> {
     pub fn new(root: &'a Path, args: &'a [String]) -> Self {
-        let steps = Steps::default();
-        Self { root, args, steps }
+        Self {
+            root,
+            args,
+            steps: Steps::default(),
+            is_full: false,
+            first_seed: 0,
+        }
     }
 
     /// Runs a check, or skips it if a step that it needs didn't pass.
@@ -90,6 +104,8 @@ impl<'a> Runner<'a> {
             | Action::Run(_)
             | Action::Install(_)
             | Action::Longer(..)
+            | Action::Search(..)
+            | Action::Python(..)
             | Action::OnTrace(..)
             | Action::Links => {}
         }
@@ -112,11 +128,19 @@ impl<'a> Runner<'a> {
             }
             Action::SoakRustTests => self.run_ignored(step, &format!("{SOAK_ONLY} - {OWN_PART}"), identity),
             Action::Longer(package, module, variable, value) => {
-                let filter = format!("binary_id({package}::it) & test(/(^|::){module}::/)");
-                let mut tests = self.nextest(Some(package), "all", &skip_unmet_needs(root, step, &filter));
-                tests.args(["--profile", "soak", "--success-output", "immediate"]);
-                step.run(tests.env(variable, value).args(self.args))
+                let mut tests = self.long_tests(step, package, module);
+                step.run(tests.env(variable, value))
             }
+            Action::Search(package, module, search, seeds, seconds) => {
+                let mut tests = self.long_tests(step, package, module);
+                tests.env(format!("CAIRN_{search}_FIRST"), self.first_seed.to_string());
+                tests.env(format!("CAIRN_{search}_SEEDS"), seeds.to_string());
+                if !self.is_full {
+                    tests.env("CAIRN_SEARCH_SECONDS", seconds.to_string());
+                }
+                step.run(&mut tests)
+            }
+            Action::Python(usual, full) => step.run(&mut python(root, if self.is_full { full } else { usual })),
             Action::OnTrace(line, trace) => match std::env::var_os("CAIRN_DATA") {
                 Some(data) => step.run(command(root, line).arg(Path::new(&data).join(trace))),
                 None => step.skip("set CAIRN_DATA"),
@@ -130,11 +154,21 @@ impl<'a> Runner<'a> {
         step.run(wrap(self.nextest(None, "only", &filter)).args(self.args))
     }
 
+    fn long_tests(&self, step: &mut Step, package: &str, module: &str) -> Command {
+        let filter = format!("binary_id({package}::it) & test(/(^|::){module}::/)");
+        let mut tests = self.nextest(Some(package), "all", &skip_unmet_needs(self.root, step, &filter));
+        tests
+            .args(["--profile", "soak", "--success-output", "immediate"])
+            .args(self.args);
+        tests
+    }
+
     /// pytest remembers failed tests in its cache, so each step has a cache of its own.
     fn pytest(&self, name: &str, line: &str) -> Command {
         let cache = target(self.root).join("pytest-steps").join(name);
         let mut tests = pytest(self.root, line);
         tests.arg(format!("--override-ini=cache_dir={}", cache.display()));
+        tests.args(self.is_full.then_some("--full"));
         tests
     }
 

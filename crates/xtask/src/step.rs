@@ -107,6 +107,9 @@ impl Steps {
         let count = |status| done.iter().filter(|step| step.status == status).count();
         let [passed, failed, skipped] = [Status::Passed, Status::Failed, Status::Skipped].map(count);
         say(&format!("steps: {passed} passed, {failed} failed, {skipped} skipped"));
+        let notes = done.iter().flat_map(|step| &step.notes);
+        let flaky = notes.filter(|note| note.starts_with("FLAKY ")).count();
+        say(&format!("tests that passed only when repeated: {flaky}"));
         ensure!(failed == 0, "see the failed steps above");
         Ok(())
     }

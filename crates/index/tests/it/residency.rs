@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use cairn_blocks::{BlockKey, Depth};
 use cairn_index::oracle::Oracle;
 use cairn_index::{HolderId, Residency};
-use cairn_testkit::env_or;
+use cairn_testkit::seeds;
 use proptest::prelude::*;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -315,9 +315,7 @@ fn shrink_and_keep(mut steps: Vec<Step>) -> String {
 #[test]
 fn long_random_histories_match_model() {
     const STEPS: usize = 2_000;
-    let worlds: u64 = env_or("CAIRN_FUZZ_WORLDS", 25);
-    let first: u64 = env_or("CAIRN_FUZZ_SEED", 0);
-    for seed in first..first + worlds {
+    for seed in seeds("RESIDENCY", 0..25) {
         let mut rng = SmallRng::seed_from_u64(seed);
         // Some cases mostly add blocks, some mostly remove them, and some have a single holder.
         let (holders, kinds) = (rng.random_range(1..=HOLDERS), rng.random_range(0..3));

@@ -1,13 +1,13 @@
 //! Compares Cairn's defaults with a plain load balancer on drawn loads: `least-requests` without a queue. The start of each
 //! load counts too.
 //!
-//! `CAIRN_LOADS=600` sets the number of loads, and `CAIRN_FIRST_LOAD` the first seed.
+//! `CAIRN_LOADS_SEEDS=600` sets the number of loads, and `CAIRN_LOADS_FIRST` the first seed.
 
 use cairn_fleet::engine_model::{Micros, Timing};
 use cairn_replay::trace::{ReadOptions, Trace, read};
 use cairn_replay::{Options, Run};
 use cairn_routing::PolicyConfig;
-use cairn_testkit::env_or;
+use cairn_testkit::seeds;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde_json::json;
@@ -193,9 +193,9 @@ fn draw(seed: u64) -> (Options, Vec<Traffic>) {
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn few_drawn_loads_are_lost_and_many_won() {
-    let (first, count) = (env_or("CAIRN_FIRST_LOAD", 0u64), env_or("CAIRN_LOADS", 100u64));
-    let (mut lost, mut won) = (0, 0);
-    for seed in first..first + count {
+    let (mut count, mut lost, mut won) = (0u64, 0, 0);
+    for seed in seeds("LOADS", 0..100) {
+        count += 1;
         let (options, kinds) = draw(seed);
         let [ours, plain] = &both(&trace(seed, &kinds), &options);
         won += u64::from(is_clearly_worse(plain, ours, &options));

@@ -193,7 +193,7 @@ fn depth_is_found_soon() {
 /// Bursts and gaps disturb the probes. All requests count, including those that wait until the depth is found.
 #[test]
 fn depth_is_found_with_random_arrivals() {
-    let seeds = seeds("DEPTH", 0..9);
+    let seeds = Vec::from_iter(seeds("DEPTH", 0..9));
     judge(
         deep(Case {
             is_poisson: true,

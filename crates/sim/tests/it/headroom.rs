@@ -185,6 +185,7 @@ fn headroom_has_a_margin_for_random_arrivals() {
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn queue_beats_a_plain_balancer_and_a_fixed_limit() {
     let load = Load::new(2_000, BURSTS);
+    let all_seeds = Vec::from_iter(seeds("HEADROOM", 0..1));
     let mean = |open: u32, has_queue: bool| {
         let run = |seed| {
             let load = Load {
@@ -200,7 +201,7 @@ fn queue_beats_a_plain_balancer_and_a_fixed_limit() {
             }
             load.measure(&scenario).0
         };
-        let runs: Vec<Figures> = seeds("HEADROOM", 0..1).into_iter().map(run).collect();
+        let runs: Vec<Figures> = all_seeds.iter().copied().map(run).collect();
         let mean = |of: fn(&Figures) -> f64| runs.iter().map(of).sum::<f64>() / runs.len() as f64;
         Figures {
             in_time: mean(|run| run.in_time),

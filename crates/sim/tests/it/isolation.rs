@@ -130,12 +130,14 @@ fn same_seed_gives_the_same_run() {
 
 #[test]
 fn no_seed_breaks_a_rule_of_the_queue() {
-    let (seeds, mut gate) = (seeds_with_shapes("QUEUE", 1..4), Gate::default());
-    for &seed in &seeds {
+    let mut gate = Gate::default();
+    let mut tried = 0;
+    for seed in seeds_with_shapes("QUEUE", 1..4) {
+        tried += 1;
         check(&Plan::draw(seed), &mut gate, |_| {});
     }
     gate.assert_passes();
-    if seeds.len() >= SEEDS as usize {
+    if tried >= SEEDS {
         gate.assert_applied(&Rule::ALL);
     }
 }

@@ -217,7 +217,7 @@ fn assert_like_twins(plans: impl Iterator<Item = Plan>) -> Vec<Results> {
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn unlike_roles_cost_no_time_and_no_engines() {
-    assert_like_twins(seeds("ROLES", 0..SEEDS).into_iter().map(Plan::draw));
+    assert_like_twins(seeds("ROLES", 0..SEEDS).map(Plan::draw));
 }
 
 const RECIPE: Plan = Plan {

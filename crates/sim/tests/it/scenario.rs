@@ -18,9 +18,10 @@ use cairn_index::{DegradedReason, Role, SyncState};
 use cairn_routing::Micros;
 
 use crate::world::{Settings, World};
+pub use cairn_testkit::seeds;
 use clients::Senders;
 pub use clients::{Arrivals, Client, Limit, Texts};
-pub use dice::{Dice, seeds, seeds_with_shapes};
+pub use dice::{Dice, seeds_with_shapes};
 pub use differences::Difference;
 pub use gate::{Gate, Holds};
 pub use operator::{Change, Fault, Operator, Stop};

@@ -8,7 +8,7 @@ use std::io::Write as _;
 use std::path::PathBuf;
 
 use cairn_sim::{Plan, Report, run};
-use cairn_testkit::env_or;
+use cairn_testkit::seeds;
 
 /// Number of seeds, unless `CAIRN_SIM_SEEDS` is set.
 const SEEDS: u64 = 10;
@@ -68,13 +68,9 @@ impl Sum {
 
 #[test]
 fn no_seed_violates_an_invariant() {
-    let (first, n) = (
-        env_or::<u64>("CAIRN_SIM_FIRST", 1),
-        env_or::<u64>("CAIRN_SIM_SEEDS", SEEDS),
-    );
     let before = kept();
     let known: BTreeSet<u64> = before.iter().copied().collect();
-    let fresh = (first..first.saturating_add(n)).filter(|seed| !known.contains(seed));
+    let fresh = seeds("SIM", 1..SEEDS + 1).filter(|seed| !known.contains(seed));
     let mut sum = Sum::default();
     let mut violated = Vec::new();
     for seed in before.iter().copied().chain(fresh) {
@@ -111,7 +107,7 @@ fn no_seed_violates_an_invariant() {
             story(*seed)
         );
     }
-    if n >= 100 {
+    if sum.seeds >= 100 {
         let unchecked: Vec<_> = INVARIANTS.iter().filter(|id| !sum.checks.contains_key(**id)).collect();
         assert!(unchecked.is_empty(), "never checked: {unchecked:?}");
         assert!(

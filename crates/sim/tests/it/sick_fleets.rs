@@ -159,7 +159,7 @@ fn assert_like_least_requests(scenarios: impl Iterator<Item = Scenario>) {
 
 #[test]
 fn kv_is_never_much_worse_than_least_requests() {
-    assert_like_least_requests(seeds("SICK", 0..SEEDS).into_iter().map(draw));
+    assert_like_least_requests(seeds("SICK", 0..SEEDS).map(draw));
 }
 
 /// The load fits one engine, and the busiest engine becomes slow. Only a comparison with other engines shows that.

@@ -57,12 +57,14 @@ fn same_plan_gives_the_same_run() {
 
 #[test]
 fn no_seed_breaks_a_rule_of_targets() {
-    let (seeds, mut gate) = (seeds_with_shapes("TARGETS", 1..4), Gate::default());
-    for &seed in &seeds {
+    let mut gate = Gate::default();
+    let mut tried = 0;
+    for seed in seeds_with_shapes("TARGETS", 1..4) {
+        tried += 1;
         check(&Plan::draw(seed), Holds::ExceptForOutliers, &mut gate);
     }
     gate.assert_passes();
-    if seeds.len() >= SEEDS as usize {
+    if tried >= SEEDS {
         // Few seeds have DP groups or pipelines, so `situations` asserts that the other two rules apply.
         gate.assert_applied(&[
             Rule::LowerTargets,

@@ -189,5 +189,5 @@ fn interruptions_are_no_faults_and_hangs_still_are() {
             .map(|problem| format!("seed {seed}: {problem}"))
     };
     let seeds = seeds("TRAINING", 1..41);
-    assert_eq!(Vec::from_iter(seeds.into_iter().filter_map(run)), [""; 0]);
+    assert_eq!(Vec::from_iter(seeds.filter_map(run)), [""; 0]);
 }

@@ -111,7 +111,7 @@ impl Plan {
 
 /// The range begins after seed 3, whose 23,000 requests would slow the short run.
 fn plans() -> impl Iterator<Item = Plan> {
-    seeds("UNITS", 4..10).into_iter().map(Plan::draw)
+    seeds("UNITS", 4..10).map(Plan::draw)
 }
 
 #[test]

@@ -8,7 +8,7 @@ use anyhow::Context;
 
 use crate::tools::{commit, output};
 
-const FILE: &str = "tests/soak.txt";
+pub const FILE: &str = "tests/soak.txt";
 const HEAD: &str = "# The last run of each part of `cargo xtask soak`: commit, result and duration.\n";
 
 /// What the file says about each part.

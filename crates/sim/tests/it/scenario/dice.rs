@@ -2,32 +2,14 @@
 
 use std::ops::Range;
 
-use cairn_testkit::env_or;
+use cairn_testkit::SeedSearch;
 use rand::distr::uniform::{SampleRange, SampleUniform};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-/// The seeds of a simulation: the `usual` ones, unless the environment selects others.
-///
-/// `CAIRN_<name>_FIRST` and `CAIRN_<name>_SEEDS` select another range, and `CAIRN_<name>_ONLY=7,19` selects single seeds.
-pub fn seeds(name: &str, usual: Range<u64>) -> Vec<u64> {
-    select(name, usual, Vec::from_iter)
-}
-
-/// Like [`seeds`], but a range also gets seeds with DP groups, pipelines and speculation.
-pub fn seeds_with_shapes(name: &str, usual: Range<u64>) -> Vec<u64> {
-    select(name, usual, super::shapes::with_shapes)
-}
-
-#[expect(clippy::print_stdout, reason = "a failed test shows how to repeat a seed")]
-fn select(name: &str, usual: Range<u64>, expand: fn(Range<u64>) -> Vec<u64>) -> Vec<u64> {
-    println!("CAIRN_{name}_ONLY=<seed> repeats one seed");
-    let first = env_or(&format!("CAIRN_{name}_FIRST"), usual.start);
-    let count = env_or(&format!("CAIRN_{name}_SEEDS"), usual.end - usual.start);
-    match env_or(&format!("CAIRN_{name}_ONLY"), String::new()).as_str() {
-        "" => expand(first..first + count),
-        list => list.split(',').map(|seed| seed.trim().parse().unwrap()).collect(),
-    }
+/// Like [`cairn_testkit::seeds`], but a range also gets seeds with DP groups, pipelines and speculation.
+pub fn seeds_with_shapes(name: &str, usual: Range<u64>) -> SeedSearch {
+    SeedSearch::from_env(name, usual, super::shapes::with_shapes)
 }
 
 pub struct Dice(SmallRng);

@@ -14,12 +14,17 @@ const FIRST_SEED: u64 = 1_000_000;
 const ONE_IN: u64 = 5;
 const STREAM: u64 = 1 << 62;
 
-/// The `seeds`, and one seed with a shape for every [`ONE_IN`] ordinary ones.
+/// The `seeds`, and one seed with a shape after every [`ONE_IN`] ordinary ones. So a search that ends early has tried both kinds.
 pub fn with_shapes(seeds: Range<u64>) -> Vec<u64> {
-    let (first, count) = (seeds.start, seeds.end - seeds.start);
-    let along = if first < FIRST_SEED { count / ONE_IN } else { 0 };
-    let shaped = FIRST_SEED + first / ONE_IN;
-    seeds.chain(shaped..shaped + along).collect()
+    let first = seeds.start;
+    let mut all = Vec::new();
+    for (count, seed) in (1..).zip(seeds) {
+        all.push(seed);
+        if first < FIRST_SEED && count % ONE_IN == 0 {
+            all.push(FIRST_SEED + first / ONE_IN + count / ONE_IN - 1);
+        }
+    }
+    all
 }
 
 #[derive(Clone, Copy, PartialEq, Debug)]

@@ -1,0 +1,102 @@
+//! Whether the recorded result of each part of the soak is green, and still holds for these files.
+
+use std::path::Path;
+
+use anyhow::ensure;
+
+use super::inputs::Inputs;
+use super::results;
+use crate::check::Check;
+use crate::step::say;
+
+/// The recorded result of a part, and why it doesn't count if it doesn't.
+pub struct PartReport {
+    pub part: &'static str,
+    result: String,
+    pub fault: Option<String>,
+}
+
+/// Judges the last run of each part.
+pub fn judge(root: &Path, parts: &[Check]) -> anyhow::Result<Vec<PartReport>> {
+    let mut results = results::read(root)?;
+    let mut reports = Vec::new();
+    for (part, _, action) in parts {
+        let result = results.remove(*part).unwrap_or_default();
+        let inputs = Inputs::of(root, action)?;
+        let fault = fault(&result, |commit| inputs.changed_since(root, commit));
+        reports.push(PartReport { part, result, fault });
+    }
+    Ok(reports)
+}
+
+/// Prints each result. Fails if one is stale, red or missing.
+pub fn print(reports: &[PartReport]) -> anyhow::Result<()> {
+    for PartReport { part, result, fault } in reports {
+        let fault = fault.as_ref().map(|fault| format!("[{fault}] ")).unwrap_or_default();
+        say(results::row(part, &format!("{fault}{result}")).trim_end());
+    }
+    let seconds: u64 = reports.iter().filter_map(|report| seconds(&report.result)).sum();
+    say(&format!("The recorded runs took {} minutes.", seconds.div_ceil(60)));
+    let faults = reports.iter().filter(|report| report.fault.is_some()).count();
+    ensure!(
+        faults == 0,
+        "{faults} of {} parts are stale, red or missing; `cargo xtask soak --resume` runs those",
+        reports.len()
+    );
+    Ok(())
+}
+
+/// A result has the form `COMMIT STATUS in N s, REMARKS`.
+fn fault(result: &str, changed_since: impl Fn(&str) -> Option<Vec<String>>) -> Option<String> {
+    let (commit, outcome) = result.split_once(' ').unwrap_or_default();
+    if outcome.is_empty() || outcome.starts_with("Skipped") {
+        return Some("missing".to_owned());
+    }
+    // A test that passes only when it is repeated is a fault.
+    if !outcome.starts_with("Passed") || outcome.contains("flaky") {
+        return Some("red".to_owned());
+    }
+    match changed_since(commit).as_deref() {
+        None => Some("stale: the tested files are in no commit of this repository".to_owned()),
+        Some([]) => None,
+        Some([path]) => Some(format!("stale: {path} has changed")),
+        Some(paths) => Some(format!("stale: {} files have changed", paths.len())),
+    }
+}
+
+fn seconds(result: &str) -> Option<u64> {
+    result.split_once(" in ")?.1.split(' ').next()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_green_result_with_unchanged_inputs_counts() {
+        let changed_since = |commit: &str| match commit {
+            "same" => Some(Vec::new()),
+            "older" => Some(vec!["Cargo.lock".to_owned()]),
+            _ => None,
+        };
+        for (result, expected) in [
+            ("same Passed in 5 s", None),
+            ("same Passed in 5 s, with skips", None),
+            ("same Passed in 5 s, with flaky tests", Some("red")),
+            ("same Failed in 5 s: cause", Some("red")),
+            ("same Skipped in 0 s", Some("missing")),
+            ("", Some("missing")),
+            ("older Passed in 5 s", Some("stale")),
+            ("same-dirty Passed in 5 s", Some("stale")),
+        ] {
+            let fault = fault(result, changed_since);
+            assert_eq!(fault.as_deref().and_then(|text| text.split(':').next()), expected);
+            let report = PartReport {
+                part: "part",
+                result: result.to_owned(),
+                fault,
+            };
+            assert_eq!(print(&[report]).is_ok(), expected.is_none(), "{result}");
+        }
+    }
+}
