@@ -2,7 +2,7 @@
 //!
 //! `CAIRN_RELEASES` is a directory with the program `cairn-X` of each release, and a folder `X` with what a cluster of
 //! that release left: `config/`, `data/`, the last status, prompts, and the tokens that each worker had cached for the
-//! prompts.
+//! prompts. A release without a program has only its data opened.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,16 +14,17 @@ use serde_json::{Value, json};
 use crate::support::{CAIRN, RoleProcess, get_json, post, run_json};
 
 pub struct Release {
-    pub program: PathBuf,
+    pub program: Option<PathBuf>,
     pub data: PathBuf,
 }
 
 pub fn releases() -> Vec<Release> {
     let directory = fixture("CAIRN_RELEASES");
     let found = fs::read_dir(&directory).unwrap().filter_map(|entry| {
-        let program = entry.unwrap().path();
-        let data = directory.join(program.file_name()?.to_str()?.strip_prefix("cairn-")?);
-        Some(Release { program, data })
+        let data = entry.unwrap().path();
+        let program = directory.join(format!("cairn-{}", data.file_name()?.to_str()?));
+        let program = program.exists().then_some(program);
+        data.join("data").is_dir().then_some(Release { program, data })
     });
     let found: Vec<Release> = found.collect();
     assert!(found.len() >= 2, "{} lacks releases", directory.display());
@@ -64,7 +65,8 @@ fn open(release: &Release) {
         get_json(&format!("{router}/cairn/status"))["workers"][1].is_object()
     });
     // Node 2 was stopped and node 3 was killed. Node 1 runs the release, so the digests compare both versions.
-    let nodes = [(&*release.program, "index-1"), (this, "index-2"), (this, "index-3")];
+    let released = release.program.as_deref().unwrap_or(this);
+    let nodes = [(released, "index-1"), (this, "index-2"), (this, "index-3")];
     let _nodes = nodes.map(|(program, name)| start(program, name, "lease_ms = 120000"));
     let workers = |status: &Value| -> Vec<Value> {
         let kept = |worker: &Value| json!(["source", "blocks", "draining"].map(|field| &worker[field]));

@@ -328,7 +328,8 @@ fn doctor_reports_a_router_with_another_history() {
 #[ignore = "needs releases"]
 fn restore_works_with_mixed_versions_needs_releases() {
     let released = releases().into_iter().find(|release| release.data.ends_with("2536027"));
-    let program = released.expect("the first release with backups is there").program;
+    let program = released.and_then(|release| release.program);
+    let program = program.expect("the first release with backups is there");
     let restored = |index: &Path, router: &Path| {
         let mut site = Site::of_programs(1, index, router);
         site.save();
