@@ -57,12 +57,18 @@ pub(crate) struct Content {
     bytes: usize,
     /// Position of the first item in the stream.
     pub first_item: Option<usize>,
+    /// Stands for the tenant in the hashes of items with a `uuid`; 0 without tenants.
+    owner: u64,
 }
 
 impl Content {
-    /// The content of a body of any endpoint.
-    pub(crate) fn of(body: &Map<String, Value>) -> Self {
-        let mut content = Self::default();
+    /// The content of a body of any endpoint. Engines get different names for the media of different tenants, also if
+    /// these tenants share a cache.
+    pub(crate) fn of(body: &Map<String, Value>, tenant: Option<&str>) -> Self {
+        let mut content = Self {
+            owner: tenant.map_or(0, |tenant| xxh3_64(tenant.as_bytes())),
+            ..Self::default()
+        };
         for value in SETTINGS.iter().filter_map(|name| body.get(*name)) {
             data(value, &mut |bytes| content.push(bytes));
         }
@@ -100,6 +106,7 @@ impl Content {
             }
         };
         match value["type"].as_str() {
+            _ if is_named_media(value) => self.item(value, "image"),
             Some(kind) if TEXTS.contains(&kind) => self.parts(&value["text"]),
             Some(kind) if !TEXTUAL.contains(&kind) => self.item(value, kind),
             None if object.keys().any(|key| is_media(key)) && !object.contains_key("role") => self.item(value, "image"),
@@ -117,7 +124,7 @@ impl Content {
 
     /// Adds an item as repeats of its hash.
     fn item(&mut self, item: &Value, kind: &str) {
-        let mut hash = 0;
+        let mut hash = if item["uuid"].is_null() { 0 } else { self.owner };
         let mut length = 0;
         data(item, &mut |bytes| {
             hash = xxh3_64_with_seed(bytes, hash);
@@ -146,9 +153,16 @@ impl Content {
 pub(crate) fn has_item(message: &Value) -> bool {
     let mut parts = message["content"].as_array().into_iter().flatten();
     parts.any(|part| match part["type"].as_str() {
+        _ if is_named_media(part) => true,
         Some(kind) => !TEXTS.contains(&kind) && !TEXTUAL.contains(&kind),
         None => !part.is_string(),
     })
+}
+
+/// Whether a part has a `uuid` and media. vLLM then ignores the part's type.
+fn is_named_media(part: &Value) -> bool {
+    let mut keys = part.as_object().into_iter().flat_map(Map::keys);
+    !part["uuid"].is_null() && part["role"].is_null() && keys.any(|key| is_media(key))
 }
 
 fn is_media(kind: &str) -> bool {
@@ -192,7 +206,7 @@ mod tests {
     use super::*;
 
     fn hashes(body: Value) -> Vec<u64> {
-        Content::of(body.as_object().unwrap()).hashes(0, 16)
+        Content::of(body.as_object().unwrap(), None).hashes(0, 16)
     }
 
     #[test]
@@ -221,6 +235,21 @@ mod tests {
         let b = chat("b");
         assert_eq!(a[..10], b[..10]);
         assert!(a[10..].iter().zip(&b[10..]).all(|(a, b)| a != b));
+    }
+
+    #[test]
+    fn named_media_differ_between_tenants_whatever_the_type() {
+        let differ = |part: Value| {
+            let body = json!({"messages": [{"role": "user", "content": [part]}]});
+            assert!(has_item(&body["messages"][0]));
+            let of = |tenant| Content::of(body.as_object().unwrap(), Some(tenant)).hashes(0, 16);
+            of("a") != of("b")
+        };
+        assert!(differ(json!({"type": "image_url", "image_url": "a", "uuid": 1})));
+        assert!(differ(
+            json!({"type": "text", "text": "", "image_url": "a", "uuid": "x"})
+        ));
+        assert!(!differ(json!({"type": "image_url", "image_url": "a", "uuid": null})));
     }
 
     #[test]

@@ -1,10 +1,14 @@
-//! Edits of a request body. Edits replace, remove or add top-level members; all other bytes stay unchanged.
+//! Edits of a request body. Edits replace a tenant's names, and replace, remove or add top-level members. All other bytes
+//! stay unchanged.
+
+use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::endpoint::Endpoint;
 use super::json::JsonError;
 use super::lax;
+use super::names::Renames;
 use super::scan::{Member, members};
 
 /// The edits of one body.
@@ -12,6 +16,8 @@ use super::scan::{Member, members};
 pub(crate) struct EditPlan {
     /// New value of `cache_salt`.
     pub cache_salt: Option<String>,
+    /// The replacements of a tenant's names in this body.
+    pub renames: Option<Arc<Renames>>,
     /// New value of `model`.
     pub model: Option<String>,
     /// Requests the usage event of a streamed response.
@@ -87,7 +93,15 @@ const EXTRA_ARGUMENTS: &str = "vllm_xargs";
 const SAMPLING: (&str, &str) = ("sampling_params", "extra_args");
 
 /// Applies `plan` to a body with these members.
-pub(crate) fn edit(body: &Bytes, members: &[Member<'_>], plan: &EditPlan) -> Result<Edited, JsonError> {
+pub(crate) fn edit(body: &Bytes, found: &[Member<'_>], plan: &EditPlan) -> Result<Edited, JsonError> {
+    let Some(renames) = &plan.renames else {
+        return edit_members(body, found, plan);
+    };
+    let renamed = renames.apply(body);
+    edit_members(&renamed, &members(&renamed)?, plan)
+}
+
+fn edit_members(body: &Bytes, members: &[Member<'_>], plan: &EditPlan) -> Result<Edited, JsonError> {
     let mut out = Splice::default();
     let mut streams = false;
     let mut has_stream_options = false;

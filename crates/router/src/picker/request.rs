@@ -279,7 +279,7 @@ impl Picker {
             path: Some(to_engine.path).filter(|path| *path != request.head.uri),
             destination: Some(address(&request, worker)?),
         };
-        edits.set.insert(REQUEST_ID, exchange.request_id.clone());
+        edits.set.entry(REQUEST_ID).or_insert(exchange.request_id.clone());
         if framing != Framing::NoBody {
             edits.set.insert(header::CONTENT_LENGTH, to_engine.body.len().into());
         }

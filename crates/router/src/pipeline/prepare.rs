@@ -4,6 +4,7 @@ pub(crate) mod adapters;
 pub(crate) mod gateway;
 mod hints;
 mod identity;
+pub(crate) mod own_names;
 pub(crate) mod parse;
 pub(crate) mod permission;
 mod prompts;
@@ -40,6 +41,7 @@ use crate::pipeline::admit::party::Party;
 use crate::pipeline::admit::shares::Shares;
 use crate::pipeline::choose::policies;
 use crate::pipeline::prepare::gateway::Gateway;
+use crate::pipeline::prepare::own_names::OwnNames;
 use crate::pipeline::prepare::routing_request::RoutingRequest;
 use crate::pipeline::prepare::stored_responses::StoredResponse;
 use crate::pipeline::prepare::urgency::Urgencies;
@@ -161,6 +163,8 @@ pub(crate) struct Parsed {
     /// The tenant that sent the request. `salt` then replaces the body's `cache_salt`, and the key in the headers isn't
     /// the engine's.
     pub tenant: Option<Arc<TenantConfig>>,
+    /// `None` without tenants.
+    pub own_names: Option<Box<OwnNames>>,
     /// The terms on which the request waits in the queue.
     pub claim: cairn_routing::Claim,
     /// The request's own SLOs, which override the pool's.

@@ -53,7 +53,8 @@ impl Attempt<'_> {
                 .any(|member| member.key == "request_id")
         };
         if parsed.endpoint == Endpoint::Responses && (parsed.tenant.is_some() || !has_own_id()) {
-            extra.push(("request_id", stored_responses::new_id(&worker.engine)));
+            let tenant = parsed.tenant.as_ref().map(|tenant| tenant.name.as_str());
+            extra.push(("request_id", stored_responses::new_id(&worker.engine, tenant)));
         }
         let is_sglang = worker.engine.engine_type() == EngineType::Sglang;
         let allows = |edit| worker.engine.edits.allows(edit);
@@ -69,6 +70,7 @@ impl Attempt<'_> {
                 .salt_to_send(cairn_facts::salt(&worker.spec))
                 .filter(|_| has_salt),
             model: self.model_at(worker),
+            renames: parsed.own_names.as_ref().and_then(|names| names.renames.clone()),
             request_usage: self.needs_usage() && allows(Edit::Usage),
             replaced: Vec::from_iter(self.asks_for_ids(worker).then(|| ("return_token_ids", "true".into()))),
             extra,
@@ -212,6 +214,9 @@ impl Attempt<'_> {
                     .filter(|name| head.headers.contains_key(*name))
                     .cloned(),
             );
+        }
+        if let Some(names) = &self.request.parsed.own_names {
+            set.extend(names.headers.clone());
         }
         if self.request.parsed.tenant.is_some() || matches!(head.clearance, Clearance::Approved(_)) {
             set.extend(worker.engine.key.header().map(|key| (header::AUTHORIZATION, key)));

@@ -190,7 +190,7 @@ impl Proxy {
         exchange.journal.passed_through();
         let span = tracing::info_span!("forward", otel.kind = "client");
         let (mut request, strip_usage) =
-            request::build(&sender.config, head, passing.held, known, exchange, router, &span)?;
+            request::build(&self.preparer, head, passing.held, known, exchange, router, &span)?;
         request.path = passing.target.clone();
         let sending = sender.send(router, &request, &head.headers, upload.as_deref_mut());
         // The prompt is tokenized meanwhile, so the other router's times don't include that.

@@ -2,6 +2,7 @@
 
 use http::HeaderName;
 
+use super::own_names::OwnNames;
 use super::{Parsed, Preparer, RequestHead, stored_responses};
 use crate::body::{Endpoint, Fields, ScannedBody, form};
 use crate::config::TargetsConfig;
@@ -20,6 +21,18 @@ impl Preparer {
     ) -> Result<(Parsed, Fields<'a>), ApiError> {
         let (endpoint, mut fields, model) = fields_of(head, body)?;
         let (salt, tenant) = self.tenants.salt(&head.headers, fields.cache_salt.as_deref())?;
+        let own_names = match &tenant {
+            Some(tenant) => {
+                // As in engines, a name doesn't depend on the client's salt.
+                let plain = match fields.cache_salt {
+                    Some(_) => &self.tenants.salt(&head.headers, None)?.0,
+                    None => &salt,
+                };
+                let names = OwnNames::of((&tenant.name, plain), (head.uri.path(), &head.headers), body)?;
+                Some(Box::new(names))
+            }
+            None => None,
+        };
         let queue = head.queue(&self.config);
         let sent = match queue.trust_headers {
             true => self.target_headers.read(&head.headers, head.received),
@@ -52,6 +65,7 @@ impl Preparer {
             uses_cache: !fields.computes_whole_prompt,
             salt,
             tenant,
+            own_names,
             account: None,
             trial: None,
         };

@@ -40,6 +40,8 @@ pub(super) struct Reader<'a> {
     pub pool: &'a Arc<Pool>,
     pub endpoint: Endpoint,
     pub body: &'a ScannedBody,
+    /// The name of the request's tenant.
+    pub tenant: Option<&'a str>,
     /// Whether the request will probably wait, and so can leave the I/O thread to others.
     pub has_backlog: bool,
 }
@@ -125,7 +127,7 @@ impl Reader<'_> {
         };
         if is_doubted {
             let body = parse_object(self.body.strict()).unwrap_or_default();
-            tokens.distrust(&Content::of(&body), self.pool.block_size.tokens());
+            tokens.distrust(&Content::of(&body, self.tenant), self.pool.block_size.tokens());
         }
         // Engines count the prompts of these requests in several ways, or have read other values.
         tokens
@@ -148,7 +150,7 @@ impl Reader<'_> {
     /// make a chat of.
     async fn complete(&self, mut tokens: Tokens, unconverted: Option<Original>) -> Tokens {
         let body = parse_object(self.body.strict()).unwrap_or_default();
-        let content = Content::of(&body);
+        let content = Content::of(&body, self.tenant);
         if let Some(original) = unconverted
             && content.first_item.is_none()
             && let Some(rendered) = self.tokenizers.render(self.pool, &original).await

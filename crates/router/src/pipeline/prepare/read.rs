@@ -150,6 +150,7 @@ impl Preparer {
             pool,
             endpoint: parsed.endpoint,
             body: reading.body,
+            tenant: parsed.tenant.as_ref().map(|tenant| tenant.name.as_str()),
         };
         let max = target.max_model_len();
         let is_sglang = pool.engine_types == [EngineType::Sglang];

@@ -1,13 +1,20 @@
 //! Finds the engine that has a stored response. Engines use a request's `request_id` as the id of the response, so the
-//! router puts the engine's tag into the id, and no router has to remember anything.
+//! router puts the engine's tag into the id, and no router has to remember anything. The id of a tenant's response also
+//! says whose it is.
+
+use http::StatusCode;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::body::{Endpoint, ScannedBody};
+use crate::error::ApiError;
 use crate::fleet::engines::Engine;
 
 /// Start of the ids that routers make. SGLang requires `resp_`.
 const PREFIX: &str = "resp_c1";
 /// Number of hexadecimal digits of an engine's tag.
 const TAG_DIGITS: usize = 16;
+/// Length of an id without an owner: the prefix, the tag, and 128 random bits.
+const UNOWNED_LENGTH: usize = PREFIX.len() + TAG_DIGITS + 32;
 
 /// A stored response that a request names.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -17,8 +24,37 @@ pub(crate) struct StoredResponse {
 }
 
 /// A new, unguessable id for a response of `engine`, as JSON.
-pub(crate) fn new_id(engine: &Engine) -> String {
-    format!("\"{PREFIX}{:016x}{:032x}\"", engine.tag, rand::random::<u128>())
+pub(crate) fn new_id(engine: &Engine, tenant: Option<&str>) -> String {
+    let id = format!("{PREFIX}{:016x}{:032x}", engine.tag, rand::random::<u128>());
+    let owner = tenant.map(|tenant| owner_digits(tenant, &id)).unwrap_or_default();
+    format!("\"{id}{owner}\"")
+}
+
+/// Fails if a request names a response that a router has made for another tenant. `path` is decoded. Any path counts,
+/// because engines also read stored responses to render a prompt.
+pub(crate) fn check_owner(tenant: &str, path: &str, body: &ScannedBody) -> Result<(), ApiError> {
+    let is_foreign = |id: &str| {
+        id.starts_with(PREFIX)
+            && id
+                .split_at_checked(UNOWNED_LENGTH)
+                .is_some_and(|(start, owner)| !owner.is_empty() && owner != owner_digits(tenant, start))
+    };
+    if path.split('/').any(is_foreign) || body.value("previous_response_id").as_str().is_some_and(is_foreign) {
+        return Err(ApiError::new(
+            StatusCode::NOT_FOUND,
+            "invalid_request_error",
+            "response_not_found",
+            "this tenant has no stored response with that id; send the key of the tenant that created the response",
+        ));
+    }
+    Ok(())
+}
+
+/// The end of an id that names its tenant. The digits need no secret, because the engine doesn't know an id with other
+/// digits. So ids stay valid when the tenant's keys change. Eight digits keep an id within the 64 characters that clients allow.
+fn owner_digits(tenant: &str, start: &str) -> String {
+    let hash = xxh3_64_with_seed(start.as_bytes(), xxh3_64(tenant.as_bytes()));
+    format!("{:08x}", hash >> 32)
 }
 
 /// The stored response in a request's path, or the response that the request continues.

@@ -1,6 +1,6 @@
 //! Builds the request to the other router. The body is the client's, byte for byte, with two exceptions.
 //!
-//! - A tenant's request gets the tenant's salt, or tenants would share a cache.
+//! - A tenant's request gets the tenant's salt and own names, or tenants would share the engines' caches.
 //! - In a trial or a recording, a stream also requests the usage, which the client doesn't get. Engines join tokens
 //!   into one event, so counting events would make the other router's TPOT look worse than Cairn's.
 
@@ -8,7 +8,6 @@ use cairn_index::EngineType;
 use http::{HeaderMap, header};
 
 use crate::body::{EditPlan, Endpoint, ScannedBody, edit};
-use crate::config::Config;
 use crate::error::ApiError;
 use crate::fleet::edits::Edit;
 use crate::fleet::engine_request::EngineRequest;
@@ -17,7 +16,8 @@ use crate::fleet::pool::Pool;
 use crate::headers::{API_KEY, FURTHER_KEYS, OVERRIDE_ID};
 use crate::output::sse::StreamFormat;
 use crate::pipeline::admit::body_memory::HeldBody;
-use crate::pipeline::prepare::{Parsed, RequestHead};
+use crate::pipeline::prepare::own_names::OwnNames;
+use crate::pipeline::prepare::{Parsed, Preparer, RequestHead, scan};
 use crate::pipeline::track::Exchange;
 
 /// A request that Cairn could read.
@@ -30,7 +30,7 @@ pub(super) struct Known<'a> {
 
 /// The request, and whether the usage event must be removed from the response. The trace context is a child of `span`.
 pub(super) fn build(
-    config: &Config,
+    preparer: &Preparer,
     head: &RequestHead,
     held: &HeldBody,
     known: Option<Known<'_>>,
@@ -51,12 +51,16 @@ pub(super) fn build(
         cairn_telemetry::propagation::inject(&mut request.set, context);
     }
     let Some(Known { body, parsed, pool }) = known else {
+        own_unknown_names(preparer, head, &mut request)?;
         return Ok((request, false));
     };
     let engines = || pool.workers.iter().map(|worker| &worker.engine);
     let is_tenant = parsed.tenant.is_some();
     request.remove.extend(is_tenant.then_some(OVERRIDE_ID));
-    if is_tenant && !config.other_router_checks_keys(is_tenant) {
+    if let Some(names) = &parsed.own_names {
+        request.set.extend(names.headers.clone());
+    }
+    if is_tenant && !preparer.config.other_router_checks_keys(is_tenant) {
         request.remove.extend([header::AUTHORIZATION, API_KEY]);
         request.remove.extend(FURTHER_KEYS.clone());
         let key = engines().find_map(|engine| engine.key.header());
@@ -78,10 +82,31 @@ pub(super) fn build(
         removes_ids: is_tenant && (has_sglang || parsed.endpoint == Endpoint::Responses),
         removes_priority: is_tenant && parsed.priority.is_some(),
         request_usage: needs_usage,
+        renames: parsed.own_names.as_ref().and_then(|names| names.renames.clone()),
         has_default_usage: engines().any(|engine| engine.has_default_usage()),
         ..EditPlan::default()
     };
     let edited = edit(body.bytes(), &members, &plan)?;
     request.body = edited.body;
     Ok((request, edited.strip_usage))
+}
+
+/// Makes a tenant's names its own in a request whose model or path only the other router knows. That router may lead to
+/// the same engines.
+fn own_unknown_names(preparer: &Preparer, head: &RequestHead, request: &mut EngineRequest) -> Result<(), ApiError> {
+    let (salt, Some(tenant)) = preparer.tenants.salt(&head.headers, None)? else {
+        return Ok(());
+    };
+    // The other router reports an invalid body.
+    let body = scan(head, &request.body).unwrap_or_else(|_| ScannedBody::opaque(request.body.clone()));
+    let names = OwnNames::of((&tenant.name, &salt), (head.uri.path(), &head.headers), &body)?;
+    request.remove.push(OVERRIDE_ID);
+    request.set.extend(names.headers);
+    let plan = EditPlan {
+        renames: names.renames,
+        removes_ids: true,
+        ..EditPlan::default()
+    };
+    request.body = edit(body.bytes(), &body.members(), &plan)?.body;
+    Ok(())
 }

@@ -99,6 +99,9 @@ impl PassedResponse {
         if is_filtered {
             head.headers.remove(header::CONTENT_LENGTH);
         }
+        if let Some(names) = passed.parsed.and_then(|parsed| parsed.own_names.as_ref()) {
+            names.hide_from(&mut head.headers);
+        }
         head.headers.entry(REQUEST_ID).or_insert(exchange.request_id.clone());
         let in_flight = routing.map(|routing| passed.router.count(&routing.pool.name, sequences));
         let recorded = passed.read.map(|(_, routing, before)| (routing, before));

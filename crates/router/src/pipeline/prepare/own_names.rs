@@ -1,0 +1,74 @@
+//! Keeps a tenant from finding another tenant's state in an engine, by a name in the path, a header or the body.
+
+use std::sync::Arc;
+
+use http::{HeaderMap, HeaderName, HeaderValue};
+use percent_encoding::percent_decode_str;
+
+use super::stored_responses;
+use crate::body::{NameScope, RenameError, Renames, ScannedBody};
+use crate::error::ApiError;
+use crate::headers::REQUEST_ID;
+
+/// The headers that stand for `session_id` at vLLM, and for `routing_key` at SGLang.
+static NAMES: [HeaderName; 2] = [
+    HeaderName::from_static("x-session-id"),
+    HeaderName::from_static("x-sgl-routing-key"),
+];
+/// When the client of a transcription disconnects, vLLM aborts all transcriptions with the same request id. Other
+/// requests are aborted by an id with a random part.
+const ABORTED_BY_CLIENTS_ID: &str = "/audio/";
+
+/// The edits that make a request's names the tenant's own.
+pub(crate) struct OwnNames {
+    /// The headers to set.
+    pub headers: HeaderMap,
+    /// `None` if the body has no names.
+    pub renames: Option<Arc<Renames>>,
+}
+
+impl OwnNames {
+    /// `salt` is the tenant's salt for requests without a `cache_salt`. Fails if the request has a name that can't be
+    /// the tenant's own.
+    pub(crate) fn of(
+        (tenant, salt): (&str, &str),
+        (path, sent): (&str, &HeaderMap),
+        body: &ScannedBody,
+    ) -> Result<Self, ApiError> {
+        // Engines decode the path.
+        let path = percent_decode_str(path).decode_utf8_lossy();
+        stored_responses::check_owner(tenant, &path, body)?;
+        let scope = NameScope::new(salt, tenant);
+        let valid = |value: &[u8]| HeaderValue::from_bytes(value).expect("hex digits keep a header value valid");
+        let mut headers = HeaderMap::new();
+        for name in &NAMES {
+            if let Some(value) = sent.get(name) {
+                headers.insert(name, valid(scope.own(value.as_bytes()).as_bytes()));
+            }
+        }
+        if path.contains(ABORTED_BY_CLIENTS_ID)
+            && let Some(id) = sent.get(REQUEST_ID)
+        {
+            // The client's id stays readable in the engine's log.
+            let own = [id.as_bytes(), b"-", scope.mark().as_bytes()].concat();
+            headers.insert(REQUEST_ID, valid(&own));
+        }
+        let renames = Renames::find(body, &scope).map_err(rejection)?.map(Arc::new);
+        Ok(Self { headers, renames })
+    }
+
+    /// Removes a replaced request id from a response, in which the engine may have repeated it.
+    pub(crate) fn hide_from(&self, response: &mut HeaderMap) {
+        if self.headers.contains_key(REQUEST_ID) {
+            response.remove(REQUEST_ID);
+        }
+    }
+}
+
+fn rejection(error: RenameError) -> ApiError {
+    match error {
+        RenameError::Session => ApiError::invalid("name_not_allowed", error.to_string()).at("session_params"),
+        RenameError::TooMany => ApiError::invalid("too_many_names", error.to_string()),
+        RenameError::Json(error) => error.into(),
+    }
+}
