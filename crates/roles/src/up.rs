@@ -6,6 +6,8 @@ mod plan;
 mod report;
 mod router_settings;
 mod supervise;
+#[cfg(test)]
+mod tests;
 mod tier;
 
 use std::path::PathBuf;
@@ -85,7 +87,7 @@ pub struct UpArgs {
     #[arg(value_parser = |url: &str| cairn_cli::http::base_url("--pass-through", url))]
     pass_through: Option<String>,
     /// File with further settings of the routers, such as their SLOs. The file overrides the options. Paths in it must
-    /// be absolute.
+    /// be absolute. Agents get the keys of each `[[engine]]` too.
     #[arg(long, value_name = "FILE")]
     router_config: Option<PathBuf>,
     /// OTLP endpoint for traces, such as http://127.0.0.1:4317 (Jaeger); empty: that of OTEL_EXPORTER_OTLP_ENDPOINT, if set.

@@ -3,13 +3,11 @@
 use anyhow::ensure;
 use cairn_cli::http::without_path;
 use cairn_cli::output;
+use cairn_router::EngineConfig;
 use toml::{Table, Value};
 
 use super::UpArgs;
 use super::router_settings::RouterSettings;
-
-/// The keys that routers take from the index for a registered engine. So the agent has to get these keys.
-const REGISTERED_KEYS: [&str; 6] = ["role", "lockstep", "stages", "bootstrap", "pool", "ranks"];
 
 /// The `[[engine]]` table of each URL. Tables in the `routers`' settings override the options.
 pub fn engines(args: &UpArgs, urls: &[String], routers: &RouterSettings) -> anyhow::Result<Vec<Table>> {
@@ -22,6 +20,15 @@ pub fn engines(args: &UpArgs, urls: &[String], routers: &RouterSettings) -> anyh
         if let Some(setting) = of_engine("--lockstep", &args.lockstep, at, urls.len())? {
             engine.insert("lockstep".into(), Value::try_from(setting)?);
         }
+        if let Some(file) = routers
+            .config
+            .security
+            .tls_ca_file
+            .as_ref()
+            .filter(|_| url.starts_with("https:"))
+        {
+            engine.insert("ca_file".into(), Value::try_from(file)?);
+        }
         engines.push(engine);
     }
     for (config, given) in routers.engines() {
@@ -33,11 +40,8 @@ pub fn engines(args: &UpArgs, urls: &[String], routers: &RouterSettings) -> anyh
             ));
             continue;
         };
-        for key in REGISTERED_KEYS {
-            engines[at].extend(given.get(key).map(|value| (key.to_owned(), value.clone())));
-        }
-        // Only routers have this way to say that there is none.
-        engines[at].retain(|key, value| key != "bootstrap" || value.as_str() != Some(""));
+        let is_written = |(key, _): &(String, Value)| given.get(key).is_some();
+        engines[at].extend(for_agent(config)?.into_iter().filter(is_written));
     }
     let is_prefill = |engine: &Table| role(engine) == Some("prefill");
     ensure!(
@@ -45,6 +49,39 @@ pub fn engines(args: &UpArgs, urls: &[String], routers: &RouterSettings) -> anyh
         "all engines have the role prefill, so none would answer; give --role once for each engine, in their order"
     );
     Ok(engines)
+}
+
+/// An `[[engine]]` of the routers as the agent's keys, which have the same names. Routers take a registered engine from the index, so
+/// they lose each key that the agent doesn't get. The pattern names every field, so that a new one can't be forgotten.
+fn for_agent(engine: &EngineConfig) -> anyhow::Result<Table> {
+    let EngineConfig {
+        url: _,
+        role,
+        ranks,
+        lockstep,
+        stages,
+        bootstrap,
+        transfer_domain,
+        pool,
+        allow_link_local,
+        // The plan chooses among this file, that of all engines, and the option.
+        api_key_file: _,
+    } = engine;
+    let keys = [
+        ("role", Some(role.as_str().into())),
+        ("ranks", Some((*ranks).into())),
+        ("lockstep", Some(Value::try_from(lockstep)?)),
+        ("stages", stages.map(Value::from)),
+        // Only routers write an empty text for none.
+        ("bootstrap", (!bootstrap.is_empty()).then(|| bootstrap.as_str().into())),
+        ("transfer_domain", Some(transfer_domain.as_str().into())),
+        ("pool", Some(pool.as_str().into())),
+        ("allow_link_local", Some((*allow_link_local).into())),
+    ];
+    Ok(keys
+        .into_iter()
+        .filter_map(|(key, value)| Some((key.to_owned(), value?)))
+        .collect())
 }
 
 /// The role that the user has given an engine.

@@ -99,6 +99,13 @@ impl Plan {
         };
         let settings = args.router_config.as_deref().map(RouterSettings::read).transpose();
         let mut settings = settings.context("cannot use --router-config")?.unwrap_or_default();
+        settings
+            .check_addresses(args.routers)
+            .context("cannot use --router-config")?;
+        settings.use_urls(&engines);
+        for warning in settings.warnings() {
+            output::note(format!("warning: --router-config: {warning}"));
+        }
         let load = args.load.then(|| Load::new(engines.len(), &mut settings, &data));
         let mut engine_settings = agents::engines(args, &engines, &settings)?;
         let tier = Tier::of(args, &data)?;
@@ -119,11 +126,10 @@ impl Plan {
         let mut engine_keys = Vec::new();
         for (url, engine) in engines.iter().zip(&mut engine_settings) {
             let named = settings.engine_key_file(url).filter(|_| !simulated);
-            let file = engine_key_file.as_deref().or(named);
+            // As for the routers, the file overrides the option.
+            let file = named.or(engine_key_file.as_deref());
             let read = |file: &Path| {
-                let setting = engine_key_file
-                    .as_ref()
-                    .map_or("--router-config", |_| "--engine-api-key-file");
+                let setting = named.map_or("--engine-api-key-file", |_| "--router-config");
                 read_secret_to_send(file).with_context(|| format!("{setting}: cannot read {}", file.display()))
             };
             engine_keys.push(file.map(read).transpose()?);

@@ -1,11 +1,13 @@
 //! The file of `cairn up --router-config`.
 
+use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::{bail, ensure};
 use cairn_cli::config_file;
 use cairn_cli::http::without_path;
 use cairn_cli::settings::commented;
+use cairn_net::security::Security;
 use cairn_router::{Config, EngineConfig};
 use toml::{Table, Value};
 
@@ -44,6 +46,72 @@ impl RouterSettings {
             written.insert("source_file".into(), path.into());
         }
         Ok(Self { config, written })
+    }
+
+    /// The keys that the file sets, but that don't have their usual effect in this cluster.
+    pub fn warnings(&self) -> Vec<String> {
+        // The pattern names every field, so that a new one can't be forgotten.
+        let Security {
+            cluster_token_file,
+            agent_token_file,
+            router_token_file,
+            // Routers follow these, or name them in an error at their start.
+            operator_token_file: _,
+            metrics_token_file: _,
+            tls_cert_file: _,
+            tls_key_file: _,
+            tls_require_client_cert: _,
+            tls_client_ca_file: _,
+            // Agents get this too.
+            tls_ca_file: _,
+        } = &self.config.security;
+        let between_roles = [
+            ("cluster_token_file", cluster_token_file),
+            ("agent_token_file", agent_token_file),
+            ("router_token_file", router_token_file),
+        ];
+        let given = between_roles.into_iter().filter(|(_, file)| file.is_some());
+        let mut warnings = Vec::from_iter(given.map(|(key, _)| {
+            format!(
+                "only the routers get security.{key}. The index nodes and agents of `cairn up` need no token, and accept everybody \
+                 on this host. To protect them, start them with `cairn index` and `cairn agent`"
+            )
+        }));
+        let followed = self.written.get("source_file").and_then(Value::as_str);
+        if !["", followed.unwrap_or_default()].contains(&self.config.source_file.as_str()) {
+            warnings.push("source_file is ignored, because the routers follow this file itself. Remove the key".into());
+        }
+        warnings
+    }
+
+    /// Rejects an address that several routers would have to share.
+    pub fn check_addresses(&self, routers: u32) -> anyhow::Result<()> {
+        let config = &self.config;
+        for (key, address) in [
+            ("metrics_listen", &config.metrics_listen),
+            ("picker.listen", &config.picker.listen),
+            ("picker.health_listen", &config.picker.health_listen),
+        ] {
+            let has_port = address.parse::<SocketAddr>().is_ok_and(|address| address.port() != 0);
+            ensure!(
+                routers == 1 || !has_port,
+                "{routers} routers can't all listen on the port of `{key}`; add --routers 1, or remove the key"
+            );
+        }
+        Ok(())
+    }
+
+    /// Gives each `[[engine]]` its URL among `urls`, if it has a path such as `/v1`. Routers would take it for another engine.
+    pub fn use_urls(&mut self, urls: &[String]) {
+        let engines = self.written.get_mut("engine").and_then(Value::as_array_mut);
+        for url in engines.into_iter().flatten().filter_map(|engine| engine.get_mut("url")) {
+            if let Some(own) = urls
+                .iter()
+                .find(|own| url.as_str().map(without_path) == Some(own.as_str()))
+            {
+                *url = own.as_str().into();
+            }
+        }
     }
 
     /// Each `[[engine]]`, with the keys that it sets.
