@@ -99,7 +99,7 @@ fn open_file(source: &str, options: &TraceOptions<'_>) -> anyhow::Result<Trace> 
         ..ReadOptions::default()
     };
     let trace = read(&name, counted, &reading).with_context(|| format!("cannot read the trace {source}"))?;
-    if trace.origin.fields.is_none() && !options.fields.is_empty() {
+    if trace.origin.fields.is_none() && options.fields.iter().any(NamedField::names_value) {
         bail!(
             "--field is for tables and JSON, but {source} has the format \"{}\"",
             trace.origin.format

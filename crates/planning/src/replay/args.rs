@@ -75,6 +75,8 @@ pub struct ReplayArgs {
     time_unit: Option<TimeUnit>,
     /// Which column or JSON field of the trace holds what, such as time=received_at or prompt-tokens=prefix_len+input_len; repeat
     /// for more. The meanings are time, prompt-tokens, output-tokens, session, block-ids, messages, prompt, status, model and class.
+    /// request-id names the field that the records of one request share, or is `none`. requests is the path of the list that holds
+    /// the requests in a JSON document, such as requests=benchmarks.0.requests.successful.
     #[arg(long, value_name = "MEANING=NAME")]
     field: Vec<cairn_replay::trace::NamedField>,
     /// The priority of a class that the trace names, such as evals=-1; repeat for more. Higher numbers go first, and SLOs don't

@@ -173,7 +173,8 @@ impl Clock {
         };
         let first = *self.kind.get_or_insert(kind);
         if kind != first {
-            let problem = format!("is {kind}, but the first request's time is {first}");
+            let problem =
+                format!("is {kind}, but the first request's time is {first}; correct it, or remove the record");
             return Err(invalid(line, "time", problem));
         }
         match arrival {
@@ -191,6 +192,19 @@ impl Clock {
                 self.turn_s += self.random.exponential(TURN_MEAN_S);
                 Ok(Micros::from_seconds(self.turn_s))
             }
+        }
+    }
+
+    /// Moves the request `index`, whose time is `at`, to an earlier arrival.
+    pub(super) fn keep_earlier(&mut self, index: usize, at: &mut Micros, arrival: Arrival) {
+        match arrival {
+            Arrival::Date(micros) => at.0 = at.0.min(micros.max(0) as u64),
+            Arrival::Number(number) => {
+                if let Ok(found) = self.numbers.binary_search_by_key(&index, |(index, _)| *index) {
+                    self.numbers[found].1 = self.numbers[found].1.min(number);
+                }
+            }
+            Arrival::Unknown | Arrival::NextTurn => {}
         }
     }
 

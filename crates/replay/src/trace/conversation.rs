@@ -47,6 +47,7 @@ pub(super) fn read(
         };
         if role == "assistant" && body["messages"] != json!([]) {
             let facts = Facts {
+                request_ids: Vec::new(),
                 arrival: if is_first { Arrival::Unknown } else { Arrival::NextTurn },
                 input: None,
                 output: None,

@@ -68,6 +68,7 @@ fn entry(line: usize, text: &str, reading: &mut Reading<'_>) -> Result<(), Trace
         });
     }
     let facts = Facts {
+        request_ids: Vec::new(),
         arrival: Arrival::Date(entry.at_ms.map_or(record.at_us, |ms| ms.saturating_mul(1_000)) as i64),
         input: Some(record.prompt_tokens),
         output: expected.filter(|tokens| *tokens > 0),

@@ -5,6 +5,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use super::lists::normal_path;
 use super::names::{Field, plain, plain_letters, unit_in};
 use super::outcome::Marker;
 
@@ -21,6 +22,8 @@ pub(super) const MEANINGS: [(&str, Field); 10] = [
     ("model", Field::Model),
     ("class", Field::Class),
 ];
+/// The meanings that say which records are requests. They apply to a file of any format.
+const LAYOUT_MEANINGS: [(&str, Field); 2] = [("request-id", Field::RequestId), ("requests", Field::Requests)];
 /// Most names in a list for people, and most letters of each.
 const NAMES_MAX: usize = 12;
 const LETTERS_MAX: usize = 60;
@@ -39,23 +42,53 @@ impl FromStr for NamedField {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let (meaning, names) = text.split_once('=').unwrap_or_default();
-        let known = MEANINGS.iter().find(|(known, _)| plain(known) == plain(meaning));
+        let known = all_meanings().find(|(known, _)| plain(known) == plain(meaning));
         let Some((_, field)) = known else {
-            let meanings = MEANINGS.map(|(meaning, _)| meaning).join(", ");
+            let meanings = Vec::from_iter(all_meanings().map(|(meaning, _)| meaning)).join(", ");
             return Err(format!("write MEANING=NAME, with one of these meanings: {meanings}"));
         };
+        if field == Field::Requests {
+            let names = vec![normal_path(names)];
+            return match names[0].is_empty() {
+                true => Err("the path is missing; write for example requests=runs.0.calls".into()),
+                false => Ok(Self { field, names }),
+            };
+        }
         let names: Vec<String> = names.split('+').map(|name| name.trim().to_owned()).collect();
         if names.iter().any(|name| plain(name).is_empty()) {
             return Err("a name is missing; write for example time=received_at".into());
         }
         let field = match field {
-            Field::Input | Field::Output => *field,
+            Field::Input | Field::Output => field,
             _ if names.len() > 1 => return Err("only numbers of tokens can be added with +".into()),
             Field::Time(_) => Field::Time(unit_in(&names[0])),
             Field::Status(_) => Field::Status(marker_of(&names[0])),
-            other => *other,
+            other => other,
         };
         Ok(Self { field, names })
+    }
+}
+
+fn all_meanings() -> impl Iterator<Item = (&'static str, Field)> {
+    MEANINGS.into_iter().chain(LAYOUT_MEANINGS)
+}
+
+/// What `--field` says about which records are requests.
+#[derive(Clone, Copy)]
+pub(super) struct RecordLayout<'a> {
+    /// The path of the list that holds them.
+    pub(super) requests: Option<&'a str>,
+    /// The field that the records of one request share.
+    pub(super) request_id: Option<&'a str>,
+}
+
+impl<'a> RecordLayout<'a> {
+    pub(super) fn of(fields: &'a [NamedField]) -> Self {
+        let name = |meaning| Some(fields.iter().rfind(|named| named.means(meaning))?.names[0].as_str());
+        Self {
+            requests: name(Field::Requests),
+            request_id: name(Field::RequestId),
+        }
     }
 }
 
@@ -74,8 +107,14 @@ impl NamedField {
     #[must_use]
     pub fn repeated(fields: &[Self]) -> Option<&'static str> {
         let count = |meaning| fields.iter().filter(|named| named.means(meaning)).count();
-        let found = MEANINGS.iter().find(|(_, meaning)| count(*meaning) > 1);
-        found.map(|(name, _)| *name)
+        let found = all_meanings().find(|(_, meaning)| count(*meaning) > 1);
+        found.map(|(name, _)| name)
+    }
+
+    /// Whether this names a value of a request, as only tables and request logs allow.
+    #[must_use]
+    pub fn names_value(&self) -> bool {
+        MEANINGS.iter().any(|(_, meaning)| self.means(*meaning))
     }
 
     pub(super) fn means(&self, meaning: Field) -> bool {

@@ -13,8 +13,10 @@ use super::clock::{Arrival, TimeUnit};
 use super::error::{LENGTH_MAX, TraceError, invalid, json};
 use super::fields::{UsedFields, hint, members};
 use super::names::Field;
+use super::number;
 use super::outcome::{self, Outcome};
 use super::reading::Reading;
+use super::repeats::{LoggedId, Mention};
 use super::request_log::{has_failed, known_field, text_of};
 use cairn_fleet::engine_model::Micros;
 
@@ -59,13 +61,17 @@ pub(super) fn row(line: usize, text: &str, reading: &mut Reading<'_>) -> Result<
             match has_failed(&record, reading) {
                 true => reading.leave_out(outcome::REASON),
                 false => {
-                    reading.leave_incomplete(|| invalid(line, name, format!("is missing; {}", hint(meaning, &record))))
+                    let mention = Mention::bare(line, reading.ids_of(&record));
+                    let error = || invalid(line, name, format!("is missing; {}", hint(meaning, &record)));
+                    reading.leave_incomplete(mention, Some(&record), error);
                 }
             }
             return Ok(());
         }
     }
-    if !outcome_of(line, text, reading)?.was_served(length(line, "output_length", fields.output_length).ok()) {
+    let (outcome, request_ids) = outcome_and_ids(line, text, reading)?;
+    let output = length(line, "output_length", fields.output_length, reading);
+    if !outcome.was_served(output.as_ref().ok().copied()) {
         reading.leave_out(outcome::REASON);
         return Ok(());
     }
@@ -136,25 +142,35 @@ pub(super) fn row(line: usize, text: &str, reading: &mut Reading<'_>) -> Result<
     };
     let row = Row {
         at: Micros(0),
-        input: length(line, "input_length", fields.input_length)?,
-        output: length(line, "output_length", fields.output_length)?,
+        input: length(line, "input_length", fields.input_length, reading)?,
+        output: output?,
         last: 0,
         session: session.map_or(0, |name| reading.builder.session(name)),
         recorded,
         class,
     };
-    reading.add_with_ids(line, arrival, row, &ids)
+    let mention = Mention {
+        line,
+        ids: request_ids,
+        arrival,
+        has_input: true,
+        output: Some(row.output),
+    };
+    reading.add_with_ids(&mention, row, &ids)
 }
 
-/// Parses only the members that tell the outcome, because the list of ids is long.
-fn outcome_of(line: usize, text: &str, reading: &mut Reading<'_>) -> Result<Outcome, TraceError> {
+/// Parses only the members that tell the outcome or identify the request, because the list of block ids is long.
+fn outcome_and_ids(line: usize, text: &str, reading: &mut Reading<'_>) -> Result<(Outcome, Vec<LoggedId>), TraceError> {
     let mut outcome = Outcome::Served;
+    let mut ids = Vec::new();
     for (name, value) in json::<BTreeMap<String, &RawValue>>(line, text)? {
         if let Some((Field::Status(marker), _)) = known_field(&name, &mut reading.names) {
             outcome = outcome.max(marker.read(&json(line, value.get())?));
+        } else if reading.is_id_field(&name) {
+            ids.extend(reading.logged_id(&name, unquoted(value)));
         }
     }
-    Ok(outcome)
+    Ok((outcome, ids))
 }
 
 fn unquoted(value: &RawValue) -> &str {
@@ -165,14 +181,35 @@ fn unquoted(value: &RawValue) -> &str {
 fn number(line: usize, field: &'static str, value: Option<&RawValue>) -> Result<f64, TraceError> {
     let value = value.ok_or_else(|| invalid(line, field, "is missing"))?;
     let number: Option<f64> = unquoted(value).parse().ok();
-    number
-        .filter(|n| n.is_finite() && *n >= 0.0)
-        .ok_or_else(|| invalid(line, field, format!("is {}; it has to be a number from 0", value.get())))
+    number.filter(|n| n.is_finite() && *n >= 0.0).ok_or_else(|| {
+        let remedy = "write it without separators, or remove the record";
+        invalid(
+            line,
+            field,
+            format!("is {}; it has to be a number from 0; {remedy}", value.get()),
+        )
+    })
 }
 
 /// Parses a length. Some traces have rows of length 0, which count as 1 because an engine computes at least one token.
-fn length(line: usize, field: &'static str, value: Option<&RawValue>) -> Result<u32, TraceError> {
-    let length = number(line, field, value)?;
+fn length(
+    line: usize,
+    field: &'static str,
+    value: Option<&RawValue>,
+    reading: &mut Reading<'_>,
+) -> Result<u32, TraceError> {
+    let text = value.and_then(|value| serde_json::from_str::<String>(value.get()).ok());
+    let length = match (number(line, field, value), text) {
+        // A point is a decimal point in this format.
+        (Ok(length), Some(text)) if length.fract() != 0.0 && number::has_two_readings(&text) => {
+            return Err(invalid(line, field, number::two_readings(&text)));
+        }
+        (Err(error), Some(text)) => f64::from(reading.separators.count(line, &text).map_err(|_| error)?),
+        (length, _) => {
+            reading.separators.add_plain_count();
+            length?
+        }
+    };
     if length > LENGTH_MAX as f64 {
         return Err(invalid(line, field, format!("is {length}; the limit is {LENGTH_MAX}")));
     }

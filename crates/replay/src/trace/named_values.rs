@@ -10,6 +10,7 @@ use super::fields::{NamedField, member, names_in};
 use super::names::Field;
 use super::number;
 use super::request_log::text_of;
+use super::separators::Separators;
 
 /// Which names the file has.
 #[derive(Default)]
@@ -71,7 +72,12 @@ impl NamedValues {
 }
 
 /// The sum of several numbers of tokens, or the body of a chat; `None` if the value can be used unchanged.
-pub(super) fn combined(line: usize, field: Field, values: &[&Value]) -> Result<Option<Value>, TraceError> {
+pub(super) fn combined(
+    line: usize,
+    field: Field,
+    values: &[&Value],
+    separators: &mut Separators,
+) -> Result<Option<Value>, TraceError> {
     match (field, values) {
         (_, []) => Ok(Some(Value::Null)),
         (Field::Messages, [value]) => {
@@ -87,7 +93,7 @@ pub(super) fn combined(line: usize, field: Field, values: &[&Value]) -> Result<O
         (_, values) => {
             let given = values.iter().filter(|value| !number::is_missing(&text_of(value)));
             let sum = given
-                .map(|value| number::count(&text_of(value)).map(u64::from))
+                .map(|value| separators.count_of(line, value).map(u64::from))
                 .sum::<Result<u64, _>>()
                 .map_err(|problem| invalid(line, "a part of the tokens", problem))?;
             Ok(Some(sum.into()))

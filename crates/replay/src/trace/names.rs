@@ -30,6 +30,10 @@ pub(super) enum Field {
     Salt,
     /// Whether a proxy answered from its own cache, so that no engine got the request.
     ProxyCacheHit,
+    /// An id that all records of one request share.
+    RequestId,
+    /// The list that holds the requests of a document.
+    Requests,
     /// An object with more fields.
     Container,
 }
@@ -103,6 +107,18 @@ const MODELS: [&str; 8] = [
 /// `priority` is missing, because vLLM serves the lower number first, and SGLang the higher.
 const CLASSES: [&str; 4] = ["class", "priorityclass", "xcairnclass", "servicetier"];
 const SALTS: [&str; 6] = ["cachesalt", "loraname", "lorapath", "loraid", "lora", "adapter"];
+const REQUEST_IDS: [&str; 10] = [
+    "requestid",
+    "reqid",
+    "xrequestid",
+    "messageid",
+    "responseid",
+    "completionid",
+    "generationid",
+    "callid",
+    "litellmcallid",
+    "id",
+];
 const CONTAINERS: [&str; 12] = [
     "fields",
     "request",
@@ -146,6 +162,7 @@ pub(super) fn field(written: &str) -> Option<(Field, usize)> {
         (Field::Model, rank(&MODELS)),
         (Field::Class, rank(&CLASSES)),
         (Field::Salt, rank(&SALTS)),
+        (Field::RequestId, rank(&REQUEST_IDS)),
         (Field::Ids, rank(&["hashids"])),
         (Field::Messages, rank(&["messages"])),
         (Field::Prompt, rank(&["prompt", "prompttext", "text"])),

@@ -7,7 +7,8 @@ use serde_json::value::RawValue;
 
 use super::clock::TimeUnit;
 use super::error::{TraceError, json};
-use super::fields::NamedField;
+use super::fields::{NamedField, RecordLayout};
+use super::lists::{DocumentLists, Walk};
 use super::prompt::PromptTokenizer;
 use super::reading::Reading;
 use super::values::Values;
@@ -35,20 +36,41 @@ pub struct ReadOptions<'a> {
 
 /// Reads a trace. Compression, archives, encoding and format are recognised by content.
 pub fn read(name: &str, input: impl Read, options: &ReadOptions<'_>) -> Result<Trace, TraceError> {
-    let mut reading = Reading::new(options);
+    let layout = RecordLayout::of(options.fields);
+    let fields = Vec::from_iter(options.fields.iter().filter(|field| field.names_value()).cloned());
+    let options = ReadOptions {
+        fields: &fields,
+        ..*options
+    };
+    let mut lists = DocumentLists::default();
+    let reading = read_files(input, Reading::new(&options, layout), &mut lists);
+    if let (Ok(_), Some(path)) = (&reading, layout.requests) {
+        lists.check_path(path)?;
+    }
+    lists.review(reading.and_then(|reading| reading.finish(name)))
+}
+
+fn read_files<'a>(
+    input: impl Read,
+    mut reading: Reading<'a>,
+    lists: &mut DocumentLists,
+) -> Result<Reading<'a>, TraceError> {
     let mut unknown = None;
-    unpack::each_file(input, &mut |member, content| match (member, reading.file(content)) {
-        // Archives often have notes or statistics too.
-        (Some(member), Err(TraceError::Format(source))) => {
-            reading.note("files in an unknown format were left out", || {
-                format!("{member}: {source}")
-            });
-            let member = member.to_owned();
-            unknown.get_or_insert(TraceError::Member { member, source });
-            Ok(())
-        }
-        (_, result) => result,
-    })?;
+    unpack::each_file(
+        input,
+        &mut |member, content| match (member, reading.file(content, lists)) {
+            // Archives often have notes or statistics too.
+            (Some(member), Err(TraceError::Format(source))) => {
+                reading.note("files in an unknown format were left out", || {
+                    format!("{member}: {source}")
+                });
+                let member = member.to_owned();
+                unknown.get_or_insert(TraceError::Member { member, source });
+                Ok(())
+            }
+            (_, result) => result,
+        },
+    )?;
     match reading.untimed.take() {
         Some(untimed) if reading.builder.models.is_empty() => {
             let notes = std::mem::replace(&mut reading, *untimed).notes;
@@ -61,7 +83,7 @@ pub fn read(name: &str, input: impl Read, options: &ReadOptions<'_>) -> Result<T
     }
     match unknown {
         Some(error) if reading.builder.models.is_empty() => Err(error),
-        Some(_) | None => reading.finish(name),
+        Some(_) | None => Ok(reading),
     }
 }
 
@@ -152,7 +174,7 @@ impl Format {
 }
 
 impl Reading<'_> {
-    fn file(&mut self, content: unpack::Content<'_>) -> Result<(), TraceError> {
+    fn file(&mut self, content: unpack::Content<'_>, lists: &mut DocumentLists) -> Result<(), TraceError> {
         let mut text = decode::utf8(content).map_err(|source| TraceError::Read { line: 0, source })?;
         let start = text.fill_buf().map_err(|source| TraceError::Read { line: 0, source })?;
         let start = start.trim_ascii_start();
@@ -163,7 +185,7 @@ impl Reading<'_> {
             _ => false,
         };
         if is_json {
-            self.json(text)
+            self.json(text, lists)
         } else if table::starts_with_header(start, self.options.fields) {
             // A table's cells may have the words by which logs are recognised.
             table::read(text, self)
@@ -176,40 +198,65 @@ impl Reading<'_> {
         }
     }
 
-    fn json(&mut self, input: impl BufRead) -> Result<(), TraceError> {
+    fn json(&mut self, input: impl BufRead, lists: &mut DocumentLists) -> Result<(), TraceError> {
         let mut values = Values::new(input);
         let mut format = (!self.options.fields.is_empty()).then_some(Format::RequestLog);
-        while let Some((line, text)) = values.next()? {
-            let format = match format {
-                Some(format) => format,
-                None => *format.insert(Format::of(line, text)?),
-            };
-            match format {
-                Format::Mooncake => mooncake::row(line, text, self)?,
-                Format::Sessions => {
-                    self.origin.set_format(SESSIONS);
-                    self.note("the start times of sessions are random", || {
-                        format!("one in {} s on average; change it with --speed", sessions::START_MEAN_S)
-                    });
-                    self.note("sessions share only tools and system prompts", || {
-                        "these count as equal if their lengths are".into()
-                    });
-                    let (starts, builder) = (&mut self.sessions, &mut self.builder);
-                    let block = sessions::session(line, text, starts, builder)?;
-                    self.set_block(line, block);
-                    self.keep_order();
+        let path = self.layout.requests;
+        let mut walk = path.map(Walk::to);
+        self.totals.begin_file();
+        while match &mut walk {
+            Some(walk) => walk.seek(&mut values, lists)?,
+            None => values.skip_to_object()?,
+        } {
+            let record = values.object();
+            let is_whole = record.is_ok();
+            let result = record.and_then(|(line, text)| self.record(line, text, &mut format));
+            if !lists.has_requests {
+                lists.search(values.partial(), path);
+                lists.has_requests = !self.builder.models.is_empty();
+                if is_whole {
+                    lists.forget(&request_log::LISTS);
                 }
-                Format::Dynamo => {
-                    self.origin.set_format("Dynamo request trace");
-                    if let Some(block) = dynamo::event(line, text, &mut self.builder)? {
-                        self.set_block(line, block);
-                    }
-                    self.keep_order();
+                if lists.has_requests && !matches!(format, Some(Format::RequestLog | Format::Mooncake)) {
+                    lists.forget_all();
                 }
-                Format::Decisions => decision_log::read(line, text, self)?,
-                Format::Conversations => conversation::read(line, &json(line, text)?, None, self)?,
-                Format::RequestLog => request_log::read(line, json(line, text)?, self)?,
             }
+            result?;
+        }
+        Ok(())
+    }
+
+    /// Reads one JSON object. The first one decides the `format`.
+    fn record(&mut self, line: usize, text: &str, format: &mut Option<Format>) -> Result<(), TraceError> {
+        let format = match *format {
+            Some(format) => format,
+            None => *format.insert(Format::of(line, text)?),
+        };
+        match format {
+            Format::Mooncake => mooncake::row(line, text, self)?,
+            Format::Sessions => {
+                self.origin.set_format(SESSIONS);
+                self.note("the start times of sessions are random", || {
+                    format!("one in {} s on average; change it with --speed", sessions::START_MEAN_S)
+                });
+                self.note("sessions share only tools and system prompts", || {
+                    "these count as equal if their lengths are".into()
+                });
+                let (starts, builder) = (&mut self.sessions, &mut self.builder);
+                let block = sessions::session(line, text, starts, builder)?;
+                self.set_block(line, block);
+                self.keep_order();
+            }
+            Format::Dynamo => {
+                self.origin.set_format("Dynamo request trace");
+                if let Some(block) = dynamo::event(line, text, &mut self.builder)? {
+                    self.set_block(line, block);
+                }
+                self.keep_order();
+            }
+            Format::Decisions => decision_log::read(line, text, self)?,
+            Format::Conversations => conversation::read(line, &json(line, text)?, None, self)?,
+            Format::RequestLog => request_log::read(line, json(line, text)?, self)?,
         }
         Ok(())
     }

@@ -1,14 +1,20 @@
 //! Collects the requests of a trace, and notes about missing data.
 
+use serde_json::Value;
+
 use super::block_ids::BLOCK_DEFAULT;
 use super::builder::{DISTINCT_BLOCKS_MAX, hash_text};
 use super::clock::{Arrival, Clock, REQUESTS_MIN};
 use super::error::{DURATION_USUAL_MAX, LENGTH_MAX, TraceError, invalid};
+use super::fields::RecordLayout;
 use super::models::Models;
 use super::named_values::NamedValues;
 use super::prompt::{Prompt, PromptTokenizer, block_ids};
 use super::read::{ReadOptions, SESSIONS};
+use super::repeats::{LoggedId, Mention, Repeats};
+use super::separators::Separators;
 use super::time_fields::TimeFields;
+use super::totals::TotalRows;
 use super::{Builder, Origin, Row, Trace, request_log, sessions};
 use cairn_fleet::engine_model::Micros;
 use cairn_numbers::mix;
@@ -20,6 +26,7 @@ const OUTPUT_UNKNOWN: u32 = 256;
 
 /// A record's data about a request.
 pub(super) struct Facts<'a> {
+    pub(super) request_ids: Vec<LoggedId>,
     pub(super) arrival: Arrival,
     /// Prompt tokens.
     pub(super) input: Option<u32>,
@@ -43,7 +50,11 @@ pub(super) struct Facts<'a> {
 /// The requests that were read so far.
 pub(super) struct Reading<'a> {
     pub(super) options: &'a ReadOptions<'a>,
+    pub(super) layout: RecordLayout<'a>,
     pub(super) builder: Builder,
+    pub(super) repeats: Repeats,
+    pub(super) totals: TotalRows,
+    pub(super) separators: Separators,
     pub(super) clock: Clock,
     pub(super) time_fields: TimeFields,
     /// Orders requests with equal times; one entry for each request.
@@ -57,9 +68,9 @@ pub(super) struct Reading<'a> {
     /// Meaning of the field names in request logs.
     pub(super) names: request_log::KnownNames,
     /// Requests without an output length.
-    outputs_unknown: usize,
+    pub(super) outputs_unknown: usize,
     /// Requests whose output length is 0.
-    outputs_empty: usize,
+    pub(super) outputs_empty: usize,
     /// Requests that were left out, with the reason.
     left_out: Vec<(&'static str, usize)>,
     /// Whether there were log messages about something else than a request.
@@ -75,19 +86,23 @@ pub(super) struct Reading<'a> {
     links: Vec<(u32, u32)>,
     pub(super) named: NamedValues,
     /// The error for the first request without lengths. The error is reported if no other request has lengths.
-    incomplete: Option<TraceError>,
+    pub(super) incomplete: Option<TraceError>,
     /// The requests of tables without times. In an archive with other requests, such tables are only statistics.
     pub(super) untimed: Option<Box<Self>>,
 }
 
 impl<'a> Reading<'a> {
-    pub(super) fn new(options: &'a ReadOptions<'a>) -> Self {
+    pub(super) fn new(options: &'a ReadOptions<'a>, layout: RecordLayout<'a>) -> Self {
         let mut builder = Builder::new();
         builder.blocks_max = options.blocks_max.unwrap_or(DISTINCT_BLOCKS_MAX);
         builder.models = Models::new(options.model);
         Self {
             options,
+            layout,
             builder,
+            repeats: Repeats::default(),
+            totals: TotalRows::default(),
+            separators: Separators::default(),
             clock: Clock::new(options.time_unit),
             time_fields: TimeFields::default(),
             ranks: Vec::new(),
@@ -133,19 +148,13 @@ impl<'a> Reading<'a> {
     }
 
     /// Adds a request with block ids, whose block size has to be inferred.
-    pub(super) fn add_with_ids(
-        &mut self,
-        line: usize,
-        arrival: Arrival,
-        row: Row,
-        ids: &[u64],
-    ) -> Result<(), TraceError> {
+    pub(super) fn add_with_ids(&mut self, mention: &Mention, row: Row, ids: &[u64]) -> Result<(), TraceError> {
         self.infer = true;
         self.origin.prefixes_known |= !ids.is_empty();
         // Traces number blocks in order of arrival, so the last id restores the order of requests.
         let rank = ids.last().copied().unwrap_or(0);
         let last = self.builder.chain(ids.iter().copied());
-        self.add(line, arrival, Row { last, ..row }, rank)
+        self.add_once(mention, Row { last, ..row }, rank)
     }
 
     /// Adds a request of a log.
@@ -158,6 +167,14 @@ impl<'a> Reading<'a> {
             (Some(Prompt::Tokens(_)), _) | (_, None) => 1.0,
             (_, Some(tokenizer)) => self.tokens_per_model_token(tokenizer, facts.input, tokens.as_deref()),
         };
+        let output_tokens = || self.count_tokens(facts.output_text?).map(|tokens| tokens as u32);
+        let mention = Mention {
+            line,
+            arrival: facts.arrival,
+            has_input: facts.input.is_some_and(|input| input > 0),
+            output: facts.output.or_else(output_tokens),
+            ids: facts.request_ids,
+        };
         let input = match (facts.input, &tokens) {
             (Some(input), _) if input > 0 => input,
             (_, Some(tokens)) if !tokens.is_empty() => ((tokens.len() as f64 / ratio).round() as u32).max(1),
@@ -169,16 +186,11 @@ impl<'a> Reading<'a> {
                 ));
             }
             _ => {
-                self.leave_unread("without prompt tokens");
+                self.leave_lengthless(mention, None, "without prompt tokens");
                 return Ok(());
             }
         };
-        let output_tokens = || self.count_tokens(facts.output_text?).map(|tokens| tokens as u32);
-        let output = facts.output.or_else(output_tokens).unwrap_or_else(|| {
-            self.outputs_unknown += 1;
-            OUTPUT_UNKNOWN
-        });
-        self.outputs_empty += usize::from(output == 0);
+        let output = mention.output.unwrap_or(OUTPUT_UNKNOWN);
         for (field, tokens) in [("prompt tokens", input), ("output tokens", output)] {
             if u64::from(tokens) > LENGTH_MAX {
                 return Err(invalid(line, field, format!("is {tokens}; the limit is {LENGTH_MAX}")));
@@ -198,11 +210,11 @@ impl<'a> Reading<'a> {
             class: self.class(facts.class),
         };
         if !facts.ids.is_empty() {
-            return self.add_with_ids(line, facts.arrival, row, &facts.ids);
+            return self.add_with_ids(&mention, row, &facts.ids);
         }
         let session = hash_text(0, facts.session);
         let Some(tokens) = tokens else {
-            return self.add(line, facts.arrival, row, session);
+            return self.add_once(&mention, row, session);
         };
         self.origin.prefixes_known = true;
         let block = *self.block.get_or_insert(self.options.block.unwrap_or(TEXT_BLOCK));
@@ -210,7 +222,7 @@ impl<'a> Reading<'a> {
         let rank = tokens
             .iter()
             .fold(session, |state, token| mix(state ^ u64::from(*token)));
-        self.add(line, facts.arrival, Row { last, ..row }, rank)
+        self.add_once(&mention, Row { last, ..row }, rank)
     }
 
     /// Tokens of the tokenizer for each token of the model. For a general tokenizer, the ratio follows from the first
@@ -281,9 +293,14 @@ impl<'a> Reading<'a> {
     }
 
     /// Counts a request whose record lacks the lengths. `error` explains that if the file has no others.
-    pub(super) fn leave_incomplete(&mut self, error: impl FnOnce() -> TraceError) {
+    pub(super) fn leave_incomplete(
+        &mut self,
+        mention: Mention,
+        record: Option<&Value>,
+        error: impl FnOnce() -> TraceError,
+    ) {
         self.incomplete.get_or_insert_with(error);
-        self.leave_unread("without numbers of tokens");
+        self.leave_lengthless(mention, record, "without numbers of tokens");
     }
 
     /// Counts a request that isn't replayed.
@@ -319,6 +336,8 @@ impl<'a> Reading<'a> {
         if let Some(error) = self.incomplete.take().filter(|_| self.builder.models.is_empty()) {
             return Err(error);
         }
+        self.finish_repeats()?;
+        let separator_note = self.separators.finish()?;
         let mut model_notes = Vec::new();
         self.origin.models = self.builder.models.finish(&mut model_notes)?;
         if self.builder.rows().is_empty() {
@@ -339,6 +358,7 @@ impl<'a> Reading<'a> {
         };
         let mut origin = std::mem::take(&mut self.origin);
         self.describe(&mut origin);
+        origin.notes.extend(separator_note);
         origin.notes.extend(model_notes);
         origin.times_are_invented = self.clock.is_made_up() || origin.format == SESSIONS;
         self.clock.finish(&mut self.builder.rows, &mut origin);
@@ -362,6 +382,8 @@ impl<'a> Reading<'a> {
         let notes = &mut origin.notes;
         notes.extend(self.notes.iter().map(|(note, example)| format!("{note} ({example})")));
         notes.extend(self.class_notes());
+        notes.extend(self.repeats.notes());
+        notes.extend(self.totals.notes());
         notes.extend(
             origin
                 .fields

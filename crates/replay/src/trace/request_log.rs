@@ -1,26 +1,30 @@
-//! Reads request logs in JSON: OpenAI-style requests with responses, LiteLLM's logs, and similar logs. Fields are found
-//! by name, also inside objects such as `request`, `response` and `usage`.
+//! Reads request logs in JSON: OpenAI-style requests with responses, LiteLLM's logs, and similar logs.
 
-use std::collections::{BTreeSet, HashMap};
+mod found;
+
+use std::collections::HashMap;
 
 use serde_json::{Map, Value};
 
-use super::clock::{Arrival, TimeUnit};
+use self::found::Found;
+use super::clock::Arrival;
 use super::date::{has_short_year, parse_date_time};
 use super::error::{TraceError, invalid};
-use super::fields::{MEANINGS, NamedField, UsedFields, hint, member, members, owner};
+use super::fields::{hint, member, members, shortened};
 use super::named_values::combined;
-use super::names::{Field, field, plain};
-use super::outcome::{self, Marker, Outcome};
+use super::names::{Field, field};
+use super::outcome;
 use super::prompt::Prompt;
 use super::reading::{Facts, Reading};
+use super::repeats::Mention;
+use super::totals::RowSigns;
 use super::values::without_nan;
-use super::{bench_results, cached, conversation, keyed, number, spans};
+use super::{bench_results, conversation, keyed, number, spans};
 
 /// Maximum depth of objects that are searched for fields.
 const DEPTH_MAX: u32 = 5;
 /// Members that hold the records of a log that is one object.
-const LISTS: [&str; 8] = [
+pub(super) const LISTS: [&str; 8] = [
     "data",
     "logs",
     "records",
@@ -35,31 +39,6 @@ const NAMES_MAX: usize = 10_000;
 
 /// Meaning of each field name that was seen.
 pub(super) type KnownNames = HashMap<String, Option<(Field, usize)>>;
-
-/// The fields of a record, each with a rank among fields of the same meaning.
-#[derive(Default)]
-struct Found<'v> {
-    time: Option<(usize, &'v Value, Option<TimeUnit>)>,
-    input: Option<(usize, &'v Value)>,
-    output: Option<(usize, &'v Value)>,
-    session: Option<(usize, &'v Value)>,
-    model: Option<(usize, &'v Value)>,
-    class: Option<(usize, &'v Value)>,
-    /// Adapters and cache salts.
-    salts: BTreeSet<String>,
-    ids: Option<&'v Value>,
-    /// The object that contains `messages`, with that list.
-    chat: Option<(&'v Value, &'v [Value])>,
-    prompt: Option<&'v Value>,
-    output_text: Option<&'v str>,
-    outcome: Outcome,
-    /// What the log level says. A server's other messages have one too.
-    outcome_by_level: Outcome,
-    proxy_cache_hit: bool,
-    is_litellm: bool,
-    /// Whether the record has a log level, as each line of a server's log.
-    has_level: bool,
-}
 
 /// Adds the request that a record describes, or the requests that it holds.
 pub(super) fn read(line: usize, mut record: Value, reading: &mut Reading<'_>) -> Result<(), TraceError> {
@@ -126,7 +105,10 @@ fn read_one(line: usize, record: &Value, reading: &mut Reading<'_>) -> Result<()
     let is_ordinary = !found.is_message() && !found.has_failed();
     let Some(parts) = reading.named.of(line, record, named, is_ordinary) else {
         match (is_ordinary, found.has_failed()) {
-            (true, _) => reading.leave_unread("without a field that --field names"),
+            (true, _) => {
+                let mention = Mention::bare(line, reading.ids_of(record));
+                reading.leave_lengthless(mention, Some(record), "without a field that --field names");
+            }
             (false, true) => reading.leave_out(outcome::REASON),
             (false, false) => reading.leave_out("without a field that --field names"),
         }
@@ -135,7 +117,7 @@ fn read_one(line: usize, record: &Value, reading: &mut Reading<'_>) -> Result<()
     let sums = named
         .iter()
         .zip(&parts)
-        .map(|(field, values)| combined(line, field.field, values))
+        .map(|(field, values)| combined(line, field.field, values, &mut reading.separators))
         .collect::<Result<Vec<_>, _>>()?;
     for ((field, values), sum) in named.iter().zip(&parts).zip(&sums) {
         found.set(field.field, sum.as_ref().unwrap_or_else(|| values[0]));
@@ -144,7 +126,7 @@ fn read_one(line: usize, record: &Value, reading: &mut Reading<'_>) -> Result<()
         Some(at) => parts[at].clone(),
         None => found.input_parts(record, reading),
     };
-    let total = combined(line, Field::Input, &inputs)?;
+    let total = combined(line, Field::Input, &inputs, &mut reading.separators)?;
     if let Some(total) = total.as_ref().filter(|_| inputs.len() > 1) {
         found.set(Field::Input, total);
     }
@@ -161,7 +143,28 @@ fn read_one(line: usize, record: &Value, reading: &mut Reading<'_>) -> Result<()
             }
         }
     }
-    request(line, record, &found, reading)
+    if let Some((name, text)) = found.unreadable.filter(|_| found.input.and(found.output).is_none()) {
+        reading.note(
+            "a number of tokens can't be read, and counts as missing; write whole numbers without separators or units",
+            || format!("line {line}, {}", shortened([name, text].into_iter()).join(" is ")),
+        );
+    }
+    let counts = [found.input, found.output].map(|count| count.map(|(_, value)| text_of(value)));
+    let texts = record
+        .as_object()
+        .into_iter()
+        .flat_map(Map::values)
+        .filter_map(Value::as_str);
+    let signs = RowSigns::new(line, texts, counts.each_ref().map(Option::as_deref));
+    reading.unless_total(&signs, |reading| request(line, record, &found, reading))
+}
+
+/// The meaning of a member, and its rank. A `message` holds further fields only if it is a response, as in the transcripts of agents.
+pub(super) fn meaning_of(name: &str, value: &Value, names: &mut KnownNames) -> Option<(Field, usize)> {
+    if name == "message" && value.get("usage").is_some_and(Value::is_object) {
+        return Some((Field::Container, 0));
+    }
+    known_field(name, names)
 }
 
 /// The meaning of a name, and its rank.
@@ -185,111 +188,6 @@ pub(super) fn text_of(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-impl<'v> Found<'v> {
-    fn of(record: &'v Value, reading: &mut Reading<'_>) -> Self {
-        let mut found = Self::default();
-        search(record, 0, &mut reading.names, &mut found);
-        found
-    }
-
-    fn outcome(&self) -> Outcome {
-        if self.has_prompt() {
-            self.outcome.max(self.outcome_by_level)
-        } else {
-            self.outcome
-        }
-    }
-
-    /// Whether the request ended early, and so may lack fields.
-    fn has_failed(&self) -> bool {
-        self.outcome() != Outcome::Served
-    }
-
-    fn has_prompt(&self) -> bool {
-        self.input.is_some() || self.chat.is_some() || self.prompt.is_some()
-    }
-
-    /// Whether the record is a line of a server's log about something else than a request.
-    fn is_message(&self) -> bool {
-        self.has_level && !self.has_prompt()
-    }
-
-    /// The prompt tokens, and the sibling fields with cached tokens that the prompt count excludes.
-    fn input_parts(&self, record: &'v Value, reading: &mut Reading<'_>) -> Vec<&'v Value> {
-        let mut parts: Vec<_> = self.input.iter().map(|input| input.1).collect();
-        if let Some((object, key)) = self.input.and_then(|input| owner(record, input.1)) {
-            let added = cached::added(key, object.keys().map(String::as_str));
-            parts.extend(added.iter().filter_map(|at| object.values().nth(*at)));
-            if parts.len() > 1 {
-                reading.note_added_tokens(key);
-            }
-        }
-        parts
-    }
-
-    /// Notes a field next to the `inputs` that has more cached tokens than the inputs' sum.
-    fn check_cached(&self, line: usize, record: &Value, inputs: &[&Value], reading: &mut Reading<'_>) {
-        let count = |value: &Value| value.as_f64().or_else(|| value.as_str()?.trim().parse().ok());
-        let Some(tokens) = self.input.and_then(|input| count(input.1)) else {
-            return;
-        };
-        let neighbours = inputs.first().and_then(|input| owner(record, input));
-        let mut neighbours = neighbours.into_iter().flat_map(|(object, _)| object);
-        let larger = neighbours
-            .find(|(name, value)| count(value).is_some_and(|n| n > tokens) && cached::is_part_of_prompt(name));
-        if let Some((name, _)) = larger {
-            reading.note_missing_tokens(line, name);
-        }
-    }
-
-    /// Takes the value that the user has named.
-    fn set(&mut self, field: Field, value: &'v Value) {
-        let given = Some(value).filter(|value| !value.is_null());
-        let count = given.filter(|value| !value.as_str().is_some_and(number::is_missing));
-        match field {
-            Field::Time(unit) => self.time = Some((0, value, unit)),
-            Field::Input => self.input = count.map(|value| (0, value)),
-            Field::Output => self.output = count.map(|value| (0, value)),
-            Field::Session => self.session = given.map(|value| (0, value)),
-            Field::Ids => self.ids = given,
-            Field::Model => self.model = given.map(|value| (0, value)),
-            Field::Class => self.class = given.map(|value| (0, value)),
-            Field::Messages => self.chat = value["messages"].as_array().map(|messages| (value, &messages[..])),
-            Field::Prompt => (self.prompt, self.chat) = (given, None),
-            Field::Status(marker) => {
-                self.outcome = marker.read(value);
-                self.outcome_by_level = Outcome::Served;
-            }
-            Field::Salt | Field::ProxyCacheHit | Field::Container => {}
-        }
-    }
-
-    fn describe(&self, record: &Value, named: &[NamedField], inputs: &[&Value]) -> UsedFields {
-        let all = members(record);
-        let used = MEANINGS.map(|(_, meaning)| {
-            let values: Vec<&Value> = match (named.iter().rfind(|named| named.means(meaning)), meaning) {
-                (Some(named), _) => named.names.iter().filter_map(|name| member(record, name)).collect(),
-                (None, Field::Time(_)) => self.time.iter().map(|time| time.1).collect(),
-                (None, Field::Input) => inputs.to_vec(),
-                (None, Field::Output) => self.output.iter().map(|output| output.1).collect(),
-                (None, Field::Session) => self.session.iter().map(|session| session.1).collect(),
-                (None, Field::Ids) => self.ids.into_iter().collect(),
-                (None, Field::Messages) => self.chat.iter().filter_map(|chat| member(chat.0, "messages")).collect(),
-                (None, Field::Prompt) => self.prompt.into_iter().filter(|_| self.chat.is_none()).collect(),
-                (None, Field::Model) => self.model.iter().map(|model| model.1).collect(),
-                (None, Field::Class) => self.class.iter().map(|class| class.1).collect(),
-                (None, Field::Status(_) | Field::Salt | Field::ProxyCacheHit | Field::Container) => Vec::new(),
-            };
-            let found = all
-                .iter()
-                .filter(|(_, value)| values.iter().any(|used| std::ptr::eq(*used, *value)));
-            found.map(|(name, _)| name.as_str()).collect()
-        });
-        let plain = all.iter().filter(|(_, value)| value.is_number() || value.is_string());
-        UsedFields::new(used, plain.map(|(name, _)| name.as_str()))
-    }
-}
-
 /// Parses members that are JSON in a string, as some loggers write bodies.
 fn parse_embedded(fields: &mut Map<String, Value>, depth: u32) {
     for (name, value) in fields.iter_mut() {
@@ -305,81 +203,6 @@ fn parse_embedded(fields: &mut Map<String, Value>, depth: u32) {
         if let Some(inner) = value.as_object_mut().filter(|_| depth < DEPTH_MAX) {
             parse_embedded(inner, depth + 1);
         }
-    }
-}
-
-/// Collects the known fields of an object and of nested objects.
-fn search<'v>(object: &'v Value, depth: u32, names: &mut KnownNames, found: &mut Found<'v>) {
-    for (name, value) in object.as_object().into_iter().flatten() {
-        if value.is_null() {
-            continue;
-        }
-        let known = known_field(name, names);
-        found.is_litellm |= name == "call_type";
-        found.has_level |= name == "level";
-        let Some((field, rank)) = known else { continue };
-        if value == "" {
-            // An empty prompt is a request without tokens; other empty fields count as missing.
-            if matches!(field, Field::Input | Field::Prompt) {
-                found.prompt.get_or_insert(value);
-            }
-            continue;
-        }
-        // Outer fields come before inner fields with the same name.
-        let rank = rank * DEPTH_MAX as usize + depth as usize;
-        let is_count = value.is_number() || value.as_str().is_some_and(|text| number::count(text).is_ok());
-        match field {
-            Field::Time(unit) if value.is_number() || value.is_string() => {
-                if found.time.is_none_or(|(best, ..)| rank < best) {
-                    found.time = Some((rank, value, unit));
-                }
-            }
-            Field::Input if is_count => better(&mut found.input, rank, value),
-            Field::Output if is_count => better(&mut found.output, rank, value),
-            // A placeholder such as "n/a" is no text of the request.
-            Field::Input | Field::Output
-                if value.is_string() && !["input", "output"].contains(&plain(name).as_str()) => {}
-            Field::Session if !value.is_object() => better(&mut found.session, rank, value),
-            Field::Ids => found.ids = Some(value),
-            Field::Model if !value.is_object() => better(&mut found.model, rank, value),
-            Field::Class if value.is_string() || value.is_number() => better(&mut found.class, rank, value),
-            Field::Salt => found.salts.extend([text_of(value)]),
-            Field::Messages => {
-                if let Some(messages) = value.as_array().filter(|list| !list.is_empty()) {
-                    found.chat = Some((object, messages));
-                }
-            }
-            Field::Input | Field::Prompt if value.is_string() || value.is_array() => found.prompt = Some(value),
-            Field::Output => found.output_text = value.as_str(),
-            Field::Status(Marker::Level) => found.outcome_by_level = Marker::Level.read(value),
-            // Further in, such an object is the client's own, like the `metadata` of a body.
-            Field::Status(Marker::Group) if depth > 0 => {}
-            Field::Status(marker) => found.outcome = found.outcome.max(marker.read(value)),
-            Field::ProxyCacheHit => {
-                let text = value.as_str().unwrap_or_default();
-                found.proxy_cache_hit |= value == true || text.eq_ignore_ascii_case("true");
-            }
-            Field::Container if depth < DEPTH_MAX => search(value, depth + 1, names, found),
-            Field::Container
-            | Field::Time(_)
-            | Field::Input
-            | Field::Model
-            | Field::Class
-            | Field::Session
-            | Field::Prompt => {}
-        }
-    }
-    if found.output_text.is_none() {
-        let text = object
-            .pointer("/choices/0/message/content")
-            .or(object.pointer("/choices/0/text"));
-        found.output_text = text.and_then(Value::as_str);
-    }
-}
-
-fn better<'v>(best: &mut Option<(usize, &'v Value)>, rank: usize, value: &'v Value) {
-    if best.is_none_or(|(known, _)| rank < known) {
-        *best = Some((rank, value));
     }
 }
 
@@ -399,11 +222,9 @@ fn request(line: usize, record: &Value, found: &Found<'_>, reading: &mut Reading
         reading.leave_out("that LiteLLM answered from its own cache");
         return Ok(());
     }
-    let count = |field: &'static str, value: Option<(usize, &Value)>| {
-        let value = value.map(|(_, value)| text_of(value));
-        value
-            .map(|text| number::count(&text).map_err(|problem| invalid(line, field, problem)))
-            .transpose()
+    let mut count = |field: &'static str, value: Option<(usize, &Value)>| {
+        let count = value.map(|(_, value)| reading.separators.count_of(line, value));
+        count.transpose().map_err(|problem| invalid(line, field, problem))
     };
     let output = count("output tokens", found.output);
     if !found.outcome().was_served(output.as_ref().ok().copied().flatten()) {
@@ -437,9 +258,21 @@ fn request(line: usize, record: &Value, found: &Found<'_>, reading: &mut Reading
         (None, Some(value)) => token_ids(value).map(Prompt::Tokens),
         (None, None) => None,
     };
+    let request_ids = reading.ids_of(record);
     if input.is_none() && prompt.is_none() {
-        reading.leave_incomplete(|| {
-            let remedy = hint("prompt-tokens", record);
+        let mention = Mention {
+            arrival,
+            output,
+            ..Mention::bare(line, request_ids)
+        };
+        reading.leave_incomplete(mention, Some(record), || {
+            let remedy = match found.unreadable {
+                Some((name, text)) => format!(
+                    "{}; write whole numbers without separators or units",
+                    shortened([name, text].into_iter()).join(" is ")
+                ),
+                None => hint("prompt-tokens", record),
+            };
             invalid(
                 line,
                 "the request",
@@ -448,7 +281,9 @@ fn request(line: usize, record: &Value, found: &Found<'_>, reading: &mut Reading
         });
         return Ok(());
     }
+    reading.repeats.add_request_type(record);
     let facts = Facts {
+        request_ids,
         arrival,
         input,
         output,

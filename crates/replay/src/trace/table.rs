@@ -43,6 +43,8 @@ struct Columns {
     class: Option<(usize, usize)>,
     proxy_cache_hit: Option<(usize, usize)>,
     parent_chat: Option<(usize, usize)>,
+    /// The columns that may identify a request.
+    request_ids: Vec<usize>,
     /// The columns that may say what kind of span a row is.
     span_kinds: Vec<(KindField, usize)>,
     /// Further columns that are added to the prompt's or the output's tokens, and all columns with salts.
@@ -121,7 +123,7 @@ impl Columns {
                     columns.added.push((field, at));
                     continue;
                 }
-                Field::Container => continue,
+                Field::RequestId | Field::Requests | Field::Container => continue,
             };
             if column.is_none_or(|(best, _)| rank < best) {
                 *column = Some((rank, at));
@@ -219,16 +221,22 @@ pub(super) fn read(mut input: Content<'_>, reading: &mut Reading<'_>) -> Result<
     if head.trim_ascii().is_empty() {
         return Ok(());
     }
-    let header = find_header(&head, reading.options.fields).map_err(|error| TraceError::Format(Box::new(error)))?;
+    let mut header = find_header(&head, reading.options.fields).map_err(|error| TraceError::Format(Box::new(error)))?;
     let options = reading.options;
+    let layout = reading.layout;
     for name in options.fields.iter().flat_map(|field| &field.names) {
         reading.named.mark_found(name);
     }
     let reading = match header.columns.time {
         Some(_) => reading,
-        None => reading.untimed.get_or_insert_with(|| Box::new(Reading::new(options))),
+        None => reading
+            .untimed
+            .get_or_insert_with(|| Box::new(Reading::new(options, layout))),
     };
     reading.origin.set_format(header.columns.format);
+    reading.totals.begin_file();
+    let names = &header.columns.names;
+    header.columns.request_ids = (0..names.len()).filter(|at| reading.is_id_field(&names[*at])).collect();
     if let Some(unit) = header.columns.unit {
         reading.clock.set_unit(unit);
     }

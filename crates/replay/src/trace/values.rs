@@ -4,6 +4,9 @@ use std::io::BufRead;
 
 use super::error::{RECORD_BYTES_MAX, TraceError, invalid};
 
+/// Most bytes of a key or a word that are kept.
+const SCALAR_BYTES_MAX: usize = 256;
+
 /// The objects of a stream that are not inside another object.
 pub(super) struct Values<R> {
     input: R,
@@ -21,12 +24,18 @@ impl<R: BufRead> Values<R> {
         }
     }
 
-    /// Returns the next object with the number of the first line.
-    pub(super) fn next(&mut self) -> Result<Option<(usize, &str)>, TraceError> {
+    pub(super) fn line(&self) -> usize {
+        self.line
+    }
+
+    /// The bytes of the last object, as far as they were read.
+    pub(super) fn partial(&self) -> &[u8] {
+        &self.record
+    }
+
+    /// Returns the object that begins here, with the number of its first line.
+    pub(super) fn object(&mut self) -> Result<(usize, &str), TraceError> {
         self.record.clear();
-        if !self.skip_to_object()? {
-            return Ok(None);
-        }
         let line = self.line;
         let (mut depth, mut in_string, mut escaped) = (0u32, false, false);
         let mut has_nan = false;
@@ -79,45 +88,75 @@ impl<R: BufRead> Values<R> {
             self.record = without_nan(&self.record);
         }
         match std::str::from_utf8(&self.record) {
-            Ok(text) => Ok(Some((line, text))),
+            Ok(text) => Ok((line, text)),
             Err(_) => Err(invalid(line, "the record", "isn't UTF-8 text; save the file as UTF-8")),
         }
     }
 
-    /// Moves to the next opening brace. Returns `false` at the end.
-    fn skip_to_object(&mut self) -> Result<bool, TraceError> {
+    /// Moves to the next bracket, key or value, and returns its first byte; `None` at the end.
+    pub(super) fn peek(&mut self) -> Result<Option<u8>, TraceError> {
+        self.skip_while(is_between)
+    }
+
+    /// Moves past the bracket that [`Values::peek`] has returned.
+    pub(super) fn skip_bracket(&mut self) {
+        self.input.consume(1);
+    }
+
+    /// Moves past a string, a number or a word, and returns its start.
+    pub(super) fn scalar(&mut self) -> Result<String, TraceError> {
+        let mut start = Vec::new();
+        let (mut in_string, mut escaped) = (false, false);
+        self.skip_while(|byte| {
+            let is_part = in_string || !(is_between(byte) || matches!(byte, b'{' | b'}' | b'[' | b']'));
+            in_string ^= byte == b'"' && !escaped;
+            escaped = byte == b'\\' && !escaped;
+            if is_part && start.len() < SCALAR_BYTES_MAX {
+                start.push(byte);
+            }
+            is_part
+        })?;
+        Ok(serde_json::from_slice(&start).unwrap_or_else(|_| String::from_utf8_lossy(&start).into_owned()))
+    }
+
+    /// Moves to the first byte that `is_skipped` rejects, and returns that byte; `None` at the end.
+    fn skip_while(&mut self, mut is_skipped: impl FnMut(u8) -> bool) -> Result<Option<u8>, TraceError> {
         loop {
             let line = self.line;
             let part = self
                 .input
                 .fill_buf()
                 .map_err(|source| TraceError::Read { line, source })?;
-            if part.is_empty() {
-                return Ok(false);
-            }
-            let between = |byte: &u8| byte.is_ascii_whitespace() || matches!(byte, b',' | b'[' | b']');
-            let skipped = part.iter().position(|byte| !between(byte)).unwrap_or(part.len());
+            let skipped = part.iter().position(|byte| !is_skipped(*byte)).unwrap_or(part.len());
+            let found = part.get(skipped).copied();
             self.line += memchr::memchr_iter(b'\n', &part[..skipped]).count();
-            if let Some(found) = part.get(skipped) {
-                if *found == b'{' {
-                    self.input.consume(skipped);
-                    return Ok(true);
-                }
-                let rest = &part[skipped..part.len().min(skipped + 30)];
-                let shown = String::from_utf8_lossy(rest)
-                    .lines()
-                    .next()
-                    .unwrap_or_default()
-                    .to_owned();
-                return Err(invalid(
-                    self.line,
-                    "the line",
-                    format!("is not a JSON object: {shown:?}"),
-                ));
-            }
             self.input.consume(skipped);
+            if found.is_some() || skipped == 0 {
+                return Ok(found);
+            }
         }
     }
+
+    /// Moves to the next object that isn't inside another one. Returns `false` at the end.
+    pub(super) fn skip_to_object(&mut self) -> Result<bool, TraceError> {
+        let found = self.skip_while(|byte| byte.is_ascii_whitespace() || matches!(byte, b',' | b'[' | b']'))?;
+        if found.is_none_or(|byte| byte == b'{') {
+            return Ok(found.is_some());
+        }
+        // The byte that was found is still in the buffer.
+        let rest = self.input.fill_buf().unwrap_or_default();
+        let rest = String::from_utf8_lossy(&rest[..rest.len().min(30)]);
+        let shown = rest.lines().next().unwrap_or_default();
+        Err(invalid(
+            self.line,
+            "the line",
+            format!("is not a JSON object: {shown:?}"),
+        ))
+    }
+}
+
+fn is_between(byte: u8) -> bool {
+    byte.is_ascii_whitespace() || matches!(byte, b',' | b':')
 }
 
 /// JSON with `null` in place of `NaN` and `Infinity`, which Python writes although JSON forbids them.
@@ -146,10 +185,11 @@ fn unfinished(line: usize, record: &[u8]) -> TraceError {
             "the line",
             format!("is not valid JSON: {error}"),
         ),
-        Ok(_) | Err(_) => invalid(
-            line,
-            "the record",
-            "isn't complete: the file ends inside it; remove it, or copy the whole file again",
-        ),
+        Ok(_) | Err(_) => cut_off(line),
     }
+}
+
+pub(super) fn cut_off(line: usize) -> TraceError {
+    let problem = "isn't complete: the file ends inside it; remove it, or copy the whole file again";
+    invalid(line, "the record", problem)
 }

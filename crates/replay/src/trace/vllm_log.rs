@@ -61,6 +61,7 @@ pub(super) fn read(input: Content<'_>, reading: &mut Reading<'_>) -> Result<(), 
             };
             has_prompts = true;
             let facts = Facts {
+                request_ids: Vec::new(),
                 arrival: times.parse(head).map_or(Arrival::Unknown, Arrival::Date),
                 input: None,
                 output: None,

@@ -7,11 +7,14 @@ mod failures;
 mod formats;
 mod forms;
 mod gateways;
+mod lists;
 mod models;
 use cairn_testkit::heap;
 mod public;
 mod random;
+mod repeats;
 mod spans;
+mod spreadsheets;
 mod time_values;
 
 use cairn_replay::trace::{PromptTokenizer, ReadOptions, TimeUnit, Trace, TraceError, read};

@@ -11,8 +11,10 @@ use crate::trace::number;
 use crate::trace::outcome::{self, Marker};
 use crate::trace::prompt::Prompt;
 use crate::trace::reading::{Facts, Reading};
+use crate::trace::repeats::Mention;
 use crate::trace::request_log::parse_arrival;
 use crate::trace::spans::{self, KindField};
+use crate::trace::totals::RowSigns;
 
 pub(super) fn add_row(
     line: usize,
@@ -20,6 +22,43 @@ pub(super) fn add_row(
     header: &Header,
     reading: &mut Reading<'_>,
 ) -> Result<(), TraceError> {
+    let columns = &header.columns;
+    let cells = || {
+        row.iter()
+            .map(|cell| std::str::from_utf8(cell).unwrap_or_default().trim())
+    };
+    // Exports that were joined have a header each.
+    if row.len() > 1 && cells().eq(columns.names.iter().map(String::as_str)) {
+        return Ok(());
+    }
+    let positions = [columns.input, columns.output].map(|column| Some(column?.1));
+    if header.separator == b',' && cells().skip(columns.names.len()).any(|cell| !cell.is_empty()) {
+        let split = positions.iter().flatten().find_map(|at| {
+            let joined = format!("{},{}", cells().nth(*at)?, cells().nth(at + 1)?);
+            number::has_two_readings(&joined).then_some(joined)
+        });
+        if let Some(joined) = split {
+            reading.note(
+                "a row has more cells than the header; if a thousands separator has split a number, the lengths are wrong, so remove the separators",
+                || format!("line {line}, {joined}"),
+            );
+        }
+    }
+    let signs = RowSigns::new(line, cells(), positions.map(|at| cells().nth(at?)));
+    let result = reading.unless_total(&signs, |reading| add_request(line, row, header, reading));
+    result.map_err(|error| match error {
+        TraceError::Line {
+            field: field @ ("time" | "input" | "output"),
+            problem,
+            ..
+        } if !problem.contains("remove") => {
+            invalid(line, field, format!("{problem}. If the row is no request, remove it"))
+        }
+        other => other,
+    })
+}
+
+fn add_request(line: usize, row: &ByteRecord, header: &Header, reading: &mut Reading<'_>) -> Result<(), TraceError> {
     let columns = &header.columns;
     let cell = |column: Option<(usize, usize)>| {
         let cell = column.and_then(|(_, at)| row.get(at)).map(|cell| cell.trim_ascii());
@@ -58,25 +97,22 @@ pub(super) fn add_row(
         reading.leave_out(outcome::REASON);
         return Ok(());
     }
+    let id = |at: &usize| reading.logged_id(&columns.names[*at], &cell(Some((0, *at)))?);
+    let request_ids = Vec::from_iter(columns.request_ids.iter().filter_map(id));
     let is_empty = |at| cell(Some((0, at))).is_some_and(|cell| number::is_missing(&cell));
     let has_messages = cell(columns.messages).is_some_and(|text| text.starts_with('['));
     let has_prompt = has_messages || value(columns.prompt).is_some();
     if columns.input.is_some() && columns.parts(Field::Input, columns.input).all(is_empty) && !has_prompt {
         let problem = "is empty in every row; name another column with --field";
-        reading.leave_incomplete(|| invalid(line, "input", columns.explain(columns.input, problem)));
+        let mention = Mention {
+            output: value(columns.output).and_then(|cell| reading.separators.count(line, &cell).ok()),
+            ..Mention::bare(line, request_ids)
+        };
+        reading.leave_incomplete(mention, None, || {
+            invalid(line, "input", columns.explain(columns.input, problem))
+        });
         return Ok(());
     }
-    let count = |name: &'static str, field: Field, first: Option<(usize, usize)>| {
-        columns.parts(field, first).try_fold(None, |sum: Option<u32>, at| {
-            let wrong = |problem: &str| invalid(line, name, columns.explain(Some((0, at)), problem));
-            let text = cell(Some((0, at))).ok_or_else(|| wrong("is missing; complete the row, or remove it"))?;
-            if number::is_missing(&text) {
-                return Ok(sum);
-            }
-            let count = number::count(&text).map_err(|problem| wrong(&problem))?;
-            Ok::<_, TraceError>(Some(count.saturating_add(sum.unwrap_or(0))))
-        })
-    };
     if reading.time_fields.begin_record() {
         for (name, cell) in columns.names.iter().zip(row) {
             reading.time_fields.add(name, &String::from_utf8_lossy(cell));
@@ -89,6 +125,20 @@ pub(super) fn add_row(
         (Some(_), Some(time)) => {
             parse_arrival(&time, header.separator == b',', reading).map_err(|problem| wrong_time(&problem))?
         }
+    };
+    let mut count = |name: &'static str, field: Field, first: Option<(usize, usize)>| {
+        columns.parts(field, first).try_fold(None, |sum: Option<u32>, at| {
+            let wrong = |problem: &str| invalid(line, name, columns.explain(Some((0, at)), problem));
+            let text = cell(Some((0, at))).ok_or_else(|| wrong("is missing; complete the row, or remove it"))?;
+            if number::is_missing(&text) {
+                return Ok(sum);
+            }
+            let count = reading
+                .separators
+                .count(line, &text)
+                .map_err(|problem| wrong(&problem))?;
+            Ok::<_, TraceError>(Some(count.saturating_add(sum.unwrap_or(0))))
+        })
     };
     let (input, output) = (
         count("input", Field::Input, columns.input)?,
@@ -134,6 +184,7 @@ pub(super) fn add_row(
         .map(|at| value(Some((0, at))).unwrap_or_default())
         .collect();
     let facts = Facts {
+        request_ids,
         arrival,
         input,
         output,

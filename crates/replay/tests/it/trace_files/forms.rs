@@ -158,8 +158,8 @@ fn unclear_tables_are_explained() {
     let with = |from: &str, to: &str| AZURE_2024.replacen(from, to, 1).into_bytes();
     assert_named(
         "thousands",
-        &with("2162", "\"2,162\""),
-        &["line 2", "input", "2,162", "two ways"],
+        &with("2162", "\"2,000\""),
+        &["line 2", "2,000", "two ways"],
     );
     assert_named(
         "no number",

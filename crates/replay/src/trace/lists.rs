@@ -1,0 +1,319 @@
+//! Finds the lists of requests inside a JSON document, and reads the one that `--field requests` names.
+//!
+//! The document is never held in memory: a walk keeps only the keys above its position.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::io::BufRead;
+
+use super::Trace;
+use super::clock::REQUESTS_MIN;
+use super::error::{TraceError, invalid};
+use super::fields::is_count;
+use super::names::{Field, field};
+use super::values::{Values, cut_off};
+
+/// Deepest nesting of a document, as in the parser of records.
+const DEPTH_MAX: usize = 128;
+/// Most lists that are remembered, and most in a message.
+const LISTS_MAX: usize = 1_000;
+const SHOWN_MAX: usize = 6;
+/// Longest path that a message offers.
+const PATH_BYTES_MAX: usize = 256;
+/// The part of a path that stands for every key or element.
+const ANY: &str = "*";
+
+/// The lists of objects that a file has.
+#[derive(Default)]
+pub(super) struct DocumentLists {
+    /// The key is the path with [`ANY`] for keys that look like ids.
+    by_pattern: BTreeMap<String, FoundList>,
+    /// Records that were searched for lists.
+    documents: usize,
+    /// Whether the file had a request, so that its errors have other causes.
+    pub(super) has_requests: bool,
+    /// Whether the path of `--field requests` led to an object.
+    has_match: bool,
+}
+
+struct FoundList {
+    path: String,
+    elements: Elements,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Elements {
+    objects: usize,
+    /// Objects that have a prompt or a number of tokens.
+    requests: usize,
+}
+
+/// A position in a stream of JSON documents.
+pub(super) struct Walk<'a> {
+    /// The path of the objects to stop at.
+    wanted: Option<&'a str>,
+    /// The path of the documents themselves.
+    base: Option<&'a str>,
+    open: Vec<Level<'a>>,
+}
+
+/// An object or a list that has begun.
+struct Level<'a> {
+    /// The key in the object above, if any.
+    key: Option<String>,
+    /// The position of a list's next element; `None` for an object.
+    next: Option<u64>,
+    /// What is left of the wanted path here, for each way in which the path fits so far.
+    rests: Vec<&'a str>,
+    elements: Elements,
+    names_tokens: bool,
+}
+
+/// A path in the form that a walk takes. The forms of `jq` and JSONPath, such as `.runs[0].calls[]`, are accepted too.
+pub(super) fn normal_path(text: &str) -> String {
+    let dotted = text
+        .replace("[]", "")
+        .replace("[*]", "")
+        .replace('[', ".")
+        .replace(']', "");
+    let dotted = dotted.trim();
+    dotted.strip_prefix("$.").unwrap_or(dotted).trim_matches('.').to_owned()
+}
+
+/// The rest of a path that begins with this part.
+fn after<'a>(path: &'a str, part: &str) -> Option<&'a str> {
+    match path.strip_prefix(part)? {
+        "" if !part.is_empty() => Some(""),
+        rest => rest.strip_prefix('.'),
+    }
+}
+
+fn names_tokens(key: &str) -> bool {
+    is_count(key) || key == "prompt" || matches!(field(key), Some((Field::Input | Field::Messages, _)))
+}
+
+impl<'a> Level<'a> {
+    /// What is left of the wanted path in the member with this key, or else in the list's next element.
+    fn enter(&mut self, key: Option<&str>) -> Vec<&'a str> {
+        let position = self.next.filter(|_| !self.rests.is_empty()).map(|at| at.to_string());
+        self.next = self.next.map(|at| at + 1);
+        let mut rests = Vec::new();
+        for &rest in &self.rests {
+            let parts = key.or(position.as_deref()).into_iter().chain([ANY]);
+            rests.extend(parts.filter_map(|part| after(rest, part)));
+            // A path leads through all elements of a list, unless it names one.
+            let names_element = rest.split('.').next().is_some_and(|part| part.parse::<u64>().is_ok());
+            rests.extend((key.is_none() && !names_element).then_some(rest));
+        }
+        rests.sort_unstable();
+        rests.dedup();
+        rests
+    }
+}
+
+impl<'a> Walk<'a> {
+    pub(super) fn to(path: &'a str) -> Self {
+        Self {
+            wanted: Some(path),
+            base: None,
+            open: Vec::new(),
+        }
+    }
+
+    /// Moves to the next object at the wanted path, and notes the lists on the way. Returns `false` at the end.
+    pub(super) fn seek(
+        &mut self,
+        values: &mut Values<impl BufRead>,
+        lists: &mut DocumentLists,
+    ) -> Result<bool, TraceError> {
+        while let Some(first) = values.peek()? {
+            let line = values.line();
+            let wrong = |problem: &str| Err(invalid(line, "the document", problem));
+            let in_list = self.open.last().map(|level| level.next.is_some());
+            let key = match (first, in_list) {
+                (b']', Some(true)) | (b'}', Some(false)) => {
+                    values.skip_bracket();
+                    self.close(lists);
+                    continue;
+                }
+                (b'"', Some(false)) => Some(values.scalar()?),
+                (b'{' | b'[', None) | (_, Some(true)) if first != b'}' => None,
+                _ => return wrong("is not valid JSON; check its brackets and quotes"),
+            };
+            let rests = match self.open.last_mut() {
+                Some(level) => {
+                    level.names_tokens = level.names_tokens || key.as_deref().is_some_and(names_tokens);
+                    level.enter(key.as_deref())
+                }
+                None => Vec::from_iter(self.wanted),
+            };
+            let is_wanted = rests.contains(&"");
+            match values.peek()? {
+                Some(b'{') if is_wanted => {
+                    lists.has_match = true;
+                    return Ok(true);
+                }
+                Some(b'{' | b'[') if self.open.len() == DEPTH_MAX => {
+                    return wrong(&format!(
+                        "has more than {DEPTH_MAX} levels; save the requests in a file of their own"
+                    ));
+                }
+                Some(bracket @ (b'{' | b'[')) => {
+                    values.skip_bracket();
+                    self.open.push(Level {
+                        key,
+                        next: (bracket == b'[').then_some(0),
+                        rests,
+                        elements: Elements::default(),
+                        names_tokens: false,
+                    });
+                }
+                Some(_) | None => {
+                    if values.scalar()? != "null" && is_wanted && key.is_none() {
+                        return wrong(
+                            "has other values than objects in the list of --field requests; name another list",
+                        );
+                    }
+                }
+            }
+        }
+        match self.open.is_empty() {
+            true => Ok(false),
+            false => Err(cut_off(values.line())),
+        }
+    }
+
+    fn close(&mut self, lists: &mut DocumentLists) {
+        if let Some(list) = self.open.last().filter(|level| level.elements.objects > 0) {
+            let keys = self.open.iter().filter_map(|level| level.key.as_deref());
+            lists.add(self.base, keys, list.elements);
+        }
+        let Some(object) = self.open.pop().filter(|level| level.next.is_none()) else {
+            return;
+        };
+        match self.open.last_mut() {
+            Some(list) if list.next.is_some() => {
+                list.elements.objects += 1;
+                list.elements.requests += usize::from(object.names_tokens);
+            }
+            Some(outer) => outer.names_tokens |= object.names_tokens,
+            None => {}
+        }
+    }
+}
+
+impl DocumentLists {
+    /// Notes the lists in a record, which may be cut off. `base` is the record's own path.
+    pub(super) fn search(&mut self, record: &[u8], base: Option<&str>) {
+        self.documents += 1;
+        let mut walk = Walk {
+            wanted: None,
+            base,
+            open: Vec::new(),
+        };
+        // The reader of the record reports its faults.
+        let _ = walk.seek(&mut Values::new(record), self);
+        while !walk.open.is_empty() {
+            walk.close(self);
+        }
+    }
+
+    /// Forgets the lists at these paths, because the file's format reads them.
+    pub(super) fn forget(&mut self, paths: &[&str]) {
+        for path in paths {
+            self.by_pattern.remove(*path);
+        }
+    }
+
+    /// Forgets all lists, because the file's format says where the requests are.
+    pub(super) fn forget_all(&mut self) {
+        self.by_pattern.clear();
+    }
+
+    fn add<'k>(&mut self, base: Option<&'k str>, keys: impl Iterator<Item = &'k str> + Clone, elements: Elements) {
+        let path = |is_literal: fn(char) -> bool| {
+            let keys = keys.clone();
+            let parts = keys.map(|key| {
+                if !key.is_empty() && key.chars().all(is_literal) {
+                    key
+                } else {
+                    ANY
+                }
+            });
+            Vec::from_iter(base.into_iter().chain(parts)).join(".")
+        };
+        // A shell would change other letters.
+        let own = path(|letter| letter.is_alphanumeric() || "_-./".contains(letter));
+        let pattern = path(|letter| letter.is_alphabetic() || "_-./".contains(letter));
+        let is_full = self.by_pattern.len() >= LISTS_MAX && !self.by_pattern.contains_key(&pattern);
+        if is_full || own.is_empty() || own.len() > PATH_BYTES_MAX {
+            return;
+        }
+        let list = self.by_pattern.entry(pattern.clone()).or_insert_with(|| FoundList {
+            path: own.clone(),
+            elements: Elements::default(),
+        });
+        if list.path != own {
+            list.path = pattern;
+        }
+        list.elements.objects += elements.objects;
+        list.elements.requests += elements.requests;
+    }
+
+    /// The lists that may hold the requests, the likeliest first.
+    fn likely(&self) -> Vec<&FoundList> {
+        // The lines of a log have long lists too, such as their messages.
+        let is_long = |list: &FoundList| self.documents <= 1 && list.elements.objects >= REQUESTS_MIN;
+        let all = self.by_pattern.values();
+        let mut lists = Vec::from_iter(all.filter(|list| list.elements.requests > 1 || is_long(list)));
+        lists.sort_by_key(|list| Reverse((list.elements.requests, list.elements.objects)));
+        lists
+    }
+
+    /// Names the likely lists, and the option for the first.
+    fn advice(&self) -> Option<String> {
+        let lists = self.likely();
+        let (best, others) = lists.split_first()?;
+        let shown = |list: &FoundList| format!("{} ({} records)", list.path, list.elements.objects);
+        let others = Vec::from_iter(others.iter().take(SHOWN_MAX).map(|list| shown(list)));
+        let others = match others.is_empty() {
+            true => String::new(),
+            false => format!(", and also {}", others.join(", ")),
+        };
+        let quote = if best.path.contains(ANY) { "'" } else { "" };
+        Some(format!(
+            "has the list {}{others}. If the requests are in such a list, name it, as in --field {quote}requests={}{quote}",
+            shown(best),
+            best.path
+        ))
+    }
+
+    /// Fails if the path of `--field requests` has led to no object.
+    pub(super) fn check_path(&self, path: &str) -> Result<(), TraceError> {
+        if self.has_match {
+            return Ok(());
+        }
+        let remedy = match self.advice() {
+            Some(advice) => format!(". The file {advice}"),
+            None => "; correct the path, or leave the option out".to_owned(),
+        };
+        let problem = format!("has no JSON objects at {path:?}, which --field requests names{remedy}");
+        Err(invalid(0, "the file", problem))
+    }
+
+    /// Adds the advice to the result of a file whose requests may have been overlooked.
+    pub(super) fn review(&self, result: Result<Trace, TraceError>) -> Result<Trace, TraceError> {
+        let Some(advice) = self.advice() else { return result };
+        let most = self.likely().first().map_or(0, |list| list.elements.requests);
+        match result {
+            Err(error) if !self.has_requests => Err(invalid(0, "the file", format!("{advice}. Otherwise: {error}"))),
+            // The settings or the totals of a benchmark look like a request.
+            Ok(trace) if most >= REQUESTS_MIN && trace.rows.len() == 1 => Err(invalid(0, "the file", advice)),
+            Ok(mut trace) if most >= REQUESTS_MIN && most > trace.rows.len() => {
+                trace.origin.notes.push(format!("the file {advice}"));
+                Ok(trace)
+            }
+            result => result,
+        }
+    }
+}
