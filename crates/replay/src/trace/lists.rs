@@ -184,21 +184,27 @@ impl<'a> Walk<'a> {
     }
 
     fn close(&mut self, lists: &mut DocumentLists) {
-        if let Some(list) = self.open.last().filter(|level| level.elements.objects > 0) {
+        if let Some(level) = self.open.last().filter(|level| level.elements.objects > 0) {
             let keys = self.open.iter().filter_map(|level| level.key.as_deref());
-            lists.add(self.base, keys, list.elements);
+            match level.next {
+                Some(_) => lists.add(self.base, keys, level.elements),
+                // Records under their ids need no path in the two outer levels.
+                None if self.open.len() > 2 => lists.add(self.base, keys.chain([ANY]), level.elements),
+                None => {}
+            }
         }
-        let Some(object) = self.open.pop().filter(|level| level.next.is_none()) else {
+        let object = self.open.pop().filter(|level| level.next.is_none());
+        let Some((object, outer)) = object.zip(self.open.last_mut()) else {
             return;
         };
-        match self.open.last_mut() {
-            Some(list) if list.next.is_some() => {
-                list.elements.objects += 1;
-                list.elements.requests += usize::from(object.names_tokens);
-            }
-            Some(outer) => outer.names_tokens |= object.names_tokens,
-            None => {}
+        if object
+            .key
+            .is_none_or(|key| key.contains(|letter: char| letter.is_ascii_digit()))
+        {
+            outer.elements.objects += 1;
+            outer.elements.requests += usize::from(object.names_tokens);
         }
+        outer.names_tokens |= object.names_tokens;
     }
 }
 
@@ -234,7 +240,7 @@ impl DocumentLists {
         let path = |is_literal: fn(char) -> bool| {
             let keys = keys.clone();
             let parts = keys.map(|key| {
-                if !key.is_empty() && key.chars().all(is_literal) {
+                if key.contains(char::is_alphabetic) && key.chars().all(is_literal) {
                     key
                 } else {
                     ANY
@@ -242,7 +248,7 @@ impl DocumentLists {
             });
             Vec::from_iter(base.into_iter().chain(parts)).join(".")
         };
-        // A shell would change other letters.
+        // A shell would change other letters, and a number would stand for an element of a list.
         let own = path(|letter| letter.is_alphanumeric() || "_-./".contains(letter));
         let pattern = path(|letter| letter.is_alphabetic() || "_-./".contains(letter));
         let is_full = self.by_pattern.len() >= LISTS_MAX && !self.by_pattern.contains_key(&pattern);

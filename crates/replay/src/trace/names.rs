@@ -107,7 +107,7 @@ const MODELS: [&str; 8] = [
 /// `priority` is missing, because vLLM serves the lower number first, and SGLang the higher.
 const CLASSES: [&str; 4] = ["class", "priorityclass", "xcairnclass", "servicetier"];
 const SALTS: [&str; 6] = ["cachesalt", "loraname", "lorapath", "loraid", "lora", "adapter"];
-const REQUEST_IDS: [&str; 10] = [
+const REQUEST_IDS: [&str; 13] = [
     "requestid",
     "reqid",
     "xrequestid",
@@ -117,6 +117,9 @@ const REQUEST_IDS: [&str; 10] = [
     "generationid",
     "callid",
     "litellmcallid",
+    "spanid",
+    "genairesponseid",
+    "attributesgenairesponseid",
     "id",
 ];
 const CONTAINERS: [&str; 12] = [

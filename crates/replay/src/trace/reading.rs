@@ -11,7 +11,7 @@ use super::models::Models;
 use super::named_values::NamedValues;
 use super::prompt::{Prompt, PromptTokenizer, block_ids};
 use super::read::{ReadOptions, SESSIONS};
-use super::repeats::{LoggedId, Mention, Repeats};
+use super::repeats::{LoggedId, Mention, Repeats, copies_note};
 use super::separators::Separators;
 use super::time_fields::TimeFields;
 use super::totals::TotalRows;
@@ -374,6 +374,7 @@ impl<'a> Reading<'a> {
         trace.check_duration()?;
         trace.judge_lone_background();
         note_gaps(&mut trace);
+        trace.origin.notes.extend(copies_note(&trace.rows));
         Ok(trace)
     }
 

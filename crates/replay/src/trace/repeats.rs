@@ -14,6 +14,7 @@ use super::error::{TraceError, invalid};
 use super::fields::{member, shortened};
 use super::names::{Field, plain, plain_letters};
 use super::number;
+use super::outcome::Marker;
 use super::reading::Reading;
 use super::request_log::{known_field, meaning_of, text_of};
 
@@ -25,6 +26,9 @@ const ISSUED_PREFIXES: [&str; 6] = ["chatcmpl-", "cmpl-", "resp_", "msg_", "req_
 const ISSUED_BYTES_MIN: usize = 16;
 /// Depth of the id in `response.body.id`.
 const DEPTH_MAX: u32 = 2;
+/// Equal requests without ids get a note if they have this many different lengths, and are one in so many requests.
+const COPIED_LENGTHS_MIN: usize = 10;
+const COPIED_ONE_IN: usize = 20;
 
 /// The value of a field that may identify a request.
 pub(super) struct LoggedId {
@@ -148,6 +152,21 @@ impl Repeats {
     }
 }
 
+/// The note about a trace that seems to have lines twice, as exports do that overlap. `rows` are in order.
+pub(super) fn copies_note(rows: &[Row]) -> Option<String> {
+    let copies = || {
+        rows.windows(2)
+            .filter(|pair| pair[0] == pair[1])
+            .map(|pair| pair[0].input)
+    };
+    let lengths = HashSet::<u32>::from_iter(copies());
+    let count = copies().count();
+    // Benchmarks send requests of a few lengths at the same time.
+    (lengths.len() >= COPIED_LENGTHS_MIN && count * COPIED_ONE_IN >= rows.len()).then(|| {
+        format!("{count} requests have the same time and lengths as another one; if the file repeats lines, remove the duplicates")
+    })
+}
+
 fn type_hash(record: &Value) -> Option<u64> {
     Some(hash_text(0, record.get("type")?.as_str()?))
 }
@@ -185,7 +204,7 @@ impl Reading<'_> {
                 Some((Field::RequestId, _)) if value.is_string() || value.is_number() => {
                     ids.extend(LoggedId::new(format!("{path}{name}"), &text_of(value)));
                 }
-                Some((Field::Container, _)) if depth < DEPTH_MAX => {
+                Some((Field::Container | Field::Status(Marker::Group), _)) if depth < DEPTH_MAX => {
                     self.find_ids(value, &format!("{path}{name}."), depth + 1, ids);
                 }
                 _ => {}

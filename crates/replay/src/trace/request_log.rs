@@ -143,25 +143,22 @@ fn read_one(line: usize, record: &Value, reading: &mut Reading<'_>) -> Result<()
             }
         }
     }
-    if let Some((name, text)) = found.unreadable.filter(|_| found.input.and(found.output).is_none()) {
-        reading.note(
-            "a number of tokens can't be read, and counts as missing; write whole numbers without separators or units",
-            || format!("line {line}, {}", shortened([name, text].into_iter()).join(" is ")),
-        );
-    }
-    let counts = [found.input, found.output].map(|count| count.map(|(_, value)| text_of(value)));
+    let [input, output] = [found.input, found.output].map(|count| count.map(|(_, value)| text_of(value)));
+    // A sum may be too large for a request, and a mean has decimals.
+    let input = input.as_deref().or(found.unreadable.map(|(_, text)| text));
     let texts = record
         .as_object()
         .into_iter()
         .flat_map(Map::values)
         .filter_map(Value::as_str);
-    let signs = RowSigns::new(line, texts, counts.each_ref().map(Option::as_deref));
+    let signs = RowSigns::new(line, texts, [input, output.as_deref()]);
     reading.unless_total(&signs, |reading| request(line, record, &found, reading))
 }
 
 /// The meaning of a member, and its rank. A `message` holds further fields only if it is a response, as in the transcripts of agents.
+/// Elasticsearch keeps each record in `_source`.
 pub(super) fn meaning_of(name: &str, value: &Value, names: &mut KnownNames) -> Option<(Field, usize)> {
-    if name == "message" && value.get("usage").is_some_and(Value::is_object) {
+    if name == "_source" || (name == "message" && value.get("usage").is_some_and(Value::is_object)) {
         return Some((Field::Container, 0));
     }
     known_field(name, names)
@@ -221,6 +218,12 @@ fn request(line: usize, record: &Value, found: &Found<'_>, reading: &mut Reading
     if found.is_litellm && found.proxy_cache_hit {
         reading.leave_out("that LiteLLM answered from its own cache");
         return Ok(());
+    }
+    if let Some((name, text)) = found.unreadable.filter(|_| found.input.and(found.output).is_none()) {
+        reading.note(
+            "a number of tokens can't be read, and counts as missing; write whole numbers without separators or units",
+            || format!("line {line}, {}", shortened([name, text].into_iter()).join(" is ")),
+        );
     }
     let mut count = |field: &'static str, value: Option<(usize, &Value)>| {
         let count = value.map(|(_, value)| reading.separators.count_of(line, value));
@@ -336,7 +339,9 @@ pub(super) fn parse_arrival(text: &str, comma_separates: bool, reading: &mut Rea
             .map(Arrival::Number)
             .map_err(|problem| {
                 if text.contains(':') {
-                    return format!("is {text:?}, which has no date; write it like 2024-05-10 13:04:05.250");
+                    return format!(
+                        "is {text:?}, which has no date in a known form; write it like 2024-05-10 13:04:05.250"
+                    );
                 }
                 format!("{problem}, or a date such as 2024-05-10 13:04:05.250")
             }),

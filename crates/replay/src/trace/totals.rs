@@ -1,10 +1,11 @@
 //! Finds the rows that sum up other rows, such as the last row "Total" of a spreadsheet.
 //!
-//! A word alone proves nothing, because a task may be called `sum`. Neither does a sum alone, because benchmarks have round lengths.
-//! A row is left out if it has two of three signs: such a word, the sums of the rows above it, and a value that no request can have.
+//! A word alone proves nothing, because a task may be called `sum`. Neither does the sum of a few rows, because benchmarks have round
+//! lengths. So a row is left out only if it has several signs.
 
 use std::collections::BTreeMap;
 
+use super::clock::REQUESTS_MIN;
 use super::error::TraceError;
 use super::number;
 use super::reading::Reading;
@@ -42,6 +43,8 @@ const LABEL_BYTES_MAX: usize = 48;
 const LABEL_WORDS_MAX: usize = 4;
 /// Most labels of requests that are remembered.
 const LABELS_MAX: usize = 1_000;
+/// Most rows in a note.
+const SHOWN_MAX: usize = 6;
 /// Fewest rows whose sums the last row is unlikely to have by chance.
 const UNLABELLED_ROWS_MIN: u64 = 5;
 
@@ -63,8 +66,8 @@ struct RowLabel {
 /// The sums of the rows so far, and the rows that look like totals.
 #[derive(Default)]
 pub(super) struct TotalRows {
-    /// The sums over this file, and over the rows below its last total.
-    sums: [ColumnSums; 2],
+    /// The sums over this file, over the rows below its last total, and over the rows without a new label, such as "Max".
+    sums: [ColumnSums; 3],
     /// The number of rows that were left out, and the place of the first.
     left_out: Option<(usize, String)>,
     /// The labels that requests have, such as the name of a task. A label has a line if only that row has it, and has no time.
@@ -77,6 +80,7 @@ pub(super) struct TotalRows {
 struct ColumnSums {
     rows: u64,
     tokens: [u64; 2],
+    longest_input: u64,
 }
 
 impl RowSigns {
@@ -120,6 +124,20 @@ impl ColumnSums {
         self.rows > 1 && input == Some(self.tokens[0]) && output.is_none_or(|output| output == self.tokens[1])
     }
 
+    /// Whether the row has the sums of so many different rows that chance is no explanation.
+    fn are_certainly_in(&self, row: &RowSigns) -> bool {
+        let lengths_differ = self.longest_input.saturating_mul(self.rows) != self.tokens[0];
+        self.are_in(row) && row.counts[1].is_some() && self.rows >= REQUESTS_MIN as u64 && lengths_differ
+    }
+
+    fn add(&mut self, row: &RowSigns) {
+        let [Some(input), output] = row.counts else { return };
+        self.rows += 1;
+        self.tokens[0] = self.tokens[0].saturating_add(input);
+        self.tokens[1] = self.tokens[1].saturating_add(output.unwrap_or(0));
+        self.longest_input = self.longest_input.max(input);
+    }
+
     fn have_mean_in(&self, row: &RowSigns) -> bool {
         let mean = self.tokens[0] as f64 / self.rows as f64;
         let mut readings = row.fraction.into_iter().chain(row.counts[0].map(|count| count as f64));
@@ -138,12 +156,13 @@ impl TotalRows {
             .left_out
             .as_ref()
             .map(|(rows, first)| format!("{rows} rows that sum up other rows were left out (first in {first})"));
-        let mut labels = self.ordinary_labels.iter();
-        let labelled = labels.find_map(|(label, line)| Some(format!("line {}, {label:?}", (*line)?)));
+        let labels = self.ordinary_labels.iter();
+        let labelled = labels.filter_map(|(label, line)| Some(format!("line {}, {label:?}", (*line)?)));
         let last = self.last_with_sums.map(|line| format!("line {line}"));
-        let doubtful = last.or(labelled).map(|place| {
+        let places = Vec::from_iter(last.into_iter().chain(labelled).take(SHOWN_MAX)).join("; ");
+        let doubtful = (!places.is_empty()).then(|| {
             format!(
-                "a row looks like a total of other rows, but counts as a request ({place}); remove it if it is none"
+                "a row looks like a total of other rows, but counts as a request ({places}); remove it if it is none"
             )
         });
         [left_out, doubtful].into_iter().flatten()
@@ -154,14 +173,14 @@ impl TotalRows {
         self.sums[1] = ColumnSums::default();
     }
 
-    fn count(&mut self, row: &RowSigns) {
+    fn count(&mut self, row: &RowSigns, has_new_label: bool) {
         let all = &self.sums[0];
         self.last_with_sums = (all.rows >= UNLABELLED_ROWS_MIN && all.are_in(row)).then_some(row.line);
-        for sums in self.sums.iter_mut().filter(|_| row.counts[0].is_some()) {
-            sums.rows += 1;
-            for (sum, count) in sums.tokens.iter_mut().zip(row.counts) {
-                *sum = sum.saturating_add(count.unwrap_or(0));
-            }
+        let [all, below_total, unlabelled] = &mut self.sums;
+        all.add(row);
+        below_total.add(row);
+        if !has_new_label {
+            unlabelled.add(row);
         }
     }
 }
@@ -176,9 +195,13 @@ impl Reading<'_> {
         let is_new = |label: &&RowLabel| !self.totals.ordinary_labels.contains_key(&label.text);
         let label = row.label.as_ref().filter(is_new);
         let is_mean = label.is_some_and(|label| label.is_mean);
-        let mut all_sums = self.totals.sums.iter();
-        let has_sums = all_sums.any(|sums| sums.are_in(row) || (is_mean && sums.have_mean_in(row)));
-        if has_sums && label.is_some() {
+        let sums = &self.totals.sums;
+        let has_sums = sums
+            .iter()
+            .any(|sums| sums.are_in(row) || (is_mean && sums.have_mean_in(row)));
+        let follows_total = sums[0].rows > 0 && sums[1].rows == 0;
+        let is_certain = sums.iter().any(|sums| sums.are_certainly_in(row));
+        if is_certain || (label.is_some() && (has_sums || follows_total)) {
             self.totals.leave_out(row);
             return Ok(());
         }
@@ -193,7 +216,7 @@ impl Reading<'_> {
             }
             result => result?,
         }
-        self.totals.count(row);
+        self.totals.count(row, label.is_some());
         let labels = &mut self.totals.ordinary_labels;
         if let Some(own) = row.label.as_ref().filter(|_| is_added && labels.len() < LABELS_MAX) {
             let is_doubtful = label.is_some() && self.clock.is_made_up();

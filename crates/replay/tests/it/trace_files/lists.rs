@@ -129,6 +129,19 @@ fn lists_under_ids_are_offered_together() {
 }
 
 #[test]
+fn offered_path_works_for_keyed_and_wrapped_records() {
+    let list = requests(0..5);
+    let numbered = || list.as_array().unwrap().iter().enumerate();
+    let keyed = Value::from_iter(numbered().map(|(n, record)| (format!("r{n}"), record.clone())));
+    let hits = Value::from_iter(numbered().map(|(n, record)| json!({"_id": n, "_source": record})));
+    for document in [json!({"run": {"detail": keyed}}), json!({"hits": {"hits": hits}})] {
+        let text = document.to_string();
+        let error = with(&text, &[]).unwrap_err().to_string();
+        assert_eq!(with(&text, &[offered(&error)]).unwrap().rows.len(), 5, "{error}");
+    }
+}
+
+#[test]
 fn totals_of_runs_that_pass_for_requests_get_a_note() {
     let run = json!({"input_len": 128, "output_len": 9, "calls": requests(0..30)});
     let text = json!({"results": [run, run]}).to_string();

@@ -121,6 +121,15 @@ fn placeholders_and_ids_of_conversations_are_no_repeats() {
 }
 
 #[test]
+fn lines_that_repeat_without_an_id_get_a_note() {
+    for (step, is_noted) in [(1, true), (0, false)] {
+        let body = String::from_iter((0..30).map(|n| format!("{n},{},5\n", 9 + step * n)));
+        let trace = with(&format!("time_ms,input,output\n{body}{body}"), &[]).unwrap();
+        assert_eq!((trace.rows.len(), notes(&trace).contains("duplicates")), (60, is_noted));
+    }
+}
+
+#[test]
 fn lines_of_start_and_end_become_one_request() {
     let mut records = Vec::new();
     for n in 0..2 {

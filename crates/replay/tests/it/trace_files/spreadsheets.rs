@@ -78,7 +78,8 @@ fn random_spreadsheets_give_the_clean_trace() {
             for (saved, clean) in files(first, &saved).iter().zip(files(first, &clean)) {
                 let trace = open(saved.as_bytes()).unwrap_or_else(|error| panic!("{error}\n{saved}"));
                 assert_eq!(rows(&trace), rows(&open(clean.as_bytes()).unwrap()), "{saved}");
-                assert!(trace.origin.notes.concat().contains("sum up other rows were left out"));
+                assert!(trace.origin.notes.concat().contains("sum up other rows"), "{saved}");
+                assert_eq!(trace.origin.unread_requests, 0, "{saved}");
             }
         }
     }
@@ -103,6 +104,22 @@ fn row_with_one_sign_of_a_total_stays_with_a_note() {
             assert_eq!(trace.origin.notes.concat().contains("remove it"), is_noted, "{file}");
         }
     }
+}
+
+#[test]
+fn sums_of_many_rows_need_no_label_and_statistics_follow() {
+    let body = String::from_iter((1..=20).map(|n| format!("r{n}|{n}|2;")));
+    for (end, requests) in [
+        ("|210|40", 20),
+        ("Total|210|40;Max|20|2", 20),
+        ("Max|20|2;Total|210|40", 21),
+    ] {
+        for file in files("name", &parsed(&format!("{body}{end}"))) {
+            assert_eq!(open(file.as_bytes()).unwrap().rows.len(), requests, "{file}");
+        }
+    }
+    let round = format!("input,output\n{}2560,2560", "128,128\n".repeat(20));
+    assert_eq!(open(round.as_bytes()).unwrap().rows.len(), 21);
 }
 
 #[test]
