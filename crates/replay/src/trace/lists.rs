@@ -89,7 +89,10 @@ fn after<'a>(path: &'a str, part: &str) -> Option<&'a str> {
 }
 
 fn names_tokens(key: &str) -> bool {
-    is_count(key) || key == "prompt" || matches!(field(key), Some((Field::Input | Field::Messages, _)))
+    // Log probabilities have an object for each token.
+    (is_count(key) && !["token", "token_id"].contains(&key))
+        || key == "prompt"
+        || matches!(field(key), Some((Field::Input | Field::Messages, _)))
 }
 
 impl<'a> Level<'a> {
@@ -150,7 +153,9 @@ impl<'a> Walk<'a> {
             let is_wanted = rests.contains(&"");
             match values.peek()? {
                 Some(b'{') if is_wanted => {
-                    lists.has_match = true;
+                    if !std::mem::replace(&mut lists.has_match, true) {
+                        lists.forget_all();
+                    }
                     return Ok(true);
                 }
                 Some(b'{' | b'[') if self.open.len() == DEPTH_MAX => {
@@ -184,7 +189,9 @@ impl<'a> Walk<'a> {
     }
 
     fn close(&mut self, lists: &mut DocumentLists) {
-        if let Some(level) = self.open.last().filter(|level| level.elements.objects > 0) {
+        // A user who has named a list needs no advice about the lists next to it.
+        let is_needed = self.wanted.is_none() || !lists.has_match;
+        if let Some(level) = self.open.last().filter(|level| is_needed && level.elements.objects > 0) {
             let keys = self.open.iter().filter_map(|level| level.key.as_deref());
             match level.next {
                 Some(_) => lists.add(self.base, keys, level.elements),
@@ -231,7 +238,7 @@ impl DocumentLists {
         }
     }
 
-    /// Forgets all lists, because the file's format says where the requests are.
+    /// Forgets all lists, because the file's format or the user says where the requests are.
     pub(super) fn forget_all(&mut self) {
         self.by_pattern.clear();
     }

@@ -94,6 +94,14 @@ fn path_selects_all_runs_or_one() {
 }
 
 #[test]
+fn other_lists_dont_matter_once_the_requests_are_found() {
+    let trace = with(&benchmark(), &["requests=benchmarks.0.requests.incomplete.1"]).unwrap();
+    assert_eq!((trace.rows.len(), trace.origin.notes.len()), (1, 0));
+    let response = json!({"usage": {"prompt_tokens": 9}, "logprobs": vec![json!({"token": "a", "logprob": 0}); 30]});
+    assert_eq!(with(&response.to_string(), &[]).unwrap().rows.len(), 1);
+}
+
+#[test]
 fn wrong_path_or_field_is_an_error_with_the_lists() {
     for field in [
         "requests=benchmarks",
