@@ -22,6 +22,8 @@ const SHOWN_MAX: usize = 6;
 const PATH_BYTES_MAX: usize = 256;
 /// The part of a path that stands for every key or element.
 const ANY: &str = "*";
+/// What the keys in an offered path may have besides letters and digits.
+const KEY_MARKS: &str = "_-./:@ ";
 
 /// The lists of objects that a file has.
 #[derive(Default)]
@@ -174,7 +176,8 @@ impl<'a> Walk<'a> {
                     });
                 }
                 Some(_) | None => {
-                    if values.scalar()? != "null" && is_wanted && key.is_none() {
+                    let is_named_list = key.is_none() && self.wanted.is_some_and(|path| !path.contains(ANY));
+                    if values.scalar()? != "null" && is_wanted && is_named_list {
                         return wrong(
                             "has other values than objects in the list of --field requests; name another list",
                         );
@@ -256,8 +259,8 @@ impl DocumentLists {
             Vec::from_iter(base.into_iter().chain(parts)).join(".")
         };
         // A shell would change other letters, and a number would stand for an element of a list.
-        let own = path(|letter| letter.is_alphanumeric() || "_-./".contains(letter));
-        let pattern = path(|letter| letter.is_alphabetic() || "_-./".contains(letter));
+        let own = path(|letter| letter.is_alphanumeric() || KEY_MARKS.contains(letter));
+        let pattern = path(|letter| letter.is_alphabetic() || KEY_MARKS.contains(letter));
         let is_full = self.by_pattern.len() >= LISTS_MAX && !self.by_pattern.contains_key(&pattern);
         if is_full || own.is_empty() || own.len() > PATH_BYTES_MAX {
             return;
@@ -293,7 +296,7 @@ impl DocumentLists {
             true => String::new(),
             false => format!(", and also {}", others.join(", ")),
         };
-        let quote = if best.path.contains(ANY) { "'" } else { "" };
+        let quote = if best.path.contains(['*', ' ']) { "'" } else { "" };
         Some(format!(
             "has the list {}{others}. If the requests are in such a list, name it, as in --field {quote}requests={}{quote}",
             shown(best),

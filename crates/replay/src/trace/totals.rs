@@ -54,7 +54,7 @@ pub(super) struct RowSigns {
     label: Option<RowLabel>,
     /// Prompt and output tokens, if they are whole numbers.
     counts: [Option<u64>; 2],
-    /// The prompt tokens, if they have decimals.
+    /// The prompt tokens of a labelled row, read with decimals.
     fraction: Option<f64>,
 }
 
@@ -85,11 +85,15 @@ struct ColumnSums {
 
 impl RowSigns {
     pub(super) fn new<'a>(line: usize, mut cells: impl Iterator<Item = &'a str>, counts: [Option<&str>; 2]) -> Self {
+        let label = cells.find_map(RowLabel::of);
         Self {
             line,
-            label: cells.find_map(RowLabel::of),
             counts: counts.map(|text| number::whole(text?).ok()),
-            fraction: counts[0].and_then(|text| number::time(text, false).ok()),
+            fraction: label
+                .as_ref()
+                .and(counts[0])
+                .and_then(|text| number::time(text, false).ok()),
+            label,
         }
     }
 
@@ -103,7 +107,11 @@ impl RowSigns {
 
 impl RowLabel {
     fn of(cell: &str) -> Option<Self> {
-        if cell.len() > LABEL_BYTES_MAX {
+        // Most cells are numbers or dates, which have no three letters.
+        let letters = cell
+            .bytes()
+            .filter(|byte| byte.is_ascii_alphabetic() || !byte.is_ascii());
+        if cell.len() > LABEL_BYTES_MAX || letters.count() < 3 {
             return None;
         }
         let words = || cell.split([' ', ':', '(', ')', '*']).filter(|word| !word.is_empty());

@@ -32,7 +32,10 @@ pub(super) fn add_row(
         return Ok(());
     }
     let positions = [columns.input, columns.output].map(|column| Some(column?.1));
-    if header.separator == b',' && cells().skip(columns.names.len()).any(|cell| !cell.is_empty()) {
+    if header.separator == b','
+        && row.len() > columns.names.len()
+        && cells().skip(columns.names.len()).any(|cell| !cell.is_empty())
+    {
         let split = positions.iter().flatten().find_map(|at| {
             let joined = format!("{},{}", cells().nth(*at)?, cells().nth(at + 1)?);
             number::has_two_readings(&joined).then_some(joined)
@@ -44,7 +47,11 @@ pub(super) fn add_row(
             );
         }
     }
-    let signs = RowSigns::new(line, cells(), positions.map(|at| cells().nth(at?)));
+    let signs = RowSigns::new(
+        line,
+        cells(),
+        positions.map(|at| std::str::from_utf8(row.get(at?)?).ok()),
+    );
     let result = reading.unless_total(&signs, |reading| add_request(line, row, header, reading));
     result.map_err(|error| match error {
         TraceError::Line {

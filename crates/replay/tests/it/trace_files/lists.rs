@@ -29,11 +29,8 @@ fn benchmark() -> String {
 /// The value of `--field` that a message offers.
 fn offered(message: &str) -> &str {
     let start = message.find("requests=").unwrap_or_else(|| panic!("{message}"));
-    message[start..]
-        .split([' ', '\''])
-        .next()
-        .unwrap()
-        .trim_end_matches('.')
+    let end = if message[..start].ends_with('\'') { '\'' } else { ' ' };
+    message[start..].split(end).next().unwrap().trim_end_matches('.')
 }
 
 #[test]
@@ -44,7 +41,7 @@ fn offered_path_finds_the_requests_of_random_documents() {
         let expected = rows(&with(&list.to_string(), &[]).unwrap());
         let mut document = list;
         for _ in 0..random.random_range(1..6) {
-            let key = *["calls", "requests", "run 1", "a.b", "v2", "é\"", "7"]
+            let key = *["calls", "requests", "run 1", "main run", "a.b", "v2", "é\"", "7"]
                 .choose(&mut random)
                 .unwrap();
             let other = [
