@@ -65,6 +65,8 @@ struct Level<'a> {
     key: Option<String>,
     /// The position of a list's next element; `None` for an object.
     next: Option<u64>,
+    /// Whether no object is around this level.
+    is_outermost: bool,
     /// What is left of the wanted path here, for each way in which the path fits so far.
     rests: Vec<&'a str>,
     elements: Elements,
@@ -104,11 +106,14 @@ impl<'a> Level<'a> {
         self.next = self.next.map(|at| at + 1);
         let mut rests = Vec::new();
         for &rest in &self.rests {
-            let parts = key.or(position.as_deref()).into_iter().chain([ANY]);
-            rests.extend(parts.filter_map(|part| after(rest, part)));
-            // A path leads through all elements of a list, unless it names one.
-            let names_element = rest.split('.').next().is_some_and(|part| part.parse::<u64>().is_ok());
-            rests.extend((key.is_none() && !names_element).then_some(rest));
+            let first = rest.split('.').next().unwrap_or_default();
+            // A path leads through all elements of a list, unless its next part stands for elements.
+            if key.is_some() || first.parse::<u64>().is_ok() || (first == ANY && !self.is_outermost) {
+                let parts = key.or(position.as_deref()).into_iter().chain([ANY]);
+                rests.extend(parts.filter_map(|part| after(rest, part)));
+            } else {
+                rests.push(rest);
+            }
         }
         rests.sort_unstable();
         rests.dedup();
@@ -167,7 +172,9 @@ impl<'a> Walk<'a> {
                 }
                 Some(bracket @ (b'{' | b'[')) => {
                     values.skip_bracket();
+                    let is_outermost = key.is_none() && self.open.last().is_none_or(|outer| outer.is_outermost);
                     self.open.push(Level {
+                        is_outermost,
                         key,
                         next: (bracket == b'[').then_some(0),
                         rests,
@@ -195,11 +202,15 @@ impl<'a> Walk<'a> {
         // A user who has named a list needs no advice about the lists next to it.
         let is_needed = self.wanted.is_none() || !lists.has_match;
         if let Some(level) = self.open.last().filter(|level| is_needed && level.elements.objects > 0) {
-            let keys = self.open.iter().filter_map(|level| level.key.as_deref());
+            let keys = self
+                .open
+                .iter()
+                .filter(|level| !level.is_outermost)
+                .map(|level| level.key.as_deref());
             match level.next {
                 Some(_) => lists.add(self.base, keys, level.elements),
                 // Records under their ids need no path in the two outer levels.
-                None if self.open.len() > 2 => lists.add(self.base, keys.chain([ANY]), level.elements),
+                None if self.open.len() > 2 => lists.add(self.base, keys.chain([Some(ANY)]), level.elements),
                 None => {}
             }
         }
@@ -246,17 +257,27 @@ impl DocumentLists {
         self.by_pattern.clear();
     }
 
-    fn add<'k>(&mut self, base: Option<&'k str>, keys: impl Iterator<Item = &'k str> + Clone, elements: Elements) {
+    /// `keys` lead to the list; `None` stands for an element of another list.
+    fn add<'k>(
+        &mut self,
+        base: Option<&'k str>,
+        keys: impl DoubleEndedIterator<Item = Option<&'k str>> + Clone,
+        elements: Elements,
+    ) {
         let path = |is_literal: fn(char) -> bool| {
-            let keys = keys.clone();
-            let parts = keys.map(|key| {
-                if key.contains(char::is_alphabetic) && key.chars().all(is_literal) {
-                    key
-                } else {
-                    ANY
+            let mut parts = Vec::new();
+            for key in keys.clone().rev() {
+                match key {
+                    Some(key) if key.contains(char::is_alphabetic) && key.chars().all(is_literal) => parts.push(key),
+                    Some(_) => parts.push(ANY),
+                    // The list would take the next wildcard for itself.
+                    None if parts.last() == Some(&ANY) => parts.push(ANY),
+                    None => {}
                 }
-            });
-            Vec::from_iter(base.into_iter().chain(parts)).join(".")
+            }
+            parts.extend(base);
+            parts.reverse();
+            parts.join(".")
         };
         // A shell would change other letters, and a number would stand for an element of a list.
         let own = path(|letter| letter.is_alphanumeric() || KEY_MARKS.contains(letter));
