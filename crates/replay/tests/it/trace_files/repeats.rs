@@ -25,7 +25,7 @@ fn offered(trace: &Trace) -> String {
 
 #[test]
 fn transcript_has_one_request_for_each_response() {
-    for seed in 0..100 {
+    for seed in 0..100u64 {
         let mut random = SmallRng::seed_from_u64(seed);
         let (mut records, mut expected) = (Vec::new(), Vec::new());
         let mut repeats = 0;
@@ -38,7 +38,11 @@ fn transcript_has_one_request_for_each_response() {
             let blocks = random.random_range(1..5);
             repeats += blocks - 1;
             for block in 1..=blocks {
-                let so_far = if block == blocks || seed % 2 == 0 { output } else { 2 };
+                let so_far = if block == blocks || seed.is_multiple_of(2) {
+                    output
+                } else {
+                    2
+                };
                 let usage = json!({"input_tokens": 4, "cache_read_input_tokens": cached, "output_tokens": so_far});
                 // Gateways leave the request's id out.
                 let request = random.random_bool(0.7).then(|| format!("req_{turn:024}"));
