@@ -58,7 +58,7 @@ def test_tenants_come_and_go_without_a_restart(today):
     remove(router, "[[pool")
     remove(router, sections[1])
     wait_until("the finding", lambda: "would need no key" in problems(router, "unapplied_change"))
-    await_statuses(401, 200, 401)
+    await_statuses(401, 401, 401)
     add(router, sections[0])
     await_statuses(200, 401, 401)
     wait_until("no finding", lambda: not problems(router, "unapplied_change") + problems(router, "credentials"))

@@ -92,7 +92,7 @@ def test_doctor_names_every_refused_file(today):
     assert all(text in report for text in ("d.key", "e.key", "tenant.weight")), report
     site.list("a", "b")
     site.reload_until("the findings end", lambda: not site.refused())
-    assert not site.router.status()["config_warnings"]
+    assert all(each["setting"].startswith("guessable lines") for each in site.router.status()["config_warnings"])
 
 
 def test_key_from_a_pipe_stays_valid(today):

@@ -13,6 +13,7 @@ mod channel;
 mod connect;
 mod credentials;
 mod expiry;
+mod file_reader;
 mod files;
 mod handshake_error;
 mod link_local;
@@ -24,6 +25,7 @@ mod secret;
 mod text_file;
 mod tls;
 mod token;
+mod token_files;
 mod watch;
 
 use std::path::{Path, PathBuf};
@@ -36,16 +38,17 @@ pub use auth::ClientAuth;
 pub use caller::Caller;
 pub use channel::AuthChannel;
 pub use credentials::Credentials;
+pub use file_reader::{FileContent, FileReader};
 pub use link_local::{is_link_local, names_link_local};
 pub use metrics_port::{Admits, CurrentTls};
 pub use reloaded::{CredentialFiles, Reloaded};
-pub use secret::{DOUBTFUL_LINES, Secret, SecretFile};
-pub use text_file::{read_secret_to_send, read_text_file, read_token_to_send};
+pub use secret::{DOUBTFUL_LINES, GUESSABLE_LINES, Secret, SecretFile, SecretRules, SecretSet, SecretToSend};
+pub use text_file::{read_secret_to_send, read_small_text_file, read_text_file, read_token_to_send};
 pub use token::equals_secret;
 
-/// Shortest accepted token in bytes. 16 random bytes can't be guessed over the network.
+/// Shortest accepted token or password in bytes. 16 random bytes can't be guessed over the network.
 pub const TOKEN_BYTES_MIN: usize = 16;
-/// Maximum number of tokens in a file. A rotation needs two.
+/// Maximum number of tokens or passwords in a file. A rotation needs two.
 pub const TOKENS_MAX: usize = 8;
 /// Largest token, certificate or key file in bytes.
 pub const FILE_BYTES_MAX: u64 = 1 << 20;

@@ -7,7 +7,7 @@ impl Finding {
     #[must_use]
     pub fn subject(&self) -> [&str; 4] {
         // Only the problem names the request or the file.
-        let is_one_of_several = matches!(self.check.as_str(), "quarantined" | "credentials");
+        let is_one_of_several = matches!(self.check.as_str(), "quarantined" | "credentials" | "weak_key");
         let detail = if is_one_of_several { &self.problem } else { "" };
         [&self.pool, &self.worker, &self.check, detail]
     }

@@ -1,23 +1,24 @@
 //! The users and their passwords.
 
-use std::path::Path;
 use std::sync::Arc;
 
-use cairn_net::security::{CredentialFiles, Credentials, Reloaded, Secret, SecretFile, read_text_file};
+use cairn_net::security::{
+    CredentialFiles, Credentials, FileContent, FileReader, Reloaded, SecretRules, SecretSet, read_small_text_file,
+};
+use parking_lot::Mutex;
 
 use crate::config::{ConfigError, UserConfig, field};
 use crate::partition::UserId;
 
-/// Shortest accepted password. 16 random characters can't be guessed over the network.
-const PASSWORD_BYTES_MIN: usize = 16;
-/// Maximum number of passwords of a user. A rotation needs two.
-const PASSWORDS_MAX: usize = 8;
+const RULES: SecretRules = SecretRules {
+    setting: "password_file",
+    noun: "password",
+    fits: |_| true,
+};
 /// Largest password file.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 /// The user of clients that send no name.
 pub const DEFAULT_USER: &str = "default";
-
-type Passwords = Vec<Secret>;
 
 struct User {
     name: String,
@@ -29,27 +30,58 @@ struct PasswordFile {
     /// Position of the user in the configuration.
     at: usize,
     user: UserConfig,
+    reader: Mutex<FileReader>,
+    /// `None` until the file has been read.
+    in_force: Mutex<Option<SecretSet>>,
+}
+
+impl PasswordFile {
+    fn error(&self, passwords: &SecretSet) -> Option<ConfigError> {
+        let problem = format!("{} {}", self.user.password_file.display(), passwords.problem()?);
+        Some(field(format!("user[{}].password_file", self.at), problem))
+    }
 }
 
 impl CredentialFiles for PasswordFile {
-    type Content = Passwords;
-    type Value = Passwords;
+    type Content = FileContent;
+    type Value = SecretSet;
     type Error = ConfigError;
 
-    fn read(&self) -> Result<Passwords, ConfigError> {
-        read(&self.user.password_file).map_err(|problem| field(format!("user[{}].password_file", self.at), problem))
+    fn read(&self) -> Result<FileContent, ConfigError> {
+        let mut reader = self.reader.lock();
+        let content = reader.read(&self.user.password_file, |path| {
+            read_small_text_file(path, FILE_BYTES_MAX)
+        });
+        reader.finish();
+        Ok(content)
     }
 
-    fn parse(&self, passwords: &Passwords) -> Result<Passwords, ConfigError> {
-        Ok(passwords.clone())
+    /// Fails only at the start. Later, a fault must not keep a removed password valid.
+    fn parse(&self, content: &FileContent) -> Result<SecretSet, ConfigError> {
+        let mut in_force = self.in_force.lock();
+        let is_start = in_force.is_none();
+        let passwords = in_force.take().unwrap_or_default().edited(content, RULES, |_| false);
+        if is_start && let Some(error) = self.error(&passwords) {
+            return Err(error);
+        }
+        passwords.report(&self.user.password_file);
+        Ok(in_force.insert(passwords).clone())
     }
 
-    fn describe(&self, passwords: &Passwords) -> String {
+    fn describe(&self, passwords: &SecretSet) -> String {
         format!(
             "passwords of user {}; number of passwords: {}",
             self.user.name,
-            passwords.len()
+            passwords.count()
         )
+    }
+
+    fn refused_parts(&self, passwords: &SecretSet) -> Vec<String> {
+        self.error(passwords).iter().map(ToString::to_string).collect()
+    }
+
+    fn blank_files(&self, content: &FileContent) -> usize {
+        usize::from(content.as_deref().unwrap_or_default().is_empty())
     }
 }
 
@@ -65,7 +97,12 @@ impl Users {
     /// Names the user whose file can't be used.
     pub fn load(configured: &[UserConfig], credentials: &Credentials) -> Result<Arc<Self>, ConfigError> {
         let load = |(at, user): (usize, &UserConfig)| {
-            let passwords = Reloaded::load(PasswordFile { at, user: user.clone() })?;
+            let passwords = Reloaded::load(PasswordFile {
+                at,
+                user: user.clone(),
+                reader: Mutex::default(),
+                in_force: Mutex::default(),
+            })?;
             credentials.watch_files(&passwords);
             Ok(User {
                 name: user.name.clone(),
@@ -101,60 +138,21 @@ impl Users {
     /// Checks a name and a password.
     pub fn authenticate(&self, name: &[u8], password: &[u8]) -> Option<UserId> {
         let user = self.users.iter().position(|user| user.name.as_bytes() == name)?;
-        let passwords = self.users[user].passwords.current();
-        // Compares all passwords, so that the time doesn't reveal which password is similar.
-        let found = passwords
-            .iter()
-            .fold(false, |found, known| found | known.matches(password));
+        let found = self.users[user].passwords.current().matches(password);
         found.then(|| UserId::try_from(user).ok())?
     }
 
     /// The name and the password with which siblings admit a user; `None` if siblings need no password.
     pub fn credentials(&self, user: UserId) -> Option<(String, Box<[u8]>)> {
         let user = self.users.get(usize::from(user))?;
-        Some((user.name.clone(), user.passwords.current().first()?.line().into()))
+        Some((user.name.clone(), user.passwords.current().to_send()?.into()))
     }
-}
-
-/// Reads a password file, and warns of lines in doubt. The error doesn't show the content.
-fn read(path: &Path) -> Result<Passwords, String> {
-    let failed = |error: std::io::Error| format!("can't read {}: {error}", path.display());
-    if std::fs::metadata(path).map_err(failed)?.len() > FILE_BYTES_MAX {
-        return Err(format!(
-            "{} has more than 64 KiB; it isn't a password file",
-            path.display()
-        ));
-    }
-    let content = read_text_file(path).map_err(failed)?;
-    let is_long = |password: &[u8]| password.len() >= PASSWORD_BYTES_MIN;
-    let file = SecretFile::parse(&content, "password_file");
-    let passwords = file.secrets.iter().cloned();
-    let passwords: Passwords = passwords.map(|password| password.or_whole_line(is_long)).collect();
-    if let Some(doubt) = file.doubt().filter(|_| passwords.is_empty()) {
-        return Err(format!(
-            "{} has no password: {doubt}; write a random one, in quotes if it has other signs than - and _",
-            path.display()
-        ));
-    }
-    if passwords.is_empty() || passwords.len() > PASSWORDS_MAX {
-        return Err(format!(
-            "{} has {} passwords; write one, or up to {PASSWORDS_MAX} during a rotation, one a line, in quotes if it begins with #",
-            path.display(),
-            passwords.len()
-        ));
-    }
-    if !passwords.iter().all(|password| is_long(password.value())) {
-        return Err(format!(
-            "{} has a password of less than {PASSWORD_BYTES_MIN} characters; use random ones, such as those of `openssl rand -hex 32`",
-            path.display()
-        ));
-    }
-    file.report(path);
-    Ok(passwords)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use super::*;
 
     const PASSWORD: &str = "0123456789abcdef0123";
@@ -238,6 +236,33 @@ mod tests {
             ..user(dir.path(), "a", PASSWORD)
         };
         assert!(Users::load(&[missing], &Credentials::default()).is_err());
+    }
+
+    #[test]
+    fn removed_password_admits_nobody_and_opens_no_label() {
+        const LABEL: &str = "engines-of-the-research-team";
+        for left in [
+            Some(""),
+            Some(LABEL),
+            Some("short"),
+            Some(&format!("#{PASSWORD}")),
+            None,
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            let credentials = Credentials::default();
+            let configured = [user(dir.path(), "a", &format!("{LABEL}\n{PASSWORD}"))];
+            let users = Users::load(&configured, &credentials).unwrap();
+            match left {
+                Some(text) => std::fs::write(&configured[0].password_file, text).unwrap(),
+                None => std::fs::remove_file(&configured[0].password_file).unwrap(),
+            }
+            users.users[0].passwords.read_again();
+            for password in [PASSWORD, LABEL, "short", ""] {
+                assert_eq!(users.authenticate(b"a", password.as_bytes()), None, "{left:?}");
+            }
+            assert_eq!((users.anonymous(), credentials.refused().len()), (None, 1));
+            assert_eq!(&*users.credentials(0).unwrap().1, PASSWORD.as_bytes());
+        }
     }
 
     #[test]

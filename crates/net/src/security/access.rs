@@ -36,8 +36,8 @@ impl Credentials {
 
     /// Checks a call of `service` (`Admin`) by the `authorization` header.
     fn admit(&self, service: &str, call: &str, authorization: Option<&[u8]>) -> Result<(), Status> {
-        let loaded = self.loaded();
-        if loaded.tokens[Caller::IndexNode as usize].is_none() {
+        let tokens = self.tokens();
+        if tokens.of(Caller::IndexNode).is_none() {
             return Ok(());
         }
         let Some(authorization) = authorization else {
@@ -47,13 +47,7 @@ impl Credentials {
         };
         let sent = bearer(authorization).unwrap_or_default();
         // Compares with all tokens before deciding, so that the time doesn't reveal which token is similar.
-        let known = Caller::ALL.map(|caller| {
-            let tokens = &loaded.tokens[caller as usize];
-            tokens
-                .as_ref()
-                .is_some_and(|tokens| tokens.matches(sent))
-                .then_some(caller)
-        });
+        let known = Caller::ALL.map(|caller| tokens.of(caller)?.matches(sent).then_some(caller));
         let callers = || known.iter().flatten();
         if callers().any(|caller| caller.may_use(service)) {
             return Ok(());

@@ -23,7 +23,7 @@ impl Credentials {
 
 impl Interceptor for ClientAuth {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        if let Some(header) = &self.credentials.loaded().header {
+        if let Some(header) = &self.credentials.tokens().header {
             request.metadata_mut().insert("authorization", header.clone());
         }
         Ok(request)

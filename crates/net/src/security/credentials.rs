@@ -6,13 +6,12 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use rustls::{ClientConfig, ServerConfig};
-use tonic::metadata::{Ascii, MetadataValue};
 
 use super::files::Files;
 use super::log_limit::LogLimit;
 use super::reloaded::Reload;
 use super::tls::Tls;
-use super::token::Tokens;
+use super::token_files::{TokenFiles, Tokens};
 use super::{Caller, CredentialFiles, Reloaded, Security, SecurityError};
 
 /// The current tokens and certificates of a process. Clones share the state.
@@ -36,6 +35,7 @@ impl Default for Credentials {
 
 /// The state behind [`Credentials`].
 pub(super) struct Shared {
+    pub(super) tokens: Reloaded<TokenFiles>,
     pub(super) files: Reloaded<SecurityFiles>,
     /// Files of [`Credentials::watch_files`].
     others: Mutex<Vec<Weak<dyn Reload>>>,
@@ -44,19 +44,14 @@ pub(super) struct Shared {
     pub(super) failed_connections: LogLimit,
 }
 
-/// The files in [`Security`], as used by `caller`.
+/// The files with certificates in [`Security`]. They take effect together.
 pub(super) struct SecurityFiles {
     security: Security,
-    caller: Caller,
     is_loaded: AtomicBool,
 }
 
-/// What the last valid files contained.
+/// What the last valid files with certificates contained.
 pub(super) struct Loaded {
-    /// In the order of [`Caller::ALL`].
-    pub(super) tokens: [Option<Tokens>; Caller::ALL.len()],
-    /// The `authorization` header that this process sends.
-    pub(super) header: Option<MetadataValue<Ascii>>,
     pub(super) tls: Tls,
 }
 
@@ -71,66 +66,21 @@ impl CredentialFiles for SecurityFiles {
 
     fn parse(&self, files: &Files) -> Result<Loaded, SecurityError> {
         let is_start = !self.is_loaded.swap(true, Ordering::Relaxed);
-        Loaded::new(&self.security, self.caller, files, is_start)
+        let tls = Tls::new(&self.security, files, is_start)?;
+        Ok(Loaded { tls })
     }
 
-    fn describe(&self, loaded: &Loaded) -> String {
-        format!("tokens and certificates; number of tokens: {:?}", loaded.token_counts())
+    fn describe(&self, _loaded: &Loaded) -> String {
+        "certificates".to_owned()
     }
-}
-
-impl Loaded {
-    fn new(security: &Security, caller: Caller, files: &Files, is_start: bool) -> Result<Self, SecurityError> {
-        let mut tokens = [const { None }; Caller::ALL.len()];
-        for ((parsed, content), of) in tokens.iter_mut().zip(&files.tokens).zip(Caller::ALL) {
-            if let (Some(path), Some(content)) = (security.token_file(of), content) {
-                *parsed = Some(Tokens::parse(of, path, content)?);
-            }
-        }
-        if caller == Caller::IndexNode {
-            check_distinct(&tokens)?;
-        }
-        let own = |caller: Caller| tokens[caller as usize].as_ref();
-        let sent = own(caller).or(own(Caller::IndexNode));
-        Ok(Self {
-            header: sent.and_then(Tokens::header),
-            tls: Tls::new(security, files, is_start)?,
-            tokens,
-        })
-    }
-
-    /// The number of tokens in each file.
-    pub(super) fn token_counts(&self) -> Vec<(&'static str, usize)> {
-        let files = Caller::ALL.into_iter().zip(&self.tokens);
-        files
-            .filter_map(|(caller, tokens)| Some((caller.setting(), tokens.as_ref()?.len())))
-            .collect()
-    }
-}
-
-/// A token in two files would give the callers of one the rights of the other.
-fn check_distinct(tokens: &[Option<Tokens>; Caller::ALL.len()]) -> Result<(), SecurityError> {
-    for (at, setting) in Caller::ALL.iter().enumerate() {
-        for (before, other) in Caller::ALL[..at].iter().enumerate() {
-            if let (Some(one), Some(two)) = (&tokens[at], &tokens[before])
-                && one.overlaps(two)
-            {
-                return Err(SecurityError::SharedToken {
-                    setting: setting.setting(),
-                    other: other.setting(),
-                });
-            }
-        }
-    }
-    Ok(())
 }
 
 impl Credentials {
     pub(super) fn load(security: Security, caller: Caller) -> Result<Self, SecurityError> {
         let shared = Shared {
+            tokens: Reloaded::load(TokenFiles::new(&security, caller))?,
             files: Reloaded::load(SecurityFiles {
                 security,
-                caller,
                 is_loaded: AtomicBool::new(false),
             })?,
             others: Mutex::default(),
@@ -145,6 +95,10 @@ impl Credentials {
 
     pub(super) fn loaded(&self) -> arc_swap::Guard<Arc<Loaded>> {
         self.shared.files.current()
+    }
+
+    pub(super) fn tokens(&self) -> arc_swap::Guard<Arc<Tokens>> {
+        self.shared.tokens.current()
     }
 
     /// Lets [`Credentials::watch`] also read these files again after a change, until the last clone of `files` is
@@ -199,6 +153,9 @@ impl Shared {
         let mut others = self.others.lock();
         others.retain(|files| files.strong_count() > 0);
         let mut watched: Vec<Arc<dyn Reload>> = others.iter().filter_map(Weak::upgrade).collect();
+        if self.tokens.0.files.are_named() {
+            watched.push(self.tokens.0.clone());
+        }
         if Files::are_named(&self.files.0.files.security) {
             watched.push(self.files.0.clone());
         }

@@ -1,12 +1,10 @@
-//! The content of the files that the settings name.
+//! The content of the files with certificates and their key.
 
-use super::{Caller, Security, SecurityError, read_file};
+use super::{Security, SecurityError, read_file};
 
 /// The content of all files; `None` for settings that aren't set.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct Files {
-    /// In the order of [`Caller::ALL`].
-    pub(super) tokens: [Option<Vec<u8>>; Caller::ALL.len()],
     pub(super) cert: Option<Vec<u8>>,
     pub(super) key: Option<Vec<u8>>,
     pub(super) authorities: Option<Vec<u8>>,
@@ -25,7 +23,6 @@ impl Files {
         } = security;
         let certificates = [tls_cert_file, tls_key_file, tls_ca_file, tls_client_ca_file];
         certificates.into_iter().any(Option::is_some)
-            || Caller::ALL.iter().any(|caller| security.token_file(*caller).is_some())
     }
 
     /// Reads the files.
@@ -34,12 +31,7 @@ impl Files {
     /// [`SecurityError::Read`], or [`SecurityError::Content`] if a file is too large.
     pub(super) fn read(security: &Security) -> Result<Self, SecurityError> {
         let read = |setting, path: Option<&std::path::Path>| path.map(|path| read_file(setting, path)).transpose();
-        let mut tokens = [const { None }; Caller::ALL.len()];
-        for (content, caller) in tokens.iter_mut().zip(Caller::ALL) {
-            *content = read(caller.setting(), security.token_file(caller))?;
-        }
         Ok(Self {
-            tokens,
             cert: read("tls_cert_file", security.tls_cert_file.as_deref())?,
             key: read("tls_key_file", security.tls_key_file.as_deref())?,
             authorities: read("tls_ca_file", security.tls_ca_file.as_deref())?,

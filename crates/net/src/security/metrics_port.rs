@@ -15,26 +15,26 @@ pub type CurrentTls = Box<dyn Fn() -> Arc<ServerConfig> + Send + Sync>;
 pub type Admits = Box<dyn Fn(Option<&[u8]>, bool) -> Result<(), &'static str> + Send + Sync>;
 
 impl Credentials {
-    /// Whether there is an operator token.
+    /// Whether there is a file for the operator token, even if it has no token at present.
     #[must_use]
     pub fn has_operator_token(&self) -> bool {
-        self.loaded().tokens[Caller::Operator as usize].is_some()
+        self.tokens().of(Caller::Operator).is_some()
     }
 
     /// Whether `sent` is the operator token.
     #[must_use]
     pub fn is_operator_token(&self, sent: &[u8]) -> bool {
-        let loaded = self.loaded();
-        let tokens = &loaded.tokens[Caller::Operator as usize];
-        tokens.as_ref().is_some_and(|tokens| tokens.matches(sent))
+        self.tokens()
+            .of(Caller::Operator)
+            .is_some_and(|tokens| tokens.matches(sent))
     }
 
     /// Whether `sent` is the metrics token.
     #[must_use]
     pub fn is_metrics_token(&self, sent: &[u8]) -> bool {
-        let loaded = self.loaded();
-        let tokens = &loaded.tokens[Caller::Scraper as usize];
-        tokens.as_ref().is_some_and(|tokens| tokens.matches(sent))
+        self.tokens()
+            .of(Caller::Scraper)
+            .is_some_and(|tokens| tokens.matches(sent))
     }
 
     /// Whether `sent` is the cluster token.
@@ -51,11 +51,8 @@ impl Credentials {
 
     /// Whether `sent` is the cluster token or that of `caller`. `None` if neither is configured.
     pub(super) fn admits(&self, caller: Caller, sent: &[u8]) -> Option<bool> {
-        let loaded = self.loaded();
-        let known = [Caller::IndexNode, caller].map(|caller| {
-            let tokens = &loaded.tokens[caller as usize];
-            tokens.as_ref().map(|tokens| tokens.matches(sent))
-        });
+        let tokens = self.tokens();
+        let known = [Caller::IndexNode, caller].map(|caller| Some(tokens.of(caller)?.matches(sent)));
         match known {
             [None, None] => None,
             known => Some(known.contains(&Some(true))),

@@ -36,11 +36,19 @@ pub trait CredentialFiles: Send + Sync + 'static {
     fn refused_parts(&self, _value: &Self::Value) -> Vec<String> {
         Vec::new()
     }
+
+    /// Number of files that are missing or have no byte, if such a file revokes its secrets.
+    fn blank_files(&self, _content: &Self::Content) -> usize {
+        0
+    }
 }
 
 /// Number of successive reads with different content after which the latest content is used. A file that keeps changing
 /// must not hold up the others.
 const UNSETTLED_MAX: u32 = 10;
+/// Number of successive reads, 1.5 s in all, for which a file that has become blank isn't used. `command > file` and some
+/// editors empty or delete a file before they write it, and that must not lock out its clients.
+const BLANK_READS: u32 = 5;
 
 /// The value of the last valid content of some files. Clones share the value.
 ///
@@ -113,7 +121,9 @@ impl<F: CredentialFiles> Reload for State<F> {
         let found = self.files.read().map_err(|error| with_cause(&error));
         let mut seen = self.seen.lock();
         let unsettled = std::mem::take(&mut seen.unsettled);
-        let is_settled = at_once || found == seen.latest || unsettled == UNSETTLED_MAX;
+        let is_blanker = |found: &F::Content| self.files.blank_files(found) > self.files.blank_files(&seen.used);
+        let may_be_saving = unsettled < BLANK_READS && found.as_ref().is_ok_and(is_blanker);
+        let is_settled = at_once || (found == seen.latest && !may_be_saving) || unsettled == UNSETTLED_MAX;
         seen.latest.clone_from(&found);
         if seen.problem.is_none() && found.as_ref() == Ok(&seen.used) {
             return Reread::Unchanged;
@@ -138,7 +148,7 @@ impl<F: CredentialFiles> Reload for State<F> {
                 {
                     tracing::error!(
                         problem,
-                        "a changed file with credentials is invalid; the other files are used"
+                        "a changed file with credentials is invalid; a secret that it no longer lists admits nobody"
                     );
                 }
                 self.value.store(Arc::new(value));

@@ -46,10 +46,9 @@ pub(super) fn check_call(credentials: &Credentials, host: &str) -> Result<(), Se
     if loopback {
         return Ok(());
     }
-    let loaded = credentials.loaded();
     let missing = missing(&[
-        (loaded.header.is_some(), "cluster_token_file"),
-        (loaded.tls.client.is_some(), "tls_ca_file"),
+        (credentials.tokens().header.is_some(), "cluster_token_file"),
+        (credentials.loaded().tls.client.is_some(), "tls_ca_file"),
     ]);
     if missing.is_empty() {
         return Ok(());

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use super::{Caller, Secret, SecretFile};
+use super::{Caller, FileContent, Secret, SecretFile};
 
 /// Reads a file with a password, a key or certificates.
 ///
@@ -14,6 +14,19 @@ use super::{Caller, Secret, SecretFile};
 /// The error of the operating system.
 pub fn read_text_file(path: &Path) -> io::Result<Vec<u8>> {
     std::fs::read(path).map(plain)
+}
+
+/// Like [`read_text_file`], for a file of at most `bytes_max`.
+///
+/// # Errors
+/// What is wrong with the file. The text follows the file's name.
+pub fn read_small_text_file(path: &Path, bytes_max: u64) -> FileContent {
+    let unreadable = |error: io::Error| format!("can't be read: {error}");
+    let size = std::fs::metadata(path).map_err(unreadable)?.len();
+    if size > bytes_max {
+        return Err(format!("has {size} bytes, but at most {bytes_max} are allowed"));
+    }
+    read_text_file(path).map_err(unreadable)
 }
 
 /// Reads the key or token that a command sends to another program; empty if the file has none.

@@ -19,8 +19,8 @@ type BySetting<T> = [(&'static str, T)];
 
 impl Credentials {
     /// Reads the files again when the content changes, and at SIGHUP, for as long as a clone of these credentials
-    /// exists. Invalid content is logged once, and the old content stays in force. The same applies to the files of
-    /// [`Credentials::watch_files`].
+    /// exists. Invalid content is logged once. Old certificates then stay in force, but a token only while its file lists
+    /// it. The files of [`Credentials::watch_files`] are read again too.
     ///
     /// `report` is called immediately and after each change. The arguments are whether changed files are rejected, the
     /// number of tokens in force, and the Unix time in seconds at which certificates end. Needs a tokio runtime.
@@ -36,8 +36,11 @@ impl Credentials {
 impl Shared {
     fn report(&self, report: &impl Fn(bool, &BySetting<usize>, &BySetting<u64>)) {
         let is_refused = self.watched().iter().any(|files| !files.refused().is_empty());
-        let loaded = self.files.current();
-        report(is_refused, &loaded.token_counts(), &loaded.tls.ends);
+        report(
+            is_refused,
+            &self.tokens.current().counts(),
+            &self.files.current().tls.ends,
+        );
     }
 }
 

@@ -367,12 +367,9 @@ fn read(path: &Path) -> String {
 
 #[tokio::test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
-async fn broken_files_change_nothing_and_are_reported() {
+async fn broken_key_changes_nothing_and_keeps_no_token() {
     let files = full();
-    let (token, key) = (
-        read(&files.dir.path().join("token")),
-        read(&files.dir.path().join("key.pem")),
-    );
+    let key = read(&files.dir.path().join("key.pem"));
     let credentials = files.security.load().unwrap();
     let mut changes = watched(&credentials);
     let address = serve(&credentials).await;
@@ -383,22 +380,21 @@ async fn broken_files_change_nothing_and_are_reported() {
         tls_key_file: None,
         ..files.security.clone()
     };
-    let mut reports = 1;
-    for (name, broken, correct) in [("token", "short", &token), ("key.pem", "not a key", &key)] {
-        files.write(name, broken);
-        reports += 1;
-        changed(&mut changes, (true, reports)).await;
-        call(&valid, &address).await.unwrap();
-        // The server's own credentials still work for outgoing calls, too.
-        let message = v1::RaftMessage { payload: "x".into() };
-        client(&credentials, &address).append(message).await.unwrap();
-        files.write(name, correct);
-        reports += 1;
-        changed(&mut changes, (false, reports)).await;
-    }
-    std::fs::remove_file(files.dir.path().join("token")).unwrap();
-    changed(&mut changes, (true, reports + 1)).await;
+    files.write("key.pem", "not a key");
+    changed(&mut changes, (true, 2)).await;
     call(&valid, &address).await.unwrap();
+    // The server's own credentials still work for outgoing calls, too.
+    let message = v1::RaftMessage { payload: "x".into() };
+    client(&credentials, &address).append(message).await.unwrap();
+    std::fs::remove_file(files.dir.path().join("token")).unwrap();
+    changed(&mut changes, (true, 3)).await;
+    let status = call(&valid, &address).await.unwrap_err();
+    assert_eq!(status.code(), tonic::Code::Unauthenticated);
+    files.write("token", TOKEN);
+    changed(&mut changes, (true, 4)).await;
+    call(&valid, &address).await.unwrap();
+    files.write("key.pem", &key);
+    changed(&mut changes, (false, 5)).await;
 }
 
 #[tokio::test]

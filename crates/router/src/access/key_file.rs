@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use cairn_net::security::read_text_file;
+use cairn_net::security::read_small_text_file;
 
 /// Largest key file in bytes.
 const KEY_BYTES_MAX: u64 = 64 << 10;
@@ -12,10 +12,5 @@ const KEY_BYTES_MAX: u64 = 64 << 10;
 /// # Errors
 /// What is wrong with the file and what to do.
 pub(crate) fn read(path: &Path) -> Result<Vec<u8>, String> {
-    let unreadable = |error: std::io::Error| format!("can't be read: {error}");
-    let size = std::fs::metadata(path).map_err(unreadable)?.len();
-    if size > KEY_BYTES_MAX {
-        return Err(format!("has {size} bytes; a key file may have at most {KEY_BYTES_MAX}"));
-    }
-    read_text_file(path).map_err(unreadable)
+    read_small_text_file(path, KEY_BYTES_MAX)
 }

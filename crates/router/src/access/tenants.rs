@@ -2,7 +2,6 @@
 
 mod files;
 mod list;
-mod reader;
 mod roster;
 mod saved;
 
@@ -109,7 +108,7 @@ impl Tenants {
             headers.get(API_KEY).map(|key| key.as_bytes()).or(further),
         ];
         let sent = sent.map(Option::unwrap_or_default);
-        let sent = sent.map(|key| [key, Secret::value_in(key).unwrap_or_default()].map(hash));
+        let sent = sent.map(|key| Secret::readings_of(key).map(hash));
         let sent = sent.as_flattened();
         let mut found = None;
         // Compares all, so that the duration doesn't reveal which tenant has a similar key.
@@ -314,6 +313,19 @@ mod tests {
         for other in ["# support", "support", "#old", "old", "alice", "API_KEY=", ""] {
             assert!(salt(&tenants, other, None).is_err(), "{other}");
         }
+    }
+
+    #[test]
+    fn same_leftover_in_two_files_stops_no_start() {
+        let dir = tempfile::tempdir().unwrap();
+        let configured = ["a", "b"].map(|name| tenant(dir.path(), name));
+        let other = "hf_Zx81kQp0Lm3Vb7Nc2Rt5Yw9A";
+        for tenant in &configured {
+            std::fs::write(&tenant.api_key_file, format!("HF_TOKEN={other}")).unwrap();
+        }
+        assert!(salt(&load(&configured).unwrap(), other, None).is_err());
+        std::fs::write(&configured[1].api_key_file, other).unwrap();
+        assert_eq!(salt(&load(&configured).unwrap(), other, None).unwrap().1, "b");
     }
 
     #[test]

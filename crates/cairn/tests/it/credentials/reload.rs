@@ -9,7 +9,7 @@ use crate::support::{RoleProcess, get, metric_at, roles, run_json, signal};
 
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
-fn broken_files_are_logged_and_the_previous_ones_stay_in_force() {
+fn broken_files_are_logged_and_operators_stay_admitted() {
     let folder = tempfile::tempdir().unwrap();
     let at = folder.path();
     let authority = Authority::default();
@@ -27,7 +27,7 @@ fn broken_files_are_logged_and_the_previous_ones_stay_in_force() {
     assert_eq!((refused(), status()["node"].as_u64()), (0.0, Some(1)));
     let key = std::fs::read_to_string(node.path.join("host.key")).unwrap();
     for (file, setting, correct) in [
-        ("operator", "operator_token_file", token("operator", "old")),
+        ("agent", "agent_token_file", token("agent", "old")),
         ("host.key", "tls_key_file", key),
     ] {
         std::fs::write(node.path.join(file), "half-a-file").unwrap();

@@ -14,8 +14,8 @@ use crate::credentials::cluster::{ALL_ROLES, Host, NAMES, admin, agent, index_no
 use crate::support::load::Load;
 use crate::support::{RoleProcess, get, roles, run_error, signal};
 
-/// Written to a log by each process after reading changed files.
-const READ_AGAIN: &str = "read changed tokens and certificates";
+/// Written to a log by each process after reading changed token files.
+const READ_AGAIN: &str = "read changed tokens";
 
 /// Calls every node as an operator does, until stopped. Returns the observed Raft terms.
 struct Operator {
@@ -117,7 +117,8 @@ fn tokens_and_certificates_rotate_under_load_without_a_failed_call() {
         }
         for process in &processes {
             eventually_blocking("the process has read its files again", || {
-                process.logged().matches(READ_AGAIN).count() > step
+                let log = process.logged();
+                log.matches(READ_AGAIN).count() > step && (step == 0 || log.contains("read changed certificates"))
             });
         }
         let (requests, replies) = (load.succeeded(), operator.replies.load(Ordering::Relaxed));

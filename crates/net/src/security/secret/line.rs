@@ -26,13 +26,11 @@ pub(super) struct Line<'a> {
 }
 
 impl<'a> Line<'a> {
-    /// The lines of a file, whose line ends may be those of any system.
+    /// The lines of a file.
     pub(super) fn all_in(content: &'a [u8]) -> Vec<Self> {
-        let rows = content.split(|byte| *byte == b'\n');
-        let rows = rows.flat_map(|row| row.strip_suffix(b"\r").unwrap_or(row).split(|byte| *byte == b'\r'));
         let mut lines = Vec::new();
         let mut is_in_pem = false;
-        for (row, number) in rows.zip(1..) {
+        for (row, number) in rows(content).zip(1..) {
             let Some(line) = Self::parse(trim(row)) else { continue };
             is_in_pem = (is_in_pem || text::contains(line.text, "-----BEGIN ")) && !line.text.starts_with(b"-----END ");
             lines.push(Self {
@@ -43,6 +41,17 @@ impl<'a> Line<'a> {
             });
         }
         lines
+    }
+
+    /// The comments of a file, read as the lines that they may have been.
+    pub(super) fn all_commented_out_in(content: &'a [u8]) -> Vec<Self> {
+        let uncommented = |row: &'a [u8]| {
+            COMMENTS
+                .iter()
+                .find_map(|start| trim(row).strip_prefix(start.as_bytes()))
+        };
+        let comments = rows(content).filter_map(uncommented);
+        comments.filter_map(|text| Self::parse(trim(text))).collect()
     }
 
     /// `None` for a comment, or if there is neither a name nor a value.
@@ -90,6 +99,12 @@ impl<'a> Line<'a> {
             ..Self::default()
         }
     }
+}
+
+/// Line ends may be those of any system.
+fn rows(content: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let rows = content.split(|byte| *byte == b'\n');
+    rows.flat_map(|row| row.strip_suffix(b"\r").unwrap_or(row).split(|byte| *byte == b'\r'))
 }
 
 /// Also removes the invisible characters of a copy from a web page, and the byte order mark of an appended file.

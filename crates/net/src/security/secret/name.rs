@@ -30,6 +30,12 @@ const FOREIGN: [&str; 9] = [
     "github",
     "wandb",
 ];
+/// The words with which a name says that its secret is withdrawn.
+const WITHDRAWN: [&str; 4] = ["revoked", "disabled", "expired", "leaked"];
+/// The last words of the names of public keys.
+const PUBLIC_KEYS: [[&str; 2]; 2] = [["public", "key"], ["publishable", "key"]];
+/// The last words of names whose random values are identifiers, or secrets that no client of Cairn has.
+const OTHER_KINDS: [&str; 8] = ["id", "sha", "hash", "salt", "dsn", "pass", "passwd", "pwd"];
 
 /// How well the name of a secret fits a file, best first. The examples are for `api_key_file`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,6 +65,35 @@ impl Fit {
             (true, false) => Self::OwnOfOtherKind,
             (false, true) => Self::SameKind,
             (false, false) => Self::Other,
+        })
+    }
+}
+
+/// How likely a variable has the secret of a file in which no line clearly has it, best first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Rank {
+    /// `ALICE`.
+    Any,
+    /// `HF_TOKEN`, `DB_PASSWORD` or `CLIENT_ID`.
+    OfOtherService,
+}
+
+impl Rank {
+    /// The rank in the file that `setting` names. `None` if the name says that the value is withdrawn or public.
+    pub(super) fn of(name: &[u8], setting: &str) -> Option<Self> {
+        let words = words(name);
+        let words = Vec::from_iter(words.iter().map(String::as_str));
+        if words.iter().any(|word| WITHDRAWN.contains(word)) || PUBLIC_KEYS.iter().any(|end| words.ends_with(end)) {
+            return None;
+        }
+        let is_of_other_service = Fit::of(name, setting) == Some(Fit::Other)
+            || words.iter().any(|word| FOREIGN.contains(word))
+            || words.last().is_some_and(|kind| OTHER_KINDS.contains(kind))
+            || name.ends_with(b"Id");
+        Some(if is_of_other_service {
+            Self::OfOtherService
+        } else {
+            Self::Any
         })
     }
 }

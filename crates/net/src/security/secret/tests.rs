@@ -1,3 +1,8 @@
+mod edits;
+mod released;
+
+use std::path::Path;
+
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD, URL_SAFE};
 
@@ -82,6 +87,11 @@ ENC[AES256_GCM,data:Tr7oQx9zL0w=,type:str]
 changeme
 CHANGE_ME_1234567890
 your-api-key-here
+sk-placeholder-1234567890abcdef
+insert-a-long-random-string-before-deploying
+pleasechangemebeforegoingtoproduction
+PUT_YOUR_OPENAI_API_KEY_HERE
+error-2026-01-04T03:15:15Z
 <YOUR KEY>
 TODO
 sk-...
@@ -90,12 +100,10 @@ sk-ab12****************cd34
 [REDACTED]";
 /// Whole lines that are no key, also if the file has no other.
 const OTHER_LINES: &str = r#"MODEL=meta-llama-3-1-8b-instruct
-OPENAI_ORG_ID=org-Zx81kQp0Lm3Vb7Nc2Rt5Yw9A
 PYTHONDONTWRITEBYTECODE=1
 K8S_NAMESPACE=serving
 DEBUG=
 timeout=30
-clientId=4f9c2b7a1d3e5f60
 spring.profiles.active=production
 export TZ="UTC"
 API_KEY_FILE=key.txt
@@ -103,7 +111,8 @@ API_KEY_HEADER=Authorization
 USE_API_KEY=1
 SORT_KEY=created_at
 DB_PASSWORD=postgres
-HF_TOKEN=hf_Zx81kQp0Lm3Vb7Nc2Rt5Yw9A
+API_KEY_DISABLED=Zx81kQp0Lm3Vb7Nc2Rt5Yw9A
+HOST=192.168.100.200:8080
 LANGFUSE_PUBLIC_KEY=pk-Zx81kQp0Lm3Vb7Nc2Rt5Yw9A
 API_KEY=#revoked
 API_KEY=xxxxxxxxxxxxxxxxxxxxxxxx
@@ -134,7 +143,7 @@ No value found at secret
 fn read(content: &str, setting: &str) -> (Vec<String>, Vec<usize>) {
     let file = SecretFile::parse(content.as_bytes(), setting);
     let text = |secret: &Secret| String::from_utf8_lossy(secret.value()).into_owned();
-    (file.secrets.iter().map(text).collect(), file.doubtful_lines)
+    (file.secrets.iter().map(text).collect(), file.numbers.doubtful)
 }
 
 fn keys(content: &str) -> Vec<String> {
@@ -298,6 +307,75 @@ fn other_lines_decide_whether_a_line_is_in_doubt() {
     }
     let shared = format!("METRICS_TOKEN=m{KEY}\nOPERATOR_TOKEN=o{KEY}\nAPI_KEY={KEY}");
     assert_eq!(read(&shared, "operator_token_file").0, [format!("o{KEY}")]);
+}
+
+#[test]
+fn unguessable_value_is_a_secret_despite_name_and_words() {
+    let state = &mut 4;
+    let names = [
+        "",
+        "API_KEY=",
+        "ALICE=",
+        "export LLM_CREDENTIAL=",
+        "team.a = ",
+        "bob: ",
+        "GITHUB_BOT_KEY=",
+        "HF_TOKEN=",
+    ];
+    let words = ["", "sk-error-triage-", "your_", "changeme", "xxx-", "not-found."];
+    for _ in 0..700 {
+        let value = format!("{}{}", pick(state, &words), random_key(state));
+        let line = format!("{}{value}", pick(state, &names));
+        for setting in ["api_key_file", "operator_token_file", "password_file"] {
+            let file = SecretFile::parse(line.as_bytes(), setting);
+            let is_admitted = |sent: &String| file.secrets.iter().any(|secret| secret.matches(sent.as_bytes()));
+            assert!(is_admitted(&value) && is_admitted(&line), "{setting}: {line}");
+            assert!(released::named_as_weak(&file).is_empty(), "{line}");
+        }
+    }
+}
+
+#[test]
+fn other_secret_next_to_a_key_stays_in_doubt() {
+    const OTHER: &str = "Zx81kQp0Lm3Vb7Nc2Rt5Yw9A";
+    let key = random_key(&mut 5);
+    for other in [
+        "HF_TOKEN",
+        "AWS_SECRET_ACCESS_KEY",
+        "OPENAI_ORG_ID",
+        "clientId",
+        "REDIS_PASS",
+    ] {
+        for (line, admitted) in [
+            ("{}", 1),
+            ("API_KEY={}", 1),
+            ("ALICE={}", 1),
+            ("#{}", 0),
+            ("# API_KEY={}", 0),
+            ("API_KEY=", 0),
+        ] {
+            let content = format!("{other}={OTHER}\n{}", line.replace("{}", &key));
+            assert_eq!(
+                read(&content, "api_key_file"),
+                (vec![key.clone(); admitted], vec![1]),
+                "{content}"
+            );
+        }
+    }
+    assert_eq!(
+        keys(&format!("Team\n#ALICE={KEY}{KEY}\nALICE={key}\nBOB={OTHER}")),
+        [&key, OTHER]
+    );
+}
+
+#[test]
+fn end_of_the_key_sends_no_other_setting() {
+    let mut choice = SecretToSend::default();
+    assert_eq!(choice.choose(b"HF_TOKEN=hf\nAPI_KEY=old\nnext"), Ok(Some(&b"old"[..])));
+    assert_eq!(choice.choose(b""), Ok(None));
+    assert_eq!(choice.choose(b"HF_TOKEN=hf\nnext"), Ok(Some(&b"next"[..])));
+    assert!(choice.choose(b"HF_TOKEN=hf\n#next").is_err());
+    assert_eq!(choice.choose(b"HF_TOKEN=hf\nnew"), Ok(Some(&b"new"[..])));
 }
 
 #[test]

@@ -42,21 +42,37 @@ const FIELDS: [(&str, &str); 3] = [("<", ">"), ("{", "}"), ("%(", ")")];
 /// First and last signs of a placeholder, a section's title or an object.
 const BRACKETS: [&[u8; 2]; 7] = [b"<>", b"[]", b"{}", b"()", b"%%", b"@@", b"``"];
 
-/// Whether a value stands in for a secret: a placeholder, a reference, or the rest of a template.
-pub(super) fn is_stand_in(value: &[u8]) -> bool {
+/// Whether a value as a whole, or its signs, show that it stands in for a secret.
+pub(super) fn has_signs_of_stand_in(value: &[u8]) -> bool {
     let has_control = value.iter().any(|byte| byte.is_ascii_control() && *byte != b'\t');
-    has_control || is_placeholder(value) || is_template(value) || is_reference(value)
+    let has_gap = ["...", "…", "***", "•"].iter().any(|gap| contains(value, gap));
+    let joined = joined_words(value);
+    let is_no_value = joined.is_empty() || is_listed(NO_VALUES, &joined);
+    has_control || has_gap || is_no_value || is_template(value) || is_reference(value)
 }
 
-fn is_placeholder(value: &[u8]) -> bool {
-    let lower = value.to_ascii_lowercase();
-    let joined = Vec::from_iter(words(&lower).flatten().copied());
-    let is_in = |list: &str, word: &[u8]| list.split(' ').any(|listed| listed.as_bytes() == word);
-    joined.is_empty()
-        || is_in(NO_VALUES, &joined)
-        || words(&lower).any(|word| is_in(HINTS, word))
+/// Whether a value has a word of a placeholder, or looks like the name of a variable.
+pub(super) fn has_words_of_stand_in(value: &[u8]) -> bool {
+    let joined = joined_words(value);
+    let is_variable = value.contains(&b'_') && !value.iter().any(u8::is_ascii_lowercase) && is_words(value);
+    is_variable
+        || words(&value.to_ascii_lowercase()).any(is_hint)
         || HINT_PARTS.iter().any(|part| contains(&joined, part))
-        || ["...", "…", "***", "•"].iter().any(|gap| contains(value, gap))
+}
+
+/// Whether a word in lower case is typical of placeholders.
+pub(super) fn is_hint(word: &[u8]) -> bool {
+    is_listed(HINTS, word) || HINT_PARTS.iter().any(|part| contains(word, part))
+}
+
+/// Whether a list with spaces between its words has this word.
+pub(super) fn is_listed(list: &str, word: &[u8]) -> bool {
+    list.split(' ').any(|listed| listed.as_bytes() == word)
+}
+
+/// In lower case, and without signs.
+fn joined_words(value: &[u8]) -> Vec<u8> {
+    words(value).flatten().map(u8::to_ascii_lowercase).collect()
 }
 
 fn is_template(value: &[u8]) -> bool {
@@ -77,12 +93,11 @@ fn is_reference(value: &[u8]) -> bool {
     }
     // Base64 has slashes too.
     let is_path = value.iter().any(|byte| b"/\\".contains(byte)) && !value.iter().any(|byte| b"+=".contains(byte));
-    let is_variable = value.contains(&b'_') && !value.iter().any(u8::is_ascii_lowercase);
     let has_sigil = value.first().is_some_and(|first| b"$!*&".contains(first))
         || value
             .windows(2)
             .any(|pair| pair[0] == b'$' && pair[1].is_ascii_uppercase());
-    (is_path || is_variable || has_sigil) && is_words(value)
+    (is_path || has_sigil) && is_words(value)
 }
 
 /// Whether a value has a word such as `xxxx`.
@@ -118,7 +133,7 @@ pub(super) fn calls_itself_a_key(value: &[u8]) -> bool {
     starts.iter().any(|start| value.starts_with(start.as_bytes()))
 }
 
-pub(super) fn is_guessable(value: &[u8]) -> bool {
+pub(super) fn is_short_or_words(value: &[u8]) -> bool {
     !is_long(value) || is_words(value)
 }
 
@@ -129,14 +144,18 @@ pub(super) fn is_long(value: &[u8]) -> bool {
 /// Whether a text consists of words, such as a name or a path.
 pub(super) fn is_words(text: &[u8]) -> bool {
     let digits = text.iter().filter(|byte| byte.is_ascii_digit()).count();
-    let is_rare_sign = |byte: &&u8| byte.is_ascii_punctuation() && !b"-_./:\\".contains(byte);
     // The short groups of a UUID can pass for words.
     let is_mostly_digits = is_long(text) && digits * 4 > text.len();
-    !is_mostly_digits && text.iter().filter(is_rare_sign).count() <= 2 && words(text).all(is_word)
+    !is_mostly_digits && text.iter().filter(|byte| is_rare_sign(**byte)).count() <= 2 && words(text).all(is_word)
+}
+
+/// Whether a byte is a sign that names and paths don't have.
+pub(super) fn is_rare_sign(byte: u8) -> bool {
+    byte.is_ascii_punctuation() && !b"-_./:\\".contains(&byte)
 }
 
 /// Accepts `model`, `K8S` and `baseUrl2`.
-fn is_word(word: &[u8]) -> bool {
+pub(super) fn is_word(word: &[u8]) -> bool {
     let is_inner_digit = |pair: &&[u8]| pair[0].is_ascii_digit() && !pair[1].is_ascii_digit();
     let inner_digits = word.windows(2).filter(is_inner_digit).count();
     if !has_both_cases(word) {
@@ -154,7 +173,7 @@ fn is_word(word: &[u8]) -> bool {
     inner_digits == 0 && lower_runs.all(|run| run.len() != 1) && upper_runs.all(|run| run.len() <= 3)
 }
 
-fn words(text: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub(super) fn words(text: &[u8]) -> impl Iterator<Item = &[u8]> {
     let words = text.split(|byte| !is_letter(*byte) && !byte.is_ascii_digit());
     words.filter(|word| !word.is_empty())
 }

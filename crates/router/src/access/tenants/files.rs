@@ -1,14 +1,14 @@
 //! All files of the tenants. The files are read together, but each key file is accepted or rejected separately.
 
-use std::path::Path;
+use std::collections::{HashMap, HashSet};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use cairn_net::security::{CredentialFiles, SecretFile};
+use cairn_net::security::{CredentialFiles, FileContent, FileReader, SecretFile};
 use cairn_telemetry::ConfigWarning;
 use parking_lot::Mutex;
 
-use super::reader::{Content, Reader};
 use super::roster::{Roster, Section};
 use super::saved::{Lists, Obstacles, OwnFile, Restart};
 use crate::access::key_file;
@@ -19,7 +19,7 @@ pub(super) struct TenantFiles {
     /// The configuration at the router's start.
     config: Config,
     own_file: OwnFile,
-    reader: Mutex<Reader>,
+    reader: Mutex<FileReader>,
     in_force: Mutex<InForce>,
     /// Whether the latest read has found files that can't take effect.
     pub is_held: Arc<AtomicBool>,
@@ -28,6 +28,8 @@ pub(super) struct TenantFiles {
 struct InForce {
     lists: Lists,
     roster: Arc<Roster>,
+    /// Each key file as it was last read. A file stays here without a tenant too, since its section may be on the move.
+    key_files: HashMap<PathBuf, SecretFile>,
 }
 
 /// The contents of the files.
@@ -42,7 +44,7 @@ impl TenantFiles {
     /// # Errors
     /// The fault of `tenants_file`.
     pub(super) fn new(config: &Config) -> Result<Self, String> {
-        let mut reader = Reader::default();
+        let mut reader = FileReader::default();
         let lists = Lists::at_start(&mut reader, config)?;
         let roster = Arc::new(Roster {
             is_required: lists.require_keys(),
@@ -52,7 +54,11 @@ impl TenantFiles {
             config: config.clone(),
             own_file: OwnFile::new(&mut reader, config),
             reader: Mutex::new(reader),
-            in_force: Mutex::new(InForce { lists, roster }),
+            in_force: Mutex::new(InForce {
+                lists,
+                roster,
+                key_files: HashMap::new(),
+            }),
             is_held: Arc::default(),
         })
     }
@@ -69,7 +75,7 @@ impl TenantFiles {
         warnings.extend(TenantConfig::warnings(own));
         warnings.extend(self.config.class_warnings(own));
         for Section { config, keys, .. } in &contents.sections {
-            warnings.extend(keys.iter().filter_map(|keys| keys.warning(&config.api_key_file)));
+            warnings.extend(keys.iter().flat_map(|keys| keys.warnings(&config.api_key_file)));
         }
         if contents.obstacles.tenants_differ {
             warnings.extend(contents.obstacles.restart.map(restart_warning));
@@ -85,9 +91,9 @@ fn restart_warning(restart: Restart) -> ConfigWarning {
             "restart the router, or undo that change",
         ),
         Restart::NoTenants => (
-            "the last tenants were removed, but their keys stay valid. After a restart, the router would need no key"
+            "the last tenant was removed, so every client gets status 401. After a restart, the router would need no key"
                 .into(),
-            "restart the router to serve everybody; to serve nobody, set tenants_file to an empty file",
+            "restart the router to serve everybody; to go on serving nobody, set tenants_file to an empty file",
         ),
     };
     ConfigWarning::new(format!("{SAVED_FILE} of tenants"), problem, remedy).costly()
@@ -106,10 +112,11 @@ impl CredentialFiles for TenantFiles {
         self.is_held.store(!obstacles.are_absent(), Ordering::Relaxed);
         let sections = lists.tenants().map(|config| Section {
             config: config.clone(),
-            keys: read_keys(reader, &config.api_key_file),
+            keys: read_keys(reader, &config.api_key_file, &in_force.key_files),
             secret: config.secret_file.as_deref().map(|path| read_secret(reader, path)),
         });
-        let sections = sections.collect();
+        let mut sections: Vec<Section> = sections.collect();
+        in_force.roster.doubt_unusual_keys(&mut sections);
         reader.finish();
         Ok(Contents {
             lists,
@@ -138,10 +145,16 @@ impl CredentialFiles for TenantFiles {
             ConfigWarning::withdraw(&corrected.setting);
         }
         next.warnings.iter().cloned().for_each(ConfigWarning::report);
-        *in_force = InForce {
-            lists: contents.lists.clone(),
-            roster: Arc::new(next),
-        };
+        let named = HashSet::<&PathBuf>::from_iter(contents.lists.tenants().map(|tenant| &tenant.api_key_file));
+        in_force
+            .key_files
+            .retain(|path, _| named.contains(path) || path.exists());
+        for Section { config, keys, .. } in &contents.sections {
+            let read = keys.iter().map(|keys| (config.api_key_file.clone(), keys.clone()));
+            in_force.key_files.extend(read);
+        }
+        in_force.lists = contents.lists.clone();
+        in_force.roster = Arc::new(next);
         Ok(Arc::clone(&in_force.roster))
     }
 
@@ -156,20 +169,30 @@ impl CredentialFiles for TenantFiles {
     fn refused_parts(&self, roster: &Arc<Roster>) -> Vec<String> {
         [&roster.problems[..], &roster.tolerated].concat()
     }
-}
 
-/// A deleted file has no keys. A missing directory is a fault, such as a volume that isn't mounted.
-fn read_keys(reader: &mut Reader, path: &Path) -> Result<SecretFile, String> {
-    let has_directory = || path.parent().is_some_and(|parent| parent.join(".").is_dir());
-    match reader.read(path, key_file::read) {
-        Ok(content) => Ok(SecretFile::parse(&content, "api_key_file")),
-        Err(_) if matches!(path.try_exists(), Ok(false)) && has_directory() => Ok(SecretFile::default()),
-        Err(problem) => Err(problem),
+    fn blank_files(&self, contents: &Contents) -> usize {
+        let is_blank = |section: &&Section| section.keys.as_ref().is_ok_and(SecretFile::is_blank);
+        contents.sections.iter().filter(is_blank).count()
     }
 }
 
+/// A deleted file has no keys. A missing directory is a fault, such as a volume that isn't mounted.
+fn read_keys(
+    reader: &mut FileReader,
+    path: &Path,
+    earlier: &HashMap<PathBuf, SecretFile>,
+) -> Result<SecretFile, String> {
+    let has_directory = || path.parent().is_some_and(|parent| parent.join(".").is_dir());
+    let content = match reader.read(path, key_file::read) {
+        Err(_) if matches!(path.try_exists(), Ok(false)) && has_directory() => Vec::new(),
+        content => content?,
+    };
+    let unread = SecretFile::default();
+    Ok(earlier.get(path).unwrap_or(&unread).edited(&content, "api_key_file"))
+}
+
 /// The whole content is the secret, which may be binary. Nobody sends the secret, and another one would cost the cache.
-fn read_secret(reader: &mut Reader, path: &Path) -> Content {
+fn read_secret(reader: &mut FileReader, path: &Path) -> FileContent {
     let secret = reader.read(path, key_file::read)?.trim_ascii().to_vec();
     if secret.is_empty() {
         return Err("is empty; write the secret into it".into());

@@ -51,10 +51,12 @@ pub(super) fn parse_configuration(content: &[u8]) -> Result<Config, String> {
     parse(&config_text::decode(content)?)
 }
 
-/// All that may be the path of a key file in an invalid `content`. `None` if no line has `api_key_file`.
+/// All that may be the path of a key file in an invalid `content`. `None` if no line has `api_key_file`, unless
+/// the content is complete TOML with other settings, as after the deletion of the last tenant.
 pub(super) fn key_files_in(content: &[u8]) -> Option<HashSet<PathBuf>> {
     let lines = code_lines(content);
-    let is_list = lines.iter().any(|line| line.contains("api_key_file"));
+    let is_complete = || toml::from_str::<toml::Table>(&lines.join("\n")).is_ok_and(|table| !table.is_empty());
+    let is_list = lines.iter().any(|line| line.contains("api_key_file")) || is_complete();
     is_list.then(|| lines.iter().flat_map(|line| words(line)).map(PathBuf::from).collect())
 }
 

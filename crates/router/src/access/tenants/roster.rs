@@ -7,12 +7,11 @@ use std::collections::{HashMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 
-use cairn_net::security::{Secret, SecretFile};
+use cairn_net::security::{FileContent, Secret, SecretFile};
 use cairn_telemetry::ConfigWarning;
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::{Digest, Sha256};
 
-use super::reader::Content;
 use crate::config::TenantConfig;
 
 /// Maximum number of API keys of a tenant. A rotation needs two.
@@ -27,7 +26,7 @@ pub(super) struct Section {
     pub config: TenantConfig,
     /// Empty if the file was deleted.
     pub keys: Result<SecretFile, String>,
-    pub secret: Option<Content>,
+    pub secret: Option<FileContent>,
 }
 
 /// A tenant with at least one valid key.
@@ -64,6 +63,26 @@ impl Section {
 }
 
 impl Roster {
+    /// Puts the new [unusual](Secret::is_unusual) keys in doubt with which a router wouldn't start. For example, the files
+    /// of two revoked tenants may have nothing left but the same `HF_TOKEN`.
+    pub(super) fn doubt_unusual_keys(&self, sections: &mut [Section]) {
+        let mut listings = HashMap::<KeyHash, usize>::new();
+        for section in &*sections {
+            for key in HashSet::<&[u8]>::from_iter(section.keys()) {
+                *listings.entry(hash(key)).or_default() += 1;
+            }
+        }
+        for Section { config, keys, secret } in sections {
+            let Ok(file) = keys else { continue };
+            let has_fault = file.secrets.len() > KEYS_MAX || matches!(secret, Some(Err(_)));
+            file.doubt_unusual(|key| {
+                let key = hash(key.value());
+                let had = |before: &Tenant| before.config.name == config.name && before.keys.contains(&key);
+                (has_fault || listings[&key] > 1) && !self.tenants.iter().any(had)
+            });
+        }
+    }
+
     /// Builds the next roster from `sections`.
     pub(super) fn next(&self, sections: &[Section]) -> Self {
         let mut next = Self::default();

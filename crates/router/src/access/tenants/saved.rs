@@ -6,13 +6,14 @@
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
+use cairn_net::security::{FileContent, FileReader};
+
 use super::list::{self, List};
-use super::reader::{Content, Reader};
 use crate::access::key_file;
 use crate::config::{Config, PASS_THROUGH, TenantConfig};
 
 /// The tenants of both files.
-#[derive(Clone, PartialEq)]
+#[derive(Clone, Default, PartialEq)]
 pub(super) struct Lists {
     pub own: Vec<TenantConfig>,
     /// The setting's value; empty for none.
@@ -35,7 +36,7 @@ pub(super) struct Obstacles {
 pub(super) enum Restart {
     /// This setting has changed. Without the change, tenants could be locked out, or others get in.
     Setting(&'static str),
-    /// The router would need no key. A slip in an editor must not open a running router.
+    /// The router would need no key. A slip in an editor must not open a running router, so it serves nobody.
     NoTenants,
 }
 
@@ -53,8 +54,9 @@ struct Saved<T> {
 }
 
 impl<T> Saved<T> {
-    fn read(reader: &mut Reader, path: &Path, parse: impl FnOnce(&[u8]) -> Result<T, String>) -> Self {
-        let read = |path: &Path| -> Content { std::fs::read(path).map_err(|error| format!("can't be read: {error}")) };
+    fn read(reader: &mut FileReader, path: &Path, parse: impl FnOnce(&[u8]) -> Result<T, String>) -> Self {
+        let read =
+            |path: &Path| -> FileContent { std::fs::read(path).map_err(|error| format!("can't be read: {error}")) };
         let content = reader.read(path, read);
         let parsed = content.clone().and_then(|content| parse(&content));
         Self {
@@ -63,7 +65,7 @@ impl<T> Saved<T> {
         }
     }
 
-    /// The key files that the file names. `None` for an invalid file without any, which may be half written.
+    /// The key files that the file names. `None` for an invalid file that may be half written.
     fn key_files(&self, tenants: impl FnOnce(&T) -> &[TenantConfig]) -> Option<HashSet<PathBuf>> {
         match &self.parsed {
             Ok(valid) => Some(tenants(valid).iter().map(|one| one.api_key_file.clone()).collect()),
@@ -73,7 +75,7 @@ impl<T> Saved<T> {
 }
 
 impl Saved<List> {
-    fn tenants_file(reader: &mut Reader, path: &str) -> Self {
+    fn tenants_file(reader: &mut FileReader, path: &str) -> Self {
         if path.is_empty() {
             return Self {
                 content: Vec::new(),
@@ -100,7 +102,7 @@ impl Lists {
     ///
     /// # Errors
     /// The fault of `tenants_file`.
-    pub(super) fn at_start(reader: &mut Reader, config: &Config) -> Result<Self, String> {
+    pub(super) fn at_start(reader: &mut FileReader, config: &Config) -> Result<Self, String> {
         let file = Saved::tenants_file(reader, &config.tenants_file);
         if let Some(fault) = file.fault() {
             return Err(fault);
@@ -123,7 +125,7 @@ impl Lists {
 }
 
 impl OwnFile {
-    pub(super) fn new(reader: &mut Reader, config: &Config) -> Self {
+    pub(super) fn new(reader: &mut FileReader, config: &Config) -> Self {
         let path = PathBuf::from(&config.source_file);
         let saved = path
             .is_file()
@@ -136,7 +138,7 @@ impl OwnFile {
     }
 
     /// Brings `lists` up to date as far as the saved files allow.
-    pub(super) fn follow(&self, reader: &mut Reader, lists: &mut Lists, are_keys_required: bool) -> Obstacles {
+    pub(super) fn follow(&self, reader: &mut FileReader, lists: &mut Lists, are_keys_required: bool) -> Obstacles {
         let own = self.read(reader, lists);
         let path = match &own.parsed {
             Ok(config) => config.tenants_file.clone(),
@@ -149,7 +151,7 @@ impl OwnFile {
             ..Obstacles::default()
         };
         if own.parsed.as_ref().is_ok_and(|config| !config.has_tenants()) && are_keys_required {
-            // After a restart, the router would serve the removed tenants too.
+            *lists = Lists::default();
             obstacles.restart = Some(Restart::NoTenants);
             obstacles.tenants_differ = true;
             return obstacles;
@@ -173,7 +175,7 @@ impl OwnFile {
         obstacles
     }
 
-    fn read(&self, reader: &mut Reader, lists: &Lists) -> Saved<Config> {
+    fn read(&self, reader: &mut FileReader, lists: &Lists) -> Saved<Config> {
         // A router needs this file only to start.
         if !self.path.is_file() {
             let unchanged = Config {
@@ -201,7 +203,7 @@ impl OwnFile {
 
 /// Removes the tenants whose keys neither file names any longer, so that a mistake doesn't keep a revoked key valid.
 /// `path` is that of `file`.
-fn revoke(reader: &mut Reader, lists: &mut Lists, own: &Saved<Config>, file: &Saved<List>, path: &str) {
+fn revoke(reader: &mut FileReader, lists: &mut Lists, own: &Saved<Config>, file: &Saved<List>, path: &str) {
     let mut in_own = own.key_files(|config| &config.tenant);
     let mut in_file = file.key_files(|list| &list.tenants);
     let mut named = HashSet::<PathBuf>::from_iter(in_own.iter().chain(&in_file).flatten().cloned());

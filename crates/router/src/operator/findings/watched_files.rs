@@ -1,4 +1,4 @@
-//! Findings about saved changes that aren't in effect, and about lines of key files that admit nobody.
+//! Findings about saved changes that aren't in effect, and about the lines of key files.
 
 use cairn_telemetry::ConfigWarning;
 
@@ -16,8 +16,8 @@ pub(super) fn check(router: &str, findings: &mut Findings) {
             .iter()
             .filter_map(|warning| Some((finding_of(warning)?, warning))),
     );
-    // Saved changes come first.
-    found.sort_by_key(|(check, _)| std::cmp::Reverse(*check));
+    // Saved changes come first, and weak keys last.
+    found.sort_by_key(|(check, _)| (*check == "weak_key", std::cmp::Reverse(*check)));
     for (check, warning) in found.into_iter().take(FINDINGS_MAX) {
         let problem = format!("{router}: {}: {}", warning.setting, warning.problem);
         findings.add(WARNING, check, problem, &warning.remedy);

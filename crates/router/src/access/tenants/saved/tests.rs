@@ -91,6 +91,10 @@ impl Files {
     }
 }
 
+fn key(team: usize) -> String {
+    format!("4f9c2b7a1d3e5f60a8b1c7d2e9f3051{team}")
+}
+
 fn start(dir: &Path) -> Option<Tenants> {
     let path = dir.join(FILES[0]);
     let mut config: Config = toml::from_str(&std::fs::read_to_string(&path).unwrap()).ok()?;
@@ -101,7 +105,7 @@ fn start(dir: &Path) -> Option<Tenants> {
 
 fn served(tenants: &Tenants) -> Served {
     let weight = |team: usize| {
-        let headers = http::HeaderMap::from_iter([(API_KEY, format!("key-{team}").parse().unwrap())]);
+        let headers = http::HeaderMap::from_iter([(API_KEY, key(team).parse().unwrap())]);
         let (_, tenant) = tenants.salt(&headers, None).ok()?;
         Some((team, tenant.map_or(0, |tenant| tenant.weight)))
     };
@@ -113,7 +117,7 @@ fn reload_equals_a_restart_or_keeps_the_tenants_and_says_why() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     for (team, copy) in (0..TEAMS).flat_map(|team| [(team, 0), (team, 1)]) {
-        std::fs::write(dir.join(format!("{team}-{copy}")), format!("key-{team}")).unwrap();
+        std::fs::write(dir.join(format!("{team}-{copy}")), key(team)).unwrap();
     }
     let (mut applied, mut held) = (0, 0);
     for seed in 0..100 {
@@ -147,6 +151,7 @@ fn reload_equals_a_restart_or_keeps_the_tenants_and_says_why() {
             );
             for team in before.keys() {
                 let stays = match &restarted {
+                    Some(restarted) if opens(restarted) => false,
                     Some(restarted) => restarted.contains_key(team) || before.contains_key(&TEAMS),
                     None if files.lists(*team) => true,
                     None => continue,

@@ -1,4 +1,4 @@
-//! Reads the tenants' files again and again.
+//! Reads files with secrets again and again.
 
 use std::collections::HashMap;
 use std::fs::Metadata;
@@ -6,13 +6,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// The content of a file, or the error message.
-pub(super) type Content = Result<Vec<u8>, String>;
+pub type FileContent = Result<Vec<u8>, String>;
 
 /// Reads the files in passes. The earlier content of an unreadable file is used only if the file provably hasn't
-/// changed: a router without free file descriptors must not lock out tenants, and a pipe can be read only once.
+/// changed: a process without free file descriptors must not lock out clients, and a pipe can be read only once.
 #[derive(Default)]
-pub(super) struct Reader {
-    /// The results of the previous pass; `None` at the router's start.
+pub struct FileReader {
+    /// The results of the previous pass; `None` at the process's start.
     earlier: Option<HashMap<PathBuf, (Version, Vec<u8>)>>,
     found: HashMap<PathBuf, (Version, Vec<u8>)>,
 }
@@ -34,14 +34,17 @@ impl Version {
     }
 }
 
-impl Reader {
+impl FileReader {
     /// Ends this pass, and forgets the files that the pass didn't need.
-    pub(super) fn finish(&mut self) {
+    pub fn finish(&mut self) {
         self.earlier = Some(std::mem::take(&mut self.found));
     }
 
     /// The content of a file, obtained with `read`.
-    pub(super) fn read(&mut self, path: &Path, read: impl FnOnce(&Path) -> Content) -> Content {
+    ///
+    /// # Errors
+    /// What is wrong with the file. The text follows the file's name.
+    pub fn read(&mut self, path: &Path, read: impl FnOnce(&Path) -> FileContent) -> FileContent {
         if let Some((_, content)) = self.found.get(path) {
             return Ok(content.clone());
         }
@@ -71,8 +74,8 @@ mod tests {
     #[test]
     fn unreadable_file_counts_only_while_it_is_unchanged() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let mut reader = Reader::default();
-        let mut look = |content: Content| {
+        let mut reader = FileReader::default();
+        let mut look = |content: FileContent| {
             let content = reader.read(file.path(), |_| content);
             reader.finish();
             content.ok()
