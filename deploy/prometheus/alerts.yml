@@ -107,8 +107,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} rejects a changed file with tokens, keys or certificates."
           description: >-
-            It works with the previous content, except for the keys of tenants, and may not start again. Its log names the file and the problem,
-            and so does `cairn doctor` for a router. Correct the file.
+            It keeps its previous certificates, but admits only the secrets that the file still lists, and may not start again.
+            Its log names the file and the problem, and so does `cairn doctor` for a router. Correct the file.
 
   - name: cairn-speed
     rules:
