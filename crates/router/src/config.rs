@@ -31,6 +31,7 @@ pub fn finding_of(warning: &ConfigWarning) -> Option<&'static str> {
     let checks = [
         (SAVED_FILE, "unapplied_change"),
         (cairn_net::security::DOUBTFUL_LINES, "credentials"),
+        (cairn_net::security::GUESSABLE_LINES, "weak_key"),
     ];
     let found = checks.into_iter().find(|(start, _)| warning.setting.starts_with(start));
     found.map(|(_, check)| check)
