@@ -108,7 +108,7 @@ def test_random_edits_change_no_other_line(today):
 
 @pytest.mark.parametrize("fault", [{}, {"wieght": 1}, {"engine_api_key_file": "engine.key"}])
 def test_last_tenant_ends_and_opens_no_door(today, fault):
-    team, key = tenant(today, "a")
+    team, key = tenant(today, "a", models=["m"])
     router = today.router([MockEngine()], tenant=[team])
     change(router, tenant=[], **fault)
     wait_until("the key ends", lambda: ask(router, "m", key).status == 401, 20)
@@ -116,6 +116,15 @@ def test_last_tenant_ends_and_opens_no_door(today, fault):
     change(router, **dict.fromkeys(fault, []))
     wait_until("the finding", lambda: "After a restart, the router would need no key" in problems(router, "unapplied_change"))
     assert [ask(router, "m", sent).status for sent in (key, {})] == [401, 401]
+    assert get(f"{router.url}/v1/models").status == 401
+
+
+def test_revoked_key_does_not_show_the_models_to_everybody(today):
+    team, key = tenant(today, "a", models=["m"])
+    router = today.router([MockEngine()], tenant=[team])
+    save(today.folder / "a", "")
+    wait_until("the key ends", lambda: ask(router, "m", key).status == 401, 20)
+    assert get(f"{router.url}/v1/models").status == 401
 
 
 @pytest.mark.parametrize("left", ["", LABEL, f"{LABEL}\n#TOKEN", "half", None])

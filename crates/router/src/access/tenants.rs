@@ -80,7 +80,7 @@ impl Tenants {
 
     /// The only models that a client may see; `None` for all. The client needs a key once any tenant is limited.
     pub(crate) fn visible_models(&self, headers: &http::HeaderMap) -> Result<Option<Vec<String>>, ApiError> {
-        if self.all().iter().all(|tenant| tenant.models.is_none()) {
+        if !self.files.as_ref().is_some_and(|files| files.current().hides_models) {
             return Ok(None);
         }
         Ok(self.salt(headers, None)?.1.and_then(|tenant| tenant.models.clone()))
