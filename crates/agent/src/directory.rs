@@ -3,15 +3,17 @@
 //! The agent needs no events of the engines for that. `inventory` finds the files, and `names` reads the hash of each. Routers compute
 //! the same hashes from a prompt, so the index lists the files as the chunks of a store (`survey`, `plan`, `stores`, `credit`). Routers also
 //! announce each prompt, from which `sweeper` learns what to keep and `probes` what to expect. `skims` and `unnamed` deal with the files that
-//! no announcement names. `claims` keeps different weights apart, and `root` guards all access.
+//! no announcement names. `claims`, `engine_folders` and `known_folders` keep different weights apart, and `root` guards all access.
 //!
 //! File systems block and can hang. So `keeper` and `claims` have threads, nothing waits for them without a limit, and `health` watches.
 
 mod claims;
 mod credit;
+mod engine_folders;
 mod health;
 mod inventory;
 mod keeper;
+mod known_folders;
 mod metrics;
 pub mod names;
 mod order;
@@ -30,7 +32,7 @@ mod unnamed;
 mod watches;
 
 use std::sync::Arc;
-use std::sync::mpsc::{self, Receiver};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -42,7 +44,7 @@ use crate::engine::EngineContext;
 use crate::source::SourceContext;
 use crate::status::DirectoryStatus;
 
-use claims::Question;
+use claims::Questions;
 pub use claims::{Claims, Verdict};
 use health::Health;
 pub use metrics::DirectoryMetrics;
@@ -85,7 +87,7 @@ pub fn unless_hung<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static)
 /// Follows one directory until `stop` is cancelled.
 pub async fn run(
     config: DirectoryConfig,
-    questions: Receiver<Question>,
+    questions: Questions,
     source: SourceContext,
     engines: EngineContext,
     stop: CancellationToken,

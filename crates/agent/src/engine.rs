@@ -101,6 +101,8 @@ struct EngineTask {
     up: bool,
     /// Whether the last attempt to connect to the engine failed.
     is_unreachable: bool,
+    /// When a connection to the engine last failed, or when this task began.
+    reachable_since: Instant,
     liveness: Liveness,
     /// Number of load reports so far.
     count: u64,
@@ -126,6 +128,7 @@ impl EngineTask {
             ticks,
             up: false,
             is_unreachable: false,
+            reachable_since: Instant::now(),
             liveness: Liveness::new(Instant::now()),
             count: 0,
             last_error: None,
@@ -165,9 +168,12 @@ impl EngineTask {
             let before = self.found.as_ref().map(|found| found.facts.settings.clone());
             let claims = self.engine_context.claims.clone();
             let verdict = self.found.as_ref().and_then(|found| found.verdict.clone());
+            let url = self.label.engine.clone();
+            let reachable_since = self.reachable_since;
             self.discovery = Some(AbortOnDropHandle::new(tokio::spawn(async move {
                 let mut found = find(http, &config, advertiser, before).await?;
-                found.verdict = claims.ask(&found.facts, found.facts.pool(&config), verdict).await;
+                let pool = found.facts.pool(&config);
+                found.verdict = claims.ask(&url, reachable_since, &found.facts, pool, verdict).await;
                 Ok(found)
             })));
         }
@@ -219,6 +225,9 @@ impl EngineTask {
     fn mark_down(&mut self, error: String) {
         if self.up {
             tracing::warn!(engine = %self.label.engine, %error, "engine is down");
+        }
+        if self.is_unreachable {
+            self.reachable_since = Instant::now();
         }
         self.up = false;
         self.last_error = Some(error);

@@ -179,7 +179,7 @@ async fn open(mut config: Config) -> Result<Running, StartError> {
         config
             .directories
             .iter()
-            .map(|each| (each.clone(), claims.add_directory())),
+            .map(|each| (each.clone(), claims.add_directory(&config.data_dir))),
     );
     let engine_context = EngineContext {
         claims,

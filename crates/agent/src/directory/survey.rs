@@ -88,6 +88,16 @@ impl Folder {
         }
     }
 
+    /// Like [`Folder::is_used_by`], but also if vLLM's settings are missing. A running engine doesn't write them again after a deletion.
+    pub(super) fn may_be_used_by(&self, owner: &Owner) -> bool {
+        self.is_used_by(owner) || (!owner.is_sglang() && self.ranks().count() < self.ranks.len())
+    }
+
+    /// Whether engines of this owner have claimed the folder.
+    pub(super) fn has_record_of(&self, owner: &Owner) -> bool {
+        self.records.iter().any(|record| record.owner.is_same(owner))
+    }
+
     /// The names of vLLM's directories of files, each with its number of cache groups.
     pub(super) fn ranks(&self) -> impl Iterator<Item = (&str, u16)> {
         let groups = |name: &str| Some(self.settings.get(names::rank(name)?.0)?.groups());
