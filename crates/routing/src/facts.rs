@@ -74,6 +74,8 @@ pub struct RequestFacts<'a> {
     /// Whether the engine fetches a part of the prompt, such as an image, from another host. The request's time and its
     /// failures then say nothing about the engine.
     pub fetches: bool,
+    /// Whether an engine's API server answers by itself, as with tokenization. Such a request needs no prefill/decode pair.
+    pub is_light: bool,
     /// Whether a paused engine also serves the request, as with detokenization.
     pub ignores_pause: bool,
     /// Whether the rival of a trial routes the request. The pool's costs aren't learned meanwhile.
@@ -328,6 +330,16 @@ impl WorkerFacts {
             Role::Prefill => (may_split, false),
             Role::Decode => (self.decode_serves_whole, may_split || self.decode_serves_whole),
             Role::Store => (false, false),
+        }
+    }
+
+    /// Whether the worker can serve a request without a partner. Any API server answers a light request. But stored responses are on the
+    /// workers that generate, so a prefill worker answers only in their absence.
+    pub(crate) fn serves_alone(&self, request: &RequestFacts<'_>, lacks_decoders: bool) -> bool {
+        match self.role {
+            Role::Decode if request.is_light => true,
+            Role::Prefill if request.is_light => lacks_decoders,
+            Role::Both | Role::Decode | Role::Prefill | Role::Store => self.parts(false, lacks_decoders).0,
         }
     }
 

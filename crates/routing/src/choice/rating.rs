@@ -230,7 +230,14 @@ impl<'a> Rater<'a> {
             if request.may_split && reason.is_some_and(is_last_resort) {
                 doubted.push((candidates.len(), worker.role));
             }
-            candidates.push(candidate(&state.facts, self.lacks_decoders, reason, inputs, terms));
+            candidates.push(candidate(
+                &state.facts,
+                request,
+                self.lacks_decoders,
+                reason,
+                inputs,
+                terms,
+            ));
         }
         complete_pairs(&mut candidates, &doubted);
         if let Some((keeper, previous)) = requirements.keeper.zip(conversation) {
@@ -536,12 +543,13 @@ fn complete_pairs(candidates: &mut [Candidate], doubted: &[(usize, Role)]) {
 
 fn candidate(
     facts: &WorkerFacts,
+    request: &RequestFacts<'_>,
     lacks_decoders: bool,
     reason: Option<IneligibleReason>,
     inputs: Inputs,
     terms: Terms,
 ) -> Candidate {
-    let (serves_whole, _) = facts.parts(false, lacks_decoders);
+    let serves_whole = facts.serves_alone(request, lacks_decoders);
     let eligible = reason.is_none();
     Candidate {
         worker: facts.worker,
