@@ -36,6 +36,7 @@ pub(crate) mod properties;
 pub(crate) mod revision;
 pub(crate) mod routers;
 pub(crate) mod routing_core;
+pub(crate) mod salts;
 pub(crate) mod sections;
 pub(crate) mod store_check;
 pub(crate) mod target;
@@ -214,6 +215,7 @@ impl Fleet {
                     .filter(|registered| *registered != Lockstep::default())
                     .unwrap_or_else(|| engine.lockstep(worker.spec.rank, worker.spec.ranks)),
                 group: None,
+                salt_gaps: cairn_facts::SaltGaps::default(),
                 spec: Arc::new(engine.with_present_role(worker.spec.without_revision())),
                 engine,
                 draining: worker.draining,

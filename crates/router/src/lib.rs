@@ -60,8 +60,8 @@ pub mod trial;
 mod upstream;
 
 pub use config::{
-    Config, ConfigError, EngineConfig, PASS_THROUGH, PickerConfig, PickerTls, PoolConfig, QueueConfig, SAVED_FILE,
-    TenantConfig, TrainingConfig, finding_of,
+    Config, ConfigError, EngineConfig, IgnoredSalt, PASS_THROUGH, PickerConfig, PickerTls, PoolConfig, QueueConfig,
+    SAVED_FILE, TenantConfig, TrainingConfig, finding_of,
 };
 pub use operator::pool_summaries::pool_summary_json;
 pub use start::{Running, StartError, check, start};

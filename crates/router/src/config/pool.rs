@@ -56,9 +56,26 @@ pub struct PoolConfig {
     /// Whether its engines hide tools from the model if `tool_choice` is `none` (vLLM's
     /// `--exclude-tools-when-tool-choice-none`).
     pub exclude_tools_when_tool_choice_none: bool,
+    /// What happens to a request with a tenant or a `cache_salt` at a path where engines ignore the salt. `report` serves it, and
+    /// `cairn doctor` fails. `reject` sends it only to engines that obey the salt. `accept` serves it without a finding.
+    #[schemars(with = "String")]
+    pub ignored_salt: IgnoredSalt,
     /// Parameters of the policy, such as `{ prefix_length = 8192 }` for `prefix`.
     #[schemars(with = "serde_json::Value")]
     pub options: std::collections::BTreeMap<String, toml::Value>,
+}
+
+/// What a pool does with a salted request that an engine would serve without the salt.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum IgnoredSalt {
+    /// Serves the request, and reports the path.
+    #[default]
+    Report,
+    /// Sends the request to an engine that obeys the salt, or rejects it.
+    Reject,
+    /// Serves the request.
+    Accept,
 }
 
 impl PoolConfig {
@@ -113,6 +130,7 @@ impl PoolConfig {
             trust_request_chat_template,
             default_chat_template_kwargs,
             exclude_tools_when_tool_choice_none,
+            ignored_salt,
             options
         );
         keys.into_iter().flatten()

@@ -90,6 +90,7 @@ pub(crate) struct Engine {
     /// The endpoint of the last request that failed, and whether that request was streamed.
     last_failed: Mutex<(Endpoint, bool)>,
     pub outcomes: super::outcomes::Outcomes,
+    pub unsalted: super::salts::Unsalted,
     health: AtomicU8,
     /// Why the engine is unhealthy.
     failure: Mutex<Option<CheckFailure>>,
@@ -177,6 +178,7 @@ impl Engine {
             pauses: Mutex::default(),
             last_failed: Mutex::new((Endpoint::Completions, false)),
             outcomes: Default::default(),
+            unsalted: Default::default(),
             failure: Mutex::new(None),
             serves: AtomicBool::new(false),
             awaited: Mutex::new(None),

@@ -163,6 +163,7 @@ impl Listed {
                     .map(Arc::from),
                 lockstep: configured.lockstep.apply(engine.lockstep(rank, first.ranks)),
                 group: None,
+                salt_gaps: cairn_facts::SaltGaps::default(),
                 draining: false,
                 sync_state: SyncState::Degraded(DegradedReason::NoEvents),
                 source: String::new(),

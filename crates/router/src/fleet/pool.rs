@@ -5,7 +5,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use cairn_blocks::{BlockSize, ChunkRule};
-use cairn_facts::Priorities;
+use cairn_facts::{Priorities, SaltGaps};
 use cairn_index::{EngineType, Lockstep, Role, SyncState, WorkerId, WorkerSpec};
 use cairn_routing::Condition;
 
@@ -14,6 +14,7 @@ use crate::body::sglang::Release;
 use crate::config::PoolConfig;
 use crate::fleet::engines::Engine;
 use crate::fleet::revision::Revision;
+use crate::fleet::salts;
 
 /// Name of the pool of engines whose model isn't known yet.
 pub(crate) const UNKNOWN_POOL: &str = "";
@@ -59,10 +60,11 @@ pub(crate) struct Pool {
     pub sglang_releases: Vec<Release>,
     /// Identifies the tokenizer: equal for all engines of a pool that tokenize prompts alike.
     pub variant: u64,
-    /// The [salt](cairn_facts::salt) that all workers have.
+    /// The [salt](cairn_facts::salt) that suits all workers: each has it, or has the same weights and needs none.
     pub salt: Option<u64>,
-    /// If the engines tokenize differently or have different salts, a pool for each group of equal engines, the largest first. See
-    /// [`variants_of`].
+    /// The paths at which any worker ignores the salt.
+    pub salt_gaps: SaltGaps,
+    /// If the engines tokenize or salt differently, a pool for each group of equal engines, the largest first. See [`variants_of`].
     pub variants: Vec<Arc<Pool>>,
 }
 
@@ -83,6 +85,8 @@ pub(crate) struct Worker {
     pub lockstep: Lockstep,
     /// The ranks in lockstep with this worker; see [`Worker::group`].
     pub(super) group: Option<Arc<Group>>,
+    /// The paths at which the engine ignores `cache_salt`. [`Pool::complete`] sets them.
+    pub salt_gaps: SaltGaps,
     /// Whether the worker or its group is being drained, and so takes no new requests.
     pub draining: bool,
     /// Whether the index knows the worker's blocks exactly.
@@ -249,6 +253,7 @@ impl Pool {
             sglang_releases: Vec::new(),
             variant: 0,
             salt: None,
+            salt_gaps: SaltGaps::default(),
             variants: Vec::new(),
         }
     }
@@ -256,6 +261,7 @@ impl Pool {
     /// Computes the fields that depend on all workers. Called once all are added.
     pub(crate) fn complete(&mut self) {
         self.workers.sort_unstable_by_key(|worker| worker.id);
+        salts::find_gaps(&mut self.workers);
         let mut groups: BTreeMap<Option<u64>, Vec<usize>> = BTreeMap::new();
         for (at, worker) in self.workers.iter().enumerate() {
             groups.entry(worker.engine.fingerprint()).or_default().push(at);
@@ -269,19 +275,17 @@ impl Pool {
             Some((_, largest)) => largest.extend(unknown),
             None => groups.push((None, unknown)),
         }
-        let groups = Vec::from_iter(groups.into_iter().flat_map(|(fingerprint, positions)| {
-            let mut by_salt: BTreeMap<Option<u64>, Vec<usize>> = BTreeMap::new();
+        let mut groups = Vec::from_iter(groups.into_iter().flat_map(|(fingerprint, positions)| {
+            let mut by_salt: BTreeMap<_, Vec<usize>> = BTreeMap::new();
             for at in positions {
-                by_salt
-                    .entry(cairn_facts::salt(&self.workers[at].spec))
-                    .or_default()
-                    .push(at);
+                by_salt.entry(salts::key_rule(&self.workers[at])).or_default().push(at);
             }
             by_salt.into_values().map(move |positions| (fingerprint, positions))
         }));
         if groups.len() < 2 {
             return;
         }
+        groups.sort_by_key(|(_, workers)| std::cmp::Reverse(workers.len()));
         let all = std::mem::take(&mut self.workers);
         let variant = |(fingerprint, mut positions): (Option<u64>, Vec<usize>)| {
             positions.sort_unstable();
@@ -385,11 +389,9 @@ impl Pool {
         let mut hasher = DefaultHasher::new();
         (&self.name, fingerprint).hash(&mut hasher);
         self.variant = hasher.finish();
-        let mut salts = self.workers.iter().map(|worker| cairn_facts::salt(&worker.spec));
-        self.salt = salts
-            .next()
-            .flatten()
-            .filter(|first| salts.all(|salt| salt == Some(*first)));
+        self.salt = salts::common_salt(&self.workers);
+        let gaps = self.workers.iter().map(|worker| worker.salt_gaps);
+        self.salt_gaps = gaps.fold(SaltGaps::default(), SaltGaps::union);
         let served: Vec<_> = self
             .workers
             .iter()

@@ -477,8 +477,7 @@ impl WaitingRoom {
             Ok(fleet) => fleet,
             Err(error) => return Offered::Failed(request.into(), error),
         };
-        let is_light = request.parsed.endpoint == Endpoint::Other
-            && !claim::needs_gpu(&request.head.method, request.head.uri.path());
+        let is_light = request.routing.is_light;
         // SkyRL detokenizes its aborted rollouts during the pause.
         request.routing.ignores_pause = is_light && self.aborts.is_some();
         let head = &request.head;

@@ -10,6 +10,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::fleet::Fleet;
 use crate::fleet::pool::Pool;
+use crate::fleet::salts::SaltNeed;
 use crate::fleet::target::Target;
 use crate::fleet::view::View;
 use crate::tokenize::{Check, Degraded, Tokens};
@@ -84,11 +85,15 @@ pub(crate) struct RoutingRequest {
     pub fingerprint: Fingerprint,
     /// Whether the engine downloads a part of the prompt.
     pub fetches: bool,
+    /// Whether the engine's API server answers by itself, without the GPU.
+    pub is_light: bool,
+    /// Which workers may serve the request although they ignore its salt.
+    pub salt_need: SaltNeed,
     /// Whether a paused engine also serves the request, like a request to detokenize.
     pub ignores_pause: bool,
     /// Whether another policy than Cairn's routes the request in a trial.
     pub is_rival: bool,
-    /// Workers that can't be chosen, because the engines don't know the model's name.
+    /// Workers that can't be chosen, for example because the engines don't know the model's name.
     pub unsuitable: Vec<WorkerId>,
     /// The unsuitable workers that a trial leaves unused. The caches of these workers aren't read either.
     pub spare: Vec<WorkerId>,
@@ -199,6 +204,8 @@ impl RoutingRequest {
             ignores_eos: false,
             policy: None,
             may_split: false,
+            is_light: false,
+            salt_need: SaltNeed::default(),
             ignores_pause: false,
             is_rival: false,
             fingerprint: Fingerprint::default(),
@@ -264,7 +271,8 @@ impl RoutingRequest {
             let own = std::mem::replace(&mut request.pool, Arc::clone(pool));
             (request.seed, own.block_size, own.prefill_type) == (fleet.seed, pool.block_size, pool.prefill_type)
                 && (own.variant, &own.chunk_rules) == (pool.variant, &pool.chunk_rules)
-                && (own.salt, &own.directories.rules) == (pool.salt, &pool.directories.rules)
+                && (own.salt, own.salt_gaps) == (pool.salt, pool.salt_gaps)
+                && own.directories.rules == pool.directories.rules
         });
         self.variants = others;
         fits && pools.next().is_none()
@@ -304,6 +312,7 @@ impl RoutingRequest {
             may_split: self.may_split,
             fingerprint: self.fingerprint,
             fetches: self.fetches,
+            is_light: self.is_light,
             ignores_pause: self.ignores_pause,
             is_rival: self.is_rival,
             spare: &self.spare,

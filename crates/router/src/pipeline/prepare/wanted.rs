@@ -1,7 +1,9 @@
 //! Which workers a request may go to. The answer follows the fleet, also while the request waits.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
+use cairn_index::{EngineType, Role};
 use cairn_routing::{Micros, Targets};
 
 use super::gateway::Gateway;
@@ -12,6 +14,7 @@ use super::{Parsed, Prepared};
 use crate::config::TenantConfig;
 use crate::error::ApiError;
 use crate::fleet::Fleet;
+use crate::fleet::pool::Worker;
 use crate::fleet::target::Target;
 use crate::pipeline::trials::participant::Participant;
 
@@ -109,7 +112,32 @@ impl Parsed {
     ) -> Result<(), ApiError> {
         restrict(request, target, self.stored, gateway);
         leave_spare_engines(request, target, self.trial.as_ref());
-        gateway.map_or(Ok(()), |gateway| gateway.check(target))
+        gateway.map_or(Ok(()), |gateway| gateway.check(target))?;
+        self.check_salt(request, target)
+    }
+
+    /// Rejects a request that needs a worker which ignores the salt, and must not serve it so.
+    fn check_salt(&self, request: &RoutingRequest, target: &Target<'_>) -> Result<(), ApiError> {
+        let need = request.salt_need;
+        let barred = || target.pools().flat_map(|pool| need.barred(pool));
+        let Some(first) = barred().next() else { return Ok(()) };
+        // A request without an account is only explained.
+        if self.account.is_some() {
+            barred().for_each(|worker| need.note_barred(worker));
+        }
+        let unsuitable: HashSet<_> = request.unsuitable.iter().collect();
+        let workers = target.pools().flat_map(|pool| &pool.workers);
+        let left = Vec::from_iter(workers.filter(|worker| !unsuitable.contains(&worker.id)));
+        let has = |role| left.iter().any(|worker| worker.spec.role == role);
+        let serves_alone = |worker: &&Worker| match worker.spec.role {
+            Role::Both => true,
+            Role::Decode => worker.spec.engine_type() == EngineType::Vllm,
+            Role::Prefill | Role::Store => false,
+        };
+        if left.iter().any(serves_alone) || (request.may_split && has(Role::Prefill) && has(Role::Decode)) {
+            return Ok(());
+        }
+        Err(need.rejection(first))
     }
 }
 
@@ -133,6 +161,9 @@ fn restrict(
     let others = target.pools().filter(|pool| pool.name != request.pool.name);
     request.other_pools = others.map(|pool| pool.name.clone()).collect();
     target.unsuitable.clone_into(&mut request.unsuitable);
+    let need = request.salt_need;
+    let barred = target.pools().flat_map(|pool| need.barred(pool));
+    request.unsuitable.extend(barred.map(|worker| worker.id));
     let workers = || target.pools().flat_map(|pool| &pool.workers);
     let tag = stored.and_then(|stored| stored.engine);
     if let Some(tag) = tag.filter(|tag| workers().any(|worker| worker.engine.tag == *tag)) {

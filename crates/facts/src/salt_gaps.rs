@@ -1,0 +1,147 @@
+//! The paths at which engines ignore `cache_salt`. Such a request uses the unsalted blocks and files, which all clients share.
+
+use cairn_index::EngineType;
+
+/// Major, minor and patch number.
+type ReleaseNumber = [u32; 3];
+
+/// The first release that obeys the salt, if no known release does.
+const NEVER: ReleaseNumber = [u32::MAX; 3];
+
+/// Each row has an engine type, the first release that obeys the salt, and the paths at which earlier releases run the model without it.
+/// The rows follow the request types of each release. `docs/engines.md` has the same table.
+const GAPS: [(EngineType, ReleaseNumber, &[&str]); 10] = [
+    (EngineType::Vllm, [0, 10, 0], &["/v1/completions", "/v1/responses"]),
+    (
+        EngineType::Vllm,
+        [0, 16, 0],
+        &[
+            "/v1/embeddings",
+            "/pooling",
+            "/classify",
+            "/score",
+            "/v1/score",
+            "/rerank",
+            "/v1/rerank",
+            "/v2/rerank",
+        ],
+    ),
+    (EngineType::Vllm, [0, 27, 0], &["/v1/messages"]),
+    (EngineType::Vllm, [0, 32, 0], &["/generative_scoring"]),
+    (EngineType::Vllm, [0, 36, 0], &["/v2/embed"]),
+    (
+        EngineType::Vllm,
+        NEVER,
+        &["/cohere/v2/chat", "/v1/audio/transcriptions", "/v1/audio/translations"],
+    ),
+    // The requests have the field since 0.5.3, but the scheduler dropped it.
+    (
+        EngineType::Sglang,
+        [0, 5, 11],
+        &["/v1/chat/completions", "/v1/completions", "/v1/responses"],
+    ),
+    (EngineType::Sglang, [0, 5, 18], &["/generate"]),
+    (EngineType::Sglang, [1, 0, 1], &["/v1/messages"]),
+    (
+        EngineType::Sglang,
+        NEVER,
+        &[
+            "/v1/embeddings",
+            "/encode",
+            "/classify",
+            "/v1/classify",
+            "/v1/score",
+            "/v1/rerank",
+            "/v1/decisions",
+            "/v1/systemone",
+            "/v1/audio/transcriptions",
+        ],
+    ),
+];
+
+/// A set of paths at which the salt is ignored. Each bit stands for a row of the table.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SaltGaps(u32);
+
+impl SaltGaps {
+    /// The gaps of all engines together.
+    pub const ALL: Self = Self((1 << GAPS.len()) - 1);
+
+    /// The gaps of an engine that reports this `version`. Without a release's number, the oldest tested release is assumed.
+    #[must_use]
+    pub fn of(engine_type: EngineType, version: Option<&str>) -> Self {
+        let release = version.and_then(release_number).unwrap_or(match engine_type {
+            EngineType::Vllm => [0, 32, 0],
+            EngineType::Sglang => [0, 5, 23],
+        });
+        let rows = GAPS.iter().enumerate();
+        let own = rows.filter(|(_, (of, obeyed_since, _))| *of == engine_type && release < *obeyed_since);
+        Self(own.map(|(row, _)| 1 << row).sum())
+    }
+
+    /// The gaps of both.
+    #[must_use]
+    pub fn union(self, other: Self) -> Self {
+        Self(self.0 | other.0)
+    }
+
+    /// The table's copy of `path`, if it is one of the gaps.
+    #[must_use]
+    pub fn find(self, path: &str) -> Option<&'static str> {
+        let own = GAPS.iter().enumerate().filter(|(row, _)| (self.0 >> row) & 1 == 1);
+        own.flat_map(|(_, (_, _, paths))| *paths)
+            .copied()
+            .find(|gap| *gap == path)
+    }
+
+    /// Whether the salt is ignored at `path`.
+    #[must_use]
+    pub fn contains(self, path: &str) -> bool {
+        self.find(path).is_some()
+    }
+}
+
+/// Reads `0.27.0`, `0.5.10.post1` or `0.26.1rc1.dev7+g1a2b`. A build without git's tags has no number: `0.1.dev7`, `0.0.0.dev1`.
+fn release_number(version: &str) -> Option<ReleaseNumber> {
+    let mut parts = version.split('.').map(|part| {
+        let digits = part.split(|c: char| !c.is_ascii_digit()).next()?;
+        digits.parse::<u32>().ok()
+    });
+    let number = [parts.next()??, parts.next()??, parts.next()??];
+    (number != [0; 3]).then_some(number)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gap_ends_with_the_release_that_obeys_the_salt() {
+        use EngineType::{Sglang, Vllm};
+        let cases = [
+            (Sglang, "0.5.23", "/v1/messages", true),
+            (Sglang, "1.0.1", "/v1/messages", false),
+            (Sglang, "0.5.23", "/v1/chat/completions", false),
+            (Sglang, "0.5.10.post1", "/v1/chat/completions", true),
+            (Sglang, "0.5.9", "/generate", true),
+            (Sglang, "7.0.0", "/v1/embeddings", true),
+            (Sglang, "0.0.0.dev1+g1a2b", "/v1/messages", true),
+            (Sglang, "0.0.0.dev1+g1a2b", "/generate", false),
+            (Vllm, "0.26.1rc1.dev7+g1a2b", "/v1/messages", true),
+            (Vllm, "0.27.0+cpu", "/v1/messages", false),
+            (Vllm, "0.1.dev7+g1a2b", "/v1/completions", false),
+            (Vllm, "0.9.2", "/v1/completions", true),
+            (Vllm, "0.35.0", "/v2/embed", true),
+            (Vllm, "0.36.0", "/v2/embed", false),
+            (Vllm, "0.36.0", "/cohere/v2/chat", true),
+            (Vllm, "0.36.0", "/v1/embeddings", false),
+            (Vllm, "99999999999.1.1", "/v1/messages", false),
+            (Vllm, "", "/tokenize", false),
+        ];
+        for (engine_type, version, path, is_ignored) in cases {
+            let gaps = SaltGaps::of(engine_type, Some(version));
+            assert_eq!(gaps.contains(path), is_ignored, "{engine_type:?} {version} {path}");
+            assert!(SaltGaps::ALL.contains(path) || !is_ignored);
+        }
+    }
+}
