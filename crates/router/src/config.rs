@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use crate::runtime::io_threads;
 pub use picker::{PickerConfig, PickerTls};
 pub(crate) use pool::routing_policy;
-pub use pool::{PASS_THROUGH, PoolConfig};
+pub use pool::{IgnoredSalt, PASS_THROUGH, PoolConfig};
 pub use queue::{QueueConfig, TargetsConfig};
 pub use training::TrainingConfig;
 

@@ -13,6 +13,7 @@ pub(crate) mod objectives;
 mod other_traffic;
 mod pass_through;
 mod revisions;
+mod salts;
 pub(crate) mod switch;
 mod transfers;
 mod waits;
@@ -165,6 +166,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
             of_pool(pool, &operator.config, &mut findings);
         }
         adapters::check(pool, &mut findings);
+        salts::check(pool, &mut findings);
         limits::check_headroom(operator, pool, &mut findings);
         revisions::check(pool, &mut findings);
         revisions::check_worse(&operator.recent.revisions.lock().of(&pool.name), &mut findings);

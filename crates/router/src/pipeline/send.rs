@@ -36,7 +36,13 @@ impl Attempt<'_> {
     /// A chosen worker, or an error if the worker was removed since the decision.
     pub(crate) fn worker(&self, id: WorkerId) -> Result<&Worker, ApiError> {
         let removed = || ApiError::unavailable("no_engine", "the chosen engine was just removed; retry the request");
-        self.fleet.worker(id).map(|(_, worker)| worker).ok_or_else(removed)
+        let (pool, worker) = self.fleet.worker(id).ok_or_else(removed)?;
+        // The worker may have joined during the decision.
+        let need = self.request.routing.salt_need;
+        if need.bars(pool, worker) {
+            return Err(need.rejection(worker));
+        }
+        Ok(worker)
     }
 
     /// The edits that the body needs for a worker.

@@ -25,6 +25,7 @@ use crate::fleet::Fleet;
 use crate::fleet::other_routers::OtherRouter;
 use crate::fleet::other_routers::caller::Caller;
 use crate::fleet::other_routers::duties::Duty;
+use crate::fleet::salts::SaltNeed;
 use crate::metrics::Reason;
 use crate::pipeline::admit::body_memory::HeldBody;
 use crate::pipeline::prepare::{Clearance, RequestHead, scan};
@@ -184,7 +185,9 @@ impl Proxy {
             router, head, known, ..
         } = passing;
         let sender = self.sender();
+        let salt_need = |known: Known<'_>| SaltNeed::of(known.parsed.endpoint, head.uri.path(), &known.parsed.salt);
         if let Some(known) = known {
+            salt_need(known).check_all(known.pool)?;
             self.waiting_room.time(exchange, &known.pool.name, head, known.parsed);
         }
         exchange.journal.passed_through();
@@ -218,6 +221,9 @@ impl Proxy {
             return Ok(Server::Cairn(clearance));
         }
         self.count_passed("passed");
+        if let Some(known) = known.filter(|_| response.status().is_success()) {
+            salt_need(known).note_served_by_any(known.pool);
+        }
         if let Some(check) = &passing.check
             && response.status().is_success()
         {

@@ -12,15 +12,17 @@ use super::routing_request::RoutingRequest;
 use super::split_rules::{can_split, check_outputs};
 use super::urgency::Priority;
 use super::{ExplainOptions, Parsed, Preparer, RequestHead, identity, policy_by_name};
-use crate::body::{Fields, ScannedBody};
+use crate::body::{Endpoint, Fields, ScannedBody};
 use crate::config::Config;
 use crate::error::ApiError;
 use crate::fleet::Fleet;
 use crate::fleet::pool::Pool;
+use crate::fleet::salts::SaltNeed;
 use crate::fleet::target::Target;
 use crate::metrics::Reason;
 use crate::pipeline::admit::party::Party;
 use crate::pipeline::choose::policies;
+use crate::pipeline::queue::claim::needs_gpu;
 use crate::pipeline::track::journal::Journal;
 use crate::pipeline::trials::participant::Participant;
 use crate::tokenize::too_long;
@@ -36,6 +38,7 @@ struct Reading<'a> {
     body: &'a ScannedBody,
     parsed: &'a Parsed,
     party: &'a Party,
+    salt_need: SaltNeed,
     policy: Option<&'static str>,
     /// Whether to keep the token ids.
     token_ids: bool,
@@ -77,6 +80,7 @@ impl Preparer {
             body,
             parsed: &parsed,
             party: &head.party,
+            salt_need: SaltNeed::of(parsed.endpoint, head.uri.path(), &parsed.salt),
             policy: parsed.policy(selected, head),
             token_ids: options.token_ids,
         };
@@ -92,6 +96,8 @@ impl Preparer {
                 .push(Box::pin(self.read_prompts(&reading, variant, &mut fields)).await?);
         }
         request.fingerprint = identity::fingerprint(request.root, head.uri.path(), body.bytes());
+        request.salt_need = reading.salt_need;
+        request.is_light = parsed.endpoint == Endpoint::Other && !needs_gpu(&head.method, head.uri.path());
         request.fetches = identity::fetches(body.bytes());
         request.affinity = affinity(&head.headers, &fields)?;
         if request.affinity.is_empty()
@@ -179,10 +185,7 @@ impl Preparer {
         }
         let token_ids = reading.token_ids.then(|| tokens.prompts.clone());
         let adapter = parsed.adapter(&target);
-        let own_salt = pool
-            .salt
-            .map(|own| crate::fleet::directories::salted(&parsed.salt, own));
-        let salt = own_salt.as_ref().unwrap_or(&parsed.salt);
+        let salt = &*reading.salt_need.in_keys(pool, &parsed.salt);
         if !pool.chunk_rules.is_empty() && adapter.is_none() && !is_doubtful {
             self.cluster.store_check().offer(&pool.name, salt, &tokens.prompts);
         }
@@ -213,7 +216,9 @@ impl Preparer {
         request.choices = fields.choices.max(1);
         request.policy = policy;
         request.is_rival = parsed.trial.as_ref().is_some_and(Participant::has_rival_policy);
-        request.may_split = self.config.disaggregation && can_split(pool, parsed.endpoint, reading.body, fields, count);
+        let whole = target.pools().find(|whole| whole.name == pool.name).unwrap_or(pool);
+        request.may_split =
+            self.config.disaggregation && can_split(whole, parsed.endpoint, reading.body, fields, count);
         Ok(request)
     }
 }
