@@ -1,12 +1,10 @@
 """An engine keeps its salt while it may share a folder with other weights, whatever happens to other folders and to its agent."""
 
 import itertools
-import json
 import shutil
-from pathlib import Path
 
-import client
 import pytest
+from mock_engine import MockEngine, sglang
 from predictions import tokens
 from roles import Role
 from testbed import SimulatedEngine, Testbed
@@ -28,6 +26,7 @@ class Host:
         self.tier = bed.folder / "tier"
         self.index = bed.index(feature_level_delay_s=0, lease_ms=2_000)
         self.engines: list[SimulatedEngine] = []
+        self.clocks: dict[str, MockEngine] = {}
 
     def engine(self, model: str, folder: str) -> SimulatedEngine:
         return self.bed.engine(model=model, cache={"directory": str(self.tier / folder)})
@@ -36,19 +35,26 @@ class Host:
         self.engines += [each for each in engines if each not in self.engines]
         directory = {"path": str(self.tier), "size_gib": 0.01, "reach": "pool"}
         own = {"agent": {"id": name, "host": name}, "data_dir": str(self.bed.folder / name), "poll": {"discovery_interval_ms": 200}}
-        return self.bed.agent(self.index, [{"url": each.url, "revision": "v1"} for each in engines], directory=[directory], **own)
+        self.clocks[name] = sglang()
+        sections = [{"url": each.url, "revision": "v1"} for each in engines] + [{"url": self.clocks[name].url, "events": "off"}]
+        agent = self.bed.agent(self.index, sections, directory=[directory], **own)
+        urls = {each.url for each in engines}
+        wait_until("the engines are registered", lambda: urls <= {each["engine_url"] for each in self.bed.workers(self.index)}, pause=0.2)
+        self.await_claims()
+        return agent
 
-    def await_claims(self, engine: SimulatedEngine) -> None:
-        """Waits until the index has the result of a discovery that began after this call. New adapters show that."""
-        for _ in range(2):
-            name = f"mark-{next(SEEDS)}"
-            assert client.post(f"{engine.url}/v1/load_lora_adapter", {"lora_name": name, "lora_path": "/a"}).status == 200
-            wait_until("the engine registers again", lambda name=name: name in json.dumps(self.bed.workers(self.index)), pause=0.2)
+    def await_claims(self) -> None:
+        """Waits for some rounds of each agent's discovery, which an engine without a directory counts."""
+
+        def rounds(clock: MockEngine) -> int:
+            return sum(request.path == "/v1/models" for request in clock.seen)
+
+        goals = {clock: rounds(clock) + 4 for clock in self.clocks.values()}
+        wait_until("the agents have claimed again", lambda: all(rounds(clock) >= goal for clock, goal in goals.items()))
 
     def crossed_tokens(self) -> int:
         """Sends new prompts to one model and then to the other. Returns the tokens that the second had cached."""
-        for engine in self.engines:
-            self.await_claims(engine)
+        self.await_claims()
         router = self.bed.router_of(self.index, self.engines)
         cached = 0
         for order in (MODELS, MODELS[::-1]) * 2:
@@ -60,7 +66,7 @@ class Host:
 
     def has_salt(self, engine: SimulatedEngine, model: str) -> bool:
         """Whether a router's request misses what the engine has cached without a salt. The model must have no other engine."""
-        self.await_claims(engine)
+        self.await_claims()
         request = prompt(model, next(SEEDS))
         engine.complete(request)
         router = self.bed.router_of(self.index, [engine])
@@ -70,10 +76,7 @@ class Host:
 
     def share_a_folder(self, folder: str = "v1") -> tuple[list[SimulatedEngine], Role]:
         engines = [self.engine(model, folder) for model in MODELS]
-        agent = self.agent("a", engines)
-        for engine in engines:
-            self.await_claims(engine)
-        return engines, agent
+        return engines, self.agent("a", engines)
 
     def add_new_folders(self) -> None:
         """Engines of another agent leave their folders behind."""
@@ -120,7 +123,6 @@ def test_salt_stays_when_the_shared_folder_is_deleted(host: Host) -> None:
 def test_engine_in_its_own_folder_ignores_later_folders(host: Host) -> None:
     own = host.engine("medical", "medical/v1")
     agent = host.agent("a", [own])
-    host.await_claims(own)
     other = host.engine("legal", "v1")
     host.agent("b", [other])
     assert not host.has_salt(other, "legal")
@@ -131,23 +133,22 @@ def test_engine_in_its_own_folder_ignores_later_folders(host: Host) -> None:
 
 def test_salt_ends_with_a_restart_in_a_folder_of_its_own(host: Host) -> None:
     first = host.engine("legal", "v1")
-    agent = host.agent("b", [first])
-    host.await_claims(first)
+    host.agent("b", [first])
     later = host.engine("medical", "v1")
     host.agent("a", [later])
     assert host.has_salt(later, "medical")
-    for role in (agent, first.role, later.role):
-        role.stop()
+    first.role.stop()
+    later.role.stop()
     shutil.rmtree(host.tier / "v1")
     moved = host.bed.engine(model="medical", listen=later.url.removeprefix("http://"), cache={"directory": str(host.tier / "medical/v1")})
-    assert not host.has_salt(moved, "medical")
+    wait_until("the salt ends", lambda: not host.has_salt(moved, "medical"))
 
 
 def test_damaged_memory_of_folders_is_replaced(host: Host) -> None:
     engines, agent = host.share_a_folder()
-    [file] = wait_until("the agent saves the folders", lambda: list(Path(host.bed.folder / "a").glob("folders-*.json")))
+    [file] = wait_until("the agent saves the folders", lambda: list((host.bed.folder / "a").glob("folders-*.json")))
     agent.stop()
     file.write_text('{"version": 1, "engines": [')
     host.agent("a", engines)
     assert host.crossed_tokens() == 0
-    wait_until("the file is whole again", lambda: file.read_text().count('"url"') == 2)
+    wait_until("the file is whole again", lambda: all(each.url in file.read_text() for each in engines))
