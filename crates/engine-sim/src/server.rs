@@ -6,11 +6,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairn_net::listeners::{ACCEPT_PAUSE, ENGINE_PORT, http1_server};
 use http::{Request, StatusCode};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
@@ -22,18 +23,14 @@ use crate::api::{self, Call, EngineStopped};
 use crate::engine::{Engine, Hang};
 use crate::http::{ApiError, Reply};
 
-/// Maximum number of open connections. Further connections wait in the listener's backlog.
-const CONNECTIONS_MAX: usize = 16_384;
 /// Maximum body size in bytes. The limit is above a router's default, because real engines have no limit.
 const BODY_BYTES_MAX: usize = 128 << 20;
-/// Time to receive a request body.
+/// Longest pause in a request body. Real engines accept a body however slowly it arrives.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time to receive a request head or to finish a TLS handshake. A connection that takes longer is closed.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(75);
 
 /// Accepts connections until shutdown. Open connections finish their current request.
 pub(crate) async fn serve(engine: Arc<Engine>, listener: TcpListener, shutdown: CancellationToken, tasks: TaskTracker) {
-    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let slots = Arc::new(Semaphore::new(ENGINE_PORT.connections));
     loop {
         let Ok(slot) = slots.clone().acquire_owned().await else {
             return;
@@ -47,7 +44,7 @@ pub(crate) async fn serve(engine: Arc<Engine>, listener: TcpListener, shutdown: 
             Err(error) => {
                 // The usual cause is a lack of file descriptors. Pause instead of spinning until connections close.
                 tracing::debug!(%error, "accepting a connection failed");
-                tokio::time::sleep(Duration::from_millis(10)).await;
+                tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             }
         };
@@ -59,7 +56,7 @@ pub(crate) async fn serve(engine: Arc<Engine>, listener: TcpListener, shutdown: 
         tasks.spawn(async move {
             match tls {
                 None => connection(engine, stream, peer, shutdown).await,
-                Some(tls) => match tokio::time::timeout(HEAD_TIMEOUT, tls.accept(stream)).await {
+                Some(tls) => match tokio::time::timeout(ENGINE_PORT.handshake_timeout, tls.accept(stream)).await {
                     Ok(Ok(stream)) => connection(engine, stream, peer, shutdown).await,
                     Ok(Err(_)) | Err(_) => tracing::debug!("TLS handshake failed"),
                 },
@@ -77,10 +74,7 @@ where
         let engine = engine.clone();
         async move { handle(&engine, request, peer).await }
     });
-    let connection = hyper::server::conn::http1::Builder::new()
-        .timer(TokioTimer::new())
-        .header_read_timeout(HEAD_TIMEOUT)
-        .serve_connection(TokioIo::new(stream), service);
+    let connection = http1_server(ENGINE_PORT.head_timeout).serve_connection(TokioIo::new(stream), service);
     tokio::pin!(connection);
     let ended = tokio::select! {
         ended = connection.as_mut() => ended,
@@ -119,17 +113,20 @@ async fn handle(engine: &Arc<Engine>, request: Request<Incoming>, peer: SocketAd
 }
 
 async fn read(body: Incoming) -> Result<Bytes, ApiError> {
-    let collected = tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, BODY_BYTES_MAX).collect()).await;
-    match collected {
-        Ok(Ok(collected)) => Ok(collected.to_bytes()),
-        Ok(Err(error)) if error.is::<LengthLimitError>() => Err(ApiError::status(
-            StatusCode::PAYLOAD_TOO_LARGE,
-            format!("the request body is larger than {BODY_BYTES_MAX} bytes; shorten the prompt"),
-        )),
-        Ok(Err(_)) => Err(ApiError::bad("the connection closed before the end of the body")),
-        Err(_) => Err(ApiError::status(
-            StatusCode::REQUEST_TIMEOUT,
-            "the request body did not arrive within 30 seconds",
-        )),
+    let mut body = Limited::new(body, BODY_BYTES_MAX);
+    let mut bytes = Vec::new();
+    let paused = |_| ApiError::status(StatusCode::REQUEST_TIMEOUT, "the request body paused for 30 seconds");
+    while let Some(frame) = tokio::time::timeout(BODY_TIMEOUT, body.frame()).await.map_err(paused)? {
+        match frame {
+            Ok(frame) => bytes.extend_from_slice(&frame.into_data().unwrap_or_default()),
+            Err(error) if error.is::<LengthLimitError>() => {
+                return Err(ApiError::status(
+                    StatusCode::PAYLOAD_TOO_LARGE,
+                    format!("the request body is larger than {BODY_BYTES_MAX} bytes; shorten the prompt"),
+                ));
+            }
+            Err(_) => return Err(ApiError::bad("the connection closed before the end of the body")),
+        }
     }
+    Ok(bytes.into())
 }

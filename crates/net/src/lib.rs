@@ -1,6 +1,7 @@
 //! Networking code that all roles share.
 //!
 //! [`security`] has tokens and TLS for all ports. [`http`] and [`redis`] are the clients for these protocols.
+//! [`listeners`] has the limits of all HTTP and gRPC ports.
 //! [`HeldPort`] reserves a port for a process that isn't running. [`IndexMembers`] lists the index nodes to call.
 //! [`ConfigWarning`] has the wrong settings and files with which this process runs.
 
@@ -9,6 +10,7 @@ mod config_warning;
 pub mod http;
 mod index_members;
 pub mod kubernetes;
+pub mod listeners;
 mod port;
 pub mod redis;
 pub mod security;

@@ -49,7 +49,7 @@ pub(crate) fn assemble(
         bytes_max: config.max_body_bytes,
         timeout: Duration::from_millis(config.body_timeout_ms),
     };
-    let bodies = BodyReader::new(limits, config.body_memory_bytes);
+    let bodies = BodyReader::new(limits, config.body_memory_bytes, config.max_connections);
     let operator = Arc::new(Operator {
         name,
         url: Default::default(),

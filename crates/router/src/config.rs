@@ -110,9 +110,11 @@ pub struct Config {
     pub max_body_bytes: usize,
     /// Maximum memory in bytes for all bodies that are being received or wait for an engine.
     pub body_memory_bytes: usize,
-    /// Maximum time in ms for a request body to arrive.
+    /// Maximum time in ms for each 32 KiB of a request body to arrive. A body that takes longer as a whole may lose its memory
+    /// to one that waits.
     pub body_timeout_ms: u64,
-    /// Maximum number of client connections; further ones wait to be accepted.
+    /// Maximum number of client connections; further ones wait to be accepted. Above 32,768, also the maximum number of open
+    /// HTTP/2 requests.
     pub max_connections: usize,
     /// Time in ms after which an idle client connection is closed. Keep it longer than the idle time of a load balancer before
     /// the router, which is 60 s for most.

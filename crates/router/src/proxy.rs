@@ -1,5 +1,6 @@
 //! The proxy: carries requests to engines, and the responses back.
 
+mod body_clock;
 pub(crate) mod continuation;
 mod copy;
 pub(crate) mod forward;

@@ -111,7 +111,7 @@ async fn open(config: Config) -> Result<Running, StartError> {
     check_listen(&config)?;
     let credentials = load_credentials(&config)?;
     warn_of_unusable_nodes(&config, &credentials);
-    let (listener, addr) = bind("listen", &config.listen).await?;
+    let (listener, addr) = bind("listen", &config.listen)?;
     check_sources(&config)?;
     let last_registry = registry::load(&config.data_dir).map_err(|problem| StartError::file("data_dir", problem))?;
     let front = Arc::new(build(config, &credentials)?);
@@ -165,15 +165,13 @@ async fn find_own_url(operator: Arc<crate::operator::Operator>, bound: SocketAdd
     std::future::pending().await
 }
 
-async fn bind(field: &'static str, address: &str) -> Result<(TcpListener, SocketAddr), StartError> {
+fn bind(field: &'static str, address: &str) -> Result<(TcpListener, SocketAddr), StartError> {
     let failed = |source| StartError::Bind {
         address: address.to_owned(),
         field,
         source,
     };
-    let listener = TcpListener::bind(parse_address(field, address)?)
-        .await
-        .map_err(failed)?;
+    let listener = cairn_net::listeners::listen(parse_address(field, address)?).map_err(failed)?;
     let bound = listener.local_addr().map_err(failed)?;
     Ok((listener, bound))
 }
@@ -202,7 +200,7 @@ async fn open_picker(
     ];
     for ((field, address, port), bound) in ports.into_iter().zip(&mut addresses) {
         if !address.is_empty() {
-            let (listener, address) = bind(field, address).await?;
+            let (listener, address) = bind(field, address)?;
             tasks.spawn(server.clone().accept(listener, port));
             *bound = Some(address);
         }

@@ -4,16 +4,15 @@ use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
+use cairn_net::listeners::{ACCEPT_PAUSE, METRICS_PORT, http1_server};
 use cairn_net::security::{Admits, CurrentTls};
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::Full;
 use hyper::body::Incoming;
-use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
@@ -22,10 +21,6 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::SharedRegistry;
 
-/// Maximum number of open connections. Scrapers and probes need few.
-const CONNECTIONS_MAX: usize = 64;
-/// Time to receive a request head or to finish a TLS handshake.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 const TEXT: &str = "text/plain; charset=utf-8";
 
 /// Probe: the process works.
@@ -91,7 +86,7 @@ pub async fn serve_ops(addr: SocketAddr, state: OpsState, guard: Option<OpsGuard
 }
 
 async fn accept(listener: TcpListener, state: Arc<OpsState>, guard: Option<Arc<OpsGuard>>) {
-    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let slots = Arc::new(Semaphore::new(METRICS_PORT.connections));
     loop {
         let Ok(slot) = slots.clone().acquire_owned().await else {
             return;
@@ -100,7 +95,7 @@ async fn accept(listener: TcpListener, state: Arc<OpsState>, guard: Option<Arc<O
             Ok((stream, _)) => stream,
             Err(error) => {
                 tracing::debug!(%error, "accepting a connection on the metrics port failed");
-                tokio::time::sleep(Duration::from_millis(50)).await;
+                tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             }
         };
@@ -110,7 +105,7 @@ async fn accept(listener: TcpListener, state: Arc<OpsState>, guard: Option<Arc<O
                 None => serve(stream, state, None).await,
                 Some(guard) => {
                     let acceptor = TlsAcceptor::from((guard.tls)());
-                    match tokio::time::timeout(HEAD_TIMEOUT, acceptor.accept(stream)).await {
+                    match tokio::time::timeout(METRICS_PORT.handshake_timeout, acceptor.accept(stream)).await {
                         Ok(Ok(stream)) => {
                             let has_cert = stream.get_ref().1.peer_certificates().is_some();
                             serve(stream, state, Some((guard, has_cert))).await;
@@ -137,9 +132,7 @@ where
         };
         async move { Ok::<_, Infallible>(response) }
     });
-    let served = http1::Builder::new()
-        .timer(TokioTimer::new())
-        .header_read_timeout(HEAD_TIMEOUT)
+    let served = http1_server(METRICS_PORT.head_timeout)
         .serve_connection(TokioIo::new(stream), service)
         .await;
     if let Err(error) = served {

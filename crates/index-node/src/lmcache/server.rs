@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairn_net::listeners::{ACCEPT_PAUSE, LMCACHE_PORT, http1_server};
 use cairn_net::security::Credentials;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderValue};
-use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -27,22 +27,14 @@ use super::coordinator::Coordinator;
 use super::lookup::lookup;
 use super::messages::{ChunkSize, Events, InstanceEntry, Lookup, Registration, check_instance};
 
-/// Maximum number of open connections. Each server has two.
-const CONNECTIONS_MAX: usize = 4096;
 /// Largest body. LMCache sends the tokens of all chunks that were stored in the last second.
 const BODY_BYTES_MAX: usize = 64 << 20;
 /// Longest metadata of an instance in bytes. LMCache sends none.
 const METADATA_BYTES_MAX: usize = 16 << 10;
 /// Largest sum of the bodies that are read or handled at the same time. Bodies wait while the index has no majority.
 const BODIES_BYTES_MAX: usize = 256 << 20;
-/// Time to finish a TLS handshake.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time to receive the next request head. LMCache closes unused connections after 5 seconds. The server must not do
-/// that first, because events in flight would be lost.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time to receive a body.
+/// Time to receive a body. LMCache itself gives up after 2 seconds.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 type Reply = Response<Full<Bytes>>;
 
@@ -66,7 +58,7 @@ pub(super) async fn serve(
         credentials: credentials.clone(),
         bodies: Semaphore::new(BODIES_BYTES_MAX >> 10),
     });
-    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let slots = Arc::new(Semaphore::new(LMCACHE_PORT.connections));
     loop {
         let Ok(slot) = slots.clone().acquire_owned().await else {
             return;
@@ -90,7 +82,12 @@ pub(super) async fn serve(
                 match tls {
                     None => connection(port, stream).await,
                     Some(tls) => {
-                        match tokio::time::timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls).accept(stream)).await {
+                        match tokio::time::timeout(
+                            LMCACHE_PORT.handshake_timeout,
+                            TlsAcceptor::from(tls).accept(stream),
+                        )
+                        .await
+                        {
                             Ok(Ok(stream)) => connection(port, stream).await,
                             Ok(Err(error)) => tracing::debug!(%error, "TLS handshake of an LMCache server failed"),
                             Err(_) => tracing::debug!("TLS handshake of an LMCache server timed out"),
@@ -119,9 +116,7 @@ async fn connection(port: Arc<Port>, stream: impl AsyncRead + AsyncWrite + Unpin
             Ok::<_, Infallible>(reply)
         }
     });
-    let served = http1::Builder::new()
-        .timer(TokioTimer::new())
-        .header_read_timeout(HEAD_TIMEOUT)
+    let served = http1_server(LMCACHE_PORT.head_timeout)
         .serve_connection(TokioIo::new(stream), service)
         .await;
     if let Err(error) = served {

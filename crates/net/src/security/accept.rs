@@ -3,7 +3,6 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::Stream;
 use rustls::ServerConfig;
@@ -13,14 +12,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::{Credentials, handshake_error};
 use crate::Socket;
-
-/// Maximum time for a TLS handshake.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of unfinished handshakes: enough for all agents of a large fleet at once, with some 10 KiB each. Further
-/// connections wait in the listener's queue.
-const HANDSHAKES_MAX: usize = 2_048;
-/// Pause after a failed accept, for example without free file descriptors, so that the loop doesn't spin.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+use crate::listeners::{ACCEPT_PAUSE, INDEX_HANDSHAKES_MAX, INDEX_PORT};
 
 impl Credentials {
     /// The connections to a gRPC port, for `serve_with_incoming` of a [`Credentials::server_builder`]. Dropping the stream
@@ -49,7 +41,7 @@ impl Port {
                     Ok(Some(connection)) => return connection,
                     Ok(None) | Err(_) => continue,
                 },
-                accepted = self.listener.accept(), if self.handshakes.len() < HANDSHAKES_MAX => accepted,
+                accepted = self.listener.accept(), if self.handshakes.len() < INDEX_HANDSHAKES_MAX => accepted,
             };
             let (stream, client) = match accepted {
                 Ok(accepted) => accepted,
@@ -84,7 +76,7 @@ async fn handshake(
     stream: TcpStream,
     client: SocketAddr,
 ) -> Option<Socket> {
-    let error = match tokio::time::timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls).accept(stream)).await {
+    let error = match tokio::time::timeout(INDEX_PORT.handshake_timeout, TlsAcceptor::from(tls).accept(stream)).await {
         Ok(Ok(stream)) => return Some(Socket::Tls(Box::new(stream.into()))),
         Ok(Err(error)) => error,
         Err(_) => io::Error::from(io::ErrorKind::TimedOut),

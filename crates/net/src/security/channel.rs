@@ -9,19 +9,12 @@ use tonic::transport::{Channel, Endpoint, Server};
 
 use super::connect::Connector;
 use super::{ClientAuth, Credentials, SecurityError, rule};
+use crate::listeners::{self, INDEX_CONNECTION_WINDOW, INDEX_PORT};
 
 /// Time limit for a TCP connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit for a TCP connection and the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval of HTTP/2 keepalive pings. A connection without a reply within [`KEEPALIVE_TIMEOUT`] is closed.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
-/// HTTP/2 flow-control windows: enough for several snapshot chunks. A stalled reader buffers at most this much.
-const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
-/// Maximum number of open streams per connection.
-const STREAMS_PER_CONNECTION_MAX: u32 = 1024;
 
 /// A channel that sends the token of this process with every call.
 pub type AuthChannel = InterceptedService<Channel, ClientAuth>;
@@ -50,11 +43,11 @@ impl Credentials {
             .map_err(|error| problem(error.to_string()))?
             .origin(origin)
             .connect_timeout(HANDSHAKE_TIMEOUT)
-            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
-            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+            .http2_keep_alive_interval(INDEX_PORT.ping_interval)
+            .keep_alive_timeout(INDEX_PORT.ping_timeout)
             .keep_alive_while_idle(true)
-            .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .initial_stream_window_size(INDEX_PORT.stream_window)
+            .initial_connection_window_size(INDEX_CONNECTION_WINDOW)
             .connect_with_connector_lazy(Connector::new(self.clone(), CONNECT_TIMEOUT));
         Ok(InterceptedService::new(channel, self.client_auth()))
     }
@@ -89,15 +82,10 @@ impl Credentials {
         Ok(bare)
     }
 
-    /// A gRPC server builder with keepalive. Services need [`Credentials::guard`], and connections come from
+    /// A gRPC server builder with the limits of an index node. Services need [`Credentials::guard`], and connections come from
     /// [`Credentials::incoming`].
     #[must_use]
     pub fn server_builder(&self) -> Server {
-        Server::builder()
-            .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-            .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
-            .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
-            .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        listeners::index_server()
     }
 }

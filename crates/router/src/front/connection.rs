@@ -8,31 +8,27 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use hyper::server::conn::{http1, http2};
+use cairn_net::listeners::{CLIENT_PORT, http1_server};
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use crate::error::ApiError;
-use crate::front::Front;
 use crate::front::dispatch::{Client, serve as serve_request};
 use crate::front::read_buffer::ShortReads;
+use crate::front::{Front, http2, http2_request};
 use crate::runtime::ready_flag::ReadyFlag;
 
-/// Maximum time for a TLS handshake.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time for the response to a client without TLS.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
-/// First bytes of an HTTP/2 connection (RFC 9113, section 3.4). No HTTP/1 method starts with these bytes.
-const HTTP2_PREFACE: &[u8; 4] = b"PRI ";
+/// Time from the last request of an unwanted HTTP/2 connection to its end. h2 sends GOAWAY ahead of the responses that it has
+/// buffered, and some clients read nothing after GOAWAY.
+const CLOSE_DELAY: Duration = Duration::from_secs(1);
 /// Pause before an incomplete preface is read again.
 const PREFACE_PAUSE: Duration = Duration::from_millis(10);
-/// Time between two pings on an HTTP/2 connection. Pings detect clients that have vanished.
-const PING_INTERVAL: Duration = Duration::from_secs(30);
-/// Maximum number of requests at once on one HTTP/2 connection.
-const STREAMS_MAX: u32 = 1_024;
 
 /// Serves a connection without TLS. Clients may start with HTTP/2 (prior knowledge).
 pub(crate) async fn serve(front: Arc<Front>, stream: TcpStream, peer: SocketAddr, close: CancellationToken) {
@@ -56,12 +52,12 @@ pub(crate) async fn serve_tls(
     peer: SocketAddr,
     close: CancellationToken,
 ) {
-    match tokio::time::timeout(HANDSHAKE_TIMEOUT, starts_without_tls(&stream)).await {
+    match tokio::time::timeout(CLIENT_PORT.handshake_timeout, starts_without_tls(&stream)).await {
         Ok(true) => return refuse_without_tls(stream).await,
         Ok(false) => {}
         Err(_) => return tracing::trace!("a client sent nothing"),
     }
-    match tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await {
+    match tokio::time::timeout(CLIENT_PORT.handshake_timeout, tls.accept(stream)).await {
         Ok(Ok(stream)) if stream.get_ref().1.alpn_protocol() == Some(b"h2") => {
             serve_http2(front, stream, peer, close).await;
         }
@@ -100,10 +96,10 @@ fn idle_timeout(front: &Front) -> Duration {
 
 /// Peeks at the first bytes in the socket.
 async fn starts_with_http2(stream: &TcpStream) -> bool {
-    let mut start = [0; HTTP2_PREFACE.len()];
+    let mut start = [0; 4];
     loop {
         match stream.peek(&mut start).await {
-            Ok(length) if length > 0 && HTTP2_PREFACE.starts_with(&start[..length]) => {
+            Ok(length) if length > 0 && http2::PREFACE.starts_with(&start[..length]) => {
                 if length == start.len() {
                     return true;
                 }
@@ -125,12 +121,7 @@ where
         let client = Arc::clone(&client);
         async move { Ok::<_, Infallible>(serve_request(client, request).await) }
     });
-    let connection = http1::Builder::new()
-        .timer(TokioTimer::new())
-        // Also limits the time between two requests. A client that sends a head slowly holds no more than an idle
-        // client.
-        .header_read_timeout(idle_timeout)
-        .serve_connection(TokioIo::new(ShortReads(stream)), service);
+    let connection = http1_server(idle_timeout).serve_connection(TokioIo::new(ShortReads(stream)), service);
     let mut connection = pin!(connection);
     // All connections share the token, and polling takes the token's lock. So the token is polled only after a signal.
     let mut closed = pin!(close.cancelled());
@@ -158,27 +149,28 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let client = Client::new(front, peer);
-    let of_requests = Arc::clone(&client);
+    let requests = client.requests.clone();
     let service = service_fn(move |request| {
-        let client = Arc::clone(&of_requests);
-        async move { Ok::<_, Infallible>(serve_request(client, request).await) }
+        let client = Arc::clone(&client);
+        async move { Ok::<_, Infallible>(http2_request::serve(client, request).await) }
     });
-    // Requests are tasks of the connection's I/O thread.
-    let connection = http2::Builder::new(TokioExecutor::new())
-        .timer(TokioTimer::new())
-        .keep_alive_interval(PING_INTERVAL)
-        .max_concurrent_streams(STREAMS_MAX)
-        .serve_connection(TokioIo::new(stream), service);
-    let mut connection = pin!(connection);
-    let served = tokio::select! {
-        served = connection.as_mut() => served,
-        _ = close.run_until_cancelled(client.must_close.notified()) => {
-            connection.as_mut().graceful_shutdown();
-            connection.await
-        }
+    let closing = async {
+        close.run_until_cancelled(unwanted(&requests)).await;
     };
+    let served = http2::serve(&CLIENT_PORT, stream, service, closing).await;
     if let Err(error) = served {
         tracing::trace!(%error, "a client's connection failed");
+    }
+}
+
+/// Returns when a connection has to close, and is idle. See [`Client::requests`].
+async fn unwanted(requests: &TaskTracker) {
+    loop {
+        requests.wait().await;
+        tokio::time::sleep(CLOSE_DELAY).await;
+        if requests.is_empty() {
+            return;
+        }
     }
 }
 

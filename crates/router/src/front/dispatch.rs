@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use http::{Method, Request, Response, StatusCode, header};
 use hyper::body::{Body, Incoming};
-use tokio::sync::Notify;
+use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
 use crate::body::{Endpoint, form, may_be_object};
@@ -18,6 +18,7 @@ use crate::front::cors;
 use crate::front::long_wait::{self, Begun};
 use crate::front::models;
 use crate::front::origin_form::to_origin_form;
+use crate::front::websocket;
 use crate::headers::{REQUEST_ID, add_forwarded_for, forwarded_for, request_id};
 use crate::operator::readiness::{ready, ready_without_engines};
 use crate::operator::{adapters, endpoints};
@@ -28,19 +29,19 @@ use crate::pipeline::track::Exchange;
 use crate::pipeline::track::journal::RequestSummary;
 use crate::pipeline::waiting_room::Entered;
 use crate::proxy::pass_through::Server;
-use crate::proxy::read_body::discard;
+use crate::proxy::read_body::{Delivery, discard};
 use crate::proxy::response::{self, ResponseBody};
 use crate::proxy::routes::{CHECKS, Route, route, with_v1};
-use crate::proxy::upload::Upload;
 
 /// State shared by the requests of a connection.
 pub(crate) struct Client {
-    front: Arc<Front>,
+    pub front: Arc<Front>,
     peer: SocketAddr,
     forwarded_for: http::HeaderValue,
     portion: ConnectionPortion,
-    /// Tells an HTTP/2 connection to close after its open requests. HTTP/1 has a header for that.
-    pub must_close: Notify,
+    /// The open requests of an HTTP/2 connection. Once this is closed, the connection ends when it is idle, so a gateway's
+    /// other users keep it. HTTP/1 has a header for that.
+    pub requests: TaskTracker,
 }
 
 impl Client {
@@ -50,7 +51,7 @@ impl Client {
             peer,
             forwarded_for: forwarded_for(peer.ip()),
             portion: ConnectionPortion::default(),
-            must_close: Notify::new(),
+            requests: TaskTracker::new(),
         })
     }
 }
@@ -100,6 +101,9 @@ async fn dispatch(
 ) -> Response<ResponseBody> {
     let front = &*client.front;
     let peer = client.peer;
+    if let Some(error) = websocket::decline(&parts.method, &parts.headers) {
+        return response::error_at(parts.uri.path(), &error);
+    }
     if let Some(aborts) = &front.waiting_room.aborts
         && let Some(answer) = Box::pin(super::trainer::serve(front, aborts, &parts, body, peer)).await
     {
@@ -122,6 +126,7 @@ async fn dispatch(
     let request_id = request_id(&mut parts.headers);
     let debug = endpoints::wants_debug_headers(&front.operator, &parts.headers, peer);
     add_forwarded_for(&mut parts.headers, &client.forwarded_for);
+    let delivery = Delivery::of(&parts);
     let head = RequestHead {
         received,
         endpoint,
@@ -134,13 +139,13 @@ async fn dispatch(
     };
     let (mut exchange, span) = front.proxy.tracker.begin(&head, request_id, debug);
     // The future is pinned first. Instrumented by value, the large future would be copied.
-    let served = pin!(forward(client, (route, &uri), head, body, &mut exchange))
+    let served = pin!(forward(client, (route, &uri), head, (body, delivery), &mut exchange))
         .instrument(span.clone())
         .await;
     let request_id = exchange.request_id.clone();
     let exceeds_share = matches!(&served, Err(error) if error.code == SHARE_EXCEEDED);
     if exceeds_share {
-        client.must_close.notify_one();
+        client.requests.close();
     }
     let mut response = match served {
         Ok(Forwarded::Response(response)) => return response,
@@ -187,13 +192,12 @@ async fn forward(
     client: &Client,
     (route, target): (Route, &http::Uri),
     mut head: RequestHead,
-    body: &mut Incoming,
+    (body, delivery): (&mut Incoming, Delivery),
     exchange: &mut Exchange,
 ) -> Result<Forwarded, ApiError> {
     let front = &*client.front;
     exchange.admitted = Some(front.admission.admit(&client.portion)?);
     let announced = front.proxy.preparer.expect_body(&head)?;
-    let expects_continue = head.headers.contains_key(header::EXPECT);
     // The model has to be known to choose an engine. The rest of a large form is streamed to the engine, and thus
     // without edits. So the form must not also be JSON.
     let has_model = |start: &[u8]| {
@@ -201,9 +205,9 @@ async fn forward(
             && !may_be_object(start)
             && form::field(&head.headers, start, "model").is_some()
     };
-    let mut held = front.bodies.read_until(body, expects_continue, has_model).await?;
+    let mut held = front.bodies.read_until(body, delivery, has_model).await?;
     held.portion = announced;
-    let mut upload = (!held.is_whole).then(|| Upload::new(held.bytes.clone(), body, front.bodies.limits()));
+    let mut upload = front.bodies.upload(&held, body, delivery)?;
     if !front.cluster.other_routers.is_empty() {
         // Boxed, so that this rare path doesn't enlarge every request's future.
         match Box::pin(
@@ -278,6 +282,9 @@ pub(crate) fn answer(
 ) -> Response<ResponseBody> {
     const TEXT: &str = "text/plain; charset=utf-8";
     let path = uri.path();
+    if let Some(error) = websocket::decline(method, headers) {
+        return response::error_at(path, &error);
+    }
     let wrong_method = |message: String| {
         response::error_at(
             path,

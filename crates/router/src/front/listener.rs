@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairn_net::listeners::ACCEPT_PAUSE;
 use cairn_net::security::Credentials;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -14,8 +15,6 @@ use crate::front::Front;
 use crate::front::connection;
 use crate::runtime::io_threads::IoThreads;
 
-/// Pause after a failed accept, for example without free file descriptors, so that the loop doesn't spin.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Shortest time between two warnings that all connections are in use.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 

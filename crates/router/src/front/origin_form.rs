@@ -9,10 +9,10 @@ use http::{Uri, request};
 /// engine's own address.
 pub(crate) fn to_origin_form(parts: &mut request::Parts) {
     if let Some(authority) = parts.uri.authority()
-        && !parts.headers.contains_key(header::HOST)
         && let Ok(host) = HeaderValue::from_str(authority.as_str())
     {
-        parts.headers.insert(header::HOST, host);
+        // The URL's host replaces the header (RFC 9112, section 3.2.2). A map that is full is rejected for its size.
+        let _ = parts.headers.try_insert(header::HOST, host);
     }
     let without_slash = parts.uri.path().strip_suffix('/');
     // The console's path has a meaning with the slash too.

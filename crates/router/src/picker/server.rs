@@ -1,12 +1,10 @@
 //! The picker's ports: connections of gateways, and a shutdown that cuts none of their streams.
 
 use std::sync::Arc;
-use std::time::Duration;
 
+use cairn_net::listeners::PICKER_PORT;
 use cairn_net::security::{Credentials, SecurityError};
-use hyper::server::conn::http2;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
@@ -23,17 +21,9 @@ use super::objectives::Classes;
 use super::request::Picker;
 use super::stream::{self, SERVICE};
 use crate::config::PickerTls;
-use crate::front::{Front, listener};
+use crate::front::{Front, http2, listener};
 use crate::runtime::io_threads::IoThreads;
 
-/// Maximum time for a TLS handshake, or for the first byte without TLS.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time between two pings. Pings detect gateways that have vanished, whose requests would stay reserved.
-const PING_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum number of requests on one connection. A gateway opens another one for more.
-const STREAMS_MAX: u32 = 1_024;
-/// Bytes that a gateway may send ahead on one stream.
-const STREAM_WINDOW: u32 = 256 << 10;
 /// First byte of a TLS handshake.
 const TLS_START: u8 = 22;
 
@@ -152,20 +142,25 @@ struct Connection {
 impl Connection {
     async fn serve(self, stream: TcpStream, has_warned: &std::sync::Once) {
         let mut start = [0];
-        if !matches!(timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut start)).await, Ok(Ok(1))) {
+        if !matches!(
+            timeout(PICKER_PORT.handshake_timeout, stream.peek(&mut start)).await,
+            Ok(Ok(1))
+        ) {
             return;
         }
         match (self.tls.clone(), start[0] == TLS_START) {
             (None, false) => self.serve_http2(stream).await,
-            (Some(tls), true) => match timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls).accept(stream)).await {
-                Ok(Ok(stream)) => self.serve_http2(stream).await,
-                Ok(Err(error)) => {
-                    has_warned.call_once(
-                        || tracing::warn!(%error, "the TLS handshake with a gateway failed; check picker.tls"),
-                    );
+            (Some(tls), true) => {
+                match timeout(PICKER_PORT.handshake_timeout, TlsAcceptor::from(tls).accept(stream)).await {
+                    Ok(Ok(stream)) => self.serve_http2(stream).await,
+                    Ok(Err(error)) => {
+                        has_warned.call_once(
+                            || tracing::warn!(%error, "the TLS handshake with a gateway failed; check picker.tls"),
+                        );
+                    }
+                    Err(_) => tracing::debug!("TLS handshake timed out"),
                 }
-                Err(_) => tracing::debug!("TLS handshake timed out"),
-            },
+            }
             (_, client_has_tls) => has_warned.call_once(|| {
                 tracing::warn!(
                     client_has_tls,
@@ -186,26 +181,7 @@ impl Connection {
                 Some(_) | None => health.clone().call(request),
             }
         });
-        let connection = http2::Builder::new(TokioExecutor::new())
-            .timer(TokioTimer::new())
-            .keep_alive_interval(PING_INTERVAL)
-            .max_concurrent_streams(STREAMS_MAX)
-            // A stream that isn't read, because its client is slow or its body waits for memory, must not hold up the others.
-            .initial_stream_window_size(STREAM_WINDOW)
-            .initial_connection_window_size(STREAM_WINDOW * STREAMS_MAX)
-            // Every client that leaves resets a stream. The usual limits on resets would end the requests of all others.
-            .max_pending_accept_reset_streams(STREAMS_MAX as usize)
-            .max_local_error_reset_streams(None)
-            .serve_connection(TokioIo::new(stream), service);
-        let mut connection = std::pin::pin!(connection);
-        let served = tokio::select! {
-            served = connection.as_mut() => served,
-            () = close.cancelled() => {
-                connection.as_mut().graceful_shutdown();
-                connection.await
-            }
-        };
-        if let Err(error) = served {
+        if let Err(error) = http2::serve(&PICKER_PORT, stream, service, close.cancelled()).await {
             tracing::debug!(%error, "a gateway's connection failed");
         }
     }

@@ -7,6 +7,7 @@ pub(crate) mod party;
 pub(crate) mod rejections;
 pub(crate) mod response_times;
 pub(crate) mod shares;
+pub(crate) mod stream_memory;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

@@ -1,30 +1,46 @@
 //! Reads request bodies within limits on size, time and the memory of all incomplete bodies.
 
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::StatusCode;
+use http::{StatusCode, Version, header, request};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep};
 
 use crate::error::ApiError;
-use crate::pipeline::admit::body_memory::{BodyMemory, FREE_BYTES, HeldBody};
+use crate::pipeline::admit::body_memory::{BodyMemory, FREE_BYTES, HeldBody, Share};
+use crate::pipeline::admit::stream_memory::{NoStreamRoom, StreamMemory};
+use crate::proxy::body_clock::{BodyClock, STEP_BYTES};
+use crate::proxy::upload::Upload;
 
 /// Maximum number of bytes that are read and discarded of a rejected body. A client that reads the response only after
 /// sending the whole body would otherwise see a broken connection and no error message.
 const DISCARDED_MAX: u64 = 256 << 20;
 /// Maximum time for discarding a body.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
+/// Number of timeouts for which a slow body waits for memory before it reclaims any; a fast body waits for one. Slow bodies
+/// thus finish one after another, instead of ending each other.
+const SLOW_PATIENCE: u32 = 10;
 
 /// Limits of one body.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BodyLimits {
     /// Largest accepted body in bytes.
     pub bytes_max: usize,
-    /// Maximum time for the whole body to arrive, without the time spent waiting for memory.
+    /// Maximum time for each [`STEP_BYTES`] to arrive. A body that takes longer as a whole is overdue, and offers its memory.
     pub timeout: Duration,
+}
+
+/// How a client sends its body.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Delivery {
+    /// The client sent `expect: 100-continue`, and sends the body only after the router starts to read. Nothing of a rejected
+    /// body then has to be discarded.
+    expects_continue: bool,
+    is_http2: bool,
 }
 
 /// Reads bodies, and bounds the memory of all bodies that are being read or wait for an engine.
@@ -32,6 +48,7 @@ pub(crate) struct BodyLimits {
 pub(crate) struct BodyReader {
     limits: BodyLimits,
     memory: Arc<BodyMemory>,
+    streams: Arc<StreamMemory>,
 }
 
 /// Why a body wasn't read.
@@ -43,35 +60,80 @@ pub(crate) enum ReadError {
         /// The limit.
         max: usize,
     },
-    /// The body didn't arrive in time.
-    #[error("the body didn't arrive within {} ms", .after.as_millis())]
+    /// The body has stalled, or drips.
+    #[error(
+        "less than {STEP_BYTES} bytes of the body arrived within {} ms; send faster or raise `body_timeout_ms`",
+        .after.as_millis()
+    )]
     Timeout {
         /// The limit.
         after: Duration,
     },
+    /// The body is overdue, and a waiting body has reclaimed its memory.
+    #[error(
+        "the body has taken more than {} ms, and other requests need its memory; try again, or raise `body_memory_bytes`",
+        .after.as_millis()
+    )]
+    Reclaimed {
+        /// The limit.
+        after: Duration,
+    },
+    /// The body can't wait, because too many others do.
+    #[error(transparent)]
+    NoRoom(#[from] NoStreamRoom),
     /// The client disconnected or violated the protocol.
     #[error("the body is incomplete: the connection ended before its last byte")]
-    Incomplete(#[source] hyper::Error),
+    Incomplete(#[source] Option<hyper::Error>),
+}
+
+impl From<hyper::Error> for ReadError {
+    fn from(error: hyper::Error) -> Self {
+        Self::Incomplete(Some(error))
+    }
 }
 
 impl From<ReadError> for ApiError {
     fn from(error: ReadError) -> Self {
-        let (status, code) = match &error {
+        let (status, code) = match error {
+            ReadError::NoRoom(error) => return error.into(),
             ReadError::TooLarge { .. } => (StatusCode::PAYLOAD_TOO_LARGE, "body_too_large"),
-            ReadError::Timeout { .. } => (StatusCode::REQUEST_TIMEOUT, "body_timeout"),
+            ReadError::Timeout { .. } | ReadError::Reclaimed { .. } => (StatusCode::REQUEST_TIMEOUT, "body_timeout"),
             ReadError::Incomplete(_) => (StatusCode::BAD_REQUEST, "body_cut"),
         };
         Self::new(status, "invalid_request_error", code, error.to_string())
     }
 }
 
+impl Delivery {
+    pub(crate) fn of(parts: &request::Parts) -> Self {
+        Self {
+            expects_continue: parts.headers.contains_key(header::EXPECT),
+            is_http2: parts.version == Version::HTTP_2,
+        }
+    }
+
+    /// Checks a body that has no more frames. hyper takes an HTTP/2 reset without an error code for the body's end.
+    pub(super) fn check_end(self, body: &Incoming) -> Result<(), ReadError> {
+        if self.is_http2 && !body.is_end_stream() {
+            return Err(ReadError::Incomplete(None));
+        }
+        Ok(())
+    }
+}
+
 impl BodyReader {
     /// A reader with a memory budget of `memory_bytes` for all bodies together.
-    pub(crate) fn new(limits: BodyLimits, memory_bytes: usize) -> Self {
+    pub(crate) fn new(limits: BodyLimits, memory_bytes: usize, max_connections: usize) -> Self {
         Self {
             limits,
             memory: Arc::new(BodyMemory::new(memory_bytes)),
+            streams: Arc::new(StreamMemory::new(max_connections, memory_bytes)),
         }
+    }
+
+    /// The room for HTTP/2 requests.
+    pub(crate) fn streams(&self) -> &StreamMemory {
+        &self.streams
     }
 
     /// The limits of each body.
@@ -79,17 +141,21 @@ impl BodyReader {
         self.limits
     }
 
-    /// Reads a whole body. `expects_continue`: the client sent `expect: 100-continue`, and sends the body only after
-    /// the router starts to read. Nothing of a rejected body then has to be discarded.
+    /// Reads the whole body of an operator's or trainer's request. See [`Delivery`] for `expects_continue`.
     pub(crate) async fn read(&self, body: &mut Incoming, expects_continue: bool) -> Result<HeldBody, ReadError> {
-        self.read_until(body, expects_continue, |_| false).await
+        // These bodies are few, and a cut one is invalid JSON. So they need none of the care for HTTP/2.
+        let delivery = Delivery {
+            expects_continue,
+            is_http2: false,
+        };
+        self.read_until(body, delivery, |_| false).await
     }
 
     /// Like [`BodyReader::read`], but of a body larger than [`FREE_BYTES`] only the start is read if `is_enough` says so.
     pub(crate) async fn read_until(
         &self,
         body: &mut Incoming,
-        expects_continue: bool,
+        delivery: Delivery,
         is_enough: impl Fn(&[u8]) -> bool,
     ) -> Result<HeldBody, ReadError> {
         let limits = self.limits;
@@ -97,36 +163,77 @@ impl BodyReader {
         let result = if length > limits.bytes_max as u64 {
             Err(ReadError::TooLarge { max: limits.bytes_max })
         } else {
-            self.collect(&mut (&mut *body).map_err(ReadError::Incomplete), is_enough)
-                .await
+            let mut frames = (&mut *body).map_err(ReadError::from);
+            self.gather(&mut frames, delivery.is_http2, is_enough).await
         };
-        if matches!(result, Err(ReadError::TooLarge { .. })) && length <= DISCARDED_MAX && !expects_continue {
+        if matches!(result, Err(ReadError::TooLarge { .. })) && length <= DISCARDED_MAX && !delivery.expects_continue {
             // The error response is sent in any case.
             discard(body).await;
         }
-        result
+        let held = result?;
+        if held.is_whole {
+            delivery.check_end(body)?;
+        }
+        Ok(held)
     }
 
-    /// Like [`BodyReader::read_until`], for a body from any source.
+    /// The upload that `rest` continues; `None` if `held` is the whole body.
+    pub(crate) fn upload<'a>(
+        &self,
+        held: &HeldBody,
+        rest: &'a mut Incoming,
+        delivery: Delivery,
+    ) -> Result<Option<Upload<'a>>, ReadError> {
+        if held.is_whole {
+            return Ok(None);
+        }
+        let window = delivery.is_http2.then(|| self.streams.take_window()).transpose()?;
+        Ok(Some(Upload::new(
+            held.bytes.clone(),
+            rest,
+            self.limits,
+            delivery,
+            window,
+        )))
+    }
+
+    /// Like [`BodyReader::read_until`], for a body that a gateway sends in the messages of an HTTP/2 stream.
     pub(crate) async fn collect<E: From<ReadError>>(
         &self,
         body: &mut (impl Body<Data = Bytes, Error = E> + Unpin),
         is_enough: impl Fn(&[u8]) -> bool,
     ) -> Result<HeldBody, E> {
+        self.gather(body, true, is_enough).await
+    }
+
+    async fn gather<E: From<ReadError>>(
+        &self,
+        body: &mut (impl Body<Data = Bytes, Error = E> + Unpin),
+        is_http2: bool,
+        is_enough: impl Fn(&[u8]) -> bool,
+    ) -> Result<HeldBody, E> {
         let max = self.limits.bytes_max;
         let after = self.limits.timeout;
         let length = body.size_hint().exact().and_then(|length| usize::try_from(length).ok());
-        let mut deadline = Instant::now() + after;
-        let late = |_| ReadError::Timeout { after };
+        let mut clock = BodyClock::new(after);
+        let mut paused = Duration::ZERO;
         let mut share = None;
         // A copy, because each part would keep a whole read buffer of the connection.
         let mut bytes: Vec<u8> = Vec::new();
         let mut is_whole = true;
         let mut asked = false;
-        while let Some(frame) = timeout_at(deadline, body.frame()).await.map_err(late)? {
+        loop {
+            let until_overdue = clock.until_overdue();
+            let frame = tokio::select! {
+                biased;
+                frame = clock.wait(body.frame()) => frame?,
+                () = reclaimed(share.as_ref(), until_overdue) => return Err(ReadError::Reclaimed { after }.into()),
+            };
+            let Some(frame) = frame else { break };
             let Ok(data) = frame?.into_data() else {
                 continue;
             };
+            clock.count(data.len());
             let size = bytes.len() + data.len();
             if size > max {
                 return Err(ReadError::TooLarge { max }.into());
@@ -143,14 +250,25 @@ impl BodyReader {
                 is_whole = false;
                 break;
             }
-            if size > FREE_BYTES {
-                let share = share.get_or_insert_with(|| self.memory.share());
+            if size <= FREE_BYTES {
+                continue;
+            }
+            let share = share.get_or_insert_with(|| self.memory.share());
+            let final_bytes = length.unwrap_or(max).saturating_sub(FREE_BYTES);
+            if !share.try_grow(size - FREE_BYTES, final_bytes) {
+                let window = is_http2.then(|| self.streams.take_window());
+                let _window = window.transpose().map_err(ReadError::from)?;
+                let is_slow = clock.is_slow(size, length.unwrap_or(size));
+                let patience = if is_slow { after * SLOW_PATIENCE } else { after };
                 let since = Instant::now();
                 share
-                    .grow(size - FREE_BYTES, length.unwrap_or(max).saturating_sub(FREE_BYTES))
+                    .grow(size - FREE_BYTES, final_bytes, patience.saturating_sub(paused))
                     .await;
-                deadline += since.elapsed();
+                paused += since.elapsed();
             }
+        }
+        if let Some(share) = &mut share {
+            share.complete();
         }
         Ok(HeldBody {
             bytes: bytes.into_boxed_slice().into(),
@@ -159,6 +277,13 @@ impl BodyReader {
             portion: None,
         })
     }
+}
+
+/// Returns when a waiting body reclaims the share, which it may do `after` this time.
+async fn reclaimed(share: Option<&Share>, after: Duration) {
+    let Some(share) = share else { return pending().await };
+    sleep(after).await;
+    share.offer().await;
 }
 
 /// Reads and discards the rest of a body, up to [`DISCARDED_MAX`] bytes. Returns whether the end was reached.
@@ -178,45 +303,4 @@ pub(crate) async fn discard(body: &mut Incoming) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::cell::Cell;
-
-    use futures::{StreamExt, future, stream};
-    use http_body_util::StreamBody;
-    use hyper::body::Frame;
-    use tokio::time::{sleep, timeout};
-
-    use super::*;
-
-    const PART: usize = FREE_BYTES;
-
-    /// Reads a body whose parts arrive at intervals of 300 ms.
-    async fn read(reader: &BodyReader, parts: usize) -> Result<HeldBody, ReadError> {
-        let frames = stream::iter(0..parts).then(async |_| {
-            sleep(Duration::from_millis(300)).await;
-            Ok(Frame::data(Bytes::from(vec![0; PART])))
-        });
-        reader.collect(&mut Box::pin(StreamBody::new(frames)), |_| false).await
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn slow_bodies_that_exceed_the_memory_together_are_all_read() {
-        let limits = BodyLimits {
-            bytes_max: 64 * PART,
-            timeout: Duration::from_secs(13),
-        };
-        let reader = BodyReader::new(limits, 512 * PART);
-        let held = Cell::new(0);
-        let clients = (0..60).map(async |_| {
-            let _body = read(&reader, 40).await.unwrap();
-            held.set(held.get() + 39);
-            assert!(held.get() <= 512);
-            sleep(Duration::from_secs(20)).await;
-            held.set(held.get() - 39);
-        });
-        timeout(Duration::from_secs(3_600), future::join_all(clients))
-            .await
-            .unwrap();
-        assert!(matches!(read(&reader, 44).await, Err(ReadError::Timeout { .. })));
-    }
-}
+mod tests;

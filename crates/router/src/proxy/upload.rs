@@ -6,9 +6,10 @@ use std::pin::pin;
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
-use tokio::time::Instant;
+use tokio::sync::OwnedSemaphorePermit;
 
-use crate::proxy::read_body::{BodyLimits, ReadError};
+use crate::proxy::body_clock::BodyClock;
+use crate::proxy::read_body::{BodyLimits, Delivery, ReadError};
 use crate::upstream::{UploadBody, UploadFeed};
 
 /// An upload whose start was read.
@@ -17,20 +18,29 @@ pub(crate) struct Upload<'a> {
     rest: &'a mut Incoming,
     length: Option<u64>,
     limits: BodyLimits,
-    deadline: Instant,
+    delivery: Delivery,
+    /// The memory for what an HTTP/2 client sends ahead.
+    _window: Option<OwnedSemaphorePermit>,
     begun: bool,
 }
 
 impl<'a> Upload<'a> {
     /// An upload that begins with `start`; `rest` is what the client still sends.
-    pub(crate) fn new(start: Bytes, rest: &'a mut Incoming, limits: BodyLimits) -> Self {
+    pub(super) fn new(
+        start: Bytes,
+        rest: &'a mut Incoming,
+        limits: BodyLimits,
+        delivery: Delivery,
+        window: Option<OwnedSemaphorePermit>,
+    ) -> Self {
         let length = rest.size_hint().exact().map(|left| left + start.len() as u64);
         Self {
             start,
             rest,
             length,
             limits,
-            deadline: Instant::now() + limits.timeout,
+            delivery,
+            _window: window,
             begun: false,
         }
     }
@@ -81,32 +91,26 @@ impl<'a> Upload<'a> {
             return pending().await;
         }
         self.begun = true;
-        let rest = &mut *self.rest;
         let bytes_max = self.limits.bytes_max;
         let mut size = self.start.len();
-        let reading = async {
-            while let Some(frame) = rest.frame().await {
-                let Ok(data) = frame.map_err(ReadError::Incomplete)?.into_data() else {
-                    continue;
-                };
-                size += data.len();
-                if size > bytes_max {
-                    return Err(ReadError::TooLarge { max: bytes_max });
-                }
-                if feed.parts.send(Some(data)).await.is_err() {
-                    // The engine's connection broke; the result of the request says why.
-                    return pending().await;
-                }
+        let mut clock = BodyClock::new(self.limits.timeout);
+        while let Some(frame) = clock.wait(self.rest.frame()).await? {
+            let Ok(data) = frame?.into_data() else {
+                continue;
+            };
+            clock.count(data.len());
+            size += data.len();
+            if size > bytes_max {
+                return Err(ReadError::TooLarge { max: bytes_max });
             }
-            // Fails if the engine didn't wait for the end.
-            let _ = feed.parts.send(None).await;
-            Ok(())
-        };
-        match tokio::time::timeout_at(self.deadline, reading).await {
-            Ok(read) => read,
-            Err(_) => Err(ReadError::Timeout {
-                after: self.limits.timeout,
-            }),
+            if feed.parts.send(Some(data)).await.is_err() {
+                // The engine's connection broke; the result of the request says why.
+                return pending().await;
+            }
         }
+        self.delivery.check_end(self.rest)?;
+        // Fails if the engine didn't wait for the end.
+        let _ = feed.parts.send(None).await;
+        Ok(())
     }
 }

@@ -2,6 +2,7 @@
 
 use rustix::process::{Resource, getrlimit};
 
+use super::stream_memory;
 use crate::config::Config;
 use crate::pipeline::queue::settings;
 
@@ -45,7 +46,7 @@ impl Limit {
     pub(crate) fn remedy(self) -> &'static str {
         match self {
             Self::Connections => "raise max_connections, with twice as many open files",
-            Self::Files => "raise the router's limit of open files",
+            Self::Files => "raise the router's limit of open files, and max_connections beyond 32,768",
             Self::Streams => "raise the gateway's limit and picker.max_streams",
             Self::BodyMemory | Self::QueueBytes | Self::KeptMemory => "raise body_memory_bytes",
             Self::QueuePlaces => "raise queue.max_requests",
@@ -69,7 +70,10 @@ pub(super) fn sizes(config: &Config, open_files: u64) -> Vec<(Limit, u64)> {
     };
     vec![
         (Limit::Connections, requests.min(config.max_connections as u64)),
-        (Limit::Files, requests),
+        (
+            Limit::Files,
+            requests.min(stream_memory::requests_max(config.max_connections) as u64),
+        ),
         (Limit::Streams, streams),
         (Limit::BodyMemory, bodies),
         (Limit::QueuePlaces, queue.requests as u64),

@@ -1,0 +1,99 @@
+//! Bounds the memory of HTTP/2 requests. Over HTTP/1.1, the number of connections does that, and unread bytes stay in the kernel.
+//!
+//! An HTTP/2 request can't wait for room, because it has arrived already. So it is rejected. Large heads and paused bodies have a
+//! limit of their own, and never take the room of ordinary requests.
+
+use std::sync::Arc;
+
+use cairn_net::listeners::CLIENT_PORT;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::error::ApiError;
+
+/// Lowest limit of open requests: four times the default of `max_connections`, since a request can't wait to be accepted.
+const REQUESTS_MIN: usize = 32_768;
+/// Lowest limit of large heads and paused bodies in bytes: all 1,024 bodies of one connection may pause.
+const BUFFER_BYTES_MIN: usize = 128 << 20;
+/// Largest head that doesn't count towards that limit. It has room for the usual tokens and cookies.
+const FREE_HEAD_BYTES: usize = 16 << 10;
+
+/// The room for all HTTP/2 requests of a router.
+pub(crate) struct StreamMemory {
+    places: Arc<Semaphore>,
+    /// One permit for each KiB.
+    buffers: Arc<Semaphore>,
+}
+
+/// Why an HTTP/2 request has no room.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum NoStreamRoom {
+    /// All places are taken.
+    #[error("the router has too many open HTTP/2 requests; try again later, or raise `max_connections`")]
+    Places,
+    /// The memory for large heads and paused bodies is used up.
+    #[error("too many large HTTP/2 requests are waiting; try again later, or raise `body_memory_bytes`")]
+    Buffers,
+}
+
+impl From<NoStreamRoom> for ApiError {
+    fn from(error: NoStreamRoom) -> Self {
+        Self::unavailable("too_many_requests_in_flight", error.to_string())
+    }
+}
+
+/// The most HTTP/2 requests that are open at once.
+pub(crate) fn requests_max(max_connections: usize) -> usize {
+    max_connections.clamp(REQUESTS_MIN, Semaphore::MAX_PERMITS)
+}
+
+impl StreamMemory {
+    pub(crate) fn new(max_connections: usize, body_memory_bytes: usize) -> Self {
+        Self {
+            places: Arc::new(Semaphore::new(requests_max(max_connections))),
+            buffers: Arc::new(Semaphore::new(body_memory_bytes.max(BUFFER_BYTES_MIN) >> 10)),
+        }
+    }
+
+    /// Takes the place of an open request.
+    pub(crate) fn take_place(&self) -> Result<OwnedSemaphorePermit, NoStreamRoom> {
+        let place = self.places.clone().try_acquire_owned();
+        place.map_err(|_| NoStreamRoom::Places)
+    }
+
+    /// Takes the memory of a head, unless it is small.
+    pub(crate) fn take_head(&self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>, NoStreamRoom> {
+        (bytes > FREE_HEAD_BYTES).then(|| self.take(bytes)).transpose()
+    }
+
+    /// Takes the memory for what a client sends ahead while the router doesn't read its body.
+    pub(crate) fn take_window(&self) -> Result<OwnedSemaphorePermit, NoStreamRoom> {
+        self.take(CLIENT_PORT.stream_window as usize)
+    }
+
+    fn take(&self, bytes: usize) -> Result<OwnedSemaphorePermit, NoStreamRoom> {
+        let kib = u32::try_from(bytes.div_ceil(1 << 10)).unwrap_or(u32::MAX);
+        let memory = self.buffers.clone().try_acquire_many_owned(kib);
+        memory.map_err(|_| NoStreamRoom::Buffers)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::iter::from_fn;
+
+    use super::*;
+
+    #[test]
+    fn large_requests_leave_the_places_of_ordinary_ones() {
+        for (settings, expected) in [((8, 1 << 20), (32_768, 1_024)), ((40_000, 512 << 20), (40_000, 4_096))] {
+            let memory = StreamMemory::new(settings.0, settings.1);
+            let windows: Vec<_> = from_fn(|| memory.take_window().ok()).collect();
+            assert_eq!(memory.take_head(20_000).unwrap_err(), NoStreamRoom::Buffers);
+            assert!(memory.take_head(2_000).is_ok());
+            let places: Vec<_> = from_fn(|| memory.take_place().ok()).collect();
+            assert_eq!((places.len(), windows.len()), expected);
+            drop((places, windows));
+            assert!(memory.take_place().is_ok() && memory.take_head(20_000).is_ok());
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! Times the arrival of a body: a slow line is served, and a client that stalls or drips is not.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout_at};
+
+use crate::proxy::read_body::ReadError;
+
+/// Bytes that must arrive within the timeout. By default that is 1 KB/s, a fiftieth of a mobile network's lowest rate. Apache's
+/// `mod_reqtimeout` demands 500 bytes per second.
+pub(crate) const STEP_BYTES: usize = 32 << 10;
+
+/// Counts only the time in which the router waits for the client.
+pub(crate) struct BodyClock {
+    timeout: Duration,
+    /// The time for the whole body so far.
+    total: Duration,
+    /// The time and the bytes since the last whole step.
+    step_time: Duration,
+    step_bytes: usize,
+}
+
+impl BodyClock {
+    pub(crate) fn new(timeout: Duration) -> Self {
+        Self {
+            timeout,
+            total: Duration::ZERO,
+            step_time: Duration::ZERO,
+            step_bytes: 0,
+        }
+    }
+
+    /// Waits for the client's next part, for the rest of this step's time.
+    pub(crate) async fn wait<T>(&mut self, part: impl Future<Output = T>) -> Result<T, ReadError> {
+        let since = Instant::now();
+        let part = timeout_at(since + self.timeout.saturating_sub(self.step_time), part).await;
+        let waited = since.elapsed();
+        self.total += waited;
+        self.step_time += waited;
+        part.map_err(|_| ReadError::Timeout { after: self.timeout })
+    }
+
+    /// Counts bytes that have arrived. A fast start earns no time for later steps.
+    pub(crate) fn count(&mut self, bytes: usize) {
+        self.step_bytes += bytes;
+        if self.step_bytes >= STEP_BYTES {
+            self.step_bytes %= STEP_BYTES;
+            self.step_time = Duration::ZERO;
+        }
+    }
+
+    /// The time until the whole body has taken longer than the timeout.
+    pub(crate) fn until_overdue(&self) -> Duration {
+        self.timeout.saturating_sub(self.total)
+    }
+
+    /// Whether a body of `length` bytes, of which `size` have arrived, will be overdue at its rate so far.
+    pub(crate) fn is_slow(&self, size: usize, length: usize) -> bool {
+        self.total.as_secs_f64() * length as f64 > self.timeout.as_secs_f64() * size as f64
+    }
+}
