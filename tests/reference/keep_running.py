@@ -10,6 +10,7 @@ from pathlib import Path
 
 import conftest  # noqa: F401  It drops the variables that would change the fleet.
 from fleet_faults import ALERT_SPEED, FAULTS
+from http2_gateway import ROUTER_HEADER
 from reference_fleet import Fleet, running_fleet
 from testkit import cairn_binary
 from traffic import SECONDS_MAX, running_traffic
@@ -21,6 +22,7 @@ def addresses(fleet: Fleet) -> str:
     return f"""\
 Prometheus  {fleet.prometheus.url}/alerts    (alerts fire {ALERT_SPEED} times sooner than in production)
 Jaeger      {fleet.jaeger.url if fleet.jaeger else "not started: set JAEGER_BIN"}
+Envoy       {fleet.gateway.url}    (the header {ROUTER_HEADER} names a router, such as router-a)
 routers     {first} {fleet.url("router-b")}
 console     {first}/cairn/console    (token: {files}/operator-token, authority: {files}/ca.pem)
 logs        {fleet.folder}/*.log

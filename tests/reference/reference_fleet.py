@@ -1,6 +1,7 @@
 """The reference fleet: all that a large user turns on together, with simulated engines.
 
 `cairn config` writes the files of three hosts, as in docs/deployment.md. Here they share loopback, so paths and ports are replaced.
+Clients reach the routers through Envoy, which speaks HTTP/2 to them.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from http2_gateway import Http2Gateway
 from monitors import Jaeger, Prometheus
 from roles import Role
 from testbed import SimulatedEngine
@@ -80,6 +82,9 @@ class Fleet:
             with ThreadPoolExecutor(len(self.settings)) as pool:
                 list(pool.map(self.start, [name for name in self.settings if name.startswith(kinds)]))
         self.wait_for_routers()
+        routers = {f"router-{host}": str(self._ports[f"router-{host}"]) for host in ROUTER_HOSTS}
+        self.gateway = Http2Gateway(folder, routers, self.files / "ca.pem")
+        stack.callback(self.gateway.stop)
         self.prometheus = Prometheus(self.files / "prometheus", stack, alert_speed)
 
     def url(self, name: str) -> str:

@@ -119,6 +119,12 @@ def test_fleet_uses_all_its_features(fleet, traffic):
     assert [value for _, value in fleet.prometheus.query("up")] == [1] * (2 * len(HOSTS) + len(ROUTER_HOSTS))
 
 
+def test_all_users_share_one_connection_to_each_router(fleet, traffic):
+    for router in traffic.routers:
+        stats = [fleet.gateway.stat(f"cluster.{router}.upstream_{name}") for name in ("cx_total", "cx_http2_total", "rq_rx_reset")]
+        assert stats == [1, 1, 0] and fleet.gateway.stat(f"cluster.{router}.upstream_rq_active") > 5
+
+
 def test_fleet_is_silent(fleet, traffic):
     assert_silent(fleet, traffic)
 

@@ -13,8 +13,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
+from client import connect
+from http2_gateway import ROUTER_HEADER
 from reference_fleet import HOSTS, ROUTER_HOSTS, Fleet
-from testkit import HANG_SECONDS, wait_until
+from testkit import wait_until
 
 WORDS = "stone path river hill cloud morning signal lantern bridge valley harbour garden window letter engine market".split()
 # Each client stops by itself after this time.
@@ -73,7 +75,7 @@ class Exchange:
 
 
 class Traffic:
-    """Also plays the load balancer, which takes turns among `routers`."""
+    """Also chooses for the gateway, by taking turns among `routers`."""
 
     def __init__(self, fleet: Fleet) -> None:
         self.fleet = fleet
@@ -105,7 +107,7 @@ class Traffic:
         number, routers = next(self._numbers), list(self.routers)
         exchange = Exchange(workload, routers[number % len(routers)], f"request-{number}")
         headers = {"authorization": f"Bearer {self.fleet.keys[workload.team]}", "content-type": "application/json"}
-        headers["x-request-id"] = exchange.id
+        headers |= {"x-request-id": exchange.id, ROUTER_HEADER: exchange.router}
         body = {"model": workload.model, "messages": messages, "max_tokens": output_tokens, "ignore_eos": True}
         body |= {"stream": True, "stream_options": {"include_usage": True}}
         if workload.priority_class == "batch":
@@ -114,20 +116,17 @@ class Traffic:
             headers["x-cairn-class"] = workload.priority_class
         if trace:
             headers["traceparent"] = f"00-{trace}-{number:016x}-01"
-        address = self.fleet.url(exchange.router).removeprefix("https://")
-        is_written = False
-        connection, output = http.client.HTTPSConnection(address, timeout=HANG_SECONDS, context=self.fleet.tls), ""
+        connection, output = connect(self.fleet.gateway.url), ""
         try:
             connection.connect()
             exchange.sent = time.time()
             connection.request("POST", "/v1/chat/completions", json.dumps(body), headers)
-            is_written = True
             output = read_stream(connection.getresponse(), exchange)
         except (OSError, http.client.HTTPException) as error:
             exchange.failure = repr(error)
         finally:
             connection.close()
-        if exchange.router not in self.routers and (not is_written or '"draining"' in exchange.failure):
+        if exchange.router not in self.routers and ("connection failure" in exchange.failure or '"draining"' in exchange.failure):
             # The router was taken out a moment ago.
             return self.send(workload, messages, output_tokens, trace)
         exchange.ended = time.time()
