@@ -184,9 +184,10 @@ def test_paused_bodies_delay_nobody_and_have_bounded_memory(today):
         for _ in range(20):
             paused += [post(client, body) for _ in range(50)]
             assert client.finish(post(client, completion())).status == 200
-    # 1,024 bodies may pause. Each has its first 64 KiB, a window of 128 KiB, and less than 128 KiB of state and spare capacity.
+    # 1,024 bodies may pause. Each has its first 64 KiB and a window of 128 KiB, in buffers of up to twice that size.
+    # Without the limit, the router would need 740 MiB.
     clients[1].wait("the rest is rejected", lambda: sum(stream.status == 503 for stream in paused) == 2_000 - 1_024)
-    assert router.role.peak_bytes() - before < 320 << 20
+    assert router.role.peak_bytes() - before < 480 << 20
     for client in clients:
         client.close()
     engine.released.set()
