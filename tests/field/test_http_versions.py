@@ -13,9 +13,9 @@ from urllib.parse import urlsplit
 import pytest
 from client import connect
 from http2_client import Http2Client
-from mock_engine import MockEngine, Reply
-from other_router import OtherRouter
-from testkit import HANG_SECONDS
+from mock_engine import MockEngine, Reply, vllm_metrics
+from other_router import OtherRouter, checks
+from testkit import HANG_SECONDS, wait_until
 
 PATH, AUDIO = "/v1/completions", "/v1/audio/transcriptions"
 JSON = [("content-type", "application/json")]
@@ -267,3 +267,21 @@ def test_steady_upload_is_served_and_a_dripping_one_is_cut(today):
         statuses = list(pool.map(lambda case: upload(*case[1]), cases))
     assert statuses == [status for status, _ in cases]
     assert time.monotonic() - started < HANG_SECONDS
+
+
+def test_engine_is_stalled_only_after_it_has_the_whole_upload(today):
+    released = threading.Event()
+    # Like an engine for speech, it rejects probes.
+    engine = MockEngine(routes={AUDIO: lambda _: Reply(200, {"text": released.wait(HANG_SECONDS)}), "/metrics": vllm_metrics()})
+    engine.intercept = lambda request: Reply(404) if request.path == PATH else None
+    router, body = today.router([engine]), form(200_000)
+    with closing(connect(router.url)) as connection:
+        connection.request("POST", AUDIO, body[:100_000], dict(FORM + length(body)))
+        # A stall takes three seconds.
+        until = time.monotonic() + 7
+        wait_until("the upload has paused", lambda: "stalled" in checks(router) or time.monotonic() > until, pause=0.2)
+        assert "stalled" not in checks(router)
+        connection.send(body[100_000:])
+        wait_until("the engine is stalled", lambda: "stalled" in checks(router), pause=0.2)
+        released.set()
+        assert connection.getresponse().status == 200

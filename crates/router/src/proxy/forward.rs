@@ -262,8 +262,13 @@ pub(crate) async fn send_upload(
     upload: &mut Upload<'_>,
 ) -> Result<Sent, ReadError> {
     let (body, feed) = upload.body();
+    let reservation = to.reservation;
+    if let Some(reservation) = reservation {
+        reservation.upload_started();
+    }
     let sending = exchange(upstream, request, to, RequestBody::Upload(body));
-    upload.pass_on(feed, sending).await
+    let on_end = || reservation.into_iter().for_each(Reservation::upload_ended);
+    upload.pass_on(feed, sending, on_end).await
 }
 
 /// Sends a request with the client's `headers` and this `body`, and waits only for the head of the response.

@@ -64,7 +64,7 @@ impl<'a> Upload<'a> {
         UploadBody::new(self.start.clone(), self.length)
     }
 
-    /// Waits for `sending`, and passes the upload on meanwhile.
+    /// Waits for `sending`, and passes the upload on meanwhile. Calls `on_end` once only the recipient is left to wait for.
     ///
     /// # Errors
     /// If the client's part of the upload is too large, too slow or incomplete. `sending` is dropped then.
@@ -72,16 +72,22 @@ impl<'a> Upload<'a> {
         &mut self,
         feed: UploadFeed,
         sending: impl Future<Output = T>,
+        on_end: impl FnOnce(),
     ) -> Result<T, ReadError> {
         let mut sending = pin!(sending);
         let reading = pin!(self.read(feed));
-        tokio::select! {
+        let sent = tokio::select! {
             biased;
-            sent = &mut sending => Ok(sent),
+            sent = &mut sending => Some(sent),
             read = reading => {
                 read?;
-                Ok(sending.await)
+                None
             }
+        };
+        on_end();
+        match sent {
+            Some(sent) => Ok(sent),
+            None => Ok(sending.await),
         }
     }
 

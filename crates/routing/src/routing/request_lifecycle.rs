@@ -212,6 +212,9 @@ impl Routing {
     /// Updates the model. Any response that was counted has a length, but only a complete response shows the worker's
     /// speed.
     fn learn(&mut self, ticket: &mut Ticket, outcome: &Outcome) {
+        if ticket.upload.is_some() {
+            return;
+        }
         let now = outcome.at;
         let output = outcome.length.longest;
         let worker = ticket.awaited.worker;
@@ -305,6 +308,7 @@ impl Routing {
     pub(super) fn finish(&mut self, now: Micros, mut ticket: Ticket, ending: AttemptResult, blamed: Option<WorkerId>) {
         let (prefill_worker, decode_worker) = ticket.plan.workers();
         self.catch_up(now);
+        self.upload_ended(now, &mut ticket);
         let slot = self.ledger.slot_of(ticket.prefill);
         let was_waiting = self.ledger.is_waiting(ticket.prefill);
         let awaited = ticket.awaited.worker;

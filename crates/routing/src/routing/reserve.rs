@@ -318,6 +318,7 @@ impl Routing {
             sent: now,
             found_sound: states.all(|state| !state.facts.fails_checks && !state.suspicion.is_dead),
             has_stalled: false,
+            upload: None,
             ttft: terms.ttft(),
             fetch_us: terms.fetch_us,
             load: inputs.expected_load(),

@@ -10,6 +10,10 @@ const JUDGED_TRANSFER_TOKENS_MIN: u32 = 256;
 
 /// An event of an open request. A repeated event counts once.
 pub enum ResponseEvent<'a> {
+    /// The worker gets the body while the client sends it. The worker's silence is no stall until [`ResponseEvent::UploadEnded`].
+    UploadStarted,
+    /// The worker has the whole body, or has responded.
+    UploadEnded,
     /// The prefill worker of a disaggregated request has responded.
     PrefillDone,
     /// The KV transfer of a disaggregated request has failed. An error of the decode worker before the first token
@@ -67,6 +71,8 @@ impl Routing {
     /// Applies an event of an open request. Only [`ResponseEvent::Watch`] can have another verdict than [`Verdict::Wait`].
     pub fn handle_response(&mut self, now: Micros, ticket: &mut Ticket, event: ResponseEvent<'_>) -> Verdict {
         match event {
+            ResponseEvent::UploadStarted => self.upload_started(now, ticket),
+            ResponseEvent::UploadEnded => self.upload_ended(now, ticket),
             ResponseEvent::PrefillDone => self.prefill_done(now, ticket),
             ResponseEvent::FirstToken => self.first_token(now, ticket),
             ResponseEvent::FirstTokenHeld(_) if ticket.first_token.is_some() => {}

@@ -47,6 +47,8 @@ pub struct Ticket {
     /// Whether the request has counted as late for its worker's pace.
     pub(super) is_overdue: bool,
     pub(crate) awaited: Awaited,
+    /// `None` if the engine got the whole body at once.
+    pub(super) upload: Option<UploadStage>,
     pub(super) adapter: Option<Adapter>,
     /// The engine's count of the tokens of all choices, at the end.
     pub(super) usage: Option<u32>,
@@ -73,6 +75,14 @@ pub struct Ticket {
     pub(super) token_us: u32,
     /// The load from shared storage whose time the first token shows.
     pub(super) load: Option<ExpectedLoad>,
+}
+
+/// How far a body has come that is passed on while the client sends it. The time of such a request says nothing about its worker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum UploadStage {
+    /// The worker waits for the client.
+    Arriving,
+    Ended,
 }
 
 /// The worker that a request waits for: the prefill worker of a disaggregated request, and then the decode worker.

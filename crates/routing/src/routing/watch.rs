@@ -2,6 +2,7 @@
 
 use cairn_index::WorkerId;
 
+use super::ticket::UploadStage;
 use super::{Routing, Ticket};
 use crate::{
     AttemptResult, Attempts, BreakerState, Condition, Counters, Examination, Failure, Fingerprint, Inquiry, Liveness,
@@ -134,8 +135,31 @@ impl Routing {
         }
     }
 
+    /// Stops waiting for the worker, which waits for the client.
+    pub(super) fn upload_started(&mut self, now: Micros, ticket: &mut Ticket) {
+        if ticket.upload.is_none() {
+            ticket.upload = Some(UploadStage::Arriving);
+            self.fleet.stop_awaiting(now, ticket.awaited.worker, false);
+        }
+    }
+
+    /// Waits for the worker again, if an upload was arriving.
+    pub(super) fn upload_ended(&mut self, now: Micros, ticket: &mut Ticket) {
+        if ticket.upload != Some(UploadStage::Arriving) {
+            return;
+        }
+        ticket.upload = Some(UploadStage::Ended);
+        ticket.awaited.since = now;
+        if let Some(progress) = self.fleet.progress(ticket.awaited.worker) {
+            progress.on_sent(now, ticket.awaited.first_token_us);
+        }
+    }
+
     /// Learns from a request that hasn't ended, and can have at most `output` tokens; 0 if there is no limit.
     pub(super) fn observe_overdue(&mut self, now: Micros, ticket: &mut Ticket, output: u32) {
+        if ticket.upload.is_some() {
+            return;
+        }
         let Some(slot) = self.fleet.slot(ticket.awaited.worker) else {
             return;
         };

@@ -52,6 +52,16 @@ impl Reservation {
         }
     }
 
+    /// The engine gets the body while the client sends it.
+    pub(crate) fn upload_started(&self) {
+        self.handle(ResponseEvent::UploadStarted);
+    }
+
+    /// The engine has the whole body, or has responded.
+    pub(crate) fn upload_ended(&self) {
+        self.handle(ResponseEvent::UploadEnded);
+    }
+
     /// The first token arrived, or the whole response.
     pub(crate) fn first_token(&self) {
         self.change(ResponseEvent::FirstToken);
