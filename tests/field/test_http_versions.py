@@ -271,8 +271,10 @@ def test_steady_upload_is_served_and_a_dripping_one_is_cut(today):
 
 def test_engine_is_stalled_only_after_it_has_the_whole_upload(today):
     released = threading.Event()
+    counters = "".join(f'vllm:{kind}_tokens_total{{engine="0",model_name="m"}} 5\n' for kind in ("prompt", "generation"))
+    metrics = Reply(200, vllm_metrics()(None).body + counters, {"content-type": "text/plain"})
+    engine = MockEngine(routes={AUDIO: lambda _: Reply(200, {"text": released.wait(HANG_SECONDS)}), "/metrics": lambda _: metrics})
     # Like an engine for speech, it rejects probes.
-    engine = MockEngine(routes={AUDIO: lambda _: Reply(200, {"text": released.wait(HANG_SECONDS)}), "/metrics": vllm_metrics()})
     engine.intercept = lambda request: Reply(404) if request.path == PATH else None
     router, body = today.router([engine]), form(200_000)
     with closing(connect(router.url)) as connection:

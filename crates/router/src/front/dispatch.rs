@@ -32,6 +32,7 @@ use crate::proxy::pass_through::Server;
 use crate::proxy::read_body::{Delivery, discard};
 use crate::proxy::response::{self, ResponseBody};
 use crate::proxy::routes::{CHECKS, Route, route, with_v1};
+use crate::proxy::upload::Upload;
 
 /// State shared by the requests of a connection.
 pub(crate) struct Client {
@@ -207,7 +208,7 @@ async fn forward(
     };
     let mut held = front.bodies.read_until(body, delivery, has_model).await?;
     held.portion = announced;
-    let mut upload = front.bodies.upload(&held, body, delivery)?;
+    let mut upload = Upload::of(&front.bodies, &held, body, delivery)?;
     if !front.cluster.other_routers.is_empty() {
         // Boxed, so that this rare path doesn't enlarge every request's future.
         match Box::pin(

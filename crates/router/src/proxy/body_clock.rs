@@ -4,11 +4,17 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
-use crate::proxy::read_body::ReadError;
-
 /// Bytes that must arrive within the timeout. By default that is 1 KB/s, a fiftieth of a mobile network's lowest rate. Apache's
 /// `mod_reqtimeout` demands 500 bytes per second.
-pub(crate) const STEP_BYTES: usize = 32 << 10;
+const STEP_BYTES: usize = 32 << 10;
+
+/// The body has stalled, or drips.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "less than {STEP_BYTES} bytes of the body arrived within {} ms; send faster or raise `body_timeout_ms`",
+    .0.as_millis()
+)]
+pub(crate) struct BodyTooSlow(Duration);
 
 /// Counts only the time in which the router waits for the client.
 pub(crate) struct BodyClock {
@@ -31,13 +37,13 @@ impl BodyClock {
     }
 
     /// Waits for the client's next part, for the rest of this step's time.
-    pub(crate) async fn wait<T>(&mut self, part: impl Future<Output = T>) -> Result<T, ReadError> {
+    pub(crate) async fn wait<T>(&mut self, part: impl Future<Output = T>) -> Result<T, BodyTooSlow> {
         let since = Instant::now();
         let part = timeout_at(since + self.timeout.saturating_sub(self.step_time), part).await;
         let waited = since.elapsed();
         self.total += waited;
         self.step_time += waited;
-        part.map_err(|_| ReadError::Timeout { after: self.timeout })
+        part.map_err(|_| BodyTooSlow(self.timeout))
     }
 
     /// Counts bytes that have arrived. A fast start earns no time for later steps.

@@ -13,8 +13,7 @@ use tokio::time::{Instant, sleep};
 use crate::error::ApiError;
 use crate::pipeline::admit::body_memory::{BodyMemory, FREE_BYTES, HeldBody, Share};
 use crate::pipeline::admit::stream_memory::{NoStreamRoom, StreamMemory};
-use crate::proxy::body_clock::{BodyClock, STEP_BYTES};
-use crate::proxy::upload::Upload;
+use crate::proxy::body_clock::{BodyClock, BodyTooSlow};
 
 /// Maximum number of bytes that are read and discarded of a rejected body. A client that reads the response only after
 /// sending the whole body would otherwise see a broken connection and no error message.
@@ -30,7 +29,7 @@ const SLOW_PATIENCE: u32 = 10;
 pub(crate) struct BodyLimits {
     /// Largest accepted body in bytes.
     pub bytes_max: usize,
-    /// Maximum time for each [`STEP_BYTES`] to arrive. A body that takes longer as a whole is overdue, and offers its memory.
+    /// Maximum time for each step of a [`BodyClock`]. A body that takes longer as a whole is overdue, and offers its memory.
     pub timeout: Duration,
 }
 
@@ -40,7 +39,7 @@ pub(crate) struct Delivery {
     /// The client sent `expect: 100-continue`, and sends the body only after the router starts to read. Nothing of a rejected
     /// body then has to be discarded.
     expects_continue: bool,
-    is_http2: bool,
+    pub(super) is_http2: bool,
 }
 
 /// Reads bodies, and bounds the memory of all bodies that are being read or wait for an engine.
@@ -61,14 +60,8 @@ pub(crate) enum ReadError {
         max: usize,
     },
     /// The body has stalled, or drips.
-    #[error(
-        "less than {STEP_BYTES} bytes of the body arrived within {} ms; send faster or raise `body_timeout_ms`",
-        .after.as_millis()
-    )]
-    Timeout {
-        /// The limit.
-        after: Duration,
-    },
+    #[error(transparent)]
+    Timeout(#[from] BodyTooSlow),
     /// The body is overdue, and a waiting body has reclaimed its memory.
     #[error(
         "the body has taken more than {} ms, and other requests need its memory; try again, or raise `body_memory_bytes`",
@@ -97,7 +90,7 @@ impl From<ReadError> for ApiError {
         let (status, code) = match error {
             ReadError::NoRoom(error) => return error.into(),
             ReadError::TooLarge { .. } => (StatusCode::PAYLOAD_TOO_LARGE, "body_too_large"),
-            ReadError::Timeout { .. } | ReadError::Reclaimed { .. } => (StatusCode::REQUEST_TIMEOUT, "body_timeout"),
+            ReadError::Timeout(_) | ReadError::Reclaimed { .. } => (StatusCode::REQUEST_TIMEOUT, "body_timeout"),
             ReadError::Incomplete(_) => (StatusCode::BAD_REQUEST, "body_cut"),
         };
         Self::new(status, "invalid_request_error", code, error.to_string())
@@ -177,26 +170,6 @@ impl BodyReader {
         Ok(held)
     }
 
-    /// The upload that `rest` continues; `None` if `held` is the whole body.
-    pub(crate) fn upload<'a>(
-        &self,
-        held: &HeldBody,
-        rest: &'a mut Incoming,
-        delivery: Delivery,
-    ) -> Result<Option<Upload<'a>>, ReadError> {
-        if held.is_whole {
-            return Ok(None);
-        }
-        let window = delivery.is_http2.then(|| self.streams.take_window()).transpose()?;
-        Ok(Some(Upload::new(
-            held.bytes.clone(),
-            rest,
-            self.limits,
-            delivery,
-            window,
-        )))
-    }
-
     /// Like [`BodyReader::read_until`], for a body that a gateway sends in the messages of an HTTP/2 stream.
     pub(crate) async fn collect<E: From<ReadError>>(
         &self,
@@ -226,7 +199,7 @@ impl BodyReader {
             let until_overdue = clock.until_overdue();
             let frame = tokio::select! {
                 biased;
-                frame = clock.wait(body.frame()) => frame?,
+                frame = clock.wait(body.frame()) => frame.map_err(ReadError::from)?,
                 () = reclaimed(share.as_ref(), until_overdue) => return Err(ReadError::Reclaimed { after }.into()),
             };
             let Some(frame) = frame else { break };

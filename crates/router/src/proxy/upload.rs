@@ -8,8 +8,9 @@ use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
 use tokio::sync::OwnedSemaphorePermit;
 
+use crate::pipeline::admit::body_memory::HeldBody;
 use crate::proxy::body_clock::BodyClock;
-use crate::proxy::read_body::{BodyLimits, Delivery, ReadError};
+use crate::proxy::read_body::{BodyLimits, BodyReader, Delivery, ReadError};
 use crate::upstream::{UploadBody, UploadFeed};
 
 /// An upload whose start was read.
@@ -25,24 +26,27 @@ pub(crate) struct Upload<'a> {
 }
 
 impl<'a> Upload<'a> {
-    /// An upload that begins with `start`; `rest` is what the client still sends.
-    pub(super) fn new(
-        start: Bytes,
+    /// The upload that begins with `held`; `rest` is what the client still sends. `None` if `held` is the whole body.
+    pub(crate) fn of(
+        reader: &BodyReader,
+        held: &HeldBody,
         rest: &'a mut Incoming,
-        limits: BodyLimits,
         delivery: Delivery,
-        window: Option<OwnedSemaphorePermit>,
-    ) -> Self {
+    ) -> Result<Option<Self>, ReadError> {
+        if held.is_whole {
+            return Ok(None);
+        }
+        let start = held.bytes.clone();
         let length = rest.size_hint().exact().map(|left| left + start.len() as u64);
-        Self {
+        Ok(Some(Self {
             start,
             rest,
             length,
-            limits,
+            limits: reader.limits(),
             delivery,
-            _window: window,
+            _window: delivery.is_http2.then(|| reader.streams().take_window()).transpose()?,
             begun: false,
-        }
+        }))
     }
 
     /// Whether an engine got a part of the upload. The upload can't be sent to another engine then, because nobody has

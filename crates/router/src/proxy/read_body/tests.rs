@@ -75,7 +75,7 @@ async fn steady_body_is_read_and_a_dripping_one_is_cut() {
     assert_eq!((steady.unwrap().bytes.len(), seconds), (MIB, 512));
     for (first, rate) in [(0, 0), (8_000, 1), (3 * MIB, 0), (3 * MIB, 1_000)] {
         let (read, seconds) = read(&reader, 0, (4 * MIB, first, rate)).await;
-        assert!(matches!(read, Err(ReadError::Timeout { .. })), "{first} {rate}");
+        assert!(matches!(read, Err(ReadError::Timeout(_))), "{first} {rate}");
         assert_eq!(seconds, 30);
     }
 }
