@@ -4,14 +4,14 @@ pub(crate) mod connection;
 pub(crate) mod cors;
 pub(crate) mod dispatch;
 pub(crate) mod http2;
-mod http2_request;
+pub(crate) mod http2_request;
 pub(crate) mod listener;
 pub(crate) mod long_wait;
 pub(crate) mod models;
 pub(crate) mod origin_form;
 pub(crate) mod read_buffer;
 pub(crate) mod trainer;
-mod websocket;
+pub(crate) mod websocket;
 
 use std::sync::Arc;
 
