@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
-/// Bytes that must arrive within the timeout. By default that is 1 KB/s, a fiftieth of a mobile network's lowest rate. Apache's
-/// `mod_reqtimeout` demands 500 bytes per second.
+/// Bytes that must arrive within the timeout. By default that is about 1 KB/s, so several uploads can share a line of 64 kbit/s.
 const STEP_BYTES: usize = 32 << 10;
 
 /// The body has stalled, or drips.
