@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use super::clock::REQUESTS_MIN;
+use super::date::parse_date_time;
 use super::error::TraceError;
 use super::number;
 use super::reading::Reading;
@@ -43,6 +44,8 @@ const LABEL_BYTES_MAX: usize = 48;
 const LABEL_WORDS_MAX: usize = 4;
 /// Most labels of requests that are remembered.
 const LABELS_MAX: usize = 1_000;
+/// Most rows of statistics, such as "Max", that follow each other.
+const STATISTICS_MAX: usize = 16;
 /// Most rows in a note.
 const SHOWN_MAX: usize = 6;
 /// Fewest rows whose sums the last row is unlikely to have by chance.
@@ -56,6 +59,8 @@ pub(super) struct RowSigns {
     counts: [Option<u64>; 2],
     /// The prompt tokens of a labelled row, read with decimals.
     fraction: Option<f64>,
+    /// Whether a labelled row has a date with a time of day, as a request has.
+    has_date: bool,
 }
 
 struct RowLabel {
@@ -74,6 +79,8 @@ pub(super) struct TotalRows {
     ordinary_labels: BTreeMap<String, Option<usize>>,
     /// The line of the latest row, if it has the sums of all rows above it and counts as a request.
     last_with_sums: Option<usize>,
+    /// The labels of the rows that were left out since the last request.
+    latest_labels: Vec<String>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -84,10 +91,16 @@ struct ColumnSums {
 }
 
 impl RowSigns {
-    pub(super) fn new<'a>(line: usize, mut cells: impl Iterator<Item = &'a str>, counts: [Option<&str>; 2]) -> Self {
-        let label = cells.find_map(RowLabel::of);
+    pub(super) fn new<'a>(line: usize, cells: impl Iterator<Item = &'a str>, counts: [Option<&str>; 2]) -> Self {
+        let cells = Vec::from_iter(cells);
+        let label = cells.iter().copied().find_map(RowLabel::of);
         Self {
             line,
+            has_date: label.is_some()
+                && cells
+                    .iter()
+                    .copied()
+                    .any(|cell| matches!(parse_date_time(cell), Some(Ok(_)))),
             counts: counts.map(|text| number::whole(text?).ok()),
             fraction: label
                 .as_ref()
@@ -134,8 +147,11 @@ impl ColumnSums {
 
     /// Whether the row has the sums of so many different rows that chance is no explanation.
     fn are_certainly_in(&self, row: &RowSigns) -> bool {
-        let lengths_differ = self.longest_input.saturating_mul(self.rows) != self.tokens[0];
-        self.are_in(row) && row.counts[1].is_some() && self.rows >= REQUESTS_MIN as u64 && lengths_differ
+        self.are_in(row) && row.counts[1].is_some() && self.rows >= REQUESTS_MIN as u64 && self.lengths_differ()
+    }
+
+    fn lengths_differ(&self) -> bool {
+        self.longest_input.saturating_mul(self.rows) != self.tokens[0]
     }
 
     fn add(&mut self, row: &RowSigns) {
@@ -179,9 +195,14 @@ impl TotalRows {
     fn leave_out(&mut self, row: &RowSigns) {
         self.left_out.get_or_insert_with(|| (0, row.place())).0 += 1;
         self.sums[1] = ColumnSums::default();
+        if self.latest_labels.len() < STATISTICS_MAX {
+            self.latest_labels
+                .extend(row.label.as_ref().map(|label| label.text.clone()));
+        }
     }
 
     fn count(&mut self, row: &RowSigns, has_new_label: bool) {
+        self.latest_labels.clear();
         let all = &self.sums[0];
         self.last_with_sums = (all.rows >= UNLABELLED_ROWS_MIN && all.are_in(row)).then_some(row.line);
         let [all, below_total, unlabelled] = &mut self.sums;
@@ -209,7 +230,14 @@ impl Reading<'_> {
             .any(|sums| sums.are_in(row) || (is_mean && sums.have_mean_in(row)));
         let follows_total = sums[0].rows > 0 && sums[1].rows == 0;
         let is_certain = sums.iter().any(|sums| sums.are_certainly_in(row));
-        if is_certain || (label.is_some() && (has_sums || follows_total)) {
+        let has_second_sign = match row.has_date {
+            true => sums.iter().any(|sums| sums.are_in(row) && sums.lengths_differ()),
+            false => has_sums || follows_total,
+        };
+        // Each statistic comes once. A label that comes again is a name, such as that of the user Max.
+        let latest = &self.totals.latest_labels;
+        let is_statistic = label.is_some_and(|label| latest.len() < STATISTICS_MAX && !latest.contains(&label.text));
+        if is_certain || (is_statistic && has_second_sign) {
             self.totals.leave_out(row);
             return Ok(());
         }

@@ -198,3 +198,21 @@ fn joined_tables_may_repeat_their_header() {
     let trace = open(b"time_ms,input,output\n0,9,5\ntime_ms,input,output\n1,8,5").unwrap();
     assert_eq!(rows(&trace), [(0, 9, 5), (1, 8, 5)]);
 }
+
+#[test]
+fn request_with_a_date_is_no_total_by_its_name() {
+    for (name, input, output) in [("compute mean", 8, 1), ("Max", 16, 2)] {
+        let first = "2026-03-02 09:00:00,chat,8,1\n2026-03-02 09:00:01,chat,8,1\n";
+        let rest = String::from_iter((2..6).map(|at| format!("2026-03-02 09:00:0{at},{name},{input},{output}\n")));
+        let file = format!("timestamp,task,prompt_tokens,output_tokens\n{first}{rest}");
+        assert_eq!(open(file.as_bytes()).unwrap().rows.len(), 6, "{file}");
+    }
+}
+
+#[test]
+fn label_that_comes_again_ends_the_statistics() {
+    let text = "a|10|1;b|20|2;Subtotal|30|3;Max|7|1;Max|8|1;Max|9|1";
+    for file in files("name", &parsed(text)) {
+        assert_eq!(open(file.as_bytes()).unwrap().rows.len(), 4, "{file}");
+    }
+}
