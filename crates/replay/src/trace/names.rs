@@ -107,9 +107,12 @@ const MODELS: [&str; 8] = [
 /// `priority` is missing, because vLLM serves the lower number first, and SGLang the higher.
 const CLASSES: [&str; 4] = ["class", "priorityclass", "xcairnclass", "servicetier"];
 const SALTS: [&str; 6] = ["cachesalt", "loraname", "lorapath", "loraid", "lora", "adapter"];
-const REQUEST_IDS: [&str; 13] = [
+const REQUEST_IDS: [&str; 16] = [
     "requestid",
     "reqid",
+    "rid",
+    "requestuuid",
+    "correlationid",
     "xrequestid",
     "messageid",
     "responseid",

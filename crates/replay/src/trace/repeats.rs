@@ -207,9 +207,20 @@ impl Reading<'_> {
                 Some((Field::Container | Field::Status(Marker::Group), _)) if depth < DEPTH_MAX => {
                     self.find_ids(value, &format!("{path}{name}."), depth + 1, ids);
                 }
+                _ if depth < DEPTH_MAX && value.is_object() && self.has_named_field_in(&format!("{path}{name}.")) => {
+                    self.find_ids(value, &format!("{path}{name}."), depth + 1, ids);
+                }
                 _ => {}
             }
         }
+    }
+
+    /// Whether `--field` names a length inside the object at `path`. That object describes the request, whatever its name.
+    fn has_named_field_in(&self, path: &str) -> bool {
+        let lengths = self.options.fields.iter().filter(|field| field.means(Field::Input));
+        lengths
+            .flat_map(|field| &field.names)
+            .any(|name| name.starts_with(path))
     }
 
     /// Adds a request, unless the record belongs to an earlier request.

@@ -153,3 +153,16 @@ fn lines_of_start_and_end_become_one_request() {
         assert!(!notes(&trace).contains("no output length"));
     }
 }
+
+#[test]
+fn id_is_found_under_other_names_and_next_to_named_fields() {
+    for field in ["rid", "request_uuid", "correlation_id"] {
+        for file in files(field, &[("a", 10, 2), ("b", 10, 5), ("a", 10, 7)]) {
+            let trace = with(&file, &[]).unwrap();
+            assert_eq!(with(&file, &[&offered(&trace)]).unwrap().rows.len(), 2, "{file}");
+        }
+    }
+    let record = |n: u32| json!({"time_ms": 1_000 * n, "event": {"id": format!("msg_{n:024}"), "size": 10}});
+    let trace = with(&lines(&[0, 0, 1].map(record)), &["prompt-tokens=event.size"]).unwrap();
+    assert_eq!(trace.rows.len(), 2);
+}
