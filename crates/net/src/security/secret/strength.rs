@@ -10,6 +10,9 @@ const RANDOM_BYTES_MIN: usize = 12;
 const SEQUENCE_BYTES: usize = 4;
 /// A value with fewer different characters, such as `abababab`, is a pattern.
 const DIFFERENT_BYTES_MIN: usize = 5;
+/// Longest part whose repetition is looked for, and the fewest repeated characters, which chance doesn't explain.
+const PERIOD_BYTES_MAX: usize = 32;
+const REPEATED_BYTES_MIN: usize = 8;
 /// Shorter numbers are years, versions or ports.
 const NUMBER_BYTES_MIN: usize = 8;
 /// A drawn pass phrase has this many words, of which one may be common. Four words of a list of 7,776 have 51 bits.
@@ -46,6 +49,7 @@ struct Randomness {
 
 impl Randomness {
     fn of(value: &[u8]) -> Self {
+        let value = without_repetition(value);
         let mut found = Self::default();
         let different = HashSet::<u8>::from_iter(value.iter().copied());
         if text::is_short_or_words(value) || different.len() < DIFFERENT_BYTES_MIN {
@@ -73,6 +77,17 @@ impl Randomness {
         self.sequence_bytes += in_sequence;
         self.random_bytes += part.len() - in_sequence;
     }
+}
+
+/// Cuts off an end that only repeats a part, as in `test1234test1234`. Whoever guesses the part has the whole.
+fn without_repetition(value: &[u8]) -> &[u8] {
+    let repeated = |period: usize| {
+        let pairs = value.iter().rev().zip(value.iter().rev().skip(period));
+        let bytes = pairs.take_while(|(later, earlier)| later == earlier).count();
+        (bytes >= period.max(REPEATED_BYTES_MIN)).then_some(bytes)
+    };
+    let longest = (1..=PERIOD_BYTES_MAX).filter_map(repeated).max();
+    &value[..value.len() - longest.unwrap_or(0)]
 }
 
 /// Accepts a word, and words without spaces between them. A third of English letters are vowels, but a fifth of random ones.

@@ -369,6 +369,21 @@ fn other_secret_next_to_a_key_stays_in_doubt() {
 }
 
 #[test]
+fn repetition_makes_no_secret_strong() {
+    for key in [
+        "0123456789abcdef0123456789abcdef",
+        "12345678901234567890123456789012",
+        "abc123abc123abc123abc123",
+        "test1234test1234",
+        "P@ssw0rdP@ssw0rd",
+    ] {
+        let file = SecretFile::parse(key.as_bytes(), "api_key_file");
+        assert_eq!(released::named_as_weak(&file), [1], "{key}");
+    }
+    assert!(keys("changeme-abc123abc123abc123").is_empty());
+}
+
+#[test]
 fn end_of_the_key_sends_no_other_setting() {
     let mut choice = SecretToSend::default();
     assert_eq!(choice.choose(b"HF_TOKEN=hf\nAPI_KEY=old\nnext"), Ok(Some(&b"old"[..])));
