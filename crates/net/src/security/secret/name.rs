@@ -35,7 +35,11 @@ const WITHDRAWN: [&str; 4] = ["revoked", "disabled", "expired", "leaked"];
 /// The last words of the names of public keys.
 const PUBLIC_KEYS: [[&str; 2]; 2] = [["public", "key"], ["publishable", "key"]];
 /// The last words of names whose random values are identifiers, or secrets that no client of Cairn has.
-const OTHER_KINDS: [&str; 8] = ["id", "sha", "hash", "salt", "dsn", "pass", "passwd", "pwd"];
+const OTHER_KINDS: [&str; 12] = [
+    "id", "sha", "hash", "commit", "digest", "checksum", "salt", "dsn", "webhook", "pass", "passwd", "pwd",
+];
+/// The words for a secret of any kind.
+const CREDENTIALS: [&str; 2] = ["credential", "credentials"];
 
 /// How well the name of a secret fits a file, best first. The examples are for `api_key_file`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,6 +76,8 @@ impl Fit {
 /// How likely a variable has the secret of a file in which no line clearly has it, best first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Rank {
+    /// `LLM_CREDENTIAL`.
+    Own,
     /// `ALICE`.
     Any,
     /// `HF_TOKEN`, `DB_PASSWORD` or `CLIENT_ID`.
@@ -90,8 +96,13 @@ impl Rank {
             || words.iter().any(|word| FOREIGN.contains(word))
             || words.last().is_some_and(|kind| OTHER_KINDS.contains(kind))
             || name.ends_with(b"Id");
+        let is_own = |word: &str| {
+            OWN.contains(&word) || CREDENTIALS.contains(&word) || setting.split('_').any(|own| own == word)
+        };
         Some(if is_of_other_service {
             Self::OfOtherService
+        } else if !words.is_empty() && words.iter().copied().all(is_own) {
+            Self::Own
         } else {
             Self::Any
         })

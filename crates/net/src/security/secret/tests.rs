@@ -384,6 +384,21 @@ fn repetition_makes_no_secret_strong() {
 }
 
 #[test]
+fn variable_that_is_named_after_cairn_displaces_unknown_ones() {
+    const OTHER: &str = "Zx81kQp0Lm3Vb7Nc2Rt5Yw9A";
+    let key = random_key(&mut 5);
+    for (other, own, setting) in [
+        ("SENTRY_AUTH", "LLM_CREDENTIAL", "api_key_file"),
+        ("STRIPE_SK", "CAIRN_OPERATOR", "operator_token_file"),
+        ("GIT_COMMIT", "ALICE", "api_key_file"),
+        ("SLACK_WEBHOOK", "ALICE", "api_key_file"),
+    ] {
+        let content = format!("{other}={OTHER}\n{own}={key}");
+        assert_eq!(read(&content, setting), (vec![key.clone()], vec![1]), "{content}");
+    }
+}
+
+#[test]
 fn end_of_the_key_sends_no_other_setting() {
     let mut choice = SecretToSend::default();
     assert_eq!(choice.choose(b"HF_TOKEN=hf\nAPI_KEY=old\nnext"), Ok(Some(&b"old"[..])));
