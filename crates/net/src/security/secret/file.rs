@@ -142,6 +142,16 @@ impl SecretFile {
         numbers.doubtful.sort_unstable();
     }
 
+    /// Makes the chosen [unusual](Secret::is_unusual) secrets admit nobody after any edit, for as long as their lines stay.
+    pub fn keep_unusual_in_doubt(&mut self, is_chosen: impl Fn(&Secret) -> bool) {
+        for secret in &self.secrets {
+            if secret.is_unusual && is_chosen(secret) {
+                let lines = self.admits.iter_mut().filter(|(line, _)| line.value == secret.value);
+                lines.for_each(|(_, admits)| *admits = Some(false));
+            }
+        }
+    }
+
     /// Names the lines in doubt, without their content. `None` if there are none.
     #[must_use]
     pub fn doubt(&self) -> Option<String> {
