@@ -5,7 +5,7 @@ import secrets
 
 import client
 import pytest
-from mock_engine import MockEngine, Reply, sglang
+from mock_engine import MockEngine, Reply, sglang, vllm_metrics
 from other_router import OtherRouter
 from predictions import tokens
 from testbed import Router, Testbed
@@ -157,3 +157,15 @@ def test_other_router_gets_no_request_that_could_be_wrong(today: Testbed) -> Non
     router = with_directory(today, [mock], policy="pass-through", pass_through_url=other.url)
     assert [client.post(router.url + path, BODY).status for path in (MESSAGES, CHAT)] == [400, 200]
     assert (served(other), served(other, CHAT)) == (0, 1)
+
+
+def test_speech_engine_next_to_a_directory_is_served_after_an_upgrade(today: Testbed) -> None:
+    page = vllm_metrics()(None).body.replace('block_size="16"', 'block_size="16",enable_prefix_caching="False"')
+    for release in ("vllm 0.32.0", "vllm 0.36.0"):
+        mock, index = engine(release), today.index()
+        mock.routes["/metrics"] = lambda _: Reply(200, page, {"content-type": "text/plain"})
+        directory = {"path": str(today.folder / "tier"), "size_gib": 0.01}
+        agent = today.agent(index, [{"url": mock.url, "events": "off"}], directory=[directory])
+        url = today.router_of(index, [mock]).url + "/v1/audio/transcriptions"
+        wait_until("the engine transcribes", lambda url=url: client.post(url, BODY).status == 200, pause=0.2)
+        agent.stop()

@@ -103,7 +103,12 @@ impl Claims {
                 Some(start) => EngineProcess::Started(start.to_bits()),
                 None => EngineProcess::ReachableSince(reachable_since),
             },
-            engine: Claimant::new(owner, &facts.revision.name, facts.settings.cache.has_directory),
+            engine: Claimant::new(
+                owner,
+                &facts.revision.name,
+                facts.settings.cache.has_directory,
+                facts.settings.cache.prefix_caching,
+            ),
         };
         let before = before.filter(|before| before.claim == claim);
         let without_answer = before.map_or(claim.engine.has_directory != Some(false), |before| before.needs_salt);

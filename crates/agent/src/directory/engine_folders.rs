@@ -41,6 +41,8 @@ pub(super) struct Claimant {
     names: Vec<String>,
     /// Whether the engine says that it has a directory; `None` if it can't tell.
     pub(super) has_directory: Option<bool>,
+    /// Whether the engine is a vLLM without a prefix cache, such as Whisper. It has a directory only if a folder has its settings.
+    is_uncached_vllm: bool,
 }
 
 impl EngineFolders {
@@ -96,6 +98,7 @@ impl EngineFolders {
         let folders = match self.is_found() {
             true => self.paths.clone(),
             false if engine.has_directory == Some(false) => Vec::new(),
+            false if engine.is_uncached_vllm && !self.is_lost => Vec::new(),
             false => vec![String::new()],
         };
         let mut is_unsettled = false;
@@ -155,9 +158,15 @@ impl ClaimSite<'_> {
 
 impl Claimant {
     /// `revision` is the user's name of the engine's revision.
-    pub(super) fn new(owner: Owner, revision: &str, has_directory: Option<bool>) -> Self {
+    pub(super) fn new(
+        owner: Owner,
+        revision: &str,
+        has_directory: Option<bool>,
+        has_prefix_cache: Option<bool>,
+    ) -> Self {
         Self {
             names: folder_names(&owner, revision),
+            is_uncached_vllm: !owner.is_sglang() && has_prefix_cache == Some(false),
             owner,
             has_directory,
         }
