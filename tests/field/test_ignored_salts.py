@@ -169,3 +169,11 @@ def test_speech_engine_next_to_a_directory_is_served_after_an_upgrade(today: Tes
         url = today.router_of(index, [mock]).url + "/v1/audio/transcriptions"
         wait_until("the engine transcribes", lambda url=url: client.post(url, BODY).status == 200, pause=0.2)
         agent.stop()
+
+
+def test_first_page_in_the_root_ends_the_salt(today: Testbed) -> None:
+    router = with_directory(today, [engine("sglang 0.5.23", hicache_storage_backend="file")])
+    assert client.post(router.url + MESSAGES, BODY).status == 400
+    wait_until("the agent has claimed the root", lambda: list((today.folder / "tier").glob("cairn-revision-*")))
+    (today.folder / "tier" / f"{'ab' * 32}_m-dtype_bfloat16_0_1.bin").write_bytes(b"x")
+    wait_until("the path is served", lambda: client.post(router.url + MESSAGES, BODY).status == 200, pause=0.2)

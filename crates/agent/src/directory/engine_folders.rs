@@ -80,6 +80,9 @@ impl EngineFolders {
                 .filter(|(path, folder)| engine.may_use(path, folder))
                 .map(|(path, _)| path.clone()),
         );
+        if found.is_none() && engine.has_pages_only_in_root(survey) {
+            self.is_lost = false;
+        }
         self.is_lost |= engine.may_write_elsewhere(&folders, survey);
         let is_root_used = || {
             survey
@@ -178,6 +181,12 @@ impl Claimant {
         // SGLang's `file` leaves no trace before its first page.
         (is_named && self.owner.is_sglang())
             || ((is_named || folder.has_record_of(&self.owner)) && folder.may_be_used_by(&self.owner))
+    }
+
+    /// Whether SGLang has written to the root, and to no other folder. Only its first page shows that.
+    fn has_pages_only_in_root(&self, survey: &Survey) -> bool {
+        let mut folders = survey.folders.iter();
+        self.owner.is_sglang() && folders.all(|(path, folder)| folder.is_used_by(&self.owner) == path.is_empty())
     }
 
     /// The only folder of the engine's revision and model whose path begins with no pool's name, such as a short form of the model's.
