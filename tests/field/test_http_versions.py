@@ -287,3 +287,10 @@ def test_engine_is_stalled_only_after_it_has_the_whole_upload(today):
         wait_until("the engine is stalled", lambda: "stalled" in checks(router), pause=0.2)
         released.set()
         assert connection.getresponse().status == 200
+
+
+def test_error_keeps_its_status_after_a_slow_upload(today):
+    engine = MockEngine(routes={PATH: lambda _: time.sleep(0.2) or Reply(400, {"error": {"message": "too long"}})})
+    router = today.router([engine], queue={"keep_alive_after_ms": 6_000})
+    # The upload takes seven seconds.
+    assert upload(router.url, 1, PATH, JSON, completion(700_000, stream=True), [10_000] * 80) == 400

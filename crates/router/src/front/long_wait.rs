@@ -30,6 +30,9 @@ use crate::runtime::timers::CoarseTimers;
 
 /// Longest time between two keep-alive lines.
 const INTERVAL_MAX: Duration = Duration::from_secs(20);
+/// Least time for a response after the body has arrived, so that an error keeps its status after a slow upload. The connection
+/// wasn't silent during the upload.
+const STATUS_WAIT_MIN: Duration = Duration::from_secs(5);
 /// A line with one space. The SSE standard ignores it as an unknown field, and simpler readers strip it as whitespace.
 ///
 /// An SSE comment breaks common readers. With a blank line after it, OpenAI's Go SDK up to 3.42 parses an empty event as JSON.
@@ -87,7 +90,8 @@ pub(crate) async fn begin(
         Entered::Waiting(waiting) => waiting.endpoint,
     });
     let mut serving: Serving = Box::pin(serve(proxy.clone(), entered, at, exchange).instrument(span));
-    match within(&mut serving, &pace.timers, after.saturating_sub(received.elapsed())).await {
+    let rest = after.saturating_sub(received.elapsed());
+    match within(&mut serving, &pace.timers, rest.max(STATUS_WAIT_MIN.min(after / 2))).await {
         Some(Ok(response)) => {
             Begun::Response(response.map(
                 |relay| match relay.tracked.has_events() && !relay.tracked.has_output() {
