@@ -61,7 +61,7 @@ class Http2Client:
         self._has_settings = self.is_closed = False
         self.wait("the server's settings", lambda: self._has_settings)
 
-    def open(self, method: str, path: str, headers: Fields = (), body: bytes | None = None, ends: bool = True) -> Stream:
+    def open(self, method: str, path: str | bytes, headers: Fields = (), body: bytes | None = None, ends: bool = True) -> Stream:
         stream = Stream(self._frames.get_next_available_stream_id())
         self._streams[stream.id] = stream
         pseudo = [(":method", method), (":scheme", "http"), (":authority", self.authority), (":path", path)]

@@ -13,6 +13,9 @@ from testkit import Port, tool, wait_until
 # A request names its router, so that a test knows which one has served it.
 ROUTER_HEADER = "x-test-router"
 HTTP2 = {"initial_stream_window_size": 128 << 10, "initial_connection_window_size": 512 << 20}
+# h2 ends a connection for a path that isn't UTF-8.
+NOT_ASCII = {"name": ":path", "string_match": {"safe_regex": {"regex": "[ -~]*"}}, "invert_match": True}
+ONLY_ASCII_PATHS = {"match": {"prefix": "/", "headers": [NOT_ASCII]}, "direct_response": {"status": 400}}
 
 
 class Http2Gateway:
@@ -34,7 +37,7 @@ class Http2Gateway:
             "HttpConnectionManager",
             stat_prefix="clients",
             upgrade_configs=[{"upgrade_type": "websocket"}],
-            route_config={"virtual_hosts": [{"name": "all", "domains": ["*"], "routes": routes}]},
+            route_config={"virtual_hosts": [{"name": "all", "domains": ["*"], "routes": [ONLY_ASCII_PATHS, *routes]}]},
             http_filters=[extension("filters.http", "router", "Router")],
         )
         listener = {"name": "in", "address": address(str(self._port)), "enable_reuse_port": False, "filter_chains": [{"filters": [http]}]}

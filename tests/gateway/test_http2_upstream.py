@@ -6,6 +6,7 @@ from contextlib import ExitStack, closing
 
 import client
 import pytest
+from http2_client import Http2Client
 from http2_gateway import ROUTER_HEADER, Http2Gateway
 from mock_engine import MockEngine, Reply
 from testbed import Testbed
@@ -63,6 +64,14 @@ def test_unusual_requests_keep_the_connection(behind_envoy):
     assert client.get(f"{gateway.url}/v1/models", HEADERS | {"cookie": "a=1; " * 200 + "b=" + "x" * 50_000}).status == 200
     assert client.get(f"{gateway.url}/v1/responses", handshake).status == 426
     assert client.get(f"{gateway.url}/v1/responses", handshake | {"content-length": "5"}).status >= 400
+    assert_served(gateway)
+
+
+def test_path_in_another_encoding_keeps_the_connection(behind_envoy):
+    _, gateway = behind_envoy
+    with closing(Http2Client(gateway.url)) as user:
+        statuses = [user.finish(user.open("GET", path, list(HEADERS.items()))).status for path in ("/v1/models", b"/v1/models?q=caf\xe9")]
+    assert statuses == [200, 400]
     assert_served(gateway)
 
 

@@ -9,6 +9,8 @@
 //! - h2 remembers 50 streams that it has reset, for 1 s. Late data of another stream costs one more reset, and those have no limit.
 //! - h2 ends a connection after 100 empty DATA frames that end no body. Envoy sends none.
 //! - h2 ends a connection if its unread DATA frames below 256 bytes need more memory than half of the connection's window.
+//!
+//! h2 also ends a connection for a path that isn't UTF-8, because it can't decode the head. Gateways have to reject such a path.
 
 use std::io;
 use std::net::SocketAddr;
