@@ -39,7 +39,7 @@ fn line_keeps_its_verdict_and_warnings_name_a_restart() {
         let mut before = HashMap::<String, bool>::new();
         for _ in 0..12 {
             (0..=random(state) % 2).for_each(|_| edit(state, &mut lines, &known));
-            if random(state) % 4 == 0 {
+            if random(state).is_multiple_of(4) {
                 file = file.edited(b"", setting);
                 assert!(file.secrets.is_empty());
             }
@@ -89,7 +89,7 @@ fn token_is_valid_while_listed_despite_any_fault() {
         let mut ever_valid = Vec::new();
         for _ in 0..12 {
             edit(state, &mut lines, &known);
-            if random(state) % 5 == 0 {
+            if random(state).is_multiple_of(5) {
                 set = set.edited(&Err("can't be read".into()), rules, |_| false);
                 assert!(set.count() == 0 && set.problem().is_some());
             }
