@@ -1,0 +1,225 @@
+"""Gives routers of both programs the same key files and edits, and compares which clients they admit.
+
+There is a client for each line that a file has ever had, and one without a key. Any change of who is admitted is a difference.
+"""
+
+import functools
+import random
+import secrets
+import signal
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+
+import client
+from difference import Case, Difference, Programs, facts_of
+from key_edits import OPERATORS, Setup, draw_setups
+from key_lines import Line
+from mock_engine import MockEngine, Reply, Request
+from roles import NotStarted, Process, toml
+from testkit import Port, wait_until
+
+API, OPERATOR_PATHS = "API", "operator paths"
+POLL_S = 0.01
+
+
+@dataclass(frozen=True)
+class Client:
+    # The file that has the line, and the line. The client without a key has neither.
+    file: str
+    line: Line | None
+    door: str
+
+    def is_listed(self, setup: Setup) -> bool:
+        return self.file in setup.files and setup.is_in_use(self.file) and self.line in setup.lines(self.file)
+
+    def is_entitled(self, setup: Setup) -> bool:
+        is_own_door = (self.file == OPERATORS) == (self.door == OPERATOR_PATHS)
+        return self.line is not None and self.line.is_key and is_own_door and self.is_listed(setup)
+
+
+# The admitted clients after each edit. `None` if the router didn't start, which ends the list.
+History = list[set[Client] | None]
+
+
+class KeyWatcher(MockEngine):
+    """An engine that keeps the keys that routers have sent, instead of their requests."""
+
+    def __init__(self) -> None:
+        self.keys: set[str | None] = set()
+        super().__init__()
+
+    def intercept(self, request: Request) -> Reply:
+        self.keys.add(request.headers.get("authorization"))
+        route = self.routes.get(request.path)
+        return route(request) if route else Reply(404)
+
+
+@functools.cache
+def shared_engine() -> KeyWatcher:
+    """A mock engine runs until the process ends, so all routers use one."""
+    return KeyWatcher()
+
+
+class EditedRouter:
+    """A router, and its files."""
+
+    def __init__(self, program: Path, folder: Path, stack: ExitStack) -> None:
+        folder.mkdir()
+        self._program = program
+        self._folder = folder
+        self._stack = stack
+        self._engine = shared_engine()
+        self._port = Port()
+        self._process: Process | None = None
+        stack.callback(self._port.release)
+
+    def follow(self, setup: Setup) -> None:
+        """Saves the files, and waits until the router has read them. Raises `NotStarted`."""
+        self._save_all(setup)
+        if setup.is_start:
+            self._start()
+        else:
+            # The router reads all files in one pass. The second pass that finds a new key for the engine has begun after the edit.
+            self._await_pass()
+            self._await_pass()
+
+    def admits(self, who: Client) -> bool:
+        headers = {"authorization": f"Bearer {who.line.value}"} if who.line else {}
+        if who.door == API:
+            response = client.post(f"http://{self._port}/v1/completions", {"model": "m", "prompt": [1, 2, 3], "max_tokens": 1}, headers)
+        else:
+            response = client.get(f"http://{self._port}/cairn/fleet", headers)
+        # On a busy machine, the engine may seem to be down. The router says so only to an admitted client.
+        return not 400 <= response.status < 500
+
+    def _save(self, name: str, text: str) -> None:
+        path = self._folder / name
+        if not path.exists() or path.read_text() != text:
+            draft = self._folder / "draft"
+            draft.write_text(text)
+            draft.replace(path)
+
+    def _save_all(self, setup: Setup) -> None:
+        for file, lines in setup.files.items():
+            if lines is None:
+                (self._folder / f"{file}.key").unlink(missing_ok=True)
+            else:
+                self._save(f"{file}.key", "".join(f"{line.text}\n" for line in lines))
+        settings: dict[str, object] = {
+            "listen": str(self._port),
+            "download_tokenizers": False,
+            "health_check_interval_ms": 50,
+            "io_threads": 1,
+            "drain_grace_ms": 0,
+            "engine_api_key_file": str(self._folder / "engine.key"),
+            "engine": [{"url": self._engine.url}],
+        }
+        if OPERATORS in setup.files:
+            settings["security"] = {"operator_token_file": str(self._folder / f"{OPERATORS}.key")}
+        sections = [toml({"tenant": [{"name": name, "api_key_file": str(self._folder / f"{name}.key")}]}) for name in setup.tenants]
+        tenants = "".join(sections) + ("[[pool\n" if setup.is_broken else "")
+        if setup.has_tenants_file:
+            self._save("tenants.toml", tenants)
+            self._save("router.toml", toml(settings | {"tenants_file": str(self._folder / "tenants.toml")}))
+        else:
+            self._save("router.toml", toml(settings) + tenants)
+
+    def _start(self) -> None:
+        if self._process:
+            self._process.stop()
+        self._renew_engine_key()
+        command = [str(self._program), "router", "--json", "--end-with-stdin", "--config", str(self._folder / "router.toml")]
+        self._process = Process("router", command, self._folder)
+        self._stack.callback(self._process.stop)
+        self._process.first_line()
+        wait_until("the router is ready", lambda: client.get(f"http://{self._port}/readyz").status == 200, pause=POLL_S)
+
+    def _renew_engine_key(self) -> str:
+        key = secrets.token_hex(16)
+        self._save("engine.key", key)
+        return key
+
+    def _await_pass(self) -> None:
+        assert self._process is not None
+        key = self._renew_engine_key()
+        self._process.signal(signal.SIGHUP)
+        wait_until("the router has read its files", lambda: f"Bearer {key}" in self._engine.keys, pause=POLL_S)
+
+
+def clients_of(setups: list[Setup]) -> list[Client]:
+    """In the order of their lines' first appearance."""
+    lines = dict.fromkeys((file, line) for setup in setups for file in setup.files for line in setup.lines(file) if line.value)
+    return [Client(file, line, door) for file, line in [("", None), *lines] for door in (API, OPERATOR_PATHS)]
+
+
+def play(program: Path, setups: list[Setup], folder: Path) -> History:
+    history: History = []
+    with ExitStack() as stack:
+        router = EditedRouter(program, folder, stack)
+        for step, setup in enumerate(setups):
+            try:
+                router.follow(setup)
+            except NotStarted:
+                return [*history, None]
+            history.append(set(filter(router.admits, clients_of(setups[: step + 1]))))
+    return history
+
+
+def has_wavered(who: Client, setups: list[Setup], history: History, step: int) -> bool:
+    """Whether a running router has changed its answer to a client whose line has stayed until this step."""
+    first = step
+    while not setups[first].is_start and who.is_listed(setups[first]) and who.is_listed(setups[first - 1]):
+        first -= 1
+    return len({who in (admitted or ()) for admitted in history[first : step + 1]}) > 1
+
+
+def changes(who: Client, setups: list[Setup], new: History, old: History) -> Iterator[tuple[str, int]]:
+    """The kind and the step of each difference for this client."""
+    for step, (by_new, by_old) in enumerate(zip(new, old, strict=False)):
+        if by_new is None:
+            return
+        if by_old is None:
+            # It is good that the router starts, unless it admits a client that shouldn't get in.
+            needs_key = Client("", None, who.door) not in by_new
+            if needs_key and who in by_new and not who.is_entitled(setups[step]):
+                yield "gets in", step
+        elif who in by_old - by_new:
+            yield "locked out", step
+        elif who in by_new - by_old:
+            yield "gets in", step
+        elif who in by_new and not who.is_entitled(setups[step]):
+            if has_wavered(who, setups, new, step) and not has_wavered(who, setups, old, step):
+                yield "an edit lets in", step
+
+
+def facts_about(who: Client, setups: list[Setup], new: History, old: History, step: int) -> frozenset[str]:
+    setup = setups[step]
+    conditions: dict[str, object] = {
+        "token file": who.file == OPERATORS,
+        "listed": who.is_listed(setup),
+        "removed": who.line and not who.is_listed(setup),
+        "no tenant is left": who.door == API and not setup.tenants,
+        "syntax error": setup.is_broken,
+        "only the new router wavered": has_wavered(who, setups, new, step) and not has_wavered(who, setups, old, step),
+        "only the old router wavered": has_wavered(who, setups, old, step) and not has_wavered(who, setups, new, step),
+    }
+    return facts_of(who.door, *(who.line.facts if who.line else ["no key"]), when=conditions)
+
+
+def compare(programs: Programs, case: Case) -> list[Difference]:
+    setups = draw_setups(random.Random(case.seed), random.Random(f"{case.seed} {case.variant}"))
+    (case.folder / "input.txt").write_text("".join(f"step {step}: {setup}\n" for step, setup in enumerate(setups)))
+    new, old = play(programs.new, setups, case.folder / "new"), play(programs.old, setups, case.folder / "old")
+    differences = []
+    if new[-1] is None and len(old) >= len(new) and old[len(new) - 1] is not None:
+        error = (case.folder / "new/router.log").read_text().strip().splitlines()[-1:]
+        differences.append(Difference("no start", "the router", f"step {len(new) - 1}: {''.join(error)}"))
+    for number, who in enumerate(clients_of(setups)):
+        name = f"client {number} ({who.file or 'no key'})"
+        for kind, step in changes(who, setups, new, old):
+            line = f"the line `{who.line.text}`" if who.line else "no key"
+            detail = f"{line}, after step {step} ({setups[step].edit})"
+            differences.append(Difference(kind, name, detail, facts_about(who, setups, new, old, step)))
+    return differences

@@ -1,0 +1,145 @@
+"""Today's program is no worse than the last release, and the comparison can tell."""
+
+import dataclasses
+import re
+import subprocess
+import time
+
+import pytest
+from difference import Difference, Programs
+from replays import Results, losses
+from search import INPUTS, RELEASES, Search, release, until
+from testkit import ROOT, cairn_binary
+from wanted import WANTED, Wanted
+
+RELEASE_0_8, RELEASE_0_9 = "ce55e4b", "9235507"
+WAVERED = "only the new router wavered"
+# The regressions of 0.9.0, each as the kind and the facts of a difference from 0.8.0.
+REGRESSIONS = {
+    "replays": [("throughput", "batch job", "the others are trickles", "one engine decodes")],
+    "admission": [
+        ("locked out", "weak key", "listed", WAVERED),
+        ("an edit lets in", "label", WAVERED),
+        ("locked out", "random key", "in an unusual variable"),
+        ("locked out", "random key with a word", "plain"),
+        ("gets in", "removed", "no tenant is left"),
+        ("no start",),
+    ],
+    "live-fleets": [("finding", "revision_worse")],
+}
+
+
+def released(commit):
+    return release(commit) or pytest.skip(f"nothing is compared: set CAIRN_RELEASES to a directory with the program cairn-{commit}")
+
+
+def assert_not_worse(programs, source):
+    outcomes = Search(programs).run(source, source.fixed_seeds)
+    if reports := [outcome.report(programs) for outcome in outcomes if outcome.worse]:
+        pytest.fail("\n".join(reports), pytrace=False)
+
+
+@pytest.mark.parametrize("name", INPUTS)
+def test_program_is_no_worse_than_the_last_release(name):
+    assert_not_worse(Programs(new=cairn_binary(), old=released(RELEASES[-1])), INPUTS[name])
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("name", INPUTS)
+def test_program_is_no_worse_than_itself(name):
+    assert_not_worse(Programs(new=cairn_binary(), old=cairn_binary()), INPUTS[name])
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("name", REGRESSIONS)
+def test_search_finds_the_regressions_of_0_9(name):
+    search = Search(Programs(new=released(RELEASE_0_9), old=released(RELEASE_0_8)), wanted=())
+    missing = REGRESSIONS[name]
+    for outcome in search.run(INPUTS[name], until(time.monotonic() + 900, first_seed=0)):
+        missing = [regression for regression in missing if not any(each.has(*regression) for each in outcome.worse)]
+        if not missing:
+            break
+    assert not missing
+
+
+def test_wanted_differences_are_against_the_last_release():
+    version = Programs(cairn_binary(), released(RELEASES[-1])).old_version()
+    assert [each for each in WANTED if each.against != version] == [], f"{version} has these differences already; delete them"
+
+
+def test_changelog_has_each_wanted_difference():
+    def is_announced(wanted):
+        later_versions, heading, _ = (ROOT / "CHANGELOG.md").read_text().partition(f"\n## {wanted.against}\n")
+        return heading and wanted.changelog and wanted.changelog in " ".join(later_versions.split())
+
+    assert [each.changelog for each in WANTED if not is_announced(each)] == []
+
+
+def script(path, text):
+    path.write_text(f"#!/bin/sh\n{text}\n")
+    path.chmod(0o755)
+    return path
+
+
+@pytest.fixture
+def any_programs(tmp_path):
+    """For inputs that run no program."""
+    program = script(tmp_path / "cairn", "echo cairn 1.2.3")
+    return Programs(program, program)
+
+
+def worse(programs, compare, wanted=()):
+    source = dataclasses.replace(INPUTS["replays"], compare=compare, repeats=3, misses_max=1)
+    [outcome] = Search(programs, wanted).run(source, [7])
+    return outcome.worse
+
+
+@pytest.mark.parametrize(("variants", "is_reported"), [("0123", True), ("0134", True), ("0234", True), ("0145", False), ("1234", False)])
+def test_suspect_is_reported_only_if_it_recurs(any_programs, variants, is_reported):
+    suspect = Difference("throughput", "chat", "half")
+    assert worse(any_programs, lambda _, case: [suspect] * (str(case.variant) in variants)) == [suspect] * is_reported
+
+
+def test_error_is_reported_although_it_does_not_recur(any_programs):
+    [difference] = worse(any_programs, lambda _, case: [] if case.variant else [1 / 0])
+    assert "ZeroDivisionError" in difference.detail
+
+
+@pytest.mark.parametrize(
+    ("against", "kind", "facts", "is_covered"),
+    [
+        ("1.2.3", "throughput", ("P/D", "batch job"), True),
+        ("1.2.2", "throughput", ("P/D",), False),
+        ("1.2.3", "latency", ("P/D",), False),
+        ("1.2.3", "throughput", ("P/D", "overload"), False),
+    ],
+)
+def test_wanted_entry_needs_its_release_kind_and_facts(any_programs, against, kind, facts, is_covered):
+    difference = Difference("throughput", "job", "half", frozenset(["P/D", "batch job", "deadline"]))
+    assert (worse(any_programs, lambda *_: [difference], [Wanted(against, kind, facts, "reason", "words")]) == []) == is_covered
+
+
+@pytest.mark.parametrize(
+    ("slo_attainment", "change", "kinds"),
+    [
+        (0.9, {"throughput": 90, "rejected": 14, "slo_attainment": 0.86, "latency_s": 60}, []),
+        (0.9, {"throughput": 70}, ["throughput"]),
+        (0.9, {"rejected": 20}, ["rejections"]),
+        (0.9, {"slo_attainment": 0.8}, ["SLO attainment"]),
+        (None, {"latency_s": 20}, ["latency"]),
+        (None, {"latency_s": 20, "rejected": 0}, []),
+    ],
+)
+def test_only_a_clear_loss_is_a_difference(slo_attainment, change, kinds):
+    old = Results(requests=100, rejected=10, throughput=100, slo_attainment=slo_attainment, latency_s=10)
+    assert [kind for kind, _ in losses(dataclasses.replace(old, **change), old)] == kinds
+
+
+def test_command_names_a_role_that_no_longer_starts(tmp_path):
+    new = script(tmp_path / "cairn", "echo this setting is unknown >&2; exit 2")
+    command = [ROOT / "tests/last_release/compare.sh", "starts", "--new", new, "--old", cairn_binary()]
+    found = subprocess.run([*command, "--seconds", "0", "--seed", "1"], capture_output=True, text=True, check=False)
+    assert found.returncode == 1 and "this setting is unknown" in found.stdout, found
+    [repeat] = re.findall("repeat: (.*)", found.stdout)
+    repeated = subprocess.run(repeat, shell=True, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert repeated.returncode == 1 and repeat in repeated.stdout, repeated
