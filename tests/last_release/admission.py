@@ -21,7 +21,9 @@ from roles import NotStarted, Process, toml
 from testkit import Port, wait_until
 
 API, OPERATOR_PATHS = "API", "operator paths"
-POLL_S = 0.01
+POLL_S = 0.02
+# A router logs this after a pass over its files that has found a new key for the engine.
+ENGINE_KEY_READ = "read changed API key of engines"
 
 
 @dataclass(frozen=True)
@@ -43,23 +45,18 @@ class Client:
 History = list[set[Client] | None]
 
 
-class KeyWatcher(MockEngine):
-    """An engine that keeps the keys that routers have sent, instead of their requests."""
-
-    def __init__(self) -> None:
-        self.keys: set[str | None] = set()
-        super().__init__()
+class ForgetfulEngine(MockEngine):
+    """Records no requests, so that a long search needs no more memory."""
 
     def intercept(self, request: Request) -> Reply:
-        self.keys.add(request.headers.get("authorization"))
         route = self.routes.get(request.path)
         return route(request) if route else Reply(404)
 
 
 @functools.cache
-def shared_engine() -> KeyWatcher:
+def shared_engine() -> ForgetfulEngine:
     """A mock engine runs until the process ends, so all routers use one."""
-    return KeyWatcher()
+    return ForgetfulEngine()
 
 
 class EditedRouter:
@@ -110,7 +107,6 @@ class EditedRouter:
         settings: dict[str, object] = {
             "listen": str(self._port),
             "download_tokenizers": False,
-            "health_check_interval_ms": 50,
             "io_threads": 1,
             "drain_grace_ms": 0,
             "engine_api_key_file": str(self._folder / "engine.key"),
@@ -136,22 +132,27 @@ class EditedRouter:
         self._process.first_line()
         wait_until("the router is ready", lambda: client.get(f"http://{self._port}/readyz").status == 200, pause=POLL_S)
 
-    def _renew_engine_key(self) -> str:
-        key = secrets.token_hex(16)
-        self._save("engine.key", key)
-        return key
+    def _renew_engine_key(self) -> None:
+        self._save("engine.key", secrets.token_hex(16))
 
     def _await_pass(self) -> None:
-        assert self._process is not None
-        key = self._renew_engine_key()
-        self._process.signal(signal.SIGHUP)
-        wait_until("the router has read its files", lambda: f"Bearer {key}" in self._engine.keys, pause=POLL_S)
+        process = self._process
+        assert process is not None
+        passes = process.text().count(ENGINE_KEY_READ)
+        self._renew_engine_key()
+        process.signal(signal.SIGHUP)
+        wait_until(f"the router logs `{ENGINE_KEY_READ}`", lambda: process.text().count(ENGINE_KEY_READ) > passes, pause=POLL_S)
 
 
 def clients_of(setups: list[Setup]) -> list[Client]:
-    """In the order of their lines' first appearance."""
+    """In the order of their lines' first appearance. The first client of each file also tries the other door."""
     lines = dict.fromkeys((file, line) for setup in setups for file in setup.files for line in setup.lines(file) if line.value)
-    return [Client(file, line, door) for file, line in [("", None), *lines] for door in (API, OPERATOR_PATHS)]
+    clients: list[Client] = []
+    for file, line in [("", None), *lines]:
+        is_first = all(each.file != file for each in clients)
+        doors = [API, OPERATOR_PATHS] if is_first else [OPERATOR_PATHS if file == OPERATORS else API]
+        clients += [Client(file, line, door) for door in doors]
+    return clients
 
 
 def play(program: Path, setups: list[Setup], folder: Path) -> History:
@@ -167,12 +168,16 @@ def play(program: Path, setups: list[Setup], folder: Path) -> History:
     return history
 
 
+def first_reading(who: Client, setups: list[Setup], step: int) -> int:
+    """The step since which the router has run, and the client's line has stayed."""
+    while not setups[step].is_start and who.is_listed(setups[step]) and who.is_listed(setups[step - 1]):
+        step -= 1
+    return step
+
+
 def has_wavered(who: Client, setups: list[Setup], history: History, step: int) -> bool:
     """Whether a running router has changed its answer to a client whose line has stayed until this step."""
-    first = step
-    while not setups[first].is_start and who.is_listed(setups[first]) and who.is_listed(setups[first - 1]):
-        first -= 1
-    return len({who in (admitted or ()) for admitted in history[first : step + 1]}) > 1
+    return len({who in (admitted or ()) for admitted in history[first_reading(who, setups, step) : step + 1]}) > 1
 
 
 def changes(who: Client, setups: list[Setup], new: History, old: History) -> Iterator[tuple[str, int]]:
@@ -195,11 +200,13 @@ def changes(who: Client, setups: list[Setup], new: History, old: History) -> Ite
 
 
 def facts_about(who: Client, setups: list[Setup], new: History, old: History, step: int) -> frozenset[str]:
-    setup = setups[step]
+    setup, first = setups[step], first_reading(who, setups, step)
+    neighbours = [other for other in new[first] or () if other != who and other.file == who.file]
     conditions: dict[str, object] = {
         "token file": who.file == OPERATORS,
         "listed": who.is_listed(setup),
         "removed": who.line and not who.is_listed(setup),
+        "read without another key": who.is_listed(setup) and not any(other.is_entitled(setups[first]) for other in neighbours),
         "no tenant is left": who.door == API and not setup.tenants,
         "syntax error": setup.is_broken,
         "only the new router wavered": has_wavered(who, setups, new, step) and not has_wavered(who, setups, old, step),

@@ -51,7 +51,7 @@ class Lines:
     def plain_key(self) -> Line:
         """A key as the manual makes it."""
         key = self._hex()
-        return Line(key, key, True, ("random key", "plain"))
+        return Line(key, key, True, ("random key", "plain", "strong key"))
 
     def _unique(self, draw: Callable[[], Line]) -> Line:
         """No two lines have one value, so the answer to a client is about its own line."""
@@ -61,11 +61,12 @@ class Lines:
         return line
 
     def _key(self) -> Line:
-        kind, key = self._strong_key() if self._shape.random() < 0.7 else ("weak key", self._weak_key())
+        is_strong = self._shape.random() < 0.7
+        kind, key = self._strong_key() if is_strong else ("weak key", self._weak_key())
         [form] = self._shape.choices(list(FORMS), [weight for weight, _ in FORMS.values()])
         team, person = self._shape.choice(TEAMS), self._shape.choice(PEOPLE)
         text = self._shape.choice(FORMS[form][1]).format(key=key, team=team, team_in_capitals=team.upper(), person=person)
-        return Line(text, key, True, (kind, form))
+        return Line(text, key, True, (kind, form, "strong key") if is_strong else (kind, form))
 
     def _hex(self) -> str:
         return self._details.randbytes(24).hex()

@@ -15,4 +15,47 @@ class Wanted:
     changelog: str
 
 
-WANTED: tuple[Wanted, ...] = ()
+WANTED: tuple[Wanted, ...] = (
+    Wanted(
+        against="0.9.0",
+        kind="locked out",
+        facts=("removed", "no tenant is left"),
+        reason="Deleting a tenant must revoke its keys, also if no other tenant is left.",
+        changelog="the key of the last deleted tenant",
+    ),
+    Wanted(
+        against="0.9.0",
+        kind="locked out",
+        facts=("removed", "token file"),
+        reason="Removing a token must revoke it, also if the rest of its file is invalid.",
+        changelog="A removed token or tier password stayed valid",
+    ),
+    Wanted(
+        against="0.9.0",
+        kind="locked out",
+        facts=("listed", "only the old router wavered"),
+        reason="A line that admitted nobody must not become a key when another line is removed.",
+        changelog="Revoking a key could turn a label",
+    ),
+    Wanted(
+        against="0.9.0",
+        kind="gets in",
+        facts=("listed", "only the old router wavered"),
+        reason="A line that admitted clients must not lock them out when another line is added.",
+        changelog="a new key no longer locks out a weak old one",
+    ),
+    Wanted(
+        against="0.9.0",
+        kind="gets in",
+        facts=("listed", "strong key"),
+        reason="A key that nobody can guess must not be rejected for its variable's name, or for a word in it.",
+        changelog="Secrets that nobody can guess work again",
+    ),
+    Wanted(
+        against="0.9.0",
+        kind="gets in",
+        facts=("listed", "another service's secret", "read without another key"),
+        reason="In a file without another key, only the variable's name tells such a secret from a key.",
+        changelog="It now admits clients if the file has no other key",
+    ),
+)
