@@ -186,9 +186,8 @@ def changes(who: Client, setups: list[Setup], new: History, old: History) -> Ite
         if by_new is None:
             return
         if by_old is None:
-            # It is good that the router starts, unless it admits a client that shouldn't get in.
-            needs_key = Client("", None, who.door) not in by_new
-            if needs_key and who in by_new and not who.is_entitled(setups[step]):
+            # It is good that the router starts with this token file, unless a line that isn't a token admits operators.
+            if who.file == OPERATORS and who.door == OPERATOR_PATHS and who in by_new and not who.is_entitled(setups[step]):
                 yield "gets in", step
         elif who in by_old - by_new:
             yield "locked out", step

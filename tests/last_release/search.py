@@ -43,7 +43,7 @@ INPUTS = {
     each.name: each
     for each in (
         Input("replays", replays.compare, repeats=3, misses_max=1, jobs=2, fixed_seeds=range(40), time_share=0.5),
-        Input("admission", admission.compare, repeats=2, misses_max=0, jobs=4, fixed_seeds=range(24), time_share=0.2),
+        Input("admission", admission.compare, repeats=2, misses_max=0, jobs=4, fixed_seeds=range(40), time_share=0.2),
         Input("starts", starts.compare, repeats=1, misses_max=0, jobs=2, fixed_seeds=range(16), time_share=0.05),
         Input("live-fleets", live_fleets.compare, repeats=3, misses_max=0, jobs=3, fixed_seeds=range(3), time_share=0.25),
     )
