@@ -58,4 +58,11 @@ WANTED: tuple[Wanted, ...] = (
         reason="In a file without another key, only the variable's name tells such a secret from a key.",
         changelog="It now admits clients if the file has no other key",
     ),
+    Wanted(
+        against="0.9.0",
+        kind="throughput",
+        facts=("next to a batch job", "too small to divide", "meets its SLOs"),
+        reason="The job shares a pool that has no engine to lend. The others' responses end later, so a burst takes longer.",
+        changelog="their responses can take twice as long, within their SLOs",
+    ),
 )
