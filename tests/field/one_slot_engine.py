@@ -30,6 +30,14 @@ class OneSlotEngine(MockEngine):
     def release(self) -> None:
         self._released.set()
 
+    def reset(self) -> None:
+        """Waits for all responses, and then forgets the requests and the release."""
+        with self._changed:
+            assert self._changed.wait_for(lambda: self._served == len(self.arrived), HANG_SECONDS)
+            self.arrived.clear()
+            self._served = 0
+        self._released.clear()
+
     def complete(self, request: Request) -> Reply:
         body = request.json()
         with self._changed:

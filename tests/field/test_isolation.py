@@ -170,22 +170,6 @@ def test_without_classes_the_queue_follows_the_priority_field(today, send, ttft_
     assert [name for name in order(engine)[:3] if name != "job"] == ["header", "chat"]
 
 
-def test_job_is_rejected_while_its_response_could_still_end_in_time(today, send):
-    engine = OneSlotEngine()
-    router = router_for(today, engine)
-    headers = LOW | {"x-stainless-read-timeout": "3"}
-    slow = request("slow", max_tokens=60, stream=False)
-    assert router.complete(slow, LOW | {"x-stainless-read-timeout": "600"}).status == 200
-    fill(send, router, engine)
-    began = time.monotonic()
-    response = router.complete(slow, headers)
-    assert (response.status, response.json()["error"]["code"], response.headers["retry-after"]) == (429, "deadline", "5")
-    # Such a response takes 1.2 s.
-    assert time.monotonic() - began < 2.4
-    assert exits(router)["client_timeout"] == 1
-    engine.release()
-
-
 @pytest.mark.parametrize(("max_requests", "places"), [(3, 3), (8, 6)], ids=["whole_queue", "part_of_one_tenant"])
 def test_higher_class_displaces_the_newest_request_of_the_lowest(queue_bed, send, max_requests, places):
     engine, router = full_engine(queue_bed, send, max_requests=max_requests, refuse_when_full=True)

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::error::ApiError;
 use crate::metrics::exits::Left;
 use crate::pipeline::admit::limit::Limit;
-use crate::pipeline::admit::response_times::{ResponseKind, ResponseTimes};
+use crate::pipeline::admit::response_times::{ResponseKind, ResponseTimes, TimedRequest};
 use crate::pipeline::prepare::{Prepared, Preparer};
 use crate::pipeline::queue::claim::timeout_of;
 use crate::pipeline::track::Exchange;
@@ -32,17 +32,17 @@ impl Timeouts {
 
     /// Times the response of a request that has got its workers.
     pub(super) fn on_dispatch(&self, request: &Prepared, exchange: &mut Exchange) {
-        if let Some(((kind, _), admitted)) = terms_of(request).zip(exchange.admitted.as_mut()) {
-            admitted.stopwatch = Some(self.times.start(kind));
+        if let Some((timed, admitted)) = terms_of(request).zip(exchange.admitted.as_mut()) {
+            admitted.stopwatch = Some(self.times.start(timed));
         }
     }
 
     /// The time until a waiting request has to be checked again. Fails if the request has waited for too long.
     pub(super) fn next_check(&self, request: &Prepared) -> Result<Duration, ApiError> {
-        let Some((kind, timeout)) = terms_of(request) else {
+        let Some(timed) = terms_of(request) else {
             return Ok(Duration::MAX);
         };
-        let longest = self.times.longest_wait(&kind, timeout);
+        let longest = self.times.longest_wait(&timed);
         let rest = longest.saturating_sub(request.head.received.elapsed());
         if rest.is_zero() {
             let rejections = &self.preparer.shares.rejections;
@@ -57,14 +57,21 @@ impl Timeouts {
 }
 
 /// The kind of a request's response, and its client's timeout. `None` if the request may wait for the whole timeout.
-fn terms_of(request: &Prepared) -> Option<(ResponseKind, Duration)> {
+fn terms_of(request: &Prepared) -> Option<TimedRequest> {
     if request.parsed.streamed || !request.head.party.yields() {
         return None;
     }
+    let timeout = timeout_of(&request.head.headers)?;
     let kind = ResponseKind {
         pool: request.routing.pool.variant,
         class: request.parsed.claim.class,
+        owner: request.parsed.claim.owner,
         length: request.routing.max_tokens.and_then(u32::checked_ilog2),
+        timeout: timeout.as_millis().checked_ilog2(),
     };
-    Some((kind, timeout_of(&request.head.headers)?))
+    Some(TimedRequest {
+        kind,
+        received: request.head.received,
+        timeout,
+    })
 }
