@@ -11,7 +11,7 @@ import pytest
 from faulty_engine import FaultyEngine, error
 from mock_engine import MockEngine, Reply
 from test_directories import Fleet, body, cached, credit
-from test_model import LOADS, STEPS, request, users
+from test_model import LOADS, STEPS, request, served, users
 from test_trial import cluster
 from testkit import HANG_SECONDS, Port, wait_until
 
@@ -157,8 +157,9 @@ def compared(bed, index):
     return rows, [found["problem"] for found in status["findings"] if found["check"] == "revision_worse"]
 
 
-def is_worse(router):
-    return any(found["check"] == "revision_worse" for found in router.status()["findings"])
+def severity(router):
+    """Of the finding about a worse revision."""
+    return next((found["severity"] for found in router.status()["findings"] if found["check"] == "revision_worse"), None)
 
 
 def rollout(bed, engines, routers, **settings):
@@ -174,7 +175,7 @@ def test_failing_revision_is_named(today):
     index, (first, second) = rollout(today, engines, 2)
     assert second.complete(PROMPT).status == 200
     with users(first, 1, lambda: request(9, 1, stream=False)):
-        wait_until("the router says so", lambda: is_worse(first), pause=0.5)
+        wait_until("the router says so", lambda: severity(first) == "warning", pause=0.5)
 
     def has_all():
         rows, problems = compared(today, index)
@@ -188,14 +189,32 @@ def test_failing_revision_is_named(today):
     assert "by 2 routers" in today.run("status", "--index", index, "--router", first.url)
 
 
-def test_slower_revision_is_named(today):
-    engines = [today.engine(timing={"custom": STEPS | LOADS | {"step_base_s": step}}) for step in (0.03, 0.05)]
-    index, (router,) = rollout(today, engines, 1, learn_speeds=True)
+def with_steps(bed, *seconds):
+    return [bed.engine(timing={"custom": STEPS | LOADS | {"step_base_s": step}}) for step in seconds]
+
+
+@pytest.mark.parametrize(("tpot_ms", "expected"), [(0, "note"), (5_000, "note"), (40, "warning")], ids=["no SLO", "SLO met", "SLO missed"])
+def test_slower_revision_alerts_only_if_slos_are_missed(today, tpot_ms, expected):
+    index, (router,) = rollout(today, with_steps(today, 0.03, 0.05), 1, learn_speeds=True, queue={"target_tpot_ms": tpot_ms})
     with users(router, 6, lambda: request(100, 24)):
-        wait_until("the router says so", lambda: is_worse(router), pause=0.5)
+        assert wait_until("the router says so", lambda: severity(router), pause=0.5) == expected
         rows, (problem,) = wait_until("the index knows", lambda: (found := compared(today, index))[1] and found)
     assert rows["old"]["time_factor"] == 1 and 1.2 <= rows["new"]["time_factor"] < 2.2
     assert "new` is worse than" in problem and "times as long" in problem
+
+
+def test_slower_revision_alerts_once_it_replaces_engines(today):
+    *old, new = with_steps(today, 0.03, 0.03, 0.05)
+    index = today.index()
+    today.agent(index, [{"url": each.url, "revision": "old"} for each in old])
+    router = today.router_of(index, old, policy="round-robin", learn_speeds=True)
+    with users(router, 6, lambda: request(100, 24)):
+        # The router samples its revisions every 2 s.
+        wait_until("the old revision has served alone", lambda: served(router) >= 36)
+        today.agent(index, [{"url": new.url, "revision": "new"}])
+        assert wait_until("the router compares them", lambda: severity(router), pause=0.5) == "note"
+        today.run("drain", old[0].url, "--index", index)
+        wait_until("it is a rollout", lambda: severity(router) == "warning", pause=0.5)
 
 
 def test_status_and_report_show_what_a_directory_does(today):

@@ -169,7 +169,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
         salts::check(pool, &mut findings);
         limits::check_headroom(operator, pool, &mut findings);
         revisions::check(pool, &mut findings);
-        revisions::check_worse(&operator.recent.revisions.lock().of(&pool.name), &mut findings);
+        revisions::check_worse(operator, pool, &mut findings);
         pass_through::check(operator, pool, &mut findings);
         switch::check(operator, pool, &mut findings);
         groups::check(&fleet, pool, operator.cluster.experts.of(&pool.name), &mut findings);

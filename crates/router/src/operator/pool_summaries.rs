@@ -65,6 +65,13 @@ pub(super) fn all(operator: &Operator) -> Vec<PoolSummary> {
     names.into_iter().take(POOLS_MAX).map(summary).collect()
 }
 
+/// The last minute's requests that had an SLO, and those that missed it.
+pub(super) fn judged_and_missed(operator: &Operator, pool: &str) -> (u64, u64) {
+    let current = counts(operator, pool, PoolTotals::default());
+    let [.., judged, met] = operator.recent.pools.increase(pool, current);
+    (judged, judged.saturating_sub(met))
+}
+
 /// A summary as JSON. A share is null if there is nothing to measure, like the reuse of an encoder without a cache.
 #[must_use]
 pub fn pool_summary_json(pool: &PoolSummary) -> Value {

@@ -40,8 +40,16 @@ type Key = (&'static str, Arc<str>);
 #[derive(Default)]
 pub(crate) struct Revisions {
     tallies: BTreeMap<String, BTreeMap<Key, Tally>>,
-    /// The revision that has last served alone, by pool and role.
-    incumbents: BTreeMap<(String, &'static str), Arc<str>>,
+    /// By pool and role.
+    incumbents: BTreeMap<(String, &'static str), Incumbent>,
+}
+
+/// The revision that has last served alone, with its engines at that time.
+#[derive(Clone)]
+struct Incumbent {
+    revision: Arc<str>,
+    engines: usize,
+    at: Instant,
 }
 
 /// A worker at one sample.
@@ -71,7 +79,9 @@ struct Tally {
     engines: BTreeMap<u64, Evidence>,
     /// The latest times for equal work, relative to the fastest revision.
     time_factors: VecDeque<f64>,
-    is_incumbent: bool,
+    /// Set if the revision served alone before the comparison.
+    incumbent: Option<Incumbent>,
+    is_being_replaced: bool,
 }
 
 /// One revision of one role, as this router has seen it.
@@ -88,6 +98,9 @@ pub(crate) struct Summary {
     /// Whether the revision served alone before the comparison, so that the others probably replace it.
     #[serde(skip)]
     pub is_incumbent: bool,
+    /// Whether the revision served alone within the last hour, and has fewer engines now.
+    #[serde(skip)]
+    pub is_being_replaced: bool,
     /// Whether failures recur, and aren't those of one engine among several.
     #[serde(skip)]
     fails_widely: bool,
@@ -150,6 +163,8 @@ impl Revisions {
             let workers = roles.get(role).and_then(|revisions| revisions.get(revision));
             let running: BTreeSet<u64> = workers.into_iter().flatten().map(|worker| worker.engine).collect();
             tally.engines.retain(|engine, _| running.contains(engine));
+            tally.is_being_replaced = (tally.incumbent.as_ref())
+                .is_some_and(|alone| running.len() < alone.engines && now.duration_since(alone.at) < WINDOW);
             for engine in running {
                 tally.engines.entry(engine).or_default();
             }
@@ -158,7 +173,12 @@ impl Revisions {
             let place = (pool.to_owned(), role);
             if let (1, Some((revision, workers))) = (revisions.len(), revisions.first_key_value()) {
                 if workers.iter().any(|worker| worker.attempts.served > 0) {
-                    self.incumbents.insert(place, Arc::clone(revision));
+                    let incumbent = Incumbent {
+                        revision: Arc::clone(revision),
+                        engines: BTreeSet::from_iter(workers.iter().map(|worker| worker.engine)).len(),
+                        at: now,
+                    };
+                    self.incumbents.insert(place, incumbent);
                 }
                 continue;
             }
@@ -167,7 +187,9 @@ impl Revisions {
             for (revision, workers) in revisions {
                 let key = (role, Arc::clone(revision));
                 let tally = tallies.entry(key.clone()).or_insert_with(|| Tally {
-                    is_incumbent: self.incumbents.get(&place) == Some(revision),
+                    incumbent: (self.incumbents.get(&place))
+                        .filter(|alone| alone.revision == *revision)
+                        .cloned(),
                     ..Tally::default()
                 });
                 tally.count(&workers, now);
@@ -240,7 +262,8 @@ impl Tally {
             } else {
                 None
             },
-            is_incumbent: self.is_incumbent,
+            is_incumbent: self.incumbent.is_some(),
+            is_being_replaced: self.is_being_replaced,
             fails_widely: failing_samples >= FAILING_SAMPLES_MIN && failing_engines >= self.engines.len().min(2),
         }
     }
@@ -338,6 +361,26 @@ mod tests {
         sample(&mut revisions, &[("old", 0, 30), ("new", 0, 30)], 6, now);
         sample(&mut revisions, &[("old", 0, 30), ("new", 20, 300)], 2, now);
         assert_eq!(verdict(&revisions), (None, false));
+    }
+
+    #[test]
+    fn only_an_incumbent_that_loses_engines_is_being_replaced() {
+        let (old, new, now) = (("old", 0, 30), ("new", 0, 45), Instant::now());
+        let is_replaced = |revisions: &Revisions| revisions.of("m").iter().any(|one| one.is_being_replaced);
+        for (before, after, expected) in [
+            (vec![old, old], vec![old, new], true),
+            (vec![old, old], vec![old, old, new], false),
+            (vec![old, old, new], vec![old, new], false),
+        ] {
+            let mut revisions = Revisions::default();
+            sample(&mut revisions, &before, 2, now);
+            sample(&mut revisions, &after, 2, now);
+            assert_eq!(is_replaced(&revisions), expected, "{before:?}, then {after:?}");
+            // A pool may stay mixed.
+            sample(&mut revisions, &after, 2, now + WINDOW / 2);
+            sample(&mut revisions, &after, 2, now + WINDOW);
+            assert!(!is_replaced(&revisions));
+        }
     }
 
     #[test]

@@ -5,10 +5,21 @@ use cairn_index::{Revision, Role};
 use super::list::{Findings, NOTE, WARNING};
 use crate::fleet::pool::{Pool, Worker};
 use crate::operator::revisions::Summary;
+use crate::operator::{Operator, pool_summaries};
 use crate::proxy::split::decode_serves_whole;
 
-/// Names the first revision of a pool that is clearly worse than another one. A faster successor is good news.
-pub(super) fn check_worse(revisions: &[Summary], findings: &mut Findings) {
+/// A pool misses its SLOs if more than this number of the last minute's requests do, and more than one in ten.
+const MISSES_BY_CHANCE: u64 = 3;
+
+/// Names one revision of a pool that is clearly worse than another one. A faster successor is good news.
+///
+/// Slower GPUs look like a slower revision, and a pool may have them for good. So slowness alone is a note.
+pub(super) fn check_worse(operator: &Operator, pool: &Pool, findings: &mut Findings) {
+    let revisions = operator.recent.revisions.lock().of(&pool.name);
+    let misses_slos = || {
+        let (judged, missed) = pool_summaries::judged_and_missed(operator, &pool.name);
+        missed > MISSES_BY_CHANCE.max(judged / 10)
+    };
     let describe = |(own, other): (&Summary, &Summary)| {
         let slower = if own.is_incumbent { None } else { own.slower_than(other) };
         let slower = slower.map(|factor| format!("takes {factor:.2} times as long for equal work"));
@@ -18,17 +29,25 @@ pub(super) fn check_worse(revisions: &[Summary], findings: &mut Findings) {
                 own.failures, own.requests, other.failures, other.requests
             )
         });
+        let does_harm = fails.is_some() || (slower.is_some() && (other.is_being_replaced || misses_slos()));
         let faults = Vec::from_iter(slower.into_iter().chain(fails)).join(", and ");
         let (own, other) = (&own.revision, &other.revision);
-        (!faults.is_empty()).then(|| format!("the revision `{own}` is worse than `{other}`: it {faults}"))
+        let problem = format!("the revision `{own}` is worse than `{other}`: it {faults}");
+        (!faults.is_empty()).then_some((does_harm, problem))
     };
     let running = revisions.iter().filter(|own| own.engines > 0);
     let pairs = running.flat_map(|own| revisions.iter().map(move |other| (own, other)));
-    if let Some(problem) = pairs.filter(|(own, other)| own.role == other.role).find_map(describe) {
-        let change =
-            "pause its rollout or roll it back, unless its GPUs are slower; `cairn status` compares the revisions";
-        findings.add(WARNING, "revision_worse", problem, change);
-    }
+    let worse = pairs.filter(|(own, other)| own.role == other.role).filter_map(describe);
+    let Some((does_harm, problem)) = worse.min_by_key(|(does_harm, _)| !does_harm) else {
+        return;
+    };
+    let change = "pause its rollout or roll it back, unless its GPUs are slower; `cairn status` compares the revisions";
+    findings.add(
+        if does_harm { WARNING } else { NOTE },
+        "revision_worse",
+        problem,
+        change,
+    );
 }
 
 /// Finds nothing in a pool whose engines exchange no KV blocks.
