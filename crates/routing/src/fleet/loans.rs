@@ -35,6 +35,11 @@ impl Loans {
 }
 
 impl WorkerState {
+    /// Whether the worker counts towards a need.
+    pub(crate) fn is_dependable(&self) -> bool {
+        self.is_usable() && !self.fails_checks() && !self.suspicion.is_dead
+    }
+
     /// Whether the worker takes a background request of this length.
     pub(crate) fn lends_to(&self, prompt_tokens: u32) -> bool {
         self.kept.is_none_or(|longest| prompt_tokens <= longest)
@@ -72,7 +77,7 @@ impl Fleet {
             if is_kept && state.facts.lockstep {
                 engines.insert(state.facts.engine);
             }
-            if is_kept && state.is_usable() && !state.fails_checks() && !state.suspicion.is_dead {
+            if is_kept && state.is_dependable() {
                 missing[role] = missing[role].saturating_sub(1);
             }
             let kept = need.filter(|_| is_kept).map(|need| need.shared_prompt_tokens);

@@ -109,6 +109,8 @@ pub(crate) struct Background {
     class: Option<i32>,
     /// The sequences that wait or run in the classes that lend workers.
     pub(crate) lenders: u64,
+    /// The tightest TTFT SLO of those classes.
+    pub(crate) lenders_ttft_slo: Option<Micros>,
     /// The share of the other requests' load that is in lower classes.
     pub(crate) outranked_share: f64,
     pub(crate) waiting: u64,
@@ -127,6 +129,8 @@ impl Background {
         let class = background.clone().map(|load| load.class).max();
         let others = loads.clone().filter(|load| !load.is_background());
         let outranked = others.clone().filter(|load| Some(load.class) < class);
+        let lenders = others.clone().filter(|load| Some(load.class) >= class);
+        let lenders_ttft_slo = lenders.filter_map(|load| load.ttft_slo).min();
         let [of_others, of_outranked] = [Vec::from_iter(others), Vec::from_iter(outranked)];
         let sum =
             |loads: &[&ClassLoad], of: fn(&ClassLoad) -> u64| loads.iter().map(|load| of(load) as f64).sum::<f64>();
@@ -137,6 +141,7 @@ impl Background {
             class,
             prompt_tokens: background.clone().map(|load| load.prompt_tokens).max().unwrap_or(0),
             lenders: (sum(&of_others, sequences) - sum(&of_outranked, sequences)) as u64,
+            lenders_ttft_slo,
             outranked_share: outranked_share(sequences).min(outranked_share(|load| load.work_per_s)),
             waiting: background.clone().map(|load| u64::from(load.waiting)).sum(),
             running: background.clone().map(|load| u64::from(load.running)).sum(),

@@ -124,7 +124,6 @@ impl Lenders {
         let is_refuted = excess > LATE_MAX - LATE_TOLERATED;
         let estimate = self.estimate.filter(|_| !is_refuted);
         let few = self.in_progress.add(now, sample.in_progress).min(FEW);
-        let is_short = sample.own_tokens <= f64::from(sample.short_tokens);
         let demands = [0, 1].map(|role| {
             // Without an estimate, each request keeps an engine.
             let for_each = raised * sample.in_progress * sample.ranks[role];
@@ -134,21 +133,19 @@ impl Lenders {
                 }),
                 caches: sample.caches[role],
                 stalled: sample.stalled[role],
-                for_few: f64::from(!is_short) * few * sample.ranks[role],
+                for_few: f64::from(!sample.is_short()) * few * sample.ranks[role],
                 workers: sample.workers[role],
             }
         });
         let before = self.latest.map_or([0; 2], |(_, need)| need.workers);
-        let is_light = (self.estimate).is_none_or(|[prefill, other]| {
-            (1.0 + self.mean_margin) * (prefill + other) <= LIGHT_SHARE * (sample.workers[0] + sample.workers[1])
-        });
+        let lasting = (self.estimate).map(|workers| workers.map(|workers| (1.0 + self.mean_margin) * workers));
         let is_punctual = self.too_slow.get(now) <= 1.0 && self.mean_margin < sample.sharing_margin_max();
-        let shares = is_short && is_light && !is_refuted && is_punctual;
+        let shares = is_punctual && !is_refuted;
         let need = Need {
             workers: sample.kept(demands, raised, before),
             shared_prompt_tokens: match (self.has_slo() || sample.caches != [0.0; 2], shares) {
                 (false, _) => u32::MAX,
-                (true, true) => sample.short_tokens,
+                (true, true) => sample.shared_tokens(lasting),
                 (true, false) => 0,
             },
         };
@@ -191,10 +188,13 @@ impl Sizer<'_> {
         let worker = self.mean_worker(pool, false, ranks)?;
         let sizing = load.as_ref().map(|load| size(load, &worker, prefill.as_ref(), targets));
         let mut workers = [0.0; 2];
+        let mut dependable = [0.0; 2];
         let mut shares_prompts = prefill.is_some();
         for state in states.filter(|state| state.is_usable()) {
             shares_prompts &= state.facts.role != Role::Decode || state.facts.decode_serves_whole;
-            workers[usize::from(state.facts.role != Role::Prefill)] += 1.0;
+            let role = usize::from(state.facts.role != Role::Prefill);
+            workers[role] += 1.0;
+            dependable[role] += f64::from(state.is_dependable());
         }
         let computing = prefill.unwrap_or(worker);
         let (background, speeds) = (self.fleet.background(pool), computing.speeds);
@@ -212,6 +212,7 @@ impl Sizer<'_> {
         };
         Some(LendingSample {
             workers,
+            dependable,
             ranks: [prefill.map_or(0.0, |prefill| prefill.ranks), worker.ranks],
             estimate: sizing.map(|sizing| of_lenders(sizing.by_role.unwrap_or([0.0, sizing.workers]))),
             caches: [0, 1].map(|role| conversations[role].max(hits.caches[role])),
@@ -222,6 +223,7 @@ impl Sizer<'_> {
             may_recompute: is_quick(own_tokens as u32),
             own_tokens,
             short_tokens: short_prompt_tokens(&speeds, targets),
+            bearable_tokens: bearable_prompt_tokens(&speeds, background.lenders_ttft_slo, own_tokens as u32),
         })
     }
 }
@@ -240,6 +242,19 @@ fn short_prompt_tokens(speeds: &Speeds, targets: Targets) -> u32 {
     let time = targets.first_token.map_or(SHORT, |slo| SHORT.min(Micros(slo.0 / 4)));
     let token_ns = speeds.prefill_ns_per_token.saturating_add(speeds.expert_ns_per_token);
     (time.0 * 1_000 / u64::from(token_ns.max(1))) as u32
+}
+
+/// The longest prompt of the background next to which a prompt of `own_tokens` meets its TTFT `slo`, even without a cache hit. That
+/// prompt may wait for one prefill, and then share its step with the next one.
+fn bearable_prompt_tokens(speeds: &Speeds, slo: Option<Micros>, own_tokens: u32) -> u32 {
+    let Some(slo) = slo else { return u32::MAX };
+    let prefill_us = |tokens| speeds.prefill_us(speeds.work(tokens, 0));
+    let most_us = slo.0.saturating_sub(prefill_us(own_tokens)) / 2;
+    // A binary search, bit by bit.
+    (0..u32::BITS).rev().fold(0, |tokens, bit| {
+        let longer = tokens | (1 << bit);
+        if prefill_us(longer) <= most_us { longer } else { tokens }
+    })
 }
 
 #[cfg(test)]

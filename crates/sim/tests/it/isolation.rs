@@ -9,6 +9,7 @@ mod cases;
 mod draw;
 mod findings;
 mod light;
+mod loans;
 
 mod order;
 mod plan;

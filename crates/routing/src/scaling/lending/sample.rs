@@ -1,6 +1,6 @@
 //! Turns one sample of a pool's demand into whole workers of each role.
 
-use super::{ByRole, LIGHT_SHARE, SHARING_MARGIN_MAX, SHARING_MARGIN_MAX_IN_GROUP};
+use super::{ByRole, FEW, LIGHT_SHARE, SHARING_MARGIN_MAX, SHARING_MARGIN_MAX_IN_GROUP};
 use crate::scaling::sizing::USE_MAX;
 
 /// A worker is lent again once the need would do without it even if it grew by this factor.
@@ -18,6 +18,8 @@ pub(super) struct LendingSample {
     /// The usable workers, and those of one engine.
     pub(super) workers: ByRole,
     pub(super) ranks: ByRole,
+    /// The usable workers that don't fail.
+    pub(super) dependable: ByRole,
     /// The workers that meet the SLOs; `None` until some responses have ended.
     pub(super) estimate: Option<ByRole>,
     /// The workers whose caches the conversations fill, or the shared documents.
@@ -35,6 +37,8 @@ pub(super) struct LendingSample {
     /// The usual length of what a prompt would lose by an eviction, and the longest short prompt.
     pub(super) own_tokens: f64,
     pub(super) short_tokens: u32,
+    /// The longest prompt of the background that the other requests can wait for within their TTFT SLO.
+    pub(super) bearable_tokens: u32,
 }
 
 /// What the requests ask of the workers of one role, or of both.
@@ -65,6 +69,39 @@ impl LendingSample {
         self.ranks.iter().any(|ranks| *ranks > 1.0)
     }
 
+    /// Whether the other requests have short prompts.
+    pub(super) fn is_short(&self) -> bool {
+        self.own_tokens <= f64::from(self.short_tokens)
+    }
+
+    /// Whether a job can get half of the pool. Even a trickle of other requests keeps one engine of each role.
+    fn is_divisible(&self) -> bool {
+        let [prefill, other] = [0, 1].map(|role| (self.dependable[role] - self.ranks[role]).max(0.0));
+        let lacks_prefill = self.ranks[0] > 0.0 && prefill == 0.0 && !self.shares_prompts;
+        other > 0.0 && !lacks_prefill && prefill + other >= LIGHT_SHARE * (self.dependable[0] + self.dependable[1])
+    }
+
+    /// The longest prompt of the background that may use all workers, while the other requests are punctual and need the `estimate`.
+    ///
+    /// Short prompts hardly harm light requests. Longer ones slow them down, so they share only a pool that is too small to divide.
+    pub(super) fn shared_tokens(&self, estimate: Option<ByRole>) -> u32 {
+        let pool = self.workers[0] + self.workers[1];
+        let is_light = estimate.is_none_or(|[prefill, other]| prefill + other <= LIGHT_SHARE * pool);
+        let short = if is_light && self.is_short() {
+            self.short_tokens
+        } else {
+            0
+        };
+        let is_light_in_each_role = estimate.map_or(self.in_progress <= FEW, |workers| {
+            (0..2).all(|role| workers[role].max(self.caches[role]) <= LIGHT_SHARE * self.dependable[role])
+        });
+        if is_light_in_each_role && !self.is_divisible() {
+            short.max(self.bearable_tokens)
+        } else {
+            short
+        }
+    }
+
     /// The workers of a role that are kept for an `estimate`.
     pub(super) fn for_compute(&self, role: usize, estimate: f64) -> f64 {
         let ranks = self.ranks[role];
@@ -79,9 +116,9 @@ impl LendingSample {
         }
     }
 
-    /// Headroom doesn't protect the steps of a DP group. So a job shares one only if there is no other to lend, and while hardly any response is late.
+    /// Headroom doesn't protect the steps of a DP group. So a job shares one only in a pool that is too small to divide, and while hardly any response is late.
     pub(super) fn sharing_margin_max(&self) -> f64 {
-        match (self.has_groups(), self.workers[1] > self.ranks[1]) {
+        match (self.has_groups(), self.is_divisible()) {
             (false, _) => SHARING_MARGIN_MAX,
             (true, false) => SHARING_MARGIN_MAX_IN_GROUP,
             (true, true) => 0.0,

@@ -1,10 +1,13 @@
 //! Checks that each waiting request has a reason to wait.
+//!
+//! `docs/queue.md` states the reasons: a cached prefix, and the working set. `docs/targets.md` has slack, headroom and lent engines.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_routing::Micros;
 
 use super::findings::{Findings, Rule};
+use super::loans::{is_trickle, may_wait_for_loan};
 use super::order::{OVERDUE_AFTER, may_be_overdue};
 use super::plan::{Plan, SHORT_PROMPT};
 use crate::world::{Call, Engine, World};
@@ -54,6 +57,7 @@ impl Waits {
                 findings.check(rule, now, true, String::new);
             }
         }
+        let is_trickle = is_trickle(plan, world);
         for call in (0..world.routers.len()).flat_map(|router| world.waiting(router)) {
             let cached = world.engines.iter().map(|engine| engine.reuse(&call.request).tokens());
             if let Some(tokens) = cached.max().filter(|tokens| *tokens > 0) {
@@ -62,7 +66,7 @@ impl Waits {
             if may_be_held(world, call) {
                 self.held.insert(call.id, now);
                 self.limited = Some(now);
-            } else if let Some((rule, engine)) = self.unused_engine(plan, world, &with_room, call) {
+            } else if let Some((rule, engine)) = self.unused_engine(plan, world, &with_room, is_trickle, call) {
                 let since = before.get(&(rule, call.id)).copied().unwrap_or(now);
                 self.needless.insert((rule, call.id), since);
                 findings.bound(rule, now, now.since(since).ms(), AT_ONCE.ms(), || {
@@ -89,12 +93,10 @@ impl Waits {
         plan: &Plan,
         world: &World,
         with_room: &[&'a Engine],
+        is_trickle: bool,
         call: &Call,
     ) -> Option<(Rule, &'a Engine)> {
-        let status = world.routers[call.router].status(world.now);
-        let may_use = |engine: &&Engine| {
-            !call.request.claim.is_background() || status.lends_to(engine.facts.worker, call.request.tokens)
-        };
+        let may_use = |engine: &&Engine| !may_wait_for_loan(world, is_trickle, engine, call);
         let with_room = &Vec::from_iter(with_room.iter().copied().filter(may_use));
         let (is_short, class) = (call.request.tokens <= SHORT_PROMPT, call.request.claim.class);
         let usable = || (with_room.iter().copied()).filter(|engine| is_as_good_as_any(world, engine, call));
@@ -167,6 +169,7 @@ pub fn ranks_with<'a>(world: &'a World, rank: &Engine) -> impl Iterator<Item = &
 }
 
 /// With both SLOs, a call may avoid a group whose prompts would pause its response, until its TTFT SLO is over.
+/// See `docs/groups.md`.
 pub fn may_avoid_group(world: &World, rank: &Engine, call: &Call) -> bool {
     let claim = &call.request.claim;
     let has_time = claim
