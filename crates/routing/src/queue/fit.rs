@@ -14,7 +14,7 @@ use super::reservations::QueueReservations;
 use super::view::WorkerView;
 use crate::choice::shortlist::SMALL_POOL;
 use crate::load::concurrency::{self, LOOKAHEAD, PIPELINE_DEPTH_MIN};
-use crate::model::speeds::STEP_TOKENS;
+use crate::model::speeds::{STEP_TOKENS, time_us};
 use crate::units::Prefills;
 use crate::{IneligibleReason, Micros};
 
@@ -185,7 +185,7 @@ impl AdmissionCheck<'_> {
     fn hard_limit(&self) -> Option<Obstacle> {
         Some(if self.request.is_held {
             Obstacle::WorkingSet
-        } else if self.needs_loan() {
+        } else if self.needs_loan() || self.overfills_shared_worker() {
             Obstacle::NotLent
         } else if self.worker.refuses_adapter {
             Obstacle::AdapterSlot
@@ -211,6 +211,22 @@ impl AdmissionCheck<'_> {
         } = self.request.precedence;
         let is_too_long = |longest| self.request.size.borrowing_tokens.max(1) > longest;
         borrows && self.worker.kept.is_some_and(is_too_long) && !(is_starved && self.worker.starves_background)
+    }
+
+    /// The request is background, and the prefills of a shared worker already take half as long as the longest prompt that may share it.
+    /// The other requests have time for little more, however many routers, probes or idle ranks would send further prompts.
+    fn overfills_shared_worker(&self) -> bool {
+        let WorkerView { kept, load, speeds, .. } = self.worker;
+        let precedence = self.request.precedence;
+        let Some(longest) = *kept else { return false };
+        if !precedence.borrows || precedence.is_starved || !self.computes_prompt() {
+            return false;
+        }
+        let token_ns = speeds.prefill_ns_per_token.saturating_add(speeds.expert_ns_per_token);
+        let longest_us = time_us(longest.into(), token_ns);
+        let backlog_us = time_us(load.prefill_work().0, token_ns).max(load.group.backlog_us(speeds));
+        // Short prompts need the whole lookahead to keep a worker busy.
+        longest_us > LOOKAHEAD.0 && backlog_us > longest_us / 2
     }
 
     /// The response would make the steps too slow for the TPOT SLO of a higher class.

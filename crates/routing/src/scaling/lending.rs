@@ -16,6 +16,7 @@ use super::sizer::{Sizer, Slots};
 use super::sizing::size;
 use crate::average::{self, DecayingSum, MovingMean, RecentPeak};
 use crate::load::class_load::Need;
+use crate::model::speeds::time_us;
 use crate::{Claim, Micros, Speeds, TargetShare, Targets, Times};
 
 /// Time between two estimates, and the time over which they are averaged. Rare long prompts make single ones jump.
@@ -248,7 +249,10 @@ fn short_prompt_tokens(speeds: &Speeds, targets: Targets) -> u32 {
 /// prompt may wait for one prefill, and then share its step with the next one.
 fn bearable_prompt_tokens(speeds: &Speeds, slo: Option<Micros>, own_tokens: u32) -> u32 {
     let Some(slo) = slo else { return u32::MAX };
-    let prefill_us = |tokens| speeds.prefill_us(speeds.work(tokens, 0));
+    let prefill_us = |tokens: u32| {
+        let experts_us = time_us(tokens.into(), speeds.expert_ns_per_token);
+        speeds.prefill_us(speeds.work(tokens, 0)).saturating_add(experts_us)
+    };
     let most_us = slo.0.saturating_sub(prefill_us(own_tokens)) / 2;
     // A binary search, bit by bit.
     (0..u32::BITS).rev().fold(0, |tokens, bit| {

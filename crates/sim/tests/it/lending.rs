@@ -358,6 +358,48 @@ fn job_without_lent_engines_gets_fewer_long_prompts_through() {
     assert!(sent.first().is_some_and(|first| *first >= 180), "{sent:?}");
 }
 
+/// Several routers, or the idle ranks of a DP group, would fill the engine's queue with the job's prompts.
+#[test]
+fn trickle_and_job_share_a_pool_too_small_to_divide() {
+    let (one, mut group) = (engines(1), engines(1));
+    group.model.timing.ranks = 4;
+    let role = |role, count| Engines {
+        role,
+        serves_whole: false,
+        ..engines(count)
+    };
+    let layouts = [
+        ("one engine", vec![one]),
+        ("one DP group", vec![group]),
+        ("one pair", vec![role(Role::Prefill, 1), role(Role::Decode, 1)]),
+        (
+            "one prefill engine",
+            vec![role(Role::Prefill, 1), role(Role::Decode, 3)],
+        ),
+    ];
+    let mut chat = users(Arrivals::Random(0.3), [50, 2_000], seconds(5));
+    (chat.claim.tpot_slo, chat.output) = (None, [10, 20]);
+    let cases = layouts.iter().flat_map(|layout| [(layout, 1), (layout, 2)]);
+    judge(cases.map(|((name, layout), routers)| {
+        let with = |clients: &[Client]| {
+            let mut scenario = scenario(one, clients, seconds(120));
+            scenario.engines.clone_from(layout);
+            scenario.settings.routers = routers;
+            run(&scenario)
+        };
+        let job = Client {
+            streamed: true,
+            ..job(32, 12_000, 16)
+        };
+        let (_, alone) = with(&[job]);
+        let (Figures { attainment, .. }, tokens) = with(&[chat, job]);
+        (
+            attainment >= 0.94 && tokens >= 0.5 * alone,
+            format!("{name}, {routers} routers: {attainment:.2} in time, {tokens:.0} of {alone:.0} tokens/s"),
+        )
+    }));
+}
+
 /// The estimate says that a few engines are enough. But all responses are late, because the SLO is below the time of one step.
 #[test]
 fn users_who_miss_their_slo_get_all_engines_back_at_once() {

@@ -116,7 +116,8 @@ impl LendingSample {
         }
     }
 
-    /// Headroom doesn't protect the steps of a DP group. So a job shares one only in a pool that is too small to divide, and while hardly any response is late.
+    /// Headroom doesn't protect the steps of a DP group. So a job shares one only in a pool that is too small to divide,
+    /// and while hardly any response is late.
     pub(super) fn sharing_margin_max(&self) -> f64 {
         match (self.has_groups(), self.is_divisible()) {
             (false, _) => SHARING_MARGIN_MAX,
