@@ -21,7 +21,8 @@ const KINDS_MAX: usize = 4_096;
 const MARGIN: f64 = 1.25;
 /// Least share of a timeout that is kept for the response, and for the wait.
 const SHARE_MIN: f64 = 0.1;
-/// A near miss counts for this number of timeouts. A queue that stays long then wastes less than a tenth of the engines' time on the next one.
+/// A near miss counts for this number of timeouts. A queue that stays long then
+/// wastes less than a tenth of the engines' time on the next one.
 const NEAR_MISS_TIMEOUTS: u32 = 10;
 
 /// Requests whose responses take similar times.
