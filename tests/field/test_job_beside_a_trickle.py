@@ -12,6 +12,7 @@ TTFT_SLO = ["--slo-ttft", "5s", "--target-ttft", "5s"]
 TPOT_SLO = ["--slo-tpot", "50ms", "--target-tpot", "50ms"]
 QWEN = ["--timing", "qwen3-32b-bf16-2xh100"]
 ONE_ENGINE = [*QWEN, "--engines", "1"]
+ONE_GROUP = ["--timing", "deepseek-r1-8xh200", "--engines", "1"]
 
 
 def rows(rate, prompt, output, seconds, first_id):
@@ -37,7 +38,7 @@ def replay(bed, options, chat, job):
         pytest.param(ONE_ENGINE, 8_000, 2_000, id="long questions"),
         pytest.param([*ONE_ENGINE, "--routers", "2"], 100, 12_000, id="two routers"),
         pytest.param([*ONE_ENGINE, *TPOT_SLO], 100, 12_000, id="TPOT SLO"),
-        pytest.param(["--timing", "deepseek-r1-8xh200", "--engines", "1"], 100, 8_000, id="one DP group"),
+        pytest.param(ONE_GROUP, 100, 8_000, id="one DP group"),
         pytest.param([*QWEN, "--prefill", "1", "--decode", "1"], 100, 12_000, id="one pair"),
         pytest.param([*QWEN, "--prefill", "2", "--decode", "1"], 100, 12_000, id="one decode engine"),
         pytest.param([*QWEN, "--prefill", "1", "--decode", "2"], 100, 12_000, id="one prefill engine"),
@@ -49,7 +50,9 @@ def test_job_keeps_its_pace_and_chat_its_slo(today, options, chat_prompt, job_pr
     # A chat request after the job gives both runs the same classes.
     alone, both = (replay(today, options, own, job) for own in (chat[-1:], chat))
     alone_ms, both_ms = (run["classes"][-1]["e2e_ms"]["mean"] for run in (alone, both))
-    assert both_ms <= 1.5 * alone_ms + 2_000
+    # Few ranks of a group may compute prompts at once, or its steps would be too long for the chat.
+    slowdown_max = 3 if options == ONE_GROUP else 1.5
+    assert both_ms <= slowdown_max * alone_ms + 2_000
     assert both["goodput"]["request_share"] >= 0.95
 
 

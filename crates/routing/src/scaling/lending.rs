@@ -211,6 +211,12 @@ impl Sizer<'_> {
             let prefill_us = speeds.prefill_us(speeds.work(tokens, 0));
             targets.first_token.is_some_and(|slo| prefill_us <= slo.0 / 2)
         };
+        // The SLO of a class is unknown while its first request waits.
+        let bearable_tokens = match (background.lenders_ttft_slo, arrivals.lenders.lowest_class) {
+            (Some(slo), _) => bearable_prompt_tokens(&speeds, slo, own_tokens as u32),
+            (None, Some(_)) => u32::MAX,
+            (None, None) => 0,
+        };
         Some(LendingSample {
             workers,
             dependable,
@@ -224,7 +230,7 @@ impl Sizer<'_> {
             may_recompute: is_quick(own_tokens as u32),
             own_tokens,
             short_tokens: short_prompt_tokens(&speeds, targets),
-            bearable_tokens: bearable_prompt_tokens(&speeds, background.lenders_ttft_slo, own_tokens as u32),
+            bearable_tokens,
         })
     }
 }
@@ -247,8 +253,7 @@ fn short_prompt_tokens(speeds: &Speeds, targets: Targets) -> u32 {
 
 /// The longest prompt of the background next to which a prompt of `own_tokens` meets its TTFT `slo`, even without a cache hit. That
 /// prompt may wait for one prefill, and then share its step with the next one.
-fn bearable_prompt_tokens(speeds: &Speeds, slo: Option<Micros>, own_tokens: u32) -> u32 {
-    let Some(slo) = slo else { return u32::MAX };
+fn bearable_prompt_tokens(speeds: &Speeds, slo: Micros, own_tokens: u32) -> u32 {
     let prefill_us = |tokens: u32| {
         let experts_us = time_us(tokens.into(), speeds.expert_ns_per_token);
         speeds.prefill_us(speeds.work(tokens, 0)).saturating_add(experts_us)
