@@ -271,7 +271,7 @@ impl Simulation {
     }
 
     /// Marks engines whose agent lost events permanently. Engines never repeat the events of stored blocks, so until
-    /// the next restart the index may know fewer blocks than the engine holds, but never more.
+    /// the next restart the index may know fewer blocks than the engine holds, but never more (`docs/engines.md`).
     pub(crate) fn track_gaps(&mut self, agent: usize) {
         let process = &self.agents[agent];
         let gaps = process.source.as_ref().map_or(0, |s| s.stats().gaps);
@@ -382,7 +382,7 @@ impl Simulation {
         }
     }
 
-    /// Each engine has a source, which is exact or degraded for a permitted reason.
+    /// Each engine has a source, which is exact or degraded for a permitted reason. `docs/troubleshooting.md` lists those states.
     fn check_engine_at_the_end(&mut self, engine: usize) {
         let url = engine_url(engine);
         let Some(worker) = self.worker_of(&url) else {

@@ -1,5 +1,5 @@
 //! Compares Cairn's defaults with a plain load balancer on drawn loads: `least-requests` without a queue. The start of each
-//! load counts too.
+//! load counts too. `docs/limits.md` states what may be lost.
 //!
 //! `CAIRN_LOADS_SEEDS=600` sets the number of loads, and `CAIRN_LOADS_FIRST` the first seed.
 

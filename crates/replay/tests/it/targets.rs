@@ -104,7 +104,7 @@ fn kv_beats_tuned_policies_on_conversation_trace_needs_data() {
             .hit
     });
     // Each router's queue has only an eighth of the requests, so eight routers lack the half point that a single router
-    // gains from queueing.
+    // gains from queueing (`docs/limits.md`).
     assert!(hits.sum::<f64>() / 5.0 > kv.hit - 0.02);
     let peers = Options {
         peer_fetch: true,

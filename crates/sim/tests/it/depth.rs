@@ -191,6 +191,7 @@ fn depth_is_found_soon() {
 }
 
 /// Bursts and gaps disturb the probes. All requests count, including those that wait until the depth is found.
+/// `docs/limits.md` states the cost.
 #[test]
 fn depth_is_found_with_random_arrivals() {
     let seeds = Vec::from_iter(seeds("DEPTH", 0..9));

@@ -88,6 +88,7 @@ fn random_jobs_leave_headroom() {
         if !is_met {
             println!("{load:?}");
         }
+        // `docs/limits.md` says that only most loads are held to it.
         gate.record(seed, "the target is met", Holds::Mostly, is_met);
     }
     gate.assert_passes();
@@ -113,7 +114,7 @@ fn headroom_grows_to_the_bursts_of_another_router() {
     }));
 }
 
-/// A twelfth of each worker's slots would be rounded to none.
+/// A twelfth of each worker's slots would be rounded to none. `docs/limits.md` states the lower attainment.
 #[test]
 fn small_workers_keep_their_share_of_a_slot() {
     let load = Load {
@@ -338,7 +339,7 @@ fn jobs_of_two_routers_share_the_spare_slots() {
 fn headroom_starves_no_job() {
     let mut load = Load::new(256, Arrivals::users(126));
     load.open = 4;
-    // A negative class would wait for a lent engine.
+    // A negative class would wait for a lent engine (`docs/targets.md`).
     load.job.claim.class = 0;
     load.chat.output = [200, 600];
     let mut scenario = load.scenario();

@@ -165,6 +165,7 @@ fn check(plan: &Plan, gate: &mut Gate) {
     );
     // Where decode engines also compute prompts, the share of splits varies widely even in a sound fleet.
     let kept_min = if plan.decoders_serve_whole { 0.25 } else { 0.6 };
+    // `docs/limits.md` states the shares of failures and of bad paths.
     let failed_max = if plan.decoders_serve_whole { 0.0 } else { 0.05 };
     gate.record(plan.seed, "requests are served", Holds::Always, failed <= failed_max);
     gate.record(
@@ -177,7 +178,7 @@ fn check(plan: &Plan, gate: &mut Gate) {
         (bad <= 0.15, "bad paths are avoided"),
         (split_during >= kept_min * split_before, "sound paths stay in use"),
         (!during.is_empty() && wrong == 0, "the bad paths are named"),
-        // A path that no request wants isn't probed either.
+        // A path that no request wants isn't probed either. `docs/disaggregation.md` says how long it can stay avoided.
         (
             after.len() <= during.len() / 8 || split_after < 0.5,
             "findings end after the repair",
@@ -311,7 +312,7 @@ fn three_broken_prefill_engines_of_four_are_avoided_soon() {
             run.share(late, Call::is_served),
         );
         println!("{plan:?}: bad {bad:.3} served {served:.3} {found:?}");
-        // With `recomputes`, only times show a fault, and a sound path can seem slow too.
+        // With `recomputes`, only times show a fault, and a sound path can seem slow too (`docs/disaggregation.md`).
         let wrong = found.iter().filter(|path| !run.is_right(path)).count();
         let are_named = found.len() > 2 * wrong && wrong <= usize::from(recomputes);
         gate.record(seed, "requests are served", Holds::Always, served == 1.0);

@@ -164,6 +164,7 @@ impl Chats {
     }
 
     /// Apart from the working set, a request without a cached prefix doesn't wait while an engine that suits it is idle.
+    /// `docs/queue.md` states both exceptions.
     fn check_idle_engines(&self) {
         let World { now, engines, .. } = &self.world;
         for call in self.waiting().filter(|call| now.since(call.arrived) > AT_ONCE) {

@@ -136,6 +136,7 @@ fn run(mut scenario: Scenario, name: &str) -> Results {
 }
 
 /// Compares each scenario with its twin under `least-requests`.
+/// `docs/limits.md` states the bounds.
 #[expect(clippy::print_stdout, reason = "the results are for whoever repeats a seed")]
 fn assert_like_least_requests(scenarios: impl Iterator<Item = Scenario>) {
     let mut gate = Gate::default();

@@ -113,7 +113,7 @@ impl Job {
 
     fn step(&mut self, version: u32) {
         let step = self.draw_step(version);
-        // A router sees the wave only in its own responses, and each of several may have none on some engines.
+        // A router sees the wave only in its own responses, and each of several may have none on some engines (`docs/limits.md`).
         let sees_wave =
             matches!(step.changes[0].1, Change::Pause { aborts: true, .. }) && self.world.routers.len() == 1;
         let (first_abort, mut waiting) = (self.world.now.plus(step.changes[0].0), Vec::new());
@@ -124,7 +124,7 @@ impl Job {
         });
         self.due_aborts.extend(waiting);
         assert!(self.world.settles_within(seconds(300)), "seed {}", self.seed);
-        // A wait that is too short for a stall looks like a slow engine, until that has had further requests.
+        // A wait that is too short for a stall looks like a slow engine, until that has had further requests (`docs/limits.md`).
         for _ in 0..10 {
             play(
                 &mut self.world,

@@ -119,6 +119,7 @@ fn plans() -> impl Iterator<Item = Plan> {
 fn queue_keeps_the_throughput_of_sequences() {
     let mut gate = Gate::default();
     for plan in plans() {
+        // `docs/limits.md` states the tenth that the queue may cost.
         let [queued, direct] = [true, false].map(|has_queue| plan.served(has_queue));
         println!("{queued} served, and {direct} without the queue: {plan:?}");
         gate.record(

@@ -60,6 +60,7 @@ impl Rule {
     ];
 
     /// Rules that rest on a router's estimates or on a twin run have outliers.
+    /// `docs/limits.md` and `docs/groups.md` state them.
     fn holds(self) -> Holds {
         match self {
             Self::OverdueShare | Self::FairShare | Self::LightClient | Self::NotSlow => Holds::ExceptForOutliers,

@@ -18,6 +18,7 @@ const OVERTAKEN_MAX: Micros = seconds(90);
 /// A request that leaves within this time after another one hasn't been passed.
 const SAME_MOMENT: Micros = Micros::from_ms(100);
 /// Twice the share of overdue requests, because routers only estimate engine time.
+/// `docs/limits.md` states this bound.
 const OVERDUE_SHARE_MAX: f64 = 0.2;
 
 #[derive(Default)]
@@ -44,6 +45,7 @@ impl Order {
             return;
         };
         // While a pool has one tenant and one class, a request may wait for any worker that costs less.
+        // See `docs/queue.md`.
         let may_prefer_another = |other: &Call| {
             let claim = &other.request.claim;
             senders.iter().all(|sender| *sender == (claim.class, claim.tenant))
@@ -51,6 +53,7 @@ impl Order {
         };
         let could_go = |other: &Call| {
             // The slack or the headroom of a higher class may suffice only for the shorter of two short prompts.
+            // See `docs/targets.md`.
             let short = if plan.has_slo_above(other.request.claim.class) {
                 0
             } else {

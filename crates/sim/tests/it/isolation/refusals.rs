@@ -37,6 +37,7 @@ pub fn check(
                 .chain(claim.ttft_slo.filter(|_| claim.is_sheddable))
                 .min();
             let is_idle = |engine: &Engine| ranks_with(world, engine).all(|rank| rank.idle_for(now) > KNOWN_WITHIN);
+            // The wait for the working set counts too (`docs/limits.md`).
             let has_reason = limit
                 .is_some_and(|limit| !meets(plan, now, call, limit) || waits.is_limited(now) || !eligible.any(is_idle));
             findings.check(Rule::Deadline, now, has_reason, || {

@@ -65,7 +65,7 @@ impl Figures {
         }
     }
 
-    /// Beside a job, clients have fewer engines, and are promised only their SLOs and their hits.
+    /// Beside a job, clients have fewer engines, and are promised only their SLOs and their hits (`docs/targets.md`).
     fn is_as_good_as(&self, original: &Self, has_job: bool) -> bool {
         let is_as_fast = self.ttft_p90_s <= 1.5 * original.ttft_p90_s + 0.1
             && self.mean_latency_s <= 1.15 * original.mean_latency_s + 0.05;

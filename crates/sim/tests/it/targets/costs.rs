@@ -121,7 +121,7 @@ fn queue_keeps_the_throughput_of_conversations() {
         let [on, off] = [Some(QueueLimits::default()), None].map(|queue| conversations(users, routers, queue));
         let figures = format!("{users} users, {routers} routers: served and p99 {on:.2?}, and {off:.2?} without queue");
         // Short turns go first, so first turns may wait somewhat longer than without the queue. With two routers, the
-        // p99 depends on whether the users happen to begin conversations together.
+        // p99 depends on whether the users happen to begin conversations together (`docs/limits.md`).
         let is_prompt = routers > 1 || on.1 <= 2.0 * off.1 + 1.0;
         (10 * on.0 >= 9 * off.0 && is_prompt, figures)
     }));

@@ -1,6 +1,7 @@
 //! The rules of targets. Most compare a run with a twin, which lacks the one thing that must do no harm.
 //!
 //! Twins send the same requests, but any difference changes all later choices. So the bounds leave room for chance.
+//! `docs/limits.md` states what they allow.
 
 use std::ops::Range;
 
@@ -113,7 +114,7 @@ fn twin_for(rule: Rule, plan: &Plan, client: usize) -> Option<Plan> {
     let (kind, claim) = (plan.kinds[client], plan.clients[client].claim);
     let all = || plan.kinds.iter().zip(&plan.clients);
     let higher = || all().filter(|(kind, other)| other.claim.class > claim.class && **kind != Kind::Rare);
-    // A client below a class with a TPOT SLO gets only what is left, and that may be little.
+    // A client below a class with a TPOT SLO gets only what is left, and that may be little (`docs/targets.md`).
     let yields = higher().any(|(_, other)| other.claim.tpot_slo.is_some());
     let change_lower = |change: &dyn Fn(&mut Client)| {
         plan.twin(|_, other| {
@@ -151,7 +152,7 @@ fn twin_for(rule: Rule, plan: &Plan, client: usize) -> Option<Plan> {
 
 /// Chance decides whether a request meets a long prompt on its engine, so the median may differ by half of one. Chance also decides whether
 /// a long prompt waits for the slack of its own class. That wait takes up to eight times its prefill, for as long as both share an engine.
-/// A user who waits longer also sends fewer requests.
+/// A user who waits longer also sends fewer requests. `docs/targets.md` states that wait.
 fn is_no_worse_off(plan: &Plan, client: usize, own: &Sample<'_>, twin: &Sample<'_>) -> Verdict {
     let prefill_s = |client: &Client| prefill_s(&plan.engine.timing, client.prompt[1]);
     let (longest_s, client) = (
@@ -180,7 +181,7 @@ fn is_no_worse_off(plan: &Plan, client: usize, own: &Sample<'_>, twin: &Sample<'
 }
 
 /// Applies if nearly all responses of the twin have a tenth of their target to spare. Overdue requests may take another tenth, but
-/// take it in whole prefills, which no response can catch up with, so those are excused.
+/// take it in whole prefills, which no response can catch up with, so those are excused (`docs/limits.md`).
 fn keeps_pace(plan: &Plan, run: &Run, own: &Sample<'_>, twin: &Sample<'_>) -> Verdict {
     let claim = twin.calls[0].request.claim;
     let target_s = claim.tpot_slo?.ms() / 1e3;
@@ -202,7 +203,8 @@ fn keeps_pace(plan: &Plan, run: &Run, own: &Sample<'_>, twin: &Sample<'_>) -> Ve
         });
         pauses.map(|(.., prefill_s)| *prefill_s).fold(0.0, f64::max)
     };
-    // Routers that have seen only steady batches can't tell an empty step from the sequences in it. The error can last for a minute.
+    // Routers that have seen only steady batches can't tell an empty step from the sequences in it. The error can last for a minute
+    // (`docs/limits.md`).
     let error = if plan.is_taught { 1.0 } else { 1.25 };
     let share = own.share_in_pace(error * target_s / 0.9, excused_s);
     let [own_ms, twin_ms] = [own, twin].map(|calls| 1e3 * calls.token_s(0.5));
