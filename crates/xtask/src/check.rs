@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::step::{Step, Steps};
-use crate::tools::{at_lowest_priority, command, pytest, python, skip_unmet_needs, target};
+use crate::tools::{at_lowest_priority, command, pytest, skip_unmet_needs, target};
 use crate::{links, rust_tests};
 
 /// More failed tests than this in one step are no accident, so none of them is repeated.
@@ -44,8 +44,8 @@ pub enum Action {
     /// Rust tests that search random seeds for faults: package, module, the name that the tests give to `cairn_testkit::seeds`, the most
     /// seeds, and the seconds that each test may search.
     Search(&'static str, &'static str, &'static str, u64, u64),
-    /// A Python script with its arguments: at the usual size, and at the full size.
-    Python(&'static str, &'static str),
+    /// A command line that tests the program: at the usual size, and at the full size.
+    Script(&'static str, &'static str),
     /// A command line, and its last argument: a trace in `CAIRN_DATA`.
     OnTrace(&'static str, &'static str),
     /// The links in Markdown files.
@@ -105,7 +105,7 @@ impl<'a> Runner<'a> {
             | Action::Install(_)
             | Action::Longer(..)
             | Action::Search(..)
-            | Action::Python(..)
+            | Action::Script(..)
             | Action::OnTrace(..)
             | Action::Links => {}
         }
@@ -140,7 +140,7 @@ impl<'a> Runner<'a> {
                 }
                 step.run(&mut tests)
             }
-            Action::Python(usual, full) => step.run(&mut python(root, if self.is_full { full } else { usual })),
+            Action::Script(usual, full) => step.run(&mut command(root, if self.is_full { full } else { usual })),
             Action::OnTrace(line, trace) => match std::env::var_os("CAIRN_DATA") {
                 Some(data) => step.run(command(root, line).arg(Path::new(&data).join(trace))),
                 None => step.skip("set CAIRN_DATA"),

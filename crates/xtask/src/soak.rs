@@ -11,7 +11,7 @@ use std::path::Path;
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 
-use crate::check::Action::{Longer, OnTrace, Pytest, Python, Run, Search, SoakRustTests};
+use crate::check::Action::{Longer, OnTrace, Pytest, Run, Script, Search, SoakRustTests};
 use crate::check::{Check, Runner};
 use crate::verify;
 
@@ -44,6 +44,8 @@ const PARTS: &[Check] = &[
     verify::DOCS,
     verify::FIGURES,
     ("old-releases", PYTHON, Pytest("tests/field --soak -m old_release -n 4 --dist worksteal")),
+    ("last-release", PYTHON, Script("tests/last_release/compare.sh --seconds 420", "tests/last_release/compare.sh --seconds 3600")),
+    ("last-release-proof", PYTHON, Pytest("tests/last_release --soak -m soak")),
     ("long-tests", RUST, SoakRustTests),
     ("trial-accuracy", RUST, Longer("cairn-replay", "trial_accuracy", "CAIRN_TRIAL_SEEDS", "40")),
     ("trial-advice", RUST, Longer("cairn-replay", "trial_advice", "CAIRN_REHEARSALS", "200")),
@@ -73,7 +75,7 @@ const PARTS: &[Check] = &[
     // All long Python tests that no other part has.
     ("field", PYTHON, Pytest(
         "--soak -m soak --ignore=tests/kube --ignore=tests/lmcache --ignore=tests/paced --ignore=tests/real --ignore=tests/reference \
-         --ignore=tests/field/test_memory.py"
+         --ignore=tests/last_release --ignore=tests/field/test_memory.py"
     )),
     ("reference", PYTHON, Pytest("tests/reference --soak -m soak")),
     ("memory", PYTHON, Pytest("tests/field/test_memory.py --soak -m soak")),
@@ -81,7 +83,7 @@ const PARTS: &[Check] = &[
     ("lmcache", &["install", "install-vllm", "install-lmcache", "build"], Pytest("tests/lmcache --soak -m soak")),
     ("paced", &["install", "install-vllm", "install-mooncake", "install-sglang", "build"], Pytest("tests/paced --soak -m soak")),
     ("real", &["install", "install-vllm", "install-mooncake", "install-sglang", "build"], Pytest("tests/real --soak -m soak")),
-    ("plans", PYTHON, Python("tests/plans/speed.py recording", "tests/plans/speed.py recording day")),
+    ("plans", &["build"], Script("python3 tests/plans/speed.py recording", "python3 tests/plans/speed.py recording day")),
     ("comparison", &[], Run("cargo run --release --locked --manifest-path tests/comparison/Cargo.toml -- --only huge --strict")),
     // Two runs, because the hit rate of a single run of the policy `random` can deviate by two percentage points.
     ("live-replay", &["build"], OnTrace(

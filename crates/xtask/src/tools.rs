@@ -55,14 +55,6 @@ pub fn pytest(root: &Path, args: &str) -> Command {
     command
 }
 
-/// The Python of the tests with these arguments.
-pub fn python(root: &Path, args: &str) -> Command {
-    let mut command = Command::new(cache().join("python/bin/python"));
-    command.current_dir(root).env("PATH", search_path());
-    command.args(args.split_whitespace());
-    command
-}
-
 /// The standard output of a command, if the command succeeds.
 pub fn output(root: &Path, line: &str) -> Option<String> {
     let output = command(root, line).output().ok()?;

@@ -63,6 +63,8 @@ const STAGES: &[&[&[Check]]] = &[
             ("deploy", &["install"], Pytest("tests/deploy tests/kube/test_chart.py")),
         ],
     ],
+    // It keeps both cores busy by itself.
+    &[&[("last-release", &["install", "build"], Pytest("tests/last_release"))]],
     // The long steps begin first, so that none runs alone at the end.
     &[
         &[("field", &["install", "build"], Pytest("tests/field -n 8 --dist worksteal"))],

@@ -42,7 +42,7 @@ impl Inputs {
                 folder: package.trim_start_matches("cairn-").to_owned(),
                 dependencies: crates(root, package, "normal,build,dev")?,
             },
-            Action::Pytest(_) | Action::Python(..) | Action::OnTrace(..) => Self::Program {
+            Action::Pytest(_) | Action::Script(..) | Action::OnTrace(..) => Self::Program {
                 crates: crates(root, "cairn", "normal,build")?,
             },
             Action::Run(_)

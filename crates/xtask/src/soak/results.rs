@@ -34,7 +34,7 @@ pub fn write(root: &Path, part: &str, result: String) -> anyhow::Result<()> {
 
 /// A line of the file and of the report.
 pub fn row(part: &str, result: &str) -> String {
-    format!("{part:16} {result}")
+    format!("{part:18} {result}")
 }
 
 /// The commit under test, with `-dirty` if any other file differs from it.
