@@ -106,6 +106,7 @@ fn add_other_model(twin: &mut Scenario) -> bool {
 }
 
 /// With `round-robin`, each router has its own rotation. Classes go first only within each router.
+/// `docs/routing.md` and `docs/queue.md` state the costs.
 fn add_routers(twin: &mut Scenario) -> bool {
     // Spare routers stay the last ones.
     let shared = twin.settings.routers - twin.spare_routers;
@@ -125,6 +126,7 @@ fn add_routers(twin: &mut Scenario) -> bool {
 }
 
 /// A negative class leaves headroom from the start.
+/// `docs/targets.md` states the cost.
 fn add_class(twin: &mut Scenario) -> bool {
     twin.settings.classes.push((1_000, Some(Micros::from_ms(500))));
     twin.clients.iter().all(|client| client.claim.class >= 0)
@@ -147,7 +149,7 @@ fn add_adapter(twin: &mut Scenario) -> bool {
     true
 }
 
-/// Routers can keep a TPOT SLO only for streams, and only streams show failed transfers and silent engines in time.
+/// Routers can keep a TPOT SLO only for streams, and only streams show failed transfers and silent engines in time (`docs/limits.md`).
 fn end_streams(twin: &mut Scenario) -> bool {
     let mut has_changed = false;
     for client in twin.clients.iter_mut().filter(|client| client.reads_percent.is_none()) {
@@ -156,7 +158,7 @@ fn end_streams(twin: &mut Scenario) -> bool {
     has_changed && twin.changes.is_empty() && twin.clients.iter().all(|client| client.claim.tpot_slo.is_none())
 }
 
-/// Only the queue of `kv` knows classes. Lent engines come back too late for a fault.
+/// Only the queue of `kv` knows classes. Lent engines come back too late for a fault (`docs/limits.md`).
 fn add_job(twin: &mut Scenario) -> bool {
     let has_job = twin.clients.iter().any(|client| client.claim.class < 0);
     let claim = Claim {
@@ -173,7 +175,7 @@ fn add_job(twin: &mut Scenario) -> bool {
     has_queue && !has_job && twin.changes.is_empty()
 }
 
-/// A request with choices isn't disaggregated.
+/// A request with choices isn't disaggregated (`docs/disaggregation.md`).
 fn bundle_jobs(twin: &mut Scenario) -> bool {
     let mut has_changed = false;
     for job in twin.clients.iter_mut().filter(|client| client.claim.is_background()) {
