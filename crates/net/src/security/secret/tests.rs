@@ -399,6 +399,17 @@ fn variable_that_is_named_after_cairn_displaces_unknown_ones() {
 }
 
 #[test]
+fn secret_of_another_service_is_no_key_next_to_a_weak_one() {
+    let key = random_key(&mut 5);
+    for weak in ["\"support-2026\"", "support-2026"] {
+        for name in ["AWS_SECRET_ACCESS_KEY", "HF_TOKEN", "CLIENT_ID"] {
+            let content = format!("{weak}\n{name}={key}");
+            assert!(!read(&content, "api_key_file").0.contains(&key), "{content}");
+        }
+    }
+}
+
+#[test]
 fn end_of_the_key_sends_no_other_setting() {
     let mut choice = SecretToSend::default();
     assert_eq!(choice.choose(b"HF_TOKEN=hf\nAPI_KEY=old\nnext"), Ok(Some(&b"old"[..])));

@@ -139,6 +139,7 @@ fn plain_form(line: &Line<'_>, is_only_line: bool) -> Form {
 /// In a file without another secret, accepts the unguessable values of the variables with the best [`Rank`].
 ///
 /// A revoked key still shows that the other variables aren't keys. So an emptied or commented-out key displaces them.
+/// A line that may be a weak key displaces the secrets of other services.
 fn accept_any_name(verdicts: &mut [Verdict], lines: &[Line<'_>], content: &[u8], setting: &str) {
     let is_strong = |line: &Line<'_>| {
         let is_of_other_format = line.is_in_pem || (line.has_colon && line.is_indented);
@@ -157,7 +158,11 @@ fn accept_any_name(verdicts: &mut [Verdict], lines: &[Line<'_>], content: &[u8],
         .iter()
         .filter(|line| line.value.is_empty() && fit(line, setting).is_some());
     let is_candidate = |line: &&Line<'_>| line.name.is_some() && is_strong(line);
-    let rivals = lines.iter().filter(is_candidate).chain(emptied).chain(&revoked);
+    let may_be_weak_key = |line: &&Line<'_>| {
+        line.name.is_none() && !is_stand_in(line, |_| false) && plain_form(line, false) != Form::Doubtful
+    };
+    let written = lines.iter().filter(|line| is_candidate(line) || may_be_weak_key(line));
+    let rivals = written.chain(emptied).chain(&revoked);
     let Some(best) = rivals.filter_map(rank).min() else {
         return;
     };
