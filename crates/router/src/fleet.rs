@@ -41,6 +41,7 @@ pub(crate) mod sections;
 pub(crate) mod store_check;
 pub(crate) mod target;
 pub(crate) mod transfers;
+pub(crate) mod unsalted;
 pub(crate) mod view;
 pub(crate) mod watch;
 

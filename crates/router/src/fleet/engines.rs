@@ -90,7 +90,7 @@ pub(crate) struct Engine {
     /// The endpoint of the last request that failed, and whether that request was streamed.
     last_failed: Mutex<(Endpoint, bool)>,
     pub outcomes: super::outcomes::Outcomes,
-    pub unsalted: super::salts::Unsalted,
+    pub unsalted: super::unsalted::Unsalted,
     health: AtomicU8,
     /// Why the engine is unhealthy.
     failure: Mutex<Option<CheckFailure>>,

@@ -1,5 +1,7 @@
 //! A pool and its workers.
 
+mod salts;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -14,7 +16,6 @@ use crate::body::sglang::Release;
 use crate::config::PoolConfig;
 use crate::fleet::engines::Engine;
 use crate::fleet::revision::Revision;
-use crate::fleet::salts;
 
 /// Name of the pool of engines whose model isn't known yet.
 pub(crate) const UNKNOWN_POOL: &str = "";

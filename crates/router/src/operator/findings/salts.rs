@@ -5,7 +5,8 @@ use std::time::Instant;
 
 use super::list::{ERROR, Findings};
 use crate::fleet::pool::Pool;
-use crate::fleet::salts::{SaltLoss, losses};
+use crate::fleet::salts::losses;
+use crate::fleet::unsalted::SaltLoss;
 
 pub(super) fn check(pool: &Pool, findings: &mut Findings) {
     let now = Instant::now();

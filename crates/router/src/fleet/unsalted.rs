@@ -1,0 +1,35 @@
+//! What the paths at which an engine ignores `cache_salt` have caused recently.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+/// A request is reported for this time, so that a client that comes now and then keeps one finding open.
+const REPORTED_FOR: Duration = Duration::from_secs(3_600);
+
+/// What an ignored salt has caused.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum SaltLoss {
+    /// The engine has served a request that had a salt.
+    Shared,
+    /// The engine was left out, because it needs a salt of its own.
+    Barred,
+}
+
+/// When an engine's gaps last had each effect. The table of gaps limits the paths.
+#[derive(Default)]
+pub(crate) struct Unsalted(Mutex<BTreeMap<(&'static str, SaltLoss), Instant>>);
+
+impl Unsalted {
+    pub(super) fn note(&self, path: &'static str, loss: SaltLoss) {
+        self.0.lock().insert((path, loss), Instant::now());
+    }
+
+    /// The losses that are still reported, each with its path.
+    pub(super) fn recent(&self, now: Instant) -> Vec<(&'static str, SaltLoss)> {
+        let noted = self.0.lock();
+        let recent = noted.iter().filter(|(_, at)| now.duration_since(**at) < REPORTED_FOR);
+        recent.map(|(key, _)| *key).collect()
+    }
+}
