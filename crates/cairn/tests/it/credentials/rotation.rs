@@ -115,10 +115,13 @@ fn tokens_and_certificates_rotate_under_load_without_a_failed_call() {
                 signal(process.pid(), Signal::HUP);
             }
         }
-        for process in &processes {
+        for (at, process) in processes.iter().enumerate() {
+            // The agent and the router have only the authority, which stays.
+            let has_new_certificate = step > 0 && at < nodes.len();
             eventually_blocking("the process has read its files again", || {
                 let log = process.logged();
-                log.matches(READ_AGAIN).count() > step && (step == 0 || log.contains("read changed certificates"))
+                log.matches(READ_AGAIN).count() > step
+                    && (!has_new_certificate || log.contains("read changed certificates"))
             });
         }
         let (requests, replies) = (load.succeeded(), operator.replies.load(Ordering::Relaxed));
