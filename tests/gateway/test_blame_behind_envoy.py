@@ -46,7 +46,8 @@ def test_rank_of_the_decode_engine_does_not_reach_the_prefill_engine(site):
     prefill = FaultyEngine(lambda _, request: error(400) if request.headers["x-data-parallel-rank"] else None)
     _, url = splitting(site, [prefill], FaultyEngine(sidecar), ranks=2)
     assert [client.post(url, body(CHAT, f"text {number}")).status for number in range(4)] == [200] * 4
-    assert sum(b"text" in request.body for request in prefill.seen) == 4
+    # The router may also ask the engine for token ids.
+    assert sum(b"text" in request.body for request in prefill.seen if request.path == CHAT) == 4
 
 
 def test_repeated_request_that_kills_engines_is_refused(site):
