@@ -26,8 +26,9 @@ const ISSUED_PREFIXES: [&str; 6] = ["chatcmpl-", "cmpl-", "resp_", "msg_", "req_
 const ISSUED_BYTES_MIN: usize = 16;
 /// Depth of the id in `response.body.id`.
 const DEPTH_MAX: u32 = 2;
-/// Equal requests without ids get a note if they have this many different lengths, and are one in so many requests.
+/// Equal requests without ids get a note if they have at least this many different lengths.
 const COPIED_LENGTHS_MIN: usize = 10;
+/// That note also needs at least one such request in 20.
 const COPIED_ONE_IN: usize = 20;
 
 /// The value of a field that may identify a request.

@@ -145,7 +145,7 @@ impl ColumnSums {
         self.rows > 1 && input == Some(self.tokens[0]) && output.is_none_or(|output| output == self.tokens[1])
     }
 
-    /// Whether the row has the sums of so many different rows that chance is no explanation.
+    /// Whether the row has the sums of at least `REQUESTS_MIN` rows of different lengths, which chance does not explain.
     fn are_certainly_in(&self, row: &RowSigns) -> bool {
         self.are_in(row) && row.counts[1].is_some() && self.rows >= REQUESTS_MIN as u64 && self.lengths_differ()
     }
