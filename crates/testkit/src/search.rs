@@ -1,7 +1,9 @@
 //! The seeds of a search for faults, within its time budget.
 
 use std::ops::Range;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use rustix::time::{ClockId, clock_gettime};
 
 use crate::env_or;
 
@@ -9,7 +11,8 @@ use crate::env_or;
 ///
 /// - `CAIRN_<name>_FIRST` and `CAIRN_<name>_SEEDS` select another range.
 /// - `CAIRN_<name>_ONLY=7,19` selects single seeds.
-/// - `CAIRN_SEARCH_SECONDS` ends the search early, but not before it has tried as many seeds as usual.
+/// - `CAIRN_SEARCH_SECONDS` ends the search early, but not before it has tried as many seeds as usual. It counts the CPU time of the
+///   process, so a search is as deep on a busy machine as on an idle one.
 pub fn seeds(name: &str, usual: Range<u64>) -> SeedSearch {
     SeedSearch::from_env(name, usual, Vec::from_iter)
 }
@@ -20,7 +23,7 @@ pub struct SeedSearch {
     seeds: Vec<u64>,
     tried: usize,
     tried_min: usize,
-    deadline: Option<Instant>,
+    deadline: Option<Duration>,
 }
 
 impl SeedSearch {
@@ -38,7 +41,7 @@ impl SeedSearch {
             seeds,
             tried: 0,
             tried_min: expand(usual).len(),
-            deadline: (!budget.is_zero()).then(|| Instant::now() + budget),
+            deadline: (!budget.is_zero()).then(|| cpu_time() + budget),
         }
     }
 }
@@ -47,7 +50,7 @@ impl Iterator for SeedSearch {
     type Item = u64;
 
     fn next(&mut self) -> Option<u64> {
-        let is_late = self.deadline.is_some_and(|deadline| Instant::now() >= deadline);
+        let is_late = self.deadline.is_some_and(|deadline| cpu_time() >= deadline);
         if is_late && self.tried >= self.tried_min {
             return None;
         }
@@ -71,6 +74,10 @@ impl Drop for SeedSearch {
     }
 }
 
+fn cpu_time() -> Duration {
+    clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -88,7 +95,7 @@ mod tests {
             Vec::from_iter(search)
         };
         assert_eq!(tried(None), [7, 8, 9]);
-        assert_eq!(tried(Some(Instant::now() + Duration::from_secs(3_600))), [7, 8, 9]);
-        assert_eq!(tried(Some(Instant::now())), [7, 8]);
+        assert_eq!(tried(Some(cpu_time() + Duration::from_secs(3_600))), [7, 8, 9]);
+        assert_eq!(tried(Some(cpu_time())), [7, 8]);
     }
 }
