@@ -30,15 +30,40 @@ PROXIES = {name.lower(): value for name, value in isolate().items() if name.uppe
 
 def pytest_addoption(parser):
     parser.addoption("--soak", action="store_true", help="also run the long tests")
-    parser.addoption("--full", action="store_true", help="run the long tests at their full size")
+    parser.addoption("--full", action="store_true", help="run the long tests at their full size, and all their cases")
+    parser.addoption("--newest-vllm", action="store_true", help="test the vLLM of tests/real/setup_newest.sh")
     parser.addoption("--pictures", action="store_true", help="draw the console's pictures in docs/images")
 
 
+def pytest_configure(config):
+    if config.getoption("newest_vllm"):
+        os.environ["CAIRN_VLLM_DIR"] = str(Path.home() / ".cache/cairn/vllm-newest")
+
+
+def case_of(item):
+    """The id of a test's parameters."""
+    return item.callspec.id if hasattr(item, "callspec") else None
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem(name, obj):
+    """A case that was renamed must not drop out of the usual soak."""
+    items = yield
+    if isinstance(items, list):
+        kept = {case for mark in getattr(obj, "pytestmark", ()) if mark.name == "full" for case in mark.kwargs.get("but", ())}
+        if unknown := kept - set(map(case_of, items)):
+            raise ValueError(f"the marker `full` of {name} names cases that don't exist: {sorted(unknown)}")
+    return items
+
+
 def pytest_collection_modifyitems(config, items):
-    if not config.getoption("soak"):
-        long = [item for item in items if any(map(item.get_closest_marker, SOAK_MARKERS))]
-        config.hook.pytest_deselected(items=long)
-        items[:] = [item for item in items if item not in long]
+    def is_left_out(item):
+        is_long = any(map(item.get_closest_marker, SOAK_MARKERS))
+        is_full = any(case_of(item) not in mark.kwargs.get("but", ()) for mark in item.iter_markers("full"))
+        return (is_long and not config.getoption("soak")) or (is_full and not config.getoption("full"))
+
+    config.hook.pytest_deselected(items=list(filter(is_left_out, items)))
+    items[:] = [item for item in items if not is_left_out(item)]
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -14,10 +14,15 @@ from testkit import HANG_SECONDS, cairn_binary, wait_until
 
 SEED = int(os.environ.get("CAIRN_SEED", "1"))
 CHUNK = 256
+OLDER, NEWER = VERSIONS
 SET_UPS = [
-    pytest.param((version, store), id=f"{version}-{name}", marks=marks if version == VERSIONS[-1] else pytest.mark.soak)
-    for name, store, marks in [("tier", FaultyTier, []), ("redis", FaultyRedis, [pytest.mark.soak])]
-    for version in VERSIONS
+    pytest.param((version, store), id=f"{version}-{name}", marks=marks)
+    for version, name, store, marks in [
+        (OLDER, "tier", FaultyTier, [pytest.mark.soak, pytest.mark.full]),
+        (NEWER, "tier", FaultyTier, []),
+        (OLDER, "redis", FaultyRedis, [pytest.mark.soak]),
+        (NEWER, "redis", FaultyRedis, [pytest.mark.soak, pytest.mark.full]),
+    ]
 ]
 prompt_numbers = itertools.count(1)
 
@@ -110,6 +115,7 @@ def sigkill(fleet, prompt, skip):
     outage(fleet, prompt, skip, fleet.tier.stop)
 
 
+@pytest.mark.full(but=[f"{NEWER}-tier-2000", f"{NEWER}-tier-10000", f"{OLDER}-redis-2000"])
 @pytest.mark.parametrize("chunks_wanted", [2_000, pytest.param(10_000, marks=pytest.mark.soak)])
 def test_loads_are_right_or_misses_under_faults_and_caching_resumes(fleet, chunks_wanted):
     rng, prompts, loaded = random.Random(SEED), [], 0

@@ -26,6 +26,7 @@ KINDS = ("vllm", "sglang")
 MODEL = "paced"
 TOKENIZER = ROOT / "crates/tokens/assets"
 LAUNCHER = ROOT / "crates/bench/src/live/paced/launcher.py"
+ROUTERS = Path(os.environ.get("CAIRN_PEERS_DIR") or CACHE / "routers")
 # A bound against hangs. The first start also compiles the engine's Python files.
 START_SECONDS = 900
 # The engines' own defaults on GPUs.
@@ -100,6 +101,14 @@ def installation(kind: str) -> Path:
     return directory
 
 
+def other_router(name: str) -> Path:
+    """The program of sglang-router or vllm-router. Skips the test if it isn't installed."""
+    program = ROUTERS / name / "bin" / name
+    if not program.exists():
+        pytest.skip(f"no {name} in {ROUTERS}: run tests/paced/setup_routers.sh, or set CAIRN_PEERS_DIR")
+    return program
+
+
 def vllm_release() -> tuple[int, ...]:
     """The first two numbers of the installed version."""
     [package] = installation("vllm").glob("venv/lib/*/site-packages/vllm*.dist-info")
@@ -109,7 +118,7 @@ def vllm_release() -> tuple[int, ...]:
 def need_vllm_release(*least: int) -> None:
     """Skips the test if the installed vLLM is older."""
     if vllm_release() < least:
-        pytest.skip(f"needs vLLM {'.'.join(map(str, least))} or later: run tests/real/newest.sh --soak")
+        pytest.skip(f"needs vLLM {'.'.join(map(str, least))} or later: run tests/real/setup_newest.sh, and add --newest-vllm")
 
 
 class Launcher:

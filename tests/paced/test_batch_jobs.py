@@ -75,6 +75,8 @@ def measure(kind, load, open_requests, folder):
     return in_time, tokens_per_s
 
 
+# These two have both engines, both outputs, both kinds of chat, and both limits of an engine.
+@pytest.mark.full(but=["sglang-short", "vllm-memory"])
 @pytest.mark.parametrize("load", LOADS)
 @pytest.mark.parametrize("kind", KINDS)
 def test_job_leaves_chat_its_slo(kind, load, tmp_path):

@@ -142,7 +142,14 @@ def compare(kind: str, deployment: Deployment, folder: Path) -> Outcome:
     return Outcome(too_many / total, too_few / total, cached / total, loaded / total, evicted, claim)
 
 
-@pytest.mark.parametrize("name", [name if name == "kimi_k3_cpu" else pytest.param(name, marks=pytest.mark.soak) for name in MODELS])
+def marks_of(name: str) -> list[pytest.MarkDecorator]:
+    # Other cases have the layers of these three, and their kind of cache.
+    if name in ("deepseek_v4", "kimi_k3", "window_cpu"):
+        return [pytest.mark.soak, pytest.mark.full]
+    return [] if name == "kimi_k3_cpu" else [pytest.mark.soak]
+
+
+@pytest.mark.parametrize("name", [pytest.param(name, marks=marks_of(name)) for name in MODELS])
 def test_predicted_hits_equal_reported_ones(name, tmp_path):
     outcome = compare("vllm", MODELS[name], tmp_path)
     assert outcome.too_many + outcome.too_few <= ERROR_MAX and outcome.claim == "exact"
@@ -151,6 +158,7 @@ def test_predicted_hits_equal_reported_ones(name, tmp_path):
 
 
 @pytest.mark.soak
+@pytest.mark.full(but=["kimi_k3"])
 @pytest.mark.parametrize("name", DRAFTER_MODELS)
 def test_estimated_hits_with_a_drafter_are_near_reported_ones(name, tmp_path):
     need_vllm_release(0, 36)

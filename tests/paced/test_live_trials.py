@@ -1,22 +1,17 @@
 """Whole trials against the real vllm-router. docs/trial.md has the results, which these tests print."""
 
 import json
-import os
 import subprocess
 from contextlib import ExitStack
-from pathlib import Path
 
 import client
 import pytest
-from paced_engines import Engine, deployment
+from paced_engines import ROUTERS, Engine, deployment, other_router
 from roles import Process
 from testbed import Testbed
-from testkit import ROOT, Port, cairn_binary, check_no_rejected_events, wait_until
+from testkit import Port, cairn_binary, check_no_rejected_events, wait_until
 
-# As docs/bench.md installs it.
-ROUTERS = Path(os.environ.get("CAIRN_PEERS_DIR", ROOT / "target/peers-venv"))
-VLLM_ROUTER = ROUTERS / "vllm-router/bin/vllm-router"
-pytestmark = [pytest.mark.soak, pytest.mark.skipif(not VLLM_ROUTER.exists(), reason="install vllm-router as docs/bench.md says")]
+pytestmark = pytest.mark.soak
 
 # The engines of `cairn up --load`.
 COSTS = {"step_base_s": 0.03, "prefill_token_s": 2.4e-4, "prefill_pair_s": 7.6e-9, "decode_sequence_s": 4e-5, "decode_context_s": 2.2e-7}
@@ -27,6 +22,7 @@ BENCH_ERROR = 0.02
 
 @pytest.fixture
 def stack():
+    other_router("vllm-router")
     with ExitStack() as processes:
         yield processes
 
@@ -57,7 +53,7 @@ def trial(stack, folder, engines, policy, rate, spare, seconds):
         stack.callback(held.release)
     options = [f"--policy={policy}", "--log-level=error", "--host=127.0.0.1", f"--port={port.number}"]
     options += ["--prometheus-host=127.0.0.1", f"--prometheus-port={metrics.number}", "--worker-urls", *engines]
-    start(stack, folder, "vllm-router", VLLM_ROUTER, *options)
+    start(stack, folder, "vllm-router", other_router("vllm-router"), *options)
     old = f"http://{port}"
 
     def knows_all():
@@ -77,6 +73,7 @@ def trial(stack, folder, engines, policy, rate, spare, seconds):
     return report, clients()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("policy", "engines", "spare"), [("round_robin", 4, 1), ("sticky_least_loaded", 3, 1)])
 def test_trial_agrees_with_each_router_alone(stack, tmp_path, timing, policy, engines, spare):
     rate, seconds, trace = 5, 600, tmp_path / "chat.jsonl"

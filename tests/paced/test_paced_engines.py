@@ -123,6 +123,7 @@ def test_bench_live_reports_the_engines_hits(engine, tmp_path):
 
 
 @pytest.mark.soak
+@pytest.mark.full(but=["vllm"])
 def test_bench_live_measures_capacity(kind, tmp_path):
     installation(kind)
     options = ["--timing", PROFILE, "--users", "2", "--duration", "20s", "--policies", "kv,kv:no-queue", "--one-by-one"]

@@ -119,6 +119,7 @@ def write_chat(path, speed):
 
 
 @pytest.mark.soak
+@pytest.mark.full
 def test_groups_miss_half_as_often_as_with_release_0282d88(tmp_path):
     """Needs two idle cores for twelve minutes."""
     installation("vllm")

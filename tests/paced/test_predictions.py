@@ -16,6 +16,7 @@ def median_error(replies, predicted, real):
 
 
 @pytest.mark.soak
+@pytest.mark.full(but=["qwen3-32b-bf16-2xh100-True-vllm", "llama-70b-fp8-4xh100-False-sglang", "deepseek-r1-fp8-8xh200-False-vllm"])
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(("profile", "curve"), DEPLOYMENTS)
 def test_times_are_predicted_and_overload_makes_no_engine_slow(kind, profile, curve, tmp_path):

@@ -207,7 +207,8 @@ def check_other_apis_of_sglang(router: Router, is_rust: bool) -> None:
         assert response.status == status, (path, response.body)
 
 
-@pytest.mark.parametrize("name", RECIPES)
+# Other recipes have the windows of gpt-oss, and the states and drafts of Qwen3.5.
+@pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.full] * (name in ("gpt_oss", "qwen_3_5"))) for name in RECIPES])
 def test_recipe_serves_disaggregated_chats(name: str, tmp_path: Path) -> None:
     recipe = RECIPES[name]
     with deployed(recipe, tmp_path) as cluster:

@@ -8,18 +8,16 @@ import subprocess
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
 import client
 import pytest
-from paced_engines import KINDS, MODEL, deployment
+from paced_engines import KINDS, MODEL, deployment, other_router
 from paced_fleet import WORDS, Fleet, text_of, tokens
 from roles import Process
-from testkit import ROOT, Port, cairn_binary, wait_until
+from testkit import Port, cairn_binary, wait_until
 
-# As docs/bench.md installs it.
-SGLANG_ROUTER = ROOT / "target/peers-venv/sglang-router/bin/sglang-router"
 WARM_SECONDS, SECONDS = 15, int(os.environ.get("CAIRN_SURVEY_SECONDS", "45"))
 
 
@@ -87,7 +85,7 @@ def sglang_router(engines, folder):
     port.release()
     metrics.release()
     options = f"--host 127.0.0.1 --port {port.number} --prometheus-host 127.0.0.1 --prometheus-port {metrics.number} --log-level error"
-    command = [str(SGLANG_ROUTER), "launch", *options.split(), "--worker-urls", *engines]
+    command = [str(other_router("sglang-router")), "launch", *options.split(), "--worker-urls", *engines]
     router, url = Process("sglang-router", command, folder), f"http://{port}"
     try:
         body = {"model": MODEL, "prompt": "a", "max_tokens": 1}
@@ -98,27 +96,24 @@ def sglang_router(engines, folder):
 
 
 @pytest.mark.soak
+@pytest.mark.full(but=["agent-vllm-sglang_router", "chat-sglang-round_robin", "unique-vllm-round_robin"])
+@pytest.mark.parametrize("router", ["round_robin", "sglang_router"])
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("name", LOADS)
-def test_predicted_saving_is_within_ten_points(kind, name, tmp_path):
-    if not SGLANG_ROUTER.exists():
-        pytest.skip(f"no {SGLANG_ROUTER}: install it as docs/bench.md says")
+def test_predicted_saving_is_within_ten_points(name, kind, router, tmp_path):
     with Fleet(kind, [deployment("llama-70b-fp8-4xh100", capacity_tokens=20_000)] * 3, tmp_path) as fleet:
-        engines, before = [engine.url for engine in fleet.engines], {}
+        engines = [engine.url for engine in fleet.engines]
         command = [cairn_binary(), "survey", "--engine", ",".join(engines), "--duration", f"{SECONDS}s", "--json"]
-        with sglang_router(engines, tmp_path) as other:
-            for router, urls in [("round robin", engines), ("sglang-router", [other])]:
-                with running(LOADS[name], urls, router) as computed_share:
-                    before[router] = json.loads(subprocess.check_output(command))["pools"][0], computed_share()
+        with ExitStack() as stack:
+            urls = engines if router == "round_robin" else [stack.enter_context(sglang_router(engines, tmp_path))]
+            with running(LOADS[name], urls, router) as computed_share:
+                pool, before = json.loads(subprocess.check_output(command))["pools"][0], computed_share()
         with running(LOADS[name], [fleet.url], "Cairn") as computed_share:
             time.sleep(SECONDS)
             after = computed_share()
-    errors = []
-    for router, (pool, computed) in before.items():
-        predicted, saved = pool["routing"], 1 - after / computed
-        print(
-            f"\n{kind}, {name}, {router}: predicted {predicted['share']:.0%} ({predicted['low']:.0%} to {predicted['high']:.0%}), "
-            f"saved {saved:.0%}; understood {pool['understood']:.0%}, {pool['prefill_s']:.1f} s for {pool['computed_tokens']} tokens"
-        )
-        errors.append(abs(predicted["share"] - saved))
-    assert max(errors) <= 0.1
+    predicted, saved = pool["routing"], 1 - after / before
+    print(
+        f"\n{kind}, {name}, {router}: predicted {predicted['share']:.0%} ({predicted['low']:.0%} to {predicted['high']:.0%}), "
+        f"saved {saved:.0%}; understood {pool['understood']:.0%}, {pool['prefill_s']:.1f} s for {pool['computed_tokens']} tokens"
+    )
+    assert abs(predicted["share"] - saved) <= 0.1

@@ -135,6 +135,11 @@ def fork_server(**variables):
     return ForkServer(VLLM_DIR / "venv" / "bin" / "python", env | variables)
 
 
+def online(tmp_path_factory):
+    """The `start_env` of an engine that downloads its model. All of them share one cache, and so one fork server."""
+    return {"HF_HUB_OFFLINE": "0", "TRANSFORMERS_OFFLINE": "0", "HF_HUB_CACHE": str(tmp_path_factory.getbasetemp() / "engine-cache")}
+
+
 class Engine(Process):
     """A real vLLM engine on CPU that publishes KV events.
 

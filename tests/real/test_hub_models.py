@@ -8,7 +8,7 @@ import json
 import random
 
 import pytest
-from processes import BLOCK, MODEL, Cluster, Engine, call, call_json, wait_until
+from processes import BLOCK, MODEL, Cluster, Engine, call, call_json, online, wait_until
 
 CONVERSATIONS, TURNS = 6, 4
 WORDS = ["the", "river", "runs", "through", "a", "town", "with", "many", "old", "bridges", "and", " 1", "gardens.\n\n2."]
@@ -46,7 +46,7 @@ def predicted_and_cached(router, rng, with_images):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("name", ["HuggingFaceTB/SmolLM2-135M-Instruct", "HuggingFaceTB/SmolVLM-256M-Instruct"])
-def test_predictions_need_no_set_up(start, tmp_path, monkeypatch, name):
+def test_predictions_need_no_set_up(start, tmp_path, tmp_path_factory, monkeypatch, name):
     sees = "VLM" in name
     layers = {"num_hidden_layers": 1}
     arguments = [
@@ -65,8 +65,7 @@ def test_predictions_need_no_set_up(start, tmp_path, monkeypatch, name):
             '{"image": 1}',
             "--skip-mm-profiling",
         ]
-    online = {"HF_HUB_OFFLINE": "0", "TRANSFORMERS_OFFLINE": "0", "HF_HUB_CACHE": str(tmp_path / "engine-cache")}
-    engine = start(Engine("engine", tmp_path, arguments=arguments, start_env=online)).wait()
+    engine = start(Engine("engine", tmp_path, arguments=arguments, start_env=online(tmp_path_factory))).wait()
     monkeypatch.setenv("HF_HUB_OFFLINE", "0")
     monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path / "router-cache"))
     router = start(Cluster([engine], index=1, routers=1, router_extra="tokenize_budget_ms = 10000")).wait().router_urls[0]

@@ -5,7 +5,7 @@ import json
 
 import pytest
 from client_names import CHAT, key_of, tenants
-from processes import MODEL, Cluster, Engine, call
+from processes import MODEL, Cluster, Engine, call, online
 from roles import toml
 
 COLORS = {"red": b"\xff\0\0", "green": b"\0\xc0\0", "blue": b"\0\0\xff"}
@@ -30,9 +30,8 @@ def seen(url, tenant, name, color=None):
 
 
 @pytest.mark.soak
-def test_tenants_get_answers_about_their_own_images(start, tmp_path):
-    online = {"HF_HUB_OFFLINE": "0", "TRANSFORMERS_OFFLINE": "0", "HF_HUB_CACHE": str(tmp_path / "engine-cache")}
-    engine = start(Engine("engine", tmp_path, arguments=ARGUMENTS, start_env=online)).wait()
+def test_tenants_get_answers_about_their_own_images(start, tmp_path, tmp_path_factory):
+    engine = start(Engine("engine", tmp_path, arguments=ARGUMENTS, start_env=online(tmp_path_factory))).wait()
     # Without a router, the name wins over both the data and the salt.
     direct = [seen(engine.url, tenant, "direct", color) for tenant, color in [("a", "green"), ("b", "blue"), ("b", None)]]
     assert direct == ["green"] * 3

@@ -28,7 +28,9 @@ MOONCAKE_DIR = os.environ.get("CAIRN_MOONCAKE_DIR") or str(testkit.CACHE / "moon
 ROLES = {"prefill": "kv_producer", "decode": "kv_consumer"}
 SET_UPS = [
     pytest.param(("NixlConnector", ROLES), id="nixl"),
-    pytest.param(("NixlConnector", dict.fromkeys(ROLES, "kv_both")), id="kv_both", marks=pytest.mark.soak),
+    # Usually only for the tests without further parameters.
+    pytest.param(
+        ("NixlConnector", dict.fromkeys(ROLES, "kv_both")), id="kv_both", marks=[pytest.mark.soak, pytest.mark.full(but=["kv_both"])]),
     pytest.param(("MooncakeConnector", ROLES), id="mooncake", marks=pytest.mark.soak)]
 
 

@@ -121,6 +121,7 @@ def mixed_load(test: Test, engines: list[Engine]) -> list[str]:
 
 
 @pytest.mark.soak
+@pytest.mark.full(but=["cairn"])
 @pytest.mark.parametrize("program", ["cairn", "redis-server"])
 def test_loads_from_the_store_are_predicted(start, tmp_path, program):
     store, port = start_store(program, tmp_path)

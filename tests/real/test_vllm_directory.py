@@ -79,6 +79,7 @@ def restart(engines: list[Engine], router: str, talks: Conversations) -> None:
     wait_until("the router knows the restarted engines", are_empty)
 
 
+@pytest.mark.full(but=["windows"])
 @pytest.mark.parametrize("model", [{"num_hidden_layers": 1}, WINDOWS], ids=["dense", "windows"])
 def test_vllm_meets_the_targets_of_a_directory(start, tmp_path, model):
     [flags] = manual_flags("vllm", "tiering.md", tmp_path / "tier", MODEL)
