@@ -26,7 +26,7 @@ def die_with_parent() -> None:
 
 
 def run_engine(arguments: list[str], environment: dict[str, str], log: str) -> None:
-    os.setsid()
+    os.setpgid(0, 0)
     die_with_parent()
     with open(os.devnull) as nothing, open(log, "a") as output:
         for file, number in ((nothing, 0), (output, 1), (output, 2)):

@@ -89,7 +89,7 @@ class Process:
     def start(self):
         with open(self.log, "ab") as log:
             self.child = subprocess.Popen(
-                self.command, stdout=log, stderr=log, stdin=subprocess.DEVNULL, env=self.env, start_new_session=True, preexec_fn=die_with_parent)
+                self.command, stdout=log, stderr=log, stdin=subprocess.DEVNULL, env=self.env, process_group=0, preexec_fn=die_with_parent)
 
     def alive(self):
         return self.child.poll() is None
@@ -102,7 +102,7 @@ class Process:
             self.child.send_signal(number)
 
     def stop(self):
-        """Sends SIGTERM, and SIGKILL after a timeout. Also kills remaining processes of its session."""
+        """Sends SIGTERM, and SIGKILL after a timeout. Also kills remaining processes of its group."""
         self.signal(signal.SIGTERM)
         self.reap(STOP_SECONDS)
 

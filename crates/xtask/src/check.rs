@@ -1,11 +1,10 @@
 //! One step of `verify` or part of the soak: what it needs, and how it runs.
 
-use std::convert::identity;
 use std::path::Path;
 use std::process::Command;
 
-use crate::step::{Step, Steps};
-use crate::tools::{at_lowest_priority, command, pytest, skip_unmet_needs, target};
+use crate::step::{Priority, Step, Steps};
+use crate::tools::{command, pytest, skip_unmet_needs, target};
 use crate::{links, rust_tests};
 
 /// More failed tests than this in one step are no accident, so none of them is repeated.
@@ -14,8 +13,8 @@ const REPEATED_MAX: usize = 5;
 /// The filter for the ignored Rust tests that only the soak runs: long searches and measurements.
 const SOAK_ONLY: &str = "(test(/^trial_accuracy::|::advice_meets_its_targets_|::waits_for_slack_cost_|needs_idle_cpu/) \
     | test(/::kv_beats_tuned_policies_|::router_beats_the_best_threshold_|::is_never_much_worse_than_lru_/))";
-/// The filter for a long test that has its own part of the soak. Fewer rehearsals say nothing about its targets.
-const OWN_PART: &str = "test(/::advice_meets_its_targets_/)";
+/// The filter for the long tests that have their own parts of the soak.
+const OWN_PART: &str = "test(/^trial_accuracy::|::advice_meets_its_targets_|needs_idle_cpu/)";
 /// The filter for Rust tests that only compute, so that a busy machine can't change their results.
 const CLOCKLESS: &str = "(package(/^cairn-(blocks|fleet|index|ingest|replay|routing|sim|survey|tokens)$/) \
     | test(/needs_valgrind|^(decide|retention)::/))";
@@ -37,12 +36,15 @@ pub enum Action {
     IgnoredRustTests,
     /// The ignored Rust tests without a clock. They get only the CPU time that other steps leave, and are never repeated.
     ClocklessRustTests,
-    /// The ignored Rust tests that are too long for the two steps above.
+    /// The ignored Rust tests without a clock that are too long for the step above.
     SoakRustTests,
-    /// Rust tests that a variable makes longer: package, module, variable and value. nextest fails if it finds no such test.
-    Longer(&'static str, &'static str, &'static str, &'static str),
+    /// The Rust tests that measure real times.
+    IdleRustTests,
+    /// Rust tests that a variable makes longer: package, module, variable, and its usual and full value. nextest fails if it finds no
+    /// such test.
+    Longer(&'static str, &'static str, &'static str, [&'static str; 2]),
     /// Rust tests that search random seeds for faults: package, module, the name that the tests give to `cairn_testkit::seeds`, the most
-    /// seeds, and the seconds that each test may search.
+    /// seeds, and the CPU seconds that each test may search.
     Search(&'static str, &'static str, &'static str, u64, u64),
     /// A command line that tests the program: at the usual size, and at the full size.
     Script(&'static str, &'static str),
@@ -76,11 +78,23 @@ impl<'a> Runner<'a> {
     }
 
     /// Runs a check, or skips it if a step that it needs didn't pass.
-    pub fn run(&self, (name, needs, action): &Check) {
+    pub fn run(&self, check: &Check) {
+        let priority = match check.2 {
+            Action::ClocklessRustTests => Priority::Lowest,
+            _ => Priority::Normal,
+        };
+        self.run_at(priority, check);
+    }
+
+    /// Like [`Self::run`], at this priority.
+    pub fn run_at(&self, priority: Priority, (name, needs, action): &Check) {
         let missing = needs.iter().find(|need| self.steps.is_missing(need));
         self.steps.run(name, |step| match missing {
             Some(need) => step.skip(&format!("needs the step `{need}`")),
-            None => self.perform(name, action, step),
+            None => {
+                step.priority = priority;
+                self.perform(name, action, step)
+            }
         });
     }
 
@@ -96,11 +110,12 @@ impl<'a> Runner<'a> {
                 let alone = ["-n", "0", "--last-failed", "--last-failed-no-failures", "none"];
                 step.run(self.pytest(name, line).args(alone))
             }),
-            Action::RustTests | Action::IgnoredRustTests | Action::SoakRustTests => self.steps.repeat(name, |step| {
+            Action::RustTests | Action::IgnoredRustTests | Action::IdleRustTests => self.steps.repeat(name, |step| {
                 let mut tests = self.nextest(None, "all", &nextest_filter(&failed));
                 step.run(tests.args(["--test-threads", "1"]))
             }),
             Action::ClocklessRustTests
+            | Action::SoakRustTests
             | Action::Run(_)
             | Action::Install(_)
             | Action::Longer(..)
@@ -122,14 +137,16 @@ impl<'a> Runner<'a> {
             Action::Install(script) => step.install(&mut command(root, &format!("bash {script}"))),
             Action::Pytest(line) => step.run(self.pytest(name, line).arg("--cache-clear").args(self.args)),
             Action::RustTests => step.run(self.nextest(None, "default", "all()").args(self.args)),
-            Action::IgnoredRustTests => self.run_ignored(step, &format!("all() - {CLOCKLESS} - {SOAK_ONLY}"), identity),
-            Action::ClocklessRustTests => {
-                self.run_ignored(step, &format!("{CLOCKLESS} - {SOAK_ONLY}"), at_lowest_priority)
+            Action::IgnoredRustTests => self.run_ignored(step, &format!("all() - {CLOCKLESS} - {SOAK_ONLY}")),
+            Action::ClocklessRustTests => self.run_ignored(step, &format!("{CLOCKLESS} - {SOAK_ONLY}")),
+            Action::SoakRustTests => {
+                let filter = skip_unmet_needs(root, step, &format!("{SOAK_ONLY} - {OWN_PART}"));
+                step.run(self.nextest(None, "only", &filter).args(["--profile", "soak"]))
             }
-            Action::SoakRustTests => self.run_ignored(step, &format!("{SOAK_ONLY} - {OWN_PART}"), identity),
-            Action::Longer(package, module, variable, value) => {
+            Action::IdleRustTests => self.run_ignored(step, "test(needs_idle_cpu)"),
+            Action::Longer(package, module, variable, [usual, full]) => {
                 let mut tests = self.long_tests(step, package, module);
-                step.run(tests.env(variable, value))
+                step.run(tests.env(variable, if self.is_full { full } else { usual }))
             }
             Action::Search(package, module, search, seeds, seconds) => {
                 let mut tests = self.long_tests(step, package, module);
@@ -149,9 +166,9 @@ impl<'a> Runner<'a> {
         }
     }
 
-    fn run_ignored(&self, step: &mut Step, filter: &str, wrap: fn(Command) -> Command) -> anyhow::Result<()> {
+    fn run_ignored(&self, step: &mut Step, filter: &str) -> anyhow::Result<()> {
         let filter = skip_unmet_needs(self.root, step, filter);
-        step.run(wrap(self.nextest(None, "only", &filter)).args(self.args))
+        step.run(self.nextest(None, "only", &filter).args(self.args))
     }
 
     fn long_tests(&self, step: &mut Step, package: &str, module: &str) -> Command {

@@ -2,6 +2,7 @@
 
 mod check;
 mod failures;
+mod lanes;
 mod links;
 mod package;
 mod rust_tests;

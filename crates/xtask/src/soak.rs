@@ -1,25 +1,31 @@
 //! `cargo xtask soak`: the long tests, which run once for each release.
 
 mod inputs;
+mod parts;
 mod report;
 mod results;
 
 use std::hash::{BuildHasher, RandomState};
 use std::ops::Range;
 use std::path::Path;
+use std::sync::{Mutex, PoisonError};
+use std::time::Instant;
 
+use anyhow::bail;
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 
-use crate::check::Action::{Longer, OnTrace, Pytest, Run, Script, Search, SoakRustTests};
+use crate::check::Action::Search;
 use crate::check::{Check, Runner};
+use crate::lanes::side_by_side;
+use crate::step::{Priority, say};
 use crate::verify;
 
 /// Arguments of `cargo xtask soak`.
 #[derive(Args)]
 pub struct SoakArgs {
     /// Run only these parts
-    #[arg(value_parser = PossibleValuesParser::new(PARTS.iter().map(|part| part.0)))]
+    #[arg(value_parser = PossibleValuesParser::new(parts::all().map(|part| part.0)))]
     parts: Vec<String>,
     /// Only print the last result of each part, and fail if one is stale, red or missing
     #[arg(long)]
@@ -34,126 +40,112 @@ pub struct SoakArgs {
 
 /// The searches of a run begin at a random seed in this range. Rules were tuned on lower seeds, and simulations give higher ones a meaning.
 const FIRST_SEEDS: Range<u64> = 30_000..900_000;
-const ANY_MODULE: &str = "[a-z_]+";
-const RUST: &[&str] = &["install-nextest"];
-const PYTHON: &[&str] = &["install", "build"];
+/// At most this many parts of a list run at once. The numbers are for two cores.
+const COMPUTING_AT_ONCE: usize = 2;
+const WAITING_AT_ONCE: usize = 3;
+const BUSY_AT_ONCE: usize = 2;
 
-/// Each part names the steps of `verify` that it needs.
-#[rustfmt::skip]
-const PARTS: &[Check] = &[
-    verify::DOCS,
-    verify::FIGURES,
-    ("old-releases", PYTHON, Pytest("tests/field --soak -m old_release -n 4 --dist worksteal")),
-    ("last-release", PYTHON, Script("tests/last_release/compare.sh --seconds 420", "tests/last_release/compare.sh --seconds 3600")),
-    ("last-release-proof", PYTHON, Pytest("tests/last_release --soak -m soak")),
-    ("long-tests", RUST, SoakRustTests),
-    ("trial-accuracy", RUST, Longer("cairn-replay", "trial_accuracy", "CAIRN_TRIAL_SEEDS", "40")),
-    ("trial-advice", RUST, Longer("cairn-replay", "trial_advice", "CAIRN_REHEARSALS", "200")),
-    ("never-worse", RUST, Search("cairn-replay", "never_worse", "LOADS", 600, 200)),
-    ("sim-depth", RUST, Search("cairn-sim", "depth", "DEPTH", 30, 20)),
-    ("sim-headroom", RUST, Search("cairn-sim", "headroom", "HEADROOM", 40, 40)),
-    ("sim-index", RUST, Search("cairn-sim", "seeds", "SIM", 20_000, 240)),
-    ("sim-isolation", RUST, Search("cairn-sim", "isolation", "QUEUE", 1_000, 240)),
-    ("sim-paths", RUST, Search("cairn-sim", "paths", "PATHS", 24, 20)),
-    ("sim-queue", RUST, Search("cairn-sim", "queue", "CHATS", 24, 20)),
-    ("sim-roles", RUST, Search("cairn-sim", "roles", "ROLES", 120, 30)),
-    ("sim-sick-fleets", RUST, Search("cairn-sim", "sick_fleets", "SICK", 150, 60)),
-    ("sim-targets", RUST, Search("cairn-sim", "targets", "TARGETS", 500, 180)),
-    ("sim-training", RUST, Search("cairn-sim", "training", "TRAINING", 200, 20)),
-    ("sim-twins", RUST, Search("cairn-sim", "twins", "TWINS", 100, 240)),
-    // The scenarios of all other simulations, each under a random pair of differences.
-    ("sim-twins-of-all", RUST, Longer("cairn-sim", ANY_MODULE, "CAIRN_TWINS_OF_ALL", "true")),
-    ("sim-units", RUST, Search("cairn-sim", "units", "UNITS", 100, 40)),
-    ("log-kills", RUST, Longer("cairn-raft-store", "kill", "CAIRN_CRASH_ROUNDS", "200")),
-    ("log-power-cuts", RUST, Longer("cairn-raft-store", "power_cut", "CAIRN_POWER_ROUNDS", "60")),
-    ("log-damage", RUST, Longer("cairn-raft-store", "damage", "CAIRN_TORN_STEP", "1")),
-    ("index-faults", RUST, Longer("cairn-index-node", "faults", "CAIRN_CRASH_ROUNDS", "20")),
-    ("residency", RUST, Search("cairn-index", "residency", "RESIDENCY", 10_000, 40)),
-    ("cluster-faults", RUST, Longer("cairn", "faults", "CAIRN_SOAK", "1")),
-    // With debug assertions, new inputs for property tests, and one process for all tests of a program.
-    ("cargo-test", &[], Run("cargo test --workspace --no-fail-fast")),
-    // All long Python tests that no other part has.
-    ("field", PYTHON, Pytest(
-        "--soak -m soak --ignore=tests/kube --ignore=tests/lmcache --ignore=tests/paced --ignore=tests/real --ignore=tests/reference \
-         --ignore=tests/last_release --ignore=tests/field/test_memory.py"
-    )),
-    ("reference", PYTHON, Pytest("tests/reference --soak -m soak")),
-    ("memory", PYTHON, Pytest("tests/field/test_memory.py --soak -m soak")),
-    ("kube", PYTHON, Pytest("tests/kube --soak -m soak")),
-    ("lmcache", &["install", "install-vllm", "install-lmcache", "build"], Pytest("tests/lmcache --soak -m soak")),
-    ("paced", &["install", "install-vllm", "install-mooncake", "install-sglang", "build"], Pytest("tests/paced --soak -m soak")),
-    ("real", &["install", "install-vllm", "install-mooncake", "install-sglang", "build"], Pytest("tests/real --soak -m soak")),
-    ("plans", &["build"], Script("python3 tests/plans/speed.py recording", "python3 tests/plans/speed.py recording day")),
-    ("comparison", &[], Run("cargo run --release --locked --manifest-path tests/comparison/Cargo.toml -- --only huge --strict")),
-    // Two runs, because the hit rate of a single run of the policy `random` can deviate by two percentage points.
-    ("live-replay", &["build"], OnTrace(
-        "cargo xtask run bench live --speed 10 --runs 2 --within 2 --trace", "mooncake_conversation_10min.jsonl.gz"
-    )),
-];
-
-/// Runs the chosen parts one after the other, and records each result at once.
+/// Runs the chosen parts, and records each result at once.
 pub fn run(root: &Path, args: &SoakArgs) -> anyhow::Result<()> {
-    let reports = report::judge(root, PARTS)?;
+    let reports = report::judge(root, parts::all())?;
     if args.report {
         return report::print(&reports);
     }
+    refuse_overrides(std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()))?;
     let is_due = |name: &str| !args.resume || reports.iter().any(|each| each.part == name && each.fault.is_some());
     let is_named = |name: &str| args.parts.is_empty() || args.parts.iter().any(|part| part == name);
-    let parts = || PARTS.iter().filter(|part| is_named(part.0) && is_due(part.0));
-    let commit = results::tested_commit(root);
-    let runner = Runner {
-        is_full: args.full,
-        first_seed: FIRST_SEEDS.start + RandomState::new().hash_one(()) % (FIRST_SEEDS.end - FIRST_SEEDS.start),
-        ..Runner::new(root, &[])
+    let soak = Soak {
+        chosen: parts::all().filter(|part| is_named(part.0) && is_due(part.0)).collect(),
+        commit: results::tested_commit(root),
+        runner: Runner {
+            is_full: args.full,
+            first_seed: FIRST_SEEDS.start + RandomState::new().hash_one(()) % (FIRST_SEEDS.end - FIRST_SEEDS.start),
+            ..Runner::new(root, &[])
+        },
+        written: Mutex::new(Ok(())),
     };
-    for step in verify::checks().filter(|step| parts().any(|part| part.1.contains(&step.0))) {
-        runner.run(step);
-    }
-    for part in parts() {
-        runner.run(part);
-        runner.repeat_failed(part);
-        let mut result = format!("{commit} {}", runner.steps.result(part.0));
-        if matches!(part.2, Search(..)) {
-            result += &format!(", from seed {}", runner.first_seed);
-        }
-        results::write(root, part.0, result)?;
-    }
-    let mut reports = report::judge(root, PARTS)?;
+    soak.prepare();
+    let began = Instant::now();
+    soak.run_parts();
+    let minutes = began.elapsed().as_secs().div_ceil(60);
+    let summary = soak.runner.steps.summary();
+    soak.written.into_inner().unwrap_or_else(PoisonError::into_inner)?;
+    let mut reports = report::judge(root, parts::all())?;
     reports.retain(|each| is_named(each.part));
-    let summary = runner.steps.summary();
-    report::print(&reports).and(summary)
+    let report = report::print(&reports);
+    say(&format!("This run took {minutes} minutes after its builds."));
+    report.and(summary)
+}
+
+/// A result is recorded for a commit, so no variable may choose another program or other seeds.
+fn refuse_overrides(mut variables: impl Iterator<Item = String>) -> anyhow::Result<()> {
+    let is_override = |name: &String| name == "CAIRN_BIN" || (name.starts_with("CAIRN_") && name.ends_with("_ONLY"));
+    match variables.find(is_override) {
+        Some(name) => bail!("{name} would change what the soak tests; unset it"),
+        None => Ok(()),
+    }
+}
+
+/// One run of the soak.
+struct Soak<'a> {
+    chosen: Vec<&'static Check>,
+    commit: String,
+    runner: Runner<'a>,
+    /// The first failure to write a result. Its lock lets one part at a time write.
+    written: Mutex<anyhow::Result<()>>,
+}
+
+impl Soak<'_> {
+    /// Installs and builds what the parts need, so that no compiler runs next to a test on real time.
+    fn prepare(&self) {
+        let is_needed = |step: &&Check| self.chosen.iter().any(|part| part.1.contains(&step.0));
+        verify::checks()
+            .filter(is_needed)
+            .for_each(|step| self.runner.run(step));
+    }
+
+    fn run_parts(&self) {
+        std::thread::scope(|scope| {
+            scope.spawn(|| self.run_list(parts::COMPUTING, COMPUTING_AT_ONCE, Priority::Lowest));
+            self.run_list(parts::WAITING, WAITING_AT_ONCE, Priority::Normal);
+            self.run_list(parts::BUSY, BUSY_AT_ONCE, Priority::Normal);
+        });
+        self.run_list(parts::ALONE, 1, Priority::Normal);
+        for part in &self.chosen {
+            self.runner.repeat_failed(part);
+            self.record(part);
+        }
+    }
+
+    fn run_list(&self, list: &[Check], at_once: usize, priority: Priority) {
+        side_by_side(at_once, list, |part| {
+            if self.chosen.iter().any(|chosen| chosen.0 == part.0) {
+                self.runner.run_at(priority, part);
+                self.record(part);
+            }
+        });
+    }
+
+    fn record(&self, (name, _, action): &Check) {
+        let mut result = format!("{} {}", self.commit, self.runner.steps.result(name));
+        if matches!(action, Search(..)) {
+            result += &format!(", from seed {}", self.runner.first_seed);
+        }
+        let mut written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
+        if written.is_ok() {
+            *written = results::write(self.runner.root, name, result);
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tools::output;
 
     #[test]
-    fn parts_name_steps_and_modules_that_exist() {
-        for (name, needs, action) in PARTS {
-            let is_step = |need: &&str| verify::checks().any(|step| step.0 == *need);
-            assert!(needs.iter().all(is_step), "{name}");
-            if let Longer(package, module, ..) | Search(package, module, ..) = action
-                && *module != ANY_MODULE
-            {
-                let folder = package.trim_start_matches("cairn-");
-                let found = output(
-                    &crate::root(),
-                    &format!("find crates/{folder}/tests/it -name {module}.rs"),
-                );
-                assert!(found.is_some_and(|files| !files.is_empty()), "{name}");
-            }
-            if let Search(package, module, search, ..) = action {
-                let folder = package.trim_start_matches("cairn-");
-                let file = crate::root().join(format!("crates/{folder}/tests/it/{module}.rs"));
-                assert!(
-                    std::fs::read_to_string(file)
-                        .unwrap()
-                        .contains(&format!("(\"{search}\", ")),
-                    "{name}"
-                );
-            }
+    fn other_program_or_seeds_are_refused() {
+        for (name, is_allowed) in [("CAIRN_DATA", true), ("CAIRN_BIN", false), ("CAIRN_SIM_ONLY", false)] {
+            assert_eq!(refuse_overrides([name.to_owned()].into_iter()).is_ok(), is_allowed);
         }
     }
 }

@@ -30,6 +30,16 @@ pub struct Step {
     has_panicked: bool,
     /// The tests whose failure alone made the last command fail.
     failed_tests: Vec<String>,
+    pub priority: Priority,
+}
+
+/// How the commands of a step share the CPU with those of other steps.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub enum Priority {
+    #[default]
+    Normal,
+    /// They get only the time that others leave.
+    Lowest,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -140,6 +150,8 @@ impl Step {
     /// Runs a command that must succeed. Each line of its output begins with the step's name.
     pub fn run(&mut self, command: &mut Command) -> anyhow::Result<()> {
         let program = command.get_program().display().to_string();
+        let mut lowered = (self.priority == Priority::Lowest).then(|| at_lowest_priority(command));
+        let command = lowered.as_mut().unwrap_or(command);
         let (output, input) = std::io::pipe()?;
         command.stdin(Stdio::null()).stdout(input.try_clone()?).stderr(input);
         let mut child = command.spawn().with_context(|| format!("starting {program}"))?;
@@ -211,6 +223,27 @@ pub fn say(text: &str) {
     }
     // A closed pipe must not end the task.
     let _ = writeln!(std::io::stdout().lock(), "{text}");
+}
+
+/// The same command, with only the CPU time that others leave.
+fn at_lowest_priority(command: &Command) -> Command {
+    // A process that wakes up replaces one of Linux's idle class at once, but may have to wait for a nice one.
+    let idle = Command::new("chrt").args(["--idle", "0", "true"]).output();
+    let (program, args) = if idle.is_ok_and(|tried| tried.status.success()) {
+        ("chrt", ["--idle", "0"])
+    } else {
+        ("nice", ["-n", "19"])
+    };
+    let mut lowered = Command::new(program);
+    lowered.args(args).arg(command.get_program()).args(command.get_args());
+    lowered.current_dir(command.get_current_dir().unwrap_or(Path::new(".")));
+    for (name, value) in command.get_envs() {
+        match value {
+            Some(value) => lowered.env(name, value),
+            None => lowered.env_remove(name),
+        };
+    }
+    lowered
 }
 
 /// A `cargo` command in the root directory of the workspace.

@@ -27,22 +27,6 @@ pub fn command(root: &Path, line: &str) -> Command {
     command
 }
 
-/// The same command under `nice`.
-pub fn at_lowest_priority(command: Command) -> Command {
-    let mut nice = Command::new("nice");
-    nice.args(["-n", "19"])
-        .arg(command.get_program())
-        .args(command.get_args());
-    nice.current_dir(command.get_current_dir().unwrap_or(Path::new(".")));
-    for (name, value) in command.get_envs() {
-        match value {
-            Some(value) => nice.env(name, value),
-            None => nice.env_remove(name),
-        };
-    }
-    nice
-}
-
 /// pytest with these arguments.
 pub fn pytest(root: &Path, args: &str) -> Command {
     let mut command = Command::new(cache().join("python/bin/pytest"));

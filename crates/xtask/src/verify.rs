@@ -1,13 +1,13 @@
 //! The steps of `verify` and `fix`.
 
 use std::path::Path;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 
 use crate::check::Action::{ClocklessRustTests, IgnoredRustTests, Install, Links, Pytest, Run, RustTests};
 use crate::check::{Check, Runner};
+use crate::lanes::side_by_side;
 use crate::rust_tests::BUILD;
 use crate::step::Steps;
 use crate::tools::command;
@@ -85,6 +85,10 @@ const STAGES: &[&[&[Check]]] = &[
 #[rustfmt::skip]
 const ON_REQUEST: &[Check] = &[
     ("install-mooncake", &["install", "install-vllm"], Install("tests/real/setup_mooncake.sh")),
+    ("install-newest-vllm", &["install"], Install("tests/real/setup_newest.sh")),
+    ("install-routers", &["install"], Install("tests/paced/setup_routers.sh")),
+    ("build-debug", &[], Run("cargo test --workspace --no-run")),
+    ("build-comparison", &[], Run("cargo build --release --locked --manifest-path tests/comparison/Cargo.toml")),
     ("comparison", &[], Run("cargo check --profile quick --locked --manifest-path tests/comparison/Cargo.toml")),
     // The crates have no doc tests. The soak's part `cargo-test` would run new ones.
     ("doc-tests", &["build"], Run("cargo test --profile quick --workspace --doc --quiet")),
@@ -119,16 +123,7 @@ pub fn run(root: &Path, args: &VerifyArgs) -> anyhow::Result<()> {
         }
     };
     for stage in STAGES {
-        let next = AtomicUsize::new(0);
-        std::thread::scope(|scope| {
-            for _ in 0..LISTS_AT_ONCE {
-                scope.spawn(|| {
-                    while let Some(list) = stage.get(next.fetch_add(1, Ordering::Relaxed)) {
-                        run_list(list);
-                    }
-                });
-            }
-        });
+        side_by_side(LISTS_AT_ONCE, stage, |list| run_list(list));
         for check in stage.iter().copied().flatten() {
             runner.repeat_failed(check);
         }

@@ -51,6 +51,7 @@ impl Inputs {
             | Action::IgnoredRustTests
             | Action::ClocklessRustTests
             | Action::SoakRustTests
+            | Action::IdleRustTests
             | Action::Links => Self::Workspace,
         })
     }
@@ -100,7 +101,7 @@ mod tests {
     fn change_concerns_only_the_parts_that_can_notice_it() {
         let of = |action| Inputs::of(&crate::root(), &action).unwrap();
         let parts = [
-            of(Action::Longer("cairn-sim", "", "", "")),
+            of(Action::Longer("cairn-sim", "", "", ["", ""])),
             of(Action::Pytest("tests/real")),
             of(Action::SoakRustTests),
         ];

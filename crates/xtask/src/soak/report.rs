@@ -17,7 +17,7 @@ pub struct PartReport {
 }
 
 /// Judges the last run of each part.
-pub fn judge(root: &Path, parts: &[Check]) -> anyhow::Result<Vec<PartReport>> {
+pub fn judge(root: &Path, parts: impl Iterator<Item = &'static Check>) -> anyhow::Result<Vec<PartReport>> {
     let mut results = results::read(root)?;
     let mut reports = Vec::new();
     for (part, _, action) in parts {
@@ -35,8 +35,6 @@ pub fn print(reports: &[PartReport]) -> anyhow::Result<()> {
         let fault = fault.as_ref().map(|fault| format!("[{fault}] ")).unwrap_or_default();
         say(results::row(part, &format!("{fault}{result}")).trim_end());
     }
-    let seconds: u64 = reports.iter().filter_map(|report| seconds(&report.result)).sum();
-    say(&format!("The recorded runs took {} minutes.", seconds.div_ceil(60)));
     let faults = reports.iter().filter(|report| report.fault.is_some()).count();
     ensure!(
         faults == 0,
@@ -56,16 +54,15 @@ fn fault(result: &str, changed_since: impl Fn(&str) -> Option<Vec<String>>) -> O
     if !outcome.starts_with("Passed") || outcome.contains("flaky") {
         return Some("red".to_owned());
     }
+    if outcome.contains("with skips") {
+        return Some("missing: some tests were skipped".to_owned());
+    }
     match changed_since(commit).as_deref() {
         None => Some("stale: the tested files are in no commit of this repository".to_owned()),
         Some([]) => None,
         Some([path]) => Some(format!("stale: {path} has changed")),
         Some(paths) => Some(format!("stale: {} files have changed", paths.len())),
     }
-}
-
-fn seconds(result: &str) -> Option<u64> {
-    result.split_once(" in ")?.1.split(' ').next()?.parse().ok()
 }
 
 #[cfg(test)]
@@ -81,7 +78,7 @@ mod tests {
         };
         for (result, expected) in [
             ("same Passed in 5 s", None),
-            ("same Passed in 5 s, with skips", None),
+            ("same Passed in 5 s, with skips", Some("missing")),
             ("same Passed in 5 s, with flaky tests", Some("red")),
             ("same Failed in 5 s: cause", Some("red")),
             ("same Skipped in 0 s", Some("missing")),
