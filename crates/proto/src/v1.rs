@@ -564,7 +564,7 @@ pub struct ClassLoad {
     /// a TTFT or a TPOT SLO
     #[prost(bool, tag = "3")]
     pub has_slo: bool,
-    /// of the latest request
+    /// the tightest of the last minute
     #[prost(uint64, optional, tag = "4")]
     pub ttft_slo_us: ::core::option::Option<u64>,
     /// requests in the router's queue

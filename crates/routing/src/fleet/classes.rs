@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use cairn_index::{Role, WorkerId};
 
 use super::{Fleet, WorkerState};
-use crate::average::{DecayingSum, MovingMean};
+use crate::average::{DecayingSum, MovingMean, RecentPeak};
 use crate::ids::RouterName;
 use crate::load::class_load::{Background, ClassKey, ClassLoad, MAX_FRAME_CLASSES, Need};
 use crate::load::growth::{GrowingRequest, Growth, OutputLengths};
@@ -64,7 +64,9 @@ pub(crate) struct WorkerHeadroom {
 /// This router's requests with one [`ClassKey`].
 #[derive(Debug, Default)]
 struct OwnClass {
+    /// The tightest of about the last minute. `urgency` has the reciprocals.
     ttft_slo: Option<Micros>,
+    urgency: RecentPeak,
     running: u32,
     tokens: u64,
     ended: DecayingSum<10>,
@@ -131,7 +133,10 @@ impl Fleet {
         let tokens = u64::from(request.own_tokens) + (f64::from(request.sequences) * output / 2.0) as u64;
         let tokens = tokens.min(PEAK_TOKENS_MAX);
         let own = classes.own.entry(key).or_default();
-        own.ttft_slo = dispatch.claim.ttft_slo;
+        if let Some(slo) = dispatch.claim.ttft_slo {
+            let urgency = own.urgency.add(request.sent, 1.0 / slo.0.max(1) as f64);
+            own.ttft_slo = Some(Micros(urgency.recip().round() as u64));
+        }
         own.running += request.sequences;
         own.tokens += tokens;
         own.work.add(request.sent, dispatch.work as f64);

@@ -16,7 +16,7 @@ pub struct ClassLoad {
     pub class: i32,
     /// Whether the requests have a TTFT SLO or a TPOT SLO.
     pub has_slo: bool,
-    /// The TTFT SLO of the latest dispatched request.
+    /// The tightest TTFT SLO of the requests that were dispatched in about the last minute.
     pub ttft_slo: Option<Micros>,
     /// Requests in the router's queue.
     pub waiting: u32,

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod aborts;
-
+mod class_slos;
 mod cost_model;
 mod demand;
 
