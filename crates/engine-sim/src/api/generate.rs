@@ -190,7 +190,9 @@ async fn start_choice(
     match &params.transfer {
         Transfer::None => {}
         Transfer::Prefill => request.hold = true,
-        Transfer::Decode { remote: from, tokens } => {
+        Transfer::Decode {
+            remote: from, tokens, ..
+        } => {
             let offered = tokens.unwrap_or(u32::MAX).min(prompt.len() as u32);
             request.remote_tokens = offered;
             remote = Some(from.clone());
@@ -413,12 +415,16 @@ impl Generation {
 
     /// Cached prompt tokens, counted in the first finished choice of each prompt.
     fn cached(&self) -> u64 {
+        let of_prefill = match self.params.transfer {
+            Transfer::Decode { prefill_cached, .. } => prefill_cached,
+            Transfer::None | Transfer::Prefill => None,
+        };
         let mut first: HashMap<usize, u64> = HashMap::new();
         for choice in &self.choices {
             if let Some(finish) = &choice.finish {
                 first
                     .entry(choice.prompt)
-                    .or_insert_with(|| u64::from(finish.cached.total()));
+                    .or_insert_with(|| u64::from(of_prefill.unwrap_or(finish.cached.total())));
             }
         }
         first.values().sum()

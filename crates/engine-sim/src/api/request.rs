@@ -33,7 +33,12 @@ pub(crate) enum Transfer {
     /// Prefill request: keep the blocks for a decode engine.
     Prefill,
     /// Decode request: pull the blocks from a prefill engine. `tokens` is the number of tokens to pull, if known.
-    Decode { remote: RemoteKv, tokens: Option<u32> },
+    Decode {
+        remote: RemoteKv,
+        tokens: Option<u32>,
+        /// The prefill engine's cache hit. As in vLLM, the response reports it instead of the pulled tokens.
+        prefill_cached: Option<u32>,
+    },
 }
 
 /// Parameters of a generation request.
@@ -201,5 +206,6 @@ fn transfer(engine: &Engine, fields: &Fields<'_>) -> Result<Transfer, ApiError> 
     Ok(Transfer::Decode {
         remote,
         tokens: params.number("remote_num_tokens", 0, u32::MAX)?,
+        prefill_cached: params.number("remote_prefill_cached_tokens", 0, u32::MAX)?,
     })
 }

@@ -22,6 +22,21 @@ async fn prefill(engine: &Running) -> Value {
 }
 
 #[tokio::test]
+async fn decode_engine_reports_the_hit_of_the_prefill_engine() {
+    let (p, d) = (start(instant()).await.unwrap(), start(instant()).await.unwrap());
+    let (cold, warm) = (prefill(&p).await, prefill(&p).await);
+    let mut unnamed = cold;
+    unnamed["remote_prefill_cached_tokens"] = Value::Null;
+    for (params, cached) in [(unnamed, 99), (warm, 96)] {
+        let (_, response) = post(&d, "/v1/completions", &leg(params)).await;
+        assert_eq!(response["usage"]["prompt_tokens_details"]["cached_tokens"], cached);
+    }
+    for engine in [p, d] {
+        engine.stop().await;
+    }
+}
+
+#[tokio::test]
 async fn disaggregated_output_equals_single_engine_output() {
     let (p, d) = (start(instant()).await.unwrap(), start(instant()).await.unwrap());
     let params = prefill(&p).await;
@@ -35,7 +50,7 @@ async fn disaggregated_output_equals_single_engine_output() {
     );
     let (status, disaggregated) = post(&d, "/v1/completions", &leg(params.clone())).await;
     assert_eq!(status, 200, "{disaggregated}");
-    assert_eq!(disaggregated["usage"]["prompt_tokens_details"]["cached_tokens"], 99);
+    assert_eq!(disaggregated["usage"]["prompt_tokens_details"]["cached_tokens"], 0);
     let (_, single) = post(&p, "/v1/completions", &leg(Value::Null)).await;
     assert_eq!(disaggregated["choices"][0]["text"], single["choices"][0]["text"]);
     let (_, state) = get(&p, "/sim/state").await;
