@@ -23,8 +23,7 @@ OF_FAULTS = {
     *("cairn_agent_refused_total", "cairn_agent_directory_trouble"),
 }
 PANELS_OF_FAULTS = {"Errors per second", "Engines that failed", "Caches that weren't known exactly", "Faults"}
-# These two alerts measure the machine, which other tests keep busy.
-ALERTS = 'ALERTS{alertname!~"CairnSlowRouter|CairnIndexSlowCommits",alertstate=~"%s"}'
+ALERTS = 'ALERTS{alertstate=~"%s"}'
 
 
 def one(_):
@@ -149,9 +148,7 @@ def test_dashboard_counts_what_clients_got(fleet, traffic):
             for share, period in rows(fleet, traffic, title, count):
                 period.check_share(share, meets_slo, has_slo)
         for rate, period in rows(fleet, traffic, "Prompt tokens saved per second", 3):
-            # A decode engine also tells its client of the tokens that it has fetched from a prefill engine.
-            if not period.labelled({"pool": "coder"}).maybe:
-                period.check_sum(rate * WINDOW_SECONDS, cached)
+            period.check_sum(rate * WINDOW_SECONDS, cached)
         assert [series(fleet, title)[0][1] for title in ("Routers", "Without failure")] == [2, 1]
 
 
@@ -219,8 +216,7 @@ def test_status_has_the_last_minute_of_both_routers(fleet, traffic):
             part.check_sum(model["requests"], one)
             part.check_sum(model["prompt_tokens"], prompt)
             part.check_share(model["slo_attainment"], meets_slo, has_slo)
-            if model["pool"] == "chat":
-                part.check_share(model["reused"], cached, prompt)
+            part.check_share(model["reused"], cached, prompt)
 
 
 @pytest.mark.parametrize("source", ["both routers", "one router", "Prometheus"])
@@ -237,8 +233,7 @@ def test_report_has_the_requests_of_both_routers(fleet, traffic, source):
             part = period.labelled(account)
             for key, measure in [("requests", one), ("prompt_tokens", prompt), ("output_tokens", output)]:
                 part.check_sum(account[key], measure)
-            if account["pool"] == "chat":
-                part.check_sum(account["saved_tokens"], cached)
+            part.check_sum(account["saved_tokens"], cached)
 
 
 def test_explain_finds_a_request_of_either_router(fleet, traffic):
