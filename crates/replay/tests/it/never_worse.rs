@@ -214,7 +214,10 @@ fn few_drawn_loads_are_lost_and_many_won() {
         }
     }
     eprintln!("{lost} of {count} loads lost, {won} won");
-    assert!(lost <= 1 + count / 50 && won >= count / 10);
+    // The README promises one lost load in a hundred. A sample may exceed that by two standard deviations.
+    let promised = count as f64 / 100.0;
+    let lost_max = (promised + 2.0 * promised.sqrt()).round().max(1.0) as u64;
+    assert!(lost <= lost_max && won >= count / 10);
 }
 
 /// The router has only seen short responses, so its estimates show no harm in a large batch.
