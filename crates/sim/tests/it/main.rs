@@ -13,6 +13,7 @@ mod instructions;
 mod isolation;
 mod learning;
 mod lending;
+mod limits;
 mod order;
 mod paths;
 mod queue;

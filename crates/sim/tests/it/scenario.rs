@@ -107,7 +107,7 @@ impl Scenario {
         self.play_alone(world, look);
     }
 
-    fn play_alone(&self, world: &mut World, mut look: impl FnMut(&mut World, &Operator<'_>)) {
+    pub fn play_alone(&self, world: &mut World, mut look: impl FnMut(&mut World, &Operator<'_>)) {
         let (mut operator, mut senders) = (Operator::new(self, world.now), Senders::new(self, world.now));
         let end = world.now.plus(self.duration);
         while world.now < end {

@@ -113,13 +113,12 @@ impl Job {
 
     fn step(&mut self, version: u32) {
         let step = self.draw_step(version);
-        // A router sees the wave only in its own responses, and each of several may have none on some engines (`docs/limits.md`).
-        let sees_wave =
-            matches!(step.changes[0].1, Change::Pause { aborts: true, .. }) && self.world.routers.len() == 1;
+        let aborts = matches!(step.changes[0].1, Change::Pause { aborts: true, .. });
         let (first_abort, mut waiting) = (self.world.now.plus(step.changes[0].0), Vec::new());
         step.play(&mut self.world, |world, _| {
-            if sees_wave && world.now <= first_abort && first_abort < world.now.plus(TICK) && waiting.is_empty() {
-                waiting.extend(world.waiting(0).map(|call| call.id));
+            if aborts && world.now <= first_abort && first_abort < world.now.plus(TICK) && waiting.is_empty() {
+                let all = (0..world.routers.len()).flat_map(|router| world.waiting(router));
+                waiting.extend(all.map(|call| call.id));
             }
         });
         self.due_aborts.extend(waiting);

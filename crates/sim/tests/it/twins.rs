@@ -10,7 +10,7 @@ use crate::scenario::{Arrivals, Client, Dice, Difference, Engines, Gate, Holds, 
 use crate::world::{Settings, policy, seconds};
 
 /// Engines of a 70B model, each with a cache of this many tokens.
-fn engines(count: usize, cache_tokens: u32) -> Engines {
+pub fn engines(count: usize, cache_tokens: u32) -> Engines {
     let model = ModelConfig {
         block_size: 64,
         gpu_blocks: cache_tokens / 64,
@@ -22,7 +22,7 @@ fn engines(count: usize, cache_tokens: u32) -> Engines {
     Engines::new(count, model)
 }
 
-fn scenario(engines: Vec<Engines>, clients: Vec<Client>) -> Scenario {
+pub fn scenario(engines: Vec<Engines>, clients: Vec<Client>) -> Scenario {
     Scenario {
         settings: Settings {
             finds_stalls: false,
@@ -36,7 +36,7 @@ fn scenario(engines: Vec<Engines>, clients: Vec<Client>) -> Scenario {
 }
 
 /// Users whose conversations begin with this range of tokens.
-fn conversations(users: u32, prompt: [u32; 2]) -> Client {
+pub fn conversations(users: u32, prompt: [u32; 2]) -> Client {
     let arrivals = Arrivals::Users {
         count: users,
         spread: seconds(20),

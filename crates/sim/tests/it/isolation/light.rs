@@ -64,10 +64,15 @@ fn is_lucky(world: &World, call: &Call) -> bool {
 pub fn check(plan: &Plan, run: (&World, &Conditions), baseline: (&World, &Conditions), findings: &mut Findings) {
     for client in (0..plan.clients.len()).filter(|at| is_light(&plan.clients[*at])) {
         let pairs = calls_of(run.0, client).zip(calls_of(baseline.0, client));
-        let comparable =
-            pairs.filter(|(own, other)| run.1.has_same_fleet(baseline.1, own) && !baseline.1.lucky.contains(&other.id));
-        let times = comparable.filter_map(|(own, other)| time_s(run.0, own).zip(time_s(baseline.0, other)));
-        let (mut own, mut other): (Vec<f64>, Vec<f64>) = times.unzip();
+        let comparable = pairs.filter(|(own, _)| run.1.has_same_fleet(baseline.1, own));
+        let (lucky, judged): (Vec<_>, Vec<_>) = comparable.partition(|(_, other)| baseline.1.lucky.contains(&other.id));
+        let times = |(own, other): (&Call, &Call)| time_s(run.0, own).zip(time_s(baseline.0, other));
+        for (own_s, other_s) in lucky.into_iter().filter_map(times) {
+            if own_s > NOTICEABLE_FACTOR * other_s + NOTICEABLE_S {
+                println!("client {client} waits {own_s:.1} s, and {other_s:.1} s with the balancer's luck");
+            }
+        }
+        let (mut own, mut other): (Vec<f64>, Vec<f64>) = judged.into_iter().filter_map(times).unzip();
         own.sort_by(f64::total_cmp);
         other.sort_by(f64::total_cmp);
         for percent in [50, 90].into_iter().filter(|_| own.len() >= SAMPLES_MIN) {

@@ -149,13 +149,13 @@ fn add_adapter(twin: &mut Scenario) -> bool {
     true
 }
 
-/// Routers can keep a TPOT SLO only for streams, and only streams show failed transfers and silent engines in time (`docs/limits.md`).
+/// Only streams show bad paths and silent engines in time. `docs/limits.md` states the cost.
 fn end_streams(twin: &mut Scenario) -> bool {
     let mut has_changed = false;
     for client in twin.clients.iter_mut().filter(|client| client.reads_percent.is_none()) {
         has_changed |= std::mem::take(&mut client.streamed);
     }
-    has_changed && twin.changes.is_empty() && twin.clients.iter().all(|client| client.claim.tpot_slo.is_none())
+    has_changed && twin.changes.is_empty()
 }
 
 /// Only the queue of `kv` knows classes. Lent engines come back too late for a fault (`docs/limits.md`).
@@ -175,7 +175,7 @@ fn add_job(twin: &mut Scenario) -> bool {
     has_queue && !has_job && twin.changes.is_empty()
 }
 
-/// A request with choices isn't disaggregated (`docs/disaggregation.md`).
+/// A request with choices isn't disaggregated. `docs/limits.md` states the cost.
 fn bundle_jobs(twin: &mut Scenario) -> bool {
     let mut has_changed = false;
     for job in twin.clients.iter_mut().filter(|client| client.claim.is_background()) {

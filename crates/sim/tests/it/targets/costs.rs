@@ -117,12 +117,12 @@ fn conversations(users: u32, routers: usize, queue: Option<QueueLimits>) -> (usi
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn queue_keeps_the_throughput_of_conversations() {
-    judge([(48, 1), (32, 1), (48, 2)].map(|(users, routers)| {
+    judge([(48, 1), (32, 1), (48, 2), (48, 4)].map(|(users, routers)| {
         let [on, off] = [Some(QueueLimits::default()), None].map(|queue| conversations(users, routers, queue));
         let figures = format!("{users} users, {routers} routers: served and p99 {on:.2?}, and {off:.2?} without queue");
-        // Short turns go first, so first turns may wait somewhat longer than without the queue. With two routers, the
-        // p99 depends on whether the users happen to begin conversations together (`docs/limits.md`).
-        let is_prompt = routers > 1 || on.1 <= 2.0 * off.1 + 1.0;
+        // Short turns go first, so first turns may wait longer than without the queue. `docs/limits.md` states both factors.
+        let factor = if routers > 1 { 2.5 } else { 2.0 };
+        let is_prompt = on.1 <= factor * off.1 + 1.0;
         (10 * on.0 >= 9 * off.0 && is_prompt, figures)
     }));
 }
