@@ -58,6 +58,7 @@ fn knowing_the_groups_sacrifices_nobody_needs_data() {
     assert!(known.e2e_ms.mean <= hidden.e2e_ms.mean && known.e2e_ms.p99 <= hidden.e2e_ms.p99);
 }
 
+/// `docs/limits.md` states what this allows.
 #[test]
 #[ignore = "needs CAIRN_DATA"]
 fn prompts_stay_off_decode_groups_needs_data() {

@@ -163,6 +163,7 @@ fn policy_that_refuses_requests_does_not_win_by_it() {
     );
 }
 
+/// `docs/limits.md` states what this allows.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn responses_without_streams_serve_as_much() {

@@ -79,7 +79,7 @@ fn kv_beats_tuned_policies_on_conversation_trace_needs_data() {
     for other in [named("lmetric"), named("least-tokens"), sticky] {
         let other = one(&trace, &other, &options).ttft_ms;
         best_p90 = best_p90.min(other.p90);
-        // The queue lets short prompts pass the longest prompts, which decide p99.
+        // The queue lets short prompts pass the longest prompts, which decide p99 (`docs/limits.md`).
         for (ours, theirs) in [
             (kv.ttft_ms.p50, other.p50),
             (kv.ttft_ms.p90, other.p90),

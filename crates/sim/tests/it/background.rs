@@ -65,6 +65,7 @@ fn run(routers: usize, [tokens, output]: [u32; 2], tpot_slo: Option<Micros>) -> 
     (in_time.count() as f64 / 130.0, batch.count())
 }
 
+/// `docs/limits.md` states what this allows.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn batch_job_leaves_interactive_responses_their_pace() {

@@ -95,6 +95,7 @@ fn random_jobs_leave_headroom() {
 }
 
 /// Each burst needs a third of the slots, or of the memory: far more than the floor.
+/// `docs/limits.md` states what this allows.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn headroom_grows_to_the_bursts_of_another_router() {
@@ -246,6 +247,7 @@ fn job_that_starts_later_gets_the_spare_slots() {
     )]);
 }
 
+/// `docs/limits.md` states what this allows.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn silent_class_leaves_little_idle() {
@@ -294,6 +296,7 @@ fn burst_with_an_slo_does_not_wait_for_slots_to_be_learned() {
 }
 
 /// The responses have one token, so load reports show few of them running.
+/// `docs/limits.md` states what this allows.
 #[test]
 fn short_responses_fill_unknown_slots() {
     let mut known = Load {

@@ -86,6 +86,7 @@ fn medians<const N: usize>(run: impl Fn(u64) -> [f64; N]) -> [f64; N] {
 
 /// Plays a situation with and without streams. `act` returns the engines' present slowdown. The limits are for the mean errors of
 /// prefills, steps and TTFTs in the later half. None of the equal engines may count as slow for more than five seconds.
+/// `docs/limits.md` states what this allows.
 fn learns([prefill, step, ttft]: [f64; 3], change: impl Fn(&mut Scenario), act: impl Fn(&mut World) -> f64) {
     let limits = [prefill, step, ttft, 5.0];
     judge([true, false].map(|streamed| {

@@ -46,7 +46,7 @@ fn draw(seed: u64) -> Plan {
         prefills,
         decodes,
         routers: dice.within(1..=2),
-        // Only a stream shows the time of a transfer.
+        // Only a stream shows the time of a transfer. `docs/limits.md` states the cost.
         streamed: !is_broken || network.recomputes || dice.coin(),
         decoders_serve_whole: network.recomputes || dice.chance(0.8),
         network,
@@ -201,6 +201,7 @@ fn bad_paths_are_avoided_named_and_used_after_repair() {
 }
 
 /// Only a long stream shows that a slow path is quick again, and most requests here aren't streamed.
+/// `docs/limits.md` states what this allows.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn repair_is_noticed_with_few_streams() {
@@ -323,6 +324,7 @@ fn three_broken_prefill_engines_of_four_are_avoided_soon() {
 }
 
 /// Engines on a busy host are slow for a moment, which the routers can't tell from a slow transfer.
+/// `docs/limits.md` states what this allows.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn busy_hosts_are_hardly_ever_named_as_slow_paths() {

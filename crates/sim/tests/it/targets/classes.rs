@@ -96,6 +96,7 @@ fn served_after(probes: u32, users: Claim, count: usize) -> usize {
     Run::new(world, 0, &[users], seconds(25)).of(0).served()
 }
 
+/// `docs/limits.md` states what this allows.
 #[test]
 fn one_probe_does_not_throttle_the_fleet() {
     let variants = [

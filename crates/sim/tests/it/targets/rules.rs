@@ -153,6 +153,7 @@ fn twin_for(rule: Rule, plan: &Plan, client: usize) -> Option<Plan> {
 /// Chance decides whether a request meets a long prompt on its engine, so the median may differ by half of one. Chance also decides whether
 /// a long prompt waits for the slack of its own class. That wait takes up to eight times its prefill, for as long as both share an engine.
 /// A user who waits longer also sends fewer requests. `docs/targets.md` states that wait.
+/// `docs/limits.md` states what this allows.
 fn is_no_worse_off(plan: &Plan, client: usize, own: &Sample<'_>, twin: &Sample<'_>) -> Verdict {
     let prefill_s = |client: &Client| prefill_s(&plan.engine.timing, client.prompt[1]);
     let (longest_s, client) = (
@@ -213,6 +214,7 @@ fn keeps_pace(plan: &Plan, run: &Run, own: &Sample<'_>, twin: &Sample<'_>) -> Ve
 }
 
 /// Applies if the twin is far from its deadline. Chance can still put a few requests behind a long prompt.
+/// `docs/limits.md` states what this allows.
 fn is_not_refused(own: &Sample<'_>, twin: &Sample<'_>) -> Verdict {
     let deadline_s = twin.calls[0].request.claim.deadline?.ms() / 1e3;
     let (refused, all) = (own.refused(), own.calls.len());
