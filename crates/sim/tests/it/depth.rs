@@ -194,30 +194,29 @@ fn depth_is_found_soon() {
 /// `docs/limits.md` states the cost.
 #[test]
 fn depth_is_found_with_random_arrivals() {
-    let seeds = Vec::from_iter(seeds("DEPTH", 0..9));
-    judge(
-        deep(Case {
-            is_poisson: true,
-            ..CASE
-        })
-        .map(|case| {
-            let ratios = Vec::from_iter(seeds.iter().map(|seed| {
-                let [queued, direct] = [true, false].map(|has_queue| {
-                    let bench = Bench {
-                        dice: Dice::new(*seed),
-                        ..Bench::new(case, has_queue)
-                    };
-                    bench.play(60).p90_from(0)
-                });
-                queued / direct
-            }));
-            let [p50, p75] = [0.5, 0.75].map(|at| quantile(ratios.iter().copied(), at).unwrap());
-            (
-                p50 < 2.6 && p75 < 3.5,
-                format!("{case:?}: TTFT p90 relative to no queue: {ratios:.2?}"),
-            )
-        }),
-    );
+    let cases = deep(Case {
+        is_poisson: true,
+        ..CASE
+    });
+    let ratio = |seed, case| {
+        let [queued, direct] = [true, false].map(|has_queue| {
+            let bench = Bench {
+                dice: Dice::new(seed),
+                ..Bench::new(case, has_queue)
+            };
+            bench.play(60).p90_from(0)
+        });
+        queued / direct
+    };
+    let runs = Vec::from_iter(seeds("DEPTH", 0..9).map(|seed| cases.map(|case| ratio(seed, case))));
+    judge(cases.iter().enumerate().map(|(at, case)| {
+        let ratios = Vec::from_iter(runs.iter().map(|run| run[at]));
+        let [p50, p75] = [0.5, 0.75].map(|at| quantile(ratios.iter().copied(), at).unwrap());
+        (
+            p50 < 2.6 && p75 < 3.5,
+            format!("{case:?}: TTFT p90 relative to no queue: {ratios:.2?}"),
+        )
+    }));
 }
 
 #[test]

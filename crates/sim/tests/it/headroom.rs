@@ -187,32 +187,29 @@ fn headroom_has_a_margin_for_random_arrivals() {
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn queue_beats_a_plain_balancer_and_a_fixed_limit() {
     let load = Load::new(2_000, BURSTS);
-    let all_seeds = Vec::from_iter(seeds("HEADROOM", 0..1));
-    let mean = |open: u32, has_queue: bool| {
-        let run = |seed| {
-            let load = Load {
-                seed,
-                open,
-                is_spread: false,
-                duration: seconds(300),
-                ..load
-            };
-            let mut scenario = load.scenario();
-            if !has_queue {
-                scenario.settings.policy = policy("least-requests");
-            }
-            load.measure(&scenario).0
+    let run = |seed, (open, has_queue): (u32, bool)| {
+        let load = Load {
+            seed,
+            open,
+            is_spread: false,
+            duration: seconds(300),
+            ..load
         };
-        let runs: Vec<Figures> = all_seeds.iter().copied().map(run).collect();
-        let mean = |of: fn(&Figures) -> f64| runs.iter().map(of).sum::<f64>() / runs.len() as f64;
+        let mut scenario = load.scenario();
+        if !has_queue {
+            scenario.settings.policy = policy("least-requests");
+        }
+        load.measure(&scenario).0
+    };
+    let setups = [(load.open, false), (load.self_limit, false), (load.open, true)];
+    let runs = Vec::from_iter(seeds("HEADROOM", 0..1).map(|seed| setups.map(|setup| run(seed, setup))));
+    let [plain, limited, queued] = [0, 1, 2].map(|at| {
+        let mean = |of: fn(&Figures) -> f64| runs.iter().map(|run| of(&run[at])).sum::<f64>() / runs.len() as f64;
         Figures {
             in_time: mean(|run| run.in_time),
             tokens_per_s: mean(|run| run.tokens_per_s),
         }
-    };
-    let plain = mean(load.open, false);
-    let limited = mean(load.self_limit, false);
-    let queued = mean(load.open, true);
+    });
     judge([
         (plain.in_time < 0.5, format!("least requests: {plain:.3?}")),
         (
