@@ -12,6 +12,8 @@ const CAPACITY: u32 = 64_000;
 const BLOCK: u32 = 64;
 /// Time in which the queue has to follow a change: a frame's lifetime, and one update.
 const AT_ONCE: Micros = Micros::from_ms(1_500);
+/// Time after which an idle engine that counts as slow gets a request again.
+const UNTIL_PROBE: Micros = Micros::from_ms(15_000);
 
 struct User {
     conversation: u64,
@@ -169,7 +171,8 @@ impl Chats {
         let World { now, engines, .. } = &self.world;
         for call in self.waiting().filter(|call| now.since(call.arrived) > AT_ONCE) {
             let is_idle = |engine: &Engine| engine.idle_for(*now) > AT_ONCE && engine.suits(&call.request);
-            if let Some(idle) = engines.iter().position(is_idle) {
+            let is_wasted = |engine: &Engine| is_idle(engine) && !self.seems_slow_after_evictions(call.router, engine);
+            if let Some(idle) = engines.iter().position(is_wasted) {
                 let is_cached = engines.iter().any(|engine| engine.reuse(&call.request).tokens() > 0);
                 assert!(
                     is_cached || self.world.is_held(call),
@@ -177,6 +180,14 @@ impl Chats {
                 );
             }
         }
+    }
+
+    /// An engine that evicts the prefixes of its waiting prompts takes longer than the router expects. It can then count as slow until
+    /// its next probe. `docs/limits.md` states the cost.
+    fn seems_slow_after_evictions(&self, router: usize, engine: &Engine) -> bool {
+        let now = self.world.now;
+        let condition = self.world.routers[router].status(now).condition(engine.facts.worker);
+        condition.slowdown.is_some() && condition.hits.shorter() > 0 && engine.idle_for(now) < UNTIL_PROBE.plus(AT_ONCE)
     }
 
     fn waiting(&self) -> impl Iterator<Item = &Call> {
