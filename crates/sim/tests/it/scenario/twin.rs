@@ -3,10 +3,13 @@
 //! Any difference gives a run other random events. So a twin that seems worse is repeated with other arrivals, and the means decide.
 #![expect(clippy::print_stdout, reason = "the figures are for whoever repeats a seed")]
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::sync::LazyLock;
+
 use cairn_fleet::POOL;
-use cairn_numbers::{mix, quantile};
+use cairn_numbers::quantile;
 use cairn_routing::Micros;
-use cairn_testkit::env_or;
+use cairn_testkit::seeds;
 
 use super::audit::MeanLoad;
 use super::{Dice, Difference, Engines, Scenario};
@@ -14,6 +17,8 @@ use crate::world::{Call, Outcome, World};
 
 /// The most runs of each side.
 const DRAWS_MAX: usize = 4;
+/// The share of all scenarios that one seed of [`check_in_the_soak`] compares with a twin.
+const CHOSEN_SHARE: f64 = 0.1;
 
 /// What the clients of a scenario measure, apart from background jobs. A call that is still open counts as if it ended with the run.
 #[derive(Clone, Copy, Debug, Default)]
@@ -132,23 +137,32 @@ impl<'a> Original<'a> {
     }
 }
 
-/// With `CAIRN_TWINS_OF_ALL=true`, every scenario that any simulation plays also has to equal a twin with two random differences.
+/// The search `TWINS_OF_ALL` has seeds only in the soak. Each seed chooses some of the scenarios that any simulation plays. They have to
+/// equal a twin with two random differences.
 pub(super) fn check_in_the_soak(scenario: &Scenario, world: &World) {
-    if !env_or("CAIRN_TWINS_OF_ALL", false) || !world.calls.is_empty() {
+    static SEEDS: LazyLock<Vec<u64>> = LazyLock::new(|| seeds("TWINS_OF_ALL", 0..0).collect());
+    if !world.calls.is_empty() {
         return;
     }
-    let mut scenario = scenario.clone();
-    if scenario.engines.is_empty() {
-        scenario.engines = engines_of(world);
-        scenario.settings = world.settings().clone();
+    for seed in SEEDS.iter() {
+        let mut scenario = scenario.clone();
+        if scenario.engines.is_empty() {
+            scenario.engines = engines_of(world);
+            scenario.settings = world.settings().clone();
+        }
+        let hasher = BuildHasherDefault::<DefaultHasher>::default();
+        let dice = &mut Dice::new(hasher.hash_one((seed, scenario.to_string())));
+        if dice.chance(CHOSEN_SHARE) {
+            let pair = Difference::pair(&scenario, dice);
+            let is_equal = Original::new(&scenario).equals_twin(&pair);
+            println!("twin with {pair:?} is equal: {is_equal:?}");
+            assert_ne!(
+                is_equal,
+                Some(false),
+                "{pair:?} matter; CAIRN_TWINS_OF_ALL_ONLY={seed} repeats that"
+            );
+        }
     }
-    let dice = &mut Dice::new(mix(scenario.settings.seed ^ scenario.clients.len() as u64));
-    let pair = Difference::pair(&scenario, dice);
-    assert_ne!(
-        Original::new(&scenario).equals_twin(&pair),
-        Some(false),
-        "{pair:?} matter"
-    );
 }
 
 /// The engines of a world that a simulation has built by itself.
