@@ -120,7 +120,7 @@ fn ordinary_differences_change_no_random_load() {
     for seed in seeds("TWINS", 0..5) {
         println!("seed {seed}");
         let scenario = draw(seed);
-        let mut original = Original::new(&scenario);
+        let mut original = Original::of_search(&scenario);
         for difference in Difference::ALL {
             if let Some(is_equal) = original.equals_twin(&[difference]) {
                 gate.record(seed, difference, Holds::ExceptForOutliers, is_equal);

@@ -17,6 +17,10 @@ use crate::world::{Call, Outcome, World};
 
 /// The most runs of each side.
 const DRAWS_MAX: usize = 4;
+/// The hit rate that a difference may cost.
+const HIT_LOSS_MAX: f64 = 0.04;
+/// The same for a job that begins together with the clients. `docs/limits.md` states that cost.
+const HIT_LOSS_BESIDE_NEW_JOB_MAX: f64 = 0.15;
 /// The share of all scenarios that one seed of [`check_in_the_soak`] compares with a twin.
 const CHOSEN_SHARE: f64 = 0.1;
 
@@ -71,10 +75,10 @@ impl Figures {
     }
 
     /// Beside a job, clients have fewer engines, and are promised only their SLOs and their hits (`docs/targets.md`).
-    fn is_as_good_as(&self, original: &Self, has_job: bool) -> bool {
+    fn is_as_good_as(&self, original: &Self, has_job: bool, hit_loss_max: f64) -> bool {
         let is_as_fast = self.ttft_p90_s <= 1.5 * original.ttft_p90_s + 0.1
             && self.mean_latency_s <= 1.15 * original.mean_latency_s + 0.05;
-        self.hit_rate >= original.hit_rate - 0.04
+        self.hit_rate >= original.hit_rate - hit_loss_max
             && self.attainment >= original.attainment - 0.04
             && (is_as_fast || has_job)
     }
@@ -84,6 +88,7 @@ impl Figures {
 pub struct Original<'a> {
     scenario: &'a Scenario,
     runs: Vec<Figures>,
+    hit_loss_beside_job_max: f64,
     /// Whether the routers have known the engines' mean load in all runs, also in those of twins.
     pub is_load_known: bool,
 }
@@ -93,7 +98,16 @@ impl<'a> Original<'a> {
         Self {
             scenario,
             runs: Vec::new(),
+            hit_loss_beside_job_max: HIT_LOSS_MAX,
             is_load_known: true,
+        }
+    }
+
+    /// A scenario that a search has chosen. Routers may learn too late which caches its clients need.
+    pub fn of_search(scenario: &'a Scenario) -> Self {
+        Self {
+            hit_loss_beside_job_max: HIT_LOSS_BESIDE_NEW_JOB_MAX,
+            ..Self::new(scenario)
         }
     }
 
@@ -109,7 +123,12 @@ impl<'a> Original<'a> {
             }
             runs.push(self.run(&twin, draw));
             let has_job = differences.contains(&Difference::LowerJob);
-            if Figures::mean(&runs).is_as_good_as(&Figures::mean(&self.runs[..=draw]), has_job) {
+            let hit_loss_max = if has_job {
+                self.hit_loss_beside_job_max
+            } else {
+                HIT_LOSS_MAX
+            };
+            if Figures::mean(&runs).is_as_good_as(&Figures::mean(&self.runs[..=draw]), has_job, hit_loss_max) {
                 return Some(true);
             }
         }
@@ -154,7 +173,7 @@ pub(super) fn check_in_the_soak(scenario: &Scenario, world: &World) {
         let dice = &mut Dice::new(hasher.hash_one((seed, scenario.to_string())));
         if dice.chance(CHOSEN_SHARE) {
             let pair = Difference::pair(&scenario, dice);
-            let is_equal = Original::new(&scenario).equals_twin(&pair);
+            let is_equal = Original::of_search(&scenario).equals_twin(&pair);
             println!("twin with {pair:?} is equal: {is_equal:?}");
             assert_ne!(
                 is_equal,
