@@ -25,10 +25,15 @@ impl Bounds {
         self.sequences[1] += call.request.prompts * call.request.choices;
     }
 
-    /// A router only estimates the end of a prefill without a stream, and reserves nothing while an adapter has no slot.
+    /// A router only estimates the end of a prefill without a stream, and reserves nothing while an adapter has no slot. The copy
+    /// for a hand-over has no stream, and its call has no estimate.
     fn add_prompt(&mut self, call: &Call) {
         let is_seen = (call.request.streamed || call.is_split()) && call.request.adapter.is_empty();
-        let tokens = u64::from(call.estimate.new_tokens);
+        let tokens = u64::from(if call.is_copy {
+            call.request.tokens
+        } else {
+            call.estimate.new_tokens
+        });
         self.prompt_tokens[0] += if is_seen { tokens } else { 0 };
         self.prompt_tokens[1] += tokens;
     }
@@ -41,8 +46,9 @@ pub fn check_reservations(world: &World) {
     }
     let mut all = BTreeMap::<(usize, WorkerId), Bounds>::new();
     let calls = world.open.iter().map(|id| &world.calls[*id]);
-    // A call without an estimate went directly to its engine.
-    for call in calls.filter(|call| matches!(call.state, State::Running(_)) && call.estimate != Terms::default()) {
+    // Other calls without an estimate went directly to their engines.
+    let is_routed = |call: &Call| call.is_copy || call.estimate != Terms::default();
+    for call in calls.filter(|call| matches!(call.state, State::Running(_)) && is_routed(call)) {
         let key = |engine: usize| (call.router, world.engines[engine].facts.worker);
         all.entry(key(call.decode_engine)).or_default().add_sequences(call);
         let prefill = all.entry(key(call.prefill_engine)).or_default();
