@@ -9,8 +9,22 @@ use std::fmt::Debug;
 
 /// A simulation with fewer seeds has no outlier. So a seed that is repeated alone fails.
 const SEEDS_FOR_FIRST_OUTLIER: usize = 3;
-/// Long runs gate on about the p99.
-const SEEDS_PER_FURTHER_OUTLIER: usize = 100;
+/// The share of all seeds that may exceed a bound (`docs/limits.md`).
+const OUTLIER_SHARE: f64 = 0.01;
+/// The chance that a rule with just that share fails on new seeds.
+const FALSE_ALARMS_MAX: f64 = 0.01;
+
+/// The most outliers that chance explains among these seeds: a quantile of the binomial distribution, and at least one.
+fn outliers_by_chance(seeds: usize) -> usize {
+    let mut log_chance = seeds as f64 * (1.0 - OUTLIER_SHARE).ln();
+    let (mut outliers, mut chance_of_more) = (0, 1.0 - log_chance.exp());
+    while chance_of_more > FALSE_ALARMS_MAX {
+        log_chance += ((seeds - outliers) as f64 / (outliers + 1) as f64 * OUTLIER_SHARE / (1.0 - OUTLIER_SHARE)).ln();
+        chance_of_more -= log_chance.exp();
+        outliers += 1;
+    }
+    outliers.max(1)
+}
 
 /// The seeds in which a rule has to hold.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -72,9 +86,8 @@ impl Gate {
             let outliers = match holds {
                 Holds::Always => 0,
                 Holds::Mostly => (applied.len() - 1) / 2,
-                Holds::ExceptForOutliers => {
-                    usize::from(all.len() >= SEEDS_FOR_FIRST_OUTLIER) + applied.len() / SEEDS_PER_FURTHER_OUTLIER
-                }
+                Holds::ExceptForOutliers if all.len() < SEEDS_FOR_FIRST_OUTLIER => 0,
+                Holds::ExceptForOutliers => outliers_by_chance(applied.len()),
             };
             (broken.len() > outliers).then(|| format!("seeds {broken:?} break {rule}, and at most {outliers} may"))
         };
@@ -88,8 +101,10 @@ fn only_bounds_have_outliers() {
         (Holds::Always, 500, 0),
         (Holds::ExceptForOutliers, 2, 0),
         (Holds::ExceptForOutliers, 3, 1),
-        (Holds::ExceptForOutliers, 99, 1),
-        (Holds::ExceptForOutliers, 500, 6),
+        (Holds::ExceptForOutliers, 15, 1),
+        (Holds::ExceptForOutliers, 16, 2),
+        (Holds::ExceptForOutliers, 99, 4),
+        (Holds::ExceptForOutliers, 500, 11),
         (Holds::Mostly, 1, 0),
         (Holds::Mostly, 10, 4),
     ] {
