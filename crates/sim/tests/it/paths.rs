@@ -174,15 +174,15 @@ fn check(plan: &Plan, gate: &mut Gate) {
         Holds::Always,
         before.is_empty(),
     );
+    // A path that no request wants isn't probed either. `docs/disaggregation.md` says that it can stay avoided for ten minutes.
+    let have_ended = |left: &[BadPath]| left.len() <= during.len() / 8;
+    let findings_end =
+        have_ended(&after) || split_after < 0.5 || have_ended(&run.until(MENDS + 600, &Network::default()));
     let bounds = [
         (bad <= 0.15, "bad paths are avoided"),
         (split_during >= kept_min * split_before, "sound paths stay in use"),
         (!during.is_empty() && wrong == 0, "the bad paths are named"),
-        // A path that no request wants isn't probed either. `docs/disaggregation.md` says how long it can stay avoided.
-        (
-            after.len() <= during.len() / 8 || split_after < 0.5,
-            "findings end after the repair",
-        ),
+        (findings_end, "findings end after the repair"),
         (reused > 0.0, "repaired paths are used again"),
     ];
     for (is_met, rule) in bounds {
