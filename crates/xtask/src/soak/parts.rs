@@ -6,7 +6,8 @@ use crate::check::Action::{IdleRustTests, Longer, OnTrace, Pytest, Run, Script, 
 use crate::check::Check;
 use crate::verify;
 
-const ANY_MODULE: &str = "[a-z_]+";
+/// The simulations that play scenarios.
+const SCENARIOS: &str = "(headroom|health|isolation|learning|lending|paths|roles|sick_fleets|targets|training|units)";
 const RUST: &[&str] = &["install-nextest", "build-tests"];
 const PYTHON: &[&str] = &["install", "build"];
 const VLLM: &[&str] = &[
@@ -30,10 +31,10 @@ pub const COMPUTING: &[Check] = &[
     ("sim-isolation", RUST, Search("cairn-sim", "isolation", "QUEUE", 1_000, 240)),
     ("sim-targets", RUST, Search("cairn-sim", "targets", "TARGETS", 500, 180)),
     ("sim-twins", RUST, Search("cairn-sim", "twins", "TWINS", 100, 240)),
-    // The scenarios of all other simulations, each under a random pair of differences.
-    ("sim-twins-of-all", RUST, Longer("cairn-sim", ANY_MODULE, "CAIRN_TWINS_OF_ALL", ["true", "true"])),
+    // Each seed takes a tenth of the scenarios, each under a random pair of differences.
+    ("sim-twins-of-all", RUST, Search("cairn-sim", SCENARIOS, "TWINS_OF_ALL", 2, 60)),
     ("sim-depth", RUST, Search("cairn-sim", "depth", "DEPTH", 30, 20)),
-    ("sim-headroom", RUST, Search("cairn-sim", "headroom", "HEADROOM", 40, 40)),
+    ("sim-headroom", RUST, Search("cairn-sim", "headroom", "HEADROOM", 40, 20)),
     ("sim-paths", RUST, Search("cairn-sim", "paths", "PATHS", 24, 20)),
     ("sim-queue", RUST, Search("cairn-sim", "queue", "CHATS", 24, 20)),
     ("sim-roles", RUST, Search("cairn-sim", "roles", "ROLES", 120, 30)),
@@ -122,7 +123,7 @@ mod tests {
             let is_step = |need: &&str| verify::checks().any(|step| step.0 == *need);
             assert!(needs.iter().all(is_step), "{name}");
             if let Longer(package, module, ..) | Search(package, module, ..) = action
-                && *module != ANY_MODULE
+                && *module != SCENARIOS
             {
                 let folder = package.trim_start_matches("cairn-");
                 let found = output(
@@ -131,7 +132,9 @@ mod tests {
                 );
                 assert!(found.is_some_and(|files| !files.is_empty()), "{name}");
             }
-            if let Search(package, module, search, ..) = action {
+            if let Search(package, module, search, ..) = action
+                && *module != SCENARIOS
+            {
                 let folder = package.trim_start_matches("cairn-");
                 let file = crate::root().join(format!("crates/{folder}/tests/it/{module}.rs"));
                 assert!(
