@@ -5,7 +5,7 @@ mod expected;
 mod failed_ranks;
 mod gates;
 mod learning;
-mod loans;
+pub(crate) mod loans;
 pub(crate) mod paths;
 mod pauses;
 mod pool_model;

@@ -7,12 +7,16 @@ use cairn_index::Role;
 use super::suitability::{PoolHealth, Requirements};
 use super::{Fleet, WorkerState};
 use crate::load::class_load::Need;
-use crate::{Micros, RequestFacts};
+use crate::{Micros, RequestFacts, Speeds};
 
 /// Background that has had no request on any worker for this time may send one to a worker that isn't lent (INV-15).
 const STARVED_AFTER: Micros = Micros::from_ms(30_000);
 /// That request's prefill stalls the others. So the time is at least this multiple of a usual prefill of the background.
 const STARVED_AFTER_PREFILLS: u64 = 100;
+/// The share of a pool's recent prefill work and of its used KV memory that short prompts of the background get if no worker is lent.
+const SMALL_SHARE: f64 = 0.05;
+/// A prompt is short if its prefill takes at most this time, and at most a quarter of the TTFT SLO.
+const SHORT: Micros = Micros::from_ms(250);
 
 /// The division of one pool.
 #[derive(Debug, Default)]
@@ -32,6 +36,13 @@ impl Loans {
     pub(super) fn is_exclusive(&self) -> bool {
         self.need.is_some_and(|need| need.shared_prompt_tokens == 0)
     }
+}
+
+/// The longest prompt that is too quick to matter: to compute it again after an eviction, or to wait for it.
+pub(crate) fn short_prompt_tokens(speeds: &Speeds, ttft_slo: Option<Micros>) -> u32 {
+    let time = ttft_slo.map_or(SHORT, |slo| SHORT.min(Micros(slo.0 / 4)));
+    let token_ns = speeds.prefill_ns_per_token.saturating_add(speeds.expert_ns_per_token);
+    (time.0 * 1_000 / u64::from(token_ns.max(1))) as u32
 }
 
 impl WorkerState {
@@ -64,11 +75,17 @@ impl Fleet {
         }
         let speeds = &pool.model.speeds;
         pool.loans.prefill_us = speeds.prefill_us(speeds.work(pool.classes.background.prompt_tokens, 0));
+        // A small job of short prompts hardly harms the others, and would wait for a whole engine that it doesn't need.
+        let background = pool.classes.background;
+        let short_tokens = short_prompt_tokens(speeds, background.lenders_ttft_slo);
+        let is_small = background.prompt_tokens <= short_tokens
+            && background.work_share.max(background.memory_share) < SMALL_SHARE;
         let mut missing = need.map_or([0; 2], |need| need.workers);
         let mut engines = BTreeSet::new();
-        let mut has_changed = false;
+        let mut kept_slots = BTreeSet::new();
+        let mut lends = false;
         for slot in &pool.slots {
-            let Some(state) = &mut self.slots[slot.at()] else {
+            let Some(state) = &self.slots[slot.at()] else {
                 continue;
             };
             let role = usize::from(state.facts.role != Role::Prefill);
@@ -80,7 +97,18 @@ impl Fleet {
             if is_kept && state.is_dependable() {
                 missing[role] = missing[role].saturating_sub(1);
             }
-            let kept = need.filter(|_| is_kept).map(|need| need.shared_prompt_tokens);
+            kept_slots.extend(is_kept.then_some(slot.at()));
+            lends |= !is_kept && state.is_usable();
+        }
+        // The pool stays exclusive, so that the estimate of the others' caches doesn't change with the job's share.
+        let least_tokens = if is_small && !lends { short_tokens } else { 0 };
+        let shared_tokens = need.map(|need| need.shared_prompt_tokens.max(least_tokens));
+        let mut has_changed = false;
+        for slot in &pool.slots {
+            let Some(state) = &mut self.slots[slot.at()] else {
+                continue;
+            };
+            let kept = shared_tokens.filter(|_| kept_slots.contains(&slot.at()));
             has_changed |= (state.kept == Some(0)) != (kept == Some(0));
             state.kept = kept;
         }

@@ -15,6 +15,7 @@ use super::seen::Punctuality;
 use super::sizer::{Sizer, Slots};
 use super::sizing::size;
 use crate::average::{self, DecayingSum, MovingMean, RecentPeak};
+use crate::fleet::loans::short_prompt_tokens;
 use crate::load::class_load::Need;
 use crate::model::speeds::time_us;
 use crate::{Claim, Micros, Speeds, TargetShare, Targets, Times};
@@ -44,8 +45,6 @@ const FEW: f64 = 3.0;
 const LIGHT_SHARE: f64 = 0.5;
 /// Long prompts arrive at random. They get this number of standard deviations more DP groups than they stall on average.
 const STALL_DEVIATIONS: f64 = 2.0;
-/// A prompt is short if its prefill takes at most this time, and at most a quarter of the TTFT SLO.
-const SHORT: Micros = Micros::from_ms(250);
 
 /// Values for the workers that only prefill, and for the others.
 type ByRole = [f64; 2];
@@ -229,7 +228,7 @@ impl Sizer<'_> {
             may_overflow: targets.output_token.is_none() && is_quick(background.prompt_tokens),
             may_recompute: is_quick(own_tokens as u32),
             own_tokens,
-            short_tokens: short_prompt_tokens(&speeds, targets),
+            short_tokens: short_prompt_tokens(&speeds, targets.first_token),
             bearable_tokens,
         })
     }
@@ -242,13 +241,6 @@ fn stalled_groups(load: &Workload, speeds: &Speeds, slo: Micros) -> f64 {
     let long = load.prefills.iter().filter(|(_, work)| time(*work).0 > slo.0 / 2);
     let mean = load.per_s * long.map(|(share, work)| share * time(*work).as_seconds()).sum::<f64>();
     mean + STALL_DEVIATIONS * mean.sqrt()
-}
-
-/// The longest prompt that is too quick to matter: to compute it again after an eviction, or to wait for it.
-fn short_prompt_tokens(speeds: &Speeds, targets: Targets) -> u32 {
-    let time = targets.first_token.map_or(SHORT, |slo| SHORT.min(Micros(slo.0 / 4)));
-    let token_ns = speeds.prefill_ns_per_token.saturating_add(speeds.expert_ns_per_token);
-    (time.0 * 1_000 / u64::from(token_ns.max(1))) as u32
 }
 
 /// The longest prompt of the background next to which a prompt of `own_tokens` meets its TTFT `slo`, even without a cache hit. That

@@ -230,6 +230,15 @@ fn routers_lend_the_same_engines_until_the_job_ends() {
     assert!(lent(&world).concat().is_empty());
 }
 
+/// The users have up to three requests in progress, and would meet their SLOs on one engine.
+#[test]
+fn room_for_light_users_leaves_a_job_half_of_an_odd_pool() {
+    let users = users(Arrivals::Random(0.5), [6_000, 10_000], seconds(5));
+    let world = scenario(engines(3), &[users, job(60, 8_000, 100)], seconds(90)).run(|_, _| {});
+    assert_eq!(lent(&world), [[1, 2]; 2]);
+    assert!(Figures::of(&world, 1).attainment >= 0.95);
+}
+
 /// A long prompt takes about 8 s, so one or two groups are stalled at most times. Such prompts come at fixed times, which keeps the
 /// estimate steady.
 #[test]
@@ -357,6 +366,34 @@ fn job_without_lent_engines_gets_a_request_through_now_and_then() {
 fn job_without_lent_engines_gets_fewer_long_prompts_through() {
     let sent = sent_without_lent_engines(30_000, 300, 330);
     assert!(sent.first().is_some_and(|first| *first >= 180), "{sent:?}");
+}
+
+/// The conversations need both caches, so no engine is lent. A small job of short prompts still runs, and a large one gets no more
+/// than the users can spare.
+#[test]
+fn short_prompts_get_a_small_share_without_lent_engines() {
+    let (start, duration) = (seconds(130), seconds(190));
+    let with = |job: Client| {
+        let world = scenario(engines(2), &[readers(), job.after(start)], duration).run(|_, _| {});
+        assert!(lent(&world).concat().is_empty());
+        let of_job = world.calls.iter().filter(|call| call.request.claim.is_background());
+        let ended = of_job.filter(|call| call.ended.is_some()).count();
+        (Figures::of(&world, 2).attainment, ended)
+    };
+    let (alone, _) = run(&scenario(engines(2), &[readers()], duration));
+    let small = Client {
+        arrivals: Arrivals::Burst(60, seconds(1)),
+        ..job(0, 150, 40)
+    };
+    judge(
+        [(small, 50..=60), (job(200, 1_000, 300), 6..=200)].map(|(job, expected)| {
+            let (attainment, ended) = with(job);
+            (
+                attainment >= alone.attainment - 0.05 && expected.contains(&ended),
+                format!("from {:.2} to {attainment:.2} in time; {ended} ended", alone.attainment),
+            )
+        }),
+    );
 }
 
 /// Several routers, or the idle ranks of a DP group, would fill the engine's queue with the job's prompts.

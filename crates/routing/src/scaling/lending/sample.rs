@@ -154,7 +154,7 @@ impl LendingSample {
     }
 
     fn workers_for(&self, demand: RoleDemand, raised: f64, before: u32) -> u32 {
-        let most_room = LIGHT_SHARE * demand.workers;
+        let most_room = (LIGHT_SHARE * demand.workers).floor();
         let room = (GROWTH * demand.caches).max(demand.for_few).min(most_room);
         let workers = (demand.compute)
             .max(self.for_caches(raised * demand.caches))
