@@ -131,6 +131,7 @@ def test_wanted_entry_needs_its_release_kind_and_facts(any_programs, against, ki
     [
         (0.9, {"throughput": 90, "rejected": 14, "slo_attainment": 0.86, "latency_s": 60}, []),
         (0.9, {"throughput": 70}, ["throughput"]),
+        (0.9, {"throughput": 70, "rejected": 0}, []),
         (0.9, {"rejected": 20}, ["rejections"]),
         (0.9, {"slo_attainment": 0.8}, ["SLO attainment"]),
         (None, {"latency_s": 20}, ["latency"]),
