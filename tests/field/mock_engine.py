@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import http.server
 import json
+import select
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -21,6 +22,8 @@ class Request:
     path: str
     headers: Message[str, str]
     body: bytes
+    # Waits up to this number of seconds for the client to close its connection.
+    has_client_left: Callable[[float], bool] = field(compare=False, repr=False)
 
     def json(self) -> Any:
         """The body as engines read it: a byte order mark is ignored."""
@@ -160,8 +163,14 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             body += chunk
         return body
 
+    def _has_client_left(self, seconds: float) -> bool:
+        """A client that waits for a response sends nothing, apart from the end of its connection."""
+        poll = select.poll()
+        poll.register(self.connection, select.POLLIN)
+        return bool(poll.poll(1e3 * seconds))
+
     def _respond(self) -> None:
-        request = Request(urlsplit(self.path).path, self.headers, self._body())
+        request = Request(urlsplit(self.path).path, self.headers, self._body(), self._has_client_left)
         engine = self.server.engine
         route = engine.routes.get(request.path)
         if self.command == "OPTIONS":

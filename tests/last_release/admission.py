@@ -36,9 +36,11 @@ class Client:
     def is_listed(self, setup: Setup) -> bool:
         return self.file in setup.files and setup.is_in_use(self.file) and self.line in setup.lines(self.file)
 
+    def is_at_own_door(self) -> bool:
+        return self.line is not None and (self.file == OPERATORS) == (self.door == OPERATOR_PATHS)
+
     def is_entitled(self, setup: Setup) -> bool:
-        is_own_door = (self.file == OPERATORS) == (self.door == OPERATOR_PATHS)
-        return self.line is not None and self.line.is_key and is_own_door and self.is_listed(setup)
+        return self.line is not None and self.line.is_key and self.is_at_own_door() and self.is_listed(setup)
 
 
 # The admitted clients after each edit. `None` if the router didn't start, which ends the list.
@@ -187,7 +189,7 @@ def changes(who: Client, setups: list[Setup], new: History, old: History) -> Ite
             return
         if by_old is None:
             # It is good that the router starts with this token file, unless a line that isn't a token admits operators.
-            if who.file == OPERATORS and who.door == OPERATOR_PATHS and who in by_new and not who.is_entitled(setups[step]):
+            if OPERATORS in setups[step].files and who.door == OPERATOR_PATHS and who in by_new and not who.is_entitled(setups[step]):
                 yield "gets in", step
         elif who in by_old - by_new:
             yield "locked out", step
@@ -200,12 +202,17 @@ def changes(who: Client, setups: list[Setup], new: History, old: History) -> Ite
 
 def facts_about(who: Client, setups: list[Setup], new: History, old: History, step: int) -> frozenset[str]:
     setup, first = setups[step], first_reading(who, setups, step)
-    neighbours = [other for other in new[first] or () if other != who and other.file == who.file]
+    # The file and the old router also say what a key is, so that the new router can't excuse itself by locking the keys out.
+    admitted = {other.line for history in (new, old) for clients in history[first : first + 1] for other in clients or ()}
+    keys = [line for line in setups[first].files.get(who.file) or () if line.is_key and line != who.line]
+    has_other_key = any(line in admitted or "strong key" in line.facts for line in keys)
     conditions: dict[str, object] = {
         "token file": who.file == OPERATORS,
         "listed": who.is_listed(setup),
+        "own door": who.is_at_own_door(),
+        "entitled": who.is_entitled(setup),
         "removed": who.line and not who.is_listed(setup),
-        "read without another key": who.is_listed(setup) and not any(other.is_entitled(setups[first]) for other in neighbours),
+        "read without another key": who.is_listed(setup) and not has_other_key,
         "no tenant is left": who.door == API and not setup.tenants,
         "syntax error": setup.is_broken,
         "only the new router wavered": has_wavered(who, setups, new, step) and not has_wavered(who, setups, old, step),

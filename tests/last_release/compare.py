@@ -50,8 +50,10 @@ def main() -> int:
     options = parse()
     old = options.old or release()
     if not old:
-        print(f"SKIPPED, nothing was compared: set CAIRN_RELEASES to a directory with the program cairn-{RELEASES[-1]}, or give --old")
-        return 0
+        sys.exit(
+            f"nothing was compared, because CAIRN_RELEASES lacks the last release, cairn-{RELEASES[-1]}; "
+            "run `export $(tests/fixtures/setup.sh releases)`, or give --old"
+        )
     try:
         programs = Programs((options.new or cairn_binary()).resolve(), old.resolve())
     except pytest.fail.Exception as error:

@@ -4,9 +4,16 @@ import dataclasses
 import re
 import subprocess
 import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 
+import admission
 import pytest
-from difference import Difference, Programs
+import replays
+import timeouts
+from difference import Case, Difference, Programs
+from key_edits import OPERATORS, Setup
+from key_lines import Line
 from replays import Results, losses
 from search import INPUTS, RELEASES, Search, release, until
 from testkit import ROOT, cairn_binary
@@ -26,28 +33,36 @@ REGRESSIONS = {
         ("no start",),
     ],
     "live-fleets": [("finding", "revision_worse")],
+    "timeouts": [("rejections", "another tenant has longer responses", "the old router served nine tenths")],
 }
+# These inputs mostly wait, so they run at the same time.
+WAITING = "live-fleets", "timeouts"
+each_group = pytest.mark.parametrize("names", [*((name,) for name in INPUTS if name not in WAITING), WAITING], ids="+".join)
 
 
 def released(commit):
     return release(commit) or pytest.skip(f"nothing is compared: set CAIRN_RELEASES to a directory with the program cairn-{commit}")
 
 
-def assert_not_worse(programs, source):
-    outcomes = Search(programs).run(source, source.fixed_seeds)
+def assert_not_worse(programs, names):
+    def outcomes_of(name):
+        return list(Search(programs).run(INPUTS[name], INPUTS[name].fixed_seeds))
+
+    with ThreadPoolExecutor(len(names)) as pool:
+        outcomes = [outcome for each in pool.map(outcomes_of, names) for outcome in each]
     if reports := [outcome.report(programs) for outcome in outcomes if outcome.worse]:
         pytest.fail("\n".join(reports), pytrace=False)
 
 
-@pytest.mark.parametrize("name", INPUTS)
-def test_program_is_no_worse_than_the_last_release(name):
-    assert_not_worse(Programs(new=cairn_binary(), old=released(RELEASES[-1])), INPUTS[name])
+@each_group
+def test_program_is_no_worse_than_the_last_release(names):
+    assert_not_worse(Programs(new=cairn_binary(), old=released(RELEASES[-1])), names)
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("name", INPUTS)
-def test_program_is_no_worse_than_itself(name):
-    assert_not_worse(Programs(new=cairn_binary(), old=cairn_binary()), INPUTS[name])
+@each_group
+def test_program_is_no_worse_than_itself(names):
+    assert_not_worse(Programs(new=cairn_binary(), old=cairn_binary()), names)
 
 
 @pytest.mark.soak
@@ -141,6 +156,47 @@ def test_wanted_entry_needs_its_release_kind_and_facts(any_programs, against, ki
 def test_only_a_clear_loss_is_a_difference(slo_attainment, change, kinds):
     old = Results(requests=100, rejected=10, throughput=100, slo_attainment=slo_attainment, latency_s=10)
     assert [kind for kind, _ in losses(dataclasses.replace(old, **change), old)] == kinds
+
+
+@pytest.mark.parametrize(
+    ("served", "rejected", "kinds"),
+    [(35, 15, []), (40, 30, []), (30, 10, ["throughput"]), (30, 20, ["throughput", "rejections"])],
+)
+def test_rejection_is_a_loss_only_in_place_of_a_response(served, rejected, kinds):
+    def outcomes(served, rejected):
+        return Counter({timeouts.SERVED: served, timeouts.REJECTED: rejected, timeouts.FAILED: 70 - served - rejected})
+
+    assert [kind for kind, _ in timeouts.losses(outcomes(served, rejected), outcomes(40, 10))] == kinds
+
+
+def is_wanted(kind, facts):
+    return any(Difference(kind, "anybody", "", facts).has(each.kind, *each.facts) for each in WANTED)
+
+
+@pytest.mark.parametrize(("file", "door"), [("tenant", admission.OPERATOR_PATHS), (OPERATORS, admission.API)])
+@pytest.mark.parametrize(("is_key", "fact"), [(True, "strong key"), (False, "another service's secret")])
+@pytest.mark.parametrize("has_old_wavered", [False, True])
+def test_nobody_is_wanted_at_the_other_door(file, door, is_key, fact, has_old_wavered):
+    who = admission.Client(file, Line("secret", "secret", is_key, (fact,)), door)
+    setups = [Setup("edit", {file: [who.line]}, ["tenant"], has_tenants_file=False, is_start=is_start) for is_start in (True, False)]
+    new, old = [{who}, {who}], [{who} if has_old_wavered else set(), set()]
+    assert ("gets in", 1) in admission.changes(who, setups, new, old)
+    assert not is_wanted("gets in", admission.facts_about(who, setups, new, old, 1))
+
+
+def test_failure_of_the_old_replay_is_an_error_unless_it_lacks_an_option(tmp_path):
+    def compare(old_text):
+        return replays.compare(Programs(script(tmp_path / "new", "true"), script(tmp_path / "old", old_text)), Case(0, 0, tmp_path))
+
+    assert compare(f"exec {cairn_binary()} replay --option-of-a-later-release") == []
+    with pytest.raises(RuntimeError, match="out of order"):
+        compare("echo out of order >&2; exit 2")
+
+
+def test_command_fails_without_the_last_release(monkeypatch):
+    monkeypatch.delenv("CAIRN_RELEASES", raising=False)
+    done = subprocess.run([ROOT / "tests/last_release/compare.sh"], capture_output=True, text=True, check=False)
+    assert done.returncode == 1 and "setup.sh releases" in done.stderr, done
 
 
 def test_command_names_a_role_that_no_longer_starts(tmp_path):
