@@ -40,9 +40,7 @@ impl Loans {
 
 /// The longest prompt that is too quick to matter: to compute it again after an eviction, or to wait for it.
 pub(crate) fn short_prompt_tokens(speeds: &Speeds, ttft_slo: Option<Micros>) -> u32 {
-    let time = ttft_slo.map_or(SHORT, |slo| SHORT.min(Micros(slo.0 / 4)));
-    let token_ns = speeds.prefill_ns_per_token.saturating_add(speeds.expert_ns_per_token);
-    (time.0 * 1_000 / u64::from(token_ns.max(1))) as u32
+    speeds.tokens_within(ttft_slo.map_or(SHORT, |slo| SHORT.min(Micros(slo.0 / 4))))
 }
 
 impl WorkerState {

@@ -1,5 +1,6 @@
 //! The speeds of a worker, and the derived times. Speeds are integers, for use in decision records.
 
+use crate::Micros;
 use serde::{Deserialize, Serialize};
 
 /// Prompt tokens in one scheduler step, by the defaults of vLLM and SGLang on large GPUs.
@@ -101,6 +102,19 @@ impl Speeds {
         u64::from(self.prefill_start_us).saturating_add(time_us(work, self.prefill_ns_per_token))
     }
 
+    /// The longest prompt without a cache hit whose tokens take at most `time`.
+    pub(crate) fn tokens_within(&self, time: Micros) -> u32 {
+        let per_token = f64::from(
+            self.prefill_ns_per_token
+                .saturating_add(self.expert_ns_per_token)
+                .max(1),
+        );
+        let per_square = f64::from(self.prefill_ns_per_token) / (2.0 * f64::from(self.attention_tokens.max(1)));
+        let time_ns = 1e3 * time.0 as f64;
+        // The positive root of a quadratic equation.
+        (2.0 * time_ns / (per_token + (per_token.powi(2) + 4.0 * per_square * time_ns).sqrt())) as u32
+    }
+
     /// Time that decoding `sequences` with a total of `context` tokens add to a step.
     pub(crate) fn batch_us(&self, sequences: f64, context: f64) -> f64 {
         sequences * f64::from(self.sequence_ns) * 1e-3 + context * f64::from(self.context_ps) * 1e-6
@@ -154,6 +168,26 @@ impl Speeds {
             expert_ns_per_token: (f64::from(self.expert_ns_per_token) * factor) as u32,
             expert_ns_per_sequence: (f64::from(self.expert_ns_per_sequence) * factor) as u32,
             ..self
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A model that has seen prompts of only one length can explain their time by attention alone.
+    #[test]
+    fn tokens_within_a_time_count_attention() {
+        for (prefill_ns_per_token, attention_tokens) in [(70_000, 53_000), (3_000, 620)] {
+            let speeds = Speeds {
+                prefill_ns_per_token,
+                attention_tokens,
+                ..DEFAULT_SPEEDS
+            };
+            let tokens = speeds.tokens_within(Micros::from_ms(250));
+            let taken_us = time_us(speeds.work(tokens, 0), prefill_ns_per_token);
+            assert!((249_000..=250_000).contains(&taken_us), "{tokens}: {taken_us}");
         }
     }
 }

@@ -213,20 +213,28 @@ impl AdmissionCheck<'_> {
         borrows && self.worker.kept.is_some_and(is_too_long) && !(is_starved && self.worker.starves_background)
     }
 
-    /// The request is background, and the prefills of a shared worker already take half as long as the longest prompt that may share it.
-    /// The other requests have time for little more, however many routers, probes or idle ranks would send further prompts.
+    /// The request is background, and the other requests of a shared worker have no time for one more prefill. They have time for
+    /// the longest prompt that may share the worker, however many routers, probes or idle ranks would send further prompts.
     fn overfills_shared_worker(&self) -> bool {
         let WorkerView { kept, load, speeds, .. } = self.worker;
         let precedence = self.request.precedence;
         let Some(longest) = *kept else { return false };
-        if !precedence.borrows || precedence.is_starved || !self.computes_prompt() {
+        if !precedence.borrows || !self.computes_prompt() || (precedence.is_starved && self.worker.starves_background) {
             return false;
         }
         let token_ns = speeds.prefill_ns_per_token.saturating_add(speeds.expert_ns_per_token);
-        let longest_us = time_us(longest.into(), token_ns);
-        let backlog_us = time_us(load.prefill_work().0, token_ns).max(load.group.backlog_us(speeds));
+        let longest_us = time_us(speeds.work(longest, 0), token_ns);
         // Short prompts need the whole lookahead to keep a worker busy.
-        longest_us > LOOKAHEAD.0 && backlog_us > longest_us / 2
+        if longest_us <= 2 * LOOKAHEAD.0 {
+            return false;
+        }
+        let backlog_us = time_us(load.prefill_work().0, token_ns).max(load.group.backlog_us(speeds));
+        if time_us(self.request.size.work, token_ns) > longest_us / 2 {
+            // There is time for only one such prompt, and another router would see the idle worker at the same moment.
+            backlog_us > 0 || self.contention.other_queues > 0
+        } else {
+            !precedence.is_starved && backlog_us > longest_us / 4
+        }
     }
 
     /// The response would make the steps too slow for the TPOT SLO of a higher class.

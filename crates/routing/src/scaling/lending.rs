@@ -37,6 +37,8 @@ const SHARING_MARGIN_MAX_IN_GROUP: f64 = 0.01;
 const SHARING_MEMORY: Micros = Micros::from_ms(240_000);
 /// No headroom prevents slow tokens. So sharing ends if more than this share of the responses, and more than one, miss their TPOT SLO.
 const SHARING_SLOW_MAX: f64 = 0.01;
+/// A prompt of the background may take this share of the others' slack. The rest is for errors of the model, and for their last step.
+const SLACK_SHARE: f64 = 0.85;
 /// An SLO of hours is none.
 const URGENCY_MIN: f64 = 1e-4;
 /// Long prompts of up to this number of concurrent requests get an engine each. Means say little about so few.
@@ -243,19 +245,14 @@ fn stalled_groups(load: &Workload, speeds: &Speeds, slo: Micros) -> f64 {
     mean + STALL_DEVIATIONS * mean.sqrt()
 }
 
-/// The longest prompt of the background next to which a prompt of `own_tokens` meets its TTFT `slo`, even without a cache hit. That
-/// prompt may wait for one prefill, and then share its step with the next one.
+/// The longest prompt of the background after which a prompt of `own_tokens` meets its TTFT `slo`, even without a cache hit.
 fn bearable_prompt_tokens(speeds: &Speeds, slo: Micros, own_tokens: u32) -> u32 {
-    let prefill_us = |tokens: u32| {
-        let experts_us = time_us(tokens.into(), speeds.expert_ns_per_token);
-        speeds.prefill_us(speeds.work(tokens, 0)).saturating_add(experts_us)
-    };
-    let most_us = slo.0.saturating_sub(prefill_us(own_tokens)) / 2;
-    // A binary search, bit by bit.
-    (0..u32::BITS).rev().fold(0, |tokens, bit| {
-        let longer = tokens | (1 << bit);
-        if prefill_us(longer) <= most_us { longer } else { tokens }
-    })
+    let experts_us = time_us(own_tokens.into(), speeds.expert_ns_per_token);
+    let own_us = speeds.prefill_us(speeds.work(own_tokens, 0)).saturating_add(experts_us);
+    let slack_us = slo
+        .0
+        .saturating_sub(own_us.saturating_add(speeds.prefill_start_us.into()));
+    speeds.tokens_within(Micros((SLACK_SHARE * slack_us as f64) as u64))
 }
 
 #[cfg(test)]

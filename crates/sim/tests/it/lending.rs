@@ -438,6 +438,38 @@ fn trickle_and_job_share_a_pool_too_small_to_divide() {
     }));
 }
 
+/// The job's prefills take up to three quarters of the TTFT SLO, so the chat has time for only one of them. Two routers would
+/// each send one, so their job has to wait (`docs/targets.md`).
+#[test]
+fn trickle_leaves_time_for_one_long_prompt() {
+    let role = |role| Engines { role, ..engines(1) };
+    let layouts = [vec![engines(1)], vec![role(Role::Prefill), role(Role::Decode)]];
+    let mut chat = users(Arrivals::Random(0.2), [50, 500], seconds(5));
+    (chat.claim.tpot_slo, chat.output) = (None, [10, 20]);
+    let job = Client {
+        prompt: [34_000, 40_000],
+        streamed: true,
+        ..job(32, 0, 16)
+    };
+    let cases = layouts.iter().flat_map(|layout| [(layout, 1), (layout, 2)]);
+    judge(cases.map(|(layout, routers)| {
+        let with = |clients: &[Client]| {
+            let mut scenario = scenario(engines(1), clients, seconds(400));
+            scenario.engines.clone_from(layout);
+            scenario.settings.routers = routers;
+            run(&scenario)
+        };
+        let (_, alone) = with(&[job]);
+        let (Figures { attainment, .. }, tokens) = with(&[chat, job]);
+        let roles = layout.len();
+        let least_tokens = if routers == 1 { 0.5 * alone } else { f64::MIN_POSITIVE };
+        (
+            attainment >= 0.94 && tokens >= least_tokens,
+            format!("{roles} roles, {routers} routers: {attainment:.2} in time, {tokens:.1} of {alone:.1} tokens/s"),
+        )
+    }));
+}
+
 /// The estimate says that a few engines are enough. But all responses are late, because the SLO is below the time of one step.
 #[test]
 fn users_who_miss_their_slo_get_all_engines_back_at_once() {

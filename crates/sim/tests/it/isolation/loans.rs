@@ -12,7 +12,7 @@ use crate::world::{Call, Engine, World, seconds};
 const RECENT: Micros = seconds(60);
 /// Routers measure times of their own, so a response may count as late from this share of its SLO.
 const LATE_FROM: f64 = 0.8;
-/// A job's prompt may take half of a TTFT SLO. Routers that haven't yet computed such a prompt can overestimate it.
+/// A job's prompt may take most of a TTFT SLO. Routers that haven't yet computed such a prompt can overestimate it.
 const PREFILLS_PER_SLO: u64 = 8;
 
 /// Whether the requests other than background surely can't stop a job: they are few and punctual, and have time for its prompts.
