@@ -1,4 +1,4 @@
-"""A wait ends early for a client's timeout only if similar requests have nearly missed theirs."""
+"""A wait ends early for a client's timeout only if several similar requests have nearly missed theirs."""
 
 import time
 
@@ -16,18 +16,20 @@ def client(owner="reports", timeout=TIMEOUT):
     return LOW | {"x-llm-d-inference-fairness-id": owner, "x-stainless-read-timeout": str(timeout)}
 
 
-def after_a_long_response(bed, send, has_waited):
-    """A router whose engine is full again."""
+def after_long_responses(bed, send, waited=(), at_once=()):
+    """These owners get a response each, with and without a wait. Then the engine is full again."""
     engine = OneSlotEngine()
     router = router_for(bed, engine)
-    if has_waited:
+    for owner in at_once:
+        assert router.complete(LONG, client(owner)).status == 200
+    for owner in waited:
+        engine.reset()
         fill(send, router, engine)
-    connection = send(router, LONG, client())
-    if has_waited:
+        connection = send(router, LONG, client(owner))
         wait_for_arrival(router, engine, 1)
         time.sleep(TIMEOUT / 8)
         engine.release()
-    assert connection.getresponse().status == 200
+        assert connection.getresponse().status == 200
     engine.reset()
     fill(send, router, engine)
     return engine, router
@@ -40,8 +42,8 @@ def wait_until_rejected(router, headers):
     return time.monotonic() - began
 
 
-def test_near_miss_shortens_only_the_wait_of_similar_requests(today, send):
-    engine, router = after_a_long_response(today, send, has_waited=True)
+def test_near_misses_shorten_only_the_wait_of_similar_requests(today, send):
+    engine, router = after_long_responses(today, send, waited=["reports"] * 3)
     assert wait_until_rejected(router, client()) < 0.8 * TIMEOUT
     assert exits(router)["client_timeout"] == 1
     assert wait_until_rejected(router, client(owner="search")) >= 0.9 * TIMEOUT
@@ -49,7 +51,13 @@ def test_near_miss_shortens_only_the_wait_of_similar_requests(today, send):
     engine.release()
 
 
-def test_long_response_without_a_wait_shortens_no_wait(today, send):
-    engine, router = after_a_long_response(today, send, has_waited=False)
+def test_new_fairness_id_learns_from_the_near_misses_of_several_others(today, send):
+    engine, router = after_long_responses(today, send, waited=["ann", "bob", "eve"])
+    assert wait_until_rejected(router, client(owner="joe")) < 0.8 * TIMEOUT
+    engine.release()
+
+
+def test_one_near_miss_among_long_responses_shortens_no_wait(today, send):
+    engine, router = after_long_responses(today, send, waited=["reports"], at_once=["reports"] * 2)
     assert wait_until_rejected(router, client()) >= 0.9 * TIMEOUT
     engine.release()

@@ -65,12 +65,13 @@ fn terms_of(request: &Prepared) -> Option<TimedRequest> {
     let kind = ResponseKind {
         pool: request.routing.pool.variant,
         class: request.parsed.claim.class,
-        owner: request.parsed.claim.owner,
         length: request.routing.max_tokens.and_then(u32::checked_ilog2),
         timeout: timeout.as_millis().checked_ilog2(),
     };
     Some(TimedRequest {
         kind,
+        tenant: request.parsed.claim.tenant,
+        owner: request.parsed.claim.owner,
         received: request.head.received,
         timeout,
     })
