@@ -193,7 +193,11 @@ def with_steps(bed, *seconds):
     return [bed.engine(timing={"custom": STEPS | LOADS | {"step_base_s": step}}) for step in seconds]
 
 
-@pytest.mark.parametrize(("tpot_ms", "expected"), [(0, "note"), (5_000, "note"), (40, "warning")], ids=["no SLO", "SLO met", "SLO missed"])
+@pytest.mark.parametrize(
+    ("tpot_ms", "expected"),
+    [(0, "note"), (5_000, "note"), (40, "warning"), (10, "note")],
+    ids=["no SLO", "SLO met", "SLO missed", "both miss the SLO"],
+)
 def test_slower_revision_alerts_only_if_slos_are_missed(today, tpot_ms, expected):
     index, (router,) = rollout(today, with_steps(today, 0.03, 0.05), 1, learn_speeds=True, queue={"target_tpot_ms": tpot_ms})
     with users(router, 6, lambda: request(100, 24)):

@@ -45,6 +45,9 @@ impl Cuts {
 pub(crate) struct Taken {
     pub served: u64,
     pub failed: u64,
+    /// The requests that had an SLO, and those that missed it.
+    pub judged: u64,
+    pub missed: u64,
     /// Real times, each divided by the time that the pool's model gives for the same work.
     pub paces: Vec<f64>,
 }
@@ -115,6 +118,13 @@ impl Outcomes {
             | AttemptResult::Interrupted
             | AttemptResult::Refused => {}
         }
+    }
+
+    /// Counts a request that had an SLO.
+    pub(crate) fn judge(&self, has_missed: bool) {
+        let own = &mut self.0.lock().0;
+        own.judged += 1;
+        own.missed += u64::from(has_missed);
     }
 
     /// Returns the attempts, and begins anew.

@@ -1,4 +1,4 @@
-//! Compares the revisions of a pool's engines by failures, and by their times compared with the learned model of the pool.
+//! Compares the revisions of a pool's engines by failures, by missed SLOs, and by their times compared with the learned model of the pool.
 //!
 //! Only the time in which several revisions of one role run side by side counts, because they then see the same traffic.
 
@@ -25,8 +25,8 @@ const SAMPLES_MIN: usize = 5;
 const SAMPLES_MAX: usize = 9;
 /// Identical engines differ by less than this factor.
 const SLOWER_FROM: f64 = 1.2;
-/// A revision fails clearly more often from this share of its requests, this multiple of the other's share, and this score of
-/// a two-proportion z-test.
+/// A revision fails, or misses SLOs, clearly more often from this share of its requests, this multiple of the other's share,
+/// and this score of a two-proportion z-test.
 const FAILED_SHARE_MIN: f64 = 0.01;
 const FAILED_MULTIPLE_MIN: f64 = 3.0;
 const Z_SCORE_MIN: f64 = 3.0;
@@ -73,8 +73,9 @@ struct Evidence {
 
 #[derive(Default)]
 struct Tally {
-    /// The served attempts, the failed ones, and the samples with a failure, for each step of the window.
-    steps: VecDeque<(Instant, [u64; 3])>,
+    /// For each step of the window: the served attempts, the failed ones, the samples with a failure, the requests with an
+    /// SLO, and those that missed it.
+    steps: VecDeque<(Instant, [u64; 5])>,
     /// The engines that run now.
     engines: BTreeMap<u64, Evidence>,
     /// The latest times for equal work, relative to the fastest revision.
@@ -104,6 +105,9 @@ pub(crate) struct Summary {
     /// Whether failures recur, and aren't those of one engine among several.
     #[serde(skip)]
     fails_widely: bool,
+    /// The requests that missed an SLO, and all that had one.
+    #[serde(skip)]
+    slo_misses: [u64; 2],
 }
 
 impl Revisions {
@@ -210,7 +214,7 @@ impl Revisions {
 
 impl Tally {
     fn count(&mut self, workers: &[&Reading], now: Instant) {
-        let (mut served, mut failed) = (0, 0);
+        let (mut served, mut failed, mut judged, mut missed) = (0, 0, 0, 0);
         for worker in workers {
             let engine = self.engines.entry(worker.engine).or_default();
             engine.has_failed |= worker.attempts.failed > 0;
@@ -222,8 +226,10 @@ impl Tally {
             engine.paces.truncate(PACES_MAX);
             served += worker.attempts.served;
             failed += worker.attempts.failed;
+            judged += worker.attempts.judged;
+            missed += worker.attempts.missed;
         }
-        let added = [served, failed, u64::from(failed > 0)];
+        let added = [served, failed, u64::from(failed > 0), judged, missed];
         match self.steps.back_mut() {
             Some((at, sums)) if now.duration_since(*at) < STEP => {
                 *sums = std::array::from_fn(|at| sums[at] + added[at])
@@ -246,7 +252,7 @@ impl Tally {
     }
 
     fn summary(&self, pool: &str, role: &'static str, revision: &str) -> Summary {
-        let [served, failures, failing_samples] =
+        let [served, failures, failing_samples, judged, missed] =
             std::array::from_fn(|at| self.steps.iter().map(|(_, sums)| sums[at]).sum::<u64>());
         let failing_engines = self.engines.values().filter(|engine| engine.has_failed).count();
         let is_measured = self.time_factors.len() >= SAMPLES_MIN;
@@ -265,6 +271,7 @@ impl Tally {
             is_incumbent: self.incumbent.is_some(),
             is_being_replaced: self.is_being_replaced,
             fails_widely: failing_samples >= FAILING_SAMPLES_MIN && failing_engines >= self.engines.len().min(2),
+            slo_misses: [missed, judged],
         }
     }
 }
@@ -278,15 +285,25 @@ impl Summary {
 
     /// Whether this revision fails clearly more often than the `other`.
     pub(crate) fn fails_more_than(&self, other: &Self) -> bool {
-        if !self.fails_widely || self.requests == 0 || other.requests == 0 {
-            return false;
-        }
-        let [own_share, other_share] = [self, other].map(|one| one.failures as f64 / one.requests as f64);
-        let pooled = (self.failures + other.failures) as f64 / (self.requests + other.requests) as f64;
-        let variance = pooled * (1.0 - pooled) * (1.0 / self.requests as f64 + 1.0 / other.requests as f64);
-        own_share >= FAILED_SHARE_MIN.max(FAILED_MULTIPLE_MIN * other_share)
-            && own_share - other_share >= Z_SCORE_MIN * variance.sqrt()
+        self.fails_widely && is_clearly_more([self.failures, self.requests], [other.failures, other.requests])
     }
+
+    /// Whether this revision misses SLOs clearly more often than the `other`.
+    pub(crate) fn misses_more_than(&self, other: &Self) -> bool {
+        is_clearly_more(self.slo_misses, other.slo_misses)
+    }
+}
+
+/// Compares two shares, each given as a part and its whole.
+fn is_clearly_more(own: [u64; 2], other: [u64; 2]) -> bool {
+    if own[1] == 0 || other[1] == 0 {
+        return false;
+    }
+    let [own_share, other_share] = [own, other].map(|[part, whole]| part as f64 / whole as f64);
+    let pooled = (own[0] + other[0]) as f64 / (own[1] + other[1]) as f64;
+    let variance = pooled * (1.0 - pooled) * (1.0 / own[1] as f64 + 1.0 / other[1] as f64);
+    own_share >= FAILED_SHARE_MIN.max(FAILED_MULTIPLE_MIN * other_share)
+        && own_share - other_share >= Z_SCORE_MIN * variance.sqrt()
 }
 
 fn lower_median(values: impl Iterator<Item = f64>) -> Option<f64> {
@@ -319,6 +336,7 @@ mod tests {
                 served: 20 - failed,
                 failed: *failed,
                 paces: vec![f64::from(*pace); 20],
+                ..Taken::default()
             },
             learned_pace: Some(1.0),
         };
@@ -352,6 +370,38 @@ mod tests {
             let mut revisions = Revisions::default();
             sample(&mut revisions, &engines, 6, Instant::now());
             assert_eq!(verdict(&revisions), expected, "{engines:?}");
+        }
+    }
+
+    #[test]
+    fn slos_that_both_revisions_miss_count_against_neither() {
+        // The misses and the requests of the new revision. The old one misses 20 of 120.
+        for (missed, judged, expected) in [
+            (10, 60, false),
+            (16, 60, false),
+            (1, 1, false),
+            (0, 0, false),
+            (50, 60, true),
+        ] {
+            let reading = |engine, revision: &str, missed, judged| Reading {
+                role: "both",
+                revision: revision.into(),
+                engine,
+                attempts: Taken {
+                    judged,
+                    missed,
+                    ..Taken::default()
+                },
+                learned_pace: None,
+            };
+            let mut revisions = Revisions::default();
+            revisions.add(
+                "m",
+                &[reading(0, "old", 20, 120), reading(1, "new", missed, judged)],
+                Instant::now(),
+            );
+            let all = revisions.of("m");
+            assert_eq!(all[0].misses_more_than(&all[1]), expected, "{missed} of {judged}");
         }
     }
 

@@ -253,13 +253,15 @@ impl Chooser {
             followed.send(&request.routing, choice, &fleet, self.cluster.view());
         }
         let engine_of = |id| fleet.worker(id).map(|(_, worker)| Arc::clone(&worker.engine));
+        let engines = [choice.prefill_worker(), choice.answering_worker()].map(engine_of);
+        exchange.journal.timeliness.sent_to(&engines);
         decision.reservation.origin = Some(Origin {
             request_id: exchange.request_id.clone(),
             tenant: request.parsed.tenant.clone(),
             endpoint: request.parsed.endpoint,
             is_streamed: request.parsed.streamed,
             has_gateway: request.head.gateway.is_some(),
-            engines: [choice.prefill_worker(), choice.answering_worker()].map(engine_of),
+            engines,
             predicted: decision.record.as_ref().and_then(DecisionRecord::predicted),
         });
         let copy = decision.copy.as_ref().and_then(|copy| copy.plan());

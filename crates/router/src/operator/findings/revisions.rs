@@ -29,7 +29,8 @@ pub(super) fn check_worse(operator: &Operator, pool: &Pool, findings: &mut Findi
                 own.failures, own.requests, other.failures, other.requests
             )
         });
-        let does_harm = fails.is_some() || (slower.is_some() && (other.is_being_replaced || misses_slos()));
+        let costs_slos = || own.misses_more_than(other) && misses_slos();
+        let does_harm = fails.is_some() || (slower.is_some() && (other.is_being_replaced || costs_slos()));
         let faults = Vec::from_iter(slower.into_iter().chain(fails)).join(", and ");
         let (own, other) = (&own.revision, &other.revision);
         let problem = format!("the revision `{own}` is worse than `{other}`: it {faults}");

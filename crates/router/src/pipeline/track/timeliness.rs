@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use http::StatusCode;
 
+use crate::fleet::engines::Engine;
 use crate::metrics::targets::{Outcome, TargetMetrics};
 use crate::pipeline::track::finished::RequestSummary;
 use crate::pipeline::track::targets::{TargetedRequest, UnsentRequests};
@@ -19,6 +20,8 @@ struct Timed {
     metrics: TargetMetrics,
     /// The list that gets the request at the end; `None` once a worker is chosen.
     unsent: Option<Arc<UnsentRequests>>,
+    /// The engines of the last attempt.
+    engines: [Option<Arc<Engine>>; 2],
     received: Instant,
     is_streamed: bool,
 }
@@ -35,6 +38,7 @@ impl Timeliness {
             request: Arc::clone(request),
             metrics: metrics.clone(),
             unsent: Some(Arc::clone(unsent)),
+            engines: [None, None],
             received,
             is_streamed,
         })))
@@ -44,6 +48,15 @@ impl Timeliness {
     pub(crate) fn chosen(&mut self) {
         if let Some(timed) = &mut self.0 {
             timed.unsent = None;
+        }
+    }
+
+    /// The outcome will count for the engines of the prefill and of the response.
+    pub(crate) fn sent_to(&mut self, engines: &[Option<Arc<Engine>>; 2]) {
+        if let Some(timed) = &mut self.0 {
+            timed.engines.clone_from(engines);
+            let [first, last] = &mut timed.engines;
+            last.take_if(|last| first.as_ref().is_some_and(|first| Arc::ptr_eq(first, last)));
         }
     }
 
@@ -67,6 +80,9 @@ impl Timeliness {
         let counted = if counts { outcome } else { None };
         if let Some(outcome) = counted {
             timed.metrics.count(outcome);
+            for engine in timed.engines.iter().flatten() {
+                engine.outcomes.judge(outcome != Outcome::InTime);
+            }
         }
         if let Some(unsent) = &timed.unsent {
             unsent.push(Arc::clone(&timed.request), ended.status, ended.error);
