@@ -47,8 +47,8 @@ INPUTS = {
         Input("admission", admission.compare, repeats=2, misses_max=0, jobs=4, fixed_seeds=range(40), time_share=0.15),
         Input("starts", starts.compare, repeats=1, misses_max=0, jobs=2, fixed_seeds=range(16), time_share=0.05),
         Input("live-fleets", live_fleets.compare, repeats=3, misses_max=0, jobs=3, fixed_seeds=range(3), time_share=0.2),
-        # Seeds 16 and 43 have short responses next to another tenant's long ones. In 242 and 319, many fairness ids overload the engine.
-        Input("timeouts", timeouts.compare, repeats=3, misses_max=0, jobs=8, fixed_seeds=(*range(4), 16, 43, 242, 319), time_share=0.2),
+        # Seeds 16 and 43 have short responses next to another tenant's long ones. In 261 and 672, many fairness ids overload the engine.
+        Input("timeouts", timeouts.compare, repeats=3, misses_max=0, jobs=8, fixed_seeds=(*range(4), 16, 43, 261, 672), time_share=0.2),
     )
 }
 

@@ -173,6 +173,18 @@ def is_wanted(kind, facts):
     return any(Difference(kind, "anybody", "", facts).has(each.kind, *each.facts) for each in WANTED)
 
 
+@pytest.mark.parametrize(
+    ("load", "gain", "loses_late", "expected"),
+    [(2, 0, False, True), (2, 0, True, False), (2, 20, True, True), (2, 19, True, False), (0.3, 20, True, False), (0.1, 0, False, False)],
+)
+def test_loss_in_overload_is_wanted_only_at_its_start_or_for_the_gain_of_others(load, gain, loses_late, expected):
+    loser = timeouts.Sender(0, None, ids=20, response_s=1, timeout_s=6, timeout_header="", max_tokens=256, load=load, burst=1)
+    other = dataclasses.replace(loser, number=1, load=0.9)
+    old = {loser: Counter({timeouts.SERVED: 40}), other: Counter({timeouts.SERVED: 10})}
+    new = {loser: Counter({timeouts.SERVED: 20}), other: Counter({timeouts.SERVED: 10 + gain})}
+    assert is_wanted("throughput", timeouts.facts_about(loser, new, old, loses_late)) == expected
+
+
 @pytest.mark.parametrize(("file", "door"), [("tenant", admission.OPERATOR_PATHS), (OPERATORS, admission.API)])
 @pytest.mark.parametrize(("is_key", "fact"), [(True, "strong key"), (False, "another service's secret")])
 @pytest.mark.parametrize("has_old_wavered", [False, True])

@@ -22,6 +22,8 @@ from testbed import Router, Testbed
 # Requests arrive for this time. Clients that still wait after the longest short timeout leave, and don't count as served.
 SECONDS = 21
 SHORT_TIMEOUTS_S = 3, 6
+# By this time, a router has seen the near misses of an overload.
+LEARNED_AFTER_S = 2 * max(SHORT_TIMEOUTS_S)
 # The default of OpenAI's and Anthropic's SDKs.
 DEFAULT_TIMEOUT_S = 600
 TIMEOUT_HEADERS = "x-stainless-read-timeout", "x-stainless-timeout"
@@ -101,6 +103,10 @@ class Request:
     headers: dict[str, str]
 
 
+# The number of requests with each outcome.
+Counts = dict[Sender, Counter[str]]
+
+
 def draw_senders(slots: int, draw: random.Random) -> list[Sender]:
     """The first sender sets the load. The others are mostly light, and have short responses."""
     tenants, senders = draw.choice([0, 1, 3, 3, 3]), []
@@ -164,18 +170,22 @@ def outcome_of(router: Router, request: Request, began: float) -> str:
         return FAILED
 
 
-def play(routers: list[Router], requests: list[Request]) -> list[dict[Sender, Counter[str]]]:
-    """All routers get a request at the same time, so other work on the machine slows them alike."""
-    results: list[dict[Sender, Counter[str]]] = [{request.sender: Counter() for request in requests} for _ in routers]
+def play(routers: list[Router], requests: list[Request]) -> list[list[str]]:
+    """The outcomes at each router. All get a request at the same time, so other work on the machine slows them alike."""
     with ThreadPoolExecutor(len(routers) * len(requests)) as clients:
         began, sent = time.monotonic(), []
         for request in requests:
             time.sleep(max(0, began + request.at_s - time.monotonic()))
-            for router, result in zip(routers, results, strict=True):
-                sent.append((result[request.sender], clients.submit(outcome_of, router, request, began)))
-    for counts, outcome in sent:
-        counts[outcome.result()] += 1
-    return results
+            sent.append([clients.submit(outcome_of, router, request, began) for router in routers])
+    return [[outcome.result() for outcome in at_router] for at_router in zip(*sent, strict=True)]
+
+
+def counted(requests: list[Request], outcomes: list[str], from_s: float = 0) -> Counts:
+    counts: Counts = {request.sender: Counter() for request in requests}
+    for request, outcome in zip(requests, outcomes, strict=True):
+        if request.at_s >= from_s:
+            counts[request.sender][outcome] += 1
+    return counts
 
 
 def losses(new: Counter[str], old: Counter[str]) -> Iterator[tuple[str, str]]:
@@ -187,15 +197,19 @@ def losses(new: Counter[str], old: Counter[str]) -> Iterator[tuple[str, str]]:
             yield "rejections", f"{new[REJECTED]} of {old.total()} requests are rejected, instead of {old[REJECTED]}"
 
 
-def facts_about(sender: Sender, senders: list[Sender], old: Counter[str]) -> frozenset[str]:
+def facts_about(sender: Sender, new: Counts, old: Counts, loses_late: bool) -> frozenset[str]:
+    senders = list(old)
     longer = [each for each in senders if each.response_s >= 4 * sender.response_s]
     conditions: dict[str, object] = {
         "many fairness ids": sender.ids > 1,
         "another tenant has longer responses": any(each.tenant != sender.tenant for each in longer),
         "its tenant has longer responses": any(each.tenant == sender.tenant for each in longer),
         "default timeout": sender.timeout_s == DEFAULT_TIMEOUT_S,
-        "the old router served nine tenths": old[SERVED] >= 0.9 * old.total(),
+        "the old router served nine tenths": old[sender][SERVED] >= 0.9 * old[sender].total(),
         "overload": sum(each.load for each in senders) > 1.05,
+        "only at the start": not loses_late,
+        "needs more than an equal share": sender.load > 1 / len(senders),
+        "others gain as many": sum(new[each][SERVED] - old[each][SERVED] for each in senders) >= 0,
     }
     return facts_of(when=conditions)
 
@@ -212,10 +226,12 @@ def compare(programs: Programs, case: Case) -> list[Difference]:
         return Testbed(program, program, case.folder / name)
 
     with testbed(programs.new, "new") as new_bed, testbed(programs.old, "old") as old_bed:
-        new, old = play([start(bed, slots, senders) for bed in (new_bed, old_bed)], requests)
+        outcomes = play([start(bed, slots, senders) for bed in (new_bed, old_bed)], requests)
+    new, old = (counted(requests, each) for each in outcomes)
+    late_new, late_old = (counted(requests, each, LEARNED_AFTER_S) for each in outcomes)
     (case.folder / "results.txt").write_text("".join(f"{each}: new {dict(new[each])}, old {dict(old[each])}\n" for each in senders))
     return [
-        Difference(kind, str(sender), detail, facts_about(sender, senders, old[sender]))
+        Difference(kind, str(sender), detail, facts_about(sender, new, old, any(losses(late_new[sender], late_old[sender]))))
         for sender in senders
         for kind, detail in losses(new[sender], old[sender])
     ]

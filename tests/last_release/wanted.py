@@ -65,4 +65,15 @@ WANTED: tuple[Wanted, ...] = (
         reason="The job shares a pool that has no engine to lend. The others' responses end later, so a burst takes longer.",
         changelog="a burst of them can lose up to half of its throughput",
     ),
+    *(
+        Wanted(against="0.9.0", kind=kind, facts=facts, reason=reason, changelog="One long response no longer gets short requests rejected")
+        for kind in ("throughput", "rejections")
+        for facts, reason in (
+            (("overload", "only at the start"), "Only near misses tell an overload from a short queue, and they cost some responses."),
+            (
+                ("overload", "needs more than an equal share", "others gain as many"),
+                "A heavy sender loses the slots that it got because its long responses shortened the others' waits.",
+            ),
+        )
+    ),
 )
