@@ -9,8 +9,7 @@ use cairn_blocks::ClusterSeed;
 use cairn_facts::MAX_RANKS;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-use crate::engine::source_name;
-use crate::identity::write_atomically;
+use crate::identity::{source_name, write_atomically};
 
 const MAGIC: &[u8; 8] = b"CAIRNCK2";
 /// Magic, fingerprint, seed, process start and digest, 8 bytes each.

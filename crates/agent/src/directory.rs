@@ -7,6 +7,7 @@
 //!
 //! File systems block and can hang. So `keeper` and `claims` have threads, nothing waits for them without a limit, and `health` watches.
 
+mod check;
 mod claims;
 mod credit;
 mod engine_folders;
@@ -14,7 +15,6 @@ mod health;
 mod inventory;
 mod keeper;
 mod known_folders;
-mod metrics;
 pub mod names;
 mod order;
 mod owner;
@@ -32,57 +32,29 @@ mod unnamed;
 mod watches;
 
 use std::sync::Arc;
-use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{ConfigError, DirectoryConfig, field};
-use crate::engine::EngineContext;
+use crate::config::DirectoryConfig;
+use crate::engine_context::EngineContext;
 use crate::source::SourceContext;
 use crate::status::DirectoryStatus;
 
+pub use check::check;
 use claims::Questions;
 pub use claims::{Claims, Verdict};
 use health::Health;
-pub use metrics::DirectoryMetrics;
 pub use owner::UNKNOWN_REVISION;
 pub use plan::SALTED_STORE;
-use root::{Root, RootError};
 pub use trouble::Trouble;
 
 /// Time between two looks at the lock, the lease, the owners and the engines' settings.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Longest wait for a file system while the agent starts or stops.
 const PATIENCE: Duration = Duration::from_secs(2);
-
-/// Rejects a directory that isn't a tier. Other failures may pass, so the running agent reports them and tries again.
-pub fn check(directories: &[DirectoryConfig]) -> Result<(), ConfigError> {
-    for (i, directory) in directories.iter().enumerate() {
-        let path = directory.path.clone();
-        match unless_hung(move || Root::check(&path)) {
-            None | Some(Ok(()) | Err(RootError::Io(_) | RootError::ReadOnly)) => {}
-            Some(Err(error)) => {
-                return Err(field(
-                    &format!("directory[{i}].path"),
-                    &format!("{}: {error}", directory.path.display()),
-                ));
-            }
-        }
-    }
-    Ok(())
-}
-
-/// The result of a call to a file system; `None` if it doesn't return soon.
-pub fn unless_hung<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-    let (sender, result) = mpsc::channel();
-    std::thread::Builder::new()
-        .spawn(move || drop(sender.send(call())))
-        .ok()?;
-    result.recv_timeout(PATIENCE).ok()
-}
 
 /// Follows one directory until `stop` is cancelled.
 pub async fn run(

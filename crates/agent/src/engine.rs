@@ -18,8 +18,8 @@ use crate::clock::Backoff;
 use crate::config::EngineConfig;
 use crate::directory::{Claims, Verdict};
 use crate::discovery::{DiscoveryError, EngineFacts, discover};
+use crate::engine_context::EngineContext;
 use crate::engine_http::{EngineHttp, EngineHttpError};
-use crate::load_sync::LoadPublisher;
 use crate::metrics::{EngineLabel, SourceLabel};
 use crate::source::SourceContext;
 
@@ -30,40 +30,16 @@ use ranks::Ranks;
 const DISCOVERY_FIRST: Duration = Duration::from_millis(200);
 const DISCOVERY_LAST: Duration = Duration::from_secs(5);
 
-/// Name of the source of one rank.
-#[must_use]
-pub fn source_name(engine_url: &str, rank: u32) -> String {
-    format!("{engine_url}#{rank}")
-}
-
-/// What the tasks of all engines share, in addition to [`SourceContext`]; cheap to clone.
-#[derive(Clone)]
-pub struct EngineContext {
-    /// Agent id.
-    pub agent: String,
-    /// Host name.
-    pub host: String,
-    /// Start of the agent in milliseconds since the Unix epoch.
-    pub boot: u64,
-    /// Sends the load reports.
-    pub load: LoadPublisher,
-    /// Finds the URLs at which routers reach the engines.
-    pub advertiser: Arc<Advertiser>,
-    /// The addresses of the engine's further Pods, registered at each discovery.
-    pub followers: Arc<parking_lot::Mutex<Vec<std::net::IpAddr>>>,
-    /// Asks the directories whether an engine needs a salt.
-    pub claims: Claims,
-}
-
 /// Runs the task of one engine until `stop` is cancelled. Returns the names of the engine's sources.
 pub async fn run(
     config: EngineConfig,
     http: EngineHttp,
     context: SourceContext,
     engine_context: EngineContext,
+    claims: Claims,
     stop: CancellationToken,
 ) -> Vec<String> {
-    let mut task = EngineTask::new(config, http, context, engine_context);
+    let mut task = EngineTask::new(config, http, context, engine_context, claims);
     loop {
         tokio::select! {
             () = stop.cancelled() => break,
@@ -87,6 +63,8 @@ struct EngineTask {
     http: EngineHttp,
     context: SourceContext,
     engine_context: EngineContext,
+    /// Asks the directories whether the engine needs a salt.
+    claims: Claims,
     label: EngineLabel,
     ranks: Ranks,
     /// Result of the last successful discovery.
@@ -113,7 +91,13 @@ struct EngineTask {
 }
 
 impl EngineTask {
-    fn new(config: EngineConfig, http: EngineHttp, context: SourceContext, engine_context: EngineContext) -> Self {
+    fn new(
+        config: EngineConfig,
+        http: EngineHttp,
+        context: SourceContext,
+        engine_context: EngineContext,
+        claims: Claims,
+    ) -> Self {
         let mut ticks = interval(Duration::from_millis(context.poll.load_interval_ms));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
@@ -137,6 +121,7 @@ impl EngineTask {
             http,
             context,
             engine_context,
+            claims,
         }
     }
 
@@ -166,7 +151,7 @@ impl EngineTask {
                 self.engine_context.advertiser.clone(),
             );
             let before = self.found.as_ref().map(|found| found.facts.settings.clone());
-            let claims = self.engine_context.claims.clone();
+            let claims = self.claims.clone();
             let verdict = self.found.as_ref().and_then(|found| found.verdict.clone());
             let url = self.label.engine.clone();
             let reachable_since = self.reachable_since;

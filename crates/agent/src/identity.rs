@@ -130,6 +130,12 @@ pub(crate) fn write_atomically(path: &Path, parts: &[&[u8]]) -> io::Result<()> {
     Ok(())
 }
 
+/// Name of the source of one rank.
+#[must_use]
+pub fn source_name(engine_url: &str, rank: u32) -> String {
+    format!("{engine_url}#{rank}")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,6 +1,8 @@
 //! All metrics of the agent, with names, help texts and labels. The number of label values is bounded: sources and
 //! engines come from the configuration or are forgotten with their Pod, and the others are fixed sets.
 
+mod directories;
+
 use std::sync::atomic::AtomicU64;
 
 use cairn_ingest::RefusalReason;
@@ -9,6 +11,9 @@ use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
+
+use directories::DirectoryMetrics;
+pub(crate) use directories::OfDirectory;
 
 /// Label of the metrics of one source.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -66,7 +71,7 @@ type Ratios<L> = Family<L, Gauge<f64, AtomicU64>>;
 #[derive(Clone, Default)]
 pub struct Metrics {
     /// Directories of KV files.
-    pub directories: crate::directory::DirectoryMetrics,
+    pub directories: DirectoryMetrics,
     /// Event messages received from the engine, live and replayed.
     pub messages: Counters<SourceLabel>,
     /// KV events in the received messages.

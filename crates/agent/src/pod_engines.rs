@@ -17,8 +17,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::checkpoint;
 use crate::config::{EngineConfig, MAX_ENGINES};
+use crate::directory::Claims;
 use crate::discovery::kubernetes::{EnginePod, GroupWatches, PodState, PodTable, PodWatch};
-use crate::engine::{self, EngineContext};
+use crate::engine;
+use crate::engine_context::EngineContext;
 use crate::engine_http::EngineHttp;
 use crate::metrics::PodStateLabel;
 use crate::source::SourceContext;
@@ -37,6 +39,7 @@ const HOOK_START: Duration = Duration::from_secs(2);
 pub struct PodEngines {
     context: SourceContext,
     engine_context: EngineContext,
+    claims: Claims,
     /// The engines that are in the configuration, by URL. These engines have separate tasks.
     configured: BTreeMap<String, EngineConfig>,
     running: BTreeMap<String, PodEngine>,
@@ -87,12 +90,18 @@ struct PodEngine {
 impl PodEngines {
     /// No tasks yet. `configured` are the engines in the configuration.
     #[must_use]
-    pub fn new(context: SourceContext, engine_context: EngineContext, configured: Vec<EngineConfig>) -> Self {
+    pub fn new(
+        context: SourceContext,
+        engine_context: EngineContext,
+        claims: Claims,
+        configured: Vec<EngineConfig>,
+    ) -> Self {
         let by_url = |engine: EngineConfig| (engine.url.trim_end_matches('/').to_owned(), engine);
         let configured = configured.into_iter().map(by_url).collect();
         Self {
             context,
             engine_context,
+            claims,
             configured,
             running: BTreeMap::new(),
             groups: GroupWatches::default(),
@@ -321,7 +330,14 @@ impl PodEngines {
             leaving: leaving.clone(),
             ..self.context.clone()
         };
-        let task = tokio::spawn(engine::run(config, http, context, engine_context, stop.clone()));
+        let task = tokio::spawn(engine::run(
+            config,
+            http,
+            context,
+            engine_context,
+            self.claims.clone(),
+            stop.clone(),
+        ));
         Ok(PodEngine {
             pod: pod.clone(),
             leaving,

@@ -19,17 +19,19 @@ use crate::config::{Config, ConfigError, KubernetesConfig, field};
 use crate::deletion_cost::DeletionCosts;
 use crate::directory;
 use crate::discovery::kubernetes::{KubernetesError, PodWatch};
-use crate::engine::{self, EngineContext};
+use crate::engine;
+use crate::engine_context::EngineContext;
 use crate::engine_http::{EngineHttp, EngineHttpError};
 use crate::events::BoundSockets;
 use crate::identity::{DataDir, DataDirError, host_name};
 use crate::load_sync::LoadPublisher;
 use crate::metrics::Metrics;
+use crate::model_pools::ModelPools;
 use crate::nodes::IndexNodes;
 use crate::pod_engines::PodEngines;
 use crate::source::{SourceContext, old_urls};
 use crate::status::{EngineStatus, SourceStatus, StatusBoard, StoreStatus};
-use crate::store::{self, ModelPools};
+use crate::store;
 use crate::uplink::Uplink;
 
 /// Why the agent couldn't start.
@@ -182,7 +184,6 @@ async fn open(mut config: Config) -> Result<Running, StartError> {
             .map(|each| (each.clone(), claims.add_directory(&config.data_dir))),
     );
     let engine_context = EngineContext {
-        claims,
         agent: agent_id.clone(),
         host,
         boot: u64::try_from(boot).unwrap_or(u64::MAX),
@@ -202,7 +203,12 @@ async fn open(mut config: Config) -> Result<Running, StartError> {
             let costs = stop.clone().run_until_cancelled_owned(costs.run(interval));
             engines.spawn(async move { costs.await.unwrap_or_default() });
         }
-        let pod_engines = PodEngines::new(context.clone(), engine_context.clone(), config.engines.clone());
+        let pod_engines = PodEngines::new(
+            context.clone(),
+            engine_context.clone(),
+            claims.clone(),
+            config.engines.clone(),
+        );
         engines.spawn(pod_engines.run(pods, stop.clone()));
     } else {
         let (context, engine_context) = (context.clone(), engine_context.clone());
@@ -214,7 +220,14 @@ async fn open(mut config: Config) -> Result<Running, StartError> {
         ));
     }
     for (engine, http) in config.engines.into_iter().zip(clients) {
-        let run = engine::run(engine, http, context.clone(), engine_context.clone(), stop.clone());
+        let run = engine::run(
+            engine,
+            http,
+            context.clone(),
+            engine_context.clone(),
+            claims.clone(),
+            stop.clone(),
+        );
         engines.spawn(async move {
             run.await;
         });

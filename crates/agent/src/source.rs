@@ -25,8 +25,8 @@ use crate::config::{Limits, Poll};
 use crate::discovery::EventSource;
 use crate::events::BoundSockets;
 use crate::metrics::{Metrics, SourceLabel};
+use crate::model_pools::ModelPools;
 use crate::status::StatusBoard;
-use crate::store::ModelPools;
 use crate::uplink::{IndexMessage, StreamState, Uplink};
 
 use batch_writer::BatchWriter;

@@ -1,7 +1,7 @@
 //! Follows the KV chunks in one store, which engines write to through LMCache: `cairn tier`, Redis or Valkey.
 //!
 //! A session (`session`) passes on the store's keyspace events, and a listing of all keys. `pools` finds the pool of
-//! each key: `key` reads the model's name from the key, and [`ModelPools`] has the pools of the agent's engines. The
+//! each key: `key` reads the model's name from the key, and `ModelPools` has the pools of the agent's engines. The
 //! chunks of a pool are one source of the index (`reports`). After a lost connection, a new session lists all keys
 //! again, and the index gets the difference. Regular listings find the changes that no event announced.
 //!
@@ -11,7 +11,6 @@
 mod cluster;
 mod connection;
 pub mod key;
-mod models;
 mod pools;
 pub(crate) mod reports;
 mod session;
@@ -26,13 +25,12 @@ use tokio_util::sync::CancellationToken;
 use crate::access::AccessFiles;
 use crate::clock::Backoff;
 use crate::config::{EngineConfig, StoreAddress, StoreConfig};
-use crate::engine::EngineContext;
+use crate::engine_context::EngineContext;
 use crate::source::SourceContext;
 use crate::status::UnsafeClients;
 
 use cluster::KnownNodes;
 use connection::{Access, Connection, StoreError};
-pub use models::ModelPools;
 use pools::StorePools;
 use session::{Message, Session};
 

@@ -19,6 +19,7 @@ mod inputs;
 pub mod instructions;
 mod isolation;
 pub mod metrics;
+pub mod modules;
 pub mod ops;
 #[cfg(feature = "mocks")]
 pub mod otlp;

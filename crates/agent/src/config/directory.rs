@@ -42,36 +42,12 @@ impl DirectoryConfig {
     /// The path that commands choose: CPU memory on every Linux host.
     pub const USUAL_PATH: &str = "/dev/shm/cairn-tier";
 
-    /// Checks the values, and that an existing directory is a tier.
-    ///
-    /// # Errors
-    /// Names the invalid field and the remedy.
-    pub fn check(&self) -> Result<(), ConfigError> {
-        let all = std::slice::from_ref(self);
-        Self::validate_all(all)?;
-        crate::directory::check(all)
-    }
-
-    /// The problem, if the size exceeds that of the file system. The directory needn't exist yet.
-    #[must_use]
-    pub fn lack_of_space(&self) -> Option<String> {
-        let path = self.path.clone();
-        let space =
-            crate::directory::unless_hung(move || path.ancestors().find_map(|path| rustix::fs::statvfs(path).ok()))??;
-        // A file system without a limit has no blocks.
-        let capacity = space.f_blocks.saturating_mul(space.f_frsize);
-        let gib = capacity as f64 / f64::from(1 << 30);
-        (1..self.limit_bytes()).contains(&capacity).then(|| {
-            format!("the file system has only {gib:.1} GiB, so the directory stays below that; choose a smaller size")
-        })
-    }
-
     pub(crate) fn limit_bytes(&self) -> u64 {
         (self.size_gib * f64::from(1 << 30)) as u64
     }
 
     /// Checks all directories of an agent.
-    pub(super) fn validate_all(all: &[Self]) -> Result<(), ConfigError> {
+    pub(crate) fn validate_all(all: &[Self]) -> Result<(), ConfigError> {
         if all.len() > MAX_DIRECTORIES {
             return Err(field(
                 "directory",

@@ -71,13 +71,13 @@ pub(super) async fn watch(context: &Context) {
         );
         let metrics = &context.source.metrics.directories;
         for trouble in ended {
-            metrics.set_trouble(&context.name, trouble, false);
+            metrics.set_trouble(&context.name, trouble.name(), false);
             if let Some((_, Some(source))) = known.remove(&trouble) {
                 source.end().await;
             }
         }
         for trouble in state.troubles {
-            metrics.set_trouble(&context.name, trouble, true);
+            metrics.set_trouble(&context.name, trouble.name(), true);
             let (since, source) = known.entry(trouble).or_insert_with(|| {
                 if !trouble.is_error() {
                     tracing::warn!(directory = %context.name, "{}; {}", trouble.problem(), trouble.remedy());
@@ -92,7 +92,7 @@ pub(super) async fn watch(context: &Context) {
 }
 
 fn show(context: &Context, error: Option<String>) {
-    let replace = |status: &mut crate::StoreStatus| std::mem::replace(&mut status.last_error, error.clone());
+    let replace = |status: &mut crate::status::StoreStatus| std::mem::replace(&mut status.last_error, error.clone());
     let before = context.source.board.store(&context.name, replace);
     if let Some(error) = error.filter(|error| before.as_ref() != Some(error)) {
         tracing::warn!(directory = %context.name, "{error}");

@@ -156,7 +156,8 @@ impl<'a> Keeper<'a> {
         let context = self.context;
         let first = &plans[..plans.len().min(1)];
         let lease = first.iter().find_map(|plan| {
-            let of_store = |status: &mut crate::StoreStatus| status.pools.get(&plan.name()).map(|store| store.state);
+            let of_store =
+                |status: &mut crate::status::StoreStatus| status.pools.get(&plan.name()).map(|store| store.state);
             context.source.board.store(&context.name, of_store)
         });
         let is_held = self.is_shared && matches!(lease, Some("held" | "fenced"));

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use cairn_retention::FileRetention;
 
 use super::inventory::{Inventory, chunk_file, key};
-use super::metrics::OfDirectory;
 use super::probes::Probes;
 use super::root::Root;
 use super::skims::Skims;
@@ -15,6 +14,7 @@ use super::stores::{Names, Prompt, Stores};
 use super::survey::Survey;
 use super::unnamed::{Stored, Unnamed};
 use super::{Context, Trouble, order};
+use crate::metrics::OfDirectory;
 use crate::status::DirectoryStatus;
 
 /// Time between two writes of the order of use.

@@ -4,7 +4,7 @@
 //! (`api`) and then follows the changes (`events`). All tasks write to one table (`table`), in which a Pod has a state
 //! (`pod`) and an engine at each port (`ports`, `shared_ports`), with its own `settings` and the transfer domain of
 //! its node (`nodes`). The other Pods of a leader's
-//! `LeaderWorkerSet` group have separate watches (`followers`). `crate::pod_engines` starts and stops the tasks of the
+//! `LeaderWorkerSet` group have separate watches (`followers`). `pod_engines` starts and stops the tasks of the
 //! engines accordingly. A failure of the API changes nothing in the table.
 
 mod api;

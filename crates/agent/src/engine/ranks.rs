@@ -12,10 +12,11 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::{EngineContext, source_name};
 use crate::advertise;
 use crate::config::EngineConfig;
 use crate::discovery::EngineFacts;
+use crate::engine_context::EngineContext;
+use crate::identity::source_name;
 use crate::source::{self, EngineView, SourceContext, SourcePlan};
 
 /// Tiers that every source registers. The holder of a tier that an engine lacks stays empty.

@@ -7,7 +7,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::SourceContext;
 use crate::config::EngineConfig;
-use crate::engine::EngineContext;
+use crate::engine_context::EngineContext;
 
 /// Removes the agent's engines except `engines` each time that a source gets another id, until `stop` is cancelled.
 pub(crate) async fn run(

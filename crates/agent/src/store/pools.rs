@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::key::{self, StoreKey, Unused};
 use super::reports::{PoolReports, SharedChunks};
 use crate::config::{StoreConfig, StoreReach};
-use crate::engine::EngineContext;
+use crate::engine_context::EngineContext;
 use crate::source::SourceContext;
 
 /// Largest number of pools in one store.

@@ -11,6 +11,7 @@ mod hostile;
 mod index;
 mod kubernetes;
 mod leaving_pods;
+mod module_graph;
 mod parsers;
 mod redis;
 mod restarts;

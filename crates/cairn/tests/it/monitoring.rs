@@ -20,7 +20,7 @@ const REGISTERED: [(&str, &str); 11] = [
     ("cairn_router_", include_str!("../../../router/src/metrics.rs")),
     ("cairn_router_", include_str!("../../../router/src/metrics/savings.rs")),
     ("", include_str!("../../../agent/src/metrics.rs")),
-    ("", include_str!("../../../agent/src/directory/metrics.rs")),
+    ("", include_str!("../../../agent/src/metrics/directories.rs")),
     ("", include_str!("../../../index-node/src/metrics.rs")),
     ("", include_str!("../../../tier/src/metrics.rs")),
     ("", include_str!("../../../telemetry/src/credential_metrics.rs")),

@@ -6,8 +6,6 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 
-use super::Trouble;
-
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct Label {
     directory: String,
@@ -29,10 +27,10 @@ pub struct DirectoryMetrics {
 }
 
 /// The metrics of one directory.
-pub(super) struct OfDirectory {
-    pub(super) bytes: Gauge,
-    pub(super) deleted_files: Counter,
-    pub(super) dropped_prompts: Counter,
+pub(crate) struct OfDirectory {
+    pub(crate) bytes: Gauge,
+    pub(crate) deleted_files: Counter,
+    pub(crate) dropped_prompts: Counter,
 }
 
 impl DirectoryMetrics {
@@ -61,15 +59,15 @@ impl DirectoryMetrics {
         });
     }
 
-    pub(super) fn set_trouble(&self, directory: &str, trouble: Trouble, is_present: bool) {
+    pub(crate) fn set_trouble(&self, directory: &str, trouble: &'static str, is_present: bool) {
         let label = TroubleLabel {
             directory: directory.to_owned(),
-            trouble: trouble.name(),
+            trouble,
         };
         self.troubles.get_or_create(&label).set(is_present.into());
     }
 
-    pub(super) fn of(&self, directory: &str) -> OfDirectory {
+    pub(crate) fn of(&self, directory: &str) -> OfDirectory {
         let directory = directory.to_owned();
         let label = Label { directory };
         OfDirectory {
