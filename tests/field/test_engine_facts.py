@@ -18,11 +18,12 @@ def slots(router):
     return [worker["max_num_seqs"] for worker in router.status()["workers"]]
 
 
-def start(today, engines, has_agent, roles=(), discovery_ms=200, **settings):
+def start(today, engines, has_agent, roles=(), discovery_ms=200, of_engines=(), **settings):
     """A router that learns of the engines from an agent, or a trainer's router."""
     if not has_agent:
         return today.router(engines, roles, training=TRAINING, **settings)
-    today.agent(index := today.index(), [{"url": engine.url} for engine in engines], poll={"discovery_interval_ms": discovery_ms})
+    sections = [{"url": engine.url, **dict(of_engines)} for engine in engines]
+    today.agent(index := today.index(), sections, poll={"discovery_interval_ms": discovery_ms})
     return today.router_of(index, engines, **settings)
 
 
@@ -61,24 +62,25 @@ def test_trainers_router_learns_the_slots_from_rollouts(today):
 @pytest.mark.parametrize("has_agent", [True, False])
 def test_splits_follow_a_role_switch(today, has_agent):
     def half(role, port):
-        engine = sglang(disaggregation_mode=role, disaggregation_bootstrap_port=port)
+        engine = sglang(disaggregation_mode=role, disaggregation_bootstrap_port=port, attn_dp_size=2)
         engine.role = role
         engine.routes["/model_info"] = lambda _: Reply(200, {"model_path": "/models/m", "disaggregation_mode": engine.role})
         return engine
 
     first, second = engines = [half("prefill", 9001), half("decode", 9002)]
-    # The agent never reads the switch.
-    router = start(today, engines, has_agent, ["prefill", "decode"], discovery_ms=600_000)
+    # The agent never reads the switch. It registers a decode engine's ranks and domain in place of a bootstrap address.
+    router = start(today, engines, has_agent, ["prefill", "decode"], discovery_ms=600_000, of_engines={"transfer_domain": "a"})
 
-    def bootstrap_port():
+    def bootstrap_address():
         """That of the prefill engine, as both engines get it."""
         if router.complete({"model": "m", "prompt": tokens(1, 600)}).status != 200:
             return None
-        return {request.json()["bootstrap_port"] for engine in engines for request in engine.completions()[-1:]}
+        sent = [request.json() for engine in engines for request in engine.completions()[-1:]]
+        return {(half["bootstrap_host"], half["bootstrap_port"]) for half in sent}
 
-    today.eventually("the first engine prefills", 0, lambda: bootstrap_port() == {9001})
+    today.eventually("the first engine prefills", 0, lambda: bootstrap_address() == {("127.0.0.1", 9001)})
     first.role, second.role = "decode", "prefill"
-    today.eventually("the second engine prefills", 0, lambda: bootstrap_port() == {9002})
+    today.eventually("the second engine prefills", 0, lambda: bootstrap_address() == {("127.0.0.1", 9002)})
 
 
 @pytest.mark.parametrize("has_agent", [True, False])

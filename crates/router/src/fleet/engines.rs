@@ -366,6 +366,10 @@ impl Engine {
         if let Some(served) = self.served() {
             spec.role = served.present.role_instead_of(spec.role);
         }
+        // SGLang's decode workers have their parameters in place of an address.
+        if let Some(parameters) = spec.bootstrap.take_if(|text| text.starts_with(';')) {
+            spec.engine_kind.push_str(&parameters);
+        }
         let reported = || self.settings()?.bootstrap(self.origin.hostname(), spec.role);
         spec.bootstrap = spec.bootstrap.or_else(reported);
         spec
