@@ -75,6 +75,8 @@ pub struct State {
     pub mode: Mode,
     /// Behaves like SGLang where the types differ.
     pub sglang: bool,
+    /// The owner of the models, if the server is neither vLLM nor SGLang.
+    pub owner: Option<&'static str>,
     /// As SGLang, reports this mode instead of `prefill`.
     pub disaggregation_mode: Option<&'static str>,
     /// Served names, with the parent of each adapter.

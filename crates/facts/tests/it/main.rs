@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, missing_docs)]
 
+mod descriptions;
 mod parsers;
 mod sglang;
 mod vllm;

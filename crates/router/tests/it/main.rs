@@ -12,6 +12,7 @@ mod cluster;
 mod connections;
 mod console;
 mod disaggregation;
+mod engine_requests;
 mod engine_states;
 mod explain;
 mod faults;

@@ -79,7 +79,7 @@ impl State {
     }
 
     fn model_list(&self) -> Value {
-        let owner = if self.sglang { "sglang" } else { "vllm" };
+        let owner = self.owner.unwrap_or(if self.sglang { "sglang" } else { "vllm" });
         let cards = self.models.iter().map(|(id, parent)| {
             let is_name = self.sglang || parent.is_some();
             let root = if is_name { Some(id) } else { self.root.as_ref() };
