@@ -3,7 +3,7 @@
 pub mod kubernetes;
 mod sources;
 
-use cairn_facts::{EngineMetrics, GENERIC_NAME, Models, Place, Present, ReadError, Settings, missing_metrics};
+use cairn_facts::{EngineMetrics, Models, Place, Present, ReadError, Settings, dialect, missing_metrics, recognize};
 use cairn_index::{EngineType, Lockstep, Revision, Role};
 
 use crate::advertise::{self, AdvertiseError};
@@ -19,10 +19,8 @@ const DEFAULT_BLOCK_SIZE: u32 = 16;
 /// Everything that discovery finds out about one engine.
 #[derive(Clone, PartialEq, Debug)]
 pub struct EngineFacts {
-    /// The engine type whose protocols are used.
+    /// The engine's family. It is generic if neither the engine nor the configuration names a type or KV events.
     pub engine_type: EngineType,
-    /// Whether the engine only has OpenAI's API: neither the engine nor the configuration names a type or KV events.
-    pub is_generic: bool,
     /// Whether the engine is behind NVIDIA NIM's proxy, which has its own paths for health and metrics.
     pub is_nim: bool,
     /// Names of the base model; the first is the model's own name, the others are aliases.
@@ -57,7 +55,7 @@ impl EngineFacts {
     /// The engine's type, as shown to operators.
     #[must_use]
     pub fn name(&self) -> &'static str {
-        name_of(self.engine_type, self.is_generic)
+        self.engine_type.as_str()
     }
 
     /// Name of the engine's pool.
@@ -98,10 +96,6 @@ impl EngineFacts {
         };
         config.lockstep.apply(self.settings.stepping.lockstep(place, rank))
     }
-}
-
-fn name_of(engine_type: EngineType, is_generic: bool) -> &'static str {
-    if is_generic { GENERIC_NAME } else { engine_type.as_str() }
 }
 
 /// Why discovery failed. The caller retries.
@@ -158,7 +152,11 @@ pub async fn discover(
         ReadError::Invalid { .. } => unusable(error.to_string()),
     };
     let models = Models::read(http).await.map_err(failed)?;
-    let metrics = EngineMetrics::read(http)
+    let identify = |of_metrics: Option<EngineType>, of_events: Option<EngineType>| match config.kind {
+        EngineTypeConfig::Fixed(engine_type) => engine_type,
+        EngineTypeConfig::Auto => recognize([models.owner, of_metrics, of_events]),
+    };
+    let metrics = EngineMetrics::read(http, identify(None, None))
         .await
         .map_err(ReadError::Request)
         .map_err(failed)?;
@@ -167,10 +165,8 @@ pub async fn discover(
             "GET /v1/models lists no model; check that this is an OpenAI-compatible engine that has finished loading";
         return Err(unusable(fault.to_owned()));
     }
-    let engine_type = match config.kind {
-        EngineTypeConfig::Fixed(engine_type) => engine_type,
-        EngineTypeConfig::Auto => models.engine_type(metrics.as_ref()),
-    };
+    let of_metrics = metrics.as_ref().and_then(|metrics| metrics.engine_type);
+    let engine_type = identify(of_metrics, None);
     let settings = Settings::read(http, engine_type, metrics.as_ref(), before)
         .await
         .map_err(failed)?;
@@ -178,13 +174,14 @@ pub async fn discover(
     let present = settings.complete(&own);
     let events = sources::find(http, config, &settings)?;
     let has_events = events.values().any(Option::is_some);
-    let is_generic = config.kind == EngineTypeConfig::Auto && !has_events && models.is_generic(metrics.as_ref());
+    // A server with KV events is no generic one.
+    let engine_type = identify(of_metrics, has_events.then_some(EngineType::FALLBACK));
     let is_nim = metrics.as_ref().is_some_and(|metrics| metrics.is_nim);
     let model_root = present.model_path.or(models.root);
     let revision = match config.revision_only && !config.revision.is_empty() {
         true => Revision::default(),
         false => Revision {
-            engine: Revision::chosen([Some(name_of(engine_type, is_generic)), settings.version.as_deref()]),
+            engine: Revision::chosen([Some(engine_type.as_str()), settings.version.as_deref()]),
             model: model_root
                 .as_deref()
                 .unwrap_or_default()
@@ -195,13 +192,12 @@ pub async fn discover(
             name: String::new(),
         },
     };
-    let lacks_events = config.events == EventsConfig::Auto && !has_events && !is_generic;
+    let lacks_events = config.events == EventsConfig::Auto && !has_events && dialect(engine_type).advice.is_some();
     let block_size = config.engine_block_size.unwrap_or(settings.cache.block_size);
     // No flag gives a later port of SGLang's Rust front end a metrics page.
     let is_later_port = settings.ranks_of_engine.is_some() && !settings.ranks.contains(&0);
     Ok(EngineFacts {
         engine_type,
-        is_generic,
         is_nim,
         models: models.names,
         adapters: models.adapters.into_iter().map(|adapter| adapter.name).collect(),
@@ -217,7 +213,7 @@ pub async fn discover(
             block_size
         },
         role: own.role_instead_of(config.role.resolve(present.role)),
-        missing_metrics: match is_generic || is_later_port {
+        missing_metrics: match is_later_port {
             true => Vec::new(),
             false => missing_metrics(engine_type, metrics.as_ref()),
         },

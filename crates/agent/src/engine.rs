@@ -6,7 +6,7 @@ mod ranks;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cairn_facts::{EngineMetrics, NIM_HEALTH_PATH, RankMetrics, ReadError, Settings, health_path};
+use cairn_facts::{EngineMetrics, NIM_HEALTH_PATH, RankMetrics, ReadError, Settings, dialect};
 use cairn_net::security::is_link_local;
 use cairn_proto::{limits, v1};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
@@ -165,7 +165,7 @@ impl EngineTask {
         let Some(found) = &self.found else { return };
         let health = match found.facts.is_nim {
             true => NIM_HEALTH_PATH,
-            false => health_path(found.facts.engine_type),
+            false => dialect(found.facts.engine_type).routes.health,
         };
         let reading = read_metrics(&self.http, &found.facts);
         let (metrics, health) = tokio::join!(reading, self.http.probe(health));
@@ -349,12 +349,14 @@ impl EngineTask {
 
 /// `None` if the engine reports no load. Of the ports of SGLang's Rust front end, only the first has a metrics page.
 async fn read_metrics(http: &EngineHttp, facts: &EngineFacts) -> Result<Option<EngineMetrics>, EngineHttpError> {
-    match EngineMetrics::read_known(http, facts.is_nim).await? {
-        None if facts.settings.ranks_of_engine.is_some() => match EngineMetrics::read_loads_of_sglang(http).await {
-            Ok(loads) => Ok(Some(loads)),
-            Err(ReadError::Request(error)) if !error.is_absent() => Err(error),
-            Err(ReadError::Request(_) | ReadError::Invalid { .. }) => Ok(None),
-        },
+    match EngineMetrics::read_known(http, facts.engine_type, facts.is_nim).await? {
+        None if facts.settings.ranks_of_engine.is_some() => {
+            match EngineMetrics::read_loads(http, facts.engine_type).await {
+                Ok(loads) => Ok(Some(loads)),
+                Err(ReadError::Request(error)) if !error.is_absent() => Err(error),
+                Err(ReadError::Request(_) | ReadError::Invalid { .. }) => Ok(None),
+            }
+        }
         page => Ok(page),
     }
 }

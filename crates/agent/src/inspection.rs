@@ -14,7 +14,7 @@ use crate::engine::reject_link_local;
 use crate::engine_http::{EngineHttp, EngineHttpError};
 
 pub use block_watch::BlockWatch;
-pub use cairn_facts::{EventFlags, GENERIC_NAME};
+pub use cairn_facts::{Advice, ChatRoute, Dialect, EventFlags, Tasks, dialect, titles};
 
 /// Why an engine can't be inspected.
 #[derive(Debug, thiserror::Error)]
@@ -52,24 +52,11 @@ pub enum Events {
     Unknown,
 }
 
-/// The requests that an engine's API takes. vLLM calls embeddings, scores and classes *pooling*.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Tasks {
-    /// The engine shows no sign of pooling.
-    Generation,
-    /// The engine generates no text.
-    Pooling,
-    /// The engine has the routes of both, so only its requests show the kind of model.
-    Both,
-}
-
 /// The settings that an engine reports.
 #[derive(Clone, Debug)]
 pub struct Inspection {
-    /// The engine type whose protocols are used.
+    /// The engine's family.
     pub engine_type: EngineType,
-    /// Whether the engine only has OpenAI's API, so that no flag of vLLM or SGLang applies.
-    pub is_generic: bool,
     /// Whether the engine is behind NVIDIA NIM's proxy.
     pub is_nim: bool,
     /// The requests that the engine takes.
@@ -96,6 +83,20 @@ pub struct Inspection {
     pub config_warnings: Value,
     /// The `date` header of the last response.
     pub date: Option<String>,
+}
+
+impl Inspection {
+    /// What the engines of this family can do.
+    #[must_use]
+    pub fn dialect(&self) -> &'static Dialect {
+        dialect(self.engine_type)
+    }
+
+    /// `None` if Cairn knows neither the server's flags nor its caches.
+    #[must_use]
+    pub fn advice(&self) -> Option<&'static Advice> {
+        self.dialect().advice.as_ref()
+    }
 }
 
 /// Client for one engine.
@@ -140,9 +141,8 @@ impl EngineClient {
             .map(|(rank, source)| (rank - first_rank, source.map_or(without_sockets.clone(), Events::from)));
         Ok(Inspection {
             engine_type: facts.engine_type,
-            is_generic: facts.is_generic,
             is_nim: facts.is_nim,
-            tasks: self.tasks(facts.engine_type).await,
+            tasks: Tasks::read(&self.http, facts.engine_type).await,
             version: settings.version,
             models: facts.models,
             block_size: facts.block_size,
@@ -156,30 +156,6 @@ impl EngineClient {
             // Read last, so that the date is current.
             date: self.http.date("/v1/models").await?,
         })
-    }
-
-    async fn tasks(&self, engine_type: EngineType) -> Tasks {
-        match engine_type {
-            EngineType::Sglang => match self.http.json("/model_info").await {
-                Ok(info) if info["is_generation"] == false => Tasks::Pooling,
-                Ok(_) | Err(_) => Tasks::Generation,
-            },
-            // vLLM has only the routes of its model's tasks.
-            EngineType::Vllm if !self.takes_post("/v1/embeddings").await && !self.takes_post("/pooling").await => {
-                Tasks::Generation
-            }
-            EngineType::Vllm
-                if self.takes_post("/v1/completions").await || self.takes_post("/v1/chat/completions").await =>
-            {
-                Tasks::Both
-            }
-            EngineType::Vllm => Tasks::Pooling,
-        }
-    }
-
-    /// Whether the engine has a route, which then rejects `GET` with status 405 instead of 404.
-    async fn takes_post(&self, path: &str) -> bool {
-        matches!(self.http.probe(path).await, Err(EngineHttpError::Status { status, .. }) if status == 405)
     }
 
     /// Posts a JSON document and returns the JSON response. `rank` is the data-parallel rank that has to serve the request.

@@ -1,12 +1,12 @@
 //! The task of one source: passes messages and time to the ingest core and executes the effects that the core returns.
 
 pub(crate) mod batch_writer;
-mod description;
 mod event_reader;
 pub(crate) mod old_urls;
 mod persistence;
 mod publishing;
 pub(crate) mod registration;
+mod spec_cache;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,9 +30,9 @@ use crate::status::StatusBoard;
 use crate::uplink::{IndexMessage, StreamState, Uplink};
 
 use batch_writer::BatchWriter;
-use description::Description;
 use event_reader::EventReader;
 use registration::{IndexReply, RegisterResult, SourceRegistration};
+use spec_cache::SpecCache;
 
 /// How often the core checks timeouts.
 const TICK: Duration = Duration::from_millis(100);
@@ -123,7 +123,7 @@ struct SourceTask {
     reader: EventReader,
     writer: BatchWriter,
     registration: SourceRegistration,
-    description: Description,
+    spec_cache: SpecCache,
     checkpoint: CheckpointFile,
     /// Whether the core's state has changed since the last checkpoint.
     dirty: bool,
@@ -161,7 +161,7 @@ impl SourceTask {
             reader: EventReader::new(&plan, &context),
             writer: BatchWriter::new(&context, &plan.pool),
             registration: SourceRegistration::new(context.uplink.clone()),
-            description: Description::default(),
+            spec_cache: SpecCache::default(),
             next_checkpoint: Instant::now() + Duration::from_millis(context.poll.checkpoint_interval_ms),
             core: None,
             dirty: false,
@@ -379,7 +379,7 @@ impl SourceTask {
     fn describe(&mut self) -> Arc<SourceSpec> {
         let reuse = self.core.as_ref().map(Source::reuse).unwrap_or_default();
         let is_leaving = self.context.leaving.load(Ordering::Relaxed);
-        let spec = self.description.of(&self.view.borrow().spec, reuse, is_leaving);
+        let spec = self.spec_cache.of(&self.view.borrow().spec, reuse, is_leaving);
         if self.registration.spec_changed(&spec)
             && let Some(core) = &mut self.core
         {

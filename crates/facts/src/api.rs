@@ -101,3 +101,8 @@ pub(crate) fn is_unanswered<A: Api>(error: &ReadError<A::Error>) -> bool {
 pub(crate) fn is_unavailable<A: Api>(error: &A::Error) -> bool {
     matches!(A::status(error), None | Some(502..=504))
 }
+
+/// A positive number.
+pub(crate) fn count(value: &Value) -> Option<u32> {
+    u32::try_from(value.as_u64()?).ok().filter(|count| *count > 0)
+}

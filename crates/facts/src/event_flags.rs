@@ -5,6 +5,8 @@
 
 use cairn_index::EngineType;
 
+use crate::dialects::dialect;
+
 const RELAY: &str = "forward both event ports from IPv6 to IPv4 next to the engine: docs/connect.md#ipv6";
 const FREE_PORTS: &str = "in the engine's --kv-events-config, write \"endpoint\":\"tcp://*:0\",\"replay_endpoint\":\"tcp://*:0\", \
                           and let Cairn read the ports from the engine: docs/connect.md#ipv6";
@@ -24,7 +26,7 @@ impl EventFlags {
         Self {
             engine_type,
             is_ipv6: address.contains("://["),
-            can_choose_ports: engine_type == EngineType::Vllm,
+            can_choose_ports: dialect(engine_type).events.can_choose_ports,
         }
     }
 
@@ -51,13 +53,7 @@ impl EventFlags {
     #[must_use]
     pub fn advice(self) -> String {
         let [events, replay] = self.endpoints();
-        let switch = match self.engine_type {
-            EngineType::Vllm => r#""enable_kv_cache_events":true,"#,
-            EngineType::Sglang => "",
-        };
-        let flag = format!(
-            r#"--kv-events-config '{{{switch}"publisher":"zmq","endpoint":"{events}","replay_endpoint":"{replay}"}}'"#
-        );
+        let flag = (dialect(self.engine_type).events.flag)(events, replay);
         if self.is_ipv6 && !self.can_choose_ports {
             format!("{flag}, and {RELAY}")
         } else {
@@ -79,7 +75,7 @@ mod tests {
 
     #[test]
     fn ipv6_needs_free_ports_or_a_relay() {
-        for engine_type in EngineType::ALL {
+        for engine_type in [EngineType::Vllm, EngineType::Sglang, EngineType::Generic] {
             let ipv4 = EventFlags::new(engine_type, "http://10.0.0.7:8000");
             assert!(
                 ipv4.advice()

@@ -10,41 +10,46 @@
 //! | [`Settings`] | ranks, slots, [cache](CacheFacts), [event sockets](Events), [lockstep](Stepping) |
 //! | [`EngineMetrics`], [`Loads`] | load and counters of each rank |
 //! | [`Activity`] | whether the engine is paused or asleep |
+//! | [`Tasks`] | whether the engine generates text |
+//!
+//! A [`Dialect`] has what is true of all engines of a family.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, missing_docs))]
 
 mod activity;
 mod api;
 mod cache;
+mod dialect;
+mod dialects;
 mod event_flags;
 mod events;
-mod followers;
-mod generic;
 mod loads;
 mod metrics;
 mod models;
 mod present;
 mod priorities;
 pub mod prometheus_text;
-mod salt;
 mod salt_gaps;
-mod server_info;
 mod settings;
 mod stepping;
+mod tasks;
 
-pub use activity::{Activity, NIM_HEALTH_PATH, health_path};
+pub use activity::{Activity, NIM_HEALTH_PATH};
 pub use api::{Api, Effort, ReadError, Route, is_absent};
 pub use cache::CacheFacts;
+pub use dialect::{
+    AbortRoute, AdapterRoutes, Advice, ChatKind, ChatRoute, Dialect, EventSetup, FileKind, Members, Names, Ranks,
+    Routes, SaltRules, SplitKind,
+};
+pub use dialects::{dialect, recognize, titles};
 pub use event_flags::EventFlags;
 pub use events::{Events, Sockets};
-pub use followers::{followers, set_followers};
-pub use generic::{GENERIC_NAME, engine_name, set_generic};
 pub use loads::{Load, Loads};
 pub use metrics::{AdapterSlots, CpuReaders, EngineMetrics, MAX_RANKS, RankMetrics, missing_metrics};
 pub use models::{Adapter, Models};
 pub use present::Present;
 pub use priorities::Priorities;
-pub use salt::{salt, set_salt};
-pub use salt_gaps::SaltGaps;
+pub use salt_gaps::{ReleaseNumber, SaltGaps};
 pub use settings::Settings;
 pub use stepping::{Place, Stepping};
+pub use tasks::Tasks;

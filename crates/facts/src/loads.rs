@@ -3,13 +3,10 @@
 use std::collections::BTreeMap;
 
 use cairn_index::EngineType;
-use serde_json::Value;
 
-use crate::api::{Api, Effort, ReadError, Route};
+use crate::api::{Api, ReadError};
+use crate::dialects;
 use crate::metrics::{EngineMetrics, MAX_RANKS, RankMetrics};
-
-/// Unlike SGLang's metrics page, this route needs no `--enable-metrics`.
-const LOADS: Route = Route::new("/v1/loads?include=core", Effort::Small);
 
 /// The load of one rank.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -42,17 +39,19 @@ impl Loads {
     /// # Errors
     /// When the request fails.
     pub async fn read<A: Api>(api: &A, engine_type: EngineType) -> Result<Self, ReadError<A::Error>> {
-        Ok(Self(match engine_type {
-            EngineType::Vllm => {
-                let page = EngineMetrics::read(api).await.map_err(ReadError::Request)?;
-                Reading::Metrics(page.unwrap_or_default())
-            }
-            EngineType::Sglang => {
-                let reply = LOADS.json(api).await?;
-                let loads = reply["loads"].as_array().into_iter().flatten();
-                Reading::ByRank(loads.filter_map(of_sglang).collect())
-            }
-        }))
+        dialects::read_loads(api, engine_type).await
+    }
+
+    /// Reads the loads on the metrics page.
+    pub(crate) async fn read_page<A: Api>(api: &A, engine_type: EngineType) -> Result<Self, ReadError<A::Error>> {
+        let page = EngineMetrics::read(api, engine_type)
+            .await
+            .map_err(ReadError::Request)?;
+        Ok(Self(Reading::Metrics(page.unwrap_or_default())))
+    }
+
+    pub(crate) fn by_rank(loads: BTreeMap<u64, Load>) -> Self {
+        Self(Reading::ByRank(loads))
     }
 
     /// The load of `rank`, numbered as in requests. `ranks` is the number of ranks.
@@ -67,25 +66,16 @@ impl Loads {
     }
 }
 
-fn of_sglang(load: &Value) -> Option<(u64, Load)> {
-    let read = Load {
-        running: load["num_running_reqs"].as_f64()? as u32,
-        waiting: load["num_waiting_reqs"].as_f64()? as u32,
-        kv_usage: load["token_usage"].as_f64()?.clamp(0.0, 1.0) as f32,
-        processed_tokens: None,
-        generated_tokens: None,
-    };
-    Some((load["dp_rank"].as_u64().unwrap_or(0), read))
-}
-
 impl EngineMetrics {
-    /// Queries the rank's load from a port of SGLang's Rust front end that has no metrics page.
+    /// Reads only the loads, from an API server that has no metrics page.
     ///
     /// # Errors
     /// When the request fails.
-    pub async fn read_loads_of_sglang<A: Api>(api: &A) -> Result<Self, ReadError<A::Error>> {
-        let reply = LOADS.json(api).await?;
-        let loads = reply["loads"].as_array().into_iter().flatten().filter_map(of_sglang);
+    pub async fn read_loads<A: Api>(api: &A, engine_type: EngineType) -> Result<Self, ReadError<A::Error>> {
+        let loads = match Loads::read(api, engine_type).await?.0 {
+            Reading::Metrics(metrics) => return Ok(metrics),
+            Reading::ByRank(loads) => loads,
+        };
         let of_rank = |(rank, load): (u64, Load)| {
             let metrics = RankMetrics {
                 running: load.running,
@@ -96,7 +86,7 @@ impl EngineMetrics {
             Some((u32::try_from(rank).ok().filter(|rank| *rank < MAX_RANKS)?, metrics))
         };
         Ok(Self {
-            ranks: loads.filter_map(of_rank).collect(),
+            ranks: loads.into_iter().filter_map(of_rank).collect(),
             ..Self::default()
         })
     }

@@ -1,16 +1,15 @@
 //! Reads an engine's `/metrics` page: load per rank, cache size, sleep state and process start time.
 
-mod sglang;
-mod vllm;
-
 use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_index::EngineType;
 
 use crate::api::{Api, Effort, Route, is_absent, is_unavailable};
+use crate::dialects::dialect;
 use crate::prometheus_text::{Reader, Sample};
 
-const METRICS: Route = Route::new("/metrics", Effort::Large);
+/// The usual path of the page.
+pub(crate) const METRICS: Route = Route::new("/metrics", Effort::Large);
 /// NVIDIA NIM's proxy serves the engine's page here, and hides the engine's other routes.
 const NIM_METRICS: Route = Route::new("/v1/metrics", Effort::Large);
 
@@ -27,7 +26,7 @@ const START_TIME: &str = "process_start_time_seconds";
 /// What the samples of a metric change. A metric can have several samples that differ in other labels, so counts of
 /// parts are added up.
 #[derive(Clone, Copy)]
-enum Update {
+pub(crate) enum Update {
     /// The metrics of the scheduler process that the sample belongs to.
     Process(fn(&mut RankMetrics, &Sample)),
     /// The metrics of the whole engine, for samples that name no rank.
@@ -36,17 +35,17 @@ enum Update {
 
 /// A scheduler process. All processes of a rank schedule the same requests, so only the first process counts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Process {
+pub(crate) struct Process {
     /// Data-parallel rank.
-    rank: u32,
+    pub rank: u32,
     /// Pipeline-parallel rank.
-    stage: u32,
+    pub stage: u32,
     /// Tensor-parallel rank.
-    shard: u32,
+    pub shard: u32,
 }
 
 /// The metric names of one engine type.
-trait MetricNames: Sync {
+pub(crate) trait MetricNames: Sync {
     /// Names to read, of every supported version, and what their samples change.
     fn updates(&self) -> &'static [(&'static str, Update)];
 
@@ -60,11 +59,8 @@ trait MetricNames: Sync {
     fn missing(&self, names: Option<&BTreeSet<&str>>) -> Vec<&'static str>;
 }
 
-fn names_of(engine_type: EngineType) -> &'static dyn MetricNames {
-    match engine_type {
-        EngineType::Vllm => &vllm::Vllm,
-        EngineType::Sglang => &sglang::Sglang,
-    }
+fn names_of(engine_type: EngineType) -> Option<&'static dyn MetricNames> {
+    dialect(engine_type).metric_names
 }
 
 /// Metrics of one data-parallel rank.
@@ -117,17 +113,17 @@ pub struct RankMetrics {
 }
 
 impl RankMetrics {
-    fn add_prefill_time(&mut self, sample: &Sample) {
+    pub(crate) fn add_prefill_time(&mut self, sample: &Sample) {
         self.prefill_us = self.prefill_us.saturating_add(to_u64(sample.value * 1e6));
     }
 
-    fn add_generated(&mut self, sample: &Sample) {
+    pub(crate) fn add_generated(&mut self, sample: &Sample) {
         self.add_processed(sample);
         let before = self.generated_tokens.unwrap_or(0);
         self.generated_tokens = Some(before.saturating_add(to_u64(sample.value)));
     }
 
-    fn add_processed(&mut self, sample: &Sample) {
+    pub(crate) fn add_processed(&mut self, sample: &Sample) {
         let before = self.processed_tokens.unwrap_or(0);
         self.processed_tokens = Some(before.saturating_add(to_u64(sample.value)));
     }
@@ -141,7 +137,7 @@ pub struct AdapterSlots {
     /// Adapters that have running requests.
     pub running: Vec<String>,
     /// Time of the sample that named the running adapters, in Unix seconds.
-    at: f64,
+    pub(crate) at: f64,
 }
 
 /// The workers that can read the CPU cache of an engine's KV connector.
@@ -182,16 +178,17 @@ struct Page {
 }
 
 impl EngineMetrics {
-    /// Reads an engine's metrics page, at its own path or else at NIM's; `None` if there is no such page.
+    /// Reads an engine's metrics page, at the path of its type or else at NIM's; `None` if there is no such page.
+    /// The names of all types are read, since they may show that the engine has another one.
     ///
     /// # Errors
     /// When the request fails.
-    pub async fn read<A: Api>(api: &A) -> Result<Option<Self>, A::Error> {
-        if let Some(page) = Self::read_known(api, false).await? {
+    pub async fn read<A: Api>(api: &A, engine_type: EngineType) -> Result<Option<Self>, A::Error> {
+        if let Some(page) = Self::read_known(api, engine_type, false).await? {
             return Ok(Some(page));
         }
         // Other servers answer an unknown path below `/v1` with any status or content.
-        match Self::read_known(api, true).await {
+        match Self::read_known(api, engine_type, true).await {
             Err(error) if is_unavailable::<A>(&error) => Err(error),
             reply => Ok(reply.ok().flatten().filter(|page| page.engine_type.is_some())),
         }
@@ -201,8 +198,12 @@ impl EngineMetrics {
     ///
     /// # Errors
     /// When the request fails.
-    pub async fn read_known<A: Api>(api: &A, is_nim: bool) -> Result<Option<Self>, A::Error> {
-        let route = if is_nim { NIM_METRICS } else { METRICS };
+    pub async fn read_known<A: Api>(api: &A, engine_type: EngineType, is_nim: bool) -> Result<Option<Self>, A::Error> {
+        let route = if is_nim {
+            NIM_METRICS
+        } else {
+            dialect(engine_type).routes.metrics
+        };
         let mut page = Page::default();
         page.metrics.is_nim = is_nim;
         let wanted = wanted_names();
@@ -220,7 +221,7 @@ impl EngineMetrics {
 /// The metrics for load and cache use that an engine with this page lacks.
 #[must_use]
 pub fn missing_metrics(engine_type: EngineType, page: Option<&EngineMetrics>) -> Vec<&'static str> {
-    names_of(engine_type).missing(page.map(|page| &page.names))
+    names_of(engine_type).map_or_else(Vec::new, |names| names.missing(page.map(|page| &page.names)))
 }
 
 impl Page {
@@ -230,7 +231,7 @@ impl Page {
             return;
         }
         for engine_type in EngineType::ALL {
-            let names = names_of(engine_type);
+            let Some(names) = names_of(engine_type) else { continue };
             let Some((name, update)) = names.updates().iter().find(|(name, _)| *name == sample.name) else {
                 continue;
             };
@@ -259,8 +260,8 @@ impl Page {
             // Sorted, so that the first process of each rank comes first.
             metrics.ranks.entry(process.rank).or_insert(values);
         }
-        if let Some(engine_type) = metrics.engine_type {
-            names_of(engine_type).complete(&mut metrics.ranks, &self.engine);
+        if let Some(names) = metrics.engine_type.and_then(names_of) {
+            names.complete(&mut metrics.ranks, &self.engine);
         }
         metrics
     }
@@ -269,19 +270,20 @@ impl Page {
 fn wanted_names() -> Vec<&'static str> {
     let of_engines = EngineType::ALL
         .into_iter()
-        .flat_map(|engine_type| names_of(engine_type).updates());
+        .filter_map(names_of)
+        .flat_map(MetricNames::updates);
     std::iter::once(START_TIME)
         .chain(of_engines.map(|(name, _)| *name))
         .collect()
 }
 
 /// The number in a label; 0 if the label is missing or isn't a number, as with engines of a single rank.
-fn rank_label(sample: &Sample, label: &str) -> u32 {
+pub(crate) fn rank_label(sample: &Sample, label: &str) -> u32 {
     sample.label(label).and_then(|rank| rank.parse().ok()).unwrap_or(0)
 }
 
 /// NaN and infinities become 0, as in the functions below.
-fn to_u32(value: f64) -> u32 {
+pub(crate) fn to_u32(value: f64) -> u32 {
     if value.is_finite() {
         value.clamp(0.0, f64::from(u32::MAX)) as u32
     } else {
@@ -289,7 +291,7 @@ fn to_u32(value: f64) -> u32 {
     }
 }
 
-fn to_u64(value: f64) -> u64 {
+pub(crate) fn to_u64(value: f64) -> u64 {
     if value.is_finite() && value > 0.0 {
         value as u64
     } else {
@@ -297,7 +299,7 @@ fn to_u64(value: f64) -> u64 {
     }
 }
 
-fn ratio(value: f64) -> f32 {
+pub(crate) fn ratio(value: f64) -> f32 {
     if value.is_finite() {
         value.clamp(0.0, 1.0) as f32
     } else {

@@ -4,7 +4,7 @@ use cairn_index::EngineType;
 use serde_json::Value;
 
 use crate::api::{Api, Effort, ReadError, Route};
-use crate::metrics::EngineMetrics;
+use crate::dialects::dialect;
 
 const MODELS: Route = Route::new("/v1/models", Effort::Small);
 /// Entries with longer names are ignored.
@@ -23,7 +23,7 @@ pub struct Models {
     pub max_model_len: Option<u32>,
     /// The engine type named as the model's owner.
     pub owner: Option<EngineType>,
-    /// Whether the `names` are different models, as at Ollama. Only vLLM's or SGLang's name as the owner, or a common
+    /// Whether the `names` are different models, as at Ollama. Only a known family as the owner, or a common
     /// `root`, shows that they are one.
     pub are_several: bool,
 }
@@ -67,8 +67,8 @@ impl Models {
                 continue;
             }
             let limit = card["max_model_len"].as_u64().and_then(|n| n.try_into().ok());
-            let mut types = EngineType::ALL.into_iter();
-            models.owner = models.owner.or(types.find(|known| card["owned_by"] == known.as_str()));
+            let is_owner = |known: &EngineType| dialect(*known).owner.is_some_and(|owner| card["owned_by"] == owner);
+            models.owner = models.owner.or(EngineType::ALL.into_iter().find(is_owner));
             models.root = models.root.or(root.map(str::to_owned));
             models.max_model_len = models.max_model_len.or(limit);
             has_one_root &= root.is_some() && root == models.root.as_deref();
@@ -76,21 +76,6 @@ impl Models {
         }
         models.are_several = models.names.len() > 1 && models.owner.is_none() && !has_one_root;
         models
-    }
-
-    /// The engine's type, by the owner and the names on the metrics page. Engines of unknown types often imitate vLLM's API, so
-    /// vLLM is the fallback, and any sign of another type wins.
-    #[must_use]
-    pub fn engine_type(&self, metrics: Option<&EngineMetrics>) -> EngineType {
-        let signs = [self.owner, metrics.and_then(|metrics| metrics.engine_type)];
-        let other = signs.into_iter().flatten().find(|sign| *sign != EngineType::Vllm);
-        other.unwrap_or(EngineType::Vllm)
-    }
-
-    /// Whether neither the owner nor the metrics page names a known type.
-    #[must_use]
-    pub fn is_generic(&self, metrics: Option<&EngineMetrics>) -> bool {
-        self.owner.is_none() && metrics.is_none_or(|metrics| metrics.engine_type.is_none())
     }
 }
 
@@ -116,27 +101,14 @@ mod tests {
     }
 
     #[test]
-    fn engine_type_is_detected_by_owner_or_metric_names() {
-        use EngineType::{Sglang, Vllm};
-        for (owner, engine_type, expected, is_generic) in [
-            ("vllm", Some(Vllm), Vllm, false),
-            ("vllm", None, Vllm, false),
-            ("someone", None, Vllm, true),
-            ("someone", Some(Vllm), Vllm, false),
-            ("sglang", None, Sglang, false),
-            ("someone", Some(Sglang), Sglang, false),
+    fn owner_names_the_family() {
+        for (owner, expected) in [
+            ("vllm", Some(EngineType::Vllm)),
+            ("sglang", Some(EngineType::Sglang)),
+            ("someone", None),
+            ("openai-compatible", None),
         ] {
-            let models = Models::of(&[json!({"id": "m", "owned_by": owner})]);
-            let metrics = EngineMetrics {
-                engine_type,
-                ..EngineMetrics::default()
-            };
-            assert_eq!(models.engine_type(Some(&metrics)), expected, "{owner}, {engine_type:?}");
-            assert_eq!(
-                models.is_generic(Some(&metrics)),
-                is_generic,
-                "{owner}, {engine_type:?}"
-            );
+            assert_eq!(Models::of(&[json!({"id": "m", "owned_by": owner})]).owner, expected);
         }
     }
 }

@@ -2,11 +2,8 @@
 
 use cairn_index::{EngineType, Role};
 
-use crate::api::{Api, Effort, ReadError, Route};
-
-const MODEL_INFO: Route = Route::new("/model_info", Effort::Scheduler);
-/// Only vLLM's development mode has this route.
-const WEIGHT_INFO: Route = Route::new("/weight_info", Effort::Scheduler);
+use crate::api::{Api, ReadError};
+use crate::dialects::dialect;
 
 /// What an operator can change in a running engine. SGLang's `/server_info` keeps the values of the start. Older
 /// engines report none of these values.
@@ -26,9 +23,8 @@ impl Present {
     /// # Errors
     /// When the engine is busy or unavailable. The previous reading then holds.
     pub async fn read<A: Api>(api: &A, engine_type: EngineType) -> Result<Self, ReadError<A::Error>> {
-        let route = match engine_type {
-            EngineType::Vllm => WEIGHT_INFO,
-            EngineType::Sglang => MODEL_INFO,
+        let Some(route) = dialect(engine_type).routes.present else {
+            return Ok(Self::default());
         };
         let info = route.optional_json(api).await?;
         Ok(Self {

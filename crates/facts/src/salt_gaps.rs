@@ -2,62 +2,41 @@
 
 use cairn_index::EngineType;
 
+use crate::dialects::dialect;
+
 /// Major, minor and patch number.
-type ReleaseNumber = [u32; 3];
+pub type ReleaseNumber = [u32; 3];
 
 /// The first release that obeys the salt, if no known release does.
-const NEVER: ReleaseNumber = [u32::MAX; 3];
+pub(crate) const NEVER: ReleaseNumber = [u32::MAX; 3];
 
-/// Each row has an engine type, the first release that obeys the salt, and the paths at which earlier releases run the model without it.
-/// The rows follow the request types of each release. `docs/engines.md` has the same table.
-const GAPS: [(EngineType, ReleaseNumber, &[&str]); 10] = [
-    (EngineType::Vllm, [0, 10, 0], &["/v1/completions", "/v1/responses"]),
-    (
-        EngineType::Vllm,
-        [0, 16, 0],
-        &[
-            "/v1/embeddings",
-            "/pooling",
-            "/classify",
-            "/score",
-            "/v1/score",
-            "/rerank",
-            "/v1/rerank",
-            "/v2/rerank",
-        ],
-    ),
-    (EngineType::Vllm, [0, 27, 0], &["/v1/messages"]),
-    (EngineType::Vllm, [0, 32, 0], &["/generative_scoring"]),
-    (EngineType::Vllm, [0, 36, 0], &["/v2/embed"]),
-    (
-        EngineType::Vllm,
-        NEVER,
-        &["/cohere/v2/chat", "/v1/audio/transcriptions", "/v1/audio/translations"],
-    ),
-    // The requests have the field since 0.5.3, but the scheduler dropped it.
-    (
-        EngineType::Sglang,
-        [0, 5, 11],
-        &["/v1/chat/completions", "/v1/completions", "/v1/responses"],
-    ),
-    (EngineType::Sglang, [0, 5, 18], &["/generate"]),
-    (EngineType::Sglang, [1, 0, 1], &["/v1/messages"]),
-    (
-        EngineType::Sglang,
-        NEVER,
-        &[
-            "/v1/embeddings",
-            "/encode",
-            "/classify",
-            "/v1/classify",
-            "/v1/score",
-            "/v1/rerank",
-            "/v1/decisions",
-            "/v1/systemone",
-            "/v1/audio/transcriptions",
-        ],
-    ),
-];
+/// A family, the first release that obeys the salt, and the paths at which earlier releases ignore it.
+type Row = (EngineType, ReleaseNumber, &'static [&'static str]);
+
+const ROWS: usize = {
+    let (mut rows, mut at) = (0, 0);
+    while at < EngineType::ALL.len() {
+        rows += dialect(EngineType::ALL[at]).salt.gaps.len();
+        at += 1;
+    }
+    rows
+};
+
+/// The rows of all dialects. Routers search them for each request.
+const GAPS: [Row; ROWS] = {
+    let mut all: [Row; ROWS] = [(EngineType::FALLBACK, NEVER, &[]); ROWS];
+    let (mut row, mut at) = (0, 0);
+    while at < EngineType::ALL.len() {
+        let mut gaps = dialect(EngineType::ALL[at]).salt.gaps;
+        while let [(obeyed_since, paths), rest @ ..] = gaps {
+            all[row] = (EngineType::ALL[at], *obeyed_since, *paths);
+            gaps = rest;
+            row += 1;
+        }
+        at += 1;
+    }
+    all
+};
 
 /// A set of paths at which the salt is ignored. Each bit stands for a row of the table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -70,10 +49,9 @@ impl SaltGaps {
     /// The gaps of an engine that reports this `version`. Without a release's number, the oldest tested release is assumed.
     #[must_use]
     pub fn of(engine_type: EngineType, version: Option<&str>) -> Self {
-        let release = version.and_then(release_number).unwrap_or(match engine_type {
-            EngineType::Vllm => [0, 32, 0],
-            EngineType::Sglang => [0, 5, 23],
-        });
+        let release = version
+            .and_then(release_number)
+            .unwrap_or(dialect(engine_type).salt.assumed_release);
         let rows = GAPS.iter().enumerate();
         let own = rows.filter(|(_, (of, obeyed_since, _))| *of == engine_type && release < *obeyed_since);
         Self(own.map(|(row, _)| 1 << row).sum())

@@ -1,21 +1,20 @@
 //! How an engine is set up. Most settings change only with a restart, but ranks and slots also change while the engine
 //! runs.
 
-mod sglang;
-mod vllm;
-
 use std::collections::BTreeSet;
 
 use cairn_index::{EngineType, Revision, Role};
 
-use crate::api::{Api, ReadError, lacks_route};
+use crate::api::{Api, Effort, ReadError, Route};
 use crate::cache::CacheFacts;
+use crate::dialects;
 use crate::events::Events;
 use crate::metrics::EngineMetrics;
 use crate::present::Present;
 use crate::priorities::Priorities;
-use crate::server_info::ServerInfo;
 use crate::stepping::Stepping;
+
+const VERSION: Route = Route::new("/version", Effort::Scheduler);
 
 /// The settings of one API server. Numbers are 0 if unknown.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -55,10 +54,21 @@ pub struct Settings {
     pub truncates: bool,
     /// Whether SGLang's chat template takes system messages inside a conversation. SGLang reports that since 1.0.1.
     pub supports_inline_system: Option<bool>,
-    /// How SGLang reads `priority`.
+    /// How the engine reads `priority`; `None` if it doesn't say.
     pub priorities: Option<Priorities>,
-    /// The last answer of vLLM's development mode.
-    configuration: vllm::Configuration,
+    /// The last answer of a route that is slow at first.
+    pub(crate) configuration: Configuration,
+}
+
+/// The settings that an engine may report late.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Configuration {
+    /// The ranks behind all API servers.
+    pub ranks: Option<u32>,
+    pub stepping: Stepping,
+    pub slots: u32,
+    pub max_batched_tokens: u32,
+    pub stages: u32,
 }
 
 impl Settings {
@@ -74,23 +84,16 @@ impl Settings {
         before: Option<&Self>,
     ) -> Result<Self, ReadError<A::Error>> {
         let none = EngineMetrics::default();
-        let metrics = metrics.unwrap_or(&none);
-        match engine_type {
-            EngineType::Vllm => vllm::read(api, metrics, before).await,
-            EngineType::Sglang => match ServerInfo::read(api).await {
-                Err(error) if metrics.is_nim && lacks_route::<A>(&error) => Ok(sglang::behind_nim(metrics)),
-                info => Ok(sglang::settings(&info?, metrics)),
-            },
-        }
+        dialects::read_settings(api, engine_type, metrics.unwrap_or(&none), before).await
     }
 
-    /// Queries only vLLM's version. The other settings need the metrics page, which is large.
+    /// Queries only the version, of an engine whose [other settings need the metrics page](crate::Routes::settings_need_metrics).
     ///
     /// # Errors
     /// When the engine is busy or unavailable.
-    pub async fn read_version_of_vllm<A: Api>(api: &A) -> Result<Self, ReadError<A::Error>> {
+    pub async fn read_version<A: Api>(api: &A) -> Result<Self, ReadError<A::Error>> {
         Ok(Self {
-            version: vllm::version(api).await?,
+            version: VERSION.optional_json(api).await?["version"].as_str().map(str::to_owned),
             ..Self::default()
         })
     }

@@ -4,22 +4,7 @@
 //! stored registration shows who started a drain. An agent's drain ends when the worker registers without the
 //! parameter; an operator's drain continues.
 
-use crate::{Command, LeaseState, Registry, SourceSpec, WorkerId, WorkerSpec};
-
-const LEAVING: &str = "leaving";
-
-impl WorkerSpec {
-    /// Whether the agent wants the worker to drain.
-    #[must_use]
-    pub fn is_leaving(&self) -> bool {
-        self.engine_kind.split(';').skip(1).any(|part| part.trim() == LEAVING)
-    }
-
-    /// Asks for a drain of the worker.
-    pub fn leave(&mut self) {
-        self.engine_kind = format!("{}; {LEAVING}", self.engine_kind);
-    }
-}
+use crate::{Command, LeaseState, Registry, SourceSpec, WorkerId};
 
 impl Registry {
     /// The command that ends an agent's drain, if this registration does so. Commit the command first, because the
@@ -31,7 +16,7 @@ impl Registry {
         })?;
         let source = self.sources.get(&known.source)?;
         let may_register = source.agent == spec.agent || source.lease != LeaseState::Live;
-        let has_returned = known.spec.is_leaving() && !spec.worker.is_leaving();
+        let has_returned = known.spec.description.is_leaving && !spec.worker.description.is_leaving;
         (known.draining && has_returned && may_register).then_some(Command::SetDraining {
             worker: id,
             draining: false,
@@ -42,6 +27,7 @@ impl Registry {
     #[must_use]
     pub fn drain_for(&self, worker: WorkerId) -> Option<Command> {
         let known = self.workers.get(&worker)?;
-        (known.spec.is_leaving() && !known.draining).then_some(Command::SetDraining { worker, draining: true })
+        (known.spec.description.is_leaving && !known.draining)
+            .then_some(Command::SetDraining { worker, draining: true })
     }
 }

@@ -6,6 +6,7 @@
 
 pub mod codec;
 mod command;
+mod description;
 mod digest;
 mod directory;
 mod engine_type;
@@ -23,11 +24,11 @@ mod registry;
 mod residency;
 mod reuse;
 mod revision;
-mod stages;
 mod state;
 mod transfer_domain;
 
 pub use command::{BatchOutcome, Command, RegisterOutcome, Reply};
+pub use description::{Description, Packed};
 pub use digest::{HolderDigest, mix, mix_sum};
 pub use directory::Directory;
 pub use engine_type::EngineType;

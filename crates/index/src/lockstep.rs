@@ -1,18 +1,9 @@
 //! Whether a worker runs each step together with other data-parallel ranks (a DP group).
-//!
-//! These facts are registered as parameters of the engine's type, which the state machine and earlier releases ignore.
-//! Routers form the groups from the parameters.
-
-use std::fmt::Write;
 
 use serde::{Deserialize, Serialize};
 
-use crate::WorkerSpec;
-use crate::revision::{VALUE_CHARS_MAX, plain};
+use crate::revision::VALUE_CHARS_MAX;
 
-const IS_ON: &str = "lockstep=";
-const GROUP: &str = "group=";
-const FIRST_RANK: &str = "first_rank=";
 const AUTO: &str = "auto";
 /// Words that are meant as a switch. As names, these words would put all engines into one group.
 const SWITCH_WORDS: &str = "yes no on off enable enabled disable disabled active inactive always never independent \
@@ -44,38 +35,6 @@ impl Lockstep {
                 false => String::new(),
             },
             ..Self::default()
-        }
-    }
-}
-
-impl WorkerSpec {
-    /// What the worker's registration says about lockstep.
-    #[must_use]
-    pub fn lockstep(&self) -> Lockstep {
-        let first_rank = self.parameter(FIRST_RANK).and_then(|n| n.parse().ok());
-        Lockstep {
-            is_on: self.parameter(IS_ON).and_then(|value| value.parse().ok()),
-            group: self.parameter(GROUP).unwrap_or_default().to_owned(),
-            first_rank: first_rank.unwrap_or(0),
-            is_numbered: first_rank.is_some(),
-        }
-    }
-
-    /// Adds what is known about lockstep.
-    pub fn set_lockstep(&mut self, lockstep: &Lockstep) {
-        let mut field = String::new();
-        // Writing to a string can't fail.
-        if let Some(is_on) = lockstep.is_on {
-            let _ = write!(field, "; {IS_ON}{is_on}");
-        }
-        if !lockstep.group.is_empty() {
-            let _ = write!(field, "; {GROUP}{}", plain(&lockstep.group));
-        }
-        if lockstep.first_rank > 0 || (lockstep.is_numbered && !lockstep.group.is_empty()) {
-            let _ = write!(field, "; {FIRST_RANK}{}", lockstep.first_rank);
-        }
-        if !field.is_empty() {
-            self.field_of_parameters().push_str(&field);
         }
     }
 }

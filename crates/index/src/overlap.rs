@@ -4,8 +4,9 @@ use std::cell::Cell;
 
 use cairn_blocks::{BlockKey, BlockSize, Depth};
 
+use crate::engine_type::Loading;
 use crate::reach::{CommonCache, ReachTables, ReachableDirectory, ReachableHolder, TierReach, WorkerReach};
-use crate::{EngineType, HolderId, Residency, ReuseRule, WorkerId};
+use crate::{HolderId, Residency, ReuseRule, WorkerId};
 
 /// SGLang loads nothing from storage if it finds fewer tokens there (`prefetch_threshold`).
 const SGLANG_LOAD_TOKENS_MIN: u32 = 256;
@@ -94,18 +95,18 @@ impl ReachTables {
                 out.push(WorkerOverlap { worker, overlap });
                 continue;
             }
-            let end = |depth, unit| match reach.engine {
-                EngineType::Vllm => prompt.offloaded_tokens(depth, unit, gpu, reach.rule),
-                EngineType::Sglang => prompt.tokens(depth, unit),
+            let end = |depth, unit| match reach.loading {
+                Loading::Chunks => prompt.offloaded_tokens(depth, unit, gpu, reach.rule),
+                Loading::Pages => prompt.tokens(depth, unit),
             };
             let cpu = prompt.additional_tokens(residency, &depths, &mut common, cpu_reach, gpu, end);
             let cpu = cpu.max(prompt.chunk_tokens(&cpu_reach.stores, &chunks).saturating_sub(gpu));
-            let cpu = cpu.max(prompt.sparse_tokens(residency, cpu_reach, gpu, reach.engine));
+            let cpu = cpu.max(prompt.sparse_tokens(residency, cpu_reach, gpu, reach.loading));
             let have = gpu + cpu;
             let whole_units = |depth, unit| prompt.tokens(depth, unit);
             let shared = prompt.additional_tokens(residency, &depths, &mut common, shared_reach, have, whole_units);
             let shared = shared.max(prompt.chunk_tokens(&shared_reach.stores, &chunks).saturating_sub(have));
-            let shared = shared.max(prompt.sparse_tokens(residency, shared_reach, have, reach.engine));
+            let shared = shared.max(prompt.sparse_tokens(residency, shared_reach, have, reach.loading));
             let in_files = |directory: &ReachableDirectory| {
                 let files = files_end(residency, query.chunks, &chunks, *directory, have);
                 prompt.loaded_end(files, directory.store.fetch_unit, reach, gpu, have)
@@ -281,14 +282,14 @@ impl<'a> Prompt<'a> {
 
     /// The largest number of tokens after the first `have` that a sparse cache outside of the GPU can provide.
     #[inline]
-    fn sparse_tokens(&self, residency: &Residency, caches: &TierReach, have: u32, engine: EngineType) -> u32 {
+    fn sparse_tokens(&self, residency: &Residency, caches: &TierReach, have: u32, loading: Loading) -> u32 {
         let more = |cache: &ReachableHolder| {
             let keys = &self.keys[..self.keys.len().min((self.tokens_max / self.block_size) as usize)];
             let end = residency.last_held(cache.holder, keys).0 * self.block_size;
             // vLLM loads less than a chunk only for the tail of a prompt, which ends inside of one.
-            let least = match engine {
-                EngineType::Vllm if end.is_multiple_of(cache.fetch_unit) => cache.fetch_unit,
-                EngineType::Vllm | EngineType::Sglang => 0,
+            let least = match loading {
+                Loading::Chunks if end.is_multiple_of(cache.fetch_unit) => cache.fetch_unit,
+                Loading::Chunks | Loading::Pages => 0,
             };
             end.checked_sub(have).filter(|more| *more >= least).unwrap_or(0)
         };
@@ -319,9 +320,9 @@ impl<'a> Prompt<'a> {
     /// The end of a worker's hit, if a directory has the files of `chunk` tokens each up to `files_end`. The worker has `gpu` tokens on
     /// the GPU, and `have` with its CPU cache.
     fn loaded_end(&self, files_end: u32, chunk: u32, reach: &WorkerReach, gpu: u32, have: u32) -> u32 {
-        let (end, least) = match reach.engine {
-            EngineType::Vllm => (files_end, gpu.saturating_add(chunk)),
-            EngineType::Sglang => (
+        let (end, least) = match reach.loading {
+            Loading::Chunks => (files_end, gpu.saturating_add(chunk)),
+            Loading::Pages => (
                 files_end.min(self.tokens_max - self.tokens_max % chunk),
                 have.saturating_add(SGLANG_LOAD_TOKENS_MIN),
             ),

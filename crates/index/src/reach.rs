@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::{Directory, EngineType, HolderId, LeaseState, Reach, Registry, ReuseRule, Tier, WorkerId};
+use crate::engine_type::Loading;
+use crate::{Directory, HolderId, LeaseState, Reach, Registry, ReuseRule, Tier, WorkerId};
 
 /// A holder that a worker can read.
 #[derive(Clone, Copy, Debug)]
@@ -61,7 +62,7 @@ impl OuterTiers {
 #[derive(Clone, Debug)]
 pub(crate) struct WorkerReach {
     pub(crate) worker: WorkerId,
-    pub(crate) engine: EngineType,
+    pub(crate) loading: Loading,
     pub(crate) rule: ReuseRule,
     pub(crate) gpu: Option<ReachableHolder>,
     pub(crate) outer: OuterTiers,
@@ -126,8 +127,8 @@ impl ReachTables {
             };
             let mut reach = WorkerReach {
                 worker: id,
-                engine: worker.spec.engine_type(),
-                rule: worker.spec.reuse_rule(),
+                loading: worker.spec.engine_type().loading(),
+                rule: worker.spec.description.reuse,
                 gpu: None,
                 outer: OuterTiers::default(),
                 directories: Vec::new(),

@@ -5,8 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use cairn_blocks::{BlockSize, ChunkRule, ClusterSeed, InvalidChunkRule};
 
 use crate::{
-    CacheNotes, EngineType, FeatureLevel, HolderId, Incarnation, LogIndex, ReuseRule, Seq, SourceId, SyncState,
-    WorkerId,
+    Description, EngineType, FeatureLevel, HolderId, Incarnation, LogIndex, Packed, Seq, SourceId, SyncState, WorkerId,
 };
 
 /// The part of a request that a worker can serve.
@@ -73,9 +72,8 @@ pub struct WorkerSpec {
     pub host: String,
     /// The part of a request that the worker can serve.
     pub role: Role,
-    /// Type of the engine: `vllm` or `sglang`. Parameters may follow, which [`ReuseRule`] describes. For a store, the
-    /// writing program, with the [`ChunkRule`]: `lmcache; chunk=256; hash=builtin`.
-    pub engine_kind: String,
+    /// The family of the engine and all further facts, or the kind of store.
+    pub description: Packed,
     /// The engine's own block size in tokens.
     pub engine_block_size: u32,
     /// Capacity of the GPU cache in blocks of `engine_block_size`. 0: unknown.
@@ -86,15 +84,13 @@ pub struct WorkerSpec {
     pub max_batched_tokens: u32,
     /// Names of the loaded adapters.
     pub adapters: Vec<String>,
-    /// Bootstrap address (`host:port`) of an SGLang prefill worker.
-    pub bootstrap: Option<String>,
 }
 
 impl WorkerSpec {
     /// The type of the worker's engine.
     #[must_use]
     pub fn engine_type(&self) -> EngineType {
-        EngineType::from_name(&self.engine_kind)
+        self.description.engine
     }
 
     /// Whether this is a store, which serves no requests.
@@ -111,20 +107,15 @@ impl WorkerSpec {
         if !self.is_store() {
             return Ok(None);
         }
-        let rule = self.engine_kind.split_once(';').map_or("", |(_, rule)| rule);
-        rule.parse().map(Some)
+        self.description.chunk_rule().map(Some)
     }
 
-    /// Which part of a cached prefix the worker's engine reuses.
-    #[must_use]
-    pub fn reuse_rule(&self) -> ReuseRule {
-        ReuseRule::from_engine_kind(&self.engine_kind)
-    }
-
-    /// What operators should know about the engine's cache.
-    #[must_use]
-    pub fn cache_notes(&self) -> CacheNotes {
-        CacheNotes::from_engine_kind(&self.engine_kind)
+    /// Changes the description of an engine's worker, and writes its strings anew for the worker's role. That drops unknown
+    /// parameters, so index nodes never call this.
+    pub fn describe(&mut self, change: impl FnOnce(&mut Description)) {
+        let mut description = Description::clone(&self.description);
+        change(&mut description);
+        self.description = description.pack(self.role);
     }
 }
 

@@ -1,14 +1,12 @@
 //! The revision of an engine: everything that must be equal for one engine to use the KV blocks of another.
 //!
 //! A revision is a text for people, such as `vllm 0.35.0, model Qwen/Qwen3-8B, kv fp8`, and is only compared for
-//! equality. The text is registered as a parameter of the engine's type, which earlier releases ignore.
+//! equality.
 
 use std::fmt;
 
 use crate::digest::scramble;
-use crate::{EngineType, Role, WorkerSpec};
 
-const PARAMETER: &str = "revision=";
 /// Maximum characters kept per value. With all parts, the engine's type stays below the limit of 1,024 bytes.
 pub(crate) const VALUE_CHARS_MAX: usize = 120;
 
@@ -92,50 +90,4 @@ pub(crate) fn plain(value: &str) -> String {
     }
     let hash = value.bytes().fold(0, |hash, byte| scramble(hash ^ u64::from(byte)));
     format!("{kept}~{hash:016x}")
-}
-
-impl WorkerSpec {
-    /// The text of the worker's revision; `None` if the agent reports none.
-    #[must_use]
-    pub fn revision(&self) -> Option<&str> {
-        self.parameter(PARAMETER)
-    }
-
-    /// The value of the parameter that begins with `prefix`.
-    pub(crate) fn parameter(&self, prefix: &str) -> Option<&str> {
-        let fields = [Some(&self.engine_kind), self.bootstrap.as_ref()].into_iter().flatten();
-        let mut parameters = fields.flat_map(|field| field.split(';').skip(1));
-        parameters.find_map(|parameter| parameter.trim().strip_prefix(prefix))
-    }
-
-    /// Adds the revision.
-    pub fn set_revision(&mut self, revision: &Revision) {
-        self.field_of_parameters().push_str(&format!("; {PARAMETER}{revision}"));
-    }
-
-    /// The field to which parameters are added.
-    pub(crate) fn field_of_parameters(&mut self) -> &mut String {
-        if (self.engine_type(), self.role) == (EngineType::Sglang, Role::Decode) {
-            // Routers of the first release would send whole requests to such a worker if the engine type had a
-            // parameter. No release reads such a worker's bootstrap address.
-            self.bootstrap.take_if(|address| !address.starts_with(';'));
-            self.bootstrap.get_or_insert_default()
-        } else {
-            &mut self.engine_kind
-        }
-    }
-
-    /// The description without the revision.
-    #[must_use]
-    pub fn without_revision(&self) -> Self {
-        let without = |field: &String| {
-            let kept = field.split(';').filter(|part| !part.trim().starts_with(PARAMETER));
-            kept.collect::<Vec<_>>().join(";")
-        };
-        Self {
-            engine_kind: without(&self.engine_kind),
-            bootstrap: self.bootstrap.as_ref().map(without).filter(|rest| !rest.is_empty()),
-            ..self.clone()
-        }
-    }
 }

@@ -1,10 +1,5 @@
 //! The transfer domain of a worker: a name for the engines that can reach each other's KV blocks, such as those of one zone.
-//!
-//! The name is registered as a parameter of the engine's type, which the state machine and earlier releases ignore.
 
-use crate::WorkerSpec;
-
-const PARAMETER: &str = "transfer_domain=";
 /// As for the value of a label in Kubernetes.
 const NAME_BYTES_MAX: usize = 63;
 
@@ -20,21 +15,6 @@ pub fn check_transfer_domain(name: &str) -> Result<(), String> {
     Err(format!(
         "must be a name of up to {NAME_BYTES_MAX} letters, digits and -_., such as \"us-east-1a\""
     ))
-}
-
-impl WorkerSpec {
-    /// The worker's transfer domain; `None` if it has none, and so may exchange KV with any worker.
-    #[must_use]
-    pub fn transfer_domain(&self) -> Option<&str> {
-        self.parameter(PARAMETER)
-    }
-
-    /// Adds a name that has passed [`check_transfer_domain`].
-    pub fn set_transfer_domain(&mut self, name: &str) {
-        if !name.is_empty() {
-            self.field_of_parameters().extend(["; ", PARAMETER, name]);
-        }
-    }
 }
 
 #[cfg(test)]

@@ -206,18 +206,22 @@ impl Fleet {
             };
             engine.set_type(worker.spec.engine_type());
             let source = registry.sources.get(&worker.source);
+            let description = &worker.spec.description;
             pool.workers.push(Worker {
                 id,
                 adapters: adapters_of(&worker.spec.adapters, &engine),
-                revision: worker.spec.revision().map(|text| Revision::present(text, &engine)),
-                transfer_domain: worker.spec.transfer_domain().map(Arc::from),
+                revision: description
+                    .revision
+                    .as_deref()
+                    .map(|text| Revision::present(text, &engine)),
+                transfer_domain: description.transfer_domain.as_deref().map(Arc::from),
                 // Agents of earlier releases don't report lockstep.
-                lockstep: Some(worker.spec.lockstep())
+                lockstep: Some(description.lockstep.clone())
                     .filter(|registered| *registered != Lockstep::default())
                     .unwrap_or_else(|| engine.lockstep(worker.spec.rank, worker.spec.ranks)),
                 group: None,
                 salt_gaps: cairn_facts::SaltGaps::default(),
-                spec: Arc::new(engine.with_present_role(worker.spec.without_revision())),
+                spec: Arc::new(engine.with_present_role(worker.spec.clone())),
                 engine,
                 draining: worker.draining,
                 sync_state: source.map_or(

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use cairn_index::{Command, EngineType, IndexState, LogIndex, Registry, Role, SourceSpec, Tier, WorkerId, codec};
+use cairn_index::{Command, IndexState, LogIndex, Registry, Role, SourceSpec, Tier, WorkerId, codec};
 use cairn_routing::{Routing, Setting, WorkerEvent, WorkerFacts};
 use tokio::task::JoinSet;
 use xxhash_rust::xxh3::xxh3_64;
@@ -21,7 +21,6 @@ use crate::fleet::{Fleet, groups};
 use crate::model_files::Sources;
 use crate::model_files::hub::Hub;
 use crate::pipeline::choose::policies::pool_policy;
-use crate::proxy::split::decode_serves_whole;
 use crate::tokenize::pools::Tokenizers;
 use crate::upstream::Upstream;
 
@@ -217,7 +216,7 @@ fn facts(pool: &Arc<Pool>, worker: &Worker, has_tier: bool, unpaired: &BTreeSet<
     let spec = &worker.spec;
     let domain = worker.transfer_domain.as_deref();
     let is_unpaired = spec.role == Role::Prefill && domain.is_some_and(|name| unpaired.contains(name));
-    let serves_whole = decode_serves_whole(spec.engine_type());
+    let serves_whole = worker.dialect().halves_serve_whole();
     let tokenizer = variants_of(pool).iter().find(|variant| variant.has(worker.id));
     WorkerFacts {
         engine: worker.engine_id(),
@@ -237,8 +236,8 @@ fn facts(pool: &Arc<Pool>, worker: &Worker, has_tier: bool, unpaired: &BTreeSet<
         sync_state: worker.sync_state,
         adapters: worker.adapters.clone(),
         max_num_seqs: spec.max_num_seqs,
-        stages: spec.stages(),
-        reserves_output: spec.engine_type() == EngineType::Sglang,
+        stages: spec.description.stages,
+        reserves_output: worker.dialect().ranks.reserve_output,
         capacity_tokens: spec.capacity_blocks.saturating_mul(u64::from(spec.engine_block_size)),
         max_model_len: worker.engine.max_model_len().unwrap_or(0),
         has_tier,
@@ -450,13 +449,12 @@ mod tests {
                 ranks: 1,
                 host: "h".into(),
                 role: Role::Both,
-                engine_kind: "vllm".into(),
+                description: cairn_index::Packed::default(),
                 engine_block_size: 16,
                 capacity_blocks: 100,
                 max_num_seqs: 8,
                 max_batched_tokens: 2048,
                 adapters: vec![],
-                bootstrap: None,
             },
             holders: vec![HolderSpec {
                 tier: Tier::Gpu,

@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
+use cairn_facts::{ChatKind, dialect};
 use cairn_index::EngineType;
 use cairn_tokens::{ChatRules, LoadOptions, ModelTokens, Pipeline};
 use parking_lot::Mutex;
@@ -393,11 +394,18 @@ pub(crate) fn too_long(max: u32, length: &str) -> ApiError {
 
 /// The rules by which these types of engines render chats.
 pub(crate) fn rules_of(engines: &[EngineType]) -> &'static [ChatRules] {
-    match engines {
-        [] | [EngineType::Vllm] => &[ChatRules::Vllm],
-        [EngineType::Sglang] => &[ChatRules::Sglang],
-        [_, _, ..] => &[ChatRules::Vllm, ChatRules::Sglang],
+    match chat_kind(engines) {
+        Some(ChatKind::Vllm) => &[ChatRules::Vllm],
+        Some(ChatKind::Sglang) => &[ChatRules::Sglang],
+        None => &[ChatRules::Vllm, ChatRules::Sglang],
     }
+}
+
+/// `None` if these types of engines make prompts in different ways.
+pub(crate) fn chat_kind(engines: &[EngineType]) -> Option<ChatKind> {
+    let (first, others) = engines.split_first().unwrap_or((&EngineType::FALLBACK, &[]));
+    let kind = dialect(*first).chat;
+    others.iter().all(|other| dialect(*other).chat == kind).then_some(kind)
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Simulated agents: `cairn-ingest` between the sockets of an engine and the index.
 
-use cairn_index::{HolderSpec, Incarnation, PoolSpec, Reach, Role, SourceId, SourceSpec, Tier, WorkerSpec};
+use cairn_index::{HolderSpec, Incarnation, Packed, PoolSpec, Reach, Role, SourceId, SourceSpec, Tier, WorkerSpec};
 use cairn_ingest::{EventBatch, ReplayEnd, Served, Source, SourceConfig};
 
 use crate::engines::block_size;
@@ -125,13 +125,12 @@ impl Agent {
                 ranks: 1,
                 host: format!("host-{}", self.engine),
                 role: Role::Both,
-                engine_kind: "vllm".to_owned(),
+                description: Packed::default(),
                 engine_block_size: size,
                 capacity_blocks: u64::from(plan.gpu_blocks),
                 max_num_seqs: plan.slots,
                 max_batched_tokens: 512,
                 adapters: Vec::new(),
-                bootstrap: None,
             },
             holders: tiers(plan)
                 .into_iter()

@@ -2,8 +2,8 @@
 
 use cairn_blocks::{BlockKey, BlockSize, ClusterSeed};
 use cairn_index::{
-    Batch, BatchOutcome, Command, HolderId, HolderSpec, Incarnation, IndexState, LogIndex, PoolSpec, Query, Reach,
-    RegisterOutcome, Reply, Role, Seq, SourceId, SourceSpec, Tier, WorkerId, WorkerOverlap, WorkerSpec,
+    Batch, BatchOutcome, Command, HolderId, HolderSpec, Incarnation, IndexState, LogIndex, Packed, PoolSpec, Query,
+    Reach, RegisterOutcome, Reply, Role, Seq, SourceId, SourceSpec, Tier, WorkerId, WorkerOverlap, WorkerSpec,
 };
 use cairn_ingest::{Millis, Registration, Source};
 
@@ -30,13 +30,12 @@ pub fn engine(url: &str, pool: &str, block_size: u32, tiers: &[Tier]) -> SourceS
             ranks: 1,
             host: "host".into(),
             role: Role::Both,
-            engine_kind: "vllm".into(),
+            description: Packed::default(),
             engine_block_size: block_size,
             capacity_blocks: 0,
             max_num_seqs: 0,
             max_batched_tokens: 0,
             adapters: Vec::new(),
-            bootstrap: None,
         },
         holders: tiers.iter().map(holder).collect(),
     }
@@ -49,7 +48,7 @@ pub fn store(host: &str, pool: &str, tier: Tier, reach: Reach) -> SourceSpec {
     spec.pool.block_size = BlockSize::DEFAULT;
     spec.worker.host = host.into();
     spec.worker.role = Role::Store;
-    spec.worker.engine_kind = "lmcache; chunk=256; hash=builtin".into();
+    spec.worker.description = Packed::parse("lmcache; chunk=256; hash=builtin", None);
     spec.holders[0].reach = reach;
     spec
 }

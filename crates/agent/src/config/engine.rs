@@ -24,9 +24,9 @@ pub struct EngineConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(example = "http://10.0.0.9:8000")]
     pub advertise: Option<String>,
-    /// Engine type: `auto` (detect it), `vllm` or `sglang`.
+    /// Engine type.
     #[serde(default)]
-    #[schemars(with = "String")]
+    #[schemars(with = "String", description = describe_kinds())]
     pub kind: EngineTypeConfig,
     /// Pool that the engine serves. Empty: the model's name.
     #[serde(default)]
@@ -125,6 +125,13 @@ pub enum EngineTypeConfig {
 
 const AUTO: &str = "auto";
 
+/// The setting's text in the schema and in the reference.
+fn describe_kinds() -> String {
+    let mut names = Vec::from_iter(EngineType::configurable().map(|known| format!("`{}`", known.as_str())));
+    let last = names.pop().unwrap_or_default();
+    format!("Engine type: `{AUTO}` (detect it), {} or {last}.", names.join(", "))
+}
+
 impl Serialize for EngineTypeConfig {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(match self {
@@ -140,9 +147,9 @@ impl<'de> Deserialize<'de> for EngineTypeConfig {
         if name == AUTO {
             return Ok(Self::Auto);
         }
-        let known = EngineType::ALL.into_iter().find(|known| known.as_str() == name);
+        let known = EngineType::configurable().find(|known| known.as_str() == name);
         known.map(Self::Fixed).ok_or_else(|| {
-            let names = EngineType::ALL.map(EngineType::as_str).join(", ");
+            let names = Vec::from_iter(EngineType::configurable().map(EngineType::as_str)).join(", ");
             serde::de::Error::custom(format!("unknown engine type {name:?}; write {AUTO}, {names}"))
         })
     }
@@ -410,7 +417,7 @@ mod tests {
     fn every_engine_type_is_a_valid_kind() {
         let read = |kind: &str| toml::from_str::<EngineConfig>(&format!("url = \"http://x:1\"\nkind = \"{kind}\""));
         assert_eq!(read("auto").unwrap().kind, EngineTypeConfig::Auto);
-        for known in EngineType::ALL {
+        for known in EngineType::configurable() {
             let config = read(known.as_str()).unwrap();
             assert_eq!(config.kind, EngineTypeConfig::Fixed(known));
             let written = toml::to_string(&config).unwrap();

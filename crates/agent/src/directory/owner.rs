@@ -7,7 +7,7 @@
 use std::io;
 
 use cairn_blocks::FileHash;
-use cairn_index::EngineType;
+use cairn_facts::{FileKind, dialect};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -41,11 +41,11 @@ pub struct Owner {
 impl Owner {
     /// The record for an engine of this pool; `None` if Cairn knows nothing of the engine's caches.
     pub(super) fn of(facts: &EngineFacts, pool: &str) -> Option<Self> {
-        let hash = match facts.engine_type {
-            EngineType::Vllm => facts.settings.cache.hash_algorithm.as_deref().unwrap_or("sha256"),
-            EngineType::Sglang => "sglang",
+        let hash = match dialect(facts.engine_type).files? {
+            FileKind::BlockHashes => facts.settings.cache.hash_algorithm.as_deref().unwrap_or("sha256"),
+            FileKind::PageHashes => "sglang",
         };
-        (!facts.is_generic).then(|| Self {
+        Some(Self {
             version: VERSION,
             pool: pool.to_owned(),
             revision: facts.revision.to_string(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use cairn_index::{Directory, HolderSpec, PoolSpec, Reach, Role, SourceSpec, Tier, WorkerSpec};
+use cairn_index::{Directory, HolderSpec, Packed, PoolSpec, Reach, Role, SourceSpec, Tier, WorkerSpec};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -74,24 +74,20 @@ impl Description<'_> {
         let host = if self.reach == Reach::Pool { "" } else { &engines.host };
         let path = join(context.name.trim_end_matches('/'), self.name);
         let tokens = self.directory.rule.tokens();
-        let mut worker = WorkerSpec {
+        let worker = WorkerSpec {
             // Index nodes accept no URL of a file. Nothing connects to this one.
             engine_url: format!("http://directory.invalid/{host}{path}"),
             rank: 0,
             ranks: 1,
             host: engines.host.clone(),
             role: Role::Store,
-            engine_kind: self.directory.engine_kind(),
+            description: Packed::of_directory(self.directory, self.lists_ends),
             engine_block_size: tokens,
             capacity_blocks: 0,
             max_num_seqs: 0,
             max_batched_tokens: 0,
             adapters: Vec::new(),
-            bootstrap: None,
         };
-        if self.lists_ends {
-            worker.list_ends();
-        }
         SourceSpec {
             name: format!("file://{host}{path}"),
             agent: engines.agent.clone(),

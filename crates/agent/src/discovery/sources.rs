@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cairn_facts::{EventFlags, Events, Settings, Sockets};
+use cairn_facts::{EventFlags, Events, Settings, Sockets, dialect};
 use cairn_index::EngineType;
 
 use super::DiscoveryError;
@@ -64,13 +64,11 @@ pub(super) fn remedy(engine_type: EngineType, url: &str, events: &Events, is_nim
     let flags = EventFlags::new(engine_type, url);
     let relay = flags.with_fixed_ports().ipv6_remedy();
     let relay = relay.map(|relay| format!(". Also {relay}")).unwrap_or_default();
-    match (engine_type, events) {
+    match (dialect(engine_type).events.why_unreported, events) {
         (_, Events::Unknown) if is_nim => format!(
             "NVIDIA NIM hides the engine's event sockets; pass --kv-events-config to the container, and {NAME_THEM}{relay}"
         ),
-        (EngineType::Vllm, Events::Unknown) => format!(
-            "this vLLM has no route /kv_event_sources (older than 0.31, or KV events are disabled); {NAME_THEM}{relay}"
-        ),
+        (Some(why), Events::Unknown) => format!("{why}; {NAME_THEM}{relay}"),
         _ => format!("the engine publishes no KV events; start it with {}", flags.advice()),
     }
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cairn_blocks::BlockSize;
-use cairn_facts::{CpuReaders, EngineMetrics, RankMetrics};
-use cairn_index::{EngineType, HolderSpec, PoolSpec, Reach, SourceSpec, Tier, WorkerSpec};
+use cairn_facts::{CpuReaders, EngineMetrics, RankMetrics, dialect};
+use cairn_index::{Description, HolderSpec, PoolSpec, Reach, SourceSpec, Tier, WorkerSpec};
 use cairn_ingest::{CacheTraits, Hidden, Served};
 use cairn_proto::limits;
 use tokio::sync::watch;
@@ -166,7 +166,17 @@ impl Ranks {
         let mut adapters = facts.adapters.clone();
         adapters.truncate(limits::ADAPTERS_MAX);
         let bootstrap = || facts.settings.bootstrap(&advertise::host(advertised)?, facts.role);
-        let mut spec = SourceSpec {
+        let description = Description {
+            bootstrap: self.config.bootstrap.clone().or_else(bootstrap),
+            revision: Some(facts.revision.to_string()),
+            transfer_domain: Some(self.config.transfer_domain.clone()).filter(|name| !name.is_empty()),
+            salt,
+            lockstep: facts.lockstep(&self.config, advertised, number),
+            stages: self.config.stages.unwrap_or(facts.settings.stages).max(1),
+            followers: self.engine_context.followers.lock().to_vec(),
+            ..Description::new(facts.engine_type)
+        };
+        SourceSpec {
             name: plan.name.clone(),
             agent: self.engine_context.agent.clone(),
             pool: PoolSpec {
@@ -182,13 +192,12 @@ impl Ranks {
                 ranks: facts.ranks(),
                 host: self.engine_context.host.clone(),
                 role: facts.role,
-                engine_kind: facts.engine_type.as_str().to_owned(),
+                description: description.pack(facts.role),
                 engine_block_size: facts.block_size,
                 capacity_blocks: facts.settings.cache.blocks,
                 max_num_seqs: self.config.max_num_seqs.unwrap_or(facts.settings.slots),
                 max_batched_tokens: facts.settings.max_batched_tokens,
                 adapters,
-                bootstrap: self.config.bootstrap.clone().or_else(bootstrap),
             },
             holders: plan
                 .tiers
@@ -203,30 +212,14 @@ impl Ranks {
                     },
                 })
                 .collect(),
-        };
-        if facts.is_generic {
-            cairn_facts::set_generic(&mut spec.worker);
         }
-        spec.worker.set_revision(&facts.revision);
-        spec.worker.set_transfer_domain(&self.config.transfer_domain);
-        if let Some(salt) = salt {
-            cairn_facts::set_salt(&mut spec.worker, salt);
-        }
-        spec.worker
-            .set_lockstep(&facts.lockstep(&self.config, advertised, number));
-        spec.worker
-            .set_stages(self.config.stages.unwrap_or(facts.settings.stages));
-        cairn_facts::set_followers(&mut spec.worker, &self.engine_context.followers.lock());
-        spec
     }
 
     /// Passes the engine's metrics to the sources. Returns each rank's metrics by source name.
     pub(super) fn update(&self, facts: &EngineFacts, metrics: &EngineMetrics) -> Vec<(String, RankMetrics)> {
-        let is_counted = match facts.engine_type {
-            EngineType::Vllm => true,
-            // SGLang counts the prompts of all ranks together, which says nothing about a single rank.
-            EngineType::Sglang => self.running.len() == 1 && facts.settings.ranks_of_engine.is_none(),
-        };
+        // A count of the prompts of all ranks says nothing about a single rank.
+        let is_only_rank = self.running.len() == 1 && facts.settings.ranks_of_engine.is_none();
+        let is_counted = dialect(facts.engine_type).ranks.count_own_prompts || is_only_rank;
         let start = metrics.start_time.map(f64::to_bits);
         let of_rank = |(number, rank): (&u32, &Rank)| {
             let metrics = metrics.ranks.get(number).cloned().unwrap_or_default();

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
-use cairn_facts::{EngineMetrics, EventFlags, RankMetrics};
-use cairn_index::{EngineType, Role};
+use cairn_facts::{EngineMetrics, EventFlags, RankMetrics, dialect, titles};
+use cairn_index::Role;
 use cairn_survey::{Counters, Observation, Worker};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
@@ -120,7 +120,7 @@ async fn follow_process(http: &EngineHttp, config: &EngineConfig, facts: &Engine
             url: http.base().into(),
             rank: *rank,
             model: facts.models.first().cloned().unwrap_or_default(),
-            engine: facts.engine_type.as_str(),
+            engine: facts.engine_type.registered_as().as_str(),
             block_tokens: facts.block_size,
             hides_states: facts.settings.cache.hides_states(),
             capacity_tokens: source.as_ref().map_or(0, |_| {
@@ -147,7 +147,7 @@ async fn follow_process(http: &EngineHttp, config: &EngineConfig, facts: &Engine
             _events: events,
         });
     }
-    let mut last = EngineMetrics::read(http)
+    let mut last = EngineMetrics::read(http, facts.engine_type)
         .await
         .ok()
         .flatten()
@@ -160,7 +160,7 @@ async fn follow_process(http: &EngineHttp, config: &EngineConfig, facts: &Engine
     let mut goes_on = true;
     while goes_on && !changed.is_finished() {
         goes_on = context.pause().await;
-        let Ok(Some(page)) = EngineMetrics::read(http).await else {
+        let Ok(Some(page)) = EngineMetrics::read(http, facts.engine_type).await else {
             continue;
         };
         if page.start_time != facts.start_time {
@@ -230,9 +230,13 @@ fn prompt_tokens(rank: &RankMetrics) -> u64 {
 fn shown_by_metrics(facts: &EngineFacts, url: &str, page: Option<&EngineMetrics>) -> Option<String> {
     let events = without_events(facts, url);
     let Some(page) = page.filter(|page| page.engine_type.is_some()) else {
-        return events.map(|problem| format!(
-            "it has no metrics of vLLM or SGLang. If it is a router or a load balancer, name the engines behind it instead. \
-                 Otherwise, {problem}"));
+        let known = titles("or");
+        return events.map(|problem| {
+            format!(
+                "it has no metrics of {known}. If it is a router or a load balancer, name the engines behind it instead. \
+                 Otherwise, {problem}"
+            )
+        });
     };
     let also = events.map(|problem| format!(". Also, {problem}")).unwrap_or_default();
     let lacks_cache = page.ranks.values().any(|rank| rank.prefix_caching == Some(false));
@@ -242,12 +246,8 @@ fn shown_by_metrics(facts: &EngineFacts, url: &str, page: Option<&EngineMetrics>
 /// What to change if an engine publishes no events.
 fn without_events(facts: &EngineFacts, url: &str) -> Option<String> {
     let flags = EventFlags::new(facts.engine_type, url);
-    let older = match facts.engine_type {
-        EngineType::Vllm => {
-            ". vLLM before 0.31 doesn't report its endpoint; give it a fixed port, and name that as in --events 'tcp://*:5557'"
-        }
-        EngineType::Sglang => "",
-    };
+    let hint = dialect(facts.engine_type).events.survey_hint;
+    let older = hint.map(|hint| format!(". {hint}")).unwrap_or_default();
     let has_none = facts.events.values().all(Option::is_none);
     has_none.then(|| {
         format!(

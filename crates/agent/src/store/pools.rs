@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use cairn_blocks::ChunkRule;
-use cairn_index::{HolderSpec, PoolSpec, Reach, Role, SourceSpec, Tier, WorkerSpec};
+use cairn_index::{HolderSpec, Packed, PoolSpec, Reach, Role, SourceSpec, Tier, WorkerSpec};
 use cairn_ingest::{ChunkId, ChunkPart, ChunkSource, EventProof};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -349,13 +349,12 @@ impl StorePools {
                 ranks: 1,
                 host: host.clone(),
                 role: Role::Store,
-                engine_kind: format!("lmcache; {rule}"),
+                description: Packed::of_chunks(rule),
                 engine_block_size: self.rule.tokens,
                 capacity_blocks: 0,
                 max_num_seqs: 0,
                 max_batched_tokens: 0,
                 adapters: Vec::new(),
-                bootstrap: None,
             },
             holders: vec![HolderSpec {
                 tier,

@@ -87,7 +87,7 @@ impl PoolReports {
         let label = SourceLabel {
             source: spec.name.clone(),
         };
-        let settings = format!("{} {:?}", spec.worker.engine_kind, spec.holders);
+        let settings = format!("{} {:?}", spec.worker.description.kind_text(), spec.holders);
         let directory = context.checkpoints.join(super::CHECKPOINTS);
         if let Err(error) = std::fs::create_dir_all(&directory) {
             tracing::warn!(path = %directory.display(), %error, "can't create the directory for checkpoints of stores");

@@ -31,7 +31,7 @@ async fn vllm_settings_are_discovered_and_updated() {
         (32, 256, 1)
     );
     assert_eq!(
-        (worker.engine_kind.as_str(), worker.host.as_str()),
+        (worker.description.kind_text(), worker.host.as_str()),
         ("vllm; revision=vllm 0.35.0, model /models/tiny", "test-host")
     );
     assert_eq!(worker.adapters, ["lora-a"]);
@@ -56,14 +56,14 @@ async fn sglang_settings_are_discovered_from_server_info() {
         let _agent = agent(&index, &engine, dir.path()).await;
         let (spec, _, _) = index.world.lock().registrations[0].clone();
         assert_eq!(
-            (spec.worker.engine_kind.as_str(), spec.worker.role),
+            (spec.worker.description.kind_text(), spec.worker.role),
             (
                 "sglang; revision=sglang 1.0.1, model /models/tiny, kv page 1",
                 Role::Prefill
             )
         );
         assert_eq!((spec.worker.engine_block_size, spec.worker.capacity_blocks), (1, 4096));
-        assert_eq!(spec.worker.bootstrap.as_deref(), Some("127.0.0.1:8998"));
+        assert_eq!(spec.worker.description.bootstrap_text(), Some("127.0.0.1:8998"));
         assert_eq!(spec.pool.model_root.as_deref(), Some("/models/tiny"));
         // SGLang pages have one token here, and a block of the pool has sixteen.
         let (source, names) = (engine.source(0), hashes(1, 40));

@@ -239,7 +239,10 @@ async fn changed_annotation_reaches_only_its_pods_worker() {
     });
     eventually("the stages", async || {
         let workers = index.workers();
-        let stages = |engine: &Engine| Some(workers.iter().find(|own| own.engine_url == engine.url())?.stages());
+        let stages = |engine: &Engine| {
+            let worker = workers.iter().find(|own| own.engine_url == engine.url())?;
+            Some(worker.description.stages)
+        };
         engines.iter().map(stages).eq([Some(1), Some(4)])
     })
     .await;
@@ -256,7 +259,8 @@ async fn start_with_zones(index: &Index, kubernetes: &FakeKubernetes, dir: &Path
 async fn domain(index: &Index, engine: &Engine, expected: &str) {
     eventually(expected, async || {
         let mut workers = index.workers().into_iter();
-        workers.any(|own| own.engine_url == engine.url() && own.transfer_domain() == Some(expected))
+        workers
+            .any(|own| own.engine_url == engine.url() && own.description.transfer_domain.as_deref() == Some(expected))
     })
     .await;
 }
@@ -294,7 +298,7 @@ async fn transfer_domain_follows_the_nodes_label() {
     kubernetes.put("a", engines[0].addr.port(), |_| ());
     let agent = start_with_zones(&index, &kubernetes, dir.path()).await;
     workers(&index, "the engine", &[&engines[0]]).await;
-    assert_eq!(index.workers()[0].transfer_domain(), None);
+    assert_eq!(index.workers()[0].description.transfer_domain.as_deref(), None);
     kubernetes.set_zone("west");
     domain(&index, &engines[0], "west").await;
     agent.stop().await;

@@ -78,7 +78,7 @@ async fn listing_and_events_keep_the_index_up_to_date_needs_redis() {
         let world = index.world.lock();
         let worker = &world.state.registry().workers.values().next().unwrap().spec;
         assert_eq!(
-            (worker.role, worker.engine_kind.as_str()),
+            (worker.role, worker.description.kind_text()),
             (Role::Store, "lmcache; chunk=256; hash=builtin")
         );
         let holder = &world.state.registry().holders.values().next().unwrap().spec;

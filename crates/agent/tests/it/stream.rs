@@ -198,7 +198,7 @@ async fn engine_that_recomputes_the_last_cached_block_is_registered_as_such() {
     eventually("one block less", async || cached(&index, &source, &prompt) == 48).await;
     let registered = index.world.lock().registrations.last().unwrap().clone();
     assert_eq!(
-        registered.0.worker.engine_kind,
+        registered.0.worker.description.kind_text(),
         "vllm; recomputes=16; revision=vllm 0.35.0, model /models/tiny"
     );
     assert!(registered.2, "the source resumes, so no block is sent again");

@@ -3,8 +3,8 @@
 use anyhow::{Context, bail};
 use cairn_blocks::{BlockKey, BlockSize, Chain, ClusterSeed, Depth, Namespace, Token};
 use cairn_index::{
-    Batch, Command, HolderId, HolderSpec, Incarnation, IndexState, LogIndex, Op, PoolSpec, Reach, RegisterOutcome,
-    Reply, Role, Seq, SourceId, SourceSpec, SyncState, Tier, WorkerSpec,
+    Batch, Command, HolderId, HolderSpec, Incarnation, IndexState, LogIndex, Op, Packed, PoolSpec, Reach,
+    RegisterOutcome, Reply, Role, Seq, SourceId, SourceSpec, SyncState, Tier, WorkerSpec,
 };
 
 /// Name of the pool.
@@ -126,13 +126,12 @@ fn source_spec(n: u32) -> SourceSpec {
             ranks: 1,
             host: String::new(),
             role: Role::Both,
-            engine_kind: "vllm".into(),
+            description: Packed::default(),
             engine_block_size: 16,
             capacity_blocks: 0,
             max_num_seqs: 0,
             max_batched_tokens: 0,
             adapters: Vec::new(),
-            bootstrap: None,
         },
         holders: vec![HolderSpec {
             tier: Tier::Gpu,

@@ -2,7 +2,6 @@
 
 #![allow(clippy::unwrap_used, missing_docs)]
 
-mod descriptions;
 mod parsers;
 mod sglang;
 mod vllm;
@@ -29,7 +28,7 @@ impl Pages {
     }
 
     fn settings(&self, engine_type: EngineType, before: Option<&Settings>) -> Option<Settings> {
-        let metrics = now(EngineMetrics::read(self)).ok()?;
+        let metrics = now(EngineMetrics::read(self, engine_type)).ok()?;
         now(Settings::read(self, engine_type, metrics.as_ref(), before)).ok()
     }
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use cairn_blocks::ChunkRule;
 use cairn_index::{
-    HolderId, HolderSpec, Incarnation, PoolSpec, Reach, Registry, Role, Seq, SourceId, SourceSpec, SyncState, Tier,
-    WorkerSpec,
+    HolderId, HolderSpec, Incarnation, Packed, PoolSpec, Reach, Registry, Role, Seq, SourceId, SourceSpec, SyncState,
+    Tier, WorkerSpec,
 };
 
 use super::messages::Registration;
@@ -145,13 +145,12 @@ pub(super) fn spec(of: &Registration, cache: Cache, pool: PoolSpec, host: String
             ranks: 1,
             host,
             role: Role::Store,
-            engine_kind: format!("lmcache; {rule}"),
+            description: Packed::of_chunks(rule),
             engine_block_size: rule.tokens,
             capacity_blocks: 0,
             max_num_seqs: 0,
             max_batched_tokens: 0,
             adapters: Vec::new(),
-            bootstrap: None,
         },
         pool,
         holders: vec![HolderSpec {

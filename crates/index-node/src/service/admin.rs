@@ -118,7 +118,7 @@ impl v1::admin_server::Admin for Service {
         }
         let is_leaving = self.node.consensus.read(|state| {
             let mut known = workers.iter().filter_map(|id| state.registry().workers.get(id));
-            known.any(|worker| worker.spec.is_leaving())
+            known.any(|worker| worker.spec.description.is_leaving)
         });
         if message.undo && is_leaving {
             return Err(Status::failed_precondition(format!(
@@ -312,7 +312,7 @@ impl Service {
                     LeaseState::Live if unreachable.contains(&source.name) => "unreachable",
                     LeaseState::Live | LeaseState::Lapsed(_) => reason_name(source),
                 };
-                let inexact = worker.spec.cache_notes().inexact;
+                let inexact = worker.spec.description.notes.inexact.clone();
                 let inexact = inexact.filter(|_| reason == DegradedReason::Hybrid.as_str());
                 let mut status = v1::WorkerStatus {
                     worker: id.0,
@@ -328,8 +328,8 @@ impl Service {
                     reason: reason.to_owned(),
                     lease_live: source.lease == LeaseState::Live,
                     draining: worker.draining,
-                    revision: worker.spec.revision().unwrap_or_default().to_owned(),
-                    transfer_domain: worker.spec.transfer_domain().unwrap_or_default().to_owned(),
+                    revision: worker.spec.description.revision.clone().unwrap_or_default(),
+                    transfer_domain: worker.spec.description.transfer_domain.clone().unwrap_or_default(),
                     inexact: inexact.as_ref().map(Inexact::name).unwrap_or_default(),
                     lag_ms: node.leases.silent_ms(worker.source).map_or(0, |ms| ms.max(1)),
                     shared_blocks: stores.blocks_of(worker),
@@ -371,7 +371,7 @@ impl Service {
                         None => worker.spec.engine_url.clone(),
                     },
                     pool: worker.pool.clone(),
-                    kind: worker.spec.engine_kind.clone(),
+                    kind: worker.spec.description.kind_text().to_owned(),
                     tier: v1::Tier::from(holder.spec.tier).into(),
                     host: match &holder.spec.reach {
                         Reach::Host(host) => host.clone(),

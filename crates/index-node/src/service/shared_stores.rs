@@ -41,7 +41,7 @@ impl<'a> SharedStores<'a> {
 
     /// The blocks in all stores that a worker uses.
     pub(super) fn blocks_of(&self, worker: &'a Worker) -> u64 {
-        let revision = worker.spec.revision().unwrap_or_default();
+        let revision = worker.spec.description.revision.as_deref().unwrap_or_default();
         let places = [Some(worker.spec.host.as_str()), None].map(|host| (worker.pool.as_str(), host));
         let stores = places.iter().filter_map(|place| self.0.get(place)).flatten();
         let used = stores.filter(|store| store.directory.is_none_or(|directory| directory.is_of(revision)));

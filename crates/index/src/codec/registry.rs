@@ -9,8 +9,9 @@ use super::command::feature_level;
 use super::wire::{DecodeError, Decoder, Encoder};
 use crate::register::{ADAPTERS_MAX, HOLDERS_PER_SOURCE_MAX, MODELS_MAX, NAME_BYTES_MAX, POOLS_MAX, SOURCES_MAX};
 use crate::{
-    DegradedReason, FeatureLevel, Holder, HolderId, HolderSpec, Incarnation, IndexState, LeaseState, LogIndex, Pool,
-    PoolSpec, Reach, Registry, Role, Seq, Source, SourceId, SourceSpec, SyncState, Tier, Worker, WorkerId, WorkerSpec,
+    DegradedReason, FeatureLevel, Holder, HolderId, HolderSpec, Incarnation, IndexState, LeaseState, LogIndex, Packed,
+    Pool, PoolSpec, Reach, Registry, Role, Seq, Source, SourceId, SourceSpec, SyncState, Tier, Worker, WorkerId,
+    WorkerSpec,
 };
 
 /// Maximum length of a decoded string in bytes. Registration enforces a lower limit, with an error that explains the
@@ -294,40 +295,45 @@ fn put_worker<W: Write>(out: &mut Encoder<'_, W>, spec: &WorkerSpec) -> io::Resu
         Role::Decode => 2,
         Role::Store => 3,
     })?;
-    out.text(&spec.engine_kind)?;
+    out.text(spec.description.kind_text())?;
     out.varint(spec.engine_block_size)?;
     out.varint(spec.capacity_blocks)?;
     out.varint(spec.max_num_seqs)?;
     out.varint(spec.max_batched_tokens)?;
     put_texts(out, &spec.adapters)?;
-    out.optional_text(spec.bootstrap.as_deref())
+    out.optional_text(spec.description.bootstrap_text())
 }
 
 fn worker<R: Read>(input: &mut Decoder<R>) -> Result<WorkerSpec, DecodeError> {
+    let engine_url = input.text("an engine's URL", TEXT_MAX)?;
+    let rank = input.varint_u32("a rank")?;
+    let ranks = input.varint_u32("a number of ranks")?;
+    let host = input.text("a host's name", TEXT_MAX)?;
+    let role = match input.byte("a role")? {
+        0 => Role::Both,
+        1 => Role::Prefill,
+        2 => Role::Decode,
+        3 => Role::Store,
+        tag => {
+            return Err(DecodeError::Tag {
+                what: "a role",
+                tag: u64::from(tag),
+            });
+        }
+    };
+    let kind = input.text("an engine's type", TEXT_MAX)?;
     Ok(WorkerSpec {
-        engine_url: input.text("an engine's URL", TEXT_MAX)?,
-        rank: input.varint_u32("a rank")?,
-        ranks: input.varint_u32("a number of ranks")?,
-        host: input.text("a host's name", TEXT_MAX)?,
-        role: match input.byte("a role")? {
-            0 => Role::Both,
-            1 => Role::Prefill,
-            2 => Role::Decode,
-            3 => Role::Store,
-            tag => {
-                return Err(DecodeError::Tag {
-                    what: "a role",
-                    tag: u64::from(tag),
-                });
-            }
-        },
-        engine_kind: input.text("an engine's type", TEXT_MAX)?,
+        engine_url,
+        rank,
+        ranks,
+        host,
+        role,
         engine_block_size: input.varint_u32("an engine's block size")?,
         capacity_blocks: input.varint("an engine's capacity")?,
         max_num_seqs: input.varint_u32("an engine's maximum number of sequences")?,
         max_batched_tokens: input.varint_u32("an engine's maximum number of batched tokens")?,
         adapters: texts(input, "an adapter's name", ADAPTERS_MAX * 4)?,
-        bootstrap: input.optional_text("a bootstrap address", TEXT_MAX)?,
+        description: Packed::parse(kind, input.optional_text("a bootstrap address", TEXT_MAX)?),
     })
 }
 

@@ -20,11 +20,11 @@ pub(super) fn check(spec: &SourceSpec) -> Result<(), String> {
     let bounded = required.into_iter().map(|(what, value)| (what, value.as_str()));
     let more = [
         ("the host's name", worker.host.as_str()),
-        ("the engine's kind", worker.engine_kind.as_str()),
+        ("the engine's kind", worker.description.kind_text()),
     ];
     let optional = [
         ("the model's directory", spec.pool.model_root.as_deref()),
-        ("the bootstrap address", worker.bootstrap.as_deref()),
+        ("the bootstrap address", worker.description.bootstrap_text()),
     ];
     let optional = optional
         .into_iter()

@@ -6,7 +6,8 @@ use crate::support::*;
 use cairn_blocks::{BlockKey, ClusterSeed, Depth};
 use cairn_index::codec::{DecodeError, decode_command, decode_snapshot, encode_command};
 use cairn_index::{
-    Batch, Command, DegradedReason, HolderId, Incarnation, IndexState, LogIndex, Op, Seq, SourceId, SyncState, WorkerId,
+    Batch, Command, DegradedReason, HolderId, Incarnation, IndexState, LogIndex, Op, Packed, Seq, SourceId, SyncState,
+    WorkerId,
 };
 use proptest::prelude::*;
 use rand::rngs::SmallRng;
@@ -70,7 +71,7 @@ fn any_command() -> impl Strategy<Value = Command> {
         (0u32..9, any::<Option<u64>>(), "\\PC{0,20}").prop_map(|(n, resume, text)| {
             let mut spec = spec(n);
             spec.pool.model_root = Some(text.clone());
-            spec.worker.bootstrap = Some(text.clone());
+            spec.worker.description = Packed::parse(&text, Some(text.clone()));
             spec.worker.adapters = vec![text, "b".into()];
             Command::RegisterSource {
                 spec,

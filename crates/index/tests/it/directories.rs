@@ -1,7 +1,7 @@
 //! The credit for a directory's files.
 
 use cairn_blocks::{BlockSize, FileRule};
-use cairn_index::{Directory, IndexState, Query, Reach, Revision, Role, Tier};
+use cairn_index::{Directory, IndexState, Packed, Query, Reach, Revision, Role, Tier};
 
 use crate::support::{keys, latest_state, push, register, spec, store, store_spec};
 
@@ -28,9 +28,11 @@ fn state_with_ends(
     let mut state = latest_state();
     let (number, kind, role, name) = engine;
     let mut engine = spec(number);
-    engine.worker.engine_kind = kind.into();
+    engine.worker.description = Packed::parse(kind, None);
     engine.worker.role = role;
-    engine.worker.set_revision(&revision(name));
+    engine
+        .worker
+        .describe(|description| description.revision = Some(revision(name).to_string()));
     let engine = register(&mut state, engine);
     if gpu_blocks > 0 {
         push(
@@ -42,10 +44,7 @@ fn state_with_ends(
     }
     let directory = Directory::new(FileRule::parse("sglang 1x64").unwrap(), &revision("v1").to_string());
     let mut spec = store_spec(1, 64, Tier::Shared, Reach::Host("host-0".into()));
-    spec.worker.engine_kind = directory.engine_kind();
-    if ends.is_some() {
-        spec.worker.list_ends();
-    }
+    spec.worker.description = Packed::of_directory(directory, ends.is_some());
     assert_eq!(spec.worker.directory(), Some(directory));
     let registered = register(&mut state, spec);
     let chunks = keys(1_000..1_010);

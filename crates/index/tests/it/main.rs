@@ -3,6 +3,7 @@
 
 mod bounds;
 mod codec;
+mod descriptions;
 mod directories;
 mod formats;
 mod hostile;

@@ -5,7 +5,8 @@ use crate::support;
 use crate::support::*;
 use cairn_blocks::{BlockKey, BlockSize, Depth};
 use cairn_index::{
-    Command, HolderId, HolderSpec, IndexState, LogIndex, Op, Overlap, Query, Reach, Tier, WorkerId, WorkerOverlap,
+    Command, HolderId, HolderSpec, IndexState, LogIndex, Op, Overlap, Packed, Query, Reach, Tier, WorkerId,
+    WorkerOverlap,
 };
 
 fn overlaps(state: &IndexState, keys: &[BlockKey], prompt_tokens: u32) -> Vec<WorkerOverlap> {
@@ -56,7 +57,7 @@ fn state_with(units: Vec<HolderSpec>) -> (IndexState, Registered) {
 fn state_of(engine_kind: &str, units: Vec<HolderSpec>) -> (IndexState, Registered) {
     let mut state = IndexState::new();
     let mut spec = spec(1);
-    spec.worker.engine_kind = engine_kind.into();
+    spec.worker.description = Packed::parse(engine_kind, None);
     spec.holders = units;
     let registered = register(&mut state, spec);
     (state, registered)

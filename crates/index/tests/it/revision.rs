@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use cairn_index::{Revision, Role, Tier, WorkerSpec};
+use cairn_index::{Description, Packed, Revision, Role, Tier, WorkerSpec};
 use cairn_testkit::sources;
 
 fn worker(kind: &str, role: Role) -> WorkerSpec {
     let mut worker = sources::engine("http://a:8000", "pool", 16, &[Tier::Gpu]).worker;
-    (worker.engine_kind, worker.role) = (kind.to_owned(), role);
+    (worker.description, worker.role) = (Packed::parse(kind, None), role);
     worker
 }
 
@@ -36,10 +36,14 @@ fn revision_changes_nothing_else_and_differs_if_a_part_does() {
             [Role::Prefill, Role::Decode][next(2)],
         );
         let (mut after, text) = (before.clone(), revision.to_string());
-        after.set_revision(&revision);
-        assert_eq!((before.revision(), after.revision()), (None, Some(text.as_str())));
-        assert_eq!(after.without_revision(), before);
-        assert_eq!((after.reuse_rule(), after.is_leaving()), (before.reuse_rule(), false));
+        after.describe(|description| description.revision = Some(text.clone()));
+        let sent = &after.description;
+        let received = Packed::parse(sent.kind_text(), sent.bootstrap_text().map(str::to_owned));
+        let expected = Description {
+            revision: Some(text.clone()),
+            ..Description::clone(&before.description)
+        };
+        assert_eq!(*received, expected);
         assert!(text.len() < 900 && !text.contains(char::is_control), "{text}");
         let is_named = !revision.weights.is_empty() || !revision.name.is_empty();
         assert_eq!(Revision::identifies_weights(&text), is_named, "{text}");
@@ -50,12 +54,9 @@ fn revision_changes_nothing_else_and_differs_if_a_part_does() {
 #[test]
 fn first_release_still_knows_a_decode_worker_of_sglang() {
     let mut decode = worker("sglang", Role::Decode);
-    decode.set_revision(&Revision {
-        engine: "sglang 1.0.1".into(),
-        ..Revision::default()
-    });
+    decode.describe(|description| description.revision = Some("sglang 1.0.1".into()));
     assert_eq!(
-        (&*decode.engine_kind, decode.revision()),
-        ("sglang", Some("sglang 1.0.1"))
+        (decode.description.kind_text(), decode.description.bootstrap_text()),
+        ("sglang", Some("; revision=sglang 1.0.1"))
     );
 }

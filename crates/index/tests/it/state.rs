@@ -3,7 +3,7 @@
 use cairn_blocks::{BlockSize, ClusterSeed, Depth};
 use cairn_index::{
     BatchOutcome, Command, DegradedReason, FeatureLevel, HolderSpec, Incarnation, IndexState, LeaseState, LogIndex, Op,
-    Reach, RegisterOutcome, Reply, Seq, SourceId, SourceSpec, SyncState, Tier, WorkerId,
+    Packed, Reach, RegisterOutcome, Reply, Seq, SourceId, SourceSpec, SyncState, Tier, WorkerId,
 };
 use cairn_testkit::assert_contains;
 use cairn_testkit::sources::{apply, overlaps};
@@ -447,9 +447,11 @@ fn invalid_stores_are_rejected_with_remedy() {
     let valid = store_spec(1, 256, Tier::Cpu, Reach::Host("h".into()));
     type Change = fn(&mut SourceSpec);
     let cases: [(&str, Change); 5] = [
-        ("chunk=256; hash=builtin", |s| s.worker.engine_kind = "lmcache".into()),
+        ("chunk=256; hash=builtin", |s| {
+            s.worker.description = Packed::parse("lmcache", None)
+        }),
         ("unknown", |s| {
-            s.worker.engine_kind = "lmcache; chunk=256; hash=md5".into()
+            s.worker.description = Packed::parse("lmcache; chunk=256; hash=md5", None)
         }),
         ("one cache", |s| {
             let tier = Tier::Shared;

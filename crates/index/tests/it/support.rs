@@ -2,8 +2,8 @@
 
 use cairn_blocks::{BlockKey, Depth};
 use cairn_index::{
-    Batch, BatchOutcome, Command, FeatureLevel, HolderId, HolderSpec, IndexState, LogIndex, Op, Reach, Reply, Role,
-    Seq, SourceSpec, Tier, WorkerSpec,
+    Batch, BatchOutcome, Command, FeatureLevel, HolderId, HolderSpec, IndexState, LogIndex, Op, Packed, Reach, Reply,
+    Role, Seq, SourceSpec, Tier, WorkerSpec,
 };
 pub use cairn_testkit::ops;
 use cairn_testkit::sources;
@@ -28,7 +28,7 @@ pub fn store_spec(n: u32, tokens: u32, tier: Tier, reach: Reach) -> SourceSpec {
     spec.worker = WorkerSpec {
         engine_url: url,
         role: Role::Store,
-        engine_kind: format!("lmcache; chunk={tokens}; hash=builtin"),
+        description: Packed::parse(format!("lmcache; chunk={tokens}; hash=builtin"), None),
         ..spec.worker
     };
     spec.holders = vec![HolderSpec {

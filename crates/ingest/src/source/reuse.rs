@@ -74,7 +74,10 @@ impl EngineReuse {
     /// Adds these facts to a source's description.
     pub fn describe(&self, spec: &mut SourceSpec) {
         let worker = &mut spec.worker;
-        worker.engine_kind = format!("{}{}{}", worker.engine_type().as_str(), self.rule, self.notes);
+        worker.describe(|description| {
+            description.reuse = self.rule;
+            description.notes = self.notes.clone();
+        });
         if let Some(tokens) = self.capacity_tokens {
             worker.capacity_blocks = tokens.div_ceil(worker.engine_block_size.max(1).into());
         }

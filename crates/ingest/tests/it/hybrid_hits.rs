@@ -67,7 +67,7 @@ impl Worker {
 
     fn report(&mut self, prompt: &[Token], hit: Option<(u32, u32)>) {
         let mut keys = rig::keys(prompt);
-        let wanted = self.rig.members[0].spec.worker.reuse_rule().end_tokens as usize / 16 + 1;
+        let wanted = self.rig.members[0].spec.worker.description.reuse.end_tokens as usize / 16 + 1;
         let last = keys.split_off(keys.len().saturating_sub(wanted));
         self.rig.members[0].source.prompt_sent(PromptEnd {
             root: rig::root(BlockSize::DEFAULT, "", ""),
@@ -95,7 +95,7 @@ impl Worker {
     }
 
     fn inexact(&self) -> Option<Inexact> {
-        self.rig.members[0].spec.worker.cache_notes().inexact
+        self.rig.members[0].spec.worker.description.notes.inexact.clone()
     }
 }
 
@@ -492,7 +492,7 @@ fn cache_size_is_corrected_only_if_its_blocks_contradict_it() {
         let spec = &worker.rig.members[0].spec.worker;
         let named = Some(named_blocks * 4).filter(|named| *named != expected);
         assert_eq!(
-            (spec.capacity_blocks * 4, spec.cache_notes().named_tokens),
+            (spec.capacity_blocks * 4, spec.description.notes.named_tokens),
             (expected, named)
         );
         let fork = [tokens(109 * 2_560, 500), tokens(0, 100)].concat();
@@ -513,7 +513,7 @@ fn first_event_corrects_a_size_in_the_smallest_blocks() {
         fill(&mut worker, prompts, 20);
         let spec = &worker.rig.members[0].spec.worker;
         assert_eq!(
-            (spec.capacity_blocks * 4, spec.cache_notes().named_tokens),
+            (spec.capacity_blocks * 4, spec.description.notes.named_tokens),
             (expected, counts_blocks.then_some(3_200))
         );
     }

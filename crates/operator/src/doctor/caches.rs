@@ -15,16 +15,16 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
         pools.entry(&engine.pool).or_default().push(engine);
         // A decode engine gets prompts from a prefill engine. A prefix cache would only shorten the transfers.
         let decodes = |worker: &WorkerStatus| worker.engine_url == engine.name && worker.role() == Role::Decode;
-        if engine.inspection.prefix_caching == Some(false) && !fleet.workers().any(decodes) {
+        if engine.inspection.prefix_caching == Some(false)
+            && !fleet.workers().any(decodes)
+            && let Some(advice) = engine.inspection.advice()
+        {
             findings.add(
                 Severity::Warning,
                 "prefix_caching_off",
                 &*engine.name,
                 "prefix caching is off, so the engine computes every prompt completely",
-                match engine.inspection.engine_type {
-                    EngineType::Vllm => "start the engine with --enable-prefix-caching",
-                    EngineType::Sglang => "start the engine without --disable-radix-cache",
-                },
+                advice.prefix_caching,
             );
         }
     }
@@ -52,11 +52,10 @@ fn check_block_sizes(fleet: &Fleet, pool: &str, engines: &[&Engine], findings: &
     let Some(common) = most_common(engines.iter().map(|engine| engine.inspection.block_size)) else {
         return;
     };
-    let flag = |engine: &Engine| match engine.inspection.engine_type {
-        EngineType::Vllm => "--block-size",
-        EngineType::Sglang => "--page-size",
-    };
     for engine in engines.iter().filter(|engine| engine.inspection.block_size != common) {
+        let Some(advice) = engine.inspection.advice() else {
+            continue;
+        };
         findings.add(
             Severity::Warning,
             "block_size",
@@ -66,7 +65,7 @@ fn check_block_sizes(fleet: &Fleet, pool: &str, engines: &[&Engine], findings: &
                  differ",
                 engine.inspection.block_size
             ),
-            format!("start the engine with {} {common}", flag(engine)),
+            format!("start the engine with {} {common}", advice.block_size_flag),
         );
     }
     let pools = fleet

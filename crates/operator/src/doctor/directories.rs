@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use cairn_agent::{DirectoryTrouble, SALTED_STORE, UNKNOWN_REVISION};
-use cairn_index::{Directory, Revision};
+use cairn_index::{Directory, Packed, Revision};
 use cairn_proto::v1::{Role, StatusReply, StoreStatus};
 
 use super::finding::{Findings, Severity};
@@ -58,7 +58,7 @@ pub fn check_state(store: &StoreStatus, fleet: &Fleet, findings: &mut Findings) 
         other.agent == store.agent && trouble == Some(DirectoryTrouble::Contradicted)
     };
     let (severity, problem, change) = match store.reason.as_str() {
-        _ if Directory::from_engine_kind(&store.kind).is_none() => return false,
+        _ if directory_of(store).is_none() => return false,
         "mismatch" if fleet.index.iter().flat_map(|index| &index.stores).any(is_contradicted) => return true,
         "mismatch" => (
             Severity::Warning,
@@ -87,8 +87,7 @@ fn check_writers(index: &StatusReply, fleet: &Fleet, findings: &mut Findings) {
         .iter()
         .filter(|engine| engine.inspection.has_directory == Some(false));
     let without_directory = BTreeSet::from_iter(without.map(|engine| &engine.name));
-    let directories =
-        Vec::from_iter(stores.filter_map(|store| Some((store, Directory::from_engine_kind(&store.kind)?))));
+    let directories = Vec::from_iter(stores.filter_map(|store| Some((store, directory_of(store)?))));
     for worker in index
         .workers
         .iter()
@@ -139,4 +138,8 @@ fn check_writers(index: &StatusReply, fleet: &Fleet, findings: &mut Findings) {
             SEPARATE,
         );
     }
+}
+
+fn directory_of(store: &StoreStatus) -> Option<Directory> {
+    Packed::parse(&store.kind, None).directory()
 }

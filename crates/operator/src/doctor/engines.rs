@@ -1,14 +1,9 @@
-//! Engines that don't respond, whose version Cairn doesn't support, that lack metrics, or that are neither vLLM nor SGLang.
+//! Engines that don't respond, whose version Cairn doesn't support, that lack metrics, or that belong to no known family.
 
-use cairn_agent::inspection::Tasks;
-use cairn_index::EngineType;
+use cairn_agent::inspection::{Tasks, titles};
 
 use super::finding::{Findings, Severity};
 use super::fleet::Fleet;
-
-/// The first version that publishes KV events.
-const VLLM_MIN: [u32; 3] = [0, 9, 0];
-const SGLANG_MIN: [u32; 3] = [0, 4, 7];
 
 /// Checks all engines.
 pub fn check(fleet: &Fleet, findings: &mut Findings) {
@@ -34,20 +29,20 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
                 "nothing, unless it generates text: then run `cairn doctor` again after its first request",
             );
         }
-        if inspection.is_generic {
+        let Some(advice) = inspection.advice() else {
             findings.add(
                 Severity::Note,
                 "generic_server",
                 &*engine.name,
-                "this OpenAI-compatible server is neither vLLM nor SGLang, so routers estimate its cache and load from their own requests",
-                "nothing, unless it is a proxy for vLLM or SGLang: then name the engines behind it instead",
+                format!(
+                    "this OpenAI-compatible server is neither {}, so routers estimate its cache and load from their own requests",
+                    titles("nor")
+                ),
+                format!("nothing, unless it is a proxy for {}: then name the engines behind it instead", titles("or")),
             );
             continue;
-        }
-        let (oldest, name) = match inspection.engine_type {
-            EngineType::Vllm => (VLLM_MIN, "vLLM"),
-            EngineType::Sglang => (SGLANG_MIN, "SGLang"),
         };
+        let (oldest, name) = (advice.oldest_release, inspection.dialect().title);
         let version = inspection.version.as_deref().unwrap_or_default();
         if numbers(version).is_some_and(|found| found < oldest) {
             let [major, minor, patch] = oldest;
@@ -60,10 +55,6 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
             );
         }
         if !inspection.missing_metrics.is_empty() {
-            let change = match inspection.engine_type {
-                EngineType::Vllm => "start the engine without --disable-log-stats",
-                EngineType::Sglang => "start the engine with --enable-metrics",
-            };
             findings.add(
                 Severity::Warning,
                 "missing_metric",
@@ -72,7 +63,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
                     "the engine lacks metrics, so its load is estimated: {}",
                     inspection.missing_metrics.join(", ")
                 ),
-                change,
+                advice.metrics,
             );
         }
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use cairn_agent::EventsConfig;
-use cairn_agent::inspection::{EventFlags, EventSockets, Events, GENERIC_NAME, Inspection};
+use cairn_agent::inspection::{EventFlags, EventSockets, Events, Inspection, dialect};
 use cairn_index::EngineType;
 use cairn_proto::v1::WorkerStatus;
 use serde_json::Value;
@@ -65,7 +65,7 @@ fn check_engine(
         return worker.is_none_or(is_alive);
     }
     // The note `generic_server` explains why the server has no events.
-    if engine.inspection.is_generic {
+    if engine.inspection.advice().is_none() {
         return worker.is_none_or(|worker| worker.reason == "no_events");
     }
     let place = place(&engine.name, rank);
@@ -215,7 +215,7 @@ fn check_worker(
             format!("its agent {} doesn't report any more", worker.agent),
             "start `cairn agent` on the engine's host, and check that it reaches the index".to_owned(),
         ),
-        "no_events" if worker.revision.starts_with(GENERIC_NAME) => return,
+        "no_events" if dialect(type_of(worker)).advice.is_none() => return,
         "no_events" => (
             Severity::Warning,
             "events_off",
@@ -307,7 +307,14 @@ fn check_agents(fleet: &Fleet, findings: &mut Findings) {
     }
 }
 
-/// Without an inspection, only the revision may name the engine's type. SGLang ignores the keys that only vLLM has.
+/// Without an inspection, only the revision may name the engine's type.
+fn type_of(worker: &WorkerStatus) -> EngineType {
+    let mut types = EngineType::ALL.into_iter();
+    types
+        .find(|known| worker.revision.starts_with(known.as_str()))
+        .unwrap_or(EngineType::FALLBACK)
+}
+
 fn flags_of(worker: &WorkerStatus, inspection: Option<&Inspection>, source: Option<&Value>) -> EventFlags {
     // The agent reads the events of a dual-stack Pod at another address than its API.
     let read_from = source.and_then(|source| source["events"].as_str());
@@ -315,9 +322,6 @@ fn flags_of(worker: &WorkerStatus, inspection: Option<&Inspection>, source: Opti
     match inspection {
         Some(engine) if engine.is_nim => EventFlags::new(engine.engine_type, address).with_fixed_ports(),
         Some(engine) => EventFlags::new(engine.engine_type, address),
-        None if worker.revision.starts_with(EngineType::Sglang.as_str()) => {
-            EventFlags::new(EngineType::Sglang, address)
-        }
-        None => EventFlags::new(EngineType::Vllm, address),
+        None => EventFlags::new(type_of(worker), address),
     }
 }

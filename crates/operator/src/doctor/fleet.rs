@@ -66,7 +66,7 @@ pub struct Engine {
 impl Engine {
     /// Whether routers match token ids against the engine's blocks.
     pub fn is_routed_by_blocks(&self) -> bool {
-        !self.inspection.is_generic && !self.is_pooling
+        self.inspection.advice().is_some() && !self.is_pooling
     }
 }
 

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use cairn_agent::inspection::{BlockWatch, EngineClient, Events, Inspection};
 use cairn_cli::RandomPrompts;
-use cairn_index::EngineType;
 use serde_json::{Value, json};
 
 use super::finding::{Findings, Severity};
@@ -41,14 +40,13 @@ pub enum Cached {
 pub async fn run(client: &EngineClient, inspection: &Inspection, seed: u64) -> BTreeMap<u32, Probe> {
     let prompt = RandomPrompts::new(seed).next(inspection.block_size.max(16) * BLOCKS);
     let mut body = json!({"model": inspection.models.first(), "max_tokens": 1, "temperature": 0});
-    // Not every generic server accepts token ids.
-    let (path, field, input) = match inspection.is_generic {
-        true => (
+    let (path, field, input) = match inspection.dialect().accepts.token_prompts {
+        false => (
             "/v1/chat/completions",
             "messages",
             json!([{"role": "user", "content": format!("{prompt:?}")}]),
         ),
-        false => ("/v1/completions", "prompt", json!(prompt)),
+        true => ("/v1/completions", "prompt", json!(prompt)),
     };
     body[field] = input;
     let mut probes = BTreeMap::new();
@@ -98,35 +96,32 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
     for engine in &fleet.engines {
         for (rank, probe) in &engine.probes {
             let place = format!("{}#{rank}", engine.name);
-            match &probe.cached {
-                Cached::Failed(error) => findings.add(
+            match (&probe.cached, engine.inspection.advice()) {
+                (Cached::Failed(error), _) => findings.add(
                     Severity::Error,
                     "probe_failed",
                     place,
                     format!("the engine doesn't serve a short prompt ({error})"),
                     "see the engine's log",
                 ),
-                Cached::Unreported if engine.inspection.is_generic => {}
-                Cached::Tokens(0) if engine.inspection.is_generic => findings.add(
+                (Cached::Unreported, None) => {}
+                (Cached::Tokens(0), None) => findings.add(
                     Severity::Warning,
                     "cache_unused",
                     place,
                     "the server computed a prompt again that it had just served",
                     "enable prefix caching in the server",
                 ),
-                Cached::Unreported => findings.add(
+                (Cached::Unreported, Some(advice)) => findings.add(
                     Severity::Warning,
                     "cache_report_off",
                     place,
                     "the engine doesn't report cached tokens, so wrong predictions aren't noticed",
-                    match engine.inspection.engine_type {
-                        EngineType::Vllm => "start the engine with --enable-prompt-tokens-details",
-                        EngineType::Sglang => "start the engine with --enable-cache-report",
-                    },
+                    advice.cache_report,
                 ),
                 // Reported by the engine's settings already.
-                Cached::Tokens(0) if engine.inspection.prefix_caching == Some(false) => {}
-                Cached::Tokens(0) => findings.add(
+                (Cached::Tokens(0), _) if engine.inspection.prefix_caching == Some(false) => {}
+                (Cached::Tokens(0), _) => findings.add(
                     Severity::Warning,
                     "cache_unused",
                     place,
@@ -134,7 +129,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
                     "check that prefix caching is on and that the KV cache isn't full: a higher --gpu-memory-utilization (SGLang: \
                      --mem-fraction-static), or fewer running requests",
                 ),
-                Cached::Tokens(_) => {}
+                (Cached::Tokens(_), _) => {}
             }
         }
     }

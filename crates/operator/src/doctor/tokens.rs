@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
-use cairn_agent::inspection::{EngineClient, Inspection};
+use cairn_agent::inspection::{Advice, ChatRoute, EngineClient, Inspection};
 use cairn_index::EngineType;
 use serde_json::{Value, json};
 
@@ -42,16 +42,21 @@ pub async fn read(client: &EngineClient, inspection: &Inspection) -> Samples {
     let parts = json!([{"role": "user", "content": [{"type": "text", "text": "a"}, {"type": "text", "text": "b"}]}]);
     let tools = json!([{"type": "function", "function": {"name": "time", "description": "The time",
         "parameters": {"type": "object", "properties": {}}}}]);
-    // Only this path of vLLM takes `tool_choice` into account. The path needs --enable-scale-out.
-    let hidden_tools_path = match inspection.engine_type {
-        EngineType::Vllm => "/v1/chat/completions/render",
-        EngineType::Sglang => "/tokenize",
+    let routes = &inspection.dialect().routes;
+    let hidden_tools_path = match routes.tokenize_chat {
+        // Only this path takes `tool_choice` into account. The path needs --enable-scale-out.
+        Some(ChatRoute::Render) => "/v1/chat/completions/render",
+        Some(ChatRoute::Tokenize) | None => routes.tokenize,
     };
     let samples = [
-        (Sample::Text, "/tokenize", json!({"prompt": TEXT})),
-        (Sample::Chat, "/tokenize", json!({"messages": brief})),
-        (Sample::Parts, "/tokenize", json!({"messages": parts})),
-        (Sample::Tools, "/tokenize", json!({"messages": brief, "tools": tools})),
+        (Sample::Text, routes.tokenize, json!({"prompt": TEXT})),
+        (Sample::Chat, routes.tokenize, json!({"messages": brief})),
+        (Sample::Parts, routes.tokenize, json!({"messages": parts})),
+        (
+            Sample::Tools,
+            routes.tokenize,
+            json!({"messages": brief, "tools": tools}),
+        ),
         (
             Sample::HiddenTools,
             hidden_tools_path,
@@ -87,15 +92,17 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
             .or_default()
             .push(engine);
     }
-    for ((pool, engine_type), engines) in groups {
+    for ((pool, _), engines) in groups {
         let common = |sample: Sample| most_common(engines.iter().filter_map(|engine| engine.tokens.get(&sample)));
         for engine in &engines {
             let differing = engine
                 .tokens
                 .iter()
                 .find(|(sample, digest)| common(**sample) != Some(*digest));
-            let Some((sample, _)) = differing else { continue };
-            let (check, problem, change) = describe(*sample, engine_type);
+            let Some(((sample, _), advice)) = differing.zip(engine.inspection.advice()) else {
+                continue;
+            };
+            let (check, problem, change) = describe(*sample, advice);
             findings.add(
                 Severity::Warning,
                 check,
@@ -107,16 +114,9 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
     }
 }
 
-fn describe(sample: Sample, engine_type: EngineType) -> (&'static str, &'static str, &'static str) {
+fn describe(sample: Sample, advice: &Advice) -> (&'static str, &'static str, &'static str) {
     match sample {
-        Sample::Text => (
-            "tokenizer",
-            "texts have other token ids",
-            match engine_type {
-                EngineType::Vllm => "start all engines of the pool with the same model files and --tokenizer",
-                EngineType::Sglang => "start all engines of the pool with the same model files and --tokenizer-path",
-            },
-        ),
+        Sample::Text => ("tokenizer", "texts have other token ids", advice.tokenizer),
         Sample::Chat => (
             "chat_template",
             "chats have other token ids",
@@ -125,12 +125,7 @@ fn describe(sample: Sample, engine_type: EngineType) -> (&'static str, &'static 
         Sample::Parts => (
             "content_format",
             "messages with several parts have other token ids",
-            match engine_type {
-                EngineType::Vllm => {
-                    "start the engine without --chat-template-content-format, or all engines with the same value"
-                }
-                EngineType::Sglang => "start all engines of the pool with the same --chat-template",
-            },
+            advice.content_format,
         ),
         Sample::Tools => (
             "tool_options",
@@ -140,12 +135,7 @@ fn describe(sample: Sample, engine_type: EngineType) -> (&'static str, &'static 
         Sample::HiddenTools => (
             "tool_options",
             "chats whose `tool_choice` is `none` have other token ids",
-            match engine_type {
-                EngineType::Vllm => {
-                    "start all engines of the pool with or without --exclude-tools-when-tool-choice-none"
-                }
-                EngineType::Sglang => "start all engines of the pool with the same --tool-call-parser",
-            },
+            advice.hidden_tools,
         ),
     }
 }

@@ -2,7 +2,7 @@
 
 use cairn_blocks::BlockSize;
 use cairn_index::{
-    DegradedReason, HolderSpec, Incarnation, PoolSpec, Reach, Role, SourceId, SourceSpec, Tier, WorkerSpec,
+    DegradedReason, HolderSpec, Incarnation, Packed, PoolSpec, Reach, Role, SourceId, SourceSpec, Tier, WorkerSpec,
 };
 
 use super::{WireError, count, limits, name, text, unknown_enum};
@@ -139,7 +139,10 @@ impl TryFrom<v1::WorkerSpec> for WorkerSpec {
             ranks: worker.ranks.max(1),
             host: text("worker.host", worker.host, limits::NAME_BYTES_MAX)?,
             role: role.into(),
-            engine_kind: name("worker.engine_kind", worker.engine_kind)?,
+            description: Packed::parse(
+                name("worker.engine_kind", worker.engine_kind)?,
+                (!bootstrap.is_empty()).then_some(bootstrap),
+            ),
             engine_block_size: worker.engine_block_size,
             capacity_blocks: worker.capacity_blocks,
             max_num_seqs: worker.max_num_seqs,
@@ -149,7 +152,6 @@ impl TryFrom<v1::WorkerSpec> for WorkerSpec {
                 .into_iter()
                 .map(|a| name("worker.adapters", a))
                 .collect::<Result<_, _>>()?,
-            bootstrap: (!bootstrap.is_empty()).then_some(bootstrap),
         })
     }
 }
@@ -162,13 +164,13 @@ impl From<WorkerSpec> for v1::WorkerSpec {
             ranks: worker.ranks,
             host: worker.host,
             role: v1::Role::from(worker.role).into(),
-            engine_kind: worker.engine_kind,
+            engine_kind: worker.description.kind_text().to_owned(),
             engine_block_size: worker.engine_block_size,
             capacity_blocks: worker.capacity_blocks,
             max_num_seqs: worker.max_num_seqs,
             max_batched_tokens: worker.max_batched_tokens,
             adapters: worker.adapters,
-            bootstrap: worker.bootstrap.unwrap_or_default(),
+            bootstrap: worker.description.bootstrap_text().unwrap_or_default().to_owned(),
         }
     }
 }

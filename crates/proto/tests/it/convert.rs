@@ -6,8 +6,8 @@ use cairn_testkit::ops;
 
 use cairn_blocks::{BlockKey, BlockSize, ClusterSeed, Depth};
 use cairn_index::{
-    Batch, BatchOutcome, DegradedReason, HolderId, HolderSpec, Incarnation, Op, PoolSpec, Reach, RegisterOutcome, Role,
-    Seq, SourceId, SourceSpec, SyncState, Tier, WorkerId, WorkerSpec,
+    Batch, BatchOutcome, DegradedReason, HolderId, HolderSpec, Incarnation, Op, Packed, PoolSpec, Reach,
+    RegisterOutcome, Role, Seq, SourceId, SourceSpec, SyncState, Tier, WorkerId, WorkerSpec,
 };
 use cairn_proto::{BatchAnswer, RegisterAnswer, WireError, check_push, check_soft, limits, v1};
 use prost::Message;
@@ -29,13 +29,12 @@ fn spec() -> SourceSpec {
             ranks: 2,
             host: "a".to_owned(),
             role: Role::Prefill,
-            engine_kind: "vllm".to_owned(),
+            description: Packed::parse("vllm; later=1; sparse", Some("h:1".to_owned())),
             engine_block_size: 64,
             capacity_blocks: 1000,
             max_num_seqs: 8,
             max_batched_tokens: 2048,
             adapters: vec!["lora".to_owned()],
-            bootstrap: Some("h:1".to_owned()),
         },
         holders: vec![
             HolderSpec {

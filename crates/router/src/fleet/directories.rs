@@ -37,7 +37,7 @@ impl Directories {
         for (id, worker) in registry.engines().filter(|(_, worker)| worker.pool == pool) {
             let hosts = [Some(worker.spec.host.as_str()), None];
             for (store, directory) in hosts.iter().filter_map(|host| by_host.get(host)).flatten() {
-                if directory.is_of(worker.spec.revision().unwrap_or_default()) {
+                if directory.is_of(worker.spec.description.revision.as_deref().unwrap_or_default()) {
                     all.stores.entry(id).or_default().push((*store, directory.rule));
                 }
             }
@@ -59,7 +59,7 @@ impl Directories {
     }
 }
 
-/// The `cache_salt` of a request for an engine that has a [salt of its own](cairn_facts::salt). Engines limit the length and the characters.
+/// The `cache_salt` of a request for an engine that has a [salt of its own](cairn_index::Description::salt). Engines limit the length and the characters.
 pub(crate) fn salted(of_request: &str, of_engine: u64) -> String {
     format!("{:032x}", xxh3_128_with_seed(of_request.as_bytes(), of_engine))
 }

@@ -6,7 +6,6 @@
 use std::time::{Duration, Instant};
 
 use cairn_facts::EngineMetrics;
-use cairn_index::EngineType;
 use cairn_routing::{AttemptResult, Failure};
 use memchr::memmem;
 
@@ -87,7 +86,7 @@ fn with_edit(engine: &Engine, endpoint: Option<Endpoint>, edit: Edit) -> Probe {
 /// Finds out how an engine numbers several ranks, before a client's request does. With a hybrid load balancer, vLLM's
 /// Python frontend counts from 0 on each host, and the Rust frontend over all hosts.
 pub(crate) async fn find_first_rank(engine: &Engine, upstream: &Upstream) {
-    if engine.engine_type() != EngineType::Vllm || lowest_rank(engine, upstream).await.is_none() {
+    if !engine.dialect().ranks.hide_their_group || lowest_rank(engine, upstream).await.is_none() {
         return;
     }
     let like = Probe {
@@ -136,7 +135,7 @@ async fn test_one(engine: &Engine, upstream: &Upstream, like: Probe, edit: Edit)
 
 /// The lowest rank in an engine's metrics, unless that is 0.
 async fn lowest_rank(engine: &Engine, upstream: &Upstream) -> Option<u32> {
-    let metrics = EngineMetrics::read(&EngineApi::new(engine, upstream, TIMEOUT))
+    let metrics = EngineMetrics::read(&EngineApi::new(engine, upstream, TIMEOUT), engine.engine_type())
         .await
         .ok()??;
     metrics.ranks.into_keys().next().filter(|lowest| *lowest > 0)

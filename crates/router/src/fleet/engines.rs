@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use cairn_facts::{Place, Present, Settings};
+use cairn_facts::{Dialect, Place, Present, Priorities, Settings, dialect};
 use cairn_index::{EngineType, Lockstep, WorkerSpec};
 use cairn_routing::Reach;
 use parking_lot::Mutex;
@@ -151,8 +151,8 @@ pub(crate) struct Served {
     pub root: Option<String>,
     /// Longest prompt plus output in tokens.
     pub max_model_len: Option<u32>,
-    /// Whether the engine identifies as neither vLLM nor SGLang.
-    pub is_generic: bool,
+    /// The family that the engine names as the owner of its models.
+    pub owner: Option<EngineType>,
 }
 
 impl Served {
@@ -197,7 +197,7 @@ impl Engine {
             read: Mutex::new(None),
             read_requested: Mutex::new(None),
             stuck: AtomicBool::new(false),
-            engine_type: AtomicUsize::new(EngineType::Vllm as usize),
+            engine_type: AtomicUsize::new(EngineType::FALLBACK as usize),
             refuses_key: AtomicBool::new(false),
             recheck: Notify::new(),
             models_outdated: AtomicBool::new(true),
@@ -344,6 +344,11 @@ impl Engine {
         self.settings.lock().clone()
     }
 
+    /// How the engine says that it reads `priority`.
+    pub(crate) fn priorities(&self) -> Option<Priorities> {
+        self.settings.lock().as_ref()?.priorities
+    }
+
     /// The lockstep of `rank` out of `ranks`, according to the engine's settings.
     pub(crate) fn lockstep(&self, rank: u32, ranks: u32) -> Lockstep {
         let Some(settings) = self.settings() else {
@@ -366,12 +371,12 @@ impl Engine {
         if let Some(served) = self.served() {
             spec.role = served.present.role_instead_of(spec.role);
         }
-        // SGLang's decode workers have their parameters in place of an address.
-        if let Some(parameters) = spec.bootstrap.take_if(|text| text.starts_with(';')) {
-            spec.engine_kind.push_str(&parameters);
+        if spec.description.bootstrap.is_none()
+            && let Some(settings) = self.settings()
+            && let Some(address) = settings.bootstrap(self.origin.hostname(), spec.role)
+        {
+            spec.describe(|description| description.bootstrap = Some(address));
         }
-        let reported = || self.settings()?.bootstrap(self.origin.hostname(), spec.role);
-        spec.bootstrap = spec.bootstrap.or_else(reported);
         spec
     }
 
@@ -423,6 +428,11 @@ impl Engine {
     /// The type, vLLM unless something else is known.
     pub(crate) fn engine_type(&self) -> EngineType {
         EngineType::ALL[self.engine_type.load(Ordering::Relaxed)]
+    }
+
+    /// What the engine can do.
+    pub(crate) fn dialect(&self) -> &'static Dialect {
+        dialect(self.engine_type())
     }
 
     /// Records the type from the registration or from `/v1/models`.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cairn_index::{EngineType, WorkerId};
+use cairn_index::WorkerId;
 use cairn_routing::{AttemptResult, Examination, Liveness, WorkerEvent};
 use http::StatusCode;
 use tokio::task::JoinSet;
@@ -73,10 +73,9 @@ pub(crate) async fn survives(fleet: &Fleet, engine: &Engine, upstream: &Upstream
     // A trainer may have paused the scheduler, and waits for the response before resuming.
     let timeout = if fleet.is_training { CHECK_TIMEOUT } else { TEST_TIMEOUT };
     let is_alive = async {
-        // vLLM passes health checks until the scheduler's process has exited. A call to that process waits for the
-        // exit.
-        if engine.engine_type() == EngineType::Vllm
-            && let Ok((StatusCode::NOT_FOUND, _)) = get(engine, upstream, "/is_paused", TEST_TIMEOUT).await
+        // A call to the scheduler's process waits for its exit.
+        if let Some(path) = engine.dialect().routes.scheduler_call
+            && let Ok((StatusCode::NOT_FOUND, _)) = get(engine, upstream, path, TEST_TIMEOUT).await
         {
             let trial = Probe {
                 endpoint: Some(crate::body::Endpoint::Completions),
@@ -99,7 +98,7 @@ async fn check(engine: &Engine, upstream: &Upstream) -> Liveness {
         Err(NoResponse::Refusal(_)) => Liveness::Dead,
         Err(NoResponse::Silence(_)) => Liveness::Unknown,
     };
-    match of(cairn_facts::health_path(engine.engine_type())).await {
+    match of(engine.dialect().routes.health).await {
         Liveness::Alive => of("/v1/models").await,
         other @ (Liveness::Dead | Liveness::Unknown) => other,
     }

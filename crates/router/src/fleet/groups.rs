@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use cairn_index::{EngineType, Lockstep, Role};
+use cairn_index::{Lockstep, Role};
 use sha2::{Digest, Sha256};
 
 use super::pool::{Group, Pool, Worker};
@@ -42,7 +42,7 @@ pub(super) fn form(pool: &mut Pool, has_experts: Option<bool>) {
 pub(crate) fn depend_on_model(pool: &Pool) -> bool {
     pool.workers.iter().any(|worker| {
         let has_siblings = worker.spec.ranks > 1 || worker.lockstep.first_rank > 0;
-        is_vllm(worker) && has_siblings && worker.lockstep.is_on.is_none()
+        hides_its_group(worker) && has_siblings && worker.lockstep.is_on.is_none()
     })
 }
 
@@ -86,7 +86,7 @@ fn engines(pool: &Pool) -> ByName {
     }];
     for scope in scopes {
         let mut found = ByName::new();
-        for at in rest.extract_if(.., |at| is_vllm(&workers[*at])) {
+        for at in rest.extract_if(.., |at| hides_its_group(&workers[*at])) {
             let name = format!("{}{}", servers_of(workers[at].spec.role), scope(&workers[at]));
             found.entry(name).or_default().push(at);
         }
@@ -114,8 +114,8 @@ fn servers_of(role: Role) -> &'static str {
     }
 }
 
-fn is_vllm(worker: &Worker) -> bool {
-    worker.spec.engine_type() == EngineType::Vllm
+fn hides_its_group(worker: &Worker) -> bool {
+    worker.dialect().ranks.hide_their_group
 }
 
 fn have_distinct_numbers<'a>(mut ranks: impl Iterator<Item = &'a Worker>) -> bool {
@@ -131,7 +131,11 @@ fn are_in_lockstep(ranks: &[&Worker], has_experts: Option<bool>) -> bool {
         let (is_external, is_in_set) = (rank.spec.ranks == 1, !rank.lockstep.group.is_empty());
         has_experts == Some(true) || (is_part && (is_external || (is_in_set && has_experts.is_none())))
     };
-    let is_on = |rank: &&Worker| rank.lockstep.is_on.unwrap_or_else(|| is_vllm(rank) && shows_it(rank));
+    let is_on = |rank: &&Worker| {
+        rank.lockstep
+            .is_on
+            .unwrap_or_else(|| hides_its_group(rank) && shows_it(rank))
+    };
     ranks.iter().any(is_on)
 }
 
@@ -167,13 +171,12 @@ mod tests {
                     ranks,
                     host: host.into(),
                     role: Role::Both,
-                    engine_kind: "vllm".into(),
+                    description: cairn_index::Packed::default(),
                     engine_block_size: 16,
                     capacity_blocks: 0,
                     max_num_seqs: 0,
                     max_batched_tokens: 0,
                     adapters: Vec::new(),
-                    bootstrap: None,
                 };
                 pool.workers.push(Worker {
                     id: WorkerId(pool.workers.len() as u32),

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use cairn_facts::{Activity, NIM_HEALTH_PATH, health_path, is_absent};
-use cairn_index::{EngineType, Role};
+use cairn_facts::{Activity, NIM_HEALTH_PATH, is_absent};
+use cairn_index::Role;
 use http::StatusCode;
 use rand::Rng;
 use tokio::sync::Notify;
@@ -189,17 +189,16 @@ fn pairs_may_change(engine: &Engine) -> bool {
 async fn check_scheduler(engines: &Engines, engine: &Arc<Engine>, upstream: &Upstream, changed: &Notify) {
     while engines.contains(engine) {
         tokio::time::sleep(GENERATION_INTERVAL).await;
-        let generates = match engine.engine_type() {
-            // vLLM's scheduler is watched while the engine has requests.
-            EngineType::Vllm => false,
-            EngineType::Sglang => true,
+        // Other schedulers are watched while the engine has requests.
+        let Some(path) = engine.dialect().routes.scheduler_check else {
+            continue;
         };
         // A paused engine generates nothing, and would consider itself unhealthy after the check. Only a check that passes ends
         // that state.
-        if !generates || (engine.is_asleep() && engine.health() != Health::Unhealthy) {
+        if engine.is_asleep() && engine.health() != Health::Unhealthy {
             continue;
         }
-        let response = get(engine, upstream, "/health", GENERATION_TIMEOUT).await;
+        let response = get(engine, upstream, path, GENERATION_TIMEOUT).await;
         // A refused connection is found by the other checks.
         let stuck = match response {
             Ok((status, _)) => status == StatusCode::SERVICE_UNAVAILABLE,
@@ -224,11 +223,12 @@ async fn check(
     changed: &Notify,
 ) -> Result<(), CheckFailure> {
     let other_path = absent_paths.checked_sub(1).map(|at| OTHER_HEALTH_PATHS[at]);
-    let path = other_path.unwrap_or(health_path(engine.engine_type()));
-    let passes = |status: StatusCode| match engine.engine_type() {
+    let routes = &engine.dialect().routes;
+    let path = other_path.unwrap_or(routes.health);
+    let passes = |status: StatusCode| match routes.health_needs_ok {
         // A missing API key is reported separately, and only routes below `/v1` need a key.
-        EngineType::Vllm => status == StatusCode::OK || (other_path.is_some() && status == StatusCode::UNAUTHORIZED),
-        EngineType::Sglang => !status.is_server_error(),
+        true => status == StatusCode::OK || (other_path.is_some() && status == StatusCode::UNAUTHORIZED),
+        false => !status.is_server_error(),
     };
     let since = *silent_since.get_or_insert_with(Instant::now);
     let timeout = times.frozen_after.unwrap_or_default().max(CHECK_TIMEOUT);

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 
 use cairn_blocks::BlockSize;
-use cairn_index::{DegradedReason, Role, SyncState, WorkerId, WorkerSpec};
+use cairn_index::{DegradedReason, Description, Role, SyncState, WorkerId, WorkerSpec};
 use parking_lot::Mutex;
 
 use super::engines::Engine;
@@ -142,16 +142,7 @@ impl Listed {
             }
         }
         positions.note(at, pool);
-        let mut first = engine.with_present_role(self.spec(engine));
-        first.set_stages(
-            configured
-                .stages
-                .or_else(|| Some(engine.settings()?.stages))
-                .unwrap_or(0),
-        );
-        if served.is_generic {
-            cairn_facts::set_generic(&mut first);
-        }
+        let first = engine.with_present_role(self.spec(engine));
         pool.workers.extend((0..first.ranks).map(|rank| {
             Worker {
                 id: WorkerId(IDS_FROM + self.number * IDS_PER_ENGINE + rank),
@@ -175,19 +166,29 @@ impl Listed {
 
     fn spec(&self, engine: &Engine) -> WorkerSpec {
         let settings = engine.settings().filter(|_| self.describes_itself).unwrap_or_default();
+        let role = self.config.parsed_role().unwrap_or(Role::Both);
+        let stages = self.config.stages.or_else(|| Some(engine.settings()?.stages));
+        let engine_type = match engine.served() {
+            Some(served) => cairn_facts::recognize([served.owner]),
+            None => engine.engine_type(),
+        };
+        let description = Description {
+            bootstrap: self.bootstrap.clone(),
+            stages: stages.unwrap_or(0).max(1),
+            ..Description::new(engine_type)
+        };
         WorkerSpec {
             engine_url: engine.url.clone(),
             rank: 0,
             ranks: self.config.ranks.max(settings.ranks.len() as u32).min(IDS_PER_ENGINE),
             host: String::new(),
-            role: self.config.parsed_role().unwrap_or(Role::Both),
-            engine_kind: engine.engine_type().as_str().into(),
+            role,
+            description: description.pack(role),
             engine_block_size: BlockSize::DEFAULT.tokens(),
             capacity_blocks: settings.cache.capacity_tokens() / u64::from(BlockSize::DEFAULT.tokens()),
             max_num_seqs: settings.slots,
             max_batched_tokens: 0,
             adapters: Vec::new(),
-            bootstrap: self.bootstrap.clone(),
         }
     }
 }

@@ -6,11 +6,10 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use cairn_index::EngineType;
 use http::StatusCode;
 
 use crate::error::ApiError;
-use crate::fleet::pool::{Pool, Worker};
+use crate::fleet::pool::Pool;
 use crate::fleet::target::Target;
 use crate::fleet::{Fleet, ModelRef};
 
@@ -47,7 +46,9 @@ impl Fleet {
         self.listed_model(name).or_else(|| {
             let tagged = self.listed_model(&format!("{name}{DEFAULT_TAG}"))?;
             let mut workers = tagged.pools().flat_map(|pool| &pool.workers);
-            workers.all(Worker::is_generic).then_some(tagged)
+            workers
+                .all(|worker| worker.dialect().names.may_be_several)
+                .then_some(tagged)
         })
     }
 
@@ -174,7 +175,7 @@ impl Fleet {
         let only_pool = || {
             let pool = self
                 .only_pool()
-                .filter(|pool| pool.engine_types.contains(&EngineType::Sglang));
+                .filter(|pool| pool.dialects().any(|dialect| dialect.names.any_is_base));
             pool.filter(|_| self.unaliased(name) == ANY_MODEL).map(Target::pool)
         };
         self.model(name).or_else(only_pool).ok_or_else(|| self.not_served(name))

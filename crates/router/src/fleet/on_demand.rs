@@ -10,7 +10,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cairn_index::EngineType;
 use futures::StreamExt;
 use http::{HeaderValue, StatusCode, header};
 use memchr::memmem;
@@ -271,7 +270,7 @@ fn loaders(pool: &Pool) -> impl Iterator<Item = &Worker> {
     pool.workers.iter().filter(move |worker| {
         let engine = &worker.engine;
         let is_ready = engine.serves() && !engine.is_asleep() && !worker.draining;
-        engine.engine_type() == EngineType::Vllm && is_ready && seen.insert(engine.tag)
+        worker.dialect().names.loads_on_demand && is_ready && seen.insert(engine.tag)
     })
 }
 

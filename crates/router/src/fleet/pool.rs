@@ -5,7 +5,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use cairn_blocks::{BlockSize, ChunkRule};
-use cairn_facts::{Priorities, SaltGaps};
+use cairn_facts::{Dialect, Priorities, SaltGaps, SplitKind, dialect};
 use cairn_index::{EngineType, Lockstep, Role, SyncState, WorkerId, WorkerSpec};
 use cairn_routing::Condition;
 
@@ -42,10 +42,10 @@ pub(crate) struct Pool {
     pub settings: Arc<PoolConfig>,
     /// The pool's workers, sorted by id.
     pub workers: Vec<Worker>,
-    /// The distinct types of the pool's engines.
+    /// The distinct types [whose protocols](EngineType::registered_as) the pool's engines use.
     pub engine_types: Vec<EngineType>,
-    /// Type of the pool's prefill engines; `None` if there are none.
-    pub prefill_type: Option<EngineType>,
+    /// How the pool's prefill engines share requests; `None` if there are none.
+    pub split: Option<SplitKind>,
     /// The chunk naming rules of the stores that the workers can read. Empty without stores.
     pub chunk_rules: Vec<ChunkRule>,
     pub directories: super::directories::Directories,
@@ -59,7 +59,7 @@ pub(crate) struct Pool {
     pub sglang_releases: Vec<Release>,
     /// Identifies the tokenizer: equal for all engines of a pool that tokenize prompts alike.
     pub variant: u64,
-    /// The [salt](cairn_facts::salt) that suits all workers: each has it, or has the same weights and needs none.
+    /// The [salt](cairn_index::Description::salt) that suits all workers: each has it, or has the same weights and needs none.
     pub salt: Option<u64>,
     /// The paths at which any worker ignores the salt.
     pub salt_gaps: SaltGaps,
@@ -114,7 +114,7 @@ pub(crate) struct Group {
 impl Worker {
     /// Whether the worker's agent asks for a salt, because the engine may share a folder with other weights.
     pub(crate) fn has_own_salt(&self) -> bool {
-        cairn_facts::salt(&self.spec).is_some()
+        self.spec.description.salt.is_some()
     }
 
     /// The worker's lockstep group; `None` for a group with a single rank.
@@ -136,9 +136,14 @@ impl Worker {
         }
     }
 
-    /// Whether the engine is neither vLLM nor SGLang.
-    pub(crate) fn is_generic(&self) -> bool {
-        cairn_facts::engine_name(&self.spec) == cairn_facts::GENERIC_NAME
+    /// What the worker's engine can do.
+    pub(crate) fn dialect(&self) -> &'static Dialect {
+        dialect(self.spec.engine_type())
+    }
+
+    /// The type [whose protocols](EngineType::registered_as) the worker's engine uses.
+    pub(crate) fn protocols(&self) -> EngineType {
+        self.spec.engine_type().registered_as()
     }
 
     /// The worker's adapter with this name.
@@ -181,13 +186,7 @@ impl Worker {
 
     /// How the worker's engine reads `priority`.
     pub(crate) fn priorities(&self) -> Priorities {
-        match self.engine.engine_type() {
-            EngineType::Vllm => Priorities::VLLM,
-            EngineType::Sglang => {
-                let reported = self.engine.settings().and_then(|settings| settings.priorities);
-                reported.unwrap_or(Priorities::SGLANG)
-            }
-        }
+        self.engine.priorities().unwrap_or(self.dialect().accepts.priority)
     }
 
     /// Display name: the engine's URL and the rank.
@@ -195,7 +194,7 @@ impl Worker {
         format!("{}#{}", self.engine.url, self.spec.rank)
     }
 
-    /// Whether requests to an endpoint reach this rank. vLLM before 0.33 ignores the rank's header at `/v1/responses`,
+    /// Whether requests to an endpoint reach this rank. Older releases may ignore the rank's header at `/v1/responses`,
     /// so any rank of the engine may serve such requests.
     pub(crate) fn is_addressed_at(&self, endpoint: Endpoint) -> bool {
         let version = || {
@@ -204,7 +203,8 @@ impl Worker {
             numbers.next()?.ok().zip(numbers.next()?.ok())
         };
         let is_ignored = || {
-            (self.spec.engine_type(), endpoint) == (EngineType::Vllm, Endpoint::Responses) && version() < Some((0, 33))
+            let since = self.dialect().accepts.rank_at_responses_since;
+            endpoint == Endpoint::Responses && since.is_some() && version() < since
         };
         self.spec.ranks < 2 || (!is_ignored() && self.rank_header().is_some())
     }
@@ -216,11 +216,11 @@ impl Worker {
 
     /// Whether other engines can read the worker's cached blocks.
     pub(crate) fn is_readable(&self) -> bool {
-        match self.spec.engine_type() {
+        match self.dialect().split {
             // `bootstrap` is the address for that.
-            EngineType::Vllm => self.spec.bootstrap.is_some(),
+            Some(SplitKind::TransferParams) => self.spec.description.bootstrap.is_some(),
             // `bootstrap` is the address where prefill and decode meet.
-            EngineType::Sglang => false,
+            Some(SplitKind::BootstrapRoom) | None => false,
         }
     }
 }
@@ -248,7 +248,7 @@ impl Pool {
             settings: Arc::default(),
             workers: Vec::new(),
             engine_types: Vec::new(),
-            prefill_type: None,
+            split: None,
             chunk_rules: Vec::new(),
             directories: Default::default(),
             shares_blocks: false,
@@ -298,7 +298,7 @@ impl Pool {
                 ..self.clone()
             };
             variant.describe_workers(fingerprint);
-            variant.prefill_type = self.prefill_type;
+            variant.split = self.split;
             Arc::new(variant)
         };
         self.variants = groups.into_iter().map(variant).collect();
@@ -350,7 +350,7 @@ impl Pool {
 
     /// Whether KV blocks move between the pool's engines.
     pub(crate) fn exchanges_kv(&self) -> bool {
-        self.prefill_type.is_some() || self.shares_blocks
+        self.split.is_some() || self.shares_blocks
     }
 
     /// The transfer domains that have a worker with one of the `roles`, but none with one of the `partners`. Workers that are
@@ -412,7 +412,7 @@ impl Pool {
         }
         self.has_several_models = self.workers.iter().any(|worker| match worker.engine.served() {
             Some(served) => served.has_several_models,
-            None => worker.is_generic() && self.models.len() > 1,
+            None => worker.dialect().names.may_be_several && self.models.len() > 1,
         });
         self.model_root = served
             .iter()
@@ -424,7 +424,7 @@ impl Pool {
             .map(|worker| worker.engine.max_model_len())
             .collect();
         self.max_model_len = limits.and_then(|limits| limits.into_iter().max());
-        self.engine_types = self.workers.iter().map(|worker| worker.spec.engine_type()).collect();
+        self.engine_types = self.workers.iter().map(Worker::protocols).collect();
         self.engine_types.sort_unstable();
         self.engine_types.dedup();
         let all = self.workers.iter().map(Worker::priorities);
@@ -441,8 +441,18 @@ impl Pool {
             }
         }
         let mut prefill = self.workers.iter().filter(|worker| worker.spec.role == Role::Prefill);
-        self.prefill_type = prefill.next().map(|worker| worker.spec.engine_type());
+        self.split = prefill.next().and_then(|worker| worker.dialect().split);
         self.shares_blocks = self.workers.iter().filter(|worker| worker.is_readable()).count() > 1;
+    }
+
+    /// What each type of the pool's engines can do.
+    pub(crate) fn dialects(&self) -> impl Iterator<Item = &'static Dialect> {
+        self.engine_types.iter().copied().map(dialect)
+    }
+
+    /// Whether the pool has engines, and all of them have a capability.
+    pub(crate) fn all_can(&self, has: impl Fn(&Dialect) -> bool) -> bool {
+        !self.engine_types.is_empty() && self.dialects().all(has)
     }
 
     /// Whether the model of the pool's engines is known.
@@ -474,11 +484,11 @@ fn find_salt_gaps(workers: &mut [Worker]) {
     let reported = Vec::from_iter(workers.iter().map(reported_gaps));
     let usual = EngineType::ALL.map(|engine_type| {
         let all = workers.iter().zip(&reported);
-        all.filter(|(worker, _)| worker.spec.engine_type() == engine_type)
+        all.filter(|(worker, _)| worker.protocols() == engine_type)
             .find_map(|(_, gaps)| *gaps)
     });
     for (worker, reported) in workers.iter_mut().zip(reported) {
-        let engine_type = worker.spec.engine_type();
+        let engine_type = worker.protocols();
         let known = reported.or(usual[engine_type as usize].filter(|_| !worker.has_own_salt()));
         worker.salt_gaps = known.unwrap_or_else(|| SaltGaps::of(engine_type, None));
     }
@@ -494,12 +504,12 @@ fn key_rule(worker: &Worker) -> (Option<u64>, [bool; 5]) {
         Endpoint::Generate,
     ];
     let is_gap = |endpoint: Endpoint| endpoint.uri().is_some_and(|uri| worker.salt_gaps.contains(uri.path()));
-    (cairn_facts::salt(&worker.spec), by_cache.map(is_gap))
+    (worker.spec.description.salt, by_cache.map(is_gap))
 }
 
 /// See [`Pool::salt`].
 fn common_salt(workers: &[Worker]) -> Option<u64> {
-    let salt_of = |worker: &Worker| cairn_facts::salt(&worker.spec);
+    let salt_of = |worker: &Worker| worker.spec.description.salt;
     let (first, salt) = workers.iter().find_map(|worker| Some((worker, salt_of(worker)?)))?;
     let suits = |worker: &Worker| salt_of(worker).map_or(worker.revision == first.revision, |own| own == salt);
     workers.iter().all(suits).then_some(salt)
@@ -512,8 +522,7 @@ fn reported_gaps(worker: &Worker) -> Option<SaltGaps> {
     let settings = settings.as_deref();
     // An engine with a salt of its own may load files also without a prefix cache.
     let lacks_cache = settings.is_some_and(|settings| settings.cache.prefix_caching == Some(false));
-    // Cairn knows nothing of a generic server's cache.
-    if worker.is_generic() || (lacks_cache && !worker.has_own_salt()) {
+    if !worker.dialect().salt.has_gaps() || (lacks_cache && !worker.has_own_salt()) {
         return Some(SaltGaps::default());
     }
     let registered = || {

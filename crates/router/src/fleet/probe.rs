@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use cairn_index::{EngineType, Role};
+use cairn_index::Role;
 use cairn_routing::{ExchangeEnd, Observed};
 use http::{Method, StatusCode};
 use serde_json::json;
@@ -33,7 +33,7 @@ pub(crate) struct Probe {
 impl Probe {
     /// For a worker, in the API of a client's request.
     pub(crate) fn like(worker: &Worker, endpoint: Endpoint, is_streamed: bool) -> Self {
-        let is_half = worker.engine.engine_type() == EngineType::Sglang && worker.spec.role != Role::Both;
+        let is_half = !worker.dialect().halves_serve_whole() && worker.spec.role != Role::Both;
         Self {
             endpoint: (!is_half).then_some(endpoint),
             is_streamed,

@@ -4,7 +4,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cairn_facts::{EngineMetrics, Models, Present, ReadError, Settings};
-use cairn_index::EngineType;
 use http::StatusCode;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -51,14 +50,11 @@ async fn served(engine: &Engine, upstream: &Upstream) -> Option<Served> {
     if let Some(known) = models.owner {
         engine.set_type(known);
     }
-    let present = match engine.engine_type() {
-        EngineType::Vllm if !engine.exchanges_kv.load(Ordering::Relaxed) => Present::default(),
-        engine_type => match Present::read(&api, engine_type).await {
-            Ok(present) => present,
-            Err(_) => engine.served().unwrap_or_default().present.clone(),
-        },
-    };
-    let is_generic = models.is_generic(None);
+    let mut present = Present::default();
+    if engine.dialect().routes.present_has_role || engine.exchanges_kv.load(Ordering::Relaxed) {
+        let read = Present::read(&api, engine.engine_type()).await;
+        present = read.unwrap_or_else(|_| engine.served().unwrap_or_default().present.clone());
+    }
     let adapters = models.adapters.into_iter().map(|adapter| {
         let path = adapter.path;
         (adapter.name, Loaded { path, since_ms: 0 })
@@ -70,7 +66,7 @@ async fn served(engine: &Engine, upstream: &Upstream) -> Option<Served> {
         root: present.model_path.clone().or(models.root),
         max_model_len: models.max_model_len,
         present,
-        is_generic,
+        owner: models.owner,
     })
 }
 
@@ -89,10 +85,10 @@ pub(crate) async fn read_settings(engine: &Engine, upstream: &Upstream, needs_si
 
 pub(crate) async fn settings(engine: &Engine, upstream: &Upstream, needs_sizes: bool) -> Option<Settings> {
     let (api, engine_type) = (EngineApi::new(engine, upstream, TIMEOUT), engine.engine_type());
-    let metrics = match engine_type {
-        EngineType::Sglang => None,
-        EngineType::Vllm if needs_sizes => EngineMetrics::read(&api).await.ok()?,
-        EngineType::Vllm => return Settings::read_version_of_vllm(&api).await.ok(),
+    let metrics = match engine.dialect().routes.settings_need_metrics {
+        false => None,
+        true if needs_sizes => EngineMetrics::read(&api, engine_type).await.ok()?,
+        true => return Settings::read_version(&api).await.ok(),
     };
     let before = engine.settings();
     Settings::read(&api, engine_type, metrics.as_ref(), before.as_deref())
@@ -120,7 +116,7 @@ async fn fingerprint(engine: &Engine, upstream: &Upstream) -> Option<u64> {
         }
         send(
             upstream,
-            EngineRequest::own(engine, "/tokenize", body.to_string().into()),
+            EngineRequest::own(engine, engine.dialect().routes.tokenize, body.to_string().into()),
             TIMEOUT,
         )
     });

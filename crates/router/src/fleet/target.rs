@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use cairn_index::{EngineType, WorkerId};
+use cairn_index::WorkerId;
 
 use crate::fleet::pool::{Pool, Worker, variants_of};
 
@@ -64,10 +64,9 @@ impl<'a> Target<'a> {
 
     /// The name for the engine of `worker`. `None`: the name in the request.
     pub(crate) fn name_at(&self, worker: &Worker) -> Option<Cow<'a, str>> {
-        match (self.adapter, worker.engine.engine_type()) {
-            (Some(adapter), EngineType::Vllm) => Some(Cow::Borrowed(adapter)),
-            // SGLang takes any other name for that of the base model.
-            (Some(adapter), EngineType::Sglang) => Some(Cow::Owned(format!("{}:{adapter}", self.base_name(worker)))),
+        match (self.adapter, worker.dialect().names.any_is_base) {
+            (Some(adapter), false) => Some(Cow::Borrowed(adapter)),
+            (Some(adapter), true) => Some(Cow::Owned(format!("{}:{adapter}", self.base_name(worker)))),
             (None, _) => self.is_pool_name.then(|| Cow::Owned(self.base_name(worker))),
         }
     }

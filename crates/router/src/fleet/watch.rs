@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_facts::{Activity, EngineMetrics, is_absent};
-use cairn_index::{EngineType, WorkerId};
+use cairn_index::WorkerId;
 use cairn_routing::{AttemptResult, Counters, Failure, Inquiry, Micros, Probed, WATCH_INTERVAL, WorkerEvent};
 use tokio::task::JoinSet;
 
@@ -109,7 +109,7 @@ fn event_seq(cluster: &Cluster, worker: WorkerId) -> Option<u64> {
 /// `None` if the engine counts no tokens.
 async fn read_counters(worker: &Worker, upstream: &Upstream) -> Option<Counters> {
     let api = EngineApi::new(&worker.engine, upstream, METRICS_TIMEOUT);
-    let metrics = EngineMetrics::read(&api).await.ok()??;
+    let metrics = EngineMetrics::read(&api, worker.spec.engine_type()).await.ok()??;
     let load = metrics.load(worker.spec.rank, worker.spec.ranks)?;
     Some(Counters {
         tokens: load.processed_tokens?,
@@ -123,7 +123,7 @@ async fn probe(worker: &Worker, upstream: &Upstream) -> Probed {
     let mut trial = ordinary;
     // SGLang's own check doesn't wait in the queue, but passes on the output of any rank. A busy rank shows progress by
     // counters.
-    if worker.engine.engine_type() == EngineType::Sglang
+    if worker.dialect().routes.scheduler_check.is_some()
         && (trial.rank.is_none() || read_counters(worker, upstream).await.is_none())
     {
         trial.endpoint = None;
@@ -143,7 +143,7 @@ async fn probe(worker: &Worker, upstream: &Upstream) -> Probed {
         // After SGLang's own check has failed, the engine looks paused until a check passes. A paused engine gets no
         // new probe.
         let api = EngineApi::new(&worker.engine, upstream, METRICS_TIMEOUT);
-        let is_unready = async || Activity::read(&api, EngineType::Sglang).await == Some(Activity::Paused);
+        let is_unready = async || Activity::read(&api, worker.spec.engine_type()).await == Some(Activity::Paused);
         if trial.endpoint.is_some() || !is_unready().await {
             return Probed::Silent;
         }

@@ -124,29 +124,26 @@ async fn abort(front: &Front, aborts: &Aborts, body: &ScannedBody) -> Result<Val
 }
 
 async fn abort_at(front: &Front, engine: &Engine, id: Option<&str>) -> Result<(), String> {
-    let (path, body, key) = match engine.engine_type() {
-        cairn_index::EngineType::Sglang => (
-            "/abort_request",
-            json!({"rid": id.unwrap_or_default(), "abort_all": id.is_none()}),
-            &engine.admin_key,
-        ),
-        // vLLM's requests have no `rid`.
-        cairn_index::EngineType::Vllm if id.is_some() => return Ok(()),
-        cairn_index::EngineType::Vllm => ("/abort_requests", json!({}), &engine.key),
+    let Some(route) = &engine.dialect().routes.abort else {
+        return Err(format!("{} has no route that aborts requests", engine.url));
+    };
+    let Some(body) = (route.body)(id) else { return Ok(()) };
+    let path = route.path;
+    let key = if route.needs_admin_key {
+        &engine.admin_key
+    } else {
+        &engine.key
     };
     let mut request = EngineRequest::own(engine, path, body.to_string().into());
     request.set.extend(key.header().map(|key| (header::AUTHORIZATION, key)));
-    let is_vllm = engine.engine_type() == cairn_index::EngineType::Vllm;
     let problem = match own_requests::send(&front.proxy.upstream, request, ABORT_TIMEOUT).await {
         Ok((status, _)) if status.is_success() => return Ok(()),
-        // With `--tokens-only`, vLLM has a route of this name that needs ids.
-        Ok((StatusCode::NOT_FOUND | StatusCode::BAD_REQUEST, _)) if is_vllm => {
-            return Err(format!(
-                "{} can't abort all requests: start vLLM with VLLM_SERVER_DEV_MODE=1",
-                engine.url
-            ));
-        }
-        Ok((status, _)) => format!("status {}", status.as_u16()),
+        Ok((status, _)) => match (status, route.remedy) {
+            (StatusCode::NOT_FOUND | StatusCode::BAD_REQUEST, Some(remedy)) => {
+                return Err(format!("{} can't abort all requests: {remedy}", engine.url));
+            }
+            _ => format!("status {}", status.as_u16()),
+        },
         Err(NoResponse::Silence(why) | NoResponse::Refusal(why)) => why,
     };
     Err(format!(

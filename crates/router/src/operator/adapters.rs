@@ -6,7 +6,6 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use cairn_index::EngineType;
 use cairn_proto::v1::KeptAdapter;
 use futures::StreamExt;
 use http::{Response, StatusCode, Uri, header};
@@ -233,15 +232,15 @@ fn pool_of<'a>(fleet: &'a Fleet, query: &str, unloaded: Option<&String>) -> Resu
 
 /// Sends the request to one engine. The error says what went wrong.
 async fn send(upstream: &Upstream, engine: &Engine, unload: bool, body: Bytes) -> Result<(), String> {
-    let path = match (engine.engine_type(), unload) {
-        (EngineType::Vllm, false) => "/v1/load_lora_adapter",
-        (EngineType::Vllm, true) => "/v1/unload_lora_adapter",
-        (EngineType::Sglang, false) => "/load_lora_adapter",
-        (EngineType::Sglang, true) => "/unload_lora_adapter",
+    let title = engine.dialect().title;
+    let Some(routes) = &engine.dialect().routes.adapters else {
+        return Err(format!("{title} has no route that loads or unloads adapters"));
     };
+    let path = if unload { routes.unload } else { routes.load };
     let mut request = EngineRequest::own(engine, path, body);
-    let is_sglang = engine.engine_type() == EngineType::Sglang;
-    if let Some(key) = engine.admin_key.header().filter(|_| is_sglang) {
+    if routes.needs_admin_key
+        && let Some(key) = engine.admin_key.header()
+    {
         request.set.insert(header::AUTHORIZATION, key);
     }
     let sent = own_requests::send(upstream, request, TIMEOUT).await;
@@ -249,8 +248,8 @@ async fn send(upstream: &Upstream, engine: &Engine, unload: bool, body: Bytes) -
     engine.check_now();
     match sent {
         Ok((status, _)) if status.is_success() => Ok(()),
-        Ok((status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN), _)) if is_sglang => Err(format!(
-            "status {}: start SGLang with --admin-api-key, and give the router that key in `engine_admin_key_file`",
+        Ok((status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN), _)) if routes.needs_admin_key => Err(format!(
+            "status {}: start {title} with --admin-api-key, and give the router that key in `engine_admin_key_file`",
             status.as_u16()
         )),
         Ok((StatusCode::NOT_FOUND, _)) if !unload => Err(

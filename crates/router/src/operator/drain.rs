@@ -36,7 +36,7 @@ impl Subject {
                 let mut addresses = host
                     .parse::<IpAddr>()
                     .into_iter()
-                    .chain(cairn_facts::followers(&worker.spec));
+                    .chain(worker.spec.description.followers.iter().copied());
                 addresses.any(|own| own.to_canonical() == *address)
             }
         }

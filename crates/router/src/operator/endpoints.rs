@@ -488,7 +488,7 @@ fn stores(index: &IndexState, check: &StoreCheck) -> Vec<Value> {
         Some(json!({
             "store": worker.spec.directory().map_or(&worker.spec.engine_url, |_| &source.name),
             "pool": worker.pool,
-            "kind": worker.spec.engine_kind,
+            "kind": worker.spec.description.kind_text(),
             "tier": format!("{:?}", holder.tier).to_lowercase(),
             "host": host,
             "chunk_tokens": holder.fetch_unit,

@@ -11,7 +11,6 @@ use crate::fleet::engines::Health;
 use crate::fleet::pool::{Pool, Worker};
 use crate::pipeline::admit::Admission;
 use crate::pipeline::choose::policies::passes_through;
-use crate::proxy::split::decode_serves_whole;
 
 /// Whether the router can serve requests for at least one model. The error says why not.
 pub(crate) fn ready(config: &Config, admission: &Admission, cluster: &Cluster) -> Result<(), String> {
@@ -35,7 +34,7 @@ pub(crate) fn ready(config: &Config, admission: &Admission, cluster: &Cluster) -
 /// Engines that drain or sleep count: the first keep their conversations, and requests wait for the second.
 fn can_respond(config: &Config, pool: &Pool) -> Result<(), &'static str> {
     let healthy = || pool.workers.iter().filter(|worker| worker.engine.serves());
-    let is_whole = |worker: &Worker| worker.spec.role == Role::Both || decode_serves_whole(worker.spec.engine_type());
+    let is_whole = |worker: &Worker| worker.spec.role == Role::Both || worker.dialect().halves_serve_whole();
     // Another router has its own rules for pairs.
     if healthy().any(|worker| is_whole(worker) || passes_through(config, pool)) {
         return Ok(());

@@ -180,7 +180,7 @@ pub(crate) struct Parsed {
 }
 
 impl Parsed {
-    /// The `cache_salt` for an engine with this [salt of its own](cairn_facts::salt); `None` if the body's stays.
+    /// The `cache_salt` for an engine with this [salt of its own](cairn_index::Description::salt); `None` if the body's stays.
     pub(crate) fn salt_to_send(&self, of_engine: Option<u64>) -> Option<String> {
         match of_engine {
             Some(of_engine) => Some(crate::fleet::directories::salted(&self.salt, of_engine)),

@@ -1,10 +1,11 @@
 //! Says what to send to a chosen worker.
 
 use bytes::Bytes;
+use cairn_facts::{Dialect, dialect};
 use cairn_index::{EngineType, WorkerId};
 use cairn_routing::Failure;
 use cairn_telemetry::{KeyValue, propagation};
-use http::{HeaderMap, Uri, header};
+use http::{HeaderMap, HeaderName, Uri, header};
 
 use crate::body::{EditPlan, Edited, Endpoint, edit, form};
 use crate::error::ApiError;
@@ -16,7 +17,7 @@ use crate::fleet::{Fleet, edit_tests};
 use crate::headers::{API_KEY, DATA_PARALLEL_RANK, FURTHER_KEYS, OVERRIDE_ID};
 use crate::output::reader::Expected;
 use crate::output::sse::StreamFormat;
-use crate::pipeline::prepare::{Clearance, Prepared, stored_responses, urgency};
+use crate::pipeline::prepare::{Clearance, Prepared, stored_responses};
 use crate::pipeline::track::Exchange;
 use crate::upstream::Upstream;
 
@@ -48,8 +49,8 @@ impl Attempt<'_> {
     /// The edits that the body needs for a worker.
     pub(crate) fn edits(&self, worker: &Worker) -> EditPlan {
         let parsed = &self.request.parsed;
-        // Outside of the endpoints that the router reads, only vLLM's have a salt. SGLang's reject unknown fields.
-        let has_salt = parsed.endpoint != Endpoint::Other || worker.engine.engine_type() == EngineType::Vllm;
+        let dialect = worker.dialect();
+        let has_salt = parsed.endpoint != Endpoint::Other || dialect.salt.at_other_paths;
         let mut extra = self.rank_at(worker);
         let has_own_id = || {
             self.request
@@ -62,7 +63,6 @@ impl Attempt<'_> {
             let tenant = parsed.tenant.as_ref().map(|tenant| tenant.name.as_str());
             extra.push(("request_id", stored_responses::new_id(&worker.engine, tenant)));
         }
-        let is_sglang = worker.engine.engine_type() == EngineType::Sglang;
         let allows = |edit| worker.engine.edits.allows(edit);
         extra.extend(
             self.priority_at(worker)
@@ -71,10 +71,9 @@ impl Attempt<'_> {
         EditPlan {
             removes_priority: parsed.priority.is_some(),
             has_default_usage: worker.engine.has_default_usage(),
-            removes_ids: parsed.tenant.is_some() && (is_sglang || parsed.endpoint == Endpoint::Responses),
-            cache_salt: parsed
-                .salt_to_send(cairn_facts::salt(&worker.spec))
-                .filter(|_| has_salt),
+            removes_ids: parsed.tenant.is_some()
+                && (dialect.accepts.request_ids || parsed.endpoint == Endpoint::Responses),
+            cache_salt: parsed.salt_to_send(worker.spec.description.salt).filter(|_| has_salt),
             model: self.model_at(worker),
             renames: parsed.own_names.as_ref().and_then(|names| names.renames.clone()),
             request_usage: self.needs_usage() && allows(Edit::Usage),
@@ -84,9 +83,9 @@ impl Attempt<'_> {
         }
     }
 
-    /// Whether a request to a worker may ask for the token ids of prompt and answer. SGLang rejects that for streamed chats.
+    /// Whether a request to a worker may ask for the token ids of prompt and answer.
     pub(crate) fn asks_for_ids(&self, worker: &Worker) -> bool {
-        self.exchange.wants_ids && worker.engine.engine_type() == EngineType::Vllm
+        self.exchange.wants_ids && worker.dialect().accepts.return_token_ids
     }
 
     /// The class that engines get as the priority.
@@ -228,13 +227,14 @@ impl Attempt<'_> {
             set.extend(worker.engine.key.header().map(|key| (header::AUTHORIZATION, key)));
         }
         if self.request.parsed.priority.is_some() {
-            let name = |engine_type| http::HeaderName::from_static(urgency::header_of(engine_type));
-            remove.extend([EngineType::Vllm, EngineType::Sglang].map(name));
+            let header_of = |dialect: &Dialect| dialect.accepts.priority_header.map(HeaderName::from_static);
+            remove.extend(EngineType::configurable().map(dialect).filter_map(header_of));
             // Anthropic's format has no such member.
-            if let Some(priority) = self.priority_at(worker)
-                && self.request.parsed.endpoint == Endpoint::Messages
+            if self.request.parsed.endpoint == Endpoint::Messages
+                && let Some(priority) = self.priority_at(worker)
+                && let Some(name) = header_of(worker.dialect())
             {
-                set.insert(name(worker.engine.engine_type()), priority.into());
+                set.insert(name, priority.into());
             }
         }
         worker.engine.edits.want(|| self.wanted_edits(worker));
@@ -260,7 +260,7 @@ impl Attempt<'_> {
                 KeyValue::new("http.request.method", self.request.head.method.as_str().to_owned()),
                 KeyValue::new("url.full", format!("{}{}", worker.engine.url, self.path().path())),
                 KeyValue::new("server.address", origin.hostname().to_owned()),
-                KeyValue::new("gen_ai.provider.name", worker.spec.engine_type().as_str()),
+                KeyValue::new("gen_ai.provider.name", worker.protocols().as_str()),
             ];
             attributes.extend(origin.port().map(|port| KeyValue::new("server.port", i64::from(port))));
             match status {

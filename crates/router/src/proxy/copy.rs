@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use cairn_index::EngineType;
 use cairn_routing::{AttemptResult, Plan};
 
 use super::forward::{self, Recipient};
@@ -43,8 +42,8 @@ impl Proxy {
         let mut edits = attempt.edits(worker);
         edits.end_after_prefill(endpoint);
         edits.removes_ids = true;
-        // vLLM rejects a budget that isn't below `max_tokens`. In vLLM, the budget doesn't change the prompt.
-        if (endpoint, worker.engine.engine_type()) == (Endpoint::Messages, EngineType::Vllm)
+        if endpoint == Endpoint::Messages
+            && worker.dialect().accepts.checks_thinking_budget
             && request.body.value("thinking")["type"] == "enabled"
         {
             edits.replaced.push(("thinking", "null".into()));

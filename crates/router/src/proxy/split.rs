@@ -13,7 +13,8 @@ mod release;
 mod sglang;
 mod vllm;
 
-use cairn_index::{EngineType, WorkerId};
+use cairn_facts::SplitKind;
+use cairn_index::WorkerId;
 
 use crate::error::ApiError;
 use crate::metrics::features::Feature;
@@ -26,14 +27,6 @@ use crate::upstream::Upstream;
 use protocol::{Pair, SplitProtocol};
 use sglang::Sglang;
 use vllm::Vllm;
-
-/// Whether decode engines of this type can also serve aggregated requests (prefill and decode on one engine).
-pub(crate) fn decode_serves_whole(engine: EngineType) -> bool {
-    match engine {
-        EngineType::Vllm => Vllm::DECODE_SERVES_WHOLE,
-        EngineType::Sglang => Sglang::DECODE_SERVES_WHOLE,
-    }
-}
 
 /// Serves a request with a prefill and a decode worker, up to the first bytes of the response. The prefill engine's
 /// type determines the protocol.
@@ -48,9 +41,13 @@ pub(crate) async fn run(
         prefill: attempt.worker(prefill)?,
         decode: attempt.worker(decode)?,
     };
-    let (outcome, reason) = match pair.prefill.spec.engine_type() {
-        EngineType::Vllm => Vllm::run(upstream, pair, attempt, reservation).await?,
-        EngineType::Sglang => Sglang::run(upstream, pair, attempt, reservation).await?,
+    let (outcome, reason) = match pair.prefill.dialect().split {
+        Some(SplitKind::TransferParams) => Vllm::run(upstream, pair, attempt, reservation).await?,
+        Some(SplitKind::BootstrapRoom) => Sglang::run(upstream, pair, attempt, reservation).await?,
+        None => {
+            let message = "the chosen prefill engine can't take a part of a request; give it the role `both`";
+            return Err(ApiError::unavailable("no_engine", message));
+        }
     };
     if matches!(reason, "done" | "no_transfer") {
         metrics.features.count(Feature::Transfer, reason == "done");

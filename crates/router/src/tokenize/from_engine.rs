@@ -21,8 +21,8 @@ use crate::metrics::{Metrics, Reason};
 use crate::tokenize::{Budget, EncodeInput};
 use crate::upstream::Upstream;
 use pace::Pace;
+use requests::Question;
 pub(crate) use requests::{Original, questions};
-use requests::{Question, TOKENIZE_PATH};
 
 /// Maximum number of cached inputs.
 const CACHED_INPUTS_MAX: usize = 4_096;
@@ -160,7 +160,7 @@ impl EngineTokenizer {
             .take(TRIED_MAX);
         healthy.find(|engine| {
             let known = known.get(&engine.url);
-            let mut paths = requests::paths(engine.engine_type(), input, original);
+            let mut paths = requests::paths(&engine.dialect().routes, input, original);
             paths.any(|path| known.is_none_or(|known| known.may_have(path) && !known.pace.is_resting(now)))
         })
     }
@@ -196,7 +196,11 @@ impl EngineTokenizer {
             }
             match self.query(engine, path, body).await {
                 // vLLM answers here with the chat template, which isn't used for chats in the Harmony format.
-                Ok(ids) if *path == TOKENIZE_PATH && question.len() > 1 && ids.starts_with(&HARMONY_START) => {
+                Ok(ids)
+                    if *path == engine.dialect().routes.tokenize
+                        && question.len() > 1
+                        && ids.starts_with(&HARMONY_START) =>
+                {
                     return Err(TokenizeError::Unsupported);
                 }
                 // The engine may reject only options of the generation, such as tool calls without a parser.
@@ -227,7 +231,7 @@ impl EngineTokenizer {
         }
         let response: TokenizeResponse = serde_json::from_slice(&bytes).map_err(|_| self.lacks(engine, path))?;
         // llama.cpp's route has the same path, but other fields. The route returns no ids, whatever the prompt is.
-        if response.tokens.is_empty() && engine.served().is_some_and(|served| served.is_generic) {
+        if response.tokens.is_empty() && engine.served().is_some_and(|served| served.owner.is_none()) {
             return Err(self.lacks(engine, path));
         }
         Ok(response.tokens)
@@ -241,10 +245,10 @@ impl EngineTokenizer {
 
 /// A healthy engine of the pool, limited to `engine_type` if set.
 pub(crate) fn any_healthy(pool: &Pool, engine_type: Option<EngineType>) -> Option<&Engine> {
-    let mut engines = pool.workers.iter().map(|worker| &*worker.engine);
-    engines.find(|engine| {
-        engine.health() == Health::Healthy && engine_type.is_none_or(|wanted| engine.engine_type() == wanted)
-    })
+    let worker = pool.workers.iter().find(|worker| {
+        worker.engine.health() == Health::Healthy && engine_type.is_none_or(|wanted| worker.protocols() == wanted)
+    })?;
+    Some(&worker.engine)
 }
 
 fn cache_key(variant: u64, questions: &[Question]) -> u128 {

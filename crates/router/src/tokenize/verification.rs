@@ -22,13 +22,13 @@ pub(crate) enum Verification {
 
 /// The results for each engine type and kind of prompt, with two bits each.
 #[derive(Default)]
-pub(crate) struct Verifications(AtomicU64);
+pub(crate) struct Verifications([AtomicU64; EngineType::ALL.len()]);
 
-const _: () = assert!(EngineType::ALL.len() * Kind::ALL.len() * 2 <= u64::BITS as usize);
+const _: () = assert!(Kind::ALL.len() * 2 <= u64::BITS as usize);
 
 impl Verifications {
     pub(crate) fn get(&self, engine: EngineType, kind: Kind) -> Verification {
-        match self.0.load(Ordering::Acquire) >> shift(engine, kind) & 3 {
+        match self.0[engine as usize].load(Ordering::Acquire) >> shift(kind) & 3 {
             1 => Verification::Equal,
             2 => Verification::Differs,
             3 => Verification::Unsupported,
@@ -37,13 +37,15 @@ impl Verifications {
     }
 
     pub(crate) fn set(&self, engine: EngineType, kind: Kind, verification: Verification) {
-        let shift = shift(engine, kind);
+        let shift = shift(kind);
         let update = |all: u64| Some(all & !(3 << shift) | u64::from(verification as u8) << shift);
-        let _ = self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, update);
+        let _ = self.0[engine as usize].fetch_update(Ordering::AcqRel, Ordering::Acquire, update);
     }
 
     pub(crate) fn clear(&self) {
-        self.0.store(0, Ordering::Release);
+        for results in &self.0 {
+            results.store(0, Ordering::Release);
+        }
     }
 
     /// Whether this engine type was compared.
@@ -103,8 +105,8 @@ impl Verifications {
     }
 }
 
-fn shift(engine: EngineType, kind: Kind) -> u32 {
-    (engine as u32 * Kind::ALL.len() as u32 + kind as u32) * 2
+fn shift(kind: Kind) -> u32 {
+    kind as u32 * 2
 }
 
 #[cfg(test)]

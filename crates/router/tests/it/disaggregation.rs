@@ -16,10 +16,19 @@ pub async fn pool(prefills: usize, decodes: usize, change: impl Fn(usize, &mut W
         worker.role = Role::Prefill;
         change(i, worker);
         if i >= prefills {
-            (worker.role, worker.engine_kind) = (Role::Decode, EngineType::Sglang.as_str().into());
+            worker.role = Role::Decode;
+            set_type(worker, EngineType::Sglang);
         }
     };
     TestCluster::start_with(prefills + decodes, describe).await
+}
+
+pub fn set_type(worker: &mut WorkerSpec, engine: EngineType) {
+    worker.describe(|description| description.engine = engine);
+}
+
+pub fn set_address(worker: &mut WorkerSpec, address: Option<&str>) {
+    worker.describe(|description| description.bootstrap = address.map(str::to_owned));
 }
 
 /// A pool of two prefill and two decode workers that use vLLM's protocol.
@@ -94,8 +103,8 @@ async fn decode_request_contains_transfer_params_of_prefill() {
 #[tokio::test]
 async fn sglang_requests_share_one_room_and_end_together() {
     let cluster = pool(1, 1, |i, worker| {
-        worker.engine_kind = EngineType::Sglang.as_str().into();
-        worker.bootstrap = (i == 0).then(|| "10.0.0.7:8765".to_owned());
+        set_type(worker, EngineType::Sglang);
+        set_address(worker, (i == 0).then_some("10.0.0.7:8765"));
     })
     .await;
     let (prefill, decode) = (&cluster.engines[0], &cluster.engines[1]);
@@ -193,9 +202,9 @@ async fn dying_prefill_engine_is_replaced_by_another_pair() {
 
 #[tokio::test]
 async fn retry_excludes_overloaded_prefill_engine() {
-    for protocol in EngineType::ALL {
+    for protocol in [EngineType::Vllm, EngineType::Sglang] {
         // There is only one decode engine, so the retry would fail if that engine were excluded.
-        let cluster = pool(2, 1, |_, worker| worker.engine_kind = protocol.as_str().into()).await;
+        let cluster = pool(2, 1, |_, worker| set_type(worker, protocol)).await;
         let router = cluster.router().await;
         let count = |engine: &Engine| {
             let seen = engine.seen();
@@ -303,7 +312,7 @@ async fn decode_engine_computes_the_prompt_if_the_prefill_engine_transfers_nothi
 async fn sglang_room_names_the_rank_of_the_prefill() {
     let index = Index::start().await;
     let (prefill, decode) = (Engine::start("m").await, Engine::start("m").await);
-    let sglang = |worker: &mut cairn_index::WorkerSpec| worker.engine_kind = EngineType::Sglang.as_str().into();
+    let sglang = |worker: &mut cairn_index::WorkerSpec| set_type(worker, EngineType::Sglang);
     let mut workers = Vec::new();
     for rank in 0..8 {
         workers.push(index.register_as(&prefill.url(), Role::Prefill, rank, 8, sglang));
@@ -375,7 +384,7 @@ async fn blocks_of_a_rejected_decode_request_are_released() {
         index.register_as(&format!("http://{}", engine.http), role, 0, 1, |worker| {
             if role == Role::Decode {
                 // Serves no whole requests, so every request is split.
-                worker.engine_kind = EngineType::Sglang.as_str().into();
+                set_type(worker, EngineType::Sglang);
             }
         });
         engines.push(engine);

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use cairn_index::Role;
+use cairn_index::{Packed, Role};
 use cairn_router::TenantConfig;
 use cairn_testkit::engine::{Engine, Seen};
 use cairn_testkit::http::{With, post, send};
@@ -71,7 +71,7 @@ async fn cluster(kind: &str, roles: &[Role]) -> TestCluster {
         }
         let bootstrap = (kind == "sglang" && *role == Role::Prefill).then_some("127.0.0.1:8765");
         workers.push(index.register_as(&engine.url(), *role, 1, 2, |worker| {
-            (worker.engine_kind, worker.bootstrap) = (kind.into(), bootstrap.map(str::to_owned));
+            worker.description = Packed::parse(kind, bootstrap.map(str::to_owned));
             worker.adapters = vec!["adapter".into()];
         }));
         engines.push(engine);

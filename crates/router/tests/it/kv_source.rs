@@ -6,12 +6,13 @@ use cairn_testkit::http::{With, ok, post};
 use serde_json::{Value, json};
 
 use super::cluster::{TestCluster, tokens};
+use super::disaggregation::set_address;
 
 /// Two vLLM engines of which only the first has the prompt cached. `address` is where others can read the first
 /// engine's blocks.
 async fn sharing_cluster(prompt: &[u32], address: Option<&str>) -> TestCluster {
     let addresses = [address, Some("10.0.0.8:5710")];
-    let cluster = TestCluster::start_with(2, |i, worker| worker.bootstrap = addresses[i].map(str::to_owned)).await;
+    let cluster = TestCluster::start_with(2, |i, worker| set_address(worker, addresses[i])).await;
     cluster.index.store(&cluster.workers[0], prompt, "");
     cluster
 }

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::cluster::TestCluster;
-use super::disaggregation::pool;
+use super::disaggregation::{pool, set_address, set_type};
 
 const CHAT: &str = "/v1/chat/completions";
 const MESSAGES: &str = "/v1/messages";
@@ -109,8 +109,8 @@ async fn endpoint_that_ignores_the_parameters_is_no_longer_split() {
 #[tokio::test]
 async fn sglang_gets_the_room_of_a_message_in_headers() {
     let cluster = pool(1, 1, |i, worker| {
-        worker.engine_kind = EngineType::Sglang.as_str().into();
-        worker.bootstrap = (i == 0).then(|| "127.0.0.1:8765".to_owned());
+        set_type(worker, EngineType::Sglang);
+        set_address(worker, (i == 0).then_some("127.0.0.1:8765"));
     })
     .await;
     let router = cluster.router().await;
@@ -164,13 +164,13 @@ impl Mooncake {
         let engines = vec![relay(&prefill, "prefill").await, relay(&decode, "decode").await, server];
         let register = |rank| {
             index.register_as(&engines[0].url(), Role::Prefill, rank, ranks, |worker| {
-                worker.bootstrap = Some(bootstrap.addr.to_string());
+                set_address(worker, Some(&bootstrap.addr.to_string()));
             })
         };
         let mut workers: Vec<_> = (0..ranks).map(register).collect();
         // The decode engine serves no whole requests, so every request is split.
         workers.push(index.register_as(&engines[1].url(), Role::Decode, 0, 1, |worker| {
-            worker.engine_kind = EngineType::Sglang.as_str().into();
+            set_type(worker, EngineType::Sglang);
         }));
         let others = TestCluster {
             index,

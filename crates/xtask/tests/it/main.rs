@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod commit;
+mod families;
 mod layers;
 mod profiles;
 mod unit_tests;

@@ -18,7 +18,7 @@ fn targets() -> Vec<Value> {
         .collect()
 }
 
-fn rust_files(path: &Path) -> Vec<PathBuf> {
+pub fn rust_files(path: &Path) -> Vec<PathBuf> {
     match std::fs::read_dir(path) {
         Ok(entries) => entries.flat_map(|entry| rust_files(&entry.unwrap().path())).collect(),
         Err(_) if path.extension().is_some_and(|extension| extension == "rs") => vec![path.to_owned()],

@@ -121,7 +121,7 @@ pub(super) fn make(operator: &Operator, at_ms: u64) -> Bytes {
                 pool: &pool.name,
                 host: &worker.spec.host,
                 group: worker.group().map(|group| group.name.as_str()),
-                engine: cairn_facts::engine_name(&worker.spec),
+                engine: worker.spec.engine_type().as_str(),
                 role: match worker.spec.role {
                     Role::Prefill => "prefill",
                     Role::Decode => "decode",

@@ -7,7 +7,7 @@ use super::list::{Findings, NOTE, WARNING};
 use crate::fleet::pool::Worker;
 
 pub(super) fn check(worker: &Worker, findings: &mut Findings) {
-    let notes = worker.spec.cache_notes();
+    let notes = &worker.spec.description.notes;
     if let Some(named) = notes.named_tokens {
         let used = worker
             .spec
@@ -18,7 +18,7 @@ pub(super) fn check(worker: &Worker, findings: &mut Findings) {
         let change = "nothing; for models with window or state layers, the size depends on the length of the prompts";
         findings.add(NOTE, "cache_size", problem, change);
     }
-    let (problem, change) = match notes.inexact {
+    let (problem, change) = match &notes.inexact {
         Some(Inexact::UnknownGroup(kind)) => (
             format!("it has a cache group of the kind `{kind}`, whose rule for hits Cairn doesn't know"),
             "nothing; its hits may be shorter than predicted",

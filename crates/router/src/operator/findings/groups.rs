@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use cairn_index::EngineType;
-
 use super::list::{Findings, WARNING};
 use crate::fleet::Fleet;
 use crate::fleet::pool::{Group, Pool, Worker};
@@ -84,7 +82,7 @@ fn contradiction(fleet: &Fleet, pool: &Pool, group: &Group) -> Option<(String, &
         return Some(("has ranks with different roles".to_owned(), NAME_THEM));
     }
     // Without metrics or an agent, each API server of vLLM seems to begin with rank 0. A server of SGLang always does.
-    let is_numbered = |rank: &&Worker| rank.lockstep.is_numbered || rank.spec.engine_type() == EngineType::Sglang;
+    let is_numbered = |rank: &&Worker| rank.lockstep.is_numbered || !rank.dialect().ranks.hide_their_group;
     let numbered: Vec<&Worker> = ranks.iter().copied().filter(is_numbered).collect();
     if let Some(pair) = numbered.windows(2).find(|pair| pair[0].number() == pair[1].number()) {
         let (number, urls) = (pair[0].number(), [&pair[0].engine.url, &pair[1].engine.url]);

@@ -1,12 +1,12 @@
 //! Findings about revisions that are worse than others, and about the revisions and transfer domains of engines that exchange KV blocks.
 
+use cairn_facts::SplitKind;
 use cairn_index::{Revision, Role};
 
 use super::list::{Findings, NOTE, WARNING};
 use crate::fleet::pool::{Pool, Worker};
 use crate::operator::revisions::Summary;
 use crate::operator::{Operator, pool_summaries};
-use crate::proxy::split::decode_serves_whole;
 
 /// A pool misses its SLOs if more than this number of the last minute's requests do, and more than one in ten.
 const MISSES_BY_CHANCE: u64 = 3;
@@ -115,7 +115,7 @@ fn check_domains(pool: &Pool, findings: &mut Findings) {
         .chain(without_prefill.map(|domain| format!("{domain} has no prefill engine")))
         .collect();
     if !lacks.is_empty() {
-        let fate = if pool.prefill_type.is_some_and(decode_serves_whole) {
+        let fate = if pool.split.is_some_and(SplitKind::halves_serve_whole) {
             "serve whole requests"
         } else {
             "get no requests"

@@ -6,7 +6,6 @@ use cairn_routing::{BadPath, PathFault};
 use super::list::{ERROR, Findings, WARNING};
 use crate::fleet::Fleet;
 use crate::fleet::pool::{Pool, Worker};
-use crate::proxy::split::decode_serves_whole;
 
 /// Maximum number of pairs that a finding names.
 const PAIRS_MAX: usize = 4;
@@ -70,7 +69,7 @@ pub(super) fn check_decoders(pool: &Pool, lacks_decoders: bool, findings: &mut F
     let Some(prefill) = pool.workers.iter().find(is_up).filter(|_| lacks_decoders) else {
         return;
     };
-    let (severity, fate) = match decode_serves_whole(prefill.spec.engine_type()) {
+    let (severity, fate) = match prefill.dialect().halves_serve_whole() {
         true => (WARNING, "its prefill engines serve whole requests, slowly"),
         false => (ERROR, "its requests get status 503"),
     };
@@ -87,8 +86,7 @@ pub(super) fn check_decoders(pool: &Pool, lacks_decoders: bool, findings: &mut F
 pub(super) fn check_prefill(pool: &Pool, findings: &mut Findings) {
     let is_up = |worker: &&Worker| !worker.draining && !worker.engine.is_down();
     let mut up = pool.workers.iter().filter(is_up).peekable();
-    let needs_prefill =
-        |worker: &Worker| worker.spec.role == Role::Decode && !decode_serves_whole(worker.spec.engine_type());
+    let needs_prefill = |worker: &Worker| worker.spec.role == Role::Decode && !worker.dialect().halves_serve_whole();
     if up.peek().is_some() && up.all(needs_prefill) {
         findings.add(
             ERROR,

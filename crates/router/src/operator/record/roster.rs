@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cairn_facts::EngineMetrics;
-use cairn_index::{EngineType, IndexState, Reach, Role, Tier, WorkerId};
+use cairn_index::{IndexState, Reach, Role, Tier, WorkerId};
 use cairn_routing::{Micros, WorkerFacts};
 use rand::seq::IndexedRandom;
 use siphasher::sip::SipHasher24;
@@ -96,14 +96,15 @@ async fn sample_adapter_slots(operator: &Operator, workers: &[&Worker]) {
         let engine = &worker.engine;
         worker.source.is_empty()
             && !worker.adapters.is_empty()
-            && engine.engine_type() == EngineType::Vllm
+            && worker.dialect().names.shows_slots
             && engine.adapter_slots.load(Ordering::Relaxed) == 0
     };
     let unknown: Vec<_> = workers.iter().filter(is_unknown).collect();
     let Some(engine) = unknown.choose(&mut rand::rng()).map(|worker| &worker.engine) else {
         return;
     };
-    if let Ok(Some(metrics)) = EngineMetrics::read(&EngineApi::new(engine, &operator.upstream, LOAD_TIMEOUT)).await {
+    let api = EngineApi::new(engine, &operator.upstream, LOAD_TIMEOUT);
+    if let Ok(Some(metrics)) = EngineMetrics::read(&api, engine.engine_type()).await {
         let slots = metrics.ranks.values().map(|rank| rank.adapters.slots).max();
         engine.adapter_slots.store(slots.unwrap_or(0), Ordering::Relaxed);
     }

@@ -65,7 +65,7 @@ impl Misses {
                 first_block: holders
                     .iter()
                     .any(|holder| depths.get(holder.0 as usize).is_some_and(|depth| *depth > 0)),
-                lacks_state: worker.spec.reuse_rule().sparse && residency.known_prefix(first.as_slice()).0 > 0,
+                lacks_state: worker.spec.description.reuse.sparse && residency.known_prefix(first.as_slice()).0 > 0,
                 trust: inputs.trust,
             };
             candidates.push((at, facts));

@@ -79,7 +79,7 @@ impl<'a> KvSource<'a> {
             return None;
         }
         let (source, _) = self.of(choice.answering_worker())?;
-        let (host, port) = source.spec.bootstrap.as_deref()?.rsplit_once(':')?;
+        let (host, port) = source.spec.description.bootstrap.as_deref()?.rsplit_once(':')?;
         // Each rank has its own port.
         let port = port.parse::<u32>().ok()?.checked_add(source.spec.rank)?;
         let source = json!({

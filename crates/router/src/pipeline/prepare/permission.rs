@@ -1,6 +1,5 @@
 //! Keeps a tenant's requests to the tenant's `models`.
 
-use cairn_index::EngineType;
 use http::StatusCode;
 
 use super::Parsed;
@@ -49,13 +48,12 @@ impl Parsed {
                 })
             }
             (None, Ok(target)) => {
-                let has_sglang = target
-                    .pools()
-                    .any(|pool| pool.engine_types.contains(&EngineType::Sglang));
+                let mut dialects = target.pools().flat_map(|pool| pool.dialects());
+                let at_other_paths = dialects.all(|dialect| dialect.names.adapters_at_other_paths);
                 Some(Meaning {
                     adapter: self
                         .adapter(&target)
-                        .filter(|name| self.selects(name, has_sglang, body)),
+                        .filter(|name| self.selects(name, at_other_paths, body)),
                     name: if self.has_one_name(body) { target.name } else { None },
                     ..Meaning::from(target)
                 })
@@ -77,12 +75,12 @@ impl Parsed {
     }
 
     /// Whether the engine is sure to use `adapter`, and neither the base model nor another adapter.
-    fn selects(&self, adapter: &str, has_sglang: bool, body: &ScannedBody) -> bool {
+    fn selects(&self, adapter: &str, at_other_paths: bool, body: &ScannedBody) -> bool {
         let has_path = body.members().iter().any(|member| member.key == "lora_path");
         match self.endpoint {
             Endpoint::Generate => self.adapter_in_body.as_deref() == Some(adapter),
-            // SGLang's other paths ignore the name, and a form may have a second name behind its file.
-            Endpoint::Other => !has_sglang && self.model_in_body.is_some(),
+            // A form may have a second name behind its file.
+            Endpoint::Other => at_other_paths && self.model_in_body.is_some(),
             Endpoint::Chat
             | Endpoint::Completions
             | Endpoint::Messages

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use cairn_index::EngineType;
+use cairn_facts::ChatKind;
 use cairn_misses::Outline;
 use cairn_tokens::{ChatRules, ModelTokens};
 use serde_json::{Map, Value};
@@ -16,7 +16,7 @@ use crate::fleet::pool::Pool;
 use crate::metrics::Metrics;
 use crate::tokenize::from_engine::Original;
 use crate::tokenize::pools::{Tokenizers, kind_of};
-use crate::tokenize::{Degraded, EncodeInput, Tokens, start_of};
+use crate::tokenize::{Degraded, EncodeInput, Tokens, chat_kind, start_of};
 
 /// Number of tokens at the end of an earlier turn's prompt that later prompts may lack: the start of the answer.
 const ANSWER_START_TOKENS: usize = 8;
@@ -209,14 +209,14 @@ fn chat_for(
     let tokens = tokenizers.of(pool).get();
     let known = !is_responses || !tokens.as_ref().is_some_and(|tokens| tokens.is_harmony_model());
     let tokens = tokens.as_deref();
-    let converted = match pool.engine_types.as_slice() {
+    let converted = match chat_kind(&pool.engine_types) {
         _ if !known => None,
-        [] | [EngineType::Vllm] if is_responses => {
+        Some(ChatKind::Vllm) if is_responses => {
             // Here vLLM adds the special tokens again that the chat template has already added.
             full["add_special_tokens"] = true.into();
             return Chat::Full(full);
         }
-        [] | [EngineType::Vllm] => {
+        Some(ChatKind::Vllm) => {
             if full["reasoning_effort"] == "none"
                 && let Some(tokens) = tokens
             {
@@ -235,11 +235,11 @@ fn chat_for(
             }
             None
         }
-        [EngineType::Sglang] => body().and_then(|body| {
+        Some(ChatKind::Sglang) => body().and_then(|body| {
             let template_keeps = keeps_later_system(tokens, ChatRules::Sglang);
             sglang::chat_of(endpoint, &body, &pool.sglang_releases, template_keeps)
         }),
-        [_, _, ..] => None,
+        None => None,
     };
     converted.map_or_else(|| Chat::Unknown(EncodeInput::Chat(full).text()), Chat::Full)
 }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use cairn_index::EngineType;
 use http::{HeaderMap, HeaderName};
 
 use super::hints::{affinity, session};
@@ -159,9 +158,8 @@ impl Preparer {
             tenant: parsed.tenant.as_ref().map(|tenant| tenant.name.as_str()),
         };
         let max = target.max_model_len();
-        let is_sglang = pool.engine_types == [EngineType::Sglang];
         if let Some(ids) = fields.chat_ids
-            && is_sglang
+            && pool.all_can(|dialect| dialect.accepts.chat_ids)
         {
             (fields.chat, fields.prompt) = (None, Some(ids));
         }
@@ -198,7 +196,9 @@ impl Preparer {
         {
             request.shorten_to(max.saturating_sub(1));
         }
-        if let Some(key) = fields.extra_key.as_ref().filter(|key| is_sglang && !key.is_empty()) {
+        if let Some(key) = fields.extra_key.as_ref().filter(|key| !key.is_empty())
+            && pool.all_can(|dialect| dialect.accepts.extra_key)
+        {
             request.separate_by(key);
         }
         if pool.has_several_models {
@@ -211,7 +211,8 @@ impl Preparer {
         request.outline = outline;
         request.max_tokens = fields.max_tokens;
         request.ignores_eos = fields.ignores_eos;
-        request.streamed = fields.stream && (is_sglang || !fields.hides_first_token);
+        request.streamed =
+            fields.stream && (!fields.hides_first_token || pool.all_can(|dialect| !dialect.accepts.hidden_reasoning));
         request.prompts = u32::try_from(count).unwrap_or(u32::MAX).max(1);
         request.choices = fields.choices.max(1);
         request.policy = policy;

@@ -269,7 +269,7 @@ impl RoutingRequest {
         let fits = std::iter::once(&mut *self).chain(&mut others).all(|request| {
             let Some(pool) = pools.next() else { return false };
             let own = std::mem::replace(&mut request.pool, Arc::clone(pool));
-            (request.seed, own.block_size, own.prefill_type) == (fleet.seed, pool.block_size, pool.prefill_type)
+            (request.seed, own.block_size, own.split) == (fleet.seed, pool.block_size, pool.split)
                 && (own.variant, &own.chunk_rules) == (pool.variant, &pool.chunk_rules)
                 && (own.salt, own.salt_gaps) == (pool.salt, pool.salt_gaps)
                 && own.directories.rules == pool.directories.rules

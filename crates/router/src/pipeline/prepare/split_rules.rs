@@ -2,7 +2,8 @@
 
 mod prefill_outputs;
 
-use cairn_index::{EngineType, Role};
+use cairn_facts::SplitKind;
+use cairn_index::Role;
 
 use crate::body::{Endpoint, Fields, ScannedBody};
 use crate::error::ApiError;
@@ -21,7 +22,7 @@ pub(crate) fn check_outputs(
     fields: &Fields<'_>,
 ) -> Result<(), ApiError> {
     let mut workers = target.variants().flat_map(|pool| &pool.workers);
-    let is_half = |worker: &Worker| worker.spec.role != Role::Both && worker.engine.engine_type() == EngineType::Sglang;
+    let is_half = |worker: &Worker| worker.spec.role != Role::Both && !worker.dialect().halves_serve_whole();
     if workers.next().is_some_and(is_half)
         && let Some(field) = prefill_outputs::requested(endpoint, body, fields)
         && workers.all(is_half)
@@ -44,10 +45,10 @@ pub(crate) fn can_split(
     prompts: usize,
 ) -> bool {
     let with_role = |role| pool.workers.iter().filter(move |worker| worker.spec.role == role);
-    match pool.prefill_type {
+    match pool.split {
         None => false,
-        Some(EngineType::Sglang) if prefill_outputs::requested(endpoint, body, fields).is_some() => false,
-        Some(EngineType::Vllm) => {
+        Some(SplitKind::BootstrapRoom) if prefill_outputs::requested(endpoint, body, fields).is_some() => false,
+        Some(SplitKind::TransferParams) => {
             // The response of a prefill has the blocks of one sequence of one prompt, and none if the prompt's
             // probabilities are requested. Beam search drops the parameters of the transfer.
             let has_blocks = prompts == 1 && !fields.several_sequences && !fields.computes_whole_prompt;
@@ -66,7 +67,7 @@ pub(crate) fn can_split(
         }
         // A request that a pair may reject goes to an aggregated engine if possible. Otherwise the pair's error names
         // the cause.
-        Some(EngineType::Sglang) => match endpoint {
+        Some(SplitKind::BootstrapRoom) => match endpoint {
             // The choices of a prompt would share one room, which SGLang 1.0 rejects.
             Endpoint::Chat | Endpoint::Completions | Endpoint::Responses | Endpoint::Generate => {
                 fields.choices < 2 || with_role(Role::Both).next().is_none()
@@ -82,7 +83,7 @@ pub(crate) fn can_split(
 /// which rank has the blocks.
 fn transfers_at(prefill: &Worker, endpoint: Endpoint) -> bool {
     !prefill.engine.transfers.has_missed(endpoint)
-        && (prefill.spec.bootstrap.is_none() || prefill.is_addressed_at(endpoint))
+        && (prefill.spec.description.bootstrap.is_none() || prefill.is_addressed_at(endpoint))
 }
 
 fn is_off(body: &ScannedBody, key: &str) -> bool {

@@ -3,8 +3,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use cairn_facts::Priorities;
-use cairn_index::EngineType;
+use cairn_facts::{Dialect, Priorities};
 use http::HeaderMap;
 use parking_lot::Mutex;
 
@@ -16,14 +15,6 @@ use crate::fleet::pool::Pool;
 const REMEMBERED_FOR: Duration = Duration::from_secs(3_600);
 /// Maximum number of owners that are remembered, counted once for each pool.
 const OWNERS_MAX: usize = 4_096;
-
-/// The header that replaces the `priority` in a body.
-pub(crate) fn header_of(engine_type: EngineType) -> &'static str {
-    match engine_type {
-        EngineType::Vllm => "x-vllm-priority",
-        EngineType::Sglang => "x-override-priority",
-    }
-}
 
 /// A request's `priority`, and how the engines read it.
 #[derive(Clone, Copy)]
@@ -44,8 +35,8 @@ impl Priority {
             return None;
         }
         let rules = pool.priorities?;
-        let in_header = |engine_type: &EngineType| {
-            let value = headers.get(header_of(*engine_type))?;
+        let in_header = |dialect: &Dialect| {
+            let value = headers.get(dialect.accepts.priority_header?)?;
             value.to_str().ok()?.trim().parse::<i64>().ok()
         };
         // Anthropic's format has no such member.
@@ -54,7 +45,7 @@ impl Priority {
         } else {
             in_body
         };
-        let sent = pool.engine_types.iter().find_map(in_header).or(in_body);
+        let sent = pool.dialects().find_map(in_header).or(in_body);
         Some(Self { sent, rules })
     }
 

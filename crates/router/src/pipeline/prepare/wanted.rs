@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use cairn_index::{EngineType, Role};
+use cairn_index::Role;
 use cairn_routing::{Micros, Targets};
 
 use super::gateway::Gateway;
@@ -131,7 +131,7 @@ impl Parsed {
         let has = |role| left.iter().any(|worker| worker.spec.role == role);
         let serves_alone = |worker: &&Worker| match worker.spec.role {
             Role::Both => true,
-            Role::Decode => worker.spec.engine_type() == EngineType::Vllm,
+            Role::Decode => worker.dialect().halves_serve_whole(),
             Role::Prefill | Role::Store => false,
         };
         if left.iter().any(serves_alone) || (request.may_split && has(Role::Prefill) && has(Role::Decode)) {

@@ -1,7 +1,8 @@
 //! Reports to agents what an engine's number of cached tokens says about caches whose events are missing or incomplete.
 
 use cairn_blocks::{BlockKey, Depth};
-use cairn_index::{DegradedReason, EngineType, IndexState, Reach, SyncState, Tier, WorkerId};
+use cairn_facts::FileKind;
+use cairn_index::{DegradedReason, IndexState, Reach, SyncState, Tier, WorkerId};
 use cairn_proto::limits::REUSED_KEYS_MAX;
 use cairn_proto::v1;
 use cairn_routing::{Choice, KeySource, Plan};
@@ -141,7 +142,7 @@ pub(crate) fn announce_prompt(request: &RoutingRequest, worker: &Worker, cached:
                 0
             };
             let new = digests.get(known as usize..).unwrap_or_default();
-            if worker.spec.engine_type() == EngineType::Sglang
+            if worker.dialect().files == Some(FileKind::PageHashes)
                 && request.pool.directories.is_shared(store)
                 && !new.is_empty()
             {
@@ -181,7 +182,7 @@ fn announce_adapter(request: &RoutingRequest, store: WorkerId, chunk_tokens: u32
 /// The report of a prompt's end, if the worker's agent needs the report at this point: `after_response`, or else before
 /// the response.
 fn prompt_end(request: &RoutingRequest, worker: &Worker, after_response: bool) -> Option<v1::Reused> {
-    let rule = worker.spec.reuse_rule();
+    let rule = worker.spec.description.reuse;
     if rule.end_tokens == 0 || rule.checks_hits != after_response || request.key_source != KeySource::Exact {
         return None;
     }

@@ -247,7 +247,7 @@ impl Followed {
             let is_whole = found.overlap.gpu > 0 && found.overlap.gpu.saturating_add(block) >= request.prompt_tokens;
             is_whole.then_some((worker, had, found.overlap.gpu > had.gpu))
         });
-        let mut whole: Vec<_> = if request.pool.prefill_type.is_none() {
+        let mut whole: Vec<_> = if request.pool.split.is_none() {
             whole.collect()
         } else {
             Vec::new()

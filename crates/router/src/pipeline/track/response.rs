@@ -5,7 +5,8 @@ use std::task::{Context, Poll};
 use std::time::Instant;
 
 use bytes::Bytes;
-use cairn_index::{EngineType, WorkerId};
+use cairn_facts::SplitKind;
+use cairn_index::WorkerId;
 use cairn_routing::{AttemptResult, ExchangeEnd, Failure, KeySource};
 use http::HeaderMap;
 
@@ -65,8 +66,8 @@ pub(crate) struct TrackedResponse {
     comparable: bool,
     /// If not set, the engine's number of cached tokens says nothing about the cache.
     uses_cache: bool,
-    /// The type of the pool's prefill engines, which decides what a decode engine's usage means.
-    prefill_type: Option<EngineType>,
+    /// How the pool splits requests, which decides what a decode engine's usage means.
+    split: Option<SplitKind>,
     /// `None` unless a decode engine is sending the response.
     decode_span: Option<Box<DecodeSpan>>,
     prompt_tokens: u32,
@@ -130,7 +131,7 @@ impl TrackedResponse {
             feedback: addressed.map(|worker| CacheFeedback::new(routing, &chosen.choice, worker)),
             comparable: routing.key_source == KeySource::Exact && addressed.is_some(),
             uses_cache: parsed.uses_cache,
-            prefill_type: routing.pool.prefill_type,
+            split: routing.pool.split,
             decode_span: None,
             prompt_tokens: routing.prompt_tokens,
             block_tokens: routing.pool.block_size.tokens(),
@@ -369,9 +370,9 @@ impl TrackedResponse {
         // The prompt of a continued stream ends with the carried tokens.
         let without_carried = |tokens: u64| tokens.saturating_sub(self.carried.unwrap_or(0).into());
         // SGLang's decode engines report the prefill engine's hit.
-        let reported = match self.prefill_type {
-            Some(EngineType::Sglang) if self.uses_cache => cached.or(usage.and_then(|usage| usage.cached())),
-            Some(EngineType::Sglang | EngineType::Vllm) | None => cached,
+        let reported = match self.split {
+            Some(SplitKind::BootstrapRoom) if self.uses_cache => cached.or(usage.and_then(|usage| usage.cached())),
+            Some(SplitKind::BootstrapRoom | SplitKind::TransferParams) | None => cached,
         };
         let summary = RequestSummary {
             status: match observed.error {
@@ -407,7 +408,7 @@ impl TrackedResponse {
             feedback.send(view, load_sync, worker, predicted, cached);
         }
         // The cache writes of vLLM's decode engines show a failed transfer.
-        if self.prefill_type == Some(EngineType::Vllm)
+        if self.split == Some(SplitKind::TransferParams)
             && let Some(tokens) = usage.and_then(|usage| usage.written())
         {
             reservation.prompt_computed(tokens);

@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cairn_index::{EngineType, WorkerId};
+use cairn_index::WorkerId;
 use cairn_routing::{AttemptResult, Attempts, Failure, Refusal, Retry};
 use cairn_tokens::ModelTokens;
 use prometheus_client::metrics::gauge::Gauge;
@@ -101,7 +101,7 @@ impl Eligible {
     pub(crate) fn check(proxy: &Proxy, request: &Prepared) -> Result<Self, Interruption> {
         let options = Options::read(&request.body, request.parsed.endpoint)?;
         let pool = &request.routing.pool;
-        if !pool.engine_types.contains(&EngineType::Vllm) && pool.variants.is_empty() {
+        if !pool.dialects().any(|dialect| dialect.accepts.return_token_ids) && pool.variants.is_empty() {
             return Err(Interruption::NoIds);
         }
         proxy
@@ -207,10 +207,10 @@ impl Standby {
             // Prefill and decode engines would both need the ids.
             request.routing.may_split = false;
             let is_equal = |fleet: &Fleet, id| {
-                let is_vllm = fleet
+                let returns_ids = fleet
                     .worker(id)
-                    .is_some_and(|(_, other)| other.engine.engine_type() == EngineType::Vllm);
-                is_vllm && variant_of(&proxy, id) == Some(variant)
+                    .is_some_and(|(_, other)| other.dialect().accepts.return_token_ids);
+                returns_ids && variant_of(&proxy, id) == Some(variant)
             };
             let others = fleet.workers().map(|(_, other)| other.id);
             attempts.excluded.extend(others.filter(|id| !is_equal(&fleet, *id)));

@@ -4,7 +4,6 @@
 //! - In a trial or a recording, a stream also requests the usage, which the client doesn't get. Engines join tokens
 //!   into one event, so counting events would make the other router's TPOT look worse than Cairn's.
 
-use cairn_index::EngineType;
 use http::{HeaderMap, header};
 
 use crate::body::{EditPlan, Endpoint, ScannedBody, edit};
@@ -74,12 +73,12 @@ pub(super) fn build(
     if members.is_empty() || !(is_tenant || needs_usage || pool.salt.is_some()) {
         return Ok((request, false));
     }
-    let has_sglang = pool.engine_types.contains(&EngineType::Sglang);
-    let has_salt = parsed.endpoint != Endpoint::Other || !has_sglang;
+    let takes_ids = pool.dialects().any(|dialect| dialect.accepts.request_ids);
+    let has_salt = parsed.endpoint != Endpoint::Other || pool.dialects().all(|dialect| dialect.salt.at_other_paths);
     let plan = EditPlan {
         keeps_reserved: !is_tenant,
         cache_salt: parsed.salt_to_send(pool.salt).filter(|_| has_salt),
-        removes_ids: is_tenant && (has_sglang || parsed.endpoint == Endpoint::Responses),
+        removes_ids: is_tenant && (takes_ids || parsed.endpoint == Endpoint::Responses),
         removes_priority: is_tenant && parsed.priority.is_some(),
         request_usage: needs_usage,
         renames: parsed.own_names.as_ref().and_then(|names| names.renames.clone()),

@@ -37,7 +37,7 @@ impl Transfer {
     pub(super) fn from(prefill: &Worker) -> Option<Self> {
         let new_id = || format!("xfer-{:032x}", rand::random::<u128>());
         Some(Self {
-            address: prefill.spec.bootstrap.clone()?,
+            address: prefill.spec.description.bootstrap.clone()?,
             prefill: prefill.clone(),
             id: (!prefill.engine.transfers.lacks_ids()).then(new_id),
         })

@@ -29,9 +29,6 @@ pub(super) struct Pair<'a> {
 
 /// How engines of one type serve a disaggregated request.
 pub(super) trait SplitProtocol {
-    /// Whether the type's decode engines can also serve aggregated requests (prefill and decode on one engine).
-    const DECODE_SERVES_WHOLE: bool;
-
     /// Sends the requests to both engines and waits for the first bytes of the response. Also returns the result's
     /// label value in metrics.
     async fn run(

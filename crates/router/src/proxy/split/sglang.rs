@@ -23,8 +23,6 @@ const BOOTSTRAP_PORT: u16 = 8998;
 pub(super) struct Sglang;
 
 impl SplitProtocol for Sglang {
-    const DECODE_SERVES_WHOLE: bool = false;
-
     async fn run(
         upstream: &Upstream,
         Pair { prefill, decode }: Pair<'_>,
@@ -54,7 +52,7 @@ fn check_choices(pair: [&Worker; 2], attempt: &Attempt<'_>) -> Result<(), ApiErr
 
 /// Host and port of a prefill engine's bootstrap server. By default the server runs on the engine's host.
 fn bootstrap_address(prefill: &Worker) -> (&str, u16) {
-    match &prefill.spec.bootstrap {
+    match &prefill.spec.description.bootstrap {
         Some(address) => match address.rsplit_once(':') {
             Some((host, port)) => (host, port.parse().unwrap_or(BOOTSTRAP_PORT)),
             None => (address, BOOTSTRAP_PORT),

@@ -64,8 +64,6 @@ struct Computed {
 pub(super) struct Vllm;
 
 impl SplitProtocol for Vllm {
-    const DECODE_SERVES_WHOLE: bool = true;
-
     async fn run(
         upstream: &Upstream,
         Pair { prefill, decode }: Pair<'_>,

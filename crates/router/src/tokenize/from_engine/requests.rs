@@ -1,7 +1,7 @@
 //! The requests that return the token ids of a prompt.
 
 use bytes::Bytes;
-use cairn_index::EngineType;
+use cairn_facts::{ChatRoute, Routes};
 use cairn_tokens::json_text;
 use serde_json::{Map, Value, json};
 
@@ -12,8 +12,6 @@ use crate::tokenize::{EncodeInput, Kind};
 
 /// vLLM's endpoint that renders a chat exactly as for a completion (`--enable-scale-out`).
 const RENDER_PATH: &str = "/v1/chat/completions/render";
-/// The endpoint that all engines have.
-pub(super) const TOKENIZE_PATH: &str = "/tokenize";
 /// The members that determine the prompt of an [`Original`].
 const PROMPT_MEMBERS: [&str; 12] = [
     "system",
@@ -87,17 +85,17 @@ impl Original {
 
 /// The paths that [`questions`] may use.
 pub(super) fn paths(
-    engine: EngineType,
+    routes: &Routes,
     input: Option<&EncodeInput>,
     original: Option<&Original>,
 ) -> impl Iterator<Item = &'static str> {
-    let renders = engine == EngineType::Vllm;
+    let renders = routes.tokenize_chat == Some(ChatRoute::Render);
     let is_chat = input.is_some_and(|input| !matches!(input, EncodeInput::Texts { .. }));
     let own = if renders { original.map(Original::path) } else { None };
     [
         own,
         (renders && is_chat).then_some(RENDER_PATH),
-        input.map(|_| TOKENIZE_PATH),
+        (input.is_some() && (!is_chat || routes.tokenize_chat.is_some())).then_some(routes.tokenize),
     ]
     .into_iter()
     .flatten()
@@ -113,7 +111,8 @@ pub(crate) fn questions(
     let model = engine
         .model()
         .unwrap_or_else(|| pool.models.first().unwrap_or(&pool.name).clone());
-    let original = if engine.engine_type() == EngineType::Vllm {
+    let routes = &engine.dialect().routes;
+    let original = if routes.tokenize_chat == Some(ChatRoute::Render) {
         original
     } else {
         None
@@ -127,7 +126,7 @@ pub(crate) fn questions(
             let body = |text| json!({"model": model, "prompt": text, "add_special_tokens": add_special});
             return texts
                 .iter()
-                .map(|text| vec![(TOKENIZE_PATH, body(text).to_string())])
+                .map(|text| vec![(routes.tokenize, body(text).to_string())])
                 .collect();
         }
         EncodeInput::PlainChat(turns) => {
@@ -141,13 +140,14 @@ pub(crate) fn questions(
         chat.insert("model".into(), json!(model));
         json_text(&Value::Object(chat))
     };
-    match engine.engine_type() {
-        EngineType::Vllm => {
-            let tokenize = vllm_tokenize(&chat).map(|body| (TOKENIZE_PATH, with_model(body)));
+    match routes.tokenize_chat {
+        Some(ChatRoute::Render) => {
+            let tokenize = vllm_tokenize(&chat).map(|body| (routes.tokenize, with_model(body)));
             question.push((RENDER_PATH, with_model(chat)));
             question.extend(tokenize);
         }
-        EngineType::Sglang => question.push((TOKENIZE_PATH, with_model(sglang_tokenize(chat)))),
+        Some(ChatRoute::Tokenize) => question.push((routes.tokenize, with_model(sglang_tokenize(chat)))),
+        None => {}
     }
     vec![question]
 }

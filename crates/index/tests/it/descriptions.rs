@@ -4,7 +4,10 @@ use std::fmt::Write;
 use std::net::{IpAddr, Ipv6Addr};
 
 use cairn_blocks::{BlockSize, ChunkHash, ChunkRule, FileHash, FileRule};
-use cairn_index::{CacheNotes, Directory, Inexact, Lockstep, ReuseRule, Revision, Role, Tier, WorkerSpec};
+use cairn_index::{
+    CacheNotes, Description, Directory, EngineType, Inexact, Lockstep, Packed, ReuseRule, Revision, Role, Tier,
+    WorkerSpec,
+};
 use cairn_testkit::{golden, sources};
 
 const PARAMETERS: [&str; 11] = [
@@ -60,11 +63,10 @@ const FOREIGN: [(&str, Option<&str>); 12] = [
     ),
 ];
 
-fn worker(role: Role, kind: &str, bootstrap: Option<&str>) -> WorkerSpec {
+fn worker(role: Role, description: Packed) -> WorkerSpec {
     WorkerSpec {
         role,
-        engine_kind: kind.into(),
-        bootstrap: bootstrap.map(str::to_owned),
+        description,
         ..sources::engine("http://a:8000", "pool", 16, &[Tier::Gpu]).worker
     }
 }
@@ -95,37 +97,25 @@ fn followers() -> Vec<IpAddr> {
 
 /// An engine's worker with the parameters that `has` selects.
 fn engine(family: &str, role: Role, has: impl Fn(&str) -> bool) -> WorkerSpec {
-    let is_generic = family == "openai-compatible";
-    let mut spec = worker(
-        role,
-        if is_generic { "vllm" } else { family },
-        has("address").then_some("host:8998"),
-    );
-    if has("reuse") {
-        spec.engine_kind += &REUSE.to_string();
-    }
-    if has("notes") {
-        spec.engine_kind += &NOTES.to_string();
-    }
-    if is_generic {
-        cairn_facts::set_generic(&mut spec);
-    }
-    if has("revision") {
-        spec.set_revision(&revision());
-    }
-    spec.set_transfer_domain(if has("domain") { "zone-a" } else { "" });
-    if has("salt") {
-        cairn_facts::set_salt(&mut spec, 0xab);
-    }
-    spec.set_lockstep(&lockstep(has("lockstep"), has("group")));
-    spec.set_stages(if has("stages") { 4 } else { 1 });
-    if has("followers") {
-        cairn_facts::set_followers(&mut spec, &followers());
-    }
-    if has("leaving") {
-        spec.leave();
-    }
-    spec
+    let description = Description {
+        engine: EngineType::from_name(family).unwrap(),
+        bootstrap: has("address").then(|| "host:8998".into()),
+        reuse: if has("reuse") { REUSE } else { ReuseRule::default() },
+        notes: if has("notes") { NOTES } else { CacheNotes::default() },
+        revision: has("revision").then(|| revision().to_string()),
+        transfer_domain: has("domain").then(|| "zone-a".into()),
+        salt: has("salt").then_some(0xab),
+        lockstep: lockstep(has("lockstep"), has("group")),
+        stages: if has("stages") { 4 } else { 1 },
+        followers: if has("followers") { followers() } else { Vec::new() },
+        is_leaving: has("leaving"),
+    };
+    let packed = description.pack(role);
+    worker(role, received(packed.kind_text(), packed.bootstrap_text()))
+}
+
+fn received(kind: &str, bootstrap: Option<&str>) -> Packed {
+    Packed::parse(kind, bootstrap.map(str::to_owned))
 }
 
 fn stores() -> Vec<WorkerSpec> {
@@ -136,7 +126,7 @@ fn stores() -> Vec<WorkerSpec> {
         ChunkHash::Blake3,
     ];
     let rules = hashes.map(|hash| ChunkRule { tokens: 256, hash });
-    let mut stores = Vec::from(rules.map(|rule| worker(Role::Store, &format!("lmcache; {rule}"), None)));
+    let mut stores = Vec::from(rules.map(|rule| worker(Role::Store, Packed::of_chunks(rule))));
     for (hash, seed) in [
         (FileHash::VllmPickle, Some(7)),
         (FileHash::VllmCbor, None),
@@ -144,11 +134,7 @@ fn stores() -> Vec<WorkerSpec> {
     ] {
         let directory = Directory::new(FileRule::new(hash, 2, BlockSize::DEFAULT, seed).unwrap(), "a revision");
         for lists_ends in [false, true] {
-            let mut store = worker(Role::Store, &directory.engine_kind(), None);
-            if lists_ends {
-                store.list_ends();
-            }
-            stores.push(store);
+            stores.push(worker(Role::Store, Packed::of_directory(directory, lists_ends)));
         }
     }
     stores
@@ -158,27 +144,27 @@ fn stores() -> Vec<WorkerSpec> {
 fn show(spec: &WorkerSpec) -> String {
     let facts = |spec: &WorkerSpec| {
         [
-            format!("{:?}", spec.reuse_rule()),
-            format!("{:?}", spec.cache_notes()),
-            format!("revision {:?}", spec.revision()),
-            format!("domain {:?}", spec.transfer_domain()),
-            format!("salt {:?}", cairn_facts::salt(spec)),
-            format!("{:?}", spec.lockstep()),
-            format!("stages {}", spec.stages()),
-            format!("followers {}", cairn_facts::followers(spec).count()),
-            format!("leaving {}", spec.is_leaving()),
+            format!("{:?}", spec.description.reuse),
+            format!("{:?}", spec.description.notes),
+            format!("revision {:?}", spec.description.revision.as_deref()),
+            format!("domain {:?}", spec.description.transfer_domain.as_deref()),
+            format!("salt {:?}", spec.description.salt),
+            format!("{:?}", spec.description.lockstep),
+            format!("stages {}", spec.description.stages),
+            format!("followers {}", spec.description.followers.len()),
+            format!("leaving {}", spec.description.is_leaving),
             format!("chunks {:?}", spec.chunk_rule()),
             format!("directory {:?}", spec.directory()),
             format!("lists ends {}", spec.lists_ends()),
         ]
     };
-    let plain = facts(&worker(Role::Both, "vllm", None));
+    let plain = facts(&worker(Role::Both, Packed::default()));
     let own = Vec::from_iter(facts(spec).into_iter().filter(|fact| !plain.contains(fact)));
-    let (kind, bootstrap) = (&spec.engine_kind, &spec.bootstrap);
+    let (kind, bootstrap) = (spec.description.kind_text(), spec.description.bootstrap_text());
     format!(
         "{:?} {kind:?} {bootstrap:?}\n  {} {own:?}",
         spec.role,
-        cairn_facts::engine_name(spec)
+        spec.engine_type().as_str()
     )
 }
 
@@ -199,9 +185,9 @@ fn descriptions_are_written_and_read_as_released() {
     }
     let foreign = FOREIGN
         .iter()
-        .flat_map(|(kind, bootstrap)| [Role::Both, Role::Store].map(|role| worker(role, kind, *bootstrap)));
+        .flat_map(|(kind, bootstrap)| [Role::Both, Role::Store].map(|role| worker(role, received(kind, *bootstrap))));
     for spec in stores().into_iter().chain(foreign) {
         writeln!(text, "{}", show(&spec)).unwrap();
     }
-    golden("../index/tests/golden/descriptions.txt", text);
+    golden("tests/golden/descriptions.txt", text);
 }

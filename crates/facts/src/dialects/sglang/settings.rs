@@ -1,20 +1,35 @@
 //! The settings of SGLang, which are all in `/server_info`.
 
+use cairn_index::Revision;
 use serde_json::Value;
 
-use super::Settings;
+use super::server_info::ServerInfo;
+use crate::api::{Api, ReadError, count, lacks_route};
 use crate::cache::CacheFacts;
-use crate::events::Events;
+use crate::events::{Events, Sockets};
 use crate::metrics::{EngineMetrics, MAX_RANKS};
 use crate::present::{Present, role_named};
 use crate::priorities::Priorities;
-use crate::server_info::{ServerInfo, count};
+use crate::settings::Settings;
 use crate::stepping::Stepping;
 
 /// The default of `--disaggregation-bootstrap-port`.
 const DEFAULT_BOOTSTRAP_PORT: u16 = 8998;
+/// The default of `--kv-events-config`.
+const DEFAULT_ENDPOINT: &str = "tcp://*:5557";
 
-pub(super) fn settings(info: &ServerInfo, metrics: &EngineMetrics) -> Settings {
+pub(in crate::dialects) async fn read_settings<A: Api>(
+    api: &A,
+    metrics: &EngineMetrics,
+    _before: Option<&Settings>,
+) -> Result<Settings, ReadError<A::Error>> {
+    match ServerInfo::read(api).await {
+        Err(error) if metrics.is_nim && lacks_route::<A>(&error) => Ok(behind_nim(metrics)),
+        info => Ok(settings(&info?, metrics)),
+    }
+}
+
+fn settings(info: &ServerInfo, metrics: &EngineMetrics) -> Settings {
     let text = |field| info.text(field).map(str::to_owned);
     let ranks = ranks(info, metrics).clamp(1, MAX_RANKS);
     let attention_ranks = match attention_ranks(info) {
@@ -47,21 +62,21 @@ pub(super) fn settings(info: &ServerInfo, metrics: &EngineMetrics) -> Settings {
         slots: slots(info, attention_ranks),
         max_batched_tokens: info.count("chunked_prefill_size").unwrap_or(0),
         stages: info.count("pp_size").unwrap_or(0),
-        cache: CacheFacts::of_sglang(info, metrics),
-        events: Events::of_sglang(info),
+        cache: cache(info, metrics),
+        events: events(info),
         bootstrap_port: port
             .and_then(|port| port.try_into().ok())
             .or(Some(DEFAULT_BOOTSTRAP_PORT)),
         has_default_usage: info.get("stream_response_default_include_usage") == true,
         truncates: info.get("allow_auto_truncate") == true,
         supports_inline_system: info.get("supports_inline_system").as_bool(),
-        priorities: Some(Priorities::of_sglang(info)),
+        priorities: Some(priorities(info)),
         ..Settings::default()
     }
 }
 
 /// NVIDIA NIM's proxy hides `/server_info`, so only the metrics page describes the engine.
-pub(super) fn behind_nim(metrics: &EngineMetrics) -> Settings {
+fn behind_nim(metrics: &EngineMetrics) -> Settings {
     let described = settings(&ServerInfo(Value::Null), metrics);
     Settings {
         ranks: described.ranks,
@@ -136,4 +151,90 @@ fn slots(info: &ServerInfo, attention_ranks: u32) -> u32 {
     let sized = effective.min().or(info.count("max_running_requests").map(share));
     let cap = count(info.live("max_running_requests_cap")).map(share);
     sized.into_iter().chain(cap).min().unwrap_or(0)
+}
+
+/// Older versions show states and windows only in the metrics, and only while the cache holds some.
+fn cache(info: &ServerInfo, metrics: &EngineMetrics) -> CacheFacts {
+    let (memory, ranks) = (info.get("memory_usage"), || metrics.ranks.values());
+    let has_windows = match &memory["token_capacity_window"] {
+        Value::Array(windows) if !windows.is_empty() => true,
+        Value::Object(windows) if !windows.is_empty() => true,
+        _ => memory["token_capacity_swa"].as_u64() > Some(0),
+    };
+    let page = info.count("page_size");
+    // With decode context parallelism, a block in the events has several pages.
+    let block_size = count(&info.get("kv_events")["block_size"]).or(page).unwrap_or(1);
+    let page = page.map(|size| format!("page {size}"));
+    CacheFacts {
+        block_size,
+        blocks: info.get("max_total_num_tokens").as_u64().unwrap_or(0) / u64::from(block_size),
+        // A decode engine rejects a prefill engine that differs in one of these settings.
+        layout: Revision::chosen([info.text("kv_cache_dtype"), page.as_deref()]),
+        prefix_caching: info.get("disable_radix_cache").as_bool().map(|disabled| !disabled),
+        has_states: info.get("uses_mamba_radix_cache") == true || ranks().any(|rank| rank.holds_states),
+        has_windows: has_windows || ranks().any(|rank| rank.holds_windows),
+        has_directory: Some(matches!(
+            info.live("hicache_storage_backend").as_str(),
+            Some("file" | "fast_file")
+        )),
+        ..CacheFacts::default()
+    }
+}
+
+fn events(info: &ServerInfo) -> Events {
+    let config = match info.get("kv_events_config") {
+        Value::Null => return Events::Off,
+        // SGLang reports the value of the command line flag: a string that holds JSON.
+        Value::String(text) => match serde_json::from_str(text) {
+            Ok(config) => config,
+            Err(error) => {
+                return Events::Invalid(format!(
+                    "the engine reports a kv_events_config that is not JSON ({error})"
+                ));
+            }
+        },
+        other => other.clone(),
+    };
+    let is_zmq = config["publisher"].as_str().is_none_or(|publisher| publisher == "zmq");
+    let sockets = Sockets::of(&config, Some(DEFAULT_ENDPOINT));
+    sockets.filter(|_| is_zmq).map_or(Events::Off, Events::FromFirst)
+}
+
+fn priorities(info: &ServerInfo) -> Priorities {
+    Priorities {
+        are_ignored: info.get("enable_priority_scheduling") == false,
+        low_first: info.get("schedule_low_priority_values_first") == true,
+        default: info.get("default_priority_value").as_i64(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn requests_have_the_order_of_each_flag() {
+        let sglang = |info| priorities(&ServerInfo(info));
+        let order = |rules: Priorities| {
+            let mut all = [Some(i64::MIN + 1), None, Some(3), Some(10)];
+            all.sort_by_key(|priority| std::cmp::Reverse(rules.urgency(*priority)));
+            all.map(|priority| priority.map(|number| number.max(-1)))
+        };
+        assert_eq!(
+            order(crate::dialects::vllm::DIALECT.accepts.priority),
+            [Some(-1), None, Some(3), Some(10)]
+        );
+        assert_eq!(sglang(json!({})), super::super::DIALECT.accepts.priority);
+        assert_eq!(
+            order(super::super::DIALECT.accepts.priority),
+            [Some(10), Some(3), Some(-1), None]
+        );
+        let low_first = sglang(json!({"server_args": {"schedule_low_priority_values_first": true}}));
+        assert_eq!(order(low_first), [Some(-1), Some(3), Some(10), None]);
+        let with_default = sglang(json!({"default_priority_value": 5}));
+        assert_eq!(order(with_default), [Some(10), None, Some(3), Some(-1)]);
+        assert!(sglang(json!({"enable_priority_scheduling": false})).are_ignored);
+    }
 }

@@ -11,11 +11,11 @@ type Additions = (EngineReuse, bool);
 
 /// Keeps the last description, to rebuild only when something changes.
 #[derive(Default)]
-pub(super) struct Description {
+pub(super) struct SpecCache {
     last: Option<(Arc<SourceSpec>, Additions, Arc<SourceSpec>)>,
 }
 
-impl Description {
+impl SpecCache {
     /// The description of an engine with this API and this cache reuse.
     pub(super) fn of(&mut self, api: &Arc<SourceSpec>, reuse: EngineReuse, is_leaving: bool) -> Arc<SourceSpec> {
         if let Some((old, additions, spec)) = &self.last
@@ -26,15 +26,12 @@ impl Description {
         }
         let mut spec = api.clone();
         if reuse != EngineReuse::default() {
-            let spec = Arc::make_mut(&mut spec);
-            reuse.describe(spec);
-            // `describe` has replaced the parameters of the engine's type.
-            if let Some((_, parameters)) = api.worker.engine_kind.split_once(';') {
-                spec.worker.engine_kind = format!("{};{parameters}", spec.worker.engine_kind);
-            }
+            reuse.describe(Arc::make_mut(&mut spec));
         }
         if is_leaving {
-            Arc::make_mut(&mut spec).worker.leave();
+            Arc::make_mut(&mut spec)
+                .worker
+                .describe(|description| description.is_leaving = true);
         }
         self.last = Some((api.clone(), (reuse, is_leaving), spec.clone()));
         spec

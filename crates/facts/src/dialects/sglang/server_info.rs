@@ -2,16 +2,16 @@
 
 use serde_json::Value;
 
-use crate::api::{Api, Effort, ReadError, Route, lacks_route};
+use crate::api::{Api, Effort, ReadError, Route, count, lacks_route};
 
 const SERVER_INFO: Route = Route::new("/server_info", Effort::Scheduler);
 const OLDER_SERVER_INFO: Route = Route::new("/get_server_info", Effort::Scheduler);
 
 /// The response.
-pub(crate) struct ServerInfo(pub Value);
+pub(super) struct ServerInfo(pub Value);
 
 impl ServerInfo {
-    pub(crate) async fn read<A: Api>(api: &A) -> Result<Self, ReadError<A::Error>> {
+    pub(super) async fn read<A: Api>(api: &A) -> Result<Self, ReadError<A::Error>> {
         match SERVER_INFO.json(api).await {
             Err(error) if lacks_route::<A>(&error) => OLDER_SERVER_INFO.json(api).await.map(Self),
             info => info.map(Self),
@@ -20,7 +20,7 @@ impl ServerInfo {
 
     /// A field of the top level, of `server_args`, of the first scheduler, or of the Rust front end. Null if the field
     /// is missing everywhere.
-    pub(crate) fn get(&self, field: &str) -> &Value {
+    pub(super) fn get(&self, field: &str) -> &Value {
         let places = [
             &self.0,
             &self.0["server_args"],
@@ -32,33 +32,28 @@ impl ServerInfo {
     }
 
     /// A field that can change while the engine runs. Only the schedulers have the current value, which may be null.
-    pub(crate) fn live(&self, field: &str) -> &Value {
+    pub(super) fn live(&self, field: &str) -> &Value {
         let own = self.schedulers().first().and_then(|state| state.get(field));
         own.unwrap_or_else(|| self.get(field))
     }
 
     /// What only the Rust front end reports; null for the Python front end.
-    pub(crate) fn deployment(&self) -> &Value {
+    pub(super) fn deployment(&self) -> &Value {
         &self.0["deployment_info"]
     }
 
     /// The state of each rank.
-    pub(crate) fn schedulers(&self) -> &[Value] {
+    pub(super) fn schedulers(&self) -> &[Value] {
         self.0["internal_states"].as_array().map_or(&[], Vec::as_slice)
     }
 
     /// A field that is a positive number.
-    pub(crate) fn count(&self, field: &str) -> Option<u32> {
+    pub(super) fn count(&self, field: &str) -> Option<u32> {
         count(self.get(field))
     }
 
     /// A field that is a text and not empty.
-    pub(crate) fn text(&self, field: &str) -> Option<&str> {
+    pub(super) fn text(&self, field: &str) -> Option<&str> {
         self.get(field).as_str().filter(|text| !text.is_empty())
     }
-}
-
-/// A positive number.
-pub(crate) fn count(value: &Value) -> Option<u32> {
-    u32::try_from(value.as_u64()?).ok().filter(|count| *count > 0)
 }

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Update::{Engine, Process as OfProcess};
-use super::{MetricNames, Process, RankMetrics, Update, rank_label, ratio, to_u32, to_u64};
+use crate::metrics::Update::{Engine, Process as OfProcess};
+use crate::metrics::{MetricNames, Process, RankMetrics, Update, rank_label, ratio, to_u32, to_u64};
 use crate::prometheus_text::Sample;
 
 pub(super) struct Sglang;

@@ -2,10 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Update::{Engine as OfEngine, Process as OfProcess};
 use cairn_index::Revision;
 
-use super::{AdapterSlots, CpuReaders, MetricNames, Process, RankMetrics, Update, rank_label, ratio, to_u32, to_u64};
+use crate::metrics::Update::{Engine as OfEngine, Process as OfProcess};
+use crate::metrics::{
+    AdapterSlots, CpuReaders, MetricNames, Process, RankMetrics, Update, rank_label, ratio, to_u32, to_u64,
+};
 use crate::prometheus_text::Sample;
 
 pub(super) struct Vllm;

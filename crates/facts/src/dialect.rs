@@ -1,0 +1,246 @@
+//! The questions to which each family of engines has its own answers.
+//!
+//! No field has a default, so the compiler makes a new family answer all of them, and all families a new one. Code that needs
+//! sockets or tokenizers stays in its crate, and matches on a kind such as [`SplitKind`].
+
+use serde_json::Value;
+
+use crate::api::Route;
+use crate::metrics::MetricNames;
+use crate::priorities::Priorities;
+use crate::salt_gaps::ReleaseNumber;
+
+/// What the engines of one family can do, and how to ask them.
+pub struct Dialect {
+    /// The family's name in sentences.
+    pub title: &'static str,
+    /// The family's `owned_by` in `/v1/models`.
+    pub(crate) owner: Option<&'static str>,
+    /// `None` if the metrics page has no known names.
+    pub(crate) metric_names: Option<&'static dyn MetricNames>,
+    /// The routes besides those of OpenAI's API.
+    pub routes: Routes,
+    /// What requests may have.
+    pub accepts: Members,
+    /// Where `cache_salt` has an effect.
+    pub salt: SaltRules,
+    /// How requests name models and adapters.
+    pub names: Names,
+    /// How ranks and their schedulers behave.
+    pub ranks: Ranks,
+    /// How the engine is made to publish KV events.
+    pub events: EventSetup,
+    /// `None` if Cairn can't split requests between such engines.
+    pub split: Option<SplitKind>,
+    /// Whose rules turn a request into a prompt.
+    pub chat: ChatKind,
+    /// `None` if Cairn can't name the engine's KV files.
+    pub files: Option<FileKind>,
+    /// `None` if Cairn knows neither the server's flags nor its caches.
+    pub advice: Option<Advice>,
+}
+
+impl Dialect {
+    /// Whether prefill and decode engines can also serve whole requests.
+    #[must_use]
+    pub fn halves_serve_whole(&self) -> bool {
+        self.split.is_none_or(SplitKind::halves_serve_whole)
+    }
+}
+
+/// An engine's own routes.
+pub struct Routes {
+    /// Shows immediately whether the server works.
+    pub health: &'static str,
+    /// Whether that route passes only with status 200. Otherwise, only a server error fails.
+    pub health_needs_ok: bool,
+    /// Generates a token without waiting in the queue, and fails with status 503. `None`: probes are ordinary requests.
+    pub scheduler_check: Option<&'static str>,
+    /// A call to the scheduler's process, for an engine that passes health checks until that process has exited.
+    pub scheduler_call: Option<&'static str>,
+    /// The page in Prometheus' text format.
+    pub(crate) metrics: Route,
+    /// Whether the [`crate::Settings`] besides the version come from that page, which is large.
+    pub settings_need_metrics: bool,
+    /// Reports the [`crate::Present`].
+    pub(crate) present: Option<Route>,
+    /// Whether that route matters also for an engine that exchanges no KV blocks, because it has the role and the model's path.
+    pub present_has_role: bool,
+    /// Returns the token ids of a `prompt`.
+    pub tokenize: &'static str,
+    /// `None` if no route returns the token ids of a chat.
+    pub tokenize_chat: Option<ChatRoute>,
+    /// `None` if no route aborts requests.
+    pub abort: Option<AbortRoute>,
+    /// `None` if no route loads adapters.
+    pub adapters: Option<AdapterRoutes>,
+}
+
+/// How an engine returns the token ids of a chat.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ChatRoute {
+    /// Each endpoint may have a route `/render`. [`Routes::tokenize`] takes chats with fewer fields.
+    Render,
+    /// [`Routes::tokenize`] renders a chat as a completion does.
+    Tokenize,
+}
+
+/// The route that aborts requests.
+pub struct AbortRoute {
+    /// Its path.
+    pub path: &'static str,
+    /// The body that aborts the request with an id, or else all. `None` if no request can have that id.
+    pub body: fn(Option<&str>) -> Option<Value>,
+    /// Whether the route needs the admin key.
+    pub needs_admin_key: bool,
+    /// What to do about status 404 or 400.
+    pub remedy: Option<&'static str>,
+}
+
+/// The routes that change the loaded adapters.
+pub struct AdapterRoutes {
+    /// Loads an adapter.
+    pub load: &'static str,
+    /// Unloads an adapter.
+    pub unload: &'static str,
+    /// Whether both need the admin key.
+    pub needs_admin_key: bool,
+}
+
+/// The members and headers of requests that differ between families.
+pub struct Members {
+    /// How `priority` is read, unless the engine's settings say otherwise.
+    pub priority: Priorities,
+    /// The header that replaces `priority`.
+    pub priority_header: Option<&'static str>,
+    /// Whether a completion's `prompt` may be token ids.
+    pub token_prompts: bool,
+    /// Whether `return_token_ids` works in all streams.
+    pub return_token_ids: bool,
+    /// Whether `input_ids` replace a chat's messages.
+    pub chat_ids: bool,
+    /// Whether `extra_key` separates caches like a salt.
+    pub extra_key: bool,
+    /// Whether a client's id can name, abort or replace a request at every endpoint.
+    pub request_ids: bool,
+    /// Whether `include_reasoning` can keep a stream of `/v1/responses` silent.
+    pub hidden_reasoning: bool,
+    /// Whether a thinking budget must be below `max_tokens`. Such a budget doesn't change the prompt.
+    pub checks_thinking_budget: bool,
+    /// Releases before this major and minor number ignore the rank's header at `/v1/responses`.
+    pub rank_at_responses_since: Option<(u32, u32)>,
+}
+
+/// Where an engine obeys `cache_salt`.
+pub struct SaltRules {
+    /// Each row has the first release that obeys the salt, and the paths at which earlier releases run the model without it.
+    /// `docs/engines.md` has the same table.
+    pub(crate) gaps: &'static [(ReleaseNumber, &'static [&'static str])],
+    /// The release that is assumed of an engine that names none: the oldest tested one.
+    pub(crate) assumed_release: ReleaseNumber,
+    /// Whether the paths that routers don't read accept the member.
+    pub at_other_paths: bool,
+}
+
+impl SaltRules {
+    /// Whether any release is known to ignore the salt somewhere.
+    #[must_use]
+    pub fn has_gaps(&self) -> bool {
+        !self.gaps.is_empty()
+    }
+}
+
+/// What the names in a request's `model` mean.
+pub struct Names {
+    /// Whether the names that a server lists may be different models, with Ollama's tags.
+    pub may_be_several: bool,
+    /// Whether any unknown name means the base model. An adapter's name is then `BASE:ADAPTER`.
+    pub any_is_base: bool,
+    /// Whether an adapter's name also works at the paths that routers don't read.
+    pub adapters_at_other_paths: bool,
+    /// Whether the engine may load an adapter when a request names it.
+    pub loads_on_demand: bool,
+    /// Whether the metrics page has the adapter slots without a flag.
+    pub shows_slots: bool,
+}
+
+/// The data-parallel ranks of an engine.
+pub struct Ranks {
+    /// Whether an engine may have several API servers without saying so. Rank numbers then show the ranks that belong
+    /// together, and the model shows whether they are in lockstep.
+    pub hide_their_group: bool,
+    /// Whether the metrics count each rank's prompts, and not only those of all ranks.
+    pub count_own_prompts: bool,
+    /// Whether the scheduler reserves memory for a request's expected output.
+    pub reserve_output: bool,
+}
+
+/// How an operator turns KV events on. [`crate::EventFlags`] makes the messages.
+pub struct EventSetup {
+    /// The flag or setting for these endpoints of events and of their replay.
+    pub(crate) flag: fn(events: &str, replay: &str) -> String,
+    /// Whether the engine takes `tcp://*:0`, listens on IPv6 then, and reports the ports that it got.
+    pub(crate) can_choose_ports: bool,
+    /// Why an engine may report nothing about its sockets.
+    pub why_unreported: Option<&'static str>,
+    /// The same for `cairn survey`, with the remedy.
+    pub survey_hint: Option<&'static str>,
+}
+
+/// How a prefill and a decode engine share a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SplitKind {
+    /// The prefill's response has `kv_transfer_params`, with which the decode engine fetches the blocks.
+    TransferParams,
+    /// Both engines get the request at once, and meet in a room of the prefill engine's bootstrap server.
+    BootstrapRoom,
+}
+
+impl SplitKind {
+    /// Whether prefill and decode engines can also serve whole requests.
+    #[must_use]
+    pub fn halves_serve_whole(self) -> bool {
+        match self {
+            Self::TransferParams => true,
+            Self::BootstrapRoom => false,
+        }
+    }
+}
+
+/// The converters and chat rules that Cairn has copies of.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ChatKind {
+    /// Those of vLLM.
+    Vllm,
+    /// Those of SGLang.
+    Sglang,
+}
+
+/// How an engine names its KV files.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FileKind {
+    /// By the engine's block hashes, as vLLM's offloading connector does. The first word of a hash leads to the file.
+    BlockHashes,
+    /// By the hashes of SGLang's HiCache. Only the whole hash leads to the file.
+    PageHashes,
+}
+
+/// What `cairn doctor` tells operators to change.
+pub struct Advice {
+    /// The first release that publishes KV events.
+    pub oldest_release: ReleaseNumber,
+    /// The flag or setting for the block size.
+    pub block_size_flag: &'static str,
+    /// If prefix caching is off.
+    pub prefix_caching: &'static str,
+    /// If metrics are missing.
+    pub metrics: &'static str,
+    /// If responses have no number of cached tokens.
+    pub cache_report: &'static str,
+    /// If engines tokenize texts differently.
+    pub tokenizer: &'static str,
+    /// If engines tokenize messages with several parts differently.
+    pub content_format: &'static str,
+    /// If engines tokenize chats differently whose `tool_choice` is `none`.
+    pub hidden_tools: &'static str,
+}

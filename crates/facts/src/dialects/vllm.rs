@@ -1,0 +1,171 @@
+//! vLLM.
+
+mod metrics;
+mod settings;
+
+use cairn_index::EngineType;
+use serde_json::json;
+
+use crate::api::{Api, Effort, ReadError, Route};
+use crate::dialect::{
+    AbortRoute, AdapterRoutes, Advice, ChatKind, ChatRoute, Dialect, EventSetup, FileKind, Members, Names, Ranks,
+    Routes, SaltRules, SplitKind,
+};
+use crate::metrics::METRICS;
+use crate::salt_gaps::NEVER;
+use crate::{Activity, Loads, Priorities, Tasks};
+
+pub(super) use settings::read_settings;
+
+// Only the development mode has these routes.
+const IS_PAUSED: Route = Route::new("/is_paused", Effort::Small);
+const IS_SLEEPING: Route = Route::new("/is_sleeping", Effort::Small);
+const WEIGHT_INFO: Route = Route::new("/weight_info", Effort::Scheduler);
+
+pub(super) const DIALECT: Dialect = Dialect {
+    title: "vLLM",
+    owner: Some("vllm"),
+    metric_names: Some(&metrics::Vllm),
+    routes: Routes {
+        health: "/health",
+        health_needs_ok: true,
+        scheduler_check: None,
+        scheduler_call: Some(IS_PAUSED.path),
+        metrics: METRICS,
+        settings_need_metrics: true,
+        present: Some(WEIGHT_INFO),
+        present_has_role: false,
+        tokenize: "/tokenize",
+        tokenize_chat: Some(ChatRoute::Render),
+        abort: Some(AbortRoute {
+            path: "/abort_requests",
+            // Requests have no `rid`.
+            body: |id| id.is_none().then(|| json!({})),
+            needs_admin_key: false,
+            // With `--tokens-only`, a route of this name needs ids.
+            remedy: Some("start vLLM with VLLM_SERVER_DEV_MODE=1"),
+        }),
+        adapters: Some(AdapterRoutes {
+            load: "/v1/load_lora_adapter",
+            unload: "/v1/unload_lora_adapter",
+            needs_admin_key: false,
+        }),
+    },
+    accepts: Members {
+        // With `--scheduling-policy priority` (`Request.__lt__`). Only the development mode reports that flag.
+        priority: Priorities {
+            are_ignored: false,
+            low_first: true,
+            default: Some(0),
+        },
+        priority_header: Some("x-vllm-priority"),
+        token_prompts: true,
+        return_token_ids: true,
+        chat_ids: false,
+        extra_key: false,
+        request_ids: false,
+        hidden_reasoning: true,
+        checks_thinking_budget: true,
+        rank_at_responses_since: Some((0, 33)),
+    },
+    salt: SaltRules {
+        gaps: &[
+            ([0, 10, 0], &["/v1/completions", "/v1/responses"]),
+            (
+                [0, 16, 0],
+                &[
+                    "/v1/embeddings",
+                    "/pooling",
+                    "/classify",
+                    "/score",
+                    "/v1/score",
+                    "/rerank",
+                    "/v1/rerank",
+                    "/v2/rerank",
+                ],
+            ),
+            ([0, 27, 0], &["/v1/messages"]),
+            ([0, 32, 0], &["/generative_scoring"]),
+            ([0, 36, 0], &["/v2/embed"]),
+            (
+                NEVER,
+                &["/cohere/v2/chat", "/v1/audio/transcriptions", "/v1/audio/translations"],
+            ),
+        ],
+        assumed_release: [0, 32, 0],
+        at_other_paths: true,
+    },
+    names: Names {
+        may_be_several: false,
+        any_is_base: false,
+        adapters_at_other_paths: true,
+        loads_on_demand: true,
+        shows_slots: true,
+    },
+    ranks: Ranks {
+        hide_their_group: true,
+        count_own_prompts: true,
+        reserve_output: false,
+    },
+    events: EventSetup {
+        flag: event_flag,
+        can_choose_ports: true,
+        why_unreported: Some("this vLLM has no route /kv_event_sources (older than 0.31, or KV events are disabled)"),
+        survey_hint: Some(SURVEY_HINT),
+    },
+    split: Some(SplitKind::TransferParams),
+    chat: ChatKind::Vllm,
+    files: Some(FileKind::BlockHashes),
+    advice: Some(Advice {
+        oldest_release: [0, 9, 0],
+        block_size_flag: "--block-size",
+        prefix_caching: "start the engine with --enable-prefix-caching",
+        metrics: "start the engine without --disable-log-stats",
+        cache_report: "start the engine with --enable-prompt-tokens-details",
+        tokenizer: "start all engines of the pool with the same model files and --tokenizer",
+        content_format: "start the engine without --chat-template-content-format, or all engines with the same value",
+        hidden_tools: "start all engines of the pool with or without --exclude-tools-when-tool-choice-none",
+    }),
+};
+
+const SURVEY_HINT: &str =
+    "vLLM before 0.31 doesn't report its endpoint; give it a fixed port, and name that as in --events 'tcp://*:5557'";
+
+fn event_flag(events: &str, replay: &str) -> String {
+    format!(
+        r#"--kv-events-config '{{"enable_kv_cache_events":true,"publisher":"zmq","endpoint":"{events}","replay_endpoint":"{replay}"}}'"#
+    )
+}
+
+pub(super) async fn read_loads<A: Api>(api: &A) -> Result<Loads, ReadError<A::Error>> {
+    Loads::read_page(api, EngineType::Vllm).await
+}
+
+pub(super) async fn read_activity<A: Api>(api: &A) -> Option<Activity> {
+    let mut seen = None;
+    for (route, meaning) in [(IS_PAUSED, Activity::Paused), (IS_SLEEPING, Activity::Sleeping)] {
+        match route.json(api).await.unwrap_or_default()[&route.path[1..]].as_bool() {
+            Some(true) => return Some(meaning),
+            Some(false) => seen = Some(Activity::Running),
+            None => {}
+        }
+    }
+    seen
+}
+
+/// The server has only the routes of its model's tasks.
+pub(super) async fn read_tasks<A: Api>(api: &A) -> Tasks {
+    if !takes_post(api, "/v1/embeddings").await && !takes_post(api, "/pooling").await {
+        Tasks::Generation
+    } else if takes_post(api, "/v1/completions").await || takes_post(api, "/v1/chat/completions").await {
+        Tasks::Both
+    } else {
+        Tasks::Pooling
+    }
+}
+
+/// Whether the engine has a route, which then rejects `GET` with status 405 instead of 404.
+async fn takes_post<A: Api>(api: &A, path: &'static str) -> bool {
+    let reply = api.get(Route::new(path, Effort::Small), &mut |_| ()).await;
+    reply.is_err_and(|error| A::status(&error) == Some(405))
+}

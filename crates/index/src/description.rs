@@ -1,0 +1,60 @@
+//! What a registration says about a worker besides its address and sizes.
+//!
+//! These facts travel as parameters inside two strings, so that nodes of two releases can run side by side: each ignores
+//! the parameters that it doesn't know. Only [`text`] reads and writes the strings.
+
+mod text;
+
+use std::net::IpAddr;
+
+use crate::{CacheNotes, EngineType, Lockstep, ReuseRule};
+
+pub use text::Packed;
+
+/// The facts about an engine's worker.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Description {
+    /// The engine's family.
+    pub engine: EngineType,
+    /// The address (`host:port`) at which other engines get the worker's KV blocks.
+    pub bootstrap: Option<String>,
+    /// Which part of a cached prefix the engine reuses.
+    pub reuse: ReuseRule,
+    /// What operators should know about the engine's cache.
+    pub notes: CacheNotes,
+    /// The text of a [`crate::Revision`]; `None` if the agent reports none.
+    pub revision: Option<String>,
+    /// A name that has passed [`crate::check_transfer_domain`]. A worker without one may exchange KV with any other.
+    pub transfer_domain: Option<String>,
+    /// Set if the engine may share the KV files of other weights. Routers mix it into the `cache_salt` of each request, so
+    /// that the engine's files get other names.
+    pub salt: Option<u64>,
+    /// Whether the worker runs each step together with other ranks.
+    pub lockstep: Lockstep,
+    /// The number of pipeline stages.
+    pub stages: u32,
+    /// The addresses of the engine's further Pods, which have no API server. Only as many are registered as fit.
+    pub followers: Vec<IpAddr>,
+    /// Whether the agent wants the worker to drain.
+    pub is_leaving: bool,
+}
+
+impl Description {
+    /// A worker of which only the family is known.
+    #[must_use]
+    pub fn new(engine: EngineType) -> Self {
+        Self {
+            engine,
+            bootstrap: None,
+            reuse: ReuseRule::default(),
+            notes: CacheNotes::default(),
+            revision: None,
+            transfer_domain: None,
+            salt: None,
+            lockstep: Lockstep::default(),
+            stages: 1,
+            followers: Vec::new(),
+            is_leaving: false,
+        }
+    }
+}
