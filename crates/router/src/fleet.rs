@@ -204,7 +204,7 @@ impl Fleet {
             let Some(pool) = present_pool(&mut pools, &worker.pool, &engine) else {
                 continue;
             };
-            engine.set_type(worker.spec.engine_type());
+            engine.set_registered_type(Some(worker.spec.engine_type()));
             let source = registry.sources.get(&worker.source);
             let description = &worker.spec.description;
             pool.workers.push(Worker {
@@ -240,6 +240,7 @@ impl Fleet {
                 continue;
             };
             if urls.insert(engine.url.clone()) {
+                engine.set_registered_type(None);
                 listed.add_to(&mut pools, &mut positions, &engine);
             }
         }
@@ -345,4 +346,61 @@ fn adapters_of(registered: &[String], engine: &Engine) -> Vec<String> {
     all.sort_unstable();
     all.dedup();
     all
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_index::{EngineType, Tier};
+    use cairn_testkit::sources;
+
+    use super::*;
+    use crate::config::{Config, EngineConfig};
+    use crate::fleet::engines::Served;
+
+    const URL: &str = "http://127.0.0.1:1";
+
+    /// A fleet with a registered engine of each type, and a listed engine at the first one's address.
+    fn build(engines: &Engines, registered: &[EngineType]) -> Fleet {
+        let mut index = sources::new_index(ClusterSeed(1));
+        for (port, engine_type) in (1..).zip(registered) {
+            let mut spec = sources::engine(&format!("http://127.0.0.1:{port}"), "m", 16, &[Tier::Gpu]);
+            spec.worker.describe(|description| description.engine = *engine_type);
+            sources::register(&mut index, spec, None);
+        }
+        let mut config = Config::default();
+        config
+            .engine
+            .push(toml::from_str::<EngineConfig>(&format!("url = {URL:?}")).unwrap());
+        let listed = listed::List::of(&config).all();
+        Fleet::build(index.registry(), &listed, &Kept::default(), engines, |_| None).0
+    }
+
+    #[test]
+    fn registered_type_counts_more_than_the_named_one() {
+        let engines = Engines::default();
+        let (engine, _) = engines.get_or_add(URL).unwrap();
+        for (registered, expected) in [(&[EngineType::Vllm][..], EngineType::Vllm), (&[], EngineType::Sglang)] {
+            build(&engines, registered);
+            engine.set_named_type(EngineType::Sglang);
+            assert_eq!(engine.engine_type(), expected);
+            let fleet = build(&engines, registered);
+            assert_eq!(fleet.pools[0].workers[0].spec.engine_type(), expected);
+        }
+    }
+
+    #[test]
+    fn generic_servers_have_the_protocols_of_vllm() {
+        let engines = Engines::default();
+        let mixed = build(&engines, &[EngineType::Generic, EngineType::Sglang, EngineType::Vllm]);
+        assert_eq!(mixed.pools[0].engine_types, [EngineType::Vllm, EngineType::Sglang]);
+
+        // A listed server that names no family.
+        let engines = Engines::default();
+        engines.get_or_add(URL).unwrap().0.set_served(Served::default());
+        let fleet = build(&engines, &[]);
+        let pool = &fleet.pools[0];
+        assert_eq!(pool.workers[0].spec.engine_type(), EngineType::Generic);
+        assert_eq!(pool.engine_types, [EngineType::Vllm]);
+        assert_eq!(pool.salt_gaps, cairn_facts::SaltGaps::default());
+    }
 }

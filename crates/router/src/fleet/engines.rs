@@ -121,6 +121,8 @@ pub(crate) struct Engine {
     stuck: AtomicBool,
     /// Position of the engine's type in [`EngineType::ALL`].
     engine_type: AtomicUsize,
+    /// Whether that type is from an agent's registration.
+    is_registered: AtomicBool,
     refuses_key: AtomicBool,
     /// Wakes the check loop after a failed request.
     recheck: Notify,
@@ -198,6 +200,7 @@ impl Engine {
             read_requested: Mutex::new(None),
             stuck: AtomicBool::new(false),
             engine_type: AtomicUsize::new(EngineType::FALLBACK as usize),
+            is_registered: AtomicBool::new(false),
             refuses_key: AtomicBool::new(false),
             recheck: Notify::new(),
             models_outdated: AtomicBool::new(true),
@@ -435,9 +438,19 @@ impl Engine {
         dialect(self.engine_type())
     }
 
-    /// Records the type from the registration or from `/v1/models`.
-    pub(crate) fn set_type(&self, engine_type: EngineType) {
-        self.engine_type.store(engine_type as usize, Ordering::Relaxed);
+    /// Records the type in the engine's registration; `None` if no agent reports the engine.
+    pub(crate) fn set_registered_type(&self, registered: Option<EngineType>) {
+        self.is_registered.store(registered.is_some(), Ordering::Relaxed);
+        if let Some(engine_type) = registered {
+            self.engine_type.store(engine_type as usize, Ordering::Relaxed);
+        }
+    }
+
+    /// Records the type that `/v1/models` names. A registration counts more, because an operator can set its type.
+    pub(crate) fn set_named_type(&self, engine_type: EngineType) {
+        if !self.is_registered.load(Ordering::Relaxed) {
+            self.engine_type.store(engine_type as usize, Ordering::Relaxed);
+        }
     }
 
     /// Whether the engine rejected the router's own requests for lack of a valid API key.

@@ -48,7 +48,7 @@ async fn served(engine: &Engine, upstream: &Upstream) -> Option<Served> {
         .inspect_err(|error| tracing::debug!(engine = engine.url, %error, "the engine doesn't list its models"))
         .ok()?;
     if let Some(known) = models.owner {
-        engine.set_type(known);
+        engine.set_named_type(known);
     }
     let mut present = Present::default();
     if engine.dialect().routes.present_has_role || engine.exchanges_kv.load(Ordering::Relaxed) {
