@@ -2,6 +2,7 @@
 //! length against the remaining bytes.
 
 use cairn_ingest::RefusalReason;
+use xxhash_rust::xxh3::xxh3_64;
 
 /// Maximum nesting depth of a value. Engines use 4.
 const MAX_DEPTH: usize = 16;
@@ -241,15 +242,24 @@ impl<'a> Cursor<'a> {
                 [t @ 0x00..=0x7f, ..] => (u32::from(*t), 1),
                 [0xcd, a, b, ..] => (u32::from(u16::from_be_bytes([*a, *b])), 3),
                 [0xce, a, b, c, d, ..] => (u32::from_be_bytes([*a, *b, *c, *d]), 5),
-                _ => match self.value()? {
-                    Value::Unsigned(t) => (u32::try_from(t).map_err(|_| RefusalReason::BadField)?, 0),
-                    _ => return Err(RefusalReason::BadField),
-                },
+                _ => (token(self.value()?)?, 0),
             };
             self.at += used;
             tokens.push(token);
         }
         Ok(tokens)
+    }
+}
+
+/// A token id, or one that stands for the placeholder of a media item. SGLang derives 62-bit numbers from the item's content, and
+/// TensorRT-LLM sends its hash as a text. Such an id is above any vocabulary, so no prompt matches the item's block or a later one.
+pub(super) fn token(value: Value<'_>) -> Read<u32> {
+    const PLACEHOLDER: u32 = 1 << 31;
+    let placeholder = |bytes: &[u8]| (xxh3_64(bytes) >> 32) as u32 | PLACEHOLDER;
+    match value {
+        Value::Unsigned(id) => Ok(u32::try_from(id).unwrap_or_else(|_| placeholder(&id.to_le_bytes()))),
+        Value::Text(hash) => Ok(placeholder(hash)),
+        _ => Err(RefusalReason::BadField),
     }
 }
 

@@ -3,7 +3,7 @@
 use cairn_ingest::{BlockExtra, EngineEvent, EngineHash, ExtraValue, Medium, RefusalReason, Removed, SpecKind, Stored};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::cursor::{Cursor, Value};
+use super::cursor::{Cursor, Value, token};
 
 /// Maximum number of tokens per message: four prompts of a million tokens.
 const MAX_TOKENS: usize = 4 << 20;
@@ -270,12 +270,10 @@ fn tokens(cursor: &mut Cursor<'_>, budget: &mut Budget) -> Read<Option<Vec<u32>>
 fn first_of_pairs(cursor: &mut Cursor<'_>, n: usize) -> Read<Vec<u32>> {
     let mut tokens = Vec::with_capacity(n);
     for _ in 0..n {
-        let (Value::Array(2), Value::Unsigned(token), Value::Unsigned(_)) =
-            (cursor.value()?, cursor.value()?, cursor.value()?)
-        else {
+        let (Value::Array(2), first, Value::Unsigned(_)) = (cursor.value()?, cursor.value()?, cursor.value()?) else {
             return Err(RefusalReason::BadField);
         };
-        tokens.push(u32::try_from(token).map_err(|_| RefusalReason::BadField)?);
+        tokens.push(token(first)?);
     }
     Ok(tokens)
 }
@@ -286,7 +284,8 @@ fn counts(cursor: &mut Cursor<'_>, budget: &mut Budget) -> Read<Option<Vec<u32>>
         Value::Unsigned(n) => Ok(Some(vec![u32::try_from(n).unwrap_or(u32::MAX)])),
         Value::Array(n) => {
             spend(&mut budget.hashes, n)?;
-            cursor.tokens(n).map(Some)
+            let counts = (0..n).map(|_| small(cursor)?.ok_or(RefusalReason::BadField));
+            counts.collect::<Read<_>>().map(Some)
         }
         _ => Err(RefusalReason::BadField),
     }

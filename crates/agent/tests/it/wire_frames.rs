@@ -185,6 +185,21 @@ fn extra_keys_distinguish_values_from_tuples() {
 }
 
 #[test]
+fn placeholders_of_images_keep_the_text_around_them() {
+    let tokens = |ids: Value| stored(positional("BlockStored", &[ints(&[1]), Value::Nil, ids])).tokens;
+    // SGLang's differ only in their high bits here.
+    let [first, second] = [1, 2].map(|image| (image << 60) + 1_000_000);
+    let read = tokens(ints(&[7, first, second, first, 8]));
+    assert_eq!((read[0], read[4]), (7, 8));
+    assert!(read[1] == read[3] && read[1] != read[2], "{read:?}");
+    // With EAGLE.
+    assert_eq!(tokens(list(&[ints(&[7, first]), ints(&[first, 8])])), read[..2]);
+    let named = tokens(list(&[int(7), text("9f86d081"), text("60303ae2")]));
+    assert!(named[0] == 7 && named[1] != named[2], "{named:?}");
+    assert!([read[1], read[2], named[1], named[2]].iter().all(|id| *id >= 1 << 31));
+}
+
+#[test]
 fn invalid_event_is_rejected_and_others_kept() {
     let good = |hash| positional("BlockRemoved", &[ints(&[hash])]);
     for (bad, reason) in [
@@ -202,7 +217,7 @@ fn invalid_event_is_rejected_and_others_kept() {
             RefusalReason::UnknownMedium,
         ),
         (
-            positional("BlockStored", &[ints(&[1]), Value::Nil, ints(&[1 << 40])]),
+            positional("BlockStored", &[ints(&[1]), Value::Nil, list(&[Value::F64(0.5)])]),
             RefusalReason::BadField,
         ),
         (
