@@ -170,6 +170,22 @@ def test_later_system_message_follows_sglangs_release(today, tmp_path, info, is_
     wait_until("equal ids", lambda: ids([user, note], "messages") == ids(rendered, "chat") != [])
 
 
+def test_ids_are_compared_again_when_sglang_reports_its_release(today):
+    simulated, info = today.engine(events={"event_format": "sglang-1.0.1"}), {}
+    routes = {
+        "/server_info": lambda _: Reply(200, dict(info)),
+        "/tokenize": lambda request: Reply(200, post(simulated.url + "/tokenize", request.json()).json()),
+    }
+    router = today.router([MockEngine(owner="sglang", routes=routes)], tokenizer=TOKENIZER)
+
+    def differing():
+        return router.status()["pools"][0]["tokens_differ"]
+
+    wait_until("the older rules fail", lambda: "tools" in differing())
+    info["version"] = "1.0.1"
+    wait_until("the newer rules hold", lambda: differing() == [] and "match" in router.status()["pools"][0]["tokenizer"])
+
+
 @pytest.mark.parametrize("header", ["x-session-id", "x-claude-code-session-id", "x-dynamo-session-id", "x-thread"])
 def test_session_policy_reads_the_headers_of_agents(today, header):
     router = today.router([CachingEngine() for _ in range(4)], policy="session", session_header="X-Thread")

@@ -19,6 +19,17 @@ def test_token_pairs_of_sglang_with_eagle_are_understood(bed: Testbed) -> None:
     bed.eventually("the blocks are known", 10, lambda: known(router, prompt) >= 9 * BLOCK, pause=0.2)
 
 
+def test_text_before_an_image_of_sglang_is_known(today: Testbed) -> None:
+    events = EventSocket()
+    router = today.cluster([sglang(kv_events_config={"publisher": "zmq", "endpoint": events.endpoint})])
+    prompt = tokens(1, 10 * BLOCK)
+    # The low 32 bits of these placeholders are the prompt's own tokens.
+    image = [(1 << 61) + token for token in prompt[4 * BLOCK : 6 * BLOCK]]
+    wait_until("the agent follows the engine", events.has_subscriber)
+    events.publish(stored(range(1, 11), None, prompt[: 4 * BLOCK] + image + prompt[6 * BLOCK :], BLOCK))
+    assert wait_until("the blocks are known", lambda: known(router, prompt)) == 4 * BLOCK
+
+
 def test_attention_ranks_of_sglang_are_workers(bed: Testbed) -> None:
     engine = sglang(dp_size=1, attn_dp_size=8, kv_events={"publisher": "zmq", "block_size": BLOCK, "dp_size": 8})
     index = bed.index()

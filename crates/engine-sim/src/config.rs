@@ -160,7 +160,7 @@ pub struct EventsConfig {
     /// Whether the engine publishes KV events.
     pub enabled: bool,
     /// Engine version whose event format is used: `vllm-0.9`, `vllm-0.10.2`, `vllm-0.14`, `vllm-0.17`, `vllm-0.20`, `vllm-0.22`
-    /// to `vllm-0.24`, `vllm-0.26`, `vllm-0.27`, `vllm-0.29` to `vllm-0.33`, `sglang-0.5.23` or `dynamo-1.6.1`.
+    /// to `vllm-0.24`, `vllm-0.26`, `vllm-0.27`, `vllm-0.29` to `vllm-0.33`, `sglang-0.5.23`, `sglang-1.0.1` or `dynamo-1.6.1`.
     #[serde(alias = "wire")]
     #[schemars(with = "String")]
     pub event_format: EventFormat,

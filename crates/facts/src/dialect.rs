@@ -113,6 +113,8 @@ pub struct Members {
     pub priority: Priorities,
     /// The header that replaces `priority`.
     pub priority_header: Option<&'static str>,
+    /// The environment variable without which the engine ignores that header.
+    pub priority_header_variable: Option<&'static str>,
     /// Whether a completion's `prompt` may be token ids.
     pub token_prompts: bool,
     /// Whether `return_token_ids` works in all streams.

@@ -19,6 +19,7 @@
 mod activity;
 mod api;
 mod cache;
+mod chat_settings;
 mod dialect;
 mod dialects;
 mod event_flags;
@@ -37,6 +38,7 @@ mod tasks;
 pub use activity::{Activity, NIM_HEALTH_PATH};
 pub use api::{Api, Effort, ReadError, Route, is_absent};
 pub use cache::CacheFacts;
+pub use chat_settings::{ChatSettings, ReasoningParser};
 pub use dialect::{
     AbortRoute, AdapterRoutes, Advice, ChatKind, ChatRoute, Dialect, EventSetup, FileKind, Members, Names, Ranks,
     Routes, SaltRules, SplitKind,

@@ -80,7 +80,7 @@ impl SaltGaps {
 }
 
 /// Reads `0.27.0`, `0.5.10.post1` or `0.26.1rc1.dev7+g1a2b`. A build without git's tags has no number: `0.1.dev7`, `0.0.0.dev1`.
-fn release_number(version: &str) -> Option<ReleaseNumber> {
+pub(crate) fn release_number(version: &str) -> Option<ReleaseNumber> {
     let mut parts = version.split('.').map(|part| {
         let digits = part.split(|c: char| !c.is_ascii_digit()).next()?;
         digits.parse::<u32>().ok()

@@ -7,6 +7,7 @@ use cairn_index::{EngineType, Revision, Role};
 
 use crate::api::{Api, Effort, ReadError, Route};
 use crate::cache::CacheFacts;
+use crate::chat_settings::ChatSettings;
 use crate::dialects;
 use crate::events::Events;
 use crate::metrics::EngineMetrics;
@@ -52,8 +53,8 @@ pub struct Settings {
     pub has_default_usage: bool,
     /// Whether the engine truncates every prompt that is too long.
     pub truncates: bool,
-    /// Whether SGLang's chat template takes system messages inside a conversation. SGLang reports that since 1.0.1.
-    pub supports_inline_system: Option<bool>,
+    /// What changes the prompts of chats.
+    pub chat: ChatSettings,
     /// How the engine reads `priority`; `None` if it doesn't say.
     pub priorities: Option<Priorities>,
     /// The last answer of a route that is slow at first.

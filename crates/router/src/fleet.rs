@@ -6,6 +6,7 @@
 
 pub(crate) mod adapter_versions;
 pub(crate) mod aliases;
+pub(crate) mod chat_rules;
 pub(crate) mod cluster;
 pub(crate) mod common_pauses;
 pub(crate) mod directories;

@@ -294,12 +294,12 @@ fn load_tokenizers(parts: &Followers, hub: &Arc<Hub>, tasks: &mut JoinSet<()>) {
     }
 }
 
-/// Starts comparing tokenizers with the engines, once for each tokenizer.
+/// Starts comparing tokenizers with the engines, once for each tokenizer and set of chat rules.
 fn verify_tokenizers(parts: &Arc<Followers>, tasks: &mut JoinSet<()>) {
     let fleet = parts.cluster.fleet();
     for pool in fleet.pools.iter().filter(|pool| pool.is_known()).flat_map(variants_of) {
         let tokenizer = parts.tokenizers.of(pool);
-        if tokenizer.get().is_none() || !tokenizer.verification_is_due(&pool.engine_types) {
+        if tokenizer.get().is_none() || !tokenizer.verification_is_due(&pool.engine_types, pool.chat_rules) {
             continue;
         }
         let (parts, pool) = (Arc::clone(parts), Arc::clone(pool));

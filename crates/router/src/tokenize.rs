@@ -19,12 +19,13 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwapOption;
 use cairn_facts::{ChatKind, dialect};
 use cairn_index::EngineType;
-use cairn_tokens::{ChatRules, LoadOptions, ModelTokens, Pipeline};
+use cairn_tokens::{LoadOptions, ModelTokens, Pipeline};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use crate::config::PoolConfig;
 use crate::error::ApiError;
+use crate::fleet::chat_rules::RuleSet;
 use crate::model_files::Sources;
 
 use crate::model_files::hub::Hub;
@@ -183,10 +184,12 @@ impl PoolTokenizer {
     }
 
     /// Whether to compare the tokenizer with these types of engines now. Returns `true` once per [`VERIFY_INTERVAL`]
-    /// until there is a result for each.
-    pub(crate) fn verification_is_due(&self, engines: &[EngineType]) -> bool {
+    /// until there is a result for each, by the pool's present `rules`.
+    pub(crate) fn verification_is_due(&self, engines: &[EngineType], rules: RuleSet) -> bool {
         let mut search = self.search.lock();
-        let due = engines.iter().any(|engine| !self.verifications.is_known(*engine))
+        let due = engines
+            .iter()
+            .any(|engine| !self.verifications.is_current(*engine, rules))
             && search.compared.is_none_or(|at| at.elapsed() > VERIFY_INTERVAL);
         if due {
             search.compared = Some(Instant::now());
@@ -194,15 +197,12 @@ impl PoolTokenizer {
         due
     }
 
-    /// How to encode `input` for these types of engines. `None` if the router's token ids can't be used at all.
-    pub(crate) fn plan(&self, input: &EncodeInput, engines: &[EngineType]) -> Option<Plan> {
+    /// How to encode `input` for these types of engines and their `rules`. `None` if the router's token ids can't be used at all.
+    pub(crate) fn plan(&self, input: &EncodeInput, engines: &[EngineType], rules: RuleSet) -> Option<Plan> {
         self.loaded.load().as_ref()?;
         let doubtful = self.verifications.differing(engines, input.kinds());
         let usable = !doubtful.contains(Kind::Text) && !doubtful.contains(Kind::Chat);
-        usable.then(|| Plan {
-            rules: rules_of(engines),
-            doubtful,
-        })
+        usable.then_some(Plan { rules, doubtful })
     }
 
     /// Whether to search the tokenizer at `sources` now. Returns `true` once per [`LOAD_RETRY_INTERVAL`] and after each
@@ -392,15 +392,6 @@ pub(crate) fn too_long(max: u32, length: &str) -> ApiError {
     )
 }
 
-/// The rules by which these types of engines render chats.
-pub(crate) fn rules_of(engines: &[EngineType]) -> &'static [ChatRules] {
-    match chat_kind(engines) {
-        Some(ChatKind::Vllm) => &[ChatRules::Vllm],
-        Some(ChatKind::Sglang) => &[ChatRules::Sglang],
-        None => &[ChatRules::Vllm, ChatRules::Sglang],
-    }
-}
-
 /// `None` if these types of engines make prompts in different ways.
 pub(crate) fn chat_kind(engines: &[EngineType]) -> Option<ChatKind> {
     let (first, others) = engines.split_first().unwrap_or((&EngineType::FALLBACK, &[]));
@@ -429,7 +420,7 @@ mod tests {
             texts: vec![text],
             add_special: true,
         };
-        let plan = tokenizer.plan(&input, &[EngineType::Vllm]);
+        let plan = tokenizer.plan(&input, &[EngineType::Vllm], RuleSet::of([ChatKind::Vllm], &[]));
         let got = tokenizer
             .encode(&Arc::new(input), plan, BUDGET, None, false)
             .await
@@ -445,7 +436,7 @@ mod tests {
         let content = "x".repeat(16 << 20);
         let chat = serde_json::json!({"messages": [{"role": "user", "content": content}]});
         let input = Arc::new(EncodeInput::Chat(chat));
-        let plan = tokenizer.plan(&input, &[EngineType::Vllm]);
+        let plan = tokenizer.plan(&input, &[EngineType::Vllm], RuleSet::of([ChatKind::Vllm], &[]));
         let error = tokenizer
             .encode(&input, plan, BUDGET, Some(4096), false)
             .await
@@ -473,7 +464,7 @@ mod tests {
             ),
         ] {
             let input = Arc::new(EncodeInput::Chat(chat));
-            let plan = tokenizer.plan(&input, &engines);
+            let plan = tokenizer.plan(&input, &engines, RuleSet::of([ChatKind::Vllm], &[]));
             let got = tokenizer.encode(&input, plan, BUDGET, None, true).await.unwrap();
             assert_eq!(got.degraded, degraded);
             let text = tokenizer.get().unwrap().decode(&got.prompts[0], false).unwrap();

@@ -40,6 +40,13 @@ pub(crate) fn detect_sglang(root: &Stmt<'_>, source: &str) -> ContentFormat {
     }
 }
 
+/// Whether a template reads this field of any value: as an attribute, as an item, or with `get`.
+pub(crate) fn reads_field(root: &Stmt<'_>, field: &str) -> bool {
+    let mut nodes = Nodes::default();
+    nodes.statement(root, None);
+    nodes.fields.contains(&field)
+}
+
 /// An assignment or loop has a target other than a variable name, which vLLM's analysis doesn't support.
 struct UnsupportedTarget;
 
@@ -50,6 +57,7 @@ struct Nodes<'t> {
     loops: Vec<Loop<'t>>,
     macros: Vec<(&'t str, Vec<&'t str>)>,
     calls: Vec<(&'t str, &'t [CallArg<'t>])>,
+    fields: Vec<&'t str>,
 }
 
 struct Loop<'t> {
@@ -226,7 +234,18 @@ impl<'t> Nodes<'t> {
             Expr::Var(v) => self.calls.push((v.id, args)),
             other => self.expr(other),
         }
+        if let (Expr::GetAttr(method), [CallArg::Pos(key), ..]) = (callee, args)
+            && method.name == "get"
+        {
+            self.key(key);
+        }
         self.args(args);
+    }
+
+    fn key(&mut self, key: &'t Expr<'t>) {
+        if let Expr::Const(constant) = key {
+            self.fields.extend(constant.value.as_str());
+        }
     }
 
     fn args(&mut self, args: &'t [CallArg<'t>]) {
@@ -269,8 +288,12 @@ impl<'t> Nodes<'t> {
                 self.expr(&t.expr);
                 self.args(&t.args);
             }
-            Expr::GetAttr(g) => self.expr(&g.expr),
+            Expr::GetAttr(g) => {
+                self.fields.push(g.name);
+                self.expr(&g.expr);
+            }
             Expr::GetItem(g) => {
+                self.key(&g.subscript_expr);
                 self.expr(&g.expr);
                 self.expr(&g.subscript_expr);
             }

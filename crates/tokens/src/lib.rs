@@ -39,9 +39,10 @@ pub use format::ContentFormat;
 pub use model::{ModelTokens, Prompt, PromptEnd, Rendered};
 pub use numbers::{json_text, parse_json};
 pub use options::{ContentFormatOption, LoadOptions, WallClock};
-pub use request::{ChatRequest, ChatRules, PlainMessage, Truncate};
+pub use request::{ChatRequest, ChatRules, PlainMessage, SglangRelease, Truncate};
 pub use sample::SampleReport;
 pub use segment_cache::CacheStats;
+pub use sglang::rewrites_schema as sglang_rewrites_schema;
 
 /// A token id, as used by tokenizers and engines.
 pub type Token = u32;

@@ -11,8 +11,17 @@ pub enum ChatRules {
     /// vLLM 0.32, which renders models of the type `gpt_oss` in the Harmony format, and others with the chat template.
     #[default]
     Vllm,
-    /// SGLang 0.5.23, which uses the chat template for all models.
-    Sglang,
+    /// SGLang, which uses the chat template for all models.
+    Sglang(SglangRelease),
+}
+
+/// The releases of SGLang that render chats in different ways, from the oldest to the newest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum SglangRelease {
+    /// 0.5.23.
+    V0_5,
+    /// 1.0.1.
+    V1_0,
 }
 
 /// The fields of a chat request that determine the prompt, borrowed from the parsed body.
@@ -32,6 +41,8 @@ pub struct ChatRequest<'a> {
     pub reasoning_effort: Option<&'a Value>,
     /// `reasoning`: SGLang's object with an effort.
     pub reasoning: Option<&'a Value>,
+    /// `thinking`: an object as in Anthropic's API, which SGLang reads since 1.0.1.
+    pub thinking: Option<&'a Value>,
     /// `add_generation_prompt`; engines default to true.
     pub add_generation_prompt: bool,
     /// `continue_final_message`: whether the last message is left open, for the model to continue.
@@ -94,6 +105,7 @@ impl<'a> ChatRequest<'a> {
             documents: set("documents"),
             reasoning_effort: set("reasoning_effort"),
             reasoning: set("reasoning"),
+            thinking: set("thinking"),
             add_generation_prompt: flag(body, "add_generation_prompt", true)?,
             continue_final_message: flag(body, "continue_final_message", false)?,
             add_special_tokens: flag(body, "add_special_tokens", false)?,

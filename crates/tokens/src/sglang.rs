@@ -1,36 +1,45 @@
-//! Renders chats as SGLang 0.5.23 does.
+//! Renders chats as SGLang 0.5.23 and 1.0.1 do.
 //!
 //! SGLang passes validated request objects to the template: known fields in a fixed order, others dropped. SGLang's
 //! rules differ from vLLM's in many places; each is described where it applies.
 
 mod effort;
 mod messages;
+mod schema;
 mod tools;
 
 use crate::error::ChatError;
 use crate::format::ContentFormat;
 use crate::media;
 use crate::model::Rendered;
-use crate::request::{ChatRequest, PlainMessage, invalid};
+use crate::request::{ChatRequest, PlainMessage, SglangRelease, invalid};
 use crate::template::{CALL_ARGUMENTS, Template, Templates};
 use messages::Messages;
 use minijinja::Value as Jinja;
 use serde_json::Value as Json;
 use std::sync::Arc;
 
+pub use schema::rewrites_schema;
+
 /// Renders a request.
-pub(crate) fn render(templates: &Templates, request: &ChatRequest<'_>) -> Result<Rendered, ChatError> {
+pub(crate) fn render(
+    templates: &Templates,
+    request: &ChatRequest<'_>,
+    release: SglangRelease,
+) -> Result<Rendered, ChatError> {
     // A template may only be sent among the template's arguments.
     let request = &ChatRequest {
         chat_template: None,
         ..*request
     };
-    let tools = tools::shown(request)?;
+    let tools = tools::shown(request, release)?;
     let template = templates.choose(request, tools.is_some())?;
-    let mut messages = Messages::read(request.messages, template.sglang_format)?;
-    let appended = messages.close(request.continue_final_message).unwrap_or_default();
+    let mut messages = Messages::read(request.messages, template.sglang_format, release)?;
+    let appended = messages
+        .close(request.continue_final_message, release)
+        .unwrap_or_default();
     let mut variables = templates.base_variables();
-    add_options(&mut variables, templates, request, &template)?;
+    add_options(&mut variables, templates, request, &template, release)?;
     let mut scene = Scene {
         template,
         variables,
@@ -51,13 +60,17 @@ pub(crate) fn render(templates: &Templates, request: &ChatRequest<'_>) -> Result
 }
 
 /// Renders a conversation that consists only of roles and texts, with default options.
-pub(crate) fn render_plain(templates: &Templates, messages: &[PlainMessage<'_>]) -> Result<String, ChatError> {
+pub(crate) fn render_plain(
+    templates: &Templates,
+    messages: &[PlainMessage<'_>],
+    release: SglangRelease,
+) -> Result<String, ChatError> {
     let request = ChatRequest::default();
     let template = templates.choose(&request, false)?;
     let mut messages = Messages::plain(messages)?;
-    messages.close(false);
+    messages.close(false, release);
     let mut variables = templates.base_variables();
-    add_options(&mut variables, templates, &request, &template)?;
+    add_options(&mut variables, templates, &request, &template, release)?;
     Scene {
         template,
         variables,
@@ -101,8 +114,9 @@ fn add_options<'r>(
     templates: &'r Templates,
     request: &ChatRequest<'r>,
     template: &Template,
+    release: SglangRelease,
 ) -> Result<(), ChatError> {
-    let effort = effort::of(request)?;
+    let effort = effort::of(request, release)?;
     let own = request.chat_template_kwargs.into_iter().flatten();
     let own = own.filter(|(name, _)| *name != "reasoning_effort");
     let mut given: Vec<(&str, Jinja)> = own

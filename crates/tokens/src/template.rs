@@ -35,6 +35,8 @@ pub(crate) struct Template {
     pub sglang_format: ContentFormat,
     /// Whether the template handles the developer role.
     pub knows_developer: bool,
+    /// Whether the template reads a field `reasoning_content`.
+    pub reads_reasoning: bool,
     /// See [`Self::later_system`].
     later_system: OnceLock<LaterSystem>,
     /// Variables that the template reads.
@@ -59,6 +61,7 @@ impl Template {
         let tree = machinery::parse(&prepared, NAME, syntax.clone()).map_err(|e| e.to_string())?;
         let format = format::detect(&tree);
         let sglang_format = format::detect_sglang(&tree, source);
+        let reads_reasoning = format::reads_field(&tree, "reasoning_content");
         drop(tree);
         let mut environment = Environment::new();
         environment.set_syntax(syntax);
@@ -82,6 +85,7 @@ impl Template {
             environment,
             format,
             sglang_format,
+            reads_reasoning,
             knows_developer: source.contains("\"developer\"") || source.contains("'developer'"),
             variables,
             source: source.into(),

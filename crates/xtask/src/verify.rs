@@ -86,6 +86,7 @@ const STAGES: &[&[&[Check]]] = &[
 const ON_REQUEST: &[Check] = &[
     ("install-mooncake", &["install", "install-vllm"], Install("tests/real/setup_mooncake.sh")),
     ("install-newest-vllm", &["install"], Install("tests/real/setup_newest.sh")),
+    ("install-dialects", &["install", "install-vllm", "install-sglang"], Install("tests/dialects/setup.sh")),
     ("install-routers", &["install"], Install("tests/paced/setup_routers.sh")),
     ("build-debug", &[], Run("cargo test --workspace --no-run")),
     ("build-comparison", &[], Run("cargo build --release --locked --manifest-path tests/comparison/Cargo.toml")),

@@ -20,7 +20,8 @@ use tokio::sync::Mutex;
 
 use crate::router::MODEL;
 
-const SCRIPTS: [(&str, &str); 7] = [
+const SCRIPTS: [(&str, &str); 8] = [
+    ("absent_kernels.py", include_str!("paced/absent_kernels.py")),
     ("cache_groups.py", include_str!("paced/cache_groups.py")),
     ("launcher.py", include_str!("paced/launcher.py")),
     ("lockstep.py", include_str!("paced/lockstep.py")),

@@ -1,13 +1,14 @@
 //! Converts the prompts of a request body to token ids.
 
 use cairn_blocks::Token;
-use cairn_tokens::{ChatRequest, ChatRules, PromptEnd};
+use cairn_tokens::{ChatRequest, ChatRules, PromptEnd, SglangRelease};
 use serde_json::{Map, Value};
 
 use super::fields::Fields;
 use super::request::CHOICES_MAX;
-use super::sglang_chat;
+use super::sglang_chat::{self, Rules};
 use crate::engine::Engine;
+use crate::events::EventFormat;
 use crate::http::ApiError;
 
 /// The prompt of a chat completion, rendered with the model's chat template.
@@ -38,10 +39,12 @@ fn sglang_chat(
 ) -> Result<Vec<Token>, ApiError> {
     let tokens = &engine.tokens;
     let failed = |error: String| ApiError::bad(error);
+    // Both releases find the content format in the same way.
     let format = tokens
-        .content_format(ChatRules::Sglang)
+        .content_format(ChatRules::Sglang(SglangRelease::V1_0))
         .map_err(|e| failed(e.to_string()))?;
-    let chat = sglang_chat::prepare(body, format, add_generation_prompt)?;
+    let is_v1 = engine.config.events.event_format == EventFormat::Sglang1_0_1;
+    let chat = sglang_chat::prepare(body, Rules { format, is_v1 }, add_generation_prompt)?;
     let mut ids = tokens
         .encode_template(&chat.variables)
         .map_err(|e| failed(e.to_string()))?;

@@ -1,10 +1,12 @@
 //! `/server_info`: the arguments and state that SGLang reports, and vLLM in development mode.
 
+use cairn_tokens::{ChatRules, SglangRelease};
 use http::StatusCode;
 use serde_json::json;
 
 use super::{Call, health};
 use crate::engine::Engine;
+use crate::events::EventFormat;
 use crate::http::{Reply, json_reply};
 
 /// SGLang's form.
@@ -29,33 +31,36 @@ pub(super) async fn sglang(engine: &Engine) -> Reply {
         config.scheduler.max_num_seqs,
     );
     let together = if config.is_lockstep() { config.ranks() } else { 1 };
-    json_reply(
-        StatusCode::OK,
-        &json!({
-            "version": config.events.event_format.engine_version(),
-            "model_path": root,
-            "tokenizer_path": root,
-            "served_model_name": config.model,
-            "stream_response_default_include_usage": config.responses.default_include_usage,
-            "page_size": config.cache.block_size,
-            // Replicas are independent, and the ranks of data-parallel attention are in lockstep.
-            "dp_size": config.ranks() / together,
-            "attn_dp_size": together,
-            "pp_size": costs.stages,
-            "speculative_algorithm": (costs.drafts > 0).then_some("EAGLE"),
-            "speculative_num_draft_tokens": (costs.drafts > 0).then_some(costs.drafts + 1),
-            "stream_interval": config.responses.stream_interval,
-            "context_length": config.max_model_len,
-            "max_running_requests": slots * together,
-            "internal_states": vec![json!({"effective_max_running_requests_per_dp": slots}); config.ranks() as usize],
-            "chunked_prefill_size": config.scheduler.max_batched_tokens,
-            "max_total_num_tokens": u64::from(config.gpu_blocks() - 1) * u64::from(config.cache.block_size),
-            "kv_events_config": events,
-            "kv_events": first.and_then(|rank| rank.endpoint.as_ref()).map(|_| {
-                json!({"publisher": "zmq", "block_size": config.cache.block_size, "dp_size": config.ranks()})
-            }),
+    let mut info = json!({
+        "version": config.events.event_format.engine_version(),
+        "model_path": root,
+        "tokenizer_path": root,
+        "served_model_name": config.model,
+        "reasoning_parser": null,
+        "stream_response_default_include_usage": config.responses.default_include_usage,
+        "page_size": config.cache.block_size,
+        // Replicas are independent, and the ranks of data-parallel attention are in lockstep.
+        "dp_size": config.ranks() / together,
+        "attn_dp_size": together,
+        "pp_size": costs.stages,
+        "speculative_algorithm": (costs.drafts > 0).then_some("EAGLE"),
+        "speculative_num_draft_tokens": (costs.drafts > 0).then_some(costs.drafts + 1),
+        "stream_interval": config.responses.stream_interval,
+        "context_length": config.max_model_len,
+        "max_running_requests": slots * together,
+        "internal_states": vec![json!({"effective_max_running_requests_per_dp": slots}); config.ranks() as usize],
+        "chunked_prefill_size": config.scheduler.max_batched_tokens,
+        "max_total_num_tokens": u64::from(config.gpu_blocks() - 1) * u64::from(config.cache.block_size),
+        "kv_events_config": events,
+        "kv_events": first.and_then(|rank| rank.endpoint.as_ref()).map(|_| {
+            json!({"publisher": "zmq", "block_size": config.cache.block_size, "dp_size": config.ranks()})
         }),
-    )
+    });
+    if config.events.event_format == EventFormat::Sglang1_0_1 {
+        let keeps = engine.tokens.keeps_later_system(ChatRules::Sglang(SglangRelease::V1_0));
+        info["supports_inline_system"] = keeps.is_ok_and(|keeps| keeps).into();
+    }
+    json_reply(StatusCode::OK, &info)
 }
 
 /// vLLM's form, with the fields that describe the shape of the engine.

@@ -1,7 +1,8 @@
-//! The template variables of a chat, as SGLang 0.5.23 makes them from a request.
+//! The template variables of a chat, as SGLang 0.5.23 and 1.0.1 make them from a request.
 //!
 //! This module follows SGLang's `protocol.py` and `serving_chat.py` and shares no code with the router, so that tests
-//! of the router find wrong assumptions about SGLang.
+//! of the router find wrong assumptions about SGLang. `tests/dialects` compares it with both releases. Unlike those, it
+//! never rewrites the JSON schema of a tool.
 
 use cairn_tokens::ContentFormat;
 use serde_json::{Map, Value, json};
@@ -21,6 +22,15 @@ const MESSAGE_FIELDS: [&str; 9] = [
     "prefix",
 ];
 
+/// What the rendering depends on in addition to the request.
+#[derive(Clone, Copy)]
+pub(super) struct Rules {
+    /// The content format of the chat template.
+    pub format: ContentFormat,
+    /// Whether the release is 1.0.1.
+    pub is_v1: bool,
+}
+
 /// A chat that is ready to be rendered.
 pub(super) struct Chat {
     /// Variables of the chat template.
@@ -33,19 +43,23 @@ pub(super) struct Chat {
 /// unchanged.
 pub(super) fn prepare(
     body: &Map<String, Value>,
-    format: ContentFormat,
+    rules: Rules,
     add_generation_prompt: Option<bool>,
 ) -> Result<Chat, ApiError> {
     let messages = body.get("messages").and_then(Value::as_array);
     let messages = messages.filter(|messages| !messages.is_empty());
     let messages = messages.ok_or_else(|| ApiError::field("messages", "Messages cannot be empty."))?;
-    let mut messages: Vec<Value> = messages.iter().map(|m| message(m, format)).collect::<Result<_, _>>()?;
+    let mut messages: Vec<Value> = messages.iter().map(|m| message(m, rules)).collect::<Result<_, _>>()?;
     let continues = body.get("continue_final_message") == Some(&json!(true));
     let mut appended = String::new();
     let ends_with_assistant = messages
         .last()
         .is_some_and(|last| last["role"] == "assistant" && last["content"].is_string());
-    if ends_with_assistant && (add_generation_prompt.is_none() || continues) {
+    let keeps_reasoning = rules.is_v1
+        && messages
+            .last()
+            .is_some_and(|last| last["reasoning_content"].is_string());
+    if ends_with_assistant && (continues || (add_generation_prompt.is_none() && !keeps_reasoning)) {
         let content = messages
             .pop()
             .map(|mut last| last["content"].take())
@@ -56,9 +70,9 @@ pub(super) fn prepare(
             messages.push(json!({"role": "user", "content": content}));
         }
     }
-    let mut variables = template_arguments(body);
+    let mut variables = template_arguments(body, rules);
     variables.insert("messages".into(), messages.into());
-    variables.insert("tools".into(), tools(body)?);
+    variables.insert("tools".into(), tools(body, rules)?);
     variables.insert(
         "add_generation_prompt".into(),
         json!(add_generation_prompt != Some(false)),
@@ -66,22 +80,35 @@ pub(super) fn prepare(
     Ok(Chat { variables, appended })
 }
 
-fn template_arguments(body: &Map<String, Value>) -> Map<String, Value> {
+fn template_arguments(body: &Map<String, Value>, rules: Rules) -> Map<String, Value> {
     let mut arguments = body
         .get("chat_template_kwargs")
         .and_then(Value::as_object)
         .cloned()
         .unwrap_or_default();
-    if let Some(effort) = body.get("reasoning_effort").filter(|effort| !effort.is_null()) {
+    let config = body.get("thinking").filter(|config| rules.is_v1 && config.is_object());
+    let efforts = [config.map(|config| &config["effort"]), body.get("reasoning_effort")];
+    let effort = efforts.into_iter().flatten().find(|effort| !effort.is_null());
+    let mut thinks = effort.map(|effort| effort != "none");
+    if let Some(config) = config {
+        thinks = config["type"]
+            .as_str()
+            .map(|kind| kind != "disabled")
+            .or(thinks)
+            .or(Some(true));
+    }
+    if let Some(thinks) = thinks {
         for name in ["thinking", "enable_thinking"] {
-            arguments.entry(name).or_insert(json!(effort != "none"));
+            arguments.entry(name).or_insert(json!(thinks));
         }
+    }
+    if let Some(effort) = effort {
         arguments.entry("reasoning_effort").or_insert(effort.clone());
     }
     arguments
 }
 
-fn message(message: &Value, format: ContentFormat) -> Result<Value, ApiError> {
+fn message(message: &Value, Rules { format, is_v1 }: Rules) -> Result<Value, ApiError> {
     let wrong = |reason: &str| ApiError::field("messages", reason.to_owned());
     let fields = if message["role"] == "user" {
         &MESSAGE_FIELDS[..2]
@@ -93,6 +120,9 @@ fn message(message: &Value, format: ContentFormat) -> Result<Value, ApiError> {
         let value = message.get(*field).cloned().unwrap_or_default();
         match (*field, value) {
             ("content", Value::Null) => drop(out.insert("content".into(), json!(""))),
+            ("reasoning_content", Value::Null) if is_v1 && message["role"] == "assistant" => {
+                out.extend(reasoning_of(message).map(|text| ("reasoning_content".into(), text.into())));
+            }
             (_, Value::Null) => {}
             ("tool_calls", Value::Array(calls)) => {
                 let calls: Vec<Value> = calls.iter().map(tool_call).collect::<Result<_, _>>()?;
@@ -106,6 +136,7 @@ fn message(message: &Value, format: ContentFormat) -> Result<Value, ApiError> {
         for part in parts {
             match (part["type"].as_str(), part["text"].as_str()) {
                 (Some("text"), Some(text)) => texts.push(text.to_owned()),
+                (Some("thinking" | "reasoning"), _) => {}
                 _ => return Err(wrong("Model only supports text input")),
             }
         }
@@ -123,9 +154,24 @@ fn message(message: &Value, format: ContentFormat) -> Result<Value, ApiError> {
     Ok(out.into())
 }
 
+/// The alias `reasoning`, or else the thinking parts of the content.
+fn reasoning_of(message: &Value) -> Option<String> {
+    if let Some(alias) = message["reasoning"].as_str() {
+        return Some(alias.to_owned());
+    }
+    let mut reasoning: Option<String> = None;
+    for part in message["content"].as_array()? {
+        if matches!(part["type"].as_str(), Some("thinking" | "reasoning")) {
+            let text = part["thinking"].as_str().or(part["text"].as_str())?;
+            reasoning.get_or_insert_default().push_str(text);
+        }
+    }
+    reasoning
+}
+
 fn tool_call(call: &Value) -> Result<Value, ApiError> {
     let arguments = match &call["function"]["arguments"] {
-        Value::String(text) => match serde_json::from_str(text) {
+        Value::String(text) => match cairn_tokens::parse_json(text.as_bytes()) {
             Ok(arguments @ Value::Object(_)) => arguments,
             _ => {
                 let reason = "Assistant tool call function.arguments must be a JSON object.";
@@ -143,7 +189,7 @@ fn tool_call(call: &Value) -> Result<Value, ApiError> {
 }
 
 /// The tools that `tool_choice` leaves, or null.
-fn tools(body: &Map<String, Value>) -> Result<Value, ApiError> {
+fn tools(body: &Map<String, Value>, rules: Rules) -> Result<Value, ApiError> {
     let choice = body.get("tool_choice").filter(|choice| !choice.is_null());
     let tools = body
         .get("tools")
@@ -158,7 +204,7 @@ fn tools(body: &Map<String, Value>) -> Result<Value, ApiError> {
     let dumped: Vec<Value> = tools
         .iter()
         .filter(|tool| named.is_none_or(|name| tool["function"]["name"] == *name))
-        .map(tool)
+        .map(|sent| tool(sent, rules))
         .collect();
     if dumped.is_empty() {
         return Err(ApiError::field("tool_choice", "Tool not found in tools list."));
@@ -166,8 +212,8 @@ fn tools(body: &Map<String, Value>) -> Result<Value, ApiError> {
     Ok(dumped.into())
 }
 
-/// A tool with all declared fields. The function's fields keep the client's order.
-fn tool(tool: &Value) -> Value {
+/// A tool with its declared fields. The function's fields keep the client's order.
+fn tool(tool: &Value, rules: Rules) -> Value {
     let sent = tool["function"].as_object().cloned().unwrap_or_default();
     let mut function = Map::new();
     for (name, value) in &sent {
@@ -180,9 +226,16 @@ fn tool(tool: &Value) -> Value {
     for name in ["description", "name", "parameters"] {
         function.entry(name).or_insert(Value::Null);
     }
-    json!({
+    let deferred = &tool["defer_loading"];
+    if !deferred.is_null() {
+        function.entry("defer_loading").or_insert(deferred.clone());
+    }
+    let mut dumped = json!({
         "type": tool.get("type").cloned().unwrap_or_else(|| json!("function")),
         "function": function,
-        "defer_loading": tool["defer_loading"],
-    })
+    });
+    if !deferred.is_null() || !rules.is_v1 {
+        dumped["defer_loading"] = deferred.clone();
+    }
+    dumped
 }

@@ -54,6 +54,9 @@ pub enum EventFormat {
     /// SGLang: maps with signed hashes. The salt is a separate field.
     #[serde(rename = "sglang-0.5.23")]
     Sglang0_5_23,
+    /// Same as 0.5.23, with the chat rules of 1.0.1.
+    #[serde(rename = "sglang-1.0.1")]
+    Sglang1_0_1,
     /// Dynamo's mocker: vLLM's maps without adapter and medium.
     #[serde(rename = "dynamo-1.6.1")]
     Dynamo1_6_1,
@@ -61,7 +64,7 @@ pub enum EventFormat {
 
 impl EventFormat {
     /// All versions.
-    pub const ALL: [EventFormat; 17] = [
+    pub const ALL: [EventFormat; 18] = [
         EventFormat::Vllm0_9,
         EventFormat::Vllm0_10_2,
         EventFormat::Vllm0_14,
@@ -78,6 +81,7 @@ impl EventFormat {
         EventFormat::Vllm0_32,
         EventFormat::Vllm0_33,
         EventFormat::Sglang0_5_23,
+        EventFormat::Sglang1_0_1,
         EventFormat::Dynamo1_6_1,
     ];
 
@@ -108,7 +112,7 @@ impl EventFormat {
     /// Whether this is SGLang.
     #[must_use]
     pub fn is_sglang(self) -> bool {
-        self == EventFormat::Sglang0_5_23
+        matches!(self, EventFormat::Sglang0_5_23 | EventFormat::Sglang1_0_1)
     }
 
     /// The version that `/version` reports.
@@ -131,6 +135,7 @@ impl EventFormat {
             EventFormat::Vllm0_32 => "0.32.0",
             EventFormat::Vllm0_33 => "0.33.0",
             EventFormat::Sglang0_5_23 => "0.5.23",
+            EventFormat::Sglang1_0_1 => "1.0.1",
             EventFormat::Dynamo1_6_1 => "1.6.1",
         }
     }

@@ -1,5 +1,6 @@
 //! SGLang.
 
+mod chat_settings;
 mod metrics;
 mod server_info;
 mod settings;
@@ -58,6 +59,7 @@ pub(super) const DIALECT: Dialect = Dialect {
             default: None,
         },
         priority_header: Some("x-override-priority"),
+        priority_header_variable: Some("SGLANG_ENABLE_REQUEST_HEADER_OVERRIDES"),
         token_prompts: true,
         // Streamed chats reject it.
         return_token_ids: false,

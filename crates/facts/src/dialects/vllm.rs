@@ -59,6 +59,7 @@ pub(super) const DIALECT: Dialect = Dialect {
             default: Some(0),
         },
         priority_header: Some("x-vllm-priority"),
+        priority_header_variable: None,
         token_prompts: true,
         return_token_ids: true,
         chat_ids: false,

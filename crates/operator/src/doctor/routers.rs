@@ -79,7 +79,8 @@ fn check_pool(router: &str, pool: &Value, findings: &mut Findings) {
             false => {
                 "under [[pool]] in the router's configuration, the values of the engines' flags: `chat_template` \
                  (--chat-template), `chat_template_content_format`, `default_chat_template_kwargs`, \
-                 `exclude_tools_when_tool_choice_none`"
+                 `exclude_tools_when_tool_choice_none`. If they are equal already, no setting helps: this release of Cairn \
+                 doesn't have the rules of the engines' release or model (docs/tokens.md#chat-templates)"
             }
         };
         findings.add(

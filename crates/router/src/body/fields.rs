@@ -165,12 +165,13 @@ impl<'a> Fields<'a> {
 }
 
 /// Fields that determine a chat's prompt in addition to the messages.
-pub(super) const CHAT_OPTIONS: [&str; 12] = [
+pub(super) const CHAT_OPTIONS: [&str; 13] = [
     "tools",
     "tool_choice",
     "documents",
     "reasoning_effort",
     "reasoning",
+    "thinking",
     "add_generation_prompt",
     "continue_final_message",
     "add_special_tokens",
@@ -235,8 +236,9 @@ impl<'a> Getter<'a, '_> {
         if !messages.is_some_and(|at| self.body[self.members[at].value.clone()].starts_with(b"[")) {
             return Err(self.wrong("messages", "a list of messages"));
         }
+        let is_option = |member: &Member<'_>| CHAT_OPTIONS.contains(&&*member.key) && self.raw(&member.key).is_some();
         if let Some(turns) = messages.and_then(|at| body.turns(at))
-            && CHAT_OPTIONS.iter().all(|option| self.raw(option).is_none())
+            && !self.members.iter().any(is_option)
         {
             return Ok(Chat::Plain(turns));
         }

@@ -45,7 +45,7 @@ pub(super) fn from_responses(body: &Map<String, Value>) -> Option<Value> {
 /// The messages of `instructions` and `input`. `push_item` adds what an engine makes of an item.
 pub(super) fn messages_of(
     body: &Map<String, Value>,
-    push_item: fn(&mut Vec<Value>, &Value) -> Option<()>,
+    push_item: impl Fn(&mut Vec<Value>, &Value) -> Option<()>,
 ) -> Option<Vec<Value>> {
     let mut messages = Vec::new();
     if let Some(instructions) = body.get("instructions").and_then(Value::as_str)

@@ -5,13 +5,13 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use cairn_blocks::{BlockSize, ChunkRule};
-use cairn_facts::{Dialect, Priorities, SaltGaps, SplitKind, dialect};
+use cairn_facts::{ChatKind, ChatSettings, Dialect, Priorities, SaltGaps, SplitKind, dialect};
 use cairn_index::{EngineType, Lockstep, Role, SyncState, WorkerId, WorkerSpec};
 use cairn_routing::Condition;
 
 use crate::body::Endpoint;
-use crate::body::sglang::Release;
 use crate::config::PoolConfig;
+use crate::fleet::chat_rules::RuleSet;
 use crate::fleet::engines::Engine;
 use crate::fleet::revision::Revision;
 
@@ -55,8 +55,10 @@ pub(crate) struct Pool {
     pub truncates: bool,
     /// How the engines read `priority`; `None` if they all ignore it, or read it in different ways.
     pub priorities: Option<Priorities>,
-    /// The distinct releases that the engines report, if they are SGLang.
-    pub sglang_releases: Vec<Release>,
+    /// The distinct settings that the engines with SGLang's rules report.
+    pub chat_settings: Vec<ChatSettings>,
+    /// How the engines render chats.
+    pub chat_rules: RuleSet,
     /// Identifies the tokenizer: equal for all engines of a pool that tokenize prompts alike.
     pub variant: u64,
     /// The [salt](cairn_index::Description::salt) that suits all workers: each has it, or has the same weights and needs none.
@@ -254,7 +256,8 @@ impl Pool {
             shares_blocks: false,
             truncates: false,
             priorities: None,
-            sglang_releases: Vec::new(),
+            chat_settings: Vec::new(),
+            chat_rules: RuleSet::of([dialect(EngineType::FALLBACK).chat], &[]),
             variant: 0,
             salt: None,
             salt_gaps: SaltGaps::default(),
@@ -432,13 +435,18 @@ impl Pool {
         let first = in_use.next();
         self.priorities = first.filter(|first| in_use.all(|other| other == *first));
         self.truncates = false;
-        self.sglang_releases.clear();
-        for settings in self.workers.iter().filter_map(|worker| worker.engine.settings()) {
+        self.chat_settings.clear();
+        for worker in &self.workers {
+            let Some(settings) = worker.engine.settings() else {
+                continue;
+            };
             self.truncates |= settings.truncates;
-            let release = Release::of(&settings);
-            if !self.sglang_releases.contains(&release) {
-                self.sglang_releases.push(release);
+            if worker.dialect().chat == ChatKind::Sglang && !self.chat_settings.contains(&settings.chat) {
+                self.chat_settings.push(settings.chat);
             }
+        }
+        if !self.engine_types.is_empty() {
+            self.chat_rules = RuleSet::of(self.dialects().map(|dialect| dialect.chat), &self.chat_settings);
         }
         let mut prefill = self.workers.iter().filter(|worker| worker.spec.role == Role::Prefill);
         self.split = prefill.next().and_then(|worker| worker.dialect().split);

@@ -12,6 +12,7 @@ mod names;
 pub(crate) mod objectives;
 mod other_traffic;
 mod pass_through;
+mod priorities;
 mod revisions;
 mod salts;
 pub(crate) mod switch;
@@ -167,6 +168,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
         }
         adapters::check(pool, &mut findings);
         salts::check(pool, &mut findings);
+        priorities::check(pool, &operator.config.queue, &mut findings);
         limits::check_headroom(operator, pool, &mut findings);
         revisions::check(pool, &mut findings);
         revisions::check_worse(operator, pool, &mut findings);

@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
+use cairn_facts::dialect;
 use cairn_index::EngineType;
 use serde_json::{Value, json};
 
+use crate::fleet::chat_rules::RuleSet;
 use crate::fleet::engines::Engine;
 use crate::fleet::pool::Pool;
 use crate::tokenize::from_engine::{EngineTokenizer, TokenizeError, any_healthy, questions};
-use crate::tokenize::{self, EncodeInput, Kind, PoolTokenizer, Verification, rules_of};
+use crate::tokenize::{self, EncodeInput, Kind, PoolTokenizer, Verification};
 
 /// Timeout of one request.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -69,10 +71,10 @@ fn samples() -> Vec<(Kind, EncodeInput)> {
     std::iter::once((Kind::Text, text)).chain(chats).collect()
 }
 
-/// Compares a pool's tokenizer with one engine of each type that wasn't compared yet.
+/// Compares a pool's tokenizer with one engine of each type that wasn't compared by the pool's present rules.
 pub(crate) async fn verify(engine_tokenizer: &EngineTokenizer, pool: &Pool, tokenizer: &PoolTokenizer) {
     for engine_type in &pool.engine_types {
-        if tokenizer.verifications().is_known(*engine_type) {
+        if tokenizer.verifications().is_current(*engine_type, pool.chat_rules) {
             continue;
         }
         let Some(engine) = any_healthy(pool, Some(*engine_type)) else {
@@ -102,6 +104,7 @@ pub(crate) async fn verify(engine_tokenizer: &EngineTokenizer, pool: &Pool, toke
                 .verifications()
                 .set(*engine_type, kind, results[kind as usize]);
         }
+        tokenizer.verifications().set_rules(*engine_type, pool.chat_rules);
     }
 }
 
@@ -114,9 +117,12 @@ async fn compare(
     engine_type: EngineType,
 ) -> Option<[Verification; Kind::ALL.len()]> {
     let tokens = tokenizer.get()?;
+    let own_settings = engine.settings().map(|settings| [settings.chat]);
+    let reported = own_settings.as_ref().map_or(&pool.chat_settings[..], |own| own);
+    let rules = RuleSet::of([dialect(engine_type).chat], reported);
     let mut results = [Verification::Unknown; Kind::ALL.len()];
     for (kind, sample) in samples() {
-        let own = tokenize::ids(&tokens, &sample, rules_of(&[engine_type]));
+        let own = tokenize::ids(&tokens, &sample, rules);
         for question in questions(pool, engine, Some(&sample), None) {
             let answer = tokio::time::timeout(TIMEOUT, engine_tokenizer.token_ids(engine, &question))
                 .await

@@ -1,7 +1,9 @@
 //! The kinds of prompts that engines may render differently.
 
-use cairn_tokens::{ChatRequest, ChatRules};
+use cairn_tokens::ChatRequest;
 use serde_json::Value;
+
+use crate::fleet::chat_rules::RuleSet;
 
 /// Something in a prompt that a router could render differently than an engine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -93,14 +95,14 @@ impl Kinds {
             .with(Kind::Documents, set("documents") || in_arguments)
             .with(
                 Kind::Reasoning,
-                set("reasoning_effort") || set("reasoning") || has_arguments,
+                set("reasoning_effort") || set("reasoning") || set("thinking") || has_arguments,
             )
     }
 }
 
 /// The request by the rules of each engine type, and without what is doubtful. The common prefix of all variants is the
 /// certain part of the prompt.
-pub(super) fn variants<'a>(request: ChatRequest<'a>, rules: &[ChatRules], doubtful: Kinds) -> Vec<ChatRequest<'a>> {
+pub(super) fn variants(request: ChatRequest<'_>, rules: RuleSet, doubtful: Kinds) -> Vec<ChatRequest<'_>> {
     let mut out = vec![request];
     for kind in doubtful.iter() {
         out.push(match kind {
@@ -118,12 +120,13 @@ pub(super) fn variants<'a>(request: ChatRequest<'a>, rules: &[ChatRules], doubtf
             Kind::Reasoning => ChatRequest {
                 reasoning_effort: None,
                 reasoning: None,
+                thinking: None,
                 chat_template_kwargs: None,
                 ..request
             },
         });
     }
     out.iter()
-        .flat_map(|variant| rules.iter().map(|rules| variant.with_rules(*rules)))
+        .flat_map(|variant| rules.iter().map(|rules| variant.with_rules(rules)))
         .collect()
 }

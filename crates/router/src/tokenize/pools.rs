@@ -89,7 +89,7 @@ impl Tokenizers {
     ) -> Result<Tokens, ApiError> {
         let tokenizer = self.of(pool);
         let audit = &tokenizer.audit;
-        let plan = tokenizer.plan(input, &pool.engine_types);
+        let plan = tokenizer.plan(input, &pool.engine_types, pool.chat_rules);
         let kind = kind_of(Some(input), original);
         // Boxed, so that this rare path doesn't enlarge every request's future.
         let ask = || Box::pin(self.engine.encode(pool, Some(input), original, self.budget));

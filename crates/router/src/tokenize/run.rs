@@ -7,6 +7,7 @@ use cairn_tokens::{ChatRequest, ChatRules, ModelTokens, Prompt, PromptEnd};
 use super::input::EncodeInput;
 use super::kinds::{Kinds, variants};
 use super::tokens::{Degraded, Tokens};
+use crate::fleet::chat_rules::RuleSet;
 
 /// Largest time budget of one request, however long the text is.
 pub(super) const BUDGET_MAX: Duration = Duration::from_secs(2);
@@ -18,14 +19,14 @@ pub(super) struct EncodeFailed;
 /// How to encode an input for the engines of a pool.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Plan {
-    /// The rules of the pool's engine types. If there are several, the common ids are used.
-    pub rules: &'static [ChatRules],
+    /// The rules of the pool's engines. If there are several, the common ids are used.
+    pub rules: RuleSet,
     /// The kinds that the engines render differently. Only the ids before such content are used.
     pub doubtful: Kinds,
 }
 
 /// Token ids of `input`, without the configured budget. `None` if the template or the tokenizer fails.
-pub(crate) fn ids(tokens: &ModelTokens, input: &EncodeInput, rules: &'static [ChatRules]) -> Option<Vec<Vec<u32>>> {
+pub(crate) fn ids(tokens: &ModelTokens, input: &EncodeInput, rules: RuleSet) -> Option<Vec<Vec<u32>>> {
     let plan = Plan {
         rules,
         doubtful: Kinds::default(),
@@ -55,15 +56,15 @@ pub(super) fn run(
         }
         EncodeInput::PlainChat(turns) => {
             let messages = turns.messages();
-            let encode = |rules: &ChatRules| tokens.encode_plain_within(*rules, &messages, &mut may_continue);
+            let encode = |rules: ChatRules| tokens.encode_plain_within(rules, &messages, &mut may_continue);
             prompts.extend(common(plan.rules.iter().map(encode))?);
         }
         EncodeInput::Chat(value) => {
             let request = ChatRequest::from_body(value).map_err(|_| EncodeFailed)?;
             let mut encode = |request: &ChatRequest<'_>| tokens.encode_chat_within(request, &mut may_continue);
-            prompts.extend(match (plan.rules, plan.doubtful.is_empty()) {
-                ([rules], true) => common([encode(&request.with_rules(*rules))])?,
-                (rules, _) => common(variants(request, rules, plan.doubtful).iter().map(encode))?,
+            prompts.extend(match plan.rules.only() {
+                Some(rules) if plan.doubtful.is_empty() => common([encode(&request.with_rules(rules))])?,
+                Some(_) | None => common(variants(request, plan.rules, plan.doubtful).iter().map(encode))?,
             });
         }
     }

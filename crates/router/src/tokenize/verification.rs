@@ -3,8 +3,10 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use cairn_index::EngineType;
+use parking_lot::Mutex;
 
 use super::kinds::{Kind, Kinds};
+use crate::fleet::chat_rules::RuleSet;
 
 /// Whether the ids of one kind of prompt equal the ids of an engine type.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -20,15 +22,20 @@ pub(crate) enum Verification {
     Unsupported = 3,
 }
 
-/// The results for each engine type and kind of prompt, with two bits each.
+/// The results for each engine type.
 #[derive(Default)]
-pub(crate) struct Verifications([AtomicU64; EngineType::ALL.len()]);
+pub(crate) struct Verifications {
+    /// Two bits for each kind of prompt.
+    results: [AtomicU64; EngineType::ALL.len()],
+    /// The pool's rules at the time of the comparison. An engine may report its release later, or be upgraded.
+    rules: Mutex<[RuleSet; EngineType::ALL.len()]>,
+}
 
 const _: () = assert!(Kind::ALL.len() * 2 <= u64::BITS as usize);
 
 impl Verifications {
     pub(crate) fn get(&self, engine: EngineType, kind: Kind) -> Verification {
-        match self.0[engine as usize].load(Ordering::Acquire) >> shift(kind) & 3 {
+        match self.results[engine as usize].load(Ordering::Acquire) >> shift(kind) & 3 {
             1 => Verification::Equal,
             2 => Verification::Differs,
             3 => Verification::Unsupported,
@@ -39,17 +46,27 @@ impl Verifications {
     pub(crate) fn set(&self, engine: EngineType, kind: Kind, verification: Verification) {
         let shift = shift(kind);
         let update = |all: u64| Some(all & !(3 << shift) | u64::from(verification as u8) << shift);
-        let _ = self.0[engine as usize].fetch_update(Ordering::AcqRel, Ordering::Acquire, update);
+        let _ = self.results[engine as usize].fetch_update(Ordering::AcqRel, Ordering::Acquire, update);
     }
 
     pub(crate) fn clear(&self) {
-        for results in &self.0 {
+        for results in &self.results {
             results.store(0, Ordering::Release);
         }
     }
 
+    /// Records the pool's rules when this engine type was compared.
+    pub(crate) fn set_rules(&self, engine: EngineType, rules: RuleSet) {
+        self.rules.lock()[engine as usize] = rules;
+    }
+
+    /// Whether this engine type was compared while the pool had these rules.
+    pub(crate) fn is_current(&self, engine: EngineType, rules: RuleSet) -> bool {
+        self.is_known(engine) && self.rules.lock()[engine as usize] == rules
+    }
+
     /// Whether this engine type was compared.
-    pub(crate) fn is_known(&self, engine: EngineType) -> bool {
+    fn is_known(&self, engine: EngineType) -> bool {
         Kind::ALL
             .into_iter()
             .any(|kind| self.get(engine, kind) != Verification::Unknown)

@@ -57,6 +57,7 @@ fn chats() -> Vec<Value> {
         json!({"messages": called, "tools": tools}),
         json!({"messages": ask, "documents": [{"title": "a", "text": "b"}]}),
         json!({"messages": ask, "reasoning_effort": "low"}),
+        json!({"messages": ask, "thinking": {"type": "disabled"}}),
         json!({"messages": ask, "chat_template_kwargs": {"enable_thinking": false}}),
     ];
     for choice in [
@@ -98,6 +99,7 @@ async fn token_ids_of_all_chats_equal_those_of_each_engine_type() {
         ),
         (EventFormat::Vllm0_32, true, "its token ids match the engine's"),
         (EventFormat::Sglang0_5_23, false, "its token ids match the engine's"),
+        (EventFormat::Sglang1_0_1, false, "its token ids match the engine's"),
     ] {
         let engine = engine(format, scale_out).await;
         let router = router_for(&[&engine], pool(), &[expected]).await;
@@ -168,6 +170,28 @@ async fn engine_tokenizes_only_what_the_router_renders_differently() {
         let explained = explain(&router, &chat).await;
         assert_eq!(explained["token_ids"][0], engines_ids(&engine, &chat).await, "{chat}");
     }
+}
+
+#[tokio::test]
+async fn sglang_shows_tools_of_messages_as_not_strict() {
+    let ask = json!([{"role": "user", "content": "Weather?"}]);
+    let tool = json!({"name": "time", "description": "The time", "input_schema": {"type": "object"}});
+    let body = json!({"model": MODEL, "max_tokens": 1, "messages": ask, "tools": [tool]});
+    let function =
+        json!({"name": "time", "description": "The time", "parameters": {"type": "object"}, "strict": false});
+    let chat = json!({"model": MODEL, "messages": ask, "tools": [{"type": "function", "function": function}]});
+    let mut all = Vec::new();
+    for format in [EventFormat::Sglang0_5_23, EventFormat::Sglang1_0_1] {
+        let engine = engine(format, false).await;
+        let router = router_for(&[&engine], pool(), &["its token ids match the engine's"]).await;
+        assert_eq!(status(&router).await["pools"][0]["tokens_differ"], json!([]));
+        let request = post("/cairn/explain?token_ids=true&endpoint=messages", body.to_string());
+        let explained = send(router.addr, request).await.json();
+        let theirs = engines_ids(&engine, &chat).await;
+        assert_eq!(explained["token_ids"][0], theirs, "{format:?}");
+        all.push(theirs);
+    }
+    assert_ne!(all[0], all[1]);
 }
 
 #[tokio::test]

@@ -102,6 +102,14 @@ impl ModelTokens {
         self.templates.keeps_later_system(rules)
     }
 
+    /// Whether the chat template reads the `reasoning_content` of messages.
+    ///
+    /// # Errors
+    /// As [`Self::content_format`].
+    pub fn reads_reasoning(&self) -> Result<bool, ChatError> {
+        self.templates.reads_reasoning()
+    }
+
     /// The `reasoning_effort` with which vLLM renders a chat of `/v1/messages` whose client turned thinking off: `low` if
     /// the model doesn't know `none`, or takes it for another level.
     pub fn effort_without_thinking(&self) -> &'static str {

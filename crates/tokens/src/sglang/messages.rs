@@ -4,7 +4,7 @@ use super::tools::Tool;
 use crate::error::ChatError;
 use crate::format::ContentFormat;
 use crate::messages::{MEDIA_MARK, to_jinja};
-use crate::request::{PlainMessage, invalid};
+use crate::request::{PlainMessage, SglangRelease, invalid};
 use crate::small_map::mapping;
 use minijinja::Value as Jinja;
 use serde_json::{Map, Value as Json};
@@ -20,6 +20,8 @@ const ROLES: [&str; 7] = [
     "latest_reminder",
     "root",
 ];
+
+const REASONING: &str = "reasoning_content";
 
 /// A conversation, and whether it contains media.
 #[derive(Clone)]
@@ -52,9 +54,9 @@ enum Part<'a> {
 
 impl<'a> Messages<'a> {
     /// Converts `messages` for a template that expects this content format.
-    pub fn read(messages: &'a [Json], format: ContentFormat) -> Result<Self, ChatError> {
+    pub fn read(messages: &'a [Json], format: ContentFormat, release: SglangRelease) -> Result<Self, ChatError> {
         let mut has_media = false;
-        let read = |message| Message::read(message, format, &mut has_media);
+        let read = |message| Message::read(message, format, release, &mut has_media);
         let list = messages.iter().map(read).collect::<Result<Vec<_>, _>>()?;
         Self::not_empty(list, has_media)
     }
@@ -75,12 +77,16 @@ impl<'a> Messages<'a> {
     }
 
     /// Handles a final assistant message. With `continued`, removes the message and returns the text, which SGLang
-    /// appends to the prompt. Otherwise the message becomes a user message.
-    pub fn close(&mut self, continued: bool) -> Option<String> {
+    /// appends to the prompt. Otherwise the message becomes a user message; since 1.0.1, only if it has no reasoning.
+    pub fn close(&mut self, continued: bool, release: SglangRelease) -> Option<String> {
         let last = self.list.last().filter(|last| last.role == "assistant")?;
         let Content::Text(text) = &last.content else {
             return None;
         };
+        let has_reasoning = last.fields.iter().any(|(name, _)| *name == REASONING);
+        if has_reasoning && !continued && release >= SglangRelease::V1_0 {
+            return None;
+        }
         let text = text.to_string();
         self.list.pop();
         if continued {
@@ -118,7 +124,12 @@ impl<'a> Message<'a> {
         }
     }
 
-    fn read(message: &'a Json, format: ContentFormat, has_media: &mut bool) -> Result<Self, ChatError> {
+    fn read(
+        message: &'a Json,
+        format: ContentFormat,
+        release: SglangRelease,
+        has_media: &mut bool,
+    ) -> Result<Self, ChatError> {
         let object = message.as_object();
         let object = object.ok_or_else(|| invalid("messages", "every message must be an object"))?;
         let name = object.get("role").and_then(Json::as_str);
@@ -137,7 +148,7 @@ impl<'a> Message<'a> {
             _ => return Err(invalid("messages", "content must be a string or a list of parts")),
         }
         if out.role != "user" {
-            out.fields = read_fields(object)?;
+            out.fields = read_fields(object, &out.role, release)?;
         }
         Ok(out)
     }
@@ -181,7 +192,7 @@ fn role(name: &str) -> Result<Cow<'_, str>, ChatError> {
     Err(invalid("messages", "a message has an unknown role"))
 }
 
-/// Reads a content part. `None` for reasoning, which SGLang leaves out.
+/// Reads a content part. `None` for reasoning, which SGLang leaves out of the content.
 fn read_part<'a>(part: &'a Json, role: &str) -> Result<Option<Part<'a>>, ChatError> {
     Ok(Some(match part["type"].as_str() {
         Some("text") => {
@@ -211,12 +222,16 @@ fn content_of<'a>(parts: Vec<Part<'a>>, role: &str, format: ContentFormat) -> Co
 }
 
 /// Returns the fields other than role and content, in SGLang's order. Unknown fields are dropped.
-fn read_fields(message: &Map<String, Json>) -> Result<Vec<(&'static str, Jinja)>, ChatError> {
+fn read_fields(
+    message: &Map<String, Json>,
+    role: &str,
+    release: SglangRelease,
+) -> Result<Vec<(&'static str, Jinja)>, ChatError> {
     const FIELDS: [&str; 7] = [
         "tool_call_id",
         "name",
         "phase",
-        "reasoning_content",
+        REASONING,
         "tool_calls",
         "tools",
         "prefix",
@@ -224,12 +239,15 @@ fn read_fields(message: &Map<String, Json>) -> Result<Vec<(&'static str, Jinja)>
     let mut fields = Vec::new();
     for name in FIELDS {
         let Some(value) = message.get(name).filter(|v| !v.is_null()) else {
+            if name == REASONING && role == "assistant" && release >= SglangRelease::V1_0 {
+                fields.extend(other_reasoning(message).map(|text| (name, text.into())));
+            }
             continue;
         };
         let value = match (name, value) {
             ("tool_calls", Json::Array(calls)) => calls.iter().map(tool_call).collect::<Result<Vec<_>, _>>()?.into(),
             ("tools", Json::Array(tools)) => {
-                let tools = tools.iter().map(|tool| Ok(Tool::read(tool)?.to_jinja(false)));
+                let tools = tools.iter().map(|tool| Ok(Tool::read(tool, release)?.to_jinja(false)));
                 tools.collect::<Result<Vec<_>, ChatError>>()?.into()
             }
             ("tool_calls" | "tools", _) => return Err(invalid("messages", "tool_calls and tools must be lists")),
@@ -238,6 +256,19 @@ fn read_fields(message: &Map<String, Json>) -> Result<Vec<(&'static str, Jinja)>
         fields.push((name, value));
     }
     Ok(fields)
+}
+
+/// The reasoning of a message without `reasoning_content`: its `reasoning`, or else its parts of that kind.
+fn other_reasoning(message: &Map<String, Json>) -> Option<String> {
+    if let Some(Json::String(text)) = message.get("reasoning") {
+        return Some(text.clone());
+    }
+    let parts = message.get("content")?.as_array()?.iter();
+    let thoughts = parts.filter(|part| part["type"] == "thinking" || part["type"] == "reasoning");
+    let texts: Vec<&str> = thoughts
+        .filter_map(|part| part["thinking"].as_str().or(part["text"].as_str()))
+        .collect();
+    (!texts.is_empty()).then(|| texts.concat())
 }
 
 /// Converts a tool call. Fields that the client left out are null, and the arguments must be a JSON object.

@@ -79,7 +79,7 @@ impl Templates {
     pub fn render(&self, request: &ChatRequest<'_>) -> Result<Rendered, ChatError> {
         match request.rules {
             ChatRules::Vllm => self.render_vllm(request),
-            ChatRules::Sglang => sglang::render(self, request),
+            ChatRules::Sglang(release) => sglang::render(self, request, release),
         }
     }
 
@@ -133,7 +133,7 @@ impl Templates {
     pub fn render_plain(&self, rules: ChatRules, messages: &[PlainMessage<'_>]) -> Result<String, ChatError> {
         match rules {
             ChatRules::Vllm => self.render_plain_vllm(messages),
-            ChatRules::Sglang => sglang::render_plain(self, messages),
+            ChatRules::Sglang(release) => sglang::render_plain(self, messages, release),
         }
     }
 
@@ -174,7 +174,7 @@ impl Templates {
         let template = self.choose(&ChatRequest::default(), false)?;
         Ok(match rules {
             ChatRules::Vllm => self.format(&template),
-            ChatRules::Sglang => template.sglang_format,
+            ChatRules::Sglang(_) => template.sglang_format,
         })
     }
 
@@ -188,8 +188,13 @@ impl Templates {
         Ok(match rules {
             // vLLM doesn't notice that a text is missing.
             ChatRules::Vllm => of(false)? != LaterSystem::Rejected && of(true)? != LaterSystem::Rejected,
-            ChatRules::Sglang => of(false)? == LaterSystem::Shown,
+            ChatRules::Sglang(_) => of(false)? == LaterSystem::Shown,
         })
+    }
+
+    /// Whether the model's own template reads the `reasoning_content` of messages.
+    pub fn reads_reasoning(&self) -> Result<bool, ChatError> {
+        Ok(self.choose(&ChatRequest::default(), false)?.reads_reasoning)
     }
 
     /// The template for a request; `tools`: whether the model sees any.

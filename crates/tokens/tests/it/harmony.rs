@@ -123,5 +123,8 @@ fn other_models_and_engines_use_the_template() {
         "known by its vocabulary"
     );
     assert!(!starts_with_mark(json!({"model_type": "llama"}), ChatRules::Vllm));
-    assert!(!starts_with_mark(json!({"model_type": "gpt_oss"}), ChatRules::Sglang));
+    assert!(!starts_with_mark(
+        json!({"model_type": "gpt_oss"}),
+        ChatRules::Sglang(cairn_tokens::SglangRelease::V1_0)
+    ));
 }

@@ -1,11 +1,15 @@
 //! Tests that conversations of nothing but roles and texts render like any other request.
 
-use cairn_tokens::{ChatRequest, ChatRules, LoadOptions, ModelTokens, PlainMessage};
+use cairn_tokens::{ChatRequest, ChatRules, LoadOptions, ModelTokens, PlainMessage, SglangRelease};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 use std::path::Path;
 
-const RULES: [ChatRules; 2] = [ChatRules::Vllm, ChatRules::Sglang];
+const RULES: [ChatRules; 3] = [
+    ChatRules::Vllm,
+    ChatRules::Sglang(SglangRelease::V0_5),
+    ChatRules::Sglang(SglangRelease::V1_0),
+];
 
 fn with_template(source: &str) -> ModelTokens {
     ModelTokens::embedded_with(LoadOptions {

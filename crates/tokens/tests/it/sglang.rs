@@ -1,13 +1,19 @@
-//! Tests that chats follow the rules of SGLang 0.5.23, which are in `protocol.py` and `serving_chat.py`.
+//! Tests that chats follow the rules of SGLang 0.5.23 and 1.0.1, which are in `protocol.py` and `serving_chat.py`.
 
 use cairn_testkit::instructions;
-use cairn_tokens::{ChatRequest, ChatRules, LoadOptions, ModelTokens};
+use cairn_tokens::{ChatRequest, ChatRules, LoadOptions, ModelTokens, SglangRelease};
 use serde_json::{Value, json};
 
-/// What SGLang makes of a chat with this template.
+/// What SGLang 0.5.23 makes of a chat with this template.
 fn sglang(template: &str, body: &Value) -> Result<String, String> {
+    render(SglangRelease::V0_5, template, body)
+}
+
+fn render(release: SglangRelease, template: &str, body: &Value) -> Result<String, String> {
     let tokens = with_template(template);
-    let request = ChatRequest::from_body(body).unwrap().with_rules(ChatRules::Sglang);
+    let request = ChatRequest::from_body(body)
+        .unwrap()
+        .with_rules(ChatRules::Sglang(release));
     let rendered = tokens.render_chat(&request).map_err(|error| error.to_string())?;
     Ok(rendered.text + "+" + &rendered.appended)
 }
@@ -130,6 +136,68 @@ fn sglang_passes_reasoning_options_and_only_documents_among_the_arguments() {
 }
 
 #[test]
+fn sglang_releases_differ() {
+    const TEMPLATE: &str = "{% for tool in tools or [] %}{{ tool | list }}{% endfor %}{{ reasoning_effort }}{{ enable_thinking }}\
+                            {% for m in messages %} {{ m.role }}:{{ m.reasoning_content }}{% endfor %}";
+    let user = json!({"role": "user", "content": "a"});
+    let tool = |schema: Value| json!([{"type": "function", "function": {"name": "f", "parameters": schema}}]);
+    let thought = json!([{"type": "thinking", "thinking": "r"}, {"type": "text", "text": "b"}]);
+    for (mut body, old, new) in [
+        (
+            json!({"tools": tool(json!({}))}),
+            "['type', 'function', 'defer_loading'] user:+",
+            Some("['type', 'function'] user:+"),
+        ),
+        (
+            json!({"tools": tool(json!({"items": {"$defs": {}}}))}),
+            "['type', 'function', 'defer_loading'] user:+",
+            None,
+        ),
+        (
+            json!({"thinking": {"type": "disabled", "effort": "low"}}),
+            " user:+",
+            Some("lowFalse user:+"),
+        ),
+        (json!({"thinking": {}}), " user:+", Some("True user:+")),
+        (
+            json!({"messages": [{"role": "assistant", "content": "b", "reasoning": "r"}, user]}),
+            " assistant: user:+",
+            Some(" assistant:r user:+"),
+        ),
+        (
+            json!({"messages": [user, {"role": "assistant", "content": thought}]}),
+            " user: user:+",
+            Some(" user: assistant:r+"),
+        ),
+    ] {
+        if body["messages"].is_null() {
+            body["messages"] = json!([user]);
+        }
+        assert_eq!(sglang(TEMPLATE, &body).as_deref(), Ok(old), "{body}");
+        assert_eq!(
+            render(SglangRelease::V1_0, TEMPLATE, &body).ok().as_deref(),
+            new,
+            "{body}"
+        );
+    }
+}
+
+#[test]
+fn only_a_field_counts_as_reading_the_reasoning() {
+    for (expression, reads) in [
+        ("m.reasoning_content", true),
+        ("m['reasoning_content']", true),
+        ("m.get('reasoning_content', '')", true),
+        ("reasoning_content ~ 'reasoning_content'", false),
+    ] {
+        let tokens = with_template(&format!(
+            "{{% for m in messages %}}{{{{ {expression} }}}}{{% endfor %}}"
+        ));
+        assert_eq!(tokens.reads_reasoning().unwrap(), reads, "{expression}");
+    }
+}
+
+#[test]
 #[ignore = "needs valgrind"]
 fn time_grows_linearly_with_types_in_a_schema_needs_valgrind() {
     let body = |size| {
@@ -139,7 +207,9 @@ fn time_grows_linearly_with_types_in_a_schema_needs_valgrind() {
     };
     let tokens = with_template("a");
     instructions::assert_linear(1_000, body, |body| {
-        let request = ChatRequest::from_body(&body).unwrap().with_rules(ChatRules::Sglang);
+        let request = ChatRequest::from_body(&body)
+            .unwrap()
+            .with_rules(ChatRules::Sglang(SglangRelease::V1_0));
         tokens.render_chat(&request).unwrap()
     });
 }

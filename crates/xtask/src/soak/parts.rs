@@ -85,6 +85,7 @@ pub const BUSY: &[Check] = &[
     ("real-models", VLLM, Pytest("tests/real/test_continuation.py tests/real/test_hub_models.py tests/real/test_media_names.py --soak -m soak")),
     ("paced-hits", PACED, Pytest("tests/paced/test_hybrid_hits.py --newest-vllm --soak -m soak -n 2")),
     ("lmcache", &["install", "install-vllm", "install-lmcache", "build"], Pytest("tests/lmcache --soak -m soak -n 2 --dist loadfile")),
+    ("dialects", &["install", "install-vllm", "install-sglang", "install-dialects", "build"], Pytest("tests/dialects --soak -m soak")),
     ("last-release", PYTHON, Script("tests/last_release/compare.sh --seconds 420", "tests/last_release/compare.sh --seconds 3600")),
     ("last-release-proof", PYTHON, Pytest("tests/last_release --soak -m soak")),
     // With debug assertions, new inputs for property tests, and one process for all tests of a program.
@@ -92,7 +93,7 @@ pub const BUSY: &[Check] = &[
     // All long Python tests that no other part has.
     ("field", PYTHON, Pytest(
         "--soak -m soak --ignore=tests/kube --ignore=tests/lmcache --ignore=tests/paced --ignore=tests/real --ignore=tests/reference \
-         --ignore=tests/last_release --ignore=tests/field/test_memory.py --ignore=tests/field/test_forecasts.py"
+         --ignore=tests/dialects --ignore=tests/last_release --ignore=tests/field/test_memory.py --ignore=tests/field/test_forecasts.py"
     )),
     ("memory", PYTHON, Pytest("tests/field/test_memory.py --soak -m soak")),
     ("old-releases", PYTHON, Pytest("tests/field --soak -m old_release -n 4 --dist worksteal")),

@@ -3,6 +3,7 @@
 use cairn_index::Revision;
 use serde_json::Value;
 
+use super::chat_settings::chat_settings;
 use super::server_info::ServerInfo;
 use crate::api::{Api, ReadError, count, lacks_route};
 use crate::cache::CacheFacts;
@@ -69,7 +70,7 @@ fn settings(info: &ServerInfo, metrics: &EngineMetrics) -> Settings {
             .or(Some(DEFAULT_BOOTSTRAP_PORT)),
         has_default_usage: info.get("stream_response_default_include_usage") == true,
         truncates: info.get("allow_auto_truncate") == true,
-        supports_inline_system: info.get("supports_inline_system").as_bool(),
+        chat: chat_settings(info),
         priorities: Some(priorities(info)),
         ..Settings::default()
     }

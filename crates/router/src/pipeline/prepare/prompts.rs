@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use cairn_facts::ChatKind;
+use cairn_facts::{ChatKind, ChatSettings};
 use cairn_misses::Outline;
 use cairn_tokens::{ChatRules, ModelTokens};
 use serde_json::{Map, Value};
@@ -12,6 +12,7 @@ use tracing::Instrument;
 use crate::body::{Chat, Content, Endpoint, Fields, PromptInput, ScannedBody, sglang};
 use crate::body::{earlier_turn, has_later_system, merge_system, outline, parse_object};
 use crate::error::ApiError;
+use crate::fleet::chat_rules::{or_default, sglang_release};
 use crate::fleet::pool::Pool;
 use crate::metrics::Metrics;
 use crate::tokenize::from_engine::Original;
@@ -236,12 +237,24 @@ fn chat_for(
             None
         }
         Some(ChatKind::Sglang) => body().and_then(|body| {
-            let template_keeps = keeps_later_system(tokens, ChatRules::Sglang);
-            sglang::chat_of(endpoint, &body, &pool.sglang_releases, template_keeps)
+            let converters = or_default(&pool.chat_settings).map(|settings| sglang_converter(settings, tokens));
+            sglang::chat_of(endpoint, &body, &Vec::from_iter(converters))
         }),
         None => None,
     };
     converted.map_or_else(|| Chat::Unknown(EncodeInput::Chat(full).text()), Chat::Full)
+}
+
+/// How an SGLang engine with these settings converts bodies.
+fn sglang_converter(settings: ChatSettings, tokens: Option<&ModelTokens>) -> sglang::Converter {
+    let release = sglang_release(settings);
+    let of_template = || keeps_later_system(tokens, ChatRules::Sglang(release));
+    sglang::Converter {
+        release,
+        reasoning_parser: settings.reasoning_parser,
+        keeps_later_system: settings.supports_inline_system.or_else(of_template),
+        reads_reasoning: tokens.and_then(|tokens| tokens.reads_reasoning().ok()),
+    }
 }
 
 /// Whether engines leave system messages in the middle of a conversation in place. `None` without the chat template.

@@ -1,0 +1,26 @@
+//! The settings that change the prompt that an engine makes of a request.
+
+/// What an engine reports about its chats. The default is an engine that reports nothing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ChatSettings {
+    /// Whether the engine has the rules of SGLang 1.0 or later.
+    pub is_sglang_1: bool,
+    /// Whether the chat template takes system messages inside a conversation. SGLang reports that since 1.0.1.
+    pub supports_inline_system: Option<bool>,
+    /// Decides how earlier reasoning at `/v1/messages` reaches the template.
+    pub reasoning_parser: ReasoningParser,
+}
+
+/// An engine's `--reasoning-parser`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ReasoningParser {
+    /// The engine doesn't say whether it has one.
+    #[default]
+    Unknown,
+    /// The engine has none.
+    Absent,
+    /// The parser expects reasoning between `<think>` and `</think>`.
+    ThinkTags,
+    /// The parser expects other marks, or marks that Cairn doesn't know.
+    Other,
+}

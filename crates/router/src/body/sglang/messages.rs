@@ -1,0 +1,209 @@
+//! SGLang's conversion of `/v1/messages` (`entrypoints/anthropic/serving.py`).
+
+use cairn_facts::ReasoningParser;
+use cairn_tokens::SglangRelease;
+use serde_json::{Map, Value, json};
+
+use super::{Converter, add_tools, object_or_empty, parts_of, text_of, texts_of};
+
+pub(super) fn chat_of(body: &Map<String, Value>, converter: Converter) -> Option<Value> {
+    let is_v1 = converter.release >= SglangRelease::V1_0;
+    let system: Vec<&str> = match body.get("system") {
+        None | Some(Value::Null) => Vec::new(),
+        Some(Value::String(text)) => Some(text.as_str())
+            .filter(|text| !text.trim().is_empty())
+            .into_iter()
+            .collect(),
+        Some(Value::Array(blocks)) => blocks.iter().map(text_of).collect::<Option<_>>()?,
+        Some(Value::Bool(_) | Value::Number(_) | Value::Object(_)) => return None,
+    };
+    let mut system: Vec<&str> = system.into_iter().filter(|text| !text.is_empty()).collect();
+    let mut messages = Vec::new();
+    let sent = body.get("messages")?.as_array()?;
+    let leading = sent.iter().take_while(|message| message["role"] == "system").count();
+    let last_user = sent.iter().rposition(|message| message["role"] == "user");
+    for (at, message) in sent.iter().enumerate() {
+        let role = message["role"].as_str()?;
+        if is_v1 && message["clear_at"] == "next_user_message" && Some(at) < last_user {
+            continue;
+        }
+        match &message["content"] {
+            content if role == "system" && !converter.keeps_later_system? => {
+                let texts = texts_of(content)?.into_iter().map(str::trim);
+                let texts: Vec<&str> = texts.filter(|text| !text.is_empty()).collect();
+                if !is_v1 || at < leading {
+                    system.extend(texts);
+                } else if !texts.is_empty() {
+                    attach_system(&mut messages, &texts.join("\n"));
+                }
+            }
+            Value::String(text) => messages.push(json!({"role": role, "content": text})),
+            Value::Array(blocks) => push_blocks(&mut messages, role, blocks, converter)?,
+            Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => return None,
+        }
+    }
+    if !system.is_empty() {
+        messages.insert(0, json!({"role": "system", "content": system.join("\n")}));
+    }
+    let mut chat = json!({"messages": messages});
+    let mut arguments = Map::new();
+    if let Some(thinking) = body.get("thinking").filter(|thinking| !thinking.is_null())
+        && converter.reasoning_parser != ReasoningParser::Absent
+    {
+        // SGLang sets only the variable that the template reads. Setting both has the same effect.
+        for name in ["thinking", "enable_thinking"] {
+            arguments.insert(name.into(), json!(thinking["type"] != "disabled"));
+        }
+    }
+    match body
+        .get("output_config")
+        .map_or(&Value::Null, |config| &config["effort"])
+    {
+        Value::Null => {}
+        effort => {
+            let effort = if effort == "xhigh" {
+                json!("max")
+            } else {
+                effort.clone()
+            };
+            arguments.insert("reasoning_effort".into(), effort);
+        }
+    }
+    if !arguments.is_empty() {
+        chat["chat_template_kwargs"] = arguments.into();
+    }
+    let tools = body.get("tools").and_then(Value::as_array).into_iter().flatten();
+    // Tools of another type run on Anthropic's servers, and are left out.
+    let tools = tools.filter(|tool| tool["type"].is_null() || tool["type"] == "custom");
+    let tools: Vec<Value> = tools
+        .map(|tool| {
+            // The template sees the members in this order, and then the missing ones.
+            let mut function = json!({"name": tool["name"]});
+            if let Some(description) = tool["description"].as_str().or((!is_v1).then_some("")) {
+                function["description"] = description.into();
+            }
+            function["parameters"] = tool["input_schema"].clone();
+            if let Some(schema) = function["parameters"].as_object_mut() {
+                schema.entry("type").or_insert("object".into());
+            }
+            function["strict"] = (tool["strict"] == true).into();
+            json!({"type": "function", "function": function, "defer_loading": tool["defer_loading"]})
+        })
+        .collect();
+    let choice = body.get("tool_choice").unwrap_or(&Value::Null);
+    add_tools(
+        &mut chat,
+        tools,
+        match choice["type"].as_str() {
+            Some("none") => json!("none"),
+            Some("tool") => json!({"type": "function", "function": {"name": choice["name"]}}),
+            _ => Value::Null,
+        },
+    );
+    Some(chat)
+}
+
+/// Adds a system message's text to the preceding message of the user or a tool, or else as a message of the user.
+fn attach_system(messages: &mut Vec<Value>, text: &str) {
+    let note = format!("<system>{text}</system>");
+    let previous = messages.last_mut();
+    let previous = previous.filter(|message| message["role"] == "user" || message["role"] == "tool");
+    match previous.and_then(|message| message.get_mut("content")) {
+        Some(Value::String(content)) if content.is_empty() => *content = note,
+        Some(Value::String(content)) => content.extend(["\n\n", &note]),
+        Some(Value::Array(parts)) => parts.push(json!({"type": "text", "text": note})),
+        Some(_) | None => messages.push(json!({"role": "user", "content": note})),
+    }
+}
+
+/// Adds the messages for a list of content blocks. A tool's result ends the preceding user message.
+fn push_blocks(messages: &mut Vec<Value>, role: &str, blocks: &[Value], converter: Converter) -> Option<()> {
+    let mut message = json!({"role": role});
+    let thoughts = blocks
+        .iter()
+        .filter(|block| role == "assistant" && block["type"] == "thinking");
+    let thoughts: Vec<&str> = thoughts
+        .map(|block| block["thinking"].as_str())
+        .collect::<Option<_>>()?;
+    let reasoning = Vec::from_iter(thoughts.into_iter().filter(|text| !text.is_empty())).join("\n");
+    let mut tagged = None;
+    if !reasoning.is_empty() {
+        // A model without a template may have an encoder that keeps reasoning, whatever the parser.
+        let has_field = converter.reads_reasoning? && converter.release >= SglangRelease::V1_0;
+        match converter.reasoning_parser {
+            ReasoningParser::Absent => {}
+            ReasoningParser::ThinkTags | ReasoningParser::Other if has_field => {
+                message["reasoning_content"] = reasoning.into();
+            }
+            ReasoningParser::ThinkTags => tagged = Some(format!("<think>{reasoning}\n</think>")),
+            ReasoningParser::Other | ReasoningParser::Unknown => return None,
+        }
+    }
+    let mut parts = Vec::from_iter(tagged.as_deref());
+    let mut calls = Vec::new();
+    for block in blocks {
+        match block["type"].as_str()? {
+            "text" => parts.push(block["text"].as_str()?),
+            "tool_use" => calls.push(json!({"id": block["id"], "type": "function",
+                "function": {"name": block["name"], "arguments": object_or_empty(&block["input"])}})),
+            "tool_result" if role == "user" => {
+                if !parts.is_empty() {
+                    messages.push(json!({"role": "user", "content": content_of(&parts)}));
+                    parts.clear();
+                }
+                let results = contents_of_result(&block["content"])?.into_iter();
+                let id = &block["tool_use_id"];
+                messages.extend(results.map(|content| json!({"role": "tool", "tool_call_id": id, "content": content})));
+            }
+            "thinking" => {}
+            _ => return None,
+        }
+    }
+    if parts.is_empty() && calls.is_empty() && role == "user" {
+        return Some(());
+    }
+    if !parts.is_empty() || calls.is_empty() {
+        message["content"] = content_of(&parts);
+    }
+    if !calls.is_empty() {
+        message["tool_calls"] = json!(calls);
+    }
+    messages.push(message);
+    Some(())
+}
+
+/// The contents of the messages for a tool's result: one for each run of texts, or of references to tools.
+fn contents_of_result(content: &Value) -> Option<Vec<Value>> {
+    let items = match content {
+        Value::Null => return Some(vec![json!("")]),
+        Value::String(_) => return Some(vec![content.clone()]),
+        Value::Array(items) => Vec::from_iter(items.iter().filter(|item| text_of(item) != Some(""))),
+        Value::Bool(_) | Value::Number(_) | Value::Object(_) => return None,
+    };
+    let is_reference = |item: &Value| item["type"] == "tool_reference";
+    let mut contents = Vec::new();
+    for run in items.chunk_by(|a, b| is_reference(a) == is_reference(b)) {
+        let reference = |item: &&Value| {
+            let name = item["tool_name"].as_str().or(item["name"].as_str())?;
+            Some(json!({"type": "tool_reference", "name": name}))
+        };
+        contents.push(if is_reference(run[0]) {
+            run.iter().map(reference).collect::<Option<_>>()?
+        } else {
+            content_of(&run.iter().map(|item| text_of(item)).collect::<Option<Vec<_>>>()?)
+        });
+    }
+    if contents.is_empty() {
+        contents.push(json!(""));
+    }
+    Some(contents)
+}
+
+/// One text stays a text; several are a list of parts.
+fn content_of(texts: &[&str]) -> Value {
+    match texts {
+        [] => json!(""),
+        [text] => json!(text),
+        _ => parts_of(texts),
+    }
+}

@@ -1,0 +1,87 @@
+//! The rules by which a pool's engines render chats.
+
+use cairn_facts::{ChatKind, ChatSettings};
+use cairn_tokens::{ChatRules, SglangRelease};
+
+const ALL: [ChatRules; 3] = [
+    ChatRules::Vllm,
+    ChatRules::Sglang(SglangRelease::V0_5),
+    ChatRules::Sglang(SglangRelease::V1_0),
+];
+
+/// A set of rules.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct RuleSet(u8);
+
+impl RuleSet {
+    /// The rules of engines of these kinds. `reported` has the settings of the SGLang engines, and is empty if none has reported any.
+    pub(crate) fn of(kinds: impl IntoIterator<Item = ChatKind>, reported: &[ChatSettings]) -> Self {
+        let mut set = Self::default();
+        for kind in kinds {
+            match kind {
+                ChatKind::Vllm => set.insert(ChatRules::Vllm),
+                ChatKind::Sglang => {
+                    for settings in or_default(reported) {
+                        set.insert(ChatRules::Sglang(sglang_release(settings)));
+                    }
+                }
+            }
+        }
+        set
+    }
+
+    fn insert(&mut self, rules: ChatRules) {
+        self.0 |= bit(rules);
+    }
+
+    pub(crate) fn iter(self) -> impl Iterator<Item = ChatRules> {
+        ALL.into_iter().filter(move |rules| self.0 & bit(*rules) != 0)
+    }
+
+    /// The rules, if there is exactly one kind.
+    pub(crate) fn only(self) -> Option<ChatRules> {
+        ALL.into_iter().find(|rules| self.0 == bit(*rules))
+    }
+}
+
+fn bit(rules: ChatRules) -> u8 {
+    match rules {
+        ChatRules::Vllm => 1,
+        ChatRules::Sglang(release) => 2 << release as u8,
+    }
+}
+
+/// The `reported` settings, or else those of an engine that reports nothing.
+pub(crate) fn or_default(reported: &[ChatSettings]) -> impl Iterator<Item = ChatSettings> {
+    let default = reported.is_empty().then(ChatSettings::default);
+    reported.iter().copied().chain(default)
+}
+
+/// The release whose rules an SGLang engine with these settings has.
+pub(crate) fn sglang_release(settings: ChatSettings) -> SglangRelease {
+    if settings.is_sglang_1 {
+        SglangRelease::V1_0
+    } else {
+        SglangRelease::V0_5
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn set_has_the_rules_of_each_kind_and_release() {
+        let old = ChatSettings::default();
+        let new = ChatSettings {
+            is_sglang_1: true,
+            ..old
+        };
+        assert_eq!(RuleSet::of([ChatKind::Vllm], &[]).only(), Some(ALL[0]));
+        assert_eq!(RuleSet::of([ChatKind::Sglang], &[]).only(), Some(ALL[1]));
+        assert_eq!(RuleSet::of([ChatKind::Sglang], &[new]).only(), Some(ALL[2]));
+        let mixed = RuleSet::of([ChatKind::Sglang, ChatKind::Vllm], &[new, old]);
+        assert_eq!(mixed.only(), None);
+        assert_eq!(Vec::from_iter(mixed.iter()), ALL);
+    }
+}
