@@ -7,7 +7,7 @@ use http::Uri;
 use super::scan::Member;
 
 /// The endpoint that a request is for.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub(crate) enum Endpoint {
     /// `/v1/chat/completions`.
     Chat,

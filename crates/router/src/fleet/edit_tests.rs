@@ -1,7 +1,7 @@
 //! Finds out whether an engine has refused a request for something that the router added.
 //!
 //! The engine's error message is no proof, because the message may quote the client. So the router sends a probe with
-//! the edit, and a probe without. `Edits` says for how long the result holds.
+//! the edit, a probe without, and the first one again. `Edits` says for how long the result holds.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use cairn_routing::{AttemptResult, Failure};
 use memchr::memmem;
 
 use crate::body::Endpoint;
-use crate::fleet::edits::Edit;
+use crate::fleet::edits::{Edit, EditAt};
 use crate::fleet::engine_api::EngineApi;
 use crate::fleet::engines::Engine;
 use crate::fleet::probe::{Probe, USAGE};
@@ -38,10 +38,10 @@ pub(crate) fn names_rank(message: &[u8]) -> bool {
 }
 
 /// Tests the `edits` that have no recent test. `like` is a probe for the worker that has rejected a request.
-pub(crate) async fn test(engine: &Engine, upstream: &Upstream, like: Probe, edits: &[Edit], names_rank: bool) {
+pub(crate) async fn test(engine: &Engine, upstream: &Upstream, like: Probe<'_>, edits: &[EditAt], names_rank: bool) {
     // A test that ends while this call waits for the lock is recent enough.
     let asked = Instant::now();
-    let needs_test = |edit: &&Edit| engine.edits.needs_test(asked, **edit, names_rank);
+    let needs_test = |edit: &&EditAt| engine.edits.needs_test(asked, **edit, names_rank);
     if !edits.iter().any(|edit| needs_test(&edit)) {
         return;
     }
@@ -52,8 +52,10 @@ pub(crate) async fn test(engine: &Engine, upstream: &Upstream, like: Probe, edit
 
 /// Tests whether the engine now accepts previously rejected edits.
 pub(crate) async fn test_refused(engine: &Engine, upstream: &Upstream) {
-    let test = |(edit, endpoint)| async move {
-        let (observed, _) = with_edit(engine, endpoint, edit).send(engine, upstream, TIMEOUT).await;
+    let test = |(edit, endpoint): (EditAt, _)| async move {
+        let value = value_of(engine, edit.edit);
+        let probe = with_edit(engine, endpoint, edit.edit, &value);
+        let (observed, _) = probe.send(engine, upstream, TIMEOUT).await;
         let is_served = observed.error.or(observed.status) == Some(200);
         if is_served || observed.ending() == Some(AttemptResult::Failed(Failure::Stalled)) {
             tracing::info!(
@@ -67,19 +69,35 @@ pub(crate) async fn test_refused(engine: &Engine, upstream: &Upstream) {
     futures::future::join_all(engine.edits.take_due(Instant::now()).into_iter().map(test)).await;
 }
 
-/// A probe with one edit.
-fn with_edit(engine: &Engine, endpoint: Option<Endpoint>, edit: Edit) -> Probe {
-    let (rank, member) = match edit {
-        Edit::Rank(rank) => (Some(engine.edits.own_number(rank)), None),
-        Edit::Usage => (None, Some(USAGE)),
-        Edit::Priority => (None, Some(("priority", "1"))),
-        Edit::Salt => (None, Some(("cache_salt", "\"cairn\""))),
-    };
+/// The JSON value of an edit's member in a probe.
+fn value_of(engine: &Engine, edit: Edit) -> String {
+    match edit {
+        Edit::Rank(_) => String::new(),
+        Edit::Usage => USAGE.1.to_owned(),
+        Edit::Priority(class) => {
+            let priorities = engine.priorities().unwrap_or(engine.dialect().accepts.priority);
+            priorities.orient(class.into()).to_string()
+        }
+        Edit::Salt => r#""cairn""#.to_owned(),
+        Edit::TokenIds => "true".to_owned(),
+        Edit::ResponseId => format!(r#""resp_{:032x}""#, rand::random::<u128>()),
+        Edit::Transfer => "{}".to_owned(),
+    }
+}
+
+/// A probe with one edit, whose member has this `value`.
+fn with_edit<'a>(engine: &Engine, endpoint: Option<Endpoint>, edit: Edit, value: &'a str) -> Probe<'a> {
+    if let Edit::Rank(rank) = edit {
+        return Probe {
+            rank: Some(engine.edits.own_number(rank)),
+            ..Probe::plain(endpoint)
+        };
+    }
     Probe {
-        endpoint,
-        is_streamed: edit == Edit::Usage,
-        rank,
-        member,
+        is_exact: true,
+        is_streamed: matches!(edit, Edit::Usage | Edit::TokenIds),
+        member: edit.member().map(|key| (key, value)),
+        ..Probe::plain(endpoint)
     }
 }
 
@@ -89,28 +107,28 @@ pub(crate) async fn find_first_rank(engine: &Engine, upstream: &Upstream) {
     if !engine.dialect().ranks.hide_their_group || lowest_rank(engine, upstream).await.is_none() {
         return;
     }
-    let like = Probe {
-        endpoint: Some(Endpoint::Completions),
-        is_streamed: false,
-        rank: None,
-        member: None,
-    };
-    test(engine, upstream, like, &[Edit::Rank(0)], false).await;
+    let like = Probe::plain(Some(Endpoint::Completions));
+    test(engine, upstream, like, &[EditAt::rank(0)], false).await;
 }
 
-async fn test_one(engine: &Engine, upstream: &Upstream, like: Probe, edit: Edit) {
-    let refusal = async |trial: Probe| {
+async fn test_one(engine: &Engine, upstream: &Upstream, like: Probe<'_>, edit: EditAt) {
+    let refusal = async |trial: Probe<'_>| {
         let (observed, body) = trial.send(engine, upstream, TIMEOUT).await;
         let status = observed.error.or(observed.status)?;
         is_refusal(status, &body).then(|| String::from_utf8_lossy(&body).chars().take(MESSAGE_CHARS).collect())
     };
-    let edited = with_edit(engine, like.endpoint, edit);
+    let value = value_of(engine, edit.edit);
+    let edited = with_edit(engine, like.endpoint, edit.edit, &value);
     let with = |rank, member| Probe { rank, member, ..edited };
     let mut message: Option<String> = refusal(edited).await;
-    if message.is_some() && refusal(with(None, None)).await.is_some() {
-        message = None;
+    if message.is_some() {
+        // Some engines also answer their own faults with status 400, so a single refusal is no proof.
+        message = match refusal(with(None, None)).await {
+            Some(_) => None,
+            None => refusal(edited).await,
+        };
     }
-    if let (Some(_), Edit::Rank(rank)) = (&message, edit)
+    if let (Some(_), Edit::Rank(rank)) = (&message, edit.edit)
         && let Some(first) = lowest_rank(engine, upstream).await
         && refusal(with(first.checked_add(rank), None)).await.is_none()
     {

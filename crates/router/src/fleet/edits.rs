@@ -23,16 +23,70 @@ pub(crate) enum Edit {
     Rank(u32),
     /// `stream_options.include_usage`.
     Usage,
-    /// `priority`.
-    Priority,
-    /// A tenant's `cache_salt`. The salt separates tenants, and so is never left out.
+    /// The `priority` of this class.
+    Priority(i32),
+    /// A tenant's `cache_salt`. The salt separates tenants, and so is left out only if the pool's settings let them share a cache.
     Salt,
+    /// `return_token_ids`, for a stream that may be continued.
+    TokenIds,
+    /// The `request_id` that becomes the id of a stored response.
+    ResponseId,
+    /// `kv_transfer_params`.
+    Transfer,
+}
+
+/// An edit, and the API for which a result holds. Each API of an engine has its own fields, but all have the same ranks.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct EditAt {
+    pub edit: Edit,
+    /// `None` for all APIs.
+    pub endpoint: Option<Endpoint>,
+}
+
+impl Edit {
+    /// The member of the body; `None` for a header.
+    pub(crate) fn member(self) -> Option<&'static str> {
+        match self {
+            Self::Rank(_) => None,
+            Self::Usage => Some("stream_options"),
+            Self::Priority(_) => Some("priority"),
+            Self::Salt => Some("cache_salt"),
+            Self::TokenIds => Some("return_token_ids"),
+            Self::ResponseId => Some("request_id"),
+            Self::Transfer => Some("kv_transfer_params"),
+        }
+    }
+
+    /// The edit in a request to this endpoint.
+    pub(crate) fn at(self, endpoint: Endpoint) -> EditAt {
+        let is_rank = matches!(self, Self::Rank(_));
+        EditAt {
+            edit: self,
+            endpoint: (!is_rank).then_some(endpoint),
+        }
+    }
+}
+
+impl EditAt {
+    /// The header of a rank.
+    pub(crate) fn rank(rank: u32) -> Self {
+        Self {
+            edit: Edit::Rank(rank),
+            endpoint: None,
+        }
+    }
+
+    /// Whether a refusal of one edit ends the other too. If only some classes lost their priority, their order could change.
+    fn ends_with(self, other: Self) -> bool {
+        let are_priorities = matches!((self.edit, other.edit), (Edit::Priority(_), Edit::Priority(_)));
+        self.endpoint == other.endpoint && (self.edit == other.edit || are_priorities)
+    }
 }
 
 /// The last test of an edit.
 struct Tested {
     at: Instant,
-    /// The API in which the edit was tested.
+    /// The API of the probe.
     endpoint: Option<Endpoint>,
     /// The engine's error message, if the edit was rejected.
     refusal: Option<String>,
@@ -44,7 +98,7 @@ struct Tested {
 /// restart can go unnoticed.
 #[derive(Default)]
 pub(crate) struct Edits {
-    tested: Mutex<BTreeMap<Edit, Tested>>,
+    tested: Mutex<BTreeMap<EditAt, Tested>>,
     /// Spares requests the lock.
     has_refusals: AtomicBool,
     /// The engine's own number for the first rank.
@@ -57,14 +111,14 @@ pub(crate) struct Edits {
 
 impl Edits {
     /// Whether the engine isn't known to refuse an edit.
-    pub(crate) fn allows(&self, edit: Edit) -> bool {
-        let is_accepted = |tested: &Tested| tested.refusal.is_none();
-        !self.has_refusals.load(Ordering::Acquire) || self.tested.lock().get(&edit).is_none_or(is_accepted)
+    pub(crate) fn allows(&self, edit: EditAt) -> bool {
+        let forbids = |(other, tested): (&EditAt, &Tested)| tested.refusal.is_some() && edit.ends_with(*other);
+        !self.has_refusals.load(Ordering::Acquire) || !self.tested.lock().iter().any(forbids)
     }
 
     /// The number that selects a rank; `None` if none does.
     pub(crate) fn number_of(&self, rank: u32) -> Option<u32> {
-        self.allows(Edit::Rank(rank)).then_some(self.own_number(rank))
+        self.allows(EditAt::rank(rank)).then_some(self.own_number(rank))
     }
 
     /// The engine's number for a rank.
@@ -74,28 +128,36 @@ impl Edits {
 
     /// Whether an edit needs a test after the engine has rejected a request with that edit. `names_rank`: the message
     /// mentions ranks.
-    pub(crate) fn needs_test(&self, now: Instant, edit: Edit, names_rank: bool) -> bool {
-        let holds_for = match edit {
-            Edit::Rank(_) if names_rank => DOUBTED_RANK_ACCEPTED_FOR,
-            Edit::Rank(_) | Edit::Usage | Edit::Priority | Edit::Salt => ACCEPTED_FOR,
+    pub(crate) fn needs_test(&self, now: Instant, edit: EditAt, names_rank: bool) -> bool {
+        let is_doubted = names_rank && matches!(edit.edit, Edit::Rank(_));
+        let holds_for = if is_doubted {
+            DOUBTED_RANK_ACCEPTED_FOR
+        } else {
+            ACCEPTED_FOR
         };
         let is_old = |tested: &Tested| tested.refusal.is_none() && now.duration_since(tested.at) >= holds_for;
         self.tested.lock().get(&edit).is_none_or(is_old)
     }
 
     /// Notes the edits that a request would get if the engine refused none.
-    pub(crate) fn want(&self, edits: impl FnOnce() -> Vec<Edit>) {
+    pub(crate) fn want(&self, edits: impl FnOnce() -> Vec<EditAt>) {
         if self.has_refusals.load(Ordering::Acquire) {
-            let (edits, mut tested) = (edits(), self.tested.lock());
-            for edit in edits {
-                tested.entry(edit).and_modify(|tested| tested.is_wanted = true);
+            let edits = edits();
+            for (known, tested) in self.tested.lock().iter_mut() {
+                tested.is_wanted |= edits.iter().any(|edit| edit.ends_with(*known));
             }
         }
     }
 
-    /// The rejected edits to test again now, each with its API. Only recent requests cause a test: a trainer may have
+    /// Like [`Self::allows`], for a request that needs the edit before it is sent.
+    pub(crate) fn grants(&self, edit: EditAt) -> bool {
+        self.want(|| vec![edit]);
+        self.allows(edit)
+    }
+
+    /// The rejected edits to test again now, each with the API of its probe. Only recent requests cause a test: a trainer may have
     /// released the memory of an idle engine, which then must not generate.
-    pub(crate) fn take_due(&self, now: Instant) -> Vec<(Edit, Option<Endpoint>)> {
+    pub(crate) fn take_due(&self, now: Instant) -> Vec<(EditAt, Option<Endpoint>)> {
         let mut due = Vec::new();
         for (edit, tested) in self.tested.lock().iter_mut() {
             let is_wanted = std::mem::take(&mut tested.is_wanted);
@@ -108,7 +170,7 @@ impl Edits {
     }
 
     /// Re-enables a rejected edit. Another rejection causes a new test.
-    pub(crate) fn lift(&self, edit: Edit) {
+    pub(crate) fn lift(&self, edit: EditAt) {
         let mut tested = self.tested.lock();
         tested.remove(&edit);
         let has_refusals = tested.values().any(|tested| tested.refusal.is_some());
@@ -116,7 +178,7 @@ impl Edits {
     }
 
     /// Records a test. `refusal` is the engine's message.
-    pub(crate) fn record(&self, edit: Edit, endpoint: Option<Endpoint>, refusal: Option<String>) {
+    pub(crate) fn record(&self, edit: EditAt, endpoint: Option<Endpoint>, refusal: Option<String>) {
         let is_refused = refusal.is_some();
         let tested = Tested {
             at: Instant::now(),
@@ -126,7 +188,7 @@ impl Edits {
         };
         self.tested.lock().insert(edit, tested);
         self.has_refusals.fetch_or(is_refused, Ordering::AcqRel);
-        if is_refused && edit != Edit::Salt {
+        if is_refused {
             *self.changed.lock() = Some(Instant::now());
         }
     }
@@ -143,7 +205,7 @@ impl Edits {
     }
 
     /// The refused edits with the engine's messages.
-    pub(crate) fn refusals(&self) -> Vec<(Edit, String)> {
+    pub(crate) fn refusals(&self) -> Vec<(EditAt, String)> {
         let tested = self.tested.lock();
         let refused = tested
             .iter()
@@ -165,11 +227,13 @@ mod tests {
 
     #[test]
     fn refusal_is_tested_again_only_while_requests_want_the_edit() {
-        let (edits, rank) = (Edits::default(), Edit::Rank(2));
+        let (edits, rank) = (Edits::default(), EditAt::rank(2));
         let began = Instant::now();
         edits.record(rank, None, Some("out of range".into()));
-        edits.record(Edit::Usage, None, None);
-        let (later, want) = (Instant::now() + REFUSED_FOR, || edits.want(|| vec![rank, Edit::Usage]));
+        edits.record(Edit::Usage.at(Endpoint::Chat), None, None);
+        let (later, want) = (Instant::now() + REFUSED_FOR, || {
+            edits.want(|| vec![rank, Edit::Usage.at(Endpoint::Chat)])
+        });
         want();
         assert_eq!(edits.take_due(began), [], "the test is recent");
         assert_eq!(edits.take_due(later), [], "the engine is idle");
@@ -184,15 +248,26 @@ mod tests {
 
     #[test]
     fn accepted_edit_is_tested_again_after_a_while() {
-        let (edits, rank) = (Edits::default(), Edit::Rank(2));
+        let (edits, rank) = (Edits::default(), EditAt::rank(2));
         let began = Instant::now();
         edits.record(rank, None, None);
-        edits.record(Edit::Usage, None, None);
-        let needs = |at, names_rank| [rank, Edit::Usage].map(|edit| edits.needs_test(at, edit, names_rank));
+        edits.record(Edit::Usage.at(Endpoint::Chat), None, None);
+        let needs =
+            |at, names_rank| [rank, Edit::Usage.at(Endpoint::Chat)].map(|edit| edits.needs_test(at, edit, names_rank));
         let soon = Instant::now() + DOUBTED_RANK_ACCEPTED_FOR;
         assert_eq!(needs(began, true), [false, false]);
         assert_eq!(needs(soon, false), [false, false]);
         assert_eq!(needs(soon, true), [true, false]);
         assert_eq!(needs(soon + ACCEPTED_FOR, false), [true, true]);
+    }
+
+    #[test]
+    fn refused_class_ends_all_priorities_of_its_api_only() {
+        let edits = Edits::default();
+        edits.record(Edit::Priority(1).at(Endpoint::Chat), None, None);
+        edits.record(Edit::Priority(10).at(Endpoint::Chat), None, Some("too large".into()));
+        assert!(!edits.allows(Edit::Priority(1).at(Endpoint::Chat)));
+        assert!(edits.allows(Edit::Priority(10).at(Endpoint::Completions)));
+        assert!(edits.allows(Edit::Usage.at(Endpoint::Chat)));
     }
 }

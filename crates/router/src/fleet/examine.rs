@@ -77,12 +77,7 @@ pub(crate) async fn survives(fleet: &Fleet, engine: &Engine, upstream: &Upstream
         if let Some(path) = engine.dialect().routes.scheduler_call
             && let Ok((StatusCode::NOT_FOUND, _)) = get(engine, upstream, path, TEST_TIMEOUT).await
         {
-            let trial = Probe {
-                endpoint: Some(crate::body::Endpoint::Completions),
-                is_streamed: false,
-                rank: None,
-                member: None,
-            };
+            let trial = Probe::plain(Some(crate::body::Endpoint::Completions));
             trial.send(engine, upstream, timeout).await;
         }
         check(engine, upstream).await != Liveness::Dead
@@ -108,7 +103,7 @@ async fn test(worker: &Worker, upstream: &Upstream) -> AttemptResult {
     let engine = &worker.engine;
     let (endpoint, is_streamed) = engine.last_failed();
     let trial = Probe {
-        member: (is_streamed && engine.edits.allows(Edit::Usage)).then_some(USAGE),
+        member: (is_streamed && engine.edits.allows(Edit::Usage.at(endpoint))).then_some(USAGE),
         ..Probe::like(worker, endpoint, is_streamed)
     };
     let (observed, _) = trial.send(engine, upstream, TEST_TIMEOUT).await;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cairn_index::Role;
 use cairn_routing::{ExchangeEnd, Observed};
-use http::{Method, StatusCode};
+use http::{HeaderValue, Method, StatusCode};
 use serde_json::json;
 
 use crate::body::Endpoint;
@@ -19,26 +19,38 @@ use crate::upstream::Upstream;
 
 /// A probe: a request for one output token. The prompt is a single token too, so a probe evicts nothing.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Probe {
+pub(crate) struct Probe<'a> {
     /// The API to probe. `None`: SGLang's own check, which also works on engines that only compute prompts or only
     /// decode.
     pub endpoint: Option<Endpoint>,
+    /// Whether `/v1/responses` and `/v1/messages` are probed themselves. Otherwise a chat stands for them.
+    pub is_exact: bool,
     pub is_streamed: bool,
     /// The value of the rank's header.
     pub rank: Option<u32>,
     /// An additional member of the body: key and JSON value.
-    pub member: Option<(&'static str, &'static str)>,
+    pub member: Option<(&'a str, &'a str)>,
 }
 
-impl Probe {
+impl Probe<'_> {
+    /// A probe without a rank or an additional member.
+    pub(crate) fn plain(endpoint: Option<Endpoint>) -> Self {
+        Self {
+            endpoint,
+            is_exact: false,
+            is_streamed: false,
+            rank: None,
+            member: None,
+        }
+    }
+
     /// For a worker, in the API of a client's request.
     pub(crate) fn like(worker: &Worker, endpoint: Endpoint, is_streamed: bool) -> Self {
         let is_half = !worker.dialect().halves_serve_whole() && worker.spec.role != Role::Both;
         Self {
-            endpoint: (!is_half).then_some(endpoint),
             is_streamed,
             rank: worker.rank_header(),
-            member: None,
+            ..Self::plain((!is_half).then_some(endpoint))
         }
     }
 
@@ -65,11 +77,15 @@ impl Probe {
         let (endpoint, path, rest) = match self.endpoint {
             None => (Endpoint::Other, "/health_generate", ""),
             Some(Endpoint::Embeddings) => (Endpoint::Embeddings, "/v1/embeddings", r#""input":"1""#),
-            Some(Endpoint::Chat | Endpoint::Responses | Endpoint::Messages) => (
-                Endpoint::Chat,
-                "/v1/chat/completions",
-                r#""messages":[{"role":"user","content":"1"}],"max_tokens":1"#,
+            Some(Endpoint::Responses) if self.is_exact => (
+                Endpoint::Responses,
+                "/v1/responses",
+                r#""input":"1","max_output_tokens":1,"store":false"#,
             ),
+            Some(Endpoint::Messages) if self.is_exact => (Endpoint::Messages, "/v1/messages", CHAT),
+            Some(Endpoint::Chat | Endpoint::Responses | Endpoint::Messages) => {
+                (Endpoint::Chat, "/v1/chat/completions", CHAT)
+            }
             Some(Endpoint::Completions | Endpoint::Generate | Endpoint::Tokens | Endpoint::Other) => (
                 Endpoint::Completions,
                 "/v1/completions",
@@ -92,6 +108,13 @@ impl Probe {
         request
             .set
             .extend(self.rank.map(|rank| (DATA_PARALLEL_RANK, rank.into())));
+        // As for a client's request: Anthropic's format has no such member.
+        if let (Endpoint::Messages, Some(("priority", value))) = (endpoint, self.member)
+            && let Some(name) = engine.dialect().accepts.priority_header
+            && let Ok(value) = HeaderValue::from_str(value)
+        {
+            request.set.insert(name, value);
+        }
         let expected = Expected {
             endpoint,
             // A parser may swallow the token, so only a stream's usage event proves the output.
@@ -102,6 +125,9 @@ impl Probe {
         (request, expected)
     }
 }
+
+/// The prompt and the limit of a probe in the form of a chat.
+const CHAT: &str = r#""messages":[{"role":"user","content":"1"}],"max_tokens":1"#;
 
 /// The member that requests the usage of a stream.
 pub(crate) const USAGE: (&str, &str) = ("stream_options", r#"{"include_usage":true}"#);

@@ -2,6 +2,7 @@
 
 mod adapters;
 mod caches;
+mod edits;
 mod features;
 mod groups;
 mod limits;
@@ -30,7 +31,6 @@ use serde_json::{Value, json};
 
 use crate::config::Config;
 use crate::fleet::Fleet;
-use crate::fleet::edits::Edit;
 use crate::fleet::pool::{Group, Pool, Worker};
 use crate::metrics::{FindingLabels, PoolLabel};
 use crate::operator::{Operator, credentials};
@@ -216,7 +216,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
                 ),
                 Some(_) | None => of_worker(worker, condition, &mut findings),
             }
-            of_edits(worker, &mut findings);
+            edits::check(pool, worker, &mut findings);
             caches::check(worker, &mut findings);
             caches::check_hits(worker, condition.hits, &mut findings);
             transfers::check(worker, &mut findings);
@@ -270,40 +270,6 @@ fn of_quarantine(operator: &Operator, findings: &mut Findings) {
             "quarantined",
             format!("request {id}{} was on several engines when they died, so it is refused", tenant.unwrap_or_default()),
             "read those engines' logs, and have the client change the request; it is accepted again after quarantine_ms",
-        );
-    }
-}
-
-fn of_edits(worker: &Worker, findings: &mut Findings) {
-    for (edit, message) in worker.engine.edits.refusals() {
-        let (severity, what, change) = match edit {
-            Edit::Rank(rank) if rank != worker.spec.rank => continue,
-            Edit::Rank(_) => (
-                WARNING,
-                "the header of this rank, so it chooses a rank itself",
-                "check that `ranks` is the engine's number of data-parallel ranks",
-            ),
-            Edit::Usage => (
-                WARNING,
-                "`stream_options`, so the router learns no usage of its streams",
-                "upgrade the engine",
-            ),
-            Edit::Priority => (
-                WARNING,
-                "`priority`, so it gets no classes",
-                "start it with priority scheduling, or set engine_priorities = false",
-            ),
-            Edit::Salt => (
-                ERROR,
-                "`cache_salt`, so it fails all requests of tenants",
-                "upgrade the engine",
-            ),
-        };
-        findings.add(
-            severity,
-            "edit_refused",
-            format!("it refuses {what} ({message})"),
-            change,
         );
     }
 }

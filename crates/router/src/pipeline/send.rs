@@ -8,8 +8,9 @@ use cairn_telemetry::{KeyValue, propagation};
 use http::{HeaderMap, HeaderName, Uri, header};
 
 use crate::body::{EditPlan, Edited, Endpoint, edit, form};
+use crate::config::IgnoredSalt;
 use crate::error::ApiError;
-use crate::fleet::edits::Edit;
+use crate::fleet::edits::{Edit, EditAt};
 use crate::fleet::engine_request::EngineRequest;
 use crate::fleet::pool::Worker;
 use crate::fleet::probe::Probe;
@@ -50,20 +51,11 @@ impl Attempt<'_> {
     pub(crate) fn edits(&self, worker: &Worker) -> EditPlan {
         let parsed = &self.request.parsed;
         let dialect = worker.dialect();
-        let has_salt = parsed.endpoint != Endpoint::Other || dialect.salt.at_other_paths;
         let mut extra = self.rank_at(worker);
-        let has_own_id = || {
-            self.request
-                .body
-                .members()
-                .iter()
-                .any(|member| member.key == "request_id")
-        };
-        if parsed.endpoint == Endpoint::Responses && (parsed.tenant.is_some() || !has_own_id()) {
+        if self.needs_response_id() && self.allows(worker, Edit::ResponseId) {
             let tenant = parsed.tenant.as_ref().map(|tenant| tenant.name.as_str());
             extra.push(("request_id", stored_responses::new_id(&worker.engine, tenant)));
         }
-        let allows = |edit| worker.engine.edits.allows(edit);
         extra.extend(
             self.priority_at(worker)
                 .map(|priority| ("priority", priority.to_string())),
@@ -73,10 +65,10 @@ impl Attempt<'_> {
             has_default_usage: worker.engine.has_default_usage(),
             removes_ids: parsed.tenant.is_some()
                 && (dialect.accepts.request_ids || parsed.endpoint == Endpoint::Responses),
-            cache_salt: parsed.salt_to_send(worker.spec.description.salt).filter(|_| has_salt),
+            cache_salt: self.salt_at(worker),
             model: self.model_at(worker),
             renames: parsed.own_names.as_ref().and_then(|names| names.renames.clone()),
-            request_usage: self.needs_usage() && allows(Edit::Usage),
+            request_usage: self.needs_usage() && self.allows(worker, Edit::Usage),
             replaced: Vec::from_iter(self.asks_for_ids(worker).then(|| ("return_token_ids", "true".into()))),
             extra,
             ..EditPlan::default()
@@ -85,7 +77,43 @@ impl Attempt<'_> {
 
     /// Whether a request to a worker may ask for the token ids of prompt and answer.
     pub(crate) fn asks_for_ids(&self, worker: &Worker) -> bool {
+        self.needs_token_ids(worker) && self.allows(worker, Edit::TokenIds)
+    }
+
+    /// Whether a worker isn't known to refuse an edit of this request.
+    fn allows(&self, worker: &Worker, edit: Edit) -> bool {
+        worker.engine.edits.allows(edit.at(self.request.parsed.endpoint))
+    }
+
+    fn needs_token_ids(&self, worker: &Worker) -> bool {
         self.exchange.wants_ids && worker.dialect().accepts.return_token_ids
+    }
+
+    /// Whether the router chooses the id of a stored response.
+    fn needs_response_id(&self) -> bool {
+        let parsed = &self.request.parsed;
+        let has_own_id = || {
+            let members = self.request.body.members();
+            members.iter().any(|member| member.key == "request_id")
+        };
+        parsed.endpoint == Endpoint::Responses && (parsed.tenant.is_some() || !has_own_id())
+    }
+
+    /// Whether the engines of a worker's family have `cache_salt` at the request's path.
+    fn takes_salt(&self, worker: &Worker) -> bool {
+        self.request.parsed.endpoint != Endpoint::Other || worker.dialect().salt.at_other_paths
+    }
+
+    /// The `cache_salt` for a worker; `None` if the body's stays.
+    fn salt_at(&self, worker: &Worker) -> Option<String> {
+        let salt = self.request.parsed.salt_to_send(worker.spec.description.salt)?;
+        // A request fails rather than share a cache without the operator's consent, or load the files of other weights.
+        let may_share = || {
+            let pool = &self.request.routing.at(worker.id).pool;
+            pool.settings.ignored_salt == IgnoredSalt::Accept && !worker.has_own_salt()
+        };
+        let is_sent = self.takes_salt(worker) && (self.allows(worker, Edit::Salt) || !may_share());
+        is_sent.then_some(salt)
     }
 
     /// The class that engines get as the priority.
@@ -101,7 +129,7 @@ impl Attempt<'_> {
     /// The priority class as the `priority` value for a worker's engine.
     fn priority_at(&self, worker: &Worker) -> Option<i64> {
         let class = self.class()?;
-        if !worker.engine.edits.allows(Edit::Priority) {
+        if !self.allows(worker, Edit::Priority(class)) {
             return None;
         }
         Some(worker.priorities().orient(class.into()))
@@ -112,15 +140,20 @@ impl Attempt<'_> {
     }
 
     /// The edits that the router adds for a worker whose engine rejects nothing.
-    fn wanted_edits(&self, worker: &Worker) -> Vec<Edit> {
+    fn wanted_edits(&self, worker: &Worker) -> Vec<EditAt> {
         let parsed = &self.request.parsed;
         let made = [
             (worker.spec.ranks > 1).then_some(Edit::Rank(worker.spec.rank)),
             self.needs_usage().then_some(Edit::Usage),
-            self.class().map(|_| Edit::Priority),
-            parsed.tenant.as_ref().map(|_| Edit::Salt),
+            self.class().map(Edit::Priority),
+            (parsed.tenant.is_some() && self.takes_salt(worker)).then_some(Edit::Salt),
+            self.needs_token_ids(worker).then_some(Edit::TokenIds),
+            self.needs_response_id().then_some(Edit::ResponseId),
         ];
-        made.into_iter().flatten().collect()
+        made.into_iter()
+            .flatten()
+            .map(|edit| edit.at(parsed.endpoint))
+            .collect()
     }
 
     /// Tests whether a worker has rejected the request for something that the router added. `message` is the engine's,
@@ -131,9 +164,14 @@ impl Attempt<'_> {
         message: &[u8],
         upstream: &Upstream,
     ) -> impl Future<Output = ()> + use<> {
-        let made = self.wanted_edits(worker);
+        let mut made = self.wanted_edits(worker);
+        let endpoint = self.request.parsed.endpoint;
+        let is_pair = self.request.routing.may_split && worker.dialect().halves_serve_whole();
+        if is_pair || worker.is_readable() {
+            made.push(Edit::Transfer.at(endpoint));
+        }
         let names_rank = edit_tests::names_rank(message);
-        let like = Probe::like(worker, self.request.parsed.endpoint, false);
+        let like = Probe::like(worker, endpoint, false);
         let engine = worker.engine.clone();
         let upstream = upstream.clone();
         async move { edit_tests::test(&engine, &upstream, like, &made, names_rank).await }

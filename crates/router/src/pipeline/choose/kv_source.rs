@@ -9,12 +9,14 @@ use cairn_routing::{Choice, Plan, Reuse, ReuseByWorker};
 use serde_json::json;
 
 use crate::body::Endpoint;
+use crate::fleet::edits::Edit;
 use crate::fleet::engines::Health;
 use crate::fleet::pool::{Pool, Worker};
 
 /// The workers that other workers of the pool can fetch a prompt's blocks from.
 pub(crate) struct KvSource<'a> {
     pool: &'a Pool,
+    endpoint: Endpoint,
     /// For each revision and transfer domain, the worker with the longest cached prefix, and the prefix length in tokens. Engines copy the
     /// blocks of each prompt to CPU memory at once, so blocks that the index lists for the GPU count.
     longest: Vec<(&'a Worker, u32)>,
@@ -47,13 +49,20 @@ impl<'a> KvSource<'a> {
                 None => longest.push((worker, tokens)),
             }
         }
-        (!longest.is_empty()).then_some(Self { pool, longest })
+        (!longest.is_empty()).then_some(Self {
+            pool,
+            endpoint,
+            longest,
+        })
     }
 
     /// The worker from which `reader` would fetch, and that worker's cached tokens.
     fn of(&self, reader: WorkerId) -> Option<(&'a Worker, u32)> {
         let reader = worker_of(self.pool, reader)?;
         if !reader.is_readable() || reader.spec.role == Role::Prefill {
+            return None;
+        }
+        if !reader.engine.edits.grants(Edit::Transfer.at(self.endpoint)) {
             return None;
         }
         let equal = self.longest.iter().filter(|(source, _)| source.can_exchange_kv(reader));

@@ -16,6 +16,7 @@ use super::options::{Options, has_media};
 use crate::body::EditPlan;
 use crate::error::ApiError;
 use crate::fleet::Fleet;
+use crate::fleet::edits::Edit;
 use crate::metrics::interruption::Interruption;
 use crate::output::recorder::Recording;
 use crate::pipeline::admit::body_memory::HeldBody;
@@ -206,10 +207,11 @@ impl Standby {
             request.routing.max_tokens = options.tokens_left(cut.carried).map(count);
             // Prefill and decode engines would both need the ids.
             request.routing.may_split = false;
+            let edit = Edit::TokenIds.at(request.parsed.endpoint);
             let is_equal = |fleet: &Fleet, id| {
-                let returns_ids = fleet
-                    .worker(id)
-                    .is_some_and(|(_, other)| other.dialect().accepts.return_token_ids);
+                let returns_ids = fleet.worker(id).is_some_and(|(_, other)| {
+                    other.dialect().accepts.return_token_ids && other.engine.edits.allows(edit)
+                });
                 returns_ids && variant_of(&proxy, id) == Some(variant)
             };
             let others = fleet.workers().map(|(_, other)| other.id);

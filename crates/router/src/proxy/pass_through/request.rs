@@ -68,7 +68,7 @@ pub(super) fn build(
     let needs_usage = (exchange.journal.followed.is_some() || exchange.journal.trial.is_some())
         && parsed.streamed
         && StreamFormat::of(parsed.endpoint) == StreamFormat::Chunks
-        && engines().all(|engine| engine.edits.allows(Edit::Usage));
+        && engines().all(|engine| engine.edits.allows(Edit::Usage.at(parsed.endpoint)));
     let members = body.members();
     if members.is_empty() || !(is_tenant || needs_usage || pool.salt.is_some()) {
         return Ok((request, false));

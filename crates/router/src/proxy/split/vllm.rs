@@ -13,6 +13,7 @@ use super::redaction::Redaction;
 use super::release::Blocks;
 use crate::body::Endpoint;
 use crate::error::ApiError;
+use crate::fleet::edits::Edit;
 use crate::fleet::examine::survives;
 use crate::fleet::pool::Worker;
 use crate::output::fault::Fault;
@@ -70,6 +71,21 @@ impl SplitProtocol for Vllm {
         attempt: &Attempt<'_>,
         reservation: &Reservation,
     ) -> Result<(Outcome, &'static str), ApiError> {
+        let hand_over = HandOver {
+            upstream,
+            decode,
+            attempt,
+        };
+        let edit = Edit::Transfer.at(attempt.request.parsed.endpoint);
+        if [prefill, decode]
+            .map(|worker| worker.engine.edits.grants(edit))
+            .contains(&false)
+        {
+            reservation.prefill_done(None);
+            reservation.skip_transfer();
+            reservation.transfer_failed();
+            return finish(hand_over, None, reservation).await;
+        }
         let transfer = Transfer::from(prefill);
         let computed = match run_prefill(upstream, prefill, attempt, transfer.as_ref(), reservation).await? {
             Prefill::Done(computed) => computed,
@@ -96,11 +112,6 @@ impl SplitProtocol for Vllm {
         };
         let cached = computed.cached;
         let has_ended_turn = computed.has_ended_turn;
-        let hand_over = HandOver {
-            upstream,
-            decode,
-            attempt,
-        };
         let blocks = blocks_of(hand_over, prefill, transfer, computed).await;
         let transfers = blocks.is_ok();
         reservation.prefill_done(if transfers { cached } else { None });
@@ -117,12 +128,21 @@ impl SplitProtocol for Vllm {
                 reservation.transfer_failed();
             }
         }
-        let outcome = run_decode(hand_over, blocks.as_ref().ok(), reservation).await?;
-        if outcome.sent.is_err() || has_broken(&outcome.sent) {
-            return Ok((outcome, "decode_failed"));
-        }
-        Ok((outcome, if transfers { "done" } else { "no_transfer" }))
+        finish(hand_over, blocks.as_ref().ok(), reservation).await
     }
+}
+
+/// Runs the decode request, and names the result of the split. Without `blocks`, the decode engine computes the prompt.
+async fn finish(
+    hand_over: HandOver<'_>,
+    blocks: Option<&Blocks>,
+    reservation: &Reservation,
+) -> Result<(Outcome, &'static str), ApiError> {
+    let outcome = run_decode(hand_over, blocks, reservation).await?;
+    if outcome.sent.is_err() || has_broken(&outcome.sent) {
+        return Ok((outcome, "decode_failed"));
+    }
+    Ok((outcome, if blocks.is_some() { "done" } else { "no_transfer" }))
 }
 
 async fn run_prefill(
