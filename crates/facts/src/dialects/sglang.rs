@@ -57,6 +57,7 @@ pub(super) const DIALECT: Dialect = Dialect {
             are_ignored: false,
             low_first: false,
             default: None,
+            is_fraction: false,
         },
         priority_header: Some("x-override-priority"),
         priority_header_variable: Some("SGLANG_ENABLE_REQUEST_HEADER_OVERRIDES"),

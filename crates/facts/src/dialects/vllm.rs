@@ -57,6 +57,7 @@ pub(super) const DIALECT: Dialect = Dialect {
             are_ignored: false,
             low_first: true,
             default: Some(0),
+            is_fraction: false,
         },
         priority_header: Some("x-vllm-priority"),
         priority_header_variable: None,

@@ -76,7 +76,7 @@ fn value_of(engine: &Engine, edit: Edit) -> String {
         Edit::Usage => USAGE.1.to_owned(),
         Edit::Priority(class) => {
             let priorities = engine.priorities().unwrap_or(engine.dialect().accepts.priority);
-            priorities.orient(class.into()).to_string()
+            priorities.of_class(class)
         }
         Edit::Salt => r#""cairn""#.to_owned(),
         Edit::TokenIds => "true".to_owned(),

@@ -56,10 +56,7 @@ impl Attempt<'_> {
             let tenant = parsed.tenant.as_ref().map(|tenant| tenant.name.as_str());
             extra.push(("request_id", stored_responses::new_id(&worker.engine, tenant)));
         }
-        extra.extend(
-            self.priority_at(worker)
-                .map(|priority| ("priority", priority.to_string())),
-        );
+        extra.extend(self.priority_at(worker).map(|priority| ("priority", priority)));
         EditPlan {
             removes_priority: parsed.priority.is_some(),
             has_default_usage: worker.engine.has_default_usage(),
@@ -127,12 +124,12 @@ impl Attempt<'_> {
     }
 
     /// The priority class as the `priority` value for a worker's engine.
-    fn priority_at(&self, worker: &Worker) -> Option<i64> {
+    fn priority_at(&self, worker: &Worker) -> Option<String> {
         let class = self.class()?;
         if !self.allows(worker, Edit::Priority(class)) {
             return None;
         }
-        Some(worker.priorities().orient(class.into()))
+        Some(worker.priorities().of_class(class))
     }
 
     fn needs_usage(&self) -> bool {
@@ -271,8 +268,9 @@ impl Attempt<'_> {
             if self.request.parsed.endpoint == Endpoint::Messages
                 && let Some(priority) = self.priority_at(worker)
                 && let Some(name) = header_of(worker.dialect())
+                && let Ok(value) = priority.try_into()
             {
-                set.insert(name, priority.into());
+                set.insert(name, value);
             }
         }
         worker.engine.edits.want(|| self.wanted_edits(worker));

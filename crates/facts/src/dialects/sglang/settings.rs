@@ -203,6 +203,7 @@ fn events(info: &ServerInfo) -> Events {
 
 fn priorities(info: &ServerInfo) -> Priorities {
     Priorities {
+        is_fraction: false,
         are_ignored: info.get("enable_priority_scheduling") == false,
         low_first: info.get("schedule_low_priority_values_first") == true,
         default: info.get("default_priority_value").as_i64(),

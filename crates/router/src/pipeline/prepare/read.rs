@@ -62,7 +62,7 @@ impl Preparer {
         let mut variants = target.variants();
         let pool = variants.next().unwrap_or(target.pool);
         self.join_pool(&mut parsed, &pool.name, head, journal.as_deref_mut());
-        self.follow_priority(&mut parsed, target.pool, head, fields.priority);
+        self.follow_priority(&mut parsed, target.pool, head, (body, fields.priority));
         let selected = options.policy.or(selected_policy(&self.config, &head.headers)?);
         parsed.account = journal.as_mut().map(|journal| {
             let account = self
@@ -118,7 +118,13 @@ impl Preparer {
     }
 
     /// Gives a request the urgency of its `priority`.
-    fn follow_priority(&self, parsed: &mut Parsed, pool: &Pool, head: &RequestHead, in_body: Option<i64>) {
+    fn follow_priority(
+        &self,
+        parsed: &mut Parsed,
+        pool: &Pool,
+        head: &RequestHead,
+        in_body: (&ScannedBody, Option<i64>),
+    ) {
         let queue = head.queue(&self.config);
         let Some(priority) = Priority::of(queue, pool, (Some(parsed.endpoint), &head.headers), in_body) else {
             return;

@@ -66,7 +66,7 @@ impl Preparer {
         // A trainer's clients don't retry.
         if !self.config.training.enabled
             && let Some(pool) = pool.or_else(|| fleet.only_pool())
-            && let Some(priority) = Priority::of(queue, pool, (head.endpoint, &head.headers), fields.priority)
+            && let Some(priority) = Priority::of(queue, pool, (head.endpoint, &head.headers), (body, fields.priority))
         {
             party.urgency = priority.urgency();
             party.has_higher_urgency = self.urgencies.has_higher(party.owner, pool, priority, head.received);

@@ -7,7 +7,7 @@ use cairn_facts::{Dialect, Priorities};
 use http::HeaderMap;
 use parking_lot::Mutex;
 
-use crate::body::Endpoint;
+use crate::body::{Endpoint, ScannedBody};
 use crate::config::QueueConfig;
 use crate::fleet::pool::Pool;
 
@@ -24,12 +24,12 @@ pub(super) struct Priority {
 }
 
 impl Priority {
-    /// `None` if classes replace the field, or the pool's engines ignore it or disagree.
+    /// `None` if classes replace the field, or the pool's engines ignore it or disagree. `integer` is the field, if it is one.
     pub(super) fn of(
         queue: &QueueConfig,
         pool: &Pool,
         (endpoint, headers): (Option<Endpoint>, &HeaderMap),
-        in_body: Option<i64>,
+        (body, integer): (&ScannedBody, Option<i64>),
     ) -> Option<Self> {
         if !queue.classes.is_empty() {
             return None;
@@ -42,8 +42,10 @@ impl Priority {
         // Anthropic's format has no such member.
         let in_body = if endpoint == Some(Endpoint::Messages) {
             None
+        } else if rules.is_fraction {
+            Priorities::of_fraction(&body.value("priority"))
         } else {
-            in_body
+            integer
         };
         let sent = pool.dialects().find_map(in_header).or(in_body);
         Some(Self { sent, rules })
