@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use cairn_blocks::BlockSize;
-use cairn_index::{DegradedReason, SourceSpec, Tier};
+use cairn_index::{DegradedReason, EngineType, SourceSpec, Tier};
 use cairn_ingest::{AuditOutcome, CacheTraits, Effect, Served, Source, SourceConfig};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -60,6 +60,8 @@ pub struct SourcePlan {
     pub capacity_blocks: u64,
     /// Whether prompts may contain images or other media.
     pub multimodal: bool,
+    /// The engine's family, if its events have the salt only in their hashes.
+    pub hashes_salts: Option<EngineType>,
     /// Event sockets; `None` if the source has no events.
     pub events: Option<EventSource>,
 }
@@ -141,13 +143,17 @@ type Progress = (Option<u64>, u64, Option<u64>);
 
 impl SourceTask {
     fn new(plan: SourcePlan, view: watch::Receiver<EngineView>, context: SourceContext) -> Self {
-        let settings = format!(
+        let mut settings = format!(
             "{} {} {:?} {}",
             plan.pool,
             plan.block_size.tokens(),
             plan.tiers,
             plan.multimodal
         );
+        if let Some(engine) = plan.hashes_salts {
+            // A checkpoint of an agent that took the engine for another family has salted blocks under unsalted keys.
+            settings.extend([" ", engine.as_str()]);
+        }
         let checkpoint = CheckpointFile::new(
             &context.checkpoints,
             &plan.local_name,

@@ -6,6 +6,7 @@
 use serde_json::Value;
 
 use crate::api::Route;
+use crate::hashed_salts::HashedSalts;
 use crate::metrics::MetricNames;
 use crate::priorities::Priorities;
 use crate::salt_gaps::ReleaseNumber;
@@ -142,6 +143,12 @@ pub struct SaltRules {
     pub(crate) assumed_release: ReleaseNumber,
     /// Whether the paths that routers don't read accept the member.
     pub at_other_paths: bool,
+    /// The gaps at which the engine rejects the member, so that routers don't add it.
+    pub rejected_at: &'static [&'static str],
+    /// Further gaps of some models. They hold until the [settings](crate::Settings::model_obeys_salt) show another model.
+    pub(crate) gaps_of_some_models: &'static [&'static str],
+    /// `None` if KV events name the salt.
+    pub in_hashes: Option<&'static HashedSalts>,
 }
 
 impl SaltRules {
@@ -164,6 +171,8 @@ pub struct Names {
     pub loads_on_demand: bool,
     /// Whether the metrics page has the adapter slots without a flag.
     pub shows_slots: bool,
+    /// The member that selects an adapter instead, if the engine lists none.
+    pub adapter_member: Option<&'static str>,
 }
 
 /// The data-parallel ranks of an engine.

@@ -24,6 +24,7 @@ mod dialect;
 mod dialects;
 mod event_flags;
 mod events;
+mod hashed_salts;
 mod loads;
 mod metrics;
 mod models;
@@ -46,6 +47,7 @@ pub use dialect::{
 pub use dialects::{dialect, recognize, titles};
 pub use event_flags::EventFlags;
 pub use events::{Events, Sockets};
+pub use hashed_salts::HashedSalts;
 pub use loads::{Load, Loads};
 pub use metrics::{AdapterSlots, CpuReaders, EngineMetrics, MAX_RANKS, RankMetrics, missing_metrics};
 pub use models::{Adapter, Models};

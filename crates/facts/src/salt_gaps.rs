@@ -10,6 +10,9 @@ pub type ReleaseNumber = [u32; 3];
 /// The first release that obeys the salt, if no known release does.
 pub(crate) const NEVER: ReleaseNumber = [u32::MAX; 3];
 
+/// Stands for that release in a row that holds only for some models.
+const BY_MODEL: ReleaseNumber = [u32::MAX, 0, 0];
+
 /// A family, the first release that obeys the salt, and the paths at which earlier releases ignore it.
 type Row = (EngineType, ReleaseNumber, &'static [&'static str]);
 
@@ -17,6 +20,7 @@ const ROWS: usize = {
     let (mut rows, mut at) = (0, 0);
     while at < EngineType::ALL.len() {
         rows += dialect(EngineType::ALL[at]).salt.gaps.len();
+        rows += !dialect(EngineType::ALL[at]).salt.gaps_of_some_models.is_empty() as usize;
         at += 1;
     }
     rows
@@ -31,6 +35,10 @@ const GAPS: [Row; ROWS] = {
         while let [(obeyed_since, paths), rest @ ..] = gaps {
             all[row] = (EngineType::ALL[at], *obeyed_since, *paths);
             gaps = rest;
+            row += 1;
+        }
+        if let paths @ [_, ..] = dialect(EngineType::ALL[at]).salt.gaps_of_some_models {
+            all[row] = (EngineType::ALL[at], BY_MODEL, paths);
             row += 1;
         }
         at += 1;
@@ -55,6 +63,14 @@ impl SaltGaps {
         let rows = GAPS.iter().enumerate();
         let own = rows.filter(|(_, (of, obeyed_since, _))| *of == engine_type && release < *obeyed_since);
         Self(own.map(|(row, _)| 1 << row).sum())
+    }
+
+    /// The gaps that remain for a [model that obeys the salt](crate::Settings::model_obeys_salt).
+    #[must_use]
+    pub fn of_all_models(self) -> Self {
+        let rows = GAPS.iter().enumerate();
+        let by_model = rows.filter(|(_, (_, obeyed_since, _))| *obeyed_since == BY_MODEL);
+        Self(by_model.fold(self.0, |gaps, (row, _)| gaps & !(1 << row)))
     }
 
     /// The gaps of both.

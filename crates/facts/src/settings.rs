@@ -55,6 +55,8 @@ pub struct Settings {
     pub truncates: bool,
     /// What changes the prompts of chats.
     pub chat: ChatSettings,
+    /// Whether the model is free of the gaps in the salt that only some models have on this family's engines.
+    pub model_obeys_salt: bool,
     /// How the engine reads `priority`; `None` if it doesn't say.
     pub priorities: Option<Priorities>,
     /// The last answer of a route that is slow at first.

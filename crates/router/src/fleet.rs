@@ -37,6 +37,7 @@ pub(crate) mod properties;
 pub(crate) mod revision;
 pub(crate) mod routers;
 pub(crate) mod routing_core;
+pub(crate) mod salt_hashing;
 pub(crate) mod salts;
 pub(crate) mod sections;
 pub(crate) mod store_check;

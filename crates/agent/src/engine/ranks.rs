@@ -82,6 +82,7 @@ impl Ranks {
                 tiers: TIERS.to_vec(),
                 capacity_blocks: facts.settings.cache.blocks,
                 multimodal: self.config.multimodal,
+                hashes_salts: dialect(facts.engine_type).salt.in_hashes.map(|_| facts.engine_type),
                 events: events.clone(),
             };
             let spec = Arc::new(self.spec(facts, &plan, advertised, number, salt));

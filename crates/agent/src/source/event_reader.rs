@@ -1,6 +1,7 @@
 //! Reads one engine rank's event and replay sockets, decodes the messages and passes them to the ingest core.
 
-use cairn_ingest::{Millis, ReplayEnd, Source};
+use cairn_facts::{HashedSalts, dialect};
+use cairn_ingest::{EngineEvent, EventBatch, Millis, ReplayEnd, Source};
 
 use super::{SourceContext, SourcePlan};
 use crate::config::Limits;
@@ -33,6 +34,7 @@ impl Input {
 
 pub(super) struct EventReader {
     events: Option<EventSource>,
+    hashed_salts: Option<&'static HashedSalts>,
     limits: Limits,
     bound_sockets: BoundSockets,
     live: Option<Subscription>,
@@ -51,6 +53,7 @@ impl EventReader {
     pub(super) fn new(plan: &SourcePlan, context: &SourceContext) -> Self {
         Self {
             events: plan.events.clone(),
+            hashed_salts: plan.hashes_salts.and_then(|engine| dialect(engine).salt.in_hashes),
             limits: context.limits,
             bound_sockets: context.bound_sockets.clone(),
             live: None,
@@ -149,6 +152,22 @@ impl EventReader {
         has_messages
     }
 
+    /// Decodes a message. The first event of a salted chain gets a salt, if the engine's events name none.
+    fn decode(&self, seq: u64, payload: &[u8]) -> EventBatch {
+        let mut batch = wire::decode(seq, payload);
+        let Some(salts) = self.hashed_salts else { return batch };
+        for event in &mut batch.events {
+            if let EngineEvent::Stored(stored) = event
+                && stored.parent.is_none()
+                && let Some(hash) = stored.hashes.first()
+                && let Some(block) = stored.tokens.get(..stored.block_size as usize)
+            {
+                stored.cache_salt = salts.of_event(hash.0, block).map(Into::into);
+            }
+        }
+        batch
+    }
+
     fn apply_one(
         &mut self,
         core: &mut Source,
@@ -159,7 +178,7 @@ impl EventReader {
     ) {
         match input {
             Input::Live(SocketEvent::Message(message)) => match wire::live_frames(&message.frames) {
-                Ok(frames) => core.live(now, wire::decode(frames.seq, frames.payload)),
+                Ok(frames) => core.live(now, self.decode(frames.seq, frames.payload)),
                 Err(error) => {
                     self.last_error = Some(error.to_string());
                     context.metrics.skipped.get_or_create(label).inc();
@@ -184,7 +203,7 @@ impl EventReader {
                 self.last_error = Some(format!("event socket: {error}"));
                 core.disconnected(now);
             }
-            Input::Replay(ReplayEvent::Message { seq, payload }) => core.replayed(now, wire::decode(seq, &payload)),
+            Input::Replay(ReplayEvent::Message { seq, payload }) => core.replayed(now, self.decode(seq, &payload)),
             Input::Replay(ReplayEvent::Complete) => core.replay_ended(now, ReplayEnd::Complete),
             Input::Replay(ReplayEvent::Failed(error)) => {
                 tracing::debug!(source = %label.source, %error, "replay failed");

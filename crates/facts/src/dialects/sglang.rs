@@ -98,6 +98,9 @@ pub(super) const DIALECT: Dialect = Dialect {
         assumed_release: [0, 5, 23],
         // They reject unknown fields.
         at_other_paths: false,
+        rejected_at: &[],
+        gaps_of_some_models: &[],
+        in_hashes: None,
     },
     names: Names {
         may_be_several: false,
@@ -105,6 +108,7 @@ pub(super) const DIALECT: Dialect = Dialect {
         adapters_at_other_paths: false,
         loads_on_demand: false,
         shows_slots: false,
+        adapter_member: None,
     },
     ranks: Ranks {
         hide_their_group: false,

@@ -96,6 +96,9 @@ pub(super) const DIALECT: Dialect = Dialect {
         ],
         assumed_release: [0, 32, 0],
         at_other_paths: true,
+        rejected_at: &[],
+        gaps_of_some_models: &[],
+        in_hashes: None,
     },
     names: Names {
         may_be_several: false,
@@ -103,6 +106,7 @@ pub(super) const DIALECT: Dialect = Dialect {
         adapters_at_other_paths: true,
         loads_on_demand: true,
         shows_slots: true,
+        adapter_member: None,
     },
     ranks: Ranks {
         hide_their_group: true,

@@ -14,6 +14,7 @@ use crate::config::PoolConfig;
 use crate::fleet::chat_rules::RuleSet;
 use crate::fleet::engines::Engine;
 use crate::fleet::revision::Revision;
+use crate::fleet::salt_hashing::SaltHashing;
 
 /// Name of the pool of engines whose model isn't known yet.
 pub(crate) const UNKNOWN_POOL: &str = "";
@@ -65,6 +66,8 @@ pub(crate) struct Pool {
     pub salt: Option<u64>,
     /// The paths at which any worker ignores the salt.
     pub salt_gaps: SaltGaps,
+    /// How all workers hash salts; `None` if they differ, or their KV events name the salt.
+    pub salt_hashing: Option<SaltHashing>,
     /// If the engines tokenize or salt differently, a pool for each group of equal engines, the largest first. See [`variants_of`].
     pub variants: Vec<Arc<Pool>>,
 }
@@ -261,6 +264,7 @@ impl Pool {
             variant: 0,
             salt: None,
             salt_gaps: SaltGaps::default(),
+            salt_hashing: None,
             variants: Vec::new(),
         }
     }
@@ -399,6 +403,9 @@ impl Pool {
         self.salt = common_salt(&self.workers);
         let gaps = self.workers.iter().map(|worker| worker.salt_gaps);
         self.salt_gaps = gaps.fold(SaltGaps::default(), SaltGaps::union);
+        let mut hashings = self.workers.iter().map(|worker| SaltHashing::of(&worker.spec));
+        let first = hashings.next().flatten();
+        self.salt_hashing = first.filter(|_| hashings.all(|other| other == first));
         let served: Vec<_> = self
             .workers
             .iter()
@@ -503,7 +510,7 @@ fn find_salt_gaps(workers: &mut [Worker]) {
 }
 
 /// Equal for workers whose block keys have the same salt in each request that is routed by cache.
-fn key_rule(worker: &Worker) -> (Option<u64>, [bool; 5]) {
+fn key_rule(worker: &Worker) -> (Option<u64>, [bool; 5], Option<SaltHashing>) {
     let by_cache = [
         Endpoint::Chat,
         Endpoint::Completions,
@@ -512,7 +519,11 @@ fn key_rule(worker: &Worker) -> (Option<u64>, [bool; 5]) {
         Endpoint::Generate,
     ];
     let is_gap = |endpoint: Endpoint| endpoint.uri().is_some_and(|uri| worker.salt_gaps.contains(uri.path()));
-    (worker.spec.description.salt, by_cache.map(is_gap))
+    (
+        worker.spec.description.salt,
+        by_cache.map(is_gap),
+        SaltHashing::of(&worker.spec),
+    )
 }
 
 /// See [`Pool::salt`].
@@ -540,5 +551,9 @@ fn reported_gaps(worker: &Worker) -> Option<SaltGaps> {
     let version = settings
         .and_then(|settings| settings.version.as_deref())
         .or_else(registered);
-    (settings.is_some() || version.is_some()).then(|| SaltGaps::of(engine_type, version))
+    let gaps = (settings.is_some() || version.is_some()).then(|| SaltGaps::of(engine_type, version))?;
+    Some(match settings.is_some_and(|settings| settings.model_obeys_salt) {
+        true => gaps.of_all_models(),
+        false => gaps,
+    })
 }

@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 use std::time::Instant;
 
-use cairn_facts::SaltGaps;
+use cairn_facts::{SaltGaps, SaltRules};
 
 use crate::body::Endpoint;
 use crate::config::IgnoredSalt;
@@ -42,6 +42,12 @@ impl SaltNeed {
             Some(own) => Cow::Owned(salted(salt, own)),
             None => Cow::Borrowed(salt),
         }
+    }
+
+    /// Whether engines with these rules accept `cache_salt` in the request.
+    pub(crate) fn is_accepted(self, endpoint: Endpoint, rules: &SaltRules) -> bool {
+        let is_rejected = self.path.is_some_and(|path| rules.rejected_at.contains(&path));
+        !is_rejected && (endpoint != Endpoint::Other || rules.at_other_paths)
     }
 
     /// Whether a worker must not get the request: it could load the files of other weights, or the pool's settings forbid the sharing.

@@ -98,7 +98,8 @@ impl Attempt<'_> {
 
     /// Whether the engines of a worker's family have `cache_salt` at the request's path.
     fn takes_salt(&self, worker: &Worker) -> bool {
-        self.request.parsed.endpoint != Endpoint::Other || worker.dialect().salt.at_other_paths
+        let need = self.request.routing.salt_need;
+        need.is_accepted(self.request.parsed.endpoint, &worker.dialect().salt)
     }
 
     /// The `cache_salt` for a worker; `None` if the body's stays.

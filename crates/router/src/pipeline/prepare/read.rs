@@ -207,6 +207,12 @@ impl Preparer {
         {
             request.separate_by(key);
         }
+        if let Some(member) = pool.dialects().find_map(|dialect| dialect.names.adapter_member) {
+            let adapter = reading.body.value(member);
+            if !adapter.is_null() {
+                request.separate_by(&adapter.to_string());
+            }
+        }
         if pool.has_several_models {
             request.separate_by(target.name.unwrap_or_default());
         }

@@ -36,8 +36,10 @@ pub(crate) struct RoutingRequest {
     pub adapter: String,
     /// The cluster's seed of the keys.
     seed: ClusterSeed,
-    /// Key above the first block of each prompt.
+    /// Stands for the pool, the adapter and the salt.
     pub root: BlockKey,
+    /// Key above the first block of the first prompt. It differs from `root` only if the engines hash salts.
+    pub anchor: BlockKey,
     /// Block keys of the first prompt, followed by content keys where the token ids end.
     pub keys: Vec<BlockKey>,
     /// The number of leading `keys` that are block keys.
@@ -128,11 +130,21 @@ impl RoutingRequest {
             Some(_) => KeySource::PartialTokens,
             None => KeySource::Exact,
         };
+        let mut anchor = root;
         for (position, prompt) in tokens.prompts.iter().enumerate() {
-            let chain = Chain::new(root, pool.block_size, prompt, &[]);
+            let above = match pool.salt_hashing.and_then(|hashing| hashing.stand_in(salt, prompt)) {
+                Some(salt) => Namespace {
+                    salt: &salt,
+                    ..namespace
+                }
+                .root(),
+                None => root,
+            };
+            let chain = Chain::new(above, pool.block_size, prompt, &[]);
             let length = u32::try_from(prompt.len()).unwrap_or(u32::MAX);
             if position == 0 {
                 keys = chain.keys;
+                anchor = above;
                 first_prompt_tokens = if tokens.prompts.len() == 1 {
                     prompt_tokens
                 } else {
@@ -183,6 +195,7 @@ impl RoutingRequest {
             seed: fleet.seed,
             adapter: adapter.to_owned(),
             root,
+            anchor,
             keys,
             blocks,
             doubted_keys,
@@ -272,6 +285,7 @@ impl RoutingRequest {
             (request.seed, own.block_size, own.split) == (fleet.seed, pool.block_size, pool.split)
                 && (own.variant, &own.chunk_rules) == (pool.variant, &pool.chunk_rules)
                 && (own.salt, own.salt_gaps) == (pool.salt, pool.salt_gaps)
+                && own.salt_hashing == pool.salt_hashing
                 && own.directories.rules == pool.directories.rules
         });
         self.variants = others;

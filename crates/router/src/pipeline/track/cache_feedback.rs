@@ -56,7 +56,7 @@ impl CacheFeedback {
             file_tokens: choice.predicted.shared,
             reuse: lost_events.then(|| v1::Reused {
                 worker: worker.id.0,
-                root: request.root.0,
+                root: request.anchor.0,
                 keys: keys().map(|key| key.0).collect(),
                 ..v1::Reused::default()
             }),
@@ -172,7 +172,7 @@ fn announce_adapter(request: &RoutingRequest, store: WorkerId, chunk_tokens: u32
     if !keys.is_empty() {
         load_sync.report_reuse(v1::Reused {
             worker: store.0,
-            root: request.root.0,
+            root: request.anchor.0,
             keys,
             ..v1::Reused::default()
         });
@@ -191,7 +191,7 @@ fn prompt_end(request: &RoutingRequest, worker: &Worker, after_response: bool) -
     let skipped = keys.len().saturating_sub(count.min(REUSED_KEYS_MAX));
     Some(v1::Reused {
         worker: worker.id.0,
-        root: request.root.0,
+        root: request.anchor.0,
         end: Some(v1::PromptEnd {
             skipped: skipped as u32,
             keys: keys[skipped..].iter().map(|key| key.0).collect(),

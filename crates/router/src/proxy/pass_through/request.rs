@@ -12,6 +12,7 @@ use crate::fleet::edits::Edit;
 use crate::fleet::engine_request::EngineRequest;
 use crate::fleet::other_routers::OtherRouter;
 use crate::fleet::pool::Pool;
+use crate::fleet::salts::SaltNeed;
 use crate::headers::{API_KEY, FURTHER_KEYS, OVERRIDE_ID};
 use crate::output::sse::StreamFormat;
 use crate::pipeline::admit::body_memory::HeldBody;
@@ -74,7 +75,12 @@ pub(super) fn build(
         return Ok((request, false));
     }
     let takes_ids = pool.dialects().any(|dialect| dialect.accepts.request_ids);
-    let has_salt = parsed.endpoint != Endpoint::Other || pool.dialects().all(|dialect| dialect.salt.at_other_paths);
+    let need = SaltNeed::of(parsed.endpoint, head.uri.path(), &parsed.salt);
+    let has_salt = match parsed.endpoint {
+        Endpoint::Other => pool.dialects().all(|dialect| dialect.salt.at_other_paths),
+        // In a mixed pool, a request fails at one engine rather than lose its salt at another.
+        endpoint => !pool.all_can(|dialect| !need.is_accepted(endpoint, &dialect.salt)),
+    };
     let plan = EditPlan {
         keeps_reserved: !is_tenant,
         cache_salt: parsed.salt_to_send(pool.salt).filter(|_| has_salt),
