@@ -14,7 +14,7 @@ use crate::engine::reject_link_local;
 use crate::engine_http::{EngineHttp, EngineHttpError};
 
 pub use block_watch::BlockWatch;
-pub use cairn_facts::{Advice, ChatRoute, Dialect, EventFlags, Tasks, dialect, titles};
+pub use cairn_facts::{Advice, ChatRoute, Dialect, EventFlags, EventSetup, Tasks, dialect, titles};
 
 /// Why an engine can't be inspected.
 #[derive(Debug, thiserror::Error)]

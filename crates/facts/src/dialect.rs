@@ -190,6 +190,10 @@ pub struct Ranks {
 pub struct EventSetup {
     /// The flag or setting for these endpoints of events and of their replay.
     pub(crate) flag: fn(events: &str, replay: &str) -> String,
+    /// The name of that flag or setting.
+    pub name: &'static str,
+    /// Whether any release reports its sockets. Otherwise the agent's configuration must name them.
+    pub reports_sockets: bool,
     /// Whether the engine takes `tcp://*:0`, listens on IPv6 then, and reports the ports that it got.
     pub(crate) can_choose_ports: bool,
     /// Why an engine may report nothing about its sockets.
@@ -248,6 +252,10 @@ pub struct Advice {
     pub metrics: &'static str,
     /// If responses have no number of cached tokens.
     pub cache_report: &'static str,
+    /// If lost events weren't replayed.
+    pub lost_events: &'static str,
+    /// What enlarges the KV cache.
+    pub larger_cache: &'static str,
     /// If engines tokenize texts differently.
     pub tokenizer: &'static str,
     /// If engines tokenize messages with several parts differently.

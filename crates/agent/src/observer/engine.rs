@@ -240,7 +240,8 @@ fn shown_by_metrics(facts: &EngineFacts, url: &str, page: Option<&EngineMetrics>
     };
     let also = events.map(|problem| format!(". Also, {problem}")).unwrap_or_default();
     let lacks_cache = page.ranks.values().any(|rank| rank.prefix_caching == Some(false));
-    lacks_cache.then(|| format!("prefix caching is off; start the engine with --enable-prefix-caching{also}"))
+    let advice = dialect(facts.engine_type).advice.as_ref()?;
+    lacks_cache.then(|| format!("prefix caching is off; {}{also}", advice.prefix_caching))
 }
 
 /// What to change if an engine publishes no events.

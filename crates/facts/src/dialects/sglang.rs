@@ -117,6 +117,8 @@ pub(super) const DIALECT: Dialect = Dialect {
     },
     events: EventSetup {
         flag: event_flag,
+        name: "--kv-events-config",
+        reports_sockets: true,
         can_choose_ports: false,
         why_unreported: None,
         survey_hint: None,
@@ -130,6 +132,8 @@ pub(super) const DIALECT: Dialect = Dialect {
         prefix_caching: "start the engine without --disable-radix-cache",
         metrics: "start the engine with --enable-metrics",
         cache_report: "start the engine with --enable-cache-report",
+        lost_events: "start the engine with --enable-cache-report and a `replay_endpoint`",
+        larger_cache: "a higher --mem-fraction-static",
         tokenizer: "start all engines of the pool with the same model files and --tokenizer-path",
         content_format: "start all engines of the pool with the same --chat-template",
         hidden_tools: "start all engines of the pool with the same --tool-call-parser",

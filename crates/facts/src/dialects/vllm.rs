@@ -115,6 +115,8 @@ pub(super) const DIALECT: Dialect = Dialect {
     },
     events: EventSetup {
         flag: event_flag,
+        name: "--kv-events-config",
+        reports_sockets: true,
         can_choose_ports: true,
         why_unreported: Some("this vLLM has no route /kv_event_sources (older than 0.31, or KV events are disabled)"),
         survey_hint: Some(SURVEY_HINT),
@@ -128,6 +130,8 @@ pub(super) const DIALECT: Dialect = Dialect {
         prefix_caching: "start the engine with --enable-prefix-caching",
         metrics: "start the engine without --disable-log-stats",
         cache_report: "start the engine with --enable-prompt-tokens-details",
+        lost_events: "start the engine with --enable-prompt-tokens-details and a `replay_endpoint`",
+        larger_cache: "a higher --gpu-memory-utilization",
         tokenizer: "start all engines of the pool with the same model files and --tokenizer",
         content_format: "start the engine without --chat-template-content-format, or all engines with the same value",
         hidden_tools: "start all engines of the pool with or without --exclude-tools-when-tool-choice-none",

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use cairn_agent::EventsConfig;
-use cairn_agent::inspection::{EventFlags, EventSockets, Events, Inspection, dialect};
+use cairn_agent::inspection::{EventFlags, EventSetup, EventSockets, Events, Inspection, dialect};
 use cairn_index::EngineType;
 use cairn_proto::v1::WorkerStatus;
 use serde_json::Value;
@@ -70,6 +70,7 @@ fn check_engine(
     }
     let place = place(&engine.name, rank);
     let flags = EventFlags::new(engine.inspection.engine_type, &engine.name);
+    let setup = &engine.inspection.dialect().events;
     let at = match events {
         Events::At(at) => at,
         Events::Unknown if engine.inspection.is_nim && worker.is_some_and(|worker| worker.reason == "no_events") => {
@@ -82,6 +83,17 @@ fn check_engine(
                     "name the sockets in `events` under [[engine]] in the agent's configuration, and start the container with {}",
                     flags.with_fixed_ports().advice()
                 ),
+            );
+            return true;
+        }
+        Events::Unknown if worker.is_none() && engine.config.events == EventsConfig::Auto && !setup.reports_sockets => {
+            let problem = "the engine doesn't say whether it publishes KV events";
+            findings.add(
+                Severity::Note,
+                "events_off",
+                place,
+                problem,
+                enable_events(setup, flags),
             );
             return true;
         }
@@ -104,7 +116,7 @@ fn check_engine(
             "replay_off",
             &*place,
             "the engine has no replay socket, so blocks whose events are lost stay unknown",
-            format!("add \"replay_endpoint\":\"{replay}\" to the engine's --kv-events-config"),
+            format!("add \"replay_endpoint\":\"{replay}\" to the engine's {}", setup.name),
         );
     }
     if worker.is_some_and(|worker| worker.reason == "no_events") {
@@ -190,6 +202,8 @@ fn check_worker(
     findings: &mut Findings,
 ) {
     let flags = flags_of(worker, inspection, source);
+    let own = dialect(inspection.map_or_else(|| type_of(worker), |engine| engine.engine_type));
+    let setting = own.events.name;
     let ipv6_remedy = match inspection {
         Some(engine) if engine.has_ipv6_events => None,
         Some(_) | None => flags.ipv6_remedy(),
@@ -220,32 +234,31 @@ fn check_worker(
             Severity::Warning,
             "events_off",
             "no KV events are read, so the cache is estimated".to_owned(),
-            format!("start the engine with {}", flags.advice()),
+            enable_events(&own.events, flags),
         ),
         "silent" => (
             Severity::Warning,
             "silent_rank",
             "this data-parallel rank computes prompts, but no KV event of it arrives".to_owned(),
-            "open the rank's event port (the port in --kv-events-config plus the rank) to the agent. If ranks run on several hosts, \
-             name them in `rank_hosts` under [[engine]] in the agent's configuration. For a host with only IPv6, see docs/connect.md#ipv6"
-                .to_owned(),
+            format!("open the rank's event port (the port in {setting} plus the rank) to the agent. If ranks run on several hosts, \
+             name them in `rank_hosts` under [[engine]] in the agent's configuration. For a host with only IPv6, see docs/connect.md#ipv6"),
         ),
         "replaying" => (
             Severity::Warning,
             "events_lost",
             format!("the agent has no connection to the engine's event socket{cause}"),
-            "in the engine's --kv-events-config, write `\"endpoint\":\"tcp://*:PORT\"`: with another address, engines don't listen. \
+            format!("in the engine's {setting}, write `\"endpoint\":\"tcp://*:PORT\"`: with another address, engines don't listen. \
              Check that the agent reaches the port, and `events` under [[engine]] in its configuration. For a host with only IPv6, see \
-             docs/connect.md#ipv6"
-                .to_owned(),
+             docs/connect.md#ipv6"),
         ),
         "gap" => (
             Severity::Note,
             "events_gap",
             "events were lost; the agent is learning the cache from the tokens that the engine reuses".to_owned(),
-            "start the engine with --enable-prompt-tokens-details (SGLang: --enable-cache-report) and a `replay_endpoint`, and the \
-             agent before the engine"
-                .to_owned(),
+            own.advice.as_ref().map_or_else(
+                || "start the agent before the engine".to_owned(),
+                |advice| format!("{}, and the agent before the engine", advice.lost_events),
+            ),
         ),
         "mismatch" => (
             Severity::Warning,
@@ -267,6 +280,15 @@ fn check_worker(
         ),
     };
     findings.add(severity, check, place(&worker.engine_url, worker.rank), problem, change);
+}
+
+/// What to change if no KV events are read.
+fn enable_events(setup: &EventSetup, flags: EventFlags) -> String {
+    let sockets = match setup.reports_sockets {
+        true => "",
+        false => ", and name both sockets in `events` under [[engine]] in the agent's configuration",
+    };
+    format!("start the engine with {}{sockets}", flags.advice())
 }
 
 /// Engines that an agent can't register.

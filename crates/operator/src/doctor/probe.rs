@@ -121,13 +121,15 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
                 ),
                 // Reported by the engine's settings already.
                 (Cached::Tokens(0), _) if engine.inspection.prefix_caching == Some(false) => {}
-                (Cached::Tokens(0), _) => findings.add(
+                (Cached::Tokens(0), Some(advice)) => findings.add(
                     Severity::Warning,
                     "cache_unused",
                     place,
                     "the engine computed a prompt again that it had just served",
-                    "check that prefix caching is on and that the KV cache isn't full: a higher --gpu-memory-utilization (SGLang: \
-                     --mem-fraction-static), or fewer running requests",
+                    format!(
+                        "check that prefix caching is on and that the KV cache isn't full: {}, or fewer running requests",
+                        advice.larger_cache
+                    ),
                 ),
                 (Cached::Tokens(_), _) => {}
             }
