@@ -2,6 +2,7 @@
 
 mod generic;
 mod sglang;
+mod trtllm;
 mod vllm;
 
 use cairn_index::EngineType;
@@ -55,6 +56,7 @@ macro_rules! dialects {
 dialects! {
     Vllm => vllm,
     Sglang => sglang,
+    Trtllm => trtllm,
     Generic => generic,
 }
 

@@ -35,6 +35,8 @@ engine_types! {
     Vllm = ("vllm", Chunks),
     /// SGLang.
     Sglang = ("sglang", Pages),
+    /// TensorRT-LLM.
+    Trtllm = ("trtllm", Chunks),
     /// A server that has OpenAI's API, and shows no sign of another family.
     Generic = ("openai-compatible", Chunks),
 }

@@ -1,0 +1,81 @@
+//! TensorRT-LLM's metric names: `trtllm_*`, from its `metrics/collector.py`.
+//!
+//! A series exists only after its first value. The counters change when a request ends, so they can't show a step's progress.
+//! Ranks and API processes have their own gauges, of which the highest counts.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::metrics::Update::Process as OfProcess;
+use crate::metrics::{MetricNames, Process, RankMetrics, Update, ratio, to_u32, to_u64};
+use crate::prometheus_text::Sample;
+
+pub(super) struct Trtllm;
+
+impl MetricNames for Trtllm {
+    fn updates(&self) -> &'static [(&'static str, Update)] {
+        UPDATES
+    }
+
+    fn process(&self, _sample: &Sample) -> Process {
+        Process {
+            rank: 0,
+            stage: 0,
+            shard: 0,
+        }
+    }
+
+    fn complete(&self, _ranks: &mut BTreeMap<u32, RankMetrics>, _engine: &RankMetrics) {}
+
+    fn missing(&self, names: Option<&BTreeSet<&str>>) -> Vec<&'static str> {
+        let has = |name: &str| names.is_some_and(|names| names.contains(name));
+        let awaits_first_request = names.is_some() && !has(PROMPTS);
+        let lacking = [RUNNING, WAITING, USAGE].into_iter();
+        lacking.filter(|name| !awaits_first_request && !has(name)).collect()
+    }
+}
+
+const RUNNING: &str = "trtllm_num_requests_running";
+const WAITING: &str = "trtllm_num_requests_waiting";
+const USAGE: &str = "trtllm_kv_cache_utilization";
+const PROMPTS: &str = "trtllm_time_to_first_token_seconds_count";
+
+const UPDATES: &[(&str, Update)] = &[
+    (
+        RUNNING,
+        OfProcess(|rank, s| rank.running = rank.running.max(to_u32(s.value))),
+    ),
+    (
+        WAITING,
+        OfProcess(|rank, s| rank.waiting = rank.waiting.max(to_u32(s.value))),
+    ),
+    (
+        USAGE,
+        OfProcess(|rank, s| rank.kv_usage = rank.kv_usage.max(ratio(s.value))),
+    ),
+    (
+        "trtllm_kv_cache_max_blocks",
+        OfProcess(|rank, s| rank.blocks = rank.blocks.max(Some(to_u64(s.value)))),
+    ),
+    (
+        "trtllm_kv_cache_tokens_per_block",
+        OfProcess(|rank, s| rank.block_size = Some(to_u32(s.value)).filter(|size| *size > 0)),
+    ),
+    (PROMPTS, OfProcess(|rank, s| rank.prompts = to_u64(s.value))),
+    (
+        "trtllm_prompt_tokens_total",
+        OfProcess(|rank, s| rank.prefix_queries = to_u64(s.value)),
+    ),
+    (
+        "trtllm_prompt_cached_tokens_total",
+        OfProcess(|rank, s| rank.prefix_hits = to_u64(s.value)),
+    ),
+    (
+        "trtllm_request_prefill_time_seconds_sum",
+        OfProcess(RankMetrics::add_prefill_time),
+    ),
+    ("trtllm_kv_cache_config_info", OfProcess(read_cache_config)),
+];
+
+fn read_cache_config(rank: &mut RankMetrics, sample: &Sample) {
+    rank.prefix_caching = sample.label("enable_block_reuse").map(|value| value == "True");
+}

@@ -1,0 +1,39 @@
+//! Where TensorRT-LLM obeys `cache_salt`, and how the salt enters its block hashes.
+
+use sha2::{Digest, Sha256};
+
+use crate::dialect::SaltRules;
+use crate::hashed_salts::HashedSalts;
+use crate::salt_gaps::NEVER;
+
+pub(super) const RULES: SaltRules = SaltRules {
+    gaps: &[(
+        NEVER,
+        &["/v1/completions", "/v1/embeddings", "/v1/messages", "/v1/responses"],
+    )],
+    assumed_release: [1, 4, 0],
+    at_other_paths: false,
+    rejected_at: &["/v1/completions", "/v1/embeddings"],
+    // `chat_harmony`, the handler for gpt-oss, drops the salt.
+    gaps_of_some_models: &["/v1/chat/completions"],
+    in_hashes: Some(&HASHES),
+};
+
+/// `tokenIdExt.h` has the width of a token.
+const HASHES: HashedSalts = HashedSalts {
+    root,
+    token_bytes: 4,
+    earlier_token_bytes: &[8],
+};
+
+/// The bit in the root's first byte that announces a salt (`blockRadixTree.cpp`).
+const HAS_SALT: u8 = 2;
+
+/// The root of a request without an adapter. The salt's id is the start of its digest (`kv_cache_hash.py`).
+fn root(salt: &str) -> [u8; 32] {
+    if salt.is_empty() {
+        return Sha256::digest([0]).into();
+    }
+    let id = &Sha256::digest(salt)[..8];
+    Sha256::new_with_prefix([HAS_SALT]).chain_update(id).finalize().into()
+}

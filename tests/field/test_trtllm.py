@@ -1,0 +1,243 @@
+"""TensorRT-LLM, as far as a mock that follows its source can show."""
+
+import json
+import os
+import random
+import string
+from pathlib import Path
+
+import client
+import pytest
+from client_names import key_of, tenants
+from predictions import applied, settle
+from testbed import Role, Router, Testbed
+from testkit import wait_until
+from trtllm_engine import CHAT, COMPLETIONS, MESSAGES, PATHS, RESPONSES, Body, TrtLlmEngine, write_model
+
+RELEASES = os.environ.get("CAIRN_RELEASES")
+RELEASE_0_9 = Path(f"{RELEASES}/cairn-9235507")
+needs_release = pytest.mark.skipif(not RELEASES, reason="set CAIRN_RELEASES to a directory with the program cairn-9235507")
+
+
+def text(seed: int, length: int = 300) -> str:
+    return "".join(random.Random(seed).choices(string.ascii_letters, k=length))
+
+
+def body(path: str, prompt: str, **more: object) -> Body:
+    own: dict[str, Body] = {COMPLETIONS: {"prompt": prompt, "max_tokens": 1}, RESPONSES: {"input": prompt}}
+    return {"model": "m", **own.get(path, {"messages": [{"role": "user", "content": prompt}], "max_tokens": 1}), **more}
+
+
+def ask(router: Router, path: str, prompt: str, tenant: str | None = None, **more: object) -> client.Response:
+    return client.post(router.url + path, body(path, prompt, **more), {"x-cairn-debug": "1", **(key_of(tenant) if tenant else {})})
+
+
+def predicted_and_cached(response: client.Response) -> tuple[int, int]:
+    return int(response.headers["x-cairn-overlap"]), response.json()["usage"]["prompt_tokens_details"]["cached_tokens"]
+
+
+def findings(router: Router, check: str) -> list[str]:
+    return [each["problem"] for each in router.status()["findings"] if each["check"] == check]
+
+
+class Site:
+    """Engines whose events an agent reads, and a router that has their tokenizer."""
+
+    def __init__(self, bed: Testbed, engines: list[TrtLlmEngine], old: str = "", **settings: object) -> None:
+        """The role `old` is of release 0.9.0."""
+        self.bed, self.engines = bed, engines
+        bed.program = RELEASE_0_9 if old == "index" else bed.today
+        self.index = bed.index()
+        bed.program = RELEASE_0_9 if old == "agent" else bed.today
+        self.agent = self.start_agent()
+        bed.program = RELEASE_0_9 if old == "router" else bed.today
+        self.router = bed.router_of(self.index, engines, tokenizer=write_model(bed.folder), tokenize_budget_ms=5_000, **settings)
+        bed.program = bed.today
+        wait_until("the agent reads the events", lambda: all(engine.socket.has_subscriber() for engine in engines))
+        wait_until("the router has the tokenizer", lambda: self.router.status()["pools"][0]["tokenizer_loaded"])
+
+    def start_agent(self) -> Role:
+        sections = [{"url": engine.url, **engine.section()} for engine in self.engines]
+        return self.bed.agent(self.index, sections, data_dir=str(self.bed.folder / "agent"), agent={"id": "a", "host": "a"})
+
+    def store(self, path: str, prompt: str, tenant: str | None = None, **more: object) -> client.Response:
+        """Sends a prompt with new blocks, and waits until the router knows of them."""
+
+        def blocks() -> int:
+            return sum(worker["gpu_blocks"] for worker in self.bed.workers(self.index))
+
+        before, entry = blocks(), applied(self.router)
+        response = ask(self.router, path, prompt, tenant, **more)
+        assert response.status == 200, response
+        wait_until("the index has the blocks", lambda: blocks() > before)
+        settle(self.router, entry)
+        return response
+
+
+def doctor(bed: Testbed, *arguments: str) -> dict[str, str]:
+    """The remedy of each warning and error."""
+    found = json.loads(bed.run("doctor", "--json", *arguments))["findings"]
+    return {each["check"]: each["change"] for each in found if each["severity"] != "note"}
+
+
+def test_server_is_recognised_and_its_load_is_read(today: Testbed) -> None:
+    engine = TrtLlmEngine(block=64)
+    site = Site(today, [engine])
+    engine.load = {"num_requests_running": 3, "num_requests_waiting": 2, "kv_cache_utilization": 0.25}
+    site.store(CHAT, text(1))
+
+    def worker() -> Body:
+        return dict(client.get(f"{site.router.url}/cairn/fleet").json()["workers"][0])
+
+    wait_until("the router has the load", lambda: worker()["kv_usage"] == 0.25)
+    assert worker()["engine"] == "trtllm"
+    assert site.router.status()["pools"][0]["block_size"] == 64
+    assert not doctor(today, "--index", site.index, "--probe")
+    assert not [request for request in engine.seen if request.path == "/metrics"], "that route removes the statistics of other readers"
+
+
+@pytest.mark.parametrize("blocks", [(32, 32, 32), (32, 64)])
+def test_hits_of_each_tenant_are_predicted(today: Testbed, blocks: tuple[int, ...]) -> None:
+    site = Site(today, [TrtLlmEngine(block=block) for block in blocks], tenant=tenants(today.folder))
+    prompt = text(1)
+    for tenant in "ab":
+        assert predicted_and_cached(site.store(CHAT, prompt, tenant)) == (0, 0), "another tenant has sent the prompt"
+    for tenant in "abc":
+        assert predicted_and_cached(ask(site.router, CHAT, prompt, tenant)) in {(288, 288), (256, 256)}
+
+
+def test_each_engine_is_rated_by_its_own_block_size(today: Testbed) -> None:
+    small, large = TrtLlmEngine(), TrtLlmEngine(block=64)
+    router = Site(today, [small, large]).router
+    salted = body(CHAT, text(1), cache_salt="s")
+    for engine in (small, large):
+        client.post(engine.url + CHAT, salted)
+
+    def hits(salt: str) -> dict[str, int]:
+        return {row["worker"]: row["gpu_tokens"] for row in router.explain(salted | {"cache_salt": salt})["candidates"]}
+
+    wait_until("both hits are known", lambda: hits("s") == {f"{small.url}#0": 288, f"{large.url}#0": 256})
+    assert set(hits("other").values()) == set(hits("").values()) == {0}
+
+
+@pytest.mark.parametrize("token_bytes", [4, 8])
+def test_unsalted_blocks_are_apart_from_salted_ones(today: Testbed, token_bytes: int) -> None:
+    site = Site(today, [TrtLlmEngine(token_bytes=token_bytes)])
+    site.store(CHAT, text(1), cache_salt="s")
+    assert predicted_and_cached(site.store(CHAT, text(1))) == (0, 0)
+    assert predicted_and_cached(ask(site.router, CHAT, text(1))) == (288, 288)
+
+
+def test_adapter_is_predicted_no_hit_of_the_base_model(today: Testbed) -> None:
+    site = Site(today, [TrtLlmEngine()])
+    site.store(CHAT, text(1))
+    adapter = {"lora_name": "x", "lora_int_id": 1, "lora_path": "/x"}
+    assert predicted_and_cached(ask(site.router, CHAT, text(1), lora_request=adapter)) == (0, 0)
+
+
+@pytest.mark.parametrize(("harmony", "sharing"), [(False, {COMPLETIONS, MESSAGES, RESPONSES}), (True, set(PATHS))])
+@pytest.mark.parametrize("setting", ["report", "reject"])
+@pytest.mark.parametrize("has_agent", [True, False])
+def test_paths_without_a_salt_follow_the_setting(today: Testbed, harmony: bool, sharing: set[str], setting: str, has_agent: bool) -> None:
+    engine = TrtLlmEngine(harmony=harmony)
+    settings = {"tenant": tenants(today.folder), "pool": [{"name": "m", "ignored_salt": setting}]}
+    router = today.cluster([engine], **settings) if has_agent else today.router([engine], **settings)
+    statuses = {path: ask(router, path, text(1), "a").status for path in PATHS}
+    assert statuses == {path: 400 if setting == "reject" and path in sharing else 200 for path in PATHS}
+    reported = {path for path in PATHS if any(f" {path} " in each for each in findings(router, "salt_ignored"))}
+    assert reported == (sharing if setting == "report" else set())
+    assert not engine.refused
+
+
+def test_tenants_hits_are_predicted_where_the_salt_is_ignored(today: Testbed) -> None:
+    site = Site(today, [TrtLlmEngine(), TrtLlmEngine()], tenant=tenants(today.folder))
+    for seed, path in enumerate((COMPLETIONS, MESSAGES, RESPONSES)):
+        site.store(path, text(seed), "a")
+        assert ask(site.router, path, text(seed), "a").headers["x-cairn-overlap"] == "288", path
+
+
+def test_classes_keep_their_order_and_no_field_is_refused(today: Testbed) -> None:
+    engine = TrtLlmEngine()
+    classes = {"first": 2_000_000_000, "high": 10, "raised": 1, "usual": 0, "batch": -10, "last": -1_000}
+    queue = {"classes": classes, "engine_priorities": True, "trust_headers": True}
+    router = Site(today, [engine], queue=queue, continue_streams=True).router
+    for path in (CHAT, COMPLETIONS):
+        sent = []
+        for name in classes:
+            response = client.post(router.url + path, body(path, text(1), stream=True), {"x-cairn-class": name})
+            assert response.status == 200 and b"[DONE]" in response.body, response
+            sent.append(engine.served[-1]["priority"])
+        assert sent == sorted(set(sent), reverse=True) and sent[3] == 0.5
+    assert not engine.refused
+
+
+def test_tenant_cant_overtake_others_with_a_fraction(today: Testbed) -> None:
+    engine = TrtLlmEngine()
+    router = today.router([engine], tenant=tenants(today.folder))
+    for priority, arrives in ((0.9, None), (1, None), (0.25, 0.25), (0, 0)):
+        assert ask(router, CHAT, text(1), "a", priority=priority).status == 200
+        assert engine.served[-1].get("priority") == arrives
+
+
+def test_doctor_names_the_servers_own_settings(today: Testbed) -> None:
+    bare, without_steps = TrtLlmEngine(metrics=False), TrtLlmEngine()
+    without_steps.has_step_stats = False
+    assert "missing_metric" not in doctor(today, "--engine", without_steps.url), "no server has gauges before its first request"
+    client.post(without_steps.url + CHAT, body(CHAT, "hello"))
+    assert "enable_iter_perf_stats: true" in doctor(today, "--engine", without_steps.url)["missing_metric"]
+    index = today.index()
+    today.agent(index, [{"url": bare.url}])
+    wait_until("the engine is registered", lambda: today.workers(index))
+    remedies = doctor(today, "--index", index)
+    assert "return_perf_metrics: true" in remedies["missing_metric"]
+    assert "kv_events_config" in remedies["events_off"] and "[[engine]]" in remedies["events_off"]
+    assert not [remedy for remedy in remedies.values() if "--kv-events-config" in remedy]
+
+
+def test_doctor_names_the_events_of_a_server_without_an_agent(today: Testbed) -> None:
+    found = json.loads(today.run("doctor", "--json", "--engine", TrtLlmEngine().url))["findings"]
+    assert [each["severity"] for each in found if "kv_events_config" in each["change"]] == ["note"]
+
+
+@needs_release
+@pytest.mark.parametrize(("old", "salted_hit"), [("index", 288), ("agent", 0), ("router", 0)])
+def test_each_role_may_be_of_release_0_9(today: Testbed, old: str, salted_hit: int) -> None:
+    site = Site(today, [TrtLlmEngine()], old)
+    site.store(CHAT, text(1))
+    site.store(CHAT, text(2), cache_salt="s")
+
+    def indexed(request: Body) -> int:
+        return int(site.router.explain(request)["candidates"][0]["gpu_tokens"])
+
+    assert predicted_and_cached(ask(site.router, CHAT, text(1))) == (288, 288)
+    # The router doesn't remember what it hasn't sent.
+    client.post(site.engines[0].url + CHAT, body(CHAT, text(3), cache_salt="s"))
+    site.store(CHAT, text(4))
+    assert indexed(body(CHAT, text(3), cache_salt="s")) == salted_hit
+
+
+@needs_release
+def test_upgraded_agent_learns_the_salted_blocks_again(today: Testbed) -> None:
+    site = Site(today, [TrtLlmEngine()], "agent")
+    site.store(CHAT, text(1), cache_salt="s")
+
+    def hit(**more: object) -> int:
+        return int(site.router.explain(body(CHAT, text(1), **more))["candidates"][0]["gpu_tokens"])
+
+    def has_gap() -> bool:
+        ask(site.router, CHAT, text(random.randrange(2, 1 << 30)))
+        return bool(today.workers(site.index)[0]["reason"] == "gap")
+
+    def is_learned() -> bool:
+        before = today.workers(site.index)[0]["gpu_blocks"]
+        ask(site.router, CHAT, text(1), cache_salt="s")
+        return bool(before > known)
+
+    assert hit() == 288, "0.9.0 takes the blocks for unsalted ones"
+    site.agent.stop()
+    site.start_agent()
+    wait_until("the agent misses the old events", has_gap)
+    wait_until("the wrong keys are removed", lambda: hit() == 0)
+    known = today.workers(site.index)[0]["gpu_blocks"]
+    wait_until("the agent has learned of the blocks", is_learned)
+    assert (hit(cache_salt="s"), hit()) == (288, 0)
