@@ -205,7 +205,12 @@ groups:
             the agent learns the cache from further requests.
       - alert: CairnEventsRejected
         # A message that arrives both live and in a replay loses nothing.
-        expr: sum by (instance, source, reason) (rate(cairn_agent_refused_total{reason!="duplicate"}[10m])) > 0
+        # A reason's series begins with its first event, which `increase` can't see. So a new series counts with its whole value.
+        expr: |
+          sum by (instance, source, reason) (
+            (cairn_agent_refused_total{reason!="duplicate"} unless cairn_agent_refused_total offset 10m) and on (instance) up offset 10m == 1
+              or increase(cairn_agent_refused_total{reason!="duplicate"}[10m])
+          ) > 0
         for: 10m
         labels: {severity: warning}
         annotations:

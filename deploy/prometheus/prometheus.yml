@@ -1,4 +1,5 @@
-# Scrapes the roles of one host, with the addresses of deploy/config. For a generated cluster, see docs/monitoring.md.
+# Scrapes the roles of one host, with the addresses of deploy/config.
+# `cairn up` and `cairn config add-monitoring` write files for their own clusters; see docs/monitoring.md.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

@@ -36,7 +36,7 @@ def sped_up(rules: str, speed: int) -> str:
     def shorter(found: re.Match[str]) -> str:
         return f"{found[1]}{int(found[2]) * {'s': 1_000, 'm': 60_000}[found[3]] // speed}ms"
 
-    return re.sub(r"(for: |\[)(\d+)([sm])\b", shorter, rules) if speed > 1 else rules
+    return re.sub(r"(for: |offset |\[)(\d+)([sm])\b", shorter, rules) if speed > 1 else rules
 
 
 class Prometheus:
