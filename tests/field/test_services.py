@@ -1,6 +1,7 @@
 """Each role under its systemd unit, with the options that touch the host. test_deployment.py adds TLS, tokens and several hosts."""
 
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -18,20 +19,34 @@ pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 SERVICE = [sys.executable, "-B", str(Path(__file__).with_name("service.py"))]
 # This machine has neither the package's user nor its state.
 ON_THIS_MACHINE = ["User=nobody", "TemporaryFileSystem=/var/lib"]
+GENERATED = (ROOT / "crates/operator/src/config/cairn-tier.conf").read_text()
+# The files for systemd-tmpfiles in the manual, by name.
+DOCUMENTED = dict(re.findall(r"# /etc/tmpfiles\.d/(\S+)\n([^`]*)```", (ROOT / "docs/tiering.md").read_text()))
+# The engines' user in the manual.
+ENGINE_USER = 2000
+
+
+def as_user(user: int) -> str:
+    """The start of a command that runs with this id as its user and group."""
+    return f"{tool('setpriv')} --reuid {user} --regid {user} --clear-groups"
 
 
 class Services(Testbed):
     """Starts all roles but engines under their units."""
 
     drop_in = ""
+    engine_user = 0
 
     def _role(self, program: Path, role: str, settings: Settings) -> Role:
         if role == "engine":
-            return super()._role(program, role, settings)
+            # The user may have no access to the directory of a build.
+            command = f'{as_user(self.engine_user)} /proc/self/fd/3 "$@" 3<{program}'
+        else:
+            command = f'{" ".join([*SERVICE, f"cairn-{role}", *ON_THIS_MACHINE])} {self.drop_in} -- {program} "$@"'
         wrapper = self.folder / f"service-{self._started}"
-        wrapper.write_text(f'#!/bin/sh\nexec {" ".join([*SERVICE, f"cairn-{role}", *ON_THIS_MACHINE])} {self.drop_in} -- {program} "$@"\n')
+        wrapper.write_text(f"#!/bin/sh\nexec {command}\n")
         wrapper.chmod(0o755)
-        return super()._role(wrapper, role, {**settings, **({} if role == "tier" else {"data_dir": f"/var/lib/cairn/{role}"})})
+        return super()._role(wrapper, role, {**settings, **({} if role in ("tier", "engine") else {"data_dir": f"/var/lib/cairn/{role}"})})
 
     def tier(self, **settings: object) -> Role:
         return self._role(self.program, "tier", settings)
@@ -48,11 +63,16 @@ def services() -> Iterator[Services]:
     os.umask(umask)
 
 
-def create_directory(path: Path) -> None:
-    """As the file for systemd-tmpfiles does, which `cairn config generate` writes."""
-    lines = (ROOT / "crates/operator/src/config/cairn-tier.conf").read_text().replace("/dev/shm/cairn-tier", "DIR")
+def create_directory(path: Path, *files: str) -> None:
+    """Applies files for systemd-tmpfiles to another path and user."""
+    lines = "".join(files).replace("/dev/shm/cairn-tier", "DIR")
     lines = lines.replace("cairn cairn", "nobody -").replace("cairn", "nobody").replace("DIR", str(path))
     subprocess.run([tool("systemd-tmpfiles"), "--create", "-"], input=lines, text=True, check=True)
+
+
+def test_manual_has_the_generated_permissions() -> None:
+    generated = [line for line in GENERATED.splitlines() if not line.startswith("#")]
+    assert [line.strip() for line in DOCUMENTED["cairn-tier.conf"].strip().splitlines()] == generated
 
 
 @pytest.mark.parametrize(
@@ -70,12 +90,18 @@ def test_restrictions_hold(services: Services, command: str, status: int) -> Non
     assert done.returncode == status and b"Traceback" not in done.stderr, done.stderr
 
 
-@pytest.mark.parametrize("place", ["memory", "disk"])
-def test_services_keep_and_credit_a_directory(services: Services, in_memory: Path, place: str) -> None:
-    """The engines run as root."""
+@pytest.mark.parametrize(("place", "engine_user"), [("memory", 0), ("disk", 0), ("memory", ENGINE_USER)])
+def test_services_keep_and_credit_a_directory(services: Services, in_memory: Path, place: str, engine_user: int) -> None:
     in_memory.chmod(0o755)
     tier = {"memory": in_memory, "disk": services.folder}[place] / "tier"
-    create_directory(tier)
+    services.engine_user = engine_user
+    if engine_user:
+        # At a boot, systemd reads the files in the order of their names.
+        create_directory(tier, *(DOCUMENTED[name] for name in sorted(DOCUMENTED)))
+    # Each `install.sh` applies only its own file, which must not lock the engines out.
+    create_directory(tier, GENERATED)
+    stranger = subprocess.run([*as_user(ENGINE_USER + 1).split(), "ls", tier], capture_output=True, check=False)
+    assert stranger.returncode != 0
     fleet = Fleet(services, tier, files=20)
     writer, reader = fleet.engine("m/v1"), fleet.engine("m/v1")
     if place == "disk":
