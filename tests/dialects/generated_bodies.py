@@ -3,7 +3,6 @@
 import base64
 import json
 import random
-from collections.abc import Sequence
 from typing import Any
 
 from prompts import TEXTS
@@ -18,11 +17,11 @@ IMAGE_URL = f"data:{IMAGE_TYPE};base64,{PIXELS}"
 class Generator:
     """Each method with the name of an API returns a body without `model` and the limit of its answer."""
 
-    def __init__(self, seed: str, has_images: bool, types: Sequence[str] = ("number", "number", "int32")) -> None:
+    def __init__(self, seed: str, has_images: bool, has_odd_schemas: bool = True) -> None:
         self.rng = random.Random(seed)
         self.has_images = has_images
-        # The types in the schemas of tools. SGLang replaces those that JSON Schema doesn't have.
-        self.types = types
+        # SGLang rewrites schemas with unknown types, or with definitions in their parts.
+        self.has_odd_schemas = has_odd_schemas
 
     def chance(self, probability: float) -> bool:
         return self.rng.random() < probability
@@ -50,10 +49,21 @@ class Generator:
             return parts
         return self.text() if self.chance(0.5) else parts
 
+    def schema(self, depth: int = 0) -> Json:
+        schema = {"type": "number", "minimum": self.rng.choice(NUMBERS), "default": self.value()}
+        if not self.has_odd_schemas:
+            return schema
+        schema |= self.maybe(0.2, type=["int32", "VARCHAR(9)", ["str", "null", "text"]])
+        if depth < 2 and self.chance(0.4):
+            member, names = self.rng.choice(["$defs", "$defs", "definitions"]), self.rng.sample(["A", "B", "C", "d/e f"], 2)
+            pointers = [{"$ref": f"#/{member}/{name.replace('/', '~1').replace(' ', '%20')}"} for name in names]
+            schema[member] = {names[0]: self.schema(depth + 1) | self.maybe(0.5, items=pointers), names[1]: {"type": "string"}}
+            schema |= self.maybe(0.8, anyOf=[pointers[:1], pointers[::-1]]) | self.maybe(0.1, id=["x"])
+        return schema
+
     def functions(self, schema_name: str) -> list[Json]:
         def function(n: int) -> Json:
-            member = {"type": self.rng.choice(self.types), "minimum": self.rng.choice(NUMBERS), "default": self.value()}
-            schema = self.maybe(0.9, type=["object"]) | {"properties": {"a": member}}
+            schema = self.maybe(0.9, type=["object"]) | {"properties": {"a": self.schema()}}
             members = {"name": f"f{n}", schema_name: schema} | self.maybe(0.8, description=[self.text(), self.text(), ""])
             members |= self.maybe(0.3, strict=[True, False]) | self.maybe(0.1, defer_loading=[True, False])
             return dict(self.rng.sample(list(members.items()), len(members)))

@@ -218,7 +218,7 @@ def test_token_ids_are_equal_or_flagged(server, routers, api, pytestconfig):
             results[name]["wrong" if not is_right else "image" if has_image else explained["degraded"] or "exact"] += 1
             if not is_right:
                 print(name, explained["degraded"], json.dumps(body).replace(PIXELS, ""), difference(server, ours, theirs), sep="\n")
-    print("RESULT", server.release, server.model, api, results)
+    print(server.release, server.model, api, results)
     assert not [name for name, found in results.items() if found["wrong"]], results
     found = results["own"]
     assert found.total() >= ACCEPTED_MIN * count, results
@@ -226,9 +226,10 @@ def test_token_ids_are_equal_or_flagged(server, routers, api, pytestconfig):
     assert "differ" not in str(call_json(routers["own"] + "/cairn/status")["pools"]), "the router took ids from the engine"
 
 
+@pytest.mark.parametrize("stream", [False, True])
 @pytest.mark.parametrize("api", APIS)
-def test_salt_and_priority_arrive_or_doctor_says_so(server, routers, api):
-    conversation = {"input": "Hello"} if api == "responses" else {"messages": [{"role": "user", "content": "Hello"}]}
+def test_salt_and_priority_arrive_or_doctor_says_so(server, routers, api, stream):
+    conversation = {"stream": stream} | ({"input": "Hello"} if api == "responses" else {"messages": [{"role": "user", "content": "Hello"}]})
     first, last = (send(server, routers["own"], api, complete(api, conversation), tenant) for tenant in CLASSES)
     findings = [found for found in call_json(routers["own"] + "/cairn/status")["findings"] if APIS[api][0] in found["problem"]]
     has_salt = bool(first["salt"] and last["salt"] and first["salt"] != last["salt"])
@@ -251,7 +252,7 @@ def simulated_release(server):
 
 def test_simulated_engine_has_the_same_token_ids(server, routers, today):
     engine = today.engine(model=MODEL, tokenizer=str(server.folder), events={"event_format": simulated_release(server)})
-    generator = Generator(f"{os.environ.get('CAIRN_SEED', 1)} {server.model}", has_images=False, types=["number"])
+    generator = Generator(f"{os.environ.get('CAIRN_SEED', 1)} {server.model}", has_images=False, has_odd_schemas=False)
     compared = 0
     for _ in range(REQUESTS):
         body = complete("chat", generator.chat())

@@ -1,10 +1,12 @@
 //! The settings that change the prompt that an engine makes of a request.
 
+use crate::salt_gaps::ReleaseNumber;
+
 /// What an engine reports about its chats. The default is an engine that reports nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ChatSettings {
-    /// Whether the engine has the rules of SGLang 1.0 or later.
-    pub is_sglang_1: bool,
+    /// The release whose rules the engine has, if known.
+    pub release: Option<ReleaseNumber>,
     /// Whether the chat template takes system messages inside a conversation. SGLang reports that since 1.0.1.
     pub supports_inline_system: Option<bool>,
     /// Decides how earlier reasoning at `/v1/messages` reaches the template.

@@ -33,6 +33,8 @@ pub struct ChatRequest<'a> {
     pub messages: &'a [Value],
     /// `tools`; `None` if absent or null.
     pub tools: Option<&'a [Value]>,
+    /// [`Self::KEEPS_SCHEMAS`].
+    pub keeps_schemas: bool,
     /// `tool_choice`: `"none"`, `"auto"`, `"required"` or an object that names a function.
     pub tool_choice: Option<&'a Value>,
     /// `documents`, for retrieval templates.
@@ -76,6 +78,10 @@ pub struct Truncate {
 }
 
 impl<'a> ChatRequest<'a> {
+    /// A member that no engine has. It marks a chat that stands for a body of `/v1/responses`, where SGLang doesn't rewrite
+    /// the schemas of tools.
+    pub const KEEPS_SCHEMAS: &'static str = "cairn_keeps_schemas";
+
     /// Reads the body of a `/v1/chat/completions` or `/tokenize` request, for vLLM's rules.
     pub fn from_body(body: &'a Value) -> Result<Self, ChatError> {
         let body = body
@@ -101,6 +107,7 @@ impl<'a> ChatRequest<'a> {
             rules: ChatRules::Vllm,
             messages,
             tools,
+            keeps_schemas: tools.is_some() && body.contains_key(Self::KEEPS_SCHEMAS),
             tool_choice: set("tool_choice"),
             documents: set("documents"),
             reasoning_effort: set("reasoning_effort"),

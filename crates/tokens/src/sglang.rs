@@ -3,6 +3,7 @@
 //! SGLang passes validated request objects to the template: known fields in a fixed order, others dropped. SGLang's
 //! rules differ from vLLM's in many places; each is described where it applies.
 
+mod definitions;
 mod effort;
 mod messages;
 mod schema;

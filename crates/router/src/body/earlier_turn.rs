@@ -42,7 +42,8 @@ pub(crate) fn earlier_turn(endpoint: Endpoint, body: &mut Map<String, Value>) ->
         | Endpoint::Tokens
         | Endpoint::Embeddings
         | Endpoint::Other => {
-            body.retain(|key, value| !value.is_null() && (key == "messages" || CHAT_OPTIONS.contains(&key.as_str())));
+            let is_read = |key: &str| key == "messages" || key == "thinking" || CHAT_OPTIONS.contains(&key);
+            body.retain(|key, value| !value.is_null() && is_read(key));
             body.remove("continue_final_message");
             Some(Value::Object(std::mem::take(body)))
         }

@@ -2,7 +2,7 @@
 
 use cairn_tokens::Truncate;
 use serde::Deserialize;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use super::endpoint::Endpoint;
 use super::scan::{Member, ScannedBody};
@@ -27,6 +27,23 @@ pub(crate) enum Chat {
     Full(Value),
     /// The prompt doesn't follow from the body. Contains the conversation as JSON text.
     Unknown(String),
+}
+
+impl Chat {
+    /// The chat for engines that read [`Fields::thinking`].
+    pub(crate) fn with_thinking(self, thinking: &[u8]) -> Self {
+        let mut chat = match self {
+            Self::Plain(turns) => {
+                let messages = turns.messages();
+                let messages = messages.iter().map(|m| json!({"role": m.role, "content": m.content}));
+                json!({"messages": Value::from_iter(messages)})
+            }
+            Self::Full(chat) => chat,
+            Self::Unknown(_) => return self,
+        };
+        chat["thinking"] = cairn_tokens::parse_json(thinking).unwrap_or_default();
+        Self::Full(chat)
+    }
 }
 
 /// The fields that routing needs.
@@ -56,6 +73,8 @@ pub(crate) struct Fields<'a> {
     pub truncate: Option<Truncate>,
     /// The chat; `None` for other endpoints.
     pub chat: Option<Chat>,
+    /// A chat completion's `thinking` as JSON text. Few engines read it, so it isn't part of `chat`.
+    pub thinking: Option<&'a [u8]>,
     /// The prompts of a text completion as JSON text; `None` if the body has embeddings instead.
     pub prompt: Option<&'a str>,
     /// Whether the engine generates several sequences per prompt.
@@ -144,6 +163,7 @@ impl<'a> Fields<'a> {
                 _ => None,
             },
             chat,
+            thinking: (endpoint == Endpoint::Chat).then(|| get.raw("thinking")).flatten(),
             prompt,
             several_sequences: get.several_sequences(sampling.as_ref()),
             choices: get.choices(endpoint, sampling.as_ref()),
@@ -165,13 +185,12 @@ impl<'a> Fields<'a> {
 }
 
 /// Fields that determine a chat's prompt in addition to the messages.
-pub(super) const CHAT_OPTIONS: [&str; 13] = [
+pub(super) const CHAT_OPTIONS: [&str; 12] = [
     "tools",
     "tool_choice",
     "documents",
     "reasoning_effort",
     "reasoning",
-    "thinking",
     "add_generation_prompt",
     "continue_final_message",
     "add_special_tokens",
@@ -434,6 +453,7 @@ mod tests {
             matches!(fields(&text, Endpoint::Chat).unwrap().chat, Some(Chat::Plain(_)))
         };
         assert!(plain("") && plain(r#","model":"m","stream":true,"max_tokens":3,"temperature":0"#));
+        assert!(plain(r#","thinking":{"type":"disabled"}"#));
         for option in CHAT_OPTIONS {
             assert!(!plain(&format!(",\"{option}\":true")), "{option}");
             assert!(plain(&format!(",\"{option}\":null")), "{option}");

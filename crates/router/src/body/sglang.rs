@@ -4,18 +4,20 @@
 //! A body with anything else than texts, reasoning, tools and tool calls gives `None`. The prompt isn't known then.
 
 mod messages;
+mod release;
 mod responses;
 
 use cairn_facts::ReasoningParser;
-use cairn_tokens::SglangRelease;
+use cairn_tokens::{ChatRequest, sglang_rewrites_schema};
 use serde_json::{Map, Value, json};
 
 use super::endpoint::Endpoint;
+pub(crate) use release::Release;
 
 /// What the conversion depends on in one engine. `None` is unknown, and only matters for a body that needs the fact.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Converter {
-    pub release: SglangRelease,
+    pub release: Release,
     pub reasoning_parser: ReasoningParser,
     /// Whether the chat template takes system messages in the middle of a conversation.
     pub keeps_later_system: Option<bool>,
@@ -31,9 +33,25 @@ pub(crate) fn chat_of(endpoint: Endpoint, body: &Map<String, Value>, converters:
         _ => None,
     };
     let (first, others) = converters.split_first()?;
-    let chat = convert(first)?;
-    let is_common = others.iter().all(|other| convert(other).as_ref() == Some(&chat));
-    is_common.then_some(chat)
+    let mut chat = convert(first)?;
+    if !others.iter().all(|other| convert(other).as_ref() == Some(&chat)) {
+        return None;
+    }
+    // Only chats that need the mark get it, because no engine can tokenize these.
+    if endpoint == Endpoint::Responses
+        && converters
+            .iter()
+            .any(|converter| is_rewritten(&chat, converter.release))
+    {
+        chat[ChatRequest::KEEPS_SCHEMAS] = true.into();
+    }
+    Some(chat)
+}
+
+/// Whether this release changes the schema of one of the chat's tools, as it does at other paths than `/v1/responses`.
+fn is_rewritten(chat: &Value, release: Release) -> bool {
+    let mut tools = chat["tools"].as_array().into_iter().flatten();
+    tools.any(|tool| sglang_rewrites_schema(&tool["function"]["parameters"], release.chat_rules()))
 }
 
 fn add_tools(chat: &mut Value, tools: Vec<Value>, choice: Value) {
@@ -77,7 +95,7 @@ mod tests {
     use super::*;
 
     const OLD: Converter = Converter {
-        release: SglangRelease::V0_5,
+        release: Release::V0_5_23,
         reasoning_parser: ReasoningParser::Unknown,
         keeps_later_system: None,
         reads_reasoning: None,
@@ -116,7 +134,8 @@ mod tests {
     #[test]
     fn earlier_reasoning_follows_parser_template_and_release() {
         use ReasoningParser::{Absent, Other, ThinkTags, Unknown};
-        use SglangRelease::{V0_5, V1_0};
+        const V0_5: Release = Release::V0_5_23;
+        const V1_0: Release = Release::V1;
         let thinking = json!([{"type": "thinking", "thinking": "hm", "signature": ""}]);
         let tagged = json!([say("assistant", "<think>hm\n</think>")]);
         let in_field = json!([{"role": "assistant", "reasoning_content": "hm", "content": ""}]);
@@ -174,8 +193,72 @@ mod tests {
         );
     }
 
+    fn converted(release: [u32; 3], endpoint: Endpoint, body: &Value) -> Value {
+        let settings = cairn_facts::ChatSettings {
+            release: Some(release),
+            ..Default::default()
+        };
+        let converter = Converter {
+            release: Release::of(&settings),
+            reasoning_parser: ReasoningParser::ThinkTags,
+            reads_reasoning: Some(false),
+            ..OLD
+        };
+        chat_of(endpoint, body.as_object().unwrap(), &[converter]).unwrap_or_default()
+    }
+
+    #[test]
+    fn phases_split_answers_as_in_each_release() {
+        let thought = json!({"type": "reasoning", "summary": [{"text": "Hm."}]});
+        let comment = json!({"role": "assistant", "content": "I look.", "phase": "commentary"});
+        let call = json!({"type": "function_call", "call_id": "c", "name": "f", "arguments": "{}"});
+        let body = json!({"input": [thought, comment, call]});
+        for (release, answers) in [([0, 5, 19], 1), ([0, 5, 20], 3), ([0, 5, 23], 2), ([1, 0, 1], 1)] {
+            let chat = converted(release, Endpoint::Responses, &body);
+            assert_eq!(chat["messages"].as_array().unwrap().len(), answers, "{release:?}");
+        }
+    }
+
+    #[test]
+    fn older_releases_lack_later_rules() {
+        use Endpoint::{Messages, Responses};
+        let effort = json!({"input": "a", "reasoning": {}});
+        let thought = json!({"messages": [say("assistant", json!([{"type": "thinking", "thinking": "hm"}]))]});
+        let found = json!({"type": "tool_result", "content": [{"type": "tool_reference", "tool_name": "f"}]});
+        let found = json!({"messages": [say("user", json!([found]))]});
+        let tool = json!({"messages": [], "tools": [{"name": "f", "input_schema": {}, "strict": true}]});
+        for (patch, endpoint, body, pointer) in [
+            (14, Messages, &thought, "/messages"),
+            (14, Messages, &tool, "/tools/0/function/parameters/type"),
+            (16, Responses, &effort, "/reasoning_effort"),
+            (17, Messages, &found, "/messages"),
+            (23, Messages, &tool, "/tools/0/function/strict"),
+        ] {
+            let has = |patch| {
+                let chat = converted([0, 5, patch], endpoint, body);
+                chat.pointer(pointer).is_some_and(|value| *value != false)
+            };
+            assert!(has(patch) && !has(patch - 1), "{patch} {pointer}");
+        }
+    }
+
+    #[test]
+    fn responses_mark_only_schemas_that_chats_would_change() {
+        let buried = json!({"items": {"$ref": "#/$defs/a", "$defs": {"a": {}}}});
+        for (schema, marks) in [
+            (json!({"type": "object"}), [false, false]),
+            (json!({"type": "dict"}), [true, true]),
+            (buried, [false, true]),
+        ] {
+            let body = json!({"input": "a", "tools": [{"type": "function", "name": "f", "parameters": schema}]});
+            let is_marked =
+                |release| converted(release, Endpoint::Responses, &body)[ChatRequest::KEEPS_SCHEMAS] == true;
+            assert_eq!([[0, 5, 23], [1, 0, 1]].map(is_marked), marks, "{schema}");
+        }
+    }
+
     const ATTACHES: Converter = Converter {
-        release: SglangRelease::V1_0,
+        release: Release::V1,
         keeps_later_system: Some(false),
         ..OLD
     };

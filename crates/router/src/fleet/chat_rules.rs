@@ -3,6 +3,8 @@
 use cairn_facts::{ChatKind, ChatSettings};
 use cairn_tokens::{ChatRules, SglangRelease};
 
+use crate::body::sglang::Release;
+
 const ALL: [ChatRules; 3] = [
     ChatRules::Vllm,
     ChatRules::Sglang(SglangRelease::V0_5),
@@ -22,7 +24,7 @@ impl RuleSet {
                 ChatKind::Vllm => set.insert(ChatRules::Vllm),
                 ChatKind::Sglang => {
                     for settings in or_default(reported) {
-                        set.insert(ChatRules::Sglang(sglang_release(settings)));
+                        set.insert(ChatRules::Sglang(Release::of(&settings).chat_rules()));
                     }
                 }
             }
@@ -36,6 +38,11 @@ impl RuleSet {
 
     pub(crate) fn iter(self) -> impl Iterator<Item = ChatRules> {
         ALL.into_iter().filter(move |rules| self.0 & bit(*rules) != 0)
+    }
+
+    /// Whether any of the rules reads a chat's `thinking`.
+    pub(crate) fn reads_thinking(self) -> bool {
+        self.0 >= bit(ChatRules::Sglang(SglangRelease::V1_0))
     }
 
     /// The rules, if there is exactly one kind.
@@ -57,15 +64,6 @@ pub(crate) fn or_default(reported: &[ChatSettings]) -> impl Iterator<Item = Chat
     reported.iter().copied().chain(default)
 }
 
-/// The release whose rules an SGLang engine with these settings has.
-pub(crate) fn sglang_release(settings: ChatSettings) -> SglangRelease {
-    if settings.is_sglang_1 {
-        SglangRelease::V1_0
-    } else {
-        SglangRelease::V0_5
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -74,7 +72,7 @@ mod tests {
     fn set_has_the_rules_of_each_kind_and_release() {
         let old = ChatSettings::default();
         let new = ChatSettings {
-            is_sglang_1: true,
+            release: Some([1, 0, 1]),
             ..old
         };
         assert_eq!(RuleSet::of([ChatKind::Vllm], &[]).only(), Some(ALL[0]));
@@ -82,6 +80,7 @@ mod tests {
         assert_eq!(RuleSet::of([ChatKind::Sglang], &[new]).only(), Some(ALL[2]));
         let mixed = RuleSet::of([ChatKind::Sglang, ChatKind::Vllm], &[new, old]);
         assert_eq!(mixed.only(), None);
+        assert!(mixed.reads_thinking() && !RuleSet::of([ChatKind::Sglang, ChatKind::Vllm], &[old]).reads_thinking());
         assert_eq!(Vec::from_iter(mixed.iter()), ALL);
     }
 }

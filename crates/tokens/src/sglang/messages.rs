@@ -247,7 +247,9 @@ fn read_fields(
         let value = match (name, value) {
             ("tool_calls", Json::Array(calls)) => calls.iter().map(tool_call).collect::<Result<Vec<_>, _>>()?.into(),
             ("tools", Json::Array(tools)) => {
-                let tools = tools.iter().map(|tool| Ok(Tool::read(tool, release)?.to_jinja(false)));
+                let tools = tools
+                    .iter()
+                    .map(|tool| Ok(Tool::read(tool, release, false)?.to_jinja(false)));
                 tools.collect::<Result<Vec<_>, ChatError>>()?.into()
             }
             ("tool_calls" | "tools", _) => return Err(invalid("messages", "tool_calls and tools must be lists")),

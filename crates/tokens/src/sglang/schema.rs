@@ -1,5 +1,6 @@
 //! What SGLang changes in the JSON schema of a function's parameters while it validates a chat.
 
+use super::definitions::{DEFINITIONS, NAMED_PARTS, PARTS, hoist};
 use crate::error::ChatError;
 use crate::request::{SglangRelease, invalid};
 use serde_json::{Map, Value as Json};
@@ -48,9 +49,6 @@ const TYPE_STARTS: [(&str, &[&str]); 4] = [
 /// Deepest schema that is read. SGLang rejects schemas that exceed Python's recursion limit.
 const DEPTH_MAX: usize = 128;
 
-/// The members of a schema that references point into.
-const DEFINITIONS: [&str; 2] = ["$defs", "definitions"];
-
 /// The schema that the template sees.
 pub(super) fn validated(schema: &Json, release: SglangRelease) -> Result<Json, ChatError> {
     let mut shown = schema.clone();
@@ -61,12 +59,8 @@ pub(super) fn validated(schema: &Json, release: SglangRelease) -> Result<Json, C
             .iter()
             .any(|name| part.contains_key(*name) && schema.get(name).is_none());
     })?;
-    // SGLang copies some of these to the top (`hoist_json_schema_defs`). An engine has to render such a chat.
-    if has_buried_definitions && release >= SglangRelease::V1_0 {
-        return Err(invalid(
-            "tools",
-            "a function's parameters have definitions only in their parts",
-        ));
+    if has_buried_definitions && shown.is_object() && release >= SglangRelease::V1_0 {
+        hoist(&mut shown)?;
     }
     Ok(shown)
 }
@@ -109,34 +103,15 @@ fn visit(schema: &mut Json, depth: usize, change: &mut impl FnMut(&mut Map<Strin
     };
     change(object);
     for (key, value) in object.iter_mut() {
-        match (key.as_str(), value) {
-            (
-                "properties" | "patternProperties" | "$defs" | "definitions" | "dependentSchemas",
-                Json::Object(named),
-            ) => {
-                named
-                    .values_mut()
-                    .try_for_each(|schema| visit(schema, depth - 1, change))?;
+        let key = key.as_str();
+        if PARTS.contains(&key) {
+            visit(value, depth - 1, change)?;
+        } else if let Json::Object(named) = value
+            && (NAMED_PARTS.contains(&key) || DEFINITIONS.contains(&key))
+        {
+            for schema in named.values_mut() {
+                visit(schema, depth - 1, change)?;
             }
-            ("anyOf" | "oneOf" | "allOf" | "prefixItems", Json::Array(schemas)) => {
-                schemas
-                    .iter_mut()
-                    .try_for_each(|schema| visit(schema, depth - 1, change))?;
-            }
-            (
-                "items"
-                | "additionalProperties"
-                | "not"
-                | "if"
-                | "then"
-                | "else"
-                | "contains"
-                | "propertyNames"
-                | "unevaluatedItems"
-                | "unevaluatedProperties",
-                schema,
-            ) => visit(schema, depth - 1, change)?,
-            _ => {}
         }
     }
     Ok(())

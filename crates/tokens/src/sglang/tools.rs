@@ -31,7 +31,7 @@ pub(super) fn shown(request: &ChatRequest<'_>, release: SglangRelease) -> Result
         .iter()
         .filter(|tool| named.is_none_or(|name| tool["function"]["name"] == *name));
     let shown = shown
-        .map(|tool| Tool::read(tool, release))
+        .map(|tool| Tool::read(tool, release, request.keeps_schemas))
         .collect::<Result<Vec<_>, _>>()?;
     if shown.is_empty() {
         return Err(invalid("tool_choice", "names a function that isn't among the tools"));
@@ -40,7 +40,7 @@ pub(super) fn shown(request: &ChatRequest<'_>, release: SglangRelease) -> Result
 }
 
 impl Tool {
-    pub(super) fn read(tool: &Json, release: SglangRelease) -> Result<Self, ChatError> {
+    pub(super) fn read(tool: &Json, release: SglangRelease, keeps_schema: bool) -> Result<Self, ChatError> {
         let function = tool.get("function").and_then(Json::as_object);
         let function =
             function.ok_or_else(|| invalid("tools", "every tool must be an object with a function object"))?;
@@ -50,7 +50,7 @@ impl Tool {
         let outer = tool.get("defer_loading").filter(|v| !v.is_null());
         Ok(Self {
             kind: tool.get("type").map_or_else(|| "function".into(), to_jinja),
-            function: function_fields(function, outer, release)?,
+            function: function_fields(function, outer, release, keeps_schema)?,
             defer_loading: outer
                 .map(to_jinja)
                 .or_else(|| (release < SglangRelease::V1_0).then(|| ().into())),
@@ -73,9 +73,11 @@ fn function_fields(
     function: &Map<String, Json>,
     outer_defer: Option<&Json>,
     release: SglangRelease,
+    keeps_schema: bool,
 ) -> Result<Jinja, ChatError> {
     let set = |name: &str| function.get(name).filter(|v| !v.is_null());
     let parameters = match set("parameters") {
+        Some(sent) if keeps_schema => to_jinja(sent),
         Some(sent) => to_jinja(&schema::validated(sent, release)?),
         None => ().into(),
     };

@@ -146,28 +146,23 @@ fn sglang_releases_differ() {
         (
             json!({"tools": tool(json!({}))}),
             "['type', 'function', 'defer_loading'] user:+",
-            Some("['type', 'function'] user:+"),
-        ),
-        (
-            json!({"tools": tool(json!({"items": {"$defs": {}}}))}),
-            "['type', 'function', 'defer_loading'] user:+",
-            None,
+            "['type', 'function'] user:+",
         ),
         (
             json!({"thinking": {"type": "disabled", "effort": "low"}}),
             " user:+",
-            Some("lowFalse user:+"),
+            "lowFalse user:+",
         ),
-        (json!({"thinking": {}}), " user:+", Some("True user:+")),
+        (json!({"thinking": {}}), " user:+", "True user:+"),
         (
             json!({"messages": [{"role": "assistant", "content": "b", "reasoning": "r"}, user]}),
             " assistant: user:+",
-            Some(" assistant:r user:+"),
+            " assistant:r user:+",
         ),
         (
             json!({"messages": [user, {"role": "assistant", "content": thought}]}),
             " user: user:+",
-            Some(" user: assistant:r+"),
+            " user: assistant:r+",
         ),
     ] {
         if body["messages"].is_null() {
@@ -175,11 +170,39 @@ fn sglang_releases_differ() {
         }
         assert_eq!(sglang(TEMPLATE, &body).as_deref(), Ok(old), "{body}");
         assert_eq!(
-            render(SglangRelease::V1_0, TEMPLATE, &body).ok().as_deref(),
-            new,
+            render(SglangRelease::V1_0, TEMPLATE, &body).as_deref(),
+            Ok(new),
             "{body}"
         );
     }
+}
+
+#[test]
+fn sglang_1_copies_needed_definitions_to_the_top() {
+    const TEMPLATE: &str =
+        "{% for tool in tools or [] %}{{ tool.function.parameters['$defs'] | default({}) | list }}{% endfor %}";
+    let chat = |schema: &Value| {
+        json!({"messages": [{"role": "user", "content": "a"}],
+            "tools": [{"type": "function", "function": {"name": "f", "parameters": schema}}]})
+    };
+    let to = |name: &str| json!({"$ref": format!("#/$defs/{name}")});
+    let embedded = json!({"$defs": {"c/ d": to("a"), "unused": {}, "a": {"items": to("c~1%20d")}}, "anyOf": [to("a")]});
+    for (schema, names) in [
+        (json!({"items": embedded}), "['c/ d', 'a']+"),
+        (json!({"items": embedded, "not": embedded}), "['c/ d', 'a']+"),
+        (json!({"items": embedded, "$defs": {"own": {}}}), "['own']+"),
+        (json!({"items": embedded, "not": {"$defs": {"a": {}}}}), "[]+"),
+        (json!({"items": embedded, "not": {"$id": "other"}}), "[]+"),
+    ] {
+        let got = render(SglangRelease::V1_0, TEMPLATE, &chat(&schema));
+        assert_eq!(got.as_deref(), Ok(names), "{schema}");
+    }
+    let mut body = chat(&json!({"items": embedded}));
+    assert_eq!(sglang(TEMPLATE, &body).as_deref(), Ok("[]+"));
+    body[ChatRequest::KEEPS_SCHEMAS] = true.into();
+    assert_eq!(render(SglangRelease::V1_0, TEMPLATE, &body).as_deref(), Ok("[]+"));
+    let nested = (0..5).fold(json!({}), |inner, n| json!({"$defs": {n.to_string(): inner}}));
+    assert!(render(SglangRelease::V1_0, TEMPLATE, &chat(&json!({"items": nested}))).is_err());
 }
 
 #[test]

@@ -4,7 +4,10 @@ use serde_json::Value;
 
 use super::server_info::ServerInfo;
 use crate::chat_settings::{ChatSettings, ReasoningParser};
-use crate::salt_gaps::release_number;
+use crate::salt_gaps::{ReleaseNumber, release_number};
+
+/// The first release that reports `supports_inline_system`.
+const REPORTS_INLINE_SYSTEM: ReleaseNumber = [1, 0, 1];
 
 /// The parsers whose marks are `<think>` and `</think>` (`parser/reasoning_parser.py`).
 const THINK_TAG_PARSERS: [&str; 25] = [
@@ -38,11 +41,11 @@ const THINK_TAG_PARSERS: [&str; 25] = [
 pub(super) fn chat_settings(info: &ServerInfo) -> ChatSettings {
     let supports_inline_system = info.get("supports_inline_system").as_bool();
     // The Rust front end has a renderer of its own, so its number says nothing about the rules.
-    let release = info.text("version").and_then(release_number);
-    let has_new_number = release >= Some([1, 0, 0]) && info.deployment().is_null();
+    let version = info.text("version").filter(|_| info.deployment().is_null());
+    let number = version.and_then(release_number);
     ChatSettings {
-        // A build from source may have no number.
-        is_sglang_1: has_new_number || supports_inline_system.is_some(),
+        // A build from source may have no number, or an older one.
+        release: number.max(supports_inline_system.and(Some(REPORTS_INLINE_SYSTEM))),
         supports_inline_system,
         reasoning_parser: match info.0.get("reasoning_parser") {
             Some(Value::Null) => ReasoningParser::Absent,
@@ -61,14 +64,17 @@ mod tests {
 
     #[test]
     fn number_or_newer_field_shows_the_release() {
-        for (info, is_new) in [
-            (json!({}), false),
-            (json!({"version": "0.5.23"}), false),
-            (json!({"version": "1.0.1"}), true),
-            (json!({"version": "1.0.1", "deployment_info": {}}), false),
-            (json!({"version": "0.0.0.dev1", "supports_inline_system": false}), true),
+        for (info, release) in [
+            (json!({}), None),
+            (json!({"version": "0.5.23"}), Some([0, 5, 23])),
+            (json!({"version": "1.0.1"}), Some([1, 0, 1])),
+            (json!({"version": "1.0.1", "deployment_info": {}}), None),
+            (
+                json!({"version": "0.0.0.dev1", "supports_inline_system": false}),
+                Some([1, 0, 1]),
+            ),
         ] {
-            assert_eq!(chat_settings(&ServerInfo(info.clone())).is_sglang_1, is_new, "{info}");
+            assert_eq!(chat_settings(&ServerInfo(info.clone())).release, release, "{info}");
         }
     }
 

@@ -1,13 +1,12 @@
 //! SGLang's conversion of `/v1/messages` (`entrypoints/anthropic/serving.py`).
 
 use cairn_facts::ReasoningParser;
-use cairn_tokens::SglangRelease;
 use serde_json::{Map, Value, json};
 
-use super::{Converter, add_tools, object_or_empty, parts_of, text_of, texts_of};
+use super::{Converter, Release, add_tools, object_or_empty, parts_of, text_of, texts_of};
 
 pub(super) fn chat_of(body: &Map<String, Value>, converter: Converter) -> Option<Value> {
-    let is_v1 = converter.release >= SglangRelease::V1_0;
+    let is_v1 = converter.release >= Release::V1;
     let system: Vec<&str> = match body.get("system") {
         None | Some(Value::Null) => Vec::new(),
         Some(Value::String(text)) => Some(text.as_str())
@@ -83,10 +82,12 @@ pub(super) fn chat_of(body: &Map<String, Value>, converter: Converter) -> Option
                 function["description"] = description.into();
             }
             function["parameters"] = tool["input_schema"].clone();
-            if let Some(schema) = function["parameters"].as_object_mut() {
+            if let Some(schema) = function["parameters"].as_object_mut()
+                && converter.release >= Release::EARLIER_REASONING
+            {
                 schema.entry("type").or_insert("object".into());
             }
-            function["strict"] = (tool["strict"] == true).into();
+            function["strict"] = (tool["strict"] == true && converter.release >= Release::V0_5_23).into();
             json!({"type": "function", "function": function, "defer_loading": tool["defer_loading"]})
         })
         .collect();
@@ -129,7 +130,7 @@ fn push_blocks(messages: &mut Vec<Value>, role: &str, blocks: &[Value], converte
     let mut tagged = None;
     if !reasoning.is_empty() {
         // A model without a template may have an encoder that keeps reasoning, whatever the parser.
-        let has_field = converter.reads_reasoning? && converter.release >= SglangRelease::V1_0;
+        let has_field = converter.reads_reasoning? && converter.release >= Release::V1;
         match converter.reasoning_parser {
             ReasoningParser::Absent => {}
             ReasoningParser::ThinkTags | ReasoningParser::Other if has_field => {
@@ -151,11 +152,11 @@ fn push_blocks(messages: &mut Vec<Value>, role: &str, blocks: &[Value], converte
                     messages.push(json!({"role": "user", "content": content_of(&parts)}));
                     parts.clear();
                 }
-                let results = contents_of_result(&block["content"])?.into_iter();
+                let results = contents_of_result(&block["content"], converter.release)?.into_iter();
                 let id = &block["tool_use_id"];
                 messages.extend(results.map(|content| json!({"role": "tool", "tool_call_id": id, "content": content})));
             }
-            "thinking" => {}
+            "thinking" if converter.release >= Release::EARLIER_REASONING => {}
             _ => return None,
         }
     }
@@ -173,14 +174,14 @@ fn push_blocks(messages: &mut Vec<Value>, role: &str, blocks: &[Value], converte
 }
 
 /// The contents of the messages for a tool's result: one for each run of texts, or of references to tools.
-fn contents_of_result(content: &Value) -> Option<Vec<Value>> {
+fn contents_of_result(content: &Value, release: Release) -> Option<Vec<Value>> {
     let items = match content {
         Value::Null => return Some(vec![json!("")]),
         Value::String(_) => return Some(vec![content.clone()]),
         Value::Array(items) => Vec::from_iter(items.iter().filter(|item| text_of(item) != Some(""))),
         Value::Bool(_) | Value::Number(_) | Value::Object(_) => return None,
     };
-    let is_reference = |item: &Value| item["type"] == "tool_reference";
+    let is_reference = |item: &Value| item["type"] == "tool_reference" && release >= Release::TOOL_REFERENCES;
     let mut contents = Vec::new();
     for run in items.chunk_by(|a, b| is_reference(a) == is_reference(b)) {
         let reference = |item: &&Value| {

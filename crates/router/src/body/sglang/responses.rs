@@ -1,9 +1,9 @@
 //! SGLang's conversion of `/v1/responses` (`entrypoints/openai/serving_responses.py`).
 
-use cairn_tokens::{SglangRelease, parse_json, sglang_rewrites_schema};
+use cairn_tokens::parse_json;
 use serde_json::{Map, Value, json};
 
-use super::{Converter, add_tools, object_or_empty, parts_of, texts_of};
+use super::{Converter, Release, add_tools, object_or_empty, parts_of, texts_of};
 use crate::body::responses::messages_of;
 
 /// Marks the instructions of a developer, which SGLang gives to the model as a system message.
@@ -24,7 +24,9 @@ pub(super) fn chat_of(body: &Map<String, Value>, converter: Converter) -> Option
     if is_set("chat_template_kwargs") {
         chat["chat_template_kwargs"] = body["chat_template_kwargs"].clone();
     }
-    if let Some(Value::Object(reasoning)) = body.get("reasoning") {
+    if let Some(Value::Object(reasoning)) = body.get("reasoning")
+        && converter.release >= Release::EFFORT
+    {
         chat["reasoning_effort"] = reasoning.get("effort").cloned().unwrap_or_else(|| json!("medium"));
     }
     let tools = body.get("tools").and_then(Value::as_array).into_iter().flatten();
@@ -33,9 +35,7 @@ pub(super) fn chat_of(body: &Map<String, Value>, converter: Converter) -> Option
             let strict = tool["strict"] == true;
             let function = json!({"name": tool["name"], "description": tool["description"],
                 "parameters": tool["parameters"], "strict": strict});
-            // No chat has the same prompt.
-            let is_unlike_chats = sglang_rewrites_schema(&tool["parameters"], converter.release);
-            (tool["type"] == "function" && !is_unlike_chats).then(|| json!({"type": "function", "function": function}))
+            (tool["type"] == "function").then(|| json!({"type": "function", "function": function}))
         })
         .collect();
     let choice = body.get("tool_choice").unwrap_or(&Value::Null);
@@ -66,7 +66,7 @@ fn merge_system(messages: &mut Vec<Value>) {
 }
 
 /// Adds the message for an input item. Consecutive items of the assistant are one message.
-fn push_item(messages: &mut Vec<Value>, item: &Value, release: SglangRelease) -> Option<()> {
+fn push_item(messages: &mut Vec<Value>, item: &Value, release: Release) -> Option<()> {
     let message = match item.get("type").map_or(Some("message"), Value::as_str)? {
         "message" => {
             let mut texts: Vec<String> = texts_of(&item["content"])?.into_iter().map(str::to_owned).collect();
@@ -84,7 +84,7 @@ fn push_item(messages: &mut Vec<Value>, item: &Value, release: SglangRelease) ->
                 parts_of(&texts)
             };
             let mut message = json!({"role": role, "content": content});
-            if item["phase"].is_string() {
+            if item["phase"].is_string() && release >= Release::PHASES {
                 message["phase"] = item["phase"].clone();
             }
             message
@@ -123,7 +123,7 @@ fn push_item(messages: &mut Vec<Value>, item: &Value, release: SglangRelease) ->
 }
 
 /// Whether two consecutive messages are one answer.
-fn continues(last: &Value, next: &Value, release: SglangRelease) -> bool {
+fn continues(last: &Value, next: &Value, release: Release) -> bool {
     let has_only = |message: &Value, member| {
         message
             .as_object()
@@ -133,8 +133,8 @@ fn continues(last: &Value, next: &Value, release: SglangRelease) -> bool {
     last["role"] == "assistant"
         && next["role"] == "assistant"
         && (last["phase"] == next["phase"]
-            || has_only(last, "reasoning_content")
-            || (calls_after_commentary && release >= SglangRelease::V1_0))
+            || (has_only(last, "reasoning_content") && release >= Release::V0_5_23)
+            || (calls_after_commentary && release >= Release::V1))
 }
 
 fn merge(last: &mut Value, next: Value) {

@@ -12,7 +12,7 @@ use tracing::Instrument;
 use crate::body::{Chat, Content, Endpoint, Fields, PromptInput, ScannedBody, sglang};
 use crate::body::{earlier_turn, has_later_system, merge_system, outline, parse_object};
 use crate::error::ApiError;
-use crate::fleet::chat_rules::{or_default, sglang_release};
+use crate::fleet::chat_rules::or_default;
 use crate::fleet::pool::Pool;
 use crate::metrics::Metrics;
 use crate::tokenize::from_engine::Original;
@@ -63,10 +63,13 @@ impl Reader<'_> {
         );
         let started = Instant::now();
         let had_inline_system = outline::has_inline_system(fields.chat.as_ref(), self.endpoint);
-        let chat = fields
-            .chat
-            .take()
-            .map(|chat| self.convert(chat, || parse_object(self.body.strict())));
+        let mut chat = fields.chat.take();
+        if let Some(thinking) = fields.thinking
+            && self.pool.chat_rules.reads_thinking()
+        {
+            chat = chat.map(|chat| chat.with_thinking(thinking));
+        }
+        let chat = chat.map(|chat| self.convert(chat, || parse_object(self.body.strict())));
         let outline = outline::of(chat.as_ref(), self.endpoint, had_inline_system);
         let mut text = None;
         let mut count = 1;
@@ -247,8 +250,8 @@ fn chat_for(
 
 /// How an SGLang engine with these settings converts bodies.
 fn sglang_converter(settings: ChatSettings, tokens: Option<&ModelTokens>) -> sglang::Converter {
-    let release = sglang_release(settings);
-    let of_template = || keeps_later_system(tokens, ChatRules::Sglang(release));
+    let release = sglang::Release::of(&settings);
+    let of_template = || keeps_later_system(tokens, ChatRules::Sglang(release.chat_rules()));
     sglang::Converter {
         release,
         reasoning_parser: settings.reasoning_parser,

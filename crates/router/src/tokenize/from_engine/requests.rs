@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use cairn_facts::{ChatRoute, Routes};
-use cairn_tokens::json_text;
+use cairn_tokens::{ChatRequest, json_text};
 use serde_json::{Map, Value, json};
 
 use crate::body::{Endpoint, parse_object};
@@ -146,6 +146,8 @@ pub(crate) fn questions(
             question.push((RENDER_PATH, with_model(chat)));
             question.extend(tokenize);
         }
+        // The endpoint would rewrite the schemas.
+        Some(ChatRoute::Tokenize) if chat.contains_key(ChatRequest::KEEPS_SCHEMAS) => {}
         Some(ChatRoute::Tokenize) => question.push((routes.tokenize, with_model(sglang_tokenize(chat)))),
         None => {}
     }
