@@ -42,7 +42,7 @@ pub(super) struct Claimant {
     /// Whether the engine says that it has a directory; `None` if it can't tell.
     pub(super) has_directory: Option<bool>,
     /// Whether the engine is a vLLM without a prefix cache, such as Whisper. It has a directory only if a folder has its settings.
-    is_uncached_vllm: bool,
+    lacks_prefix_cache: bool,
 }
 
 impl EngineFolders {
@@ -101,7 +101,7 @@ impl EngineFolders {
         let folders = match self.is_found() {
             true => self.paths.clone(),
             false if engine.has_directory == Some(false) => Vec::new(),
-            false if engine.is_uncached_vllm && !self.is_lost => Vec::new(),
+            false if engine.lacks_prefix_cache && !self.is_lost => Vec::new(),
             false => vec![String::new()],
         };
         let mut is_unsettled = false;
@@ -124,7 +124,7 @@ impl EngineFolders {
         let standing = |site: &ClaimSite<'_>| Standing::of(owner, site.survey.folders.get(path));
         // A record in a less likely folder would take the plain names from vLLM's engines that surely write there. SGLang's names
         // have the served model, so such engines are rarely rivals.
-        let may_own = !self.shared.contains(path) && (is_likeliest || owner.is_sglang());
+        let may_own = !self.shared.contains(path) && (is_likeliest || owner.has_page_hashes());
         if may_own && standing(site) == Standing::Free {
             let record = serde_json::to_vec(owner)?;
             match site.root.place(path)?.create(&owner.record_name(false), &record) {
@@ -169,7 +169,7 @@ impl Claimant {
     ) -> Self {
         Self {
             names: folder_names(&owner, revision),
-            is_uncached_vllm: !owner.is_sglang() && has_prefix_cache == Some(false),
+            lacks_prefix_cache: !owner.has_page_hashes() && has_prefix_cache == Some(false),
             owner,
             has_directory,
         }
@@ -179,14 +179,14 @@ impl Claimant {
     fn may_use(&self, path: &str, folder: &Folder) -> bool {
         let is_named = self.names.iter().any(|name| name == path);
         // SGLang's `file` leaves no trace before its first page.
-        (is_named && self.owner.is_sglang())
+        (is_named && self.owner.has_page_hashes())
             || ((is_named || folder.has_record_of(&self.owner)) && folder.may_be_used_by(&self.owner))
     }
 
     /// Whether SGLang has written to the root, and to no other folder. Only its first page shows that.
     fn has_pages_only_in_root(&self, survey: &Survey) -> bool {
         let mut folders = survey.folders.iter();
-        self.owner.is_sglang() && folders.all(|(path, folder)| folder.is_used_by(&self.owner) == path.is_empty())
+        self.owner.has_page_hashes() && folders.all(|(path, folder)| folder.is_used_by(&self.owner) == path.is_empty())
     }
 
     /// The only folder of the engine's revision and model whose path begins with no pool's name, such as a short form of the model's.
@@ -212,7 +212,7 @@ impl Claimant {
         let mut others = survey.folders.iter().filter(|(path, _)| !folders.contains(path));
         let likeliest = folders.first().and_then(|path| survey.folders.get(path));
         if !likeliest.is_some_and(is_used) {
-            return match self.owner.is_sglang() {
+            return match self.owner.has_page_hashes() {
                 true => folders.first().is_some_and(String::is_empty),
                 false => others.any(|(_, folder)| is_used(folder)),
             };

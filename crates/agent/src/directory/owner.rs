@@ -84,7 +84,7 @@ impl Owner {
     /// Whether the engines of both could load each other's files in one folder. vLLM's paths have only the model's path and shape, and
     /// SGLang's only the served name.
     pub(super) fn has_names_of(&self, other: &Self) -> bool {
-        match (self.is_sglang(), other.is_sglang()) {
+        match (self.has_page_hashes(), other.has_page_hashes()) {
             (true, true) => self.models.iter().any(|name| other.serves(&name.replace('/', "-"))),
             (false, false) => match self.model_root.as_deref().zip(other.model_root.as_deref()) {
                 Some((own, others)) => is_same_model(own, others) || is_same_model(others, own),
@@ -94,7 +94,8 @@ impl Owner {
         }
     }
 
-    pub(super) fn is_sglang(&self) -> bool {
+    /// Whether the files are of [`FileKind::PageHashes`].
+    pub(super) fn has_page_hashes(&self) -> bool {
         self.hash == "sglang"
     }
 
@@ -128,7 +129,7 @@ impl Owner {
     pub(super) fn is_vllm_of(&self, model: &str) -> bool {
         let is_copy = |root: &str| root.contains("://") && model.contains("/model_streamer/");
         let is_own = |root: &str| is_same_model(root, model) || is_copy(root);
-        !self.is_sglang() && self.model_root.as_deref().is_some_and(is_own)
+        !self.has_page_hashes() && self.model_root.as_deref().is_some_and(is_own)
     }
 }
 

@@ -67,7 +67,7 @@ impl Plan {
                 .filter(|record| record.is_salted || !has_salt(&record.owner));
             records.extend(current.map(|record| (path, record)));
         }
-        for (path, record) in records.iter().filter(|(_, record)| record.owner.is_sglang()) {
+        for (path, record) in records.iter().filter(|(_, record)| record.owner.has_page_hashes()) {
             let page = BlockSize::new(record.owner.block_size).ok();
             let rule = page.and_then(|page| FileRule::new(FileHash::Sglang, 1, page, None));
             plan.store(path, record, rule);

@@ -72,7 +72,7 @@ impl Store {
         if file.folder != plan.folder {
             return None;
         }
-        let is_own = |model| plan.owner.is_sglang() && plan.owner.serves(model);
+        let is_own = |model| plan.owner.has_page_hashes() && plan.owner.serves(model);
         let part = |layout, (position, count)| {
             (position < count).then_some(ChunkPart {
                 layout,

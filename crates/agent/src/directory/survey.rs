@@ -79,7 +79,7 @@ impl Settings {
 impl Folder {
     /// Whether engines with this owner's model have started here.
     pub(super) fn is_used_by(&self, owner: &Owner) -> bool {
-        match owner.is_sglang() {
+        match owner.has_page_hashes() {
             true => self.has_sglang,
             false => self
                 .settings
@@ -90,7 +90,7 @@ impl Folder {
 
     /// Like [`Folder::is_used_by`], but also if vLLM's settings are missing. A running engine doesn't write them again after a deletion.
     pub(super) fn may_be_used_by(&self, owner: &Owner) -> bool {
-        self.is_used_by(owner) || (!owner.is_sglang() && self.ranks().count() < self.ranks.len())
+        self.is_used_by(owner) || (!owner.has_page_hashes() && self.ranks().count() < self.ranks.len())
     }
 
     /// Whether engines of this owner have claimed the folder.
