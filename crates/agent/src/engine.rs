@@ -6,7 +6,7 @@ mod ranks;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cairn_facts::{EngineMetrics, NIM_HEALTH_PATH, RankMetrics, ReadError, Settings, dialect};
+use cairn_facts::{EngineMetrics, NIM_HEALTH_PATH, RankMetrics, ReadError, Settings, StaleLoad, dialect};
 use cairn_net::security::is_link_local;
 use cairn_proto::{limits, v1};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
@@ -82,6 +82,7 @@ struct EngineTask {
     /// When a connection to the engine last failed, or when this task began.
     reachable_since: Instant,
     liveness: Liveness,
+    stale_load: StaleLoad,
     /// Number of load reports so far.
     count: u64,
     /// Why the last poll failed.
@@ -114,6 +115,7 @@ impl EngineTask {
             is_unreachable: false,
             reachable_since: Instant::now(),
             liveness: Liveness::new(Instant::now()),
+            stale_load: StaleLoad::default(),
             count: 0,
             last_error: None,
             discovery_error: None,
@@ -163,15 +165,16 @@ impl EngineTask {
             })));
         }
         let Some(found) = &self.found else { return };
+        let engine_type = found.facts.engine_type;
         let health = match found.facts.is_nim {
             true => NIM_HEALTH_PATH,
-            false => dialect(found.facts.engine_type).routes.health,
+            false => dialect(engine_type).routes.health,
         };
         let reading = read_metrics(&self.http, &found.facts);
         let (metrics, health) = tokio::join!(reading, self.http.probe(health));
         let events = self.context.board.event_messages(self.ranks.sources());
         self.is_unreachable = metrics.as_ref().is_err_and(EngineHttpError::is_unreachable);
-        let metrics = match metrics {
+        let mut metrics = match metrics {
             // An engine without a metrics route is supported, without load metrics.
             Ok(metrics) => metrics.unwrap_or_default(),
             Err(error) => {
@@ -186,6 +189,8 @@ impl EngineTask {
             }
         };
         self.liveness.answered(Instant::now(), events);
+        self.stale_load
+            .clear(Instant::now().into_std(), engine_type, &mut metrics);
         // The engine has just answered, so a missing response to this request only means that the engine is busy.
         let is_answer = |error: &EngineHttpError| matches!(error, EngineHttpError::Status { .. });
         let fault = health.err().filter(|error| is_answer(error) && !error.is_absent());

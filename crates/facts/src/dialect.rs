@@ -75,6 +75,8 @@ pub struct Routes {
     pub abort: Option<AbortRoute>,
     /// `None` if no route loads adapters.
     pub adapters: Option<AdapterRoutes>,
+    /// The beginnings of the paths that show each client the requests of all others. Tenants may not use them.
+    pub shared: &'static [&'static str],
 }
 
 /// How an engine returns the token ids of a chat.
@@ -130,6 +132,8 @@ pub struct Members {
     pub hidden_reasoning: bool,
     /// Whether a thinking budget must be below `max_tokens`. Such a budget doesn't change the prompt.
     pub checks_thinking_budget: bool,
+    /// Whether a usage without the number of cached tokens means that there were none.
+    pub omits_zero_hit: bool,
     /// Releases before this major and minor number ignore the rank's header at `/v1/responses`.
     pub rank_at_responses_since: Option<(u32, u32)>,
 }
@@ -184,6 +188,8 @@ pub struct Ranks {
     pub count_own_prompts: bool,
     /// Whether the scheduler reserves memory for a request's expected output.
     pub reserve_output: bool,
+    /// Whether the load in the metrics changes only when a request ends. See [`crate::StaleLoad`].
+    pub(crate) report_load_at_ends: bool,
 }
 
 /// How an operator turns KV events on. [`crate::EventFlags`] makes the messages.
@@ -242,6 +248,8 @@ pub enum FileKind {
 
 /// What `cairn doctor` tells operators to change.
 pub struct Advice {
+    /// A sentence for each place that offers the family, if Cairn has never run against a real engine of it.
+    pub untested: Option<&'static str>,
     /// The first release that publishes KV events.
     pub oldest_release: ReleaseNumber,
     /// The flag or setting for the block size.

@@ -1,6 +1,6 @@
 //! Reads facts from an engine's routes and metrics page. Agents and routers use the same code.
 //!
-//! The caller brings the HTTP client as an [`Api`]. Nothing is remembered here, not even that an engine lacks a route: callers
+//! The caller brings the HTTP client as an [`Api`]. Readers remember nothing, not even that an engine lacks a route: callers
 //! repeat each reading while the engine runs.
 //!
 //! | reading | facts |
@@ -33,6 +33,7 @@ mod priorities;
 pub mod prometheus_text;
 mod salt_gaps;
 mod settings;
+mod stale_load;
 mod stepping;
 mod tasks;
 
@@ -53,7 +54,8 @@ pub use metrics::{AdapterSlots, CpuReaders, EngineMetrics, MAX_RANKS, RankMetric
 pub use models::{Adapter, Models};
 pub use present::Present;
 pub use priorities::Priorities;
-pub use salt_gaps::{ReleaseNumber, SaltGaps};
+pub use salt_gaps::{ReleaseNumber, SaltGap, SaltGaps};
 pub use settings::Settings;
+pub use stale_load::StaleLoad;
 pub use stepping::{Place, Stepping};
 pub use tasks::Tasks;

@@ -1,12 +1,14 @@
 //! The load of an engine's ranks, from the route that needs no flag of the engine.
 
 use std::collections::BTreeMap;
+use std::time::Instant;
 
 use cairn_index::EngineType;
 
 use crate::api::{Api, ReadError};
 use crate::dialects;
 use crate::metrics::{EngineMetrics, MAX_RANKS, RankMetrics};
+use crate::stale_load::StaleLoad;
 
 /// The load of one rank.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -52,6 +54,13 @@ impl Loads {
 
     pub(crate) fn by_rank(loads: BTreeMap<u64, Load>) -> Self {
         Self(Reading::ByRank(loads))
+    }
+
+    /// See [`StaleLoad::clear`].
+    pub fn clear_stale(&mut self, now: Instant, engine_type: EngineType, stale: &mut StaleLoad) {
+        if let Reading::Metrics(page) = &mut self.0 {
+            stale.clear(now, engine_type, page);
+        }
     }
 
     /// The load of `rank`, numbered as in requests. `ranks` is the number of ranks.

@@ -26,7 +26,7 @@ const ROWS: usize = {
     rows
 };
 
-/// The rows of all dialects. Routers search them for each request.
+/// The rows of all dialects.
 const GAPS: [Row; ROWS] = {
     let mut all: [Row; ROWS] = [(EngineType::FALLBACK, NEVER, &[]); ROWS];
     let (mut row, mut at) = (0, 0);
@@ -46,14 +46,13 @@ const GAPS: [Row; ROWS] = {
     all
 };
 
+const _: () = assert!(ROWS <= u32::BITS as usize, "each row needs a bit");
+
 /// A set of paths at which the salt is ignored. Each bit stands for a row of the table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SaltGaps(u32);
 
 impl SaltGaps {
-    /// The gaps of all engines together.
-    pub const ALL: Self = Self((1 << GAPS.len()) - 1);
-
     /// The gaps of an engine that reports this `version`. Without a release's number, the oldest tested release is assumed.
     #[must_use]
     pub fn of(engine_type: EngineType, version: Option<&str>) -> Self {
@@ -79,19 +78,42 @@ impl SaltGaps {
         Self(self.0 | other.0)
     }
 
-    /// The table's copy of `path`, if it is one of the gaps.
+    /// Whether the salt is ignored at a path.
     #[must_use]
-    pub fn find(self, path: &str) -> Option<&'static str> {
-        let own = GAPS.iter().enumerate().filter(|(row, _)| (self.0 >> row) & 1 == 1);
-        own.flat_map(|(_, (_, _, paths))| *paths)
-            .copied()
-            .find(|gap| *gap == path)
+    #[inline]
+    pub fn has(self, gap: SaltGap) -> bool {
+        self.0 & gap.rows != 0
     }
 
-    /// Whether the salt is ignored at `path`.
+    /// The same for a path that must be searched first.
     #[must_use]
     pub fn contains(self, path: &str) -> bool {
-        self.find(path).is_some()
+        SaltGap::at(path).is_some_and(|gap| self.has(gap))
+    }
+}
+
+/// A path at which some engine ignores the salt.
+#[derive(Clone, Copy, Debug)]
+pub struct SaltGap {
+    /// The path on the engine.
+    pub path: &'static str,
+    /// The bits of the rows that have the path.
+    rows: u32,
+}
+
+impl SaltGap {
+    /// `None` if all engines obey the salt at `path`.
+    #[must_use]
+    pub fn at(path: &str) -> Option<Self> {
+        let rows = GAPS.iter().enumerate();
+        let found = rows.filter_map(|(row, (_, _, paths))| {
+            let path = paths.iter().find(|gap| **gap == path)?;
+            Some(Self { path, rows: 1 << row })
+        });
+        found.reduce(|all, one| Self {
+            rows: all.rows | one.rows,
+            ..all
+        })
     }
 }
 
@@ -135,7 +157,6 @@ mod tests {
         for (engine_type, version, path, is_ignored) in cases {
             let gaps = SaltGaps::of(engine_type, Some(version));
             assert_eq!(gaps.contains(path), is_ignored, "{engine_type:?} {version} {path}");
-            assert!(SaltGaps::ALL.contains(path) || !is_ignored);
         }
     }
 }

@@ -129,7 +129,12 @@ const AUTO: &str = "auto";
 fn describe_kinds() -> String {
     let mut names = Vec::from_iter(EngineType::configurable().map(|known| format!("`{}`", known.as_str())));
     let last = names.pop().unwrap_or_default();
-    format!("Engine type: `{AUTO}` (detect it), {} or {last}.", names.join(", "))
+    let untested = EngineType::configurable().filter_map(|known| cairn_facts::dialect(known).advice.as_ref()?.untested);
+    let untested = String::from_iter(untested.flat_map(|sentence| [" ", sentence, "."]));
+    format!(
+        "Engine type: `{AUTO}` (detect it), {} or {last}.{untested}",
+        names.join(", ")
+    )
 }
 
 impl Serialize for EngineTypeConfig {

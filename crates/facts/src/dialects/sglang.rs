@@ -50,6 +50,7 @@ pub(super) const DIALECT: Dialect = Dialect {
             unload: "/unload_lora_adapter",
             needs_admin_key: true,
         }),
+        shared: &[],
     },
     accepts: Members {
         // With `--enable-priority-scheduling` alone (`Scheduler._set_or_validate_priority`).
@@ -69,6 +70,7 @@ pub(super) const DIALECT: Dialect = Dialect {
         request_ids: true,
         hidden_reasoning: false,
         checks_thinking_budget: false,
+        omits_zero_hit: false,
         rank_at_responses_since: None,
     },
     salt: SaltRules {
@@ -114,6 +116,7 @@ pub(super) const DIALECT: Dialect = Dialect {
         hide_their_group: false,
         count_own_prompts: false,
         reserve_output: true,
+        report_load_at_ends: false,
     },
     events: EventSetup {
         flag: event_flag,
@@ -127,6 +130,7 @@ pub(super) const DIALECT: Dialect = Dialect {
     chat: ChatKind::Sglang,
     files: Some(FileKind::PageHashes),
     advice: Some(Advice {
+        untested: None,
         oldest_release: [0, 4, 7],
         block_size_flag: "--page-size",
         prefix_caching: "start the engine without --disable-radix-cache",

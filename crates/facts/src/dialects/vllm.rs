@@ -50,6 +50,7 @@ pub(super) const DIALECT: Dialect = Dialect {
             unload: "/v1/unload_lora_adapter",
             needs_admin_key: false,
         }),
+        shared: &[],
     },
     accepts: Members {
         // With `--scheduling-policy priority` (`Request.__lt__`). Only the development mode reports that flag.
@@ -68,6 +69,7 @@ pub(super) const DIALECT: Dialect = Dialect {
         request_ids: false,
         hidden_reasoning: true,
         checks_thinking_budget: true,
+        omits_zero_hit: false,
         rank_at_responses_since: Some((0, 33)),
     },
     salt: SaltRules {
@@ -112,6 +114,7 @@ pub(super) const DIALECT: Dialect = Dialect {
         hide_their_group: true,
         count_own_prompts: true,
         reserve_output: false,
+        report_load_at_ends: false,
     },
     events: EventSetup {
         flag: event_flag,
@@ -125,6 +128,7 @@ pub(super) const DIALECT: Dialect = Dialect {
     chat: ChatKind::Vllm,
     files: Some(FileKind::BlockHashes),
     advice: Some(Advice {
+        untested: None,
         oldest_release: [0, 9, 0],
         block_size_flag: "--block-size",
         prefix_caching: "start the engine with --enable-prefix-caching",

@@ -42,6 +42,15 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
             );
             continue;
         };
+        if let Some(problem) = advice.untested {
+            findings.add(
+                Severity::Note,
+                "untested_engine",
+                &*engine.name,
+                problem,
+                "check the engine with `cairn doctor --probe`, and compare Cairn with your present router before you rely on it",
+            );
+        }
         let (oldest, name) = (advice.oldest_release, inspection.dialect().title);
         let version = inspection.version.as_deref().unwrap_or_default();
         if numbers(version).is_some_and(|found| found < oldest) {

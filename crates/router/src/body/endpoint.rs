@@ -29,7 +29,7 @@ pub(crate) enum Endpoint {
 
 impl Endpoint {
     /// Endpoints with a fixed path.
-    const NAMED: [Self; 7] = [
+    pub(crate) const NAMED: [Self; 7] = [
         Self::Chat,
         Self::Completions,
         Self::Responses,
@@ -40,7 +40,7 @@ impl Endpoint {
     ];
 
     /// The endpoint's path, the same on the router and on engines.
-    fn path(self) -> &'static str {
+    pub(crate) fn path(self) -> &'static str {
         match self {
             Self::Chat => "/v1/chat/completions",
             Self::Completions => "/v1/completions",

@@ -91,6 +91,8 @@ pub(crate) struct Engine {
     last_failed: Mutex<(Endpoint, bool)>,
     pub outcomes: super::outcomes::Outcomes,
     pub unsalted: super::unsalted::Unsalted,
+    /// For the loads that the router reads itself.
+    pub(super) stale_load: Mutex<cairn_facts::StaleLoad>,
     health: AtomicU8,
     /// Why the engine is unhealthy.
     failure: Mutex<Option<CheckFailure>>,
@@ -181,6 +183,7 @@ impl Engine {
             last_failed: Mutex::new((Endpoint::Completions, false)),
             outcomes: Default::default(),
             unsalted: Default::default(),
+            stale_load: Mutex::default(),
             failure: Mutex::new(None),
             serves: AtomicBool::new(false),
             awaited: Mutex::new(None),

@@ -5,7 +5,7 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cairn_facts::Loads;
 use cairn_routing::{LoadReport, WorkerEvent};
@@ -61,9 +61,12 @@ pub(crate) async fn read(
     upstream: &Upstream,
     timeout: Duration,
 ) -> impl Fn(&Worker) -> Option<LoadReport> + use<> {
-    let loads = Loads::read(&EngineApi::new(engine, upstream, timeout), engine.engine_type())
+    let mut loads = Loads::read(&EngineApi::new(engine, upstream, timeout), engine.engine_type())
         .await
         .ok();
+    if let Some(loads) = &mut loads {
+        loads.clear_stale(Instant::now(), engine.engine_type(), &mut engine.stale_load.lock());
+    }
     move |worker| {
         let load = loads.as_ref()?.of_rank(worker.spec.rank, worker.spec.ranks)?;
         Some(LoadReport {

@@ -151,6 +151,11 @@ impl Worker {
         self.spec.engine_type().registered_as()
     }
 
+    /// The family that the engine names in its list of models.
+    pub(crate) fn named_type(&self) -> Option<EngineType> {
+        self.engine.served()?.owner
+    }
+
     /// The worker's adapter with this name.
     pub(crate) fn adapter(&self, name: &str) -> Option<&str> {
         let at = self.adapters.binary_search_by(|own| own.as_str().cmp(name)).ok()?;
@@ -505,8 +510,18 @@ fn find_salt_gaps(workers: &mut [Worker]) {
     for (worker, reported) in workers.iter_mut().zip(reported) {
         let engine_type = worker.protocols();
         let known = reported.or(usual[engine_type as usize].filter(|_| !worker.has_own_salt()));
-        worker.salt_gaps = known.unwrap_or_else(|| SaltGaps::of(engine_type, None));
+        let of_type = known.unwrap_or_else(|| SaltGaps::of(engine_type, None));
+        worker.salt_gaps = of_type.union(gaps_of_named_type(worker).unwrap_or_default());
     }
+}
+
+/// The gaps of the family that an engine names, if it is registered as the fallback: by its `kind`, or by an agent that doesn't
+/// know the family yet.
+fn gaps_of_named_type(worker: &Worker) -> Option<SaltGaps> {
+    let named = worker.named_type()?;
+    let is_mistaken = worker.protocols() == EngineType::FALLBACK && named.registered_as() != EngineType::FALLBACK;
+    let version = || worker.engine.settings()?.version.clone();
+    is_mistaken.then(|| SaltGaps::of(named, version().as_deref()).of_all_models())
 }
 
 /// Equal for workers whose block keys have the same salt in each request that is routed by cache.

@@ -2,9 +2,10 @@
 //! and which have got one.
 
 use std::borrow::Cow;
+use std::sync::LazyLock;
 use std::time::Instant;
 
-use cairn_facts::{SaltGaps, SaltRules};
+use cairn_facts::{SaltGap, SaltGaps, SaltRules};
 
 use crate::body::Endpoint;
 use crate::config::IgnoredSalt;
@@ -16,8 +17,8 @@ use crate::fleet::unsalted::SaltLoss;
 /// What a request needs of the engines' salts.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct SaltNeed {
-    /// The path on the engine; `None` if all engines obey the salt there.
-    path: Option<&'static str>,
+    /// `None` if all engines obey the salt at the request's path.
+    gap: Option<SaltGap>,
     /// Whether the request's own salt should keep it apart from other clients.
     is_private: bool,
 }
@@ -25,11 +26,18 @@ pub(crate) struct SaltNeed {
 impl SaltNeed {
     /// `salt` is the tenant's or the client's, and may be empty.
     pub(crate) fn of(endpoint: Endpoint, path: &str, salt: &str) -> Self {
-        let uri = endpoint.uri();
+        static NAMED: LazyLock<[Option<SaltGap>; Endpoint::NAMED.len()]> =
+            LazyLock::new(|| Endpoint::NAMED.map(|named| SaltGap::at(named.path())));
+        if let Some(gap) = NAMED.get(endpoint as usize) {
+            return Self {
+                gap: *gap,
+                is_private: !salt.is_empty(),
+            };
+        }
         let decoded = percent_encoding::percent_decode_str(path).decode_utf8_lossy();
-        let path = uri.as_ref().map_or(decoded.trim_end_matches('/'), |uri| uri.path());
+        let path = decoded.trim_end_matches('/');
         Self {
-            path: SaltGaps::ALL.find(path),
+            gap: SaltGap::at(path),
             // Whisper has no prefix cache, and other models share blocks only between equal recordings.
             is_private: !salt.is_empty() && !path.starts_with("/v1/audio/"),
         }
@@ -46,7 +54,7 @@ impl SaltNeed {
 
     /// Whether engines with these rules accept `cache_salt` in the request.
     pub(crate) fn is_accepted(self, endpoint: Endpoint, rules: &SaltRules) -> bool {
-        let is_rejected = self.path.is_some_and(|path| rules.rejected_at.contains(&path));
+        let is_rejected = self.gap.is_some_and(|gap| rules.rejected_at.contains(&gap.path));
         !is_rejected && (endpoint != Endpoint::Other || rules.at_other_paths)
     }
 
@@ -74,15 +82,15 @@ impl SaltNeed {
                 "other clients would share the cached prompt. Use another path, or have the operator upgrade the engines"
             }
         };
-        let path = self.path.unwrap_or_default();
+        let path = self.gap.map_or("", |gap| gap.path);
         let message = format!("this model's engines ignore `cache_salt` at {path}, so {harm}");
         ApiError::invalid("salt_ignored", message)
     }
 
     /// Records that a worker was barred.
     pub(crate) fn note_barred(self, worker: &Worker) {
-        if let Some(path) = self.path.filter(|_| worker.has_own_salt()) {
-            worker.engine.unsalted.note(path, SaltLoss::Barred);
+        if let Some(gap) = self.gap.filter(|_| worker.has_own_salt()) {
+            worker.engine.unsalted.note(gap.path, SaltLoss::Barred);
         }
     }
 
@@ -108,7 +116,7 @@ impl SaltNeed {
     }
 
     fn gap_in(self, gaps: SaltGaps) -> Option<&'static str> {
-        self.path.filter(|path| gaps.contains(path))
+        self.gap.filter(|gap| gaps.has(*gap)).map(|gap| gap.path)
     }
 }
 

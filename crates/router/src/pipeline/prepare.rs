@@ -294,7 +294,9 @@ impl Preparer {
     /// Brings a request up to date with the current fleet, and returns that fleet.
     pub(crate) async fn refresh(&self, request: &mut Prepared, journal: &mut Journal) -> Result<Arc<Fleet>, ApiError> {
         let fleet = self.cluster.fleet();
-        request.parsed.check_permission(&fleet, &request.body)?;
+        request
+            .parsed
+            .check_permission(&fleet, &request.head.uri, &request.body)?;
         let target = request.parsed.target(&fleet)?;
         if target.pool.name != request.routing.pool.name {
             self.check_clearance(&request.head, &request.parsed, target.pool)?;

@@ -107,7 +107,7 @@ impl Proxy {
         }
         let mut parsed = body.as_ref().and_then(|body| Some(preparer.parse(head, body).ok()?.0));
         if let Some((parsed, body)) = parsed.as_ref().zip(body.as_ref()) {
-            parsed.check_permission(&fleet, body)?;
+            parsed.check_permission(&fleet, &head.uri, body)?;
         }
         let pool = parsed.as_ref().and_then(|parsed| recipient::pool_of(parsed, &fleet));
         if let Some((parsed, pool)) = parsed.as_mut().zip(pool) {

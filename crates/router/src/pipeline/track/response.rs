@@ -66,6 +66,8 @@ pub(crate) struct TrackedResponse {
     comparable: bool,
     /// If not set, the engine's number of cached tokens says nothing about the cache.
     uses_cache: bool,
+    /// Whether a usage without that number means 0.
+    omits_zero_hit: bool,
     /// How the pool splits requests, which decides what a decode engine's usage means.
     split: Option<SplitKind>,
     /// `None` unless a decode engine is sending the response.
@@ -131,6 +133,7 @@ impl TrackedResponse {
             feedback: addressed.map(|worker| CacheFeedback::new(routing, &chosen.choice, worker)),
             comparable: routing.key_source == KeySource::Exact && addressed.is_some(),
             uses_cache: parsed.uses_cache,
+            omits_zero_hit: worker.is_some_and(|worker| worker.dialect().accepts.omits_zero_hit),
             split: routing.pool.split,
             decode_span: None,
             prompt_tokens: routing.prompt_tokens,
@@ -316,6 +319,9 @@ impl TrackedResponse {
         let mut observed = self.reader.observed();
         let usage = self.reader.usage();
         let status = self.reader.status();
+        if self.omits_zero_hit && usage.is_some_and(|usage| usage.whole_prompt() > 0) {
+            observed.cached_tokens.get_or_insert(0);
+        }
         let cached = reservation.cached(observed.cached_tokens.map(u64::from));
         let most = self.carried.map_or(u64::MAX, |_| self.prompt_tokens.into());
         let cached = if self.uses_cache {
