@@ -33,6 +33,8 @@ pub(super) const DIALECT: Dialect = Dialect {
         tokenize_chat: None,
         abort: None,
         adapters: None,
+        // Any client can list the message batches, and read their results.
+        shared: &["/v1/messages/batches"],
     },
     accepts: Members {
         // With `waiting_queue_policy: priority`, which no route reports.
@@ -43,6 +45,7 @@ pub(super) const DIALECT: Dialect = Dialect {
             is_fraction: true,
         },
         priority_header: None,
+        priority_header_variable: None,
         token_prompts: true,
         return_token_ids: false,
         chat_ids: false,
@@ -50,6 +53,8 @@ pub(super) const DIALECT: Dialect = Dialect {
         request_ids: false,
         hidden_reasoning: false,
         checks_thinking_budget: true,
+        // At `/v1/messages`.
+        omits_zero_hit: true,
         rank_at_responses_since: None,
     },
     salt: salts::RULES,
@@ -66,6 +71,7 @@ pub(super) const DIALECT: Dialect = Dialect {
         hide_their_group: false,
         count_own_prompts: false,
         reserve_output: false,
+        report_load_at_ends: true,
     },
     events: EventSetup {
         flag: event_setting,
@@ -80,6 +86,7 @@ pub(super) const DIALECT: Dialect = Dialect {
     chat: ChatKind::Vllm,
     files: None,
     advice: Some(Advice {
+        untested: Some("Cairn has run only against a mock of TensorRT-LLM"),
         oldest_release: [1, 4, 0],
         block_size_flag: "kv_cache_config.tokens_per_block set to",
         prefix_caching: "set `enable_block_reuse: true` under kv_cache_config in the engine's YAML file",

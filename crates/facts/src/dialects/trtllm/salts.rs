@@ -9,7 +9,15 @@ use crate::salt_gaps::NEVER;
 pub(super) const RULES: SaltRules = SaltRules {
     gaps: &[(
         NEVER,
-        &["/v1/completions", "/v1/embeddings", "/v1/messages", "/v1/responses"],
+        &[
+            "/v1/completions",
+            "/v1/embeddings",
+            "/v1/messages",
+            "/v1/messages/batches",
+            "/v1/responses",
+            "/v1/decisions",
+            "/v1/systemone",
+        ],
     )],
     assumed_release: [1, 4, 0],
     at_other_paths: false,
