@@ -421,6 +421,23 @@ def test_progress() -> None:
         assert terminal.look().count("simulating") == 1, terminal.look()
 
 
+def test_first_command_of_the_readme_fills_the_charts(browser: Browser, pytestconfig) -> None:
+    """The README's picture shows this cluster."""
+    command = re.findall(r"^cairn (up[^#\n]*)", (ROOT / "README.md").read_text(), re.MULTILINE)[0]
+    cluster = Role(*command.split(), "--port", "0")
+    try:
+        light = Watched(browser, cluster.ready["routers"][0])
+        page = light.open()
+        for chart in ["Prompt tokens reused.*reported [1-9]", "Time to first token.*p95 [0-9]"]:
+            expect(page.get_by_role("img", name=re.compile(chart))).to_be_visible()
+        if pytestconfig.option.pictures:
+            page.get_by_label("Charts").select_option("5 min")
+            page.wait_for_timeout(1_000 * PICTURE_S)
+            light.picture("light", height=490)
+    finally:
+        cluster.stop()
+
+
 # The last test, because it removes an engine.
 def test_live_cluster(browser: Browser, up: Role, engines: list[Role], pytestconfig) -> None:
     router = up.ready["routers"][0]
@@ -438,13 +455,6 @@ def test_live_cluster(browser: Browser, up: Role, engines: list[Role], pytestcon
         expect(details).to_contain_text(f"cairn drain http://{url}")
     page.keyboard.press("Escape")
     expect(details).to_have_count(0)
-    if pytestconfig.option.pictures:
-        # A new page has no selection and no focus ring.
-        page.reload()
-        page.mouse.move(0, 0)
-        page.get_by_label("Charts").select_option("5 min")
-        page.wait_for_timeout(1_000 * PICTURE_S)
-        light.picture("light", height=440)
 
     page = dark.open("#decisions")
     page.locator("tbody tr").first.click()

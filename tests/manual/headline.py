@@ -1,6 +1,7 @@
-"""Writes the table of the README: the engines that Cairn, the best cache-aware rival and a plain balancer need.
+"""Measures the README's headline: the engines that Cairn, the best cache-aware rival and a plain balancer need.
 
-docs/replay-results.md gets the winning set-ups, at which the next search begins. A row is written only when its searches have ended.
+docs/replay-results.md gets the counts, and the winning set-ups, at which the next search begins. A row is written only when its searches
+have ended. The README's chart and figures are made from these tables.
 Replays are cached for each build of the program, so an interrupted run continues. CAIRN_DATA names the directory of the public traces."""
 
 import argparse
@@ -19,9 +20,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from fleet_search import ENOUGH, LEADING_POLICIES, Score, Setup, cairn_setups, rival_setups, smallest, smallest_balanced
+from headline_chart import Counts, chart
 
 ROOT = Path(__file__).resolve().parents[2]
-README, MANUAL = "README.md", "docs/replay-results.md"
+README, MANUAL, CHART = "README.md", "docs/replay-results.md", "docs/images/engines-needed.svg"
 ATTAINMENT = 0.95
 # As in a plan, the TTFT p99 may be six times the SLO.
 TTFT_P99_MAX_MS = 60_000
@@ -29,11 +31,14 @@ TTFT_P99_MAX_MS = 60_000
 COPY_DELAYS_MS = (150_000, 210_000)
 # A plain balancer gets at most this multiple of Cairn's engines.
 BALANCED_MAX = 2
-README_HEAD = "| load and engines | TPOT SLO | Cairn | best rival | saving | plain balancer |\n|---|---|---|---|---|---|\n"
-MANUAL_HEAD = (
+COUNTS_HEAD = "| load and engines | TPOT SLO | Cairn | best rival | saving | plain balancer |\n|---|---|---|---|---|---|\n"
+SETUPS_HEAD = (
     "| load and engines | TPOT SLO | set-up | SLO attainment | TTFT p99 in s | best with one engine fewer |\n|---|---|---|---|---|---|\n"
 )
 PRICE = re.compile(r"(?<=wait up to )[\d.]+(?= times as long)")
+BALANCER_SAVING = re.compile(r"(?<=at least )\d+(?= % fewer engines than a plain)")
+RIVAL_SAVING = re.compile(r"(?<=up to )\d+(?= % fewer than the best)")
+TOO_FEW = "are too few"
 
 
 class Trace(NamedTuple):
@@ -164,17 +169,25 @@ def score(results: list[Result]) -> Score:
 def measure(replays: Replays, manual: str) -> tuple[Need, Need, str]:
     """The needs of Cairn and of the best rival, and the engines behind a plain balancer."""
     needs = []
-    for space, guess in zip([cairn_setups, rival_setups], setups_in(rows_of(replays.load, manual)) or GUESSES, strict=True):
+    for space, guess in zip([cairn_setups, rival_setups], setups_in(rows_of(replays.load, manual, SETUPS_HEAD)) or GUESSES, strict=True):
         best, fewer = smallest(replays.judge, space, guess)
         needs.append(Need(best, replays.results(best), replays.results(fewer)[-1] if fewer else None))
     balanced = smallest_balanced(replays.judge, BALANCED_MAX * needs[0].setup.engines)
     last = replays.results(balanced)[-1]
-    return needs[0], needs[1], str(balanced.engines) if last.margin() >= 0 else f"over {balanced.engines} ({last.percent()})"
+    shortfall = "" if last.margin() >= 0 else f" {TOO_FEW}: SLO attainment is {last.percent()}"
+    return needs[0], needs[1], f"{balanced.engines}{shortfall}"
 
 
-def rows_of(load: Load, page: str) -> str:
-    """The load's lines in the page's table."""
-    return "".join(line for line in page.splitlines(keepends=True) if line.startswith(load.first_cells()))
+def table_of(page: str, head: str) -> str:
+    tables: list[str] = re.findall(re.escape(head) + r"(?:\|.*\n)*", page)
+    if len(tables) != 1:
+        raise ValueError(f"the page needs one table that begins with:\n{head}")
+    return tables[0]
+
+
+def rows_of(load: Load, page: str, head: str) -> str:
+    """The load's lines in the page's table with this head."""
+    return "".join(line for line in table_of(page, head).splitlines(keepends=True) if line.startswith(load.first_cells()))
 
 
 def setups_in(rows: str) -> list[Setup]:
@@ -184,31 +197,57 @@ def setups_in(rows: str) -> list[Setup]:
 def page_with(page: str, head: str, load: Load, rows: list[str]) -> str:
     """The page with the load's rows added or replaced."""
     own = "".join(f"{load.first_cells()} {row}\n" for row in rows)
-    table = head + "".join(own if each == load else rows_of(each, page) for each in LOADS.values())
-    written, tables = re.subn(re.escape(head) + r"(\|.*\n)*", table, page)
-    if tables != 1:
-        raise ValueError(f"the page needs one table that begins with:\n{head}")
-    return written
+    table = head + "".join(own if each == load else rows_of(each, page, head) for each in LOADS.values())
+    return page.replace(table_of(page, head), table)
+
+
+def counts_in(manual: str) -> list[Counts]:
+    counts = []
+    for load in LOADS.values():
+        for row in rows_of(load, manual, COUNTS_HEAD).splitlines():
+            ours, theirs, _, balanced = row.removeprefix(load.first_cells()).strip("| ").split("|")
+            cairn, rival, balancer = (int(cell.split()[0]) for cell in (ours, theirs, balanced))
+            counts.append(Counts(load.label, load.tpot_ms, cairn, rival, balancer, TOO_FEW not in balanced))
+    return counts
 
 
 def price(manual: str) -> str:
     """The highest ratio of Cairn's TTFT p99 to the rival's, on any load and overlay."""
     ratios: list[float] = []
-    for rows in filter(None, (rows_of(load, manual) for load in LOADS.values())):
+    for rows in filter(None, (rows_of(load, manual, SETUPS_HEAD) for load in LOADS.values())):
         ours, theirs = (map(float, row.split("|")[-3].split(",")) for row in rows.splitlines())
         ratios += (our / their for our, their in zip(ours, theirs, strict=True))
     return f"{max(ratios):.1f}"
 
 
-def pages_with(readme: str, manual: str, load: Load, needs: tuple[Need, Need, str]) -> tuple[str, str]:
+def manual_with(manual: str, load: Load, needs: tuple[Need, Need, str]) -> str:
     ours, theirs, balanced = needs
     saving = 1 - ours.setup.engines / theirs.setup.engines
     row = f"{ours.amount()} | {theirs.amount()} | {f'{100 * saving:.0f} %' if saving else 'none'} | {balanced} |"
-    manual = page_with(manual, MANUAL_HEAD, load, [ours.cells(), theirs.cells()])
-    readme, prices = PRICE.subn(price(manual), page_with(readme, README_HEAD, load, [row]))
-    if prices != 1:
-        raise ValueError("the README needs one sentence with `wait up to N times as long`")
-    return readme, manual
+    return page_with(page_with(manual, COUNTS_HEAD, load, [row]), SETUPS_HEAD, load, [ours.cells(), theirs.cells()])
+
+
+def readme_with(readme: str, manual: str) -> str:
+    """The README with the figures that follow from the manual's tables."""
+    counts = counts_in(manual)
+    figures = {
+        PRICE: price(manual),
+        # Rounded down, because the README says "at least".
+        BALANCER_SAVING: str(min(100 * (each.balancer - each.cairn) // each.balancer for each in counts)),
+        RIVAL_SAVING: f"{max(100 * (1 - each.cairn / each.rival) for each in counts):.0f}",
+    }
+    for pattern, figure in figures.items():
+        readme, places = pattern.subn(figure, readme)
+        if places != 1:
+            raise ValueError(f"the README needs one sentence that matches {pattern.pattern}")
+    return readme
+
+
+def publish(manual: str) -> None:
+    """Writes the manual, and all that is made from it."""
+    (ROOT / MANUAL).write_text(manual)
+    (ROOT / CHART).write_text(chart(counts_in(manual)))
+    (ROOT / README).write_text(readme_with((ROOT / README).read_text(), manual))
 
 
 def main() -> None:
@@ -218,21 +257,25 @@ def main() -> None:
     parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="rows that are measured at the same time")
     parser.add_argument("--cache", type=Path, default=ROOT / "target/headline", help="directory for traces and reports")
     parser.add_argument("--print-chat", action="store_true", help="only print one copy of the chat trace, for `cairn bench live`")
+    parser.add_argument("--draw", action="store_true", help="only renew the README's chart and figures from the manual's tables")
     arguments = parser.parse_args()
+    manual = ROOT / MANUAL
+    if arguments.draw:
+        publish(manual.read_text())
+        return
     data = Path(os.environ.get("CAIRN_DATA") or parser.error("set CAIRN_DATA; `tests/fixtures/setup.sh traces` downloads the traces"))
     if arguments.print_chat:
         print(overlaid(CHAT, 1, data), end="")
         return
     arguments.cache.mkdir(parents=True, exist_ok=True)
-    readme, manual, pool = ROOT / README, ROOT / MANUAL, ThreadPoolExecutor(arguments.jobs)
+    pool = ThreadPoolExecutor(arguments.jobs)
     try:
         replays = [Replays(name, arguments.program.resolve(), data, arguments.cache) for name in dict.fromkeys(arguments.load or LOADS)]
         jobs = {pool.submit(measure, each, manual.read_text()): each.load for each in replays}
         for job in as_completed(jobs):
             needs = job.result()
-            for page, text in zip((readme, manual), pages_with(readme.read_text(), manual.read_text(), jobs[job], needs), strict=True):
-                page.write_text(text)
-            print(rows_of(jobs[job], readme.read_text()), end="", flush=True)
+            publish(manual_with(manual.read_text(), jobs[job], needs))
+            print(rows_of(jobs[job], manual.read_text(), COUNTS_HEAD), end="", flush=True)
     finally:
         pool.shutdown(cancel_futures=True)
 

@@ -1,13 +1,36 @@
-"""The searches and the traffic behind the table of the README."""
+"""The searches and the traffic behind the README's chart."""
 
 import functools
 import gzip
 import json
 import math
+import re
+from xml.etree import ElementTree
 
 import pytest
 from fleet_search import ENOUGH, Score, Setup, cairn_setups, rival_setups, smallest, smallest_balanced
-from headline import LOADS, MANUAL, PRICE, README, Need, Result, Trace, overlaid, pages_with, price, rows_of, score, setups_in
+from headline import (
+    BALANCER_SAVING,
+    CHART,
+    COUNTS_HEAD,
+    LOADS,
+    MANUAL,
+    PRICE,
+    README,
+    RIVAL_SAVING,
+    SETUPS_HEAD,
+    Need,
+    Result,
+    Trace,
+    counts_in,
+    manual_with,
+    overlaid,
+    readme_with,
+    rows_of,
+    score,
+    setups_in,
+)
+from headline_chart import Counts, chart
 from testkit import ROOT
 
 STICKY = "sticky:cached_percent=50:tau_tokens=286704"
@@ -67,22 +90,46 @@ def test_fleet_whose_late_requests_wait_for_minutes_is_not_enough():
     assert Result(0.951, 59_000).margin() >= 0 > Result(0.99, 61_000).margin() > Result(0.99, 368_000).margin()
 
 
-def test_rows_and_price_are_written_and_replaced():
-    pages = (ROOT / README).read_text(), (ROOT / MANUAL).read_text()
-    for setups, wait_ms in ([Setup("kv", 2, 11, 7), Setup(STICKY, 1, 14)], 26e3), ([Setup("kv", 2, 3), Setup(STICKY, 2, 4, 1, 512)], 13e3):
+def test_rows_and_figures_are_written_and_replaced():
+    readme, manual = (ROOT / README).read_text(), (ROOT / MANUAL).read_text()
+    for setups, wait_ms, balanced, savings in (
+        ([Setup("kv", 2, 11, 7), Setup(STICKY, 1, 14)], 26e3, "18", ["38", "21"]),
+        ([Setup("kv", 2, 3), Setup(STICKY, 2, 4, 1, 512)], 13e3, "6 are too few: SLO attainment is 50.1 %", ["50", "25"]),
+    ):
         ours, theirs = (Need(it, [Result(0.96, 1e4), Result(0.96, ms)], None) for it, ms in zip(setups, (wait_ms, 1e4), strict=True))
         for load in reversed(LOADS.values()):
-            pages = pages_with(*pages, load, (ours, theirs, "20"))
-        assert all(setups_in(rows_of(load, pages[1])) == setups and pages[0].count(load.first_cells()) == 1 for load in LOADS.values())
-        assert PRICE.findall(pages[0]) == [str(wait_ms / 1e4)]
+            manual = manual_with(manual, load, (ours, theirs, balanced))
+        readme = readme_with(readme, manual)
+        assert all(setups_in(rows_of(load, manual, SETUPS_HEAD)) == setups for load in LOADS.values())
+        engines = (setups[0].engines, setups[1].engines, int(balanced.split()[0]), balanced.isdigit())
+        assert counts_in(manual) == [Counts(load.label, load.tpot_ms, *engines) for load in LOADS.values()]
+        assert PRICE.findall(readme) == [str(wait_ms / 1e4)]
+        assert BALANCER_SAVING.findall(readme) + RIVAL_SAVING.findall(readme) == savings
 
 
-def test_readme_agrees_with_the_recorded_setups():
-    readme, manual = (ROOT / README).read_text(), (ROOT / MANUAL).read_text()
-    assert PRICE.findall(readme) == [price(manual)]
+def test_counts_agree_with_the_recorded_setups():
+    manual = (ROOT / MANUAL).read_text()
     for load in LOADS.values():
-        ours, theirs = (Need(setup, [], None).amount() for setup in setups_in(rows_of(load, manual)))
-        assert rows_of(load, readme).startswith(f"{load.first_cells()} {ours} | {theirs} |")
+        ours, theirs = (Need(setup, [], None).amount() for setup in setups_in(rows_of(load, manual, SETUPS_HEAD)))
+        assert rows_of(load, manual, COUNTS_HEAD).startswith(f"{load.first_cells()} {ours} | {theirs} |")
+
+
+def test_readme_and_its_chart_agree_with_the_manual():
+    readme, manual = (ROOT / README).read_text(), (ROOT / MANUAL).read_text()
+    remedy = "run `tests/manual/headline.py --draw`"
+    assert f"]({CHART})" in readme and readme_with(readme, manual) == readme, remedy
+    assert (ROOT / CHART).read_text() == chart(counts_in(manual)), remedy
+    assert "at most one engine" in readme and max(each.rival - each.cairn for each in counts_in(manual)) == 1
+
+
+def test_bars_have_the_lengths_and_numbers_of_their_sides():
+    drawn = ElementTree.fromstring(chart([Counts("a & b", 50, 2, 5, 10, False), Counts("c", 25, 1, 4, 8, True)]))
+    shapes = list(drawn)
+    bars = [(bar, number) for bar, number in zip(shapes, shapes[1:], strict=False) if "d" in bar.attrib]
+    lengths = [int(re.findall(r"h(\d+)", bar.get("d"))[0]) for bar, _ in bars]
+    assert [bar.get("class") for bar, _ in bars] == ["balancer", "rival", "cairn"] * 2
+    assert [number.text for _, number in bars] == ["more than 10", "5", "2", "8", "4", "1"]
+    assert [length / lengths[-1] for length in lengths] == [10, 5, 2, 8, 4, 1]
 
 
 def test_copies_share_no_blocks_and_overlays_differ(tmp_path):

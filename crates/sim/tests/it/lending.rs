@@ -500,7 +500,7 @@ fn job_may_use_the_only_engine_with_its_adapter() {
     assert!(tokens > 20.0, "{tokens}");
 }
 
-/// The load rises in steps from a quarter of its peak, and falls again. The README quotes these figures.
+/// The load rises in steps from a quarter of its peak, and falls again. `docs/targets.md` quotes these figures.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn day_gives_a_job_more_than_any_fixed_division() {
