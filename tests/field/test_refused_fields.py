@@ -6,9 +6,9 @@ import client
 import pytest
 from client_names import key_of, tenants
 from faulty_engine import CHAT, MESSAGES, RESPONSES, FaultyEngine, body, error
-from mock_engine import Reply, Request
+from mock_engine import Reply, Request, vllm_metrics
 from testbed import Router, Testbed
-from testkit import ROOT
+from testkit import ROOT, wait_until
 
 COMPLETIONS = "/v1/completions"
 
@@ -76,7 +76,11 @@ def test_request_is_served_whole_if_a_transfer_is_refused(today: Testbed, refuse
     with_blocks = Reply(200, {"choices": [], "kv_transfer_params": {"remote_block_ids": [1]}})
     engines = [FaultyEngine(lambda _, request: with_blocks if "kv_transfer_params" in request.json() else None), FaultyEngine()]
     engines[refuser] = refusing("kv_transfer_params", CHAT)
-    router = today.router(engines, ["prefill", "decode"])
+    # The decode engine has so much to do that the router splits requests.
+    for engine, running in zip(engines, (0, 60), strict=True):
+        engine.routes["/metrics"] = vllm_metrics(running, running // 3)
+    router = today.cluster(engines, [{"role": "prefill"}, {"role": "decode"}])
+    wait_until("requests are split", lambda: router.explain(body(CHAT, "hello " * 5_000))["decode"])
     assert [ask(router, CHAT, f"hello {number} " * 5_000).status for number in range(3)] == [200] * 3
     assert ["kv_transfer_params" in each for each in refusals(router)] == [True]
 
