@@ -12,7 +12,7 @@ from client_names import key_of, tenants
 from predictions import applied, settle
 from testbed import Role, Router, Testbed
 from testkit import wait_until
-from trtllm_engine import CHAT, COMPLETIONS, MESSAGES, PATHS, RESPONSES, Body, TrtLlmEngine, write_model
+from trtllm_engine import BATCHES, CHAT, COMPLETIONS, MESSAGES, OTHER_PATHS, PATHS, RESPONSES, Body, TrtLlmEngine, write_model
 
 RELEASES = os.environ.get("CAIRN_RELEASES")
 RELEASE_0_9 = Path(f"{RELEASES}/cairn-9235507")
@@ -64,7 +64,7 @@ class Site:
         """Sends a prompt with new blocks, and waits until the router knows of them."""
 
         def blocks() -> int:
-            return sum(worker["gpu_blocks"] for worker in self.bed.workers(self.index))
+            return sum(worker["blocks"]["gpu"] for worker in self.bed.workers(self.index))
 
         before, entry = blocks(), applied(self.router)
         response = ask(self.router, path, prompt, tenant, **more)
@@ -74,9 +74,16 @@ class Site:
         return response
 
 
-def doctor(bed: Testbed, *arguments: str) -> dict[str, str]:
+def worker_of(router: Router) -> Body:
+    return dict(client.get(f"{router.url}/cairn/fleet").json()["workers"][0])
+
+
+def doctor(bed: Testbed, index: str, router: Router, *arguments: str) -> list[Body]:
+    return list(json.loads(bed.run("doctor", "--json", "--index", index, "--router", router.url, *arguments))["findings"])
+
+
+def remedies(found: list[Body]) -> dict[str, str]:
     """The remedy of each warning and error."""
-    found = json.loads(bed.run("doctor", "--json", *arguments))["findings"]
     return {each["check"]: each["change"] for each in found if each["severity"] != "note"}
 
 
@@ -84,16 +91,43 @@ def test_server_is_recognised_and_its_load_is_read(today: Testbed) -> None:
     engine = TrtLlmEngine(block=64)
     site = Site(today, [engine])
     engine.load = {"num_requests_running": 3, "num_requests_waiting": 2, "kv_cache_utilization": 0.25}
-    site.store(CHAT, text(1))
-
-    def worker() -> Body:
-        return dict(client.get(f"{site.router.url}/cairn/fleet").json()["workers"][0])
-
-    wait_until("the router has the load", lambda: worker()["kv_usage"] == 0.25)
-    assert worker()["engine"] == "trtllm"
-    assert site.router.status()["pools"][0]["block_size"] == 64
-    assert not doctor(today, "--index", site.index, "--probe")
+    wait_until("the router has the load", lambda: ask(site.router, CHAT, text(1)) and worker_of(site.router)["kv_usage"] == 0.25)
+    assert worker_of(site.router)["engine"] == "trtllm"
+    assert not remedies(doctor(today, site.index, site.router, "--probe"))
     assert not [request for request in engine.seen if request.path == "/metrics"], "that route removes the statistics of other readers"
+
+
+def test_load_of_abandoned_requests_is_forgotten(today: Testbed) -> None:
+    """The gauges change only when a request ends, so they keep the requests whose clients have left."""
+    engine = TrtLlmEngine()
+    router = today.cluster([engine])
+    engine.load = {"num_requests_running": 64, "num_requests_waiting": 30, "kv_cache_utilization": 1}
+    wait_until("the router has the load", lambda: client.post(engine.url + CHAT, body(CHAT, "a")) and worker_of(router)["waiting"] == 30)
+    wait_until("the engine counts as idle", lambda: [worker_of(router)[key] for key in ("in_flight", "kv_usage")] == [0, 0])
+
+
+@pytest.mark.parametrize("path", PATHS)
+def test_usage_of_a_miss_and_of_a_hit_is_read(today: Testbed, path: str) -> None:
+    site = Site(today, [TrtLlmEngine()])
+
+    def total(name: str) -> float:
+        lines = client.get(f"{site.router.url}/metrics").body.decode().splitlines()
+        return sum(float(line.split()[-1]) for line in lines if line.startswith(f"cairn_router_{name}_tokens_total"))
+
+    site.store(path, text(1))
+    wait_until("the miss is counted", lambda: total("audited_prompt") >= 300)
+    ask(site.router, path, text(1))
+    wait_until("the hit is counted", lambda: total("cached") == total("predicted") == 288)
+
+
+def test_hits_on_parts_of_blocks_leave_the_worker_exact(today: Testbed) -> None:
+    engine = TrtLlmEngine(block=64)
+    engine.partial_hit = 63
+    site = Site(today, [engine])
+    for seed in range(20):
+        assert predicted_and_cached(site.store(CHAT, text(seed))) == (0, 63)
+    assert worker_of(site.router)["sync_state"] == "exact"
+    assert not remedies(doctor(today, site.index, site.router))
 
 
 @pytest.mark.parametrize("blocks", [(32, 32, 32), (32, 64)])
@@ -149,6 +183,36 @@ def test_paths_without_a_salt_follow_the_setting(today: Testbed, harmony: bool, 
     assert not engine.refused
 
 
+@pytest.mark.parametrize("path", OTHER_PATHS)
+def test_other_paths_that_run_the_model_ignore_the_salt(today: Testbed, path: str) -> None:
+    router = today.router([TrtLlmEngine()], pool=[{"name": "m", "ignored_salt": "reject"}])
+    assert ask(router, path, "hello").status == 200
+    assert ask(router, path, "hello", cache_salt="s").json()["error"]["code"] == "salt_ignored"
+
+
+def test_tenants_cant_reach_the_message_batches(today: Testbed) -> None:
+    engine = TrtLlmEngine()
+    router = today.router([engine], tenant=tenants(today.folder), pool=[{"name": "m", "ignored_salt": "accept"}])
+    assert ask(router, BATCHES, "hello", "a").status == 403
+    for path in (BATCHES, f"{BATCHES}/msgbatch_1/results", "/v1/messages/%62atches"):
+        assert client.get(router.url + path, key_of("a")).status == 403, path
+    assert not [request for request in engine.seen if "atches" in request.path]
+    assert ask(router, "/v1/decisions", "hello", "a").status == 200
+
+
+@pytest.mark.parametrize("old_agent", [False, pytest.param(True, marks=needs_release)])
+def test_server_that_is_registered_as_vllm_keeps_its_gaps(today: Testbed, old_agent: bool) -> None:
+    engine, index = TrtLlmEngine(), today.index()
+    today.program = RELEASE_0_9 if old_agent else today.today
+    today.agent(index, [{"url": engine.url, "kind": "auto" if old_agent else "vllm"}])
+    today.program = today.today
+    router = today.router_of(index, [engine], tenant=tenants(today.folder), pool=[{"name": "m", "ignored_salt": "reject"}])
+    assert worker_of(router)["engine"] != "trtllm"
+    wait_until("the router has read the models", lambda: ask(router, MESSAGES, "hello", "a").status == 400)
+    assert [ask(router, path, "hello", "a").status for path in PATHS] == [200, 400, 400, 400]
+    assert client.get(router.url + BATCHES, key_of("a")).status == 403
+
+
 def test_tenants_hits_are_predicted_where_the_salt_is_ignored(today: Testbed) -> None:
     site = Site(today, [TrtLlmEngine(), TrtLlmEngine()], tenant=tenants(today.folder))
     for seed, path in enumerate((COMPLETIONS, MESSAGES, RESPONSES)):
@@ -182,21 +246,28 @@ def test_tenant_cant_overtake_others_with_a_fraction(today: Testbed) -> None:
 def test_doctor_names_the_servers_own_settings(today: Testbed) -> None:
     bare, without_steps = TrtLlmEngine(metrics=False), TrtLlmEngine()
     without_steps.has_step_stats = False
-    assert "missing_metric" not in doctor(today, "--engine", without_steps.url), "no server has gauges before its first request"
-    client.post(without_steps.url + CHAT, body(CHAT, "hello"))
-    assert "enable_iter_perf_stats: true" in doctor(today, "--engine", without_steps.url)["missing_metric"]
     index = today.index()
+    router = today.router_of(index, [])
+
+    def of_server() -> dict[str, str]:
+        return remedies(doctor(today, index, router, "--engine", without_steps.url))
+
+    assert "missing_metric" not in of_server(), "no server has gauges before its first request"
+    client.post(without_steps.url + CHAT, body(CHAT, "hello"))
+    assert "enable_iter_perf_stats: true" in of_server()["missing_metric"]
     today.agent(index, [{"url": bare.url}])
     wait_until("the engine is registered", lambda: today.workers(index))
-    remedies = doctor(today, "--index", index)
-    assert "return_perf_metrics: true" in remedies["missing_metric"]
-    assert "kv_events_config" in remedies["events_off"] and "[[engine]]" in remedies["events_off"]
-    assert not [remedy for remedy in remedies.values() if "--kv-events-config" in remedy]
+    said = remedies(doctor(today, index, router))
+    assert "return_perf_metrics: true" in said["missing_metric"]
+    assert "kv_events_config" in said["events_off"] and "[[engine]]" in said["events_off"]
+    assert not [remedy for remedy in said.values() if "--kv-events-config" in remedy]
 
 
 def test_doctor_names_the_events_of_a_server_without_an_agent(today: Testbed) -> None:
-    found = json.loads(today.run("doctor", "--json", "--engine", TrtLlmEngine().url))["findings"]
+    index = today.index()
+    found = doctor(today, index, today.router_of(index, []), "--engine", TrtLlmEngine().url)
     assert [each["severity"] for each in found if "kv_events_config" in each["change"]] == ["note"]
+    assert [each["severity"] for each in found if "only against a mock" in each["problem"]] == ["note"]
 
 
 @needs_release
@@ -229,7 +300,7 @@ def test_upgraded_agent_learns_the_salted_blocks_again(today: Testbed) -> None:
         return bool(today.workers(site.index)[0]["reason"] == "gap")
 
     def is_learned() -> bool:
-        before = today.workers(site.index)[0]["gpu_blocks"]
+        before = today.workers(site.index)[0]["blocks"]["gpu"]
         ask(site.router, CHAT, text(1), cache_salt="s")
         return bool(before > known)
 
@@ -238,6 +309,6 @@ def test_upgraded_agent_learns_the_salted_blocks_again(today: Testbed) -> None:
     site.start_agent()
     wait_until("the agent misses the old events", has_gap)
     wait_until("the wrong keys are removed", lambda: hit() == 0)
-    known = today.workers(site.index)[0]["gpu_blocks"]
+    known = today.workers(site.index)[0]["blocks"]["gpu"]
     wait_until("the agent has learned of the blocks", is_learned)
     assert (hit(cache_salt="s"), hit()) == (288, 0)

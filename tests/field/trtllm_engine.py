@@ -11,6 +11,8 @@ from event_socket import EventSocket, stored
 from mock_engine import MockEngine, Reply, Request, events
 
 CHAT, COMPLETIONS, MESSAGES, RESPONSES = PATHS = "/v1/chat/completions", "/v1/completions", "/v1/messages", "/v1/responses"
+# These paths run the model too. Only some builds have the last two (serve/decision/routes.py).
+BATCHES, *_ = OTHER_PATHS = "/v1/messages/batches", "/v1/decisions", "/v1/systemone"
 Body = dict[str, Any]
 
 # serve/openai_protocol.py: these two requests forbid other fields. The lists have only the fields that tests or routers may send.
@@ -56,6 +58,8 @@ class TrtLlmEngine(MockEngine):
         # `enable_iter_perf_stats`, and the gauges that it adds once a request has ended.
         self.has_step_stats = True
         self.load = {"num_requests_running": 0.0, "num_requests_waiting": 0.0, "kv_cache_utilization": 0.0}
+        # `enable_partial_reuse`: the tokens after the last whole block of a hit that count as cached too.
+        self.partial_hit = 0
         self.served: list[Body] = []
         self.refused: list[str] = []
         self._totals = {"prompt_tokens_total": 0, "prompt_cached_tokens_total": 0, "time_to_first_token_seconds_count": 0}
@@ -73,6 +77,7 @@ class TrtLlmEngine(MockEngine):
             "/metrics": lambda _: Reply(200, []),
             "/openapi.json": lambda _: Reply(200, {"paths": {CHAT: {"post": {"operationId": f"{handler}_v1_chat_completions_post"}}}}),
             "/_internal/tokenize": self._tokenize,
+            **dict.fromkeys(OTHER_PATHS, lambda _: Reply(200, {})),
             **({"/prometheus/metrics": self._metrics} if metrics else {}),
         }
 
@@ -130,7 +135,7 @@ class TrtLlmEngine(MockEngine):
         if hashes[hits:]:
             new = ids[hits * self.block : len(hashes) * self.block]
             self.socket.publish(stored(hashes[hits:], hashes[hits - 1] if hits else None, new, self.block) | {"lora_name": None})
-        return min(hits * self.block, len(ids) - 1)
+        return min(hits * self.block + self.partial_hit, len(ids) - 1)
 
     def _metrics(self, _: Request) -> Reply:
         """metrics/collector.py: a series exists only after its first value."""
