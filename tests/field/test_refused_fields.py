@@ -51,6 +51,15 @@ def test_responses_are_served_without_the_routers_id(today: Testbed) -> None:
     assert ["request_id" in each and RESPONSES in each for each in refusals(router)] == [True]
 
 
+def test_doctor_names_each_refused_field(today: Testbed) -> None:
+    fields, index = {"priority", "request_id"}, today.index()
+    engine = FaultyEngine(lambda _, request: error(400, "no") if fields & set(request.json()) else None)
+    router = today.router([engine], queue={"classes": {"urgent": 5}, "engine_priorities": True}, tenant=with_classes(today, a="urgent"))
+    assert ask(router, RESPONSES, tenant="a").status == 200
+    said = today.run("doctor", "--index", index, "--router", router.url)
+    assert all(f"`{field}` at {RESPONSES}" in said for field in fields), said
+
+
 @pytest.mark.parametrize("path", [COMPLETIONS, MESSAGES, RESPONSES])
 def test_field_stays_at_the_paths_that_accept_it(today: Testbed, path: str) -> None:
     engine = refusing("priority", path)
