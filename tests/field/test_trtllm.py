@@ -183,6 +183,13 @@ def test_paths_without_a_salt_follow_the_setting(today: Testbed, harmony: bool, 
     assert not engine.refused
 
 
+def test_doctor_names_each_path_at_which_tenants_share(today: Testbed) -> None:
+    site = Site(today, [TrtLlmEngine()], tenant=tenants(today.folder))
+    assert {ask(site.router, path, text(1), "a").status for path in PATHS} == {200}
+    errors = [each["problem"] for each in doctor(today, site.index, site.router) if each["severity"] == "error"]
+    assert [path for path in PATHS if any(f" {path} " in each for each in errors)] == [COMPLETIONS, MESSAGES, RESPONSES]
+
+
 @pytest.mark.parametrize("path", OTHER_PATHS)
 def test_other_paths_that_run_the_model_ignore_the_salt(today: Testbed, path: str) -> None:
     router = today.router([TrtLlmEngine()], pool=[{"name": "m", "ignored_salt": "reject"}])
