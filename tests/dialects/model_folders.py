@@ -67,7 +67,8 @@ def write_vision_model(tiny: Path, folder: Path) -> None:
         last = max(*tokenizer["model"]["vocab"].values(), *(token["id"] for token in known))
         assert last + 1 == first
         known += [known[0] | {"id": first + at, "content": mark} for at, mark in enumerate(marks.values())]
-        return tokenizer
+        # As in Qwen's own. With a token at the start, SGLang's ids are an exception of docs/tokens.md.
+        return tokenizer | {"post_processor": None}
 
     edit(folder / "tokenizer.json", with_marks)
     del text["architectures"]

@@ -7,13 +7,15 @@ import runpy
 import sys
 from types import ModuleType, SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 from absent_kernels import KernelImporter
 from api_servers import NO_MODEL, Arrivals
 
 os.environ.update(SGLANG_USE_CPU_ENGINE="1", TORCHDYNAMO_DISABLE="1", SGLANG_ENABLE_HEALTH_ENDPOINT_GENERATION="0")
 sys.meta_path.insert(0, KernelImporter())
+# 0.5.23 imports this for notebooks.
+sys.modules["IPython.display"] = Mock()
 
 import sglang.srt.entrypoints.http_server  # noqa: E402, F401
 from sglang.srt.configs.model_config import ModelImpl  # noqa: E402

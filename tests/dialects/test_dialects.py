@@ -43,6 +43,8 @@ class Family:
     low_first: bool
     # The releases that `cairn engine` simulates, from the oldest to the newest.
     simulated: list[str]
+    # Whether `/tokenize` shows a tool's missing fields in other places than a chat does.
+    tokenize_moves_nulls: bool = False
 
 
 FAMILIES = {
@@ -58,6 +60,7 @@ FAMILIES = {
         {"text": "--reasoning-parser qwen3", "vision": ""},
         low_first=False,
         simulated=["0.5.23", "1.0.1"],
+        tokenize_moves_nulls=True,
     ),
 }
 
@@ -161,18 +164,26 @@ def servers(request, tmp_path_factory):
         yield servers
 
 
-@pytest.fixture(scope="module", params=MODELS)
+@pytest.fixture(scope="module")
+def all_routers(servers):
+    """For each model, one router has the tokenizer, and the other one asks the engine for ids."""
+    urls = collections.defaultdict(dict)
+    with contextlib.ExitStack() as stack:
+        for model, server in servers.items():
+            for name, tokenizer, state in ("own", server.folder, "token ids "), ("asking", None, "tokenizer.json"):
+                process, urls[model][name] = start_router(server, name, tokenizer, state)
+                stack.callback(process.kill)
+        yield urls
+
+
+@pytest.fixture(params=MODELS)
 def server(request, servers):
     return servers[request.param]
 
 
-@pytest.fixture(scope="module")
-def routers(server):
-    """One router has the tokenizer, and the other one asks the engine for ids."""
-    own, asking = start_router(server, "own", server.folder, "token ids "), start_router(server, "asking", None, "tokenizer.json")
-    yield {"own": own[1], "asking": asking[1]}
-    own[0].kill()
-    asking[0].kill()
+@pytest.fixture
+def routers(server, all_routers):
+    return all_routers[server.model]
 
 
 def send(server, router, api, body, tenant="interactive"):
@@ -193,6 +204,16 @@ def complete(api, body):
     return {"model": MODEL, APIS[api][1]: 77} | body
 
 
+def may_change_the_start(body):
+    """Engines move some instructions to the start. Of a body that it can't convert, the router has the ids of an earlier turn."""
+    turns = body.get("messages") or body["input"]
+    return isinstance(turns, list) and any(turn.get("role") in ("system", "developer") for turn in turns[1:])
+
+
+def has_tool_without_description(body):
+    return any("description" not in tool.get("function", tool) for tool in body.get("tools", []))
+
+
 def difference(server, ours, theirs):
     """The texts around the first token that differs."""
     at = len(os.path.commonprefix([ours, theirs]))
@@ -211,10 +232,13 @@ def test_token_ids_are_equal_or_flagged(server, routers, api, pytestconfig):
             continue
         theirs, has_image = arrived["ids"], "pixmap" in json.dumps(body)
         for name, router in routers.items():
+            if name == "asking" and server.family.tokenize_moves_nulls and has_tool_without_description(body):
+                continue
             explained = call_json(f"{router}/cairn/explain?token_ids=true&endpoint={api}", body, headers=signed("batch"))
             [ours] = explained["token_ids"] or [[]]
             # The ids of a flagged prompt are those of its start.
             is_right = ours == theirs[: len(ours)] if explained["degraded"] else ours == theirs
+            is_right |= explained["degraded"] == "unsupported" and may_change_the_start(body)
             results[name]["wrong" if not is_right else "image" if has_image else explained["degraded"] or "exact"] += 1
             if not is_right:
                 print(name, explained["degraded"], json.dumps(body).replace(PIXELS, ""), difference(server, ours, theirs), sep="\n")
@@ -223,7 +247,8 @@ def test_token_ids_are_equal_or_flagged(server, routers, api, pytestconfig):
     found = results["own"]
     assert found.total() >= ACCEPTED_MIN * count, results
     assert found["exact"] >= EXACT_MIN * (found.total() - found["image"]), results
-    assert "differ" not in str(call_json(routers["own"] + "/cairn/status")["pools"]), "the router took ids from the engine"
+    [pool] = call_json(routers["own"] + "/cairn/status")["pools"]
+    assert not pool["tokens_differ"], "the router took ids from the engine"
 
 
 @pytest.mark.parametrize("stream", [False, True])
@@ -236,8 +261,9 @@ def test_salt_and_priority_arrive_or_doctor_says_so(server, routers, api, stream
     assert has_salt != any(found["check"] == "salt_ignored" for found in findings), findings
     priorities = [arrived["priority"] for arrived in (first, last)]
     has_priority = priorities == [-number if server.family.low_first else number for number in CLASSES.values()]
-    is_advised = any(HEADER_VARIABLE in found["change"] for found in findings)
-    assert has_priority or (is_advised and not server.variables), (priorities, findings)
+    lacks_variable = not server.variables and any(HEADER_VARIABLE in found["change"] for found in findings)
+    is_ignored = any(found["check"] == "priority_ignored" for found in findings)
+    assert has_priority != (lacks_variable or is_ignored), (priorities, findings)
 
 
 def simulated_release(server):

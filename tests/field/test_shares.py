@@ -121,16 +121,16 @@ def test_classes_reach_sglang_in_its_direction(today, low_first, expected):
     assert engine.completions()[-1].json()["priority"] == expected
 
 
-def test_doctor_names_the_variable_for_classes_at_messages(today):
+def test_doctor_names_the_paths_that_lose_classes(today):
     info = {"enable_priority_scheduling": True}
     engine = MockEngine(owner="sglang", routes={"/server_info": lambda _: Reply(200, info)})
 
     def advice(engine, engine_priorities):
         router = today.router([engine], queue={"classes": {"batch": -10}, "engine_priorities": engine_priorities})
-        return [found["change"] for found in router.status()["findings"] if found["check"] == "messages_priority"]
+        return [found["change"] for found in router.status()["findings"] if "priority" in found["check"]]
 
-    [change] = advice(engine, True)
-    assert "SGLANG_ENABLE_REQUEST_HEADER_OVERRIDES=1" in change
+    changes = " ".join(advice(engine, True))
+    assert "SGLANG_ENABLE_REQUEST_HEADER_OVERRIDES=1" in changes and "--default-priority-value" in changes
     assert advice(engine, False) == advice(MockEngine(), True) == []
 
 

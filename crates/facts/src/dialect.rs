@@ -118,6 +118,8 @@ pub struct Members {
     pub priority_header: Option<&'static str>,
     /// The environment variable without which the engine ignores that header.
     pub priority_header_variable: Option<&'static str>,
+    /// A path at which the engine accepts a priority and ignores it, and the flag that sets the priority of such requests.
+    pub priority_gap: Option<(&'static str, &'static str)>,
     /// Whether a completion's `prompt` may be token ids.
     pub token_prompts: bool,
     /// Whether `return_token_ids` works in all streams.

@@ -491,6 +491,11 @@ fn tool_to_jinja(tool: &Json) -> Result<Jinja, ChatError> {
 
 /// Converts a JSON value for the template and keeps the order of keys.
 pub(crate) fn to_jinja(value: &Json) -> Jinja {
+    convert(value, Jinja::from)
+}
+
+/// As [`to_jinja`], with `long` for the integers beyond 64 bits.
+pub(crate) fn convert(value: &Json, long: fn(i128) -> Jinja) -> Jinja {
     match value {
         Json::Null => Jinja::from(()),
         Json::Bool(b) => Jinja::from(*b),
@@ -499,8 +504,8 @@ pub(crate) fn to_jinja(value: &Json) -> Jinja {
             (None, Some(u)) => Jinja::from(u),
             (None, None) => Jinja::from(n.as_f64().unwrap_or(f64::NAN)),
         },
-        Json::String(s) => crate::numbers::long_integer(s).map_or_else(|| Jinja::from(s.as_str()), Jinja::from),
-        Json::Array(list) => list.iter().map(to_jinja).collect::<Vec<_>>().into(),
-        Json::Object(object) => mapping(object.iter().map(|(k, v)| (k.as_str(), to_jinja(v)))),
+        Json::String(s) => crate::numbers::long_integer(s).map_or_else(|| Jinja::from(s.as_str()), long),
+        Json::Array(list) => list.iter().map(|v| convert(v, long)).collect::<Vec<_>>().into(),
+        Json::Object(object) => mapping(object.iter().map(|(k, v)| (k.as_str(), convert(v, long)))),
     }
 }

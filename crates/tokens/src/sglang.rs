@@ -80,6 +80,11 @@ pub(crate) fn render_plain(
     .render(&messages)
 }
 
+/// A value of a request. SGLang reads integers beyond 64 bits as floats.
+fn to_jinja(value: &Json) -> Jinja {
+    crate::messages::convert(value, |integer| Jinja::from(integer as f64))
+}
+
 /// Everything that a rendering needs besides the messages.
 struct Scene<'r> {
     template: Arc<Template>,
@@ -120,9 +125,7 @@ fn add_options<'r>(
     let effort = effort::of(request, release)?;
     let own = request.chat_template_kwargs.into_iter().flatten();
     let own = own.filter(|(name, _)| *name != "reasoning_effort");
-    let mut given: Vec<(&str, Jinja)> = own
-        .map(|(name, value)| (name.as_str(), crate::messages::to_jinja(value)))
-        .collect();
+    let mut given: Vec<(&str, Jinja)> = own.map(|(name, value)| (name.as_str(), to_jinja(value))).collect();
     let mut add_missing = |name: &'r str, value: Jinja| {
         if !given.iter().any(|(known, _)| *known == name) {
             given.push((name, value));
@@ -146,11 +149,7 @@ fn add_options<'r>(
     {
         return Err(invalid("chat_template_kwargs", "can't replace the messages or tools"));
     }
-    out.extend(
-        effort
-            .level
-            .map(|level| ("reasoning_effort", crate::messages::to_jinja(&level))),
-    );
+    out.extend(effort.level.map(|level| ("reasoning_effort", to_jinja(&level))));
     out.extend(given.into_iter().filter(|(name, _)| !CALL_ARGUMENTS.contains(name)));
     // A chat completion has no option for `add_generation_prompt`.
     out.push(("add_generation_prompt", true.into()));

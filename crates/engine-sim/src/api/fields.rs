@@ -17,7 +17,17 @@ pub(crate) fn object(body: &[u8]) -> Result<Map<String, Value>, ApiError> {
     if body.is_empty() {
         return Ok(Map::new());
     }
-    match serde_json::from_slice(body) {
+    let mut parsed = serde_json::from_slice(body);
+    // Exact numbers need a second pass, and matter only where a template shows them.
+    let shows_numbers = |body: &Value| {
+        ["tools", "chat_template_kwargs"]
+            .iter()
+            .any(|name| body.get(name).is_some())
+    };
+    if parsed.as_ref().is_ok_and(shows_numbers) {
+        parsed = cairn_tokens::parse_json(body);
+    }
+    match parsed {
         Ok(Value::Object(map)) => Ok(map),
         Ok(_) => Err(ApiError::bad("the body must be a JSON object")),
         Err(error) => Err(ApiError::bad(format!(

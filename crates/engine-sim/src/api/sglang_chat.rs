@@ -77,7 +77,22 @@ pub(super) fn prepare(
         "add_generation_prompt".into(),
         json!(add_generation_prompt != Some(false)),
     );
+    variables.values_mut().for_each(shorten_integers);
     Ok(Chat { variables, appended })
+}
+
+/// SGLang's JSON parser reads integers beyond 64 bits as floats. `parse_json` keeps them in marked strings.
+fn shorten_integers(value: &mut Value) {
+    match value {
+        Value::Array(list) => list.iter_mut().for_each(shorten_integers),
+        Value::Object(object) => object.values_mut().for_each(shorten_integers),
+        Value::String(text) if text.starts_with('\0') => {
+            if let Ok(float) = cairn_tokens::json_text(value).parse::<f64>() {
+                *value = float.into();
+            }
+        }
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
+    }
 }
 
 fn template_arguments(body: &Map<String, Value>, rules: Rules) -> Map<String, Value> {

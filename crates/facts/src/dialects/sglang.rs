@@ -62,6 +62,7 @@ pub(super) const DIALECT: Dialect = Dialect {
         },
         priority_header: Some("x-override-priority"),
         priority_header_variable: Some("SGLANG_ENABLE_REQUEST_HEADER_OVERRIDES"),
+        priority_gap: Some(("/v1/responses", "--default-priority-value")),
         token_prompts: true,
         // Streamed chats reject it.
         return_token_ids: false,

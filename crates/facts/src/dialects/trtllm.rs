@@ -46,6 +46,7 @@ pub(super) const DIALECT: Dialect = Dialect {
         },
         priority_header: None,
         priority_header_variable: None,
+        priority_gap: None,
         token_prompts: true,
         return_token_ids: false,
         chat_ids: false,

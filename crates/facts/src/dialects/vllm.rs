@@ -62,6 +62,7 @@ pub(super) const DIALECT: Dialect = Dialect {
         },
         priority_header: Some("x-vllm-priority"),
         priority_header_variable: None,
+        priority_gap: None,
         token_prompts: true,
         return_token_ids: true,
         chat_ids: false,

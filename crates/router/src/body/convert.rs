@@ -1,15 +1,64 @@
-//! Converts bodies of `/v1/messages` to chat completion bodies, as vLLM 0.32 does before rendering the prompt.
+//! Converts bodies of `/v1/messages` to chat completion bodies, as vLLM 0.32 and 0.36 do before rendering the prompt.
 //!
 //! A body with anything else than texts, reasoning, tools and tool calls gives `None`. The prompt isn't known then.
 
+use cairn_facts::{ChatSettings, ReleaseNumber};
 use serde_json::{Map, Value, json};
 
 /// Start of a text that an Anthropic client adds to system prompts. The text changes with every request, and engines
 /// remove it.
 pub(super) const BILLING_HEADER: &str = "x-anthropic-billing-header";
 
-/// The chat of a body of `/v1/messages`.
+/// The first release that puts a tool's result and its references to other tools into one message.
+const JOINS_REFERENCES: ReleaseNumber = [0, 34, 0];
+
+/// Marks a chat that newer releases make in another way. Bodies are converted before their pool is known.
+const DEPENDS_ON_RELEASE: &str = "cairn_depends_on_release";
+
+/// The references to tools in the results of tools.
+#[derive(Default)]
+pub(super) struct References {
+    /// See [`JOINS_REFERENCES`].
+    are_joined: bool,
+    /// Whether the body has any.
+    occur: bool,
+}
+
+/// The chat of a body of `/v1/messages`. It still needs [`for_releases`].
 pub(super) fn from_messages(body: &Map<String, Value>) -> Option<Value> {
+    let mut references = References::default();
+    let mut chat = convert(body, &mut references)?;
+    if references.occur {
+        chat[DEPENDS_ON_RELEASE] = true.into();
+    }
+    Some(chat)
+}
+
+/// Adapts a chat from [`from_messages`] to engines with these settings. `None` if they disagree.
+pub(crate) fn for_releases(
+    chat: &mut Value,
+    body: impl FnOnce() -> Option<Map<String, Value>>,
+    engines: &[ChatSettings],
+) -> Option<()> {
+    if chat.as_object_mut()?.shift_remove(DEPENDS_ON_RELEASE).is_none() {
+        return Some(());
+    }
+    let joins = |settings: &ChatSettings| settings.release >= Some(JOINS_REFERENCES);
+    if !engines.iter().any(joins) {
+        return Some(());
+    }
+    if !engines.iter().all(joins) {
+        return None;
+    }
+    let mut references = References {
+        are_joined: true,
+        occur: true,
+    };
+    *chat = convert(&body()?, &mut references)?;
+    Some(())
+}
+
+fn convert(body: &Map<String, Value>, references: &mut References) -> Option<Value> {
     let mut messages = Vec::new();
     let system = match body.get("system") {
         None | Some(Value::Null) => String::new(),
@@ -21,7 +70,7 @@ pub(super) fn from_messages(body: &Map<String, Value>) -> Option<Value> {
         messages.push(json!({"role": "system", "content": system}));
     }
     for message in body.get("messages")?.as_array()? {
-        push_message(&mut messages, message)?;
+        push_message(&mut messages, message, references)?;
     }
     let mut chat = json!({"messages": messages});
     if let Some(kwargs) = body.get("chat_template_kwargs") {
@@ -32,7 +81,7 @@ pub(super) fn from_messages(body: &Map<String, Value>) -> Option<Value> {
     }
     if body
         .get("thinking")
-        .is_some_and(|thinking| thinking["type"] == "disabled")
+        .is_some_and(|thinking| matches!(thinking["type"].as_str(), Some("disabled" | "between_tools")))
     {
         chat["reasoning_effort"] = json!("none");
     }
@@ -61,7 +110,7 @@ pub(super) fn from_messages(body: &Map<String, Value>) -> Option<Value> {
 }
 
 /// Adds what a message becomes in a chat.
-pub(super) fn push_message(messages: &mut Vec<Value>, message: &Value) -> Option<()> {
+pub(super) fn push_message(messages: &mut Vec<Value>, message: &Value, references: &mut References) -> Option<()> {
     let role = message["role"].as_str()?;
     match &message["content"] {
         content if role == "system" => {
@@ -71,7 +120,7 @@ pub(super) fn push_message(messages: &mut Vec<Value>, message: &Value) -> Option
             }
         }
         Value::String(text) => messages.push(json!({"role": role, "content": text})),
-        Value::Array(blocks) => push_blocks(messages, role, blocks)?,
+        Value::Array(blocks) => push_blocks(messages, role, blocks, references)?,
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => return None,
     }
     Some(())
@@ -118,7 +167,7 @@ pub(crate) fn merge_system(chat: &mut Value) {
 }
 
 /// Adds the messages for a list of content blocks.
-fn push_blocks(messages: &mut Vec<Value>, role: &str, blocks: &[Value]) -> Option<()> {
+fn push_blocks(messages: &mut Vec<Value>, role: &str, blocks: &[Value], references: &mut References) -> Option<()> {
     let mut parts = Vec::new();
     let mut calls = Vec::new();
     let mut reasoning = String::new();
@@ -139,7 +188,7 @@ fn push_blocks(messages: &mut Vec<Value>, role: &str, blocks: &[Value]) -> Optio
             })),
             "tool_result" if role == "user" => {
                 let mut texts = Vec::new();
-                let mut references = Vec::new();
+                let mut found = Vec::new();
                 match &block["content"] {
                     Value::Null => {}
                     Value::String(text) => texts.push(text.as_str()),
@@ -147,7 +196,7 @@ fn push_blocks(messages: &mut Vec<Value>, role: &str, blocks: &[Value]) -> Optio
                         for item in items {
                             if item["type"] == "tool_reference" {
                                 let name = item.get("tool_name").or_else(|| item.get("name"))?;
-                                references.push(json!({"type": "tool_reference", "name": name}));
+                                found.push(json!({"type": "tool_reference", "name": name}));
                             } else {
                                 texts.push(text_of(item, &["text"])?);
                             }
@@ -156,9 +205,15 @@ fn push_blocks(messages: &mut Vec<Value>, role: &str, blocks: &[Value]) -> Optio
                     Value::Bool(_) | Value::Number(_) | Value::Object(_) => return None,
                 }
                 let id = &block["tool_use_id"];
-                messages.push(json!({"role": "tool", "tool_call_id": id, "content": texts.join("\n")}));
-                if !references.is_empty() {
-                    messages.push(json!({"role": "tool", "tool_call_id": id, "content": references}));
+                let text = texts.join("\n");
+                if found.is_empty() || !references.are_joined {
+                    messages.push(json!({"role": "tool", "tool_call_id": id, "content": text}));
+                } else if !text.is_empty() {
+                    found.push(json!({"type": "text", "text": text}));
+                }
+                if !found.is_empty() {
+                    references.occur = true;
+                    messages.push(json!({"role": "tool", "tool_call_id": id, "content": found}));
                 }
             }
             _ => return None,
@@ -227,6 +282,33 @@ mod tests {
     use rand::{Rng, SeedableRng};
 
     use super::*;
+
+    #[test]
+    fn references_to_tools_follow_the_release() {
+        let (text, name) = (
+            json!({"type": "text", "text": "a"}),
+            json!({"type": "tool_reference", "name": "f"}),
+        );
+        let result = json!({"type": "tool_result", "tool_use_id": "t", "content": [text, name]});
+        let body = json!({"messages": [{"role": "user", "content": [result]}]});
+        let chat = |releases: &[Option<ReleaseNumber>]| {
+            let engines = releases.iter().map(|&release| ChatSettings {
+                release,
+                ..ChatSettings::default()
+            });
+            let mut chat = from_messages(body.as_object().unwrap())?;
+            for_releases(&mut chat, || body.as_object().cloned(), &Vec::from_iter(engines))?;
+            Some(chat)
+        };
+        let tool = |content| json!({"role": "tool", "tool_call_id": "t", "content": content});
+        let (old, new) = (Some([0, 33, 0]), Some([0, 34, 0]));
+        assert_eq!(
+            chat(&[old, None]),
+            Some(json!({"messages": [tool(json!("a")), tool(json!([name]))]}))
+        );
+        assert_eq!(chat(&[new]), Some(json!({"messages": [tool(json!([name, text]))]})));
+        assert_eq!(chat(&[old, new]), None);
+    }
     use crate::body::responses::from_responses;
 
     fn check(body: Value, want: Value) {

@@ -20,7 +20,9 @@ pub(crate) fn earlier_turn(endpoint: Endpoint, body: &mut Map<String, Value>) ->
     };
     let items = body.get_mut(name)?.as_array_mut()?;
     let first_unknown = items.iter().position(|item| match endpoint {
-        Endpoint::Messages => convert::push_message(&mut Vec::new(), item).is_none(),
+        Endpoint::Messages => {
+            convert::push_message(&mut Vec::new(), item, &mut convert::References::default()).is_none()
+        }
         Endpoint::Responses => responses::push_item(&mut Vec::new(), item).is_none(),
         Endpoint::Chat
         | Endpoint::Completions

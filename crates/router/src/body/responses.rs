@@ -65,6 +65,12 @@ pub(super) fn messages_of(
     Some(messages)
 }
 
+/// The parts of a chat's message. `None` unless all are texts.
+fn input_parts(parts: &[Value]) -> Option<Value> {
+    let part = |part| Some(json!({"type": "text", "text": text_of(part, &["input_text", "text"])?}));
+    parts.iter().map(part).collect()
+}
+
 /// Adds the message for an input item. Tool calls belong to the preceding assistant message.
 pub(super) fn push_item(messages: &mut Vec<Value>, item: &Value) -> Option<()> {
     let kind = item.get("type").map_or(Some("message"), Value::as_str)?;
@@ -81,13 +87,7 @@ pub(super) fn push_item(messages: &mut Vec<Value>, item: &Value) -> Option<()> {
                 Value::Array(parts) if role == "assistant" => {
                     json!(text_of(parts.first()?, &["output_text", "text"])?)
                 }
-                Value::Array(parts) => {
-                    let texts: Option<Vec<Value>> = parts
-                        .iter()
-                        .map(|part| Some(json!({"type": "text", "text": text_of(part, &["input_text", "text"])?})))
-                        .collect();
-                    json!(texts?)
-                }
+                Value::Array(parts) => input_parts(parts)?,
                 Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => return None,
             };
             match assistant {
@@ -126,7 +126,10 @@ pub(super) fn push_item(messages: &mut Vec<Value>, item: &Value) -> Option<()> {
             }
         }
         "function_call_output" => {
-            let output = item["output"].as_str()?;
+            let output = match &item["output"] {
+                Value::Array(parts) => input_parts(parts)?,
+                other => other.as_str()?.into(),
+            };
             messages.push(json!({"role": "tool", "content": output, "tool_call_id": item["call_id"]}));
         }
         _ => return None,

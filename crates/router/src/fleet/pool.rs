@@ -56,7 +56,7 @@ pub(crate) struct Pool {
     pub truncates: bool,
     /// How the engines read `priority`; `None` if they all ignore it, or read it in different ways.
     pub priorities: Option<Priorities>,
-    /// The distinct settings that the engines with SGLang's rules report.
+    /// The distinct settings that the engines report. If some have SGLang's rules, only theirs count.
     pub chat_settings: Vec<ChatSettings>,
     /// How the engines render chats.
     pub chat_rules: RuleSet,
@@ -448,12 +448,14 @@ impl Pool {
         self.priorities = first.filter(|first| in_use.all(|other| other == *first));
         self.truncates = false;
         self.chat_settings.clear();
+        let has_sglang_rules = self.dialects().any(|dialect| dialect.chat == ChatKind::Sglang);
         for worker in &self.workers {
             let Some(settings) = worker.engine.settings() else {
                 continue;
             };
             self.truncates |= settings.truncates;
-            if worker.dialect().chat == ChatKind::Sglang && !self.chat_settings.contains(&settings.chat) {
+            let counts = !has_sglang_rules || worker.dialect().chat == ChatKind::Sglang;
+            if counts && !self.chat_settings.contains(&settings.chat) {
                 self.chat_settings.push(settings.chat);
             }
         }

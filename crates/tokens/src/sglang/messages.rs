@@ -1,9 +1,10 @@
 //! Chat messages as SGLang passes them to the template.
 
+use super::to_jinja;
 use super::tools::Tool;
 use crate::error::ChatError;
 use crate::format::ContentFormat;
-use crate::messages::{MEDIA_MARK, to_jinja};
+use crate::messages::MEDIA_MARK;
 use crate::request::{PlainMessage, SglangRelease, invalid};
 use crate::small_map::mapping;
 use minijinja::Value as Jinja;

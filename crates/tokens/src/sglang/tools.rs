@@ -1,8 +1,7 @@
 //! The tools that SGLang shows to the model, with the fields and the order of SGLang's request objects.
 
-use super::schema;
+use super::{schema, to_jinja};
 use crate::error::ChatError;
-use crate::messages::to_jinja;
 use crate::request::{ChatRequest, SglangRelease, invalid};
 use crate::small_map::mapping;
 use minijinja::Value as Jinja;

@@ -197,10 +197,27 @@ pub(super) fn float(x: f64) -> String {
     let exponent: i32 = exponent.parse().unwrap_or_default();
     if x != 0.0 && !(-4..16).contains(&exponent) {
         let sign = if exponent < 0 { '-' } else { '+' };
+        let even = with_even_tie(x, mantissa, |decimals| format!("{x:.decimals$e}"));
+        let mantissa = even
+            .as_ref()
+            .and_then(|text| text.split('e').next())
+            .unwrap_or(mantissa);
         return format!("{mantissa}e{sign}{:02}", exponent.abs());
     }
     let text = x.to_string();
+    let text = with_even_tie(x, &text, |decimals| format!("{x:.decimals$}")).unwrap_or(text);
     if text.contains('.') { text } else { text + ".0" }
+}
+
+/// Of two shortest texts that are equally near, Python takes the even one, as Rust does only with a given precision.
+/// `None` if `shortest` is right already.
+fn with_even_tie(x: f64, shortest: &str, with_precision: impl Fn(usize) -> String) -> Option<String> {
+    // With fewer than 16 digits, only one text is exact.
+    if shortest.len() <= 16 {
+        return None;
+    }
+    let text = with_precision(shortest.split_once('.')?.1.len());
+    (text.parse() == Ok(x)).then_some(text)
 }
 
 fn bad(reason: &'static str) -> Error {
@@ -223,5 +240,7 @@ mod tests {
         check(0.0001, "0.0001");
         check(0.00001, "1e-05");
         check(123456.789, "123456.789");
+        check(1_600_087_225_927_361.0 + 0.25, "1600087225927361.2");
+        check(2f64.powi(-25), "2.9802322387695312e-08");
     }
 }

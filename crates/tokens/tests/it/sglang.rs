@@ -206,6 +206,13 @@ fn sglang_1_copies_needed_definitions_to_the_top() {
 }
 
 #[test]
+fn sglang_reads_long_integers_as_floats() {
+    let text = br#"{"messages": [{"role": "user", "content": ""}], "chat_template_kwargs": {"n": [100000000000000000000, 7]}}"#;
+    let body = cairn_tokens::parse_json(text).unwrap();
+    assert_eq!(sglang("{{ n | tojson }}", &body).as_deref(), Ok("[1e+20, 7]+"));
+}
+
+#[test]
 fn only_a_field_counts_as_reading_the_reasoning() {
     for (expression, reads) in [
         ("m.reasoning_content", true),

@@ -8,8 +8,10 @@ use serde_json::Value;
 
 use crate::api::{Api, Effort, ReadError, Route, count, is_unanswered, lacks_route};
 use crate::cache::CacheFacts;
+use crate::chat_settings::ChatSettings;
 use crate::events::{Events, Sockets};
 use crate::metrics::{EngineMetrics, MAX_RANKS};
+use crate::salt_gaps::release_number;
 use crate::settings::{Configuration, Settings};
 use crate::stepping::Stepping;
 
@@ -29,6 +31,10 @@ pub(in crate::dialects) async fn read_settings<A: Api>(
         Err(_) => before.map(|known| known.configuration.clone()).unwrap_or_default(),
     };
     Ok(Settings {
+        chat: ChatSettings {
+            release: version.as_deref().and_then(release_number),
+            ..ChatSettings::default()
+        },
         version,
         ranks: ranks(&events, metrics, configuration.ranks),
         stepping: configuration.stepping.clone(),

@@ -1,4 +1,4 @@
-//! Finds engines that may not get the priority classes of requests at `/v1/messages`.
+//! Finds the paths at which engines may not get the priority classes of requests.
 
 use super::list::{Findings, NOTE};
 use crate::config::QueueConfig;
@@ -8,17 +8,27 @@ pub(super) fn check(pool: &Pool, queue: &QueueConfig, findings: &mut Findings) {
     if !queue.engine_priorities {
         return;
     }
-    let mut scheduling = pool.workers.iter().filter(|worker| !worker.priorities().are_ignored);
-    let Some(variable) = scheduling.find_map(|worker| worker.dialect().accepts.priority_header_variable) else {
-        return;
+    let scheduling = || {
+        let workers = pool.workers.iter().filter(|worker| !worker.priorities().are_ignored);
+        workers.map(|worker| &worker.dialect().accepts)
     };
-    findings.add(
-        NOTE,
-        "messages_priority",
-        format!(
-            "at /v1/messages, its engines get a request's priority class only if they have {variable}, which routers can't see. \
-             Without it, such a request can rank behind those of all classes"
-        ),
-        &format!("if clients use that path, start the engines with {variable}=1"),
-    );
+    if let Some(variable) = scheduling().find_map(|accepts| accepts.priority_header_variable) {
+        findings.add(
+            NOTE,
+            "messages_priority",
+            format!(
+                "at /v1/messages, its engines get a request's priority class only if they have {variable}, which routers can't see. \
+                 Without it, such a request can rank behind those of all classes"
+            ),
+            &format!("if clients use that path, start the engines with {variable}=1"),
+        );
+    }
+    if let Some((path, flag)) = scheduling().find_map(|accepts| accepts.priority_gap) {
+        findings.add(
+            NOTE,
+            "priority_ignored",
+            format!("at {path}, its engines ignore a request's priority class. Only the router's queue follows it"),
+            &format!("if clients use that path, give the engines {flag}. Without it, such a request ranks behind those of all classes"),
+        );
+    }
 }

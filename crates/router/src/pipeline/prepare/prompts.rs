@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 use tracing::Instrument;
 
 use crate::body::{Chat, Content, Endpoint, Fields, PromptInput, ScannedBody, sglang};
-use crate::body::{earlier_turn, has_later_system, merge_system, outline, parse_object};
+use crate::body::{earlier_turn, for_releases, has_later_system, merge_system, outline, parse_object};
 use crate::error::ApiError;
 use crate::fleet::chat_rules::or_default;
 use crate::fleet::pool::Pool;
@@ -221,6 +221,9 @@ fn chat_for(
             return Chat::Full(full);
         }
         Some(ChatKind::Vllm) => {
+            if for_releases(&mut full, body, &pool.chat_settings).is_none() {
+                return Chat::Unknown(EncodeInput::Chat(full).text());
+            }
             if full["reasoning_effort"] == "none"
                 && let Some(tokens) = tokens
             {
