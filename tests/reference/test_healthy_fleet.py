@@ -18,10 +18,7 @@ DASHBOARD = (ROOT / "deploy/grafana/cairn.json").read_text()
 PANELS = {panel["title"]: panel["targets"] for panel in json.loads(DASHBOARD)["panels"] if "targets" in panel}
 WINDOW_SECONDS = 30
 # These metrics have no series before the first fault.
-OF_FAULTS = {
-    *("cairn_router_refused_total", "cairn_router_retries_total", "cairn_router_tokenize_degraded_total", "cairn_router_findings"),
-    *("cairn_agent_refused_total", "cairn_agent_directory_trouble"),
-}
+OF_FAULTS = {"cairn_router_findings", "cairn_agent_refused_total", "cairn_agent_directory_trouble"}
 PANELS_OF_FAULTS = {"Errors per second", "Engines that failed", "Caches that weren't known exactly", "Faults"}
 ALERTS = 'ALERTS{alertstate=~"%s"}'
 
@@ -92,7 +89,7 @@ def assert_silent(fleet, traffic):
 
 def series(fleet, title, target=0, **parameters):
     """What a panel shows."""
-    query = re.sub(r"\$__rate_interval|\$__range|5m(?=\])", f"{WINDOW_SECONDS}s", PANELS[title][target]["expr"])
+    query = re.sub(r"\$__rate_interval|\$__range|\b5m\b", f"{WINDOW_SECONDS}s", PANELS[title][target]["expr"])
     return fleet.prometheus.query(query, **parameters)
 
 

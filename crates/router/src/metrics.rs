@@ -1,6 +1,7 @@
 //! The router's metrics: names, units, label values and bucket borders. Label values are constants, or names from
 //! the configuration or the fleet.
 
+mod at_zero;
 pub(crate) mod distribution;
 pub(crate) mod exits;
 pub(crate) mod features;
@@ -28,7 +29,6 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Metric, Registry};
 
-use crate::metrics::interruption::Interruption;
 pub(crate) use crate::metrics::queue::PoolLabel;
 use crate::metrics::savings::Savings;
 
@@ -42,7 +42,7 @@ pub(crate) struct TierLabel {
 /// Labels of the requests metric.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct RequestLabels {
-    /// `chat`, `completions`, `responses`, `messages`, `generate`, `embeddings`, `invocations`, `other`.
+    /// `chat`, `completions`, `responses`, `messages`, `generate`, `embeddings`, `tokens`, `invocations`, `other`.
     pub endpoint: &'static str,
     /// Status code or status class: `2xx`, `4xx`, `429`, `5xx`, `503`, `other`.
     pub status: &'static str,
@@ -338,20 +338,7 @@ key_checks: add(r, "key_checks", "Requests for one token that asked another rout
                 savings: Arc::new(Savings::new(r)),
             }
         });
-        // A counter that appears with the first event has no rate at that time, so the counters of faults start at 0.
-        for reason in ["cut", "error", "empty", "back_pressure", "stalled", "no_budget"] {
-            metrics.retries.get_or_create(&Reason { reason }).inc_by(0);
-        }
-        for (_, reason) in Interruption::ALL {
-            metrics.interrupted.get_or_create(&Reason { reason }).inc_by(0);
-        }
-        for tier in ["gpu", "cpu", "peer", "shared"] {
-            metrics.overlap_tier_tokens.get_or_create(&TierLabel { tier }).inc_by(0);
-        }
-        for reason in ["upstream_cut", "failed", "empty"] {
-            let ended = &metrics.responses_ended.family;
-            ended.get_or_create(&Reason { reason }).inc_by(0);
-        }
+        at_zero::create(&metrics);
         metrics
     }
 }
