@@ -31,6 +31,24 @@ def wait_for_tokenizer(router, text):
     wait_until(f"the router's status has {text!r}", lambda: text in router.status()["pools"][0]["tokenizer"])
 
 
+def test_doctor_warns_only_when_loading_has_failed(today, hub):
+    _, files = hub
+    released = threading.Event()
+    files.routes["/file"] = lambda _: released.wait(HANG_SECONDS) and Reply(200, "no tokenizer")
+    router = today.router([MockEngine(NAME)])
+
+    def found():
+        findings = json.loads(today.run("doctor", "--json", "--router", router.url))["findings"]
+        [own] = [each for each in findings if each["check"] == "router_tokenizer"]
+        return own
+
+    assert router.status()["pools"][0]["tokenizer"]
+    assert found()["severity"] == "note" and "still loading" in found()["problem"]
+    released.set()
+    wait_until("loading has ended", lambda: not router.status()["pools"][0]["tokenizer_loading"])
+    assert found()["severity"] == "warning" and "tokenizer.json" in found()["problem"]
+
+
 def test_tokenizer_is_downloaded_once_and_delays_no_request(today, hub, tmp_path):
     server, files = hub
     released, serve = threading.Event(), files.routes["/file"]

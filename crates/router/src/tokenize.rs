@@ -72,6 +72,8 @@ pub(crate) struct PoolTokenizer {
 struct Search {
     /// The result, for operators.
     result: String,
+    /// Whether a search has ended, with or without a tokenizer.
+    has_ended: bool,
     sources: Sources,
     searched: Option<Instant>,
     compared: Option<Instant>,
@@ -108,6 +110,9 @@ impl PoolTokenizer {
     /// The tokenizer's state, as text for operators.
     pub(crate) fn status(&self, engines: &[EngineType]) -> String {
         let mut text = self.search.lock().result.clone();
+        if text.is_empty() {
+            text.push_str("loading the tokenizer");
+        }
         let own = self.audit.doubted(Source::Router);
         let asked = self.audit.doubted(Source::Engine);
         if own.is_empty() {
@@ -162,6 +167,11 @@ impl PoolTokenizer {
 
     pub(crate) fn is_loaded(&self) -> bool {
         self.loaded.load().is_some()
+    }
+
+    /// Whether a search has ended without a tokenizer. Until its first search ends, a tokenizer is only loading.
+    pub(crate) fn is_missing(&self) -> bool {
+        self.search.lock().has_ended && !self.is_loaded()
     }
 
     /// The kinds of prompts for which the given engine types have other token ids.
@@ -247,7 +257,9 @@ impl PoolTokenizer {
             .is_err()
         {
             tracing::error!("loading a tokenizer panicked");
+            self.search.lock().result = "loading the tokenizer panicked; see the router's log".into();
         }
+        self.search.lock().has_ended = true;
     }
 
     /// Blocks on files.

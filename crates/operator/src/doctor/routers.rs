@@ -64,6 +64,11 @@ fn check_view(fleet: &Fleet, router: &str, view: &Value, findings: &mut Findings
     }
 }
 
+fn is_loading_tokenizer(pool: &Value) -> bool {
+    // Releases up to 0.9.0 only show it by a state without a text.
+    pool["tokenizer_loading"] == true || (pool["tokenizer_loaded"] == false && pool["tokenizer"] == "")
+}
+
 fn check_pool(router: &str, pool: &Value, findings: &mut Findings) {
     let name = pool["pool"].as_str().unwrap_or_default();
     let place = format!("{router}, pool {name}");
@@ -92,6 +97,14 @@ fn check_pool(router: &str, pool: &Value, findings: &mut Findings) {
                 differing.join(", ")
             ),
             keys,
+        );
+    } else if is_loading_tokenizer(pool) {
+        findings.add(
+            Severity::Note,
+            "router_tokenizer",
+            place,
+            "it is still loading the tokenizer for this pool, so its token ids aren't checked yet",
+            "nothing; run `cairn doctor` again in a few seconds",
         );
     } else if pool["tokenizer_loaded"] == false {
         findings.add(

@@ -419,6 +419,7 @@ pub(crate) fn status(operator: &Operator) -> Value {
                     tokenizer.status(&of.engine_types)
                 ),
             };
+            let is_loaded = tokenizers.iter().all(|(tokenizer, _)| tokenizer.is_loaded());
             let mut differing = Vec::new();
             for kind in tokenizers
                 .iter()
@@ -441,7 +442,8 @@ pub(crate) fn status(operator: &Operator) -> Value {
                 },
                 "in_trial": operator.preparer.trials.running(&pool.name, Instant::now()).is_some(),
                 "tokenizer": tokenizers.iter().map(status).collect::<Vec<_>>().join(". "),
-                "tokenizer_loaded": tokenizers.iter().all(|(tokenizer, _)| tokenizer.is_loaded()),
+                "tokenizer_loaded": is_loaded,
+                "tokenizer_loading": !is_loaded && !tokenizers.iter().any(|(tokenizer, _)| tokenizer.is_missing()),
                 "tokens_differ": differing,
             })
         })
