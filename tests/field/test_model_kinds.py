@@ -97,7 +97,9 @@ def test_status_leads_with_each_model_of_all_routers(today):
         return rows if [row["requests"] for row in rows] == [2, 0, 1] else None
 
     assert today.eventually("the requests of both routers", 0, models, pause=0.3)[0]["prompt_tokens"] == tokens
-    assert [" ".join(line.split()) for line in today.run("status", "--index", index).splitlines()[:4]] == [
+    assert [" ".join(line.split()) for line in today.run("status", "--index", index).splitlines()[:6]] == [
+        "The fleet is serving 3 models with 4 engines.",
+        "",
         "MODEL REQUESTS/MIN SLO ATTAINMENT REUSED ENGINES NEEDED",
         "embed 2 100.0 % - 1 1",
         "idle 0 - - 1 0",

@@ -1,6 +1,7 @@
 //! The `cairn` binary: the list of subcommands, the version and the allocator. Library crates implement the subcommands.
 
 mod allocator;
+mod help;
 
 use std::process::ExitCode;
 
@@ -8,7 +9,7 @@ use cairn_cli::manual;
 use cairn_operator as operator;
 use cairn_planning::{calibrate, replay};
 use cairn_roles as roles;
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 /// Version, commit and build profile.
 const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("CAIRN_BUILD"), ")");
@@ -23,11 +24,30 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
+    /// Run a whole cluster on this machine: index nodes, agents, routers and, by default, simulated engines.
+    Up(roles::UpArgs),
+    /// Show whether the fleet serves, its models, the state and cached blocks of each worker, and the index nodes.
+    Status(operator::StatusArgs),
+    /// Check a running fleet, and say what to change. Exit code 0: healthy; 1: something costs requests or cache hits; 2: a part
+    /// can't be checked.
+    Doctor(Box<operator::DoctorArgs>),
+    /// Show the workers with their load and caches, and refresh the display, like the router's console in a browser.
+    Top(operator::TopArgs),
+    /// Show which worker a router chooses for a request, or chose for a past one, and the cost of each candidate.
+    Explain(operator::ExplainArgs),
+    /// Show the prompt tokens and prefill time that caches saved, by pool and tenant.
+    Report(operator::ReportArgs),
     /// Read the KV events of running engines, and say how much of their prefill Cairn would save. The command sends no
     /// inference request.
     Survey(Box<operator::SurveyArgs>),
-    /// Run a whole cluster on this machine: index nodes, agents, routers and, by default, simulated engines.
-    Up(roles::UpArgs),
+    /// Record the requests of running routers as a trace for `cairn replay`: times, lengths and block ids, but no content.
+    Record(operator::RecordArgs),
+    /// Compare routing policies on a request trace: simulated engines, and the routers' own decision code.
+    Replay(Box<replay::ReplayArgs>),
+    /// Measure a running engine, and fit the engine model of `cairn replay` to it.
+    Calibrate(calibrate::CalibrateArgs),
+    /// Let Cairn and your present router take turns on one fleet, and compare their SLO attainment. Cairn can leave engines unused.
+    Trial(Box<operator::TrialArgs>),
     /// Write the configuration, tokens and certificates of a cluster on several hosts.
     Config(operator::ConfigArgs),
     /// Run an index node, or save and restore the index.
@@ -38,35 +58,16 @@ enum Command {
     Router(roles::RouterArgs),
     /// Run a store for KV blocks in this host's CPU memory, which engines use through LMCache.
     Tier(roles::RoleArgs),
-    /// Run a simulated engine with vLLM's API.
-    Engine(roles::RoleArgs),
-    /// Show the index nodes, and the state and cached blocks of each worker.
-    Status(operator::StatusArgs),
-    /// Show the workers with their load and caches, and refresh the display, like the router's console in a browser.
-    Top(operator::TopArgs),
-    /// Check a running fleet, and say what to change. Exit code 0: healthy; 1: something costs requests or cache hits; 2: a part
-    /// can't be checked.
-    Doctor(Box<operator::DoctorArgs>),
-    /// Show which worker a router chooses for a request, or chose for a past one, and the cost of each candidate.
-    Explain(operator::ExplainArgs),
-    /// Show the prompt tokens and prefill time that caches saved, by pool and tenant.
-    Report(operator::ReportArgs),
     /// Take an engine out of service; with --wait, hand its conversations over first.
     Drain(operator::DrainArgs),
-    /// List, add, remove, replace or readdress index nodes.
-    Members(operator::MembersArgs),
     /// Set the routing policy of a pool.
     Policy(operator::PolicyArgs),
     /// Have the routers forget a model whose engines are gone, so that its requests fail at once and ask for no engine.
     Retire(operator::RetireArgs),
-    /// Record the requests of running routers as a trace for `cairn replay`: times, lengths and block ids, but no content.
-    Record(operator::RecordArgs),
-    /// Compare routing policies on a request trace: simulated engines, and the routers' own decision code.
-    Replay(Box<replay::ReplayArgs>),
-    /// Let Cairn and your present router take turns on one fleet, and compare their SLO attainment. Cairn can leave engines unused.
-    Trial(Box<operator::TrialArgs>),
-    /// Measure a running engine, and fit the engine model of `cairn replay` to it.
-    Calibrate(calibrate::CalibrateArgs),
+    /// List, add, remove, replace or readdress index nodes.
+    Members(operator::MembersArgs),
+    /// Run a simulated engine with vLLM's API.
+    Engine(roles::RoleArgs),
     /// Benchmark Cairn itself.
     #[command(subcommand)]
     Bench(cairn_bench::BenchCommand),
@@ -78,7 +79,9 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let outcome = run(Cli::parse().command);
+    let mut command = help::by_task(Cli::command());
+    let cli = Cli::from_arg_matches(&command.get_matches_mut());
+    let outcome = run(cli.unwrap_or_else(|error| error.format(&mut command).exit()).command);
     // A role has logged the warnings.
     if !tracing::dispatcher::has_been_set() {
         for warning in cairn_telemetry::ConfigWarning::all() {

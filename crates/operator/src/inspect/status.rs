@@ -1,5 +1,6 @@
-//! `cairn status`: the models, the index nodes, the workers with the state and size of the caches, and the stores.
+//! `cairn status`: whether the fleet serves, the models, the workers with their caches, the stores, and the index nodes.
 
+mod headline;
 mod revisions;
 mod routers;
 
@@ -226,9 +227,9 @@ pub fn print_members(members: &[Member]) {
     }
 }
 
-/// Prints a row for each model, if there are several.
+/// Prints a row for each model that routers report.
 fn print_models(pools: &[PoolSummary]) {
-    if pools.len() < 2 {
+    if pools.is_empty() {
         return;
     }
     let head = ["MODEL", "REQUESTS/MIN", "SLO ATTAINMENT", "REUSED", "ENGINES", "NEEDED"];
@@ -246,36 +247,43 @@ fn print_models(pools: &[PoolSummary]) {
             or_dash(pool.engines_needed.map(|engines| engines.to_string())),
         ]
     }));
-    output::table(&rows);
     output::line("");
+    output::table(&rows);
 }
 
 fn print(status: &StatusReply, of_routers: &OfRouters) {
+    output::line(headline::lines(status).join("\n"));
     print_models(&status.pools);
-    let leader = match status.leader {
-        0 => "no leader with a majority, so nothing is written".to_owned(),
-        leader => format!("leader: node {leader}"),
-    };
-    output::line(format!(
-        "cluster {}, as seen by node {} ({leader})",
-        status.cluster, status.node
-    ));
-    print_members(&status.members);
-    if status.leader == 0 {
-        output::line(
-            "without a leader, nothing is written: a majority of the index nodes must run and reach each other",
-        );
-    } else if status.feature_level < status.feature_level_max {
-        let held_back_by = match &status.held_back_by[..] {
-            [] => "the index will raise its level soon".to_owned(),
-            names => format!("held back by {}", names.join(", ")),
-        };
-        output::line(format!(
-            "feature level {} of {}: {held_back_by}",
-            status.feature_level, status.feature_level_max
-        ));
+    print_workers(status);
+    print_groups(&status.groups, &status.workers);
+    print_revisions(&status.workers);
+    if let Some(comparison) = &of_routers.comparison {
+        comparison.print();
+    }
+    if !status.stores.is_empty() {
+        output::line("");
+        print_stores(&status.stores);
     }
     output::line("");
+    print_index(status);
+    if !status.findings.is_empty() || !status.least_used.is_empty() {
+        output::line("");
+    }
+    for least in &status.least_used {
+        output::line(format!(
+            "pool {}: removing {} loses the least cache",
+            least.pool, least.engine_url
+        ));
+    }
+    for found in &status.findings {
+        output::line(format!("{}: {}: {}", found.severity, place_of(found), found.problem));
+    }
+}
+
+fn print_workers(status: &StatusReply) {
+    if status.workers.is_empty() {
+        return;
+    }
     let head = [
         "WORKER",
         "ENGINE",
@@ -314,30 +322,33 @@ fn print(status: &StatusReply, of_routers: &OfRouters) {
             last_heartbeat(w.lag_ms),
         ]
     }));
+    output::line("");
     output::table(&rows);
-    if status.workers.is_empty() {
-        output::line("no workers; check that an agent is running and can reach this index");
-    }
-    print_groups(&status.groups, &status.workers);
-    print_revisions(&status.workers);
-    if let Some(comparison) = &of_routers.comparison {
-        comparison.print();
-    }
-    if !status.stores.is_empty() {
-        output::line("");
-        print_stores(&status.stores);
-    }
-    if !status.findings.is_empty() || !status.least_used.is_empty() {
-        output::line("");
-    }
-    for least in &status.least_used {
+}
+
+fn print_index(status: &StatusReply) {
+    let leader = match status.leader {
+        0 => "no leader with a majority, so nothing is written".to_owned(),
+        leader => format!("leader: node {leader}"),
+    };
+    output::line(format!(
+        "index of the cluster {}, as seen by node {} ({leader})",
+        status.cluster, status.node
+    ));
+    print_members(&status.members);
+    if status.leader == 0 {
+        output::line(
+            "without a leader, nothing is written: a majority of the index nodes must run and reach each other",
+        );
+    } else if status.feature_level < status.feature_level_max {
+        let held_back_by = match &status.held_back_by[..] {
+            [] => "the index will raise its level soon".to_owned(),
+            names => format!("held back by {}", names.join(", ")),
+        };
         output::line(format!(
-            "pool {}: removing {} loses the least cache",
-            least.pool, least.engine_url
+            "feature level {} of {}: {held_back_by}",
+            status.feature_level, status.feature_level_max
         ));
-    }
-    for found in &status.findings {
-        output::line(format!("{}: {}: {}", found.severity, place_of(found), found.problem));
     }
 }
 
