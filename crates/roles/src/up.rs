@@ -1,10 +1,13 @@
 //! `cairn up`: a whole cluster on this machine, with one process per role instance.
 
 mod agents;
+mod hints;
 mod load;
+mod monitoring;
 mod plan;
 mod report;
 mod router_settings;
+mod secret_copy;
 mod supervise;
 #[cfg(test)]
 mod tests;

@@ -74,14 +74,19 @@ impl Load {
         json!({"rate": self.rate(), "trial": self.trial(routers)})
     }
 
-    /// Starts `cairn bench chat`.
-    pub fn start(&self, routers: &[String], model: &str) -> anyhow::Result<Running> {
+    /// Starts `cairn bench chat`, as the tenant with the key in `key_file` if there is one.
+    pub fn start(&self, routers: &[String], model: &str, key_file: Option<&Path>) -> anyhow::Result<Running> {
         let program = std::env::current_exe().context("cannot find this program's own file")?;
         let log = std::fs::File::create(&self.log).with_context(|| format!("cannot write {}", self.log.display()))?;
         let process = Command::new(program)
             .args(["bench", "chat", "--end-with-stdin", "--model", model])
             .args(["--rate", &self.rate().to_string()])
             .args(routers.iter().flat_map(|url| ["--url", url]))
+            .args(
+                key_file
+                    .into_iter()
+                    .flat_map(|file| [Path::new("--api-key-file"), file]),
+            )
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(log)

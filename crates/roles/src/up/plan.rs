@@ -12,8 +12,10 @@ use cairn_cli::output;
 use cairn_cli::role_process::RoleSpec;
 use cairn_net::HeldPort;
 use cairn_net::security::{Caller, read_secret_to_send, read_token_to_send};
+use cairn_router::{TenantConfig, listed_tenants};
 
 use super::load::{self, Load};
+use super::monitoring::{MetricsPorts, Monitoring};
 use super::router_settings::{CLUSTER, RouterSettings};
 use super::tier::Tier;
 use super::{EngineSource, UpArgs, agents};
@@ -51,8 +53,12 @@ pub struct Plan {
     engine_key_file: Option<PathBuf>,
     /// The token for the routers' own pages, if they have one.
     operator_token: Option<String>,
+    pub operator_token_file: Option<PathBuf>,
     /// Whether the routers serve only tenants.
     pub has_tenants: bool,
+    tenants: Vec<TenantConfig>,
+    /// The files for Prometheus.
+    pub monitoring: Monitoring,
     /// Directory with state, configurations and logs.
     pub data: PathBuf,
     temporary: Option<tempfile::TempDir>,
@@ -135,15 +141,28 @@ impl Plan {
             engine_keys.push(file.map(read).transpose()?);
             engine.extend(file.map(|file| ("api_key_file".to_owned(), file.display().to_string().into())));
         }
-        let read_token = |file: PathBuf| {
-            read_token_to_send(Caller::Operator, &file)
-                .with_context(|| format!("operator_token_file: cannot read {}", file.display()))
+        let security = settings.config.effective_security();
+        let operator_token = read_token(Caller::Operator, security.operator_token_file.as_deref())?;
+        // Routers without an operators' token let their own host scrape. The metrics token has fewer rights than that token.
+        let scrape_token = match &operator_token {
+            Some(token) => {
+                read_token(Caller::Scraper, security.metrics_token_file.as_deref())?.or_else(|| Some(token.clone()))
+            }
+            None => None,
         };
-        let token_file = settings.config.effective_security().operator_token_file;
+        let agents = if simulated { AGENTS_MAX.min(engines.len()) } else { 1 };
+        let metrics_ports = MetricsPorts {
+            routers: &routers,
+            agents: &metrics[index.len()..][..agents],
+            index: &metrics[..index.len()],
+        };
         let mut plan = Self {
-            operator_token: token_file.map(read_token).transpose()?.flatten(),
+            monitoring: Monitoring::write(&data, &metrics_ports, scrape_token.as_deref())?,
+            operator_token,
+            operator_token_file: security.operator_token_file,
             has_tenants: settings.config.has_tenants(),
-            routers,
+            tenants: listed_tenants(&settings.config),
+            routers: routers.clone(),
             index,
             engines,
             engine_settings,
@@ -158,7 +177,7 @@ impl Plan {
             _ports: ports.held,
             stages: Vec::new(),
         };
-        plan.write(args, &settings, &engine_ports, &metrics)?;
+        plan.write(args, &settings, &engine_ports, &metrics_ports)?;
         Ok(plan)
     }
 
@@ -168,6 +187,20 @@ impl Plan {
             token: self.operator_token.as_deref(),
             ..Access::default()
         }
+    }
+
+    /// The key file of the first tenant that may use `model`. Routers tolerate a tenant whose file is missing or empty.
+    pub fn tenant_key_file(&self, model: &str) -> Option<&Path> {
+        let may_use = |tenant: &&TenantConfig| {
+            let models = tenant.models.as_ref();
+            models.is_none_or(|models| models.iter().any(|name| name == model))
+        };
+        let mut files = self
+            .tenants
+            .iter()
+            .filter(may_use)
+            .map(|tenant| tenant.api_key_file.as_path());
+        files.find(|file| read_secret_to_send(file).is_ok_and(|key| !key.is_empty()))
     }
 
     /// Base URLs of the routers.
@@ -202,7 +235,7 @@ impl Plan {
         args: &UpArgs,
         settings: &RouterSettings,
         engine_ports: &[u16],
-        metrics: &[u16],
+        metrics: &MetricsPorts<'_>,
     ) -> anyhow::Result<()> {
         let telemetry = telemetry(&args.otlp);
         let mut first = Vec::new();
@@ -211,18 +244,13 @@ impl Plan {
             first.push(self.role_spec(&format!("engine-{}", i + 1), "engine", &text)?);
         }
         for (i, port) in self.index.clone().iter().enumerate() {
-            let text = self.index_config(i, *port, metrics[i], &telemetry);
+            let text = self.index_config(i, *port, metrics.index[i], &telemetry);
             first.push(self.role_spec(&format!("index-{}", i + 1), "index", &text)?);
         }
         let mut second = Vec::new();
-        let agents = if self.simulated {
-            AGENTS_MAX.min(self.engines.len())
-        } else {
-            1
-        };
-        for agent in 0..agents {
-            let engines = (0..self.engines.len()).skip(agent).step_by(agents);
-            let text = self.agent_config(agent, engines, args, metrics[self.index.len() + agent], &telemetry)?;
+        for (agent, port) in metrics.agents.iter().enumerate() {
+            let engines = (0..self.engines.len()).skip(agent).step_by(metrics.agents.len());
+            let text = self.agent_config(agent, engines, args, *port, &telemetry)?;
             second.push(self.role_spec(&format!("agent-{}", agent + 1), "agent", &text)?);
         }
         for (i, port) in self.routers.clone().iter().enumerate() {
@@ -326,6 +354,11 @@ impl Plan {
         }
         text + telemetry
     }
+}
+
+fn read_token(caller: Caller, file: Option<&Path>) -> anyhow::Result<Option<String>> {
+    let Some(file) = file else { return Ok(None) };
+    read_token_to_send(caller, file).with_context(|| format!("{}: cannot read {}", caller.setting(), file.display()))
 }
 
 fn data_dir(wanted: Option<&Path>) -> anyhow::Result<(PathBuf, Option<tempfile::TempDir>)> {

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::agents;
+use super::hints::Hints;
 use super::plan::Plan;
 
 /// Longest wait until every router can reach every simulated engine, counted from the last ready line.
@@ -168,27 +169,8 @@ pub async fn served_model(plan: &Plan) -> String {
     first.unwrap_or_else(|| "MODEL".to_owned())
 }
 
-/// This program's path, as short as a shell in the current directory accepts.
-fn program() -> String {
-    let Ok(path) = std::env::current_exe() else {
-        return "cairn".to_owned();
-    };
-    let below = std::env::current_dir()
-        .ok()
-        .and_then(|here| Some(path.strip_prefix(here).ok()?.to_owned()));
-    let text = match below {
-        Some(below) if below.components().count() == 1 => format!("./{}", below.display()),
-        Some(below) => below.display().to_string(),
-        None => path.display().to_string(),
-    };
-    if text.contains(char::is_whitespace) {
-        return format!("'{text}'");
-    }
-    text
-}
-
 /// Prints the addresses of the cluster, as text or as one line of JSON.
-pub fn print(plan: &Plan, processes: &[RoleProcess], model: &str, hit: Option<&str>, took: Duration, as_json: bool) {
+pub fn print(plan: &Plan, processes: &[RoleProcess], hints: &Hints, took: Duration, as_json: bool) {
     let routers = plan.router_urls();
     let index: Vec<String> = plan.index.iter().map(|port| format!("127.0.0.1:{port}")).collect();
     if as_json {
@@ -241,35 +223,5 @@ pub fn print(plan: &Plan, processes: &[RoleProcess], model: &str, hit: Option<&s
             tier.folder("POOL").display()
         ));
     }
-    if let Some(hit) = hit {
-        let router = &routers[0];
-        let cairn = program();
-        output::line(format!("\n{hit} See them as shared tokens:"));
-        output::line(format!(
-            "  {cairn} explain --router {router} --last\n  {router}/cairn/console#decisions"
-        ));
-    }
-    output::line(try_next(plan, model, &routers[0], &index[0]));
-}
-
-fn try_next(plan: &Plan, model: &str, router: &str, index: &str) -> String {
-    let cairn = program();
-    let body = format!(r#"{{"model":"{model}","messages":[{{"role":"user","content":"What is a cairn?"}}]}}"#);
-    let mut text = format!(
-        "\nTry next:\n  curl {router}/v1/chat/completions -H 'content-type: application/json' -d '{body}'\n  \
-         echo '{body}' | {cairn} explain --router {router} --body -\n  \
-         {cairn} explain --router {router} --last\n  {cairn} status --index {index}\n"
-    );
-    if let Some(load) = &plan.load {
-        let trial = load.trial(&plan.router_urls());
-        text.push_str(&format!(
-            "Compare Cairn with round-robin on this load:\n  {cairn} {trial}\n"
-        ));
-    }
-    if plan.simulated {
-        let own = format!("{cairn} up --engine http://HOST:8000 --engine http://HOST:8001");
-        text.push_str(&format!("With your own engines:\n  {own}\n"));
-    }
-    text.push_str("Press Ctrl-C to stop the cluster.");
-    text
+    output::line(&hints.text);
 }

@@ -9,6 +9,7 @@ use cairn_cli::output;
 use cairn_cli::role_process::{RoleProcess, RoleSpec, log_tail};
 use futures::stream::{FuturesUnordered, StreamExt};
 
+use super::hints::Hints;
 use super::plan::Plan;
 use super::{load, report, tier};
 use crate::signals::ShutdownSignals;
@@ -66,9 +67,14 @@ async fn serve(plan: &Plan, json: bool) -> anyhow::Result<()> {
             return Err(Interrupted { signal, before }.into());
         }
     };
-    let load = plan.load.as_ref().map(|load| load.start(&plan.router_urls(), &model));
+    let key_file = plan.tenant_key_file(&model);
+    let load = plan
+        .load
+        .as_ref()
+        .map(|load| load.start(&plan.router_urls(), &model, key_file));
     let load = load.transpose()?;
-    report::print(plan, &processes, &model, hit.as_deref(), begun.elapsed(), json);
+    let hints = Hints::new(plan, &model, hit.as_deref())?;
+    report::print(plan, &processes, &hints, begun.elapsed(), json);
     keep_alive(processes, load, &mut signals).await
 }
 

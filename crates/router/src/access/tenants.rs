@@ -16,6 +16,14 @@ use crate::headers::{API_KEY, FURTHER_KEYS, bearer_token};
 use files::TenantFiles;
 use roster::{KeyHash, hash, hmac};
 
+/// The tenants that a configuration and its `tenants_file` list at the moment. A file that a router would reject lists none.
+#[must_use]
+pub fn listed_tenants(config: &Config) -> Vec<TenantConfig> {
+    let content = std::fs::read(&config.tenants_file).unwrap_or_default();
+    let in_file = list::List::parse(&content).unwrap_or_default().tenants;
+    config.tenant.iter().cloned().chain(in_file).collect()
+}
+
 /// All tenants. If there are none, all clients share their caches.
 #[derive(Default)]
 pub(crate) struct Tenants {
