@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
 """Draws the pictures of the dashboard in docs/images: the data is that of a Prometheus that scrapes `cairn up` under load.
 
-    tests/deploy/pictures/draw.py [--program target/quick/cairn] [--seconds 600]
+    tests/deploy/pictures/draw.py [--program target/quick/cairn] [--seconds 300]
 
-After half of the time, one engine stops for a while. Needs Node.js, Chromium, pngquant, and the Prometheus of tests/deploy/setup.sh or in
+After half of the time, one engine stops for a while. Needs Node.js, Chromium, pngquant, and the Prometheus of tests/setup.sh or in
 PROMETHEUS_BIN."""
 
 import argparse
@@ -21,7 +21,6 @@ import subprocess
 import tempfile
 import threading
 import time
-import tomllib
 import urllib.request
 
 HERE = pathlib.Path(__file__).resolve().parent
@@ -74,15 +73,6 @@ def converse(number, routers, end):
                 return
 
 
-def prometheus_config(ready, data):
-    """The repository's configuration with the addresses of this cluster."""
-    metrics = [tomllib.loads(file.read_text())["metrics_listen"] for file in sorted((data / "config").glob("index-*.toml"))]
-    config = (ROOT / "deploy/prometheus/prometheus.yml").read_text().replace("15s", f"{SCRAPE_SECONDS}s")
-    for old, new in [("127.0.0.1:8080", ready["routers"]), ("127.0.0.1:7402", ready["agents"]), ("127.0.0.1:7401", metrics)]:
-        config = config.replace(f'"{old}"', json.dumps([address.removeprefix("http://") for address in new])[1:-1])
-    return config
-
-
 def build(output):
     """Bundles the page."""
     packages = CACHE / "pictures"
@@ -125,7 +115,7 @@ def screenshots(folder, prometheus, end, seconds):
             height = (tops[number + 1] - tops[number]) * CELL + 8
             subprocess.run([*command, f"--window-size={WIDTH},{height}", f"--screenshot={folder}/{name}.png", f"{page}&row={number}"],
                            check=True, stderr=subprocess.DEVNULL)
-            subprocess.run(["pngquant", "--force", "--nofs", "--speed=1", "--output", IMAGES / f"dashboard-{name}.png", "48", f"{folder}/{name}.png"],
+            subprocess.run(["pngquant", "--force", "--nofs", "--speed=1", "--output", IMAGES / f"dashboard-{name}.png", "256", f"{folder}/{name}.png"],
                            check=True)
         server.shutdown()
 
@@ -133,22 +123,22 @@ def screenshots(folder, prometheus, end, seconds):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--program", type=pathlib.Path, default=ROOT / "target/quick/cairn")
-    parser.add_argument("--seconds", type=int, default=600)
+    parser.add_argument("--seconds", type=int, default=300)
     arguments = parser.parse_args()
     for tool in ("npm", "chromium", "pngquant"):
         if not shutil.which(tool):
             parser.error(f"{tool} isn't installed")
-    program = os.environ.get("PROMETHEUS_BIN") or CACHE / "prometheus/usr/bin/prometheus"
+    program = os.environ.get("PROMETHEUS_BIN") or CACHE / "bin/prometheus"
     with tempfile.TemporaryDirectory(prefix="cairn-pictures-") as folder, contextlib.ExitStack() as stack:
         folder = pathlib.Path(folder)
         build(folder)
         (folder / "router.toml").write_text("queue = { target_ttft_ms = 1000, target_tpot_ms = 50 }")
         up = [arguments.program, "up", "--port", "0", "--json", "--data", folder / "cairn", "--router-config", folder / "router.toml"]
         ready = json.loads(stack.enter_context(running(*up, stdout=subprocess.PIPE)).stdout.readline())
-        (folder / "prometheus.yml").write_text(prometheus_config(ready, folder / "cairn"))
-        shutil.copy(ROOT / "deploy/prometheus/alerts.yml", folder)
+        config = folder / "cairn/prometheus/prometheus.yml"
+        config.write_text(config.read_text().replace("15s", f"{SCRAPE_SECONDS}s"))
         address = f"127.0.0.1:{free_port()}"
-        stack.enter_context(running(program, f"--config.file={folder}/prometheus.yml", f"--storage.tsdb.path={folder}/data",
+        stack.enter_context(running(program, f"--config.file={config}", f"--storage.tsdb.path={folder}/data",
                                     f"--web.listen-address={address}", stderr=subprocess.DEVNULL))
         end = time.monotonic() + arguments.seconds
         clients = [threading.Thread(target=converse, args=(number, ready["routers"], end), daemon=True) for number in range(CONVERSATIONS)]

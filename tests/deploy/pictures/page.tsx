@@ -1,5 +1,6 @@
-// Draws a row of the dashboard with Grafana's own components, from the data of a Prometheus. State timelines are the exception: Grafana
-// publishes no component for them, so this page draws them itself. Parameters of the URL: row, prometheus, end (Unix time), seconds, scrape (seconds).
+// Draws a row of the dashboard with Grafana's own components, from the data of a Prometheus. Grafana publishes no component for state
+// timelines, so this page lays out their bars, and takes the colours and texts from Grafana's display processor.
+// Parameters of the URL: row, prometheus, end (Unix time), seconds, scrape (seconds).
 import * as data from '@grafana/data';
 import { BigValue, GlobalStyles, PanelChrome, TimeSeries, VizLegend } from '@grafana/ui';
 import { createRoot } from 'react-dom/client';
@@ -12,6 +13,8 @@ const end = number('end'), start = end - number('seconds');
 const timeRange = { from: data.dateTime(start * 1000), to: data.dateTime(end * 1000), raw: { from: 'now', to: 'now' } };
 // Grafana's grid: 24 columns, and rows of 30 pixels with a gap of 8.
 const width = innerWidth - 8, cell = 38;
+// Grafana gives these to a panel that has none.
+const DEFAULT_THRESHOLDS = { mode: 'absolute', steps: [{ color: 'green', value: -Infinity }, { color: 'red', value: 80 }] };
 
 type Panel = any;
 type Series = { name: string; times: number[]; values: Array<number | null> };
@@ -36,16 +39,20 @@ async function query(target: any): Promise<Series[]> {
 }
 
 function field(panel: Panel, series: Series, seriesIndex: number): data.Field {
-  const config = { ...panel.fieldConfig.defaults, displayNameFromDS: series.name };
+  const config = { thresholds: DEFAULT_THRESHOLDS, ...panel.fieldConfig.defaults, displayNameFromDS: series.name };
   const made: data.Field = { name: series.name, type: data.FieldType.number, config, values: series.values, state: { seriesIndex } };
   made.display = data.getDisplayProcessor({ field: made, theme });
   return made;
 }
 
 function Timeline({ panel, series, width, height }: { panel: Panel; series: Series[]; width: number; height: number }) {
-  const states: Record<number, any> = panel.fieldConfig.defaults.mappings[0].options;
-  const legend = Object.values(states).sort((a, b) => a.index - b.index);
-  const color = (value: number) => theme.visualization.getColorByName(states[value].color);
+  const { color: { mode }, custom } = panel.fieldConfig.defaults;
+  // Grafana merges such values by their thresholds first, and the result ignores the mappings.
+  if (mode === 'thresholds' && panel.options.mergeValues) throw new Error(`${panel.title}: Grafana would show other colours`);
+  const display = field(panel, series[0], 0).display!;
+  const states = new Set(series.flatMap(({ values }) => values).filter((value) => value !== null));
+  const legend = [...states].map((value) => display(value));
+  const opacity = custom.fillOpacity / 100;
   const labels = 170, rows = height - 50;
   return (
     <div style={{ width, height, fontSize: 12 }}>
@@ -54,7 +61,7 @@ function Timeline({ panel, series, width, height }: { panel: Panel; series: Seri
           <div style={{ width: labels, textAlign: 'right', paddingRight: 8 }}>{name}</div>
           <div style={{ display: 'flex', flex: 1, height: '90%' }}>
             {times.map((time, i) => (
-              <div key={time} style={{ flex: 1, background: values[i] === null ? undefined : color(values[i]!), opacity: 0.8 }} />
+              <div key={time} style={{ flex: 1, background: values[i] === null ? undefined : display(values[i]).color, opacity }} />
             ))}
           </div>
         </div>
@@ -67,19 +74,20 @@ function Timeline({ panel, series, width, height }: { panel: Panel; series: Seri
       <VizLegend
         displayMode={'list' as any}
         placement="bottom"
-        items={legend.map((state) => ({ label: state.text, color: theme.visualization.getColorByName(state.color), yAxis: 1 }))}
+        items={legend.map((state) => ({ label: state.text, color: state.color, yAxis: 1 }))}
       />
     </div>
   );
 }
 
 function Content({ panel, series, width, height }: { panel: Panel; series: Series[]; width: number; height: number }) {
+  if (panel.type === 'stat') {
+    // A tile's query is an instant one, so only the last point counts. Grafana also colours a tile without a value.
+    const shown = series[0] ?? { name: '', times: [], values: [] };
+    return <BigValue {...panel.options} {...{ width, height, theme }} value={field(panel, shown, 0).display!(shown.values.at(-1) ?? null)} />;
+  }
   if (!series.length) return <div style={{ textAlign: 'center', paddingTop: height / 2 - 12 }}>{panel.fieldConfig.defaults.noValue ?? 'No data'}</div>;
   if (panel.type === 'state-timeline') return <Timeline {...{ panel, series, width, height }} />;
-  if (panel.type === 'stat') {
-    const last = series[0].values.findLast((value) => value !== null);
-    return <BigValue {...panel.options} {...{ width, height, theme }} value={field(panel, series[0], 0).display!(last)} />;
-  }
   const frames = series.map((one, i) => ({
     length: one.times.length,
     fields: [{ name: 'time', type: data.FieldType.time, config: {}, values: one.times }, field(panel, one, i)],
