@@ -42,7 +42,6 @@ def test_doctor_warns_only_when_loading_has_failed(today, hub):
         [own] = [each for each in findings if each["check"] == "router_tokenizer"]
         return own
 
-    assert router.status()["pools"][0]["tokenizer"]
     assert found()["severity"] == "note" and "still loading" in found()["problem"]
     released.set()
     wait_until("loading has ended", lambda: not router.status()["pools"][0]["tokenizer_loading"])

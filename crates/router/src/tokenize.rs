@@ -110,9 +110,6 @@ impl PoolTokenizer {
     /// The tokenizer's state, as text for operators.
     pub(crate) fn status(&self, engines: &[EngineType]) -> String {
         let mut text = self.search.lock().result.clone();
-        if text.is_empty() {
-            text.push_str("loading the tokenizer");
-        }
         let own = self.audit.doubted(Source::Router);
         let asked = self.audit.doubted(Source::Engine);
         if own.is_empty() {
