@@ -97,7 +97,7 @@ fn followers() -> Vec<IpAddr> {
 
 /// An engine's worker with the parameters that `has` selects.
 fn engine(family: &str, role: Role, has: impl Fn(&str) -> bool) -> WorkerSpec {
-    let description = Description {
+    let mut description = Description {
         engine: EngineType::from_name(family).unwrap(),
         bootstrap: has("address").then(|| "host:8998".into()),
         reuse: if has("reuse") { REUSE } else { ReuseRule::default() },
@@ -110,6 +110,10 @@ fn engine(family: &str, role: Role, has: impl Fn(&str) -> bool) -> WorkerSpec {
         followers: if has("followers") { followers() } else { Vec::new() },
         is_leaving: has("leaving"),
     };
+    // The file's engines with all parameters have only the followers that end within 896 bytes.
+    while has("reuse") && description.clone().pack(role).kind_text().len() > 896 + "; leaving".len() {
+        description.followers.pop();
+    }
     let packed = description.pack(role);
     worker(role, received(packed.kind_text(), packed.bootstrap_text()))
 }
@@ -166,6 +170,15 @@ fn show(spec: &WorkerSpec) -> String {
         spec.role,
         spec.engine_type().as_str()
     )
+}
+
+/// Agents list the followers before they have seen an event.
+#[test]
+fn facts_from_events_displace_no_follower() {
+    let mut spec = engine("vllm", Role::Both, |name| name == "followers");
+    let listed = spec.description.followers.clone();
+    spec.describe(|description| (description.reuse, description.notes) = (REUSE, NOTES));
+    assert_eq!(received(spec.description.kind_text(), None).followers, listed);
 }
 
 #[test]
