@@ -30,8 +30,7 @@ class Layout:
     engines: Sequence[Settings]
     conversations_per_s: float
     policy: str = "kv"
-    # The routers that get its requests. A router takes only four recordings.
-    routers: Sequence[int] = (0,)
+    routers: int = 1
     adapters: int = 0
 
 
@@ -40,8 +39,8 @@ LAYOUTS = {
     "split": Layout([engine("prefill", {"prefill_token_s": 4e-4}), engine("decode"), engine("decode")], 1.05),
     "tiered": Layout([engine(cache={"gpu_blocks": 1_500, "cpu_blocks": 3_000})] * 3, 0.8),
     "lockstep": Layout([engine(costs={"ranks": 4, "expert_token_s": 6e-5}, server_info=True)] * 2, 0.65),
-    "unequal": Layout([SLOW, engine(), engine()], 0.42, "least-requests", routers=(0, 1)),
-    "adapters": Layout([engine(scheduler={"max_loras": 4})] * 3, 0.5, routers=(1,), adapters=24),
+    "unequal": Layout([SLOW, engine(), engine()], 0.42, "least-requests", routers=2),
+    "adapters": Layout([engine(scheduler={"max_loras": 4})] * 3, 0.5, adapters=24),
 }
 
 
@@ -64,8 +63,18 @@ def conversations(layout: Layout, model: str, seconds: float, seed: int) -> list
     return found
 
 
-def start(bed: Testbed, fleets: dict[str, tuple[Layout, int]]) -> list[Router]:
-    """Each model gets a layout with so many further engines."""
+def start(bed: Testbed, fleets: dict[str, tuple[Layout, int]]) -> dict[str, list[Router]]:
+    """Each model gets a layout and a number of further engines. Returns each model's routers.
+
+    `cairn record` records all routers of a cluster, and a router takes four recordings. So each number of routers gets a cluster."""
+    routers = {}
+    for count in {layout.routers for layout, _ in fleets.values()}:
+        own = {model: fleet for model, fleet in fleets.items() if fleet[0].routers == count}
+        routers |= dict.fromkeys(own, start_cluster(bed, own, count))
+    return routers
+
+
+def start_cluster(bed: Testbed, fleets: dict[str, tuple[Layout, int]], count: int) -> list[Router]:
     engines, followed, ranks = [], [], 0
     for model, (layout, further) in fleets.items():
         adapters = [{"name": f"{model}-{number}", "path": f"/{number}"} for number in range(layout.adapters)]
@@ -77,7 +86,7 @@ def start(bed: Testbed, fleets: dict[str, tuple[Layout, int]]) -> list[Router]:
     bed.agent(index, followed, poll={"load_interval_ms": 1_000, "checkpoint_interval_ms": 60_000, "audit_interval_ms": 60_000})
     pools = [{"name": model, "policy": layout.policy} for model, (layout, _) in fleets.items()]
     queue = {"target_ttft_ms": TTFT_MS, "target_tpot_ms": TPOT_MS}
-    routers = [bed.router_of(index, engines, check_interval_ms=5_000, pool=pools, queue=queue, learn_speeds=True) for _ in range(2)]
+    routers = [bed.router_of(index, engines, check_interval_ms=5_000, pool=pools, queue=queue, learn_speeds=True) for _ in range(count)]
     wait_until("the routers know all ranks", lambda: all(len(router.status()["workers"]) == ranks for router in routers))
     return routers
 

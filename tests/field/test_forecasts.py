@@ -19,14 +19,14 @@ POINTS_MAX = 5
 def test_past_is_explained_and_one_more_engine_predicted(today):
     fleets = {name + suffix: (layout, further) for name, layout in LAYOUTS.items() for further, suffix in enumerate(["", "_more"])}
     routers, recorders = start(today, fleets), []
-    for name, layout in LAYOUTS.items():
-        options = ["--router", ",".join(routers[at].url for at in layout.routers), "--model", name, "--duration", "1h"]
+    for name in LAYOUTS:
+        options = ["--router", ",".join(router.url for router in routers[name]), "--model", name, "--duration", "1h"]
         recorders.append(today.start(f"record-{name}", ["record", "--output", str(today.folder / name), *options]))
     wait_until("all record", lambda: all(recorder.text().startswith("recording") for recorder in recorders))
 
     def load(model):
         layout, _ = fleets[model]
-        return 100 * share_in_time([routers[at] for at in layout.routers], conversations(layout, model, SECONDS, SEED))
+        return 100 * share_in_time(routers[model], conversations(layout, model, SECONDS, SEED))
 
     with ThreadPoolExecutor(len(fleets)) as loads:
         live = dict(zip(fleets, loads.map(load, fleets), strict=True))
