@@ -193,8 +193,8 @@ def send(server, router, api, body, tenant="interactive"):
     status, _, answer = call(router + path, body, signed(tenant))
     with server.arrivals.open() as file:
         file.seek(known)
-        # The router's own probes have a lower limit.
-        arrived = [arrival for arrival in map(json.loads, file) if arrival["max_tokens"] == body[limit]]
+        # The router's own probes have a much lower limit. SGLang 0.5.23 lowers a response's a little.
+        arrived = [arrival for arrival in map(json.loads, file) if arrival["max_tokens"] > body[limit] / 2]
     if not arrived:
         print(f"refused with status {status}: {answer[:300]}")
     return arrived[0] if arrived else None

@@ -13,6 +13,7 @@ use crate::events::Events;
 use crate::metrics::EngineMetrics;
 use crate::present::Present;
 use crate::priorities::Priorities;
+use crate::salt_gaps::release_number;
 use crate::stepping::Stepping;
 
 const VERSION: Route = Route::new("/version", Effort::Scheduler);
@@ -95,8 +96,13 @@ impl Settings {
     /// # Errors
     /// When the engine is busy or unavailable.
     pub async fn read_version<A: Api>(api: &A) -> Result<Self, ReadError<A::Error>> {
+        let version = VERSION.optional_json(api).await?["version"].as_str().map(str::to_owned);
         Ok(Self {
-            version: VERSION.optional_json(api).await?["version"].as_str().map(str::to_owned),
+            chat: ChatSettings {
+                release: version.as_deref().and_then(release_number),
+                ..ChatSettings::default()
+            },
+            version,
             ..Self::default()
         })
     }

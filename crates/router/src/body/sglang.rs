@@ -48,9 +48,11 @@ pub(crate) fn chat_of(endpoint: Endpoint, body: &Map<String, Value>, converters:
     Some(chat)
 }
 
-/// Whether this release changes the schema of one of the chat's tools, as it does at other paths than `/v1/responses`.
+/// Whether this release changes the schema of a tool that the model sees, as it does at other paths than `/v1/responses`.
 fn is_rewritten(chat: &Value, release: Release) -> bool {
-    let mut tools = chat["tools"].as_array().into_iter().flatten();
+    let choice = &chat["tool_choice"];
+    let is_shown = |tool: &&Value| choice.is_null() || choice["function"]["name"] == tool["function"]["name"];
+    let mut tools = chat["tools"].as_array().into_iter().flatten().filter(is_shown);
     tools.any(|tool| sglang_rewrites_schema(&tool["function"]["parameters"], release.chat_rules()))
 }
 
@@ -254,6 +256,9 @@ mod tests {
             let is_marked =
                 |release| converted(release, Endpoint::Responses, &body)[ChatRequest::KEEPS_SCHEMAS] == true;
             assert_eq!([[0, 5, 23], [1, 0, 1]].map(is_marked), marks, "{schema}");
+            let mut hidden = body.clone();
+            hidden["tool_choice"] = "none".into();
+            assert!(converted([1, 0, 1], Endpoint::Responses, &hidden)[ChatRequest::KEEPS_SCHEMAS].is_null());
         }
     }
 

@@ -8,10 +8,8 @@ use serde_json::Value;
 
 use crate::api::{Api, Effort, ReadError, Route, count, is_unanswered, lacks_route};
 use crate::cache::CacheFacts;
-use crate::chat_settings::ChatSettings;
 use crate::events::{Events, Sockets};
 use crate::metrics::{EngineMetrics, MAX_RANKS};
-use crate::salt_gaps::release_number;
 use crate::settings::{Configuration, Settings};
 use crate::stepping::Stepping;
 
@@ -24,18 +22,15 @@ pub(in crate::dialects) async fn read_settings<A: Api>(
     metrics: &EngineMetrics,
     before: Option<&Settings>,
 ) -> Result<Settings, ReadError<A::Error>> {
-    let version = Settings::read_version(api).await?.version;
+    let Settings { version, chat, .. } = Settings::read_version(api).await?;
     let events = read_events(api).await?;
     let configuration = match SERVER_INFO.optional_json(api).await {
         Ok(info) => configuration(&info["vllm_config"]),
         Err(_) => before.map(|known| known.configuration.clone()).unwrap_or_default(),
     };
     Ok(Settings {
-        chat: ChatSettings {
-            release: version.as_deref().and_then(release_number),
-            ..ChatSettings::default()
-        },
         version,
+        chat,
         ranks: ranks(&events, metrics, configuration.ranks),
         stepping: configuration.stepping.clone(),
         slots: configuration.slots,
