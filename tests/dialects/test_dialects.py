@@ -1,6 +1,6 @@
 """Sends generated requests through a router to the real API servers of each release in releases.txt.
 
-The router must know the token ids that reach the scheduler, or say that it doesn't. The tenant's salt and class must arrive, or `cairn doctor`
+The router must know the token ids that reach the scheduler, or say that it doesn't. The tenant's salt and class must arrive, or the router
 must say that they don't. CAIRN_SEED selects other requests, and `--full` sends ten times as many.
 """
 
@@ -126,7 +126,7 @@ def running_servers(release, directory):
         process.kill()
 
 
-def start_router(server, name, tokenizer, state):
+def start_router(server, name, tokenizer, state, ignored_salt="report"):
     """A router whose tenants have the names of their classes."""
     directory = server.folder.with_name(f"{server.model}-{name}")
     directory.mkdir()
@@ -134,6 +134,7 @@ def start_router(server, name, tokenizer, state):
     settings = f'listen = "127.0.0.1:{port}"\ntokenizer = "{tokenizer or directory}"\ntokenize_budget_ms = 10000\n'
     settings += f'[[engine]]\nurl = "{server.url}"\n[queue]\nengine_priorities = true\n'
     settings += "".join(f"classes.{tenant} = {number}\n" for tenant, number in CLASSES.items())
+    settings += f'[[pool]]\nname = "{MODEL}"\nignored_salt = "{ignored_salt}"\n'
     for tenant in CLASSES:
         (directory / tenant).write_text(key_of(tenant))
         settings += f'[[tenant]]\nname = "{tenant}"\nclass = "{tenant}"\napi_key_file = "{directory / tenant}"\n'
@@ -253,12 +254,18 @@ def test_token_ids_are_equal_or_flagged(server, routers, api, pytestconfig):
 
 @pytest.mark.parametrize("stream", [False, True])
 @pytest.mark.parametrize("api", APIS)
-def test_salt_and_priority_arrive_or_doctor_says_so(server, routers, api, stream):
+def test_salt_and_priority_arrive_or_router_says_so(server, routers, api, stream):
     conversation = {"stream": stream} | ({"input": "Hello"} if api == "responses" else {"messages": [{"role": "user", "content": "Hello"}]})
     first, last = (send(server, routers["own"], api, complete(api, conversation), tenant) for tenant in CLASSES)
     findings = [found for found in call_json(routers["own"] + "/cairn/status")["findings"] if APIS[api][0] in found["problem"]]
     has_salt = bool(first["salt"] and last["salt"] and first["salt"] != last["salt"])
-    assert has_salt != any(found["check"] == "salt_ignored" for found in findings), findings
+    # `cairn doctor` reports only requests that were served, and these engines serve none.
+    process, strict = start_router(server, f"{api}-{stream}", server.folder, "token ids ", ignored_salt="reject")
+    try:
+        answer = call(strict + APIS[api][0], complete(api, conversation), signed("batch"))[2]
+    finally:
+        process.kill()
+    assert has_salt != ("ignore `cache_salt`" in str(answer)), answer
     priorities = [arrived["priority"] for arrived in (first, last)]
     has_priority = priorities == [-number if server.family.low_first else number for number in CLASSES.values()]
     lacks_variable = not server.variables and any(HEADER_VARIABLE in found["change"] for found in findings)

@@ -312,7 +312,7 @@ mod tests {
     use crate::body::responses::from_responses;
 
     fn check(body: Value, want: Value) {
-        let got = from_messages(body.as_object().unwrap());
+        let got = convert(body.as_object().unwrap(), &mut References::default());
         assert_eq!(got.unwrap_or_default(), want, "{body}");
     }
 
