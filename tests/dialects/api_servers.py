@@ -2,8 +2,8 @@
 
 usage: api_servers.py FAMILY SERVERS
 
-SERVERS is JSON: for each server, `[file of arrivals, arguments, variables]`. A server converts and tokenizes a request with the engine's own code. What
-would then go to the scheduler becomes a line in the file, and the client gets status 400.
+SERVERS is JSON: for each server, `[file of arrivals, arguments, variables]`. A server converts and tokenizes a request with the engine's
+own code. What would then go to the scheduler becomes a line in the file, and the client gets status 400.
 """
 
 import gc
