@@ -67,7 +67,7 @@ def start(bed: Testbed, fleets: dict[str, tuple[Layout, int]]) -> dict[str, list
     """Each model gets a layout and a number of further engines. Returns each model's routers.
 
     `cairn record` records all routers of a cluster, and a router takes four recordings. So each number of routers gets a cluster."""
-    routers = {}
+    routers: dict[str, list[Router]] = {}
     for count in {layout.routers for layout, _ in fleets.values()}:
         own = {model: fleet for model, fleet in fleets.items() if fleet[0].routers == count}
         routers |= dict.fromkeys(own, start_cluster(bed, own, count))
