@@ -5,7 +5,7 @@ import json
 import client
 import pytest
 from client_names import key_of, tenants
-from faulty_engine import CHAT, MESSAGES, RESPONSES, FaultyEngine, body, error
+from faulty_engine import CHAT, MESSAGES, RESPONSES, FaultyEngine, body, error, stream
 from mock_engine import Reply, Request, vllm_metrics
 from testbed import Router, Testbed
 from testkit import ROOT, wait_until
@@ -70,6 +70,33 @@ def test_field_stays_at_the_paths_that_accept_it(today: Testbed, path: str) -> N
     assert ask(router, CHAT, "invalid", "a").status == 400
     assert [ask(router, each, tenant="a").status for each in (path, CHAT)] == [200, 200]
     assert last(engine)["priority"] == -5
+
+
+def without_priorities(_: FaultyEngine, request: Request) -> Reply | None:
+    """SGLang with `--abort-on-priority-when-disabled`. Its Anthropic API replaces the texts of server errors."""
+    if "priority" in request.json() and request.path != MESSAGES:
+        return error(503, "Using priority is disabled for this server. Please send a new request without a priority.")
+    if "x-override-priority" not in request.headers:
+        return None
+    scrubbed: dict[str, object] = {"type": "error", "error": {"type": "overloaded_error", "message": "Internal server error"}}
+    return stream([scrubbed]) if request.json().get("stream") else Reply(503, scrubbed)
+
+
+@pytest.mark.parametrize(("first", "streamed"), [(CHAT, False), (MESSAGES, False), (MESSAGES, True)])
+def test_disabled_priority_is_left_out_at_all_paths(today: Testbed, first: str, streamed: bool) -> None:
+    engine = FaultyEngine(without_priorities)
+    engine.owner = "sglang"
+    engine.routes["/server_info"] = lambda _: Reply(200, {"version": "1.0.1", "enable_priority_scheduling": False})
+    router = today.router([engine], queue={"classes": {"urgent": 5}, "engine_priorities": True}, tenant=with_classes(today, a="urgent"))
+    response = ask(router, first, "first", "a", stream=streamed)
+    assert response.status == 200 and b"overloaded" not in response.body, response
+    assert [ask(router, path, tenant="a").status for path in (MESSAGES, CHAT, COMPLETIONS)] == [200] * 3
+    assert sum(b"hello" in request.body for request in engine.generations) == 3
+    assert ["refuses `priority`, so" in each for each in refusals(router)] == [True]
+    # The known refusal is no reason to repeat an invalid request.
+    engine.fault = lambda _, request: error(400) if b"invalid" in request.body else without_priorities(engine, request)
+    assert ask(router, CHAT, "invalid", "a").status == 400
+    assert sum(b"invalid" in request.body for request in engine.generations) == 1
 
 
 def test_class_out_of_range_ends_the_priorities_of_all_classes(today: Testbed) -> None:

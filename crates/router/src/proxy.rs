@@ -26,7 +26,6 @@ use tracing::Instrument;
 
 use crate::error::ApiError;
 use crate::fleet::Fleet;
-use crate::fleet::edit_tests::is_refusal;
 use crate::fleet::examine::survives;
 use crate::metrics::Reason;
 use crate::metrics::interruption::Interruption;
@@ -271,7 +270,6 @@ impl Proxy {
         exchange: &Exchange,
     ) -> bool {
         let refusal = unserved.outcome.sent.as_ref().ok();
-        let refusal = refusal.filter(|response| is_refusal(response.head.status.as_u16(), &response.first));
         let Some((refusal, (_, worker))) = refusal.zip(chosen.fleet.worker(unserved.outcome.worker)) else {
             return false;
         };
@@ -281,6 +279,9 @@ impl Proxy {
             fleet: &chosen.fleet,
             is_repeated: false,
         };
+        if !attempt.may_be_refused(worker, refusal.head.status, &refusal.first) {
+            return false;
+        }
         attempt.test_edits(worker, &refusal.first, &self.upstream).await;
         worker.engine.edits.has_changed_since(unserved.since)
     }

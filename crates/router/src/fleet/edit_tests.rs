@@ -28,8 +28,12 @@ pub(crate) fn may_be_refusal(status: u16) -> bool {
 
 /// Whether an edit may have caused a response.
 pub(crate) fn is_refusal(status: u16, body: &[u8]) -> bool {
-    // SGLang's `--abort-on-priority-when-disabled`.
-    may_be_refusal(status) && (status != 503 || memmem::find(body, b"priority is disabled").is_some())
+    may_be_refusal(status) && (status != 503 || names_setting(body))
+}
+
+/// Whether a refusal is due to a setting of the engine, and so holds for all APIs: SGLang's `--abort-on-priority-when-disabled`.
+fn names_setting(message: &[u8]) -> bool {
+    memmem::find(message, b"priority is disabled").is_some()
 }
 
 /// Whether an engine's error message mentions ranks. A mention only brings the next test forward.
@@ -113,7 +117,16 @@ pub(crate) async fn find_first_rank(engine: &Engine, upstream: &Upstream) {
 
 async fn test_one(engine: &Engine, upstream: &Upstream, like: Probe<'_>, edit: EditAt) {
     let refusal = async |trial: Probe<'_>| {
-        let (observed, body) = trial.send(engine, upstream, TIMEOUT).await;
+        let (mut observed, mut body) = trial.send(engine, upstream, TIMEOUT).await;
+        let may_hide_reason = matches!(edit.edit, Edit::Priority(_)) && trial.endpoint == Some(Endpoint::Messages);
+        if may_hide_reason && observed.status == Some(503) {
+            // SGLang replaces the texts of its server errors at this path, but not in a chat.
+            let chat = Probe {
+                is_exact: false,
+                ..trial
+            };
+            (observed, body) = chat.send(engine, upstream, TIMEOUT).await;
+        }
         let status = observed.error.or(observed.status)?;
         is_refusal(status, &body).then(|| String::from_utf8_lossy(&body).chars().take(MESSAGE_CHARS).collect())
     };
@@ -148,6 +161,8 @@ async fn test_one(engine: &Engine, upstream: &Upstream, like: Probe<'_>, edit: E
             "the engine refuses something that the router adds to requests"
         );
     }
+    let is_setting = message.as_ref().is_some_and(|text| names_setting(text.as_bytes()));
+    let edit = if is_setting { edit.everywhere() } else { edit };
     engine.edits.record(edit, like.endpoint, message);
 }
 

@@ -76,10 +76,16 @@ impl EditAt {
         }
     }
 
-    /// Whether a refusal of one edit ends the other too. If only some classes lost their priority, their order could change.
+    /// The same edit at all APIs.
+    pub(crate) fn everywhere(self) -> Self {
+        Self { endpoint: None, ..self }
+    }
+
+    /// Whether a refusal of `other` ends this edit too. If only some classes lost their priority, their order could change.
     fn ends_with(self, other: Self) -> bool {
         let are_priorities = matches!((self.edit, other.edit), (Edit::Priority(_), Edit::Priority(_)));
-        self.endpoint == other.endpoint && (self.edit == other.edit || are_priorities)
+        let is_at_api = other.endpoint.is_none() || self.endpoint == other.endpoint;
+        is_at_api && (self.edit == other.edit || are_priorities)
     }
 }
 
@@ -136,7 +142,9 @@ impl Edits {
             ACCEPTED_FOR
         };
         let is_old = |tested: &Tested| tested.refusal.is_none() && now.duration_since(tested.at) >= holds_for;
-        self.tested.lock().get(&edit).is_none_or(is_old)
+        let tested = self.tested.lock();
+        let last = tested.get(&edit.everywhere()).or_else(|| tested.get(&edit));
+        last.is_none_or(is_old)
     }
 
     /// Notes the edits that a request would get if the engine refused none.

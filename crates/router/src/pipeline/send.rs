@@ -5,7 +5,7 @@ use cairn_facts::{Dialect, dialect};
 use cairn_index::{EngineType, WorkerId};
 use cairn_routing::Failure;
 use cairn_telemetry::{KeyValue, propagation};
-use http::{HeaderMap, HeaderName, Uri, header};
+use http::{HeaderMap, HeaderName, StatusCode, Uri, header};
 
 use crate::body::{EditPlan, Edited, Endpoint, edit, form};
 use crate::config::IgnoredSalt;
@@ -152,6 +152,14 @@ impl Attempt<'_> {
             .flatten()
             .map(|edit| edit.at(parsed.endpoint))
             .collect()
+    }
+
+    /// Whether an edit may have caused the response with which a worker has failed the request.
+    pub(crate) fn may_be_refused(&self, worker: &Worker, status: StatusCode, body: &[u8]) -> bool {
+        // The scheduler rejects a priority, so a stream may have begun, and the error may not name its reason.
+        let may_hide_reason = status.is_success() || status == StatusCode::SERVICE_UNAVAILABLE;
+        let has_unused_priority = || self.class().is_some() && worker.priorities().are_ignored;
+        edit_tests::is_refusal(status.as_u16(), body) || (may_hide_reason && has_unused_priority())
     }
 
     /// Tests whether a worker has rejected the request for something that the router added. `message` is the engine's,
