@@ -4,6 +4,7 @@ import itertools
 import json
 import os.path
 import random
+import time
 
 import pytest
 from client import post
@@ -184,6 +185,23 @@ def test_ids_are_compared_again_when_sglang_reports_its_release(today):
     wait_until("the older rules fail", lambda: "tools" in differing())
     info["version"] = "1.0.1"
     wait_until("the newer rules hold", lambda: differing() == [] and "match" in router.status()["pools"][0]["tokenizer"])
+
+
+def test_comparison_ends_in_a_pool_with_two_releases(today):
+    engines = [sglang(version=version) for version in ("0.5.23", "1.0.1")]
+    for engine in engines:
+        engine.routes["/tokenize"] = lambda _: Reply(400, {})
+    router = today.router(engines, tokenizer=TOKENIZER)
+    wait_until("a comparison has ended", lambda: "not verified" in router.status()["pools"][0]["tokenizer"])
+
+    def is_quiet():
+        """For longer than the pause between two comparisons. Only their samples have documents."""
+        before = [len(engine.seen) for engine in engines]
+        time.sleep(7)
+        return not any(b"documents" in each.body for engine, old in zip(engines, before, strict=True) for each in engine.seen[old:])
+
+    # The first comparison may have preceded an engine's report of its release.
+    assert is_quiet() or is_quiet() or is_quiet()
 
 
 @pytest.mark.parametrize("header", ["x-session-id", "x-claude-code-session-id", "x-dynamo-session-id", "x-thread"])

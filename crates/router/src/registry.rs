@@ -297,17 +297,21 @@ fn load_tokenizers(parts: &Followers, hub: &Arc<Hub>, tasks: &mut JoinSet<()>) {
 /// Starts comparing tokenizers with the engines, once for each tokenizer and set of chat rules.
 fn verify_tokenizers(parts: &Arc<Followers>, tasks: &mut JoinSet<()>) {
     let fleet = parts.cluster.fleet();
-    for pool in fleet.pools.iter().filter(|pool| pool.is_known()).flat_map(variants_of) {
-        let tokenizer = parts.tokenizers.of(pool);
-        if tokenizer.get().is_none() || !tokenizer.verification_is_due(&pool.engine_types, pool.chat_rules) {
-            continue;
-        }
-        let (parts, pool) = (Arc::clone(parts), Arc::clone(pool));
-        tasks.spawn(async move {
-            if parts.tokenizers.verify(&pool).await {
-                parts.cluster.rebuild();
+    for whole in fleet.pools.iter().filter(|pool| pool.is_known()) {
+        // Variants with different rules may share a tokenizer, and so its results.
+        let rules = whole.chat_rules;
+        for pool in variants_of(whole) {
+            let tokenizer = parts.tokenizers.of(pool);
+            if tokenizer.get().is_none() || !tokenizer.verification_is_due(&pool.engine_types, rules) {
+                continue;
             }
-        });
+            let (parts, pool) = (Arc::clone(parts), Arc::clone(pool));
+            tasks.spawn(async move {
+                if parts.tokenizers.verify(&pool, rules).await {
+                    parts.cluster.rebuild();
+                }
+            });
+        }
     }
 }
 

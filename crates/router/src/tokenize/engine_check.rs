@@ -71,10 +71,10 @@ fn samples() -> Vec<(Kind, EncodeInput)> {
     std::iter::once((Kind::Text, text)).chain(chats).collect()
 }
 
-/// Compares a pool's tokenizer with one engine of each type that wasn't compared by the pool's present rules.
-pub(crate) async fn verify(engine_tokenizer: &EngineTokenizer, pool: &Pool, tokenizer: &PoolTokenizer) {
+/// Compares a pool's tokenizer with one engine of each type that wasn't compared while the whole pool had these `rules`.
+pub(crate) async fn verify(engine_tokenizer: &EngineTokenizer, pool: &Pool, tokenizer: &PoolTokenizer, rules: RuleSet) {
     for engine_type in &pool.engine_types {
-        if tokenizer.verifications().is_current(*engine_type, pool.chat_rules) {
+        if tokenizer.verifications().is_current(*engine_type, rules) {
             continue;
         }
         let Some(engine) = any_healthy(pool, Some(*engine_type)) else {
@@ -104,7 +104,7 @@ pub(crate) async fn verify(engine_tokenizer: &EngineTokenizer, pool: &Pool, toke
                 .verifications()
                 .set(*engine_type, kind, results[kind as usize]);
         }
-        tokenizer.verifications().set_rules(*engine_type, pool.chat_rules);
+        tokenizer.verifications().set_rules(*engine_type, rules);
     }
 }
 

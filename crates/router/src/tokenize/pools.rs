@@ -7,6 +7,7 @@ use cairn_tokens::ModelTokens;
 use dashmap::DashMap;
 
 use crate::error::ApiError;
+use crate::fleet::chat_rules::RuleSet;
 use crate::fleet::pool::Pool;
 use crate::tokenize::audit::{Audit, Check, Source};
 use crate::tokenize::engine_check;
@@ -146,10 +147,11 @@ impl Tokenizers {
         Some(checked(&self.of(pool).audit, Source::Engine, original.kind, prompts))
     }
 
-    /// Compares the pool's tokenizer with an engine of each type. Returns whether the tokenizer has to be loaded again.
-    pub(crate) async fn verify(&self, pool: &Pool) -> bool {
+    /// Compares the pool's tokenizer with an engine of each type. `rules` are those of all variants. Returns whether the tokenizer
+    /// has to be loaded again.
+    pub(crate) async fn verify(&self, pool: &Pool, rules: RuleSet) -> bool {
         let tokenizer = self.of(pool);
-        engine_check::verify(&self.engine, pool, &tokenizer).await;
+        engine_check::verify(&self.engine, pool, &tokenizer, rules).await;
         tokenizer.drop_if_replaceable(&pool.engine_types)
     }
 }
