@@ -23,6 +23,8 @@ pub struct EngineFacts {
     pub engine_type: EngineType,
     /// Whether the engine is behind NVIDIA NIM's proxy, which has its own paths for health and metrics.
     pub is_nim: bool,
+    /// The family at whose path the metrics page was read. The page itself may have shown another family.
+    pub metrics_path_of: EngineType,
     /// Names of the base model; the first is the model's own name, the others are aliases.
     pub models: Vec<String>,
     /// Loaded adapters.
@@ -156,7 +158,8 @@ pub async fn discover(
         EngineTypeConfig::Fixed(engine_type) => engine_type,
         EngineTypeConfig::Auto => recognize([models.owner, of_metrics, of_events]),
     };
-    let metrics = EngineMetrics::read(http, identify(None, None))
+    let metrics_path_of = identify(None, None);
+    let metrics = EngineMetrics::read(http, metrics_path_of)
         .await
         .map_err(ReadError::Request)
         .map_err(failed)?;
@@ -199,6 +202,7 @@ pub async fn discover(
     Ok(EngineFacts {
         engine_type,
         is_nim,
+        metrics_path_of,
         models: models.names,
         adapters: models.adapters.into_iter().map(|adapter| adapter.name).collect(),
         model_root,

@@ -354,7 +354,7 @@ impl EngineTask {
 
 /// `None` if the engine reports no load. Of the ports of SGLang's Rust front end, only the first has a metrics page.
 async fn read_metrics(http: &EngineHttp, facts: &EngineFacts) -> Result<Option<EngineMetrics>, EngineHttpError> {
-    match EngineMetrics::read_known(http, facts.engine_type, facts.is_nim).await? {
+    match EngineMetrics::read_known(http, facts.metrics_path_of, facts.is_nim).await? {
         None if facts.settings.ranks_of_engine.is_some() => {
             match EngineMetrics::read_loads(http, facts.engine_type).await {
                 Ok(loads) => Ok(Some(loads)),

@@ -147,7 +147,7 @@ async fn follow_process(http: &EngineHttp, config: &EngineConfig, facts: &Engine
             _events: events,
         });
     }
-    let mut last = EngineMetrics::read(http, facts.engine_type)
+    let mut last = EngineMetrics::read(http, facts.metrics_path_of)
         .await
         .ok()
         .flatten()
@@ -160,7 +160,7 @@ async fn follow_process(http: &EngineHttp, config: &EngineConfig, facts: &Engine
     let mut goes_on = true;
     while goes_on && !changed.is_finished() {
         goes_on = context.pause().await;
-        let Ok(Some(page)) = EngineMetrics::read(http, facts.engine_type).await else {
+        let Ok(Some(page)) = EngineMetrics::read(http, facts.metrics_path_of).await else {
             continue;
         };
         if page.start_time != facts.start_time {
