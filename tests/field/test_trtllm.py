@@ -9,6 +9,7 @@ from pathlib import Path
 import client
 import pytest
 from client_names import key_of, tenants
+from mock_engine import MockEngine, Reply, sglang
 from predictions import applied, settle
 from testbed import Role, Router, Testbed
 from testkit import wait_until
@@ -78,6 +79,11 @@ def worker_of(router: Router) -> Body:
     return dict(client.get(f"{router.url}/cairn/fleet").json()["workers"][0])
 
 
+def total(router: Router, name: str) -> float:
+    lines = client.get(f"{router.url}/metrics").body.decode().splitlines()
+    return sum(float(line.split()[-1]) for line in lines if line.startswith(f"cairn_router_{name}_tokens_total"))
+
+
 def doctor(bed: Testbed, index: str, router: Router, *arguments: str) -> list[Body]:
     return list(json.loads(bed.run("doctor", "--json", "--index", index, "--router", router.url, *arguments))["findings"])
 
@@ -97,6 +103,15 @@ def test_server_is_recognised_and_its_load_is_read(today: Testbed) -> None:
     assert not [request for request in engine.seen if request.path == "/metrics"], "that route removes the statistics of other readers"
 
 
+def test_load_is_read_where_its_names_were_found(today: Testbed) -> None:
+    """A proxy may name another owner, and have the page at the usual path."""
+    engine = TrtLlmEngine()
+    engine.load["kv_cache_utilization"] = 0.25
+    router = today.cluster([MockEngine(owner="proxy", routes={"/metrics": engine.routes["/prometheus/metrics"]})])
+    assert worker_of(router)["engine"] == "trtllm"
+    wait_until("the router has the load", lambda: client.post(engine.url + CHAT, body(CHAT, "a")) and worker_of(router)["kv_usage"] == 0.25)
+
+
 def test_load_of_abandoned_requests_is_forgotten(today: Testbed) -> None:
     """The gauges change only when a request ends, so they keep the requests whose clients have left."""
     engine = TrtLlmEngine()
@@ -109,15 +124,25 @@ def test_load_of_abandoned_requests_is_forgotten(today: Testbed) -> None:
 @pytest.mark.parametrize("path", PATHS)
 def test_usage_of_a_miss_and_of_a_hit_is_read(today: Testbed, path: str) -> None:
     site = Site(today, [TrtLlmEngine()])
-
-    def total(name: str) -> float:
-        lines = client.get(f"{site.router.url}/metrics").body.decode().splitlines()
-        return sum(float(line.split()[-1]) for line in lines if line.startswith(f"cairn_router_{name}_tokens_total"))
-
     site.store(path, text(1))
-    wait_until("the miss is counted", lambda: total("audited_prompt") >= 300)
+    wait_until("the miss is counted", lambda: total(site.router, "audited_prompt") >= 300)
     ask(site.router, path, text(1))
-    wait_until("the hit is counted", lambda: total("cached") == total("predicted") == 288)
+    wait_until("the hit is counted", lambda: total(site.router, "cached") == total(site.router, "predicted") == 288)
+
+
+def test_chat_without_a_number_of_hits_is_no_miss(today: Testbed) -> None:
+    class WithoutDetails(TrtLlmEngine):
+        @staticmethod
+        def _answer(path: str, body: Body, prompt: int, cached: int) -> Reply:
+            reply = TrtLlmEngine._answer(path, body, prompt, cached)
+            assert isinstance(reply.body, dict)
+            reply.body["usage"].pop("prompt_tokens_details", None)
+            return reply
+
+    site = Site(today, [WithoutDetails()])
+    site.store(CHAT, text(1, 1_000))
+    site.store(MESSAGES, text(2))
+    assert 300 <= wait_until("a miss is counted", lambda: total(site.router, "audited_prompt")) < 1_000
 
 
 def test_hits_on_parts_of_blocks_leave_the_worker_exact(today: Testbed) -> None:
@@ -197,6 +222,16 @@ def test_other_paths_that_run_the_model_ignore_the_salt(today: Testbed, path: st
     assert ask(router, path, "hello", cache_salt="s").json()["error"]["code"] == "salt_ignored"
 
 
+@pytest.mark.parametrize(("families", "has_salt"), [("vllm trtllm", True), ("trtllm", False), ("vllm trtllm sglang", False)])
+def test_other_router_gets_the_salt_for_vllms_other_paths(today: Testbed, families: str, has_salt: bool) -> None:
+    engines = {"vllm": MockEngine(), "trtllm": TrtLlmEngine(), "sglang": sglang()}
+    other = MockEngine(routes={"/pooling": lambda _: Reply(200, {})})
+    settings = {"tenant": tenants(today.folder), "policy": "pass-through", "pass_through_url": other.url}
+    router = today.router([engines[name] for name in families.split()], **settings)
+    assert ask(router, "/pooling", "hello", "a").status == 200
+    assert ["cache_salt" in request.json() for request in other.seen if request.path == "/pooling"] == [has_salt]
+
+
 def test_tenants_cant_reach_the_message_batches(today: Testbed) -> None:
     engine = TrtLlmEngine()
     router = today.router([engine], tenant=tenants(today.folder), pool=[{"name": "m", "ignored_salt": "accept"}])
@@ -208,15 +243,16 @@ def test_tenants_cant_reach_the_message_batches(today: Testbed) -> None:
 
 
 @pytest.mark.parametrize("old_agent", [False, pytest.param(True, marks=needs_release)])
-def test_server_that_is_registered_as_vllm_keeps_its_gaps(today: Testbed, old_agent: bool) -> None:
-    engine, index = TrtLlmEngine(), today.index()
+@pytest.mark.parametrize("harmony", [False, True])
+def test_server_that_is_registered_as_vllm_keeps_its_gaps(today: Testbed, old_agent: bool, harmony: bool) -> None:
+    engine, index = TrtLlmEngine(harmony=harmony), today.index()
     today.program = RELEASE_0_9 if old_agent else today.today
     today.agent(index, [{"url": engine.url, "kind": "auto" if old_agent else "vllm"}])
     today.program = today.today
     router = today.router_of(index, [engine], tenant=tenants(today.folder), pool=[{"name": "m", "ignored_salt": "reject"}])
     assert worker_of(router)["engine"] != "trtllm"
     wait_until("the router has read the models", lambda: ask(router, MESSAGES, "hello", "a").status == 400)
-    assert [ask(router, path, "hello", "a").status for path in PATHS] == [200, 400, 400, 400]
+    assert [ask(router, path, "hello", "a").status for path in PATHS] == [400 if harmony else 200, 400, 400, 400]
     assert client.get(router.url + BATCHES, key_of("a")).status == 403
 
 

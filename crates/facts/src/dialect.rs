@@ -134,8 +134,8 @@ pub struct Members {
     pub hidden_reasoning: bool,
     /// Whether a thinking budget must be below `max_tokens`. Such a budget doesn't change the prompt.
     pub checks_thinking_budget: bool,
-    /// Whether a usage without the number of cached tokens means that there were none.
-    pub omits_zero_hit: bool,
+    /// A path at which a usage without the number of cached tokens means that there were none.
+    pub omits_zero_hit_at: Option<&'static str>,
     /// Releases before this major and minor number ignore the rank's header at `/v1/responses`.
     pub rank_at_responses_since: Option<(u32, u32)>,
 }
@@ -147,8 +147,8 @@ pub struct SaltRules {
     pub(crate) gaps: &'static [(ReleaseNumber, &'static [&'static str])],
     /// The release that is assumed of an engine that names none: the oldest tested one.
     pub(crate) assumed_release: ReleaseNumber,
-    /// Whether the paths that routers don't read accept the member.
-    pub at_other_paths: bool,
+    /// What the member does at the paths that routers don't read.
+    pub at_other_paths: OtherSalt,
     /// The gaps at which the engine rejects the member, so that routers don't add it.
     pub rejected_at: &'static [&'static str],
     /// Further gaps of some models. They hold until the [settings](crate::Settings::model_obeys_salt) show another model.
@@ -163,6 +163,23 @@ impl SaltRules {
     pub fn has_gaps(&self) -> bool {
         !self.gaps.is_empty()
     }
+
+    /// Whether some models have further gaps.
+    #[must_use]
+    pub fn depend_on_model(&self) -> bool {
+        !self.gaps_of_some_models.is_empty()
+    }
+}
+
+/// What `cache_salt` does at the paths that routers don't read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum OtherSalt {
+    /// Routers add it.
+    Accepted,
+    /// It has no use. Routers add it only if an engine of another family may get the request.
+    Unused,
+    /// It fails requests at paths that other families have too, so routers never add it.
+    Rejected,
 }
 
 /// What the names in a request's `model` mean.

@@ -42,8 +42,8 @@ pub use api::{Api, Effort, ReadError, Route, is_absent};
 pub use cache::CacheFacts;
 pub use chat_settings::{ChatSettings, ReasoningParser};
 pub use dialect::{
-    AbortRoute, AdapterRoutes, Advice, ChatKind, ChatRoute, Dialect, EventSetup, FileKind, Members, Names, Ranks,
-    Routes, SaltRules, SplitKind,
+    AbortRoute, AdapterRoutes, Advice, ChatKind, ChatRoute, Dialect, EventSetup, FileKind, Members, Names, OtherSalt,
+    Ranks, Routes, SaltRules, SplitKind,
 };
 pub use dialects::{dialect, recognize, titles};
 pub use event_flags::EventFlags;

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 
 use crate::api::{Api, Effort, ReadError, Route};
 use crate::dialect::{
-    AbortRoute, AdapterRoutes, Advice, ChatKind, ChatRoute, Dialect, EventSetup, FileKind, Members, Names, Ranks,
-    Routes, SaltRules, SplitKind,
+    AbortRoute, AdapterRoutes, Advice, ChatKind, ChatRoute, Dialect, EventSetup, FileKind, Members, Names, OtherSalt,
+    Ranks, Routes, SaltRules, SplitKind,
 };
 use crate::metrics::METRICS;
 use crate::salt_gaps::NEVER;
@@ -71,7 +71,7 @@ pub(super) const DIALECT: Dialect = Dialect {
         request_ids: true,
         hidden_reasoning: false,
         checks_thinking_budget: false,
-        omits_zero_hit: false,
+        omits_zero_hit_at: None,
         rank_at_responses_since: None,
     },
     salt: SaltRules {
@@ -100,7 +100,7 @@ pub(super) const DIALECT: Dialect = Dialect {
         ],
         assumed_release: [0, 5, 23],
         // They reject unknown fields.
-        at_other_paths: false,
+        at_other_paths: OtherSalt::Rejected,
         rejected_at: &[],
         gaps_of_some_models: &[],
         in_hashes: None,

@@ -54,8 +54,7 @@ pub(super) const DIALECT: Dialect = Dialect {
         request_ids: false,
         hidden_reasoning: false,
         checks_thinking_budget: true,
-        // At `/v1/messages`.
-        omits_zero_hit: true,
+        omits_zero_hit_at: Some("/v1/messages"),
         rank_at_responses_since: None,
     },
     salt: salts::RULES,

@@ -8,8 +8,8 @@ use serde_json::json;
 
 use crate::api::{Api, Effort, ReadError, Route};
 use crate::dialect::{
-    AbortRoute, AdapterRoutes, Advice, ChatKind, ChatRoute, Dialect, EventSetup, FileKind, Members, Names, Ranks,
-    Routes, SaltRules, SplitKind,
+    AbortRoute, AdapterRoutes, Advice, ChatKind, ChatRoute, Dialect, EventSetup, FileKind, Members, Names, OtherSalt,
+    Ranks, Routes, SaltRules, SplitKind,
 };
 use crate::metrics::METRICS;
 use crate::salt_gaps::NEVER;
@@ -70,7 +70,7 @@ pub(super) const DIALECT: Dialect = Dialect {
         request_ids: false,
         hidden_reasoning: true,
         checks_thinking_budget: true,
-        omits_zero_hit: false,
+        omits_zero_hit_at: None,
         rank_at_responses_since: Some((0, 33)),
     },
     salt: SaltRules {
@@ -98,7 +98,7 @@ pub(super) const DIALECT: Dialect = Dialect {
             ),
         ],
         assumed_release: [0, 32, 0],
-        at_other_paths: true,
+        at_other_paths: OtherSalt::Accepted,
         rejected_at: &[],
         gaps_of_some_models: &[],
         in_hashes: None,

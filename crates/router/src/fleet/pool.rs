@@ -523,7 +523,19 @@ fn gaps_of_named_type(worker: &Worker) -> Option<SaltGaps> {
     let named = worker.named_type()?;
     let is_mistaken = worker.protocols() == EngineType::FALLBACK && named.registered_as() != EngineType::FALLBACK;
     let version = || worker.engine.settings()?.version.clone();
-    is_mistaken.then(|| SaltGaps::of(named, version().as_deref()).of_all_models())
+    is_mistaken.then(|| of_model(worker, SaltGaps::of(named, version().as_deref())))
+}
+
+/// Those of a family's `gaps` that a worker's model may have.
+fn of_model(worker: &Worker, gaps: SaltGaps) -> SaltGaps {
+    match worker
+        .engine
+        .settings()
+        .is_some_and(|settings| settings.model_obeys_salt)
+    {
+        true => gaps.of_all_models(),
+        false => gaps,
+    }
 }
 
 /// Equal for workers whose block keys have the same salt in each request that is routed by cache.
@@ -568,9 +580,5 @@ fn reported_gaps(worker: &Worker) -> Option<SaltGaps> {
     let version = settings
         .and_then(|settings| settings.version.as_deref())
         .or_else(registered);
-    let gaps = (settings.is_some() || version.is_some()).then(|| SaltGaps::of(engine_type, version))?;
-    Some(match settings.is_some_and(|settings| settings.model_obeys_salt) {
-        true => gaps.of_all_models(),
-        false => gaps,
-    })
+    (settings.is_some() || version.is_some()).then(|| of_model(worker, SaltGaps::of(engine_type, version)))
 }

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use cairn_facts::{EngineMetrics, Models, Present, ReadError, Settings};
+use cairn_facts::{EngineMetrics, Models, Present, ReadError, Settings, dialect};
 use http::StatusCode;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -79,8 +79,21 @@ pub(crate) async fn read_fingerprint(engine: &Engine, upstream: &Upstream) -> bo
 
 /// Reads the settings in the same way. `needs_sizes`: no agent reports the engine's ranks, slots and cache.
 pub(crate) async fn read_settings(engine: &Engine, upstream: &Upstream, needs_sizes: bool) -> bool {
-    let settings = settings(engine, upstream, needs_sizes).await;
-    settings.is_some_and(|settings| engine.set_settings(settings))
+    let Some(mut settings) = settings(engine, upstream, needs_sizes).await else {
+        return false;
+    };
+    // An engine that is registered as another type has the gaps of the family that it names.
+    if let Some(named) = engine.served().and_then(|served| served.owner)
+        && named != engine.engine_type()
+        && dialect(named).salt.depend_on_model()
+    {
+        let api = EngineApi::new(engine, upstream, TIMEOUT);
+        settings.model_obeys_salt = match Settings::read(&api, named, None, None).await {
+            Ok(own) => own.model_obeys_salt,
+            Err(_) => engine.settings().is_some_and(|before| before.model_obeys_salt),
+        };
+    }
+    engine.set_settings(settings)
 }
 
 pub(crate) async fn settings(engine: &Engine, upstream: &Upstream, needs_sizes: bool) -> Option<Settings> {

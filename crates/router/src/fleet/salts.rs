@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::sync::LazyLock;
 use std::time::Instant;
 
-use cairn_facts::{SaltGap, SaltGaps, SaltRules};
+use cairn_facts::{OtherSalt, SaltGap, SaltGaps, SaltRules};
 
 use crate::body::Endpoint;
 use crate::config::IgnoredSalt;
@@ -55,7 +55,15 @@ impl SaltNeed {
     /// Whether engines with these rules accept `cache_salt` in the request.
     pub(crate) fn is_accepted(self, endpoint: Endpoint, rules: &SaltRules) -> bool {
         let is_rejected = self.gap.is_some_and(|gap| rules.rejected_at.contains(&gap.path));
-        !is_rejected && (endpoint != Endpoint::Other || rules.at_other_paths)
+        !is_rejected && (endpoint != Endpoint::Other || rules.at_other_paths == OtherSalt::Accepted)
+    }
+
+    /// Whether a request for another router gets `cache_salt`. In a mixed pool, a request fails at one engine rather than lose its salt at
+    /// another, unless a family is [known to reject it](OtherSalt::Rejected) at all the paths that routers don't read.
+    pub(crate) fn is_sent_to_any(self, endpoint: Endpoint, pool: &Pool) -> bool {
+        let mut at_other_paths = pool.dialects().map(|dialect| dialect.salt.at_other_paths);
+        let is_rejected = endpoint == Endpoint::Other && at_other_paths.any(|salt| salt == OtherSalt::Rejected);
+        !is_rejected && !pool.all_can(|dialect| !self.is_accepted(endpoint, &dialect.salt))
     }
 
     /// Whether a worker must not get the request: it could load the files of other weights, or the pool's settings forbid the sharing.

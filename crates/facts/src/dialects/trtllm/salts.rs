@@ -2,7 +2,7 @@
 
 use sha2::{Digest, Sha256};
 
-use crate::dialect::SaltRules;
+use crate::dialect::{OtherSalt, SaltRules};
 use crate::hashed_salts::HashedSalts;
 use crate::salt_gaps::NEVER;
 
@@ -20,7 +20,7 @@ pub(super) const RULES: SaltRules = SaltRules {
         ],
     )],
     assumed_release: [1, 4, 0],
-    at_other_paths: false,
+    at_other_paths: OtherSalt::Unused,
     rejected_at: &["/v1/completions", "/v1/embeddings"],
     // `chat_harmony`, the handler for gpt-oss, drops the salt.
     gaps_of_some_models: &["/v1/chat/completions"],

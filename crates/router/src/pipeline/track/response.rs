@@ -133,7 +133,9 @@ impl TrackedResponse {
             feedback: addressed.map(|worker| CacheFeedback::new(routing, &chosen.choice, worker)),
             comparable: routing.key_source == KeySource::Exact && addressed.is_some(),
             uses_cache: parsed.uses_cache,
-            omits_zero_hit: worker.is_some_and(|worker| worker.dialect().accepts.omits_zero_hit),
+            omits_zero_hit: worker
+                .and_then(|worker| worker.dialect().accepts.omits_zero_hit_at)
+                .is_some_and(|path| path == parsed.endpoint.path()),
             split: routing.pool.split,
             decode_span: None,
             prompt_tokens: routing.prompt_tokens,

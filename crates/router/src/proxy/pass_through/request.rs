@@ -76,11 +76,7 @@ pub(super) fn build(
     }
     let takes_ids = pool.dialects().any(|dialect| dialect.accepts.request_ids);
     let need = SaltNeed::of(parsed.endpoint, head.uri.path(), &parsed.salt);
-    let has_salt = match parsed.endpoint {
-        Endpoint::Other => pool.dialects().all(|dialect| dialect.salt.at_other_paths),
-        // In a mixed pool, a request fails at one engine rather than lose its salt at another.
-        endpoint => !pool.all_can(|dialect| !need.is_accepted(endpoint, &dialect.salt)),
-    };
+    let has_salt = need.is_sent_to_any(parsed.endpoint, pool);
     let plan = EditPlan {
         keeps_reserved: !is_tenant,
         cache_salt: parsed.salt_to_send(pool.salt).filter(|_| has_salt),
