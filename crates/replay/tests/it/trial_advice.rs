@@ -131,7 +131,8 @@ fn count(results: &[Checked], name: &str, is_chosen: impl Fn(&Checked) -> bool) 
     (chosen.len(), advised)
 }
 
-fn check(seeds: impl IntoIterator<Item = u64>) {
+/// At least `percent` of the fleets with room to spare must get the advice.
+fn check(seeds: impl IntoIterator<Item = u64>, percent: usize) {
     let results = Vec::from_iter(seeds.into_iter().map(|seed| rehearse_drawn(&DrawnFleet::new(seed))));
     let [worse, _, roomy] = [Truth::ClearlyWorse, Truth::Marginal, Truth::RoomToSpare]
         .map(|truth| count(&results, &format!("{truth:?}"), |result| result.truth == truth));
@@ -139,7 +140,7 @@ fn check(seeds: impl IntoIterator<Item = u64>) {
         result.truth == Truth::RoomToSpare && result.alone.lead > 0.05
     });
     assert!(worse.0 > 0 && worse.1 * 50 <= worse.0, "{worse:?}");
-    assert!(roomy.0 > 0 && roomy.1 * 5 >= roomy.0 * 4, "{roomy:?}");
+    assert!(roomy.0 > 0 && roomy.1 * 100 >= roomy.0 * percent, "{roomy:?}");
 }
 
 #[test]
@@ -147,7 +148,7 @@ fn check(seeds: impl IntoIterator<Item = u64>) {
 fn advice_is_right_on_a_few_drawn_rehearsals() {
     // The first has one bad slice by chance. The second has agents that get 7 % less work done. The third begins its
     // standby run with few completed responses.
-    check([5, 7, 1_133]);
+    check([5, 7, 1_133], 80);
 }
 
 #[test]
@@ -155,5 +156,7 @@ fn advice_is_right_on_a_few_drawn_rehearsals() {
 fn advice_meets_its_targets_on_drawn_rehearsals() {
     let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
     let first = number("CAIRN_FIRST_REHEARSAL", 2_000);
-    check(first..first + number("CAIRN_REHEARSALS", 200));
+    let rehearsals = number("CAIRN_REHEARSALS", 200);
+    // Of 50 rehearsals, about 16 have room to spare. Their share has a standard deviation of 10 points.
+    check(first..first + rehearsals, if rehearsals < 150 { 60 } else { 80 });
 }
