@@ -14,7 +14,7 @@ use crate::fleet::load_sync::LoadSync;
 use crate::fleet::on_demand::OnDemand;
 use crate::fleet::routing_core::RoutingCore;
 use crate::front::Front;
-use crate::metrics::Metrics;
+use crate::metrics::{Metrics, at_zero};
 use crate::operator::Operator;
 use crate::pipeline::admit::Admission;
 use crate::pipeline::admit::shares::Shares;
@@ -88,6 +88,7 @@ fn proxy(
     credentials: &Credentials,
 ) -> Proxy {
     let metrics = Metrics::new();
+    at_zero::create(&metrics);
     let upstream = Upstream::new(
         config.io_thread_count(),
         Duration::from_millis(config.connect_timeout_ms),

@@ -1,7 +1,7 @@
 //! The router's metrics: names, units, label values and bucket borders. Label values are constants, or names from
 //! the configuration or the fleet.
 
-mod at_zero;
+pub(crate) mod at_zero;
 pub(crate) mod distribution;
 pub(crate) mod exits;
 pub(crate) mod features;
@@ -170,7 +170,7 @@ impl Metrics {
     /// Registers all metrics in a new registry.
     pub(crate) fn new() -> Self {
         let registry = SharedRegistry::new();
-        let metrics = registry.with(|r| {
+        registry.with(|r| {
             let r = r.sub_registry_with_prefix("cairn_router");
             let traffic = Arc::new(traffic::Traffic::new(Instant::now()));
  traffic_series::register(r, &traffic);
@@ -337,9 +337,7 @@ key_checks: add(r, "key_checks", "Requests for one token that asked another rout
  traffic,
                 savings: Arc::new(Savings::new(r)),
             }
-        });
-        at_zero::create(&metrics);
-        metrics
+        })
     }
 }
 

@@ -3,27 +3,17 @@
 //!
 //! A body with anything else than texts, reasoning, tools and tool calls gives `None`. The prompt isn't known then.
 
+mod converter;
 mod messages;
 mod release;
 mod responses;
 
-use cairn_facts::ReasoningParser;
 use cairn_tokens::{ChatRequest, sglang_rewrites_schema};
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
 use super::endpoint::Endpoint;
+pub(crate) use converter::Converter;
 pub(crate) use release::Release;
-
-/// What the conversion depends on in one engine. `None` is unknown, and only matters for a body that needs the fact.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Converter {
-    pub release: Release,
-    pub reasoning_parser: ReasoningParser,
-    /// Whether the chat template takes system messages in the middle of a conversation.
-    pub keeps_later_system: Option<bool>,
-    /// Whether the chat template reads `reasoning_content`.
-    pub reads_reasoning: Option<bool>,
-}
 
 /// The chat of a body of either endpoint, if all `converters` make the same.
 pub(crate) fn chat_of(endpoint: Endpoint, body: &Map<String, Value>, converters: &[Converter]) -> Option<Value> {
@@ -56,44 +46,11 @@ fn is_rewritten(chat: &Value, release: Release) -> bool {
     tools.any(|tool| sglang_rewrites_schema(&tool["function"]["parameters"], release.chat_rules()))
 }
 
-fn add_tools(chat: &mut Value, tools: Vec<Value>, choice: Value) {
-    if !tools.is_empty() {
-        chat["tools"] = tools.into();
-        if !choice.is_null() {
-            chat["tool_choice"] = choice;
-        }
-    }
-}
-
-/// The texts of a message's content. `None` for any other content.
-fn texts_of(content: &Value) -> Option<Vec<&str>> {
-    match content {
-        Value::String(text) => Some(vec![text]),
-        Value::Array(parts) => parts.iter().map(text_of).collect(),
-        Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => None,
-    }
-}
-
-fn text_of(part: &Value) -> Option<&str> {
-    let is_text = ["text", "input_text", "output_text"]
-        .iter()
-        .any(|kind| part["type"] == *kind);
-    is_text.then(|| part["text"].as_str()).flatten()
-}
-
-fn parts_of(texts: &[impl AsRef<str>]) -> Value {
-    texts
-        .iter()
-        .map(|text| json!({"type": "text", "text": text.as_ref()}))
-        .collect()
-}
-
-fn object_or_empty(value: &Value) -> Value {
-    if value.is_object() { value.clone() } else { json!({}) }
-}
-
 #[cfg(test)]
 mod tests {
+    use cairn_facts::ReasoningParser;
+    use serde_json::json;
+
     use super::*;
 
     const OLD: Converter = Converter {

@@ -31,7 +31,7 @@ const ERROR_CODES: &str = "\
     unknown_shape unsupported_value upstream_cut websocket_unsupported worker_not_found worker_of_agent";
 
 /// Creates the series. The caches of the families stay empty, for the label sets that requests really have.
-pub(super) fn create(metrics: &Metrics) {
+pub(crate) fn create(metrics: &Metrics) {
     for endpoint in ENDPOINTS.split(' ') {
         let labels = STATUSES.split(' ').map(|status| RequestLabels { endpoint, status });
         create_in(&metrics.requests.family, labels);

@@ -3,7 +3,8 @@
 use cairn_facts::ReasoningParser;
 use serde_json::{Map, Value, json};
 
-use super::{Converter, Release, add_tools, object_or_empty, parts_of, text_of, texts_of};
+use super::converter::{Converter, add_tools, object_or_empty, parts_of, text_of, texts_of};
+use super::release::Release;
 
 pub(super) fn chat_of(body: &Map<String, Value>, converter: Converter) -> Option<Value> {
     let is_v1 = converter.release >= Release::V1;

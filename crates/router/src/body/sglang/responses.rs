@@ -3,7 +3,8 @@
 use cairn_tokens::parse_json;
 use serde_json::{Map, Value, json};
 
-use super::{Converter, Release, add_tools, object_or_empty, parts_of, texts_of};
+use super::converter::{Converter, add_tools, object_or_empty, parts_of, texts_of};
+use super::release::Release;
 use crate::body::responses::messages_of;
 
 /// Marks the instructions of a developer, which SGLang gives to the model as a system message.
