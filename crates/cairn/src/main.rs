@@ -1,11 +1,10 @@
 //! The `cairn` binary: the list of subcommands, the version and the allocator. Library crates implement the subcommands.
 
 mod allocator;
-mod help;
 
 use std::process::ExitCode;
 
-use cairn_cli::manual;
+use cairn_cli::{help, manual};
 use cairn_operator as operator;
 use cairn_planning::{calibrate, replay};
 use cairn_roles as roles;

@@ -1,7 +1,8 @@
 //! Command-line support that all commands share: terminal output and output files, progress and interruption of long commands,
-//! configuration files, Cairn roles as child processes, JSON requests, random prompts, traces by name, and man pages.
+//! configuration files, Cairn roles as child processes, JSON requests, random prompts, traces by name, the help page, and man pages.
 
 pub mod config_file;
+pub mod help;
 pub mod http;
 pub mod interrupt;
 pub mod manual;

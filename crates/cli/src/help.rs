@@ -71,6 +71,7 @@ const TASKS: [(&str, &[(&str, &str)]); 7] = [
 ];
 
 /// Replaces clap's list of the subcommands.
+#[must_use]
 pub fn by_task(command: Command) -> Command {
     let header = command.get_styles().get_header();
     let literal = command.get_styles().get_literal();
