@@ -81,7 +81,12 @@ pub const BUSY: &[Check] = &[
          --ignore=tests/real/test_small_cache.py"
     )),
     ("paced-recipes", PACED, Pytest("tests/paced/test_recipes.py --newest-vllm --soak -m soak")),
-    ("real-newest", VLLM, Pytest("tests/real/test_splits.py tests/real/test_vllm_directory.py --newest-vllm --soak -m soak")),
+    ("real-newest", VLLM, Pytest(
+        "tests/real/test_splits.py tests/real/test_vllm_directory.py --newest-vllm --soak -m soak \
+         --deselect=tests/real/test_splits.py::test_trace_shows_a_hit_in_the_cpu_tier"
+    )),
+    // Its tier runs only on the oldest vLLM.
+    ("real-cpu-tier", VLLM, Pytest("tests/real/test_splits.py::test_trace_shows_a_hit_in_the_cpu_tier --soak -m soak")),
     ("real-models", VLLM, Pytest("tests/real/test_continuation.py tests/real/test_hub_models.py tests/real/test_media_names.py --soak -m soak")),
     ("paced-hits", PACED, Pytest("tests/paced/test_hybrid_hits.py --newest-vllm --soak -m soak -n 2")),
     ("lmcache", &["install", "install-vllm", "install-lmcache", "build"], Pytest("tests/lmcache --soak -m soak -n 2 --dist loadfile")),
