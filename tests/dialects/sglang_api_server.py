@@ -5,6 +5,7 @@ import importlib.machinery
 import os
 import runpy
 import sys
+import time
 from types import ModuleType, SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, Mock
@@ -55,7 +56,9 @@ def load_only_qwens_processor() -> None:
 
 
 def serve(arrivals: Arrivals) -> None:
-    async def send(_: Any, request: Any) -> None:
+    async def send(manager: Any, request: Any) -> None:
+        # On a busy machine, routers ask /health_generate. It waits for any output of the scheduler.
+        manager.last_receive_tstamp = time.time()
         arrivals.add(request.sampling_params.max_new_tokens, request.input_ids, request.cache_salt, request.priority)
         raise ValueError(NO_MODEL)
 
