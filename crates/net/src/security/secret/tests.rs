@@ -401,7 +401,8 @@ fn variable_that_is_named_after_cairn_displaces_unknown_ones() {
 #[test]
 fn secret_of_another_service_is_no_key_next_to_a_weak_one() {
     let key = random_key(&mut 5);
-    for weak in ["\"support-2026\"", "support-2026"] {
+    let with_error = "JUNGLE-CANYON-ERROR-FALCON-PEPPER-TIMBER";
+    for weak in ["\"support-2026\"", "support-2026", with_error] {
         for name in ["AWS_SECRET_ACCESS_KEY", "HF_TOKEN", "CLIENT_ID"] {
             let content = format!("{weak}\n{name}={key}");
             assert!(!read(&content, "api_key_file").0.contains(&key), "{content}");

@@ -159,7 +159,7 @@ fn accept_any_name(verdicts: &mut [Verdict], lines: &[Line<'_>], content: &[u8],
         .filter(|line| line.value.is_empty() && fit(line, setting).is_some());
     let is_candidate = |line: &&Line<'_>| line.name.is_some() && is_strong(line);
     let may_be_weak_key = |line: &&Line<'_>| {
-        line.name.is_none() && !is_stand_in(line, |_| false) && plain_form(line, false) != Form::Doubtful
+        line.name.is_none() && !is_stand_in(line, strength::is_unguessable) && plain_form(line, false) != Form::Doubtful
     };
     let written = lines.iter().filter(|line| is_candidate(line) || may_be_weak_key(line));
     let rivals = written.chain(emptied).chain(&revoked);
