@@ -43,8 +43,8 @@ class Input:
 INPUTS = {
     each.name: each
     for each in (
-        Input("replays", replays.compare, repeats=3, misses_max=1, jobs=2, fixed_seeds=range(40), time_share=0.4),
-        Input("admission", admission.compare, repeats=2, misses_max=0, jobs=4, fixed_seeds=range(40), time_share=0.15),
+        Input("replays", replays.compare, repeats=3, misses_max=1, jobs=2, fixed_seeds=(*range(40), 491709771), time_share=0.4),
+        Input("admission", admission.compare, repeats=2, misses_max=0, jobs=4, fixed_seeds=(*range(40), 395912353), time_share=0.15),
         Input("starts", starts.compare, repeats=1, misses_max=0, jobs=2, fixed_seeds=range(16), time_share=0.05),
         Input("live-fleets", live_fleets.compare, repeats=3, misses_max=0, jobs=3, fixed_seeds=range(3), time_share=0.2),
         # Seeds 16 and 43 have short responses next to another tenant's long ones. In 261 and 672, many fairness ids overload the engine.

@@ -15,7 +15,8 @@ const STARVED_AFTER: Micros = Micros::from_ms(30_000);
 const STARVED_AFTER_PREFILLS: u64 = 100;
 /// The share of a pool's recent prefill work and of its used KV memory that short prompts of the background get if no worker is lent.
 const SMALL_SHARE: f64 = 0.05;
-/// A prompt is short if its prefill takes at most this time, and at most a quarter of the TTFT SLO.
+/// A prompt is short if its prefill takes at most this time, and at most a quarter of the TTFT SLO. Attention may double that time,
+/// because a division of the pool costs a burst of other requests more than such prompts do.
 const SHORT: Micros = Micros::from_ms(250);
 
 /// The division of one pool.
@@ -40,7 +41,10 @@ impl Loans {
 
 /// The longest prompt that is too quick to matter: to compute it again after an eviction, or to wait for it.
 pub(crate) fn short_prompt_tokens(speeds: &Speeds, ttft_slo: Option<Micros>) -> u32 {
-    speeds.tokens_within(ttft_slo.map_or(SHORT, |slo| SHORT.min(Micros(slo.0 / 4))))
+    let time = ttft_slo.map_or(SHORT, |slo| SHORT.min(Micros(slo.0 / 4)));
+    let token_ns = speeds.prefill_ns_per_token.saturating_add(speeds.expert_ns_per_token);
+    let without_attention = (time.0 * 1_000 / u64::from(token_ns.max(1))) as u32;
+    without_attention.min(speeds.tokens_within(Micros(2 * time.0)))
 }
 
 impl WorkerState {
