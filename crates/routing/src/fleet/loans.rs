@@ -145,9 +145,17 @@ impl Fleet {
             return true;
         }
         let states = request.pools().flat_map(|pool| self.states(self.pool(pool)));
-        let mut lent = states
-            .filter(|state| state.kept.is_none() && state.is_usable())
-            .peekable();
-        lent.peek().is_none() || lent.any(|state| requirements.mismatch(&state.facts).is_none())
+        !are_loans_useless(states, &requirements)
     }
+}
+
+/// Whether some of the workers are lent, and none of those meets the requirements.
+pub(crate) fn are_loans_useless<'a>(
+    states: impl Iterator<Item = &'a WorkerState>,
+    requirements: &Requirements<'_>,
+) -> bool {
+    let mut lent = states
+        .filter(|state| state.kept.is_none() && state.is_usable())
+        .peekable();
+    lent.peek().is_some() && lent.all(|state| requirements.mismatch(&state.facts).is_some())
 }

@@ -7,6 +7,7 @@ use super::fit::{Contention, MemoryWaits};
 use crate::choice::selection::is_last_resort;
 use crate::choice::shortlist::SMALL_POOL;
 use crate::fleet::classes::WorkerHeadroom;
+use crate::fleet::loans::are_loans_useless;
 use crate::fleet::suitability::{PoolHealth, Requirements};
 use crate::fleet::{Fleet, WorkerState};
 use crate::load::adapter_slots::Adapter;
@@ -149,6 +150,12 @@ impl<'a> View<'a> {
             Some(worker)
         };
         let mut workers: Vec<_> = slots.iter().filter_map(judge).collect();
+        // The division may have changed since these requests were confined. Their next decision frees them.
+        if needs.borrows && are_loans_useless(slots.iter().filter_map(|slot| self.fleet.get(*slot)), &requirements) {
+            for worker in &mut workers {
+                worker.kept = None;
+            }
+        }
         let eligible = || workers.iter().filter(|worker| worker.unsuitable.is_none());
         if !eligible().any(|worker| worker.parts.0) || !eligible().any(|worker| worker.parts.1) {
             for worker in &mut workers {

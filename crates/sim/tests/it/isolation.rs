@@ -129,6 +129,17 @@ fn same_seed_gives_the_same_run() {
     }
 }
 
+/// In the first seed, a job's only engine with its adapter isn't lent. In the second, a job with a deadline has no lent engine.
+#[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
+fn jobs_keep_the_rules_while_loans_change() {
+    let mut gate = Gate::default();
+    for seed in [103_346, 102_991] {
+        check(&Plan::draw(seed), &mut gate, |_| {});
+    }
+    gate.assert_passes();
+}
+
 #[test]
 fn no_seed_breaks_a_rule_of_the_queue() {
     let mut gate = Gate::default();

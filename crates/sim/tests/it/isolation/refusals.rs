@@ -3,7 +3,7 @@
 use cairn_routing::{Micros, Refusal};
 
 use super::findings::{Findings, Rule};
-
+use super::loans::{is_trickle, may_wait_for_loan};
 use super::order::meets;
 use super::plan::Plan;
 use super::waits::{Waits, is_eligible, ranks_with};
@@ -36,7 +36,10 @@ pub fn check(
                 .into_iter()
                 .chain(claim.ttft_slo.filter(|_| claim.is_sheddable))
                 .min();
-            let is_idle = |engine: &Engine| ranks_with(world, engine).all(|rank| rank.idle_for(now) > KNOWN_WITHIN);
+            let is_idle = |engine: &Engine| {
+                ranks_with(world, engine).all(|rank| rank.idle_for(now) > KNOWN_WITHIN)
+                    && !may_wait_for_loan(world, is_trickle(plan, world), engine, call)
+            };
             // The wait for the working set counts too (`docs/limits.md`).
             let has_reason = limit
                 .is_some_and(|limit| !meets(plan, now, call, limit) || waits.is_limited(now) || !eligible.any(is_idle));
