@@ -98,7 +98,8 @@ pub const BUSY: &[Check] = &[
     // All long Python tests that no other part has.
     ("field", PYTHON, Pytest(
         "--soak -m soak --ignore=tests/kube --ignore=tests/lmcache --ignore=tests/paced --ignore=tests/real --ignore=tests/reference \
-         --ignore=tests/dialects --ignore=tests/last_release --ignore=tests/field/test_memory.py --ignore=tests/field/test_forecasts.py"
+         --ignore=tests/dialects --ignore=tests/last_release --ignore=tests/field/test_memory.py --ignore=tests/field/test_forecasts.py \
+         --ignore=tests/field/test_directory_hosts.py"
     )),
     ("memory", PYTHON, Pytest("tests/field/test_memory.py --soak -m soak")),
     ("old-releases", PYTHON, Pytest("tests/field --soak -m old_release -n 4 --dist worksteal")),
@@ -110,6 +111,7 @@ pub const BUSY: &[Check] = &[
 pub const ALONE: &[Check] = &[
     verify::DOCS,
     ("calibration", RUST, IdleRustTests),
+    ("million-files", PYTHON, Pytest("tests/field/test_directory_hosts.py --soak -m soak")),
     ("comparison", &["build-comparison"], Run("cargo run --release --locked --manifest-path tests/comparison/Cargo.toml -- --only huge --strict")),
 ];
 
