@@ -94,9 +94,13 @@ impl Amount {
         *self.at_routers.entry(router).or_default() += whole;
     }
 
-    /// Whether each router knows what the senders know, within 15 % and the `noise`.
+    /// Whether each router knows what the senders know, within 15 % and the `noise`. If the senders overestimate the amount, a router
+    /// may be nearer to the truth.
     fn is_shared(&self, noise: u64) -> bool {
-        (self.at_routers.values()).all(|whole| whole.abs_diff(self.at_senders) <= self.at_senders * 15 / 100 + noise)
+        self.at_routers.values().all(|whole| {
+            whole.abs_diff(self.at_senders) <= self.at_senders * 15 / 100 + noise
+                || (self.in_engines..self.at_senders).contains(whole)
+        })
     }
 
     /// Whether the senders are within a factor of 1.5 of the engines, and the `noise`.
