@@ -128,7 +128,11 @@ impl<'a> Original<'a> {
             } else {
                 HIT_LOSS_MAX
             };
-            if Figures::mean(&runs).is_as_good_as(&Figures::mean(&self.runs[..=draw]), has_job, hit_loss_max) {
+            let [before, after] = [&self.runs[..=draw], &runs].map(Figures::mean);
+            // A job shares the engines of clients that are punctual, and so slows them down for longer.
+            let shares_longer = after.attainment > before.attainment
+                && original.clients.iter().any(|client| client.claim.is_background());
+            if after.is_as_good_as(&before, has_job || shares_longer, hit_loss_max) {
                 return Some(true);
             }
         }
