@@ -219,3 +219,9 @@ def test_command_names_a_role_that_no_longer_starts(tmp_path):
     [repeat] = re.findall("repeat: (.*)", found.stdout)
     repeated = subprocess.run(repeat, shell=True, cwd=ROOT, capture_output=True, text=True, check=False)
     assert repeated.returncode == 1 and repeat in repeated.stdout, repeated
+
+
+@pytest.mark.parametrize(("rejected", "kinds"), [(0, []), (1, ["throughput"])])
+def test_two_served_requests_are_no_worse_than_one_quick_one(rejected, kinds):
+    old = Results(2, 1, 73, None, 1)
+    assert [kind for kind, _ in losses(Results(2, rejected, 4, None, 1), old)] == kinds
