@@ -75,7 +75,7 @@ const STAGES: &[&[&[Check]]] = &[
         &[("reference", &["install", "build"], Pytest("tests/reference"))],
         &[("console", &["install", "build"], Pytest("tests/console"))],
         &[("gateway", &["install", "build"], Pytest("tests/gateway -n 2 --dist loadfile"))],
-        &[("clients", &["install", "build"], Pytest("tests/clients"))],
+        &[("clients", &["install", "build"], Pytest("tests/clients tests/dialects"))],
         &[("manual", &["install"], Pytest("tests/manual"))],
     ],
     &[ON_REQUEST],
