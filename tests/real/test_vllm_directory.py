@@ -149,7 +149,7 @@ def test_trace_shows_a_hit_in_the_directory_after_a_kill(start, jaeger, tmp_path
         talks = Conversations(router, MODEL, tokens, users=1, first_tokens=6_000)
         talks.round()
         # Engines write their files after the response.
-        wait_until("the prompt is in the directory", lambda: len(list(tmp_path.glob("tier/v1/**/*.bin"))) >= 6_144 // 256)
+        wait_until("the prompt is in the directory", lambda: len(list(tmp_path.glob("tier/**/*.bin"))) >= 6_144 // 256)
         restart(engines, router, talks)
         talks.prompts[0] += tokens(1, 100)
         trace_id = uuid.uuid4().hex
