@@ -24,11 +24,11 @@ BUFFER_BYTES = 4 << 20
 WINDOWS = {"num_hidden_layers": 2, "layer_types": ["sliding_attention", "full_attention"], "sliding_window": 128}
 
 
-def on_cpu(flags: list[str]) -> dict:
+def on_cpu(flags: list[str], buffer_bytes: int = BUFFER_BYTES) -> dict:
     need_vllm_release(0, 36)
     transfer = json.loads(flags[flags.index("--kv-transfer-config") + 1])
     *nixl, tier = transfer["kv_connector_extra_config"].get("connectors", [transfer])
-    tier["kv_connector_extra_config"] |= {"cpu_bytes_to_use": BUFFER_BYTES, "blocks_per_chunk": 256 // BLOCK}
+    tier["kv_connector_extra_config"] |= {"cpu_bytes_to_use": buffer_bytes, "blocks_per_chunk": 256 // BLOCK}
     for connector in nixl:
         transfer["kv_buffer_device"] = connector["kv_buffer_device"] = "cpu"
     return transfer
@@ -144,7 +144,9 @@ def test_two_models_at_one_path_give_their_own_answers(start, tmp_path):
 def test_trace_shows_a_hit_in_the_directory_after_a_kill(start, jaeger, tmp_path):  # noqa: F811
     """The steps of the manual for P/D with a tier."""
     commands = manual_flags("vllm", "disaggregation.md", tmp_path / "tier", MODEL)
-    engines = [start(engine(on_cpu(flags), tmp_path, role, jaeger, **SIZES)) for role, flags in zip(ROLES, commands, strict=True)]
+    # An engine loads no more of a prompt than its buffer holds.
+    transfers = [on_cpu(flags, 2 * BUFFER_BYTES) for flags in commands]
+    engines = [start(engine(transfer, tmp_path, role, jaeger, **SIZES)) for role, transfer in zip(ROLES, transfers, strict=True)]
     with up(start, tmp_path / "tier", engines, "--role", "prefill", "--role", "decode", "--otlp", jaeger["OTLP"]) as router:
         talks = Conversations(router, MODEL, tokens, users=1, first_tokens=6_000)
         talks.round()
