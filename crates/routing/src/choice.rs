@@ -5,6 +5,7 @@
 //!
 //! | File | Job |
 //! |---|---|
+//! | `peer_fetch` | decides who can fetch which blocks from another engine |
 //! | `shortlist` | finds the workers of a large pool that are worth a rating |
 //! | `rating` | builds the [`cost::Inputs`] of each worker, with the help of `cached`, `response_cost` and `risk` |
 //! | `cost` | turns inputs into cost terms |
@@ -37,6 +38,7 @@ pub(crate) mod cost;
 pub(crate) mod decision;
 pub(crate) mod decision_record;
 mod hand_over;
+pub(crate) mod peer_fetch;
 pub mod policy;
 pub(crate) mod policy_pair;
 mod ranking;

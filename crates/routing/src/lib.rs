@@ -66,6 +66,7 @@ pub use choice::decision::Decision;
 pub use choice::decision_record::{
     AvoidedPair, CandidateTerms, Choice, DecisionRecord, RECORD_VERSION, SlowPair, VerifyError,
 };
+pub use choice::peer_fetch::{Peer, PeerFetch, PeerPrefix, PeerSessions, PeerSources};
 pub use choice::policy::{self, Candidate, Policy, PolicyConfig, PolicyError, Reason};
 pub use choice::risk::Risk;
 pub use choice::selection::ChoiceError;
