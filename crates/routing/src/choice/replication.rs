@@ -118,6 +118,12 @@ fn is_underused(c: &Candidate, holder: &Candidate) -> bool {
     3 * u64::from(c.inputs.in_flight) < 2 * u64::from(holder.inputs.in_flight) || fills_slower(c, holder)
 }
 
+/// Whether a copy on a candidate is worth its whole cost now. A copy that puts responses at risk has to wait for their slack,
+/// and no request should wait while the `holder` is idle.
+fn relieves(c: &Candidate, holder: &Candidate) -> bool {
+    is_underused(c, holder) && (holder.inputs.in_flight > 0 || c.inputs.risk.paused == 0)
+}
+
 fn fills_slower(c: &Candidate, holder: &Candidate) -> bool {
     c.inputs.recent_work < holder.inputs.recent_work / 2
 }
@@ -153,7 +159,7 @@ impl HotPrefixes {
             });
             if let Some(known) = affordable {
                 let prefix = known.blocks * block;
-                let is_relief = holder.as_ref().is_some_and(|holder| is_underused(c, holder));
+                let is_relief = holder.as_ref().is_some_and(|holder| relieves(c, holder));
                 let whole_us = if is_relief { copy_cost_us(c, prefix) } else { 0 };
                 c.inputs.replication_credit_us = price_us(&c.inputs, prefix, cached).max(whole_us);
                 c.terms = c.inputs.terms();

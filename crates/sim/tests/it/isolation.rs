@@ -140,6 +140,18 @@ fn jobs_keep_the_rules_while_loans_change() {
     gate.assert_passes();
 }
 
+/// In the first seed, a hot prefix's group is idle, and a copy on the other group would wait for slack. In the second, a prefix is
+/// evicted right after its request has arrived.
+#[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
+fn requests_wait_only_for_a_prefix_that_is_cached() {
+    let mut gate = Gate::default();
+    for seed in [1_179_578, 897_628] {
+        check(&Plan::draw(seed), &mut gate, |_| {});
+    }
+    gate.assert_passes();
+}
+
 #[test]
 fn no_seed_breaks_a_rule_of_the_queue() {
     let mut gate = Gate::default();

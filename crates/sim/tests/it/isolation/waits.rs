@@ -19,6 +19,8 @@ const AT_ONCE: Micros = Micros::from_ms(1_500);
 #[derive(Default)]
 pub struct Waits {
     next_look: Micros,
+    /// The number of calls that had arrived at the last look.
+    arrived: usize,
     /// When each call was last held for the working set.
     held: BTreeMap<usize, Micros>,
     /// When an engine last had a part of each call's prompt, and how many tokens.
@@ -33,6 +35,10 @@ pub struct Waits {
 
 impl Waits {
     pub fn look(&mut self, plan: &Plan, world: &mut World, findings: &mut Findings) {
+        // A prefix can be evicted between a call's first decision and the next regular look.
+        for call in &world.calls[std::mem::replace(&mut self.arrived, world.calls.len())..] {
+            self.note_cached(world, call);
+        }
         if world.now < self.next_look {
             return;
         }
@@ -59,10 +65,7 @@ impl Waits {
         }
         let is_trickle = is_trickle(plan, world);
         for call in (0..world.routers.len()).flat_map(|router| world.waiting(router)) {
-            let cached = world.engines.iter().map(|engine| engine.reuse(&call.request).tokens());
-            if let Some(tokens) = cached.max().filter(|tokens| *tokens > 0) {
-                self.cached.insert(call.id, (now, tokens));
-            }
+            self.note_cached(world, call);
             if may_be_held(world, call) {
                 self.held.insert(call.id, now);
                 self.limited = Some(now);
@@ -77,6 +80,13 @@ impl Waits {
                     )
                 });
             }
+        }
+    }
+
+    fn note_cached(&mut self, world: &World, call: &Call) {
+        let cached = world.engines.iter().map(|engine| engine.reuse(&call.request).tokens());
+        if let Some(tokens) = cached.max().filter(|tokens| *tokens > 0) {
+            self.cached.insert(call.id, (world.now, tokens));
         }
     }
 
