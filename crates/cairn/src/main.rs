@@ -28,7 +28,7 @@ enum Command {
     /// Show whether the fleet serves, its models, the state and cached blocks of each worker, and the index nodes.
     Status(operator::StatusArgs),
     /// Check a running fleet, and say what to change. Exit code 0: healthy; 1: something costs requests or cache hits; 2: a part
-    /// can't be checked.
+    /// can't be checked. The manual's page docs/checks.md has the meaning, threshold and remedy of each check.
     Doctor(Box<operator::DoctorArgs>),
     /// Show the workers with their load and caches, and refresh the display, like the router's console in a browser.
     Top(operator::TopArgs),

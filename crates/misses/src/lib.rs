@@ -25,3 +25,8 @@ pub use comparison::{Comparison, Hits};
 pub use detector::{Detector, Prompt};
 pub use outline::Outline;
 pub use recent_losses::{Loss, RecentLosses};
+
+/// The limits from which a loss is large, which the table of checks quotes.
+pub mod thresholds {
+    pub use crate::recent_losses::{PERIOD, REQUESTS_MIN, SHARE_MIN, TOKENS_MIN};
+}

@@ -5,13 +5,13 @@ use std::time::Duration;
 use crate::{Cause, Causes};
 
 /// The current period and the one before count, so a finding ends at most ten minutes after its cause.
-const PERIOD: Duration = Duration::from_secs(300);
+pub const PERIOD: Duration = Duration::from_secs(300);
 /// Least share of the prompt tokens. Evictions make a sound client seem to lose up to 1 %.
-const SHARE_MIN: f64 = 0.05;
+pub const SHARE_MIN: f64 = 0.05;
 /// Least number of requests with a loss. Single edits and the release of a new prompt stay below it.
-const REQUESTS_MIN: u64 = 8;
+pub const REQUESTS_MIN: u64 = 8;
 /// Least number of lost tokens.
-const TOKENS_MIN: u64 = 4_096;
+pub const TOKENS_MIN: u64 = 4_096;
 
 /// A large loss by one kind of change.
 #[derive(Clone, Copy, PartialEq, Debug)]

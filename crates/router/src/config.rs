@@ -9,6 +9,7 @@ pub(crate) mod validate;
 
 use std::path::PathBuf;
 
+use cairn_checks::Check;
 use cairn_index::Role;
 use cairn_routing::PolicyConfig;
 use cairn_telemetry::{ConfigWarning, TelemetryConfig};
@@ -27,11 +28,11 @@ pub const SAVED_FILE: &str = "saved configuration";
 
 /// The check of the finding as which a router also reports a warning; `None` for most warnings.
 #[must_use]
-pub fn finding_of(warning: &ConfigWarning) -> Option<&'static str> {
+pub fn finding_of(warning: &ConfigWarning) -> Option<Check> {
     let checks = [
-        (SAVED_FILE, "unapplied_change"),
-        (cairn_net::security::DOUBTFUL_LINES, "credentials"),
-        (cairn_net::security::GUESSABLE_LINES, "weak_key"),
+        (SAVED_FILE, Check::UnappliedChange),
+        (cairn_net::security::DOUBTFUL_LINES, Check::Credentials),
+        (cairn_net::security::GUESSABLE_LINES, Check::WeakKey),
     ];
     let found = checks.into_iter().find(|(start, _)| warning.setting.starts_with(start));
     found.map(|(_, check)| check)

@@ -108,5 +108,15 @@ pub use slo::{InvalidShare, TargetShare, Targets};
 pub use time::Micros;
 pub use units::{PromptTokens, Work};
 
+/// The limits by which workers and paths are judged, which the table of checks quotes.
+pub mod thresholds {
+    pub use crate::cache::contradictions::MISPREDICTED_FROM;
+    pub use crate::health::circuit_breaker::{FAULTS_AMONG, FREQUENT_FAULTS, REPORTED_FOR as FAULTS_REPORTED_FOR};
+    pub use crate::health::progress::{SILENCE_MAX, STEPS_ALLOWED};
+    pub use crate::model::accuracy::{FAR_OFF, KEPT as PREDICTIONS_KEPT, NOISE_US as PREDICTION_NOISE_US};
+    pub use crate::model::pace::SLOW_FROM;
+    pub use crate::model::paths::REPORTED_FROM as PATHS_REPORTED_FROM;
+}
+
 use health::retry_budget::RetryBudget;
 use ids::Slot;

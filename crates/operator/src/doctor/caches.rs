@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use cairn_checks::{Check, Severity};
 use cairn_index::EngineType;
 use cairn_proto::v1::{Role, WorkerStatus};
 
-use super::finding::{Findings, Severity};
+use super::finding::Findings;
 use super::fleet::{Engine, Fleet};
 
 /// Checks prefix caching, block sizes and block hashes.
@@ -21,7 +22,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
         {
             findings.add(
                 Severity::Warning,
-                "prefix_caching_off",
+                Check::PrefixCachingOff,
                 &*engine.name,
                 "prefix caching is off, so the engine computes every prompt completely",
                 advice.prefix_caching,
@@ -58,7 +59,7 @@ fn check_block_sizes(fleet: &Fleet, pool: &str, engines: &[&Engine], findings: &
         };
         findings.add(
             Severity::Warning,
-            "block_size",
+            Check::BlockSize,
             &*engine.name,
             format!(
                 "the engine has blocks of {} tokens, and the others of pool {pool} have {common}: they can't share blocks, and hits \
@@ -80,7 +81,7 @@ fn check_block_sizes(fleet: &Fleet, pool: &str, engines: &[&Engine], findings: &
     if large % small != 0 {
         findings.add(
             Severity::Warning,
-            "block_size",
+            Check::BlockSize,
             format!("pool {pool}"),
             format!(
                 "routers compare prompts in blocks of {size} tokens, which don't fit the engines' blocks of {common}"
@@ -127,7 +128,7 @@ fn check_seeds(fleet: &Fleet, pool: &str, engines: &[&Engine], findings: &mut Fi
         for (engine, _) in hashes.iter().filter(|(_, hash)| *hash != common) {
             findings.add(
                 severity_of_hashes(fleet, pool),
-                "hash_seed",
+                Check::HashSeed,
                 &*engine.name,
                 format!(
                     "the engine has another hash seed than the others of pool {pool}: a shared store can't serve both"
@@ -153,7 +154,7 @@ fn check_hashes(fleet: &Fleet, pool: &str, engines: &[&Engine], findings: &mut F
         is_equal = false;
         findings.add(
             severity,
-            "block_hashes",
+            Check::BlockHashes,
             &*engine.name,
             format!("the engine hashes blocks with {other}, and the others of pool {pool} with {common}: a shared store can't serve both"),
             format!("start the engine with --prefix-caching-hash-algo {common}"),
@@ -165,7 +166,7 @@ fn check_hashes(fleet: &Fleet, pool: &str, engines: &[&Engine], findings: &mut F
         for engine in engines {
             findings.add(
                 Severity::Warning,
-                "block_hashes",
+                Check::BlockHashes,
                 &*engine.name,
                 format!("with {common}, every engine has a hash seed of its own unless one is set, and a shared store serves only one engine"),
                 "start all engines of the pool with the same PYTHONHASHSEED, or with --prefix-caching-hash-algo sha256",

@@ -2,12 +2,13 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use super::finding::{Findings, Severity};
+use cairn_checks::thresholds::CERTIFICATE_DAYS_MIN;
+use cairn_checks::{Check, Severity};
+
+use super::finding::Findings;
 use super::fleet::Fleet;
 
 const DAY_S: i64 = 86_400;
-/// Seconds before expiry from which a certificate is reported. Tools that renew certificates do so earlier.
-const LEFT_MIN_S: i64 = 14 * DAY_S;
 
 /// The certificate of a server.
 pub struct Certificate {
@@ -37,7 +38,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
     for certificate in fleet
         .certificates
         .iter()
-        .filter(|certificate| certificate.left_s < LEFT_MIN_S)
+        .filter(|certificate| certificate.left_s < CERTIFICATE_DAYS_MIN * DAY_S)
     {
         let problem = match certificate.left_s {
             ..0 => "its certificate has ended, so others reject connections to it".to_owned(),
@@ -49,7 +50,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
         };
         findings.add(
             Severity::Error,
-            "certificate",
+            Check::Certificate,
             &*certificate.place,
             problem,
             "write a new certificate and its key to the files that `tls_cert_file` and `tls_key_file` name there; no restart is \

@@ -2,11 +2,11 @@
 
 use std::time::SystemTime;
 
-use super::finding::{Findings, Severity};
-use super::fleet::Fleet;
+use cairn_checks::thresholds::CLOCK_SKEW_S_MIN;
+use cairn_checks::{Check, Severity};
 
-/// Differences below this many seconds are normal: servers send the time in whole seconds, and responses take time.
-const SKEW_MIN: f64 = 10.0;
+use super::finding::Findings;
+use super::fleet::Fleet;
 
 /// The clock of one host.
 pub struct Clock {
@@ -44,13 +44,13 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
     };
     for clock in fleet.clocks.iter().chain([&own]) {
         let ahead = clock.ahead_s - median;
-        if ahead.abs() < SKEW_MIN {
+        if ahead.abs() < CLOCK_SKEW_S_MIN {
             continue;
         }
         let direction = if ahead > 0.0 { "ahead of" } else { "behind" };
         findings.add(
             Severity::Warning,
-            "clock_skew",
+            Check::ClockSkew,
             &*clock.place,
             format!("the clock is {:.0} s {direction} the others", ahead.abs()),
             "synchronize the host's clock (chrony or ntpd). Until then, load reports of a restarted agent can be ignored, \

@@ -1,10 +1,11 @@
 //! Wrong settings with which roles run all the same.
 
+use cairn_checks::{Check, Severity};
 use cairn_router::finding_of;
 use cairn_telemetry::ConfigWarning;
 use serde::Deserialize;
 
-use super::finding::{Findings, Severity};
+use super::finding::Findings;
 use super::fleet::Fleet;
 
 /// Repeats the warnings of all roles.
@@ -16,7 +17,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
             Severity::Note
         };
         let problem = format!("{}: {}", warning.setting, warning.problem);
-        findings.add(severity, "configuration", place, problem, warning.remedy);
+        findings.add(severity, Check::Configuration, place, problem, warning.remedy);
     };
     for member in fleet.index.iter().flat_map(|index| &index.members) {
         for sent in &member.config_warnings {

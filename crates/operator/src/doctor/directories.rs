@@ -3,15 +3,14 @@
 use std::collections::BTreeSet;
 
 use cairn_agent::{DirectoryTrouble, SALTED_STORE, UNKNOWN_REVISION};
+use cairn_checks::thresholds::WRITER_BLOCKS_MIN;
+use cairn_checks::{Check, Severity};
 use cairn_index::{Directory, Packed, Revision};
 use cairn_proto::v1::{Role, StatusReply, StoreStatus};
 
-use super::finding::{Findings, Severity};
+use super::finding::Findings;
 use super::fleet::Fleet;
 use crate::inspect::status::is_lent;
-
-/// An engine that has cached this many blocks has almost certainly had a prompt as long as a file.
-const WRITER_BLOCKS_MIN: u64 = 256;
 
 const SEPARATE: &str = "give each revision a name (`revision` of the agent's engine, the Pod's label cairn/revision, or cairn up --revision), \
                         and let its engines write to an empty POOL/REVISION in the directory: docs/tiering.md#revisions";
@@ -29,11 +28,11 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
             let place = format!("{path} of the agent {}", agent.url);
             if let Some(problem) = store["trouble"].as_str() {
                 let change = "correct this in the directory, or under [[directory]] in the agent's configuration";
-                findings.add(Severity::Error, "directory", &*place, problem, change);
+                findings.add(Severity::Error, Check::Directory, &*place, problem, change);
             }
             for model in store["unknown_models"].as_array().into_iter().flatten() {
                 let problem = format!("no known engine owns the files of {model}, so routers don't credit them");
-                findings.add(Severity::Warning, "directory_owner", &*place, problem, SEPARATE);
+                findings.add(Severity::Warning, Check::DirectoryOwner, &*place, problem, SEPARATE);
             }
         }
     }
@@ -49,7 +48,13 @@ pub fn check_state(store: &StoreStatus, fleet: &Fleet, findings: &mut Findings) 
         };
         // An agent that has stopped leaves its stores behind for a while.
         if store.lease_live {
-            findings.add(severity, "directory", directory, trouble.problem(), trouble.remedy());
+            findings.add(
+                severity,
+                Check::Directory,
+                directory,
+                trouble.problem(),
+                trouble.remedy(),
+            );
         }
         return true;
     }
@@ -72,7 +77,7 @@ pub fn check_state(store: &StoreStatus, fleet: &Fleet, findings: &mut Findings) 
         ),
         _ => return false,
     };
-    findings.add(severity, "directory", &*store.url, problem, change);
+    findings.add(severity, Check::Directory, &*store.url, problem, change);
     true
 }
 
@@ -103,7 +108,7 @@ fn check_writers(index: &StatusReply, fleet: &Fleet, findings: &mut Findings) {
         if is_unused && !is_lent(index, worker) {
             findings.add(
                 Severity::Warning,
-                "directory_unused",
+                Check::DirectoryUnused,
                 &*worker.engine_url,
                 UNUSED,
                 POINT_HERE,
@@ -132,7 +137,7 @@ fn check_writers(index: &StatusReply, fleet: &Fleet, findings: &mut Findings) {
         };
         findings.add(
             Severity::Error,
-            "directory_revision",
+            Check::DirectoryRevision,
             &*worker.engine_url,
             problem,
             SEPARATE,

@@ -1,8 +1,9 @@
 //! Engines that don't respond, whose version Cairn doesn't support, that lack metrics, or that belong to no known family.
 
 use cairn_agent::inspection::{Tasks, titles};
+use cairn_checks::{Check, Severity};
 
-use super::finding::{Findings, Severity};
+use super::finding::Findings;
 use super::fleet::Fleet;
 
 /// Checks all engines.
@@ -10,7 +11,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
     for (engine, error) in &fleet.dead {
         findings.add(
             Severity::Error,
-            "unreachable",
+            Check::Unreachable,
             &**engine,
             format!("the engine doesn't respond ({error})"),
             "start it, or remove it from the agent's configuration",
@@ -23,7 +24,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
         if engine.is_pooling && inspection.tasks == Tasks::Both && !has_pooled() {
             findings.add(
                 Severity::Note,
-                "pooling_model",
+                Check::PoolingModel,
                 &*engine.name,
                 "the engine has neither a prefix cache nor KV events, and counts as an embedding model",
                 "nothing, unless it generates text: then run `cairn doctor` again after its first request",
@@ -32,7 +33,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
         let Some(advice) = inspection.advice() else {
             findings.add(
                 Severity::Note,
-                "generic_server",
+                Check::GenericServer,
                 &*engine.name,
                 format!(
                     "this OpenAI-compatible server is neither {}, so routers estimate its cache and load from their own requests",
@@ -45,7 +46,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
         if let Some(problem) = advice.untested {
             findings.add(
                 Severity::Note,
-                "untested_engine",
+                Check::UntestedEngine,
                 &*engine.name,
                 problem,
                 "check the engine with `cairn doctor --probe`, and compare Cairn with your present router before you rely on it",
@@ -57,7 +58,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
             let [major, minor, patch] = oldest;
             findings.add(
                 Severity::Warning,
-                "engine_version",
+                Check::EngineVersion,
                 &*engine.name,
                 format!("{name} {version} isn't supported: it publishes no KV events that Cairn can read"),
                 format!("install {name} {major}.{minor}.{patch} or later"),
@@ -66,7 +67,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
         if !inspection.missing_metrics.is_empty() {
             findings.add(
                 Severity::Warning,
-                "missing_metric",
+                Check::MissingMetric,
                 &*engine.name,
                 format!(
                     "the engine lacks metrics, so its load is estimated: {}",

@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 
 use cairn_agent::EventsConfig;
 use cairn_agent::inspection::{EventFlags, EventSetup, EventSockets, Events, Inspection, dialect};
+use cairn_checks::{Check, Severity};
 use cairn_index::EngineType;
 use cairn_proto::v1::WorkerStatus;
 use serde_json::Value;
 
-use super::finding::{Findings, Severity};
+use super::finding::Findings;
 use super::fleet::{Engine, Fleet};
 
 /// Checks the events of every worker. Each worker gets the most exact finding only.
@@ -76,7 +77,7 @@ fn check_engine(
         Events::Unknown if engine.inspection.is_nim && worker.is_some_and(|worker| worker.reason == "no_events") => {
             findings.add(
                 Severity::Warning,
-                "events_off",
+                Check::EventsOff,
                 place,
                 "NVIDIA NIM hides the engine's event sockets, so its cache is estimated",
                 format!(
@@ -90,7 +91,7 @@ fn check_engine(
             let problem = "the engine doesn't say whether it publishes KV events";
             findings.add(
                 Severity::Note,
-                "events_off",
+                Check::EventsOff,
                 place,
                 problem,
                 enable_events(setup, flags),
@@ -101,7 +102,7 @@ fn check_engine(
         Events::Off => {
             findings.add(
                 Severity::Warning,
-                "events_off",
+                Check::EventsOff,
                 place,
                 "the engine publishes no KV events, so its cache is estimated",
                 format!("start the engine with {}", flags.advice()),
@@ -113,7 +114,7 @@ fn check_engine(
         let [_, replay] = flags.endpoints();
         findings.add(
             Severity::Warning,
-            "replay_off",
+            Check::ReplayOff,
             &*place,
             "the engine has no replay socket, so blocks whose events are lost stay unknown",
             format!("add \"replay_endpoint\":\"{replay}\" to the engine's {}", setup.name),
@@ -122,7 +123,7 @@ fn check_engine(
     if worker.is_some_and(|worker| worker.reason == "no_events") {
         findings.add(
             Severity::Warning,
-            "events_off",
+            Check::EventsOff,
             place,
             "the engine publishes KV events, but its agent doesn't read them",
             "remove `events = \"off\"` under [[engine]] in the agent's configuration",
@@ -153,7 +154,7 @@ fn check_sockets(
     if port(read_from) != port(&at.endpoint) {
         findings.add(
             Severity::Warning,
-            "events_port",
+            Check::EventsPort,
             place,
             format!(
                 "the engine publishes KV events at {}, but its agent reads {read_from}",
@@ -167,7 +168,7 @@ fn check_sockets(
     if let Some(topic) = topic.filter(|topic| *topic != at.topic) {
         findings.add(
             Severity::Warning,
-            "events_topic",
+            Check::EventsTopic,
             place,
             format!(
                 "the engine publishes KV events with the topic {:?}, but its agent expects {topic:?}",
@@ -211,7 +212,7 @@ fn check_worker(
     if let ("silent" | "replaying", Some(remedy)) = (worker.reason.as_str(), ipv6_remedy) {
         let problem = "no KV events arrive: the engine's address is IPv6, and on a fixed port it listens only on IPv4";
         let place = place(&worker.engine_url, worker.rank);
-        return findings.add(Severity::Warning, "events_ipv6", place, problem, remedy);
+        return findings.add(Severity::Warning, Check::EventsIpv6, place, problem, remedy);
     }
     let last_error = source.and_then(|source| source["trouble"].as_str());
     let cause = last_error.map_or_else(String::new, |error| format!(" ({error})"));
@@ -219,33 +220,33 @@ fn check_worker(
         "" => return,
         "unreachable" => (
             Severity::Error,
-            "unreachable",
+            Check::Unreachable,
             "the engine doesn't answer its agent".to_owned(),
             "start it, and see its log".to_owned(),
         ),
         "lease_lapsed" => (
             Severity::Error,
-            "agent_silent",
+            Check::AgentSilent,
             format!("its agent {} doesn't report any more", worker.agent),
             "start `cairn agent` on the engine's host, and check that it reaches the index".to_owned(),
         ),
         "no_events" if dialect(type_of(worker)).advice.is_none() => return,
         "no_events" => (
             Severity::Warning,
-            "events_off",
+            Check::EventsOff,
             "no KV events are read, so the cache is estimated".to_owned(),
             enable_events(&own.events, flags),
         ),
         "silent" => (
             Severity::Warning,
-            "silent_rank",
+            Check::SilentRank,
             "this data-parallel rank computes prompts, but no KV event of it arrives".to_owned(),
             format!("open the rank's event port (the port in {setting} plus the rank) to the agent. If ranks run on several hosts, \
              name them in `rank_hosts` under [[engine]] in the agent's configuration. For a host with only IPv6, see docs/connect.md#ipv6"),
         ),
         "replaying" => (
             Severity::Warning,
-            "events_lost",
+            Check::EventsLost,
             format!("the agent has no connection to the engine's event socket{cause}"),
             format!("in the engine's {setting}, write `\"endpoint\":\"tcp://*:PORT\"`: with another address, engines don't listen. \
              Check that the agent reaches the port, and `events` under [[engine]] in its configuration. For a host with only IPv6, see \
@@ -253,7 +254,7 @@ fn check_worker(
         ),
         "gap" => (
             Severity::Note,
-            "events_gap",
+            Check::EventsGap,
             "events were lost; the agent is learning the cache from the tokens that the engine reuses".to_owned(),
             own.advice.as_ref().map_or_else(
                 || "start the agent before the engine".to_owned(),
@@ -262,19 +263,19 @@ fn check_worker(
         ),
         "mismatch" => (
             Severity::Warning,
-            "pool_mismatch",
+            Check::PoolMismatch,
             "the engine's block size, tokenizer or block hashes don't match its pool".to_owned(),
             "give the engine another `pool` under [[engine]] in the agent's configuration, or the settings of the others".to_owned(),
         ),
         "bounded" => (
             Severity::Warning,
-            "agent_limit",
+            Check::AgentLimit,
             "the agent has reached a limit, and leaves out some blocks".to_owned(),
             "raise `max_queued_bytes` under [limits] in the agent's configuration".to_owned(),
         ),
         other => (
             Severity::Note,
-            "estimated_cache",
+            Check::EstimatedCache,
             format!("cache hits may be shorter than predicted ({other})"),
             "nothing: this is how engines with this model work".to_owned(),
         ),
@@ -298,7 +299,7 @@ fn check_agents(fleet: &Fleet, findings: &mut Findings) {
         if agent.status["index_connected"] == false {
             findings.add(
                 Severity::Error,
-                "agent_silent",
+                Check::AgentSilent,
                 &*agent.url,
                 "the agent has no connection to the index",
                 "`index` in the agent's configuration, and its tokens under [security]",
@@ -308,7 +309,7 @@ fn check_agents(fleet: &Fleet, findings: &mut Findings) {
             let error = engine["trouble"].as_str().unwrap_or("it doesn't respond");
             findings.add(
                 Severity::Error,
-                "not_registered",
+                Check::NotRegistered,
                 url.as_str(),
                 format!("the agent can't register the engine: {error}"),
                 "correct this in the engine's flags, or under [[engine]] in the agent's configuration",
@@ -319,7 +320,7 @@ fn check_agents(fleet: &Fleet, findings: &mut Findings) {
                 let error = source["trouble"].as_str().unwrap_or("no reason is known");
                 findings.add(
                     Severity::Error,
-                    "not_registered",
+                    Check::NotRegistered,
                     name.as_str(),
                     format!("the index rejects the engine: {error}"),
                     "correct this under [[engine]] in the agent's configuration",

@@ -1,34 +1,6 @@
 //! Findings: a fault, the affected places, and the remedy.
 
-/// How bad a finding is. The worst is first.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Severity {
-    /// Requests fail, or will fail with the next fault.
-    Error,
-    /// Requests are slower than necessary, because cached prefixes aren't found or not used.
-    Warning,
-    /// Costs nothing at the moment.
-    Note,
-}
-
-impl Severity {
-    /// Name in the output.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Error => "error",
-            Self::Warning => "warning",
-            Self::Note => "note",
-        }
-    }
-
-    /// Whether the fault costs requests or cache hits.
-    pub fn is_costly(self) -> bool {
-        match self {
-            Self::Error | Self::Warning => true,
-            Self::Note => false,
-        }
-    }
-}
+use cairn_checks::{Check, Severity};
 
 /// A fault at one or several places.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -51,6 +23,27 @@ pub struct Findings(Vec<Finding>);
 impl Findings {
     /// Adds a fault at one place.
     pub fn add(
+        &mut self,
+        severity: Severity,
+        check: Check,
+        place: impl Into<String>,
+        problem: impl Into<String>,
+        change: impl Into<String>,
+    ) {
+        debug_assert!(check.severities().contains(&severity), "{check:?} as {severity:?}");
+        self.merge(severity, check.name(), place, problem, change);
+    }
+
+    /// Adds a router's finding. A router of another release may have checks that this one doesn't know.
+    pub fn add_of_router(&mut self, found: cairn_proto::v1::Finding) {
+        let place = crate::inspect::status::place_of(&found);
+        let mut named = [Severity::Error, Severity::Note].into_iter();
+        let severity = named.find(|severity| severity.name() == found.severity);
+        let severity = severity.unwrap_or(Severity::Warning);
+        self.merge(severity, &found.check, place, found.problem, found.change);
+    }
+
+    fn merge(
         &mut self,
         severity: Severity,
         check: &str,

@@ -2,13 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use super::finding::{Findings, Severity};
-use super::fleet::Fleet;
+use cairn_checks::thresholds::{ENTRIES_BEHIND_MAX, STARVED_ELECTIONS_MIN};
+use cairn_checks::{Check, Severity};
 
-/// Log entries by which a healthy follower may be behind when queried. A busy cluster writes some hundreds per second.
-const ENTRIES_BEHIND_MAX: u64 = 2_000;
-/// Elections after stalls from which a node counts as starved. One or two can follow from a paused virtual machine.
-const STARVED_ELECTIONS_MIN: u32 = 3;
+use super::finding::Findings;
+use super::fleet::Fleet;
 
 /// Checks the members of the index.
 pub fn check(fleet: &Fleet, findings: &mut Findings) {
@@ -16,7 +14,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
     if index.leader == 0 {
         findings.add(
             Severity::Error,
-            "no_leader",
+            Check::NoLeader,
             "the index",
             "no index node leads, so nothing is written; routers decide by their last view",
             "start the index nodes that are down: a majority must run",
@@ -34,7 +32,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
         if member.starved_elections >= STARVED_ELECTIONS_MIN {
             findings.add(
                 Severity::Warning,
-                "index_starved",
+                Check::IndexStarved,
                 place.clone(),
                 format!(
                     "it doesn't get the CPU: {} elections in five minutes followed pauses of up to {} ms, and nothing is written \
@@ -80,7 +78,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
                 if member.role == "learner" && member.term > 0 {
                     findings.add(
                         Severity::Warning,
-                        "index_learner",
+                        Check::IndexLearner,
                         place.clone(),
                         "it doesn't vote yet, so the index survives fewer failures",
                         format!(
@@ -93,7 +91,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
                 if behind > ENTRIES_BEHIND_MAX {
                     findings.add(
                         Severity::Warning,
-                        "index_behind",
+                        Check::IndexBehind,
                         place.clone(),
                         format!("it is {behind} log entries behind the others, so its routers decide by old data"),
                         "check its CPU, disk and network; `cairn_index_read_age_ms` shows whether it catches up",
@@ -102,7 +100,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
                 if member.term == 0 && !member.disk_alarm.is_empty() {
                     findings.add(
                         Severity::Error,
-                        "index_member",
+                        Check::IndexMember,
                         place,
                         member.disk_alarm.clone(),
                         "start the nodes that it waits for, and correct what they report",
@@ -110,7 +108,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
                 } else if !member.disk_alarm.is_empty() {
                     findings.add(
                         Severity::Error,
-                        "disk_alarm",
+                        Check::DiskAlarm,
                         place,
                         format!("it accepts no writes: {}", member.disk_alarm),
                         "free some space, or raise `disk_quota_mib`",
@@ -119,14 +117,14 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
                 continue;
             }
         };
-        findings.add(Severity::Error, "index_member", place, problem, change);
+        findings.add(Severity::Error, Check::IndexMember, place, problem, change);
     }
     for (applied, digests) in digests {
         if digests.iter().any(|(digest, _)| *digest != digests[0].0) {
             let nodes: Vec<String> = digests.iter().map(|(_, id)| id.to_string()).collect();
             findings.add(
                 Severity::Error,
-                "index_differs",
+                Check::IndexDiffers,
                 format!("index nodes {}", nodes.join(", ")),
                 format!("they have different contents after log entry {applied}"),
                 "stop the node that differs from the majority, move its `data_dir` away and start it again",
@@ -136,7 +134,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
     if index.feature_level < index.feature_level_max && !index.held_back_by.is_empty() {
         findings.add(
             Severity::Note,
-            "feature_level",
+            Check::FeatureLevel,
             index.held_back_by.join(", "),
             format!(
                 "the cluster uses feature level {} of {}, because these run an older version or can't be reached",

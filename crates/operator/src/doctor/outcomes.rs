@@ -2,9 +2,10 @@
 
 use std::collections::HashSet;
 
+use cairn_checks::{Check, Severity};
 use cairn_proto::v1::Finding;
 
-use super::finding::{Findings, Severity};
+use super::finding::Findings;
 use super::fleet::Fleet;
 
 /// Adds the findings of the routers that were read, and the findings that the index has from other routers.
@@ -26,28 +27,19 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
     });
     let mut seen = HashSet::new();
     for found in own.chain(fleet.index.iter().flat_map(|index| index.findings.iter().cloned())) {
-        let place = crate::inspect::status::place_of(&found);
         if seen.insert(found.subject().map(str::to_owned)) {
-            let mut named = [Severity::Error, Severity::Note].into_iter();
-            let severity = named.find(|severity| severity.name() == found.severity);
-            findings.add(
-                severity.unwrap_or(Severity::Warning),
-                &found.check,
-                place,
-                found.problem,
-                found.change,
-            );
+            findings.add_of_router(found);
         }
     }
     let has_workers = |status: &serde_json::Value| status["workers"].as_array().is_some_and(|all| !all.is_empty());
     let is_empty = fleet.index.iter().all(|index| index.workers.is_empty())
         && fleet.routers.iter().all(|router| !has_workers(&router.status));
     let was_read = fleet.index.is_some() || !fleet.routers.is_empty();
-    if was_read && is_empty && !seen.iter().any(|[_, _, check, _]| check == "no_engine") {
+    if was_read && is_empty && !seen.iter().any(|[_, _, check, _]| check == Check::NoEngine.name()) {
         let change = "start an engine, and check that its agent runs and can reach the index";
         findings.add(
             Severity::Error,
-            "no_engine",
+            Check::NoEngine,
             "the fleet",
             "there is no engine, so all requests fail",
             change,

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cairn_agent::inspection::{BlockWatch, EngineClient, Events, Inspection};
+use cairn_checks::{Check, Severity};
 use cairn_cli::RandomPrompts;
 use serde_json::{Value, json};
 
-use super::finding::{Findings, Severity};
+use super::finding::Findings;
 use super::fleet::Fleet;
 
 /// Longest wait for one response. A busy engine computes other prompts first.
@@ -99,7 +100,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
             match (&probe.cached, engine.inspection.advice()) {
                 (Cached::Failed(error), _) => findings.add(
                     Severity::Error,
-                    "probe_failed",
+                    Check::ProbeFailed,
                     place,
                     format!("the engine doesn't serve a short prompt ({error})"),
                     "see the engine's log",
@@ -107,14 +108,14 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
                 (Cached::Unreported, None) => {}
                 (Cached::Tokens(0), None) => findings.add(
                     Severity::Warning,
-                    "cache_unused",
+                    Check::CacheUnused,
                     place,
                     "the server computed a prompt again that it had just served",
                     "enable prefix caching in the server",
                 ),
                 (Cached::Unreported, Some(advice)) => findings.add(
                     Severity::Warning,
-                    "cache_report_off",
+                    Check::CacheReportOff,
                     place,
                     "the engine doesn't report cached tokens, so wrong predictions aren't noticed",
                     advice.cache_report,
@@ -123,7 +124,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
                 (Cached::Tokens(0), _) if engine.inspection.prefix_caching == Some(false) => {}
                 (Cached::Tokens(0), Some(advice)) => findings.add(
                     Severity::Warning,
-                    "cache_unused",
+                    Check::CacheUnused,
                     place,
                     "the engine computed a prompt again that it had just served",
                     format!(

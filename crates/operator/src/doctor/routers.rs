@@ -1,12 +1,11 @@
 //! Routers that don't follow the index, or make other token ids than the engines.
 
+use cairn_checks::thresholds::VIEW_AGE_MS_MAX;
+use cairn_checks::{Check, Severity};
 use serde_json::Value;
 
-use super::finding::{Findings, Severity};
+use super::finding::Findings;
 use super::fleet::{Engine, Fleet};
-
-/// Age of a view in ms from which the router has lost the index. Frames arrive every second at least.
-const VIEW_AGE_MAX: u64 = 10_000;
 
 /// Checks all routers.
 pub fn check(fleet: &Fleet, findings: &mut Findings) {
@@ -24,7 +23,7 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
         for worker in workers.filter(|worker| worker["why_not"] == "api key missing") {
             findings.add(
                 Severity::Error,
-                "api_key",
+                Check::ApiKey,
                 worker["engine_url"].as_str().unwrap_or_default(),
                 format!(
                     "the router {} has no API key for it, so it gets no requests",
@@ -44,10 +43,10 @@ fn needs_token_ids(fleet: &Fleet, pool: &Value) -> bool {
 
 fn check_view(fleet: &Fleet, router: &str, view: &Value, findings: &mut Findings) {
     let age = view["age_ms"].as_u64().unwrap_or(0);
-    if age > VIEW_AGE_MAX && !fleet.is_training {
+    if age > VIEW_AGE_MS_MAX && !fleet.is_training {
         findings.add(
             Severity::Warning,
-            "router_view",
+            Check::RouterView,
             router,
             "it has lost the index, and decides by its last view",
             "`index` in its configuration: list all index nodes, and check that it can reach them",
@@ -56,7 +55,7 @@ fn check_view(fleet: &Fleet, router: &str, view: &Value, findings: &mut Findings
     if fleet.diverged.iter().any(|url| url == router) {
         findings.add(
             Severity::Error,
-            "router_view",
+            Check::RouterView,
             router,
             "its copy of the index differs from the index: it follows another cluster, or hasn't noticed a restore",
             "`index` in its configuration. If that is right, restart the router",
@@ -90,7 +89,7 @@ fn check_pool(router: &str, pool: &Value, findings: &mut Findings) {
         };
         findings.add(
             Severity::Warning,
-            "router_tokens",
+            Check::RouterTokens,
             place,
             format!(
                 "its token ids differ from those of the engines for {}, so it requests them for each prompt, or follows conversations by their content",
@@ -101,7 +100,7 @@ fn check_pool(router: &str, pool: &Value, findings: &mut Findings) {
     } else if is_loading_tokenizer(pool) {
         findings.add(
             Severity::Note,
-            "router_tokenizer",
+            Check::RouterTokenizer,
             place,
             "it is still loading the tokenizer for this pool, so its token ids aren't checked yet",
             "nothing; run `cairn doctor` again in a few seconds",
@@ -109,7 +108,7 @@ fn check_pool(router: &str, pool: &Value, findings: &mut Findings) {
     } else if pool["tokenizer_loaded"] == false {
         findings.add(
             Severity::Warning,
-            "router_tokenizer",
+            Check::RouterTokenizer,
             place,
             format!(
                 "it has no tokenizer for this pool, so it requests the token ids of each new prompt from an engine, or follows \

@@ -2,10 +2,11 @@
 //! chunks.
 
 use cairn_agent::UnsafeClients;
+use cairn_checks::{Check, Severity};
 use cairn_proto::v1::StoreStatus;
 use serde_json::Value;
 
-use super::finding::{Findings, Severity};
+use super::finding::Findings;
 use super::fleet::{Fleet, Service};
 
 const TURN_EVENTS_ON: &str =
@@ -46,13 +47,13 @@ fn check_state(store: &StoreStatus, of_routers: &[&Value], findings: &mut Findin
         "" => {}
         "silent" => add(
             Severity::Warning,
-            "store_events",
+            Check::StoreEvents,
             "keys of the store have changed without events, so the index learns of changes late",
             TURN_EVENTS_ON,
         ),
         "no_events" => add(
             Severity::Note,
-            "store_events",
+            Check::StoreEvents,
             "the store forbids CONFIG or CLUSTER SLOTS, and not every node has sent an event yet",
             TURN_EVENTS_ON,
         ),
@@ -69,29 +70,29 @@ fn check_state(store: &StoreStatus, of_routers: &[&Value], findings: &mut Findin
                     "`{key}` {place}: LMCache's chunk size and hash algorithm, and as `seed` the PYTHONHASHSEED that all engines must have"
                 ),
             };
-            add(Severity::Warning, "store_chunks", &problem, &change);
+            add(Severity::Warning, Check::StoreChunks, &problem, &change);
         }
         "replaying" => add(
             Severity::Warning,
-            "store_unreachable",
+            Check::StoreUnreachable,
             "the store isn't followed at the moment, or its keys are still being listed",
             "check that it runs; --agent HOST:PORT shows the error of its agent",
         ),
         "lease_lapsed" => add(
             Severity::Warning,
-            "agent_silent",
+            Check::AgentSilent,
             &format!("{} doesn't report the store any more", store.agent),
             "start it, and check that it reaches the index",
         ),
         "bounded" => add(
             Severity::Warning,
-            "agent_limit",
+            Check::AgentLimit,
             "the store has more chunks than can be followed, so some are left out",
             "use a larger chunk size in LMCache, or several stores",
         ),
         other => add(
             Severity::Note,
-            "estimated_cache",
+            Check::EstimatedCache,
             &format!("the index may lack chunks of the store ({other})"),
             "nothing: chunks return when they are stored or read again",
         ),
@@ -113,7 +114,7 @@ fn check_tenants(store: &StoreStatus, of_routers: &[&Value], findings: &mut Find
     } else {
         return;
     };
-    findings.add(severity, "store_tenants", &*store.url, problem, ISOLATE);
+    findings.add(severity, Check::StoreTenants, &*store.url, problem, ISOLATE);
 }
 
 /// The index knows nothing of a store that the agent has never followed.
@@ -126,7 +127,7 @@ fn check_agent(agent: &Service, findings: &mut Findings) {
         for error in parts.filter_map(|part| part["trouble"].as_str()) {
             findings.add(
                 Severity::Warning,
-                "store_unreachable",
+                Check::StoreUnreachable,
                 &*place,
                 format!("the agent can't report the store: {error}"),
                 "correct this in the store, or under [[store]] in the agent's configuration",
@@ -135,7 +136,7 @@ fn check_agent(agent: &Service, findings: &mut Findings) {
         for model in store["unknown_models"].as_array().into_iter().flatten() {
             findings.add(
                 Severity::Note,
-                "store_model",
+                Check::StoreModel,
                 &*place,
                 format!("no engine of the agent serves the model {model}, so it leaves out those chunks"),
                 "follow the store with an agent of that model's engines, or set `pool` under [[store]]",
@@ -149,9 +150,9 @@ fn check_agent(agent: &Service, findings: &mut Findings) {
 
 fn check_clients(place: &str, clients: UnsafeClients, findings: &mut Findings) {
     if clients.resp_url > 0 {
-        findings.add(Severity::Error, "tier_resp_url", place, "engines use the tier through LMCache's resp://, which can load another prompt's KV as a hit when the tier stops", USE_VALKEY_ADAPTER);
+        findings.add(Severity::Error, Check::TierRespUrl, place, "engines use the tier through LMCache's resp://, which can load another prompt's KV as a hit when the tier stops", USE_VALKEY_ADAPTER);
     }
     if clients.resp_adapter > 0 {
-        findings.add(Severity::Warning, "tier_resp_adapter", place, "LMCache's server uses the tier through its L2 adapter \"resp\", which doesn't reconnect after a restart of the tier", USE_VALKEY_ADAPTER);
+        findings.add(Severity::Warning, Check::TierRespAdapter, place, "LMCache's server uses the tier through its L2 adapter \"resp\", which doesn't reconnect after a restart of the tier", USE_VALKEY_ADAPTER);
     }
 }

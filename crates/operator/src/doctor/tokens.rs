@@ -5,11 +5,12 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
 use cairn_agent::inspection::{Advice, ChatRoute, EngineClient, Inspection};
+use cairn_checks::{Check, Severity};
 use cairn_index::EngineType;
 use serde_json::{Value, json};
 
 use super::caches::most_common;
-use super::finding::{Findings, Severity};
+use super::finding::Findings;
 use super::fleet::{Engine, Fleet};
 
 /// Longest wait for the token ids of one sample.
@@ -114,26 +115,26 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
     }
 }
 
-fn describe(sample: Sample, advice: &Advice) -> (&'static str, &'static str, &'static str) {
+fn describe(sample: Sample, advice: &Advice) -> (Check, &'static str, &'static str) {
     match sample {
-        Sample::Text => ("tokenizer", "texts have other token ids", advice.tokenizer),
+        Sample::Text => (Check::Tokenizer, "texts have other token ids", advice.tokenizer),
         Sample::Chat => (
-            "chat_template",
+            Check::ChatTemplate,
             "chats have other token ids",
             "start all engines of the pool with the same --chat-template and --default-chat-template-kwargs",
         ),
         Sample::Parts => (
-            "content_format",
+            Check::ContentFormat,
             "messages with several parts have other token ids",
             advice.content_format,
         ),
         Sample::Tools => (
-            "tool_options",
+            Check::ToolOptions,
             "chats with tools have other token ids",
             "start all engines of the pool with the same --tool-call-parser and --chat-template",
         ),
         Sample::HiddenTools => (
-            "tool_options",
+            Check::ToolOptions,
             "chats whose `tool_choice` is `none` have other token ids",
             advice.hidden_tools,
         ),

@@ -1,7 +1,8 @@
 //! Counts the attempts that an engine has served and failed, and compares their times with the model of its pool.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use cairn_checks::thresholds::{CUTS_AMONG, CUTS_MIN, CUTS_REPORTED_FOR};
 use cairn_index::{Role, WorkerId};
 use cairn_routing::{AttemptResult, Failure, Micros, Plan, Status, Times};
 use parking_lot::Mutex;
@@ -12,10 +13,6 @@ const PACES_MAX: usize = 32;
 const OBSERVATIONS_MIN: u32 = 16;
 /// Shorter times are mostly the noise of hosts and network.
 const EXPECTED_MIN: Micros = Micros::from_ms(50);
-/// Fewer broken connections among the latest attempts can be chance.
-const CUTS_MIN: u32 = 3;
-/// The window of the alert on cut responses.
-const CUTS_REPORTED_FOR: Duration = Duration::from_secs(300);
 
 /// What the attempts of one engine have shown.
 #[derive(Default)]
@@ -33,7 +30,7 @@ struct Cuts {
 impl Cuts {
     fn add(&mut self, is_cut: bool) {
         self.history = self.history << 1 | u128::from(is_cut);
-        self.attempts = u128::BITS.min(self.attempts + 1);
+        self.attempts = CUTS_AMONG.min(self.attempts + 1);
         if is_cut {
             self.last = Some(Instant::now());
         }

@@ -1,12 +1,10 @@
 //! What the paths at which an engine ignores `cache_salt` have caused recently.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use cairn_checks::thresholds::IGNORED_SALT_REPORTED_FOR;
 use parking_lot::Mutex;
-
-/// A request is reported for this time, so that a client that comes now and then keeps one finding open.
-const REPORTED_FOR: Duration = Duration::from_secs(3_600);
 
 /// What an ignored salt has caused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,7 +27,9 @@ impl Unsalted {
     /// The losses that are still reported, each with its path.
     pub(super) fn recent(&self, now: Instant) -> Vec<(&'static str, SaltLoss)> {
         let noted = self.0.lock();
-        let recent = noted.iter().filter(|(_, at)| now.duration_since(**at) < REPORTED_FOR);
+        let recent = noted
+            .iter()
+            .filter(|(_, at)| now.duration_since(**at) < IGNORED_SALT_REPORTED_FOR);
         recent.map(|(key, _)| *key).collect()
     }
 }

@@ -2,15 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use cairn_checks::thresholds::{FEATURE_FAILURES_MIN, FEATURE_FAILURES_REPORTED_FOR};
 use parking_lot::Mutex;
-
-/// Number of consecutive failures from which a feature counts as failing.
-const FAILURES_MIN: u64 = 3;
-
-/// The cause may have been corrected if a feature wasn't needed for this long.
-const REMEMBERED_FOR: Duration = Duration::from_secs(3_600);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Feature {
@@ -33,9 +28,9 @@ impl Features {
     /// The features that always fail, with failure counts.
     pub(crate) fn failing(&self) -> Vec<(Feature, u64)> {
         let all = self.0.lock();
-        let failing = all
-            .iter()
-            .filter(|(_, (failures, at))| *failures >= FAILURES_MIN && at.elapsed() < REMEMBERED_FOR);
+        let failing = all.iter().filter(|(_, (failures, at))| {
+            *failures >= FEATURE_FAILURES_MIN && at.elapsed() < FEATURE_FAILURES_REPORTED_FOR
+        });
         failing.map(|(feature, (failures, _))| (*feature, *failures)).collect()
     }
 }

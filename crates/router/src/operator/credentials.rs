@@ -1,5 +1,6 @@
 //! Findings about files with keys, tokens and certificates.
 
+use cairn_checks::{Check, Severity};
 use cairn_net::security::Credentials;
 use cairn_proto::v1::Finding;
 
@@ -14,8 +15,8 @@ pub(super) fn findings(router: &str, credentials: &Credentials) -> impl Iterator
         files => format!("correct the file before the router's next start; its log names all {files}"),
     };
     refused.into_iter().take(FILES_MAX).map(move |problem| Finding {
-        check: "credentials".into(),
-        severity: "error".into(),
+        check: Check::Credentials.name().into(),
+        severity: Severity::Error.name().into(),
         problem: format!("{router} refuses a file: {problem}"),
         change: change.clone(),
         ..Finding::default()

@@ -25,8 +25,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairn_checks::Check;
+use cairn_checks::thresholds::{FAILED_RESPONSES_MIN, FAILED_RESPONSES_PERCENT_MIN, RESPONSES_JUDGED_FOR};
 use cairn_proto::v1::{Finding, LockstepGroup, RouterNotes};
 use cairn_routing::Condition;
+use cairn_routing::thresholds::FAULTS_AMONG;
 use serde_json::{Value, json};
 
 use crate::config::Config;
@@ -38,8 +41,8 @@ use list::{ERROR, Findings, NOTE, WARNING};
 
 /// Time between two notes to the index.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// Number of intervals over which responses are judged: a minute.
-const INTERVALS_JUDGED: usize = 30;
+/// Number of intervals over which responses are judged.
+const INTERVALS_JUDGED: u64 = RESPONSES_JUDGED_FOR.as_secs() / INTERVAL.as_secs();
 /// Maximum number of findings in notes and pages, the worst first.
 const FINDINGS_MAX: usize = 200;
 /// Maximum number of refused requests that are named.
@@ -52,7 +55,7 @@ pub(crate) async fn publish(operator: Arc<Operator>) {
         {
             let mut responses = operator.recent.responses.lock();
             responses.push_back((operator.metrics.answered.get(), operator.metrics.failed.get()));
-            if responses.len() > INTERVALS_JUDGED {
+            if responses.len() as u64 > INTERVALS_JUDGED {
                 responses.pop_front();
             }
         }
@@ -124,7 +127,7 @@ pub(crate) fn count(operator: &Operator) {
         let pool = PoolLabel::of(&pool);
         // Alerts leave out notes.
         let severity = if lost_hits::is_check(&check) {
-            NOTE.to_owned()
+            NOTE.name().to_owned()
         } else {
             severity
         };
@@ -196,7 +199,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
         if is_paused {
             findings.add(
                 NOTE,
-                "paused",
+                Check::Paused,
                 "none of its engines makes progress, so requests stay where they are",
                 "nothing during an update of the weights; else read the engines' logs",
             );
@@ -208,7 +211,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
             match worker.engine.check_failure() {
                 Some(why) if is_starting && is_training => findings.add(
                     WARNING,
-                    "health_check",
+                    Check::HealthCheck,
                     format!(
                         "it hasn't answered since it was registered ({why}), so the other engines get all requests"
                     ),
@@ -226,7 +229,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
                 let problem = format!("it lacks the adapter {name}, and loading it fails: {why}");
                 findings.add(
                     WARNING,
-                    "adapter_missing",
+                    Check::AdapterMissing,
                     problem,
                     "correct the cause, or unload the adapter through a router",
                 );
@@ -235,7 +238,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
     }
     findings
         .all
-        .sort_by_key(|finding| (finding.severity != ERROR, finding.severity != WARNING));
+        .sort_by_key(|finding| (finding.severity != ERROR.name(), finding.severity != WARNING.name()));
     findings.all
 }
 
@@ -245,11 +248,11 @@ fn of_responses(operator: &Operator, findings: &mut Findings) {
         operator.metrics.answered.get() - answered,
         operator.metrics.failed.get() - failed,
     );
-    if failed >= 3 && failed * 20 >= answered {
+    if failed >= FAILED_RESPONSES_MIN && failed * 100 >= answered * FAILED_RESPONSES_PERCENT_MIN {
         let problem = format!("{failed} of the router's {answered} responses of the last minute failed or were cut");
         findings.add(
             ERROR,
-            "failed_requests",
+            Check::FailedRequests,
             problem,
             "see the other findings, and cairn_router_refused_total",
         );
@@ -267,7 +270,7 @@ fn of_quarantine(operator: &Operator, findings: &mut Findings) {
             .map(|tenant| format!(" of tenant {}", tenant.name));
         findings.add(
             ERROR,
-            "quarantined",
+            Check::Quarantined,
             format!("request {id}{} was on several engines when they died, so it is refused", tenant.unwrap_or_default()),
             "read those engines' logs, and have the client change the request; it is accepted again after quarantine_ms",
         );
@@ -282,7 +285,7 @@ fn of_pool(pool: &Pool, config: &Config, findings: &mut Findings) {
         if pool.paused_for().is_some_and(is_awaited) || (config.training.enabled && pool.workers.iter().any(sleeps)) {
             findings.add(
                 NOTE,
-                "paused",
+                Check::Paused,
                 "its engines are paused, so its requests wait",
                 "nothing, or resume them",
             );
@@ -295,7 +298,7 @@ fn of_pool(pool: &Pool, config: &Config, findings: &mut Findings) {
             let severity = if is_scaled_to_zero { NOTE } else { ERROR };
             findings.add(
                 severity,
-                "no_engine",
+                Check::NoEngine,
                 problem,
                 "start or wake an engine, or end a drain",
             );
@@ -310,7 +313,7 @@ fn of_pool(pool: &Pool, config: &Config, findings: &mut Findings) {
         let problem = format!("max_model_len is {least} to {most}, so only some of its engines get long requests");
         findings.add(
             NOTE,
-            "mixed_limits",
+            Check::MixedLimits,
             problem,
             "nothing, or start all engines with the same limit",
         );
@@ -322,7 +325,7 @@ fn of_pool(pool: &Pool, config: &Config, findings: &mut Findings) {
         );
         let change =
             "nothing during a rolling update; else start all engines with the same tokenizer and chat template";
-        findings.add(NOTE, "mixed_tokens", problem, change);
+        findings.add(NOTE, Check::MixedTokens, problem, change);
     }
 }
 
@@ -339,7 +342,7 @@ fn of_model(accuracy: cairn_routing::Accuracy, findings: &mut Findings) {
             );
             let change =
                 "look for clients that bypass the routers, engines without an agent, and hosts that lack CPU time";
-            findings.add(NOTE, "model_unfit", problem, change);
+            findings.add(NOTE, Check::ModelUnfit, problem, change);
         }
     }
 }
@@ -350,7 +353,7 @@ fn of_worker(worker: &Worker, condition: Condition, findings: &mut Findings) {
         Some(why) if worker.engine.is_frozen() => {
             findings.add(
                 ERROR,
-                "frozen",
+                Check::Frozen,
                 format!("it answers nothing, so its requests were given up ({why})"),
                 LOG,
             );
@@ -358,7 +361,7 @@ fn of_worker(worker: &Worker, condition: Condition, findings: &mut Findings) {
         Some(why) if condition.serves && !worker.engine.is_down() => {
             findings.add(
                 WARNING,
-                "health_check",
+                Check::HealthCheck,
                 format!("it serves, but fails its health checks ({why})"),
                 LOG,
             );
@@ -367,28 +370,28 @@ fn of_worker(worker: &Worker, condition: Condition, findings: &mut Findings) {
         Some(_) if worker.draining => {}
         Some(why) => findings.add(
             ERROR,
-            "health_check",
+            Check::HealthCheck,
             format!("it fails its health checks ({why})"),
             LOG,
         ),
         None if condition.stalled.is_some() && !worker.engine.is_asleep() => {
             let problem = "it accepts requests and makes no progress, so it is avoided until it answers a probe";
-            findings.add(ERROR, "stalled", problem, LOG);
+            findings.add(ERROR, Check::Stalled, problem, LOG);
         }
         None => {}
     }
     if let Some(failures) = condition.failures {
         findings.add(
             ERROR,
-            "failing",
-            format!("{failures} of its last 16 requests failed, and the requests aren't the cause"),
+            Check::Failing,
+            format!("{failures} of its last {FAULTS_AMONG} requests failed, and the requests aren't the cause"),
             LOG,
         );
     } else if let Some((cut, all)) = worker.engine.outcomes.cuts(Instant::now()) {
         // `failed_requests` and the alert on cut streams judge the harm. This only names the place.
         let problem = format!("{cut} of its last {all} responses broke off");
         let change = "read the engine's log, and check the time limits of any proxy in front of it";
-        findings.add(NOTE, "cuts_responses", problem, change);
+        findings.add(NOTE, Check::CutsResponses, problem, change);
     }
     if let Some(slowdown) = condition.slowdown {
         let problem = format!(
@@ -396,7 +399,7 @@ fn of_worker(worker: &Worker, condition: Condition, findings: &mut Findings) {
         );
         findings.add(
             WARNING,
-            "slow",
+            Check::Slow,
             problem,
             "check its GPUs' clocks and temperature, and what else runs on its host",
         );
@@ -405,7 +408,7 @@ fn of_worker(worker: &Worker, condition: Condition, findings: &mut Findings) {
         let problem = "it has rejected requests as overloaded in the last minute";
         findings.add(
             WARNING,
-            "overloaded",
+            Check::Overloaded,
             problem,
             "raise its limit of waiting requests, or add engines",
         );
@@ -414,7 +417,7 @@ fn of_worker(worker: &Worker, condition: Condition, findings: &mut Findings) {
         let change = "raise --max-loras (vLLM) or --max-device-loras (SGLang), or add engines";
         findings.add(
             WARNING,
-            "adapter_slots",
+            Check::AdapterSlots,
             "requests wait for a free adapter slot",
             change,
         );

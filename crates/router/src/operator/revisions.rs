@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cairn_checks::thresholds::{REVISION_FAILED_MULTIPLE_MIN, REVISION_FAILED_SHARE_MIN, REVISION_SLOWER_FROM};
 use cairn_index::Role;
 use serde::Serialize;
 
@@ -23,12 +24,7 @@ const PACES_MAX: usize = 64;
 /// A revision's time is the median of the latest samples, so that a passing stall is no verdict.
 const SAMPLES_MIN: usize = 5;
 const SAMPLES_MAX: usize = 9;
-/// Identical engines differ by less than this factor.
-const SLOWER_FROM: f64 = 1.2;
-/// A revision fails, or misses SLOs, clearly more often from this share of its requests, this multiple of the other's share,
-/// and this score of a two-proportion z-test.
-const FAILED_SHARE_MIN: f64 = 0.01;
-const FAILED_MULTIPLE_MIN: f64 = 3.0;
+/// A revision fails, or misses SLOs, clearly more often only from this score of a two-proportion z-test.
 const Z_SCORE_MIN: f64 = 3.0;
 /// One crash fails many requests at once, so failures must show in this number of samples.
 const FAILING_SAMPLES_MIN: u64 = 3;
@@ -280,7 +276,7 @@ impl Summary {
     /// The factor by which this revision is clearly slower than the `other`.
     pub(crate) fn slower_than(&self, other: &Self) -> Option<f64> {
         let factor = self.time_factor? / other.time_factor?;
-        (factor >= SLOWER_FROM).then_some(factor)
+        (factor >= REVISION_SLOWER_FROM).then_some(factor)
     }
 
     /// Whether this revision fails clearly more often than the `other`.
@@ -302,7 +298,7 @@ fn is_clearly_more(own: [u64; 2], other: [u64; 2]) -> bool {
     let [own_share, other_share] = [own, other].map(|[part, whole]| part as f64 / whole as f64);
     let pooled = (own[0] + other[0]) as f64 / (own[1] + other[1]) as f64;
     let variance = pooled * (1.0 - pooled) * (1.0 / own[1] as f64 + 1.0 / other[1] as f64);
-    own_share >= FAILED_SHARE_MIN.max(FAILED_MULTIPLE_MIN * other_share)
+    own_share >= REVISION_FAILED_SHARE_MIN.max(REVISION_FAILED_MULTIPLE_MIN * other_share)
         && own_share - other_share >= Z_SCORE_MIN * variance.sqrt()
 }
 

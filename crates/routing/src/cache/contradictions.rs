@@ -9,7 +9,7 @@ const TOLERATED_FRACTION: u32 = 16;
 
 /// A worker is mispredicted from five contradictions in the recent hits, until at most one is left. Every worker has a
 /// few, because other routers' requests can overtake KV events.
-const MISPREDICTED_FROM: u32 = 5;
+pub const MISPREDICTED_FROM: u32 = 5;
 const MISPREDICTED_UNTIL: u32 = 1;
 
 /// The last hits of one worker, predicted or reported.

@@ -9,10 +9,13 @@ use crate::Micros;
 pub const FAULTS_TO_OPEN: u32 = 3;
 
 /// Failures among the last 16 requests that are reported to operators, once there is proof.
-const FREQUENT_FAULTS: u32 = 3;
+pub const FREQUENT_FAULTS: u32 = 3;
+
+/// Number of requests among which failures are counted: the bits of the history.
+pub const FAULTS_AMONG: u32 = u16::BITS;
 
 /// Time for which faults and rejections are reported to operators.
-const REPORTED_FOR: Micros = Micros::from_ms(60_000);
+pub const REPORTED_FOR: Micros = Micros::from_ms(60_000);
 
 /// Time for which the breaker opens at first. The time doubles with each opening, up to [`OPEN_TIME_MAX`], until 16
 /// requests in a row have succeeded.

@@ -9,9 +9,9 @@ use crate::Micros;
 
 /// Silence after which a worker is stalled, in addition to [`STEPS_ALLOWED`] times the longest step. Agents read
 /// counters four times a second, and a scheduler step without a prefill takes a fraction of a second.
-const SILENCE_MAX: Micros = Micros::from_ms(3_000);
+pub const SILENCE_MAX: Micros = Micros::from_ms(3_000);
 /// The estimate of a step may be wrong by this factor.
-const STEPS_ALLOWED: u64 = 2;
+pub const STEPS_ALLOWED: u64 = 2;
 /// Without confirmation by counters or a probe, a worker may also be silent for this multiple of a typical response's
 /// time.
 const RESPONSES_ALLOWED: u64 = 6;

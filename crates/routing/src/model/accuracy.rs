@@ -3,10 +3,11 @@
 use crate::Micros;
 
 /// Number of responses that are kept.
-const KEPT: usize = 128;
+pub const KEPT: usize = 128;
 /// A prediction is far off if the predicted and the real time differ by this factor and by [`NOISE_US`].
-const FAR_OFF: f64 = 2.0;
-const NOISE_US: f64 = 250_000.0;
+pub const FAR_OFF: f64 = 2.0;
+/// A smaller error, in microseconds, is the noise of hosts and network.
+pub const NOISE_US: f64 = 250_000.0;
 
 /// The predicted or the real times of a response, measured from the routing decision.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

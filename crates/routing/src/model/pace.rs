@@ -10,7 +10,7 @@ use crate::Micros;
 /// Number of observations that are kept for each worker.
 const KEPT: usize = 12;
 /// A worker is called slow from this multiple of the usual factor.
-pub(crate) const SLOW_FROM: f64 = 2.0;
+pub const SLOW_FROM: f64 = 2.0;
 /// Upper limit of the factor.
 const FACTOR_MAX: f64 = 64.0;
 /// Age at which a factor is no longer a reference for other workers.

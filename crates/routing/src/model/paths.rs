@@ -33,7 +33,7 @@ const FAILURE_PREFILLS: u64 = 4;
 /// The time between two probes doubles within this range while no path recovers.
 const PROBE_WAIT: [Micros; 2] = [Micros::from_ms(5_000), Micros::from_ms(30_000)];
 /// The minimum age of a reported fault, and the minimum number of bad transfers in a pool before any fault is reported.
-const REPORTED_FROM: (Micros, u32) = (Micros::from_ms(5_000), 3);
+pub const REPORTED_FROM: (Micros, u32) = (Micros::from_ms(5_000), 3);
 
 /// Slow transfers within this time may have a single cause, such as a stall of the decode engine.
 const STALL: Micros = Micros::from_ms(2_000);

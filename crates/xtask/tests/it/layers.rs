@@ -45,6 +45,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
     ("cairn-facts", &["cairn-index"]),
     ("cairn-misses", &["cairn-blocks", "cairn-numbers"]),
+    ("cairn-checks", &["cairn-misses", "cairn-routing"]),
     ("cairn-page", &[]),
     ("cairn-trial", &["cairn-numbers", "cairn-page"]),
     ("cairn-survey", &["cairn-ingest", "cairn-page"]),
@@ -82,6 +83,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         "cairn-router",
         &[
             "cairn-blocks",
+            "cairn-checks",
             "cairn-facts",
             "cairn-index",
             "cairn-misses",
@@ -167,6 +169,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         "cairn-operator",
         &[
             "cairn-agent",
+            "cairn-checks",
             "cairn-cli",
             "cairn-fleet",
             "cairn-index",
@@ -201,7 +204,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
 ];
 
 /// The sans-IO core libraries.
-const CORES: [&str; 13] = [
+const CORES: [&str; 14] = [
+    "cairn-checks",
     "cairn-misses",
     "cairn-retention",
     "cairn-trial",

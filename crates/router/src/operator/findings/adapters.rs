@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use cairn_checks::Check;
+use cairn_checks::thresholds::ADAPTER_UPDATE_MS;
+
 use super::list::{Findings, WARNING};
 use crate::fleet::pool::Pool;
-
-/// Time in ms within which a new version reaches all engines, and the router has read the engines.
-const UPDATE_MS: u64 = 15_000;
 
 pub(super) fn check(pool: &Pool, findings: &mut Findings) {
     let present = pool.workers.iter().filter(|worker| !worker.engine.is_down());
@@ -21,14 +21,14 @@ pub(super) fn check(pool: &Pool, findings: &mut Findings) {
         *changed_ms = adapter.since_ms.max(*changed_ms);
     }
     for (name, (paths, changed_ms)) in versions {
-        if paths.len() > 1 && changed_ms + UPDATE_MS < crate::runtime::now_ms() {
+        if paths.len() > 1 && changed_ms + ADAPTER_UPDATE_MS < crate::runtime::now_ms() {
             let problem = format!(
                 "its engines have the adapter {name} from different paths: {}",
                 Vec::from_iter(paths).join(", ")
             );
             findings.add(
                 WARNING,
-                "adapter_versions",
+                Check::AdapterVersions,
                 problem,
                 "load the right version through a router, which then keeps it on all engines",
             );

@@ -1,5 +1,6 @@
 //! Finds workers whose cache hits aren't known exactly, or whose cache has another size than the engine names.
 
+use cairn_checks::Check;
 use cairn_index::{Inexact, SyncState};
 use cairn_routing::Contradictions;
 
@@ -16,7 +17,7 @@ pub(super) fn check(worker: &Worker, findings: &mut Findings) {
         let problem =
             format!("it names a cache of {named} tokens, but its KV events show about {used}; routers use that size");
         let change = "nothing; for models with window or state layers, the size depends on the length of the prompts";
-        findings.add(NOTE, "cache_size", problem, change);
+        findings.add(NOTE, Check::CacheSize, problem, change);
     }
     let (problem, change) = match &notes.inexact {
         Some(Inexact::UnknownGroup(kind)) => (
@@ -38,7 +39,7 @@ pub(super) fn check(worker: &Worker, findings: &mut Findings) {
         )
         | None => return,
     };
-    findings.add(NOTE, "cache_groups", problem, change);
+    findings.add(NOTE, Check::CacheGroups, problem, change);
 }
 
 /// Finds a worker that the index calls exact, although the worker's reports contradict that.
@@ -57,5 +58,5 @@ pub(super) fn check_hits(worker: &Worker, hits: Contradictions, findings: &mut F
         false => "check that the router has the engine's tokenizer, and that all its caches publish KV events",
     };
     let change = format!("{check}; otherwise the engine has a rule for cache hits that Cairn doesn't know");
-    findings.add(WARNING, "prediction", problem, &change);
+    findings.add(WARNING, Check::Prediction, problem, &change);
 }

@@ -1,5 +1,7 @@
 //! Reports the fields that the router adds and an engine refuses.
 
+use cairn_checks::Check;
+
 use super::list::{ERROR, Findings, WARNING};
 use crate::config::IgnoredSalt;
 use crate::fleet::edits::{Edit, EditAt};
@@ -49,6 +51,6 @@ pub(super) fn check(pool: &Pool, worker: &Worker, findings: &mut Findings) {
         let uri = endpoint.and_then(|endpoint| endpoint.uri());
         let place = uri.map(|uri| format!(" at {uri}")).unwrap_or_default();
         let problem = format!("it refuses {what}{place}, so {effect} ({message})");
-        findings.add(severity, "edit_refused", problem, change);
+        findings.add(severity, Check::EditRefused, problem, change);
     }
 }

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use cairn_checks::Check;
+
 use super::list::{Findings, WARNING};
 use crate::fleet::Fleet;
 use crate::fleet::pool::{Group, Pool, Worker};
@@ -22,7 +24,7 @@ pub(super) fn check(fleet: &Fleet, pool: &Pool, has_experts: Option<bool>, findi
         if worker.group().is_none() && worker.spec.ranks > 1 && worker.engine.pauses.lock().are_found() {
             findings.add(
                 WARNING,
-                "lockstep_unmarked",
+                Check::LockstepUnmarked,
                 "the responses of this engine's ranks stand still while another rank computes a prompt, but routers take the ranks \
                  for independent",
                 "set lockstep = true under its [[engine]], as its Pod's label cairn/lockstep, or with --lockstep of `cairn up`",
@@ -37,7 +39,7 @@ pub(super) fn check(fleet: &Fleet, pool: &Pool, has_experts: Option<bool>, findi
                 );
                 let change =
                     "nothing while the group starts; else check that all its API servers have an agent and this name";
-                findings.add(WARNING, "lockstep_inconsistent", problem, change);
+                findings.add(WARNING, Check::LockstepInconsistent, problem, change);
             }
         } else if said.is_on != Some(false) && said.first_rank > 0 && !is_independent {
             let has_first = |group: &Group| fleet.ranks_of(group).any(|rank| rank.number() == 0);
@@ -54,7 +56,7 @@ pub(super) fn check(fleet: &Fleet, pool: &Pool, has_experts: Option<bool>, findi
             unnamed.len()
         );
         let change = format!("{NAME_THEM}; for a model without experts, set lockstep = false");
-        findings.add(WARNING, "lockstep_unnamed", problem, &change);
+        findings.add(WARNING, Check::LockstepUnnamed, problem, &change);
     }
     for group in pool
         .groups()
@@ -63,7 +65,7 @@ pub(super) fn check(fleet: &Fleet, pool: &Pool, has_experts: Option<bool>, findi
         if let Some((problem, change)) = contradiction(fleet, pool, group) {
             findings.worker = fleet.ranks_of(group).next().map(Worker::name).unwrap_or_default();
             let problem = format!("its group {} {problem}", group.name);
-            findings.add(WARNING, "lockstep_inconsistent", problem, change);
+            findings.add(WARNING, Check::LockstepInconsistent, problem, change);
         }
     }
     findings.worker.clear();

@@ -1,5 +1,6 @@
 //! Findings about what protects higher classes and other tenants from a batch job.
 
+use cairn_checks::Check;
 use cairn_index::Role;
 
 use super::list::{Findings, WARNING};
@@ -12,7 +13,7 @@ pub(super) fn check_shares(operator: &Operator, findings: &mut Findings) {
     for (limit, party) in operator.preparer.shares.rejections.recent() {
         let problem = format!("requests of {party} get status 429, because they lack {}", limit.name());
         let change = format!("have that client keep fewer requests open, or {}", limit.remedy());
-        findings.add(WARNING, "share_exceeded", problem, &change);
+        findings.add(WARNING, Check::ShareExceeded, problem, &change);
     }
 }
 
@@ -35,7 +36,7 @@ pub(super) fn check_headroom(operator: &Operator, pool: &Pool, findings: &mut Fi
         );
         findings.add(
             WARNING,
-            "headroom",
+            Check::Headroom,
             problem,
             "run an index and agents, for example with `cairn up`",
         );

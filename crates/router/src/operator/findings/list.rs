@@ -1,10 +1,11 @@
 //! Collects findings.
 
+use cairn_checks::{Check, Severity};
 use cairn_proto::v1::Finding;
 
-pub(super) const ERROR: &str = "error";
-pub(super) const WARNING: &str = "warning";
-pub(super) const NOTE: &str = "note";
+pub(super) const ERROR: Severity = Severity::Error;
+pub(super) const WARNING: Severity = Severity::Warning;
+pub(super) const NOTE: Severity = Severity::Note;
 
 /// The findings so far, and the place that is being looked at.
 #[derive(Default)]
@@ -15,10 +16,11 @@ pub(super) struct Findings {
 }
 
 impl Findings {
-    pub(super) fn add(&mut self, severity: &str, check: &str, problem: impl Into<String>, change: &str) {
+    pub(super) fn add(&mut self, severity: Severity, check: Check, problem: impl Into<String>, change: &str) {
+        debug_assert!(check.severities().contains(&severity), "{check:?} as {severity:?}");
         self.all.push(Finding {
-            check: check.into(),
-            severity: severity.into(),
+            check: check.name().into(),
+            severity: severity.name().into(),
             pool: self.pool.clone(),
             worker: self.worker.clone(),
             // The text may quote an engine.

@@ -1,16 +1,16 @@
 //! Finds classes whose prompts no number of engines would compute within their TTFT SLO.
 
+use cairn_checks::Check;
+use cairn_checks::thresholds::{LONG_PROMPTS_MIN, LONG_PROMPTS_PERCENT_MIN};
+
 use super::list::{Findings, NOTE};
 use crate::metrics::traffic::Traffic;
-
-/// A finding needs this number of such prompts, and a tenth of the requests, as the alert on missed SLOs does.
-const PROMPTS_MIN: u64 = 3;
 
 /// The finding is a note, because that alert already fires.
 pub(super) fn check(traffic: &Traffic, findings: &mut Findings) {
     for group in traffic.groups().iter() {
         let [too_long, judged] = group.too_long_and_judged();
-        if too_long < PROMPTS_MIN || too_long * 10 < judged {
+        if too_long < LONG_PROMPTS_MIN || too_long * 100 < judged * LONG_PROMPTS_PERCENT_MIN {
             continue;
         }
         let names = group.names();
@@ -20,7 +20,7 @@ pub(super) fn check(traffic: &Traffic, findings: &mut Findings) {
         names.pool.clone_into(&mut findings.pool);
         findings.add(
             NOTE,
-            "prefill_exceeds_slo",
+            Check::PrefillExceedsSlo,
             format!(
                 "the prefill alone takes longer than the TTFT SLO for {too_long} of {judged} recent requests{whose}"
             ),

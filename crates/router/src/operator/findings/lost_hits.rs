@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use cairn_checks::Check;
 use cairn_misses::Cause;
 
 use super::list::{Findings, WARNING};
@@ -28,10 +29,24 @@ pub(super) fn check(savings: &Savings, is_training: bool, findings: &mut Finding
     }
     for ((pool, cause), tenants) in found {
         findings.pool = pool;
-        let check = format!("{CHECK_PREFIX}{}", cause.as_str());
-        findings.add(WARNING, &check, problem(cause, tenants), cause.remedy());
+        if let Some(check) = check_of(cause) {
+            findings.add(WARNING, check, problem(cause, tenants), cause.remedy());
+        }
     }
     findings.pool.clear();
+}
+
+/// `None` for the causes that are no change of a prompt, and so no loss.
+fn check_of(cause: Cause) -> Option<Check> {
+    match cause {
+        Cause::SystemPrompt => Some(Check::LostHitsSystemPrompt),
+        Cause::Tools => Some(Check::LostHitsTools),
+        Cause::ToolsOrder => Some(Check::LostHitsToolsOrder),
+        Cause::History => Some(Check::LostHitsHistory),
+        Cause::Settings => Some(Check::LostHitsSettings),
+        Cause::Template => Some(Check::LostHitsTemplate),
+        Cause::New | Cause::OtherWorker | Cause::Evicted | Cause::Unknown => None,
+    }
 }
 
 fn problem(cause: Cause, mut tenants: Vec<(String, f64)>) -> String {
@@ -54,6 +69,14 @@ fn problem(cause: Cause, mut tenants: Vec<(String, f64)>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_change_has_the_check_with_its_name() {
+        for cause in Cause::ALL {
+            let expected = cause.is_change().then(|| format!("{CHECK_PREFIX}{}", cause.as_str()));
+            assert_eq!(check_of(cause).map(Check::name), expected.as_deref());
+        }
+    }
 
     #[test]
     fn problem_names_the_worst_tenants() {

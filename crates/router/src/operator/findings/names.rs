@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use cairn_checks::Check;
+
 use super::list::{ERROR, Findings, NOTE, WARNING};
 use crate::config::{Config, TenantConfig};
 use crate::fleet::Fleet;
 use crate::operator::Operator;
 
-const UNMATCHED: &str = "unmatched_setting";
 /// Maximum number of findings about tenants. A retired model would otherwise displace all other findings.
 const OF_TENANTS_MAX: usize = 10;
 
@@ -34,7 +35,7 @@ pub(super) fn check(operator: &Operator, fleet: &Fleet, findings: &mut Findings)
             );
             findings.add(
                 WARNING,
-                UNMATCHED,
+                Check::UnmatchedSetting,
                 problem,
                 "remove the name from those engines, or from `aliases`",
             );
@@ -79,7 +80,7 @@ fn of_absent_pools(fleet: &Fleet, config: &Config, findings: &mut Findings) {
         let problem = format!("it has no engine, so {}", fate(config));
         findings.add(
             severity,
-            "no_engine",
+            Check::NoEngine,
             problem,
             "start an engine and its agent, or forget the model with `cairn retire`",
         );
@@ -97,7 +98,7 @@ fn of_sections(fleet: &Fleet, config: &Config, knows_all: bool, findings: &mut F
             let may_start = config.queue.wait_for_engine_ms > 0 || !knows_all;
             findings.add(
                 if may_start { NOTE } else { WARNING },
-                UNMATCHED,
+                Check::UnmatchedSetting,
                 format!("[[pool]] {name} matches no model that this router has seen"),
                 "correct the name, unless the model is scaled to zero",
             );
@@ -108,7 +109,12 @@ fn of_sections(fleet: &Fleet, config: &Config, knows_all: bool, findings: &mut F
                 false => "contradicts another section of this pool",
             };
             let problem = format!("[[pool]] {name} {cause}, so these keys are ignored: {keys}");
-            findings.add(WARNING, UNMATCHED, problem, "set each key once, under the model's name");
+            findings.add(
+                WARNING,
+                Check::UnmatchedSetting,
+                problem,
+                "set each key once, under the model's name",
+            );
         }
     }
     for section in &config.pool {
@@ -117,7 +123,7 @@ fn of_sections(fleet: &Fleet, config: &Config, knows_all: bool, findings: &mut F
             let problem = format!("`adapters` has {name}, which no engine lists");
             findings.add(
                 NOTE,
-                UNMATCHED,
+                Check::UnmatchedSetting,
                 problem,
                 "correct the name, unless engines load the adapter on demand",
             );
@@ -135,7 +141,12 @@ fn of_tenant(tenant: &TenantConfig, fleet: &Fleet, config: &Config, knows_all: b
             NOTE
         };
         let problem = format!("tenant {name} has the class {class}, which queue.classes lacks");
-        findings.add(severity, UNMATCHED, problem, "correct the name, or add the class");
+        findings.add(
+            severity,
+            Check::UnmatchedSetting,
+            problem,
+            "correct the name, or add the class",
+        );
     }
     for model in tenant
         .models
@@ -146,7 +157,7 @@ fn of_tenant(tenant: &TenantConfig, fleet: &Fleet, config: &Config, knows_all: b
         let is_expected = config.pool.iter().any(|section| section.adapters.contains(model));
         findings.add(
             if knows_all && !is_expected { WARNING } else { NOTE },
-            UNMATCHED,
+            Check::UnmatchedSetting,
             format!("tenant {name} has the model {model}, which matches no model, alias or adapter"),
             "correct the name in `models`, or give the model a [[pool]]",
         );

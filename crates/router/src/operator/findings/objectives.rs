@@ -1,13 +1,13 @@
 //! Findings about `InferenceObjective`s whose priority doesn't reach the requests.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use cairn_checks::Check;
+use cairn_checks::thresholds::UNKNOWN_OBJECTIVE_REPORTED_FOR;
 use parking_lot::Mutex;
 
 use super::list::{Findings, WARNING};
 
-/// Time for which a request with an unknown objective is reported.
-const UNKNOWN_FOR: Duration = Duration::from_secs(60);
 /// Number of characters that are kept of an objective's name. Clients choose the name.
 const NAME_CHARS_MAX: usize = 64;
 
@@ -44,7 +44,7 @@ impl ObjectiveFaults {
         if let Some(error) = error {
             findings.add(
                 WARNING,
-                "objectives_unreadable",
+                Check::ObjectivesUnreadable,
                 format!("the priorities of InferenceObjectives may be missing or outdated: {error}"),
                 "let the router reach the Kubernetes API, and allow its service account to list inferenceobjectives and get inferencepools",
             );
@@ -52,7 +52,7 @@ impl ObjectiveFaults {
         if let Some(name) = without_pool {
             findings.add(
                 WARNING,
-                "objectives_unreadable",
+                Check::ObjectivesUnreadable,
                 format!(
                     "the InferenceObjective {name} has no poolRefs, poolSelector or poolRef, so the router ignores it"
                 ),
@@ -60,10 +60,12 @@ impl ObjectiveFaults {
             );
         }
         let unknown = self.unknown.lock().clone();
-        if let Some((name, _)) = unknown.filter(|(_, at)| now.saturating_duration_since(*at) < UNKNOWN_FOR) {
+        if let Some((name, _)) =
+            unknown.filter(|(_, at)| now.saturating_duration_since(*at) < UNKNOWN_OBJECTIVE_REPORTED_FOR)
+        {
             findings.add(
                 WARNING,
-                "objective_unknown",
+                Check::ObjectiveUnknown,
                 format!("requests name the unknown objective {name:?}, which counts as priority 0"),
                 "create that InferenceObjective for a pool in picker.inference_pools, or add the name to queue.classes",
             );
@@ -85,7 +87,7 @@ mod tests {
         };
         faults.note_unknown("chat", now);
         faults.note_read(ReadFaults::default(), |name| name == "batch");
-        assert_eq!((count(now), count(now + UNKNOWN_FOR)), (1, 0));
+        assert_eq!((count(now), count(now + UNKNOWN_OBJECTIVE_REPORTED_FOR)), (1, 0));
         faults.note_read(ReadFaults::default(), |name| name == "chat");
         assert_eq!(count(now), 0);
     }

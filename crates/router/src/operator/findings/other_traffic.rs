@@ -6,6 +6,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use cairn_checks::Check;
+use cairn_checks::thresholds::{OTHER_TRAFFIC_MISSES_MIN, OTHER_TRAFFIC_PERCENT_MIN};
 use cairn_index::ByWorker;
 use cairn_proto::v1::Finding;
 use cairn_routing::{LoadReport, ViewState};
@@ -20,10 +22,6 @@ const SAMPLES_MAX: usize = 30;
 /// Minimum number of samples that show other traffic, which must also be four of five. Requests that outlive a router's
 /// restart end sooner.
 const SAMPLES_MIN: usize = 10;
-/// The least share of other traffic that counts, in percent of the engines' requests.
-const PERCENT_MIN: i64 = 15;
-/// Fewer misses are chance.
-const MISSES_MIN: u64 = 3;
 const ENGINES_NAMED_MAX: usize = 4;
 
 /// The last minute of each pool.
@@ -88,7 +86,7 @@ impl OtherTraffic {
                      (`cairn policy {} pass-through`), and compare the two with `cairn trial`",
                     pool.name
                 );
-                findings.add(WARNING, "other_traffic", problem, &change);
+                findings.add(WARNING, Check::OtherTraffic, problem, &change);
             }
             self.pools.insert(pool.name.clone(), window);
         }
@@ -132,7 +130,7 @@ impl Requests {
     }
 
     fn has_others(self) -> bool {
-        self.others_percent() >= PERCENT_MIN
+        self.others_percent() >= OTHER_TRAFFIC_PERCENT_MIN
     }
 }
 
@@ -151,7 +149,7 @@ impl Window {
         let total = |engines: &BTreeMap<String, Requests>| engines.values().fold(Requests::default(), Requests::plus);
         let showing = self.0.iter().filter(|sample| total(&sample.engines).has_others());
         let lasts = showing.count() >= SAMPLES_MIN.max(self.0.len() * 4 / 5);
-        if !lasts || missed < MISSES_MIN || missed as f64 <= tolerated * judged as f64 {
+        if !lasts || missed < OTHER_TRAFFIC_MISSES_MIN || missed as f64 <= tolerated * judged as f64 {
             return None;
         }
         let mut engines = BTreeMap::<&str, Requests>::new();

@@ -1,5 +1,7 @@
 //! Finds pools that should pass requests through, but don't.
 
+use cairn_checks::Check;
+
 use super::list::{Findings, WARNING};
 use crate::fleet::pool::Pool;
 use crate::operator::Operator;
@@ -14,7 +16,7 @@ pub(super) fn check(operator: &Operator, pool: &Pool, findings: &mut Findings) {
             );
             findings.add(
                 WARNING,
-                "pass_through_unset",
+                Check::PassThroughUnset,
                 problem,
                 "set pass_through_url in each router's configuration",
             );
@@ -25,7 +27,7 @@ pub(super) fn check(operator: &Operator, pool: &Pool, findings: &mut Findings) {
         let problem = format!("an engine drains, but {} may still send requests there", other.url);
         findings.add(
             WARNING,
-            "drain_bypassed",
+            Check::DrainBypassed,
             problem,
             "take the engine out of that router before you stop the engine",
         );
@@ -45,6 +47,6 @@ pub(super) fn check(operator: &Operator, pool: &Pool, findings: &mut Findings) {
             }
             false => "start that router, or correct pass_through_url. To retire it, follow docs/switching.md",
         };
-        findings.add(WARNING, "pass_through_failed", problem, change);
+        findings.add(WARNING, Check::PassThroughFailed, problem, change);
     }
 }

@@ -1,5 +1,6 @@
 //! Findings about revisions that are worse than others, and about the revisions and transfer domains of engines that exchange KV blocks.
 
+use cairn_checks::Check;
 use cairn_facts::SplitKind;
 use cairn_index::{Revision, Role};
 
@@ -45,7 +46,7 @@ pub(super) fn check_worse(operator: &Operator, pool: &Pool, findings: &mut Findi
     let change = "pause its rollout or roll it back, unless its GPUs are slower; `cairn status` compares the revisions";
     findings.add(
         if does_harm { WARNING } else { NOTE },
-        "revision_worse",
+        Check::RevisionWorse,
         problem,
         change,
     );
@@ -85,7 +86,7 @@ pub(super) fn check(pool: &Pool, findings: &mut Findings) {
         );
         let change = "start prefill and decode engines of one revision; if these can exchange KV, give them the same `revision` \
                       and `revision_only = true` in the agents' configuration";
-        findings.add(WARNING, "no_equal_pair", problem, change);
+        findings.add(WARNING, Check::NoEqualPair, problem, change);
     }
     let texts = || {
         pool.workers
@@ -96,14 +97,14 @@ pub(super) fn check(pool: &Pool, findings: &mut Findings) {
         let problem = "the revision of some engines is unknown, so KV may move between unequal engines";
         findings.add(
             NOTE,
-            "revision_unknown",
+            Check::RevisionUnknown,
             problem,
             "run an agent of this release for each engine",
         );
     } else if !texts().flatten().all(Revision::identifies_weights) {
         let problem = "its engines exchange KV, and new weights under the same model name would go unnoticed";
         let change = "name the weights: `revision` in the agent's [[engine]], or the label cairn/revision of the Pods";
-        findings.add(NOTE, "revision_unknown", problem, change);
+        findings.add(NOTE, Check::RevisionUnknown, problem, change);
     }
 }
 
@@ -122,7 +123,7 @@ fn check_domains(pool: &Pool, findings: &mut Findings) {
         };
         let problem = format!("the engines of some transfer domains {fate}: {}", lacks.join(", "));
         let change = "start an engine of the missing role in each of these domains, or end a drain";
-        findings.add(WARNING, "domain_unpaired", problem, change);
+        findings.add(WARNING, Check::DomainUnpaired, problem, change);
     }
     let has_domain = |worker: &&Worker| worker.transfer_domain.is_some();
     if pool.workers.iter().any(|worker| has_domain(&worker))
@@ -132,6 +133,6 @@ fn check_domains(pool: &Pool, findings: &mut Findings) {
         let problem =
             format!("some engines have no transfer domain, such as {url}, so their KV may move to any domain");
         let change = "set `transfer_domain` in their [[engine]], or label their Pods or nodes: docs/disaggregation.md#transfer-domains";
-        findings.add(WARNING, "domain_unknown", problem, change);
+        findings.add(WARNING, Check::DomainUnknown, problem, change);
     }
 }

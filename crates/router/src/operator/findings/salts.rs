@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
+use cairn_checks::Check;
+
 use super::list::{ERROR, Findings};
 use crate::fleet::pool::Pool;
 use crate::fleet::salts::losses;
@@ -34,6 +36,6 @@ pub(super) fn check(pool: &Pool, findings: &mut Findings) {
         };
         let releases = Vec::from_iter(releases).join(", ");
         let problem = format!("`cache_salt` is ignored at {path} by its engines with {releases}, so {effect}");
-        findings.add(ERROR, "salt_ignored", problem, change);
+        findings.add(ERROR, Check::SaltIgnored, problem, change);
     }
 }

@@ -4,6 +4,8 @@
 
 use std::time::Instant;
 
+use cairn_checks::Check;
+
 use super::list::{Findings, NOTE, WARNING};
 use crate::fleet::other_routers::OtherRouter;
 use crate::fleet::other_routers::duties::Duty;
@@ -88,14 +90,14 @@ impl Switch<'_> {
                 later.as_str(),
             ),
         };
-        self.add("switch_keys", is_immediate, &format!("{fact}. {effect}"), change);
+        self.add(Check::SwitchKeys, is_immediate, &format!("{fact}. {effect}"), change);
     }
 
     fn engine_key(&mut self) {
         let preparer = &self.operator.preparer;
         if self.pool.workers.iter().any(|worker| worker.engine.refuses_key()) {
             let fact = "may add the engines' API key, which Cairn lacks. Cairn's requests would get status 401";
-            self.add("switch_engine_key", true, fact, "set engine_api_key_file");
+            self.add(Check::SwitchEngineKey, true, fact, "set engine_api_key_file");
         } else if self.seen(Duty::AddsEngineKey).is_some() && !preparer.tenants.are_required() {
             let is_kept = self.stays_behind && preparer.other_router_checks_keys();
             let fact =
@@ -104,7 +106,7 @@ impl Switch<'_> {
                 "before you remove pass_through_url, give the clients the engines' key or a [[tenant]]. {TENANTS_SPLIT_CACHES}"
             );
             self.add(
-                "switch_engine_key",
+                Check::SwitchEngineKey,
                 !is_kept,
                 fact,
                 if is_kept { &later } else { KEEP_CHECKS },
@@ -117,7 +119,7 @@ impl Switch<'_> {
             let fact = "has quotas or rate limits, which don't count the requests that Cairn routes";
             let change = format!("{KEEP_IN_FRONT}. If its status 429 only means overload, add --accept-changes");
             self.add(
-                "switch_quotas",
+                Check::SwitchQuotas,
                 self.operator.preparer.other_router_checks_keys(),
                 fact,
                 &change,
@@ -126,7 +128,7 @@ impl Switch<'_> {
         if let Some(names) = self.seen(Duty::AddsHeader) {
             let fact = format!("adds response headers such as {names}, which the responses that Cairn routes lack");
             self.add(
-                "switch_headers",
+                Check::SwitchHeaders,
                 false,
                 &fact,
                 &format!("if clients read them, {KEEP_IN_FRONT}"),
@@ -137,7 +139,7 @@ impl Switch<'_> {
                 "has rejected requests that seem valid (status {statuses}). Cairn would skip any rules about their content"
             );
             let change = format!("nothing if keys or engines were the cause; for guardrails, {KEEP_IN_FRONT}");
-            self.add("switch_rules", false, &fact, &change);
+            self.add(Check::SwitchRules, false, &fact, &change);
         }
     }
 
@@ -159,19 +161,19 @@ impl Switch<'_> {
             ),
         };
         let fact = format!("serves models that Cairn doesn't know: {names}. Their requests {effect}");
-        self.add("switch_models", !self.stays_behind, &fact, change);
+        self.add(Check::SwitchModels, !self.stays_behind, &fact, change);
     }
 
     fn paths_and_origins(&mut self) {
         if let Some(paths) = self.seen(Duty::ServesPath) {
             let fact = format!("serves paths that Cairn doesn't have, below {paths}. Trials leave their requests out");
             let change = "move those clients to Cairn's paths, before the configuration stops saying pass-through";
-            self.add("switch_paths", !self.stays_behind, &fact, change);
+            self.add(Check::SwitchPaths, !self.stays_behind, &fact, change);
         }
         if let Some(paths) = self.seen(Duty::MayServePath) {
             let fact = format!("may have paths below {paths}, for which clients got Cairn's status 404");
             self.add(
-                "switch_lost_paths",
+                Check::SwitchLostPaths,
                 false,
                 &fact,
                 "add those that clients need to pass_through_paths",
@@ -180,7 +182,7 @@ impl Switch<'_> {
         if let Some(origins) = self.seen(Duty::MayAllowOrigin) {
             let fact = format!("may allow the web pages at {origins}, which Cairn doesn't");
             self.add(
-                "switch_origins",
+                Check::SwitchOrigins,
                 false,
                 &fact,
                 "add those that you trust to cors_origins",
@@ -193,7 +195,7 @@ impl Switch<'_> {
     }
 
     /// A change is no longer ahead once the operator has switched.
-    fn add(&mut self, check: &str, is_immediate: bool, fact: &str, change: &str) {
+    fn add(&mut self, check: Check, is_immediate: bool, fact: &str, change: &str) {
         let severity = if is_immediate && self.operator.passes_through(self.pool) {
             WARNING
         } else {

@@ -1,5 +1,6 @@
 //! Findings about disaggregation: transfer paths that fail or are slow, missing halves of pairs, and KV blocks that nobody fetches.
 
+use cairn_checks::Check;
 use cairn_index::{Role, WorkerId};
 use cairn_routing::{BadPath, PathFault};
 
@@ -21,14 +22,14 @@ pub(super) fn check_paths(fleet: &Fleet, paths: &[BadPath], findings: &mut Findi
     };
     for fault in [PathFault::Fails, PathFault::AsSlowAsPrefill, PathFault::Slow] {
         let (severity, check, what, change) = match fault {
-            PathFault::Fails => (ERROR, "path_broken", "fail", NETWORK),
+            PathFault::Fails => (ERROR, Check::PathBroken, "fail", NETWORK),
             PathFault::AsSlowAsPrefill => (
                 WARNING,
-                "path_slow",
+                Check::PathSlow,
                 "fail silently, or are as slow as a prefill",
                 RECOMPUTE,
             ),
-            PathFault::Slow => (WARNING, "path_slow", "take more than twice the usual time", LINK),
+            PathFault::Slow => (WARNING, Check::PathSlow, "take more than twice the usual time", LINK),
         };
         let mut pairs = Vec::new();
         for path in paths.iter().filter(|path| path.fault == fault) {
@@ -76,7 +77,7 @@ pub(super) fn check_decoders(pool: &Pool, lacks_decoders: bool, findings: &mut F
     let problem = format!("it has no decode engine, so {fate}");
     findings.add(
         severity,
-        "no_decode_engine",
+        Check::NoDecodeEngine,
         problem,
         "start a decode engine, or end a drain",
     );
@@ -90,7 +91,7 @@ pub(super) fn check_prefill(pool: &Pool, findings: &mut Findings) {
     if up.peek().is_some() && up.all(needs_prefill) {
         findings.add(
             ERROR,
-            "no_prefill_engine",
+            Check::NoPrefillEngine,
             "it has no prefill engine, so its requests get status 503",
             "start a prefill engine, or end a drain",
         );
@@ -101,7 +102,7 @@ pub(super) fn check(worker: &Worker, findings: &mut Findings) {
     if worker.spec.rank == 0 && worker.engine.transfers.pins_blocks() {
         findings.add(
             WARNING,
-            "blocks_pinned",
+            Check::BlocksPinned,
             "it keeps the KV blocks of finished requests for minutes, and stops serving when they fill its cache",
             "remove bidirectional_kv_xfer from the kv_connector_extra_config of the decode engines",
         );

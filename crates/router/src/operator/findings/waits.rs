@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use cairn_checks::Check;
+use cairn_checks::thresholds::NOTABLE_WAIT;
 use cairn_routing::Targets;
 
 use super::list::{Findings, NOTE, WARNING};
@@ -11,9 +13,6 @@ use crate::operator::{Operator, demand};
 use crate::pipeline::track::targets::is_batch_class;
 use crate::pipeline::waiting_room::register::Tallies;
 
-/// A shorter wait is nothing to report.
-const NOTABLE: Duration = Duration::from_secs(5);
-
 /// The waiting requests of all pools, which are read when the first pool has a long wait.
 #[derive(Default)]
 pub(super) struct Waits(Option<Tallies>);
@@ -22,7 +21,7 @@ impl Waits {
     pub(super) fn check(&mut self, operator: &Operator, fleet: &Fleet, pool: &str, findings: &mut Findings) {
         let demand = demand::of(operator, pool);
         let longest = Duration::from_micros(demand.longest_wait.0);
-        if longest < NOTABLE {
+        if longest < NOTABLE_WAIT {
             return;
         }
         let problem = format!(
@@ -38,7 +37,7 @@ impl Waits {
         // The demand's waits include the time before the queue, so these may be shorter.
         let notable = || {
             let of_pool = tallies.iter().filter(|((group, _), _)| group.pool == pool);
-            of_pool.filter(|(_, tally)| tally.longest >= NOTABLE)
+            of_pool.filter(|(_, tally)| tally.longest >= NOTABLE_WAIT)
         };
         if notable().next().is_none() {
             return;
@@ -46,7 +45,7 @@ impl Waits {
         let queue = &operator.config.queue;
         if notable().all(|((group, _), tally)| tally.longest < allowed_wait(queue, targets, group.class)) {
             let change = "nothing: these requests can still meet their TTFT SLO, or are batch work, which waits for spare engines";
-            findings.add(NOTE, "queue", problem, change);
+            findings.add(NOTE, Check::Queue, problem, change);
             return;
         }
         let change = match demand::engines(&demand) {
@@ -55,7 +54,7 @@ impl Waits {
             }
             (engines, missing) => format!("add engines: the pool has {engines}, and its demand needs {missing} more"),
         };
-        findings.add(WARNING, "queue", problem, &change);
+        findings.add(WARNING, Check::Queue, problem, &change);
     }
 }
 
@@ -64,9 +63,9 @@ fn allowed_wait(queue: &QueueConfig, of_pool: Targets, class: i32) -> Duration {
     let of_name = |name: Option<&str>| {
         let own = name.and_then(|name| queue.class_targets.get(name).copied());
         match own.unwrap_or_default().over(of_pool).first_token {
-            Some(slo) => Duration::from_micros(slo.0).max(NOTABLE),
+            Some(slo) => Duration::from_micros(slo.0).max(NOTABLE_WAIT),
             None if is_batch_class(queue, class, name) => Duration::MAX,
-            None => NOTABLE,
+            None => NOTABLE_WAIT,
         }
     };
     let named = queue.classes.iter().filter(|(_, number)| **number == class);

@@ -1,5 +1,6 @@
 //! Findings about saved changes that aren't in effect, and about the lines of key files.
 
+use cairn_checks::Check;
 use cairn_telemetry::ConfigWarning;
 
 use super::list::{Findings, WARNING};
@@ -17,7 +18,7 @@ pub(super) fn check(router: &str, findings: &mut Findings) {
             .filter_map(|warning| Some((finding_of(warning)?, warning))),
     );
     // Saved changes come first, and weak keys last.
-    found.sort_by_key(|(check, _)| (*check == "weak_key", std::cmp::Reverse(*check)));
+    found.sort_by_key(|(check, _)| (*check == Check::WeakKey, *check != Check::UnappliedChange));
     for (check, warning) in found.into_iter().take(FINDINGS_MAX) {
         let problem = format!("{router}: {}: {}", warning.setting, warning.problem);
         findings.add(WARNING, check, problem, &warning.remedy);
