@@ -65,17 +65,20 @@ class Fleet:
         stores = client.get(f"http://{agent.ready['ops']}/status").json().get("stores", {})
         return stores.get(str(self.tier), {}).get("directory", {})
 
+    def findings(self, *options: str) -> list[dict[str, Any]]:
+        """The findings of a `cairn doctor` that is told of no router."""
+        places = ["--index", self.index, "--router", f"http://{self.bed.nowhere}"]
+        return list(json.loads(self.bed.run("doctor", "--json", *places, *options))["findings"])
+
     def troubles(self) -> set[str]:
         """What a plain `cairn doctor` says about directories."""
-        findings = json.loads(self.bed.run("doctor", "--json", "--index", self.index))["findings"]
-        return {f"{each['severity']}: {each['problem']}" for each in findings if each["check"] == "directory"}
+        return {f"{each['severity']}: {each['problem']}" for each in self.findings() if each["check"] == "directory"}
 
     def wait_for_trouble(self, start: str, words: str) -> None:
         wait_until(f"doctor says: {words}", lambda: any(each.startswith(start) and words in each for each in self.troubles()), pause=0.5)
 
     def errors(self, severity: str = "error", check: str = "") -> set[tuple[str, str]]:
-        findings = json.loads(self.bed.run("doctor", "--json", "--index", self.index))["findings"]
-        matching = [each for each in findings if each["severity"] == severity and each["check"].startswith(check)]
+        matching = [each for each in self.findings() if each["severity"] == severity and each["check"].startswith(check)]
         return {(each["check"], place) for each in matching for place in each["where"]}
 
 

@@ -46,7 +46,7 @@ def test_llama_cpp_keeps_conversations_and_passes_doctor(today, servers, has_ind
         today.agent(index, [{"url": server.url} for server in servers])
         router, places = today.router_of(index, servers), ["--index", index]
     else:
-        router, places = today.router(servers), [f"--engine={server.url}" for server in servers]
+        router, places = today.router(servers), ["--index", today.nowhere, *(f"--engine={server.url}" for server in servers)]
 
     rng = random.Random(has_index)
     chats = [[{"role": "user", "content": "".join(rng.choices(string.ascii_letters, k=600))}] for _ in range(CONVERSATIONS)]

@@ -38,7 +38,7 @@ def test_doctor_warns_only_when_loading_has_failed(today, hub):
     router = today.router([MockEngine(NAME)])
 
     def found():
-        findings = json.loads(today.run("doctor", "--json", "--router", router.url))["findings"]
+        findings = json.loads(today.run("doctor", "--json", "--index", today.nowhere, "--router", router.url))["findings"]
         [own] = [each for each in findings if each["check"] == "router_tokenizer"]
         return own
 

@@ -103,7 +103,7 @@ def test_doctor_fails_for_tenants_until_the_upgrade(today: Testbed) -> None:
     router = today.router_of(index, [mock], tenant=[{"name": "a", "api_key_file": str(key)}])
 
     def errors() -> list[str]:
-        found = json.loads(today.run("doctor", "--json", "--index", index))["findings"]
+        found = json.loads(today.run("doctor", "--json", "--index", index, "--router", router.url))["findings"]
         return [each["problem"] for each in found if each["severity"] == "error" and MESSAGES in each["problem"]]
 
     def send() -> int:

@@ -22,7 +22,7 @@ def test_doctor_names_ipv6_and_the_engines_remedy(today: Testbed, event_format: 
     def finding() -> object:
         for _ in range(8):
             engine.complete({"model": "m", "prompt": tokens(next(seeds), 600), "max_tokens": 1})
-        findings = json.loads(today.run("doctor", "--json", "--index", index))["findings"]
+        findings = json.loads(today.run("doctor", "--json", "--index", index, "--router", f"http://{today.nowhere}"))["findings"]
         return [each["change"] for each in findings if each["check"] == "events_ipv6"]
 
     assert remedy in str(wait_until("the finding", finding, pause=0.5))

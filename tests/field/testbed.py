@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from functools import cached_property
 from typing import Any, Protocol, Self
 
 import client
@@ -17,6 +18,8 @@ from testkit import HANG_SECONDS, Port, Result, wait_until
 
 # What a router knows of an engine is read again this often. Both releases know the setting by this name.
 CHECK_MS = 100
+# The options that keep a command away from the default addresses, where somebody else's processes may listen.
+ADDRESSES = {"doctor": {"--index", "--router"}, "status": {"--index"}}
 
 
 class Engine(Protocol):
@@ -118,6 +121,10 @@ class Testbed:
 
     def run(self, *arguments: str) -> str:
         """What a command of the program under test prints."""
+        if not {"--config", "--help"} & set(arguments):
+            named = {argument.partition("=")[0] for argument in arguments}
+            lacking = ADDRESSES.get(arguments[0], set()) - named
+            assert not lacking, f"without {sorted(lacking)}, `cairn {arguments[0]}` reads whatever listens at the default address"
         done = subprocess.run(
             [str(self.program), *arguments], capture_output=True, text=True, timeout=HANG_SECONDS, check=False
         )
@@ -168,6 +175,11 @@ class Testbed:
             {"cluster": "field", "listen": address, "advertise": address, "data_dir": self._data("index"), **settings},
         )
         return address
+
+    @cached_property
+    def nowhere(self) -> str:
+        """An address of this scenario at which nothing listens. It stands in for an index or a router that a command isn't told of."""
+        return str(self._hold())
 
     def _hold(self) -> Port:
         port = Port()

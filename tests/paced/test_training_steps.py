@@ -13,7 +13,7 @@ from client import get, post
 from paced_engines import KINDS, MODEL, Engine, deployment
 from processes import metric
 from testbed import Testbed
-from testkit import Role, cairn_binary, wait_until
+from testkit import Port, Role, cairn_binary, wait_until
 from trainers import ADMIN, ARGUMENTS, KEY, TRAINERS, groups
 
 SLOTS = 4
@@ -60,7 +60,11 @@ def running(kind, engine):
 
 
 def complaints(router):
-    done = subprocess.run([cairn_binary(), "doctor", "--router", router, "--json"], capture_output=True, text=True, check=False)
+    # A job has no index, and somebody else's may listen at the default address.
+    no_index = Port()
+    command = [cairn_binary(), "doctor", "--router", router, "--index", str(no_index), "--json"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    no_index.release()
     return done.returncode and json.loads(done.stdout)
 
 
