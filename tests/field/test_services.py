@@ -122,6 +122,26 @@ def test_services_keep_and_credit_a_directory(services: Services, in_memory: Pat
     wait_until("doctor finds no error", lambda: not fleet.errors(), pause=0.5)
 
 
+@pytest.mark.parametrize("denied", ["directory", "engines' files"])
+def test_doctor_names_the_manuals_permissions(services: Services, in_memory: Path, denied: str) -> None:
+    in_memory.chmod(0o755)
+    tier = in_memory / "tier"
+    # Without the ACL, only root can write to what root creates.
+    create_directory(tier, f"d /dev/shm/cairn-tier 0770 {'root root' if denied == 'directory' else 'cairn cairn'} -")
+    fleet = Fleet(services, tier, files=2)
+    engine = fleet.engine("m/v1")
+    if denied != "directory":
+        engine.complete(body(0))
+    agent = fleet.agent("a", {engine: "v1"})
+    link = "docs/tiering.md#permissions"
+
+    def has_link(key: str, problem: str, *options: str) -> bool:
+        return any(problem in each["problem"] and link in each[key] for each in fleet.findings(*options))
+
+    wait_until("the remedy has the link", lambda: has_link("change", "the agent can't use the directory"), pause=0.5)
+    assert has_link("problem", "Permission denied", "--agent", agent.ready["ops"])
+
+
 def test_agent_follows_the_service_of_a_tier(services: Services) -> None:
     port = Port()
     services.tier(listen=str(port), memory_mib=64, metrics={"listen": "127.0.0.1:0"})

@@ -17,6 +17,7 @@ use super::known_folders::KnownFolders;
 use super::owner::Owner;
 use super::root::Root;
 use super::survey::Survey;
+use super::trouble::permissions_link;
 use super::{CHECK_INTERVAL, Context};
 use crate::discovery::EngineFacts;
 
@@ -178,7 +179,8 @@ pub(super) fn answer(context: &Context, questions: &Questions) {
             Ok(needs_salt) => _ = question.needs_salt.send(needs_salt),
             Err(error) => {
                 report(format!(
-                    "can't record the engines' revision: {error}; give the agent's user write access to their folder"
+                    "can't record the engines' revision: {error}; give the agent's user write access to their folder{}",
+                    permissions_link(&error)
                 ));
                 if remembered.keeps_salt(&question.claim) {
                     _ = question.needs_salt.send(true);

@@ -13,6 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::health::Health;
 use super::names::{self, ChunkFile, DirectoryKind, FileKind};
 use super::root::{Entry, Handle, is_gone, kind_of};
+use super::trouble::permissions_link;
 use super::watches::{Change, Watches};
 
 /// A temporary file or an empty leaf of this age has no writer any more.
@@ -296,7 +297,8 @@ impl<'a> Inventory<'a> {
             && !is_gone(error)
         {
             self.error = Some(format!(
-                "can't {action} the engines' files: {error}; give the agent's user write access to them"
+                "can't {action} the engines' files: {error}; give the agent's user write access to them{}",
+                permissions_link(error)
             ));
         }
         result.ok()

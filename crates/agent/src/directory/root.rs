@@ -14,6 +14,7 @@ use rustix::fs::{
 use rustix::io::Errno;
 
 use super::names::{self, DirectoryKind, split_name};
+use super::trouble::permissions_link;
 
 /// The file that marks a directory as a tier. The agent that sweeps holds a lock on it, and keeps changing its time.
 const MARKER: &str = ".cairn-tier";
@@ -48,7 +49,7 @@ pub enum RootError {
     #[error("{}; {}", super::Trouble::ReadOnly.problem(), super::Trouble::ReadOnly.remedy())]
     ReadOnly,
     /// Another failure.
-    #[error("can't use the directory: {0}; the agent must be able to list, create and delete files there")]
+    #[error("can't use the directory: {}; the agent must be able to list, create and delete files there{}", .0, permissions_link(.0))]
     Io(io::Error),
 }
 

@@ -3,10 +3,18 @@
 //! The agent registers an empty store for each trouble, with the trouble's code at the end of its name. Earlier releases take that for a
 //! directory that no engine reads.
 
-use std::fmt;
+use std::{fmt, io};
 
 /// Stands between a directory's path and the code.
 const SEPARATOR: &str = "#trouble=";
+
+/// The end of an error's text: where the manual explains the permissions, if they are the cause.
+pub(super) fn permissions_link(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::PermissionDenied => ": docs/tiering.md#permissions",
+        _ => "",
+    }
+}
 
 /// A problem of one agent with one directory.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -109,7 +117,9 @@ impl Trouble {
             Self::ReadOnly => {
                 "mount it writable. Under systemd, add `ReadWritePaths=DIR` to [Service] with `systemctl edit cairn-agent`, and restart the agent"
             }
-            Self::Failure => "the agent's log and --agent HOST:PORT show the error",
+            Self::Failure => {
+                "the agent's log and --agent HOST:PORT show the error. If a permission is denied, follow docs/tiering.md#permissions"
+            }
             Self::Space(_) => "choose a smaller size, or free space or inodes there",
             Self::Excess(_) => "send all requests through routers, or leave that much spare space",
             Self::NoInotify => {

@@ -73,7 +73,7 @@ pub fn check_state(store: &StoreStatus, fleet: &Fleet, findings: &mut Findings) 
         "bounded" => (
             Severity::Error,
             "the agent can't keep the directory within its size",
-            "give the agent's user write access to the engines' files; --agent HOST:PORT shows the error",
+            "give the agent's user write access to the engines' files (docs/tiering.md#permissions); --agent HOST:PORT shows the error",
         ),
         _ => return false,
     };
