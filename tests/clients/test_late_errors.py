@@ -5,7 +5,8 @@ from concurrent.futures import ThreadPoolExecutor
 import anthropic
 import openai
 import pytest
-from faulty_engine import CHAT, MESSAGES, RESPONSES, FaultyEngine, body
+from faulty_engine import CHAT, MESSAGES, RESPONSES, FaultyEngine, answer, body
+from held_requests import first_turn, hold
 from mock_engine import CUT, Reply
 from testbed import Testbed
 from testkit import cairn_binary, wait_until
@@ -41,3 +42,35 @@ def test_error_of_the_engine_after_a_long_wait(tmp_path):
             list(messages)
         found = anthropic.types.ErrorResponse.model_validate(refused.value.body).error
         assert (found.type, found.message) == ("invalid_request_error", TEXT)
+
+
+def test_held_request_without_a_stream_is_served_or_raises(tmp_path):
+    refused = set()
+
+    def respond(request):
+        name = request.headers["x-request-id"]
+        if name.startswith("invalid") or (name.startswith("once") and name not in refused):
+            refused.add(name)
+            return refuse(None, request)
+        return answer(request) if request.path == CHAT else Reply(200, {"id": "1", "content": [{"type": "text", "text": "aa"}]})
+
+    def call(name, path):
+        def create(router):
+            # Other errors than those of the connection wouldn't be retried.
+            settings = {"api_key": "none", "max_retries": int(name == "once"), "default_headers": {"x-request-id": name + path}}
+            if path == MESSAGES:
+                return anthropic.Anthropic(base_url=router.url, **settings).messages.create(**body(path, first_turn(name)))
+            sdk = openai.OpenAI(base_url=f"{router.url}/v1", **settings)
+            return (sdk.chat.completions if path == CHAT else sdk.responses).create(**body(path, first_turn(name)))
+
+        return create
+
+    paths = (CHAT, RESPONSES, MESSAGES)
+    with Testbed(cairn_binary(), cairn_binary(), tmp_path) as bed:
+        calls = [call(name, path) for name in ("valid", "once", "invalid") for path in paths]
+        results = hold(bed, dict.fromkeys(paths, respond), calls).release()
+        for served in (results[:3], results[3:6]):
+            chat, response, message = (result.result() for result in served)
+            assert (chat.choices[0].message.content, response.id, message.content[0].text) == ("aa", "1", "aa")
+        errors = [type(result.exception()) for result in results[6:]]
+        assert errors == [openai.APIConnectionError, openai.APIConnectionError, anthropic.APIConnectionError]

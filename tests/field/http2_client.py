@@ -34,6 +34,8 @@ class Stream:
     headers: dict[str, str] = field(default_factory=dict)
     body: bytearray = field(default_factory=bytearray)
     is_over: bool = False
+    # The error code with which the server has reset the stream.
+    reset: int | None = None
 
 
 class PlainEncoder(hpack.Encoder):
@@ -118,6 +120,8 @@ class Http2Client:
                 stream.body += event.data
                 if stream.reads:
                     self._frames.acknowledge_received_data(event.flow_controlled_length, stream.id)
+            elif isinstance(event, h2.events.StreamReset):
+                stream.reset = event.error_code
             stream.is_over |= isinstance(event, h2.events.StreamEnded | h2.events.StreamReset)
         for stream in self._streams.values():
             if not self.is_closed:

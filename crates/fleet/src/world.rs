@@ -15,7 +15,7 @@ pub(crate) mod sequences;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use cairn_numbers::SplitMix;
-use cairn_routing::{FRAME_INTERVAL, Micros, RouterName, RoutingConfig, WaitReason};
+use cairn_routing::{Claim, FRAME_INTERVAL, Micros, RouterName, RoutingConfig, WaitReason};
 
 use crate::engine_model::{EngineModel, ModelConfig, StepOutcome};
 use crate::{Call, Engine, Group, Network, Occasion, Outcome, Request, Router, Settings, State, Timeline};
@@ -164,7 +164,12 @@ impl World {
     }
 
     /// Gives a request to a router, and returns the id of the call.
-    pub fn send(&mut self, router: usize, request: Request) -> usize {
+    pub fn send(&mut self, router: usize, mut request: Request) -> usize {
+        if !request.streamed {
+            // A shorter `max_wait` stands for a router with a lower limit.
+            let silent_wait = Claim::SILENT_WAIT.min(request.claim.max_wait);
+            request.claim = request.claim.kept_alive(silent_wait, request.timeout);
+        }
         if request.streamed && request.claim.tpot_slo.is_some() {
             self.begin_watching();
         }

@@ -35,6 +35,29 @@ pub struct Claim {
     pub bytes: u64,
 }
 
+impl Claim {
+    /// The default wait after which a held request without a stream needs a keep-alive.
+    pub const SILENT_WAIT: Micros = Micros::from_ms(45_000);
+
+    /// The claim of a request without a stream, which gets a keep-alive if it is still held after `silent_wait`. `timeout` is the
+    /// time after which the request fails for a reason outside the claim.
+    ///
+    /// After the keep-alive, an error can only break the connection. So the hold ends after three quarters of the first limit
+    /// that would fail the request. The rest is for the wait for an engine with room, and for the response.
+    #[must_use]
+    pub fn kept_alive(self, silent_wait: Micros, timeout: Option<Micros>) -> Self {
+        let shed_after = if self.is_sheddable { self.ttft_slo } else { None };
+        let limits = [timeout, self.deadline, shed_after].into_iter().flatten();
+        let longest = limits
+            .map(|limit| Micros(limit.0 / 4 * 3))
+            .fold(self.max_wait, Micros::min);
+        Self {
+            max_wait: longest.max(silent_wait),
+            ..self
+        }
+    }
+}
+
 impl Default for Claim {
     fn default() -> Self {
         Self {

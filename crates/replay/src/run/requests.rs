@@ -11,8 +11,6 @@ use crate::trace::{Recorded, Trace, block_hash};
 
 /// Bytes of text per token; about right for English with a large vocabulary.
 const BYTES_PER_TOKEN: u32 = 4;
-/// Longest wait in the queue of a request that isn't streamed: the default `max_silent_wait_ms` of live routers.
-const SILENT_WAIT_MAX: Micros = Micros(45_000_000);
 
 /// The classes that routers have in their configuration; see [`cairn_routing::Setting::Classes`].
 pub(super) fn configured_classes(trace: &Trace) -> Vec<(i32, Option<Micros>)> {
@@ -85,14 +83,14 @@ impl<'a> Requests<'a> {
             max_tokens: recorded.max_tokens,
             streamed,
             adapter: recorded.adapter.map(|number| number.to_string()).unwrap_or_default(),
-            claim: self.claim(class.priority, &recorded, streamed),
+            claim: self.claim(class.priority, &recorded),
             affinity: session.into(),
             prefix: self.prefix(index),
             ..Request::default()
         }
     }
 
-    fn claim(&self, class: i32, recorded: &Recorded, is_streamed: bool) -> Claim {
+    fn claim(&self, class: i32, recorded: &Recorded) -> Claim {
         let usual = Claim::default();
         let target = |own: Option<u32>, general| own.map_or(general, |ms| (ms > 0).then(|| Micros::from_ms(ms.into())));
         Claim {
@@ -104,7 +102,6 @@ impl<'a> Requests<'a> {
             tpot_slo: target(recorded.target_tpot_ms, self.options.target_tpot),
             is_sheddable: recorded.sheddable,
             deadline: self.options.deadline,
-            max_wait: if is_streamed { usual.max_wait } else { SILENT_WAIT_MAX },
             ..usual
         }
     }

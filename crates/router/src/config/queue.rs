@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cairn_routing::{Micros, TargetShare, Targets};
+use cairn_routing::{Claim, Micros, TargetShare, Targets};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Default of `max_silent_wait_ms`.
-const SILENT_WAIT_MS: u64 = 45_000;
+const SILENT_WAIT_MS: u64 = Claim::SILENT_WAIT.0 / 1_000;
 /// Default of `keep_alive_after_ms`: the usual idle timeout of load balancers, 60 s, less a margin.
 const KEEP_ALIVE_AFTER_MS: u64 = 55_000;
 /// A limit on waits below this time, in ms, is meant for latency and says nothing about a load balancer.
@@ -40,13 +40,18 @@ pub struct QueueConfig {
     pub class_targets: BTreeMap<String, TargetsConfig>,
     /// Time in ms within which a request needs its first token. One that can't have it gets status 429. 0: no deadline.
     pub deadline_ms: u64,
-    /// Longest wait in ms of a streamed request for room in the working set. After that, it waits only for its turn. A value
+    /// Longest time in ms for which the working set holds a request that has a keep-alive. After that, it waits only for its turn. A value
     /// below 20000 also turns the keep-alive off.
     pub max_wait_ms: u64,
-    /// The same for a request that isn't streamed. Keep it below the idle time of a load balancer before the router.
+    /// Longest time in ms for which the working set holds a request without a stream in silence. The request then gets a keep-alive,
+    /// or else waits only for its turn. Keep it below the idle time of a load balancer before the router.
     pub max_silent_wait_ms: u64,
+    /// Whether such a request gets status 200 and whitespace before its JSON, and stays held. A later error breaks the connection.
+    /// Unset: true unless `max_silent_wait_ms` is below 20000.
+    #[schemars(example = false)]
+    pub keep_alive_without_stream: Option<bool>,
     /// Time in ms after which a silent stream gets status 200 and keep-alive lines. Later errors arrive as events, which SDKs don't
-    /// retry. A lowered `max_silent_wait_ms` replaces the default, down to 20000. 0: no keep-alive.
+    /// retry. A lowered `max_silent_wait_ms` replaces the default, down to 20000. 0: no keep-alive for any request.
     pub keep_alive_after_ms: u64,
     /// Time in ms for which a request waits while its pool has no engine, before it gets status 503. The two limits above apply.
     pub wait_for_engine_ms: u64,
@@ -102,6 +107,12 @@ impl QueueConfig {
         (ms > 0 && self.max_wait_ms >= SHORT_WAIT_MS).then(|| Duration::from_millis(ms))
     }
 
+    /// Whether a request without a stream may get a keep-alive.
+    pub(crate) fn keeps_json_alive(&self) -> bool {
+        let by_default = self.max_silent_wait_ms >= SHORT_WAIT_MS;
+        self.keep_alive_without_stream.unwrap_or(by_default) && self.keep_alive_after().is_some()
+    }
+
     pub(crate) fn targets(&self) -> Targets {
         let (target_ttft_ms, target_tpot_ms) = (Some(self.target_ttft_ms), Some(self.target_tpot_ms));
         TargetsConfig {
@@ -128,6 +139,7 @@ impl Default for QueueConfig {
             deadline_ms: 0,
             max_wait_ms: 3_600_000,
             max_silent_wait_ms: SILENT_WAIT_MS,
+            keep_alive_without_stream: None,
             keep_alive_after_ms: KEEP_ALIVE_AFTER_MS,
             wait_for_engine_ms: 0,
             wait_for_pause_ms: 120_000,

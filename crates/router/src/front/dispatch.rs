@@ -134,6 +134,7 @@ async fn dispatch(
         method: parts.method,
         uri: parts.uri,
         headers: parts.headers,
+        is_http10: parts.version == http::Version::HTTP_10,
         gateway: None,
         clearance: Default::default(),
         party: Default::default(),
@@ -144,23 +145,24 @@ async fn dispatch(
         .instrument(span.clone())
         .await;
     let request_id = exchange.request_id.clone();
-    let exceeds_share = matches!(&served, Err(error) if error.code == SHARE_EXCEEDED);
-    if exceeds_share {
-        client.requests.close();
-    }
-    let mut response = match served {
+    let begun = match served {
         Ok(Forwarded::Response(response)) => return response,
-        Ok(Forwarded::Stream(entered)) => {
-            match long_wait::begin(&front.proxy, entered, (received, endpoint), exchange, span).await {
-                Begun::Response(response) => return response,
-                Begun::Failed(error) => response::error_at(uri.path(), &error),
-                Begun::KeepAlive(events) => response::events(events),
-            }
+        Ok(Forwarded::MayTakeLong(entered)) => {
+            long_wait::begin(&front.proxy, entered, (received, endpoint), exchange, span).await
         }
         Err(error) => {
             front.proxy.tracker.reject(&mut exchange, endpoint, &error);
-            response::error_at(uri.path(), &error)
+            Begun::Failed(error)
         }
+    };
+    let exceeds_share = matches!(&begun, Begun::Failed(error) if error.code == SHARE_EXCEEDED);
+    if exceeds_share {
+        client.requests.close();
+    }
+    let mut response = match begun {
+        Begun::Response(response) => return response,
+        Begun::Failed(error) => response::error_at(uri.path(), &error),
+        Begun::KeepAlive(response) => response,
     };
     let headers = response.headers_mut();
     headers.insert(REQUEST_ID, request_id);
@@ -184,8 +186,8 @@ pub(crate) fn forwarded_to(front: &Front, route: Route) -> Option<Option<Endpoin
 /// How far a request has come.
 enum Forwarded {
     Response(Response<ResponseBody>),
-    /// The request is streamed, so the client may need keep-alives before an engine responds.
-    Stream(Box<Entered>),
+    /// The client may need a keep-alive before an engine responds.
+    MayTakeLong(Box<Entered>),
 }
 
 /// Admits, reads and prepares a request, and calls the proxy. `target` is the client's original path and query.
@@ -234,7 +236,7 @@ async fn forward(
     // Each stage is boxed, so that a request has only the memory of its present stage.
     let entered = Box::pin(room.enter(head, held, exchange)).await?;
     if upload.is_none() && long_wait::needs_keep_alive(&entered, &front.config) {
-        return Ok(Forwarded::Stream(Box::new(entered)));
+        return Ok(Forwarded::MayTakeLong(Box::new(entered)));
     }
     let (mut request, chosen) = match entered {
         Entered::Chosen(request, chosen) => (request, chosen),

@@ -1,6 +1,9 @@
 //! Keeps the connection of a streamed request open from its arrival to its first output: in the queue, during a long prefill, and
 //! between attempts. Load balancers end silent connections, most after 60 s. So the client gets status 200 and keep-alive lines,
 //! and then the engine's events or an error event. SDKs retry only by status, so the keep-alive begins as late as possible.
+//!
+//! A request without a stream gets the same lines before its JSON, but only if the working set holds it. An error then breaks the
+//! connection, because SDKs take any JSON after status 200 for a success.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -9,8 +12,9 @@ use std::task::{Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use cairn_routing::WaitReason;
 use futures::{StreamExt, stream};
-use http::Response;
+use http::{Response, header};
 use http_body_util::BodyDataStream;
 use hyper::body::Body;
 use tracing::Instrument;
@@ -23,9 +27,10 @@ use crate::output::sse::StreamFormat;
 use crate::pipeline::queue::claim::timeout_of;
 use crate::pipeline::track::Exchange;
 use crate::pipeline::waiting_room::Entered;
+use crate::pipeline::waiting_room::register::SeatId;
 use crate::proxy::Proxy;
-use crate::proxy::relay::Relay;
-use crate::proxy::response::{Events, ResponseBody};
+use crate::proxy::relay::{Relay, RelayError};
+use crate::proxy::response::{self, Parts, ResponseBody};
 use crate::runtime::timers::CoarseTimers;
 
 /// Longest time between two keep-alive lines.
@@ -33,7 +38,9 @@ const INTERVAL_MAX: Duration = Duration::from_secs(20);
 /// Least time for a response after the body has arrived, so that an error keeps its status after a slow upload. The connection
 /// wasn't silent during the upload.
 const STATUS_WAIT_MIN: Duration = Duration::from_secs(5);
-/// A line with one space. The SSE standard ignores it as an unknown field, and simpler readers strip it as whitespace.
+/// Time between two checks whether the working set has begun to hold a request that waits in silence.
+const HOLD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A line with one space. The SSE standard ignores it as an unknown field. JSON and simpler readers skip it as whitespace.
 ///
 /// An SSE comment breaks common readers. With a blank line after it, OpenAI's Go SDK up to 3.42 parses an empty event as JSON.
 /// Without one, vLLM's benchmark drops the next event. SGLang's benchmark parses either form as JSON.
@@ -44,30 +51,38 @@ const ERROR_BYTES_MAX: usize = 1 << 20;
 type Served = Result<Response<Box<Relay>>, ApiError>;
 type Serving = Pin<Box<dyn Future<Output = Served> + Send>>;
 
-/// Times the keep-alive lines of one stream.
+/// Times the keep-alive lines of one response.
 struct Pace {
     timers: Arc<CoarseTimers>,
     interval: Duration,
 }
 
-/// How the response to a streamed request begins.
+/// What follows the keep-alive lines.
+#[derive(Clone, Copy)]
+enum Content {
+    Events(StreamFormat),
+    Json,
+}
+
+/// How a response begins.
 pub(crate) enum Begun {
     /// An engine has responded in time.
     Response(Response<ResponseBody>),
     /// The request has failed in time. The error is counted already.
     Failed(ApiError),
-    /// The client needs a sign of life: status 200 with this body.
-    KeepAlive(Events),
+    /// The client needs a sign of life: this response has status 200, whatever follows.
+    KeepAlive(Response<ResponseBody>),
 }
 
 /// Whether a request's connection could be ended for its silence. Other requests keep the status of their errors.
 pub(crate) fn needs_keep_alive(entered: &Entered, config: &Config) -> bool {
+    let silence = Duration::from_millis(config.queue.max_silent_wait_ms);
     let timeout = match entered {
         Entered::Chosen(request, _) if request.parsed.streamed => timeout_of(&request.head.headers),
         Entered::Waiting(waiting) if waiting.is_streamed => waiting.timeout,
-        Entered::Chosen(..) | Entered::Waiting(_) => return false,
+        Entered::Waiting(waiting) => return waiting.longest_hold() > silence,
+        Entered::Chosen(..) => return false,
     };
-    let silence = Duration::from_millis(config.queue.max_silent_wait_ms);
     config.queue.keep_alive_after().is_some() && timeout.is_none_or(|timeout| timeout > silence)
 }
 
@@ -85,13 +100,20 @@ pub(crate) async fn begin(
         timers: proxy.tracker.timers.clone(),
         interval: after.min(INTERVAL_MAX),
     };
-    let format = StreamFormat::of(match &*entered {
-        Entered::Chosen(request, _) => request.parsed.endpoint,
-        Entered::Waiting(waiting) => waiting.endpoint,
-    });
+    let events = |endpoint| (Content::Events(StreamFormat::of(endpoint)), None);
+    let (content, seat) = match &*entered {
+        Entered::Chosen(request, _) => events(request.parsed.endpoint),
+        Entered::Waiting(waiting) if waiting.is_streamed => events(waiting.endpoint),
+        Entered::Waiting(waiting) => (Content::Json, Some(waiting.seat())),
+    };
     let mut serving: Serving = Box::pin(serve(proxy.clone(), entered, at, exchange).instrument(span));
-    let rest = after.saturating_sub(received.elapsed());
-    match within(&mut serving, &pace.timers, rest.max(STATUS_WAIT_MIN.min(after / 2))).await {
+    let served = if let Some(seat) = seat {
+        unless_held(&mut serving, proxy, seat).await
+    } else {
+        let rest = after.saturating_sub(received.elapsed());
+        within(&mut serving, &pace.timers, rest.max(STATUS_WAIT_MIN.min(after / 2))).await
+    };
+    match served {
         Some(Ok(response)) => {
             Begun::Response(response.map(
                 |relay| match relay.tracked.has_events() && !relay.tracked.has_output() {
@@ -101,7 +123,16 @@ pub(crate) async fn begin(
             ))
         }
         Some(Err(error)) => Begun::Failed(error),
-        None => Begun::KeepAlive(until_response(serving, format, pace)),
+        None => {
+            let content_type = match content {
+                Content::Events(_) => "text/event-stream; charset=utf-8",
+                Content::Json => "application/json",
+            };
+            Begun::KeepAlive(response::kept_alive(
+                content_type,
+                until_response(serving, content, pace),
+            ))
+        }
     }
 }
 
@@ -127,20 +158,64 @@ async fn within(serving: &mut Serving, timers: &CoarseTimers, time: Duration) ->
     .await
 }
 
-/// Keep-alive lines until an engine responds, and then its events.
-fn until_response(serving: Serving, format: StreamFormat, pace: Pace) -> Events {
+/// `None` if the working set holds the request after the longest silent wait.
+async fn unless_held(serving: &mut Serving, proxy: &Proxy, seat: SeatId) -> Option<Served> {
+    let mut time = Duration::from_millis(proxy.tracker.config.queue.max_silent_wait_ms);
+    loop {
+        if let Some(served) = within(serving, &proxy.tracker.timers, time).await {
+            return Some(served);
+        }
+        match proxy.waiting_room.wait_reason(seat) {
+            Some(WaitReason::WorkingSet) => return None,
+            Some(WaitReason::Busy | WaitReason::NoEngine) => time = HOLD_CHECK_INTERVAL,
+            None => return Some(serving.await),
+        }
+    }
+}
+
+/// Keep-alive lines until an engine responds, and then its response.
+fn until_response(serving: Serving, content: Content, pace: Pace) -> Parts {
     let parts = stream::unfold(Some((serving, pace)), move |state| async move {
         let (mut serving, pace) = state?;
         Some(match within(&mut serving, &pace.timers, pace.interval).await {
-            Some(served) => (events_of(served, format, pace).await, None),
+            Some(served) => match content {
+                Content::Events(format) => (events_of(served, format, pace).await, None),
+                Content::Json => (json_of(served).await, None),
+            },
             None => (once(KEEP_ALIVE), Some((serving, pace))),
         })
     });
     Box::pin(once(KEEP_ALIVE).chain(parts.flatten()))
 }
 
-/// A result for a client that has status 200 already.
-async fn events_of(served: Served, format: StreamFormat, pace: Pace) -> Events {
+/// A result for a client that has status 200 already, and expects JSON.
+async fn json_of(served: Served) -> Parts {
+    match served {
+        Ok(response) if !response.status().is_success() => {
+            // The request is recorded with the engine's error only if that was read.
+            start_of(*response.into_body()).await;
+        }
+        Ok(response) if is_json(&response) => return Box::pin(BodyDataStream::new(response.into_body())),
+        Ok(mut response) => response.body_mut().tracked.withhold(),
+        Err(error) if error.status.is_success() => return once(error.message.into()),
+        Err(_) => {}
+    }
+    Box::pin(stream::iter([Err(RelayError::default())]))
+}
+
+/// Whether a response means the same after whitespace, and without its headers.
+fn is_json(response: &Response<Box<Relay>>) -> bool {
+    let relay = response.body();
+    let encoding = response.headers().get(header::CONTENT_ENCODING);
+    let begins_well = match relay.first.trim_ascii_start().first() {
+        Some(first) => matches!(first, b'{' | b'['),
+        None => relay.upstream.is_some(),
+    };
+    begins_well && !relay.tracked.has_events() && encoding.is_none_or(|encoding| encoding == "identity")
+}
+
+/// A result for a client that has status 200 already, and expects events.
+async fn events_of(served: Served, format: StreamFormat, pace: Pace) -> Parts {
     let (status, body) = match served {
         Ok(response) if response.body().tracked.has_events() => {
             return until_output(response.into_body(), pace.interval, pace);
@@ -154,7 +229,7 @@ async fn events_of(served: Served, format: StreamFormat, pace: Pace) -> Events {
 
 /// An engine's events, with keep-alive lines between them from `after` until the first output. Engines announce some responses
 /// before the prefill.
-fn until_output(mut relay: Box<Relay>, after: Duration, pace: Pace) -> Events {
+fn until_output(mut relay: Box<Relay>, after: Duration, pace: Pace) -> Parts {
     let mut timer = pace.timers.start(after);
     let mut is_between_events = true;
     Box::pin(stream::poll_fn(move |cx| {
@@ -188,6 +263,6 @@ async fn start_of(body: Relay) -> Vec<u8> {
     start
 }
 
-fn once(bytes: Bytes) -> Events {
+fn once(bytes: Bytes) -> Parts {
     Box::pin(stream::iter([Ok(bytes)]))
 }

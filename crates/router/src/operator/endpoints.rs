@@ -245,6 +245,7 @@ async fn explain_request(
         method: parts.method.clone(),
         uri: parts.uri.clone(),
         headers: parts.headers.clone(),
+        is_http10: false,
         gateway: None,
         clearance: Default::default(),
         party: Default::default(),

@@ -105,6 +105,8 @@ fn with_objectives(config: &Config, mut classes: Priorities) -> QueueConfig {
         trust_headers: true,
         max_wait_ms: queue.max_wait_ms.min(max_wait_ms),
         max_silent_wait_ms: queue.max_silent_wait_ms.min(max_wait_ms),
+        // The protocol has no way to send bytes to a client before the engine responds.
+        keep_alive_without_stream: Some(false),
         ..queue.clone()
     }
 }

@@ -127,6 +127,7 @@ impl Picker {
             method,
             uri,
             headers,
+            is_http10: false,
             gateway: None,
             clearance: Default::default(),
             party: Default::default(),

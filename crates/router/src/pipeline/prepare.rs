@@ -68,6 +68,8 @@ pub(crate) struct RequestHead {
     pub uri: Uri,
     /// The client's headers.
     pub headers: HeaderMap,
+    /// Whether the client speaks HTTP/1.0, which has no chunks.
+    pub is_http10: bool,
     /// The gateway that carries the request; `None` if the router does.
     pub gateway: Option<Arc<Gateway>>,
     pub clearance: Clearance,

@@ -3,6 +3,7 @@
 pub(crate) mod claim;
 pub(crate) mod settings;
 pub(crate) mod target_headers;
+pub(crate) mod ttl;
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -3,7 +3,6 @@
 
 pub(crate) mod register;
 mod timeouts;
-mod ttl;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,11 +24,12 @@ use crate::pipeline::admit::party::Party;
 use crate::pipeline::choose::decision::{Decided, refused};
 use crate::pipeline::choose::{Chooser, Chosen, Waited, decision_span, overlap_span};
 use crate::pipeline::prepare::{ExplainOptions, Parsed, Prepared, Preparer, Received, RequestHead};
+use crate::pipeline::queue::ttl::ttl_of;
 use crate::pipeline::queue::{Place, Queue, claim, settings};
 use crate::pipeline::track::Exchange;
 use crate::pipeline::track::targets::{RequestClass, TargetedRequest};
 use crate::pipeline::track::timeliness::Timeliness;
-use register::{Register, Seat};
+use register::{Register, Seat, SeatId};
 use timeouts::Timeouts;
 
 /// Time between two looks for an engine.
@@ -92,6 +92,17 @@ enum Offered {
     Failed(Received, ApiError),
 }
 
+impl Waiting {
+    pub(crate) fn seat(&self) -> SeatId {
+        self.seat.id()
+    }
+
+    /// The longest time for which the working set may hold the request.
+    pub(crate) fn longest_hold(&self) -> Duration {
+        Duration::from_micros(self.seat.claim().max_wait.0)
+    }
+}
+
 impl WaitingRoom {
     pub(crate) fn new(preparer: Arc<Preparer>, chooser: Arc<Chooser>) -> Self {
         Self {
@@ -116,6 +127,11 @@ impl WaitingRoom {
         self.is_stopping.store(true, Ordering::Release);
     }
 
+    /// Why a request waits now; `None` if its wait is over.
+    pub(crate) fn wait_reason(&self, seat: SeatId) -> Option<WaitReason> {
+        self.register.wait_reason(seat, &self.chooser.routing)
+    }
+
     /// Prepares a new request, and chooses its workers unless it has to wait.
     pub(crate) async fn enter(
         &self,
@@ -124,11 +140,7 @@ impl WaitingRoom {
         exchange: &mut Exchange,
     ) -> Result<Entered, ApiError> {
         let waiting = |head: &RequestHead, parsed: &Parsed, pool: &str| {
-            let ttl = if head.queue(&self.chooser.config).trust_headers {
-                ttl::of(&head.headers)
-            } else {
-                None
-            };
+            let ttl = ttl_of(head.queue(&self.chooser.config), &head.headers);
             let about = (parsed.endpoint, parsed.streamed, ttl);
             (
                 about,
@@ -177,7 +189,7 @@ impl WaitingRoom {
                 exchange.journal.target(parsed.model.as_deref(), &account, None);
                 self.time(exchange, pool, &request.head, &parsed);
                 self.register.note_demand(pool);
-                let until = self.engine_due(parsed.claim, Duration::ZERO, error.clone())?;
+                let until = self.engine_due(parsed.claim, parsed.streamed, Duration::ZERO, error.clone())?;
                 let mut about = waiting(&request.head, &parsed, pool);
                 about.2.without_engine(error)?;
                 (about, Stage::NoEngine(request, until))
@@ -321,7 +333,7 @@ impl WaitingRoom {
                 (Offered::Failed(_, error), _) if error.pool.is_none() => return Err(seat.fail(error)),
                 (Offered::Failed(request, _), Some(due)) => Stage::NoEngine(request, due),
                 (Offered::Failed(request, error), None) => {
-                    let due = self.engine_due(seat.claim(), seat.waited(), error.clone());
+                    let due = self.engine_due(seat.claim(), waiting.is_streamed, seat.waited(), error.clone());
                     let due = due.map_err(|error| seat.fail(error))?;
                     seat.without_engine(error)?;
                     Stage::NoEngine(request, due)
@@ -340,13 +352,13 @@ impl WaitingRoom {
     /// Lets a request wait whose attempt has found the last engine of its pool gone. Returns whether there is one again.
     pub(crate) async fn await_engine(&self, request: &Prepared, exchange: &Exchange) -> bool {
         let pool = &request.routing.pool.name;
-        let silent = self.chooser.config.queue.max_silent_wait_ms;
         // The client may get no keep-alive meanwhile.
-        let claim = Claim {
-            max_wait: request.parsed.claim.max_wait.min(Micros::from_ms(silent)),
-            ..request.parsed.claim
-        };
-        let due = self.engine_due(claim, request.head.received.elapsed(), no_engine(pool));
+        let due = self.engine_due(
+            request.parsed.claim,
+            false,
+            request.head.received.elapsed(),
+            no_engine(pool),
+        );
         let Ok(due) = due else { return false };
         if self.chooser.routing.lock().status().has_usable_worker(pool) {
             return false;
@@ -368,9 +380,21 @@ impl WaitingRoom {
     }
 
     /// Until when a request that has `waited` waits for an engine. Fails with `error` if it doesn't.
-    fn engine_due(&self, claim: Claim, waited: Duration, error: ApiError) -> Result<Instant, ApiError> {
+    fn engine_due(
+        &self,
+        claim: Claim,
+        has_keep_alive: bool,
+        waited: Duration,
+        error: ApiError,
+    ) -> Result<Instant, ApiError> {
         let start = Micros::from_ms(self.chooser.config.queue.wait_for_engine_ms);
-        let rest = Duration::from_micros(claim.max_wait.0).saturating_sub(waited);
+        let longest = match has_keep_alive {
+            true => claim.max_wait,
+            false => claim
+                .max_wait
+                .min(Micros::from_ms(self.chooser.config.queue.max_silent_wait_ms)),
+        };
+        let rest = Duration::from_micros(longest.0).saturating_sub(waited);
         let wait = Duration::from_micros(start.0).min(rest);
         let shed_after = if claim.is_sheddable { claim.ttft_slo } else { None };
         let limits = [claim.deadline, shed_after];

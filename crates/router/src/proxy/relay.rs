@@ -12,9 +12,9 @@ use crate::pipeline::track::response::TrackedResponse;
 use crate::proxy::continuation::{Continuation, Stream};
 use crate::upstream::{EngineBody, EngineBodyError};
 
-/// A response that isn't an event stream ended early. The router closes the client's connection, so that the client
-/// notices.
-#[derive(Debug, thiserror::Error)]
+/// A response that isn't an event stream ended early, or has failed after its keep-alive. The router closes the client's
+/// connection, or resets its HTTP/2 stream, so that the client notices.
+#[derive(Debug, Default, thiserror::Error)]
 #[error("the engine's response ended early")]
 pub(crate) struct RelayError(#[source] pub(super) Option<EngineBodyError>);
 

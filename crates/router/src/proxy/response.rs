@@ -13,8 +13,8 @@ use crate::error::ApiError;
 use crate::proxy::pass_through::response::PassedResponse;
 use crate::proxy::relay::{Relay, RelayError};
 
-/// Server-sent events, among which the router writes keep-alive lines.
-pub(crate) type Events = Pin<Box<dyn futures::Stream<Item = Result<Bytes, RelayError>> + Send>>;
+/// The parts of a body, among which the router writes keep-alive lines.
+pub(crate) type Parts = Pin<Box<dyn futures::Stream<Item = Result<Bytes, RelayError>> + Send>>;
 
 /// The body of a response to a client.
 pub(crate) enum ResponseBody {
@@ -25,7 +25,7 @@ pub(crate) enum ResponseBody {
     /// The response of the router to which the request was passed through.
     Passed(Box<PassedResponse>),
     /// Keep-alive lines while the request waits, and then an engine's response.
-    Waiting(Events),
+    Waiting(Parts),
 }
 
 impl Body for ResponseBody {
@@ -39,7 +39,7 @@ impl Body for ResponseBody {
                 .map_err(|never: Infallible| match never {}),
             Self::Relay(relay) => Pin::new(relay.as_mut()).poll_frame(cx),
             Self::Passed(passed) => Pin::new(passed.as_mut()).poll_frame(cx),
-            Self::Waiting(events) => events.as_mut().poll_next(cx).map_ok(Frame::data),
+            Self::Waiting(parts) => parts.as_mut().poll_next(cx).map_ok(Frame::data),
         }
     }
 
@@ -72,12 +72,14 @@ pub(crate) fn own(status: StatusCode, content_type: &'static str, body: impl Int
     response
 }
 
-/// A stream that the router begins itself.
-pub(crate) fn events(events: Events) -> Response<ResponseBody> {
-    let mut response = own(StatusCode::OK, "text/event-stream; charset=utf-8", "");
-    *response.body_mut() = ResponseBody::Waiting(events);
+/// A response that the router begins itself, with keep-alive lines.
+pub(crate) fn kept_alive(content_type: &'static str, parts: Parts) -> Response<ResponseBody> {
+    let mut response = own(StatusCode::OK, content_type, "");
+    *response.body_mut() = ResponseBody::Waiting(parts);
     let headers = response.headers_mut();
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+    // nginx would keep the lines in its buffer.
+    headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
     response
 }
 

@@ -1,5 +1,7 @@
 //! Ordinary loads under [`Difference`]s that must not matter. The soak also runs the scenarios of all other simulations under them.
 
+mod overload;
+
 use cairn_fleet::engine_model::{ModelConfig, Timing};
 use cairn_index::Role;
 use cairn_routing::{Claim, Micros, PolicyConfig};

@@ -7,7 +7,7 @@ use super::{Parsed, Preparer, RequestHead, stored_responses};
 use crate::body::{Endpoint, Fields, ScannedBody, form};
 use crate::config::TargetsConfig;
 use crate::error::ApiError;
-use crate::pipeline::queue::claim::{claim_of, class_of_tier};
+use crate::pipeline::queue::claim::{Filler, claim_of, class_of_tier};
 
 /// SageMaker's header with the name of an adapter. On `/invocations`, engines use the value as the model's name.
 static ADAPTER_HEADER: HeaderName = HeaderName::from_static("x-amzn-sagemaker-adapter-identifier");
@@ -47,7 +47,7 @@ impl Preparer {
             (&head.headers, tier_class),
             sent,
             tenant.as_deref(),
-            fields.stream,
+            filler_of(head, fields.stream),
             body.byte_len(),
         )?;
         let parsed = Parsed {
@@ -70,6 +70,22 @@ impl Preparer {
             trial: None,
         };
         Ok((parsed, fields))
+    }
+}
+
+/// What the router can send to a request's client while the request waits.
+fn filler_of(head: &RequestHead, is_streamed: bool) -> Filler {
+    use Endpoint::{Chat, Completions, Embeddings, Generate, Messages, Other, Responses, Tokens};
+    match head.endpoint {
+        _ if is_streamed => Filler::Lines,
+        Some(Chat | Completions | Responses | Messages | Generate | Tokens) => match head.is_http10 {
+            // A broken connection would look like the end of the response.
+            true => Filler::Nothing,
+            false => Filler::Whitespace,
+        },
+        // The first two needn't respond with JSON, and the working set never holds them. SageMaker ends a call of
+        // `/invocations` after 60 s, whatever has arrived.
+        Some(Embeddings | Other) | None => Filler::Nothing,
     }
 }
 

@@ -13,7 +13,7 @@ use crate::pipeline::admit::body_memory::FREE_BYTES;
 use crate::pipeline::admit::limit::Limit;
 use crate::pipeline::admit::party::{Party, REJECTED_CLASS, UNREAD_CLASS};
 use crate::pipeline::admit::shares::Portion;
-use crate::pipeline::queue::claim::{claim_of, class_of_tier, has_fairness_id, tier_may_decide};
+use crate::pipeline::queue::claim::{Filler, claim_of, class_of_tier, has_fairness_id, tier_may_decide};
 
 impl Preparer {
     /// Counts the memory that a body's `content-length` announces, before the body is read.
@@ -78,7 +78,14 @@ impl Preparer {
         let queue = head.queue(&self.config);
         let identified = self.tenants.salt(&head.headers, None).and_then(|(_, tenant)| {
             let sources = (&head.headers, tier.and_then(|tier| class_of_tier(queue, tier)));
-            let (claim, _) = claim_of(queue, sources, TargetsConfig::default(), tenant.as_deref(), false, 0)?;
+            let (claim, _) = claim_of(
+                queue,
+                sources,
+                TargetsConfig::default(),
+                tenant.as_deref(),
+                Filler::Nothing,
+                0,
+            )?;
             Ok((claim, tenant))
         });
         let Ok((Claim { class, owner, .. }, tenant)) = identified else {

@@ -8,6 +8,7 @@ use http::{HeaderMap, Method};
 
 use crate::config::{QueueConfig, TargetsConfig, TenantConfig};
 use crate::error::ApiError;
+use crate::pipeline::queue::ttl::ttl_of;
 
 const CLASS: &str = "x-cairn-class";
 /// llm-d's headers, each with its earlier name.
@@ -110,13 +111,23 @@ pub(crate) fn class_name<'a>(
     (*priority == class).then_some(name)
 }
 
+/// What a request's response lets the router send to a client that waits.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Filler {
+    /// Lines between the events of a stream.
+    Lines,
+    /// Whitespace before JSON.
+    Whitespace,
+    Nothing,
+}
+
 /// The claim of a request whose body has `bytes`, and its own targets: those that it has `sent`, or those of its class.
 pub(crate) fn claim_of(
     config: &QueueConfig,
     sources @ (headers, _): ClassSources<'_>,
     sent: TargetsConfig,
     tenant: Option<&TenantConfig>,
-    is_streamed: bool,
+    filler: Filler,
     bytes: usize,
 ) -> Result<(Claim, TargetsConfig), ApiError> {
     let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default().trim());
@@ -188,14 +199,29 @@ pub(crate) fn claim_of(
         is_unrecognised: false,
         is_retry: false,
         waited: Micros(0),
-        max_wait: Micros::from_ms(if is_streamed {
-            config.max_wait_ms
-        } else {
-            config.max_silent_wait_ms
-        }),
+        max_wait: Micros::from_ms(config.max_wait_ms),
         bytes: bytes as u64,
     };
-    Ok((claim, own))
+    Ok((with_longest_hold(claim, config, headers, filler), own))
+}
+
+/// Limits the hold for the working set to the time for which the client can wait.
+fn with_longest_hold(claim: Claim, config: &QueueConfig, headers: &HeaderMap, filler: Filler) -> Claim {
+    let silent_wait = Micros::from_ms(config.max_silent_wait_ms);
+    match filler {
+        Filler::Lines => claim,
+        Filler::Whitespace if config.keeps_json_alive() => {
+            let timeout = timeout_of(headers).into_iter().chain(ttl_of(config, headers)).min();
+            claim.kept_alive(
+                silent_wait,
+                timeout.map(|time| Micros::from_seconds(time.as_secs_f64())),
+            )
+        }
+        Filler::Whitespace | Filler::Nothing => Claim {
+            max_wait: silent_wait,
+            ..claim
+        },
+    }
 }
 
 #[cfg(test)]
@@ -218,6 +244,43 @@ mod tests {
     }
 
     #[test]
+    fn hold_without_a_stream_lasts_while_the_client_can_wait() {
+        let ttl = "x-llm-d-inference-ttl";
+        for (settings, header, seconds) in [
+            ("", None, 3_600),
+            ("", Some((TIMEOUT[0], "600")), 450),
+            ("", Some((TIMEOUT[1], "60")), 45),
+            ("", Some((TIMEOUT[0], "5")), 45),
+            ("", Some((TIMEOUT[0], "1e15")), 3_600),
+            ("", Some((ttl, "100s")), 3_600),
+            ("trust_headers = true", Some((ttl, "100s")), 75),
+            ("deadline_ms = 120000", Some((TIMEOUT[0], "600")), 90),
+            ("max_wait_ms = 30000", None, 45),
+            ("max_silent_wait_ms = 7200000", Some((TIMEOUT[0], "600")), 7_200),
+            ("max_silent_wait_ms = 25000", None, 3_600),
+            ("max_silent_wait_ms = 5000", None, 5),
+            (
+                "max_silent_wait_ms = 5000\nkeep_alive_without_stream = true",
+                None,
+                3_600,
+            ),
+            ("keep_alive_without_stream = false", None, 45),
+            ("keep_alive_after_ms = 0\nkeep_alive_without_stream = true", None, 45),
+        ] {
+            let config: QueueConfig = toml::from_str(settings).unwrap();
+            let headers = header.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
+            let headers: HeaderMap = headers.into_iter().collect();
+            let hold_ms = |filler| {
+                let claim = claim_of(&config, (&headers, None), TargetsConfig::default(), None, filler, 0);
+                claim.unwrap().0.max_wait.0 / 1_000
+            };
+            assert_eq!(hold_ms(Filler::Whitespace), seconds * 1_000, "{settings} {header:?}");
+            assert_eq!(hold_ms(Filler::Lines), config.max_wait_ms);
+            assert_eq!(hold_ms(Filler::Nothing), config.max_silent_wait_ms);
+        }
+    }
+
+    #[test]
     fn headers_count_only_as_far_as_they_are_trusted() {
         let mut config = QueueConfig {
             classes: [("high".to_owned(), 10), ("low".to_owned(), -10)].into(),
@@ -234,7 +297,7 @@ mod tests {
                 (&headers.collect(), None),
                 TargetsConfig::default(),
                 tenant,
-                true,
+                Filler::Lines,
                 0,
             )
             .map(|(claim, _)| claim)
@@ -274,7 +337,15 @@ mod tests {
             let headers = header.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
             let headers: HeaderMap = headers.into_iter().collect();
             let sources = (&headers, class_of_tier(config, tier));
-            let (claim, _) = claim_of(config, sources, TargetsConfig::default(), tenant.as_ref(), true, 0).unwrap();
+            let (claim, _) = claim_of(
+                config,
+                sources,
+                TargetsConfig::default(),
+                tenant.as_ref(),
+                Filler::Lines,
+                0,
+            )
+            .unwrap();
             let name = class_name(config, sources, tenant.as_ref(), claim.class).map(str::to_owned);
             (claim.class, claim.ttft_slo.is_some(), name.unwrap_or_default())
         };
@@ -319,7 +390,7 @@ mod tests {
                 target_ttft_ms,
                 target_tpot_ms: None,
             };
-            let (claim, _) = claim_of(&config, (&headers, None), sent, None, true, 0).unwrap();
+            let (claim, _) = claim_of(&config, (&headers, None), sent, None, Filler::Lines, 0).unwrap();
             assert_eq!(
                 (claim.ttft_slo, claim.is_sheddable),
                 (Some(Micros::from_ms(expected.0)), expected.1)

@@ -80,6 +80,8 @@ pub(crate) struct TrackedResponse {
     /// Number of tokens that an earlier engine has generated; `None` without an earlier engine.
     carried: Option<u32>,
     rollout: Option<Arc<Rollout>>,
+    /// Whether the router has broken the client's connection instead of relaying the response.
+    is_withheld: bool,
 }
 
 impl TrackedResponse {
@@ -144,6 +146,7 @@ impl TrackedResponse {
             interruption: None,
             carried: None,
             rollout: exchange.rollout.take(),
+            is_withheld: false,
         };
         tracked.journal.answered(parsed.account.clone(), routing.prompt_tokens);
         tracked.reader.note_request(&request.body);
@@ -303,6 +306,12 @@ impl TrackedResponse {
         self.end(ExchangeEnd::Cut);
     }
 
+    /// Ends a response that the client can't get. The request has failed, but the engine isn't blamed for that.
+    pub(crate) fn withhold(&mut self) {
+        self.is_withheld = true;
+        self.end(ExchangeEnd::ClientGone);
+    }
+
     fn record(&mut self, reservation: &Reservation) {
         if self.stage == Stage::Opened
             && matches!(
@@ -333,7 +342,8 @@ impl TrackedResponse {
         };
         let cached_tokens = cached.map(|tokens| u32::try_from(tokens).unwrap_or(u32::MAX));
         observed.cached_tokens = cached_tokens;
-        let is_given_up = self.carried.is_some() && self.interruption != Some(Interruption::Continued);
+        let is_given_up =
+            self.is_withheld || (self.carried.is_some() && self.interruption != Some(Interruption::Continued));
         let ending = observed
             .ending()
             .filter(|ending| !is_given_up || ending.failure().is_some());

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cairn_routing::{Claim, IN_USE_FOR, Micros, Occupancy, QueueId, QueueLimits, Refusal, WaitReason};
+use cairn_routing::{Claim, IN_USE_FOR, Micros, Occupancy, QueueId, QueueLimits, Refusal, Status, WaitReason};
 use parking_lot::Mutex;
 
 use crate::error::ApiError;
@@ -98,6 +98,13 @@ pub(crate) struct Seat {
     pub(super) left: Left,
 }
 
+/// Identifies a seat. Numbers are used again.
+#[derive(Clone, Copy)]
+pub(crate) struct SeatId {
+    number: u64,
+    since: Instant,
+}
+
 impl Register {
     pub(super) fn new(limits: QueueLimits, metrics: &Metrics) -> Self {
         Self {
@@ -150,6 +157,18 @@ impl Register {
         (waiting, waiting > 0 || state.asked.get(pool).is_some_and(is_recent))
     }
 
+    /// Why a request waits now; `None` if its wait is over.
+    pub(crate) fn wait_reason(&self, seat: SeatId, routing: &RoutingCore) -> Option<WaitReason> {
+        let locked = routing.lock();
+        let state = self.state.lock();
+        let entry = state
+            .seats
+            .get(&seat.number)
+            .filter(|entry| entry.since == seat.since)?;
+        // A request whose turn has come may return to the queue.
+        Some(entry.reason(locked.status()).unwrap_or(WaitReason::Busy))
+    }
+
     /// The requests that wait now. Requests need both locks, so these are released after every few hundred seats.
     pub(crate) fn tallies(&self, routing: &RoutingCore) -> Tallies {
         let mut tallies = Tallies::new();
@@ -161,12 +180,7 @@ impl Register {
             let mut seats = state.seats.range(first..);
             let mut by_group: BTreeMap<(&Group, WaitReason), Tally> = BTreeMap::new();
             for (_, entry) in seats.by_ref().take(SEATS_PER_LOCK) {
-                let reason = match entry.place {
-                    Where::Entering => None,
-                    Where::Queued(id) => status.wait_reason(&entry.group.pool, id),
-                    Where::NoEngine => Some(WaitReason::NoEngine),
-                };
-                if let Some(reason) = reason {
+                if let Some(reason) = entry.reason(status) {
                     let longest = entry.since.elapsed();
                     by_group
                         .entry((&entry.group, reason))
@@ -185,6 +199,16 @@ impl Register {
     /// The longest waits that have ended since the last call.
     pub(crate) fn take_ended(&self) -> Tallies {
         std::mem::take(&mut self.state.lock().ended)
+    }
+}
+
+impl Entry {
+    fn reason(&self, status: Status<'_>) -> Option<WaitReason> {
+        match self.place {
+            Where::Entering => None,
+            Where::Queued(id) => status.wait_reason(&self.group.pool, id),
+            Where::NoEngine => Some(WaitReason::NoEngine),
+        }
     }
 }
 
@@ -224,6 +248,13 @@ fn count_down(counts: &mut HashMap<String, usize>, pool: &str) {
 }
 
 impl Seat {
+    pub(super) fn id(&self) -> SeatId {
+        SeatId {
+            number: self.number,
+            since: self.since,
+        }
+    }
+
     pub(super) fn pool(&self) -> &str {
         &self.pool
     }

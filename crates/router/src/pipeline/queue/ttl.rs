@@ -4,10 +4,17 @@ use std::time::Duration;
 
 use http::HeaderMap;
 
+use crate::config::QueueConfig;
+
 const TTL: &str = "x-llm-d-inference-ttl";
 
-/// A request's time to live (TTL) in the queue. Anything but a positive duration counts as no header.
-pub(super) fn of(headers: &HeaderMap) -> Option<Duration> {
+/// A request's time to live (TTL) in the queue, if the router trusts headers.
+pub(crate) fn ttl_of(config: &QueueConfig, headers: &HeaderMap) -> Option<Duration> {
+    if config.trust_headers { of(headers) } else { None }
+}
+
+/// Anything but a positive duration counts as no header.
+fn of(headers: &HeaderMap) -> Option<Duration> {
     go_duration(headers.get(TTL)?.to_str().ok()?.trim()).filter(|ttl| !ttl.is_zero())
 }
 

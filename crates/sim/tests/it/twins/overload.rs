@@ -1,0 +1,85 @@
+//! Agents whose conversations need several times the caches, under [`Difference`]s that must not cost them the working set.
+
+use cairn_index::Role;
+use cairn_routing::Claim;
+
+use super::{conversations, engines, scenario};
+use crate::scenario::twin::{Figures, Original};
+use crate::scenario::{Arrivals, Client, Dice, Difference, Engines, Gate, Holds, Scenario, Texts, seeds};
+use crate::world::seconds;
+
+const DIFFERENCES: [Difference; 1] = [Difference::NoStreams];
+const CACHE_TOKENS: u32 = 150_000;
+
+/// Conversations last for minutes, so a new one waits for as long.
+fn agents(engines: Vec<Engines>, users: u32, prompt: u32) -> Scenario {
+    let client = Client {
+        arrivals: Arrivals::Users {
+            count: users,
+            spread: seconds(20),
+            pause: [seconds(1), seconds(6)],
+        },
+        output: [20, 60],
+        texts: Texts::Conversations {
+            turns: 40,
+            added: [50, 200],
+            longest: 2 * prompt + 8_000,
+        },
+        ..conversations(users, [prompt; 2])
+    };
+    Scenario {
+        duration: seconds(300),
+        ..scenario(engines, vec![client])
+    }
+}
+
+fn draw(seed: u64) -> Scenario {
+    let dice = &mut Dice::new(seed);
+    let count = dice.pick(&[2, 3]);
+    let prompt = dice.pick(&[8_000, 12_000]);
+    let users = dice.pick(&[2, 3, 4]) * count as u32 * CACHE_TOKENS / prompt;
+    let all = engines(count, CACHE_TOKENS);
+    let layout = match dice.chance(0.25) {
+        true => Vec::from([Role::Prefill, Role::Decode].map(|role| Engines { role, ..all })),
+        false => vec![all],
+    };
+    let mut scenario = agents(layout, users, prompt);
+    scenario.settings.seed = seed;
+    scenario.settings.routers = dice.within(1..=2);
+    scenario
+}
+
+#[test]
+#[ignore = "slow; five minutes of overload in each run"]
+fn differences_cost_no_random_overload_its_working_set() {
+    let mut gate = Gate::default();
+    for seed in seeds("TWINS", 0..2) {
+        println!("seed {seed}");
+        let scenario = draw(seed);
+        let mut original = Original::new(&scenario);
+        for difference in DIFFERENCES {
+            if let Some(is_equal) = original.equals_twin(&[difference]) {
+                gate.record(seed, difference, Holds::ExceptForOutliers, is_equal);
+            }
+        }
+    }
+    gate.assert_applied(&DIFFERENCES);
+    gate.assert_passes();
+}
+
+/// `docs/limits.md` states this cost.
+#[test]
+#[ignore = "slow; five minutes of overload in each run"]
+fn agents_without_a_keep_alive_lose_the_working_set() {
+    let hit_rate = |max_wait| {
+        let mut scenario = agents(vec![engines(2, CACHE_TOKENS)], 75, 12_000);
+        scenario.clients[0].streamed = false;
+        scenario.clients[0].claim.max_wait = max_wait;
+        Figures::of(&scenario.run(|_, _| {}), 1).hit_rate
+    };
+    let [kept_alive, silent] = [Claim::default().max_wait, Claim::SILENT_WAIT].map(hit_rate);
+    assert!(
+        kept_alive > 0.9 && silent < kept_alive - 0.15,
+        "{kept_alive:.2} {silent:.2}"
+    );
+}
