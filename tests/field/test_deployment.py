@@ -108,8 +108,9 @@ def test_pages_lead_from_empty_hosts_to_a_clean_doctor(workstation):
 
 def follow_monitoring(workstation):
     page = Page("monitoring.md")
-    assert page.next().startswith("cairn up"), "the first block is for a local cluster"
-    assert page.next().startswith("cairn report"), "the second block is only an example"
+    assert page.next().startswith("cairn up --load"), "the first block is for a local cluster"
+    assert page.next().startswith("cairn up --data"), "the second block is for a local cluster too"
+    assert page.next().startswith("cairn report"), "the third block is only an example"
     workstation.run(f"sleep() {{ :; }}\n{page.next()}unset -f sleep")
     workstation.run(f"ln -s {tool('prometheus')} bin; sed -i s/15s/3s/ cairn-config/prometheus/prometheus.yml")
     workstation.run(f"{page.next().strip()} >prometheus.log 2>&1 &")
