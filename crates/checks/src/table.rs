@@ -294,7 +294,7 @@ checks! {
 
     Router "Requests and SLOs" {
         FailedRequests = "failed_requests" [Error] {
-            meaning: "A router's responses fail or are cut.",
+            meaning: "A router's responses fail, or break off before their end.",
             threshold: format!(
                 "At least {} responses, and {} % of all, failed in the last {}.",
                 limit::FAILED_RESPONSES_MIN, limit::FAILED_RESPONSES_PERCENT_MIN, time(limit::RESPONSES_JUDGED_FOR)
@@ -311,7 +311,8 @@ checks! {
             remedy: "Read the logs of those engines, and have the client change the request.",
         }
         Queue = "queue" [Warning, Note] {
-            meaning: "Requests wait long in the [router's queue](queue.md). This is a note if they can still meet their TTFT SLO, or are batch work.",
+            meaning: "Requests wait for a long time in the [router's queue](queue.md). This is a note if they can still meet their TTFT SLO, \
+                or are batch work.",
             threshold: format!("A request has waited for {}.", time(limit::NOTABLE_WAIT)),
             remedy: "Unless this is a burst, add engines. The finding says how many are missing.",
         }
@@ -321,7 +322,7 @@ checks! {
         }
         Headroom = "headroom" [Warning] {
             meaning: "A pool has priority classes and a TTFT SLO, but some of its workers have no agent. Lower classes can fill the KV memory \
-                of these workers.",
+                of these workers, and leave no headroom for higher classes.",
             remedy: "Run an index and agents, for example with `cairn up`.",
         }
         OtherTraffic = "other_traffic" [Warning] {
@@ -342,7 +343,8 @@ checks! {
             remedy: "Shorten the prompts, let them hit the caches, or raise the SLO.",
         }
         ModelUnfit = "model_unfit" [Note] {
-            meaning: "The [predicted times](model.md#how-well-it-fits) of a pool are far off, so choices and deadlines are imprecise.",
+            meaning: "The [predicted times](model.md#how-well-it-fits) of a pool are far off, so routers choose workers and apply deadlines \
+                imprecisely.",
             threshold: format!(
                 "Most of the last {} predictions were wrong by a factor of {}, and by more than {} ms.",
                 routing::PREDICTIONS_KEPT, routing::FAR_OFF, routing::PREDICTION_NOISE_US / 1e3
@@ -351,22 +353,23 @@ checks! {
         }
         Paused = "paused" [Note] {
             meaning: "All engines of a pool are paused, so its requests wait.",
-            remedy: "Nothing needs to change during an update of the weights. Otherwise, resume the engines or read their logs.",
+            remedy: "Nothing needs to change while the engines' weights are being updated. Otherwise, resume the engines or read their logs.",
         }
         PriorityIgnored = "priority_ignored" [Note] {
             meaning: "At `/v1/responses`, SGLang [ignores priority classes](queue.md#the-engines-priority). Only the router's queue follows them.",
             remedy: "If clients use that path, give the engines the flag that the finding names.",
         }
         MessagesPriority = "messages_priority" [Note] {
-            meaning: "At `/v1/messages`, SGLang gets priority classes only with [a variable](queue.md#the-engines-priority) that routers can't see.",
+            meaning: "At `/v1/messages`, SGLang follows priority classes only if [an environment variable](queue.md#the-engines-priority) is \
+                set. Routers can't see whether it is set.",
             remedy: "If clients use that path, start the engines with that variable.",
         }
     }
 
     Router "Sick engines" {
         HealthCheck = "health_check" [Error, Warning] {
-            meaning: "An engine [fails its health checks](failures.md#sick-engines). This is a warning if it still serves, or is a training \
-                job's new engine.",
+            meaning: "An engine [fails its health checks](failures.md#sick-engines). This is only a warning if the engine still serves \
+                requests, or if it is a new engine of a training job.",
             remedy: READ_LOG,
         }
         Frozen = "frozen" [Error] {
@@ -392,13 +395,13 @@ checks! {
         }
         Slow = "slow" [Warning] {
             meaning: "An engine is much slower than the others, so routers avoid it.",
-            threshold: format!("It takes at least {} times as long as they take for the same batch.", routing::SLOW_FROM),
+            threshold: format!("It takes at least {} times as long as the other engines for the same batch.", routing::SLOW_FROM),
             remedy: "Check the clocks and the temperature of its GPUs, and what else runs on its host.",
         }
         Overloaded = "overloaded" [Warning] {
             meaning: "An engine rejects requests because its queue is full.",
             threshold: format!("It has rejected a request in about the last {}.", micros(routing::FAULTS_REPORTED_FOR)),
-            remedy: "Raise its limit of waiting requests, or add engines.",
+            remedy: "Raise the engine's limit of waiting requests, or add engines.",
         }
         CutsResponses = "cuts_responses" [Note] {
             meaning: "An engine's responses break off.",
@@ -427,8 +430,9 @@ checks! {
 
     Router "Cache hits" {
         SaltIgnored = "salt_ignored" [Error] {
-            meaning: "Clients use a path at which the engines [ignore `cache_salt`](engines.md#cache-salts). Tenants share cached blocks there, \
-                or engines that may share a directory's folder with other weights get no such requests.",
+            meaning: "Clients use a path at which the engines [ignore `cache_salt`](engines.md#cache-salts). Tenants then share cached blocks \
+                at that path. If an engine may share a directory's folder with engines that have other weights, it gets no such \
+                requests.",
             threshold: format!("Such a request arrived in the last {}.", time(limit::IGNORED_SALT_REPORTED_FOR)),
             remedy: "Upgrade the engines, or set `ignored_salt` under the router's `[[pool]]`. In a directory, give each pool and revision a \
                 folder of its own.",
@@ -439,15 +443,18 @@ checks! {
                 "{} of its last {} cache hits differed from the prediction.",
                 routing::MISPREDICTED_FROM, Contradictions::HITS
             ),
-            remedy: "If hits are shorter, check that prefix caching is on and that no KV events are lost. If they are longer, check that the \
-                router has the engine's tokenizer, and that all caches publish KV events.",
+            remedy: "If hits are shorter than predicted, check that prefix caching is on and that no KV events are lost. If they are longer, \
+                check that the router has the engine's tokenizer, and that all caches publish KV events.",
         }
         CacheGroups = "cache_groups" [Note] {
-            meaning: "An engine has a [cache group](engines.md#cache-groups) of an unknown kind, or its hits can end inside of the pool's blocks.",
-            remedy: "In the second case, set the agents' `block_size` to a divisor of the engine's block size and of its `--prefix-match-unit`.",
+            meaning: "An engine has a [cache group](engines.md#cache-groups) of an unknown kind, or its cache hits can end in the middle of \
+                one of the pool's blocks, where routers don't see them.",
+            remedy: "If hits end in the middle of a block, set the agents' `block_size` to a divisor of the engine's block size and of its \
+                `--prefix-match-unit`.",
         }
         CacheSize = "cache_size" [Note] {
-            meaning: "An engine's KV events contradict the [size that it names](engines.md#size-of-the-cache) for its cache. Routers follow the events.",
+            meaning: "An engine's KV events contradict the [size that it reports](engines.md#size-of-the-cache) for its cache. Routers follow \
+                the events.",
             remedy: "Nothing needs to change.",
         }
         LostHitsSystemPrompt = "lost_hits_system_prompt" [Warning] {
@@ -484,14 +491,14 @@ checks! {
 
     Router "Revisions and adapters" {
         RevisionWorse = "revision_worse" [Warning, Note] {
-            meaning: "A revision is [slower or fails more often](troubleshooting.md#compare-revisions) than another. A revision that is only \
-                slower is a note, unless it replaces the faster one or makes the pool miss its SLOs.",
+            meaning: "A revision is [slower or fails more often](troubleshooting.md#compare-revisions) than another. If the revision is only \
+                slower, this is a note, unless it is replacing the faster revision or makes the pool miss its SLOs.",
             threshold: format!(
                 "It takes {} times as long for equal work. Or it fails significantly more often: at least {:.0} % of its requests, and {} times \
                 the other revision's share.",
                 limit::REVISION_SLOWER_FROM, 100.0 * limit::REVISION_FAILED_SHARE_MIN, limit::REVISION_FAILED_MULTIPLE_MIN
             ),
-            remedy: "Pause its rollout or roll it back, unless its GPUs are slower.",
+            remedy: "Pause the revision's rollout or roll it back, unless slower GPUs explain the difference.",
         }
         MixedLimits = "mixed_limits" [Note] {
             meaning: "The engines of a pool differ in `max_model_len`, so only some of them get long requests.",
@@ -508,7 +515,7 @@ checks! {
         }
         AdapterMissing = "adapter_missing" [Warning] {
             meaning: "An engine lacks an adapter, and the router can't load it there.",
-            remedy: "Correct the named cause, or unload the adapter through a router.",
+            remedy: "Correct the cause that the finding names, or unload the adapter through a router.",
         }
         AdapterSlots = "adapter_slots" [Warning] {
             meaning: "Requests wait for a free adapter slot.",
@@ -518,7 +525,8 @@ checks! {
 
     Router "P/D disaggregation" {
         NoDecodeEngine = "no_decode_engine" [Error, Warning] {
-            meaning: "A pool has only prefill engines left. vLLM's then serve whole requests, slowly, which is a warning. SGLang's serve none.",
+            meaning: "A pool has only prefill engines left. vLLM's prefill engines then serve whole requests slowly, and this is a warning. \
+                SGLang's prefill engines serve no requests, and this is an error.",
             remedy: "Start a decode engine, or end a drain.",
         }
         NoPrefillEngine = "no_prefill_engine" [Error] {
@@ -531,8 +539,8 @@ checks! {
             remedy: "Check the network cards, the firewall, and the addresses of the KV connectors.",
         }
         PathSlow = "path_slow" [Warning] {
-            meaning: "KV transfers [on some paths](disaggregation.md#failures) take much longer than usual, or as long as a prefill. The latter \
-                can be a silent failure.",
+            meaning: "KV transfers [on some paths](disaggregation.md#failures) take much longer than usual, or as long as a prefill. A \
+                transfer that takes as long as a prefill may have failed without an error.",
             threshold: bad_path(),
             remedy: "Look for failed KV loads in the decode engines' logs, and check that transfers use RDMA.",
         }
@@ -546,22 +554,23 @@ checks! {
             remedy: "Remove [`bidirectional_kv_xfer`](disaggregation.md#start-the-engines) from the decode engines' `kv_connector_extra_config`.",
         }
         NoEqualPair = "no_equal_pair" [Warning] {
-            meaning: "No prefill engine has the [revision](engines.md#revisions) of a decode engine, so no request is split.",
+            meaning: "No prefill engine has the [revision](engines.md#revisions) of a decode engine, so no request is disaggregated.",
             remedy: "Start both roles with the same revision. If their KV is compatible anyway, give them the same `revision` and \
                 `revision_only = true` in the agents' configuration.",
         }
         RevisionUnknown = "revision_unknown" [Note] {
-            meaning: "Engines exchange KV, and Cairn can't tell their revisions or their weights apart.",
+            meaning: "Engines exchange KV blocks, but Cairn can't tell whether they have the same revision and the same weights.",
             remedy: "Run a current agent for each engine, and name the weights in `revision` under `[[engine]]`, or in the Pods' label `cairn/revision`.",
         }
         DomainUnpaired = "domain_unpaired" [Warning] {
-            meaning: "A [transfer domain](disaggregation.md#transfer-domains) lacks a role, so its engines serve whole requests, or none.",
+            meaning: "A [transfer domain](disaggregation.md#transfer-domains) has only prefill engines or only decode engines. These engines \
+                then serve whole requests, or no requests at all.",
             remedy: "Start an engine of the missing role in that domain, or end a drain.",
         }
         DomainUnknown = "domain_unknown" [Warning] {
-            meaning: "Only some engines of a pool have a [transfer domain](disaggregation.md#transfer-domains). The KV of the others may move to \
-                any domain.",
-            remedy: "Set `transfer_domain` in their `[[engine]]`, or label their Pods or nodes.",
+            meaning: "Only some engines of a pool have a [transfer domain](disaggregation.md#transfer-domains). The other engines may exchange \
+                KV blocks with any domain.",
+            remedy: "Set `transfer_domain` under `[[engine]]` for the engines that have no domain, or label their Pods or nodes.",
         }
     }
 
