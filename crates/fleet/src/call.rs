@@ -194,6 +194,8 @@ pub struct Call {
     pub new_tokens: u32,
     /// Prompt tokens that the prefill engine really found in caches; set when that engine is done.
     pub cached: Option<CachedTokens>,
+    /// The part of the cached tokens that came from a peer.
+    pub fetched: Option<FetchedBlocks>,
     /// When the first output token was generated. Without a stream, neither router nor client see that.
     pub first_token: Option<Micros>,
     /// Output tokens so far.
@@ -205,7 +207,18 @@ pub struct Call {
     /// Unique among all attempts. The lower 32 bits are the call's id.
     pub(crate) job: u64,
     pub(crate) fetch: Option<Fetch>,
+    /// The rank that the attempt names as the source of a peer fetch.
+    pub(crate) peer: Option<usize>,
     pub(crate) siblings: crate::world::sequences::Siblings,
+}
+
+/// The result of a peer fetch.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct FetchedBlocks {
+    /// The rank that sent the blocks.
+    pub source: usize,
+    /// The tokens in the blocks.
+    pub tokens: u32,
 }
 
 impl Call {

@@ -31,6 +31,7 @@ mod cpu_tier;
 mod events;
 pub mod hash;
 mod loads;
+mod peer_fetch;
 mod pool;
 mod prefill_hold;
 mod profile;
@@ -46,7 +47,7 @@ use std::collections::VecDeque;
 
 pub use config::{CpuStorePolicy, CpuTierConfig, InvalidModel, ModelConfig};
 pub use events::{
-    CacheEvent, CachedTokens, EventBatch, Finish, FinishReason, Medium, Output, StepOutcome, TransferStart,
+    CacheEvent, CachedTokens, EventBatch, FetchStart, Finish, FinishReason, Medium, Output, StepOutcome, TransferStart,
 };
 pub use hash::EngineHash;
 pub use pool::{BlockId, BlockPool};
@@ -223,7 +224,7 @@ impl EngineModel {
         match sequence.phase {
             Phase::Waiting | Phase::Loaded => self.waiting.retain(|other| *other != id),
             Phase::Running => self.running.retain(|other| *other != id),
-            Phase::LoadingHost(_) | Phase::LoadingRemote => {
+            Phase::Fetching | Phase::LoadingHost(_) | Phase::LoadingRemote => {
                 self.loading.retain(|other| *other != id);
                 self.unpin_loaded(&sequence);
             }
@@ -454,7 +455,7 @@ impl EngineModel {
             .iter()
             .filter_map(|id| match self.sequences.get(&id.0)?.phase {
                 Phase::LoadingHost(at) => Some(at),
-                Phase::Waiting | Phase::LoadingRemote | Phase::Loaded | Phase::Running => None,
+                Phase::Waiting | Phase::Fetching | Phase::LoadingRemote | Phase::Loaded | Phase::Running => None,
             });
         times.min()
     }

@@ -100,13 +100,15 @@ impl Group {
         let wanted = step_together(&mut ranks[self.ranks.clone()], now.since(self.lost), &mut self.outcomes);
         self.wanted = wanted.map(|at| at.plus(self.lost));
         for (rank, outcome) in self.ranks.clone().zip(&mut self.outcomes) {
-            if outcome.batches.is_empty() && outcome.outputs.is_empty() && outcome.transfers.is_empty() {
+            let starts_nothing = outcome.transfers.is_empty() && outcome.fetches.is_empty();
+            if outcome.batches.is_empty() && outcome.outputs.is_empty() && starts_nothing {
                 continue;
             }
             let batches = outcome.batches.iter_mut().map(|batch| &mut batch.at);
             let outputs = outcome.outputs.iter_mut().map(|output| &mut output.at);
             let transfers = outcome.transfers.iter_mut().map(|transfer| &mut transfer.at);
-            for at in batches.chain(outputs).chain(transfers) {
+            let fetches = outcome.fetches.iter_mut().map(|fetch| &mut fetch.at);
+            for at in batches.chain(outputs).chain(transfers).chain(fetches) {
                 *at = at.plus(self.lost);
             }
             outcomes.push_back((rank, std::mem::take(outcome)));

@@ -25,11 +25,11 @@ mod timeline;
 mod view;
 mod world;
 
-pub use call::{Call, Outcome, POOL, Request, State, Text, keys};
+pub use call::{Call, FetchedBlocks, Outcome, POOL, Request, State, Text, keys};
 pub use engine::{Engine, Report};
 pub use group::Group;
 pub use network::{Link, Network};
 pub use router::{Occasion, Router, Step, Work};
-pub use settings::{Caches, Settings, SplitRule};
+pub use settings::{Caches, PeerSettings, Settings, SplitRule};
 pub use timeline::Timeline;
 pub use world::{Choices, Errand, TICK, World};

@@ -62,8 +62,8 @@ pub struct Caches {
     pub index_lag: Micros,
     /// With a value of N, every Nth batch of KV events is lost for good; 0 for no loss.
     pub lost_one_in: u64,
-    /// Whether an engine can fetch blocks from the GPU cache of a peer.
-    pub peer_fetch: bool,
+    /// `None` unless engines with a CPU tier can fetch blocks from each other's tiers.
+    pub peer_fetch: Option<PeerSettings>,
     /// Capacity of a store that all engines share, in blocks; `None` if there is none.
     pub shared_blocks: Option<u64>,
     /// Capacity of the tier that the engines of a host share, in blocks; `None` if there is none.
@@ -77,12 +77,21 @@ impl Default for Caches {
         Self {
             index_lag: Micros::from_ms(30),
             lost_one_in: 0,
-            peer_fetch: false,
+            peer_fetch: None,
             shared_blocks: None,
             host_blocks: None,
             engines_per_host: 1,
         }
     }
+}
+
+/// How engines fetch blocks from each other.
+#[derive(Clone, Copy, Debug)]
+pub struct PeerSettings {
+    /// Seconds for which a token occupies the links of both ranks.
+    pub token_s: f64,
+    /// Whether routers choose by each engine's own caches, and then name any peer that has more, as llm-d does.
+    pub after_routing: bool,
 }
 
 /// Which requests a fleet with prefill engines splits: a prefill engine computes the prompt, a decode engine generates

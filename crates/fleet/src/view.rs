@@ -64,10 +64,9 @@ impl CacheView {
         self.apply_store(SHARED, changes);
     }
 
-    /// Applies changes of a tier that several engines share. The tier takes the place of the first engine's host
-    /// memory.
+    /// Applies changes of a tier that several engines share.
     pub(crate) fn apply_host_tier(&mut self, first_engine: usize, changes: &[StoreChange]) {
-        self.apply_store(holder(first_engine, Medium::Cpu), changes);
+        self.apply_store(host_holder(first_engine), changes);
     }
 
     fn apply_store(&mut self, store: HolderId, changes: &[StoreChange]) {
@@ -85,8 +84,11 @@ impl CacheView {
         }
     }
 
-    /// Adds an engine as two holders: the GPU cache and the host memory.
-    pub(crate) fn add_engine(&mut self, engine: usize) {
+    /// Adds an engine as holders: the GPU cache, the host memory, and a tier that the engine may share with the next ones.
+    pub(crate) fn add_engine(&mut self, engine: usize, has_host_tier: bool) {
+        if has_host_tier {
+            self.view.add_holder(host_holder(engine));
+        }
         self.view.add_holder(holder(engine, Medium::Gpu));
         self.view.add_holder(holder(engine, Medium::Cpu));
     }
@@ -107,6 +109,14 @@ impl CacheView {
     /// Number of leading blocks that an engine has in one medium, as of the last [`CacheView::match_prefix`].
     pub(crate) fn depth(&self, engine: usize, medium: Medium) -> u32 {
         self.depths.get(holder(engine, medium).0 as usize).copied().unwrap_or(0)
+    }
+
+    /// Like [`CacheView::depth`], for the tier of the host with this first engine.
+    pub(crate) fn host_depth(&self, first_engine: usize) -> u32 {
+        self.depths
+            .get(host_holder(first_engine).0 as usize)
+            .copied()
+            .unwrap_or(0)
     }
 
     fn stored(
@@ -192,7 +202,12 @@ const SHARED: HolderId = HolderId(0);
 
 /// Holder id of an engine's medium.
 fn holder(engine: usize, medium: Medium) -> HolderId {
-    HolderId((2 * engine + slot(medium)) as u32 + 1)
+    HolderId((3 * engine + slot(medium)) as u32 + 1)
+}
+
+/// Holder id of the tier of the host with this first engine.
+fn host_holder(first_engine: usize) -> HolderId {
+    HolderId(3 * first_engine as u32 + 3)
 }
 
 /// Index of a medium in a [`Mirror`].

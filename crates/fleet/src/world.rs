@@ -10,6 +10,7 @@ mod control_plane;
 mod decisions;
 mod hidden_ranks;
 mod monitoring;
+mod peers;
 pub(crate) mod sequences;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -95,6 +96,8 @@ enum Event {
     ViewUpdate,
     /// The KV transfer for this attempt has finished.
     TransferDone { job: u64, succeeded: bool },
+    /// The peer fetch of this attempt has ended, and the reader has this number of leading blocks.
+    FetchDone { job: u64, blocks: u32 },
     /// Agents report to the routers.
     Reports,
     /// Routers exchange their frames.
@@ -137,7 +140,7 @@ impl World {
             numbers: Numbers::default(),
             groups: Vec::new(),
             outcomes: VecDeque::new(),
-            tiers: Tiers::new(settings.caches),
+            tiers: Tiers::new(settings.caches, settings.routers),
             free_calls: Vec::new(),
             free_engines: Vec::new(),
             may_split: false,
@@ -268,6 +271,7 @@ impl World {
             }
             Event::ViewUpdate => self.update_view(),
             Event::TransferDone { job, succeeded } => self.end_transfer(job, succeeded),
+            Event::FetchDone { job, blocks } => self.end_fetch(job, blocks),
             Event::Reports => self.report(),
             Event::Frames => self.exchange_frames(),
             Event::EarlyFrame(router) => self.send_early_frame(router),

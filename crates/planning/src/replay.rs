@@ -18,6 +18,7 @@ mod model;
 mod need;
 mod network;
 mod past;
+mod peers;
 mod plan;
 mod point;
 mod policies;

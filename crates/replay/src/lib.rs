@@ -34,7 +34,7 @@ pub use latency::{Latency, time_per_output_token};
 pub use load::{Load, Period};
 pub use options::{ENGINES_MAX, InvalidOptions, Model, Options, ROUTERS_MAX, Scenario, reference_timing};
 pub use recorded_fleet::{Doubt, DoubtCode, RecordedFleet, RecordedRouting};
-pub use report::{Difference, Goodput, Report, Response, Run, Window};
+pub use report::{Difference, Goodput, PeerFetches, Report, Response, Run, Window};
 pub use run::{
     Conversations, InvalidRehearsal, Rehearsal, ReplayError, SpareBatch, rehearse, run, run_until, spare_batch,
 };

@@ -158,8 +158,13 @@ pub struct Options {
     pub scenario: Scenario,
     /// Length of a reporting window.
     pub window: Micros,
-    /// Whether engines can fetch blocks from each other.
+    /// Whether engines can fetch blocks from each other's CPU tiers. An engine without a tier of its own gets one of the
+    /// size of its GPU cache.
     pub peer_fetch: bool,
+    /// Seconds that a token of a peer fetch takes on the links of both ranks.
+    pub peer_token_s: f64,
+    /// Whether routers choose by each engine's own caches, and then name any peer that has more, as llm-d does.
+    pub fetches_after_routing: bool,
     /// Capacity of a shared KV store, in tokens; 0 for none. Every engine can read the store, and every block that an
     /// engine stores is written there.
     pub shared_tokens: u64,
@@ -236,6 +241,8 @@ impl Default for Options {
             scenario: Scenario::Steady,
             window: Micros(60_000_000),
             peer_fetch: false,
+            peer_token_s: constants::LLAMA_70B_KV_BYTES / constants::PEER_BYTES_PER_S,
+            fetches_after_routing: false,
             shared_tokens: 0,
             prefill: 0,
             prefill_max_num_seqs: None,
@@ -409,6 +416,20 @@ impl Options {
         (tokens > 0 && self.engines_per_host > 1).then_some(tokens)
     }
 
+    /// Capacity of each rank's own host-memory tier, in KV tokens. Peer fetch needs one.
+    fn own_tier_tokens(&self) -> Option<u64> {
+        match self.has_own_tier() {
+            true => Some(self.cpu_tokens),
+            false => self.peer_fetch.then_some(self.capacity_tokens),
+        }
+    }
+
+    /// Whether `cpu_tokens` gives each rank a tier of its own.
+    #[must_use]
+    pub fn has_own_tier(&self) -> bool {
+        self.cpu_tokens > 0 && self.engines_per_host == 1
+    }
+
     /// Time from an engine's start to the first request.
     #[must_use]
     pub fn engine_start(&self) -> Micros {
@@ -439,10 +460,8 @@ impl Options {
             gpu_blocks: blocks,
             max_model_len: longest.max(2),
             max_num_seqs: self.max_num_seqs,
-            cpu: (self.cpu_tokens > 0 && self.engines_per_host == 1).then(|| CpuTierConfig {
-                blocks: (self.cpu_tokens / u64::from(self.block_size))
-                    .try_into()
-                    .unwrap_or(u32::MAX),
+            cpu: self.own_tier_tokens().map(|tokens| CpuTierConfig {
+                blocks: (tokens / u64::from(self.block_size)).try_into().unwrap_or(u32::MAX),
                 store: CpuStorePolicy::default(),
             }),
             timing: self.default_timing(),

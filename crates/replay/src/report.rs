@@ -38,6 +38,15 @@ pub struct Goodput {
     pub rps: f64,
 }
 
+/// What engines have fetched from each other.
+#[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
+pub struct PeerFetches {
+    /// Share of the served requests that got blocks from a peer.
+    pub request_share: f64,
+    /// Share of all prompt tokens that came from a peer.
+    pub token_share: f64,
+}
+
 /// Results of one policy with one random seed.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Run {
@@ -56,6 +65,9 @@ pub struct Run {
     pub oracle_fraction: f64,
     /// Share of prompt tokens that were fetched from host memory, another engine or the shared store.
     pub fetched: f64,
+    /// `None` without peer fetch.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub peer_fetches: Option<PeerFetches>,
     /// Share of disaggregated requests: one engine computed the prompt, another generated the output.
     pub split_share: f64,
     /// Share of prompt tokens that the routers predicted to be cached.
@@ -201,6 +213,14 @@ impl Report {
             let mut remark = String::new();
             if splits {
                 let _ = write!(remark, "  {:.1} % disaggregated", mean(&|r| r.split_share * 100.0));
+            }
+            if runs.iter().any(|run| run.peer_fetches.is_some()) {
+                let percent = |of: fn(PeerFetches) -> f64| mean(&|r| 100.0 * r.peer_fetches.map_or(0.0, of));
+                let (requests, tokens) = (percent(|f| f.request_share), percent(|f| f.token_share));
+                let _ = write!(
+                    remark,
+                    "  peer fetch: {requests:.1} % of requests, {tokens:.1} % of tokens"
+                );
             }
             if runs.iter().any(|run| run.refused > 0) {
                 let _ = write!(remark, "  {:.0} refused", mean(&|r| r.refused as f64));

@@ -19,7 +19,7 @@ use std::num::NonZeroU32;
 use std::ops::ControlFlow;
 
 use cairn_fleet::engine_model::{InvalidModel, Micros};
-use cairn_fleet::{Caches, Outcome, Settings, World};
+use cairn_fleet::{Caches, Outcome, PeerSettings, Settings, World};
 use cairn_routing::{Failure, PolicyConfig, PolicyError, QueueLimits, Targets, WorkerFacts};
 
 use crate::engine_kinds::Member;
@@ -126,7 +126,10 @@ fn settings(trace: &Trace, options: &Options, policy: &PolicyConfig, seed: u64) 
             } else {
                 0
             },
-            peer_fetch: options.peer_fetch,
+            peer_fetch: options.peer_fetch.then_some(PeerSettings {
+                token_s: options.peer_token_s,
+                after_routing: options.fetches_after_routing,
+            }),
             shared_blocks: (options.shared_tokens > 0).then(|| blocks(options.shared_tokens)),
             host_blocks: options.host_tier_tokens().map(blocks),
             engines_per_host: options.ranks_per_host() as usize,
@@ -375,7 +378,7 @@ impl<'a> Simulation<'a> {
             facts.lockstep &= options.lockstep_known;
             facts.max_num_seqs = if names_slots { config.max_num_seqs } else { 0 };
             facts.capacity_tokens = u64::from(config.gpu_blocks - 1) * u64::from(config.block_size);
-            facts.has_tier = options.cpu_tokens > 0 || options.shared_tokens > 0;
+            facts.has_tier = options.cpu_tokens > 0 || options.shared_tokens > 0 || options.peer_fetch;
         });
         if options.networks_known {
             // Routers never pair engines of different revisions.

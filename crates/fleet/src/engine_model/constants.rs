@@ -56,6 +56,9 @@ pub const HOST_LINK_BYTES_PER_S: f64 = 20e9;
 pub const HOST_LOAD_BASE_S: f64 = 0.001;
 /// Bandwidth of GPU-to-GPU transfers between hosts in bytes/s: one 400 Gb/s RDMA port at about 80 %.
 pub const TRANSFER_BYTES_PER_S: f64 = 40e9;
+/// Bandwidth of a peer fetch between two CPU tiers in bytes/s: half of that port. A rank's fetches use one port,
+/// however many GPUs the rank has.
+pub const PEER_BYTES_PER_S: f64 = 20e9;
 /// Latency of a transfer between engines in seconds: handshake and exchange of descriptors.
 pub const TRANSFER_BASE_S: f64 = 0.003;
 

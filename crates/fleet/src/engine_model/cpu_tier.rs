@@ -30,6 +30,19 @@ pub(crate) struct Content {
     pub(crate) adapter: Option<Arc<str>>,
 }
 
+impl Content {
+    fn into_event(self) -> CacheEvent {
+        CacheEvent::Stored {
+            hashes: self.earlier.into_iter().chain([self.hash]).collect(),
+            parent: self.parent,
+            tokens: self.tokens,
+            medium: Medium::Cpu,
+            adapter: self.adapter,
+            salt: None,
+        }
+    }
+}
+
 struct Entry {
     earlier: Vec<EngineHash>,
     parent: Option<EngineHash>,
@@ -177,10 +190,31 @@ impl CpuTier {
     /// Carries out the stores that the previous step queued, and returns how many blocks were added.
     pub(crate) fn apply_pending(&mut self, events: &mut Vec<CacheEvent>) -> usize {
         let pending = std::mem::take(&mut self.pending);
+        let mut stored = self.apply(pending, events);
+        // Real engines report completions in no fixed order. Sorting by hash is as arbitrary, but repeatable.
+        stored.sort_by_key(|content| content.hash);
+        let count = stored.len();
+        events.extend(stored.into_iter().map(Content::into_event));
+        count
+    }
+
+    /// Makes room for the consecutive chunks of a fetch, which then are the most recently used ones.
+    pub(crate) fn promote(&mut self, contents: impl Iterator<Item = Content>, events: &mut Vec<CacheEvent>) {
+        let mut offers = Vec::from_iter(contents.map(Offer::from));
+        if let Some(first) = offers.first_mut() {
+            // Otherwise the chunks would inherit the age of an earlier request.
+            first.parent = None;
+        }
+        let stored = self.apply(offers, events);
+        events.extend(stored.into_iter().map(Content::into_event));
+    }
+
+    /// Publishes the evictions that the offers cause, and returns the added chunks.
+    fn apply(&mut self, offers: Vec<Offer>, events: &mut Vec<CacheEvent>) -> Vec<Content> {
         let mut stored: Vec<Content> = Vec::new();
         let mut removed = Vec::new();
         let mut previous = None;
-        for offer in pending {
+        for offer in offers {
             let rank = self.rank_of(&offer, previous);
             previous = Some((offer.hash, rank));
             if let Some(entry) = self.entries.get_mut(&offer.hash) {
@@ -219,18 +253,7 @@ impl CpuTier {
                 medium: Medium::Cpu,
             });
         }
-        // Real engines report completions in no fixed order. Sorting by hash is as arbitrary, but repeatable.
-        stored.sort_by_key(|content| content.hash);
-        let count = stored.len();
-        events.extend(stored.into_iter().map(|content| CacheEvent::Stored {
-            hashes: content.earlier.into_iter().chain([content.hash]).collect(),
-            parent: content.parent,
-            tokens: content.tokens,
-            medium: Medium::Cpu,
-            adapter: content.adapter,
-            salt: None,
-        }));
-        count
+        stored
     }
 
     /// Protects a chunk that a request loads. The loaded chunks are offered when they reach the GPU.

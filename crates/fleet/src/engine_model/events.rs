@@ -149,6 +149,17 @@ pub struct TransferStart {
     pub span: Micros,
 }
 
+/// A peer fetch that the driver has to carry out. The driver reports the result with `fetch_done`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct FetchStart {
+    /// Id of the request.
+    pub id: RequestId,
+    /// Time at which the scheduler looked at the request.
+    pub at: Micros,
+    /// Number of leading blocks that the engine has itself.
+    pub first: usize,
+}
+
 /// Everything that happened up to the time of the call.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct StepOutcome {
@@ -158,6 +169,8 @@ pub struct StepOutcome {
     pub outputs: Vec<Output>,
     /// Transfers to start.
     pub transfers: Vec<TransferStart>,
+    /// Peer fetches to start.
+    pub fetches: Vec<FetchStart>,
     /// Latest time for the next call of `step`; `None` if the engine is idle.
     pub next_wakeup: Option<Micros>,
 }

@@ -69,7 +69,7 @@ impl EngineModel {
     fn tokens_left(&self, sequence: &Sequence) -> usize {
         match sequence.phase {
             Phase::Waiting => sequence.len - self.gpu_hits(sequence) * self.config.block_size as usize,
-            Phase::LoadingHost(_) | Phase::LoadingRemote | Phase::Loaded | Phase::Running => {
+            Phase::Fetching | Phase::LoadingHost(_) | Phase::LoadingRemote | Phase::Loaded | Phase::Running => {
                 sequence.len - sequence.computed
             }
         }

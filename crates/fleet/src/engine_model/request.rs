@@ -88,6 +88,8 @@ pub struct Request {
     pub salt: Option<Arc<str>>,
     /// Number of leading prompt tokens whose KV another engine provides; 0 for none.
     pub remote_tokens: u32,
+    /// Whether the request names a peer to fetch blocks from.
+    pub names_peer: bool,
     /// Whether to hold the blocks after the request ends, for a decode engine to pull.
     pub hold: bool,
 }
@@ -105,6 +107,7 @@ impl Request {
             adapter: None,
             salt: None,
             remote_tokens: 0,
+            names_peer: false,
             hold: false,
         }
     }
@@ -133,6 +136,8 @@ impl Request {
 pub(crate) enum Phase {
     /// In the waiting queue, nothing allocated.
     Waiting,
+    /// Nothing is allocated, and a peer sends KV to host memory until the driver reports the end.
+    Fetching,
     /// Blocks are allocated, and KV is loaded from host memory until the given time.
     LoadingHost(Micros),
     /// Blocks are allocated, and KV is transferred from another engine until the driver reports the end.
@@ -158,6 +163,7 @@ pub(crate) struct Sequence {
     pub(crate) adapter: Option<Arc<str>>,
     pub(crate) salt: Option<Arc<str>>,
     pub(crate) remote_tokens: u32,
+    pub(crate) names_peer: bool,
     pub(crate) hold: bool,
     pub(crate) phase: Phase,
     /// One hash for each full block of prompt and output.
@@ -208,6 +214,7 @@ impl Sequence {
             adapter: request.adapter,
             salt: request.salt,
             remote_tokens: request.remote_tokens,
+            names_peer: request.names_peer,
             hold: request.hold,
             phase: Phase::Waiting,
             hashes,

@@ -200,6 +200,12 @@ impl EngineModel {
         if sequence.arrived > start || (plan.holds && sequence.needs_prefill()) {
             return Admission::Blocked;
         }
+        if sequence.names_peer {
+            return match self.start_fetch(id, start, out) {
+                true => Admission::Loading,
+                false => self.admit(id, start, plan, out),
+            };
+        }
         if sequence.phase == Phase::Waiting {
             let hits = self.gpu_hits(sequence);
             let external = self.external_tokens(sequence, hits);

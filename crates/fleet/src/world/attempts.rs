@@ -32,6 +32,7 @@ impl World {
         call.job = u64::from(self.numbers.attempt) << 32 | id as u64;
         (call.cached, call.first_token, call.generated, call.fetch) = (None, None, 0, None);
         call.output_steps = 0;
+        call.fetched = None;
         call.siblings = Siblings::default();
     }
 
@@ -65,6 +66,7 @@ impl World {
             hashes: request.keys.iter().map(|key| EngineHash(key.0)).collect(),
             answer_hashes: request.answer_keys.iter().map(|key| EngineHash(key.0)).collect(),
         };
+        call.peer = fetch.peer;
         let remote_tokens = if call.cached.is_some() {
             call.fetch = None;
             request.tokens
@@ -89,6 +91,7 @@ impl World {
         engine_model::Request {
             adapter: (!request.adapter.is_empty()).then(|| request.adapter.as_str().into()),
             remote_tokens,
+            names_peer: call.peer.is_some(),
             hold,
             ..plain
         }
@@ -112,6 +115,9 @@ impl World {
                 };
                 let (span, succeeded) = (Micros((span.0 as f64 * factor.unwrap_or(1.0)) as u64), factor.is_some());
                 self.schedule(transfer.at.plus(span), Event::TransferDone { job, succeeded });
+            }
+            for fetch in outcome.fetches {
+                self.start_fetch(engine, fetch);
             }
             for output in outcome.outputs {
                 self.on_output(engine, output);

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use cairn_index::WorkerId;
 use cairn_routing::{Decision, Micros, Reuse, WorkerEvent};
 
+use super::peers::Peers;
 use super::{Errand, Event, World};
 use crate::engine_model::{CacheEvent, EngineHash, Medium, Timing};
 use crate::store::{SharedStore, StoreChange};
@@ -15,15 +16,14 @@ use crate::{Caches, Engine, Request};
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Fetch {
     host_end: u32,
-    /// Another engine, if `peer_end` isn't 0.
-    peer: usize,
-    peer_end: u32,
+    /// The rank that the request names for a peer fetch, which comes before all other loads.
+    pub(super) peer: Option<usize>,
     shared_end: u32,
 }
 
 impl Fetch {
     pub(super) fn end(self) -> u32 {
-        self.host_end.max(self.peer_end).max(self.shared_end)
+        self.host_end.max(self.shared_end)
     }
 
     /// The same fetch, with at least `tokens` in the host's tier.
@@ -34,23 +34,16 @@ impl Fetch {
         }
     }
 
-    pub(super) fn has_source(self) -> bool {
-        self.end() > 0
-    }
-
     /// The time that the last `tokens` take. Each source provides what the nearer sources lack.
     pub(super) fn duration(self, tokens: u32, timing: &Timing) -> Micros {
         let had = self.end().saturating_sub(tokens);
         let of_host = self.host_end.saturating_sub(had);
-        let of_peer = self.peer_end.saturating_sub(had.max(self.host_end));
-        let of_store = tokens.saturating_sub(of_host + of_peer);
+        let of_store = tokens.saturating_sub(of_host);
         let time = |tokens: u32, load: fn(&Timing, u64) -> Micros| match tokens {
             0 => Micros(0),
             tokens => load(timing, tokens.into()),
         };
-        time(of_host, Timing::host_load)
-            .plus(time(of_peer, Timing::transfer))
-            .plus(time(of_store, Timing::shared_load))
+        time(of_host, Timing::host_load).plus(time(of_store, Timing::shared_load))
     }
 }
 
@@ -72,13 +65,15 @@ pub(super) struct Tiers {
     published: VecDeque<(Micros, Published)>,
     batches: u64,
     pub(super) view: CacheView,
+    /// `None` without peer fetch.
+    pub(super) peers: Option<Peers>,
     /// The results of the latest [`Tiers::look_up`]: what each engine could reuse, and the best sources for the others.
     reuse: Vec<(WorkerId, Reuse)>,
     sources: Fetch,
 }
 
 impl Tiers {
-    pub(super) fn new(settings: Caches) -> Self {
+    pub(super) fn new(settings: Caches, routers: usize) -> Self {
         Self {
             settings,
             shared: settings.shared_blocks.map(SharedStore::new),
@@ -86,13 +81,14 @@ impl Tiers {
             published: VecDeque::new(),
             batches: 0,
             view: CacheView::new(settings.shared_blocks.is_some()),
+            peers: settings.peer_fetch.map(|peers| Peers::new(peers, routers)),
             reuse: Vec::new(),
             sources: Fetch::default(),
         }
     }
 
     pub(super) fn add_engine(&mut self, engine: usize) {
-        self.view.add_engine(engine);
+        self.view.add_engine(engine, self.settings.host_blocks.is_some());
         self.reuse.push((WorkerId(engine as u32), Reuse::default()));
         if engine.is_multiple_of(self.settings.engines_per_host) {
             self.hosts.extend(self.settings.host_blocks.map(SharedStore::new));
@@ -100,27 +96,29 @@ impl Tiers {
     }
 
     /// Finds what the view says about a prompt with blocks of `size` tokens.
-    pub(super) fn look_up(&mut self, request: &Request, size: u32) {
+    pub(super) fn look_up(&mut self, (router, request): (usize, &Request), engines: &[Engine], size: u32) {
         self.view.match_prefix(&request.keys);
         let most = request.tokens.saturating_sub(1) / size * size;
-        let mut sources = Fetch {
-            shared_end: (self.view.shared_depth() * size).min(most),
+        let shared_end = (self.view.shared_depth() * size).min(most);
+        let per_host = self.settings.engines_per_host;
+        for (engine, (_, reuse)) in self.reuse.iter_mut().enumerate() {
+            let gpu = (self.view.depth(engine, Medium::Gpu) * size).min(most);
+            let on_host = self.view.host_depth(engine - engine % per_host);
+            let in_tier = (self.view.depth(engine, Medium::Cpu).max(on_host) * size).min(most);
+            *reuse = Reuse {
+                gpu,
+                cpu: in_tier.saturating_sub(gpu),
+                peer: 0,
+                shared: shared_end.saturating_sub(gpu.max(in_tier)),
+            };
+        }
+        if let Some(peers) = &mut self.peers {
+            peers.look_up((router, request), &self.view, engines, &mut self.reuse);
+        }
+        self.sources = Fetch {
+            shared_end,
             ..Fetch::default()
         };
-        let per_tier = self.settings.host_blocks.map_or(1, |_| self.settings.engines_per_host);
-        for (engine, (_, reuse)) in self.reuse.iter_mut().enumerate() {
-            reuse.gpu = (self.view.depth(engine, Medium::Gpu) * size).min(most);
-            let in_tier = (self.view.depth(engine - engine % per_tier, Medium::Cpu) * size).min(most);
-            reuse.cpu = in_tier.saturating_sub(reuse.gpu);
-            if self.settings.peer_fetch && reuse.gpu > sources.peer_end {
-                (sources.peer, sources.peer_end) = (engine, reuse.gpu);
-            }
-        }
-        for (_, reuse) in &mut self.reuse {
-            reuse.peer = sources.peer_end.saturating_sub(reuse.gpu + reuse.cpu);
-            reuse.shared = sources.shared_end.saturating_sub(reuse.gpu + reuse.cpu + reuse.peer);
-        }
-        self.sources = sources;
     }
 
     /// Each engine's reusable tokens of the prompt that was last looked up.
@@ -134,16 +132,19 @@ impl Tiers {
         request.tokens - reuse.gpu - reuse.cpu
     }
 
-    /// The fetch that a router's decision about the last looked-up prompt requests of `engine`.
-    pub(super) fn fetch_of(&self, decision: &Decision, engine: usize) -> Fetch {
-        let (sources, fetches) = (self.sources, decision.terms.fetch_us > 0);
-        let uses_peer = fetches && decision.predicted.peer > 0 && sources.peer != engine;
-        let uses_store = fetches && decision.predicted.shared > 0;
-        Fetch {
-            peer_end: if uses_peer { sources.peer_end } else { 0 },
-            shared_end: if uses_store { sources.shared_end } else { 0 },
-            ..sources
-        }
+    /// The fetch that a router's decision about the last looked-up prompt requests of `reader`, and the tokens that the
+    /// router expects to be cached.
+    pub(super) fn fetch_of(&mut self, router: usize, decision: &Decision, reader: &Engine) -> (Fetch, u32) {
+        let predicted = decision.predicted;
+        let uses_store = decision.terms.fetch_us > 0 && predicted.shared > 0;
+        let of_peer = (self.peers.as_mut()).and_then(|peers| peers.request(router, decision, reader));
+        let fetch = Fetch {
+            peer: of_peer.map(|(source, _)| source),
+            shared_end: if uses_store { self.sources.shared_end } else { 0 },
+            ..self.sources
+        };
+        let own = predicted.gpu + predicted.cpu + if uses_store { predicted.shared } else { 0 };
+        (fetch, of_peer.map_or(own, |(_, tokens)| tokens))
     }
 
     /// Limits a fetch to what the sources have now. An engine always looks into the host's tier.
@@ -159,12 +160,10 @@ impl Tiers {
             store.touch(hashes);
             store.cached_prefix(hashes) * block
         };
-        let wanted = hashes.len().min((fetch.peer_end / block) as usize);
         let host = self.hosts.get_mut(engine / self.settings.engines_per_host);
         Fetch {
             host_end: host.map_or(0, tokens_in),
             peer: fetch.peer,
-            peer_end: engines[fetch.peer].model.gpu_blocks_of(&hashes[..wanted]) as u32 * block,
             shared_end: self.shared.as_mut().map_or(0, tokens_in).min(fetch.shared_end),
         }
     }

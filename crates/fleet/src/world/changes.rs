@@ -30,6 +30,9 @@ impl World {
                 let engine = Engine::new(at, self.groups.len(), config, self.settings.seed);
                 self.engines.push(engine);
                 self.tiers.add_engine(at);
+                if let (Some(peers), 0) = (&mut self.tiers.peers, self.now.0) {
+                    peers.establish(at);
+                }
             }
         }
         if free.is_none() {
@@ -186,6 +189,9 @@ impl World {
     fn replace_model(&mut self, engine: usize, config: ModelConfig) {
         let config = self.without_needless_tokens(config);
         self.engines[engine].reset(config);
+        if let Some(peers) = &mut self.tiers.peers {
+            peers.close(engine);
+        }
         self.tiers.view.clear(engine, &mut self.engines[engine].mirror);
         self.tell_routers(engine, || WorkerEvent::CacheLost);
     }

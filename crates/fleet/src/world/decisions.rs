@@ -40,7 +40,7 @@ impl World {
             return self.errands.push_back(Errand::Route(id, occasion));
         }
         let (call, block) = (&self.calls[id], self.block_tokens());
-        self.tiers.look_up(&call.request, block);
+        self.tiers.look_up((call.router, &call.request), &self.engines, block);
         let request = (&call.facts(block, self.may_split), call.request.claim);
         let step = self.routers[call.router].route(self.now, (id, occasion), request, self.tiers.reuse());
         self.act(id, step);
@@ -76,11 +76,9 @@ impl World {
             self.want_early_frame(self.calls[id].router);
         }
         let engines = self.engines_of(id, decision.plan);
-        let (fetch, predicted) = (self.tiers.fetch_of(decision, engines.0), decision.predicted);
-        self.choices.predicted_tokens += u64::from(match fetch.has_source() {
-            true => predicted.tokens(),
-            false => predicted.gpu + predicted.cpu,
-        });
+        let (router, reader) = (self.calls[id].router, &self.engines[engines.0]);
+        let (fetch, predicted_tokens) = self.tiers.fetch_of(router, decision, reader);
+        self.choices.predicted_tokens += u64::from(predicted_tokens);
         *self.choices.reasons.entry(decision.reason.as_str()).or_default() += 1;
         self.calls[id].estimate = decision.terms;
         self.calls[id].new_tokens = self.tiers.new_tokens(&self.calls[id].request, engines.0);

@@ -4,6 +4,7 @@
 mod engine_model;
 mod full_cache;
 mod group;
+mod peer_fetch;
 mod reuse;
 mod shapes;
 mod world;

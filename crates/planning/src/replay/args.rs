@@ -25,6 +25,8 @@ const SEEDS_MAX: u64 = 100;
 /// little between seeds.
 const SEEDS: u64 = 5;
 const ONE_SEED_ABOVE: usize = 200_000;
+/// KV bytes per token of a 70B model with grouped-query attention: 2 x 80 layers x 8 heads x 128 x 2 bytes.
+pub const KV_BYTES_PER_TOKEN: u64 = 327_680;
 
 /// Arguments of `cairn replay`.
 #[derive(Args, Debug)]
@@ -117,9 +119,8 @@ pub struct ReplayArgs {
     rival_split: Option<SplitRule>,
     #[command(flatten)]
     network: super::network::NetworkArgs,
-    /// Let engines fetch blocks from each other.
-    #[arg(long)]
-    peer_fetch: bool,
+    #[command(flatten)]
+    pub(super) peers: super::peers::PeerArgs,
     /// Size of a cache that all engines share, in KV tokens; 0: none. Default: the recorded size, or else 0.
     #[arg(long, value_name = "TOKENS")]
     pub shared_tokens: Option<u64>,
@@ -156,7 +157,7 @@ pub struct ReplayArgs {
     /// engines' sizes. Default: the recorded number, or else 1.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     engines_per_host: Option<u32>,
-    /// Bytes of KV cache per token, for sizes in GiB. Default: that of the profile in --timing, or else 327680 (Llama-70B in 16 bits).
+    /// Bytes of KV cache per token, for sizes in GiB and the time of peer fetches. Default: that of the profile in --timing, or else 327680 (Llama-70B in 16 bits).
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(1..=1 << 30))]
     pub kv_bytes_per_token: Option<u64>,
     /// Number of routers. Default: the recorded number, or else 1.
@@ -289,6 +290,11 @@ impl ReplayArgs {
             .unwrap_or(if trace.rows.len() > ONE_SEED_ABOVE { 1 } else { SEEDS })
     }
 
+    /// The bytes of KV cache per token, if an option or the profile gives them.
+    pub fn known_kv_bytes(&self, fleet: &Fleet) -> Option<u64> {
+        (self.kv_bytes_per_token).or_else(|| Some(fleet.profile()?.kv_bytes_per_token))
+    }
+
     /// Whether to search for the smallest fixed fleet.
     pub fn searches_fleet(&self) -> bool {
         self.slo_ttft.or(self.slo_tpot).is_some() && !self.no_sizing
@@ -358,6 +364,8 @@ impl ReplayArgs {
             ..defaults
         };
         self.network.apply(&mut options)?;
+        let kv_bytes = self.known_kv_bytes(fleet).unwrap_or(KV_BYTES_PER_TOKEN);
+        self.peers.apply(&mut options, kv_bytes);
         for (option, is_given) in [
             ("--hide-lockstep", self.hide_lockstep),
             ("--prefill-hold", self.prefill_hold),
@@ -429,7 +437,7 @@ impl ReplayArgs {
             prefill_hold: self.prefill_hold,
             cpu_tokens: self.cpu_tokens.unwrap_or(defaults.cpu_tokens),
             engines_per_host: self.engines_per_host.unwrap_or(defaults.engines_per_host),
-            peer_fetch: self.peer_fetch,
+            peer_fetch: self.peers.peer_fetch,
             shared_tokens: self.shared_tokens.unwrap_or(defaults.shared_tokens),
             block_size: self.block_size.unwrap_or(0),
             ..defaults

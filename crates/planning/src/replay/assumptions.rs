@@ -12,15 +12,13 @@ use serde_json::{Value, json};
 pub use self::forecast::Forecast;
 use self::forecast::LiveFleet;
 use self::terms::{cache_owner, hardware, shape, slos, traffic};
-use super::args::ReplayArgs;
+use super::args::{KV_BYTES_PER_TOKEN, ReplayArgs};
 use super::classes;
 use super::document::Part;
 use super::fleet::{Fleet, Hardware, Recording};
 use super::need::Need;
 use super::past::Past;
 
-/// KV bytes per token of a 70B model with grouped-query attention: 2 x 80 layers x 8 heads x 128 x 2 bytes.
-const KV_BYTES_PER_TOKEN: u64 = 327_680;
 /// A smaller trace can end before the caches are full, or before the queue of a small fleet has grown.
 const DURATION_S_MIN: f64 = 300.0;
 const REQUESTS_MIN: u64 = 200;
@@ -64,9 +62,7 @@ impl Assumptions {
             .map(|recording| recording.fleet.model.clone())
             .or_else(|| Some(trace.origin.models.first()?.name.clone()))
             .filter(|name| !name.is_empty());
-        let kv_bytes = args
-            .kv_bytes_per_token
-            .or_else(|| Some(fleet.profile()?.kv_bytes_per_token));
+        let kv_bytes = args.known_kv_bytes(fleet);
         let (hardware, is_measured) = hardware(fleet, trace, options);
         let dropped = fleet.of_trace.as_ref().map_or(0, |recording| recording.fleet.dropped);
         let unseen = fleet
@@ -127,6 +123,9 @@ impl Assumptions {
         let is_rate_guessed = trace.origin.times_are_invented || trace.origin.time_unit_is_guessed;
         if options.users == 0 && (is_rate_guessed || summary.duration_s == 0.0) {
             this.unknowns.push("the rate of your requests");
+        }
+        if options.peer_fetch && !options.has_own_tier() {
+            this.doubt("Peer fetch copies between the engines' own CPU tiers, so each engine got a tier as large as its GPU cache. Set --cpu-tokens, without --engines-per-host.");
         }
         if args.advise && this.knows_prefixes && kv_bytes.is_none() {
             let bytes = grouped(KV_BYTES_PER_TOKEN);

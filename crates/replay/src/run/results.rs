@@ -6,7 +6,7 @@ use super::Simulation;
 use crate::class_report::ClassResults;
 use crate::latency::{Latency, curve, quantile, time_per_output_token};
 use crate::options::Options;
-use crate::report::{Goodput, Response, Run, Window};
+use crate::report::{Goodput, PeerFetches, Response, Run, Window};
 use crate::trace::Row;
 use cairn_fleet::engine_model::Micros;
 use cairn_fleet::{Call, Engine, World};
@@ -29,6 +29,8 @@ pub(super) struct RequestResult {
     prompt: u32,
     cached: u32,
     fetched: u32,
+    /// The part of `fetched` that came from a peer.
+    of_peer: u32,
     /// Time from arrival to the first token, in microseconds.
     wait_us: u64,
     /// Time from the first token to the last, in microseconds.
@@ -47,6 +49,7 @@ impl RequestResult {
         self.prompt = call.request.tokens;
         self.cached = cached.total();
         self.fetched = cached.cpu + cached.remote;
+        self.of_peer = call.fetched.map_or(0, |fetched| fetched.tokens).min(self.fetched);
         self.wait_us = first.since(self.sent.unwrap_or(end)).plus(overhead).0;
         self.decode_us = end.since(first).0;
     }
@@ -91,6 +94,15 @@ struct WindowTotals {
 }
 
 impl Simulation<'_> {
+    /// `tokens` and `requests` are those of all served requests.
+    fn peer_fetches(&self, tokens: u64, requests: u64) -> PeerFetches {
+        let fetches = || self.results.iter().filter(|one| one.done && one.of_peer > 0);
+        PeerFetches {
+            request_share: fetches().count() as f64 / requests.max(1) as f64,
+            token_share: fetches().map(|one| u64::from(one.of_peer)).sum::<u64>() as f64 / tokens.max(1) as f64,
+        }
+    }
+
     pub(super) fn summarize(&self, policy: &PolicyConfig, seed: u64) -> Run {
         let engines = self.engines();
         let (mut requests, mut work) = (vec![0u64; engines], vec![0u64; engines]);
@@ -159,6 +171,7 @@ impl Simulation<'_> {
             hit,
             oracle_fraction: if oracle > 0.0 { hit / oracle } else { 1.0 },
             fetched: fetched as f64 / prompt.max(1) as f64,
+            peer_fetches: self.options.peer_fetch.then(|| self.peer_fetches(prompt, count)),
             split_share: self.results.iter().filter(|one| one.disaggregated).count() as f64 / count.max(1) as f64,
             predicted_hit: choices.predicted_tokens as f64 / all,
             ttft_ms: ttft_ms.unwrap_or_default(),

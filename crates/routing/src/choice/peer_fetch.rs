@@ -61,23 +61,36 @@ pub enum PeerPrefix {
 /// The pairs of engines that have a session. The first request that names a peer opens one, but doesn't wait for the
 /// handshake, and so fetches nothing. A session serves both directions.
 #[derive(Clone, Debug, Default)]
-pub struct PeerSessions(BTreeSet<[WorkerId; 2]>);
+pub struct PeerSessions {
+    pairs: BTreeSet<[WorkerId; 2]>,
+    /// Any two of these have a session.
+    established: BTreeSet<WorkerId>,
+}
 
 impl PeerSessions {
+    /// Records that a worker has a session with all other established workers, as in a fleet that has run for long.
+    pub fn establish(&mut self, worker: WorkerId) {
+        self.established.insert(worker);
+    }
+
     /// Records that one engine got a request that names the other.
     pub fn open(&mut self, reader: WorkerId, source: WorkerId) {
-        self.0.insert(pair(reader, source));
+        if !self.is_open(reader, source) {
+            self.pairs.insert(pair(reader, source));
+        }
     }
 
     /// Whether a fetch between the two can succeed.
     #[must_use]
     pub fn is_open(&self, reader: WorkerId, source: WorkerId) -> bool {
-        self.0.contains(&pair(reader, source))
+        let pair = pair(reader, source);
+        pair.iter().all(|worker| self.established.contains(worker)) || self.pairs.contains(&pair)
     }
 
     /// Ends the sessions of a worker that has restarted or was removed.
     pub fn close(&mut self, worker: WorkerId) {
-        self.0.retain(|pair| !pair.contains(&worker));
+        self.established.remove(&worker);
+        self.pairs.retain(|pair| !pair.contains(&worker));
     }
 }
 

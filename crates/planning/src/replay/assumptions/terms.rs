@@ -92,7 +92,13 @@ pub fn shape(args: &ReplayArgs, fleet: &Fleet, options: &Options) -> String {
             options.shared_tokens > 0,
             format!("a shared store of {} tokens", grouped(options.shared_tokens)),
         ),
-        (options.peer_fetch, "engines fetch blocks from each other".into()),
+        (
+            options.peer_fetch,
+            format!(
+                "engines fetch blocks from each other at {} GB/s",
+                args.peers.peer_bandwidth
+            ),
+        ),
         (options.autoscaler.is_some(), "an autoscaler".into()),
         (
             options.scenario != Scenario::Steady,
