@@ -165,3 +165,16 @@ impl Snapshot {
         result.map_err(|error| self.faults.error = Some(error)).ok()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn picker_keeps_the_silent_limit_without_a_stream() {
+        let mut config = Config::default();
+        config.queue.keep_alive_without_stream = Some(true);
+        assert!(config.queue.keeps_json_alive());
+        assert!(!with_objectives(&config, Priorities::new()).keeps_json_alive());
+    }
+}
