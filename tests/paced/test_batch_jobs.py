@@ -40,10 +40,15 @@ def generated(fleet):
     return sum(float(value) for page in pages for value in GENERATED.findall(page))
 
 
-def measure(kind, load, open_requests, folder):
-    """The share of the chat that meets its TTFT SLO, and the output tokens per second of both classes."""
-    output, has_bursts, slots, capacity, _ = LOADS[load]
+def start(kind, load, folder):
+    _, _, slots, capacity, _ = LOADS[load]
     engine = Deployment(COSTS, capacity_tokens=capacity, slots=slots, max_model_len=2_048)
+    return Fleet(kind, [engine] * 2, folder, {"queue": QUEUE})
+
+
+def measure(fleet, load, open_requests):
+    """The share of the chat that meets its TTFT SLO, and the output tokens per second of both classes."""
+    output, has_bursts, *_ = LOADS[load]
     is_over = Event()
 
     def job(user):
@@ -57,7 +62,7 @@ def measure(kind, load, open_requests, folder):
                 fleet.send(tokens(f"{user}/{draw.random()}", 192), length, stream=False, headers={"x-cairn-class": "batch"})
                 length = draw.randint(output // 2, output * 3 // 2)
 
-    with Fleet(kind, [engine] * 2, folder, {"queue": QUEUE}) as fleet, ThreadPoolExecutor(64) as users:
+    with ThreadPoolExecutor(64) as users:
         for number in range(12):
             fleet.send(tokens(f"warm/{number}", 75 + 25 * (number % 4)), 4)
         for user in range(open_requests):
@@ -80,9 +85,12 @@ def measure(kind, load, open_requests, folder):
 @pytest.mark.parametrize("load", LOADS)
 @pytest.mark.parametrize("kind", KINDS)
 def test_job_leaves_chat_its_slo(kind, load, tmp_path):
-    in_time, tokens_per_s = measure(kind, load, 256, tmp_path / "open")
+    # Both run at once, because a busy moment of the machine would otherwise slow only one.
+    with start(kind, load, tmp_path / "open") as fleet, start(kind, load, tmp_path / "limited") as other, ThreadPoolExecutor(1) as pool:
+        limited = pool.submit(measure, other, load, LOADS[load][-1])
+        in_time, tokens_per_s = measure(fleet, load, 256)
+        control = limited.result()
     print(f"{kind}, {load}: {in_time:.0%} in time at {tokens_per_s:.0f} tokens/s")
-    control = measure(kind, load, LOADS[load][-1], tmp_path / "limited")
     print(f"the job that limits itself: {control[0]:.0%} in time at {control[1]:.0f} tokens/s")
     assert control[0] >= 0.9, "the machine is too busy for this test"
     assert in_time >= 0.9 and tokens_per_s >= 0.97 * control[1] > 0
