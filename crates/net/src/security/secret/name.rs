@@ -38,6 +38,13 @@ const PUBLIC_KEYS: [[&str; 2]; 2] = [["public", "key"], ["publishable", "key"]];
 const OTHER_KINDS: [&str; 12] = [
     "id", "sha", "hash", "commit", "digest", "checksum", "salt", "dsn", "webhook", "pass", "passwd", "pwd",
 ];
+/// The last words of the names of digests, which are public.
+const DIGESTS: &str = "sha commit hash digest checksum md revision fingerprint";
+/// The last words of the names of identifiers.
+const IDENTIFIERS: &str = "id uuid guid";
+/// The last words of the names of labels.
+const LABELS: &str = "name label title description comment note tag team group department owner org organization tenant customer \
+    project app application service model host hostname domain cluster namespace region zone env environment stage branch bucket";
 /// The words for a secret of any kind.
 const CREDENTIALS: [&str; 2] = ["credential", "credentials"];
 
@@ -107,6 +114,20 @@ impl Rank {
             Self::Any
         })
     }
+}
+
+/// Whether a variable has a digest, a generated identifier or a label. Others know such a value, however hard it is to guess.
+pub(super) fn has_public_value(name: &[u8], value: &[u8]) -> bool {
+    // The last word of `gitCommit` begins at its capital.
+    let hump = name
+        .windows(2)
+        .rposition(|pair| pair[0].is_ascii_lowercase() && pair[1].is_ascii_uppercase());
+    let words = words(&name[hump.map_or(0, |at| at + 1)..]);
+    let ends_with = |list| words.last().is_some_and(|last| text::is_listed(list, last.as_bytes()));
+    let is_number = value.iter().all(|byte| byte.is_ascii_hexdigit() || *byte == b'-');
+    ends_with(DIGESTS)
+        || (ends_with(IDENTIFIERS) && is_number)
+        || ((ends_with(IDENTIFIERS) || ends_with(LABELS)) && text::is_words(value))
 }
 
 /// Whether the text before `=` is a name, and not the start of a random secret.

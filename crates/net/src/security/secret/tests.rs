@@ -369,6 +369,33 @@ fn other_secret_next_to_a_key_stays_in_doubt() {
 }
 
 #[test]
+fn public_value_is_no_key_and_opens_no_other_line() {
+    const LABEL: &str = "north-europe-retail-search-ranking";
+    const SHA: &str = "4f943a80d47b57ba78d6fff57b31677ff8e7afa1";
+    let key = random_key(&mut 5);
+    for (name, value) in [
+        ("CLIENT_ID", "3f2504e0-4f89-41d3-9a0c-0305e82c3301"),
+        ("clientId", SHA),
+        ("PROJECT_ID", LABEL),
+        ("GIT_COMMIT", SHA),
+        ("gitCommit", SHA),
+        ("export IMAGE_SHA256", SHA),
+        ("CONFIG_HASH", "Zx81kQp0Lm3Vb7Nc2Rt5Yw9A"),
+        ("model.checksum", SHA),
+        ("TEAM", LABEL),
+        ("K8S_NAMESPACE", LABEL),
+    ] {
+        let line = format!("{name}={value}");
+        for setting in ["api_key_file", "operator_token_file", "password_file"] {
+            assert_eq!(read(&line, setting), (vec![], vec![1]), "{line}");
+        }
+        assert_eq!(keys(&format!("{line}\nALICE={key}")), [key.as_str()], "{line}");
+    }
+    assert!(keys(&format!("TEAM={LABEL}\nHF_TOKEN={key}")).is_empty());
+    assert_eq!(keys(&format!("TEAM={key}")), [key]);
+}
+
+#[test]
 fn repetition_makes_no_secret_strong() {
     for key in [
         "0123456789abcdef0123456789abcdef",

@@ -139,7 +139,7 @@ fn plain_form(line: &Line<'_>, is_only_line: bool) -> Form {
 /// In a file without another secret, accepts the unguessable values of the variables with the best [`Rank`].
 ///
 /// A revoked key still shows that the other variables aren't keys. So an emptied or commented-out key displaces them.
-/// A line that may be a weak key displaces the secrets of other services.
+/// A line that may be a weak key displaces the secrets of other services. A public value displaces as others do, but is no key.
 fn accept_any_name(verdicts: &mut [Verdict], lines: &[Line<'_>], content: &[u8], setting: &str) {
     let is_strong = |line: &Line<'_>| {
         let is_of_other_format = line.is_in_pem || (line.has_colon && line.is_indented);
@@ -167,7 +167,8 @@ fn accept_any_name(verdicts: &mut [Verdict], lines: &[Line<'_>], content: &[u8],
         return;
     };
     for (verdict, line) in verdicts.iter_mut().zip(lines) {
-        if is_candidate(&line) && rank(line) == Some(best) {
+        let is_public = line.name.is_some_and(|name| name::has_public_value(name, line.value));
+        if is_candidate(&line) && rank(line) == Some(best) && !is_public {
             *verdict = Verdict::SecretDespiteName;
         }
     }
