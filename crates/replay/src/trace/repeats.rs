@@ -66,6 +66,8 @@ pub(super) struct Repeats {
 
 struct Identified {
     row: usize,
+    /// The hashes of the field and of the value of each issued id.
+    issued: Vec<[u64; 2]>,
     has_input: bool,
     output: Option<u32>,
 }
@@ -95,6 +97,12 @@ impl Mention {
             output: None,
         }
     }
+
+    /// See [`Identified::issued`].
+    fn issued(&self) -> impl Iterator<Item = [u64; 2]> {
+        let issued = self.ids.iter().filter(|id| id.is_issued);
+        issued.map(|id| [hash_text(0, &id.field), id.hash])
+    }
 }
 
 impl LoggedId {
@@ -109,6 +117,15 @@ impl LoggedId {
             is_issued,
             field,
         })
+    }
+}
+
+impl Identified {
+    /// Whether a record has another issued id in one of the request's fields. An id that the two share then names something
+    /// else, such as the message that both answer.
+    fn contradicts(&self, mention: &Mention) -> bool {
+        let differs = |[field, value]: [u64; 2]| self.issued.iter().any(|own| own[0] == field && own[1] != value);
+        mention.issued().any(differs)
     }
 }
 
@@ -235,12 +252,13 @@ impl Reading<'_> {
         self.outputs_unknown += usize::from(mention.output.is_none());
         self.outputs_empty += usize::from(mention.output == Some(0));
         if !mention.ids.is_empty() {
-            self.remember(mention, self.repeats.requests.len());
             self.repeats.requests.push(Identified {
                 row: self.builder.rows.len() - 1,
+                issued: Vec::new(),
                 has_input: mention.has_input,
                 output: mention.output,
             });
+            self.remember(mention, self.repeats.requests.len() - 1);
         }
         Ok(())
     }
@@ -283,6 +301,12 @@ impl Reading<'_> {
     fn remember(&mut self, mention: &Mention, position: usize) {
         let ids = mention.ids.iter();
         self.repeats.positions.extend(ids.map(|id| (id.hash, position)));
+        let known = &mut self.repeats.requests[position].issued;
+        for id in mention.issued() {
+            if !known.contains(&id) {
+                known.push(id);
+            }
+        }
     }
 
     /// The position of the request that a record certainly belongs to. Counts the record if it repeats an id.
@@ -296,7 +320,7 @@ impl Reading<'_> {
             let input = self.builder.rows[request.row].input;
             // An estimate never equals the count.
             let has_same_prompt = row.is_none_or(|row| row.input == input || mention.has_input != request.has_input);
-            if self.layout.request_id.is_some() || (id.is_issued && has_same_prompt) {
+            if self.layout.request_id.is_some() || (id.is_issued && has_same_prompt && !request.contradicts(mention)) {
                 RepeatCount::add(&mut self.repeats.merged, mention.line, id);
                 return Some(position);
             }

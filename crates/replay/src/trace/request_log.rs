@@ -151,7 +151,8 @@ fn read_one(line: usize, record: &Value, reading: &mut Reading<'_>) -> Result<()
         .into_iter()
         .flat_map(Map::values)
         .filter_map(Value::as_str);
-    let signs = RowSigns::new(line, texts, [input, output.as_deref()]);
+    let time = found.time.map(|(_, value, _)| text_of(value));
+    let signs = RowSigns::new(line, texts, [input, output.as_deref()], time.as_deref());
     reading.unless_total(&signs, |reading| request(line, record, &found, reading))
 }
 

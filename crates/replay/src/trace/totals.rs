@@ -50,6 +50,8 @@ const STATISTICS_MAX: usize = 16;
 const SHOWN_MAX: usize = 6;
 /// Fewest rows whose sums the last row is unlikely to have by chance.
 const UNLABELLED_ROWS_MIN: u64 = 5;
+/// Largest relative error of a sum of times that a spreadsheet has rounded.
+const ROUNDING_MAX: f64 = 0.01;
 
 /// The cells of a row that show whether it sums up others.
 pub(super) struct RowSigns {
@@ -61,6 +63,8 @@ pub(super) struct RowSigns {
     fraction: Option<f64>,
     /// Whether a labelled row has a date with a time of day, as a request has.
     has_date: bool,
+    /// The row's time, if that is a number.
+    time: Option<f64>,
 }
 
 struct RowLabel {
@@ -81,6 +85,9 @@ pub(super) struct TotalRows {
     last_with_sums: Option<usize>,
     /// The labels of the rows that were left out since the last request.
     latest_labels: Vec<String>,
+    /// The latest numeric time of a request in this file, and the longest step between two such times, in either direction.
+    latest_time: Option<f64>,
+    longest_step: f64,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -88,10 +95,16 @@ struct ColumnSums {
     rows: u64,
     tokens: [u64; 2],
     longest_input: u64,
+    time: f64,
 }
 
 impl RowSigns {
-    pub(super) fn new<'a>(line: usize, cells: impl Iterator<Item = &'a str>, counts: [Option<&str>; 2]) -> Self {
+    pub(super) fn new<'a>(
+        line: usize,
+        cells: impl Iterator<Item = &'a str>,
+        counts: [Option<&str>; 2],
+        time: Option<&str>,
+    ) -> Self {
         let cells = Vec::from_iter(cells);
         let label = cells.iter().copied().find_map(RowLabel::of);
         Self {
@@ -101,6 +114,7 @@ impl RowSigns {
                     .iter()
                     .copied()
                     .any(|cell| matches!(parse_date_time(cell), Some(Ok(_)))),
+            time: time.and_then(|text| number::time(text, false).ok()),
             counts: counts.map(|text| number::whole(text?).ok()),
             fraction: label
                 .as_ref()
@@ -157,6 +171,7 @@ impl ColumnSums {
     fn add(&mut self, row: &RowSigns) {
         let [Some(input), output] = row.counts else { return };
         self.rows += 1;
+        self.time += row.time.unwrap_or(0.0);
         self.tokens[0] = self.tokens[0].saturating_add(input);
         self.tokens[1] = self.tokens[1].saturating_add(output.unwrap_or(0));
         self.longest_input = self.longest_input.max(input);
@@ -173,6 +188,8 @@ impl TotalRows {
     /// Begins the sums of another file.
     pub(super) fn begin_file(&mut self) {
         self.sums = Default::default();
+        self.latest_time = None;
+        self.longest_step = 0.0;
     }
 
     pub(super) fn notes(&self) -> impl Iterator<Item = String> {
@@ -192,6 +209,20 @@ impl TotalRows {
         [left_out, doubtful].into_iter().flatten()
     }
 
+    /// Whether a labelled row has a time as a request would: a date, or a number that continues those above it. Spreadsheets also
+    /// compute the sum, the mean and the maximum of a column of times.
+    fn has_time_of_request(&self, row: &RowSigns, follows_total: bool) -> bool {
+        let (Some(label), Some(time), Some(latest)) = (&row.label, row.time, self.latest_time) else {
+            return row.has_date;
+        };
+        let is_computed = |sums: &ColumnSums| match label.is_mean {
+            true => time <= latest && (time - sums.time / sums.rows as f64).abs() <= self.longest_step / 2.0,
+            false => (time - sums.time).abs() <= time.abs() * ROUNDING_MAX,
+        };
+        let continues = time > latest || (!follows_total && latest - time <= self.longest_step);
+        row.has_date || (continues && !self.sums.iter().any(|sums| sums.rows > 1 && is_computed(sums)))
+    }
+
     fn leave_out(&mut self, row: &RowSigns) {
         self.left_out.get_or_insert_with(|| (0, row.place())).0 += 1;
         self.sums[1] = ColumnSums::default();
@@ -203,6 +234,10 @@ impl TotalRows {
 
     fn count(&mut self, row: &RowSigns, has_new_label: bool) {
         self.latest_labels.clear();
+        if let Some(time) = row.time {
+            let step = time - self.latest_time.replace(time).unwrap_or(time);
+            self.longest_step = self.longest_step.max(step.abs());
+        }
         let all = &self.sums[0];
         self.last_with_sums = (all.rows >= UNLABELLED_ROWS_MIN && all.are_in(row)).then_some(row.line);
         let [all, below_total, unlabelled] = &mut self.sums;
@@ -230,7 +265,7 @@ impl Reading<'_> {
             .any(|sums| sums.are_in(row) || (is_mean && sums.have_mean_in(row)));
         let follows_total = sums[0].rows > 0 && sums[1].rows == 0;
         let is_certain = sums.iter().any(|sums| sums.are_certainly_in(row));
-        let has_second_sign = match row.has_date {
+        let has_second_sign = match self.totals.has_time_of_request(row, follows_total) {
             true => sums.iter().any(|sums| sums.are_in(row) && sums.lengths_differ()),
             false => has_sums || follows_total,
         };

@@ -51,6 +51,7 @@ pub(super) fn add_row(
         line,
         cells(),
         positions.map(|at| std::str::from_utf8(row.get(at?)?).ok()),
+        columns.time.and_then(|(_, at)| cells().nth(at)),
     );
     let result = reading.unless_total(&signs, |reading| add_request(line, row, header, reading));
     result.map_err(|error| match error {

@@ -166,3 +166,13 @@ fn id_is_found_under_other_names_and_next_to_named_fields() {
     let trace = with(&lines(&[0, 0, 1].map(record)), &["prompt-tokens=event.size"]).unwrap();
     assert_eq!(trace.rows.len(), 2);
 }
+
+#[test]
+fn records_with_different_issued_ids_in_a_field_stay_apart() {
+    // The shared id's field comes before or after the other one.
+    for (own, shared) in [("id", "message_id"), ("request_id", "id")] {
+        let record = |n: u32| json!({"time_ms": 1_000 * n, own: format!("chatcmpl-{n:024}"), shared: format!("msg_{:024}", n / 2), "prompt_tokens": 9});
+        let trace = with(&lines(&[0, 1, 0, 2, 3, 1].map(record)), &[]).unwrap();
+        assert_eq!(trace.rows.len(), 4, "{own}");
+    }
+}

@@ -216,3 +216,39 @@ fn label_that_comes_again_ends_the_statistics() {
         assert_eq!(open(file.as_bytes()).unwrap().rows.len(), 4, "{file}");
     }
 }
+
+#[test]
+fn numeric_time_tells_a_request_from_a_total() {
+    let unix = [1_700_000_000.0, 1_700_000_001.0, 1_700_000_002.0];
+    for (times, rest, requests) in [
+        (
+            unix,
+            &[("mean", 1_700_000_003.0, 8), ("summary", 1_700_000_004.0, 8)][..],
+            5,
+        ),
+        ([0.0, 1.0, 2.0], &[("mean", 3.0, 8), ("Max", 4.0, 8)], 5),
+        ([0.0, 0.1, 0.2], &[("sum", 0.5, 24)], 4),
+        ([9.0, 8.0, 7.0], &[("mean", 6.0, 8)], 4),
+        (unix, &[("Total", 5_100_000_003.0, 24), ("Max", unix[2], 8)], 3),
+        (unix, &[("Average", unix[1], 8)], 3),
+        ([0.0, 5.0, 10.0], &[("Total", 0.0, 24)], 3),
+    ] {
+        let all = || {
+            times
+                .map(|time| ("qa", time, 8))
+                .into_iter()
+                .chain(rest.iter().copied())
+        };
+        let table = all().map(|(task, time, input)| format!("{time},{task},{input},{input}\n"));
+        let log = all().map(|(task, time, input)| {
+            json!({"timestamp": time, "task": task, "prompt_tokens": input, "output_tokens": input}).to_string() + "\n"
+        });
+        let table = format!(
+            "timestamp,task,prompt_tokens,output_tokens\n{}",
+            String::from_iter(table)
+        );
+        for file in [table, String::from_iter(log)] {
+            assert_eq!(open(file.as_bytes()).unwrap().rows.len(), requests, "{file}");
+        }
+    }
+}
