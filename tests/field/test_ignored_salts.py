@@ -177,3 +177,13 @@ def test_first_page_in_the_root_ends_the_salt(today: Testbed) -> None:
     wait_until("the agent has claimed the root", lambda: list((today.folder / "tier").glob("cairn-revision-*")))
     (today.folder / "tier" / f"{'ab' * 32}_m-dtype_bfloat16_0_1.bin").write_bytes(b"x")
     wait_until("the path is served", lambda: client.post(router.url + MESSAGES, BODY).status == 200, pause=0.2)
+
+
+def test_engine_without_a_cache_joins_its_peers_without_their_gaps(today: Testbed) -> None:
+    cached, uncached = engine("sglang 0.5.23"), engine("sglang 0.5.23", disable_radix_cache=True)
+    router = start(today, [cached, uncached], pool=[{"name": "m", "ignored_salt": "reject"}])
+    wait_until("an engine takes the salted request", lambda: client.post(router.url + MESSAGES, SALTED).status == 200)
+    assert [client.post(router.url + MESSAGES, SALTED).status for _ in range(5)] == [200] * 5
+    assert not served(cached)
+    # With several groups, the status would list a tokenizer for each.
+    assert not router.status()["pools"][0]["tokenizer"].startswith("for ")

@@ -122,6 +122,13 @@ impl Worker {
         self.spec.description.salt.is_some()
     }
 
+    /// Whether the engine never reuses a block, so that no salt matters. An engine with a salt of its own may load files also
+    /// without a prefix cache.
+    fn reuses_no_blocks(&self) -> bool {
+        let settings = self.engine.settings();
+        settings.is_some_and(|settings| settings.cache.prefix_caching == Some(false)) && !self.has_own_salt()
+    }
+
     /// The worker's lockstep group; `None` for a group with a single rank.
     pub(crate) fn group(&self) -> Option<&Arc<Group>> {
         self.group.as_ref().filter(|group| group.workers.len() > 1)
@@ -292,11 +299,7 @@ impl Pool {
             None => groups.push((None, unknown)),
         }
         let mut groups = Vec::from_iter(groups.into_iter().flat_map(|(fingerprint, positions)| {
-            let mut by_salt: BTreeMap<_, Vec<usize>> = BTreeMap::new();
-            for at in positions {
-                by_salt.entry(key_rule(&self.workers[at])).or_default().push(at);
-            }
-            by_salt.into_values().map(move |positions| (fingerprint, positions))
+            by_key_rule(&self.workers, positions).map(move |positions| (fingerprint, positions))
         }));
         if groups.len() < 2 {
             return;
@@ -506,8 +509,10 @@ fn find_salt_gaps(workers: &mut [Worker]) {
     let reported = Vec::from_iter(workers.iter().map(reported_gaps));
     let usual = EngineType::ALL.map(|engine_type| {
         let all = workers.iter().zip(&reported);
-        all.filter(|(worker, _)| worker.protocols() == engine_type)
-            .find_map(|(_, gaps)| *gaps)
+        let known = all.filter(|(worker, gaps)| worker.protocols() == engine_type && gaps.is_some());
+        // An engine without a cache shows nothing of its release's gaps.
+        let typical = known.min_by_key(|(worker, _)| worker.reuses_no_blocks());
+        typical.and_then(|(_, gaps)| *gaps)
     });
     for (worker, reported) in workers.iter_mut().zip(reported) {
         let engine_type = worker.protocols();
@@ -539,7 +544,34 @@ fn of_model(worker: &Worker, gaps: SaltGaps) -> SaltGaps {
 }
 
 /// Equal for workers whose block keys have the same salt in each request that is routed by cache.
-fn key_rule(worker: &Worker) -> (Option<u64>, [bool; 5], Option<SaltHashing>) {
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct KeyRule {
+    salt: Option<u64>,
+    gaps: [bool; 5],
+    hashing: Option<SaltHashing>,
+}
+
+/// Groups the workers at `positions`. Any gaps suit a worker that reuses no blocks, such as a decode engine of SGLang. It joins
+/// the largest group of its peers, because each further group tokenizes every request once more.
+fn by_key_rule(workers: &[Worker], mut positions: Vec<usize>) -> impl Iterator<Item = Vec<usize>> + use<> {
+    positions.sort_by_cached_key(|at| workers[*at].reuses_no_blocks());
+    let mut groups: BTreeMap<KeyRule, Vec<usize>> = BTreeMap::new();
+    for at in positions {
+        let mut rule = key_rule(&workers[at]);
+        if workers[at].reuses_no_blocks() {
+            let peers = groups
+                .iter()
+                .filter(|(other, _)| (other.salt, other.hashing) == (rule.salt, rule.hashing));
+            rule = peers
+                .max_by_key(|(_, group)| group.len())
+                .map_or(rule, |(other, _)| *other);
+        }
+        groups.entry(rule).or_default().push(at);
+    }
+    groups.into_values()
+}
+
+fn key_rule(worker: &Worker) -> KeyRule {
     let by_cache = [
         Endpoint::Chat,
         Endpoint::Completions,
@@ -548,11 +580,11 @@ fn key_rule(worker: &Worker) -> (Option<u64>, [bool; 5], Option<SaltHashing>) {
         Endpoint::Generate,
     ];
     let is_gap = |endpoint: Endpoint| endpoint.uri().is_some_and(|uri| worker.salt_gaps.contains(uri.path()));
-    (
-        worker.spec.description.salt,
-        by_cache.map(is_gap),
-        SaltHashing::of(&worker.spec),
-    )
+    KeyRule {
+        salt: worker.spec.description.salt,
+        gaps: by_cache.map(is_gap),
+        hashing: SaltHashing::of(&worker.spec),
+    }
 }
 
 /// See [`Pool::salt`].
@@ -568,9 +600,7 @@ fn reported_gaps(worker: &Worker) -> Option<SaltGaps> {
     let engine_type = worker.spec.engine_type();
     let settings = worker.engine.settings();
     let settings = settings.as_deref();
-    // An engine with a salt of its own may load files also without a prefix cache.
-    let lacks_cache = settings.is_some_and(|settings| settings.cache.prefix_caching == Some(false));
-    if !worker.dialect().salt.has_gaps() || (lacks_cache && !worker.has_own_salt()) {
+    if !worker.dialect().salt.has_gaps() || worker.reuses_no_blocks() {
         return Some(SaltGaps::default());
     }
     let registered = || {
