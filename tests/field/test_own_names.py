@@ -207,3 +207,27 @@ def test_other_router_gets_own_names_for_any_model_and_path(today):
     foreign = {"input": "a", "previous_response_id": "resp_c1" + "0" * 56}
     for path in (RESPONSES, f"/openai{RESPONSES}"):
         assert post(router.url + path, foreign, {MARK: "1"} | key_of("a")).status == 404
+
+
+def test_empty_name_makes_no_session(sites):
+    site = sites["vllm"]
+    for where in ("routing_key", "vllm_xargs.session_id", "x-session-id", "x-sgl-routing-key"):
+        assert forwarded(site.first, site.engine, Name(Fate.OWN, CHAT, where), "a", "") == "", where
+    # SGLang would keep one session with the empty name for all tenants.
+    assert forwarded(site.first, site.engine, Name(Fate.OWN, CHAT, "session_id"), "a", "") is None
+
+
+def test_only_requests_that_may_reach_an_engine_are_edited(today):
+    other = Recording()
+    settings = {"pass_through_url": other.url, "policy": "pass-through", "pass_through_checks_keys": True}
+    router = today.router([MockEngine()], tenant=tenants(today.folder), pass_through_paths=["/key/", "/own/"], **settings)
+    names = {"session_id": "s", "request_id": "r", "rid": "r", "kv_transfer_params": {}, "data_parallel_rank": 1}
+    for path, more, is_edited in [
+        ("/key/generate", {"models": ["m"]}, False),
+        ("/own/generate", {"text": "a"}, True),
+        ("/own/chat", {"messages": []}, True),
+        ("/own/v1/new", {}, True),
+    ]:
+        assert post(router.url + path, names | more, {MARK: "1", "x-session-id": "s"} | key_of("a")).status == 200
+        kept = [other.last.json().get(name) == value for name, value in names.items()] + [other.last.headers["x-session-id"] == "s"]
+        assert kept == [not is_edited] * 6, path

@@ -43,6 +43,8 @@ enum NameRule {
     /// The value has further names. No place leads back to itself, which bounds the recursion.
     Enter(NamePlace),
     Replace(Replacement),
+    /// A name that all engines ignore if it is empty. An empty one stays.
+    ReplaceUnlessEmpty,
     /// Each element of a list is a cache key.
     ReplaceKeys,
     Reject,
@@ -52,6 +54,8 @@ enum NameRule {
 enum Replacement {
     /// The tenant's own name, for a value of any type. vLLM turns each type into a text.
     Name,
+    /// The same, but null for an empty name. That is no session at vLLM, and at SGLang one that tenants would share.
+    Session,
     /// The key of the item with the tenant's own name.
     Key,
     /// Null, for a hint that the engine would have to trust.
@@ -61,7 +65,7 @@ enum Replacement {
 /// The table of names.
 fn rule(place: NamePlace, key: &str) -> Option<NameRule> {
     use NamePlace::{Body, CustomParams, ExtraArguments, Features, Keys, Media, Message, Part, Sampling, Session};
-    use NameRule::{Enter, Reject, Replace, ReplaceKeys};
+    use NameRule::{Enter, Reject, Replace, ReplaceKeys, ReplaceUnlessEmpty};
     use Replacement::{Name, Null};
     Some(match (place, key) {
         // vLLM finds media by the client's names.
@@ -78,7 +82,8 @@ fn rule(place: NamePlace, key: &str) -> Option<NameRule> {
         (Body, "mm_hashes" | "mm_content_hashes") | (Media, "content_hash" | "hash" | "pad_value") => Replace(Null),
         // Sessions keep blocks in the cache, and equal routing keys share a place in SGLang's queue.
         (Body, "vllm_xargs") => Enter(ExtraArguments),
-        (Body | ExtraArguments, "session_id") | (Body, "routing_key") => Replace(Name),
+        (Body, "session_id") => Replace(Replacement::Session),
+        (ExtraArguments, "session_id") | (Body, "routing_key") => ReplaceUnlessEmpty,
         // SGLang continues the prompt of a session that was opened on the engine itself.
         (Body, "session_params") => Enter(Session),
         (Session, "id") => Reject,
@@ -156,8 +161,11 @@ impl Renames {
         let name = text.as_ref().map_or(json, String::as_bytes);
         match (replacement, name.strip_prefix(UUID_TAG.as_bytes())) {
             (Replacement::Null, _) => "null".to_owned(),
+            (Replacement::Session, _) if name.is_empty() => "null".to_owned(),
             (Replacement::Key, Some(name)) => format!("\"{UUID_TAG}{}\"", self.scope.own(name)),
-            (Replacement::Key, None) | (Replacement::Name, _) => format!("\"{}\"", self.scope.own(name)),
+            (Replacement::Key, None) | (Replacement::Name | Replacement::Session, _) => {
+                format!("\"{}\"", self.scope.own(name))
+            }
         }
     }
 }
@@ -178,6 +186,10 @@ impl NameSearch<'_> {
         match rule {
             NameRule::Enter(place) => self.elements(|search| search.object(place)),
             NameRule::ReplaceKeys => self.elements(|search| search.value(NameRule::Replace(Replacement::Key))),
+            NameRule::ReplaceUnlessEmpty if self.cursor.text[self.cursor.at..].starts_with(b"\"\"") => {
+                Ok(self.cursor.value()?)
+            }
+            NameRule::ReplaceUnlessEmpty => self.value(NameRule::Replace(Replacement::Name)),
             NameRule::Replace(_) if self.values.len() == NAMES_MAX => Err(RenameError::TooMany),
             NameRule::Replace(replacement) => {
                 let start = self.cursor.at;

@@ -40,6 +40,9 @@ const WITHOUT_V1: [&str; 6] = [
     "/audio",
 ];
 
+/// Ends of the paths of inference APIs, which other routers may serve under a prefix.
+const API_ENDS: [&str; 4] = ["/completions", "/embeddings", "/responses", "/messages"];
+
 /// The router's own checks and metrics.
 pub(crate) const CHECKS: [&str; 8] = [
     "/livez",
@@ -143,12 +146,22 @@ pub(crate) fn with_v1(target: &Uri) -> Option<Uri> {
 /// Any other path may administer the other router or its engines.
 pub(crate) fn is_other_routers_path(path: &str, allowed: &[String]) -> bool {
     let path = &*percent_encoding::percent_decode_str(path).decode_utf8_lossy();
-    let is_api = ["/completions", "/embeddings", "/responses", "/messages"]
-        .iter()
-        .any(|end| path.ends_with(end));
+    let is_api = API_ENDS.iter().any(|end| path.ends_with(end));
     let is_own = CHECKS.contains(&path) || path.starts_with("/cairn/");
     let is_plain = !is_ambiguous(path) && !path.contains(['?', '#', ';', '\\']);
     is_plain && !is_own && (is_api || allowed.iter().any(|start| path.starts_with(start)))
+}
+
+/// Whether a path is an engine's, also under a prefix. `/generate` under a prefix shows nothing: LiteLLM makes keys at
+/// `/key/generate`.
+pub(crate) fn names_an_engines_api(path: &str) -> bool {
+    let path = &*percent_encoding::percent_decode_str(path).decode_utf8_lossy();
+    let path = path.trim_end_matches('/');
+    let mut ends = path.match_indices('/').map(|(at, _)| &path[at..]);
+    ends.any(|end| {
+        let lacks_v1 = API_ENDS.contains(&end) || WITHOUT_V1.iter().any(|start| end.starts_with(start));
+        lacks_v1 || (route(&Method::POST, end).reaches_an_engine() && (end == path || end != "/generate"))
+    })
 }
 
 #[cfg(test)]

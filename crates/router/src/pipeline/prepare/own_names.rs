@@ -10,7 +10,7 @@ use crate::body::{NameScope, RenameError, Renames, ScannedBody};
 use crate::error::ApiError;
 use crate::headers::REQUEST_ID;
 
-/// The headers that stand for `session_id` at vLLM, and for `routing_key` at SGLang.
+/// The headers that stand for `session_id` at vLLM, and for `routing_key` at SGLang. Both engines ignore an empty one.
 static NAMES: [HeaderName; 2] = [
     HeaderName::from_static("x-session-id"),
     HeaderName::from_static("x-sgl-routing-key"),
@@ -42,7 +42,7 @@ impl OwnNames {
         let valid = |value: &[u8]| HeaderValue::from_bytes(value).expect("hex digits keep a header value valid");
         let mut headers = HeaderMap::new();
         for name in &NAMES {
-            if let Some(value) = sent.get(name) {
+            if let Some(value) = sent.get_all(name).iter().find(|value| !value.is_empty()) {
                 headers.insert(name, valid(scope.own(value.as_bytes()).as_bytes()));
             }
         }

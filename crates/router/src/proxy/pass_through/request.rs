@@ -19,6 +19,25 @@ use crate::pipeline::admit::body_memory::HeldBody;
 use crate::pipeline::prepare::own_names::OwnNames;
 use crate::pipeline::prepare::{Parsed, Preparer, RequestHead, scan};
 use crate::pipeline::track::Exchange;
+use crate::proxy::routes::names_an_engines_api;
+
+/// An engine computes nothing for a body without one of these members.
+const MODEL_OR_PROMPT: [&str; 14] = [
+    "model",
+    "messages",
+    "prompt",
+    "input",
+    "inputs",
+    "text",
+    "input_ids",
+    "input_embeds",
+    "token_ids",
+    "image_data",
+    "video_data",
+    "audio_data",
+    "query",
+    "contents",
+];
 
 /// A request that Cairn could read.
 #[derive(Clone, Copy)]
@@ -100,6 +119,9 @@ fn own_unknown_names(preparer: &Preparer, head: &RequestHead, request: &mut Engi
     };
     // The other router reports an invalid body.
     let body = scan(head, &request.body).unwrap_or_else(|_| ScannedBody::opaque(request.body.clone()));
+    if !may_reach_an_engine(head.uri.path(), &body) {
+        return Ok(());
+    }
     let names = OwnNames::of((&tenant.name, &salt), (head.uri.path(), &head.headers), &body)?;
     request.remove.push(OVERRIDE_ID);
     request.set.extend(names.headers);
@@ -110,4 +132,13 @@ fn own_unknown_names(preparer: &Preparer, head: &RequestHead, request: &mut Engi
     };
     request.body = edit(body.bytes(), &body.members(), &plan)?.body;
     Ok(())
+}
+
+/// `pass_through_paths` may have the other router's administration, and also its own names for inference. A body without
+/// members may be in a format that only the other router reads.
+fn may_reach_an_engine(path: &str, body: &ScannedBody) -> bool {
+    let members = body.members();
+    let is_unreadable = members.is_empty() && !body.bytes().is_empty();
+    let has_prompt = members.iter().any(|member| MODEL_OR_PROMPT.contains(&&*member.key));
+    is_unreadable || has_prompt || names_an_engines_api(path)
 }
