@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 import h2.config
 import h2.connection
 import h2.events
+import h2.settings
 import hpack
 from testkit import HANG_SECONDS
 
@@ -48,7 +49,7 @@ class PlainEncoder(hpack.Encoder):
 class Http2Client:
     """Frames are exchanged only in `wait`. So all that a scenario does between two waits reaches the server together."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, window: int | None = None) -> None:
         address = urlsplit(url)
         self.authority = address.netloc
         self._socket = socket.create_connection((address.hostname, address.port))
@@ -57,6 +58,8 @@ class Http2Client:
         self._frames = h2.connection.H2Connection(config)
         self._frames.encoder = PlainEncoder()
         self._frames.initiate_connection()
+        if window is not None:
+            self._frames.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: window})
         self._frames.increment_flow_control_window(1 << 30)
         self._streams: dict[int, Stream] = {}
         self._out = bytearray()

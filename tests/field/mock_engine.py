@@ -91,6 +91,8 @@ class MockEngine:
             **(routes or {}),
         }
         self.seen: list[Request] = []
+        # Requests to these paths hang, and their bodies stay unread.
+        self.unread_paths: set[str] = set()
         self.lost_requests = 0
         self._server = _Server(("127.0.0.1", 0), _Handler)
         self._server.engine = self
@@ -170,6 +172,8 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         return bool(poll.poll(1e3 * seconds))
 
     def _respond(self) -> None:
+        if self.path in self.server.engine.unread_paths:
+            threading.Event().wait()
         request = Request(urlsplit(self.path).path, self.headers, self._body(), self._has_client_left)
         engine = self.server.engine
         route = engine.routes.get(request.path)

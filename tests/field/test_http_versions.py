@@ -184,9 +184,9 @@ def test_paused_bodies_delay_nobody_and_have_bounded_memory(today):
         for _ in range(20):
             paused += [post(client, body) for _ in range(50)]
             assert client.finish(post(client, completion())).status == 200
-    # 1,024 bodies may pause. Each has its first 64 KiB and a window of 128 KiB, in buffers of up to twice that size.
+    # 992 bodies may pause in 128 MiB. Each has its first 64 KiB and 132 KiB in its window, in buffers of up to twice that size.
     # Without the limit, the router would need 740 MiB.
-    clients[1].wait("the rest is rejected", lambda: sum(stream.status == 503 for stream in paused) == 2_000 - 1_024)
+    clients[1].wait("the rest is rejected", lambda: sum(stream.status == 503 for stream in paused) == 2_000 - 992)
     assert router.role.peak_bytes() - before < 480 << 20
     for client in clients:
         client.close()
@@ -208,6 +208,38 @@ def test_slow_readers_delay_nobody_and_stop_their_engine(today):
         assert client.finish(post(client, completion())).status == 200
     # Most of that is in the buffers of the engine's sockets.
     assert len(written) < 4 * 64
+
+
+def test_unread_own_responses_hold_no_places(today):
+    router = today.router([MockEngine()])
+    # These requests would take all 32,768 places.
+    unread = [Http2Client(router.url, window=0) for _ in range(32)]
+    for client in unread:
+        streams = [client.open("GET", "/livez") for _ in range(1_024)]
+        client.wait("the heads", lambda streams=streams: all(stream.status for stream in streams))
+    # The memory for such responses is used up, so all but a connection's own eight end with their heads.
+    assert sum(stream.is_over for stream in streams) == 1_024 - 8
+    other = Http2Client(router.url)
+    assert other.finish(post(other, completion())).status == 200
+    assert other.finish(other.open("GET", "/livez")).body == b"live\n"
+
+
+def test_body_of_a_mebibyte_needs_no_round_trip(today):
+    client = Http2Client(today.router([MockEngine()]).url)
+    assert client.finish(client.open("GET", "/livez")).status == 200
+    stream = post(client, completion(1_000_000))
+    assert not stream.unsent and client.finish(stream).status == 200
+
+
+@pytest.mark.parametrize("recipient", ["the engine", "the router behind this one"])
+def test_upload_that_nobody_reads_ends_with_an_error(today, recipient):
+    engine, other = MockEngine(), OtherRouter()
+    engine.unread_paths = other.unread_paths = {AUDIO}
+    passing = {"policy": "pass-through", "pass_through_url": other.url} if "router" in recipient else {}
+    client = Http2Client(today.router([engine], body_timeout_ms=2_000, **passing).url)
+    response = client.finish(post(client, form(25 << 20), AUDIO, FORM))
+    error = json.loads(response.body)["error"]
+    assert (response.status, error["code"]) == (504, "upload_stalled") and error["message"].startswith(recipient)
 
 
 def test_upload_that_is_reset_without_an_error_is_not_complete(today):

@@ -6,7 +6,7 @@
 //!
 //! hyper doesn't offer three limits of h2:
 //!
-//! - h2 remembers 50 streams that it has reset, for 1 s. Late data of another stream costs one more reset, and those have no limit.
+//! - h2 remembers 50 streams that it has reset, for 1 s. Late data of another stream costs one more reset.
 //! - h2 ends a connection after 100 empty DATA frames that end no body. Envoy sends none.
 //! - h2 ends a connection if its unread DATA frames below 256 bytes need more memory than half of the connection's window.
 //!
@@ -53,8 +53,8 @@ const GRPC_HEAD_BYTES_MAX: u32 = 16 << 10;
 pub const CLIENT_PORT: Http2Limits = Http2Limits {
     // Includes slow mobile networks.
     handshake_timeout: Duration::from_secs(10),
-    // A body arrives at 128 MB/s from a gateway that is 1 ms away, and at 2.6 MB/s over 50 ms.
-    stream_window: 128 << 10,
+    // A body arrives at up to 20 MB/s over 50 ms. The windows of all streams together must stay below 2 GiB.
+    stream_window: 1 << 20,
     // h2 ends the connection for a head of 1.25 times this size. Below that, the router rejects only the request.
     header_list_bytes: 2 << 20,
     // The router pings before a load balancer's idle timeout, which is 60 s for most. A reply may wait behind an upload.
@@ -91,6 +91,9 @@ pub(crate) const INDEX_PORT: Http2Limits = Http2Limits {
 pub(crate) const INDEX_CONNECTION_WINDOW: u32 = 2 * INDEX_PORT.stream_window;
 /// Most unfinished handshakes at [`INDEX_PORT`]: enough for all agents of a large fleet at once, with some 10 KiB each.
 pub(crate) const INDEX_HANDSHAKES_MAX: usize = 2_048;
+/// Most resets for a peer's errors on one connection of [`INDEX_PORT`]; one more ends the connection. Each keeps memory until it is
+/// written. Cairn's processes cause few, and connect again.
+const INDEX_ERROR_RESETS_MAX: usize = 1_024;
 
 /// The metrics port of each role. Scrapers and probes need few connections, and send a head at once.
 pub const METRICS_PORT: Http1Limits = Http1Limits {
@@ -172,7 +175,8 @@ pub fn http1_server(head_timeout: Duration) -> http1::Builder {
 }
 
 impl Http2Limits {
-    /// An HTTP/2 server for a connection with many users. The caller reads at most [`TURN_BYTES`] in each poll.
+    /// An HTTP/2 server for a connection with many users. The caller reads at most [`TURN_BYTES`] in each poll, and stops reading
+    /// from a client that doesn't read.
     #[must_use]
     pub fn server(&self) -> http2::Builder<TokioExecutor> {
         let mut builder = http2::Builder::new(TokioExecutor::new());
@@ -187,7 +191,8 @@ impl Http2Limits {
             .initial_stream_window_size(self.stream_window)
             .initial_connection_window_size(self.stream_window * STREAMS_MAX)
             .max_pending_accept_reset_streams(UNSTARTED_RESETS_MAX)
-            // This count never falls, so any limit would end a gateway's connection some day. The resets keep no memory.
+            // This count never falls, so any limit would end a gateway's connection some day. A reset keeps memory until it is
+            // written, which the caller's backpressure bounds.
             .max_local_error_reset_streams(None)
             .max_header_list_size(self.header_list_bytes)
             .header_table_size(HEADER_TABLE_BYTES)
@@ -210,7 +215,7 @@ pub(crate) fn index_server() -> Server {
         .initial_connection_window_size(INDEX_CONNECTION_WINDOW)
         // A node that has stalled reads calls together with the resets from their timeouts.
         .http2_max_pending_accept_reset_streams(Some(UNSTARTED_RESETS_MAX))
-        .http2_max_local_error_reset_streams(None)
+        .http2_max_local_error_reset_streams(Some(INDEX_ERROR_RESETS_MAX))
         .http2_max_header_list_size(INDEX_PORT.header_list_bytes)
         .max_frame_size(FRAME_BYTES_MAX)
 }

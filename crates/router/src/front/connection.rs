@@ -20,6 +20,7 @@ use crate::error::ApiError;
 use crate::front::dispatch::{Client, serve as serve_request};
 use crate::front::read_buffer::ShortReads;
 use crate::front::{Front, http2, http2_request};
+use crate::pipeline::admit::stream_memory::ResponseRoom;
 use crate::runtime::ready_flag::ReadyFlag;
 
 /// Maximum time for the response to a client without TLS.
@@ -150,9 +151,11 @@ where
 {
     let client = Client::new(front, peer);
     let requests = client.requests.clone();
+    let responses = ResponseRoom::default();
     let service = service_fn(move |request| {
         let client = Arc::clone(&client);
-        async move { Ok::<_, Infallible>(http2_request::serve(client, request).await) }
+        let responses = responses.clone();
+        async move { Ok::<_, Infallible>(http2_request::serve(client, responses, request).await) }
     });
     let closing = async {
         close.run_until_cancelled(unwanted(&requests)).await;

@@ -57,8 +57,37 @@ impl Client {
     }
 }
 
+/// The rest of a request's body, which the response didn't need.
+pub(crate) struct UnreadBody {
+    body: Incoming,
+    /// Whether the client may not be sending: it waits for status 100, or has stalled.
+    waits: bool,
+}
+
+impl UnreadBody {
+    /// The client may send the next request on this connection only if the whole body was read.
+    pub(crate) async fn discard(mut self, response: &mut Response<ResponseBody>) {
+        if self.waits || !discard(&mut self.body).await {
+            let close = http::HeaderValue::from_static("close");
+            response.headers_mut().insert(header::CONNECTION, close);
+        }
+    }
+}
+
 /// Answers one request.
 pub(crate) async fn serve(client: Arc<Client>, request: Request<Incoming>) -> Response<ResponseBody> {
+    let (mut response, unread) = respond(&client, request).await;
+    if let Some(unread) = unread {
+        unread.discard(&mut response).await;
+    }
+    response
+}
+
+/// Like [`serve`], but leaves the rest of the body to the caller.
+pub(crate) async fn respond(
+    client: &Client,
+    request: Request<Incoming>,
+) -> (Response<ResponseBody>, Option<UnreadBody>) {
     let front = &client.front;
     let received = Instant::now();
     let (mut parts, mut body) = request.into_parts();
@@ -80,18 +109,13 @@ pub(crate) async fn serve(client: Arc<Client>, request: Request<Incoming>) -> Re
     let mut response = if parts.method == Method::OPTIONS {
         cors::options(&parts.headers, origin.as_ref())
     } else {
-        dispatch(&client, parts, &mut body, received).await
+        dispatch(client, parts, &mut body, received).await
     };
-    // The client may send the next request on this connection only if the whole body was read.
     let waits = expects_continue || response.status() == StatusCode::REQUEST_TIMEOUT;
-    if !body.is_end_stream() && (waits || !discard(&mut body).await) {
-        let close = http::HeaderValue::from_static("close");
-        response.headers_mut().insert(header::CONNECTION, close);
-    }
     if let Some(origin) = origin {
         cors::allow(response.headers_mut(), origin);
     }
-    response
+    (response, (!body.is_end_stream()).then_some(UnreadBody { body, waits }))
 }
 
 async fn dispatch(

@@ -16,22 +16,57 @@ use tokio::sync::OwnedSemaphorePermit;
 use crate::error::ApiError;
 use crate::front::dispatch::{self, Client};
 use crate::front::origin_form::to_origin_form;
+use crate::pipeline::admit::stream_memory::{NoStreamRoom, ResponseRoom};
 use crate::proxy::relay::RelayError;
 use crate::proxy::response::{self, ResponseBody};
+
+/// The body of one of the router's own responses. h2 keeps it, and thus its memory, until it is written.
+struct UnsentBody {
+    bytes: Bytes,
+    _memory: OwnedSemaphorePermit,
+}
+
+impl AsRef<[u8]> for UnsentBody {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
 
 /// Answers one request.
 pub(super) async fn serve(
     client: Arc<Client>,
+    responses: ResponseRoom,
     mut request: Request<Incoming>,
 ) -> Response<impl Body<Data = Bytes, Error = RelayError> + Send + 'static> {
     skip_if_cancelled().await;
     let open = client.requests.token();
     let is_head = request.method() == Method::HEAD;
     request = to_http1(request);
-    let (mut response, room) = match admit(&client, &request) {
-        Ok(room) => (dispatch::serve(client, request).await, Some(room)),
-        Err(error) => (response::error_at(request.uri().path(), &error), None),
+    let (mut response, mut unread, mut room) = match admit(&client, &request) {
+        Ok(room) => {
+            let (response, unread) = dispatch::respond(&client, request).await;
+            (response, unread, Some(room))
+        }
+        Err(error) => (response::error_at(request.uri().path(), &error), None, None),
     };
+    // Anybody gets such a response without a key, and could keep the places of all requests by not reading it.
+    if let ResponseBody::Own(body) = response.body_mut() {
+        room = None;
+        let frame = body.frame().await.and_then(Result::ok);
+        let bytes = frame.and_then(|frame| frame.into_data().ok()).unwrap_or_default();
+        match client.front.bodies.streams().take_unsent(responses, bytes.len()) {
+            // An empty body would release the memory before the request's body is discarded.
+            Some(memory) if bytes.is_empty() => room = Some([Some(memory), None]),
+            Some(memory) => *body = Full::new(Bytes::from_owner(UnsentBody { bytes, _memory: memory })),
+            None => {
+                unread = None;
+                reduce_to_head(&mut response);
+            }
+        }
+    }
+    if let Some(unread) = unread {
+        unread.discard(&mut response).await;
+    }
     if is_head {
         remove_body(&mut response);
     }
@@ -105,6 +140,15 @@ fn admit<B>(client: &Client, request: &Request<B>) -> Result<[Option<OwnedSemaph
     }
     let streams = client.front.bodies.streams();
     Ok([Some(streams.take_place()?), streams.take_head(bytes)?])
+}
+
+/// Ends a response with its head, which needs no window. An error keeps its status.
+fn reduce_to_head(response: &mut Response<ResponseBody>) {
+    if response.status().is_success() {
+        *response = response::error(&NoStreamRoom::Places.into());
+    }
+    response.headers_mut().remove(header::CONTENT_TYPE);
+    *response.body_mut() = ResponseBody::Own(Full::default());
 }
 
 /// hyper omits the body of a response to `HEAD` only over HTTP/1.1. Envoy closes a connection that has such a body.

@@ -11,6 +11,7 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Body;
 use tokio::time::Instant;
 
+use crate::error::ApiError;
 use crate::fleet::engine_request::EngineRequest;
 use crate::fleet::pool::Worker;
 use crate::headers::{forwarded, strip_response};
@@ -18,7 +19,6 @@ use crate::output::reader::{Expected, ResponseReader};
 use crate::output::sse::{Pieces, Stage, TOKEN_FOLLOWS_WITHIN};
 use crate::pipeline::choose::reservation::Reservation;
 use crate::pipeline::track::decode_span::DecodeSpan;
-use crate::proxy::read_body::ReadError;
 use crate::proxy::upload::Upload;
 use crate::upstream::{EngineBody, FrameFilter, RequestBody, Upstream, UpstreamError, error_chain};
 
@@ -254,13 +254,13 @@ pub(crate) fn begin(
     })
 }
 
-/// Like [`send`], with `upload` as the body instead of the request's own. The outer error is the client's.
+/// Like [`send`], with `upload` as the body instead of the request's own. The outer error ends the request.
 pub(crate) async fn send_upload(
     upstream: &Upstream,
     request: EngineRequest,
     to: Recipient<'_>,
     upload: &mut Upload<'_>,
-) -> Result<Sent, ReadError> {
+) -> Result<Sent, ApiError> {
     let (body, feed) = upload.body();
     let reservation = to.reservation;
     if let Some(reservation) = reservation {
@@ -268,7 +268,7 @@ pub(crate) async fn send_upload(
     }
     let sending = exchange(upstream, request, to, RequestBody::Upload(body));
     let on_end = || reservation.into_iter().for_each(Reservation::upload_ended);
-    upload.pass_on(feed, sending, on_end).await
+    upload.pass_on("the engine", feed, sending, on_end).await
 }
 
 /// Sends a request with the client's `headers` and this `body`, and waits only for the head of the response.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cairn_net::listeners::{CLIENT_PORT, Http2Limits, PICKER_PORT};
 use http::{StatusCode, Version, header, request};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
@@ -157,7 +158,8 @@ impl BodyReader {
             Err(ReadError::TooLarge { max: limits.bytes_max })
         } else {
             let mut frames = (&mut *body).map_err(ReadError::from);
-            self.gather(&mut frames, delivery.is_http2, is_enough).await
+            let http2 = delivery.is_http2.then_some(&CLIENT_PORT);
+            self.gather(&mut frames, http2, is_enough).await
         };
         if matches!(result, Err(ReadError::TooLarge { .. })) && length <= DISCARDED_MAX && !delivery.expects_continue {
             // The error response is sent in any case.
@@ -176,13 +178,13 @@ impl BodyReader {
         body: &mut (impl Body<Data = Bytes, Error = E> + Unpin),
         is_enough: impl Fn(&[u8]) -> bool,
     ) -> Result<HeldBody, E> {
-        self.gather(body, true, is_enough).await
+        self.gather(body, Some(&PICKER_PORT), is_enough).await
     }
 
     async fn gather<E: From<ReadError>>(
         &self,
         body: &mut (impl Body<Data = Bytes, Error = E> + Unpin),
-        is_http2: bool,
+        http2: Option<&Http2Limits>,
         is_enough: impl Fn(&[u8]) -> bool,
     ) -> Result<HeldBody, E> {
         let max = self.limits.bytes_max;
@@ -229,7 +231,7 @@ impl BodyReader {
             let share = share.get_or_insert_with(|| self.memory.share());
             let final_bytes = length.unwrap_or(max).saturating_sub(FREE_BYTES);
             if !share.try_grow(size - FREE_BYTES, final_bytes) {
-                let window = is_http2.then(|| self.streams.take_window());
+                let window = http2.map(|port| self.streams.take_window(port, final_bytes));
                 let _window = window.transpose().map_err(ReadError::from)?;
                 let is_slow = clock.is_slow(size, length.unwrap_or(size));
                 let patience = if is_slow { after * SLOW_PATIENCE } else { after };

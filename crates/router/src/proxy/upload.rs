@@ -2,12 +2,17 @@
 
 use std::future::{Future, pending};
 use std::pin::pin;
+use std::time::Duration;
 
 use bytes::Bytes;
+use cairn_net::listeners::CLIENT_PORT;
+use http::StatusCode;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::timeout;
 
+use crate::error::ApiError;
 use crate::pipeline::admit::body_memory::HeldBody;
 use crate::proxy::body_clock::BodyClock;
 use crate::proxy::read_body::{BodyLimits, BodyReader, Delivery, ReadError};
@@ -21,7 +26,7 @@ pub(crate) struct Upload<'a> {
     limits: BodyLimits,
     delivery: Delivery,
     /// The memory for what an HTTP/2 client sends ahead.
-    _window: Option<OwnedSemaphorePermit>,
+    window: Option<OwnedSemaphorePermit>,
     begun: bool,
 }
 
@@ -38,13 +43,20 @@ impl<'a> Upload<'a> {
         }
         let start = held.bytes.clone();
         let length = rest.size_hint().exact().map(|left| left + start.len() as u64);
+        let limits = reader.limits();
+        let left = rest.size_hint().upper().and_then(|left| usize::try_from(left).ok());
+        let window = || {
+            reader
+                .streams()
+                .take_window(&CLIENT_PORT, left.unwrap_or(limits.bytes_max))
+        };
         Ok(Some(Self {
             start,
             rest,
             length,
-            limits: reader.limits(),
+            limits,
             delivery,
-            _window: delivery.is_http2.then(|| reader.streams().take_window()).transpose()?,
+            window: delivery.is_http2.then(window).transpose()?,
             begun: false,
         }))
     }
@@ -71,15 +83,17 @@ impl<'a> Upload<'a> {
     /// Waits for `sending`, and passes the upload on meanwhile. Calls `on_end` once only the recipient is left to wait for.
     ///
     /// # Errors
-    /// If the client's part of the upload is too large, too slow or incomplete. `sending` is dropped then.
+    /// If the client's part of the upload is too large, too slow or incomplete, or if the recipient stops reading. `recipient` names
+    /// it in that error. `sending` is dropped then.
     pub(crate) async fn pass_on<T>(
         &mut self,
+        recipient: &str,
         feed: UploadFeed,
         sending: impl Future<Output = T>,
         on_end: impl FnOnce(),
-    ) -> Result<T, ReadError> {
+    ) -> Result<T, ApiError> {
         let mut sending = pin!(sending);
-        let reading = pin!(self.read(feed));
+        let reading = pin!(self.read(recipient, feed));
         let sent = tokio::select! {
             biased;
             sent = &mut sending => Some(sent),
@@ -95,7 +109,7 @@ impl<'a> Upload<'a> {
         }
     }
 
-    async fn read(&mut self, feed: UploadFeed) -> Result<(), ReadError> {
+    async fn read(&mut self, recipient: &str, feed: UploadFeed) -> Result<(), ApiError> {
         if feed.begun.await.is_err() {
             // The request wasn't sent; the result says why.
             return pending().await;
@@ -104,23 +118,35 @@ impl<'a> Upload<'a> {
         let bytes_max = self.limits.bytes_max;
         let mut size = self.start.len();
         let mut clock = BodyClock::new(self.limits.timeout);
-        while let Some(frame) = clock.wait(self.rest.frame()).await? {
-            let Ok(data) = frame?.into_data() else {
+        let patience = self.limits.timeout;
+        let hand_over = |part| timeout(patience, feed.parts.send(part));
+        let stalled = |_| stalled(recipient, patience);
+        while let Some(frame) = clock.wait(self.rest.frame()).await.map_err(ReadError::from)? {
+            let Ok(data) = frame.map_err(ReadError::from)?.into_data() else {
                 continue;
             };
             clock.count(data.len());
             size += data.len();
             if size > bytes_max {
-                return Err(ReadError::TooLarge { max: bytes_max });
+                return Err(ReadError::TooLarge { max: bytes_max }.into());
             }
-            if feed.parts.send(Some(data)).await.is_err() {
+            if hand_over(Some(data)).await.map_err(stalled)?.is_err() {
                 // The engine's connection broke; the result of the request says why.
                 return pending().await;
             }
         }
         self.delivery.check_end(self.rest)?;
-        // Fails if the engine didn't wait for the end.
-        let _ = feed.parts.send(None).await;
+        self.window = None;
+        // The channel is closed if the engine didn't wait for the end.
+        let _ = hand_over(None).await.map_err(stalled)?;
         Ok(())
     }
+}
+
+fn stalled(recipient: &str, after: Duration) -> ApiError {
+    let message = format!(
+        "{recipient} has read nothing of the upload for {} ms; send the request again, or raise `body_timeout_ms`",
+        after.as_millis()
+    );
+    ApiError::new(StatusCode::GATEWAY_TIMEOUT, "upstream_error", "upload_stalled", message)
 }

@@ -91,6 +91,6 @@ impl Sender {
         };
         let (body, feed) = upload.body();
         let sending = send_head(&self.upstream, request, headers, RequestBody::Upload(body));
-        Ok(upload.pass_on(feed, sending, || ()).await?)
+        upload.pass_on("the router behind this one", feed, sending, || ()).await
     }
 }
