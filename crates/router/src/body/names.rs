@@ -1,7 +1,7 @@
 //! Finds the names in a tenant's body by which engines look up state without the cache salt, and replaces them.
 //!
-//! [`rule`] is the table of those names, and `docs/security.md` has the reason for each. The table follows the engines'
-//! request types, so a `uuid` in a tool's schema or arguments stays. It holds for all paths and engine types, because a
+//! [`rule`] is the table of those names, and `docs/security-reference.md` has the reason for each. The table follows the
+//! engines' request types, so a `uuid` in a tool's schema or arguments stays. It holds for all paths and engine types, because a
 //! name that an engine doesn't read may change without harm.
 
 use std::ops::Range;
