@@ -151,6 +151,9 @@ def test_configuration_files():
         agent = files(agent)["agent.toml"]
         assert [store["url"] for store in agent.get("store", [])] == urls
         assert agent["kubernetes"]["engine"] == {"kind": "vllm"}
+    with_peers = template("engines.peerFetch=true", "agent.config=[kubernetes.engine]\nkind = \"vllm\"").stdout
+    assert files(with_peers)["agent.toml"]["kubernetes"]["peer_port"] == 5710
+    assert "peer_port" not in configs["agent.toml"]["kubernetes"]
     # Settings of the user are plain ones and tables. They can extend the chart's tables.
     user = 'policy = "prefix"\nsecurity.tls_client_ca_file = "/ca"\n[[pool]]\nname = "m"'
     router = files(template(f"router.config={user}").stdout)["router.toml"]

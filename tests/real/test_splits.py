@@ -269,7 +269,7 @@ def test_trace_shows_a_hit_in_the_cpu_tier(jaeger, start, tmp_path_factory):
     """The engines have the manual's flags for P/D with a tier, without the directory, and what a CPU needs."""
     if vllm_release() > (0, 32):
         pytest.skip("host_offloading.py is for vLLM 0.32")
-    commands = [each for each in documented() if each.place == "disaggregation.md" and "MultiConnector" in str(each.flags)]
+    commands = [each for each in documented() if each.place == "disaggregation.md" and "root_dir" in str(each.flags)]
     transfers = {role: json.loads(command.value("--kv-transfer-config")) for role, command in zip(ROLES, commands, strict=True)}
     for transfer in transfers.values():
         nixl, tier = transfer["kv_connector_extra_config"]["connectors"]

@@ -4,6 +4,7 @@ mod directory;
 mod engine;
 mod kubernetes;
 mod lenient;
+pub(crate) mod peer_address;
 mod store;
 
 use std::net::SocketAddr;

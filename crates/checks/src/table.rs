@@ -553,6 +553,22 @@ checks! {
             meaning: "A decode engine keeps the KV blocks of finished requests for minutes, and stops serving when they fill its cache.",
             remedy: "Remove [`bidirectional_kv_xfer`](disaggregation.md#start-the-engines) from the decode engines' `kv_connector_extra_config`.",
         }
+        PeerTier = "peer_tier" [Warning] {
+            meaning: "An engine has a `peer_address`, but reports a CPU cache without a `p2p` tier. It takes no part in [peer \
+                fetch](engines.md#cached-blocks-of-other-engines).",
+            remedy: "Add the tier to the engine's flags, or remove its `peer_address`.",
+        }
+        PeerChunks = "peer_chunks" [Warning] {
+            meaning: "The CPU caches of two engines have chunks of unequal size, so the engines can't fetch from each other, and \
+                routers expect no such fetch.",
+            remedy: "Start all engines with the same `--block-size` and `blocks_per_chunk`.",
+        }
+        PeerFetchFails = "peer_fetch_fails" [Warning] {
+            meaning: "The peer fetches between two workers bring no tokens, so routers no longer expect any.",
+            threshold: format!("{} fetches of a pair in a row, until one succeeds or an engine restarts.", limit::EMPTY_PEER_FETCHES),
+            remedy: "Check that `peer_address` is the `host` and `port` of each engine's `p2p` tier, and that the engines reach \
+                each other there. They also need the same model path, data type, parallelism, chunk size and `PYTHONHASHSEED`.",
+        }
         NoEqualPair = "no_equal_pair" [Warning] {
             meaning: "No prefill engine has the [revision](engines.md#revisions) of a decode engine, so no request is disaggregated.",
             remedy: "Start both roles with the same revision. If their KV is compatible anyway, give them the same `revision` and \

@@ -55,3 +55,5 @@ pub const REVISION_SLOWER_FROM: f64 = 1.2;
 pub const REVISION_FAILED_SHARE_MIN: f64 = 0.01;
 /// That share must also be this multiple of the other revision's share.
 pub const REVISION_FAILED_MULTIPLE_MIN: f64 = 3.0;
+/// Empty peer fetches in a row from which a pair of workers is reported.
+pub const EMPTY_PEER_FETCHES: u32 = 3;

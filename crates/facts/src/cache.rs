@@ -1,6 +1,7 @@
 //! The KV cache of an engine's ranks.
 
 use crate::metrics::CpuReaders;
+use crate::peer_fetch::Offloading;
 
 /// The KV cache of each rank.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -16,6 +17,8 @@ pub struct CacheFacts {
     pub layout: String,
     /// Who can read the CPU cache of the engine's KV connector.
     pub cpu_readers: CpuReaders,
+    /// That cache's set-up, if the engine reports it.
+    pub offloading: Option<Offloading>,
     /// Whether requests reuse cached prefixes.
     pub prefix_caching: Option<bool>,
     /// Algorithm of the block hashes.

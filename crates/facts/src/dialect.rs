@@ -8,6 +8,7 @@ use serde_json::Value;
 use crate::api::Route;
 use crate::hashed_salts::HashedSalts;
 use crate::metrics::MetricNames;
+use crate::peer_fetch::PeerFetch;
 use crate::priorities::Priorities;
 use crate::salt_gaps::ReleaseNumber;
 
@@ -33,6 +34,8 @@ pub struct Dialect {
     pub events: EventSetup,
     /// `None` if Cairn can't split requests between such engines.
     pub split: Option<SplitKind>,
+    /// `None` if such engines can't fetch cached blocks from each other.
+    pub peer_fetch: Option<&'static PeerFetch>,
     /// Whose rules turn a request into a prompt.
     pub chat: ChatKind,
     /// `None` if Cairn can't name the engine's KV files.

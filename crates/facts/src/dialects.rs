@@ -53,6 +53,12 @@ macro_rules! dialects {
     };
 }
 
+/// The peer fetch for commands that suggest flags before any engine is known: that of the fallback family.
+#[must_use]
+pub fn usual_peer_fetch() -> &'static crate::PeerFetch {
+    &vllm::PEER_FETCH
+}
+
 dialects! {
     Vllm => vllm,
     Sglang => sglang,

@@ -28,6 +28,7 @@ mod hashed_salts;
 mod loads;
 mod metrics;
 mod models;
+mod peer_fetch;
 mod present;
 mod priorities;
 pub mod prometheus_text;
@@ -45,13 +46,14 @@ pub use dialect::{
     AbortRoute, AdapterRoutes, Advice, ChatKind, ChatRoute, Dialect, EventSetup, FileKind, Members, Names, OtherSalt,
     Ranks, Routes, SaltRules, SplitKind,
 };
-pub use dialects::{dialect, recognize, titles};
+pub use dialects::{dialect, recognize, titles, usual_peer_fetch};
 pub use event_flags::EventFlags;
 pub use events::{Events, Sockets};
 pub use hashed_salts::HashedSalts;
 pub use loads::{Load, Loads};
 pub use metrics::{AdapterSlots, CpuReaders, EngineMetrics, MAX_RANKS, RankMetrics, missing_metrics};
 pub use models::{Adapter, Models};
+pub use peer_fetch::{Offloading, PeerFetch};
 pub use present::Present;
 pub use priorities::Priorities;
 pub use salt_gaps::{ReleaseNumber, SaltGap, SaltGaps};

@@ -110,6 +110,8 @@ pub struct RankMetrics {
     pub(crate) capacity_tokens: Option<u64>,
     /// Who can read the CPU cache of the engine's KV connector.
     pub cpu_readers: CpuReaders,
+    /// That cache's set-up, if reported.
+    pub offloading: Option<crate::Offloading>,
 }
 
 impl RankMetrics {

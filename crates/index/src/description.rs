@@ -16,8 +16,11 @@ pub use text::Packed;
 pub struct Description {
     /// The engine's family.
     pub engine: EngineType,
-    /// The address (`host:port`) at which other engines get the worker's KV blocks.
+    /// The address (`host:port`) of a prefill engine's bootstrap server. Without [`PeerTier::address`], it may be that of the
+    /// first rank's peer tier.
     pub bootstrap: Option<String>,
+    /// The tier from which other engines fetch the worker's cached blocks.
+    pub peer_tier: PeerTier,
     /// Which part of a cached prefix the engine reuses.
     pub reuse: ReuseRule,
     /// What operators should know about the engine's cache.
@@ -39,6 +42,17 @@ pub struct Description {
     pub is_leaving: bool,
 }
 
+/// What is known of the tier with which a worker takes part in peer fetch.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct PeerTier {
+    /// The address (`host:port`) of this rank's tier.
+    pub address: Option<String>,
+    /// Whether the engine has such a tier; `None` if it doesn't say.
+    pub exists: Option<bool>,
+    /// The tokens in a chunk of its CPU cache; `None` if the engine doesn't say.
+    pub chunk_tokens: Option<u32>,
+}
+
 impl Description {
     /// A worker of which only the family is known.
     #[must_use]
@@ -46,6 +60,7 @@ impl Description {
         Self {
             engine,
             bootstrap: None,
+            peer_tier: PeerTier::default(),
             reuse: ReuseRule::default(),
             notes: CacheNotes::default(),
             revision: None,

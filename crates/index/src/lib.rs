@@ -28,7 +28,7 @@ mod state;
 mod transfer_domain;
 
 pub use command::{BatchOutcome, Command, RegisterOutcome, Reply};
-pub use description::{Description, Packed};
+pub use description::{Description, Packed, PeerTier};
 pub use digest::{HolderDigest, mix, mix_sum};
 pub use directory::Directory;
 pub use engine_type::EngineType;
@@ -37,7 +37,7 @@ pub use hint::prefetch;
 pub use ids::{ByWorker, HolderId, Incarnation, LogIndex, Seq, SourceId, WorkerId};
 pub use lockstep::{Lockstep, LockstepSetting};
 pub use op::{Batch, DegradedReason, Op, SyncState};
-pub use overlap::{Overlap, Query, WorkerOverlap};
+pub use overlap::{Overlap, OwnTier, Query, WorkerOverlap};
 pub use registry::{
     Holder, HolderSpec, LeaseState, Pool, PoolSpec, Reach, Registry, Role, Source, SourceSpec, Tier, Worker, WorkerSpec,
 };

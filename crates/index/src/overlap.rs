@@ -1,5 +1,7 @@
 //! Computes how much of a prompt each worker can reuse from the caches within reach.
 
+mod own_tier;
+
 use std::cell::Cell;
 
 use cairn_blocks::{BlockKey, BlockSize, Depth};
@@ -7,6 +9,8 @@ use cairn_blocks::{BlockKey, BlockSize, Depth};
 use crate::engine_type::Loading;
 use crate::reach::{CommonCache, ReachTables, ReachableDirectory, ReachableHolder, TierReach, WorkerReach};
 use crate::{HolderId, Residency, ReuseRule, WorkerId};
+
+pub use own_tier::OwnTier;
 
 /// SGLang loads nothing from storage if it finds fewer tokens there (`prefetch_threshold`).
 const SGLANG_LOAD_TOKENS_MIN: u32 = 256;

@@ -147,6 +147,14 @@ impl IndexState {
         reach.overlap(&self.residency, query, out);
     }
 
+    /// What each worker of the pool has of a prompt in its own CPU cache, in the order of [`Self::overlap`]. A reader has the
+    /// first `have` tokens, so a cache may lack them.
+    #[must_use]
+    pub fn own_tiers(&self, query: &Query<'_>, have: u32) -> Vec<crate::OwnTier> {
+        let reach = self.reach.get_or_init(|| ReachTables::new(&self.registry));
+        reach.own_tiers(&self.residency, query, have)
+    }
+
     /// The leading tokens of a prompt that some cache has kept, even if no hit can end there. 0 unless the pool has a worker with
     /// [`crate::ReuseRule::sparse`]: the overlaps of other workers show all that they keep.
     #[must_use]

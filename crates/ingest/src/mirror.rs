@@ -176,6 +176,7 @@ impl Mirror {
     pub(crate) fn set_traits(&mut self, traits: CacheTraits) {
         self.traits = traits;
         self.groups.shares_tier = traits.shares_tier;
+        self.settle_chunk(self.learned.large_chunk());
         let guesses = Guesses::of(traits.hidden);
         if guesses.is_some() != self.ends.guesses.is_some() {
             self.set_guessed(guesses);

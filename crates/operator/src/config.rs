@@ -92,6 +92,9 @@ struct GenerateArgs {
     /// POOL/v1 in it, where POOL is their served model's name, as docs/tiering.md shows.
     #[arg(long, value_name = "GIB", value_parser = clap::value_parser!(u32).range(1..=1 << 20))]
     tier_gib: Option<u32>,
+    /// Let vLLM engines fetch cached blocks from each other's CPU memory. Each host's agent.toml then names the flag that its engines need.
+    #[arg(long)]
+    peer_fetch: bool,
     /// Name of the cluster.
     #[arg(long, value_name = "NAME", default_value = "cairn")]
     cluster: String,
@@ -128,6 +131,7 @@ fn execute(command: ConfigCommand, dir: &Path) -> anyhow::Result<(Vec<Host>, Str
                 HostList::join("--router-name", args.router_name)?,
             );
             cluster.tier_gib = args.tier_gib;
+            cluster.peer_fetch = args.peer_fetch;
             cluster.place(
                 &HostList::join("the list of hosts", args.hosts)?,
                 &HostList::join("--index-hosts", args.index_hosts)?,
@@ -135,8 +139,9 @@ fn execute(command: ConfigCommand, dir: &Path) -> anyhow::Result<(Vec<Host>, Str
             )?;
             directory::create(dir, &cluster, args.engine_api_key_file.as_deref())?;
             let summary = format!(
-                "{} has all secrets of the cluster; keep it private. {INSTALL}",
-                dir.display()
+                "{} has all secrets of the cluster; keep it private. {INSTALL}{}",
+                dir.display(),
+                role_files::peer_fetch_advice(&cluster)
             );
             Ok((cluster.hosts, summary))
         }

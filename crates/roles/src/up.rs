@@ -4,6 +4,7 @@ mod agents;
 mod hints;
 mod load;
 mod monitoring;
+mod peer_fetch;
 mod plan;
 mod report;
 mod router_settings;
@@ -60,6 +61,12 @@ pub struct UpArgs {
     /// Name of the engines' revision, which write to POOL/NAME in the tier. Change it with the weights.
     #[arg(long, value_name = "NAME", requires = "tier_gib", value_parser = parse_revision)]
     revision: Option<String>,
+    /// Let running vLLM engines fetch cached blocks from each other's CPU memory. Prints the flag that each engine needs.
+    #[arg(long, requires = "engine")]
+    peer_fetch: bool,
+    /// Port of an engine's `p2p` tier. Give it once for each engine, in their order [default: 5710, and 100 more for each further engine of a host].
+    #[arg(long, value_name = "PORT", requires = "peer_fetch", value_parser = clap::value_parser!(u16).range(1..))]
+    peer_port: Vec<u16>,
     /// URL of a store that the engines use through LMCache, such as redis://store:6379; repeat for more. Routers then know its chunks.
     #[arg(long, value_name = "URL", value_parser = parse_store)]
     store: Vec<String>,

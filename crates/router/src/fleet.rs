@@ -31,6 +31,7 @@ pub(crate) mod other_routers;
 pub(crate) mod outcomes;
 pub(crate) mod own_requests;
 pub(crate) mod pause;
+pub(crate) mod peer_links;
 pub(crate) mod pool;
 pub(crate) mod probe;
 pub(crate) mod properties;

@@ -314,7 +314,7 @@ impl Proxy {
         };
         let span = tracing::info_span!("forward", otel.kind = "client", worker = worker.name());
         let mut edits = attempt.edits(worker);
-        edits.kv_transfer_params = chosen.kv_transfer_params.clone();
+        chosen.name_peer(&mut edits);
         let edited = attempt.edit(&edits)?;
         let to = Recipient {
             headers,

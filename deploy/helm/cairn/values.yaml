@@ -43,6 +43,9 @@ engines:
   # A label of nodes, such as topology.kubernetes.io/zone. KV then moves only between engines whose nodes have the same value. This gives
   # agents the right to get nodes, so Helm needs rights in the whole cluster.
   transferDomainNodeLabel: ""
+  # Let vLLM engines fetch cached blocks from each other's CPU memory, at port 5710 of their Pods, or at a port named kv-peer. The notes of
+  # the installation name the engines' flags.
+  peerFetch: false
 
 # Token and TLS certificate of all Pods. By default the chart generates them once.
 credentials:

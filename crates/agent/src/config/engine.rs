@@ -9,6 +9,7 @@ use cairn_net::security::names_link_local;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::peer_address::PeerAddress;
 use super::{ConfigError, field, is_host};
 use crate::zmtp::Endpoint;
 
@@ -79,11 +80,16 @@ pub struct EngineConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(example = "/etc/cairn/engine-ca.pem")]
     pub ca_file: Option<PathBuf>,
-    /// Address (`host:port`) at which other engines fetch KV blocks: the bootstrap server of a prefill engine, or the `p2p`
-    /// tier of a vLLM engine. SGLang reports its bootstrap server, and vLLM's `MooncakeConnector` doesn't.
+    /// Address (`host:port`) of a prefill engine's bootstrap server. SGLang reports it, and vLLM's `MooncakeConnector` doesn't.
+    /// For other vLLM engines, it stands in for a missing `peer_address`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(example = "10.0.0.5:8998")]
     pub bootstrap: Option<String>,
+    /// Turns on peer fetch: the `host` and `port` of the engine's `p2p` tier, exactly as in its flags. The host `*` is the host
+    /// of each rank. Rank `n` adds `n` to the port.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(example = "10.0.0.5:5710")]
+    pub peer_address: Option<String>,
     /// Most requests that each rank runs at once: vLLM's `--max-num-seqs`. If unset, SGLang reports the limit, and
     /// routers learn vLLM's limit when an engine first reaches it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -283,6 +289,7 @@ impl EngineConfig {
             api_key_file: None,
             ca_file: None,
             bootstrap: None,
+            peer_address: None,
             max_num_seqs: None,
             stages: None,
             revision: String::new(),
@@ -308,6 +315,10 @@ impl EngineConfig {
         }
         self.check_link_local(&name("url"), url.host_str())?;
         self.validate_rank_hosts(&name("rank_hosts"))?;
+        if let Some(text) = &self.peer_address {
+            let address = PeerAddress::parse(text).map_err(|fault| field(&name("peer_address"), &fault))?;
+            self.check_link_local(&name("peer_address"), address.host)?;
+        }
         check_transfer_domain(&self.transfer_domain).map_err(|fault| field(&name("transfer_domain"), &fault))?;
         if let Err(error) = BlockSize::new(self.block_size) {
             return Err(field(&name("block_size"), &error.to_string()));

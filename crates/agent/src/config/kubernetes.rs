@@ -7,6 +7,7 @@ use cairn_net::kubernetes::{self, SERVICE_ACCOUNT, is_name};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::peer_address::PeerAddress;
 use super::{ConfigError, EngineConfig, EventsConfig, field};
 
 /// Environment variable with the name of the node on which the agent runs. The Helm chart sets the variable.
@@ -34,6 +35,9 @@ pub struct KubernetesConfig {
     /// Ports of the engines' HTTP API: names, numbers or ranges such as `8200-8207`, separated by commas. Empty: the first port
     /// of a Pod, and those of the other ranks if its name is like `rank0`. A Pod's annotation `cairn/port` takes precedence.
     pub port: String,
+    /// Turns on peer fetch: the port of the `p2p` tier in each Pod. A Pod's port named `kv-peer` takes precedence. 0: only Pods with
+    /// such a port take part.
+    pub peer_port: u16,
     /// A label of nodes, such as `topology.kubernetes.io/zone`, whose value is the `transfer_domain` of the node's engines. The agent
     /// then needs the right to get nodes. A Pod's label `cairn/transfer-domain` takes precedence.
     pub transfer_domain_node_label: String,
@@ -66,6 +70,7 @@ impl Default for KubernetesConfig {
             inference_pools: Vec::new(),
             node: String::new(),
             port: String::new(),
+            peer_port: 0,
             transfer_domain_node_label: String::new(),
             deletion_cost: false,
             deletion_cost_interval_s: 60,
@@ -193,6 +198,13 @@ impl KubernetesConfig {
                 "must have neither advertise nor rank_hosts: they would be the same for all Pods",
             ));
         }
+        let peer_address = self.engine.peer_address.as_deref().map(PeerAddress::parse);
+        if matches!(peer_address, Some(Ok(PeerAddress { host: Some(_), .. }))) {
+            return Err(field(
+                "kubernetes.engine.peer_address",
+                "must not name a host, because each Pod has its own; set kubernetes.peer_port instead",
+            ));
+        }
         if matches!(self.engine.lockstep, cairn_index::LockstepSetting::Named(_)) {
             return Err(field(
                 "kubernetes.engine.lockstep",
@@ -239,6 +251,8 @@ mod tests {
             let message = config.validate().expect_err(text).to_string();
             assert!(message.contains(part), "{text}: {message}");
         };
+        check("engine.peer_address = \"h:5710\"", "kubernetes.engine.peer_address");
+        check("engine.peer_address = \"5710\"", "kubernetes.engine.peer_address");
         check("selectors = []", "kubernetes.selectors");
         check("selectors = [\"a=b\", \" \"]", "kubernetes.selectors");
         let many: Vec<String> = (0..65).map(|i| format!("\"n{i}\"")).collect();

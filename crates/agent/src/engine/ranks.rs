@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use cairn_blocks::BlockSize;
 use cairn_facts::{CpuReaders, EngineMetrics, RankMetrics, dialect};
-use cairn_index::{Description, HolderSpec, PoolSpec, Reach, SourceSpec, Tier, WorkerSpec};
+use cairn_index::{Description, HolderSpec, PeerTier, PoolSpec, Reach, SourceSpec, Tier, WorkerSpec};
 use cairn_ingest::{CacheTraits, Hidden, Served};
 use cairn_proto::limits;
 use tokio::sync::watch;
@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::advertise;
 use crate::config::EngineConfig;
+use crate::config::peer_address::PeerAddress;
 use crate::discovery::EngineFacts;
 use crate::engine_context::EngineContext;
 use crate::identity::source_name;
@@ -95,6 +96,7 @@ impl Ranks {
                     (false, false) => Hidden::Nothing,
                 },
                 shares_tier: spec.holders.iter().any(|holder| holder.reach != Reach::Worker),
+                chunk_tokens: chunk_tokens(facts).unwrap_or(0),
             };
             self.context.models.learn(&spec.pool);
             match self.running.get(&rank) {
@@ -169,6 +171,7 @@ impl Ranks {
         let bootstrap = || facts.settings.bootstrap(&advertise::host(advertised)?, facts.role);
         let description = Description {
             bootstrap: self.config.bootstrap.clone().or_else(bootstrap),
+            peer_tier: self.peer_tier(facts, advertised, number),
             revision: Some(facts.revision.to_string()),
             transfer_domain: Some(self.config.transfer_domain.clone()).filter(|name| !name.is_empty()),
             salt,
@@ -213,6 +216,28 @@ impl Ranks {
                     },
                 })
                 .collect(),
+        }
+    }
+
+    /// The peer tier of one rank. Nothing is registered for an engine that takes no part in peer fetch.
+    fn peer_tier(&self, facts: &EngineFacts, advertised: &str, number: u32) -> PeerTier {
+        let config = &self.config;
+        let has_address = config.peer_address.is_some() || config.bootstrap.is_some();
+        if !has_address || dialect(facts.engine_type).peer_fetch.is_none() {
+            return PeerTier::default();
+        }
+        let address = |text| {
+            let hosts = &config.rank_hosts;
+            let listed = hosts.get(number as usize * hosts.len() / facts.ranks() as usize);
+            let own_host = listed.cloned().or_else(|| advertise::host(advertised))?;
+            PeerAddress::parse(text)
+                .ok()?
+                .of_rank(&own_host, facts.first_rank() + number)
+        };
+        PeerTier {
+            address: config.peer_address.as_deref().and_then(address),
+            exists: facts.settings.cache.offloading.map(|cache| cache.has_peer_tier),
+            chunk_tokens: chunk_tokens(facts),
         }
     }
 
@@ -273,6 +298,12 @@ impl Ranks {
         }
         names
     }
+}
+
+/// The tokens in a chunk of the CPU cache, if the engine reports that size.
+fn chunk_tokens(facts: &EngineFacts) -> Option<u32> {
+    let blocks = facts.settings.cache.offloading?.chunk_blocks;
+    blocks.checked_mul(facts.block_size).filter(|tokens| *tokens > 0)
 }
 
 async fn stop(rank: Rank) {

@@ -128,6 +128,7 @@ pub(super) const DIALECT: Dialect = Dialect {
         survey_hint: None,
     },
     split: Some(SplitKind::BootstrapRoom),
+    peer_fetch: None,
     chat: ChatKind::Sglang,
     files: Some(FileKind::PageHashes),
     advice: Some(Advice {

@@ -83,6 +83,7 @@ pub(super) const DIALECT: Dialect = Dialect {
     },
     // Its own P/D needs the key of its own orchestrator.
     split: None,
+    peer_fetch: None,
     chat: ChatKind::Vllm,
     files: None,
     advice: Some(Advice {

@@ -1,6 +1,7 @@
 //! vLLM.
 
 mod metrics;
+mod peer_fetch;
 mod settings;
 
 use cairn_index::EngineType;
@@ -15,6 +16,7 @@ use crate::metrics::METRICS;
 use crate::salt_gaps::NEVER;
 use crate::{Activity, Loads, Priorities, Tasks};
 
+pub(super) use peer_fetch::PEER_FETCH;
 pub(super) use settings::read_settings;
 
 // Only the development mode has these routes.
@@ -126,6 +128,7 @@ pub(super) const DIALECT: Dialect = Dialect {
         survey_hint: Some(SURVEY_HINT),
     },
     split: Some(SplitKind::TransferParams),
+    peer_fetch: Some(&PEER_FETCH),
     chat: ChatKind::Vllm,
     files: Some(FileKind::BlockHashes),
     advice: Some(Advice {

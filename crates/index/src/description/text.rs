@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use cairn_blocks::{ChunkRule, FileRule, InvalidChunkRule};
 
-use super::Description;
+use super::{Description, PeerTier};
 use crate::revision::plain;
 use crate::{CacheNotes, Directory, EngineType, Inexact, Lockstep, ReuseRule, Role};
 
@@ -28,6 +28,9 @@ const GROUP: &str = "group";
 const FIRST_RANK: &str = "first_rank";
 const STAGES: &str = "stages";
 const FOLLOWERS: &str = "followers";
+const PEER: &str = "peer";
+const PEER_TIER: &str = "peer_tier";
+const PEER_CHUNK: &str = "peer_chunk";
 const LEAVING: &str = "leaving";
 const LISTS_ENDS: &str = "lists_ends";
 
@@ -211,6 +214,9 @@ fn write_setup(of: &Description, head_bytes: usize) -> String {
     out.value(GROUP, has_group.then(|| plain(&lockstep.group)));
     out.value(FIRST_RANK, has_first_rank.then_some(lockstep.first_rank));
     out.value(STAGES, (of.stages > 1).then_some(of.stages));
+    out.value(PEER, of.peer_tier.address.as_ref());
+    out.value(PEER_TIER, of.peer_tier.exists);
+    out.value(PEER_CHUNK, of.peer_tier.chunk_tokens);
     for (at, address) in of.followers.iter().enumerate() {
         let part = match at {
             0 => format!("; {FOLLOWERS}={address}"),
@@ -274,6 +280,11 @@ fn read(kind: &str, bootstrap: &str) -> Description {
             named => named,
         },
         bootstrap: Some(split(bootstrap).0.to_owned()).filter(|address| !address.is_empty()),
+        peer_tier: PeerTier {
+            address: all.parsed(PEER),
+            exists: all.parsed(PEER_TIER),
+            chunk_tokens: all.parsed(PEER_CHUNK),
+        },
         reuse: read_reuse(&of_kind),
         notes: CacheNotes {
             inexact: of_kind.value(INEXACT).and_then(Inexact::from_name),
@@ -363,6 +374,21 @@ mod tests {
             };
             assert_eq!(read_back(&description, Role::Both), description);
         }
+    }
+
+    #[test]
+    fn peer_address_is_a_parameter_besides_bootstrap() {
+        let mut description = Description::new(EngineType::Vllm);
+        description.bootstrap = Some("h:8998".into());
+        description.peer_tier = PeerTier {
+            address: Some("h:5710".into()),
+            exists: Some(true),
+            chunk_tokens: Some(256),
+        };
+        assert_eq!(read_back(&description, Role::Prefill), description);
+        let packed = description.pack(Role::Prefill);
+        assert_eq!(packed.kind_text(), "vllm; peer=h:5710; peer_tier=true; peer_chunk=256");
+        assert_eq!(packed.bootstrap_text(), Some("h:8998"));
     }
 
     #[test]

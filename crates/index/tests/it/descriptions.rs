@@ -100,6 +100,7 @@ fn engine(family: &str, role: Role, has: impl Fn(&str) -> bool) -> WorkerSpec {
     let mut description = Description {
         engine: EngineType::from_name(family).unwrap(),
         bootstrap: has("address").then(|| "host:8998".into()),
+        peer_tier: cairn_index::PeerTier::default(),
         reuse: if has("reuse") { REUSE } else { ReuseRule::default() },
         notes: if has("notes") { NOTES } else { CacheNotes::default() },
         revision: has("revision").then(|| revision().to_string()),

@@ -177,6 +177,14 @@ impl Mirror {
             // Such an event has exactly one chunk.
             self.learned.chunks = CERTAIN_CHUNKS;
         }
+        self.settle_chunk(before);
+    }
+
+    /// Applies a change of the chunk size, which was `before`. A size that the engine names too needs no further evidence.
+    pub(super) fn settle_chunk(&mut self, before: Option<u32>) {
+        if self.learned.chunk > 0 && self.learned.chunk == self.traits.chunk_tokens {
+            self.learned.chunks = self.learned.chunks.max(CERTAIN_CHUNKS);
+        }
         if self.learned.large_chunk() != before {
             self.assign_chunks(before.is_none());
         }

@@ -14,6 +14,8 @@ pub struct CacheTraits {
     pub hidden: Hidden,
     /// Other engines store blocks in this engine's outer tiers too.
     pub shares_tier: bool,
+    /// Tokens in a chunk of the CPU tier; 0 if unknown.
+    pub chunk_tokens: u32,
 }
 
 /// What an engine's events lack. A model with windows and states has the limits of states.

@@ -62,6 +62,9 @@ pub struct Cluster {
     engines: Vec<String>,
     /// Size of the directory of KV files on each GPU host, if they have one.
     pub tier_gib: Option<u32>,
+    /// Whether the engines fetch cached blocks from each other. It is written only if set, because earlier releases reject the key.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub peer_fetch: bool,
     /// Further names in the certificates of routers.
     router_names: Vec<Address>,
     /// The highest id of a removed index node. No new node gets such an id, which the index may still list.
@@ -77,6 +80,7 @@ impl Cluster {
             name,
             engines,
             tier_gib: None,
+            peer_fetch: false,
             router_names,
             removed_node_id_max: None,
             hosts: Vec::new(),

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use anyhow::Context;
+use cairn_facts::usual_peer_fetch;
 use serde_json::json;
 
 use super::address::Address;
@@ -139,7 +140,15 @@ fn agent(cluster: &Cluster, host: &Host) -> String {
         Address::Ip(_) => String::new(),
     };
     let revision = cluster.tier_gib.map_or("", |_| REVISION);
-    let engine = |url: &String| format!("\n[[engine]]\nurl = {}\n{revision}", quoted(url));
+    let engine = |(at, url): (usize, &String)| {
+        let peer = peer_tier(cluster, host, at)
+            .map(|(address, flag)| format!("# Start the engine with: {flag}\npeer_address = {}\n", quoted(&address)));
+        format!(
+            "\n[[engine]]\nurl = {}\n{revision}{}",
+            quoted(url),
+            peer.unwrap_or_default()
+        )
+    };
     let path = cairn_agent::DirectoryConfig::USUAL_PATH;
     let directory = cluster
         .tier_gib
@@ -153,8 +162,32 @@ engine_api_key_file = "/etc/cairn/{ENGINE_KEY}"
 listen = "127.0.0.1:{AGENT_METRICS_PORT}"
 "#,
         index_urls(cluster),
-        host.engines.iter().map(engine).collect::<String>()
+        host.engines.iter().enumerate().map(engine).collect::<String>()
     )
+}
+
+/// The `peer_address` of a host's engine at this position, and the engine's flag; `None` without peer fetch.
+fn peer_tier(cluster: &Cluster, host: &Host, position: usize) -> Option<(String, String)> {
+    if !cluster.peer_fetch {
+        return None;
+    }
+    let port = usual_peer_fetch().port_of(position)?;
+    let flag = (usual_peer_fetch().flag)(&host.address.to_string(), port, cairn_index::Role::Both);
+    Some((host.address.with_port(port), flag))
+}
+
+/// The lines that name the engines' flags for peer fetch; empty without peer fetch.
+pub fn peer_fetch_advice(cluster: &Cluster) -> String {
+    let first = cluster.hosts.iter().find(|host| !host.engines.is_empty());
+    let advice = first.and_then(|host| {
+        let (_, flag) = peer_tier(cluster, host, 0)?;
+        Some(format!(
+            "\nFor peer fetch, each engine needs the flag that its host's agent.toml names. With P/D disaggregation, see \
+             docs/disaggregation.md. The first engine of {} needs:\n  {flag}",
+            host.address
+        ))
+    });
+    advice.unwrap_or_default()
 }
 
 fn router(cluster: &Cluster, host: &Host) -> String {

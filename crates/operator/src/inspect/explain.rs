@@ -110,6 +110,13 @@ fn print(decision: &Value, shows_all: bool) {
     if decision["decode"].is_string() {
         output::line(format!("decode: worker {}", text("decode")));
     }
+    if let peer @ Value::Object(_) = &decision["peer"] {
+        let (worker, tokens) = (plain(&peer["worker"]), plain(&peer["tokens"]));
+        output::line(match peer["opens_session"] == true {
+            true => format!("peer: worker {worker} has {tokens} more tokens, but this request only connects the pair"),
+            false => format!("peer: {tokens} tokens are fetched from worker {worker}"),
+        });
+    }
     if decision["wait_reason"].is_string() {
         output::line(format!(
             "waited {} ms in the queue ({}); the times below begin after that",

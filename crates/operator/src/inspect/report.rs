@@ -1,6 +1,7 @@
 //! `cairn report`: what caches saved, why tokens were computed, and the work and latency of each model, class and tenant.
 
 mod cells;
+mod peers;
 mod prometheus;
 mod savings;
 mod traffic;
@@ -95,6 +96,7 @@ pub fn run(args: ReportArgs) -> anyhow::Result<()> {
             "seconds": savings.seconds,
             "accounts": savings.accounts,
             "tiers": report.tiers,
+            "peers": savings.peers,
             "traffic": report.traffic.to_json(),
             "engines": savings.engines,
             "comparison": comparison,
@@ -109,6 +111,7 @@ pub fn run(args: ReportArgs) -> anyhow::Result<()> {
     output::line("");
     savings.print_accounts();
     print_tiers(&report.tiers);
+    peers::print(&savings.peers);
     savings.print_causes();
     print_comparison(&comparison);
     if !report.traffic.by_pool.is_empty() {

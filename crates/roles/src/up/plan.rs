@@ -18,7 +18,7 @@ use super::load::{self, Load};
 use super::monitoring::{MetricsPorts, Monitoring};
 use super::router_settings::{CLUSTER, RouterSettings};
 use super::tier::Tier;
-use super::{EngineSource, UpArgs, agents};
+use super::{EngineSource, UpArgs, agents, peer_fetch};
 
 /// First ports of the other roles, as offsets from the first router's port. The offsets are fixed, so that the next
 /// `cairn up` on the same data directory has the same addresses.
@@ -114,6 +114,9 @@ impl Plan {
         }
         let load = args.load.then(|| Load::new(engines.len(), &mut settings, &data));
         let mut engine_settings = agents::engines(args, &engines, &settings)?;
+        if args.peer_fetch {
+            output::note(peer_fetch::turn_on(args, &engines, &mut engine_settings)?);
+        }
         let tier = Tier::of(args, &data)?;
         for engine in &mut engine_settings {
             engine.extend(

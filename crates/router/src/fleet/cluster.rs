@@ -13,13 +13,14 @@ use crate::config::Config;
 use crate::fleet::Fleet;
 use crate::fleet::adapter_versions::Kept;
 use crate::fleet::aliases::Aliases;
-use crate::fleet::engines::Engine;
+use crate::fleet::engines::{Engine, Health};
 use crate::fleet::health_checks::{self, CheckTimes};
 use crate::fleet::known_engines::Engines;
 use crate::fleet::listed::List;
 use crate::fleet::memory::Memory;
 use crate::fleet::name_searches::{NameSearches, holders_of, pause_after_miss};
 use crate::fleet::other_routers::OtherRouters;
+use crate::fleet::peer_links::PeerLinks;
 use crate::fleet::routers::Routers;
 use crate::fleet::store_check::StoreCheck;
 use crate::fleet::view::View;
@@ -48,6 +49,7 @@ pub(crate) struct Cluster {
     pub routers: Routers,
     pub other_routers: OtherRouters,
     pub name_searches: NameSearches,
+    pub peer_links: Arc<PeerLinks>,
     reading: Fresh<()>,
     /// Whether the router has been able to use an engine, or has known that there is none.
     pub has_started: std::sync::OnceLock<()>,
@@ -71,6 +73,7 @@ impl Cluster {
             routers: Routers::default(),
             other_routers: OtherRouters::new(config),
             name_searches: NameSearches::default(),
+            peer_links: Arc::default(),
             reading: Fresh::default(),
             has_started: std::sync::OnceLock::new(),
             changed,
@@ -119,8 +122,17 @@ impl Cluster {
         self.engines.leaving()
     }
 
-    /// Replaces the fleet.
+    /// Replaces the fleet. The peers' sessions end with an engine's run, and with a silence.
     pub(crate) fn set_fleet(&self, fleet: Fleet) {
+        for (_, before) in self.fleet().workers().filter(|(_, worker)| worker.may_have_peers()) {
+            let goes_on = fleet.worker(before.id).is_some_and(|(_, worker)| {
+                (&worker.engine, worker.incarnation) == (&before.engine, before.incarnation)
+                    && worker.engine.health() != Health::Unhealthy
+            });
+            if !goes_on {
+                self.peer_links.forget(before.id);
+            }
+        }
         self.fleet.store(Arc::new(fleet));
     }
 

@@ -231,14 +231,33 @@ impl Worker {
         (self.spec.ranks > 1).then(|| self.engine.edits.number_of(self.spec.rank))?
     }
 
-    /// Whether other engines can read the worker's cached blocks.
-    pub(crate) fn is_readable(&self) -> bool {
-        match self.dialect().split {
-            // `bootstrap` is the address for that.
-            Some(SplitKind::TransferParams) => self.spec.description.bootstrap.is_some(),
-            // `bootstrap` is the address where prefill and decode meet.
-            Some(SplitKind::BootstrapRoom) | None => false,
+    /// Whether the worker has a setting that turns on peer fetch.
+    pub(crate) fn may_have_peers(&self) -> bool {
+        let description = &self.spec.description;
+        let has_address = description.peer_tier.address.is_some() || description.bootstrap.is_some();
+        has_address && self.dialect().peer_fetch.is_some()
+    }
+
+    /// The host and port at which other engines fetch the worker's cached blocks; `None` if it takes no part in peer fetch.
+    pub(crate) fn peer_address(&self) -> Option<(&str, u16)> {
+        let description = &self.spec.description;
+        let tier = &description.peer_tier;
+        if !self.may_have_peers() || tier.exists == Some(false) {
+            return None;
         }
+        let (address, rank) = match &tier.address {
+            Some(address) => (address, 0),
+            None => {
+                // A prefill engine's `bootstrap` may be that of its bootstrap server instead. Its first prefill shows which.
+                let may_be_server = self.spec.role == Role::Prefill && tier.exists.is_none();
+                if self.engine.transfers.uses_bootstrap().unwrap_or(may_be_server) {
+                    return None;
+                }
+                (description.bootstrap.as_ref()?, self.spec.rank)
+            }
+        };
+        let (host, port) = address.rsplit_once(':')?;
+        Some((host, port.parse::<u16>().ok()?.checked_add(rank.try_into().ok()?)?))
     }
 }
 
@@ -467,7 +486,7 @@ impl Pool {
         }
         let mut prefill = self.workers.iter().filter(|worker| worker.spec.role == Role::Prefill);
         self.split = prefill.next().and_then(|worker| worker.dialect().split);
-        self.shares_blocks = self.workers.iter().filter(|worker| worker.is_readable()).count() > 1;
+        self.shares_blocks = self.workers.iter().filter(|worker| worker.may_have_peers()).count() > 1;
     }
 
     /// What each type of the pool's engines can do.

@@ -27,6 +27,7 @@ pub(crate) struct Transfers {
     /// The last response of the engine's bootstrap server, with the arrival time.
     ids: tokio::sync::Mutex<Option<(Instant, RankIds)>>,
     lacks_ids: AtomicBool,
+    uses_bootstrap: Mutex<Option<bool>>,
     /// When the engine last pinned the blocks of a response in the decode role.
     pinned: Mutex<Option<Instant>>,
 }
@@ -41,6 +42,16 @@ impl Transfers {
     pub(crate) fn has_missed(&self, endpoint: Endpoint) -> bool {
         let missed = self.missed.lock();
         missed.get(&endpoint).is_some_and(|at| at.elapsed() < RETRY_AFTER)
+    }
+
+    /// A prefill has left blocks that were named through the bootstrap server, or else by the engine itself.
+    pub(crate) fn set_uses_bootstrap(&self, uses: bool) {
+        *self.uses_bootstrap.lock() = Some(uses);
+    }
+
+    /// Whether the engine's transfers need a bootstrap server; `None` before its first prefill.
+    pub(crate) fn uses_bootstrap(&self) -> Option<bool> {
+        *self.uses_bootstrap.lock()
     }
 
     /// A decode engine has kept the blocks of a response for the next turn's prefill.

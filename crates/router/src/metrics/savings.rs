@@ -5,6 +5,7 @@ pub(crate) mod computed;
 pub(crate) mod engines;
 pub(crate) mod minute;
 mod past;
+pub(crate) mod peers;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,6 +25,7 @@ use serde_json::{Value, json};
 use computed::{Computed, ComputedFamilies};
 use engines::EngineCounters;
 use past::{Moment, Past, Totals};
+use peers::PeerCounters;
 
 /// Maximum number of accounts. Pools come and go.
 const ACCOUNTS_MAX: usize = 10_000;
@@ -211,6 +213,7 @@ pub(crate) struct Savings {
     prefill_seconds: Family<AccountLabels, Seconds>,
     computed: ComputedFamilies,
     pub engines: EngineCounters,
+    pub peers: PeerCounters,
 }
 
 impl Savings {
@@ -231,6 +234,7 @@ impl Savings {
             prefill_seconds: Family::default(),
             computed: ComputedFamilies::new(registry),
             engines: EngineCounters::new(registry),
+            peers: PeerCounters::default(),
         };
         let mut add = |name: &str, help: &str, family: &Family<AccountLabels, Counter>| {
             registry.register(name, help, family.clone());
@@ -360,6 +364,7 @@ impl Savings {
             at: now,
             accounts,
             engines,
+            peers: self.peers.totals(),
         });
     }
 
@@ -392,6 +397,7 @@ impl Savings {
             "seconds": seconds,
             "accounts": accounts,
             "engines": engines,
+            "peers": self.peers.json(from.map(|from| &from.peers)),
         })
     }
 }

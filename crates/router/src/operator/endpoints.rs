@@ -257,13 +257,14 @@ async fn explain_request(
 }
 
 fn explanation(operator: &Operator, prepared: &Prepared) -> Result<Value, ApiError> {
-    let (record, fits) = operator.chooser.explain(prepared)?;
+    let ((record, fits), fetch) = operator.chooser.explain(prepared)?;
     let request = &prepared.routing;
     let (fleet, view) = (operator.cluster.fleet(), operator.cluster.view());
     let mut value = explain(&fleet, &Misses::new(view, &fleet, request, &record), &record);
     for (at, candidate) in record.candidates.iter().enumerate() {
         value["candidates"][at]["fits"] = json!(fits.get(&candidate.worker));
     }
+    value["peer"] = json!(fetch.map(|fetch| fetch.to_json()));
     value["class"] = json!(prepared.parsed.claim.class);
     value["degraded"] = json!(request.degraded.map(Degraded::as_str));
     value["applied_index"] = json!(view.applied());

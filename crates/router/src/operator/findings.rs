@@ -13,6 +13,7 @@ mod names;
 pub(crate) mod objectives;
 mod other_traffic;
 mod pass_through;
+mod peers;
 mod priorities;
 mod revisions;
 mod salts;
@@ -171,6 +172,7 @@ fn find(operator: &Operator) -> Vec<Finding> {
         }
         adapters::check(pool, &mut findings);
         salts::check(pool, &mut findings);
+        peers::check(&operator.cluster, pool, &mut findings);
         priorities::check(pool, &operator.config.queue, &mut findings);
         limits::check_headroom(operator, pool, &mut findings);
         revisions::check(pool, &mut findings);

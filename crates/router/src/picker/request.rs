@@ -267,7 +267,7 @@ impl Picker {
         let worker = attempt.worker(chosen.choice.answering_worker())?;
         let span = tracing::info_span!("forward", otel.kind = "client", worker = worker.name());
         let mut plan = attempt.edits(worker);
-        plan.kv_transfer_params = chosen.kv_transfer_params.clone();
+        chosen.name_peer(&mut plan);
         let edited = attempt.edit(&plan)?;
         let expected = attempt.expected(&edited);
         let to_engine = attempt.engine_request(worker, &span, edited.body);

@@ -3,7 +3,8 @@
 pub(crate) mod decision;
 pub(crate) mod decisions;
 pub(crate) mod explain;
-mod kv_source;
+pub(crate) mod fetch;
+pub(crate) mod kv_source;
 pub(crate) mod notable_requests;
 pub(crate) mod past_decision;
 pub(crate) mod past_request;
@@ -13,13 +14,13 @@ pub(crate) mod reservation;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cairn_index::{WorkerId, WorkerOverlap};
+use cairn_index::WorkerId;
 use cairn_routing::{
     AttemptResult, Attempts, CandidateTerms, Choice, DecisionRecord, Failure, KeySource, Plan, PolicyConfig,
     RequestEvent, RequestFacts, Retry, WaitReason,
 };
 
-use crate::body::Endpoint;
+use crate::body::{EditPlan, Endpoint};
 use crate::config::Config;
 use crate::error::ApiError;
 use crate::fleet::Fleet;
@@ -38,6 +39,7 @@ use crate::tokenize::Degraded;
 use decision::{Decided, Decision, Explained, Unsent};
 use decisions::RecentDecisions;
 use explain::Misses;
+use fetch::FetchSummary;
 use kv_source::KvSource;
 use past_decision::PastDecision;
 use reservation::Reservation;
@@ -66,8 +68,15 @@ pub(crate) struct Chosen {
     pub reservation: Reservation,
     /// The load of a copy, if the request stays on a draining worker.
     pub copy: Option<Box<Reservation>>,
-    /// `kv_transfer_params` for an engine that serves the whole request and fetches blocks from another engine.
-    pub kv_transfer_params: Option<String>,
+}
+
+impl Chosen {
+    /// Names the peer that a worker should fetch blocks from, in the edits of a request that this worker serves as a whole.
+    pub(crate) fn name_peer(&self, edits: &mut EditPlan) {
+        if let (Plan::Whole { .. }, Some(fetch)) = (self.choice.plan, &self.reservation.fetch) {
+            fetch.add_to(edits);
+        }
+    }
 }
 
 /// A request's wait in the queue.
@@ -116,6 +125,7 @@ pub(crate) fn decision_span() -> tracing::Span {
         policy = tracing::field::Empty,
         reason = tracing::field::Empty,
         worker = tracing::field::Empty,
+        peer = tracing::field::Empty,
         predicted_tokens = tracing::field::Empty,
         others_at_risk = tracing::field::Empty,
         own_risk = tracing::field::Empty,
@@ -140,13 +150,13 @@ impl Chooser {
             kept_tokens: routing.kept_tokens(self.cluster.view()),
             ..routing.facts(&routing.unsuitable)
         };
-        let source = kv_source(routing, endpoint, &overlaps);
+        let source = KvSource::find(&self.cluster, routing, endpoint, &overlaps);
         let mut decided = match &source {
             None => self.routing.decide(started, &facts, overlaps.as_slice(), event)?,
             Some(source) => self.routing.decide(started, &facts, &source.reuse(&overlaps), event)?,
         };
         if let Decided::Goes(decision) = &mut decided {
-            decision.kv_transfer_params = source.and_then(|source| source.params(&decision.choice));
+            decision.reservation.fetch = source.and_then(|source| source.fetch(&decision.choice)).map(Box::new);
             decision.pool_hit = PoolHit::new(&overlaps, facts.kept_tokens);
         }
         Ok(decided)
@@ -245,6 +255,7 @@ impl Chooser {
             fleet = self.cluster.fleet();
         }
         exchange.journal.chosen(choice, || chosen_worker(&fleet, choice));
+        exchange.journal.fetches_from(decision.fetch().map(|fetch| fetch.peer));
         if let Some(record) = &decision.record {
             let diagnosis = self.diagnose(request, &fleet, record, decision.pool_hit);
             exchange.journal.diagnose(diagnosis);
@@ -278,21 +289,21 @@ impl Chooser {
         self.record(&fleet, request, &mut decision, waited, exchange, span);
         Chosen {
             fleet,
-            kv_transfer_params: decision.kv_transfer_params,
             choice: decision.choice,
             reservation: decision.reservation,
             copy: decision.copy,
         }
     }
 
-    /// Decides a request without reserving a worker.
-    pub(crate) fn explain(&self, request: &Prepared) -> Result<Explained, ApiError> {
+    /// Decides a request without reserving a worker. Also returns the peer fetch that the request would ask for.
+    pub(crate) fn explain(&self, request: &Prepared) -> Result<(Explained, Option<FetchSummary>), ApiError> {
         let routing = &request.routing;
         let claim = request.parsed.claim;
         let view = self.cluster.view();
         let overlaps = routing.overlap(view);
         let facts = routing.facts(&routing.unsuitable);
-        let (record, fits) = match kv_source(routing, request.parsed.endpoint, &overlaps) {
+        let source = KvSource::find(&self.cluster, routing, request.parsed.endpoint, &overlaps);
+        let ((record, fits), choice) = match &source {
             None => self.routing.explain(&facts, overlaps.as_slice(), claim)?,
             Some(source) => self.routing.explain(&facts, &source.reuse(&overlaps), claim)?,
         };
@@ -301,7 +312,8 @@ impl Chooser {
         if let Some(diagnosis) = self.diagnose(request, &fleet, &record, pool_hit) {
             diagnosis.predict();
         }
-        Ok((record, fits))
+        let fetch = source.and_then(|source| source.fetch(&choice));
+        Ok(((record, fits), fetch.map(|fetch| fetch.summary)))
     }
 
     /// Begins to find the causes of the tokens that a decision leaves to compute.
@@ -371,6 +383,7 @@ impl Chooser {
     ) {
         let request = &prepared.routing;
         let choice = &decision.choice;
+        let fetch = decision.fetch();
         let metrics = &self.metrics;
         let view = self.cluster.view();
         let basis = match request.key_source {
@@ -385,6 +398,7 @@ impl Chooser {
         if !span.is_disabled() {
             span.record("reason", choice.reason.as_str());
             span.record("worker", chosen_worker(fleet, choice).as_str());
+            span.record("peer", fetch.as_ref().map(|fetch| &*fetch.peer));
             span.record("predicted_tokens", choice.predicted.tokens());
             span.record("view_age_ms", view.age_ms());
             let [others, own] = choice.risk.misses(choice.terms.ttft());
@@ -429,24 +443,13 @@ impl Chooser {
             class: exchange.journal.class.clone(),
             targets: exchange.targets.clone(),
             workers: decision.workers,
+            fetch,
             misses: Misses::new(view, fleet, request, &record),
             record,
         });
         exchange.past.add_attempt(&past, workers);
         self.decisions.push(past, Arc::clone(&exchange.past));
     }
-}
-
-/// The engine from which others can read blocks of the request. Blocks of one variant are of no use to another.
-fn kv_source<'a>(routing: &'a RoutingRequest, endpoint: Endpoint, overlaps: &[WorkerOverlap]) -> Option<KvSource<'a>> {
-    let mut readable = std::borrow::Cow::Borrowed(overlaps);
-    if !routing.spare.is_empty() {
-        readable.to_mut().retain(|found| !routing.spare.contains(&found.worker));
-    }
-    if !routing.variants.is_empty() {
-        return None;
-    }
-    KvSource::find(&routing.pool, endpoint, &readable)
 }
 
 /// Name of the worker that will send the response; empty if the worker was just removed.
@@ -469,6 +472,7 @@ fn record_candidates(fleet: &Fleet, record: &DecisionRecord) {
             why_not = row.ineligible_reason.map_or("", |reason| reason.as_str()),
             gpu_tokens = row.gpu_tokens,
             cpu_tokens = row.cpu_tokens,
+            peer_tokens = row.peer_tokens,
             shared_tokens = row.shared_tokens,
             speculative_tokens = row.speculative_tokens,
             in_flight = row.in_flight,

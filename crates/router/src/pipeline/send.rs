@@ -173,7 +173,7 @@ impl Attempt<'_> {
         let mut made = self.wanted_edits(worker);
         let endpoint = self.request.parsed.endpoint;
         let is_pair = self.request.routing.may_split && worker.dialect().halves_serve_whole();
-        if is_pair || worker.is_readable() {
+        if is_pair || worker.may_have_peers() {
             made.push(Edit::Transfer.at(endpoint));
         }
         let names_rank = edit_tests::names_rank(message);

@@ -25,7 +25,7 @@ pub struct Peer {
     pub revision: u32,
     /// Blocks move only between workers with the same number. 0 matches any.
     pub transfer_domain: u32,
-    /// The tokens in a chunk of the CPU tier. Engines with unequal chunks reject each other.
+    /// The tokens in a chunk of the CPU tier. Engines with unequal chunks reject each other. 0 is unknown, and matches any.
     pub chunk_tokens: u32,
     /// Whether the tier also gets generated tokens (`"offload_prompt_only":false`).
     pub offloads_output: bool,
@@ -40,7 +40,7 @@ impl Peer {
         let agree = |own: u32, other: u32| own == other || own == 0 || other == 0;
         agree(self.revision, other.revision)
             && agree(self.transfer_domain, other.transfer_domain)
-            && self.chunk_tokens == other.chunk_tokens
+            && agree(self.chunk_tokens, other.chunk_tokens)
     }
 }
 
@@ -65,6 +65,7 @@ pub struct PeerSessions {
     pairs: BTreeSet<[WorkerId; 2]>,
     /// Any two of these have a session.
     established: BTreeSet<WorkerId>,
+    barred: BTreeSet<[WorkerId; 2]>,
 }
 
 impl PeerSessions {
@@ -87,10 +88,26 @@ impl PeerSessions {
         pair.iter().all(|worker| self.established.contains(worker)) || self.pairs.contains(&pair)
     }
 
+    /// Lets no request of the two name the other, because their fetches fail.
+    pub fn bar(&mut self, reader: WorkerId, source: WorkerId) {
+        self.pairs.remove(&pair(reader, source));
+        self.barred.insert(pair(reader, source));
+    }
+
+    /// Lets the pair try again. Its next fetch counts as a first one.
+    pub fn lift_bar(&mut self, reader: WorkerId, source: WorkerId) {
+        self.barred.remove(&pair(reader, source));
+    }
+
+    fn is_barred(&self, reader: WorkerId, source: WorkerId) -> bool {
+        self.barred.contains(&pair(reader, source))
+    }
+
     /// Ends the sessions of a worker that has restarted or was removed.
     pub fn close(&mut self, worker: WorkerId) {
         self.established.remove(&worker);
         self.pairs.retain(|pair| !pair.contains(&worker));
+        self.barred.retain(|pair| !pair.contains(&worker));
     }
 }
 
@@ -114,6 +131,8 @@ pub struct PeerFetch {
 pub struct PeerSources {
     /// Each with the tokens that it can send, the longest prefix first.
     sources: Vec<(Peer, u32)>,
+    /// The most tokens of a hit. An engine may load the prompt's last token, but always computes it again.
+    tokens_max: u32,
 }
 
 impl PeerSources {
@@ -130,14 +149,16 @@ impl PeerSources {
                 PeerPrefix::OnGpu { tokens, .. } if peer.offloads_output => tokens,
                 PeerPrefix::OnGpu { tokens, output } => tokens.saturating_sub(output),
             };
-            // An engine always computes the last token.
-            let tokens = in_tier.min(prompt_tokens.saturating_sub(1));
+            let tokens = in_tier.min(prompt_tokens);
             let end = tokens - tokens % peer.chunk_tokens.max(1);
             (peer.is_healthy && end > 0).then_some((peer, end))
         };
         let mut sources: Vec<_> = peers.into_iter().filter_map(readable).collect();
         sources.sort_unstable_by_key(|(peer, end)| (Reverse(*end), peer.worker));
-        Self { sources }
+        Self {
+            sources,
+            tokens_max: prompt_tokens.saturating_sub(1),
+        }
     }
 
     /// Whether no worker can fetch anything.
@@ -171,11 +192,20 @@ impl PeerSources {
 
     /// The longest prefix that goes beyond the reader's own. A source with a session is preferred to its equals.
     fn best(&self, reader: &Peer, own: Reuse, sessions: &PeerSessions) -> Option<PeerFetch> {
-        let longer = self.sources.iter().take_while(|(_, end)| *end > local_tokens(own));
-        let usable = longer.filter(|(source, _)| source.worker != reader.worker && source.matches(reader));
+        let longer = self
+            .sources
+            .iter()
+            .take_while(|(_, end)| self.tokens_max.min(*end) > local_tokens(own));
+        let usable = longer.filter(|(source, end)| {
+            // An engine loads nothing unless it gains a whole chunk over its GPU cache.
+            *end >= own.gpu.saturating_add(source.chunk_tokens)
+                && source.worker != reader.worker
+                && source.matches(reader)
+                && !sessions.is_barred(reader.worker, source.worker)
+        });
         let fetches = usable.take(EQUAL_SOURCES_MAX).map(|(source, end)| PeerFetch {
             source: source.worker,
-            end: *end,
+            end: self.tokens_max.min(*end),
             is_first: !sessions.is_open(reader.worker, source.worker),
         });
         fetches.min_by_key(|fetch| (Reverse(fetch.end), fetch.is_first))
@@ -261,6 +291,33 @@ mod tests {
         assert_eq!(from(|peer| peer.is_healthy = false), 0);
         assert_eq!(from(|peer| peer.revision = 0), 512);
         assert_eq!(from(|peer| peer.transfer_domain = 0), 512);
+    }
+
+    #[test]
+    fn fetch_needs_a_whole_chunk_and_may_reach_the_last_token() {
+        let large = |id| Peer {
+            chunk_tokens: 256,
+            ..peer(id)
+        };
+        let sources = PeerSources::new(1, 1_024, [(large(1), PeerPrefix::InTier(1_024))]);
+        let after = |gpu| Reuse {
+            gpu,
+            ..Reuse::default()
+        };
+        let fetched = |gpu| sources.reuse(&large(0), after(gpu), &sessions(&[1])).peer;
+        assert_eq!([0, 768, 800].map(fetched), [1_023, 255, 0]);
+    }
+
+    #[test]
+    fn barred_source_gives_way_to_a_shorter_one() {
+        let prefixes = [(peer(1), PeerPrefix::InTier(512)), (peer(2), PeerPrefix::InTier(256))];
+        let sources = PeerSources::new(1, PROMPT, prefixes);
+        let mut sessions = sessions(&[1, 2]);
+        sessions.bar(WorkerId(1), WorkerId(0));
+        assert_eq!(sources.reuse(&peer(0), Reuse::default(), &sessions).peer, 256);
+        sessions.lift_bar(WorkerId(0), WorkerId(1));
+        let fetch = sources.best(&peer(0), Reuse::default(), &sessions).unwrap();
+        assert_eq!((fetch.source, fetch.is_first), (WorkerId(1), true));
     }
 
     #[test]

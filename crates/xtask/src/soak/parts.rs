@@ -78,13 +78,14 @@ pub const BUSY: &[Check] = &[
     ("real", VLLM, Pytest(
         "tests/real --soak -m soak --ignore=tests/real/test_splits.py --ignore=tests/real/test_vllm_directory.py \
          --ignore=tests/real/test_continuation.py --ignore=tests/real/test_hub_models.py --ignore=tests/real/test_media_names.py \
-         --ignore=tests/real/test_small_cache.py"
+         --ignore=tests/real/test_small_cache.py --ignore=tests/real/test_peer_fetch.py"
     )),
     ("paced-recipes", PACED, Pytest("tests/paced/test_recipes.py --newest-vllm --soak -m soak")),
     ("real-newest", VLLM, Pytest(
         "tests/real/test_splits.py tests/real/test_vllm_directory.py --newest-vllm --soak -m soak \
          --deselect=tests/real/test_splits.py::test_trace_shows_a_hit_in_the_cpu_tier"
     )),
+    ("real-peers", VLLM, Pytest("tests/real/test_peer_fetch.py --newest-vllm --soak -m soak")),
     // Its tier runs only on the oldest vLLM.
     ("real-cpu-tier", VLLM, Pytest("tests/real/test_splits.py::test_trace_shows_a_hit_in_the_cpu_tier --soak -m soak")),
     ("real-models", VLLM, Pytest("tests/real/test_continuation.py tests/real/test_hub_models.py tests/real/test_media_names.py --soak -m soak")),

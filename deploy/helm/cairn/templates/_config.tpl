@@ -97,6 +97,9 @@ kubernetes.port = {{ .Values.engines.port | toString | quote }}
 {{- if .Values.engines.deletionCost }}
 kubernetes.deletion_cost = true
 {{- end }}
+{{- if .Values.engines.peerFetch }}
+kubernetes.peer_port = 5710
+{{- end }}
 {{- with .Values.engines.transferDomainNodeLabel }}
 kubernetes.transfer_domain_node_label = {{ quote . }}
 {{- end }}

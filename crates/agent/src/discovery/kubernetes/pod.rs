@@ -8,6 +8,7 @@ use serde::Deserialize;
 
 use super::ports::{PodPorts, Port};
 use super::settings::{SETTINGS_ANNOTATION, with_annotation};
+use crate::config::peer_address::PeerAddress;
 use crate::config::{EngineConfig, KubernetesConfig, RoleConfig};
 
 /// Label with which llm-d marks the role of an engine.
@@ -200,7 +201,8 @@ impl Pod {
             let servers = servers?;
             // Each API server has a separate bootstrap server.
             let bootstrap = ports.bootstrap().filter(|_| servers.len() == 1);
-            let engine_at = |port| self.engine_at((ip, port).into(), bootstrap, config);
+            let peer = ports.peer().or((config.peer_port > 0).then_some(config.peer_port));
+            let engine_at = |port| self.engine_at((ip, port).into(), bootstrap, peer, config);
             servers.into_iter().map(engine_at).collect()
         });
         let cost = self.annotation(COST_ANNOTATION);
@@ -277,6 +279,7 @@ impl Pod {
         &self,
         address: SocketAddr,
         bootstrap: Option<u16>,
+        peer: Option<u16>,
         config: &KubernetesConfig,
     ) -> Result<EngineConfig, String> {
         let (mut engine, section) = match self.annotation(SETTINGS_ANNOTATION) {
@@ -291,6 +294,7 @@ impl Pod {
         if let Some(port) = bootstrap.filter(|_| engine.role == RoleConfig::Prefill) {
             engine.bootstrap = Some(SocketAddr::new(address.ip(), port).to_string());
         }
+        engine.peer_address = peer.map(PeerAddress::on_own_host).or(engine.peer_address);
         let labelled = REVISION_LABELS.into_iter().filter_map(|label| self.label(label));
         let names = [config.engine.revision.as_str()].into_iter().chain(labelled);
         engine.revision = names.filter(|name| !name.is_empty()).collect::<Vec<_>>().join("+");
@@ -441,6 +445,22 @@ mod tests {
         };
         assert_eq!(bootstrap("prefill", "8200").unwrap(), "10.1.2.3:8998");
         assert_eq!(bootstrap("decode", "8200").or(bootstrap("prefill", "8200-8201")), None);
+    }
+
+    #[test]
+    fn peer_port_holds_for_every_role_besides_the_bootstrap_port() {
+        for role in ["prefill", "decode"] {
+            let change = |p: &mut Value| {
+                p["metadata"]["labels"][ROLE_LABEL] = json!(role);
+                p["spec"]["containers"][1]["ports"][2] = json!({"name": "kv-peer", "containerPort": 6000});
+            };
+            let engine = engine(change).unwrap();
+            assert_eq!(
+                (engine.peer_address.as_deref(), engine.bootstrap),
+                (Some("*:6000"), None)
+            );
+        }
+        assert_eq!(engine(|_| ()).unwrap().peer_address, None);
     }
 
     #[test]

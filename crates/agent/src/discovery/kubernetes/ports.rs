@@ -12,6 +12,8 @@ const PORT_ANNOTATION: &str = "cairn/port";
 const ACTIVE_ANNOTATIONS: [&str; 2] = ["llm-d.ai/active-ports", "inference.networking.k8s.io/active-ports"];
 /// Name of the port of a prefill engine's bootstrap server.
 const BOOTSTRAP_PORT: &str = "kv-bootstrap";
+/// Name of the port at which other engines fetch cached blocks.
+const PEER_PORT: &str = "kv-peer";
 /// Port of an engine whose Pod names no port: the default of vLLM.
 const DEFAULT_PORT: u16 = 8000;
 
@@ -84,6 +86,11 @@ impl<'a> PodPorts<'a> {
         named.map(|port| port.number)
     }
 
+    /// The port of rank 0 for peer fetch, if named by the Pod.
+    pub(super) fn peer(&self) -> Option<u16> {
+        self.named(PEER_PORT).ok()
+    }
+
     fn annotation(&self, name: &str) -> Option<&'a str> {
         self.annotations?.get(name).map(String::as_str)
     }
@@ -103,7 +110,7 @@ impl<'a> PodPorts<'a> {
 
     /// The first port. If that port is named after a rank, as `vllm-rank0` or `dp0`, also the ports of the other ranks.
     fn guessed(&self) -> Vec<u16> {
-        let Some(first) = self.declared.first() else {
+        let Some(first) = self.declared.iter().find(|port| port.name != PEER_PORT) else {
             return vec![DEFAULT_PORT];
         };
         let Some(stem) = rank_stem(&first.name) else {

@@ -96,6 +96,7 @@ const UPDATES: &[(&str, Update)] = &[
     ("vllm:lora_requests_info", OfEngine(read_adapters)),
     ("vllm:engine_sleep_state", OfProcess(read_sleep_state)),
     ("vllm:cache_config_info", OfProcess(read_cache_config)),
+    ("vllm:kv_offload_config_info", OfProcess(read_offloading)),
     (
         "vllm:time_to_first_token_seconds_count",
         OfProcess(|rank, s| rank.prompts = rank.prompts.saturating_add(to_u64(s.value))),
@@ -139,6 +140,17 @@ fn read_hits(rank: &mut RankMetrics, sample: &Sample) {
 /// There is one sample for each possible state; the current state's value is 1.
 fn read_sleep_state(rank: &mut RankMetrics, sample: &Sample) {
     rank.asleep |= sample.value > 0.0 && sample.label("sleep_state").is_some_and(|state| state != "awake");
+}
+
+/// There is one sample for each tier, such as `tier="1:p2p"`. Only the CPU cache's sample has the size of a chunk. No sample
+/// has `offload_prompt_only`.
+fn read_offloading(rank: &mut RankMetrics, sample: &Sample) {
+    let offloading = rank.offloading.get_or_insert_default();
+    let chunk_blocks = sample
+        .label("cpu_blocks_per_chunk")
+        .and_then(|blocks| blocks.parse().ok());
+    offloading.chunk_blocks = chunk_blocks.unwrap_or(offloading.chunk_blocks);
+    offloading.has_peer_tier |= sample.label("tier").is_some_and(|tier| tier.ends_with(":p2p"));
 }
 
 /// The cache configuration is in the labels; the value is always 1. Older versions have fewer labels.

@@ -51,6 +51,7 @@ fn cache(metrics: &EngineMetrics) -> CacheFacts {
         counts_blocks: ranks().any(|rank| rank.blocks.is_some() && rank.capacity_tokens.unwrap_or(0) == 0),
         layout: ranks().find_map(|rank| rank.kv_layout.clone()).unwrap_or_default(),
         cpu_readers: ranks().map(|rank| rank.cpu_readers).max().unwrap_or_default(),
+        offloading: ranks().find_map(|rank| rank.offloading),
         prefix_caching: ranks().find_map(|rank| rank.prefix_caching),
         hash_algorithm: ranks().find_map(|rank| rank.hash_algorithm.clone()),
         ..CacheFacts::default()

@@ -79,6 +79,7 @@ impl Prometheus<'_> {
             seconds: self.seconds,
             accounts: accounts.collect(),
             engines: engines.map(|([pool], engines)| Engines { pool, ..engines }).collect(),
+            peers: Vec::new(),
         })
     }
 

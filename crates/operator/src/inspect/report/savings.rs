@@ -6,6 +6,7 @@ use cairn_cli::output;
 use serde::{Deserialize, Serialize};
 
 use super::cells::{count, duration, head, or_dash, share};
+use super::peers::{self, Peer};
 
 /// The tiers outside of a worker's own GPU, with the heads of their columns.
 const TIERS: [(&str, &str); 3] = [("cpu", "CPU TIER"), ("peer", "PEER"), ("shared", "SHARED TIER")];
@@ -17,6 +18,8 @@ pub(super) struct Savings {
     pub seconds: u64,
     pub accounts: Vec<Account>,
     pub engines: Vec<Engines>,
+    /// Only routers know the peers, and Prometheus doesn't.
+    pub peers: Vec<Peer>,
 }
 
 /// The cache savings of one tenant's requests to one pool.
@@ -123,6 +126,7 @@ impl Savings {
     pub(super) fn add(&mut self, other: Self) {
         let accounts = std::mem::take(&mut self.accounts).into_iter().chain(other.accounts);
         self.accounts = sums(accounts, |account| (account.pool.clone(), account.tenant.clone()));
+        peers::add(&mut self.peers, other.peers);
         if other.seconds >= self.seconds {
             self.seconds = other.seconds;
             self.engines = other.engines;

@@ -4,6 +4,7 @@ use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use super::computed::ComputedTotals;
+use super::peers::SentByPeer;
 
 /// Time between two moments that are kept.
 const STEP: Duration = Duration::from_secs(600);
@@ -50,11 +51,12 @@ pub(super) struct Moment {
     pub accounts: Vec<Totals>,
     /// Queried and cached tokens of engines by pool.
     pub engines: HashMap<String, [u64; 2]>,
+    pub peers: SentByPeer,
 }
 
 impl Moment {
     fn entries(&self) -> usize {
-        self.accounts.len() + self.engines.len()
+        self.accounts.len() + self.engines.len() + self.peers.len()
     }
 }
 
@@ -72,6 +74,7 @@ impl Past {
             at: started,
             accounts: Vec::new(),
             engines: HashMap::new(),
+            peers: SentByPeer::new(),
         };
         Self {
             moments: VecDeque::from([first]),
@@ -118,6 +121,7 @@ mod tests {
                 at: start + STEP * step,
                 accounts: vec![Totals::default(); accounts],
                 engines: HashMap::new(),
+                peers: SentByPeer::new(),
             });
             (past.moments.len(), past.entries)
         };

@@ -72,7 +72,6 @@ impl RoutingCore {
             workers,
             shadow,
             took: started.elapsed(),
-            kv_transfer_params: None,
             pool_hit: PoolHit::default(),
         }))
     }
@@ -93,11 +92,12 @@ impl RoutingCore {
         request: &RequestFacts<'_>,
         overlaps: &(impl ReuseByWorker + ?Sized),
         claim: Claim,
-    ) -> Result<Explained, ChoiceError> {
+    ) -> Result<(Explained, Choice), ChoiceError> {
         let mut routing = self.lock();
         let now = self.now();
         let (decision, fits) = routing.explain(now, request, overlaps, claim)?;
-        Ok(((*routing).status(now).record(&decision, request), fits))
+        let record = (*routing).status(now).record(&decision, request);
+        Ok(((record, fits), decision.choice))
     }
 }
 
@@ -177,10 +177,15 @@ pub(crate) enum Decided {
     Waits(QueueId, WaitReason),
 }
 
+impl Decision {
+    /// The peer fetch that the request asks for.
+    pub(crate) fn fetch(&self) -> Option<super::fetch::FetchSummary> {
+        self.reservation.fetch.as_ref().map(|fetch| fetch.summary.clone())
+    }
+}
+
 /// A decision and its reservation.
 pub(crate) struct Decision {
-    /// `kv_transfer_params` for an engine that serves the whole request and fetches blocks from another engine.
-    pub kv_transfer_params: Option<String>,
     /// What the whole pool has cached of the prompt.
     pub pool_hit: PoolHit,
     /// The chosen workers and the reason.

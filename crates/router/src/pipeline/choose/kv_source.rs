@@ -1,102 +1,167 @@
-//! Blocks that an engine fetches from another engine's CPU memory to avoid recomputation.
+//! Applies the rule of peer fetch ([`PeerSources`]) to a request in the live fleet.
 //!
-//! vLLM's offloading connector fetches blocks if there is a `p2p` tier and the request names the engine to read from.
-//! That engine sends the cached part of the prompt, and the rest is computed. So an outdated choice only costs a
+//! The peer sends the part of the prompt that it still has, and the reader computes the rest. So an outdated choice only costs a
 //! lookup.
 
-use cairn_index::{Role, WorkerId, WorkerOverlap};
-use cairn_routing::{Choice, Plan, Reuse, ReuseByWorker};
-use serde_json::json;
+use std::sync::Arc;
+use std::time::Instant;
 
+use cairn_index::{OwnTier, Role, WorkerId, WorkerOverlap};
+use cairn_routing::{Choice, Peer, PeerPrefix, PeerSessions, PeerSources, Plan, Reuse, ReuseByWorker};
+
+use super::fetch::{Fetch, FetchSummary};
 use crate::body::Endpoint;
+use crate::fleet::cluster::Cluster;
 use crate::fleet::edits::Edit;
 use crate::fleet::engines::Health;
+use crate::fleet::peer_links::PeerLinks;
 use crate::fleet::pool::{Pool, Worker};
+use crate::pipeline::prepare::routing_request::RoutingRequest;
 
-/// The workers that other workers of the pool can fetch a prompt's blocks from.
+/// The workers that other workers can fetch a prompt's blocks from.
 pub(crate) struct KvSource<'a> {
+    request: &'a RoutingRequest,
+    links: &'a Arc<PeerLinks>,
+    /// Blocks of one variant of the request are of no use to another, so each has its own sources.
+    variants: Vec<Variant<'a>>,
+}
+
+/// The peers among engines that make the same blocks of a prompt.
+struct Variant<'a> {
     pool: &'a Pool,
-    endpoint: Endpoint,
-    /// For each revision and transfer domain, the worker with the longest cached prefix, and the prefix length in tokens. Engines copy the
-    /// blocks of each prompt to CPU memory at once, so blocks that the index lists for the GPU count.
-    longest: Vec<(&'a Worker, u32)>,
+    sources: PeerSources,
+    /// The workers that can fetch for this request, sorted by id.
+    readers: Vec<Peer>,
 }
 
 impl<'a> KvSource<'a> {
-    /// `None` if the pool's engines can't read from each other, or if none has blocks of the prompt.
-    pub(crate) fn find(pool: &'a Pool, endpoint: Endpoint, overlaps: &[WorkerOverlap]) -> Option<Self> {
+    /// `None` if the engines can't read from each other, or if none has blocks of the prompt to send.
+    pub(crate) fn find(
+        cluster: &'a Cluster,
+        request: &'a RoutingRequest,
+        endpoint: Endpoint,
+        overlaps: &[WorkerOverlap],
+    ) -> Option<Self> {
         let takes_params = match endpoint {
             Endpoint::Chat | Endpoint::Completions | Endpoint::Messages | Endpoint::Responses => true,
             Endpoint::Generate | Endpoint::Tokens | Endpoint::Embeddings | Endpoint::Other => false,
         };
-        if !pool.shares_blocks || !takes_params {
+        if !takes_params {
             return None;
         }
-        let cached = overlaps.iter().filter_map(|found| {
-            let worker = worker_of(pool, found.worker)?;
-            let tokens = found.overlap.gpu.saturating_add(found.overlap.cpu);
-            // An engine waits up to 30 s for a peer that doesn't respond.
-            let usable = tokens > 0 && worker.is_readable() && worker.engine.health() == Health::Healthy;
-            usable.then_some((worker, tokens))
-        });
-        let mut longest: Vec<(&Worker, u32)> = Vec::new();
-        for (worker, tokens) in cached {
-            match longest.iter_mut().find(|(best, _)| {
-                best.revision_id() == worker.revision_id() && best.transfer_domain == worker.transfer_domain
-            }) {
-                Some(best) if best.1 <= tokens => *best = (worker, tokens),
-                Some(_) => {}
-                None => longest.push((worker, tokens)),
+        let of_variant = |variant: &'a RoutingRequest| {
+            let pool = &*variant.pool;
+            let local = overlaps.iter().map(|found| found.overlap.gpu + found.overlap.cpu);
+            let tiers = variant.own_tiers(cluster.view(), local.min()?);
+            let mut readers = Vec::new();
+            let mut prefixes = Vec::new();
+            for (worker, peer, tier) in peers(pool, &tiers) {
+                // A gateway's sidecar writes the prefill request itself.
+                let is_behind_sidecar = request.has_sidecar && worker.spec.role == Role::Prefill;
+                if !is_behind_sidecar && worker.engine.edits.grants(Edit::Transfer.at(endpoint)) {
+                    readers.push(peer);
+                }
+                // The blocks of an outdated version of an adapter have the same keys.
+                let has_adapter = variant.adapter.is_empty() || worker.adapter(&variant.adapter).is_some();
+                if has_adapter && !request.spare.contains(&worker.id) {
+                    prefixes.push((peer, prefix(worker, tier, overlaps.reuse(worker.id))));
+                }
             }
-        }
-        (!longest.is_empty()).then_some(Self {
-            pool,
-            endpoint,
-            longest,
+            let sources = PeerSources::new(variant.prompts, variant.prompt_tokens, prefixes);
+            (!sources.is_empty()).then_some(Variant { pool, sources, readers })
+        };
+        let all = std::iter::once(request).chain(&request.variants);
+        let variants = Vec::from_iter(all.filter(|variant| variant.pool.shares_blocks).filter_map(of_variant));
+        (!variants.is_empty()).then_some(Self {
+            request,
+            links: &cluster.peer_links,
+            variants,
         })
     }
 
-    /// The worker from which `reader` would fetch, and that worker's cached tokens.
-    fn of(&self, reader: WorkerId) -> Option<(&'a Worker, u32)> {
-        let reader = worker_of(self.pool, reader)?;
-        if !reader.is_readable() || reader.spec.role == Role::Prefill {
-            return None;
-        }
-        if !reader.engine.edits.grants(Edit::Transfer.at(self.endpoint)) {
-            return None;
-        }
-        let equal = self.longest.iter().filter(|(source, _)| source.can_exchange_kv(reader));
-        equal.max_by_key(|(_, tokens)| *tokens).copied()
+    fn reader(&self, id: WorkerId) -> Option<(&Variant<'a>, &Peer)> {
+        self.variants.iter().find_map(|variant| {
+            let at = variant.readers.binary_search_by_key(&id, |reader| reader.worker).ok()?;
+            Some((variant, &variant.readers[at]))
+        })
     }
 
     /// The cached tokens of each worker, including tokens that the worker can fetch.
     pub(crate) fn reuse(&self, overlaps: &[WorkerOverlap]) -> Vec<(WorkerId, Reuse)> {
-        let with_fetched = |found: &WorkerOverlap| {
-            let mut reuse = overlaps.reuse(found.worker);
-            if let Some((_, tokens)) = self.of(found.worker) {
-                reuse.peer = tokens.saturating_sub(reuse.gpu.saturating_add(reuse.cpu));
-                reuse.shared = reuse.shared.saturating_sub(reuse.peer);
-            }
-            (found.worker, reuse)
-        };
-        overlaps.iter().map(with_fetched).collect()
+        self.links.with_sessions(Instant::now(), |sessions| {
+            let with_fetched = |found: &WorkerOverlap| {
+                let own = overlaps.reuse(found.worker);
+                let reader = self.reader(found.worker);
+                let reuse = reader.map_or(own, |(variant, reader)| variant.sources.reuse(reader, own, sessions));
+                (found.worker, reuse)
+            };
+            overlaps.iter().map(with_fetched).collect()
+        })
     }
 
-    /// `kv_transfer_params` that name the engine to read from, if the choice includes a fetch.
-    pub(crate) fn params(&self, choice: &Choice) -> Option<String> {
-        if choice.predicted.peer == 0 || matches!(choice.plan, Plan::Split { .. }) {
+    /// The fetch that a choice asks of the worker that computes the prompt.
+    pub(crate) fn fetch(&self, choice: &Choice) -> Option<Fetch> {
+        if self.request.has_sidecar && matches!(choice.plan, Plan::Split { .. }) {
             return None;
         }
-        let (source, _) = self.of(choice.answering_worker())?;
-        let (host, port) = source.spec.description.bootstrap.as_deref()?.rsplit_once(':')?;
-        // Each rank has its own port.
-        let port = port.parse::<u32>().ok()?.checked_add(source.spec.rank)?;
-        let source = json!({
-            "kv_request_id": format!("{:032x}", rand::random::<u128>()),
-            "remote_host": host,
-            "remote_port": port,
+        let (variant, reader) = self.reader(choice.prefill_worker())?;
+        let find = |sessions: &PeerSessions| variant.sources.fetch(choice, reader, sessions);
+        let fetch = self.links.with_sessions(Instant::now(), find)?;
+        let source = worker_of(variant.pool, fetch.source)?;
+        let (host, port) = source.peer_address()?;
+        let id = format!("{:032x}", rand::random::<u128>());
+        let own_tokens = choice.predicted.gpu + choice.predicted.cpu;
+        Some(Fetch {
+            summary: FetchSummary {
+                peer: source.name().into(),
+                tokens: fetch.end.saturating_sub(own_tokens),
+                is_first: fetch.is_first,
+            },
+            links: Arc::clone(self.links),
+            reader: reader.worker,
+            source: source.id,
+            own_tokens,
+            member: (source.dialect().peer_fetch?.source)(host, port, &id),
+        })
+    }
+}
+
+/// The workers of a pool that take part in peer fetch, in the order of their `tiers`.
+pub(crate) fn peers<'a>(pool: &'a Pool, tiers: &'a [OwnTier]) -> impl Iterator<Item = (&'a Worker, Peer, &'a OwnTier)> {
+    let mut domains: Vec<&str> = Vec::new();
+    tiers.iter().filter_map(move |tier| {
+        let worker = worker_of(pool, tier.worker)?;
+        worker.peer_address()?;
+        let domain = worker.transfer_domain.as_deref().map(|name| {
+            domains.iter().position(|known| *known == name).unwrap_or_else(|| {
+                domains.push(name);
+                domains.len() - 1
+            })
         });
-        Some(json!({ "remote_kv_source": source }).to_string())
+        let named_chunk = worker.spec.description.peer_tier.chunk_tokens;
+        let peer = Peer {
+            worker: worker.id,
+            revision: worker.revision_id().map_or(0, std::num::NonZeroU32::get),
+            transfer_domain: domain.map_or(0, |at| at as u32 + 1),
+            chunk_tokens: named_chunk.or(tier.chunk_tokens).unwrap_or(0),
+            // No engine reports this setting. The CPU cache's events show its effect.
+            offloads_output: true,
+            is_healthy: worker.engine.health() == Health::Healthy && !worker.engine.is_asleep(),
+        };
+        Some((worker, peer, tier))
+    })
+}
+
+/// What a worker can send of a prompt, of which it reuses `own` itself.
+fn prefix(worker: &Worker, tier: &OwnTier, own: Reuse) -> PeerPrefix {
+    let has_only_bootstrap = worker.spec.description.peer_tier == cairn_index::PeerTier::default();
+    match tier.end {
+        // `bootstrap` has always worked for an engine that says nothing about its CPU cache.
+        None if has_only_bootstrap => PeerPrefix::OnGpu {
+            tokens: own.gpu + own.cpu,
+            output: 0,
+        },
+        end => PeerPrefix::InTier(end.unwrap_or(0)),
     }
 }
 

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use crate::fleet::Fleet;
 use crate::pipeline::choose::explain::{Misses, explain, times_to_json, worker_name};
+use crate::pipeline::choose::fetch::FetchSummary;
 use crate::pipeline::track::targets::{RequestClass, TargetedRequest};
 
 /// Candidates of a decision that stay with its request.
@@ -36,6 +37,8 @@ pub(crate) struct PastDecision {
     pub class: Option<RequestClass>,
     /// The request's SLOs and the outcome.
     pub targets: Option<Arc<TargetedRequest>>,
+    /// The peer fetch that the request has asked for.
+    pub fetch: Option<FetchSummary>,
     /// Why candidates had no cache hit.
     pub misses: Misses,
     /// The inputs of the decision; in a large pool mostly only for the best candidates.
@@ -70,6 +73,7 @@ impl PastDecision {
         Arc::new(Self {
             times: Arc::clone(&self.times),
             class: self.class.clone(),
+            fetch: self.fetch.clone(),
             targets: self.targets.clone(),
             misses: self.misses.only(&best),
             record: DecisionRecord {
@@ -129,6 +133,7 @@ impl PastDecision {
     fn with_circumstances(&self, mut value: Value) -> Value {
         value["at_ms"] = json!(self.at_ms);
         value["endpoint"] = json!(self.endpoint);
+        value["peer"] = json!(self.fetch.as_ref().map(FetchSummary::to_json));
         value["degraded"] = json!(self.degraded);
         value["took_us"] = json!(self.took_us);
         value["wait_ms"] = json!(self.waited.map(|(time, _)| time.as_millis()));

@@ -10,6 +10,7 @@ use cairn_routing::{
 };
 use parking_lot::Mutex;
 
+use super::fetch::Fetch;
 use crate::fleet::origin::Origin;
 use crate::fleet::outcomes;
 use crate::fleet::routing_core::RoutingCore;
@@ -26,6 +27,8 @@ pub(crate) struct Reservation {
     usage: Mutex<Usage>,
     /// `None` until the request has adopted the decision.
     pub origin: Option<Origin>,
+    /// The peer fetch that the worker that computes the prompt is asked for.
+    pub fetch: Option<Box<Fetch>>,
     /// Gets the real times of a complete response, if the decision is kept.
     pub times: Option<Arc<OnceLock<Times>>>,
 }
@@ -48,6 +51,7 @@ impl Reservation {
             ticket: Mutex::new(Some(ticket)),
             usage: Mutex::default(),
             origin: None,
+            fetch: None,
             times: keeps_times.then(Arc::default),
         }
     }
@@ -64,6 +68,7 @@ impl Reservation {
 
     /// The first token arrived, or the whole response.
     pub(crate) fn first_token(&self) {
+        self.fetch.iter().for_each(|fetch| fetch.on_prefilled());
         self.change(ResponseEvent::FirstToken);
     }
 
@@ -83,6 +88,7 @@ impl Reservation {
         let mut usage = self.usage.lock();
         (usage.prefill_cached, usage.prefilled) = (cached, Some(Instant::now()));
         drop(usage);
+        self.fetch.iter().for_each(|fetch| fetch.on_prefilled());
         self.change(ResponseEvent::PrefillDone);
     }
 

@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use cairn_blocks::{BlockKey, Chain, ChunkRule, ClusterSeed, FileRule, Namespace, chunk_keys};
-use cairn_index::{Query, WorkerId, WorkerOverlap};
+use cairn_index::{OwnTier, Query, WorkerId, WorkerOverlap};
 use cairn_misses::{Causes, Outline};
 use cairn_routing::{Fingerprint, KeySource, RequestFacts};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -83,6 +83,8 @@ pub(crate) struct RoutingRequest {
     pub policy: Option<&'static str>,
     /// Whether prefill and decode may run on different workers.
     pub may_split: bool,
+    /// Whether a gateway's sidecar would run such a split, and not the router.
+    pub has_sidecar: bool,
     /// Equal for the request and its repetitions.
     pub fingerprint: Fingerprint,
     /// Whether the engine downloads a part of the prompt.
@@ -217,6 +219,7 @@ impl RoutingRequest {
             ignores_eos: false,
             policy: None,
             may_split: false,
+            has_sidecar: false,
             is_light: false,
             salt_need: SaltNeed::default(),
             ignores_pause: false,
@@ -378,12 +381,21 @@ impl RoutingRequest {
 
     /// See [`cairn_index::IndexState::kept_tokens`].
     pub(crate) fn kept_tokens(&self, view: &View) -> u32 {
-        view.index().kept_tokens(&Query {
+        view.index().kept_tokens(&self.first_prompt())
+    }
+
+    /// See [`cairn_index::IndexState::own_tiers`].
+    pub(crate) fn own_tiers(&self, view: &View, have: u32) -> Vec<OwnTier> {
+        view.index().own_tiers(&self.first_prompt(), have)
+    }
+
+    fn first_prompt(&self) -> Query<'_> {
+        Query {
             pool: &self.pool.name,
             keys: self.block_keys(),
             prompt_tokens: self.first_prompt_tokens,
             block_size: self.pool.block_size,
             chunks: &[],
-        })
+        }
     }
 }

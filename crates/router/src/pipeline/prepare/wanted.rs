@@ -110,6 +110,7 @@ impl Parsed {
         target: &Target<'_>,
         gateway: Option<&Gateway>,
     ) -> Result<(), ApiError> {
+        request.has_sidecar = gateway.is_some() && request.may_split;
         restrict(request, target, self.stored, gateway);
         leave_spare_engines(request, target, self.trial.as_ref());
         gateway.map_or(Ok(()), |gateway| gateway.check(target))?;

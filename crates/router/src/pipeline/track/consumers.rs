@@ -11,7 +11,7 @@ use crate::config::Config;
 use crate::metrics::Metrics;
 use crate::metrics::distribution::Latency;
 use crate::metrics::history::History;
-use crate::metrics::savings::{Account, CacheUse};
+use crate::metrics::savings::{Account, CacheUse, Savings};
 use crate::metrics::traffic::{Group, Names};
 use crate::pipeline::choose::notable_requests::NotableRequests;
 use crate::pipeline::choose::past_request::End;
@@ -65,7 +65,7 @@ impl Consumers {
         count_traffic(request, group);
         self.count_prediction(request);
         if let Some(account) = &request.progress.account {
-            count_savings(request, account);
+            count_savings(request, account, &self.metrics.savings);
         }
         self.metrics.failed.inc_by(request.ended.failed.into());
         self.keep_if_notable(request);
@@ -135,7 +135,7 @@ fn count_traffic(request: &FinishedRequest<'_>, group: &Group) {
     }
 }
 
-fn count_savings(request: &FinishedRequest<'_>, account: &Account) {
+fn count_savings(request: &FinishedRequest<'_>, account: &Account, savings: &Savings) {
     let ended = &request.ended;
     account.add_output(request.output_tokens());
     if ended.completion.is_none() {
@@ -152,5 +152,11 @@ fn count_savings(request: &FinishedRequest<'_>, account: &Account) {
             causes: request.computed,
         }),
     };
-    account.add_tiers(cache_tier::split(predicted, saved.into(), request.tolerated_error()));
+    let tiers @ [_, _, fetched, ..] = cache_tier::split(predicted, saved.into(), request.tolerated_error());
+    account.add_tiers(tiers);
+    if let Some(peer) = &request.progress.peer
+        && predicted.peer > 0
+    {
+        savings.peers.add(account.pool(), peer, fetched);
+    }
 }

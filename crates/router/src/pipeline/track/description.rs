@@ -177,6 +177,7 @@ impl Description {
             label("code", ended.error),
             text("cairn.request_id", progress.past.request_id.to_str().ok()),
             text("cairn.tenant", progress.tenant()),
+            text("cairn.peer", progress.peer.as_deref()),
             number(
                 "cairn.predicted_cached_tokens",
                 self.worker.is_some().then_some(progress.predicted.tokens().into()),

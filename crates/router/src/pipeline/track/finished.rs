@@ -52,6 +52,8 @@ pub(crate) struct Progress {
     pub prompt_tokens: Option<u32>,
     /// The cache hit that the last decision expected.
     pub predicted: Reuse,
+    /// The worker that the last attempt was asked to fetch blocks from.
+    pub peer: Option<Arc<str>>,
     /// The wait at the engine that the last decision expected.
     pub queue_us: u64,
     /// The wait in the router's queue, and its reason.
@@ -128,6 +130,7 @@ impl Progress {
             account: None,
             prompt_tokens: None,
             predicted: Reuse::default(),
+            peer: None,
             queue_us: 0,
             waited: None,
             overflowed: false,

@@ -153,6 +153,11 @@ impl Journal {
         progress.overflowed |= matches!(choice.reason, Reason::Overflow | Reason::LastResort);
     }
 
+    /// The attempt's request names this worker as the source of cached blocks.
+    pub(crate) fn fetches_from(&mut self, peer: Option<Arc<str>>) {
+        self.note(|progress| progress.peer = peer);
+    }
+
     /// The prompt of an attempt was compared with earlier ones.
     pub(crate) fn diagnose(&mut self, diagnosis: Option<Diagnosis>) {
         if let Some(entries) = &mut self.entries {
@@ -165,6 +170,7 @@ impl Journal {
         let Some(entries) = &mut self.entries else { return };
         entries.name_worker(name);
         entries.progress.predicted = Reuse::default();
+        entries.progress.peer = None;
         entries.diagnosis = None;
     }
 

@@ -425,6 +425,9 @@ impl TrackedResponse {
         {
             feedback.send(view, load_sync, worker, predicted, cached);
         }
+        if let (AttemptResult::Done { .. }, Some(fetch)) = (ending, &reservation.fetch) {
+            fetch.on_done(cached_tokens);
+        }
         // The cache writes of vLLM's decode engines show a failed transfer.
         if self.split == Some(SplitKind::TransferParams)
             && let Some(tokens) = usage.and_then(|usage| usage.written())

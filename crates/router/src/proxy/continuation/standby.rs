@@ -299,7 +299,7 @@ async fn send(
     };
     let worker = attempt.worker(chosen.choice.answering_worker())?;
     let mut edits = attempt.edits(worker);
-    edits.kv_transfer_params = chosen.kv_transfer_params.clone();
+    chosen.name_peer(&mut edits);
     begin_at(cut, options, &mut edits);
     let edited = attempt.edit(&edits)?;
     let to = Recipient {

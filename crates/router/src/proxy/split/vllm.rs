@@ -159,6 +159,9 @@ async fn run_prefill(
     if let Some(transfer) = transfer {
         transfer.edit_prefill(attempt.request.parsed.endpoint, &mut edits);
     }
+    if let Some(fetch) = &reservation.fetch {
+        fetch.add_to(&mut edits);
+    }
     let edited = attempt.edit(&edits)?;
     let request = attempt.engine_request(worker, &span, edited.body);
     let work = async {
@@ -207,9 +210,13 @@ async fn blocks_of(
     computed: Computed,
 ) -> Result<Blocks, String> {
     match (computed.params, transfer) {
-        (Some(params), _) => Ok(Blocks::Reported(params)),
+        (Some(params), _) => {
+            prefill.engine.transfers.set_uses_bootstrap(false);
+            Ok(Blocks::Reported(params))
+        }
         (None, Some(_)) if computed.has_ended_turn => Err("the model has ended its turn at once".into()),
         (None, Some(transfer)) => {
+            prefill.engine.transfers.set_uses_bootstrap(true);
             let params = transfer.decode_params(hand_over.upstream.clone(), computed.cached);
             hand_over
                 .name_blocks(Box::pin(async { params.await.map(Blocks::Mooncake) }))
