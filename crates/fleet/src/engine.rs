@@ -42,6 +42,8 @@ pub struct Engine {
     /// Number of times that the model was replaced.
     pub(crate) incarnation: u32,
     pub(crate) mirror: Mirror,
+    /// When the last load from a shared tier ends.
+    loads_end: Micros,
     /// Preemptions and busy microseconds of the replaced models.
     past: (u64, u64),
     random: u64,
@@ -101,6 +103,7 @@ impl Engine {
             group,
             incarnation: 0,
             mirror: Mirror::default(),
+            loads_end: Micros(0),
             past: (0, 0),
             random: mix(seed) ^ number as u64,
         }
@@ -111,6 +114,14 @@ impl Engine {
         self.past = (self.preemptions(), self.busy().0);
         self.model = model(config);
         self.incarnation += 1;
+        self.loads_end = Micros(0);
+    }
+
+    /// Adds a load from a shared tier that alone would take `span`, and returns its end. An engine's loads share one link: vLLM
+    /// copies from CPU memory in the order of submission, SGLang reads a store in one thread, and vLLM's threads use one port.
+    pub(crate) fn queue_load(&mut self, at: Micros, span: Micros) -> Micros {
+        self.loads_end = self.loads_end.max(at).plus(span);
+        self.loads_end
     }
 
     pub(crate) fn can_serve(&self, request: &Request) -> bool {

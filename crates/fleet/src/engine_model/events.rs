@@ -145,6 +145,8 @@ pub struct TransferStart {
     pub at: Micros,
     /// Number of tokens to transfer.
     pub tokens: u32,
+    /// The leading tokens that the engine has on the GPU or in its own CPU tier.
+    pub own_end: u32,
     /// Duration of the transfer according to the timing model.
     pub span: Micros,
 }

@@ -12,9 +12,12 @@ impl EngineModel {
     pub(super) fn external_tokens(&self, sequence: &Sequence, hits: usize) -> usize {
         let size = self.config.block_size as usize;
         let offered = (sequence.remote_tokens as usize).min(sequence.prompt_len);
-        if offered > hits * size {
-            return offered - hits * size;
-        }
+        offered.saturating_sub(hits * size).max(self.cpu_tokens(sequence, hits))
+    }
+
+    /// Number of tokens after the GPU cache hits that the host-memory tier has.
+    fn cpu_tokens(&self, sequence: &Sequence, hits: usize) -> usize {
+        let size = self.config.block_size as usize;
         let Some(cpu) = &self.cpu else { return 0 };
         // Whole chunks, from the chunk in which the GPU's blocks end. EAGLE leaves out the last chunk.
         let chunk = self.config.cpu_chunk as usize;
@@ -37,7 +40,8 @@ impl EngineModel {
         let Some(sequence) = self.sequences.get(&id.0) else {
             return Admission::Blocked;
         };
-        let remote = sequence.remote_tokens > 0;
+        let of_cpu = self.cpu_tokens(sequence, hits);
+        let remote = external > of_cpu;
         let new = (hits * size + external).div_ceil(size) - hits;
         if !self.can_allocate(sequence, hits, new) {
             return Admission::Blocked;
@@ -60,6 +64,7 @@ impl EngineModel {
                 id,
                 at: start,
                 tokens: external as u32,
+                own_end: (hits * size + of_cpu) as u32,
                 span,
             });
             Phase::LoadingRemote

@@ -107,13 +107,23 @@ impl World {
                 let timing = &self.engines[engine].model.config().timing;
                 let call = &mut self.calls[Call::id_of(transfer.id)];
                 let fetch = call.fetch.take_if(|_| call.job == transfer.id.0);
-                let span = fetch.map_or(transfer.span, |fetch| fetch.duration(transfer.tokens, timing));
                 let (job, from) = (transfer.id.0, call.prefill_engine);
+                if let Some(fetch) = fetch {
+                    let span = fetch.with_host(transfer.own_end).duration(transfer.tokens, timing);
+                    // Warm tokens stand for hits on a GPU, which need no link.
+                    let end = match call.request.warm_tokens {
+                        0 => self.engines[engine].queue_load(transfer.at, span),
+                        _ => transfer.at.plus(span),
+                    };
+                    self.schedule(end, Event::TransferDone { job, succeeded: true });
+                    continue;
+                }
                 let factor = match call.is_split() && !call.is_prefilling() {
                     true => self.network.factor(self.engine_of(from), self.engine_of(engine)),
                     false => Some(1.0),
                 };
-                let (span, succeeded) = (Micros((span.0 as f64 * factor.unwrap_or(1.0)) as u64), factor.is_some());
+                let span = Micros((transfer.span.0 as f64 * factor.unwrap_or(1.0)) as u64);
+                let succeeded = factor.is_some();
                 self.schedule(transfer.at.plus(span), Event::TransferDone { job, succeeded });
             }
             for fetch in outcome.fetches {

@@ -67,9 +67,8 @@ pub(super) struct Tiers {
     pub(super) view: CacheView,
     /// `None` without peer fetch.
     pub(super) peers: Option<Peers>,
-    /// The results of the latest [`Tiers::look_up`]: what each engine could reuse, and the best sources for the others.
+    /// The result of the latest [`Tiers::look_up`]: what each engine could reuse.
     reuse: Vec<(WorkerId, Reuse)>,
-    sources: Fetch,
 }
 
 impl Tiers {
@@ -83,7 +82,6 @@ impl Tiers {
             view: CacheView::new(settings.shared_blocks.is_some()),
             peers: settings.peer_fetch.map(|peers| Peers::new(peers, routers)),
             reuse: Vec::new(),
-            sources: Fetch::default(),
         }
     }
 
@@ -115,10 +113,6 @@ impl Tiers {
         if let Some(peers) = &mut self.peers {
             peers.look_up((router, request), &self.view, engines, &mut self.reuse);
         }
-        self.sources = Fetch {
-            shared_end,
-            ..Fetch::default()
-        };
     }
 
     /// Each engine's reusable tokens of the prompt that was last looked up.
@@ -136,18 +130,16 @@ impl Tiers {
     /// router expects to be cached.
     pub(super) fn fetch_of(&mut self, router: usize, decision: &Decision, reader: &Engine) -> (Fetch, u32) {
         let predicted = decision.predicted;
-        let uses_store = decision.terms.fetch_us > 0 && predicted.shared > 0;
         let of_peer = (self.peers.as_mut()).and_then(|peers| peers.request(router, decision, reader));
         let fetch = Fetch {
             peer: of_peer.map(|(source, _)| source),
-            shared_end: if uses_store { self.sources.shared_end } else { 0 },
-            ..self.sources
+            ..Fetch::default()
         };
-        let own = predicted.gpu + predicted.cpu + if uses_store { predicted.shared } else { 0 };
+        let own = predicted.gpu + predicted.cpu + predicted.shared;
         (fetch, of_peer.map_or(own, |(_, tokens)| tokens))
     }
 
-    /// Limits a fetch to what the sources have now. An engine always looks into the host's tier.
+    /// Adds what the host's tier and the store have now. An engine looks into both, whatever the router expects.
     pub(super) fn available(
         &mut self,
         fetch: Fetch,
@@ -164,7 +156,7 @@ impl Tiers {
         Fetch {
             host_end: host.map_or(0, tokens_in),
             peer: fetch.peer,
-            shared_end: self.shared.as_mut().map_or(0, tokens_in).min(fetch.shared_end),
+            shared_end: self.shared.as_mut().map_or(0, tokens_in),
         }
     }
 }

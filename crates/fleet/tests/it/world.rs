@@ -290,3 +290,39 @@ fn abort_of_all_engines_ends_the_queue_only_for_a_trainer() {
         assert_eq!(served, if is_training { 0 } else { waiting });
     }
 }
+
+#[test]
+fn loads_from_shared_tiers_share_a_link_while_steps_go_on() {
+    let store = Caches {
+        shared_blocks: Some(10_000),
+        ..Caches::default()
+    };
+    let host = Caches {
+        host_blocks: Some(10_000),
+        engines_per_host: 2,
+        ..Caches::default()
+    };
+    let timing = Timing {
+        host_load_token_s: 2.5e-4,
+        shared_load_token_s: 2.5e-4,
+        ..model().timing
+    };
+    for caches in [store, host] {
+        let settings = Settings {
+            caches,
+            ..Settings::default()
+        };
+        let mut world = world_of(&settings, &[ModelConfig { timing, ..model() }; 2]);
+        for text in [1, 2] {
+            serve(&mut world, 0, request(text, 4_001, 1));
+        }
+        // No router asks for these loads, and each takes a second.
+        let calls = [(1, 4_001), (2, 4_001), (3, 100)];
+        let calls = calls.map(|(text, tokens)| world.send_directly(1, request(text, tokens, 1)));
+        assert!(world.settles_within(MINUTE));
+        assert_eq!(
+            calls.map(|id| (duration(&world.calls[id]).ms() / 1e3).round() as u32),
+            [1, 2, 0]
+        );
+    }
+}
