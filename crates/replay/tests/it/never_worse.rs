@@ -180,14 +180,51 @@ fn draw(seed: u64) -> (Options, Vec<Traffic>) {
         let per_s = (engines_each * by_time.min(by_slots)).min(8.0 / turns);
         Traffic { per_s, ..kind }
     }));
-    (
-        if random.random_bool(0.4) {
-            with_slos(options)
-        } else {
-            options
-        },
-        kinds,
-    )
+    let options = if random.random_bool(0.4) {
+        with_slos(options)
+    } else {
+        options
+    };
+    let options = if random.random_bool(0.3) {
+        with_memory(options, pick(random, &MEMORIES), pick(random, &[2e-6, 2e-5]))
+    } else {
+        options
+    };
+    (options, kinds)
+}
+
+/// Where a fleet keeps the blocks that leave the GPUs.
+#[derive(Clone, Copy, Debug)]
+enum Memory {
+    PrivateTiers,
+    HostTier,
+    Store,
+}
+
+const MEMORIES: [Memory; 3] = [Memory::PrivateTiers, Memory::HostTier, Memory::Store];
+
+/// The fleet with smaller GPU caches, and three times as much `memory`, from which a token loads in `token_s`.
+fn with_memory(options: Options, memory: Memory, token_s: f64) -> Options {
+    let capacity_tokens = 400_000;
+    let each = 3 * capacity_tokens;
+    let (cpu_tokens, engines_per_host, shared_tokens) = match memory {
+        Memory::PrivateTiers => (each, 1, 0),
+        Memory::HostTier => (each, options.engines, 0),
+        Memory::Store => (0, 1, each * u64::from(options.engines)),
+    };
+    let timing = options.timing.map(|timing| Timing {
+        host_load_token_s: token_s,
+        shared_load_token_s: token_s,
+        ..timing
+    });
+    Options {
+        timing,
+        capacity_tokens,
+        cpu_tokens,
+        engines_per_host,
+        shared_tokens,
+        ..options
+    }
 }
 
 #[test]
@@ -378,4 +415,39 @@ fn idle_prefill_workers_take_the_stalls() {
     };
     assert_not_worse(&trace(1, &[long]), &options);
     assert_not_worse(&trace(1, &[frequent]), &with_slos(Options { routers: 3, ..options }));
+}
+
+/// Every engine can load every conversation, but the links can carry only a part of the turns.
+#[test]
+fn slow_shared_tiers_leave_kv_ahead_of_lmetric() {
+    let agents = Traffic {
+        per_s: 0.4,
+        span_s: [0.0, 300.0],
+        own: 40_000,
+        output: 50,
+        turns: 12,
+        ..TRAFFIC
+    };
+    let trace = trace(1, &[agents]);
+    for (memory, prefill) in [(Memory::HostTier, 0), (Memory::Store, 0), (Memory::Store, 3)] {
+        let options = with_slos(Options {
+            prefill,
+            routers: 2,
+            ..fleet(5, PLAIN)
+        });
+        let options = with_memory(options, memory, 2e-5);
+        let [ours, theirs] = ["kv", "lmetric"].map(|policy| {
+            let run = cairn_replay::run(
+                &trace,
+                &PolicyConfig::by_name(policy).unwrap(),
+                1,
+                &options,
+                &mut |_| {},
+            );
+            run.map(|run| [run.goodput.unwrap().request_share, run.fetched])
+                .unwrap()
+        });
+        eprintln!("{memory:?}, {prefill} prefill engines: {ours:.3?} against {theirs:.3?}");
+        assert!(ours[0] >= theirs[0] && ours[1] < theirs[1]);
+    }
 }

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::load::stall::DecodeStall;
 use crate::load::utilization::FULL_UTILIZATION;
-use crate::model::loads::{self, ExpectedLoad};
-use crate::model::speeds::{STEP_TOKENS, time_us};
+use crate::model::loads::{self, ExpectedLoad, Tier};
+use crate::model::speeds::{STEP_TOKENS, is_zero, time_us};
 use crate::{Micros, ParallelPrefill, Risk, Speeds, TRUST_FULL};
 
 /// Time that each running sequence adds to a step in records before version 7, which have no [`Inputs::step_us`].
@@ -102,6 +102,9 @@ pub struct Inputs {
     /// Penalty for delaying later requests, in percent of the prefill time.
     #[serde(rename = "price_percent")]
     pub load_penalty_percent: u32,
+    /// The same for the time of a fetch from a tier; 0 if there is nothing to fetch, and before version 16.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub fetch_penalty_percent: u32,
     /// Discount for copying a hot prefix to this worker (see `replication.rs`).
     #[serde(rename = "paid_us")]
     pub replication_credit_us: u64,
@@ -204,6 +207,12 @@ pub(crate) fn lent_penalty_percent(percent: u32) -> u32 {
     percent.saturating_add(100).saturating_mul(2)
 }
 
+/// The penalty for the time of a fetch from a tier, where a prefill's is `percent`. An engine's loads share one link, so a load delays
+/// later loads as a prefill delays later prefills. The penalty is lower, because prompts whose prefix is on the GPU pass the load.
+pub(crate) fn fetch_penalty_percent(percent: u32) -> u32 {
+    percent / 2
+}
+
 /// Value of [`Inputs::since_chosen`] for a worker that this router hasn't chosen yet.
 pub const NEVER_CHOSEN: u32 = u32::MAX;
 
@@ -222,7 +231,7 @@ pub struct Terms {
     pub prefill_us: u64,
     /// Time to transfer the KV to the decode worker; 0 if the request isn't disaggregated.
     pub transfer_us: u64,
-    /// Delay that this prefill adds for later requests.
+    /// Delay that this prefill and its fetch add for later requests.
     #[serde(rename = "others_us")]
     pub load_penalty_us: u64,
     /// Discount that sends a request with a hot prefix to an idle worker, which then gets a copy.
@@ -282,7 +291,10 @@ impl Inputs {
         let shared = peer.max(trusted(self.cached_tokens())).min(max);
 
         // Unless a load was measured, fetching isn't slower than computing, and a nearer tier isn't slower than a farther tier.
-        let cpu_ns = speeds.cpu_ns_per_token.min(speeds.prefill_ns_per_token);
+        let cpu_ns = match speeds.is_cpu_measured {
+            true => speeds.cpu_ns_per_token,
+            false => speeds.cpu_ns_per_token.min(speeds.prefill_ns_per_token),
+        };
         let peer_ns = speeds
             .transfer_ns_per_token
             .min(speeds.prefill_ns_per_token)
@@ -291,9 +303,9 @@ impl Inputs {
             true => speeds.shared_ns_per_token,
             false => speeds.shared_ns_per_token.min(speeds.prefill_ns_per_token).max(peer_ns),
         };
-        let fetch = time_us(u64::from(local - gpu), cpu_ns)
-            + time_us(u64::from(peer - local), peer_ns)
-            + time_us(u64::from(shared - peer), shared_ns);
+        let of_tiers_us = time_us(u64::from(local - gpu), cpu_ns) + time_us(u64::from(shared - peer), shared_ns);
+        let of_peer_us = time_us(u64::from(peer - local), peer_ns);
+        let fetch = of_tiers_us + of_peer_us;
         let start = if shared > gpu { FETCH_START_US } else { 0 };
         let prefill_of = |reused: u32| {
             let work = speeds.work(self.prompt_tokens - reused, reused);
@@ -311,16 +323,18 @@ impl Inputs {
         let (with_work, with_us) = prefill_of(shared);
         let (without_work, without_us) = prefill_of(gpu);
         let penalty = |work: u64, reused: u32| self.penalty_us(work, self.prompt_tokens - reused);
-        let copies = self.copies_cost && peer > local;
-        let copy_us = if copies {
+        let link_penalty = |time_us: u64| time_us.saturating_mul(self.fetch_penalty_percent.into()) / 100;
+        let copy_us = if self.copies_cost && peer > local {
             self.penalty_us(speeds.work(peer - local, local), peer - local)
         } else {
-            0
+            link_penalty(of_peer_us)
         };
-        let loads_anyway = speeds.is_shared_measured && shared > peer && peer == local;
+        let fetch_penalty_us = copy_us.saturating_add(link_penalty(of_tiers_us));
+        let is_measured = (speeds.is_shared_measured && shared > peer) || (speeds.is_cpu_measured && local > gpu);
+        let loads_anyway = is_measured && peer == local;
         let fetches = loads_anyway
-            || with_us + fetch + start + copy_us + penalty(with_work, shared)
-                <= without_us + penalty(without_work, gpu);
+            || sum([with_us, fetch, start, fetch_penalty_us, penalty(with_work, shared)])
+                <= sum([without_us, penalty(without_work, gpu)]);
         let (reused, new_work, prefill_us) = if fetches {
             (shared, with_work, with_us)
         } else {
@@ -331,7 +345,7 @@ impl Inputs {
             .queue_us(self.prompt_tokens - gpu)
             .saturating_add(self.siblings_us(new_work, self.prompt_tokens - reused));
         let fetch_us = if fetches { fetch + start } else { 0 };
-        let load_penalty_us = penalty(new_work, reused).saturating_add(if fetches { copy_us } else { 0 });
+        let load_penalty_us = penalty(new_work, reused).saturating_add(if fetches { fetch_penalty_us } else { 0 });
         Terms {
             new_tokens: self.prompt_tokens - reused,
             new_work,
@@ -352,22 +366,27 @@ impl Inputs {
         }
     }
 
-    /// The request's load from shared storage, if its first token will show the load's time: no other prefill or fetch hides it.
+    /// The request's load from its farthest tier, if its first token will show the load's time: no other prefill or fetch hides it.
     pub(crate) fn expected_load(&self) -> Option<ExpectedLoad> {
-        let tokens = self.shared_tokens;
-        if tokens < loads::TOKENS_MIN
-            || self.waiting > 0
-            || self.peer_tokens > 0
-            || self.speculative_tokens > self.gpu_tokens
-        {
+        if self.waiting > 0 || self.peer_tokens > 0 || self.speculative_tokens > self.gpu_tokens {
             return None;
         }
         let mut instant = *self;
         instant.trust = TRUST_FULL;
-        instant.speeds.shared_ns_per_token = 0;
-        instant.speeds.is_shared_measured = true;
-        let other_us = instant.terms().ttft().0;
-        Some(ExpectedLoad { tokens, other_us })
+        let speeds = &mut instant.speeds;
+        let (tier, tokens, tokens_min) = if self.shared_tokens > 0 {
+            (speeds.shared_ns_per_token, speeds.is_shared_measured) = (0, true);
+            (Tier::Shared, self.shared_tokens, loads::TOKENS_MIN)
+        } else {
+            (speeds.cpu_ns_per_token, speeds.is_cpu_measured) = (0, true);
+            let computed = self.prompt_tokens.saturating_sub(self.cached_tokens());
+            (Tier::Cpu, self.cpu_tokens, loads::cpu_tokens_min(computed))
+        };
+        (tokens >= tokens_min).then(|| ExpectedLoad {
+            tier,
+            tokens,
+            other_us: instant.terms().ttft().0,
+        })
     }
 
     /// The time for which a prefill of `tokens` with this `work` stalls other responses.

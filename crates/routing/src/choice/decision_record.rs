@@ -116,7 +116,7 @@ pub struct DecisionRecord {
 }
 
 /// The newest version that this release reads and writes.
-pub const RECORD_VERSION: u32 = 15;
+pub const RECORD_VERSION: u32 = 16;
 /// Oldest version that this release reads.
 const RECORD_VERSION_MIN: u32 = 4;
 
@@ -164,7 +164,9 @@ impl DecisionRecord {
     /// Notes the `rules` of the decision, in the oldest version that can hold the record. Earlier releases can then verify most records.
     pub(crate) fn with_rules(mut self, rules: Rules) -> Self {
         let is_not_lent = |c: &Candidate| c.ineligible_reason == Some(crate::IneligibleReason::NotLent);
+        let prices_loads = |c: &Candidate| c.inputs.fetch_penalty_percent > 0 || c.inputs.speeds.is_cpu_measured;
         self.version = match rules.split {
+            _ if self.candidates.iter().any(prices_loads) => 16,
             _ if self.candidates.iter().any(is_not_lent) => 15,
             _ if self.candidates.iter().any(|c| c.inputs.speeds.is_shared_measured) => 14,
             Some(PairRule::NEEDLESS_STALLS) => 14,

@@ -318,6 +318,7 @@ impl<'a> Rater<'a> {
         let duplicates = self.cached.duplicate_tokens(slot);
         let mut unreserved = self.typical.times(load.unexplained_waiting.into(), 1);
         unreserved += worker.ahead;
+        let load_penalty_percent = self.load_penalty_percent(worker, cached.gpu);
         Inputs {
             prompt_tokens: self.input.request.prompt_tokens,
             expected_output: self.output_tokens,
@@ -346,7 +347,12 @@ impl<'a> Rater<'a> {
             // Other clients' requests were prefills not long ago.
             recent_work: state.recent_work.get(self.input.now) as u64
                 + u64::from(load.unexplained_running) * self.typical.work.0,
-            load_penalty_percent: self.load_penalty_percent(worker, cached.gpu),
+            load_penalty_percent,
+            fetch_penalty_percent: if cached.tokens() > cached.gpu {
+                cost::fetch_penalty_percent(load_penalty_percent)
+            } else {
+                0
+            },
             replication_credit_us: 0,
             adapter_slot_us: self.adapter.map_or(0, |adapter| {
                 let loaded = state.facts.adapters.len();

@@ -149,7 +149,7 @@ impl Fleet {
         self.observe(now, slot, sample, span, ledger);
     }
 
-    /// Learns from the first token of a request that was `sent` with a load from shared storage. Returns `false` if the time doesn't
+    /// Learns from the first token of a request that was `sent` with a load from a tier. Returns `false` if the time doesn't
     /// show the load's.
     pub(crate) fn observe_load(
         &mut self,

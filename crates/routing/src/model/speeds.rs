@@ -19,6 +19,7 @@ pub const DEFAULT_SPEEDS: Speeds = Speeds {
     expert_ns_per_token: 0,
     expert_ns_per_sequence: 0,
     cpu_ns_per_token: 16_000,
+    is_cpu_measured: false,
     shared_ns_per_token: 64_000,
     is_shared_measured: false,
     transfer_start_us: 5_000,
@@ -35,7 +36,7 @@ fn attention_tokens() -> u32 {
     53_435
 }
 
-fn is_zero(value: &u32) -> bool {
+pub(crate) fn is_zero(value: &u32) -> bool {
     *value == 0
 }
 
@@ -66,6 +67,9 @@ pub struct Speeds {
     pub expert_ns_per_sequence: u32,
     /// Time per token fetched from CPU memory.
     pub cpu_ns_per_token: u32,
+    /// Like `is_shared_measured`, for `cpu_ns_per_token`. False before version 16.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_cpu_measured: bool,
     /// Time per token fetched from shared storage.
     pub shared_ns_per_token: u32,
     /// Whether `shared_ns_per_token` was measured. It then holds even if computing would be faster, because engines load in any case.

@@ -51,6 +51,7 @@ fn inputs() -> impl Strategy<Value = Inputs> {
         since_chosen: 1,
         recent_work: 0,
         load_penalty_percent: 100,
+        fetch_penalty_percent: 50,
         replication_credit_us: if r.4 % 5 == 0 { u64::from(r.3) * 10 } else { 0 },
         speeds: Speeds {
             prefill_start_us: s.0,
@@ -150,6 +151,35 @@ fn cpu_copy_wins_only_if_no_gpu_has_the_prefix() {
 }
 
 #[test]
+fn prompt_waits_longer_for_its_gpu_than_a_load_takes() {
+    let mut routing = core(1, &workers(2));
+    let only_first = RequestFacts {
+        excluded: &[WorkerId(1)],
+        ..request(8_000)
+    };
+    let stored = |w: WorkerId| Reuse {
+        gpu: if w.0 == 0 { 16_000 } else { 0 },
+        cpu: if w.0 == 0 { 0 } else { 16_000 },
+        ..Reuse::default()
+    };
+    // Half of the pool is busy for the whole time, and the first worker has some of its prefill left.
+    let (_, mut ticket) = routing.send(Micros(0), &only_first, &crate::fixtures::cold);
+    let mut now = Micros(0);
+    for _ in 0..50 {
+        now = now.plus(Micros::from_ms(620));
+        let (_, next) = routing.send(now, &only_first, &crate::fixtures::cold);
+        routing.end(now, std::mem::replace(&mut ticket, next), AttemptResult::Cancelled);
+    }
+    let choice = routing
+        .choose(now.plus(Micros::from_ms(250)), &request(16_100), &stored)
+        .unwrap();
+    let [holder, idle] = [0, 1].map(|w| choice.candidate(WorkerId(w)).unwrap().terms);
+    assert!(holder.ttft().0 > idle.ttft().0 + 50_000, "{holder:?} {idle:?}");
+    assert_eq!(whole(&choice), WorkerId(0));
+    crate::fixtures::keep(ticket);
+}
+
+#[test]
 fn only_fetched_blocks_of_other_workers_count_as_reused() {
     let mut routing = core(1, &workers(1));
     for (prompt, peer, expected) in [(4_100, 4_000, 4_000), (24, 8, 0)] {
@@ -208,6 +238,7 @@ fn fetch_slower_than_computing_is_not_planned() {
         since_chosen: 0,
         recent_work: 0,
         load_penalty_percent: 100,
+        fetch_penalty_percent: 50,
         replication_credit_us: 0,
         speeds: slow,
     };
@@ -217,28 +248,27 @@ fn fetch_slower_than_computing_is_not_planned() {
 
 #[test]
 fn measured_load_counts_also_if_computing_is_faster() {
-    for load_us in [5, 400] {
+    for (load_us, is_shared) in [(5, true), (400, true), (2, false), (400, false)] {
+        let in_tier = |tokens| Reuse {
+            cpu: if is_shared { 0 } else { tokens },
+            shared: if is_shared { tokens } else { 0 },
+            ..Reuse::default()
+        };
         let mut routing = core(1, &workers(1));
         let mut now = Micros::from_ms(1_000);
         // The engine computes a token in 50 us. One prompt's files are gone.
         let prompts = [(0, 0); 20]
             .into_iter()
             .chain([(8_000, 8_000), (8_000, 0), (8_000, 8_000), (8_000, 8_000)]);
-        for (shared, loaded) in prompts {
-            let reuse = |_| Reuse {
-                shared,
-                ..Reuse::default()
-            };
+        for (stored, loaded) in prompts {
+            let reuse = |_| in_tier(stored);
             let (_, mut ticket) = routing.send(now, &request(8_100), &reuse);
             now = now.plus(Micros(20_000 + 50 * (8_100 - loaded) + load_us * loaded));
             routing.handle_response(now, &mut ticket, ResponseEvent::FirstToken);
             routing.end(now, ticket, AttemptResult::Done { cached_tokens: None });
             now = now.plus(Micros::from_ms(200));
         }
-        let reuse = |_| Reuse {
-            shared: 8_000,
-            ..Reuse::default()
-        };
+        let reuse = |_| in_tier(8_000);
         let ttft_us = routing.choose(now, &request(8_100), &reuse).unwrap().terms.ttft().0;
         let real_us = 25_000 + load_us * 8_000;
         assert!(

@@ -18,11 +18,14 @@ use crate::fixtures::{Drive, POOL, core, keys, ms, request, workers};
 
 /// One record and the table of candidates that operators see.
 fn entry(routing: &mut Routing, now: Micros, request: &RequestFacts<'_>) -> Value {
+    entry_with(routing, now, request, Reuse::default())
+}
+
+/// The same if all workers can fetch these `tiers`.
+fn entry_with(routing: &mut Routing, now: Micros, request: &RequestFacts<'_>, tiers: Reuse) -> Value {
     let reuse = |worker: WorkerId| Reuse {
-        gpu: 160 * worker.0,
-        cpu: 64,
-        peer: 32,
-        shared: 16,
+        gpu: 112 + 160 * worker.0,
+        ..tiers
     };
     let (choice, ticket) = routing.send(now, request, &reuse);
     let record = routing.status(now).record(&choice, request);
@@ -182,6 +185,17 @@ fn record_with_measured_loads() -> Value {
     entry(&mut routing, ms(51_000), &facts)
 }
 
+/// A prompt with a part in each tier.
+fn record_with_fetch() -> Value {
+    let tiers = Reuse {
+        gpu: 0,
+        cpu: 640,
+        peer: 320,
+        shared: 160,
+    };
+    entry_with(&mut core(5, &workers(2)), ms(10), &request(2_000), tiers)
+}
+
 /// A background request next to a long prompt, whose worker isn't lent.
 fn record_with_lent_worker() -> Value {
     let mut routing = core(3, &workers(2));
@@ -319,7 +333,10 @@ fn records_keep_their_json_form() {
     let lent = record_with_lent_worker();
     assert_eq!(lent["record"]["version"], 15, "{lent}");
     assert_same_form(&folder.join("decision_records_v15.jsonl"), &format!("{lent}\n"));
-    let written = format!("{written}{slow}\n{pair}\n{turn}\n{loads}\n{lent}\n");
+    let fetch = record_with_fetch();
+    assert_eq!(fetch["record"]["version"], 16, "{fetch}");
+    assert_same_form(&folder.join("decision_records_v16.jsonl"), &format!("{fetch}\n"));
+    let written = format!("{written}{slow}\n{pair}\n{turn}\n{loads}\n{lent}\n{fetch}\n");
     // Written by earlier releases.
     let read =
         |version: &str| std::fs::read_to_string(folder.join(format!("decision_records_v{version}.jsonl"))).unwrap();
@@ -337,6 +354,7 @@ fn records_keep_their_json_form() {
         "13",
         "14",
         "15",
+        "16",
     ]
     .map(read)
     .concat();
@@ -387,6 +405,7 @@ fn changed_records_are_verified_without_a_panic() {
             record_with_slow_pairs(),
             record_with_policy_pair(),
             record_with_measured_loads(),
+            record_with_fetch(),
         ])
         .enumerate()
     {
