@@ -86,7 +86,7 @@ fn row(one: &Comparison) -> Vec<String> {
         load.mix.to_owned(),
         load.engines.to_string(),
         load.routers.to_string(),
-        load.tier.to_string(),
+        format!("{}{}", load.tier, if load.peer_fetch { "+peers" } else { "" }),
         load.demand.to_string(),
         one.users.to_string(),
         format!("{:.1}", one.defaults.rps),

@@ -8,6 +8,7 @@ use crate::trace::Trace;
 use crate::trace::mix::{self, MIXES};
 use crate::trace::synthetic::SeededRandom;
 use crate::{Options, ReplayError, Run};
+use cairn_fleet::engine_model::constants::PEER_BYTES_PER_S;
 use cairn_fleet::engine_model::{Micros, Profile};
 
 const PROFILES: [&str; 4] = [
@@ -49,6 +50,8 @@ pub struct GeneratedLoad {
     pub demand: f64,
     /// Factor on the length of first prompts.
     pub scale: f64,
+    /// Whether engines fetch blocks from each other's CPU tiers.
+    pub peer_fetch: bool,
 }
 
 /// The results of a policy.
@@ -87,7 +90,7 @@ impl GeneratedLoad {
     #[must_use]
     pub fn draw(seed: u64) -> Self {
         let mut draw = SeededRandom::new(cairn_numbers::mix(seed));
-        Self {
+        let load = Self {
             seed,
             profile: draw.choose(&PROFILES).parse().unwrap_or_default(),
             mix: draw.choose(&MIXES),
@@ -96,6 +99,11 @@ impl GeneratedLoad {
             tier: draw.choose(&[0, 0, 0, 2]),
             demand: draw.choose(&[0.5, 0.8, 1.0, 1.2, 2.0, 3.0]),
             scale: libm::exp2(1.4 * draw.unit() - 0.7),
+            peer_fetch: false,
+        };
+        Self {
+            peer_fetch: load.tier > 0 && draw.choose(&[false, true]),
+            ..load
         }
     }
 
@@ -111,6 +119,8 @@ impl GeneratedLoad {
                 routers: self.routers,
                 capacity_tokens,
                 cpu_tokens: capacity_tokens * self.tier,
+                peer_fetch: self.peer_fetch,
+                peer_token_s: self.profile.kv_bytes_per_token as f64 / PEER_BYTES_PER_S,
                 block_size: mix::BLOCK,
                 timing: Some(self.profile.timing),
                 users: (users.round() as u32).max(1),

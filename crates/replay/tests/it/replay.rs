@@ -176,6 +176,9 @@ fn peer_blocks_are_fetched_if_faster_than_computing() {
         "{random:?}"
     );
     assert!(kv.hit >= 0.95 * peers.oracle_hit, "{kv:?}");
+    assert!(alone.runs.iter().all(|run| run.peer_fetches.is_none()));
+    assert!((0.2..=random.fetched).contains(&random.peer_fetches.unwrap().token_share));
+    assert!(peers.table().contains("peer fetch: "));
 }
 
 #[test]
