@@ -2,7 +2,7 @@
 
 use crate::fixtures::{Drive, core, request, whole, workers};
 use cairn_index::WorkerId;
-use cairn_routing::{AttemptResult, DEFAULT_SPEEDS, Inputs, Micros, ResponseEvent, Reuse, Speeds};
+use cairn_routing::{AttemptResult, DEFAULT_SPEEDS, Inputs, Micros, RequestFacts, ResponseEvent, Reuse, Speeds};
 use proptest::prelude::*;
 
 fn inputs() -> impl Strategy<Value = Inputs> {
@@ -175,7 +175,9 @@ fn prompt_waits_longer_for_its_gpu_than_a_load_takes() {
         .unwrap();
     let [holder, idle] = [0, 1].map(|w| choice.candidate(WorkerId(w)).unwrap().terms);
     assert!(holder.ttft().0 > idle.ttft().0 + 50_000, "{holder:?} {idle:?}");
-    assert_eq!(whole(&choice), WorkerId(0));
+    // A worker that has had no request gets a credit, to compare its speed.
+    let idle_us = idle.cost().0 + idle.replication_credit_us;
+    assert!(holder.cost().0 + 50_000 < idle_us, "{holder:?} {idle:?}");
     crate::fixtures::keep(ticket);
 }
 
