@@ -11,6 +11,8 @@ import pytest
 from processes import BLOCK, MODEL, Cluster, Engine, call, call_json, online, wait_until
 
 CONVERSATIONS, TURNS = 6, 4
+# SmolVLM makes 17 tiles of a square image. That takes seconds on a CPU, and gives twice the tokens that a router assumes at first.
+IMAGE_CONVERSATIONS, IMAGE_TOKENS = 2, 17 * 64
 WORDS = ["the", "river", "runs", "through", "a", "town", "with", "many", "old", "bridges", "and", " 1", "gardens.\n\n2."]
 
 
@@ -27,7 +29,7 @@ def wait_for_events(router, body, tokens):
 def predicted_and_cached(router, rng, with_images):
     """The sums over some conversations."""
     predicted = cached = 0
-    for _ in range(CONVERSATIONS):
+    for _ in range(IMAGE_CONVERSATIONS if with_images else CONVERSATIONS):
         messages: list[object] = [{"role": "system", "content": "Rules:\n\n1. Be brief."}]
         for turn in range(TURNS):
             text = {"type": "text", "text": " ".join(rng.choices(WORDS, k=100 if turn else 400))}
@@ -59,8 +61,6 @@ def test_predictions_need_no_set_up(start, tmp_path, tmp_path_factory, monkeypat
     ]
     if sees:
         arguments += [
-            "--mm-processor-kwargs",
-            '{"size": {"longest_edge": 1024}}',
             "--limit-mm-per-prompt",
             '{"image": 1}',
             "--skip-mm-profiling",
@@ -80,4 +80,5 @@ def test_predictions_need_no_set_up(start, tmp_path, tmp_path_factory, monkeypat
     if sees:
         predicted, cached = predicted_and_cached(router, rng, with_images=True)
         print(f"{name}, images: {predicted} predicted, {cached} cached")
-        assert predicted == pytest.approx(cached, rel=0.1)
+        assert cached > IMAGE_CONVERSATIONS * (TURNS - 1) * IMAGE_TOKENS
+        assert predicted == pytest.approx(cached, rel=0.05)

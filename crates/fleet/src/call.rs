@@ -1,13 +1,15 @@
 //! A client's request, and the record of the request's progress and outcome.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use cairn_blocks::{BlockKey, Token};
 use cairn_index::WorkerId;
 use cairn_numbers::mix;
-use cairn_routing::{Claim, Failure, Fingerprint, Micros, Refusal, RequestFacts, Shown, Terms};
+use cairn_routing::{Claim, Failure, Fingerprint, KeySource, Micros, Refusal, RequestFacts, Shown, Terms};
 
 use crate::engine_model::{CachedTokens, RequestId};
+use crate::pictured::Pictured;
 use crate::world::Fetch;
 
 /// The default pool of engines and requests.
@@ -46,6 +48,8 @@ pub struct Request {
     pub pool: &'static str,
     /// A key for each full block of the prompt. Equal keys mean equal prefixes for the same adapter.
     pub keys: Vec<BlockKey>,
+    /// The ranges of `keys` that are images, in order. Routers see neither their sizes nor any block key from the first one on.
+    pub images: Vec<Range<usize>>,
     /// Set only in a world with a control plane.
     pub text: Option<Arc<Text>>,
     /// The keys of the blocks that the response fills, as far as a later prompt repeats the response. Routers don't see
@@ -96,6 +100,7 @@ impl Default for Request {
             client: 0,
             pool: POOL,
             keys: Vec::new(),
+            images: Vec::new(),
             text: None,
             answer_keys: Vec::new(),
             warm_tokens: 0,
@@ -117,6 +122,13 @@ impl Default for Request {
             leaves_after: None,
             timeout: None,
         }
+    }
+}
+
+impl Request {
+    /// The keys that a router can look up in the index.
+    pub(crate) fn known_keys(&self) -> &[BlockKey] {
+        &self.keys[..self.images.first().map_or(self.keys.len(), |image| image.start)]
     }
 }
 
@@ -209,6 +221,8 @@ pub struct Call {
     pub(crate) fetch: Option<Fetch>,
     /// The rank that the attempt names as the source of a peer fetch.
     pub(crate) peer: Option<usize>,
+    /// `None` without images.
+    pub(crate) pictured: Option<Box<Pictured>>,
     pub(crate) siblings: crate::world::sequences::Siblings,
 }
 
@@ -289,7 +303,7 @@ impl Call {
     /// The facts that the router knows about the request.
     pub(crate) fn facts(&self, block_tokens: u32, may_split: bool) -> RequestFacts<'_> {
         let request = &self.request;
-        RequestFacts {
+        let facts = RequestFacts {
             pool: request.pool,
             adapter: &request.adapter,
             prompt_tokens: request.tokens.saturating_mul(request.prompts),
@@ -310,6 +324,14 @@ impl Call {
             may_split: may_split && (request.prompts, request.choices) == (1, 1),
             fingerprint: Fingerprint(request.body.map_or(self.number, |body| !body)),
             ..RequestFacts::default()
+        };
+        let Some(pictured) = &self.pictured else { return facts };
+        RequestFacts {
+            prompt_tokens: pictured.media.prompt_tokens(),
+            keys: &pictured.keys,
+            media: Some(&pictured.media),
+            key_source: KeySource::PartialTokens,
+            ..facts
         }
     }
 }

@@ -18,6 +18,7 @@ mod engine;
 pub mod engine_model;
 mod group;
 mod network;
+mod pictured;
 mod router;
 mod settings;
 mod store;

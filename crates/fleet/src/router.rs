@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use cairn_index::{Role, WorkerId};
 use cairn_routing::{
     Action, AttemptReport, AttemptResult, Attempts, BreakerState, Claim, Decision, Demand, Examination, FrameOutcome,
-    Inquiry, Micros, QueueId, Reach, Refusal, RequestEvent, RequestFacts, ResponseEvent, ReuseByWorker, RouterFrame,
-    Routing, RoutingConfig, Setting, Shown, Status, Task, Ticket, Verdict, WaitReason, Waiting, WorkerEvent,
-    WorkerFacts,
+    Inquiry, Media, Micros, QueueId, Reach, Refusal, RequestEvent, RequestFacts, ResponseEvent, ReuseByWorker,
+    RouterFrame, Routing, RoutingConfig, Setting, Shown, Status, Task, Ticket, Verdict, WaitReason, Waiting,
+    WorkerEvent, WorkerFacts,
 };
 
 use crate::engine_model::hash::LookupMap;
@@ -269,6 +269,11 @@ impl Router {
             self.let_decoders_serve_whole(now, true);
         }
         step
+    }
+
+    /// Gives the media of a request their latest sizes.
+    pub fn size_media(&self, media: &mut Media) {
+        self.routing.size_media(media);
     }
 
     /// Gives a number to the copy of a request.

@@ -298,6 +298,7 @@ impl World {
             id,
             number,
             router,
+            pictured: crate::pictured::Pictured::of(&request, self.block_tokens()),
             request,
             arrived: self.now,
             ..Call::default()

@@ -116,6 +116,7 @@ fn proxy(
         urgencies: Default::default(),
         config: config.clone(),
         cluster: cluster.clone(),
+        routing: chooser.routing.clone(),
         on_demand: Arc::new(OnDemand::new(cluster.clone(), upstream.clone())),
         tenants,
         tokenizers: Arc::new(Tokenizers::new(budget, from_engine)),

@@ -18,7 +18,7 @@ mod scan;
 pub(crate) mod sglang;
 mod turns;
 
-pub(crate) use content::{BYTES_PER_TOKEN, Content, has_item};
+pub(crate) use content::{BYTES_PER_TOKEN, Content, ContentMedia, has_item};
 pub(crate) use convert::{for_releases, has_later_system, merge_system};
 pub(crate) use earlier_turn::earlier_turn;
 pub(crate) use edit::{EditPlan, Edited, edit};

@@ -4,8 +4,8 @@ use cairn_blocks::BlockKey;
 use cairn_index::{DegradedReason, Role, SyncState, WorkerId, WorkerOverlap};
 use serde::{Deserialize, Serialize};
 
-use crate::Fingerprint;
 use crate::units::Sequences;
+use crate::{Fingerprint, Media};
 
 /// The source of a request's block keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -42,6 +42,8 @@ pub struct RequestFacts<'a> {
     pub block_tokens: u32,
     /// Keys of the prompt's full blocks.
     pub keys: &'a [BlockKey],
+    /// The prompt's images and other media. With them, a key no longer stands for one block.
+    pub media: Option<&'a Media>,
     /// Leading tokens that some cache has kept, even if no hit can end there; 0 unless the model has window or state layers.
     pub kept_tokens: u32,
     /// The source of the keys.
@@ -94,6 +96,19 @@ impl<'a> RequestFacts<'a> {
     pub(crate) fn read_tokens(&self) -> u32 {
         let choices = self.sequences().get().div_ceil(self.prompts.max(1));
         self.prompt_tokens.saturating_mul(choices)
+    }
+
+    /// The blocks of the prompt that its first `depth` keys stand for.
+    #[inline]
+    pub(crate) fn blocks_at(&self, depth: u32) -> u32 {
+        self.media.map_or(depth, |media| media.blocks_at(depth))
+    }
+
+    /// The number of keys that stand for the prompt's first `blocks`.
+    #[inline]
+    pub(crate) fn depth_of(&self, blocks: u32) -> u32 {
+        self.media
+            .map_or(blocks, |media| media.depth_of(blocks).min(self.keys.len() as u32))
     }
 
     /// The names of all pools that serve the request.

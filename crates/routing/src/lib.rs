@@ -8,6 +8,7 @@
 //! | a [`Setting`] | [`Routing::configure`] | |
 //! | a [`WorkerEvent`] | [`Routing::handle_worker`] | |
 //! | another router's frame | [`Routing::handle_frame`] | |
+//! | the [`Media`] of a prompt, before each decision | [`Routing::size_media`] | their estimated sizes |
 //! | a [`RequestEvent`] | [`Routing::handle_request`] | an [`Action`]; a dispatched request has a [`Ticket`] |
 //! | a waiting request whose client has left | [`Routing::withdraw`] | |
 //! | a [`ResponseEvent`] of a ticket | [`Routing::handle_response`] | a [`Verdict`] |
@@ -42,6 +43,7 @@ mod fleet;
 mod health;
 mod ids;
 mod load;
+mod media;
 mod model;
 mod plan;
 mod queue;
@@ -90,7 +92,9 @@ pub use load::ledger::{
     MAX_RESERVATIONS, MAX_WORKERS_PER_FRAME, PoolQueue, REPORT_TTL, RemoteReservation, Reserved, RouterFrame,
 };
 pub use load::stall::ParallelPrefill;
+pub use media::{Media, MediaContext, MediaItem, Modality};
 pub use model::accuracy::{Accuracy, Errors, Times};
+pub use model::media_sizes::{MAX_FRAME_MEDIA_SIZES, MediaSize};
 pub use model::paths::{BadPath, PathFault};
 pub use model::slack::{Harm, ONE_MISS, Slack};
 pub use model::speeds::{DEFAULT_SPEEDS, Speeds};

@@ -9,6 +9,7 @@ pub(crate) mod accuracy;
 
 pub(crate) mod lengths;
 pub(crate) mod loads;
+pub(crate) mod media_sizes;
 pub(crate) mod pace;
 pub(crate) mod paths;
 

@@ -8,12 +8,13 @@ use crate::cache::{Caches, hand_over::HandOvers};
 use crate::choice::shortlist::Screenings;
 use crate::fleet::Fleet;
 use crate::load::ledger::Ledger;
+use crate::model::media_sizes::MediaSizes;
 use crate::policy::Policies;
 use crate::queue::Queues;
 use crate::scaling::{arrivals::Arrivals, sizer::Sizer};
 use crate::{
-    Decision, Demand, FrameOutcome, Load, LoadReport, Micros, PolicyConfig, PolicyError, PredictionError, QueueLimits,
-    RetryBudget, RouterFrame, RouterName, Speeds, WorkerFacts,
+    Decision, Demand, FrameOutcome, Load, LoadReport, Media, Micros, PolicyConfig, PolicyError, PredictionError,
+    QueueLimits, RetryBudget, RouterFrame, RouterName, Speeds, WorkerFacts,
 };
 
 mod aborts;
@@ -72,6 +73,7 @@ pub struct Routing {
     fleet: Fleet,
     ledger: Ledger,
     caches: Caches,
+    media_sizes: MediaSizes,
     health: Health,
     policies: Policies,
     queues: Queues,
@@ -99,6 +101,7 @@ impl Routing {
             fleet: Fleet::default(),
             ledger: Ledger::default(),
             caches: Caches::new(),
+            media_sizes: MediaSizes::default(),
             health: Health::default(),
             policies: Policies { named, by_pool },
             queues,
@@ -166,6 +169,11 @@ impl Routing {
     /// The facts of a worker.
     fn worker(&self, worker: WorkerId) -> Option<&WorkerFacts> {
         self.fleet.by_id(worker).map(|w| &w.facts)
+    }
+
+    /// Gives the media of a prompt their latest sizes. A request that has waited may have become much longer or shorter.
+    pub fn size_media(&self, media: &mut Media) {
+        self.media_sizes.size(media);
     }
 
     /// The demand on a pool, including the requests of all routers.

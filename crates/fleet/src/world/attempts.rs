@@ -209,6 +209,13 @@ impl World {
         let cached_tokens = call.cached.get_or_insert(finish.cached).total();
         call.first_byte.get_or_insert(self.now);
         (call.generated, call.output_steps) = (finish.output_tokens, finish.output_steps);
+        if let Some(pictured) = &call.pictured
+            && !call.is_copy
+            && !self.engines[call.decode_engine].omits_usage
+        {
+            let counted = ResponseEvent::PromptCounted(&pictured.media, call.request.tokens.into());
+            self.routers[call.router].on_response(self.now, id, counted);
+        }
         let done = AttemptResult::Done {
             cached_tokens: Some(cached_tokens),
         };

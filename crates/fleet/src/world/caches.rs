@@ -95,7 +95,7 @@ impl Tiers {
 
     /// Finds what the view says about a prompt with blocks of `size` tokens.
     pub(super) fn look_up(&mut self, (router, request): (usize, &Request), engines: &[Engine], size: u32) {
-        self.view.match_prefix(&request.keys);
+        self.view.match_prefix(request.known_keys());
         let most = request.tokens.saturating_sub(1) / size * size;
         let shared_end = (self.view.shared_depth() * size).min(most);
         let per_host = self.settings.engines_per_host;

@@ -36,6 +36,10 @@ impl World {
     }
 
     pub(super) fn route(&mut self, id: usize, occasion: Occasion) {
+        let call = &mut self.calls[id];
+        if let Some(pictured) = &mut call.pictured {
+            self.routers[call.router].size_media(&mut pictured.media);
+        }
         if self.settings.has_control_plane {
             return self.errands.push_back(Errand::Route(id, occasion));
         }

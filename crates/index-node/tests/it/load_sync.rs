@@ -22,6 +22,7 @@ fn router(n: u64) -> v1::SoftFrames {
         notes: None,
         turns: Vec::new(),
         deaths: Vec::new(),
+        media_sizes: Vec::new(),
         router: "r1".to_owned(),
         boot: 1,
         n,

@@ -96,6 +96,7 @@ fn check_router(router: &v1::RouterFrame) -> Result<(), WireError> {
         count("router.classes.peaks", load.peaks.len(), limits::RESERVATIONS_MAX)?;
     }
     count("router.hand_overs", router.hand_overs.len(), limits::HAND_OVERS_MAX)?;
+    count("router.media_sizes", router.media_sizes.len(), limits::MEDIA_SIZES_MAX)?;
     count("router.deaths", router.deaths.len(), limits::DEATHS_MAX)?;
     let notes = router.notes.as_ref().map_or(0, prost::Message::encoded_len);
     count("router.notes", notes, limits::NOTES_BYTES_MAX)?;

@@ -39,6 +39,8 @@ pub const TURNS_MAX: usize = 4096;
 pub const HARMS_MAX: usize = 32;
 /// Classes in the slack of one reservation.
 pub const SLACK_CLASSES_MAX: usize = 64;
+/// Sizes of media in one router frame.
+pub const MEDIA_SIZES_MAX: usize = 4096;
 /// Deaths in one router frame.
 pub const DEATHS_MAX: usize = 4096;
 /// Adapters in one load report.

@@ -3,6 +3,7 @@
 //! The content is written as one stream of bytes, which every turn of a conversation extends. The stream leaves out what clients
 //! change between turns without changing the prompt: the order of keys, `cache_control`, and whether a text is a string or a part.
 
+use cairn_routing::{Media, MediaItem, Modality};
 use serde_json::{Map, Value};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -14,8 +15,6 @@ pub(crate) const BYTES_PER_TOKEN: usize = 4;
 const STREAM_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of hashes: the longest stream in blocks of 16 tokens.
 const HASHES_MAX: usize = 65_536;
-/// Assumed length of an image, a sound, a video or a file in tokens. Models use 64 to a few thousand.
-const MEDIA_TOKENS: usize = 512;
 /// Least and greatest assumed length of an item of an unknown type, which may be text or data.
 const UNKNOWN_TOKENS: (usize, usize) = (256, 4_096);
 
@@ -47,7 +46,35 @@ const TEXTUAL: [&str; 12] = [
     "custom_tool_call",
 ];
 /// Words in the types of media items.
-const MEDIA: [&str; 6] = ["image", "audio", "video", "file", "document", "screenshot"];
+const MEDIA: [(&str, Modality); 6] = [
+    ("image", Modality::Image),
+    ("audio", Modality::Audio),
+    ("video", Modality::Video),
+    ("file", Modality::File),
+    ("document", Modality::File),
+    ("screenshot", Modality::Image),
+];
+/// Members that change how many tokens vLLM or SGLang makes of a media item.
+const PROCESSOR_OPTIONS: [&str; 7] = [
+    "mm_processor_kwargs",
+    "media_io_kwargs",
+    "images_config",
+    "video_config",
+    "min_dynamic_patch",
+    "max_dynamic_patch",
+    "use_audio_in_video",
+];
+/// Members with which the engine's prompt is longer or shorter than the content.
+const OTHER_LENGTH: [&str; 2] = ["previous_response_id", "truncate_prompt_tokens"];
+
+/// The media items of a request's content.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ContentMedia {
+    pub items: Vec<MediaItem>,
+    /// See [`cairn_routing::MediaContext`].
+    pub sender: u64,
+    pub is_counted: bool,
+}
 
 /// The content of a request. An item is a part that isn't text: media, or something of an unknown type.
 #[derive(Default)]
@@ -59,14 +86,19 @@ pub(crate) struct Content {
     pub first_item: Option<usize>,
     /// Stands for the tenant in the hashes of items with a `uuid`; 0 without tenants.
     owner: u64,
+    /// The tokens that each hash stands for.
+    block_tokens: u32,
+    /// The items start at positions in the stream, in bytes.
+    media: ContentMedia,
 }
 
 impl Content {
     /// The content of a body of any endpoint. Engines get different names for the media of different tenants, also if
     /// these tenants share a cache.
-    pub(crate) fn of(body: &Map<String, Value>, tenant: Option<&str>) -> Self {
+    pub(crate) fn of(body: &Map<String, Value>, tenant: Option<&str>, block_tokens: u32) -> Self {
         let mut content = Self {
             owner: tenant.map_or(0, |tenant| xxh3_64(tenant.as_bytes())),
+            block_tokens,
             ..Self::default()
         };
         for value in SETTINGS.iter().filter_map(|name| body.get(*name)) {
@@ -75,19 +107,42 @@ impl Content {
         for value in CONVERSATION.iter().filter_map(|name| body.get(*name)) {
             content.parts(value);
         }
+        if !content.media.items.is_empty() {
+            let value_of = |name: &str| body.get(name).filter(|value| !value.is_null());
+            let mut sender = content.owner;
+            for (name, value) in PROCESSOR_OPTIONS
+                .iter()
+                .filter_map(|name| Some((name, value_of(name)?)))
+            {
+                sender = xxh3_64_with_seed(name.as_bytes(), sender);
+                data(value, &mut |bytes| sender = xxh3_64_with_seed(bytes, sender));
+            }
+            content.media.sender = sender;
+            content.media.is_counted = OTHER_LENGTH.iter().all(|name| value_of(name).is_none());
+        }
         content
     }
 
-    /// Estimated number of tokens after the first `skipped` bytes.
+    /// The media, with their starts in tokens after the first `skipped` bytes, which have no item. `None` without media.
+    pub(crate) fn media_after(&self, skipped: usize) -> Option<Box<ContentMedia>> {
+        self.media.items.first()?;
+        let mut media = Box::new(self.media.clone());
+        for item in &mut media.items {
+            item.start = ((item.start as usize).saturating_sub(skipped) / BYTES_PER_TOKEN) as u32;
+        }
+        Some(media)
+    }
+
+    /// Estimated number of tokens after the first `skipped` bytes, with a fixed [span](Media::span) for each media item.
     pub(crate) fn tokens_after(&self, skipped: usize) -> u32 {
         u32::try_from(self.bytes.saturating_sub(skipped) / BYTES_PER_TOKEN).unwrap_or(u32::MAX)
     }
 
-    /// A hash for every `block_tokens` estimated tokens after the first `skipped` bytes. Each hash covers all preceding
+    /// A hash for every block of estimated tokens after the first `skipped` bytes. Each hash covers all preceding
     /// content.
-    pub(crate) fn hashes(&self, skipped: usize, block_tokens: u32) -> Vec<u64> {
+    pub(crate) fn hashes(&self, skipped: usize) -> Vec<u64> {
         let (known, rest) = self.stream.split_at(skipped.min(self.stream.len()));
-        let blocks = rest.chunks_exact(block_tokens.max(1) as usize * BYTES_PER_TOKEN);
+        let blocks = rest.chunks_exact(self.block_tokens.max(1) as usize * BYTES_PER_TOKEN);
         let chain = blocks.take(HASHES_MAX).scan(xxh3_64(known), |hash, block| {
             *hash = xxh3_64_with_seed(block, *hash);
             Some(*hash)
@@ -106,10 +161,12 @@ impl Content {
             }
         };
         match value["type"].as_str() {
-            _ if is_named_media(value) => self.item(value, "image"),
+            _ if is_named_media(value) => self.item(value, modality_in(object)),
             Some(kind) if TEXTS.contains(&kind) => self.parts(&value["text"]),
-            Some(kind) if !TEXTUAL.contains(&kind) => self.item(value, kind),
-            None if object.keys().any(|key| is_media(key)) && !object.contains_key("role") => self.item(value, "image"),
+            Some(kind) if !TEXTUAL.contains(&kind) => self.item(value, modality_of(kind)),
+            None if object.keys().any(|key| is_media(key)) && !object.contains_key("role") => {
+                self.item(value, modality_in(object))
+            }
             Some(_) | None => {
                 for (key, value) in members(object) {
                     match key {
@@ -122,21 +179,37 @@ impl Content {
         }
     }
 
-    /// Adds an item as repeats of its hash.
-    fn item(&mut self, item: &Value, kind: &str) {
-        let mut hash = if item["uuid"].is_null() { 0 } else { self.owner };
+    /// Adds an item as repeats of its hash. The number of repeats never depends on what the router has learned.
+    fn item(&mut self, item: &Value, modality: Option<Modality>) {
+        let name = &item["uuid"];
+        let mut hash = if name.is_null() { 0 } else { self.owner };
+        // vLLM identifies named media by the name alone, so later turns may omit the data.
+        let identity = if name.is_null() || modality.is_none() {
+            item
+        } else {
+            name
+        };
         let mut length = 0;
-        data(item, &mut |bytes| {
+        data(identity, &mut |bytes| {
             hash = xxh3_64_with_seed(bytes, hash);
             length += bytes.len();
         });
-        let tokens = match is_media(kind) {
-            true => MEDIA_TOKENS,
-            false => (length / BYTES_PER_TOKEN).clamp(UNKNOWN_TOKENS.0, UNKNOWN_TOKENS.1),
+        let tokens = match modality {
+            Some(_) => Media::span(self.block_tokens) as usize,
+            None => (length / BYTES_PER_TOKEN).clamp(UNKNOWN_TOKENS.0, UNKNOWN_TOKENS.1),
         };
         self.first_item.get_or_insert(self.bytes);
         let bytes = tokens * BYTES_PER_TOKEN;
         let room = STREAM_BYTES_MAX - self.stream.len();
+        if let Some(modality) = modality
+            && room > 0
+        {
+            self.media.items.push(MediaItem {
+                id: hash,
+                modality,
+                start: self.stream.len() as u32,
+            });
+        }
         self.stream
             .extend(hash.to_le_bytes().iter().cycle().take(bytes.min(room)));
         self.bytes = self.bytes.saturating_add(bytes);
@@ -166,7 +239,17 @@ fn is_named_media(part: &Value) -> bool {
 }
 
 fn is_media(kind: &str) -> bool {
-    MEDIA.iter().any(|word| kind.contains(word))
+    modality_of(kind).is_some()
+}
+
+fn modality_of(kind: &str) -> Option<Modality> {
+    let (_, modality) = MEDIA.iter().find(|(word, _)| kind.contains(word))?;
+    Some(*modality)
+}
+
+/// The modality that a part's keys name.
+fn modality_in(part: &Map<String, Value>) -> Option<Modality> {
+    part.keys().find_map(|key| modality_of(key))
 }
 
 /// Writes any value. The parser limits the recursion depth.
@@ -206,7 +289,7 @@ mod tests {
     use super::*;
 
     fn hashes(body: Value) -> Vec<u64> {
-        Content::of(body.as_object().unwrap(), None).hashes(0, 16)
+        Content::of(body.as_object().unwrap(), None, 16).hashes(0)
     }
 
     #[test]
@@ -220,7 +303,7 @@ mod tests {
         let second = hashes(json!({"system": system(2), "messages": [
             {"content": [image], "role": "user", "name": null}, {"role": "user", "content": text},
             {"role": "user", "content": [{"type": "hologram"}]}]}));
-        assert_eq!(first.len(), (MEDIA_TOKENS + text.len() / BYTES_PER_TOKEN) / 16);
+        assert_eq!(first.len(), (512 + text.len() / BYTES_PER_TOKEN) / 16);
         assert!(second.starts_with(&first) && second.len() >= first.len() + 16);
     }
 
@@ -242,7 +325,7 @@ mod tests {
         let differ = |part: Value| {
             let body = json!({"messages": [{"role": "user", "content": [part]}]});
             assert!(has_item(&body["messages"][0]));
-            let of = |tenant| Content::of(body.as_object().unwrap(), Some(tenant)).hashes(0, 16);
+            let of = |tenant| Content::of(body.as_object().unwrap(), Some(tenant), 16).hashes(0);
             of("a") != of("b")
         };
         assert!(differ(json!({"type": "image_url", "image_url": "a", "uuid": 1})));
@@ -250,6 +333,21 @@ mod tests {
             json!({"type": "text", "text": "", "image_url": "a", "uuid": "x"})
         ));
         assert!(!differ(json!({"type": "image_url", "image_url": "a", "uuid": null})));
+    }
+
+    #[test]
+    fn named_item_keeps_its_hashes_without_its_data() {
+        let chat = |part: Value| hashes(json!({"messages": [{"role": "user", "content": [part]}]}));
+        let first = chat(json!({"type": "image_url", "image_url": {"url": "a"}, "uuid": "x"}));
+        assert_eq!(
+            first,
+            chat(json!({"type": "image_url", "image_url": null, "uuid": "x"}))
+        );
+        assert_eq!(first, chat(json!({"type": "image_url", "uuid": "x"})));
+        assert_ne!(
+            first,
+            chat(json!({"type": "image_url", "image_url": {"url": "a"}, "uuid": "y"}))
+        );
     }
 
     #[test]

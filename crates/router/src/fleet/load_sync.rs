@@ -19,8 +19,8 @@ use cairn_proto::limits::MESSAGE_BYTES_MAX;
 use cairn_proto::v1;
 use cairn_proto::v1::soft_client::SoftClient;
 use cairn_routing::{
-    Counters, Death, Fingerprint, LoadReport, Micros, Phase, PoolQueue, PromptTokens, RemoteReservation, RouterFrame,
-    RouterName, Routing, Setting, SpeculativePrefix, ViewState, Work, WorkerEvent,
+    Counters, Death, Fingerprint, LoadReport, MediaSize, Micros, Phase, PoolQueue, PromptTokens, RemoteReservation,
+    RouterFrame, RouterName, Routing, Setting, SpeculativePrefix, ViewState, Work, WorkerEvent,
 };
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
@@ -338,7 +338,12 @@ fn from_proto(frame: v1::RouterFrame) -> RouterFrame {
         worker: WorkerId(hand_over.worker),
         time_left: Micros::from_ms(hand_over.time_left_ms.into()),
     };
+    let media_size = |size: v1::MediaSize| MediaSize {
+        key: BlockKey(size.key),
+        tokens: size.tokens,
+    };
     RouterFrame {
+        media_sizes: frame.media_sizes.into_iter().map(media_size).collect(),
         classes: frame.classes.into_iter().map(classes::from_proto).collect(),
         hand_overs: frame.hand_overs.into_iter().map(hand_over).collect(),
         deaths: frame.deaths.into_iter().map(death).collect(),
@@ -419,8 +424,13 @@ fn to_proto(frame: RouterFrame, notes: Option<v1::RouterNotes>) -> v1::RouterFra
         worker: hand_over.worker.0,
         time_left_ms: small(hand_over.time_left.0 / 1_000),
     };
+    let media_size = |size: MediaSize| v1::MediaSize {
+        key: size.key.0,
+        tokens: size.tokens,
+    };
     v1::RouterFrame {
         notes,
+        media_sizes: frame.media_sizes.into_iter().map(media_size).collect(),
         classes: frame.classes.into_iter().map(classes::to_proto).collect(),
         hand_overs: frame.hand_overs.into_iter().map(hand_over).collect(),
         deaths: frame.deaths.into_iter().map(death).collect(),

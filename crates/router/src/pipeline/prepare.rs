@@ -34,6 +34,7 @@ use crate::fleet::Fleet;
 use crate::fleet::cluster::Cluster;
 use crate::fleet::on_demand::OnDemand;
 use crate::fleet::pool::Pool;
+use crate::fleet::routing_core::RoutingCore;
 use crate::metrics::Metrics;
 use crate::metrics::savings::Account;
 use crate::pipeline::admit::body_memory::HeldBody;
@@ -195,6 +196,7 @@ impl Parsed {
 pub(crate) struct Preparer {
     pub config: Arc<Config>,
     pub cluster: Arc<Cluster>,
+    pub routing: Arc<RoutingCore>,
     pub on_demand: Arc<OnDemand>,
     pub tenants: Tenants,
     pub target_headers: TargetHeaders,

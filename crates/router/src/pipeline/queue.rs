@@ -90,7 +90,9 @@ impl Queue {
         let id = waiting.id;
         let routing = &self.chooser.routing;
         let (request, endpoint, rollout) = self.waiters.lock().get_mut(&id).map(|waiter| {
-            waiter.wanted.refresh(Arc::make_mut(&mut waiter.request), fleet);
+            let request = Arc::make_mut(&mut waiter.request);
+            waiter.wanted.refresh(request, fleet);
+            request.size_media(routing);
             (waiter.request.clone(), waiter.endpoint, waiter.rollout.clone())
         })?;
         if rollout.is_some_and(|rollout| rollout.is_aborted(&request.pool.name)) {

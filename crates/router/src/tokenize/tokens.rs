@@ -1,7 +1,7 @@
 //! The tokens of a request's prompts, as far as known.
 
 use super::audit::Check;
-use crate::body::{BYTES_PER_TOKEN, Content};
+use crate::body::{BYTES_PER_TOKEN, Content, ContentMedia};
 
 /// Why a prompt's tokens are missing or incomplete.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -47,6 +47,8 @@ pub(crate) struct Tokens {
     pub degraded: Option<Degraded>,
     /// Hashes of the content after the token ids, one for each block.
     pub content: Vec<u64>,
+    /// The media among that content.
+    pub media: Option<Box<ContentMedia>>,
     /// Whether the ids may be wrong. `content` then covers the whole prompt.
     pub is_doubted: bool,
     /// Estimated length of the part without token ids, in tokens.
@@ -72,7 +74,7 @@ impl Tokens {
     }
 
     /// Continues the ids with the content. `known_bytes` is the length of the content that the ids cover, if known.
-    pub(crate) fn continue_with(&mut self, content: &Content, known_bytes: Option<usize>, block_tokens: u32) {
+    pub(crate) fn continue_with(&mut self, content: &Content, known_bytes: Option<usize>) {
         let known_bytes = match (known_bytes, content.first_item) {
             (Some(bytes), _) => bytes,
             (None, Some(item)) if self.degraded == Some(Degraded::Media) && !self.prompts.is_empty() => item,
@@ -81,16 +83,18 @@ impl Tokens {
         let skipped = known_bytes.min(content.first_item.unwrap_or(usize::MAX));
         self.estimated_rest = content.tokens_after(skipped);
         if self.prompts.len() <= 1 {
-            self.content = content.hashes(skipped, block_tokens);
+            self.content = content.hashes(skipped);
+            self.media = content.media_after(skipped);
         }
     }
 
     /// Gives the prompt the hashes that it would have without ids, and at least that length. Hits are counted in hashes, so a
     /// shorter prompt would seem complete on every worker that has its start.
-    pub(crate) fn distrust(&mut self, content: &Content, block_tokens: u32) {
+    pub(crate) fn distrust(&mut self, content: &Content) {
         let known = u32::try_from(self.known()).unwrap_or(u32::MAX);
         self.estimated_rest = content.tokens_after(0).saturating_sub(known);
-        self.content = content.hashes(0, block_tokens);
+        self.content = content.hashes(0);
+        self.media = content.media_after(0);
         self.is_doubted = true;
     }
 

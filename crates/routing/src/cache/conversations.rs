@@ -42,7 +42,7 @@ pub struct Turn {
     pub previous: Option<BlockKey>,
     /// The worker that computes the prompt.
     pub worker: WorkerId,
-    /// Length of the prompt in tokens.
+    /// Length of the prompt in tokens. At the end of a response, any other value than 0 corrects the start's estimate.
     pub tokens: u32,
     /// Prompt tokens that no other conversation shares.
     pub own_tokens: u32,
@@ -216,6 +216,20 @@ impl Conversations {
             (Phase::Started | Phase::Ended | Phase::Returned, ..) => return None,
         };
         Some([before, *prompt])
+    }
+
+    /// Like [`Conversations::change`], and also corrects the length of the prompt.
+    pub(crate) fn apply_later(&mut self, now: Micros, turn: &Turn) -> Option<[Prompt; 2]> {
+        let mut prompts = self.change(now, turn.mark, turn.phase)?;
+        if turn.tokens > 0 {
+            let [before, after] = &mut prompts;
+            let correct = |tokens: u32| tokens.saturating_add(turn.tokens).saturating_sub(before.tokens);
+            after.tokens = turn.tokens;
+            after.own_tokens = correct(before.own_tokens);
+            after.added_tokens = before.added_tokens.map(correct);
+            self.prompts.insert(turn.mark, *after);
+        }
+        Some(prompts)
     }
 
     /// All remembered prompts, in any order.

@@ -55,6 +55,8 @@ pub struct ReusedPrefix {
 /// A hot prefix of the current request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct KnownPrefix {
+    /// The keys of the prefix, and the blocks that they stand for. The two differ after media.
+    depth: u32,
     pub(crate) blocks: u32,
     pub(crate) waited_us: u64,
     pub(crate) reuses: u32,
@@ -84,7 +86,7 @@ fn set_of(key: BlockKey) -> usize {
 }
 
 impl HotPrefixes {
-    /// Finds the hot prefixes within the first `blocks` blocks of a prompt, the shortest first.
+    /// Finds the hot prefixes within the first `blocks` keys of a prompt, the shortest first.
     pub(crate) fn look_up(&self, keys: &[BlockKey], blocks: u32, out: &mut Vec<KnownPrefix>) {
         out.clear();
         let stride = STRIDE as usize;
@@ -93,6 +95,7 @@ impl HotPrefixes {
             let set = set_of(keys[at]);
             if let Some(way) = self.sets[set].iter().position(|s| s.key == Some(keys[at])) {
                 out.push(KnownPrefix {
+                    depth: at as u32 + 1,
                     blocks: at as u32 + 1,
                     waited_us: self.sets[set][way].waited_us,
                     reuses: self.sets[set][way].reuses,
@@ -103,14 +106,14 @@ impl HotPrefixes {
         }
     }
 
-    /// Records a request of which workers have the first `blocks` blocks cached. `known` are its hot prefixes.
+    /// Records a request of which workers have the first `blocks` keys cached. `known` are its hot prefixes.
     pub(crate) fn record(&mut self, keys: &[BlockKey], blocks: u32, known: &[KnownPrefix]) {
         self.uses += 1;
         for k in known {
             self.sets[k.set as usize][k.way as usize].last_used = self.uses;
         }
         let depth = blocks / STRIDE * STRIDE;
-        if depth == 0 || depth as usize > keys.len() || known.iter().any(|k| k.blocks == depth) {
+        if depth == 0 || depth as usize > keys.len() || known.iter().any(|k| k.depth == depth) {
             return;
         }
         let key = keys[depth as usize - 1];

@@ -16,8 +16,8 @@ use cairn_index::WorkerId;
 use slotmap::SlotMap;
 use smallvec::SmallVec;
 
-use crate::Micros;
 use crate::ids::{RouterName, Slot};
+use crate::{Media, Micros};
 
 /// Blocks between two stored keys of a prompt. With blocks of 16 tokens, a stride is 128 tokens or a few milliseconds
 /// of prefill.
@@ -178,6 +178,17 @@ impl SpeculativeBlocks {
     pub(crate) fn cached_before(&self, slot: Slot, cached: u32) -> u32 {
         let worker = self.workers.get(slot.at());
         worker.map_or(cached, |worker| cached.min(worker.before))
+    }
+
+    /// Turns the depths of keys into the blocks of a prompt with these `media`.
+    pub(crate) fn stretch(&mut self, media: &Media) {
+        for slot in &self.touched {
+            let worker = &mut self.workers[slot.at()];
+            worker.blocks = media.blocks_at(worker.blocks);
+            if worker.before != u32::MAX {
+                worker.before = media.blocks_at(worker.before);
+            }
+        }
     }
 
     fn clear(&mut self) {

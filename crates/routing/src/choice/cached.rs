@@ -40,6 +40,10 @@ pub(crate) fn look_up(index: IndexLookup<'_>, caches: &mut Caches) {
     let indexed_blocks = |slot| index.on(slot).gpu / index.request.block_tokens.max(1);
     caches.speculative.look_up(keys, indexed_blocks, speculative);
     caches.approximate.look_up(keys, approximate);
+    if let Some(media) = index.request.media {
+        speculative.stretch(media);
+        approximate.stretch(media);
+    }
 }
 
 impl<'a> Cached<'a> {
@@ -67,7 +71,8 @@ impl<'a> Cached<'a> {
             && request.key_source != KeySource::Exact
             && previous.started >= state.cached_since
         {
-            let tokens = previous.tokens.min(request.keys.len() as u32 * self.block_tokens);
+            let blocks = request.blocks_at(request.keys.len() as u32);
+            let tokens = previous.tokens.min(blocks * self.block_tokens);
             let trusted = u64::from(tokens) * u64::from(state.conversation_error.trust()) / u64::from(TRUST_FULL);
             cached.gpu = cached.gpu.max(trusted as u32);
         }

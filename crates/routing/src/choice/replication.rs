@@ -139,7 +139,16 @@ impl HotPrefixes {
         let eligible = |c: &&Candidate| c.ineligible_reason.is_none() || c.prefill_leg;
         let reusable = rated.candidates.iter().filter(eligible).map(reused_tokens).max();
         rated.reusable_blocks = reusable.unwrap_or(0) / block;
-        self.look_up(request.keys, rated.reusable_blocks, &mut rated.known_prefixes);
+        self.look_up(
+            request.keys,
+            request.depth_of(rated.reusable_blocks),
+            &mut rated.known_prefixes,
+        );
+        if let Some(media) = request.media {
+            for known in &mut rated.known_prefixes {
+                known.blocks = media.blocks_at(known.blocks);
+            }
+        }
         rated.is_shared = has_shared_prefix(request, rated);
         if rated.known_prefixes.iter().all(|k| k.waited_us == 0) {
             return;
@@ -183,7 +192,11 @@ impl HotPrefixes {
             }
         }
         if rated.reusable_blocks > 0 {
-            self.record(request.keys, rated.reusable_blocks, &rated.known_prefixes);
+            self.record(
+                request.keys,
+                request.depth_of(rated.reusable_blocks),
+                &rated.known_prefixes,
+            );
         }
     }
 

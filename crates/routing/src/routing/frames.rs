@@ -37,6 +37,9 @@ pub(super) fn apply(routing: &mut Routing, now: Micros, frame: &RouterFrame) -> 
         for death in frame.deaths.iter().take(crate::MAX_FRAME_DEATHS) {
             routing.health.quarantine.charge(now, *death);
         }
+        for size in frame.media_sizes.iter().take(crate::MAX_FRAME_MEDIA_SIZES) {
+            routing.media_sizes.adopt(*size);
+        }
         for turn in frame.turns.iter().take(crate::MAX_FRAME_TURNS) {
             if turn.phase == crate::Phase::Started && !turn.is_background {
                 let previous = routing.caches.conversations.find(turn.previous.as_slice());
@@ -112,6 +115,7 @@ pub(super) fn build(routing: &mut Routing, now: Micros) -> RouterFrame {
         workers: workers.collect(),
         prefixes: prefixes.chain(history).collect(),
         turns: routing.caches.conversations.take_unsent(),
+        media_sizes: routing.media_sizes.take_unsent(),
         hand_overs: routing.hand_overs.announced(now),
         deaths: routing.health.quarantine.take_shared(now),
     }

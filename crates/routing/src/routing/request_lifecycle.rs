@@ -325,7 +325,11 @@ impl Routing {
         let was_answered = outcome.by == Initiator::Engine && ending != AttemptResult::Failed(Failure::Stalled);
         self.fleet.stop_awaiting(now, awaited, was_answered);
         if let Some(turn) = ticket.turn {
-            self.report_turn(now, Turn::later(turn.mark, turn.worker, Phase::Ended));
+            let ended = Turn {
+                tokens: ticket.resized_tokens,
+                ..Turn::later(turn.mark, turn.worker, Phase::Ended)
+            };
+            self.report_turn(now, ended);
         }
         let is_complete = matches!(ending, AttemptResult::Done { .. });
         if was_waiting && is_complete {

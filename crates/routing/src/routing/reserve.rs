@@ -223,10 +223,11 @@ impl Routing {
         let twice_ttft = Micros(choice.terms.ttft().0.saturating_mul(2));
         let expires = now.plus(twice_ttft.clamp(SPECULATIVE_TTL_MIN, SPECULATIVE_TTL_MAX));
         let cached_blocks = choice.predicted.gpu.max(choice.speculative_tokens) / request.block_tokens.max(1);
+        let cached_keys = request.depth_of(cached_blocks);
         let caches = &mut self.caches;
         let keys = request.keys;
-        let speculative = (!is_text).then(|| caches.speculative.insert(slot, keys, cached_blocks, expires));
-        let approximate = is_unindexed.then(|| caches.approximate.add(now, slot, keys, cached_blocks));
+        let speculative = (!is_text).then(|| caches.speculative.insert(slot, keys, cached_keys, expires));
+        let approximate = is_unindexed.then(|| caches.approximate.add(now, slot, keys, cached_keys));
         ExpectedPrefix {
             speculative: speculative.flatten(),
             approximate: approximate.flatten(),
@@ -280,6 +281,7 @@ impl Routing {
         let mut states = sending.slots().filter_map(|slot| self.fleet.get(slot));
         Ticket {
             prompt_tokens: request.prompt_tokens,
+            resized_tokens: 0,
             turn: None,
             remembered: previous.map(|previous| previous.tokens.min(request.prompt_tokens)),
             dispatch: None,

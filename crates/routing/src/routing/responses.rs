@@ -3,7 +3,7 @@
 use cairn_index::WorkerId;
 
 use super::{Routing, Shown, Ticket};
-use crate::{AttemptResult, Attempts, Load, Micros, Plan, Reach, RequestFacts, Times, Verdict, WATCH_INTERVAL};
+use crate::{AttemptResult, Attempts, Load, Media, Micros, Plan, Reach, RequestFacts, Times, Verdict, WATCH_INTERVAL};
 
 /// The usage says nothing about a shorter transfer: engines count whole blocks, and always compute a prompt's last token.
 const JUDGED_TRANSFER_TOKENS_MIN: u32 = 256;
@@ -21,6 +21,8 @@ pub enum ResponseEvent<'a> {
     TransferFailed,
     /// The usage of a disaggregated request has the number of prompt tokens that the decode worker computed itself.
     DecodeComputed(u32),
+    /// The usage of a request with these media has this number of prompt tokens.
+    PromptCounted(&'a Media, u64),
     /// The first token of a stream has come.
     FirstToken,
     /// A stream has no text because a parser in the engine holds the first token back. The value is the time since the
@@ -83,6 +85,12 @@ impl Routing {
             ResponseEvent::FirstTokenDue => self.assume_first_token(now, ticket),
             ResponseEvent::TransferFailed => self.transfer_failed(now, ticket),
             ResponseEvent::DecodeComputed(tokens) => self.judge_transfer(now, ticket, tokens),
+            ResponseEvent::PromptCounted(media, counted) => {
+                if let Some(tokens) = self.media_sizes.learn(media, counted) {
+                    ticket.prompt_tokens = tokens;
+                    ticket.resized_tokens = tokens;
+                }
+            }
             ResponseEvent::Aborted => {
                 self.aborts.on_aborted(now, ticket, &self.fleet);
                 self.timers.scan_at_once();

@@ -56,6 +56,8 @@ pub struct Ticket {
     /// Number of prompts, and the total prompt tokens.
     pub(super) prompts: u32,
     pub(super) prompt_tokens: u32,
+    /// The prompt tokens with the sizes of media that the usage has shown; 0 without such a usage.
+    pub(super) resized_tokens: u32,
     pub(super) turn: Option<Turn>,
     /// Tokens of an earlier turn on the same worker, if the index can't match the request's keys.
     pub(super) remembered: Option<u32>,

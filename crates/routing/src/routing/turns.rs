@@ -83,7 +83,7 @@ impl Routing {
             return;
         }
         if turn.phase != Phase::Started {
-            let changed = self.caches.conversations.change(now, turn.mark, turn.phase);
+            let changed = self.caches.conversations.apply_later(now, turn);
             if let Some(prompts) = changed
                 && let Some(gate) = self.fleet.gate_of(turn.worker, prompts[0].is_background)
             {

@@ -102,6 +102,7 @@ fn largest_numbers_of_all_reports_allow_decisions() {
                     }),
                 })),
                 deaths: Vec::new(),
+                media_sizes: Vec::new(),
                 router: RouterName(format!("router-{router}")),
                 boot: 1,
                 n: 1,

@@ -116,7 +116,7 @@ fn draw(seed: u64) -> Scenario {
 }
 
 #[test]
-#[ignore = "slow; eleven runs for each seed"]
+#[ignore = "slow; twelve runs for each seed"]
 fn ordinary_differences_change_no_random_load() {
     let mut gate = Gate::default();
     for seed in seeds("TWINS", 0..5) {

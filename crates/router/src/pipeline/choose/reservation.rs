@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use cairn_index::WorkerId;
 use cairn_routing::{
-    AttemptReport, AttemptResult, Attempts, Length, Micros, Plan, Reach, ResponseEvent, Shown, Speeds, Ticket, Times,
-    Verdict,
+    AttemptReport, AttemptResult, Attempts, Length, Media, Micros, Plan, Reach, ResponseEvent, Shown, Speeds, Ticket,
+    Times, Verdict,
 };
 use parking_lot::Mutex;
 
@@ -113,6 +113,11 @@ impl Reservation {
         if !skips_transfer && matches!(self.plan(), Some(Plan::Split { .. })) {
             self.handle(ResponseEvent::DecodeComputed(u32::try_from(tokens).unwrap_or(u32::MAX)));
         }
+    }
+
+    /// The engine has counted this number of tokens in a prompt with these `media`.
+    pub(crate) fn prompt_counted(&self, media: &Media, tokens: u64) {
+        self.handle(ResponseEvent::PromptCounted(media, tokens));
     }
 
     /// The engine has aborted the request.

@@ -131,7 +131,7 @@ impl Reader<'_> {
         };
         if is_doubted {
             let body = parse_object(self.body.strict()).unwrap_or_default();
-            tokens.distrust(&Content::of(&body, self.tenant), self.pool.block_size.tokens());
+            tokens.distrust(&self.content_of(&body));
         }
         // Engines count the prompts of these requests in several ways, or have read other values.
         tokens
@@ -154,7 +154,7 @@ impl Reader<'_> {
     /// make a chat of.
     async fn complete(&self, mut tokens: Tokens, unconverted: Option<Original>) -> Tokens {
         let body = parse_object(self.body.strict()).unwrap_or_default();
-        let content = Content::of(&body, self.tenant);
+        let content = self.content_of(&body);
         if let Some(original) = unconverted
             && content.first_item.is_none()
             && let Some(rendered) = self.tokenizers.render(self.pool, &original).await
@@ -168,8 +168,12 @@ impl Reader<'_> {
         {
             (tokens.prompts, known_bytes) = (vec![ids], Some(bytes));
         }
-        tokens.continue_with(&content, known_bytes, self.pool.block_size.tokens());
+        tokens.continue_with(&content, known_bytes);
         tokens
+    }
+
+    fn content_of(&self, body: &Map<String, Value>) -> Content {
+        Content::of(body, self.tenant, self.pool.block_size.tokens())
     }
 
     /// The ids of the conversation's last turn that can be rendered, and the length of that turn's content in bytes.

@@ -194,6 +194,7 @@ impl Preparer {
             self.cluster.store_check().offer(&pool.name, salt, &tokens.prompts);
         }
         let mut request = RoutingRequest::new(reading.fleet, pool, adapter.unwrap_or_default(), salt, tokens);
+        request.size_media(&self.routing);
         if let Some(first) = fields.computes_from {
             request.reuse_at_most(first);
         }

@@ -5,11 +5,13 @@ use std::sync::{Arc, OnceLock};
 use cairn_blocks::{BlockKey, Chain, ChunkRule, ClusterSeed, FileRule, Namespace, chunk_keys};
 use cairn_index::{OwnTier, Query, WorkerId, WorkerOverlap};
 use cairn_misses::{Causes, Outline};
-use cairn_routing::{Fingerprint, KeySource, RequestFacts};
+use cairn_routing::{Fingerprint, KeySource, Media, MediaContext, RequestFacts};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use crate::body::ContentMedia;
 use crate::fleet::Fleet;
 use crate::fleet::pool::Pool;
+use crate::fleet::routing_core::RoutingCore;
 use crate::fleet::salts::SaltNeed;
 use crate::fleet::target::Target;
 use crate::fleet::view::View;
@@ -42,6 +44,8 @@ pub(crate) struct RoutingRequest {
     pub anchor: BlockKey,
     /// Block keys of the first prompt, followed by content keys where the token ids end.
     pub keys: Vec<BlockKey>,
+    /// The images and other media of the prompt, with their estimated sizes.
+    pub media: Option<Arc<Media>>,
     /// The number of leading `keys` that are block keys.
     blocks: usize,
     /// Block keys of ids that may be wrong. They are only looked up in the index, where wrong ones find nothing. `keys` then
@@ -108,6 +112,29 @@ fn words(digest: &cairn_blocks::FileDigest) -> [u64; 4] {
     std::array::from_fn(|at| u64::from_be_bytes(words[at]))
 }
 
+/// The media of a prompt of `keyed_tokens`, whose content keys follow this number of `blocks`.
+fn media_of(found: ContentMedia, namespace: Namespace<'_>, pool: &Pool, blocks: usize, keyed_tokens: u32) -> Media {
+    let block_tokens = pool.block_size.tokens();
+    let mut items = found.items;
+    for item in &mut items {
+        item.start = item.start.saturating_add(blocks as u32 * block_tokens);
+    }
+    let of_pool = Namespace {
+        adapter: "",
+        salt: "",
+        ..namespace
+    };
+    let context = MediaContext {
+        pool: of_pool.root().0,
+        sender: found.sender,
+        keyed_tokens,
+        block_tokens,
+        max_model_len: pool.max_model_len,
+        is_counted: found.is_counted,
+    };
+    Media::new(context, items)
+}
+
 impl RoutingRequest {
     /// Computes the block keys of a request's tokens, and appends content keys.
     pub(crate) fn new(fleet: &Fleet, pool: &Arc<Pool>, adapter: &str, salt: &str, tokens: Tokens) -> Self {
@@ -119,7 +146,8 @@ impl RoutingRequest {
             salt,
         };
         let root = namespace.root();
-        let mut prompt_tokens = tokens.total();
+        let keyed_tokens = tokens.total();
+        let mut prompt_tokens = keyed_tokens;
         if tokens.degraded.is_some() {
             // An estimate above the model's limit must not make all workers ineligible.
             prompt_tokens = prompt_tokens.min(pool.max_model_len.map_or(u32::MAX, |max| max.saturating_sub(1)));
@@ -199,6 +227,7 @@ impl RoutingRequest {
             root,
             anchor,
             keys,
+            media: (tokens.media).map(|found| Arc::new(media_of(*found, namespace, pool, blocks, keyed_tokens))),
             blocks,
             doubted_keys,
             outline: None,
@@ -228,6 +257,17 @@ impl RoutingRequest {
             fetches: false,
             unsuitable: Vec::new(),
             spare: Vec::new(),
+        }
+    }
+
+    /// Gives the media their latest sizes, and the prompt its resulting length.
+    #[inline]
+    pub(crate) fn size_media(&mut self, core: &RoutingCore) {
+        if let Some(media) = &mut self.media {
+            let media = Arc::make_mut(media);
+            core.lock().size_media(media);
+            self.prompt_tokens = media.prompt_tokens();
+            self.first_prompt_tokens = self.prompt_tokens;
         }
     }
 
@@ -318,6 +358,7 @@ impl RoutingRequest {
             longest_prompt: self.longest_prompt,
             block_tokens: self.pool.block_size.tokens(),
             keys: &self.keys,
+            media: self.media.as_deref(),
             kept_tokens: 0,
             key_source: self.key_source,
             affinity: &self.affinity,

@@ -348,7 +348,14 @@ fn pooled_inputs(body: &ScannedBody) -> u32 {
 /// Gives each block of `block_size` tokens the key of the pool's block that contains the last token.
 fn prompts_of(request: &RoutingRequest, block_size: u32) -> Vec<Prompt> {
     let more = request.more_prompts.iter().map(|(keys, tokens)| (keys, *tokens));
-    std::iter::once((&request.keys, request.first_prompt_tokens))
+    // With learned sizes, the ids after a media item would move between the turns of a conversation.
+    let first_tokens = match &request.media {
+        Some(media) => media
+            .keyed_tokens()
+            .min(request.pool.max_model_len.map_or(u32::MAX, |max| max.saturating_sub(1))),
+        None => request.first_prompt_tokens,
+    };
+    std::iter::once((&request.keys, first_tokens))
         .chain(more)
         .map(|(keys, tokens)| {
             let places =

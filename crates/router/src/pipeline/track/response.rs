@@ -7,7 +7,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use cairn_facts::SplitKind;
 use cairn_index::WorkerId;
-use cairn_routing::{AttemptResult, ExchangeEnd, Failure, KeySource};
+use cairn_routing::{AttemptResult, ExchangeEnd, Failure, KeySource, Media};
 use http::HeaderMap;
 
 use super::cache_feedback::CacheFeedback;
@@ -75,6 +75,8 @@ pub(crate) struct TrackedResponse {
     prompt_tokens: u32,
     block_tokens: u32,
     check: Option<Check>,
+    /// The media of the prompt, whose sizes the usage shows.
+    media: Option<Arc<Media>>,
     /// The outcome that is counted if the stream's engine fails; `None` if streams aren't continued.
     interruption: Option<Interruption>,
     /// Number of tokens that an earlier engine has generated; `None` without an earlier engine.
@@ -143,6 +145,7 @@ impl TrackedResponse {
             prompt_tokens: routing.prompt_tokens,
             block_tokens: routing.pool.block_size.tokens(),
             check: routing.check.clone(),
+            media: request.routing.media.clone(),
             interruption: None,
             carried: None,
             rollout: exchange.rollout.take(),
@@ -427,6 +430,9 @@ impl TrackedResponse {
         }
         if let (AttemptResult::Done { .. }, Some(fetch)) = (ending, &reservation.fetch) {
             fetch.on_done(cached_tokens);
+        }
+        if let (Some(media), AttemptResult::Done { .. }, Some(usage)) = (&self.media, ending, &usage) {
+            reservation.prompt_counted(media, usage.whole_prompt());
         }
         // The cache writes of vLLM's decode engines show a failed transfer.
         if self.split == Some(SplitKind::TransferParams)

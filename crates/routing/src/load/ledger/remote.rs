@@ -118,6 +118,8 @@ pub struct RouterFrame {
     pub prefixes: Vec<SpeculativePrefix>,
     /// Turns that the sender has begun and ended since its last frame.
     pub turns: Vec<crate::Turn>,
+    /// The sizes of media that the sender has learned since its last frame.
+    pub media_sizes: Vec<crate::MediaSize>,
     /// The requests that the sender has just found on engines that died.
     pub deaths: Vec<crate::Death>,
     /// The pools for which requests wait in the sender.

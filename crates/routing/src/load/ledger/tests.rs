@@ -44,6 +44,7 @@ fn frame(name: &str, boot: u64, n: u64, loads: &[(u32, u32, u64)]) -> RouterFram
         classes: Vec::new(),
         turns: Vec::new(),
         deaths: Vec::new(),
+        media_sizes: Vec::new(),
         router: RouterName(name.to_owned()),
         boot,
         n,

@@ -1,5 +1,7 @@
 //! Clients, and when they send what. Each user has its own random numbers, so it sends the same in runs that differ otherwise.
 
+use std::ops::Range;
+
 use cairn_fleet::POOL;
 use cairn_numbers::mix;
 use cairn_routing::{Claim, Micros};
@@ -10,6 +12,8 @@ use crate::world::{Request, World, keys, seconds};
 /// The additional wait of a user who got nothing.
 const BACKOFF: Micros = seconds(1);
 const BYTES_PER_TOKEN: u64 = 4;
+/// The least text after an image, in tokens.
+const QUESTION_TOKENS: u32 = 50;
 
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Arrivals {
@@ -104,6 +108,8 @@ pub struct Client {
     pub prompt: [u32; 2],
     pub output: [u32; 2],
     pub texts: Texts,
+    /// Whether most of a first prompt after the shared prefix is an image, and so is what each second later turn adds.
+    pub has_images: bool,
     /// The prompts in each request, and the choices for each of them.
     pub prompts: u32,
     pub choices: u32,
@@ -131,6 +137,7 @@ impl Client {
             prompt: [prompt; 2],
             output: [output; 2],
             texts: Texts::Unique,
+            has_images: false,
             prompts: 1,
             choices: 1,
             limit: Limit::Exact,
@@ -187,6 +194,7 @@ impl Senders {
                 start: now.plus(client.start),
                 sent: 0,
                 prompt: Prompt::default(),
+                images: Vec::new(),
             }));
         }
         Self(senders)
@@ -224,6 +232,8 @@ struct Sender {
     start: Micros,
     sent: u32,
     prompt: Prompt,
+    /// The blocks of that prompt which are images.
+    images: Vec<Range<usize>>,
 }
 
 impl Sender {
@@ -294,8 +304,23 @@ impl Sender {
         }
     }
 
+    /// Makes an image of the tokens that the prompt has gained since it had `earlier` ones, apart from a short question.
+    fn add_image(&mut self, mut earlier: u32, block: u32) {
+        if self.prompt.turn == 1 {
+            self.images.clear();
+            earlier = self.client.shared;
+        }
+        let blocks =
+            earlier.div_ceil(block) as usize..(self.prompt.tokens.saturating_sub(QUESTION_TOKENS) / block) as usize;
+        if self.client.has_images && self.prompt.turn % 2 == 1 && !blocks.is_empty() {
+            self.images.push(blocks);
+        }
+    }
+
     fn request(&mut self, block: u32) -> Request {
+        let earlier = self.prompt.tokens;
         self.prompt = self.next_prompt();
+        self.add_image(earlier, block);
         let (
             client,
             Prompt {
@@ -313,6 +338,7 @@ impl Sender {
                 keys(text, tokens / block - shared_blocks),
             ]
             .concat(),
+            images: self.images.clone(),
             tokens,
             prompts: client.prompts,
             choices: client.choices,

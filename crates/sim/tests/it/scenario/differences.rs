@@ -4,7 +4,7 @@
 use cairn_index::Role;
 use cairn_routing::{Claim, Micros, PolicyConfig};
 
-use super::{Arrivals, Change, Client, Dice, Engines, Scenario};
+use super::{Arrivals, Change, Client, Dice, Engines, Scenario, Texts};
 
 const OTHER_POOL: &str = "other";
 /// A tenant that no scenario has.
@@ -29,10 +29,12 @@ pub enum Difference {
     Choices,
     /// A job of a lower class without SLOs could fill the fleet.
     LowerJob,
+    /// Most tokens of conversations are images, whose sizes only the responses show.
+    AsImages,
 }
 
 impl Difference {
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::OtherModel,
         Self::MoreRouters,
         Self::IdleRouter,
@@ -42,6 +44,7 @@ impl Difference {
         Self::NoStreams,
         Self::Choices,
         Self::LowerJob,
+        Self::AsImages,
     ];
 
     /// Two differences that apply to a scenario, in the order of [`Difference::ALL`].
@@ -71,6 +74,7 @@ impl Difference {
             Self::NoStreams => end_streams(&mut twin),
             Self::Choices => bundle_jobs(&mut twin),
             Self::LowerJob => add_job(&mut twin),
+            Self::AsImages => show_images(&mut twin),
         };
         applies.then_some(twin)
     }
@@ -173,6 +177,20 @@ fn add_job(twin: &mut Scenario) -> bool {
         .push(Client::new(claim, Arrivals::users(32 * engines), prompt, 100));
     let has_queue = twin.settings.queue.is_some() && matches!(twin.settings.policy, PolicyConfig::Kv(_));
     has_queue && !has_job && twin.changes.is_empty()
+}
+
+/// The index has no block after an image, so routers know neither of evictions nor of other tiers. Other policies imitate routers that
+/// learn no sizes. `docs/limits.md` states the cost.
+fn show_images(twin: &mut Scenario) -> bool {
+    let mut has_changed = false;
+    for client in &mut twin.clients {
+        if matches!(client.texts, Texts::Conversations { .. }) && client.prompts == 1 {
+            has_changed |= !std::mem::replace(&mut client.has_images, true);
+        }
+    }
+    let caches = twin.settings.caches;
+    let has_tiers = caches.peer_fetch || caches.shared_blocks.is_some() || caches.host_blocks.is_some();
+    has_changed && !has_tiers && twin.changes.is_empty() && matches!(twin.settings.policy, PolicyConfig::Kv(_))
 }
 
 /// A request with choices isn't disaggregated. `docs/limits.md` states the cost.

@@ -1,0 +1,159 @@
+//! Learns the sizes of media items from the prompt tokens in the engines' usage.
+//!
+//! The items that a prompt has for the first time share the tokens that its text and its other items don't explain. An unseen
+//! item gets the recent mean of its sender, or else of its pool. Routers announce to each other what they learn.
+
+use std::collections::{HashMap, VecDeque};
+
+use cairn_blocks::BlockKey;
+
+use crate::media::{ASSUMED_TOKENS, Media, MediaItem, Modality};
+
+/// Maximum number of sizes in a frame: enough for 50 ms at 10,000 new items a second.
+pub const MAX_FRAME_MEDIA_SIZES: usize = 2_048;
+/// Sizes in each of the two generations of the table, which together take about 2 MB.
+const GENERATION_MAX: usize = 50_000;
+/// A mean follows about this number of requests.
+const MEAN_REQUESTS: u32 = 8;
+/// A request counts towards a mean with at most this multiple of that mean, so that one wrong usage has a small effect.
+const OUTLIER_FACTOR: u32 = 16;
+/// Text without token ids is estimated from its bytes, which can be wrong by a third.
+const TEXT_ERROR_PARTS: u32 = 3;
+/// No tokenizer needs less than a quarter of the estimated tokens for ordinary text.
+const TEXT_PARTS_MAX: u32 = 4;
+
+/// The size of an item, or a mean size.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct MediaSize {
+    /// A hash of what has the size.
+    pub key: BlockKey,
+    /// The size in tokens.
+    pub tokens: u32,
+}
+
+/// The sizes of all pools. A size that no response has used during a whole generation is dropped.
+#[derive(Debug, Default)]
+pub(crate) struct MediaSizes {
+    recent: HashMap<BlockKey, u32>,
+    older: HashMap<BlockKey, u32>,
+    /// This router's changes since its last frame.
+    unsent: VecDeque<MediaSize>,
+}
+
+/// An item while a usage is divided.
+struct Share {
+    item: MediaItem,
+    tokens: u32,
+    is_new: bool,
+}
+
+impl MediaSizes {
+    /// Gives each item its learned size, or else a mean.
+    pub(crate) fn size(&self, media: &mut Media) {
+        media.resize(|media, item| self.share_of(media, item).tokens);
+    }
+
+    /// Learns from the prompt tokens that an engine has `counted`. Returns the new estimate of the prompt's length; `None` if the
+    /// count can't be that of the prompt.
+    pub(crate) fn learn(&mut self, media: &Media, counted: u64) -> Option<u32> {
+        let text = media.text_tokens();
+        let plausible = (text / TEXT_PARTS_MAX).max(1)..=media.context_limit();
+        let counted = u32::try_from(counted).ok()?;
+        if !media.is_counted() || !plausible.contains(&counted) {
+            return None;
+        }
+        let mut shares = Vec::from_iter(media.items().iter().map(|item| self.share_of(media, item)));
+        let known = shares.iter().filter(|share| !share.is_new);
+        let known: i64 = known.map(|share| i64::from(share.tokens)).sum();
+        let rest = i64::from(counted) - i64::from(text) - known;
+        let has_new = shares.iter().any(|share| share.is_new);
+        let unexplained = if has_new { -rest } else { rest.abs() };
+        if unexplained > i64::from(text / TEXT_ERROR_PARTS) {
+            // A known size is wrong. For example, a URL has another content by now.
+            divide(known + rest, shares.iter_mut().collect());
+        } else {
+            divide(rest, shares.iter_mut().filter(|share| share.is_new).collect());
+            if rest > 0 {
+                self.add_to_means(media, &shares);
+            }
+        }
+        for share in &shares {
+            self.set(media.key_of(&share.item), share.tokens);
+        }
+        let mut media = media.clone();
+        self.size(&mut media);
+        Some(media.prompt_tokens())
+    }
+
+    /// Takes a size from another router.
+    pub(crate) fn adopt(&mut self, size: MediaSize) {
+        if self.recent.len() >= GENERATION_MAX {
+            self.older = std::mem::take(&mut self.recent);
+        }
+        self.recent.insert(size.key, size.tokens.max(1));
+    }
+
+    /// The changes since the last frame.
+    pub(crate) fn take_unsent(&mut self) -> Vec<MediaSize> {
+        self.unsent.drain(..).collect()
+    }
+
+    fn share_of(&self, media: &Media, item: &MediaItem) -> Share {
+        let known = self.get(media.key_of(item));
+        let mean = || media.mean_keys(item.modality).into_iter().find_map(|key| self.get(key));
+        Share {
+            item: *item,
+            tokens: known.or_else(mean).unwrap_or(ASSUMED_TOKENS),
+            is_new: known.is_none(),
+        }
+    }
+
+    /// A request counts once for each modality, however many new items it has.
+    fn add_to_means(&mut self, media: &Media, shares: &[Share]) {
+        let mut seen = Vec::<Modality>::new();
+        for Share { item, tokens, .. } in shares.iter().filter(|share| share.is_new) {
+            if seen.contains(&item.modality) {
+                continue;
+            }
+            seen.push(item.modality);
+            for key in media.mean_keys(item.modality) {
+                let mean = self.get(key);
+                let most = mean.unwrap_or(0).max(ASSUMED_TOKENS).saturating_mul(OUTLIER_FACTOR);
+                let tokens = most.min(*tokens);
+                let moved = |mean: u32| (mean - mean / MEAN_REQUESTS).saturating_add(tokens / MEAN_REQUESTS);
+                self.set(key, mean.map_or(tokens, moved));
+            }
+        }
+    }
+
+    fn get(&self, key: BlockKey) -> Option<u32> {
+        self.recent.get(&key).or_else(|| self.older.get(&key)).copied()
+    }
+
+    fn set(&mut self, key: BlockKey, tokens: u32) {
+        let size = MediaSize { key, tokens };
+        if self.get(key) != Some(tokens) {
+            if self.unsent.len() == MAX_FRAME_MEDIA_SIZES {
+                self.unsent.pop_front();
+            }
+            self.unsent.push_back(size);
+        }
+        self.adopt(size);
+    }
+}
+
+/// Divides `tokens` in proportion to the present sizes. Each item gets at least one token.
+fn divide(tokens: i64, shares: Vec<&mut Share>) {
+    let mut tokens = u64::try_from(tokens).unwrap_or(0);
+    let mut weights: u64 = shares.iter().map(|share| u64::from(share.tokens)).sum();
+    for share in shares {
+        let weight = u64::from(share.tokens);
+        let part = tokens * weight / weights;
+        share.tokens = (part as u32).max(1);
+        tokens -= part;
+        weights -= weight;
+    }
+}
+
+#[cfg(test)]
+mod tests;
