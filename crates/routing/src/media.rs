@@ -129,12 +129,11 @@ impl Media {
     }
 
     /// Sets the size of each item, in tokens.
-    pub(crate) fn resize(&mut self, size_of: impl Fn(&Self, &MediaItem) -> u32) {
+    pub(crate) fn resize(&mut self, sizes: impl IntoIterator<Item = u32>) {
         let (mut end, mut keyed_end) = (0u32, 0);
-        for at in 0..self.items.len() {
-            let item = &self.items[at];
-            let text = item.start.saturating_sub(keyed_end);
-            end = end.saturating_add(text).saturating_add(size_of(self, item));
+        for (at, size) in (0..self.items.len()).zip(sizes) {
+            let text = self.items[at].start.saturating_sub(keyed_end);
+            end = end.saturating_add(text).saturating_add(size);
             keyed_end = self.keyed_end(at);
             self.ends[at] = end;
         }
@@ -160,13 +159,13 @@ impl Media {
 
     /// The key of an item's size.
     pub(crate) fn key_of(&self, item: &MediaItem) -> BlockKey {
-        let [of_sender, _] = self.mean_keys(item.modality);
+        let [of_sender, _] = self.mean_keys(item.modality, false);
         BlockKey(hash_pair(of_sender.0, item.id))
     }
 
-    /// The keys of the sender's mean size, and of the pool's.
-    pub(crate) fn mean_keys(&self, modality: Modality) -> [BlockKey; 2] {
-        let of_pool = hash_pair(self.context.pool, modality as u64);
+    /// The keys of the sender's mean size and of the pool's, for prompts with or without a known item.
+    pub(crate) fn mean_keys(&self, modality: Modality, has_known: bool) -> [BlockKey; 2] {
+        let of_pool = hash_pair(self.context.pool, 2 * modality as u64 + u64::from(has_known));
         [hash_pair(!of_pool, self.context.sender), of_pool].map(BlockKey)
     }
 }

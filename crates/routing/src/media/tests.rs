@@ -29,8 +29,8 @@ pub(crate) fn prompt(context: MediaContext, text: u32, items: &[(u64, Modality)]
 
 #[test]
 fn key_within_an_item_stands_for_the_whole_item() {
-    let mut media = prompt(CONTEXT, 160, &[(3_200, Modality::Image), (64, Modality::Image)]);
-    media.resize(|_, item| item.id as u32);
+    let mut media = prompt(CONTEXT, 160, &[(0, Modality::Image); 2]);
+    media.resize([3_200, 64]);
     assert_eq!(media.prompt_tokens(), 3 * 160 + 3_200 + 64);
     let blocks = [10, 11, 42, 43, 52, 53, 94].map(|depth| media.blocks_at(depth));
     assert_eq!(blocks, [10, 210, 210, 211, 220, 224, 234]);
@@ -44,7 +44,7 @@ fn depth_is_the_deepest_key_within_the_blocks() {
             ..CONTEXT
         };
         let mut media = prompt(context, text, &[(0, Modality::Image); 3]);
-        media.resize(|_, _| size);
+        media.resize([size; 3]);
         for blocks in 0..=media.prompt_tokens() / block_tokens {
             let depth = media.depth_of(blocks);
             assert!(media.blocks_at(depth) <= blocks && media.blocks_at(depth + 1) > blocks);
@@ -55,7 +55,7 @@ fn depth_is_the_deepest_key_within_the_blocks() {
 #[test]
 fn estimate_stays_below_the_context_limit() {
     let mut media = prompt(CONTEXT, 10, &[(0, Modality::Video); 3]);
-    media.resize(|_, _| u32::MAX);
+    media.resize([u32::MAX; 3]);
     assert_eq!(media.prompt_tokens(), 99_999);
     assert_eq!(media.blocks_at(u32::MAX), 99_999 / 16);
 }

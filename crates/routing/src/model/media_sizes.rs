@@ -2,6 +2,9 @@
 //!
 //! The items that a prompt has for the first time share the tokens that its text and its other items don't explain. An unseen
 //! item gets the recent mean of its sender, or else of its pool. Routers announce to each other what they learn.
+//!
+//! Prompts with a known item have means of their own. Most of them are later turns, whose many items may be much smaller than
+//! those by which the working set admits a conversation.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -50,7 +53,7 @@ struct Share {
 impl MediaSizes {
     /// Gives each item its learned size, or else a mean.
     pub(crate) fn size(&self, media: &mut Media) {
-        media.resize(|media, item| self.share_of(media, item).tokens);
+        media.resize(self.shares(media).iter().map(|share| share.tokens));
     }
 
     /// Learns from the prompt tokens that an engine has `counted`. Returns the new estimate of the prompt's length; `None` if the
@@ -62,7 +65,7 @@ impl MediaSizes {
         if !media.is_counted() || !plausible.contains(&counted) {
             return None;
         }
-        let mut shares = Vec::from_iter(media.items().iter().map(|item| self.share_of(media, item)));
+        let mut shares = self.shares(media);
         let known = shares.iter().filter(|share| !share.is_new);
         let known: i64 = known.map(|share| i64::from(share.tokens)).sum();
         let rest = i64::from(counted) - i64::from(text) - known;
@@ -81,7 +84,7 @@ impl MediaSizes {
             self.set(media.key_of(&share.item), share.tokens);
         }
         let mut media = media.clone();
-        self.size(&mut media);
+        media.resize(shares.iter().map(|share| share.tokens));
         Some(media.prompt_tokens())
     }
 
@@ -98,25 +101,35 @@ impl MediaSizes {
         self.unsent.drain(..).collect()
     }
 
-    fn share_of(&self, media: &Media, item: &MediaItem) -> Share {
-        let known = self.get(media.key_of(item));
-        let mean = || media.mean_keys(item.modality).into_iter().find_map(|key| self.get(key));
-        Share {
-            item: *item,
-            tokens: known.or_else(mean).unwrap_or(ASSUMED_TOKENS),
-            is_new: known.is_none(),
-        }
+    fn shares(&self, media: &Media) -> Vec<Share> {
+        let known = Vec::from_iter(media.items().iter().map(|item| self.get(media.key_of(item))));
+        let has_known = known.iter().any(Option::is_some);
+        let share = |(item, known): (&MediaItem, Option<u32>)| {
+            let mean = || {
+                let [alike, other] = [has_known, !has_known].map(|has_known| media.mean_keys(item.modality, has_known));
+                [alike[0], other[0], alike[1], other[1]]
+                    .into_iter()
+                    .find_map(|key| self.get(key))
+            };
+            Share {
+                item: *item,
+                tokens: known.or_else(mean).unwrap_or(ASSUMED_TOKENS),
+                is_new: known.is_none(),
+            }
+        };
+        media.items().iter().zip(known).map(share).collect()
     }
 
     /// A request counts once for each modality, however many new items it has.
     fn add_to_means(&mut self, media: &Media, shares: &[Share]) {
+        let has_known = shares.iter().any(|share| !share.is_new);
         let mut seen = Vec::<Modality>::new();
         for Share { item, tokens, .. } in shares.iter().filter(|share| share.is_new) {
             if seen.contains(&item.modality) {
                 continue;
             }
             seen.push(item.modality);
-            for key in media.mean_keys(item.modality) {
+            for key in media.mean_keys(item.modality, has_known) {
                 let mean = self.get(key);
                 let most = mean.unwrap_or(0).max(ASSUMED_TOKENS).saturating_mul(OUTLIER_FACTOR);
                 let tokens = most.min(*tokens);

@@ -39,6 +39,20 @@ fn unseen_item_gets_the_mean_of_its_modality() {
 }
 
 #[test]
+fn items_of_later_turns_leave_the_mean_of_first_turns_alone() {
+    let mut sizes = MediaSizes::default();
+    sizes.learn(&images(&[0]), 8_000);
+    assert_eq!(estimate(&sizes, images(&[0, 777])), 16_000);
+    for id in 1..50 {
+        sizes.learn(&images(&[0, id]), 8_064);
+    }
+    assert_eq!(
+        [&[777][..], &[0, 777]].map(|ids| estimate(&sizes, images(ids))),
+        [8_000, 8_064]
+    );
+}
+
+#[test]
 fn known_size_changes_unless_the_text_explains_the_error() {
     let mut sizes = MediaSizes::default();
     sizes.learn(&images(&[1]), 200);
@@ -107,7 +121,7 @@ fn any_size_from_another_router_is_harmless() {
     for tokens in [0, u32::MAX] {
         let mut sizes = MediaSizes::default();
         let media = images(&[1, 2, 3]);
-        for key in [media.key_of(&media.items()[0]), media.mean_keys(Image)[0]] {
+        for key in [media.key_of(&media.items()[0]), media.mean_keys(Image, true)[0]] {
             sizes.adopt(MediaSize { key, tokens });
         }
         assert!(estimate(&sizes, media.clone()) < 100_000);

@@ -8,7 +8,7 @@ use crate::scenario::twin::{Figures, Original};
 use crate::scenario::{Arrivals, Client, Dice, Difference, Engines, Gate, Holds, Scenario, Texts, seeds};
 use crate::world::seconds;
 
-const DIFFERENCES: [Difference; 1] = [Difference::NoStreams];
+const DIFFERENCES: [Difference; 2] = [Difference::NoStreams, Difference::AsImages];
 const CACHE_TOKENS: u32 = 150_000;
 
 /// Conversations last for minutes, so a new one waits for as long.
@@ -82,4 +82,25 @@ fn agents_without_a_keep_alive_lose_the_working_set() {
         kept_alive > 0.9 && silent < kept_alive - 0.15,
         "{kept_alive:.2} {silent:.2}"
     );
+}
+
+#[test]
+#[ignore = "slow; minutes of overload in each run"]
+fn images_keep_the_working_set_only_with_usage() {
+    let as_text = Scenario {
+        duration: seconds(150),
+        ..agents(vec![engines(2, CACHE_TOKENS)], 75, 12_000)
+    };
+    let as_images = Difference::AsImages.apply(&as_text).unwrap();
+    let runs = [(&as_text, false), (&as_images, false), (&as_images, true)];
+    let [text, learned, unlearned] = runs.map(|(scenario, omits_usage)| {
+        let mut world = scenario.world();
+        for engine in &mut world.engines {
+            engine.omits_usage = omits_usage;
+        }
+        scenario.play_alone(&mut world, |_, _| {});
+        Figures::of(&world, 1).hit_rate
+    });
+    println!("hit rates: {text:.2} as text, {learned:.2} as images, {unlearned:.2} without usage");
+    assert!(learned > text - 0.04 && unlearned < text / 2.0);
 }
