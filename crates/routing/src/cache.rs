@@ -8,6 +8,7 @@ pub(crate) mod hot_prefixes;
 pub(crate) mod no_hit;
 pub(crate) mod overlay;
 pub(crate) mod prediction_error;
+pub(crate) mod recency;
 
 use crate::Slot;
 use conversations::Conversations;

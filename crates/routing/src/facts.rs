@@ -104,6 +104,12 @@ impl<'a> RequestFacts<'a> {
         self.media.map_or(depth, |media| media.blocks_at(depth))
     }
 
+    /// Whether the prompt has media of which nothing is known, not even a mean size.
+    #[inline]
+    pub(crate) fn has_assumed_size(&self) -> bool {
+        self.media.is_some_and(|media| media.is_assumed)
+    }
+
     /// The number of keys that stand for the prompt's first `blocks`.
     #[inline]
     pub(crate) fn depth_of(&self, blocks: u32) -> u32 {

@@ -22,7 +22,9 @@ use smallvec::SmallVec;
 
 use crate::average::DecayingSum;
 use crate::cache::contradictions::Contradictions;
+use crate::cache::conversations::Prompt;
 use crate::cache::prediction_error::PredictionError;
+use crate::cache::recency::Recency;
 use crate::health::circuit_breaker::CircuitBreaker;
 use crate::health::progress::Progress;
 use crate::health::suspicion::Suspicion;
@@ -59,6 +61,8 @@ pub(crate) struct WorkerState {
     pub(crate) suspicion: Suspicion,
     pub(crate) prediction_error: PredictionError,
     pub(crate) contradictions: Contradictions,
+    /// `None` until the worker has served a prompt with media, and while the size of its cache is unknown.
+    pub(crate) recency: Option<Box<Recency>>,
     pub(crate) recent_work: Recent,
     /// Number of recent prefills.
     pub(crate) recent_prefills: Recent,
@@ -85,6 +89,26 @@ pub(crate) struct WorkerState {
 }
 
 impl WorkerState {
+    /// Whether an earlier prompt on this worker has probably been evicted. Only used for prompts that the index can't match.
+    pub(crate) fn has_evicted(&self, prompt: &Prompt) -> bool {
+        self.recency.as_ref().is_some_and(|recency| recency.has_evicted(prompt))
+    }
+
+    /// Records that a prompt is in the cache. The forecast begins with the first prompt that `has_media`.
+    #[inline]
+    pub(crate) fn note_use(&mut self, prompt: &Prompt, has_media: bool) {
+        if !has_media && self.recency.is_none() {
+            return;
+        }
+        if self.facts.capacity_tokens == 0 || self.facts.has_tier {
+            self.recency = None;
+        } else {
+            self.recency
+                .get_or_insert_default()
+                .add(prompt, self.facts.capacity_tokens);
+        }
+    }
+
     fn new(now: Micros, facts: WorkerFacts, speeds: Speeds) -> Self {
         Self {
             facts,
@@ -97,6 +121,7 @@ impl WorkerState {
             suspicion: Suspicion::default(),
             prediction_error: PredictionError::default(),
             contradictions: Contradictions::default(),
+            recency: None,
             recent_work: Recent::default(),
             recent_prefills: Recent::default(),
             last_chosen: None,

@@ -63,6 +63,8 @@ pub struct Media {
     items: Vec<MediaItem>,
     /// For each item, the estimated tokens of the prompt up to the item's end.
     ends: Vec<u32>,
+    /// Whether the size of an item is a mere assumption. The request's time then says nothing about an engine's speed.
+    pub(crate) is_assumed: bool,
 }
 
 impl Media {
@@ -74,6 +76,7 @@ impl Media {
             ends: items.iter().map(|item| item.start.saturating_add(span)).collect(),
             context,
             items,
+            is_assumed: true,
         }
     }
 

@@ -160,6 +160,7 @@ impl Routing {
             self.fleet.forget_paths(worker);
             if let Some(state) = self.fleet.get_mut(slot) {
                 state.prediction_error = PredictionError::default();
+                state.recency = None;
                 state.contradictions = crate::Contradictions::default();
                 state.cached_since = self.caches.conversations.latest().plus(Micros(1));
             }

@@ -6,6 +6,9 @@ use crate::fleet::{Fleet, WorkerState};
 use crate::ids::Slot;
 use crate::{KeySource, RequestFacts, Reuse, ReuseByWorker, TRUST_FULL, ViewState};
 
+/// An eviction is only a forecast, so the conversation's worker stays the best of otherwise equal workers.
+const TRUST_IF_EVICTED: u32 = TRUST_FULL / 16;
+
 /// The caches of all workers, looked up for one request.
 pub(super) struct Cached<'a> {
     /// The earlier prompt that the request continues.
@@ -73,7 +76,12 @@ impl<'a> Cached<'a> {
         {
             let blocks = request.blocks_at(request.keys.len() as u32);
             let tokens = previous.tokens.min(blocks * self.block_tokens);
-            let trusted = u64::from(tokens) * u64::from(state.conversation_error.trust()) / u64::from(TRUST_FULL);
+            let trust = if state.has_evicted(&previous) {
+                TRUST_IF_EVICTED
+            } else {
+                state.conversation_error.trust()
+            };
+            let trusted = u64::from(tokens) * u64::from(trust) / u64::from(TRUST_FULL);
             cached.gpu = cached.gpu.max(trusted as u32);
         }
         cached

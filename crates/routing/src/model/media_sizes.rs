@@ -16,6 +16,9 @@ use crate::media::{ASSUMED_TOKENS, Media, MediaItem, Modality};
 pub const MAX_FRAME_MEDIA_SIZES: usize = 2_048;
 /// Sizes in each of the two generations of the table, which together take about 2 MB.
 const GENERATION_MAX: usize = 50_000;
+/// While the first response is awaited, further prompts count as if their items had this many tokens together, which is the most
+/// that Qwen2-VL makes of an image. A burst of prompts that seem small would overfill the caches before any usage arrives.
+const CAUTIOUS_TOKENS: u32 = 16_384;
 /// A mean follows about this number of requests.
 const MEAN_REQUESTS: u32 = 8;
 /// A request counts towards a mean with at most this multiple of that mean, so that one wrong usage has a small effect.
@@ -41,6 +44,9 @@ pub(crate) struct MediaSizes {
     older: HashMap<BlockKey, u32>,
     /// This router's changes since its last frame.
     unsent: VecDeque<MediaSize>,
+    /// The requests in flight with an assumed size, and whether the last complete one has taught nothing.
+    probes: u32,
+    lacks_usage: bool,
 }
 
 /// An item while a usage is divided.
@@ -48,12 +54,33 @@ struct Share {
     item: MediaItem,
     tokens: u32,
     is_new: bool,
+    /// Whether there isn't even a mean.
+    is_assumed: bool,
 }
 
 impl MediaSizes {
     /// Gives each item its learned size, or else a mean.
     pub(crate) fn size(&self, media: &mut Media) {
-        media.resize(self.shares(media).iter().map(|share| share.tokens));
+        let shares = self.shares(media);
+        let assumed = shares.iter().filter(|share| share.is_assumed).count() as u32;
+        let is_cautious = self.probes > 0 && !self.lacks_usage;
+        let size_of = |share: &Share| match share.is_assumed && is_cautious {
+            true => share.tokens.max(CAUTIOUS_TOKENS / assumed),
+            false => share.tokens,
+        };
+        media.resize(shares.iter().map(size_of));
+        media.is_assumed = assumed > 0;
+    }
+
+    /// A request with an assumed size was sent.
+    pub(crate) fn on_probe(&mut self) {
+        self.probes += 1;
+    }
+
+    /// Such a request has ended. `lacks_usage` is `None` unless the response was complete.
+    pub(crate) fn on_probe_ended(&mut self, lacks_usage: Option<bool>) {
+        self.probes = self.probes.saturating_sub(1);
+        self.lacks_usage = lacks_usage.unwrap_or(self.lacks_usage);
     }
 
     /// Learns from the prompt tokens that an engine has `counted`. Returns the new estimate of the prompt's length; `None` if the
@@ -111,9 +138,11 @@ impl MediaSizes {
                     .into_iter()
                     .find_map(|key| self.get(key))
             };
+            let learned = known.or_else(mean);
             Share {
                 item: *item,
-                tokens: known.or_else(mean).unwrap_or(ASSUMED_TOKENS),
+                tokens: learned.unwrap_or(ASSUMED_TOKENS),
+                is_assumed: learned.is_none(),
                 is_new: known.is_none(),
             }
         };

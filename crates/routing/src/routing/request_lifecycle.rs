@@ -332,6 +332,10 @@ impl Routing {
             self.report_turn(now, ended);
         }
         let is_complete = matches!(ending, AttemptResult::Done { .. });
+        if ticket.has_assumed_size {
+            let lacks_usage = is_complete.then_some(ticket.resized_tokens == 0);
+            self.media_sizes.on_probe_ended(lacks_usage);
+        }
         if was_waiting && is_complete {
             self.assume_first_token(now, &mut ticket);
         }

@@ -106,6 +106,9 @@ impl Routing {
                 arrivals.lenders.on_sent(now, &dispatch.claim, &prompt);
             }
         }
+        if ticket.has_assumed_size {
+            self.media_sizes.on_probe();
+        }
         self.add_to_class(&mut ticket, choice, request);
         self.update_scans(sending);
         Some(ticket)
@@ -144,7 +147,7 @@ impl Routing {
                 .ledger
                 .load(now, sending.prefill)
                 .head_done_work(&sending.inputs.speeds),
-            is_opaque: request.fetches || adapter_slots.may_delay(request.adapter),
+            is_opaque: request.fetches || request.has_assumed_size() || adapter_slots.may_delay(request.adapter),
             sequences,
         };
         self.note_sending(now, sending.prefill, choice, dispatch, new_work);
@@ -273,7 +276,13 @@ impl Routing {
         let is_synced = self
             .worker(worker)
             .is_some_and(|facts| facts.sync_state.reason().is_none());
-        let previous = (choice.rated.conversation).filter(|previous| !has_exact_keys && previous.worker == worker);
+        let is_kept = |previous: &_| {
+            self.fleet
+                .get(sending.prefill)
+                .is_some_and(|state| !state.has_evicted(previous))
+        };
+        let previous = (choice.rated.conversation)
+            .filter(|previous| !has_exact_keys && previous.worker == worker && is_kept(previous));
         // Without events, a prediction knows of no eviction, and includes the prompts in flight. SGLang shares nothing within a batch.
         let is_guess =
             prefix.is_unindexed && (choice.is_crowded || (inputs.waiting > 0 && choice.speculative_tokens > 0));
@@ -282,6 +291,7 @@ impl Routing {
         Ticket {
             prompt_tokens: request.prompt_tokens,
             resized_tokens: 0,
+            has_assumed_size: request.has_assumed_size(),
             turn: None,
             remembered: previous.map(|previous| previous.tokens.min(request.prompt_tokens)),
             dispatch: None,

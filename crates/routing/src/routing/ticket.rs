@@ -58,6 +58,8 @@ pub struct Ticket {
     pub(super) prompt_tokens: u32,
     /// The prompt tokens with the sizes of media that the usage has shown; 0 without such a usage.
     pub(super) resized_tokens: u32,
+    /// See [`crate::RequestFacts::has_assumed_size`].
+    pub(super) has_assumed_size: bool,
     pub(super) turn: Option<Turn>,
     /// Tokens of an earlier turn on the same worker, if the index can't match the request's keys.
     pub(super) remembered: Option<u32>,

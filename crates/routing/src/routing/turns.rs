@@ -84,6 +84,13 @@ impl Routing {
         }
         if turn.phase != Phase::Started {
             let changed = self.caches.conversations.apply_later(now, turn);
+            if let Some([before, after]) = &changed
+                && before.ended.is_none()
+                && let Some(state) = self.fleet.by_id_mut(after.worker)
+            {
+                state.recency.iter_mut().for_each(|recency| recency.remove(before));
+                state.note_use(after, turn.tokens > 0);
+            }
             if let Some(prompts) = changed
                 && let Some(gate) = self.fleet.gate_of(turn.worker, prompts[0].is_background)
             {
@@ -112,6 +119,11 @@ impl Routing {
         }
         if let Some(state) = self.fleet.by_id_mut(turn.worker) {
             state.recent_tokens.add(now, turn.own_tokens.into());
+            if let Some(recency) = &mut state.recency {
+                // A conversation that has moved still takes room on its earlier worker.
+                replaced.iter().flatten().for_each(|previous| recency.remove(previous));
+                state.note_use(&prompt, false);
+            }
         }
     }
 

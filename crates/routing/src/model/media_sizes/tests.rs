@@ -53,6 +53,19 @@ fn items_of_later_turns_leave_the_mean_of_first_turns_alone() {
 }
 
 #[test]
+fn prompts_seem_large_only_while_the_first_usage_is_awaited() {
+    let mut sizes = MediaSizes::default();
+    sizes.on_probe();
+    assert_eq!(estimate(&sizes, images(&[1, 2])), CAUTIOUS_TOKENS);
+    sizes.on_probe_ended(None);
+    assert_eq!(estimate(&sizes, images(&[1])), ASSUMED_TOKENS);
+    sizes.on_probe();
+    sizes.on_probe();
+    sizes.on_probe_ended(Some(true));
+    assert_eq!(estimate(&sizes, images(&[1])), ASSUMED_TOKENS);
+}
+
+#[test]
 fn known_size_changes_unless_the_text_explains_the_error() {
     let mut sizes = MediaSizes::default();
     sizes.learn(&images(&[1]), 200);

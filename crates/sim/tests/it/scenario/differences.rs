@@ -179,7 +179,7 @@ fn add_job(twin: &mut Scenario) -> bool {
     has_queue && !has_job && twin.changes.is_empty()
 }
 
-/// The index has no block after an image, so routers know neither of evictions nor of other tiers. Other policies imitate routers that
+/// The index has no block after an image, so routers know neither of other tiers nor of a decode engine's copy. Other policies imitate routers that
 /// learn no sizes. `docs/limits.md` states the cost.
 fn show_images(twin: &mut Scenario) -> bool {
     let mut has_changed = false;
@@ -189,8 +189,13 @@ fn show_images(twin: &mut Scenario) -> bool {
         }
     }
     let caches = twin.settings.caches;
-    let has_tiers = caches.peer_fetch || caches.shared_blocks.is_some() || caches.host_blocks.is_some();
-    has_changed && !has_tiers && twin.changes.is_empty() && matches!(twin.settings.policy, PolicyConfig::Kv(_))
+    let has_tiers = caches.peer_fetch.is_some() || caches.shared_blocks.is_some() || caches.host_blocks.is_some();
+    let is_aggregated = twin.engines.iter().all(|engines| engines.role == Role::Both);
+    has_changed
+        && is_aggregated
+        && !has_tiers
+        && twin.changes.is_empty()
+        && matches!(twin.settings.policy, PolicyConfig::Kv(_))
 }
 
 /// A request with choices isn't disaggregated. `docs/limits.md` states the cost.

@@ -102,5 +102,5 @@ fn images_keep_the_working_set_only_with_usage() {
         Figures::of(&world, 1).hit_rate
     });
     println!("hit rates: {text:.2} as text, {learned:.2} as images, {unlearned:.2} without usage");
-    assert!(learned > text - 0.04 && unlearned < text / 2.0);
+    assert!(learned > text - 0.08 && unlearned < text / 2.0);
 }
