@@ -36,13 +36,13 @@ def test_generated_files_name_each_engines_address_and_flag(tmp_path: Path) -> N
         command = [cairn_binary(), "config", *arguments, "--dir", folder]
         return subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS, check=True).stderr
 
-    summary = config("generate", "--peer-fetch", "127.0.0.2", "--engine", "http://127.0.0.1:8000,http://127.0.0.1:8001")
-    assert config_of(summary.splitlines()[-1]) == manual_config("", "127.0.0.2", 5710)
-    config("add-host", "127.0.0.3")
-    text = (folder / "hosts/127.0.0.3/agent.toml").read_text()
-    assert [engine["peer_address"] for engine in tomllib.loads(text)["engine"]] == ["127.0.0.3:5710", "127.0.0.3:5810"]
+    summary = config("generate", "--peer-fetch", "gpu-1", "--engine", "http://127.0.0.1:8000,http://127.0.0.1:8001")
+    assert config_of(summary.splitlines()[-1]) == manual_config("", "gpu-1", 5710)
+    config("add-host", "gpu-2")
+    text = (folder / "hosts/gpu-2/agent.toml").read_text()
+    assert [engine["peer_address"] for engine in tomllib.loads(text)["engine"]] == ["gpu-2:5710", "gpu-2:5810"]
     flags = [line.partition(": ")[2] for line in text.splitlines() if line.startswith("# Start the engine")]
-    assert [config_of(flag) for flag in flags] == [manual_config("", "127.0.0.3", port) for port in (5710, 5810)]
+    assert [config_of(flag) for flag in flags] == [manual_config("", "gpu-2", port) for port in (5710, 5810)]
 
 
 def test_up_names_the_flags_of_each_role(tmp_path: Path) -> None:

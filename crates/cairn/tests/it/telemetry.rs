@@ -1,6 +1,7 @@
 //! The telemetry of single roles: traces, access log lines, reports, and no secrets in any output.
 
 mod exports;
+mod peer_fetch;
 mod reports;
 mod sampling;
 mod secrets;

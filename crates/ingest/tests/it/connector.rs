@@ -1,7 +1,7 @@
 //! Blocks that KV connectors store outside of the GPU: chunks with hashes of their own, and removals that nobody reports.
 
 use cairn_blocks::{ChunkRule, Token};
-use cairn_ingest::{AuditOutcome, EngineEvent, Medium, RefusalReason, Stored};
+use cairn_ingest::{AuditOutcome, CacheTraits, EngineEvent, Medium, RefusalReason, Stored};
 use cairn_testkit::rig::{Options, Rig, batch, hashes, keys, offload, remove, remove_from, store, tokens};
 
 /// The event that LMCache's in-process connector sends for each chunk.
@@ -149,6 +149,36 @@ fn chunks_loaded_from_a_directory_precede_their_gpu_blocks() {
     rig.live(0, batch(4, vec![remove(&blocks)]));
     assert_eq!(rig.hit(&loaded), (0, 384));
     assert!(RefusalReason::ALL.into_iter().all(|reason| rig.refused(reason) == 0));
+}
+
+#[test]
+fn named_chunk_size_holds_from_the_first_chunk() {
+    for (before, after, expected) in [(64, 64, Some(64)), (0, 64, Some(64)), (0, 0, None), (128, 128, None)] {
+        let mut rig = Rig::with_defaults();
+        let named = |chunk_tokens| CacheTraits {
+            chunk_tokens,
+            ..CacheTraits::default()
+        };
+        let blocks = Vec::from_iter(100..108);
+        let on_gpu = Stored {
+            group: Some(0),
+            ..cairn_testkit::rig::stored(&blocks, None, &tokens(0, 128), 16)
+        };
+        let chunks = [103, 107].map(|last| Stored {
+            hashes: hashes(&[last]),
+            medium: Medium::Cpu,
+            group: Some(0),
+            ..Stored::default()
+        });
+        rig.members[0].source.set_traits(named(before));
+        rig.live(0, batch(0, vec![EngineEvent::Stored(on_gpu)]));
+        rig.live(0, batch(1, chunks.map(EngineEvent::Stored).into()));
+        rig.members[0].source.set_traits(named(after));
+        rig.live(0, batch(2, vec![remove(&blocks)]));
+        assert_eq!(rig.members[0].source.reuse().cpu_chunk, expected);
+        assert_eq!(rig.hit(&tokens(0, 128)), (0, expected.map_or(0, |_| 128)));
+        assert_eq!(rig.audit(0), AuditOutcome::Equal);
+    }
 }
 
 /// SGLang's `insert_host` announces the pages of a prefetch with their tokens, and `load_back` announces them again for the GPU.
