@@ -97,6 +97,17 @@ def test_advised_settings_are_valid_and_give_the_share(options: str, kind: str, 
     check_settings(plan)
 
 
+def test_peer_fetch_is_offered_for_a_given_tier() -> None:
+    line = f"{documents()} --advise --engines 4 --timing {FIXED_COSTS} {TARGETS} --capacity-tokens 9000 --cpu-tokens 30000"
+    kinds = {"peer_fetch", "split_with_peer_fetch"}
+    assert kinds < {choice["kind"] for choice in report(line)["plan"]["choices"]}
+    assert "Peer fetch assumes 7.5 GB/s" in cairn(f"replay {line} --peer-bandwidth 7.5")
+    plan = report(f"{line} --peer-fetch")["plan"]
+    assert not kinds & {choice["kind"] for choice in plan["choices"]}
+    assert "--peer-fetch" in plan["settings"]["steps"][-1]["text"] and "peer_address" in str(plan["settings"])
+    check_settings(plan)
+
+
 def test_settings_name_the_recorded_model_and_routers() -> None:
     recording(model='my "model"', policy={"name": "prefix", "prefix_length": 2_048}, capacity_tokens=500_000)
     plan = report(f"{documents()} --advise {TARGETS} --no-queue")["plan"]

@@ -25,6 +25,8 @@ THRESHOLDS = [0, 2_048, 4_096, 8_192, 16_384, 32_768, 65_536, 131_072]
 PD_STARTS, HOPELESS = 3, 0.05
 # A set-up that lacks less SLO attainment than this tries every policy, and finer thresholds.
 CLOSE = 0.015
+# A policy counts the blocks of peers as cached, or fetches them after its choice, as llm-d does.
+FETCH, FETCH_AFTER = " --peer-fetch", " --peer-fetch --fetch-after-routing"
 
 
 class Setup(NamedTuple):
@@ -35,20 +37,23 @@ class Setup(NamedTuple):
     prefill: int = 0
     # Requests with more uncached tokens are disaggregated. `kv` chooses by itself.
     threshold: int = 0
+    # Empty without peer fetch.
+    fetch: str = ""
 
     def options(self) -> str:
         fleet = f"--prefill {self.prefill} --decode {self.engines - self.prefill}" if self.prefill else f"--engines {self.engines}"
         split = f" --split {self.threshold}" if self.prefill and self.policy != "kv" else ""
-        return f"--policies {self.policy} --routers {self.routers} {fleet}{split}"
+        return f"--policies {self.policy} --routers {self.routers} {fleet}{split}{self.fetch}"
 
     @classmethod
     def parse(cls, options: str) -> "Setup":
-        words = options.split()
+        fetch = next(each for each in (FETCH_AFTER, FETCH, "") if options.endswith(each))
+        words = options.removesuffix(fetch).split()
         values = dict(zip(words[::2], words[1::2], strict=True))
         routers, engines, prefill, decode, split = (
             int(values.get(f"--{name}", 0)) for name in ("routers", "engines", "prefill", "decode", "split")
         )
-        return cls(values["--policies"], routers, engines + prefill + decode, prefill, split)
+        return cls(values["--policies"], routers, engines + prefill + decode, prefill, split, fetch)
 
     def resized(self, engines: int) -> "Setup":
         prefill = max(1, round(engines * self.prefill / self.engines)) if self.prefill else 0
@@ -103,6 +108,8 @@ def small_changes(judge: Judge, setup: Setup) -> Iterator[Setup]:
             yield from (scaled(each, setup.prefill) for each in (1 / factor, factor))
     yield from ratios(judge, setup)
     yield setup._replace(routers=3 - setup.routers)
+    if setup.fetch:
+        yield setup._replace(fetch=FETCH if setup.fetch == FETCH_AFTER else FETCH_AFTER)
     if is_close:
         yield from (scaled(3 / 4 if other.prefill > setup.prefill else 4 / 3, other.prefill) for other in ratios(judge, setup))
         yield from (setup._replace(policy=policy) for policy in POLICIES)
@@ -119,12 +126,12 @@ def cairn_setups(judge: Judge, seed: Setup) -> Iterator[Setup]:
 def rival_setups(judge: Judge, seed: Setup) -> Iterator[Setup]:
     """Races every policy on aggregated engines, and every threshold at its best ratio. Then climbs from the best of both kinds."""
     yield seed
-    aggregated = best_of(judge, (Setup(policy, 1, seed.engines) for policy in POLICIES + HASHING_POLICIES))
+    aggregated = best_of(judge, (Setup(policy, 1, seed.engines, fetch=seed.fetch) for policy in POLICIES + HASHING_POLICIES))
     yield aggregated
     # The higher the threshold, the fewer prefill engines are best. So each ratio begins at the one before.
     ridge, prefill = [], seed.engines * 2 // 3
     for threshold in THRESHOLDS if prefill else []:
-        ridge.append(climb(judge, Setup("lmetric", 1, seed.engines, prefill, threshold), ratios))
+        ridge.append(climb(judge, Setup("lmetric", 1, seed.engines, prefill, threshold, seed.fetch), ratios))
         prefill = ridge[-1].prefill
         yield ridge[-1]
     starts = sorted(dict.fromkeys([seed, aggregated, *sorted(ridge, key=judge)[-PD_STARTS:]]), key=judge, reverse=True)

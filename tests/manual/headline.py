@@ -19,7 +19,7 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 from pathlib import Path
 from typing import NamedTuple
 
-from fleet_search import ENOUGH, LEADING_POLICIES, Score, Setup, cairn_setups, rival_setups, smallest, smallest_balanced
+from fleet_search import ENOUGH, FETCH, FETCH_AFTER, LEADING_POLICIES, Score, Setup, cairn_setups, rival_setups, smallest, smallest_balanced
 from headline_chart import Counts, chart
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -53,6 +53,8 @@ class Load(NamedTuple):
     copies: int
     tpot_ms: int
     options: str
+    # Where the searches begin if the manual lacks the row. As in production, Cairn has two routers.
+    guesses: tuple[Setup, Setup] = Setup("kv", 2, 12), Setup(LEADING_POLICIES[0], 1, 12)
 
     def first_cells(self) -> str:
         return f"| {self.label} | {self.tpot_ms} ms |"
@@ -61,14 +63,14 @@ class Load(NamedTuple):
 CHAT, AGENTS = Trace("mooncake_conversation.jsonl", 3_000), Trace("claudecode_60min_b512.jsonl", 1)
 QWEN, LLAMA = "--timing qwen3-32b-bf16-2xh100", "--timing llama-70b-fp8-4xh100"
 TIER = f"{LLAMA} --cpu-tokens 4000000"
+FETCHING = Setup("kv", 2, 11, 3, fetch=FETCH), Setup("lmetric", 2, 12, 6, 768, FETCH_AFTER)
 LOADS = {
     "chat": Load("chat, Qwen3-32B", CHAT, 2, 50, QWEN),
     "agents": Load("coding agents, Llama-70B", AGENTS, 5, 50, LLAMA),
     "agents-tier-tight": Load("coding agents, Llama-70B with a CPU tier", AGENTS, 5, 25, TIER),
     "agents-tier": Load("coding agents, Llama-70B with a CPU tier", AGENTS, 5, 50, TIER),
+    "agents-peers": Load("coding agents, Llama-70B with peer fetch", AGENTS, 5, 25, TIER, FETCHING),
 }
-# Where the searches begin if the manual lacks the row. As in production, Cairn has two routers.
-GUESSES = [Setup("kv", 2, 12), Setup(LEADING_POLICIES[0], 1, 12)]
 
 
 class Result(NamedTuple):
@@ -169,7 +171,8 @@ def score(results: list[Result]) -> Score:
 def measure(replays: Replays, manual: str) -> tuple[Need, Need, str]:
     """The needs of Cairn and of the best rival, and the engines behind a plain balancer."""
     needs = []
-    for space, guess in zip([cairn_setups, rival_setups], setups_in(rows_of(replays.load, manual, SETUPS_HEAD)) or GUESSES, strict=True):
+    guesses = setups_in(rows_of(replays.load, manual, SETUPS_HEAD)) or replays.load.guesses
+    for space, guess in zip([cairn_setups, rival_setups], guesses, strict=True):
         best, fewer = smallest(replays.judge, space, guess)
         needs.append(Need(best, replays.results(best), replays.results(fewer)[-1] if fewer else None))
     balanced = smallest_balanced(replays.judge, BALANCED_MAX * needs[0].setup.engines)

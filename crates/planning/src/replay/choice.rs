@@ -33,7 +33,22 @@ pub enum Kind {
     Unsplit,
     CpuTier,
     SharedStore,
+    /// The engines fetch from each other's CPU tiers.
+    PeerFetch,
     Split,
+    SplitWithPeerFetch,
+}
+
+impl Kind {
+    /// Whether the search also finds the number of prefill engines.
+    pub fn finds_split(self) -> bool {
+        matches!(self, Self::Split | Self::SplitWithPeerFetch)
+    }
+
+    /// Whether the choice turns peer fetch on.
+    pub fn adds_peer_fetch(self) -> bool {
+        matches!(self, Self::PeerFetch | Self::SplitWithPeerFetch)
+    }
 }
 
 impl Choice {

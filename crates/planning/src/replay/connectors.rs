@@ -25,9 +25,15 @@ pub enum Connector {
     Consumer,
     /// The engine's own CPU tier, with its size in bytes per data-parallel rank.
     Offloading(u64),
+    /// The same, with peer fetch.
+    Peers(u64),
     /// Directories, which the engine reads and writes through a buffer in CPU memory.
     Directories(Directories),
 }
+
+/// Where an engine's `p2p` tier listens. The user replaces the host.
+pub const PEER_HOST: &str = "ENGINE-IP";
+pub const PEER_PORT: u16 = 5_710;
 
 /// The directories of an engine.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -38,6 +44,7 @@ pub struct Directories {
     pub of_pool: bool,
     /// A decode engine only writes, because it would load the files before each transfer.
     is_decode: bool,
+    has_peers: bool,
 }
 
 impl Directories {
@@ -54,12 +61,21 @@ impl Directories {
             ""
         };
         let tier = |path| format!(r#"{{"type":"fs","root_dir":"{path}/POOL/{REVISION}"{access}}}"#);
-        let tiers = Vec::from_iter(self.paths().map(tier)).join(",");
+        let tiers = self.has_peers.then(peer_tier).into_iter().chain(self.paths().map(tier));
         let buffer = format!(r#""cpu_bytes_to_use":{},"blocks_per_chunk":16"#, self.buffer_bytes);
-        format!(
-            "\"spec_name\":\"TieringOffloadingSpec\",{buffer},\"offload_prompt_only\":false,\n  \"secondary_tiers\":[{tiers}]"
-        )
+        tiering(&buffer, &Vec::from_iter(tiers).join(","))
     }
+}
+
+fn peer_tier() -> String {
+    format!(r#"{{"type":"p2p","host":"{PEER_HOST}","port":{PEER_PORT}}}"#)
+}
+
+/// The members that put secondary `tiers` behind a `buffer` in CPU memory.
+fn tiering(buffer: &str, tiers: &str) -> String {
+    format!(
+        "\"spec_name\":\"TieringOffloadingSpec\",{buffer},\"offload_prompt_only\":false,\n  \"secondary_tiers\":[{tiers}]"
+    )
 }
 
 impl Connector {
@@ -70,9 +86,11 @@ impl Connector {
             of_host: options.cpu_tokens > 0 && own_bytes.is_none(),
             of_pool: options.shared_tokens > 0,
             is_decode: false,
+            has_peers: options.peer_fetch,
         };
         match directories.paths().next() {
             Some(_) => Some(Self::Directories(directories)),
+            None if options.peer_fetch => own_bytes.map(Self::Peers),
             None => own_bytes.map(Self::Offloading),
         }
     }
@@ -84,7 +102,7 @@ impl Connector {
                 is_decode: true,
                 ..directories
             }),
-            Self::Producer | Self::Consumer | Self::Offloading(_) => self,
+            Self::Producer | Self::Consumer | Self::Offloading(_) | Self::Peers(_) => self,
         }
     }
 
@@ -95,6 +113,10 @@ impl Connector {
             Self::Consumer => object("NixlConnector", "kv_consumer", policy, None),
             Self::Offloading(bytes) => {
                 let extra = format!(r#""cpu_bytes_to_use":{bytes}"#);
+                object("OffloadingConnector", "kv_both", policy, Some(&extra))
+            }
+            Self::Peers(bytes) => {
+                let extra = tiering(&format!(r#""cpu_bytes_to_use":{bytes}"#), &peer_tier());
                 object("OffloadingConnector", "kv_both", policy, Some(&extra))
             }
             Self::Directories(directories) => {

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 pub use self::saving::Saving;
 use super::assumptions::Assumptions;
-use super::choice::{Choice, Kind};
+use super::choice::Choice;
 use super::cost::Costs;
 use super::document::Part;
 use super::point::{Point, WAIT_PER_SLO_MAX};
@@ -69,9 +69,14 @@ impl Need {
 
     /// The choice in words, with the P/D split.
     pub fn name(&self) -> String {
-        match self.found().filter(|_| self.choice.kind == Kind::Split) {
+        match self.found().filter(|_| self.choice.kind.finds_split()) {
             Some(point) => format!(
-                "kv with a P/D split into {} prefill and {} decode",
+                "kv with {}a P/D split into {} prefill and {} decode",
+                if self.choice.kind.adds_peer_fetch() {
+                    "peer fetch and "
+                } else {
+                    ""
+                },
                 point.prefill,
                 point.engines - point.prefill
             ),

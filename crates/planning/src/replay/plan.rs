@@ -142,7 +142,7 @@ impl Plan {
         sentences.extend(best.cost(costs).map(|cost| format!("That is {cost}.")));
         let kept_split = best
             .found()
-            .filter(|point| point.prefill > 0 && best.choice.kind != Kind::Split);
+            .filter(|point| point.prefill > 0 && !best.choice.kind.finds_split());
         sentences.extend(kept_split.map(|point| {
             format!(
                 "It keeps the split, with {} for prefill.",
@@ -211,6 +211,13 @@ impl Plan {
             parts.push(Part::Text(
                 "A tier or store has the smallest size that saves as many engines as the largest.".into(),
             ));
+        }
+        if self.needs.iter().any(|need| need.choice.kind.adds_peer_fetch()) {
+            let gb_per_s = assumptions.kv_bytes_per_token as f64 / options.peer_token_s / 1e9;
+            parts.push(Part::Text(format!(
+                "Peer fetch assumes {} GB/s between the engines' CPU tiers. Set --peer-bandwidth.",
+                (gb_per_s * 100.0).round() / 100.0
+            )));
         }
         parts.push(Part::Text(
             "A fleet whose queue keeps growing counts as too small. No number includes spare engines for failures."

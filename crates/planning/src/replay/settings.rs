@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::assumptions::Assumptions;
 use super::choice::{Choice, Kind};
-use super::connectors::{Connector, HOST_DIRECTORY, POOL_DIRECTORY, REVISION, flags};
+use super::connectors::{Connector, HOST_DIRECTORY, PEER_HOST, PEER_PORT, POOL_DIRECTORY, REVISION, flags};
 use super::document::Part;
 use super::need::Need;
 use super::point::Point;
@@ -81,13 +81,16 @@ impl Settings {
             _ => None,
         };
         let revision = has_directory.then(|| format!("\nrevision = \"{REVISION}\""));
+        let has_peers = choice.options.peer_fetch && tier.is_some();
+        let peer_address = has_peers.then(|| format!("\npeer_address = \"{PEER_HOST}:{PEER_PORT}\""));
         let engine = format!(
-            "[[engine]]\nurl = \"http://127.0.0.1:8000\"{}{}{}",
+            "[[engine]]\nurl = \"http://127.0.0.1:8000\"{}{}{}{}",
+            peer_address.unwrap_or_default(),
             revision.unwrap_or_default(),
             lockstep.unwrap_or_default(),
             stages.as_deref().unwrap_or_default()
         );
-        if (is_group || stages.is_some() || added.is_some()) && point.prefill == 0 {
+        if (is_group || stages.is_some() || added.is_some() || has_peers) && point.prefill == 0 {
             steps.push(step("agent", agents(point.engines), &engine));
         }
         steps.extend(choice.options.prefill_hold.then(|| vllm("--enable-prefill-hold")));
@@ -99,7 +102,10 @@ impl Settings {
             steps.push(step("agent", place, format!("{engine}\nrole = \"both\"")));
         }
         steps.extend(added.map(|path| directory(path, gib)));
-        let changes_connectors = matches!(choice.kind, Kind::CpuTier | Kind::SharedStore | Kind::Unsplit);
+        let changes_connectors = matches!(
+            choice.kind,
+            Kind::CpuTier | Kind::SharedStore | Kind::Unsplit | Kind::PeerFetch
+        );
         if point.prefill > 0 {
             steps.extend(roles(point, &engine, tier));
         } else if changes_connectors {
@@ -207,7 +213,10 @@ fn connectors(kind: &str, all: &[Connector]) -> Step {
     } else {
         ""
     };
-    step("vllm", place + pool, flags)
+    let host = flags
+        .contains(PEER_HOST)
+        .then(|| format!(". Replace {PEER_HOST} by the engine's address, here and for its agent"));
+    step("vllm", place + pool + &host.unwrap_or_default(), flags)
 }
 
 /// The options of `cairn up` that take the place of the routers' and agents' configuration.
@@ -218,6 +227,8 @@ fn up(choice: &Choice, point: &Point, directory: Option<&str>) -> Step {
         options.routers.min(UP_ROUTERS_MAX)
     );
     text.extend((options.ranks() > 1).then(|| format!(" --lockstep {}", options.lockstep_known)));
+    let has_tier = options.cpu_tokens > 0 || options.shared_tokens > 0;
+    text.extend((options.peer_fetch && has_tier).then_some(" --peer-fetch"));
     let gib = choice.gib.unwrap_or_default();
     text.extend(directory.map(|path| format!(" --tier-gib {gib} --tier-dir {path} --revision {REVISION}")));
     for at in 0..point.engines {
@@ -287,7 +298,12 @@ fn vllm(flags: impl Into<String>) -> Step {
 }
 
 /// The user's own command, with the options of the choice in place of `--advise`.
-fn replay(Choice { policy, options, .. }: &Choice, point: &Point) -> String {
+fn replay(
+    Choice {
+        policy, options, kind, ..
+    }: &Choice,
+    point: &Point,
+) -> String {
     let time = |time: Option<Micros>| time.map(|time| format!("{}ms", time.0 as f64 / 1e3));
     let any = |count: u64| (count > 0).then(|| count.to_string());
     let has_roles = point.prefill > 0 || options.kinds.is_split();
@@ -328,6 +344,7 @@ fn replay(Choice { policy, options, .. }: &Choice, point: &Point) -> String {
             .iter()
             .filter_map(|(name, value)| Some(format!("{name} {}", quoted(value.as_ref()?)))),
     );
+    words.extend(kind.adds_peer_fetch().then(|| "--peer-fetch".into()));
     words.extend(options.kinds.is_recorded().then(|| "--no-recorded-settings".into()));
     words.join(" ") + " --no-sizing"
 }

@@ -171,7 +171,7 @@ impl<'a> Search<'a> {
     /// The result for the given number of `engines`. A split has the first number of prefill engines that is enough, or
     /// else the best number.
     fn point(&mut self, engines: u32, wants_best: bool) -> anyhow::Result<Point> {
-        if self.choice.kind != Kind::Split {
+        if !self.choice.kind.finds_split() {
             return self.worst(self.deciding.clone(), engines, self.choice.fleet(engines).prefill);
         }
         let (mut tried, mut best) = (BTreeMap::new(), None::<Point>);
@@ -238,11 +238,7 @@ impl<'a> Search<'a> {
 
     fn limits(&self) -> RangeInclusive<u32> {
         let (options, usual) = (&self.choice.options, Options::default().engines);
-        let prefill = self
-            .choice
-            .fleet(2)
-            .prefill
-            .max((self.choice.kind == Kind::Split).into());
+        let prefill = self.choice.fleet(2).prefill.max(self.choice.kind.finds_split().into());
         let most = match self.samples[0].period {
             None => options.engines.max(usual) * GROWTH_MAX,
             Some(_) => (options.engines.max(self.busy_engines()) * STRETCH_GROWTH_MAX).max(usual * GROWTH_MAX),

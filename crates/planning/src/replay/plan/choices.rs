@@ -53,14 +53,16 @@ pub enum Addition {
     Cache(Cache, Vec<u64>),
     Split,
     Unsplit,
+    PeerFetch,
+    SplitWithPeerFetch,
 }
 
 impl Addition {
     pub fn runs(&self) -> u64 {
         match self {
             Self::Cache(..) => CACHE_RUNS,
-            Self::Split => sizing::SPLIT_RUNS,
-            Self::Unsplit => sizing::RUNS,
+            Self::Split | Self::SplitWithPeerFetch => sizing::SPLIT_RUNS,
+            Self::Unsplit | Self::PeerFetch => sizing::RUNS,
         }
     }
 
@@ -79,7 +81,13 @@ impl Addition {
                 (choice.kind, choice.name) = (Kind::Unsplit, "kv on aggregated engines".into());
                 choice.options.prefill = 0;
             }
+            Self::PeerFetch => (choice.kind, choice.name) = (Kind::PeerFetch, "kv with peer fetch".into()),
+            Self::SplitWithPeerFetch => {
+                choice.kind = Kind::SplitWithPeerFetch;
+                choice.name = "kv with peer fetch and the best P/D split".into();
+            }
         }
+        choice.options.peer_fetch |= choice.kind.adds_peer_fetch();
         vec![choice]
     }
 }
@@ -96,6 +104,10 @@ pub fn additions(
         additions.push(Addition::Split);
     } else {
         gaps.push("P/D disaggregation may need fewer GPUs. This engine model or scenario can't simulate it.".into());
+    }
+    if options.has_own_tier() && !options.peer_fetch && assumptions.knows_prefixes {
+        additions.extend(can_split(options).then_some(Addition::SplitWithPeerFetch));
+        additions.push(Addition::PeerFetch);
     }
     additions.extend((options.prefill > 0).then_some(Addition::Unsplit));
     for (cache, name) in [(Cache::CpuTier, "CPU tier"), (Cache::SharedStore, "store")] {
