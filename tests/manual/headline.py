@@ -63,7 +63,7 @@ class Load(NamedTuple):
 CHAT, AGENTS = Trace("mooncake_conversation.jsonl", 3_000), Trace("claudecode_60min_b512.jsonl", 1)
 QWEN, LLAMA = "--timing qwen3-32b-bf16-2xh100", "--timing llama-70b-fp8-4xh100"
 TIER = f"{LLAMA} --cpu-tokens 4000000"
-FETCHING = Setup("kv", 2, 11, 3, fetch=FETCH), Setup("lmetric", 2, 12, 6, 768, FETCH_AFTER)
+FETCHING = Setup("kv", 2, 11, 3, fetch=FETCH), Setup("lmetric", 2, 12, 7, 0, FETCH_AFTER)
 LOADS = {
     "chat": Load("chat, Qwen3-32B", CHAT, 2, 50, QWEN),
     "agents": Load("coding agents, Llama-70B", AGENTS, 5, 50, LLAMA),
