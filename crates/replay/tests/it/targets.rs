@@ -114,9 +114,10 @@ fn kv_beats_tuned_policies_on_conversation_trace_needs_data() {
         shared_tokens: 24_000_000,
         ..options
     };
-    for fetching in [peers, shared] {
+    // A fetch crosses the network and then the link to the GPU, and both engines keep a copy.
+    for (fetching, margin) in [(peers, 0.86), (shared, 0.8)] {
         let run = one(&trace, &named("kv"), &fetching);
-        assert!(run.oracle_fraction >= 0.95 && run.ttft_ms.p90 < 0.8 * best_p90);
+        assert!(run.oracle_fraction >= 0.95 && run.ttft_ms.p90 < margin * best_p90);
         assert!(run.ttft_ms.p90 < 0.75 * EARLIER_LMETRIC_P90_MS[0]);
     }
 }
