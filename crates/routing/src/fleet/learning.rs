@@ -22,8 +22,9 @@ const PROMPTS_BEFORE_LOADS: u32 = 4;
 const CLOCK_NOISE_US: f64 = 2_000.0;
 /// Longest stall of a DP group by other routers' short prompts, which can end before this router gets a frame.
 const UNSEEN_PAUSE_US: f64 = 300_000.0;
-/// A group's meter only estimates in which step a prefill ran. Streams with fewer steps would make prefills seem several times cheaper.
-const GROUP_STEPS_MIN: f64 = 4.0;
+/// The router only estimates in which step a prefill ran: the outputs of one step arrive in any order. Near a prefill, streams with
+/// fewer steps would make prefills seem several times cheaper, or steps many times slower.
+const STEPS_MIN: f64 = 4.0;
 /// A running request counts as evidence of a slow worker after this multiple of the estimated time.
 pub(crate) const OVERDUE_FACTOR: f64 = 3.0;
 
@@ -65,10 +66,11 @@ fn response_sample(progressed: &Progressed, output: u32, speeds: &Speeds) -> Opt
         span,
         demand,
         ahead_work,
-        head,
+        head: (head_age, Work(head_work)),
     } = *progressed;
     let later_steps = f64::from(output.saturating_sub(1));
-    if ahead_work.is_none() && span.expert_tokens > 0.0 && later_steps < GROUP_STEPS_MIN {
+    let is_near_prefill = span.prefill_tokens > 0.0 || span.expert_tokens > 0.0 || head_work > 0;
+    if ahead_work.is_none() && is_near_prefill && later_steps < STEPS_MIN {
         return None;
     }
     let (trips, own_work, first_work) = match ahead_work {
@@ -99,7 +101,6 @@ fn response_sample(progressed: &Progressed, output: u32, speeds: &Speeds) -> Opt
     let mut sample = sample_of(&span, trips, steps, work * share - own_work, speeds);
     sample.amounts.awaited_tokens = first_tokens;
     // The span lacks the prompt that is being computed.
-    let (head_age, Work(head_work)) = head;
     sample.doubt_us += head_age.0.min(speeds.prefill_us(head_work)).min(span.took.0) as f64;
     (steps > 0.0).then_some(sample)
 }
