@@ -28,6 +28,8 @@ pub struct Engine {
     pub serves_only_clients: bool,
     /// Whether responses lack the count of output tokens.
     pub omits_usage: bool,
+    /// The share of the responses that report no hit, whatever was cached. With `None`, responses lack the count of cached tokens.
+    pub false_misses: Option<f64>,
     /// An HTTP error status, and the share of all requests that fail with that status.
     pub errors: Option<(u16, f64)>,
     /// The immediate result of every new request, such as a refused connection or an empty response.
@@ -95,6 +97,7 @@ impl Engine {
             is_frozen: false,
             serves_only_clients: false,
             omits_usage: false,
+            false_misses: Some(0.0),
             errors: None,
             fixed_answer: None,
             calls: BTreeSet::new(),
@@ -136,8 +139,23 @@ impl Engine {
             return self.fixed_answer;
         }
         let (status, share) = self.errors.or(of_request)?;
+        self.draws(share).then(|| Observed::with_status(status))
+    }
+
+    /// The cached tokens in the usage of a response with this hit.
+    pub(crate) fn reported_hit(&mut self, cached_tokens: u32) -> Option<u32> {
+        let share = self.false_misses?;
+        Some(if share > 0.0 && self.draws(share) {
+            0
+        } else {
+            cached_tokens
+        })
+    }
+
+    /// Whether an event with this probability happens.
+    fn draws(&mut self, share: f64) -> bool {
         self.random = mix(self.random);
-        (((self.random >> 11) as f64) < share * (1u64 << 53) as f64).then(|| Observed::with_status(status))
+        ((self.random >> 11) as f64) < share * (1u64 << 53) as f64
     }
 
     pub(crate) fn shows_metrics(&self) -> bool {

@@ -709,7 +709,7 @@ pub struct Turn {
     /// with has_ended: the next turn has arrived, and waits in a queue
     #[prost(bool, tag = "11")]
     pub has_returned: bool,
-    /// of the previous prompt, which no worker has cached; absent: unknown
+    /// of the previous prompt, which no worker has cached; absent: unknown. With has_ended: evicted after the dispatch
     #[prost(uint32, optional, tag = "12")]
     pub lost_tokens: ::core::option::Option<u32>,
     /// it was sent without room in the working set

@@ -9,6 +9,7 @@ pub(crate) mod no_hit;
 pub(crate) mod overlay;
 pub(crate) mod prediction_error;
 pub(crate) mod recency;
+pub(crate) mod reported_misses;
 
 use crate::Slot;
 use conversations::Conversations;

@@ -25,6 +25,7 @@ use crate::cache::contradictions::Contradictions;
 use crate::cache::conversations::Prompt;
 use crate::cache::prediction_error::PredictionError;
 use crate::cache::recency::Recency;
+use crate::cache::reported_misses::ReportedMisses;
 use crate::health::circuit_breaker::CircuitBreaker;
 use crate::health::progress::Progress;
 use crate::health::suspicion::Suspicion;
@@ -63,6 +64,7 @@ pub(crate) struct WorkerState {
     pub(crate) contradictions: Contradictions,
     /// `None` until the worker has served a prompt with media, and while the size of its cache is unknown.
     pub(crate) recency: Option<Box<Recency>>,
+    pub(crate) reported_misses: ReportedMisses,
     pub(crate) recent_work: Recent,
     /// Number of recent prefills.
     pub(crate) recent_prefills: Recent,
@@ -122,6 +124,7 @@ impl WorkerState {
             prediction_error: PredictionError::default(),
             contradictions: Contradictions::default(),
             recency: None,
+            reported_misses: ReportedMisses::default(),
             recent_work: Recent::default(),
             recent_prefills: Recent::default(),
             last_chosen: None,

@@ -217,7 +217,7 @@ impl World {
             self.routers[call.router].on_response(self.now, id, counted);
         }
         let done = AttemptResult::Done {
-            cached_tokens: Some(cached_tokens),
+            cached_tokens: self.engines[call.prefill_engine].reported_hit(cached_tokens),
         };
         let ended = AttemptReport {
             output_tokens: Some(call.generated + call.siblings.generated)

@@ -50,7 +50,8 @@ pub struct Turn {
     pub prefill_us: u64,
     /// The part of that time which computes the previous prompt again.
     pub lost_us: u64,
-    /// Tokens of the previous prompt that no worker has cached; `None` if that is unknown.
+    /// Tokens of the previous prompt that no worker has cached; `None` if that is unknown. At the end of a response, the tokens that
+    /// the engine has evicted after the dispatch.
     pub lost_tokens: Option<u32>,
     /// Time that the request waited in the queue.
     pub waited: Micros,
@@ -103,6 +104,10 @@ pub(crate) struct Prompt {
     /// Unshared tokens added since the previous turn; `None` for a first turn.
     pub(crate) added_tokens: Option<u32>,
     pub(crate) earlier_turns: u16,
+    /// When the response of the previous turn ended.
+    pub(crate) previous_ended: Option<Micros>,
+    /// Tokens of the prefix that the engine evicted after the dispatch, and so computed again.
+    pub(crate) lost_tokens: u32,
     pub(crate) is_background: bool,
 }
 
@@ -120,6 +125,8 @@ impl Prompt {
             is_continued: false,
             added_tokens: None,
             earlier_turns: 0,
+            previous_ended: None,
+            lost_tokens: 0,
             is_background: false,
         }
     }
@@ -194,6 +201,7 @@ impl Conversations {
             own_tokens: turn.own_tokens,
             added_tokens: previous.map(|previous| turn.own_tokens.saturating_sub(previous.own_tokens)),
             earlier_turns: previous.map_or(0, |previous| previous.earlier_turns.saturating_add(1)),
+            previous_ended: previous.and_then(|previous| previous.ended),
             is_background: turn.is_background,
             ..Prompt::first(turn.mark, turn.worker, turn.tokens, now)
         };
@@ -230,6 +238,13 @@ impl Conversations {
             self.prompts.insert(turn.mark, *after);
         }
         Some(prompts)
+    }
+
+    /// Records that a turn has lost `tokens` in the engine. Returns the turn's prompt.
+    pub(crate) fn note_loss(&mut self, mark: BlockKey, tokens: u32) -> Option<Prompt> {
+        let prompt = self.prompts.get_mut(&mark)?;
+        prompt.lost_tokens = tokens;
+        Some(*prompt)
     }
 
     /// All remembered prompts, in any order.

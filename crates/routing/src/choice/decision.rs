@@ -80,12 +80,14 @@ impl Decision {
     }
 
     /// Whether the request has to pass the gate. A running conversation is exempt, unless the caches are overrun and
-    /// its prefix is lost. Recomputing that prefix would evict the next conversation, until all miss the cache.
+    /// its prefix is lost. Recomputing that prefix would evict the next conversation, until all miss the cache. A loss of the
+    /// previous turn in the engine counts too, because this turn would wait there for as long.
     pub(crate) fn has_to_pass(&self, gate: &Gate, request: &RequestFacts<'_>) -> bool {
         match self.rated.conversation {
             // A first turn that another request has continued is a shared prefix.
             Some(previous) if previous.earlier_turns > 0 || !previous.is_continued => {
-                gate.is_overrun() && previous.tokens.saturating_sub(self.most_reused(request)) > previous.own_tokens / 4
+                let missing = || previous.tokens.saturating_sub(self.most_reused(request));
+                gate.is_overrun() && missing().max(previous.lost_tokens) > previous.own_tokens / 4
             }
             Some(_) | None => !request.keys.is_empty() && gate.concerns(self.terms.new_tokens),
         }

@@ -327,6 +327,7 @@ impl Routing {
         if let Some(turn) = ticket.turn {
             let ended = Turn {
                 tokens: ticket.resized_tokens,
+                lost_tokens: self.lost_in_engine(&turn, &ticket, ending),
                 ..Turn::later(turn.mark, turn.worker, Phase::Ended)
             };
             self.report_turn(now, ended);

@@ -6,6 +6,7 @@ use super::ticket::{Awaited, Ticket};
 use super::token_count::TokenCount;
 use super::{CONFIRMATION_TTL, Routing};
 use crate::cache::overlay::OverlayId;
+use crate::cache::reported_misses::ExpectedHit;
 use crate::choice::cost::sum;
 use crate::load::adapter_slots::Adapter;
 use crate::load::ledger::{RequestLoad, ReservationId};
@@ -314,6 +315,7 @@ impl Routing {
                 && !prefix.is_unindexed
                 && !self.awaits_events(now, sending.prefill, choice, request),
             may_miss: is_guess || (inputs.capacity_tokens > 0 && used_tokens > inputs.capacity_tokens / 2),
+            expected_hit: expected_hit(choice, inputs),
             first_token: None,
             is_streamed: request.streamed,
             max_output: request.max_output,
@@ -346,6 +348,17 @@ impl Routing {
         choice.speculative_tokens > choice.predicted.tokens()
             && !request.keys.get(blocks.wrapping_sub(1)).is_some_and(is_overdue)
     }
+}
+
+/// The hit of a later turn on the worker with these `inputs`; `None` if the worker has nothing of the conversation's own tokens.
+fn expected_hit(decision: &Decision, inputs: &Inputs) -> Option<ExpectedHit> {
+    let previous = decision.rated.conversation?;
+    let tokens = decision.predicted.tokens().max(decision.speculative_tokens);
+    let is_cached = previous.ended.is_some() && tokens > previous.tokens.saturating_sub(previous.own_tokens);
+    is_cached.then_some(ExpectedHit {
+        tokens,
+        waits: inputs.waiting > 0,
+    })
 }
 
 /// Tokens that the decode worker of a disaggregated request hasn't cached; 0 if the request isn't disaggregated.

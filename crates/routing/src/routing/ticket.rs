@@ -4,6 +4,7 @@ use cairn_index::WorkerId;
 
 use super::token_count::{Shown, TokenCount};
 use crate::cache::overlay::OverlayId;
+use crate::cache::reported_misses::ExpectedHit;
 use crate::fleet::{OVERDUE_FACTOR, classes::ClassShare, paths::TransferStart};
 use crate::health::outcome::{Initiator, Outcome};
 use crate::load::adapter_slots::Adapter;
@@ -40,6 +41,8 @@ pub struct Ticket {
     pub(super) tests_index: bool,
     /// Whether a miss would say nothing about later predictions, for example because requests take most of the worker's KV memory.
     pub(super) may_miss: bool,
+    /// `None` unless the request is a later turn whose prefix should be cached.
+    pub(super) expected_hit: Option<ExpectedHit>,
     /// When the first token was seen.
     pub(crate) first_token: Option<Micros>,
     pub(super) is_streamed: bool,

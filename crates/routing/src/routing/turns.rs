@@ -7,7 +7,15 @@ use super::{Routing, Ticket};
 use crate::cache::conversations::{Phase, Prompt, Turn, mark_of, marked_tokens};
 use crate::choice::risk::RequestSlos;
 use crate::queue::pool::Dispatch;
-use crate::{Decision, DrainProgress, HandOver, KeySource, Micros, Plan, RequestFacts, ReuseByWorker, ViewState};
+use crate::{
+    AttemptResult, Decision, DrainProgress, HandOver, KeySource, Micros, Plan, RequestFacts, ReuseByWorker, ViewState,
+};
+
+/// Whether a prompt of this length has lost a part of its prefix. Up to the end of the previous prompt, a few blocks are always
+/// computed again.
+fn is_loss(missing_tokens: u32, prompt_tokens: u32) -> bool {
+    missing_tokens > prompt_tokens / 16
+}
 
 impl Routing {
     /// Records that a request is sent. Returns the turn, if the prompt is long enough to be recognised.
@@ -34,8 +42,7 @@ impl Routing {
         let lost = previous
             .filter(|previous| reused.max(request.kept_tokens) < kept_end(previous))
             .map_or(0, |previous| previous.tokens.min(tokens).saturating_sub(reused));
-        // Up to the end of the previous prompt, a few blocks are always computed again.
-        let lost = if lost > tokens / 16 { lost } else { 0 };
+        let lost = if is_loss(lost, tokens) { lost } else { 0 };
         if choice.is_copy {
             return None;
         }
@@ -63,6 +70,28 @@ impl Routing {
         Some(turn)
     }
 
+    /// The tokens that the engine has evicted after the dispatch of a `turn`, according to the usage. A smaller hit than predicted can
+    /// have other causes, so it counts only if the worker's other turns rule them out, or if the caches were too small in any case.
+    pub(super) fn lost_in_engine(&mut self, turn: &Turn, ticket: &Ticket, ending: AttemptResult) -> Option<u32> {
+        let AttemptResult::Done { cached_tokens } = ending else {
+            return None;
+        };
+        let expected = ticket.expected_hit?;
+        let missing = expected.tokens.saturating_sub(cached_tokens?);
+        let is_miss = is_loss(missing, turn.tokens);
+        let state = self.fleet.by_id_mut(turn.worker)?;
+        if ticket.sent < state.cached_since {
+            return None;
+        }
+        let is_evicted = state.reported_misses.observe(expected, is_miss);
+        if !is_miss {
+            return None;
+        }
+        let prompt = self.caches.conversations.find(&[turn.mark])?;
+        let gate = self.fleet.gate_of(turn.worker, turn.is_background)?;
+        (is_evicted || gate.expects_loss(&prompt)).then_some(missing)
+    }
+
     /// Applies an event of this router, and queues the event for the next frame.
     pub(super) fn report_turn(&mut self, now: Micros, turn: Turn) {
         self.apply_turn(now, &turn);
@@ -83,6 +112,12 @@ impl Routing {
             return;
         }
         if turn.phase != Phase::Started {
+            if let Some(lost) = turn.lost_tokens
+                && let Some(prompt) = self.caches.conversations.note_loss(turn.mark, lost)
+                && let Some(gate) = self.fleet.gate_of(turn.worker, prompt.is_background)
+            {
+                gate.on_loss(&prompt);
+            }
             let changed = self.caches.conversations.apply_later(now, turn);
             if let Some([before, after]) = &changed
                 && before.ended.is_none()

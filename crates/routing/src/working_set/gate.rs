@@ -73,8 +73,7 @@ impl Gate {
                 if let Some((ended, lost)) = previous.ended.zip(turn.lost_tokens)
                     && is_telling
                 {
-                    let used = self.set.running_tokens() + self.traffic.paused_since(ended);
-                    let used = used as f64 / self.kept_tokens.unwrap_or(self.capacity_tokens).max(1) as f64;
+                    let used = self.used_since(ended);
                     self.retention.observe(used, lost > previous.own_tokens / 2);
                 }
             }
@@ -97,6 +96,29 @@ impl Gate {
         }
         self.traffic.on_start(turn, prompt);
         self.set.add(prompt);
+    }
+
+    /// The tokens of the conversations that were in use since a pause `began`, as a multiple of the GPU caches.
+    fn used_since(&self, began: Micros) -> f64 {
+        let used = self.set.running_tokens() + self.traffic.paused_since(began);
+        used as f64 / self.kept_tokens.unwrap_or(self.capacity_tokens).max(1) as f64
+    }
+
+    /// Whether more than the caches keep was in use since the turn before `prompt`. A loss of such a turn leaves the retention alone.
+    pub(crate) fn expects_loss(&self, prompt: &Prompt) -> bool {
+        let used = prompt.previous_ended.map(|ended| self.used_since(ended));
+        used.zip(self.retention.factor())
+            .is_some_and(|(used, retention)| used >= retention)
+    }
+
+    /// A turn has lost a part of its prefix in the engine, although the prefix was cached at the start.
+    pub(crate) fn on_loss(&mut self, prompt: &Prompt) {
+        if let Some(ended) = prompt.previous_ended
+            && ended >= self.retention_since
+            && prompt.lost_tokens > prompt.own_tokens / 2
+        {
+            self.retention.observe(self.used_since(ended), true);
+        }
     }
 
     /// A turn has ended, or the next turn has begun to wait.

@@ -23,6 +23,7 @@ mod seeds;
 
 mod sick_fleets;
 mod single_rules;
+mod small_caches;
 mod targets;
 mod training;
 mod twins;

@@ -39,6 +39,7 @@ pub const COMPUTING: &[Check] = &[
     ("sim-queue", RUST, Search("cairn-sim", "queue", "CHATS", 24, 20)),
     ("sim-roles", RUST, Search("cairn-sim", "roles", "ROLES", 120, 30)),
     ("sim-sick-fleets", RUST, Search("cairn-sim", "sick_fleets", "SICK", 150, 60)),
+    ("sim-small-caches", RUST, Search("cairn-sim", "small_caches", "SMALL", 40, 30)),
     ("sim-training", RUST, Search("cairn-sim", "training", "TRAINING", 200, 20)),
     ("sim-units", RUST, Search("cairn-sim", "units", "UNITS", 100, 40)),
     ("residency", RUST, Search("cairn-index", "residency", "RESIDENCY", 10_000, 40)),
