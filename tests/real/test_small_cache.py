@@ -36,6 +36,8 @@ def test_queue_keeps_conversations_cached(start, tmp_path):
     results = {}
     for enabled in ("false", "true"):
         call_json(engine.url + "/reset_prefix_cache", b"", method="POST")
+        # vLLM publishes the reset only with its next step. Until then, a new index would get the prompts of the last run.
+        call_json(engine.url + "/v1/completions", {"model": MODEL, "prompt": [1], "max_tokens": 1})
         cluster = start(Cluster([engine], index=1, routers=1, router_extra=f"[queue]\nenabled = {enabled}")).wait()
         until = time.monotonic() + SECONDS
         with ThreadPoolExecutor(USERS) as users:
