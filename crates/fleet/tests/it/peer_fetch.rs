@@ -137,7 +137,8 @@ fn fetches_of_one_source_take_turns() {
 
 #[test]
 fn request_computes_its_prompt_if_the_peer_fails() {
-    let faults: [(fn(&mut World), u64); 2] = [
+    type Fault = fn(&mut World);
+    let faults: [(Fault, u64); 2] = [
         (|world| world.engines[0].is_frozen = true, 8),
         (|world| world.network.cards = [(0, Link::Broken)].into(), 10),
     ];
