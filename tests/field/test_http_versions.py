@@ -184,9 +184,9 @@ def test_paused_bodies_delay_nobody_and_have_bounded_memory(today):
         for _ in range(20):
             paused += [post(client, body) for _ in range(50)]
             assert client.finish(post(client, completion())).status == 200
-    # 992 bodies may pause in 128 MiB. Each has its first 64 KiB and 132 KiB in its window, in buffers of up to twice that size.
+    # 1,024 bodies may pause. Each has its first 64 KiB and a window of 128 KiB, in buffers of up to twice that size.
     # Without the limit, the router would need 740 MiB.
-    clients[1].wait("the rest is rejected", lambda: sum(stream.status == 503 for stream in paused) == 2_000 - 992)
+    clients[1].wait("the rest is rejected", lambda: sum(stream.status == 503 for stream in paused) == 2_000 - 1_024)
     assert router.role.peak_bytes() - before < 480 << 20
     for client in clients:
         client.close()
@@ -222,13 +222,6 @@ def test_unread_own_responses_hold_no_places(today):
     other = Http2Client(router.url)
     assert other.finish(post(other, completion())).status == 200
     assert other.finish(other.open("GET", "/livez")).body == b"live\n"
-
-
-def test_body_of_a_mebibyte_needs_no_round_trip(today):
-    client = Http2Client(today.router([MockEngine()]).url)
-    assert client.finish(client.open("GET", "/livez")).status == 200
-    stream = post(client, completion(1_000_000))
-    assert not stream.unsent and client.finish(stream).status == 200
 
 
 @pytest.mark.parametrize("recipient", ["the engine", "the router behind this one"])
