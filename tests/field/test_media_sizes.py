@@ -173,6 +173,16 @@ def test_tenant_changes_no_size_of_another(today):
     assert estimate(router, bodies[0], key="b") == near(30_000)
 
 
+def test_guessed_size_rejects_no_request(today):
+    processor = Processor(MockEngine())
+    router = today.router([processor.engine], queue={"deadline_ms": 500})
+    large, small = (chat(image(processor.item(tokens))) for tokens in (30_000, 100))
+    send(router, large)
+    # At the default speeds, 8,000 tokens take longer than the deadline.
+    assert estimate(router, small) > 8_000
+    assert [post(router.url + CHAT, body).status for body in (small, large)] == [200, 429]
+
+
 def test_media_are_disaggregated_like_text_of_their_size(today):
     prefill, decode = Processor(MockEngine()), Processor(MockEngine())
     router = today.router([prefill.engine, decode.engine], roles=["prefill", "decode"])

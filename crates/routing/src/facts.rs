@@ -110,6 +110,12 @@ impl<'a> RequestFacts<'a> {
         self.media.is_some_and(|media| media.is_assumed)
     }
 
+    /// See [`Media::guessed_tokens`].
+    #[inline]
+    pub(crate) fn guessed_tokens(&self) -> u32 {
+        self.media.map_or(0, |media| media.guessed_tokens)
+    }
+
     /// The number of keys that stand for the prompt's first `blocks`.
     #[inline]
     pub(crate) fn depth_of(&self, blocks: u32) -> u32 {

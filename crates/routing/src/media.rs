@@ -65,6 +65,9 @@ pub struct Media {
     ends: Vec<u32>,
     /// Whether the size of an item is a mere assumption. The request's time then says nothing about an engine's speed.
     pub(crate) is_assumed: bool,
+    /// The tokens that the prompt has only if its unseen items are larger than [`ASSUMED_TOKENS`]. They never cause a rejection,
+    /// because a rejected request couldn't correct the guess.
+    pub(crate) guessed_tokens: u32,
 }
 
 impl Media {
@@ -77,6 +80,7 @@ impl Media {
             context,
             items,
             is_assumed: true,
+            guessed_tokens: 0,
         }
     }
 

@@ -50,6 +50,8 @@ pub(crate) struct Rated {
     pub(crate) sequences: Sequences,
     /// See [`RequestFacts::read_tokens`].
     pub(crate) read_tokens: u32,
+    /// See [`RequestFacts::guessed_tokens`].
+    pub(crate) guessed_tokens: u32,
     pub(crate) slos: RequestSlos,
     /// See [`Requirements::borrowing_tokens`].
     pub(crate) borrowing_tokens: u32,
@@ -252,6 +254,7 @@ impl<'a> Rater<'a> {
             output_tokens: self.output_tokens,
             sequences: request.sequences(),
             read_tokens: request.read_tokens(),
+            guessed_tokens: request.guessed_tokens(),
             slos: self.input.slos,
             borrowing_tokens: self.input.borrowing_tokens,
             is_probe: self.probed.is_some(),

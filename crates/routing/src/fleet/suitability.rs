@@ -82,7 +82,7 @@ impl Fleet {
 impl<'a> Requirements<'a> {
     pub(crate) fn of(fleet: &Fleet, request: &RequestFacts<'a>, health: PoolHealth) -> Self {
         let prompt = match request.longest_prompt {
-            0 => request.prompt_tokens,
+            0 => request.prompt_tokens.saturating_sub(request.guessed_tokens()),
             longest => longest,
         };
         let whole = prompt.saturating_add(request.max_output.max(1));

@@ -68,7 +68,14 @@ impl MediaSizes {
             true => share.tokens.max(CAUTIOUS_TOKENS / assumed),
             false => share.tokens,
         };
+        let least_of = |share: &Share| match share.is_new {
+            true => share.tokens.min(ASSUMED_TOKENS),
+            false => share.tokens,
+        };
+        media.resize(shares.iter().map(least_of));
+        let least = media.prompt_tokens();
         media.resize(shares.iter().map(size_of));
+        media.guessed_tokens = media.prompt_tokens() - least;
         media.is_assumed = assumed > 0;
     }
 

@@ -71,6 +71,8 @@ pub(crate) struct Footprint {
     pub(super) borrowing_tokens: u32,
     /// The prefill time that `work` doesn't explain, such as a prefix fetch.
     pub(super) other_us: u64,
+    /// The part of the prefill time that is due to the guessed sizes of media, and so is no reason for a rejection.
+    pub(super) guessed: Micros,
     /// Whether the prefill takes longer than the [`LOOKAHEAD`].
     pub(crate) is_long: bool,
     /// Whether `start_tokens` exceeds an eighth of the worker's KV memory.
@@ -110,6 +112,13 @@ impl Footprint {
             context_tokens: choice.rated.read_tokens.saturating_add(all_output),
             engine_us: prefill_us + decode_us.min(TIME_MAX_US),
             other_us: prefill_us.saturating_sub(speeds.prefill_us(terms.new_work)),
+            guessed: match choice.rated.guessed_tokens {
+                0 => Micros(0),
+                guessed => {
+                    let share = f64::from(guessed.min(terms.new_tokens)) / f64::from(terms.new_tokens.max(1));
+                    Micros((terms.prefill_us.min(prefill_us) as f64 * share) as u64)
+                }
+            },
             bearable_stall: if choice.prefill_worker() == choice.answering_worker() {
                 choice.rated.bearable_stall
             } else {
@@ -120,6 +129,11 @@ impl Footprint {
             ..Self::default()
         };
         size.at(speeds)
+    }
+
+    /// The prefill time if all guessed sizes of media are too high.
+    fn least_prefill(self) -> Micros {
+        Micros(self.prefill_us).since(self.guessed)
     }
 
     /// The footprint at a worker's current `speeds`. With the speeds of an old decision, a prompt could count as longer
@@ -179,7 +193,7 @@ impl Entry {
         } else {
             0
         });
-        let needed = Micros(size.prefill_us).plus(LOOKAHEAD);
+        let needed = size.least_prefill().plus(LOOKAHEAD);
         Self {
             id,
             claim,
@@ -200,7 +214,7 @@ impl Entry {
 
     /// Time from which the request can't meet the deadline.
     pub(super) fn expires(&self) -> Micros {
-        let spare = self.claim.deadline.map(|time| time.since(Micros(self.size.prefill_us)));
+        let spare = self.claim.deadline.map(|time| time.since(self.size.least_prefill()));
         self.arrived.plus(spare.unwrap_or(Micros::NEVER))
     }
 

@@ -211,7 +211,8 @@ impl Queue {
         }
         let waited = now.since(entry.arrived);
         let deadline = entry.claim.deadline;
-        let misses_deadline = |further| deadline.is_some_and(|deadline| waited.plus(further) > deadline);
+        let guessed = entry.size.guessed;
+        let misses_deadline = |further| deadline.is_some_and(|deadline| waited.plus(further).since(guessed) > deadline);
         let is_admitted = u64::from(entry.size.new_tokens) <= room;
         let is_shed = || entry.claim.is_sheddable && now >= entry.late_from && !choice.has_idle_worker();
         if exit.is_some() && obstacle.is_none() && entry.size.is_bulky {

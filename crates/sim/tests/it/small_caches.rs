@@ -1,5 +1,4 @@
 //! Short turns on slow engines whose caches keep few conversations. Such turns wait in the engine, and can lose their prefixes there.
-#![expect(clippy::print_stdout, reason = "the figures are for whoever repeats a test")]
 
 use cairn_fleet::engine_model::{ModelConfig, Timing};
 use cairn_fleet::{POOL, Router};
