@@ -26,6 +26,8 @@ pub struct Engine {
     /// Whether the engine rejects the routers' probes and has no metrics, like a server for which only clients have a
     /// key.
     pub serves_only_clients: bool,
+    /// Whether a probe waits for the end of the running step, as in a real engine. Otherwise only a hang delays a probe.
+    pub delays_probes: bool,
     /// Whether responses lack the count of output tokens.
     pub omits_usage: bool,
     /// The share of the responses that report no hit, whatever was cached. With `None`, responses lack the count of cached tokens.
@@ -96,6 +98,7 @@ impl Engine {
             hangs: false,
             is_frozen: false,
             serves_only_clients: false,
+            delays_probes: false,
             omits_usage: false,
             false_misses: Some(0.0),
             errors: None,

@@ -47,6 +47,11 @@ impl Group {
         self.ranks.clone()
     }
 
+    /// When the running step ends; `None` if the group is idle.
+    pub(crate) fn step_end(&self) -> Option<Micros> {
+        self.wanted
+    }
+
     /// Sets whether the group hangs from now on.
     #[inline]
     pub fn set_hanging(&mut self, now: Micros, hangs: bool) {

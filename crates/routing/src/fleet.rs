@@ -6,6 +6,7 @@ mod failed_ranks;
 mod gates;
 mod learning;
 pub(crate) mod loans;
+mod long_steps;
 pub(crate) mod paths;
 mod pauses;
 mod pool_model;

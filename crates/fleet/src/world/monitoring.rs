@@ -117,6 +117,11 @@ impl World {
                 Inquiry::Probe if engine.serves_only_clients || engine.fixed_answer.is_some() => {
                     self.routers[router].on_worker(self.now, worker, WorkerEvent::Probed(Probed::Refused));
                 }
+                Inquiry::Probe if engine.delays_probes => {
+                    let at = self.groups[engine.group].step_end().unwrap_or(self.now).max(self.now);
+                    let (router, engine) = (router as u32, worker.0);
+                    self.schedule(at, Event::Probe { router, engine });
+                }
                 Inquiry::Probe => self.answer_probe(router as u32, worker.0),
                 Inquiry::Counters | Inquiry::Events => {}
             }

@@ -72,6 +72,8 @@ pub(crate) struct Progress {
     /// The longest prefill that may be running. Not every engine computes prompts in chunks, so a prefill may be a
     /// single silent step.
     step_us: u64,
+    /// The longest step that the open requests' prompts may take together.
+    pub(crate) full_step_us: u64,
     /// The latest counters, with the time of the reading.
     counters: Option<(Counters, Micros)>,
     /// Start of the first probe that is still without an answer.
@@ -252,7 +254,8 @@ impl Progress {
     }
 
     fn with_steps(&self, time: Micros) -> Micros {
-        time.plus(Micros(self.step_us.saturating_mul(STEPS_ALLOWED)))
+        let allowed = |step_us: u64| Micros(step_us.saturating_mul(STEPS_ALLOWED));
+        time.plus(allowed(self.step_us)).max(allowed(self.full_step_us))
     }
 
     /// Whether the worker has been silent for `time`, in addition to the allowance for the longest steps.

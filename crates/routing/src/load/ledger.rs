@@ -346,6 +346,7 @@ impl Ledger {
         self.leave_stage(&found);
         let worker = &mut self.workers[found.slot.at()];
         worker.own.requests -= found.demand.count();
+        worker.hidden.open -= u32::from(found.hidden.is_some());
         worker.several.retain(|(other, _)| *other != id);
         if found.stage == Stage::Decode {
             self.pass_on_sequences(&found);

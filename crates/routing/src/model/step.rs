@@ -41,6 +41,10 @@ const SURPRISE_MAX: f64 = 1.5;
 const DRIFT_US: f64 = 2e10;
 /// A model that is off by this factor begins to learn anew.
 const REFUTED_FROM: f64 = 4.0;
+/// A cost is plausible within this number of standard deviations. Before any observation, a prompt token may take 18 times the default.
+const PLAUSIBLE_DEVIATIONS: f64 = 2.5;
+/// The position of the cost of a prompt token among the unknowns.
+const PREFILL_TOKEN: usize = 2;
 
 /// The work that an engine did in an interval.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
@@ -154,6 +158,12 @@ impl StepModel {
     /// The share of a step's tokens that `sequences` leave to prompts.
     fn prompt_share(&self, sequences: f64) -> f64 {
         (1.0 - sequences * self.further).max(PROMPT_SHARE_MIN)
+    }
+
+    /// The factor by which a prompt token may take longer than its estimate. The factor nears 1 as prefills are observed.
+    pub(crate) fn prefill_margin(&self) -> f64 {
+        let variance = self.covariance[PREFILL_TOKEN][PREFILL_TOKEN].max(0.0);
+        libm::exp(PLAUSIBLE_DEVIATIONS * variance.sqrt())
     }
 
     /// The time for these amounts.

@@ -8,9 +8,9 @@
 //! engine's report shows that the prefill has begun.
 
 use super::{Ledger, LoadReport, ReservationId};
-use crate::Micros;
 use crate::cache::overlay::OverlayId;
 use crate::ids::Slot;
+use crate::{Micros, Work};
 
 /// Interval for rechecking a worker without capacity, whose report may have expired.
 const RECHECK: Micros = Micros::from_ms(250);
@@ -41,6 +41,8 @@ impl Hidden {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct OfWorker {
     pub(super) waiting: u32,
+    /// Open requests without a stream, also those whose first token is assumed.
+    pub(super) open: u32,
     is_listed: bool,
     lacks_room: bool,
     /// When the worker last regained capacity.
@@ -70,6 +72,7 @@ impl Ledger {
         let slot = reservation.slot;
         let worker = &mut self.workers[slot.at()];
         worker.hidden.waiting += 1;
+        worker.hidden.open += 1;
         if !std::mem::replace(&mut worker.hidden.is_listed, true) {
             self.hidden.workers.push(slot);
         }
@@ -126,6 +129,17 @@ impl Ledger {
         }
     }
 
+    /// The most prefill work that a worker may still have. An expected hit can be evicted while its request waits, so whole prompts
+    /// count. The end of a hidden prefill is only an estimate, so the running requests count too while any request has no stream.
+    pub(crate) fn possible_work(&self, now: Micros, slot: Slot) -> Work {
+        let load = self.load(now, slot);
+        let mut tokens = load.own.coming_tokens + load.others.coming_tokens;
+        if self.workers.get(slot.at()).is_some_and(|worker| worker.hidden.open > 0) {
+            tokens += load.own.context_tokens + load.others.context_tokens;
+        }
+        load.prefill_work().max(Work(tokens))
+    }
+
     /// Whether a worker can run one more request.
     pub(crate) fn has_room(&self, now: Micros, slot: Slot) -> bool {
         let load = self.load(now, slot);
@@ -154,7 +168,7 @@ impl Ledger {
                 // Exclude the wait, which says nothing about the engine's speed.
                 let from = self.reading(at, slot);
                 let reservation = &mut self.entries[id];
-                (reservation.from, reservation.ahead_work) = (from, crate::Work(0));
+                (reservation.from, reservation.ahead_work) = (from, Work(0));
                 // An engine's report is too old to say when the wait has ended.
                 reservation.demand.is_opaque |= !has_slots;
             }

@@ -1,6 +1,6 @@
 //! Agents whose conversations need several times the caches, under [`Difference`]s that must not cost them the working set.
 
-use cairn_index::Role;
+use cairn_index::{Role, WorkerId};
 use cairn_routing::Claim;
 
 use super::{conversations, engines, scenario};
@@ -31,6 +31,25 @@ fn agents(engines: Vec<Engines>, users: u32, prompt: u32) -> Scenario {
         duration: seconds(300),
         ..scenario(engines, vec![client])
     }
+}
+
+/// Engines that prefill many times more slowly than a new router assumes. A full step takes longer than a stall does on a GPU.
+fn on_slow_engines(seed: u64, prefill_token_s: f64, prompt: u32) -> Scenario {
+    let mut all = engines(2, 48_000);
+    all.model.timing.prefill_token_s = prefill_token_s;
+    all.model.timing.step_base_s = 0.02;
+    let mut scenario = agents(vec![all], 80, prompt);
+    scenario.duration = seconds(150);
+    scenario.settings.seed = seed;
+    scenario.settings.finds_stalls = true;
+    let client = &mut scenario.clients[0];
+    client.output = [8, 8];
+    client.texts = Texts::Conversations {
+        turns: 40,
+        added: [30, 40],
+        longest: 9_000,
+    };
+    scenario
 }
 
 fn draw(seed: u64) -> Scenario {
@@ -65,6 +84,34 @@ fn differences_cost_no_random_overload_its_working_set() {
     }
     gate.assert_applied(&DIFFERENCES);
     gate.assert_passes();
+}
+
+/// Without streams, a router measures nothing before the first response ends. `docs/limits.md` states that cost, which is larger with several
+/// routers.
+#[test]
+#[ignore = "slow; minutes of overload in each run"]
+fn slow_engines_keep_the_working_set_without_streams() {
+    for (seed, prefill_token_s, prompt) in [(0, 0.7e-3, 2_700), (1, 1e-3, 2_700), (2, 1.2e-3, 2_000)] {
+        let original = on_slow_engines(seed, prefill_token_s, prompt);
+        let twin = Difference::NoStreams.apply(&original).unwrap();
+        let [streamed, silent] = [original, twin].map(|scenario| {
+            let mut world = scenario.world();
+            for engine in &mut world.engines {
+                engine.delays_probes = true;
+            }
+            let mut stalls = 0;
+            scenario.play_alone(&mut world, |world, _| {
+                let status = world.routers[0].status(world.now);
+                let is_stalled = |worker| status.condition(WorkerId(worker)).stalled.is_some();
+                stalls += u32::from((0..2).any(is_stalled));
+            });
+            let served = world.calls.iter().filter(|call| call.is_served()).count();
+            (served, Figures::of(&world, 1).hit_rate, stalls)
+        });
+        println!("seed {seed}: served, hit rate and stalls are {streamed:.2?} with streams, and {silent:.2?} without");
+        assert_eq!([streamed.2, silent.2], [0; 2], "seed {seed}");
+        assert!(2 * silent.0 > streamed.0 && silent.1 > 0.75, "seed {seed}");
+    }
 }
 
 /// `docs/limits.md` states this cost.
