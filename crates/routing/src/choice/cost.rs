@@ -44,6 +44,9 @@ pub const STALE_REPORT_US: u64 = 20_000;
 /// Fixed cost of starting any fetch from another tier.
 pub const FETCH_START_US: u64 = 1_000;
 
+/// Least time per token for which a load from a tier pays its penalty. Loaded blocks evict others from the GPU, however fast the link is.
+const PENALIZED_LOAD_NS_MIN: u32 = 16_000;
+
 /// Inputs of the cost model for one worker and one request.
 ///
 /// JSON names that differ from the field names come from released records.
@@ -303,9 +306,12 @@ impl Inputs {
             true => speeds.shared_ns_per_token,
             false => speeds.shared_ns_per_token.min(speeds.prefill_ns_per_token).max(peer_ns),
         };
-        let of_tiers_us = time_us(u64::from(local - gpu), cpu_ns) + time_us(u64::from(shared - peer), shared_ns);
+        let of_tiers_us = |least_ns: u32| {
+            time_us(u64::from(local - gpu), cpu_ns.max(least_ns))
+                + time_us(u64::from(shared - peer), shared_ns.max(least_ns))
+        };
         let of_peer_us = time_us(u64::from(peer - local), peer_ns);
-        let fetch = of_tiers_us + of_peer_us;
+        let fetch = of_tiers_us(0) + of_peer_us;
         let start = if shared > gpu { FETCH_START_US } else { 0 };
         let prefill_of = |reused: u32| {
             let work = speeds.work(self.prompt_tokens - reused, reused);
@@ -329,7 +335,7 @@ impl Inputs {
         } else {
             link_penalty(of_peer_us)
         };
-        let fetch_penalty_us = copy_us.saturating_add(link_penalty(of_tiers_us));
+        let fetch_penalty_us = copy_us.saturating_add(link_penalty(of_tiers_us(PENALIZED_LOAD_NS_MIN)));
         let is_measured = (speeds.is_shared_measured && shared > peer) || (speeds.is_cpu_measured && local > gpu);
         let loads_anyway = is_measured && peer == local;
         let fetches = loads_anyway
