@@ -36,8 +36,15 @@ pub fn check(
                 .into_iter()
                 .chain(claim.ttft_slo.filter(|_| claim.is_sheddable))
                 .min();
+            // An engine that has just been lent goes to the job's waiting requests first. `waits.rs` checks that they get it.
+            let is_awaited = |engine: &Engine| {
+                let is_ahead = |other: &Call| other.id < call.id && other.request.claim.class >= claim.class;
+                let mut waiting = world.waiting(call.router);
+                claim.is_background() && waiting.any(|other| is_ahead(other) && is_eligible(world, engine, other))
+            };
             let is_idle = |engine: &Engine| {
                 ranks_with(world, engine).all(|rank| rank.idle_for(now) > KNOWN_WITHIN)
+                    && !is_awaited(engine)
                     && !may_wait_for_loan(world, is_trickle(plan, world), engine, call)
             };
             // The wait for the working set counts too (`docs/limits.md`).

@@ -279,7 +279,7 @@ fn adapter_fills_the_working_set_next_to_an_idle_engine() {
 fn equal_prompts_arrive_before_and_after_a_speedup() {
     let clients = [10, 0].map(|class| Client {
         prompt: [600; 2],
-        ..users(claim(0, class), 12, 600, 4)
+        ..users(claim(0, class), 12, 600, 6)
     });
     let plan = with_slow_phases(
         plan(
@@ -299,7 +299,7 @@ fn equal_prompts_arrive_before_and_after_a_speedup() {
 /// The cost of a token falls too. The lengths differ by a larger factor, so the short prompts always have less estimated work.
 #[test]
 fn estimated_fixed_time_falls_between_two_arrivals() {
-    let clients = [16, 400].map(|tokens| users(claim(0, 0), 16, tokens, 4));
+    let clients = [16, 400].map(|tokens| users(claim(0, 0), 16, tokens, 6));
     let plan = with_slow_phases(
         plan(
             Fleet {
