@@ -310,8 +310,7 @@ impl Inputs {
             time_us(u64::from(local - gpu), cpu_ns.max(least_ns))
                 + time_us(u64::from(shared - peer), shared_ns.max(least_ns))
         };
-        let of_peer_us = time_us(u64::from(peer - local), peer_ns);
-        let fetch = of_tiers_us(0) + of_peer_us;
+        let fetch = of_tiers_us(0) + time_us(u64::from(peer - local), peer_ns);
         let start = if shared > gpu { FETCH_START_US } else { 0 };
         let prefill_of = |reused: u32| {
             let work = speeds.work(self.prompt_tokens - reused, reused);
@@ -333,7 +332,7 @@ impl Inputs {
         let copy_us = if self.copies_cost && peer > local {
             self.penalty_us(speeds.work(peer - local, local), peer - local)
         } else {
-            link_penalty(of_peer_us)
+            link_penalty(time_us(u64::from(peer - local), peer_ns.max(PENALIZED_LOAD_NS_MIN)))
         };
         let fetch_penalty_us = copy_us.saturating_add(link_penalty(of_tiers_us(PENALIZED_LOAD_NS_MIN)));
         let is_measured = (speeds.is_shared_measured && shared > peer) || (speeds.is_cpu_measured && local > gpu);
