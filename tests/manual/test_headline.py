@@ -117,7 +117,7 @@ def test_rows_and_figures_are_written_and_replaced():
 
 def test_counts_agree_with_the_recorded_setups():
     manual = (ROOT / MANUAL).read_text()
-    for load in (load for load in LOADS.values() if load.first_cells() in manual):
+    for load in LOADS.values():
         ours, theirs = (Need(setup, [], None).amount() for setup in setups_in(rows_of(load, manual, SETUPS_HEAD)))
         assert rows_of(load, manual, COUNTS_HEAD).startswith(f"{load.first_cells()} {ours} | {theirs} |")
 
