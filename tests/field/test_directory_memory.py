@@ -83,7 +83,7 @@ def pod(in_memory: Path) -> Iterator[Callable[[int], Pod]]:
 
 
 @pytest.mark.parametrize(("added", "survives"), [(0, False), (0.5, False), (1.05, True)])
-def test_writer_needs_the_whole_size_in_its_limit(today, pod, added, survives):
+def test_writer_needs_the_whole_size_in_its_limit(pod, today, added, survives):
     writer = pod(OWN + int(added * SIZE))
     Fleet(today, writer.tier).agent("a", {}, size_gib=SIZE / 2**30)
     for first in range(0, 2 * FILES, BATCH):
@@ -94,7 +94,7 @@ def test_writer_needs_the_whole_size_in_its_limit(today, pod, added, survives):
     assert writer.process.wait() == (0 if survives else -signal.SIGKILL)
 
 
-def test_files_stay_charged_to_a_dead_writer_until_they_are_deleted(today, pod):
+def test_files_stay_charged_to_a_dead_writer_until_they_are_deleted(pod, today):
     writer, reader = pod(OWN + SIZE), pod(OWN)
     assert writer.use(range(FILES))
     writer.kill()

@@ -180,7 +180,8 @@ def test_guessed_size_rejects_no_request(today):
     send(router, large)
     # At the default speeds, 8,000 tokens take longer than the deadline.
     assert estimate(router, small) > 8_000
-    assert [post(router.url + CHAT, body).status for body in (small, large)] == [200, 429]
+    as_long = chat({"type": "text", "text": "word " * 9_000})
+    assert [post(router.url + CHAT, body).status for body in (as_long, small)] == [429, 200]
 
 
 def test_media_are_disaggregated_like_text_of_their_size(today):

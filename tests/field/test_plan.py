@@ -6,7 +6,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from test_sizing import PROFILE, TARGETS, cairn, documents, lengths, recording, report
+from test_sizing import FIXED_COSTS, PROFILE, TARGETS, cairn, documents, lengths, recording, report
 
 COSTS = {"step_base_s": 0.1, "prefill_token_s": 7e-3, "prefill_pair_s": 0, "decode_sequence_s": 0, "decode_context_s": 0}
 SLOS = "--slo-ttft 12s --slo-tpot 9500ms"
@@ -51,8 +51,10 @@ def test_simplest_choice_wins_a_tie() -> None:
 
 def test_present_kv_stays_if_targets_gain_only_by_chance() -> None:
     line = f"{documents()} --advise {TARGETS} {SMALL_TOKENS}"
+    # A fast store would save an engine.
+    timing = report(f"--show-model --timing {FIXED_COSTS}")["default"] | {"shared_load_token_s": 1e-2}
     for has_targets, kind in [(True, "kv"), (False, "kv_without_targets")]:
-        recording(policy={"name": "kv"}, has_targets=has_targets, capacity_tokens=13_000, slots=256, routers=1)
+        recording(policy={"name": "kv"}, timing=timing, has_targets=has_targets, capacity_tokens=13_000, slots=256, routers=1)
         plan = report(line)["plan"]
         assert plan["best"]["kind"] == kind and "That is the present policy" in plan["verdict"]
 

@@ -77,8 +77,8 @@ def check_settings(plan: dict) -> None:
 @pytest.mark.parametrize(
     ("options", "kind", "setting"),
     [
-        ("--capacity-tokens 9000 --kv-bytes-per-token 4 --target-share 0.8", "kv", "target_ttft_ms = 1000"),
-        ("--capacity-tokens 30000 --cpu-tokens 0 --engines-per-host 2", "kv_without_targets", 'policy = "kv"'),
+        ("--capacity-tokens 36000 --kv-bytes-per-token 4 --target-share 0.8", "kv", "target_ttft_ms = 1000"),
+        ("--capacity-tokens 29000 --cpu-tokens 0 --engines-per-host 2", "kv_without_targets", 'policy = "kv"'),
         ("--capacity-tokens 9000 --kv-bytes-per-token 4000000", "cpu_tier", "size_gib = 256"),
         ("--capacity-tokens 9000 --engines-per-host 2", "cpu_tier", "--tier-gib 64 --tier-dir /dev/shm/cairn-tier"),
         ("--capacity-tokens 9000 --kv-bytes-per-token 4", "shared_store", "--tier-gib 256 --tier-dir /mnt/cairn-tier"),

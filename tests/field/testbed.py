@@ -122,7 +122,7 @@ class Testbed:
     def run(self, *arguments: str) -> str:
         """What a command of the program under test prints."""
         if not {"--config", "--help"} & set(arguments):
-            named = {argument.partition("=")[0] for argument in arguments}
+            named = {str(argument).partition("=")[0] for argument in arguments}
             lacking = ADDRESSES.get(arguments[0], set()) - named
             assert not lacking, f"without {sorted(lacking)}, `cairn {arguments[0]}` reads whatever listens at the default address"
         done = subprocess.run(
