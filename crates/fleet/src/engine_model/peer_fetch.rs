@@ -9,7 +9,7 @@ use super::request::{Phase, RequestId};
 use super::{EngineHash, EngineModel, Micros};
 
 impl EngineModel {
-    /// The number of leading blocks that an engine has after it got, from this engine's host-memory tier, what follows its
+    /// The number of leading blocks that an engine has after it got, from this engine's CPU tier, what follows its
     /// own `first` blocks. Serving a peer doesn't make the chunks recently used.
     #[must_use]
     pub fn tier_end(&self, hashes: &[EngineHash], first: usize) -> usize {

@@ -27,7 +27,7 @@ pub(crate) struct Reservation {
     usage: Mutex<Usage>,
     /// `None` until the request has adopted the decision.
     pub origin: Option<Origin>,
-    /// The peer fetch that the worker that computes the prompt is asked for.
+    /// The peer fetch that the router requests from the prompt's worker.
     pub fetch: Option<Box<Fetch>>,
     /// Gets the real times of a complete response, if the decision is kept.
     pub times: Option<Arc<OnceLock<Times>>>,
