@@ -130,6 +130,21 @@ def test_readme_and_its_chart_agree_with_the_manual():
     assert "at most one engine" in readme and max(each.rival - each.cairn for each in counts_in(manual)) == 1
 
 
+def test_readme_has_the_manuals_aggregated_figures():
+    readme, manual = (ROOT / README).read_text(), (ROOT / MANUAL).read_text()
+
+    def row(section, label):
+        [cells] = re.findall(rf"^\| {label} \| (.*) \|$", manual.split(f"# {section}\n")[1].split("\n#")[0], re.MULTILINE)
+        return cells.split(" | ")
+
+    traces = "Results on public traces"
+    attainments = row("The ratio", "`--engines 8`")
+    chat_p90s = [row(traces, f"`--policies {policy}`")[2] for policy in ("kv", "lmetric", "least-tokens")]
+    agent_p90s = [cell.split(" / ")[1] for cell in row(traces, "`--trace claudecode_60min_b512.jsonl.gz`")[:2]]
+    for figures in (attainments, chat_p90s, agent_p90s):
+        assert f"| {' | '.join(figures)} |" in readme, "copy these figures to the README's table without P/D disaggregation"
+
+
 def test_bars_have_the_lengths_and_numbers_of_their_sides():
     drawn = ElementTree.fromstring(chart([Counts("a & b", 50, 2, 5, 10, False), Counts("c", 25, 1, 4, 8, True)]))
     shapes = list(drawn)
