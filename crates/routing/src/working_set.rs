@@ -6,9 +6,11 @@
 //! |---|---|
 //! | `set`, `traffic`, `pauses`, `retention` | estimators: conversations in use, turns, pauses, cache retention |
 //! | `controller` | the number of conversations with the highest throughput, from the estimates |
+//! | `first_hold` | closes the gate once, before anything is known |
 //! | `gate` | connects estimators and controller, and admits new conversations |
 
 pub(crate) mod controller;
+mod first_hold;
 pub(crate) mod gate;
 mod pauses;
 mod retention;

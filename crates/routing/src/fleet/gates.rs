@@ -21,6 +21,7 @@ impl Fleet {
         let computes = |facts: &WorkerFacts| facts.role != Role::Decode || facts.decode_serves_whole;
         let mut supply = Supply {
             workers: 0,
+            in_long_step: 0,
             capacity_tokens: 0,
             slots: 0.0,
             is_capacity_known: true,
@@ -30,6 +31,7 @@ impl Fleet {
         };
         for state in states.filter(|state| state.is_usable() && computes(&state.facts)) {
             supply.workers += 1;
+            supply.in_long_step += u32::from(state.progress.is_in_long_step());
             supply.capacity_tokens += capacity_of(&state.facts);
             supply.slots += if state.slots > 0 {
                 state.slots.into()

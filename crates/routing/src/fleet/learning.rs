@@ -13,6 +13,9 @@ use crate::{LoadReport, Micros, Speeds, Work};
 
 /// After this number of observations, a role's model ignores times with work that the router didn't see, or that a trial's rival routed.
 const BETTER_THAN_NOTHING: u32 = 64;
+/// A role's first prompts count although they have waited in the engine. If an engine is far slower than the default speeds, all requests
+/// without a stream wait there behind prefills, and nothing else would correct those speeds.
+const FIRST_PROMPTS: u32 = 4;
 /// The relative doubt about a time on a lent worker. A job's many equal requests would otherwise fit the model to their own length, and
 /// the estimates for longer prompts could be several times too high.
 const LENT_DOUBT: f64 = 0.5;
@@ -67,6 +70,7 @@ fn response_sample(progressed: &Progressed, output: u32, speeds: &Speeds) -> Opt
         demand,
         ahead_work,
         head: (head_age, Work(head_work)),
+        ..
     } = *progressed;
     let later_steps = f64::from(output.saturating_sub(1));
     let is_near_prefill = span.prefill_tokens > 0.0 || span.expert_tokens > 0.0 || head_work > 0;
@@ -186,10 +190,13 @@ impl Fleet {
         output: u32,
         ledger: &Ledger,
     ) {
-        if let Some(sample) = self
-            .get(slot)
-            .and_then(|state| response_sample(progressed, output, &state.speeds))
-        {
+        let Some((state, pool)) = self.with_pool(slot) else {
+            return;
+        };
+        if progressed.has_waited && pool.model.role(state.facts.role).prompts >= FIRST_PROMPTS {
+            return self.observe_nothing(slot);
+        }
+        if let Some(sample) = response_sample(progressed, output, &state.speeds) {
             self.observe(now, slot, sample, &progressed.span, ledger);
         }
     }
@@ -204,7 +211,7 @@ impl Fleet {
         output: u32,
         ledger: &Ledger,
     ) -> bool {
-        if progressed.span.had_unseen_work {
+        if progressed.span.had_unseen_work || progressed.has_waited {
             return false;
         }
         let Some((state, pool)) = self.with_pool(slot) else {

@@ -19,6 +19,8 @@ const RESPONSES_ALLOWED: u64 = 6;
 const PROBE_TIME: Micros = Micros::from_ms(1_500);
 /// Silence after which counters are read, unless an agent has just sent a reading.
 const COUNTERS_AFTER: Micros = Micros::from_ms(500);
+/// A step that lasts this long is taken to compute prompts.
+const LONG_STEP: Micros = Micros::from_ms(1_000);
 /// Time between two client requests to a stalled worker that can't be probed.
 const TRIAL_INTERVAL: Micros = Micros::from_ms(30_000);
 /// Time for which progress shows that a worker serves.
@@ -76,6 +78,8 @@ pub(crate) struct Progress {
     pub(crate) full_step_us: u64,
     /// The latest counters, with the time of the reading.
     counters: Option<(Counters, Micros)>,
+    /// When the counters last showed a long step.
+    long_step: Option<Micros>,
     /// Start of the first probe that is still without an answer.
     probed_since: Option<Micros>,
     is_probed: bool,
@@ -218,6 +222,9 @@ impl Progress {
     /// Records counters. Returns the time of the previous reading if there was progress since.
     pub(crate) fn on_counters(&mut self, read_at: Micros, counters: Counters) -> Option<Micros> {
         let before = self.counters.replace((counters, read_at));
+        if self.is_in_long_step() {
+            self.long_step = Some(read_at);
+        }
         // Usage also falls when a client gives up, which needs no step.
         before
             .filter(|(before, _)| before.tokens != counters.tokens || before.kv_usage < counters.kv_usage)
@@ -267,6 +274,19 @@ impl Progress {
     /// no worker.
     fn counted_silence(&self) -> Micros {
         self.counters.map_or(Micros(0), |(_, read_at)| self.silence(read_at))
+    }
+
+    /// Whether the counters show a step that is too long for decoding alone.
+    pub(crate) fn is_in_long_step(&self) -> bool {
+        self.counted_silence() >= LONG_STEP
+    }
+
+    /// Whether the worker's last step or its present one is long. Between two long steps, the counters move for a moment.
+    pub(crate) fn had_long_step(&self, now: Micros) -> bool {
+        self.is_awaited()
+            && self
+                .long_step
+                .is_some_and(|at| now.since(at) < LONG_STEP.plus(COUNTERS_AFTER))
     }
 
     /// Whether the worker is stalled. `service_us` is the time of a typical response.

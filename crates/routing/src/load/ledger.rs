@@ -68,6 +68,8 @@ struct Reservation {
     /// The worker's meter at the request's last observed event, and whether the prefill came after that event.
     from: Reading,
     includes_prefill: bool,
+    /// Whether the time since `from` includes a wait in the engine, for earlier prefills or for capacity.
+    has_waited: bool,
     /// Work of the prefills ahead of this request.
     ahead_work: Work,
     /// The worker's `others_sent` when the request was sent.
@@ -247,6 +249,7 @@ impl Ledger {
             since: now,
             from,
             includes_prefill: true,
+            has_waited: false,
             ahead_work,
             hidden: None,
             older: None,

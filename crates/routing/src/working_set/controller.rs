@@ -25,6 +25,8 @@ const LASTING_POWER: f64 = 0.9;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Supply {
     pub(crate) workers: u32,
+    /// The workers whose responses wait for a long step.
+    pub(crate) in_long_step: u32,
     /// Total size of the GPU caches, in tokens.
     pub(crate) capacity_tokens: u64,
     /// Total sequence slots; infinite if any worker's number is unknown.
@@ -198,6 +200,7 @@ mod tests {
     fn supply(workers: u32, prefill_ns_per_token: u32) -> Supply {
         Supply {
             workers,
+            in_long_step: 0,
             capacity_tokens: u64::from(workers) * 64_000,
             slots: f64::INFINITY,
             is_capacity_known: true,

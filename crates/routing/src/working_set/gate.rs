@@ -2,6 +2,7 @@
 //! 19).
 
 use super::controller::{Supply, WorkingSetPlan, plan};
+use super::first_hold::{FirstHold, Situation};
 use super::pauses::BUCKET;
 use super::retention::Retention;
 use super::set::WorkingSet;
@@ -9,11 +10,7 @@ use super::traffic::Traffic;
 use crate::cache::conversations::{Prompt, Turn};
 use crate::{Micros, WorkerFacts};
 
-/// Duration of the initial hold. Engines that only compute first turns finish no response, so the router can't yet
-/// recognise conversations. When first turns fill half of the caches, the gate therefore closes once for this time, or
-/// for twice this time if later turns arrive meanwhile.
-const FIRST_HOLD: Micros = Micros::from_ms(3_000);
-/// The initial hold ends sooner when later turns have repeated this share of the caches. Engines would be idle, and
+/// The first hold ends sooner when later turns have repeated this share of the caches. Engines would be idle, and
 /// little more would be learned.
 const SEEN_ENOUGH: f64 = 1.0 / 8.0;
 /// Head start at each admission for the router whose new conversations have waited longest. The other routers learn of
@@ -54,9 +51,7 @@ pub(crate) struct Gate {
     next_update: Micros,
     /// No conversation begins before this time.
     next_begin: Micros,
-    /// The start of the first hold, and whether the hold still lasts.
-    first_hold: Option<Micros>,
-    is_holding: bool,
+    first_hold: FirstHold,
     /// When the set was last larger than the caches or a conversation began without admission. Cleared once the set is
     /// within the limit again.
     overrun: Option<Micros>,
@@ -168,16 +163,14 @@ impl Gate {
         let long_pause = shape.filter(|_| self.is_confined()).map(|shape| shape.long_pause());
         let pause = self.plan.map(|plan| plan.pause).or(long_pause);
         self.set.set_pause(now, pause.unwrap_or_default());
-        if shape.is_none() && is_bounded && waiting > 0 && running > supply.capacity_tokens / 2 {
-            self.first_hold.get_or_insert(now);
-        }
-        let hold = if self.plan.is_some() {
-            FIRST_HOLD.plus(FIRST_HOLD)
-        } else {
-            FIRST_HOLD
+        let situation = Situation {
+            is_filled: shape.is_none() && is_bounded && running > supply.capacity_tokens / 2,
+            has_queue: waiting > 0,
+            is_computing: 2 * supply.in_long_step >= supply.workers.max(1),
+            has_plan: self.plan.is_some(),
+            has_seen_enough: self.traffic.repeated_tokens() > SEEN_ENOUGH * supply.capacity_tokens as f64,
         };
-        let has_seen_enough = self.traffic.repeated_tokens() > SEEN_ENOUGH * supply.capacity_tokens as f64;
-        self.is_holding = !has_seen_enough && self.first_hold.is_some_and(|since| now.since(since) < hold);
+        self.first_hold.update(now, situation);
         let limit = self.limit();
         let tokens = self.set.tokens() as f64;
         if limit.is_some_and(|plan| tokens > plan.retention * self.capacity_tokens as f64) {
@@ -216,7 +209,7 @@ impl Gate {
 
     /// Whether new conversations may have to wait.
     pub(crate) fn is_limited(&self) -> bool {
-        self.is_holding || self.limit().is_some()
+        self.first_hold.is_on() || self.limit().is_some()
     }
 
     /// Whether conversations evict each other despite a limit: the set has outgrown the caches, or conversations have
@@ -247,7 +240,7 @@ impl Gate {
     pub(crate) fn room(&self, now: Micros, ahead: u64, used_and_capacity: (u64, u64)) -> u64 {
         match (used_and_capacity, self.limit()) {
             ((0, _), _) => u64::MAX,
-            _ if self.is_holding => 0,
+            _ if self.first_hold.is_on() => 0,
             (_, None) => u64::MAX,
             _ if now < self.next_begin.plus(Micros(HEAD_START.0 * ahead.min(1))) => 0,
             ((used, capacity), Some(plan)) => {
@@ -294,6 +287,7 @@ mod tests {
 
     const SUPPLY: Supply = Supply {
         workers: 1,
+        in_long_step: 0,
         capacity_tokens: 2_000_000,
         slots: f64::INFINITY,
         is_capacity_known: true,

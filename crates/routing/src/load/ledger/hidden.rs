@@ -79,6 +79,11 @@ impl Ledger {
         self.hidden.next_due = self.hidden.next_due.min(due);
     }
 
+    /// Records that a request waits in the engine for a time that the ledger may not explain.
+    pub(crate) fn note_wait(&mut self, id: ReservationId) {
+        self.entries[id].has_waited = true;
+    }
+
     /// Ends the hidden prefills that are due. Call before the load is read or changed. Returns the prefixes that exist
     /// now.
     pub(crate) fn advance(&mut self, now: Micros) -> impl Iterator<Item = OverlayId> {
@@ -164,13 +169,14 @@ impl Ledger {
             let at = hidden.due.max(worker.hidden.room_since);
             let has_slots = worker.slots > 0;
             *self.period(slot) = None;
-            if at > hidden.due {
+            if at > hidden.due && has_slots {
                 // Exclude the wait, which says nothing about the engine's speed.
                 let from = self.reading(at, slot);
                 let reservation = &mut self.entries[id];
                 (reservation.from, reservation.ahead_work) = (from, Work(0));
+            } else if at > hidden.due {
                 // An engine's report is too old to say when the wait has ended.
-                reservation.demand.is_opaque |= !has_slots;
+                self.note_wait(id);
             }
             self.start_decode(at, id);
             self.hidden.computed.extend(hidden.prefix);

@@ -31,7 +31,6 @@ impl RequestLoad {
 fn recount(found: &mut Reservation, whole: &RequestLoad, sequences: u32, own: &mut Reserved) -> u32 {
     let new = whole.of(sequences.clamp(1, whole.count()));
     let old = std::mem::replace(&mut found.demand, new);
-    found.demand.is_opaque = old.is_opaque;
     own.requests = own.requests - old.count() + new.count();
     own.decode_tokens = own.decode_tokens - u64::from(old.memory_tokens) + u64::from(new.memory_tokens);
     own.context_tokens = own.context_tokens - u64::from(old.context_tokens) + u64::from(new.context_tokens);

@@ -38,6 +38,8 @@ pub(crate) struct Progressed {
     pub(crate) demand: RequestLoad,
     /// Work of the prefills that were before the request's; `None` if the span begins at its first token.
     pub(crate) ahead_work: Option<Work>,
+    /// Whether the span includes a wait in the engine, which the work explains only if the request waited for earlier prefills.
+    pub(crate) has_waited: bool,
     /// Age and work of a later prefill that is being computed.
     pub(crate) head: (Micros, Work),
 }
@@ -182,6 +184,7 @@ impl Ledger {
             },
             span,
             demand: found.demand,
+            has_waited: found.includes_prefill && found.has_waited,
             ahead_work: found.includes_prefill.then_some(found.ahead_work),
         })
     }

@@ -86,13 +86,21 @@ fn differences_cost_no_random_overload_its_working_set() {
     gate.assert_passes();
 }
 
-/// Without streams, a router measures nothing before the first response ends. `docs/limits.md` states that cost, which is larger with several
-/// routers.
+/// Without streams, a router measures nothing before the first response ends, and sends far more prompts than the engines have computed.
 #[test]
 #[ignore = "slow; minutes of overload in each run"]
 fn slow_engines_keep_the_working_set_without_streams() {
-    for (seed, prefill_token_s, prompt) in [(0, 0.7e-3, 2_700), (1, 1e-3, 2_700), (2, 1.2e-3, 2_000)] {
-        let original = on_slow_engines(seed, prefill_token_s, prompt);
+    let loads = [
+        (0.6e-3, 5_000, 8),
+        (1e-3, 2_700, 8),
+        (1.2e-3, 2_000, 8),
+        (1.2e-3, 5_000, 8),
+        (1.2e-3, 2_700, 30),
+    ];
+    for (seed, (prefill_token_s, prompt, output)) in (0..).zip(loads.into_iter().flat_map(|load| [load; 2])) {
+        let mut original = on_slow_engines(seed, prefill_token_s, prompt);
+        original.settings.routers = 1 + seed as usize % 2;
+        original.clients[0].output = [output; 2];
         let twin = Difference::NoStreams.apply(&original).unwrap();
         let [streamed, silent] = [original, twin].map(|scenario| {
             let mut world = scenario.world();
@@ -110,7 +118,7 @@ fn slow_engines_keep_the_working_set_without_streams() {
         });
         println!("seed {seed}: served, hit rate and stalls are {streamed:.2?} with streams, and {silent:.2?} without");
         assert_eq!([streamed.2, silent.2], [0; 2], "seed {seed}");
-        assert!(2 * silent.0 > streamed.0 && silent.1 > 0.75, "seed {seed}");
+        assert!(4 * silent.0 > 3 * streamed.0 && silent.1 > 0.85, "seed {seed}");
     }
 }
 
