@@ -123,6 +123,8 @@ struct Tally {
     /// For this router's prompts: the summed TTFT of each step's last prompt, and the total work.
     latency_us: f64,
     own_work: f64,
+    /// The engine's reports during a first probe: the number in which half of the depth waits, and the total.
+    piled: (f64, f64),
 }
 
 impl Tally {
@@ -252,6 +254,8 @@ impl PrefillConcurrency {
     pub(crate) fn on_report(&mut self, waiting: u32) {
         if self.is_first_probe() {
             self.queued = (self.queued.0 + f64::from(waiting.min(1)), self.queued.1 + 1.0);
+            let piled = &mut self.tally.piled;
+            *piled = (piled.0 + f64::from(2 * waiting >= self.prompts), piled.1 + 1.0);
         }
     }
 
@@ -376,7 +380,10 @@ impl PrefillConcurrency {
         let patience = if is_short { 1.0 } else { PROBE_ROUNDS };
         // A wrong cost of attention would make longer prompts look like a gain.
         let is_slow_by_tokens = self.is_first_probe() && self.tally.time_share(below, u32::MAX) > TIME_SHARE_MAX;
-        if share > TIME_SHARE_MAX || is_slow_by_tokens {
+        // Without streams, the times are estimates. The reports show whether the prompts of a wide probe merely wait in the engine.
+        let (piled, reports) = self.tally.piled;
+        let is_wide = self.is_first_probe() && !is_short && self.pace_alone.is_infinite();
+        if share > TIME_SHARE_MAX || is_slow_by_tokens || (is_wide && piled > QUEUED_SHARE_MAX * reports) {
             self.has_failed |= is_oldest && rounds >= patience;
             return;
         }
