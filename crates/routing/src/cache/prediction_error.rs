@@ -2,6 +2,8 @@
 //!
 //! If an engine keeps reporting less than predicted, the engine's predictions are scaled down within about ten
 //! requests. Trust recovers equally fast.
+//!
+//! Single misses leave the trust alone. A hit is mostly whole or absent, so a scaled prediction would be wrong for every request.
 
 use crate::average::MovingMean;
 
@@ -11,8 +13,12 @@ pub const TRUST_FULL: u32 = 1024;
 /// Errors of up to 1/32 of the prediction are ignored: the last block is often counted differently.
 const TOLERATED_SHARE: f64 = 1.0 / 32.0;
 
+/// Trust falls only while this number of the last 16 hits were shorter than predicted. With 5 % of random misses, that holds for
+/// 0.1 % of the time.
+const SHORTFALLS_MIN: u32 = 5;
+
 /// Minimum trust. The minimum is above 0, so that an engine that never reported cached tokens can recover.
-const TRUST_MIN: u32 = TRUST_FULL / 64;
+pub(crate) const TRUST_MIN: u32 = TRUST_FULL / 64;
 
 /// Maximum number of tokens that one request contributes, so that a single huge prompt doesn't outweigh all later
 /// requests.
@@ -24,6 +30,8 @@ pub struct PredictionError {
     /// Predicted and confirmed tokens. After 20 requests, 93 % of an old error is gone.
     predicted: MovingMean<8>,
     confirmed: MovingMean<8>,
+    /// One bit for each of the last hits, which is set if the hit was shorter than predicted.
+    shortfalls: u16,
     /// Number of requests compared.
     pub compared: u64,
     /// Total of predicted tokens.
@@ -57,12 +65,17 @@ impl PredictionError {
             self.predicted.add(predicted.into());
             // Trust never exceeds 100 %.
             self.confirmed.add(cached.min(predicted).into());
+            let is_short = f64::from(cached) < (1.0 - TOLERATED_SHARE) * f64::from(predicted);
+            self.shortfalls = self.shortfalls << 1 | u16::from(is_short);
         }
     }
 
     /// The share of predicted tokens to count on, in 1/1024.
     #[must_use]
     pub fn trust(&self) -> u32 {
+        if self.shortfalls.count_ones() < SHORTFALLS_MIN {
+            return TRUST_FULL;
+        }
         let share = self
             .confirmed
             .get()
@@ -92,6 +105,15 @@ mod tests {
         let trusted = 1_000 * error.trust() / TRUST_FULL;
         assert!((390..=450).contains(&trusted), "{trusted}");
         assert_eq!(error.over_tokens, 20 * 600);
+    }
+
+    #[test]
+    fn single_misses_keep_full_trust() {
+        let mut error = PredictionError::default();
+        for request in 0..100 {
+            error.observe(1_000, if request % 5 == 0 { 0 } else { 1_000 });
+            assert_eq!(error.trust(), TRUST_FULL);
+        }
     }
 
     #[test]

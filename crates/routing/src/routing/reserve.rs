@@ -6,6 +6,7 @@ use super::ticket::{Awaited, Ticket};
 use super::token_count::TokenCount;
 use super::{CONFIRMATION_TTL, Routing};
 use crate::cache::overlay::OverlayId;
+use crate::cache::prediction_error::{TRUST_FULL, TRUST_MIN};
 use crate::cache::reported_misses::ExpectedHit;
 use crate::choice::cost::sum;
 use crate::load::adapter_slots::Adapter;
@@ -153,7 +154,10 @@ impl Routing {
                 .ledger
                 .load(now, sending.prefill)
                 .head_done_work(&sending.inputs.speeds),
-            is_opaque: request.fetches || request.has_assumed_size() || adapter_slots.may_delay(request.adapter),
+            is_opaque: is_size_in_doubt(choice, sending.inputs)
+                || request.fetches
+                || request.has_assumed_size()
+                || adapter_slots.may_delay(request.adapter),
             sequences,
         };
         self.note_sending(now, sending.prefill, choice, dispatch, new_work);
@@ -353,6 +357,13 @@ impl Routing {
         choice.speculative_tokens > choice.predicted.tokens()
             && !request.keys.get(blocks.wrapping_sub(1)).is_some_and(is_overdue)
     }
+}
+
+/// Whether most of a prefill's estimated tokens are a hit that the engine sometimes lacks. The engine computes either far fewer or far more
+/// tokens, so the time says nothing about its speed. At the least trust, the engine never has the hit, and the estimate is right.
+fn is_size_in_doubt(decision: &Decision, inputs: &Inputs) -> bool {
+    let uncached_tokens = inputs.prompt_tokens.saturating_sub(inputs.cached_tokens());
+    inputs.trust > TRUST_MIN && inputs.trust < TRUST_FULL && decision.terms.new_tokens / 2 > uncached_tokens
 }
 
 /// The hit of a later turn on the worker with these `inputs`; `None` if the worker has nothing of the conversation's own tokens.

@@ -182,3 +182,24 @@ fn false_misses_hold_no_conversation_that_fits() {
         }
     }
 }
+
+/// A lower trust makes later turns seem longer. Routers must not learn from those turns that prefills are many times faster.
+#[test]
+#[ignore = "slow; five minutes in each run"]
+fn false_misses_cost_little_throughput() {
+    let load = Load {
+        kept: 30,
+        shared: 0,
+        crowding: 0.5,
+        ..Load::draw(2)
+    };
+    let mut scenario = load.scenario();
+    let all = scenario.engines[0];
+    scenario.engines = Vec::from([Role::Prefill, Role::Decode].map(|role| Engines { role, ..all }));
+    let served_with = |share| served(&play(&scenario, Some(share), |_| {}));
+    let best = served_with(0.0);
+    for (share, kept_min) in [(0.05, 0.95), (0.15, 0.85), (0.5, 0.6)] {
+        let kept = served_with(share) / best;
+        assert!(kept > kept_min, "{share}: {kept:.2}");
+    }
+}

@@ -20,7 +20,7 @@ pub(crate) struct RequestLoad {
     pub context_tokens: u32,
     /// Work that the worker has already done on earlier waiting prefills.
     pub done_work: Work,
-    /// Whether the prefill waits for something that the model doesn't know, such as an image or an adapter.
+    /// Whether the prefill waits for something that the model doesn't know, such as an image or an adapter, or has an unknown size.
     pub is_opaque: bool,
     /// The sequences that the engine generates for the request.
     pub(crate) sequences: Sequences,
