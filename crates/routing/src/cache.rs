@@ -5,6 +5,7 @@ pub(crate) mod conversations;
 pub(crate) mod hand_over;
 pub(crate) mod history;
 pub(crate) mod hot_prefixes;
+mod learned_capacity;
 pub(crate) mod no_hit;
 pub(crate) mod overlay;
 pub(crate) mod prediction_error;

@@ -165,6 +165,21 @@ impl Reuse {
         self.tokens() - (self.tokens() - self.gpu) / 4
     }
 
+    /// The same with at least `gpu` tokens on the GPU, and `kept` tokens in all tiers. The tier of any further tokens is unknown, so they
+    /// count as CPU memory.
+    pub(crate) fn with_forecast(self, gpu: u32, kept: u32) -> Self {
+        let gpu = gpu.max(self.gpu);
+        if gpu == self.gpu && kept <= self.tokens() {
+            return self;
+        }
+        Self {
+            gpu,
+            cpu: kept.max(self.tokens()).saturating_sub(gpu),
+            peer: 0,
+            shared: 0,
+        }
+    }
+
     /// The sum over all tiers.
     #[must_use]
     pub fn tokens(self) -> u32 {
@@ -313,6 +328,11 @@ pub struct WorkerFacts {
 }
 
 impl WorkerFacts {
+    /// Whether the worker ever computes a prompt, so that its cache can spare a prefill.
+    pub(crate) fn computes_prompts(&self) -> bool {
+        self.role != Role::Decode || self.decode_serves_whole
+    }
+
     /// A healthy worker that serves whole requests of the base model.
     #[must_use]
     pub fn new(worker: WorkerId, pool: &str) -> Self {

@@ -25,7 +25,7 @@ use crate::average::DecayingSum;
 use crate::cache::contradictions::Contradictions;
 use crate::cache::conversations::Prompt;
 use crate::cache::prediction_error::PredictionError;
-use crate::cache::recency::Recency;
+use crate::cache::recency::{Forecast, Recency};
 use crate::cache::reported_misses::ReportedMisses;
 use crate::health::circuit_breaker::CircuitBreaker;
 use crate::health::progress::Progress;
@@ -63,7 +63,7 @@ pub(crate) struct WorkerState {
     pub(crate) suspicion: Suspicion,
     pub(crate) prediction_error: PredictionError,
     pub(crate) contradictions: Contradictions,
-    /// `None` until the worker has served a prompt with media, and while the size of its cache is unknown.
+    /// `None` until the worker has served a prompt with media.
     pub(crate) recency: Option<Box<Recency>>,
     pub(crate) reported_misses: ReportedMisses,
     pub(crate) recent_work: Recent,
@@ -92,23 +92,15 @@ pub(crate) struct WorkerState {
 }
 
 impl WorkerState {
-    /// Whether an earlier prompt on this worker has probably been evicted. Only used for prompts that the index can't match.
-    pub(crate) fn has_evicted(&self, prompt: &Prompt) -> bool {
-        self.recency.as_ref().is_some_and(|recency| recency.has_evicted(prompt))
-    }
-
-    /// Records that a prompt is in the cache. The forecast begins with the first prompt that `has_media`.
+    /// What the worker has of an earlier prompt; `None` if it has had nothing. Only used for prompts that the index can't match.
     #[inline]
-    pub(crate) fn note_use(&mut self, prompt: &Prompt, has_media: bool) {
-        if !has_media && self.recency.is_none() {
-            return;
+    pub(crate) fn forecast(&self, prompt: &Prompt) -> Option<Forecast> {
+        if prompt.started < self.cached_since {
+            return None;
         }
-        if self.facts.capacity_tokens == 0 || self.facts.has_tier {
-            self.recency = None;
-        } else {
-            self.recency
-                .get_or_insert_default()
-                .add(prompt, self.facts.capacity_tokens);
+        match &self.recency {
+            Some(recency) => recency.forecast(prompt, &self.facts),
+            None => (prompt.worker == self.facts.worker).then(|| Forecast::whole(prompt)),
         }
     }
 

@@ -11,7 +11,7 @@ use cairn_index::WorkerId;
 use crate::Micros;
 use crate::cache::overlay::ByKey;
 
-/// Maximum number of prompts that are remembered: about 12 MB.
+/// Maximum number of prompts that are remembered: about 14 MB.
 const PROMPTS_MAX: usize = 100_000;
 /// Time for which a prompt is remembered.
 const REMEMBERED: Micros = Micros::from_ms(3_600_000);
@@ -42,6 +42,8 @@ pub struct Turn {
     pub previous: Option<BlockKey>,
     /// The worker that computes the prompt.
     pub worker: WorkerId,
+    /// A further worker that caches the prompt: the decode worker of a disaggregated request, or the successor in a hand-over.
+    pub copied_to: Option<WorkerId>,
     /// Length of the prompt in tokens. At the end of a response, any other value than 0 corrects the start's estimate.
     pub tokens: u32,
     /// Prompt tokens that no other conversation shares.
@@ -62,6 +64,8 @@ pub struct Turn {
     pub is_background: bool,
     /// Whether the request loads blocks from outside of the GPU. Only routers up to 0.3.0 read this.
     pub uses_tier: bool,
+    /// Whether the request has ended before the worker had computed the prompt.
+    pub is_uncomputed: bool,
     /// The kind of event. Only a start needs more than the mark and the worker.
     pub phase: Phase,
 }
@@ -73,6 +77,7 @@ impl Turn {
             mark,
             previous: None,
             worker,
+            copied_to: None,
             tokens: 0,
             own_tokens: 0,
             prefill_us: 0,
@@ -82,16 +87,24 @@ impl Turn {
             is_admitted: true,
             is_background: false,
             uses_tier: false,
+            is_uncomputed: false,
             phase,
         }
     }
 }
 
+/// Equal for prompts that continue each other. Each router has its own numbers.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+pub(crate) struct ConversationId(pub(super) u64);
+
 /// A remembered prompt.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Prompt {
     pub(crate) mark: BlockKey,
+    pub(crate) conversation: ConversationId,
     pub(crate) worker: WorkerId,
+    /// See [`Turn::copied_to`].
+    pub(crate) copied_to: Option<WorkerId>,
     pub(crate) tokens: u32,
     pub(crate) own_tokens: u32,
     pub(crate) started: Micros,
@@ -116,7 +129,9 @@ impl Prompt {
     pub(crate) fn first(mark: BlockKey, worker: WorkerId, tokens: u32, started: Micros) -> Self {
         Self {
             mark,
+            conversation: ConversationId::default(),
             worker,
+            copied_to: None,
             tokens,
             own_tokens: tokens,
             started,
@@ -140,6 +155,8 @@ pub(crate) struct Conversations {
     order: VecDeque<(Micros, BlockKey)>,
     /// This router's turns since its last frame.
     unsent: VecDeque<Turn>,
+    /// The number of turns so far.
+    started: u64,
 }
 
 /// The greatest depth of a mark that isn't above `depth`.
@@ -197,7 +214,10 @@ impl Conversations {
                 },
             )
         });
+        self.started += 1;
         let prompt = Prompt {
+            conversation: previous.map_or(ConversationId(self.started), |previous| previous.conversation),
+            copied_to: turn.copied_to,
             own_tokens: turn.own_tokens,
             added_tokens: previous.map(|previous| turn.own_tokens.saturating_sub(previous.own_tokens)),
             earlier_turns: previous.map_or(0, |previous| previous.earlier_turns.saturating_add(1)),

@@ -1,79 +1,241 @@
-//! Forecasts which conversations a worker has evicted, for prompts with media, whose blocks the index lacks.
+//! Forecasts what a worker has cached of each conversation, for prompts with media, whose blocks the index lacks.
 //!
-//! Engines evict the least recently used blocks. So the forecast keeps the latest conversations that fit into the cache.
+//! Engines evict the least recently used blocks. So a prompt is cached while the conversations that have used the worker since then
+//! leave room for it. Their size is the prompt's *reuse distance*.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
-use cairn_blocks::BlockKey;
+use super::conversations::{ConversationId, Prompt};
+use super::learned_capacity::LearnedCapacity;
+use crate::{Micros, WorkerFacts};
 
-use super::conversations::Prompt;
-use crate::Micros;
+/// Maximum number of conversations of a worker. A lookup adds up all later ones.
+const CONVERSATIONS_MAX: usize = 4_096;
+/// Conversations are remembered up to this multiple of the capacity, so that their hits can correct a capacity that is too small.
+const REMEMBERED_CAPACITIES: u64 = 2;
+/// A running request counts as used until its end, because it may wait in the engine before it evicts anything. This limit applies
+/// if its router never announces the end.
+const RUNNING_MAX: Micros = Micros::from_ms(600_000);
 
-/// A conversation counts as at least this number of tokens, which bounds the entries by the cache's size.
-const TOKENS_MIN: u32 = 256;
-
-/// The conversations in the cache of one worker.
+/// The conversations in the caches of one worker.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Recency {
-    /// The unshared tokens of each prompt, by its last use.
-    prompts: BTreeMap<(Micros, BlockKey), u32>,
+    entries: HashMap<ConversationId, CachedPrompt>,
+    /// The unshared tokens of each conversation, by its last use.
+    order: BTreeMap<(Micros, ConversationId), u32>,
     tokens: u64,
-    /// The last use of the latest evicted prompt.
-    evicted_until: Option<Micros>,
+    learned: LearnedCapacity,
 }
 
-fn last_use(prompt: &Prompt) -> Micros {
-    prompt.ended.unwrap_or(prompt.started)
+/// The latest prompt of a conversation that the worker has got. Later turns may have run elsewhere.
+#[derive(Clone, Copy, Debug)]
+struct CachedPrompt {
+    used: Micros,
+    tokens: u32,
+    /// The tokens that remain if the running request fails; `None` unless a request runs.
+    earlier_tokens: Option<u32>,
+}
+
+/// The forecast for one conversation on one worker.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Forecast {
+    /// The leading tokens that the worker has had.
+    pub(crate) sent_tokens: u32,
+    /// Those that are still on the GPU, and those that are in any tier.
+    pub(crate) gpu_tokens: u32,
+    pub(crate) kept_tokens: u32,
+    /// Whether no eviction would explain a miss. Only such misses lower the trust in the worker.
+    pub(crate) is_certain: bool,
+    own_tokens: u32,
+    /// The unshared tokens of the conversations that have used the worker since; `None` while the request runs.
+    distance: Option<u64>,
+}
+
+impl Forecast {
+    /// Nothing of the prompt is evicted.
+    pub(crate) fn whole(prompt: &Prompt) -> Self {
+        Self {
+            sent_tokens: prompt.tokens,
+            gpu_tokens: prompt.tokens,
+            kept_tokens: prompt.tokens,
+            is_certain: true,
+            own_tokens: prompt.own_tokens,
+            distance: None,
+        }
+    }
 }
 
 impl Recency {
-    /// Adds a prompt to a cache of `capacity` tokens. The oldest prompt stays while half of it fits.
-    pub(crate) fn add(&mut self, prompt: &Prompt, capacity: u64) {
-        self.remove(prompt);
-        let tokens = prompt.own_tokens.max(TOKENS_MIN);
-        self.prompts.insert((last_use(prompt), prompt.mark), tokens);
-        self.tokens += u64::from(tokens);
-        while let Some(oldest) = self.prompts.first_entry()
-            && self.tokens - u64::from(oldest.get() / 2) > capacity
+    /// The worker gets a prompt.
+    pub(crate) fn on_start(&mut self, prompt: &Prompt, facts: &WorkerFacts) {
+        let earlier = self.entries.get(&prompt.conversation);
+        let entry = CachedPrompt {
+            used: prompt.started.plus(RUNNING_MAX),
+            tokens: prompt.tokens,
+            earlier_tokens: Some(earlier.map_or(0, |entry| entry.earlier_tokens.unwrap_or(entry.tokens))),
+        };
+        self.set(prompt, entry, facts);
+    }
+
+    /// The request of a prompt has ended. Unless the prompt `is_computed`, the worker has only what it had before.
+    pub(crate) fn on_end(&mut self, now: Micros, prompt: &Prompt, is_computed: bool, facts: &WorkerFacts) {
+        let earlier = self.entries.get(&prompt.conversation);
+        let earlier_tokens = earlier.map_or(0, |entry| entry.earlier_tokens.unwrap_or(entry.tokens));
+        let entry = CachedPrompt {
+            used: now,
+            tokens: if is_computed { prompt.tokens } else { earlier_tokens },
+            earlier_tokens: None,
+        };
+        self.set(prompt, entry, facts);
+    }
+
+    /// What is left of `prompt`; `None` if the worker isn't known to have had any of it.
+    pub(crate) fn forecast(&self, prompt: &Prompt, facts: &WorkerFacts) -> Option<Forecast> {
+        let (sent_tokens, distance) = match self.entries.get(&prompt.conversation) {
+            Some(entry) => {
+                let later = self.order.range((entry.used, prompt.conversation)..).skip(1);
+                let distance = || later.map(|(_, tokens)| u64::from(*tokens)).sum();
+                (
+                    entry.tokens.min(prompt.tokens),
+                    entry.earlier_tokens.is_none().then(distance),
+                )
+            }
+            // The prompt is older than all entries.
+            None if prompt.worker == facts.worker => (prompt.tokens, prompt.ended.map(|_| self.tokens)),
+            None => return None,
+        };
+        let own_tokens = own_part(prompt, sent_tokens);
+        // Engines evict a prompt from its end, and a running request keeps its blocks.
+        let left_in = |capacity: Option<u64>| {
+            let excess = distance.zip(capacity).map_or(0, |(distance, capacity)| {
+                (distance + u64::from(own_tokens)).saturating_sub(capacity)
+            });
+            sent_tokens - excess.min(own_tokens.into()) as u32
+        };
+        let capacity = self.capacity(facts);
+        let gpu_tokens = left_in(gpu_capacity(facts).or(capacity));
+        Some(Forecast {
+            sent_tokens,
+            gpu_tokens,
+            is_certain: gpu_capacity(facts).is_some() && gpu_tokens == sent_tokens,
+            kept_tokens: left_in(capacity),
+            own_tokens,
+            distance,
+        })
+    }
+
+    /// Learns from the `cached_tokens` that the engine has reported for a request with this forecast.
+    pub(crate) fn observe(&mut self, forecast: Forecast, cached_tokens: u32) {
+        let half = forecast.own_tokens / 2;
+        if let Some(distance) = forecast.distance
+            && half > 0
         {
-            let ((used, _), tokens) = oldest.remove_entry();
-            self.tokens -= u64::from(tokens);
-            self.evicted_until = self.evicted_until.max(Some(used));
+            let is_lost = cached_tokens < forecast.sent_tokens.saturating_sub(half);
+            self.learned.observe(distance + u64::from(half), is_lost);
         }
     }
 
-    pub(crate) fn remove(&mut self, prompt: &Prompt) {
-        let removed = self.prompts.remove(&(last_use(prompt), prompt.mark));
-        self.tokens -= u64::from(removed.unwrap_or(0));
+    /// The tokens that all tiers of the worker keep; `None` if no limit is known.
+    fn capacity(&self, facts: &WorkerFacts) -> Option<u64> {
+        match gpu_capacity(facts) {
+            Some(gpu) if !facts.has_tier => Some(gpu),
+            gpu => self.learned.tokens().map(|tokens| tokens.max(gpu.unwrap_or(0))),
+        }
     }
 
-    /// Whether later prompts have filled the cache. A running request keeps its blocks.
-    pub(crate) fn has_evicted(&self, prompt: &Prompt) -> bool {
-        prompt.ended.is_some() && prompt.ended <= self.evicted_until
+    fn set(&mut self, prompt: &Prompt, entry: CachedPrompt, facts: &WorkerFacts) {
+        let id = prompt.conversation;
+        if let Some(replaced) = self.entries.insert(id, entry) {
+            self.tokens -= u64::from(self.order.remove(&(replaced.used, id)).unwrap_or(0));
+        }
+        let own_tokens = own_part(prompt, entry.tokens);
+        self.order.insert((entry.used, id), own_tokens);
+        self.tokens += u64::from(own_tokens);
+        let tokens_max = self
+            .capacity(facts)
+            .unwrap_or(u64::MAX)
+            .saturating_mul(REMEMBERED_CAPACITIES);
+        while (self.tokens > tokens_max || self.order.len() > CONVERSATIONS_MAX)
+            && let Some(((_, oldest), tokens)) = self.order.pop_first()
+        {
+            self.entries.remove(&oldest);
+            self.tokens -= u64::from(tokens);
+        }
     }
+}
+
+fn gpu_capacity(facts: &WorkerFacts) -> Option<u64> {
+    (facts.capacity_tokens > 0).then_some(facts.capacity_tokens)
+}
+
+/// The unshared ones among the leading `tokens` of a prompt.
+fn own_part(prompt: &Prompt, tokens: u32) -> u32 {
+    tokens.saturating_sub(prompt.tokens.saturating_sub(prompt.own_tokens))
 }
 
 #[cfg(test)]
 mod tests {
+    use cairn_blocks::BlockKey;
     use cairn_index::WorkerId;
 
     use super::*;
 
+    fn facts(has_tier: bool) -> WorkerFacts {
+        WorkerFacts {
+            capacity_tokens: 3_500,
+            has_tier,
+            ..WorkerFacts::new(WorkerId(0), "")
+        }
+    }
+
+    fn prompt(number: u64, tokens: u32) -> Prompt {
+        Prompt {
+            conversation: ConversationId(number),
+            ended: Some(Micros(number)),
+            ..Prompt::first(BlockKey(number), WorkerId(1), tokens, Micros(0))
+        }
+    }
+
+    /// Has served these conversations of 1,000 tokens, in this order.
+    fn after(numbers: impl IntoIterator<Item = u64>, facts: &WorkerFacts) -> Recency {
+        let mut recency = Recency::default();
+        for (at, number) in (0..).zip(numbers) {
+            recency.on_end(Micros(at), &prompt(number, 1_000), true, facts);
+        }
+        recency
+    }
+
     #[test]
     fn least_recently_used_conversation_is_evicted() {
-        let prompt = |at| Prompt {
-            ended: Some(Micros(at)),
-            ..Prompt::first(BlockKey(at), WorkerId(0), 1_000, Micros(0))
-        };
-        let mut recency = Recency::default();
-        (1..=3).for_each(|at| recency.add(&prompt(at), 3_000));
-        recency.remove(&prompt(1));
-        recency.add(&prompt(4), 3_000);
-        assert!(!recency.has_evicted(&prompt(2)));
-        recency.add(&prompt(5), 3_000);
-        assert_eq!(
-            [2, 3, 4].map(|at| recency.has_evicted(&prompt(at))),
-            [true, false, false]
-        );
+        let facts = &facts(false);
+        let recency = after([1, 2, 3, 1, 4, 5], facts);
+        let kept = |number| Some(recency.forecast(&prompt(number, 1_000), facts)?.kept_tokens);
+        assert_eq!([1, 2, 3, 6].map(kept), [Some(1_000), Some(0), Some(500), None]);
+    }
+
+    #[test]
+    fn failed_turn_leaves_the_earlier_prompt() {
+        let facts = &facts(false);
+        let mut recency = after([1], facts);
+        let longer = &prompt(1, 1_500);
+        let kept = |recency: &Recency| recency.forecast(longer, facts).unwrap().kept_tokens;
+        assert_eq!(kept(&recency), 1_000);
+        recency.on_start(longer, facts);
+        assert_eq!(kept(&recency), 1_500);
+        recency.on_end(Micros(9), longer, false, facts);
+        assert_eq!(kept(&recency), 1_000);
+    }
+
+    #[test]
+    fn tier_keeps_prompts_until_the_engine_reports_losses() {
+        let facts = &facts(true);
+        let mut recency = after(1..=10, facts);
+        let forecast = |recency: &Recency, number| recency.forecast(&prompt(number, 1_000), facts).unwrap();
+        let oldest = forecast(&recency, 1);
+        assert_eq!((oldest.gpu_tokens, oldest.kept_tokens), (0, 1_000));
+        for number in [1, 1, 2, 2, 3] {
+            recency.observe(forecast(&recency, number), 0);
+        }
+        assert_eq!([1, 4].map(|number| forecast(&recency, number).kept_tokens), [0, 1_000]);
     }
 }

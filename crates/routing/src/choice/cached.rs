@@ -6,8 +6,8 @@ use crate::fleet::{Fleet, WorkerState};
 use crate::ids::Slot;
 use crate::{KeySource, RequestFacts, Reuse, ReuseByWorker, TRUST_FULL, ViewState};
 
-/// An eviction is only a forecast, so the conversation's worker stays the best of otherwise equal workers.
-const TRUST_IF_EVICTED: u32 = TRUST_FULL / 16;
+/// An eviction is only a forecast. So one in this number of the evicted tokens counts, and the worker stays the best of otherwise equal workers.
+const EVICTED_PARTS: u32 = 16;
 
 /// The caches of all workers, looked up for one request.
 pub(super) struct Cached<'a> {
@@ -70,19 +70,18 @@ impl<'a> Cached<'a> {
             cached.gpu = cached.gpu.max(approximate.blocks(slot) * self.block_tokens);
         }
         if let Some(previous) = self.conversation
-            && previous.worker == state.facts.worker
             && request.key_source != KeySource::Exact
-            && previous.started >= state.cached_since
+            && let Some(forecast) = state.forecast(&previous)
         {
-            let blocks = request.blocks_at(request.keys.len() as u32);
-            let tokens = previous.tokens.min(blocks * self.block_tokens);
-            let trust = if state.has_evicted(&previous) {
-                TRUST_IF_EVICTED
-            } else {
+            let keyed_tokens = request.blocks_at(request.keys.len() as u32) * self.block_tokens;
+            let trust = u64::from(if forecast.is_certain {
                 state.conversation_error.trust()
-            };
-            let trusted = u64::from(tokens) * u64::from(trust) / u64::from(TRUST_FULL);
-            cached.gpu = cached.gpu.max(trusted as u32);
+            } else {
+                TRUST_FULL
+            });
+            let trusted = |tokens: u32| (u64::from(tokens.min(keyed_tokens)) * trust / u64::from(TRUST_FULL)) as u32;
+            let gpu = trusted(forecast.gpu_tokens.max(forecast.sent_tokens / EVICTED_PARTS));
+            cached = cached.with_forecast(gpu, trusted(forecast.kept_tokens));
         }
         cached
     }

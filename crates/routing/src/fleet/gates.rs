@@ -7,7 +7,7 @@ use crate::ids::Slot;
 use crate::load::ledger::Backlog;
 use crate::working_set::controller::Supply;
 use crate::working_set::gate::{Gate, capacity_of};
-use crate::{DEFAULT_SPEEDS, Micros, WorkerFacts};
+use crate::{DEFAULT_SPEEDS, Micros};
 
 impl Fleet {
     /// The workers of a pool that take requests and can compute prompts.
@@ -18,7 +18,6 @@ impl Fleet {
     fn supply_of(&self, pool: &str, slots: &[Slot]) -> Supply {
         let states = self.states(slots);
         let model = self.model(pool);
-        let computes = |facts: &WorkerFacts| facts.role != Role::Decode || facts.decode_serves_whole;
         let mut supply = Supply {
             workers: 0,
             in_long_step: 0,
@@ -29,7 +28,7 @@ impl Fleet {
             speeds: model.map_or(DEFAULT_SPEEDS, |model| model.speeds),
             output_tokens: model.and_then(|model| model.lengths.running()).unwrap_or(1.0),
         };
-        for state in states.filter(|state| state.is_usable() && computes(&state.facts)) {
+        for state in states.filter(|state| state.is_usable() && state.facts.computes_prompts()) {
             supply.workers += 1;
             supply.in_long_step += u32::from(state.progress.is_in_long_step());
             supply.capacity_tokens += capacity_of(&state.facts);

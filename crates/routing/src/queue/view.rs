@@ -225,7 +225,8 @@ impl<'a> View<'a> {
         } else {
             let suitable = workers.iter().filter(|worker| worker.unsuitable.is_none());
             let suitable = suitable.filter(|worker| !claim.is_background() || worker.kept != Some(0));
-            gate.use_of(suitable.filter_map(|worker| Some(&self.fleet.by_id(worker.id)?.facts)))
+            let facts = suitable.filter_map(|worker| Some(&self.fleet.by_id(worker.id)?.facts));
+            gate.use_of(facts.filter(|facts| facts.computes_prompts()))
         };
         gate.room(self.now, self.ledger.routers_ahead(self.now, pool, waited), used)
     }

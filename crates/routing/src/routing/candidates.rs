@@ -10,7 +10,7 @@ use crate::choice::shortlist::{SIZES, SMALL_POOL, Screening, size_of};
 use crate::fleet::suitability::{PoolHealth, Requirements};
 use crate::load::adapter_slots::Adapter;
 use crate::queue::reservations::QueueReservations;
-use crate::{Micros, PolicyConfig, RequestFacts, Reuse, ReuseByWorker, Slot};
+use crate::{KeySource, Micros, PolicyConfig, RequestFacts, Reuse, ReuseByWorker, Slot};
 
 /// The circumstances of a decision.
 #[derive(Clone, Copy)]
@@ -87,15 +87,21 @@ impl Routing {
         Some(self.rate(now, request, reuse, occasion, &slots, health?))
     }
 
-    /// The `offered` workers, and the one with the conversation's previous turn. That one may be draining.
+    /// The `offered` workers, and those with the conversation's previous turn, which may be draining.
     fn named_slots(&self, request: &RequestFacts<'_>, offered: &[WorkerId]) -> Vec<Slot> {
-        let previous = self.caches.conversations.find(request.keys).map(|prompt| prompt.worker);
+        let previous = self.caches.conversations.find(request.keys);
+        // The index shows a copy only for exact keys.
+        let copy = match request.key_source {
+            KeySource::Exact => None,
+            KeySource::PartialTokens | KeySource::Text => previous.and_then(|prompt| prompt.copied_to),
+        };
+        let holders = previous.map(|prompt| prompt.worker).into_iter().chain(copy);
         let serves = |worker: &WorkerId| {
             request
                 .pools()
                 .any(|pool| self.fleet.ids(pool).binary_search(worker).is_ok())
         };
-        let named = offered.iter().copied().chain(previous).filter(serves);
+        let named = offered.iter().copied().chain(holders).filter(serves);
         named.filter_map(|worker| self.fleet.slot(worker)).collect()
     }
 

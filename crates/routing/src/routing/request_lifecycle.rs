@@ -324,9 +324,16 @@ impl Routing {
         }
         let was_answered = outcome.by == Initiator::Engine && ending != AttemptResult::Failed(Failure::Stalled);
         self.fleet.stop_awaiting(now, awaited, was_answered);
+        let is_computed = match ending {
+            AttemptResult::Done { .. } => true,
+            AttemptResult::Cancelled | AttemptResult::Interrupted => !was_waiting,
+            AttemptResult::Refused | AttemptResult::Failed(_) => ticket.first_token.is_some(),
+        };
         if let Some(turn) = ticket.turn {
             let ended = Turn {
                 tokens: ticket.resized_tokens,
+                copied_to: turn.copied_to,
+                is_uncomputed: !is_computed,
                 lost_tokens: self.lost_in_engine(&turn, &ticket, ending),
                 ..Turn::later(turn.mark, turn.worker, Phase::Ended)
             };
@@ -346,11 +353,6 @@ impl Routing {
         if let Some(decode) = ticket.decode {
             self.release(now, &ticket, decode, is_complete);
         }
-        let is_computed = match ending {
-            AttemptResult::Done { .. } => true,
-            AttemptResult::Cancelled | AttemptResult::Interrupted => !was_waiting,
-            AttemptResult::Refused | AttemptResult::Failed(_) => ticket.first_token.is_some(),
-        };
         if !is_computed && ticket.prefill_done.is_none() {
             ticket.speculative.inspect(|id| self.caches.speculative.withdraw(*id));
             ticket.approximate.inspect(|id| self.caches.approximate.withdraw(*id));
@@ -378,8 +380,14 @@ impl Routing {
         let Some((cached, state)) = cached.zip(self.fleet.by_id_mut(worker)) else {
             return;
         };
-        if let Some(remembered) = ticket.remembered {
-            state.conversation_error.observe(remembered, cached);
+        if let Some(forecast) = ticket.forecast {
+            if let Some(recency) = &mut state.recency {
+                recency.observe(forecast, cached);
+            }
+            if forecast.is_certain {
+                let expected = forecast.kept_tokens.min(ticket.prompt_tokens);
+                state.conversation_error.observe(expected, cached);
+            }
         }
         let is_excused = ticket.may_miss && cached < ticket.predicted;
         if ticket.tests_index && is_same_worker && !is_excused {

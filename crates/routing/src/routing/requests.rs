@@ -185,12 +185,16 @@ impl Routing {
             Admission::Refuse(refusal) => return Action::Refuse(refusal),
         };
         let exit = dispatch.as_ref().map(|dispatch| dispatch.exit);
-        let Some(ticket) = self.reserve(now, &decision, request, dispatch) else {
+        let Some(mut ticket) = self.reserve(now, &decision, request, dispatch) else {
             return Action::AtLimit;
         };
         self.aborts.on_sent(&ticket);
+        let copy = self.reserve_copy(now, &decision, request, reuse);
+        if let Some((turn, copy)) = ticket.turn.as_mut().zip(copy.as_ref()) {
+            turn.copied_to = Some(copy.prefill_worker());
+        }
         Action::Send(Sent {
-            copy: self.reserve_copy(now, &decision, request, reuse),
+            copy,
             decision,
             exit,
             ticket,

@@ -7,6 +7,7 @@ use super::token_count::TokenCount;
 use super::{CONFIRMATION_TTL, Routing};
 use crate::cache::overlay::OverlayId;
 use crate::cache::prediction_error::{TRUST_FULL, TRUST_MIN};
+use crate::cache::recency::Forecast;
 use crate::cache::reported_misses::ExpectedHit;
 use crate::choice::cost::sum;
 use crate::load::adapter_slots::Adapter;
@@ -88,10 +89,12 @@ impl Routing {
                 self.ledger.note_wait(prefill);
             }
         }
+        let forecast = self.forecast(sending);
         let turn = self.start_turn(now, choice, request, dispatch.as_ref());
         let arrived = dispatch.as_ref().map_or(now, |dispatch| dispatch.arrived);
         let mut ticket = Ticket {
             turn,
+            forecast,
             dispatch,
             ..self.ticket(sending, prefill, decode, &prefix)
         };
@@ -248,6 +251,15 @@ impl Routing {
         }
     }
 
+    /// See [`Ticket::forecast`]. Call before the turn starts.
+    fn forecast(&self, sending: Outgoing<'_>) -> Option<Forecast> {
+        if sending.request.key_source == KeySource::Exact {
+            return None;
+        }
+        let previous = sending.choice.rated.conversation?;
+        self.fleet.get(sending.prefill)?.forecast(&previous)
+    }
+
     /// A queue scan that is still valid has to read the request's workers again.
     fn update_scans(&mut self, sending: Outgoing<'_>) {
         if !self.queues.has_valid_scan(sending.now) {
@@ -264,7 +276,7 @@ impl Routing {
         }
     }
 
-    /// The ticket, without `turn`, `dispatch` and `class_share`.
+    /// The ticket, without `turn`, `forecast`, `dispatch` and `class_share`.
     fn ticket(
         &self,
         sending: Outgoing<'_>,
@@ -286,13 +298,6 @@ impl Routing {
         let is_synced = self
             .worker(worker)
             .is_some_and(|facts| facts.sync_state.reason().is_none());
-        let is_kept = |previous: &_| {
-            self.fleet
-                .get(sending.prefill)
-                .is_some_and(|state| !state.has_evicted(previous))
-        };
-        let previous = (choice.rated.conversation)
-            .filter(|previous| !has_exact_keys && previous.worker == worker && is_kept(previous));
         // Without events, a prediction knows of no eviction, and includes the prompts in flight. SGLang shares nothing within a batch.
         let is_guess =
             prefix.is_unindexed && (choice.is_crowded || (inputs.waiting > 0 && choice.speculative_tokens > 0));
@@ -303,7 +308,7 @@ impl Routing {
             resized_tokens: 0,
             has_assumed_size: request.has_assumed_size(),
             turn: None,
-            remembered: previous.map(|previous| previous.tokens.min(request.prompt_tokens)),
+            forecast: None,
             dispatch: None,
             class_share: None,
             prompts: request.prompts.max(1),

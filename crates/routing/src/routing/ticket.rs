@@ -4,6 +4,7 @@ use cairn_index::WorkerId;
 
 use super::token_count::{Shown, TokenCount};
 use crate::cache::overlay::OverlayId;
+use crate::cache::recency::Forecast;
 use crate::cache::reported_misses::ExpectedHit;
 use crate::fleet::{OVERDUE_FACTOR, classes::ClassShare, paths::TransferStart};
 use crate::health::outcome::{Initiator, Outcome};
@@ -64,8 +65,8 @@ pub struct Ticket {
     /// See [`crate::RequestFacts::has_assumed_size`].
     pub(super) has_assumed_size: bool,
     pub(super) turn: Option<Turn>,
-    /// Tokens of an earlier turn on the same worker, if the index can't match the request's keys.
-    pub(super) remembered: Option<u32>,
+    /// What the prefill worker has of an earlier turn, if the index can't match the request's keys.
+    pub(super) forecast: Option<Forecast>,
     pub(super) dispatch: Option<Dispatch>,
     pub(super) class_share: Option<ClassShare>,
     pub(crate) fingerprint: Fingerprint,

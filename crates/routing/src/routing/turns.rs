@@ -9,6 +9,7 @@ use crate::choice::risk::RequestSlos;
 use crate::queue::pool::Dispatch;
 use crate::{
     AttemptResult, Decision, DrainProgress, HandOver, KeySource, Micros, Plan, RequestFacts, ReuseByWorker, ViewState,
+    WorkerFacts,
 };
 
 /// Whether a prompt of this length has lost a part of its prefix. Up to the end of the previous prompt, a few blocks are always
@@ -46,10 +47,13 @@ impl Routing {
         if choice.is_copy {
             return None;
         }
+        // SGLang's decode workers, which serve no whole requests, have no prefix cache by default.
+        let keeps_prompts = |decode: &WorkerId| self.worker(*decode).is_some_and(WorkerFacts::computes_prompts);
         let turn = Turn {
             mark: mark_of(request.keys)?,
             previous: previous.map(|previous| previous.mark),
             worker: choice.prefill_worker(),
+            copied_to: choice.plan.workers().1.filter(keeps_prompts),
             tokens,
             own_tokens: previous.map_or(terms.new_tokens, |previous| {
                 previous
@@ -64,6 +68,7 @@ impl Routing {
             is_admitted: dispatch.is_none_or(|dispatch| dispatch.is_admitted),
             is_background: dispatch.is_some_and(|dispatch| dispatch.claim.is_background()),
             uses_tier: terms.fetch_us > 0,
+            is_uncomputed: false,
             phase: Phase::Started,
         };
         self.report_turn(now, turn);
@@ -98,12 +103,21 @@ impl Routing {
         self.caches.conversations.announce(turn);
     }
 
-    /// Whether the view says what is cached of a request.
+    /// Whether the view or the forecast for media says what is cached of a request.
     fn knows_cache(&self, choice: &Decision, request: &RequestFacts<'_>) -> bool {
         let has_events = self
             .worker(choice.prefill_worker())
             .is_some_and(|facts| !facts.is_approximate());
-        has_events && request.key_source == KeySource::Exact && self.caches.view == ViewState::Current
+        let has_forecast = |previous: Prompt| {
+            let state = self.fleet.by_id(previous.worker);
+            request.media.is_some() && state.is_some_and(|state| state.recency.is_some())
+        };
+        let is_known = match request.key_source {
+            KeySource::Exact => true,
+            KeySource::PartialTokens => choice.rated.conversation.is_some_and(has_forecast),
+            KeySource::Text => false,
+        };
+        has_events && is_known && self.caches.view == ViewState::Current
     }
 
     /// Applies a turn of any router.
@@ -121,10 +135,8 @@ impl Routing {
             let changed = self.caches.conversations.apply_later(now, turn);
             if let Some([before, after]) = &changed
                 && before.ended.is_none()
-                && let Some(state) = self.fleet.by_id_mut(after.worker)
             {
-                state.recency.iter_mut().for_each(|recency| recency.remove(before));
-                state.note_use(after, turn.tokens > 0);
+                self.note_use(now, turn, after);
             }
             if let Some(prompts) = changed
                 && let Some(gate) = self.fleet.gate_of(turn.worker, prompts[0].is_background)
@@ -154,10 +166,25 @@ impl Routing {
         }
         if let Some(state) = self.fleet.by_id_mut(turn.worker) {
             state.recent_tokens.add(now, turn.own_tokens.into());
-            if let Some(recency) = &mut state.recency {
-                // A conversation that has moved still takes room on its earlier worker.
-                replaced.iter().flatten().for_each(|previous| recency.remove(previous));
-                state.note_use(&prompt, false);
+        }
+        self.note_use(now, turn, &prompt);
+    }
+
+    /// Adds the start or the end of a turn to the forecasts of its workers. A forecast begins when a usage has shown the size of media.
+    fn note_use(&mut self, now: Micros, turn: &Turn, prompt: &Prompt) {
+        let has_ended = turn.phase != Phase::Started;
+        for worker in std::iter::once(turn.worker).chain(turn.copied_to) {
+            let state = self.fleet.by_id_mut(worker);
+            let Some(state) = state.filter(|state| prompt.started >= state.cached_since) else {
+                continue;
+            };
+            if has_ended && turn.tokens > 0 {
+                state.recency.get_or_insert_default();
+            }
+            match &mut state.recency {
+                Some(recency) if has_ended => recency.on_end(now, prompt, !turn.is_uncomputed, &state.facts),
+                Some(recency) => recency.on_start(prompt, &state.facts),
+                None => {}
             }
         }
     }

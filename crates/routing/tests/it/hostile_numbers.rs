@@ -56,6 +56,7 @@ fn largest_numbers_of_all_reports_allow_decisions() {
             mark: BlockKey(number),
             previous: number.checked_sub(1).map(BlockKey),
             worker: WorkerId(0),
+            copied_to: Some(WorkerId(number as u32)),
             tokens: u32::MAX,
             own_tokens: u32::MAX / (number as u32 + 1),
             prefill_us: u64::MAX,
@@ -65,6 +66,7 @@ fn largest_numbers_of_all_reports_allow_decisions() {
             is_admitted: false,
             is_background: false,
             uses_tier: true,
+            is_uncomputed: number == 2,
             phase,
         };
         for router in 0..5 {

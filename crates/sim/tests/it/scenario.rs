@@ -72,7 +72,9 @@ impl Engines {
 
     pub fn add_to(&self, world: &mut World) {
         let model = self.model;
-        let lacks_events = world.settings().caches.lost_one_in == 1;
+        let caches = world.settings().caches;
+        let lacks_events = caches.lost_one_in == 1;
+        let has_tier = model.cpu.is_some() || caches.host_blocks.is_some() || caches.shared_blocks.is_some();
         for _ in 0..self.count {
             world.add_engine(model, |facts| {
                 (facts.role, facts.decode_serves_whole) = (self.role, self.serves_whole);
@@ -80,6 +82,7 @@ impl Engines {
                 if lacks_events {
                     facts.sync_state = SyncState::Degraded(DegradedReason::NoEvents);
                 }
+                facts.has_tier = has_tier;
                 facts.max_model_len = self.max_model_len;
                 facts.adapters = self.adapters.iter().map(|name| (*name).to_owned()).collect();
                 if self.names_slots {

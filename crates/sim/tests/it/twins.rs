@@ -1,5 +1,6 @@
 //! Ordinary loads under [`Difference`]s that must not matter. The soak also runs the scenarios of all other simulations under them.
 
+mod images;
 mod overload;
 
 use cairn_fleet::engine_model::{ModelConfig, Timing};

@@ -179,8 +179,8 @@ fn add_job(twin: &mut Scenario) -> bool {
     has_queue && !has_job && twin.changes.is_empty()
 }
 
-/// The index has no block after an image, so routers know neither of other tiers nor of a decode engine's copy. Other policies imitate routers that
-/// learn no sizes. `docs/limits.md` states the cost.
+/// The index has no block after an image, so routers ask no peer for one. Other policies imitate routers that learn no sizes.
+/// `docs/limits.md` states the cost.
 fn show_images(twin: &mut Scenario) -> bool {
     let mut has_changed = false;
     for client in &mut twin.clients {
@@ -188,14 +188,7 @@ fn show_images(twin: &mut Scenario) -> bool {
             has_changed |= !std::mem::replace(&mut client.has_images, true);
         }
     }
-    let caches = twin.settings.caches;
-    let has_tiers = caches.peer_fetch.is_some() || caches.shared_blocks.is_some() || caches.host_blocks.is_some();
-    let is_aggregated = twin.engines.iter().all(|engines| engines.role == Role::Both);
-    has_changed
-        && is_aggregated
-        && !has_tiers
-        && twin.changes.is_empty()
-        && matches!(twin.settings.policy, PolicyConfig::Kv(_))
+    has_changed && twin.settings.caches.peer_fetch.is_none() && matches!(twin.settings.policy, PolicyConfig::Kv(_))
 }
 
 /// A request with choices isn't disaggregated. `docs/limits.md` states the cost.
