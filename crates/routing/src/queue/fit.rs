@@ -216,18 +216,16 @@ impl AdmissionCheck<'_> {
     /// The request is background, and the other requests of a shared worker have no time for one more prefill. They have time for
     /// the longest prompt that may share the worker, however many routers, probes or idle ranks would send further prompts.
     fn overfills_shared_worker(&self) -> bool {
-        let WorkerView { kept, load, speeds, .. } = self.worker;
+        let WorkerView { load, speeds, .. } = self.worker;
         let precedence = self.request.precedence;
-        let Some(longest) = *kept else { return false };
         if !precedence.borrows || !self.computes_prompt() || (precedence.is_starved && self.worker.starves_background) {
             return false;
         }
-        let token_ns = speeds.prefill_ns_per_token.saturating_add(speeds.expert_ns_per_token);
-        let longest_us = time_us(speeds.work(longest, 0), token_ns);
         // Short prompts need the whole lookahead to keep a worker busy.
-        if longest_us <= 2 * LOOKAHEAD.0 {
+        let Some(longest_us) = self.long_shared_prefill_us() else {
             return false;
-        }
+        };
+        let token_ns = speeds.prefill_ns_per_token.saturating_add(speeds.expert_ns_per_token);
         let backlog_us = time_us(load.prefill_work().0, token_ns).max(load.group.backlog_us(speeds));
         if time_us(self.request.size.work, token_ns) > longest_us / 2 {
             // There is time for only one such prompt, and another router would see the idle worker at the same moment.
@@ -400,8 +398,11 @@ impl AdmissionCheck<'_> {
     /// A router may always have one request waiting in the engine, and more after falling behind. A long prompt first
     /// waits for the other routers' prompts.
     fn has_fair_share(&self, obstacle: Obstacle) -> bool {
-        // In an engine's queue, a long prompt would delay the more urgent ones of all routers.
-        if obstacle == Obstacle::Prefills && self.is_long() && !self.request.is_next && self.worker.group.is_none() {
+        // In an engine's queue, a long prompt would delay the more urgent ones of all routers. But on a worker that a job shares, the
+        // job's prompts in other routers would take each turn that it gives up.
+        let outranks_job = !self.request.precedence.borrows && self.long_shared_prefill_us().is_some();
+        let gives_way = self.is_long() && !self.request.is_next && !outranks_job;
+        if obstacle == Obstacle::Prefills && gives_way && self.worker.group.is_none() {
             return false;
         }
         (self.has_no_own_prefill() && (!self.is_long() || self.has_waited_for_others())) || self.router_is_behind()
@@ -431,6 +432,14 @@ impl AdmissionCheck<'_> {
 
     fn is_long(&self) -> bool {
         self.computes_prompt() && self.request.size.is_long
+    }
+
+    /// The prefill time of the longest prompt with which a job may share the worker; `None` unless that prompt is long.
+    fn long_shared_prefill_us(&self) -> Option<u64> {
+        let speeds = &self.worker.speeds;
+        let token_ns = speeds.prefill_ns_per_token.saturating_add(speeds.expert_ns_per_token);
+        let longest_us = time_us(speeds.work(self.worker.kept?, 0), token_ns);
+        (longest_us > 2 * LOOKAHEAD.0).then_some(longest_us)
     }
 
     fn may_wait_for_slack(&self) -> bool {

@@ -470,6 +470,29 @@ fn trickle_leaves_time_for_one_long_prompt() {
     }));
 }
 
+/// The job keeps the shared engine busy through other routers. A user's long prompt must not wait until they pause.
+#[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
+fn job_in_other_routers_starves_no_long_prompt() {
+    let mut users = users(Arrivals::Random(0.3), [7_000, 12_000], seconds(4)).through(0);
+    (users.claim.tpot_slo, users.output) = (None, [10, 20]);
+    let job = job(32, 6_000, 16);
+    let with = |clients: &[Client], seed| {
+        let mut scenario = scenario(engines(1), clients, seconds(400));
+        scenario.settings.routers = 3;
+        scenario.settings.seed = seed;
+        run(&scenario)
+    };
+    let (_, alone) = with(&[job], 0);
+    let runs = [0, 1, 2, 3].map(|seed| with(&[users, job.through(1), job.through(2)], seed));
+    let attainment = runs.iter().map(|(figures, _)| figures.attainment).sum::<f64>() / 4.0;
+    let tokens = runs.iter().map(|(_, tokens)| tokens).sum::<f64>() / 4.0;
+    judge([(
+        attainment >= 0.9 && tokens >= 0.7 * alone,
+        format!("{attainment:.2} in time, {tokens:.1} of {alone:.1} tokens/s"),
+    )]);
+}
+
 /// The estimate says that a few engines are enough. But all responses are late, because the SLO is below the time of one step.
 #[test]
 fn users_who_miss_their_slo_get_all_engines_back_at_once() {
