@@ -129,12 +129,13 @@ fn same_seed_gives_the_same_run() {
     }
 }
 
-/// In the first seed, a job's only engine with its adapter isn't lent. In the second, a job with a deadline has no lent engine.
+/// In the first seed, a job's only engine with its adapter isn't lent. In the second, a job with a deadline has no lent engine. In the
+/// third, requests with an SLO pass a job of their own class.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn jobs_keep_the_rules_while_loans_change() {
     let mut gate = Gate::default();
-    for seed in [103_346, 102_991] {
+    for seed in [103_346, 102_991, 799_993] {
         check(&Plan::draw(seed), &mut gate, |_| {});
     }
     gate.assert_passes();

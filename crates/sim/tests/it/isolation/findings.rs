@@ -27,6 +27,8 @@ pub enum Rule {
     Slack,
     /// A deadline refuses no request that an idle engine could serve in time.
     Deadline,
+    /// The same for an idle engine that the router calls slow. Prompts that have lost their prefixes can cause that, until the next probe.
+    DeadlineWhileSlow,
     /// A full queue refuses only if it is set to, and then the lowest class and the largest tenant.
     FullQueue,
     /// Only a request that was on engines when they stopped is quarantined.
@@ -42,7 +44,7 @@ pub enum Rule {
 }
 
 impl Rule {
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::Order,
         Self::OverdueShare,
         Self::FairShare,
@@ -51,6 +53,7 @@ impl Rule {
         Self::Reservation,
         Self::Slack,
         Self::Deadline,
+        Self::DeadlineWhileSlow,
         Self::FullQueue,
         Self::Quarantine,
         Self::NoWorker,
@@ -63,7 +66,9 @@ impl Rule {
     /// `docs/limits.md` and `docs/groups.md` state them.
     fn holds(self) -> Holds {
         match self {
-            Self::OverdueShare | Self::FairShare | Self::LightClient | Self::NotSlow => Holds::ExceptForOutliers,
+            Self::OverdueShare | Self::FairShare | Self::LightClient | Self::DeadlineWhileSlow | Self::NotSlow => {
+                Holds::ExceptForOutliers
+            }
             Self::Order
             | Self::IdleEngine
             | Self::Reservation

@@ -8,6 +8,7 @@ use std::ops::Range;
 use cairn_routing::Micros;
 
 use super::findings::{Findings, Rule};
+use super::loans::{is_trickle, may_wait_for_loan};
 use super::plan::{Plan, SHORT_PROMPT};
 use super::shares::{Usage, windows};
 use super::waits::{Waits, is_as_good_as_any, may_avoid_group};
@@ -51,6 +52,11 @@ impl Order {
             senders.iter().all(|sender| *sender == (claim.class, claim.tenant))
                 && world.engines.iter().filter(|e| e.suits(&other.request)).count() > 1
         };
+        // An SLO frees a request of a job's class from the wait for a lent engine. See `docs/targets.md`.
+        let awaits_loan = |other: &Call| {
+            !call.request.claim.is_background()
+                && may_wait_for_loan(world, is_trickle(plan, world), &world.engines[engine], other)
+        };
         let could_go = |other: &Call| {
             // The slack or the headroom of a higher class may suffice only for the shorter of two short prompts.
             // See `docs/targets.md`.
@@ -63,6 +69,7 @@ impl Order {
                 && other.request.tokens <= call.new_tokens.max(short)
                 && !may_prefer_another(other)
                 && !may_avoid_group(world, &world.engines[engine], other)
+                && !awaits_loan(other)
                 && !waits.is_held(world, other)
                 && !waits.had_more_elsewhere(world, &world.engines[engine], other)
                 && is_as_good_as_any(world, &world.engines[engine], other)

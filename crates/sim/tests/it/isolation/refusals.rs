@@ -48,11 +48,16 @@ pub fn check(
                     && !may_wait_for_loan(world, is_trickle(plan, world), engine, call)
             };
             // The wait for the working set counts too (`docs/limits.md`).
-            let has_reason = limit
-                .is_some_and(|limit| !meets(plan, now, call, limit) || waits.is_limited(now) || !eligible.any(is_idle));
-            findings.check(Rule::Deadline, now, has_reason, || {
-                format!("{call} is refused next to an idle engine")
-            });
+            let has_reason = limit.is_some_and(|limit| !meets(plan, now, call, limit) || waits.is_limited(now));
+            let status = world.routers[call.router].status(now);
+            let (slow, others): (Vec<&Engine>, Vec<&Engine>) = eligible
+                .filter(|engine| !has_reason && is_idle(engine))
+                .partition(|engine| status.condition(engine.facts.worker).slowdown.is_some());
+            for (rule, idle) in [(Rule::Deadline, others), (Rule::DeadlineWhileSlow, slow)] {
+                findings.check(rule, now, limit.is_some() && idle.is_empty(), || {
+                    format!("{call} is refused next to an idle engine")
+                });
+            }
         }
         Some(Refusal::Full(_)) => {
             let objection = objection_to_full(plan, world, call, &decided[1..]);
