@@ -1,6 +1,8 @@
 """Today's program is no worse than the last release, and the comparison can tell."""
 
 import dataclasses
+import json
+import random
 import re
 import subprocess
 import time
@@ -174,6 +176,30 @@ def is_wanted(kind, facts):
 
 
 @pytest.mark.parametrize(
+    ("job_traffic", "engines", "attainments", "expected"),
+    [
+        ("summaries", 1, (1, 0.88, 0.97), True),
+        ("summaries", 1, (1, 0.8, 0.97), False),
+        ("summaries", 1, (1, 0.88, 0.88), False),
+        ("summaries", 4, (1, 0.88, 0.97), False),
+        ("generation", 4, (0.24, 0.17, 0.1), True),
+        ("generation", 4, (0.24, 0.14, 0.1), False),
+        ("summaries", 4, (0.24, 0.17, 0.1), False),
+    ],
+)
+def test_late_requests_are_wanted_only_within_a_jobs_limits(job_traffic, engines, attainments, expected):
+    traffic = {each.name: each for each in replays.TRAFFIC}
+    fleet = dataclasses.replace(replays.draw_fleet(random.Random(0)), engines=engines, prefill_engines=0)
+    loser = replays.Sender("loser", traffic["documents"], 0, 0, 1, load=0.2, span_s=(0, 150), is_streamed=True, has_max_tokens=True)
+    other = dataclasses.replace(loser, name="other")
+    job = dataclasses.replace(loser, name="job", traffic=traffic[job_traffic], priority=-1, load=1.5)
+    before, after, of_other = (Results(100, 0, 100, attainment, 10) for attainment in attainments)
+    old = {"loser": before, "other": of_other, "job": Results(100, 0, 100, None, 200)}
+    new = {"loser": after, "other": of_other, "job": Results(100, 0, 130, None, 100)}
+    assert is_wanted("SLO attainment", replays.facts_about(loser, [loser, other, job], fleet, new, old)) == expected
+
+
+@pytest.mark.parametrize(
     ("load", "gain", "loses_late", "expected"),
     [(2, 0, False, True), (2, 0, True, False), (2, 20, True, True), (2, 19, True, False), (0.3, 20, True, False), (0.1, 0, False, False)],
 )
@@ -203,6 +229,21 @@ def test_failure_of_the_old_replay_is_an_error_unless_it_lacks_an_option(tmp_pat
     assert compare(f"exec {cairn_binary()} replay --option-of-a-later-release") == []
     with pytest.raises(RuntimeError, match="out of order"):
         compare("echo out of order >&2; exit 2")
+
+
+@pytest.mark.parametrize(
+    ("fetched", "worse_costs", "is_excused"), [(0.3, "costs.json", True), (0.3, "costs*.json", False), (0.01, "costs.json", False)]
+)
+def test_loss_is_wanted_for_a_busy_link_only_if_a_fast_one_ends_it(tmp_path, fetched, worse_costs, is_excused):
+    def printing(attainment):
+        row = {"requests": 100, "refused": 0, "output_tokens_per_s": 1, "slo_attainment": attainment, "e2e_ms": None}
+        rows = [{"name": name, **row} for name in ("documents-0", "questions-1", "tools-2")]
+        return f"echo '{json.dumps({'runs': [{'fetched': fetched, 'throughput_rps': 4, 'classes': rows}]})}'"
+
+    new = script(tmp_path / "new", f'case "$*" in *--timing={worse_costs}*) {printing(0.5)};; *) {printing(1)};; esac')
+    # This seed has four engines, and a slow CPU tier for each pair.
+    differences = replays.compare(Programs(new, script(tmp_path / "old", printing(1))), Case(670012459, 0, tmp_path))
+    assert [is_wanted(each.kind, each.facts) for each in differences] == [is_excused] * 3
 
 
 def test_command_fails_without_the_last_release(monkeypatch):

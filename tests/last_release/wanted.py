@@ -65,6 +65,36 @@ WANTED: tuple[Wanted, ...] = (
         reason="The job shares a pool that has no engine to lend. The others' responses end later, so a burst takes longer.",
         changelog="a burst of them can lose up to half of its throughput",
     ),
+    Wanted(
+        against="0.9.0",
+        kind="SLO attainment",
+        facts=(
+            "next to a batch job",
+            "too small to divide",
+            "nine tenths of all requests meet their SLOs",
+            "loses at most 15 points",
+            "a job gains",
+        ),
+        reason="A job shares such a pool until 7 % of the others are late. The late ones are mostly those with the longest prompts.",
+        changelog="is shared while the other requests are light and meet their SLOs",
+    ),
+    Wanted(
+        against="0.9.0",
+        kind="SLO attainment",
+        facts=("next to a batch job", "overload", "loses at most 8 points", "a job of short prompts ends sooner"),
+        reason="Such a job gets 5 % of an overloaded pool instead of nothing. `docs/limits.md` states the price.",
+        changelog="A small batch job of short prompts no longer starves",
+    ),
+    *(
+        Wanted(
+            against="0.9.0",
+            kind=kind,
+            facts=("only on a busy link",),
+            reason="The old simulator ran an engine's loads from shared tiers side by side, each at full speed. They now share one link.",
+            changelog="Replay's engines now load as real ones do",
+        )
+        for kind in ("SLO attainment", "throughput", "latency", "rejections")
+    ),
     *(
         Wanted(against="0.9.0", kind=kind, facts=facts, reason=reason, changelog="One long response no longer gets short requests rejected")
         for kind in ("throughput", "rejections")
