@@ -1,5 +1,7 @@
 //! A pool and its workers.
 
+mod salt_gaps;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -303,7 +305,7 @@ impl Pool {
     /// Computes the fields that depend on all workers. Called once all are added.
     pub(crate) fn complete(&mut self) {
         self.workers.sort_unstable_by_key(|worker| worker.id);
-        find_salt_gaps(&mut self.workers);
+        salt_gaps::assign(&mut self.workers);
         let mut groups: BTreeMap<Option<u64>, Vec<usize>> = BTreeMap::new();
         for (at, worker) in self.workers.iter().enumerate() {
             groups.entry(worker.engine.fingerprint()).or_default().push(at);
@@ -522,46 +524,6 @@ impl Pool {
     }
 }
 
-/// Sets the gaps of a pool's workers. An engine that hasn't answered yet is taken to be like the others, unless a mistake could give a
-/// wrong answer.
-fn find_salt_gaps(workers: &mut [Worker]) {
-    let reported = Vec::from_iter(workers.iter().map(reported_gaps));
-    let usual = EngineType::ALL.map(|engine_type| {
-        let all = workers.iter().zip(&reported);
-        let known = all.filter(|(worker, gaps)| worker.protocols() == engine_type && gaps.is_some());
-        // An engine without a cache shows nothing of its release's gaps.
-        let typical = known.min_by_key(|(worker, _)| worker.reuses_no_blocks());
-        typical.and_then(|(_, gaps)| *gaps)
-    });
-    for (worker, reported) in workers.iter_mut().zip(reported) {
-        let engine_type = worker.protocols();
-        let known = reported.or(usual[engine_type as usize].filter(|_| !worker.has_own_salt()));
-        let of_type = known.unwrap_or_else(|| SaltGaps::of(engine_type, None));
-        worker.salt_gaps = of_type.union(gaps_of_named_type(worker).unwrap_or_default());
-    }
-}
-
-/// The gaps of the family that an engine names, if it is registered as the fallback: by its `kind`, or by an agent that doesn't
-/// know the family yet.
-fn gaps_of_named_type(worker: &Worker) -> Option<SaltGaps> {
-    let named = worker.named_type()?;
-    let is_mistaken = worker.protocols() == EngineType::FALLBACK && named.registered_as() != EngineType::FALLBACK;
-    let version = || worker.engine.settings()?.version.clone();
-    is_mistaken.then(|| of_model(worker, SaltGaps::of(named, version().as_deref())))
-}
-
-/// Those of a family's `gaps` that a worker's model may have.
-fn of_model(worker: &Worker, gaps: SaltGaps) -> SaltGaps {
-    match worker
-        .engine
-        .settings()
-        .is_some_and(|settings| settings.model_obeys_salt)
-    {
-        true => gaps.of_all_models(),
-        false => gaps,
-    }
-}
-
 /// Equal for workers whose block keys have the same salt in each request that is routed by cache.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct KeyRule {
@@ -612,22 +574,4 @@ fn common_salt(workers: &[Worker]) -> Option<u64> {
     let (first, salt) = workers.iter().find_map(|worker| Some((worker, salt_of(worker)?)))?;
     let suits = |worker: &Worker| salt_of(worker).map_or(worker.revision == first.revision, |own| own == salt);
     workers.iter().all(suits).then_some(salt)
-}
-
-/// `None` if neither the engine nor its agent has named the release.
-fn reported_gaps(worker: &Worker) -> Option<SaltGaps> {
-    let engine_type = worker.spec.engine_type();
-    let settings = worker.engine.settings();
-    let settings = settings.as_deref();
-    if !worker.dialect().salt.has_gaps() || worker.reuses_no_blocks() {
-        return Some(SaltGaps::default());
-    }
-    let registered = || {
-        let engine = worker.revision.as_ref()?.text.split(", ").next()?;
-        engine.strip_prefix(engine_type.as_str())?.strip_prefix(' ')
-    };
-    let version = settings
-        .and_then(|settings| settings.version.as_deref())
-        .or_else(registered);
-    (settings.is_some() || version.is_some()).then(|| of_model(worker, SaltGaps::of(engine_type, version)))
 }
