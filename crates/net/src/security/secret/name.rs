@@ -1,6 +1,6 @@
 //! Tells from a variable's name whether it has the file's secret.
 
-use super::text;
+use super::{strength, text};
 
 /// The last words of the names of secrets.
 const KINDS: [&str; 4] = ["key", "token", "secret", "password"];
@@ -38,13 +38,13 @@ const PUBLIC_KEYS: [[&str; 2]; 2] = [["public", "key"], ["publishable", "key"]];
 const OTHER_KINDS: [&str; 12] = [
     "id", "sha", "hash", "commit", "digest", "checksum", "salt", "dsn", "webhook", "pass", "passwd", "pwd",
 ];
-/// The last words of the names of digests, which are public.
-const DIGESTS: &str = "sha commit hash digest checksum md revision fingerprint";
-/// The last words of the names of identifiers.
-const IDENTIFIERS: &str = "id uuid guid";
-/// The last words of the names of labels.
-const LABELS: &str = "name label title description comment note tag team group department owner org organization tenant customer \
-    project app application service model host hostname domain cluster namespace region zone env environment stage branch bucket";
+/// The last words of the names of public values: digests, identifiers, versions, places and labels.
+const PUBLIC: &str = "sha commit hash digest checksum md revision fingerprint id uuid guid org organization project account \
+    build version release ref rev tag image branch model \
+    host hostname domain url uri endpoint address instance node pod device devices cluster namespace region zone bucket \
+    name label title description comment note";
+/// The last words of names that may say whose key a value is, as in `SUPPORT_TEAM`, or have that holder's name or UUID.
+const HOLDERS: &str = "team group department owner tenant customer app application service env environment stage";
 /// The words for a secret of any kind.
 const CREDENTIALS: [&str; 2] = ["credential", "credentials"];
 
@@ -124,10 +124,8 @@ pub(super) fn has_public_value(name: &[u8], value: &[u8]) -> bool {
         .rposition(|pair| pair[0].is_ascii_lowercase() && pair[1].is_ascii_uppercase());
     let words = words(&name[hump.map_or(0, |at| at + 1)..]);
     let ends_with = |list| words.last().is_some_and(|last| text::is_listed(list, last.as_bytes()));
-    let is_number = value.iter().all(|byte| byte.is_ascii_hexdigit() || *byte == b'-');
-    ends_with(DIGESTS)
-        || (ends_with(IDENTIFIERS) && is_number)
-        || ((ends_with(IDENTIFIERS) || ends_with(LABELS)) && text::is_words(value))
+    let is_uuid = value.contains(&b'-') && value.iter().all(|byte| byte.is_ascii_hexdigit() || *byte == b'-');
+    ends_with(PUBLIC) || (ends_with(HOLDERS) && (is_uuid || text::is_words(value))) || strength::is_composed_name(value)
 }
 
 /// Whether the text before `=` is a name, and not the start of a random secret.

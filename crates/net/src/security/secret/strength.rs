@@ -15,6 +15,8 @@ const PERIOD_BYTES_MAX: usize = 32;
 const REPEATED_BYTES_MIN: usize = 8;
 /// Shorter numbers are years, versions or ports.
 const NUMBER_BYTES_MIN: usize = 8;
+/// Shorter runs of letters, between two signs, are frequent in random values.
+const NAME_WORD_BYTES_MIN: usize = 4;
 /// A drawn pass phrase has this many words, of which one may be common. Four words of a list of 7,776 have 51 bits.
 const PHRASE_WORDS_MIN: usize = 5;
 /// Frequent words of instructions, error messages and the names of settings, in addition to those of placeholders.
@@ -37,6 +39,24 @@ pub(super) fn may_be_secret(value: &[u8]) -> bool {
 pub(super) fn is_weak(value: &[u8]) -> bool {
     let found = Randomness::of(value);
     found.random_bytes + found.sequence_bytes / SEQUENCE_BYTES < RANDOM_BYTES_MIN
+}
+
+/// Whether a value is put together as the name of a model, a host or an image is, or as a time. Its short parts, such as `A22B` and
+/// `FP8`, may add up to a secret's randomness. A drawn pass phrase has no such parts.
+pub(super) fn is_composed_name(value: &[u8]) -> bool {
+    let is_random =
+        |part: &&[u8]| !is_of_language(part) && (part.len() >= RANDOM_BYTES_MIN || text::has_both_cases(part));
+    let random_bytes: usize = text::words(value).filter(is_random).map(<[u8]>::len).sum();
+    let is_word = |part: &[u8]| part.len() >= NAME_WORD_BYTES_MIN && is_of_language(part);
+    let has_signs_of_password = value
+        .iter()
+        .any(|byte| text::is_rare_sign(*byte) && !b"@+,".contains(byte));
+    let is_time = value.contains(&b':')
+        && value
+            .iter()
+            .all(|byte| byte.is_ascii_digit() || b"-:.+TZ".contains(byte));
+    let is_name = text::words(value).any(is_word) && random_bytes < RANDOM_BYTES_MIN && !has_signs_of_password;
+    is_time || text::contains(value, "sha256:") || (is_name && !is_drawn_phrase(value))
 }
 
 /// The characters of a value that belong to no word of a language.

@@ -384,6 +384,17 @@ fn public_value_is_no_key_and_opens_no_other_line() {
         ("model.checksum", SHA),
         ("TEAM", LABEL),
         ("K8S_NAMESPACE", LABEL),
+        ("OPENAI_ORG_ID", "org-Zx81kQp0Lm3Vb7Nc2Rt5Yw9A"),
+        ("TENANT", "3f2504e0-4f89-41d3-9a0c-0305e82c3301"),
+        ("BUILD", SHA),
+        ("APP_VERSION", SHA),
+        ("OPENAI_PROJECT", "proj_Zx81kQp0Lm3Vb7Nc2Rt5Yw9A"),
+        ("HOST", "i-0a1b2c3d4e5f67890.ec2.internal"),
+        ("DRAFT", "us.anthropic.claude-3-5-sonnet-20241022-v2:0"),
+        ("GATEWAY", "llm-gw7.eu1.k8s.p5en48xl.acme.io:8443"),
+        ("LEADER", "router-7d9f8b6c5d-x2k9p"),
+        ("ENGINE", &format!("vllm/vllm-openai@sha256:{SHA}")),
+        ("CREATED", "2026-11-03T14:22:51.902748163Z"),
     ] {
         let line = format!("{name}={value}");
         for setting in ["api_key_file", "operator_token_file", "password_file"] {
