@@ -79,6 +79,10 @@ class Http2Client:
         stream.unsent, stream.ends = memoryview(bytes(stream.unsent) + data if stream.unsent else data), ends
         self._write_body(stream)
 
+    def send_filler(self, size: int) -> None:
+        """Sends a frame of an unknown type, which the server ignores. It stands in for the requests of a gateway's other users."""
+        self._out += self._frames.data_to_send() + size.to_bytes(3, "big") + bytes([0xFF, 0, 0, 0, 0, 0]) + bytes(size)
+
     def cancel(self, stream: Stream, code: int = 8) -> None:
         self._frames.reset_stream(stream.id, code)
         stream.is_over = True

@@ -193,6 +193,27 @@ def test_paused_bodies_delay_nobody_and_have_bounded_memory(today):
     engine.released.set()
 
 
+def test_tiny_frames_of_a_paused_body_take_little_memory(today):
+    engine = WaitingEngine()
+    router = today.router([engine], **LITTLE_MEMORY)
+    client, body = Http2Client(router.url), completion(400_000)
+    for size in 1_000_000, 1_000_000, 200_000:
+        engine.hold(client, size)
+    paused = client.open("POST", PATH, JSON + length(body), body[:100_000], ends=False)
+    assert client.finish(post(client, completion())).status == 200
+    before = router.role.peak_bytes()
+    for at in range(100_000, 105_000):
+        client.send(paused, body[at : at + 1])
+        client.send_filler(16_000)
+    assert client.finish(post(client, completion())).status == 200
+    # If each frame kept its read buffer, the router would need 80 MiB.
+    assert router.role.peak_bytes() - before < 16 << 20
+    client.send(paused, body[105_000:], ends=True)
+    engine.released.set()
+    assert client.finish(paused).status == 200
+    assert engine.completions()[-1].json()["padding"] == "x" * 400_000
+
+
 def test_slow_readers_delay_nobody_and_stop_their_engine(today):
     written = []
 

@@ -4,11 +4,12 @@
 //! HTTP/2 connection. So no limit here ends or blocks a connection for what a single request does, and both HTTP versions accept
 //! the same requests. The limits of bodies are the services' own, and a router has settings for them.
 //!
-//! hyper doesn't offer three limits of h2:
+//! Three limits of h2 keep their defaults:
 //!
 //! - h2 remembers 50 streams that it has reset, for 1 s. Late data of another stream costs one more reset.
 //! - h2 ends a connection after 100 empty DATA frames that end no body. Envoy sends none.
 //! - h2 ends a connection if its unread DATA frames below 256 bytes need more memory than half of the connection's window.
+//!   A router takes all frames out of h2 in each turn, so its clients don't reach that limit.
 //!
 //! h2 also ends a connection for a path that isn't UTF-8, because it can't decode the head. Gateways have to reject such a path.
 
@@ -16,8 +17,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use hyper::server::conn::{http1, http2};
-use hyper_util::rt::{TokioExecutor, TokioTimer};
+use hyper::server::conn::http1;
+use hyper_util::rt::TokioTimer;
 use tokio::net::{TcpListener, TcpSocket};
 use tonic::transport::Server;
 
@@ -53,8 +54,8 @@ const GRPC_HEAD_BYTES_MAX: u32 = 16 << 10;
 pub const CLIENT_PORT: Http2Limits = Http2Limits {
     // Includes slow mobile networks.
     handshake_timeout: Duration::from_secs(10),
-    // A body arrives at 128 MB/s from a gateway that is 1 ms away, and at 2.6 MB/s over 50 ms. A larger window would let h2 hold
-    // that many more tiny DATA frames.
+    // A body arrives at 128 MB/s from a gateway that is 1 ms away, and at 2.6 MB/s over 50 ms. A larger window would leave
+    // memory for fewer uploads and paused bodies.
     stream_window: 128 << 10,
     // h2 ends the connection for a head of 1.25 times this size. Below that, the router rejects only the request.
     header_list_bytes: 2 << 20,
@@ -176,20 +177,15 @@ pub fn http1_server(head_timeout: Duration) -> http1::Builder {
 }
 
 impl Http2Limits {
-    /// An HTTP/2 server for a connection with many users. The caller reads at most [`TURN_BYTES`] in each poll, and stops reading
-    /// from a client that doesn't read.
+    /// An HTTP/2 server for a connection with many users. The caller reads at most [`TURN_BYTES`] in each poll, stops reading
+    /// from a client that doesn't read, and sends the pings.
     #[must_use]
-    pub fn server(&self) -> http2::Builder<TokioExecutor> {
-        let mut builder = http2::Builder::new(TokioExecutor::new());
+    pub fn server(&self) -> h2::server::Builder {
+        let mut builder = h2::server::Builder::new();
         builder
-            .timer(TokioTimer::new())
-            .keep_alive_interval(self.ping_interval)
-            .keep_alive_timeout(self.ping_timeout)
             .max_concurrent_streams(STREAMS_MAX)
-            // Each stream has its own part of the connection's window, so unread bodies never hold up another one. An adaptive
-            // window would give both windows the same size.
-            .adaptive_window(false)
-            .initial_stream_window_size(self.stream_window)
+            // Each stream has its own part of the connection's window, so unread bodies never hold up another one.
+            .initial_window_size(self.stream_window)
             .initial_connection_window_size(self.stream_window * STREAMS_MAX)
             .max_pending_accept_reset_streams(UNSTARTED_RESETS_MAX)
             // This count never falls, so any limit would end a gateway's connection some day. A reset keeps memory until it is
@@ -198,7 +194,7 @@ impl Http2Limits {
             .max_header_list_size(self.header_list_bytes)
             .header_table_size(HEADER_TABLE_BYTES)
             .max_frame_size(FRAME_BYTES_MAX)
-            .max_send_buf_size(SEND_BUFFER_BYTES)
+            .max_send_buffer_size(SEND_BUFFER_BYTES)
             // Otherwise a WebSocket handshake gets a reset instead of a response.
             .enable_connect_protocol();
         builder

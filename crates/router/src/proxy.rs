@@ -1,9 +1,11 @@
 //! The proxy: carries requests to engines, and the responses back.
 
 mod body_clock;
+pub(crate) mod client_body;
 pub(crate) mod continuation;
 mod copy;
 pub(crate) mod forward;
+pub(crate) mod http2_body;
 pub(crate) mod pass_through;
 pub(crate) mod read_body;
 pub(crate) mod relay;

@@ -9,6 +9,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use cairn_net::listeners::{CLIENT_PORT, http1_server};
+use http::Request;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
@@ -21,6 +22,7 @@ use crate::front::dispatch::{Client, serve as serve_request};
 use crate::front::read_buffer::ShortReads;
 use crate::front::{Front, http2, http2_request};
 use crate::pipeline::admit::stream_memory::ResponseRoom;
+use crate::proxy::client_body::ClientBody;
 use crate::runtime::ready_flag::ReadyFlag;
 
 /// Maximum time for the response to a client without TLS.
@@ -118,9 +120,9 @@ where
 {
     let idle_timeout = idle_timeout(&front);
     let client = Client::new(front, peer);
-    let service = service_fn(move |request| {
+    let service = service_fn(move |request: Request<_>| {
         let client = Arc::clone(&client);
-        async move { Ok::<_, Infallible>(serve_request(client, request).await) }
+        async move { Ok::<_, Infallible>(serve_request(client, request.map(ClientBody::Http1)).await) }
     });
     let connection = http1_server(idle_timeout).serve_connection(TokioIo::new(ShortReads(stream)), service);
     let mut connection = pin!(connection);
@@ -152,11 +154,9 @@ where
     let client = Client::new(front, peer);
     let requests = client.requests.clone();
     let responses = ResponseRoom::default();
-    let service = service_fn(move |request| {
-        let client = Arc::clone(&client);
-        let responses = responses.clone();
-        async move { Ok::<_, Infallible>(http2_request::serve(client, responses, request).await) }
-    });
+    let service = move |request: Request<_>| {
+        http2_request::serve(Arc::clone(&client), responses.clone(), request.map(ClientBody::Http2))
+    };
     let closing = async {
         close.run_until_cancelled(unwanted(&requests)).await;
     };

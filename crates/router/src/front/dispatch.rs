@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use http::{Method, Request, Response, StatusCode, header};
-use hyper::body::{Body, Incoming};
+use hyper::body::Body;
 use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
@@ -28,6 +28,7 @@ use crate::pipeline::prepare::RequestHead;
 use crate::pipeline::track::Exchange;
 use crate::pipeline::track::journal::RequestSummary;
 use crate::pipeline::waiting_room::Entered;
+use crate::proxy::client_body::ClientBody;
 use crate::proxy::pass_through::Server;
 use crate::proxy::read_body::{Delivery, discard};
 use crate::proxy::response::{self, ResponseBody};
@@ -59,7 +60,7 @@ impl Client {
 
 /// The rest of a request's body, which the response didn't need.
 pub(crate) struct UnreadBody {
-    body: Incoming,
+    body: ClientBody,
     /// Whether the client may not be sending: it waits for status 100, or has stalled.
     waits: bool,
 }
@@ -75,7 +76,7 @@ impl UnreadBody {
 }
 
 /// Answers one request.
-pub(crate) async fn serve(client: Arc<Client>, request: Request<Incoming>) -> Response<ResponseBody> {
+pub(crate) async fn serve(client: Arc<Client>, request: Request<ClientBody>) -> Response<ResponseBody> {
     let (mut response, unread) = respond(&client, request).await;
     if let Some(unread) = unread {
         unread.discard(&mut response).await;
@@ -86,7 +87,7 @@ pub(crate) async fn serve(client: Arc<Client>, request: Request<Incoming>) -> Re
 /// Like [`serve`], but leaves the rest of the body to the caller.
 pub(crate) async fn respond(
     client: &Client,
-    request: Request<Incoming>,
+    request: Request<ClientBody>,
 ) -> (Response<ResponseBody>, Option<UnreadBody>) {
     let front = &client.front;
     let received = Instant::now();
@@ -121,7 +122,7 @@ pub(crate) async fn respond(
 async fn dispatch(
     client: &Client,
     mut parts: http::request::Parts,
-    body: &mut Incoming,
+    body: &mut ClientBody,
     received: Instant,
 ) -> Response<ResponseBody> {
     let front = &*client.front;
@@ -219,7 +220,7 @@ async fn forward(
     client: &Client,
     (route, target): (Route, &http::Uri),
     mut head: RequestHead,
-    (body, delivery): (&mut Incoming, Delivery),
+    (body, delivery): (&mut ClientBody, Delivery),
     exchange: &mut Exchange,
 ) -> Result<Forwarded, ApiError> {
     let front = &*client.front;
@@ -275,7 +276,7 @@ async fn serve_other(
     front: &Front,
     route: Route,
     parts: &http::request::Parts,
-    body: &mut Incoming,
+    body: &mut ClientBody,
     peer: SocketAddr,
 ) -> Response<ResponseBody> {
     let method = &parts.method;

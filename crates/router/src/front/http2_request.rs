@@ -1,22 +1,21 @@
 //! Serves an HTTP/2 request as the same request is served over HTTP/1.1, and within the limits that connections set there.
 
-use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::Poll;
 
 use bytes::Bytes;
 use cairn_net::listeners::{HEAD_BYTES_MAX, HEADERS_MAX};
+use h2::ext::Protocol;
 use http::header::{self, HeaderMap, HeaderValue};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
-use hyper::body::{Body, Incoming};
-use hyper::ext::Protocol;
+use hyper::body::Body;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::error::ApiError;
 use crate::front::dispatch::{self, Client};
 use crate::front::origin_form::to_origin_form;
 use crate::pipeline::admit::stream_memory::{NoStreamRoom, ResponseRoom};
+use crate::proxy::client_body::ClientBody;
 use crate::proxy::relay::RelayError;
 use crate::proxy::response::{self, ResponseBody};
 
@@ -36,9 +35,8 @@ impl AsRef<[u8]> for UnsentBody {
 pub(super) async fn serve(
     client: Arc<Client>,
     responses: ResponseRoom,
-    mut request: Request<Incoming>,
+    mut request: Request<ClientBody>,
 ) -> Response<impl Body<Data = Bytes, Error = RelayError> + Send + 'static> {
-    skip_if_cancelled().await;
     let open = client.requests.token();
     let is_head = request.method() == Method::HEAD;
     request = to_http1(request);
@@ -77,20 +75,6 @@ pub(super) async fn serve(
             error
         })
     })
-}
-
-/// hyper looks for a reset only while a request waits. Without this wait, a request that has arrived together with its reset would
-/// still connect to an engine. `yield_now` would cost a system call.
-async fn skip_if_cancelled() {
-    let mut has_waited = false;
-    poll_fn(|cx| {
-        if std::mem::replace(&mut has_waited, true) {
-            return Poll::Ready(());
-        }
-        cx.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
 }
 
 /// Gives a request the target and the headers that it has over HTTP/1.1.
@@ -151,7 +135,7 @@ fn reduce_to_head(response: &mut Response<ResponseBody>) {
     *response.body_mut() = ResponseBody::Own(Full::default());
 }
 
-/// hyper omits the body of a response to `HEAD` only over HTTP/1.1. Envoy closes a connection that has such a body.
+/// Unlike hyper, h2 sends the body of a response to `HEAD`. Envoy closes a connection that has such a body.
 fn remove_body(response: &mut Response<ResponseBody>) {
     let body = std::mem::replace(response.body_mut(), ResponseBody::Own(Full::default()));
     if let Some(length @ 1..) = body.size_hint().exact() {

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use http::{Method, Response, StatusCode, header, request::Parts};
-use hyper::body::Incoming;
 use serde_json::{Value, json};
 
 use super::Front;
@@ -18,6 +17,7 @@ use crate::fleet::engine_request::EngineRequest;
 use crate::fleet::engines::Engine;
 use crate::fleet::own_requests::{self, NoResponse};
 use crate::pipeline::aborts::Aborts;
+use crate::proxy::client_body::ClientBody;
 use crate::proxy::response::{self, ResponseBody};
 use workers::forbidden;
 
@@ -36,7 +36,7 @@ pub(super) async fn serve(
     front: &Front,
     aborts: &Aborts,
     parts: &Parts,
-    body: &mut Incoming,
+    body: &mut ClientBody,
     peer: SocketAddr,
 ) -> Option<Response<ResponseBody>> {
     let address = peer.ip().to_canonical();
@@ -59,7 +59,7 @@ pub(super) async fn serve(
     })
 }
 
-async fn answer(front: &Front, aborts: &Aborts, parts: &Parts, body: &mut Incoming) -> Result<Value, ApiError> {
+async fn answer(front: &Front, aborts: &Aborts, parts: &Parts, body: &mut ClientBody) -> Result<Value, ApiError> {
     let held = front.bodies.read(body, false).await?;
     if held.bytes.len() > BODY_BYTES_MAX {
         return Err(ApiError::invalid(

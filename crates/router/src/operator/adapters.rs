@@ -9,7 +9,6 @@ use bytes::Bytes;
 use cairn_proto::v1::KeptAdapter;
 use futures::StreamExt;
 use http::{Response, StatusCode, Uri, header};
-use hyper::body::Incoming;
 use serde::Deserialize;
 use serde_json::json;
 
@@ -24,6 +23,7 @@ use crate::fleet::own_requests::{self, NoResponse};
 use crate::fleet::pool::Pool;
 use crate::operator::Operator;
 use crate::operator::{endpoints, findings};
+use crate::proxy::client_body::ClientBody;
 use crate::proxy::response::{self, ResponseBody};
 use crate::upstream::Upstream;
 
@@ -47,7 +47,7 @@ struct AdapterRequest {
 pub(crate) async fn serve(
     operator: &Operator,
     parts: &http::request::Parts,
-    body: &mut Incoming,
+    body: &mut ClientBody,
     peer: SocketAddr,
 ) -> Response<ResponseBody> {
     if !operator.auth.allows(&parts.headers, peer) {
@@ -60,7 +60,7 @@ pub(crate) async fn serve(
 async fn serve_operator(
     operator: &Operator,
     uri: &Uri,
-    body: &mut Incoming,
+    body: &mut ClientBody,
 ) -> Result<Response<ResponseBody>, ApiError> {
     let held = operator.bodies.read(body, false).await?;
     let invalid = || {

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use cairn_index::{IndexState, Reach, WorkerId};
 use cairn_routing::{BreakerState, Condition, Load, Status};
 use http::{HeaderMap, HeaderName, Method, Response, StatusCode};
-use hyper::body::Incoming;
 use serde_json::{Value, json};
 
 use crate::body::Endpoint;
@@ -23,6 +22,7 @@ use crate::pipeline::choose::decisions::DecisionFilter;
 use crate::pipeline::choose::explain::{Misses, explain};
 use crate::pipeline::choose::policies::pool_policy;
 use crate::pipeline::prepare::{ExplainOptions, Prepared, Received, RequestHead, policy_by_name};
+use crate::proxy::client_body::ClientBody;
 use crate::proxy::response::{self, ResponseBody};
 use crate::tokenize::{Degraded, PoolTokenizer};
 
@@ -60,7 +60,7 @@ pub(crate) fn not_allowed() -> Response<ResponseBody> {
 pub(crate) async fn serve(
     operator: &Arc<Operator>,
     parts: &http::request::Parts,
-    body: &mut Incoming,
+    body: &mut ClientBody,
     peer: SocketAddr,
 ) -> Response<ResponseBody> {
     if let Some(file) = console::serve_asset(&operator.auth, &parts.method, parts.uri.path(), &parts.headers, peer) {
@@ -233,7 +233,7 @@ fn json_list(values: impl Iterator<Item = Value>, bytes_max: usize) -> String {
 async fn explain_request(
     operator: &Arc<Operator>,
     parts: &http::request::Parts,
-    body: &mut Incoming,
+    body: &mut ClientBody,
 ) -> Result<String, ApiError> {
     let held = operator.bodies.read(body, false).await?;
     let named = parts.headers.get(ENDPOINT_HEADER).and_then(|v| v.to_str().ok());

@@ -10,7 +10,6 @@ use cairn_blocks::Namespace;
 use cairn_index::Role;
 use cairn_routing::{Accuracy, Speeds, WorkerFacts};
 use futures::future::join_all;
-use hyper::body::Incoming;
 use siphasher::sip::SipHasher24;
 
 use self::keys::keyed;
@@ -20,6 +19,7 @@ use crate::fleet::{loads, properties};
 use crate::operator::Operator;
 use crate::pipeline::choose::policies::pool_policy;
 use crate::pipeline::track::recordings::{RECORDINGS_MAX, Recording};
+use crate::proxy::client_body::ClientBody;
 use crate::record::{Arrival, BLOCK_SIZES, Engines, Page, Poll};
 
 /// Maximum number of engines whose cache size the router reads without agents.
@@ -30,7 +30,7 @@ const UNEQUAL_FROM: f64 = 1.2;
 const DEVIATION_MAX: f64 = 0.15;
 
 /// Answers a poll with the JSON of a [`Page`].
-pub(crate) async fn serve(operator: &Operator, body: &mut Incoming) -> Result<String, ApiError> {
+pub(crate) async fn serve(operator: &Operator, body: &mut ClientBody) -> Result<String, ApiError> {
     let poll = serde_json::from_slice::<Poll>(&operator.bodies.read(body, false).await?.bytes).ok();
     let poll = poll
         .filter(|poll| BLOCK_SIZES.contains(&poll.block_size))

@@ -7,7 +7,6 @@ use std::time::Instant;
 use cairn_index::Role;
 use cairn_routing::{Micros, PolicyConfig, ViewState};
 use http::StatusCode;
-use hyper::body::Incoming;
 
 use crate::PASS_THROUGH;
 use crate::error::ApiError;
@@ -16,6 +15,7 @@ use crate::fleet::other_routers::base_url;
 use crate::fleet::pool::Pool;
 use crate::operator::{Operator, demand, findings};
 use crate::pipeline::trials::lease::{Lease, Rival};
+use crate::proxy::client_body::ClientBody;
 use crate::trial::{Decoding, Engine, Page, Poll};
 
 /// Limits of a poll's lists, which every request of the trial searches.
@@ -25,7 +25,7 @@ const SPARE_MAX: usize = 10_000;
 const SLO_MS_MAX: u64 = 86_400_000;
 
 /// Responds to a poll with the JSON of a [`Page`].
-pub(crate) async fn serve(operator: &Operator, body: &mut Incoming) -> Result<String, ApiError> {
+pub(crate) async fn serve(operator: &Operator, body: &mut ClientBody) -> Result<String, ApiError> {
     let poll = serde_json::from_slice::<Poll>(&operator.bodies.read(body, false).await?.bytes).ok();
     let poll = poll.filter(|poll| {
         let are_slos_valid = poll.slos_ms.iter().flatten().all(|ms| (1..=SLO_MS_MAX).contains(ms));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use cairn_net::listeners::PICKER_PORT;
 use cairn_net::security::{Credentials, SecurityError};
-use hyper::service::service_fn;
+use futures::FutureExt;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
@@ -22,6 +22,7 @@ use super::request::Picker;
 use super::stream::{self, SERVICE};
 use crate::config::PickerTls;
 use crate::front::{Front, http2, listener};
+use crate::proxy::http2_body::Http2Body;
 use crate::runtime::io_threads::IoThreads;
 
 /// First byte of a TLS handshake.
@@ -174,13 +175,14 @@ impl Connection {
         let Self {
             picker, health, close, ..
         } = self;
-        let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {
+        let service = move |request: http::Request<Http2Body>| {
             let is_pick = request.uri().path().trim_start_matches('/').starts_with(SERVICE);
-            match &picker {
+            let response = match &picker {
                 Some(picker) if is_pick => picker.clone().call(request),
                 Some(_) | None => health.clone().call(request),
-            }
-        });
+            };
+            response.map(|Ok(response)| response)
+        };
         if let Err(error) = http2::serve(&PICKER_PORT, stream, service, close.cancelled()).await {
             tracing::debug!(%error, "a gateway's connection failed");
         }

@@ -8,13 +8,14 @@ use bytes::Bytes;
 use cairn_net::listeners::{CLIENT_PORT, Http2Limits, PICKER_PORT};
 use http::{StatusCode, Version, header, request};
 use http_body_util::BodyExt;
-use hyper::body::{Body, Incoming};
+use hyper::body::Body;
 use tokio::time::{Instant, sleep};
 
 use crate::error::ApiError;
 use crate::pipeline::admit::body_memory::{BodyMemory, FREE_BYTES, HeldBody, Share};
 use crate::pipeline::admit::stream_memory::{NoStreamRoom, StreamMemory};
 use crate::proxy::body_clock::{BodyClock, BodyTooSlow};
+use crate::proxy::client_body::{ClientBody, TransportError};
 
 /// Maximum number of bytes that are read and discarded of a rejected body. A client that reads the response only after
 /// sending the whole body would otherwise see a broken connection and no error message.
@@ -77,11 +78,11 @@ pub(crate) enum ReadError {
     NoRoom(#[from] NoStreamRoom),
     /// The client disconnected or violated the protocol.
     #[error("the body is incomplete: the connection ended before its last byte")]
-    Incomplete(#[source] Option<hyper::Error>),
+    Incomplete(#[source] Option<TransportError>),
 }
 
-impl From<hyper::Error> for ReadError {
-    fn from(error: hyper::Error) -> Self {
+impl From<TransportError> for ReadError {
+    fn from(error: TransportError) -> Self {
         Self::Incomplete(Some(error))
     }
 }
@@ -106,8 +107,8 @@ impl Delivery {
         }
     }
 
-    /// Checks a body that has no more frames. hyper takes an HTTP/2 reset without an error code for the body's end.
-    pub(super) fn check_end(self, body: &Incoming) -> Result<(), ReadError> {
+    /// Checks a body that has no more frames. An HTTP/2 reset without an error code ends the frames too.
+    pub(super) fn check_end(self, body: &ClientBody) -> Result<(), ReadError> {
         if self.is_http2 && !body.is_end_stream() {
             return Err(ReadError::Incomplete(None));
         }
@@ -136,7 +137,7 @@ impl BodyReader {
     }
 
     /// Reads the whole body of an operator's or trainer's request. See [`Delivery`] for `expects_continue`.
-    pub(crate) async fn read(&self, body: &mut Incoming, expects_continue: bool) -> Result<HeldBody, ReadError> {
+    pub(crate) async fn read(&self, body: &mut ClientBody, expects_continue: bool) -> Result<HeldBody, ReadError> {
         // These bodies are few, and a cut one is invalid JSON. So they need none of the care for HTTP/2.
         let delivery = Delivery {
             expects_continue,
@@ -148,7 +149,7 @@ impl BodyReader {
     /// Like [`BodyReader::read`], but of a body larger than [`FREE_BYTES`] only the start is read if `is_enough` says so.
     pub(crate) async fn read_until(
         &self,
-        body: &mut Incoming,
+        body: &mut ClientBody,
         delivery: Delivery,
         is_enough: impl Fn(&[u8]) -> bool,
     ) -> Result<HeldBody, ReadError> {
@@ -262,7 +263,7 @@ async fn reclaimed(share: Option<&Share>, after: Duration) {
 }
 
 /// Reads and discards the rest of a body, up to [`DISCARDED_MAX`] bytes. Returns whether the end was reached.
-pub(crate) async fn discard(body: &mut Incoming) -> bool {
+pub(crate) async fn discard(body: &mut ClientBody) -> bool {
     let rest = async {
         let mut left = DISCARDED_MAX;
         while let Some(frame) = body.frame().await {

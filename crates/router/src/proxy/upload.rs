@@ -8,20 +8,21 @@ use bytes::Bytes;
 use cairn_net::listeners::CLIENT_PORT;
 use http::StatusCode;
 use http_body_util::BodyExt;
-use hyper::body::{Body, Incoming};
+use hyper::body::Body;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
 use crate::error::ApiError;
 use crate::pipeline::admit::body_memory::HeldBody;
 use crate::proxy::body_clock::BodyClock;
+use crate::proxy::client_body::ClientBody;
 use crate::proxy::read_body::{BodyLimits, BodyReader, Delivery, ReadError};
 use crate::upstream::{UploadBody, UploadFeed};
 
 /// An upload whose start was read.
 pub(crate) struct Upload<'a> {
     start: Bytes,
-    rest: &'a mut Incoming,
+    rest: &'a mut ClientBody,
     length: Option<u64>,
     limits: BodyLimits,
     delivery: Delivery,
@@ -35,7 +36,7 @@ impl<'a> Upload<'a> {
     pub(crate) fn of(
         reader: &BodyReader,
         held: &HeldBody,
-        rest: &'a mut Incoming,
+        rest: &'a mut ClientBody,
         delivery: Delivery,
     ) -> Result<Option<Self>, ReadError> {
         if held.is_whole {

@@ -1,26 +1,26 @@
-use std::convert::Infallible;
 use std::time::Duration;
 
-use bytes::Bytes;
 use cairn_net::listeners::CLIENT_PORT;
-use futures::future::pending;
 use http_body_util::{BodyExt, Full};
-use hyper::service::service_fn;
-use tokio::io::{AsyncWriteExt, DuplexStream};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::sleep;
 
-use super::backlog::{BYTES_PER_FRAME, FRAMES_MAX};
+use super::backlog::{BYTES_PER_FRAME, Backlog, FRAMES_MAX};
 use super::*;
 
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const RESET: u8 = 3;
 const SETTINGS: u8 = 4;
+const PING: u8 = 6;
+const WINDOW_UPDATE: u8 = 8;
+const ACK: u8 = 1;
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
-/// The compressed head of `POST /`, and of `GET /` with a header that HTTP/2 forbids.
+/// The compressed heads of `POST /`, of `PUT /`, and of `GET /` with a header that HTTP/2 forbids.
 const POST: &[u8] = b"\x83\x86\x84";
+const PUT: &[u8] = b"\x02\x03PUT\x86\x84";
 const MALFORMED: &[u8] = b"\x82\x86\x84\x00\x02te\x01x";
 /// Bytes that are under way in each direction.
 const LINK_BYTES: usize = 1_024;
@@ -33,26 +33,35 @@ struct Client {
     streams: u32,
     /// The lengths of the bodies that the server has read.
     bodies: mpsc::UnboundedReceiver<usize>,
+    /// The bodies of the `PUT` requests, which the server leaves unread.
+    paused: mpsc::UnboundedReceiver<Http2Body>,
 }
 
 impl Client {
     fn connect() -> Self {
         let (link, served) = tokio::io::duplex(LINK_BYTES);
         let (lengths, bodies) = mpsc::unbounded_channel();
-        let service = service_fn(move |request: Request<Incoming>| {
+        let (pause, paused) = mpsc::unbounded_channel();
+        let service = move |request: Request<Http2Body>| {
             let lengths = lengths.clone();
+            let pause = pause.clone();
             async move {
+                if request.method() == "PUT" {
+                    assert!(pause.send(request.into_body()).is_ok());
+                    return pending().await;
+                }
                 let body = request.into_body().collect().await.unwrap();
                 lengths.send(body.to_bytes().len()).unwrap();
-                Ok::<_, Infallible>(Response::new(Full::new(Bytes::from(vec![0; 60_000]))))
+                Response::new(Full::new(Bytes::from(vec![0; 60_000])))
             }
-        });
+        };
         tokio::spawn(serve(&CLIENT_PORT, served, service, pending()));
         let mut client = Self {
             link,
             unsent: PREFACE.to_vec(),
             streams: 0,
             bodies,
+            paused,
         };
         client.queue(SETTINGS, 0, 0, &[]);
         client
@@ -81,6 +90,29 @@ impl Client {
         }
         self.unsent.drain(..sent);
         sent
+    }
+
+    /// Reads until the server is silent. Returns the types of the frames, and the streams that they belong to.
+    async fn receive_all(&mut self) -> Vec<(u8, u8)> {
+        let mut bytes = Vec::new();
+        while let Ok(Ok(1..)) = timeout(STANDSTILL, self.link.read_buf(&mut bytes)).await {}
+        let mut frames = Vec::new();
+        let mut rest = &bytes[..];
+        while let Some((header, after)) = rest.split_first_chunk::<9>() {
+            frames.push((header[3], header[8]));
+            rest = &after[usize::from(u16::from_be_bytes([header[1], header[2]]))..];
+        }
+        frames
+    }
+
+    /// Connects, and acknowledges the server's settings, so that its windows apply.
+    async fn settled() -> Self {
+        let mut client = Self::connect();
+        client.send().await;
+        client.receive_all().await;
+        client.queue(SETTINGS, ACK, 0, &[]);
+        client.send().await;
+        client
     }
 
     /// Reads one frame, and returns its type.
@@ -140,6 +172,80 @@ async fn frames_without_replies_never_stop_the_reading() {
     }
     client.send().await;
     assert!(client.unsent.is_empty());
+}
+
+/// h2 would end the connection during the third of these bodies, if their frames stayed there.
+#[tokio::test(start_paused = true)]
+async fn paused_bodies_of_tiny_frames_are_compact_and_whole() {
+    let mut client = Client::settled().await;
+    let sent = Vec::from_iter((0..=250).cycle().take(CLIENT_PORT.stream_window as usize));
+    let streams = [(); 3].map(|()| client.open(0, PUT));
+    for byte in &sent {
+        for stream in streams {
+            client.queue(DATA, 0, stream, &[*byte]);
+        }
+    }
+    client.send().await;
+    sleep(STANDSTILL).await;
+    assert_eq!(client.receive_all().await, [], "unread bytes open no window");
+
+    let mut body = client.paused.recv().await.unwrap();
+    let mut pieces = Vec::new();
+    while let Ok(frame) = timeout(STANDSTILL, body.frame()).await {
+        pieces.push(frame.unwrap().unwrap().into_data().unwrap());
+    }
+    assert_eq!(pieces.len(), 8);
+    assert!(pieces.concat() == sent);
+    assert!(client.receive_all().await.contains(&(WINDOW_UPDATE, 1)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_body_reaches_its_reader_frame_by_frame() {
+    let mut client = Client::settled().await;
+    let stream = client.open(0, PUT);
+    client.send().await;
+    let mut body = client.paused.recv().await.unwrap();
+    for (flags, byte) in [(0, 1), (0, 2), (END_STREAM, 3)] {
+        assert!(!body.is_end_stream());
+        client.queue(DATA, flags, stream, &[byte]);
+        let begun = Instant::now();
+        let (frame, _) = tokio::join!(timeout(STANDSTILL, body.frame()), client.send());
+        assert_eq!(frame.unwrap().unwrap().unwrap().into_data().unwrap(), [byte][..]);
+        assert_eq!(Instant::now(), begun);
+    }
+    assert!(body.is_end_stream());
+}
+
+#[tokio::test(start_paused = true)]
+async fn reset_body_never_counts_as_complete() {
+    for (code, fails) in [(0_u32, false), (8, true)] {
+        let mut client = Client::settled().await;
+        let stream = client.open(0, PUT);
+        client.send().await;
+        let mut body = client.paused.recv().await.unwrap();
+        client.queue(RESET, 0, stream, &code.to_be_bytes());
+        client.send().await;
+        assert_eq!(body.frame().await.map(|frame| frame.is_err()), fails.then_some(true));
+        assert!(!body.is_end_stream());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn silent_client_stays_only_while_it_answers_pings() {
+    let mut client = Client::settled().await;
+    for _ in 0..3 {
+        sleep(CLIENT_PORT.ping_interval - 5 * STANDSTILL).await;
+        assert_eq!(client.receive_all().await, []);
+        let mut ping = [0; 17];
+        client.link.read_exact(&mut ping).await.unwrap();
+        assert_eq!(ping[3], PING);
+        client.queue(PING, ACK, 0, &ping[9..]);
+        client.send().await;
+    }
+    let begun = Instant::now();
+    client.link.read_to_end(&mut Vec::new()).await.unwrap();
+    let patience = CLIENT_PORT.ping_interval + CLIENT_PORT.ping_timeout;
+    assert_eq!(begun.elapsed().as_secs(), patience.as_secs());
 }
 
 #[test]
