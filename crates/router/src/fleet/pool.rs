@@ -1,6 +1,7 @@
-//! A pool and its workers.
+//! A pool: the workers that serve one model, and what they have in common.
 
 mod salt_gaps;
+mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -8,15 +9,15 @@ use std::sync::Arc;
 
 use cairn_blocks::{BlockSize, ChunkRule};
 use cairn_facts::{ChatKind, ChatSettings, Dialect, Priorities, SaltGaps, SplitKind, dialect};
-use cairn_index::{EngineType, Lockstep, Role, SyncState, WorkerId, WorkerSpec};
-use cairn_routing::Condition;
+use cairn_index::{EngineType, Role, WorkerId};
 
 use crate::body::Endpoint;
 use crate::config::PoolConfig;
 use crate::fleet::chat_rules::RuleSet;
-use crate::fleet::engines::Engine;
 use crate::fleet::revision::Revision;
 use crate::fleet::salt_hashing::SaltHashing;
+
+pub(crate) use worker::{Group, Worker};
 
 /// Name of the pool of engines whose model isn't known yet.
 pub(crate) const UNKNOWN_POOL: &str = "";
@@ -72,195 +73,6 @@ pub(crate) struct Pool {
     pub salt_hashing: Option<SaltHashing>,
     /// If the engines tokenize or salt differently, a pool for each group of equal engines, the largest first. See [`variants_of`].
     pub variants: Vec<Arc<Pool>>,
-}
-
-/// One rank of an engine.
-#[derive(Clone, PartialEq)]
-pub(crate) struct Worker {
-    /// The worker's id in the routing core.
-    pub id: WorkerId,
-    /// The engine process that the rank belongs to.
-    pub engine: Arc<Engine>,
-    /// The worker's registration, or the same data from the configuration.
-    pub spec: Arc<WorkerSpec>,
-    /// `None` without an agent, or with an agent of an earlier release.
-    pub revision: Option<Revision>,
-    /// The name of the workers that this one can exchange KV with; `None` for all.
-    pub transfer_domain: Option<Arc<str>>,
-    /// Evidence of lockstep from the configuration, the engine and the Pod.
-    pub lockstep: Lockstep,
-    /// The ranks in lockstep with this worker; see [`Worker::group`].
-    pub(super) group: Option<Arc<Group>>,
-    /// The paths at which the engine ignores `cache_salt`. [`Pool::complete`] sets them.
-    pub salt_gaps: SaltGaps,
-    /// Whether the worker or its group is being drained, and so takes no new requests.
-    pub draining: bool,
-    /// Whether the index knows the worker's blocks exactly.
-    pub sync_state: SyncState,
-    /// Name of the worker's event source; empty if there is none.
-    pub source: String,
-    /// Incarnation of the worker's event source; 0 if there is none.
-    pub incarnation: u64,
-    /// The worker's adapters from the registration and from the engine, sorted.
-    pub adapters: Vec<String>,
-}
-
-/// Ranks in lockstep.
-#[derive(Debug, PartialEq)]
-pub(crate) struct Group {
-    /// A name that is unique in the pool. The default is the URL of the group's API server.
-    pub name: String,
-    /// See [`Worker::engine_id`].
-    pub id: u64,
-    /// The group's ranks. There may be a single rank while the others start or stop.
-    pub workers: Vec<WorkerId>,
-    /// URLs of the group's API servers, beginning with the first rank's.
-    pub servers: Vec<String>,
-}
-
-impl Worker {
-    /// Whether the worker's agent asks for a salt, because the engine may share a folder with other weights.
-    pub(crate) fn has_own_salt(&self) -> bool {
-        self.spec.description.salt.is_some()
-    }
-
-    /// Whether the engine never reuses a block, so that no salt matters. An engine with a salt of its own may load files also
-    /// without a prefix cache.
-    fn reuses_no_blocks(&self) -> bool {
-        let settings = self.engine.settings();
-        settings.is_some_and(|settings| settings.cache.prefix_caching == Some(false)) && !self.has_own_salt()
-    }
-
-    /// The worker's lockstep group; `None` for a group with a single rank.
-    pub(crate) fn group(&self) -> Option<&Arc<Group>> {
-        self.group.as_ref().filter(|group| group.workers.len() > 1)
-    }
-
-    /// Equal for the ranks of one engine on all routers. A group in lockstep is one engine, also with several API servers.
-    pub(crate) fn engine_id(&self) -> u64 {
-        self.group.as_ref().map_or(self.engine.tag, |group| group.id)
-    }
-
-    /// `exact`, or why the worker's cache hits aren't known exactly. Only routers know if the engine's reports
-    /// contradict the index.
-    pub(crate) fn sync_state_name(&self, condition: Condition) -> &'static str {
-        match self.sync_state {
-            SyncState::Exact if condition.hits.is_mispredicted() => "mispredicted",
-            SyncState::Exact | SyncState::Degraded(_) => self.sync_state.as_str(),
-        }
-    }
-
-    /// What the worker's engine can do.
-    pub(crate) fn dialect(&self) -> &'static Dialect {
-        dialect(self.spec.engine_type())
-    }
-
-    /// The type [whose protocols](EngineType::registered_as) the worker's engine uses.
-    pub(crate) fn protocols(&self) -> EngineType {
-        self.spec.engine_type().registered_as()
-    }
-
-    /// The family that the engine names in its list of models.
-    pub(crate) fn named_type(&self) -> Option<EngineType> {
-        self.engine.served()?.owner
-    }
-
-    /// The worker's adapter with this name.
-    pub(crate) fn adapter(&self, name: &str) -> Option<&str> {
-        let at = self.adapters.binary_search_by(|own| own.as_str().cmp(name)).ok()?;
-        Some(&self.adapters[at])
-    }
-
-    /// Whether the worker runs, is awake and isn't being drained.
-    pub(crate) fn takes_requests(&self) -> bool {
-        !self.engine.is_down() && !self.engine.is_asleep() && !self.draining
-    }
-
-    /// The rank's number among the ranks of all API servers of the engine.
-    pub(crate) fn number(&self) -> u32 {
-        self.lockstep.first_rank.saturating_add(self.spec.rank)
-    }
-
-    /// `None` if the worker's revision is unknown.
-    pub(crate) fn revision_id(&self) -> Option<std::num::NonZeroU32> {
-        self.revision.as_ref().map(|revision| revision.id)
-    }
-
-    /// Whether KV blocks may move between the two.
-    pub(crate) fn can_exchange_kv(&self, other: &Self) -> bool {
-        self.shares_revision(other) && self.shares_domain(other)
-    }
-
-    /// Whether the two are in one transfer domain. A worker without a domain is in all.
-    pub(crate) fn shares_domain(&self, other: &Self) -> bool {
-        let named = self.transfer_domain.as_ref().zip(other.transfer_domain.as_ref());
-        named.is_none_or(|(own, other)| own == other)
-    }
-
-    /// Whether the two have one revision. An unknown revision may be any.
-    pub(crate) fn shares_revision(&self, other: &Self) -> bool {
-        let known = self.revision_id().zip(other.revision_id());
-        known.is_none_or(|(own, other)| own == other)
-    }
-
-    /// How the worker's engine reads `priority`.
-    pub(crate) fn priorities(&self) -> Priorities {
-        self.engine.priorities().unwrap_or(self.dialect().accepts.priority)
-    }
-
-    /// Display name: the engine's URL and the rank.
-    pub(crate) fn name(&self) -> String {
-        format!("{}#{}", self.engine.url, self.spec.rank)
-    }
-
-    /// Whether requests to an endpoint reach this rank. Older releases may ignore the rank's header at `/v1/responses`,
-    /// so any rank of the engine may serve such requests.
-    pub(crate) fn is_addressed_at(&self, endpoint: Endpoint) -> bool {
-        let version = || {
-            let settings = self.engine.settings()?;
-            let mut numbers = settings.version.as_ref()?.split('.').map(str::parse::<u32>);
-            numbers.next()?.ok().zip(numbers.next()?.ok())
-        };
-        let is_ignored = || {
-            let since = self.dialect().accepts.rank_at_responses_since;
-            endpoint == Endpoint::Responses && since.is_some() && version() < since
-        };
-        self.spec.ranks < 2 || (!is_ignored() && self.rank_header().is_some())
-    }
-
-    /// The value of the header that selects this rank; `None` if the engine needs or accepts none.
-    pub(crate) fn rank_header(&self) -> Option<u32> {
-        (self.spec.ranks > 1).then(|| self.engine.edits.number_of(self.spec.rank))?
-    }
-
-    /// Whether the worker has a setting that turns on peer fetch.
-    pub(crate) fn may_have_peers(&self) -> bool {
-        let description = &self.spec.description;
-        let has_address = description.peer_tier.address.is_some() || description.bootstrap.is_some();
-        has_address && self.dialect().peer_fetch.is_some()
-    }
-
-    /// The host and port at which other engines fetch the worker's cached blocks; `None` if it takes no part in peer fetch.
-    pub(crate) fn peer_address(&self) -> Option<(&str, u16)> {
-        let description = &self.spec.description;
-        let tier = &description.peer_tier;
-        if !self.may_have_peers() || tier.exists == Some(false) {
-            return None;
-        }
-        let (address, rank) = match &tier.address {
-            Some(address) => (address, 0),
-            None => {
-                // A prefill engine's `bootstrap` may be that of its bootstrap server instead. Its first prefill shows which.
-                let may_be_server = self.spec.role == Role::Prefill && tier.exists.is_none();
-                if self.engine.transfers.uses_bootstrap().unwrap_or(may_be_server) {
-                    return None;
-                }
-                (description.bootstrap.as_ref()?, self.spec.rank)
-            }
-        };
-        let (host, port) = address.rsplit_once(':')?;
-        Some((host, port.parse::<u16>().ok()?.checked_add(rank.try_into().ok()?)?))
-    }
 }
 
 /// The groups of a pool's engines that make the same tokens of prompts, each as a pool.

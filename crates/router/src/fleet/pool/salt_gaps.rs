@@ -3,7 +3,7 @@
 use cairn_facts::SaltGaps;
 use cairn_index::EngineType;
 
-use super::Worker;
+use super::worker::Worker;
 
 /// Sets the gaps of a pool's workers. An engine that hasn't answered yet is taken to be like the others, unless a mistake could give a
 /// wrong answer.
