@@ -104,6 +104,7 @@ impl World {
         let new_tokens = self.tiers.new_tokens(&request, engines.0);
         let id = self.add_call(router, request);
         (self.calls[id].is_copy, self.calls[id].new_tokens) = (true, new_tokens);
+        self.calls[id].estimate.new_tokens = self.calls[of].facts(self.block_tokens(), false).prompt_tokens;
         self.routers[router].adopt_copy(id, ticket);
         self.start(id, engines, Fetch::default());
     }

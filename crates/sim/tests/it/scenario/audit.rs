@@ -26,14 +26,10 @@ impl Bounds {
     }
 
     /// A router only estimates the end of a prefill without a stream, and reserves nothing while an adapter has no slot. The copy
-    /// for a hand-over has no stream, and its call has no estimate.
+    /// for a hand-over has no stream, and its estimate is the router's size of the whole prompt.
     fn add_prompt(&mut self, call: &Call) {
         let is_seen = (call.request.streamed || call.is_split()) && call.request.adapter.is_empty();
-        let tokens = u64::from(if call.is_copy {
-            call.request.tokens
-        } else {
-            call.estimate.new_tokens
-        });
+        let tokens = u64::from(call.estimate.new_tokens);
         self.prompt_tokens[0] += if is_seen { tokens } else { 0 };
         self.prompt_tokens[1] += tokens;
     }
