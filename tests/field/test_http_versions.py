@@ -184,9 +184,9 @@ def test_paused_bodies_delay_nobody_and_have_bounded_memory(today):
         for _ in range(20):
             paused += [post(client, body) for _ in range(50)]
             assert client.finish(post(client, completion())).status == 200
-    # 1,024 bodies may pause. Each has its first 64 KiB and a window of 128 KiB, in buffers of up to twice that size.
+    # 992 bodies may pause in 128 MiB. Each has its first 64 KiB and 132 KiB in its window, in buffers of up to twice that size.
     # Without the limit, the router would need 740 MiB.
-    clients[1].wait("the rest is rejected", lambda: sum(stream.status == 503 for stream in paused) == 2_000 - 1_024)
+    clients[1].wait("the rest is rejected", lambda: sum(stream.status == 503 for stream in paused) == 2_000 - 992)
     assert router.role.peak_bytes() - before < 480 << 20
     for client in clients:
         client.close()
@@ -212,6 +212,16 @@ def test_tiny_frames_of_a_paused_body_take_little_memory(today):
     engine.released.set()
     assert client.finish(paused).status == 200
     assert engine.completions()[-1].json()["padding"] == "x" * 400_000
+
+
+def test_unread_bodies_count_during_the_search_for_a_model(today):
+    client = Http2Client(today.router([MockEngine()], **LITTLE_MEMORY).url)
+    streams = [client.open("GET", "/v1/models/unknown", ends=False) for _ in range(500)]
+    assert client.finish(client.open("GET", "/livez")).status == 200
+    for stream in streams:
+        client.send(stream, b"", ends=True)
+    # There is memory for 128 windows.
+    assert {client.finish(stream).status for stream in streams} == {404, 503}
 
 
 def test_slow_readers_delay_nobody_and_stop_their_engine(today):
@@ -243,6 +253,13 @@ def test_unread_own_responses_hold_no_places(today):
     other = Http2Client(router.url)
     assert other.finish(post(other, completion())).status == 200
     assert other.finish(other.open("GET", "/livez")).body == b"live\n"
+
+
+def test_body_of_a_mebibyte_needs_no_round_trip(today):
+    client = Http2Client(today.router([MockEngine()]).url)
+    assert client.finish(client.open("GET", "/livez")).status == 200
+    stream = post(client, completion(1_000_000))
+    assert not stream.unsent and client.finish(stream).status == 200
 
 
 @pytest.mark.parametrize("recipient", ["the engine", "the router behind this one"])

@@ -54,9 +54,8 @@ const GRPC_HEAD_BYTES_MAX: u32 = 16 << 10;
 pub const CLIENT_PORT: Http2Limits = Http2Limits {
     // Includes slow mobile networks.
     handshake_timeout: Duration::from_secs(10),
-    // A body arrives at 128 MB/s from a gateway that is 1 ms away, and at 2.6 MB/s over 50 ms. A larger window would leave
-    // memory for fewer uploads and paused bodies.
-    stream_window: 128 << 10,
+    // A body arrives at up to 20 MB/s over 50 ms. The windows of all streams together must stay below 2 GiB.
+    stream_window: 1 << 20,
     // h2 ends the connection for a head of 1.25 times this size. Below that, the router rejects only the request.
     header_list_bytes: 2 << 20,
     // The router pings before a load balancer's idle timeout, which is 60 s for most. A reply may wait behind an upload.

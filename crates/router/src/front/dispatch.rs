@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
+use cairn_net::listeners::CLIENT_PORT;
 use http::{Method, Request, Response, StatusCode, header};
 use hyper::body::Body;
 use tokio_util::task::TaskTracker;
@@ -295,6 +296,13 @@ async fn serve_other(
         if route != Route::Own || first.status() != StatusCode::NOT_FOUND {
             return first;
         }
+        // The search can take seconds, in which an HTTP/2 client may fill the window of a body.
+        let has_window = Delivery::of(parts).is_http2 && !body.is_end_stream();
+        let window = has_window.then(|| front.bodies.streams().take_window(&CLIENT_PORT, usize::MAX));
+        let _window = match window.transpose() {
+            Ok(window) => window,
+            Err(error) => return response::error_at(path, &error.into()),
+        };
         front.cluster.look_for(&models::name_in(path).unwrap_or_default()).await;
         answer(front, route, method, &parts.uri, &parts.headers)
     }

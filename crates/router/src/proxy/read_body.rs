@@ -41,7 +41,7 @@ pub(crate) struct Delivery {
     /// The client sent `expect: 100-continue`, and sends the body only after the router starts to read. Nothing of a rejected
     /// body then has to be discarded.
     expects_continue: bool,
-    pub(super) is_http2: bool,
+    pub(crate) is_http2: bool,
 }
 
 /// Reads bodies, and bounds the memory of all bodies that are being read or wait for an engine.

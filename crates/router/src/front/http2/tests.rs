@@ -174,15 +174,16 @@ async fn frames_without_replies_never_stop_the_reading() {
     assert!(client.unsent.is_empty());
 }
 
-/// h2 would end the connection during the third of these bodies, if their frames stayed there.
+/// Each body fills its window. Its reader gets full pieces, whatever the frames were.
 #[tokio::test(start_paused = true)]
 async fn paused_bodies_of_tiny_frames_are_compact_and_whole() {
     let mut client = Client::settled().await;
     let sent = Vec::from_iter((0..=250).cycle().take(CLIENT_PORT.stream_window as usize));
     let streams = [(); 3].map(|()| client.open(0, PUT));
-    for byte in &sent {
+    let (tiny, full) = sent.split_at(128 << 10);
+    for payload in tiny.chunks(1).chain(full.chunks(16 << 10)) {
         for stream in streams {
-            client.queue(DATA, 0, stream, &[*byte]);
+            client.queue(DATA, 0, stream, payload);
         }
     }
     client.send().await;
@@ -194,7 +195,7 @@ async fn paused_bodies_of_tiny_frames_are_compact_and_whole() {
     while let Ok(frame) = timeout(STANDSTILL, body.frame()).await {
         pieces.push(frame.unwrap().unwrap().into_data().unwrap());
     }
-    assert_eq!(pieces.len(), 8);
+    assert!(pieces.iter().all(|piece| piece.len() == 16 << 10));
     assert!(pieces.concat() == sent);
     assert!(client.receive_all().await.contains(&(WINDOW_UPDATE, 1)));
 }

@@ -12,7 +12,7 @@ use crate::error::ApiError;
 
 /// Lowest limit of open requests: four times the default of `max_connections`, since a request can't wait to be accepted.
 const REQUESTS_MIN: usize = 32_768;
-/// Lowest limit of large heads and paused bodies in bytes: all 1,024 bodies of one connection may pause.
+/// Lowest limit of large heads and paused bodies in bytes: all 1,024 bodies of one connection may pause, if they are short.
 const BUFFER_BYTES_MIN: usize = 128 << 20;
 /// Largest head that doesn't count towards that limit. It has room for the usual tokens and cookies.
 const FREE_HEAD_BYTES: usize = 16 << 10;
@@ -136,7 +136,7 @@ mod tests {
     fn long_body_takes_no_more_than_its_window() {
         let memory = StreamMemory::new(8, 512 << 20);
         let windows: Vec<_> = from_fn(|| memory.take_window(&CLIENT_PORT, usize::MAX).ok()).collect();
-        assert_eq!(windows.len(), 4_096);
+        assert_eq!(windows.len(), 512);
     }
 
     #[test]
