@@ -153,6 +153,15 @@ fn requests_wait_only_for_a_prefix_that_is_cached() {
     gate.assert_passes();
 }
 
+/// A prompt without a TTFT SLO waits for a DP group's prefills to end, and a longer one with a shorter response passes it.
+#[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
+fn wait_for_other_ranks_breaks_no_order() {
+    let mut gate = Gate::default();
+    check(&Plan::draw(1_052_608), &mut gate, |_| {});
+    gate.assert_passes();
+}
+
 #[test]
 fn no_seed_breaks_a_rule_of_the_queue() {
     let mut gate = Gate::default();

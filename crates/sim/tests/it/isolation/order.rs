@@ -21,6 +21,10 @@ const SAME_MOMENT: Micros = Micros::from_ms(100);
 /// Twice the share of overdue requests, because routers only estimate engine time.
 /// `docs/limits.md` states this bound.
 const OVERDUE_SHARE_MAX: f64 = 0.2;
+/// A prompt whose prefill takes longer may wait for slack: for this multiple of its prefill, and at most for this time.
+const LONG_PREFILL: Micros = Micros::from_ms(300);
+const PREFILLS_WAITED_MAX: u64 = 8;
+const SLACK_WAIT_MAX: Micros = Micros::from_ms(8_500);
 
 #[derive(Default)]
 pub struct Order {
@@ -69,6 +73,7 @@ impl Order {
                 && other.request.tokens <= call.new_tokens.max(short)
                 && !may_prefer_another(other)
                 && !may_avoid_group(world, &world.engines[engine], other)
+                && !may_await_other_prefills(plan, world, engine, other)
                 && !awaits_loan(other)
                 && !waits.is_held(world, other)
                 && !waits.had_more_elsewhere(world, &world.engines[engine], other)
@@ -123,6 +128,17 @@ impl Order {
             });
         }
     }
+}
+
+/// Without a TTFT SLO, a long prompt may wait for a few times its own prefill, while a DP group's prefills would stall its response.
+/// See `docs/groups.md`. Routers may overestimate the prefill by half.
+fn may_await_other_prefills(plan: &Plan, world: &World, engine: usize, call: &Call) -> bool {
+    let claim = &call.request.claim;
+    let prefill = Micros(plan.fleet.first_token(call.request.tokens).0 * 3 / 2);
+    let may_wait = claim.tpot_slo.is_some() && claim.ttft_slo.is_none() && prefill > LONG_PREFILL;
+    may_wait
+        && world.ranks_of(engine).len() > 1
+        && world.now.since(call.arrived) < Micros(PREFILLS_WAITED_MAX * prefill.0).min(SLACK_WAIT_MAX)
 }
 
 /// The engine time that the `overdue` requests may take within a window. The limit is a share of the engines' time, whether `all` requests
