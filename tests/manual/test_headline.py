@@ -7,6 +7,7 @@ import math
 import re
 from xml.etree import ElementTree
 
+import aggregated
 import pytest
 from fleet_search import ENOUGH, FETCH, FETCH_AFTER, Score, Setup, cairn_setups, rival_setups, smallest, smallest_balanced
 from headline import (
@@ -130,19 +131,17 @@ def test_readme_and_its_chart_agree_with_the_manual():
     assert "at most one engine" in readme and max(each.rival - each.cairn for each in counts_in(manual)) == 1
 
 
-def test_readme_has_the_manuals_aggregated_figures():
+def test_aggregated_table_agrees_with_the_manual():
     readme, manual = (ROOT / README).read_text(), (ROOT / MANUAL).read_text()
+    for name in aggregated.NAMES:
+        load = LOADS[name]
+        row = rows_of(load, readme, aggregated.HEAD)
+        assert row.endswith(f" | {aggregated.balancer_cell(load, manual)} |\n"), "run `tests/manual/aggregated.py`"
 
-    def row(section, label):
-        [cells] = re.findall(rf"^\| {label} \| (.*) \|$", manual.split(f"# {section}\n")[1].split("\n#")[0], re.MULTILINE)
-        return cells.split(" | ")
 
-    traces = "Results on public traces"
-    attainments = row("The ratio", "`--engines 8`")
-    chat_p90s = [row(traces, f"`--policies {policy}`")[2] for policy in ("kv", "lmetric", "least-tokens")]
-    agent_p90s = [cell.split(" / ")[1] for cell in row(traces, "`--trace claudecode_60min_b512.jsonl.gz`")[:2]]
-    for figures in (attainments, chat_p90s, agent_p90s):
-        assert f"| {' | '.join(figures)} |" in readme, "copy these figures to the README's table without P/D disaggregation"
+def test_aggregated_rival_gets_its_best_policy_and_routers():
+    judge = judge_by(lambda it: 0.951 + 0.02 * (it.engines - 10) - 0.005 * (it.policy != STICKY) - 0.005 * (it.routers != 2))
+    assert smallest(judge, aggregated.every_policy, Setup("lmetric", 1, 14))[0] == Setup(STICKY, 2, 10)
 
 
 def test_bars_have_the_lengths_and_numbers_of_their_sides():

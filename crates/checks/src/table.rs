@@ -723,12 +723,12 @@ fn lost_hits(cause: Cause) -> String {
 
 fn large_loss() -> String {
     format!(
-        "In the last {} to {}, at least {} of a tenant's requests lost hits, and the loss was at least {} tokens and {:.0} % of its prompt tokens.",
-        time(misses::PERIOD),
-        time(2 * misses::PERIOD),
+        "At least {} of a tenant's requests lost hits, and the loss was at least {} tokens and {:.0} % of its prompt tokens. \
+         Routers count in periods of {}, and add up the present period and the one before.",
         misses::REQUESTS_MIN,
         misses::TOKENS_MIN,
-        100.0 * misses::SHARE_MIN
+        100.0 * misses::SHARE_MIN,
+        time(misses::PERIOD)
     )
 }
 
