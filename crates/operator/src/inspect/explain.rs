@@ -179,6 +179,9 @@ fn print(decision: &Value, shows_all: bool) {
     if workers > candidates.len() as u64 {
         output::line(format!("these are the best {} of {workers} workers", candidates.len()));
     }
+    if !candidates.is_empty() {
+        wrapped(LEGEND);
+    }
     print_causes(decision);
     let has_hit = (candidates.iter()).any(|candidate| is_chosen(candidate) && candidate["why_zero"].is_null());
     let place = if has_hit { " on other workers" } else { "" };
@@ -220,6 +223,8 @@ fn print_causes(decision: &Value) {
 
 /// Candidates that are shown without `--all`.
 const SHOWN_MAX: usize = 16;
+/// Explains the terms of the cost that are no times of the request itself.
+const LEGEND: &str = "The lowest cost wins. The penalty is the price of delaying other requests, and the risk is the price of expected SLO misses.";
 /// Width of the output in columns.
 const WIDTH: usize = 120;
 
