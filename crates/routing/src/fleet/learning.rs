@@ -181,6 +181,14 @@ impl Fleet {
         true
     }
 
+    /// Whether a worker may still be computing many hidden prefills that the ledger counts as done: its steps are long, and the speeds
+    /// are still the defaults.
+    pub(crate) fn may_be_far_behind(&mut self, now: Micros, slot: Slot) -> bool {
+        self.with_pool(slot).is_some_and(|(state, pool)| {
+            state.progress.had_long_step(now) && pool.model.role(state.facts.role).prompts < FIRST_PROMPTS
+        })
+    }
+
     /// Learns from a complete response of `output` tokens.
     pub(crate) fn observe_response(
         &mut self,

@@ -77,15 +77,13 @@ impl Routing {
             },
         };
         let (prefill, decode) = self.reserve_load(sending, dispatch.as_ref())?;
-        // In a long step, an engine may still be computing hidden prefills that the ledger counts as done.
-        let is_behind = (self.fleet.get(sending.prefill)).is_some_and(|state| state.progress.had_long_step(now));
         self.note_sent(sending, std::iter::once(prefill).chain(decode));
         let prefix = self.expect_prefix(sending);
         if !request.streamed && decode.is_none() {
             let takes = Micros(sum([choice.terms.fetch_us, choice.terms.prefill_us]));
             let due = now.plus(Micros(sending.inputs.prefills_ahead_us())).plus(takes);
             self.ledger.hide(prefill, due, takes, prefix.speculative);
-            if is_behind {
+            if self.fleet.may_be_far_behind(now, sending.prefill) {
                 self.ledger.note_wait(prefill);
             }
         }
