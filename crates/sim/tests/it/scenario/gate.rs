@@ -15,7 +15,7 @@ const OUTLIER_SHARE: f64 = 0.01;
 const FALSE_ALARMS_MAX: f64 = 0.01;
 
 /// The most outliers that chance explains among these seeds: a quantile of the binomial distribution, and at least one.
-fn outliers_by_chance(seeds: usize) -> usize {
+pub(super) fn outliers_by_chance(seeds: usize) -> usize {
     let mut log_chance = seeds as f64 * (1.0 - OUTLIER_SHARE).ln();
     let (mut outliers, mut chance_of_more) = (0, 1.0 - log_chance.exp());
     while chance_of_more > FALSE_ALARMS_MAX {
