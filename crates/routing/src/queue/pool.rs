@@ -74,6 +74,11 @@ impl Queue {
         self.line.remove(id)
     }
 
+    /// Lets a waiting request take any of these sorted workers instead of the hinted one.
+    pub(crate) fn accept(&mut self, id: QueueId, equals: Vec<WorkerId>) {
+        self.equals.insert(id, equals);
+    }
+
     /// The request to examine next.
     pub(super) fn next(&mut self, view: View<'_>, is_overfull: bool) -> Option<Waiting> {
         self.is_overfull = is_overfull;

@@ -118,7 +118,9 @@ impl Routing {
             let queue = self.queues.of(request.pool);
             let view = View::new(now, &self.fleet, &self.ledger);
             let substitutes = queue.substitutes(view, &entry, (request, &choice), waiting);
+            let mut equals = None;
             if !substitutes.is_empty() {
+                equals = Some(choice.equals().collect());
                 choice = (self.choose_among(request, choice, &substitutes)).map_err(Refusal::NoWorker)?;
             }
             if entry.previous.is_some() && choice.begins {
@@ -130,7 +132,13 @@ impl Routing {
             let view = View::new(now, &self.fleet, &self.ledger);
             Ok(match queue.admit(view, entry, (request, &choice), Some(waiting))? {
                 dispatch @ Some(_) => Admission::Send(self.commit(choice, request), dispatch),
-                None => self.waits(request.pool, entry.id),
+                None => {
+                    // The substitute doesn't admit the request after all, so the workers that it excluded still count.
+                    if let Some(equals) = equals {
+                        queue.accept(entry.id, equals);
+                    }
+                    self.waits(request.pool, entry.id)
+                }
             })
         });
         let admission = admission.inspect_err(|_| self.on_unserved(now, request.pool, &entry));
