@@ -193,6 +193,37 @@ def test_paused_bodies_delay_nobody_and_have_bounded_memory(today):
     engine.released.set()
 
 
+def test_slow_uploads_do_not_count_their_whole_windows(today):
+    client, body = Http2Client(today.router([WaitingEngine()], **{**LITTLE_MEMORY, "max_body_bytes": 2 << 20}).url), form(1_200_000)
+    uploads = []
+    # There is memory for 128 windows.
+    for _ in range(140):
+        uploads.append(client.open("POST", AUDIO, FORM + length(body), body[:70_000], ends=False))
+        assert client.finish(client.open("GET", "/livez")).status == 200
+    for stream in uploads:
+        client.send(stream, body[70_000:], ends=True)
+        assert client.finish(stream).status == 200
+
+
+def test_uploads_that_wait_have_bounded_memory(today):
+    engine = WaitingEngine()
+    engine.routes["/is_paused"] = lambda _: Reply(200, {"is_paused": not engine.released.is_set()})
+    engine.released.set()
+    router = today.router([engine], body_memory_bytes=128 << 20, queue={"wait_for_pause_ms": 600_000})
+    engine.released.clear()
+    today.eventually("the router notices", 0, lambda: not router.reaches([engine]))
+    client, body, uploads = Http2Client(router.url), form(1_200_000), []
+    for _ in range(150):
+        uploads.append(post(client, body, AUDIO, FORM))
+        assert client.finish(client.open("GET", "/livez")).status == 200
+    # There is memory for 128 windows.
+    client.wait("the rest is rejected", lambda: sum(stream.status == 503 for stream in uploads) >= 150 - 128)
+    engine.released.set()
+    statuses = [client.finish(stream).status for stream in uploads]
+    assert sorted(statuses) == [200] * 128 + [503] * (150 - 128)
+    assert client.finish(post(client, body, AUDIO, FORM)).status == 200
+
+
 def test_tiny_frames_of_a_paused_body_take_little_memory(today):
     engine = WaitingEngine()
     router = today.router([engine], **LITTLE_MEMORY)

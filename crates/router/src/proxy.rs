@@ -14,6 +14,7 @@ pub(crate) mod routes;
 pub(crate) mod split;
 mod state;
 pub(crate) mod upload;
+pub(crate) mod upload_memory;
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};

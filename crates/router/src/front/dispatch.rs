@@ -35,6 +35,7 @@ use crate::proxy::read_body::{Delivery, discard};
 use crate::proxy::response::{self, ResponseBody};
 use crate::proxy::routes::{CHECKS, Route, route, with_v1};
 use crate::proxy::upload::Upload;
+use crate::proxy::upload_memory::UploadMemory;
 
 /// State shared by the requests of a connection.
 pub(crate) struct Client {
@@ -236,16 +237,17 @@ async fn forward(
     };
     let mut held = front.bodies.read_until(body, delivery, has_model).await?;
     held.portion = announced;
-    let mut upload = Upload::of(&front.bodies, &held, body, delivery)?;
+    let mut memory = UploadMemory::take(front.bodies.streams(), &held, body)?;
+    let mut upload = Upload::of(&front.bodies, &held, body, delivery);
     if !front.cluster.other_routers.is_empty() {
         // Boxed, so that this rare path doesn't enlarge every request's future.
-        match Box::pin(
+        let passing = Box::pin(
             front
                 .proxy
                 .pass_through((&head, target), &held, upload.as_mut(), exchange),
-        )
-        .await?
-        {
+        );
+        let server = memory.during(passing).await?;
+        match server {
             Server::OtherRouter(response) => return Ok(Forwarded::Response(response.map(ResponseBody::Passed))),
             Server::Cairn(clearance) if route.reaches_an_engine() => head.clearance = clearance,
             Server::Cairn(_) => {
@@ -260,15 +262,16 @@ async fn forward(
     }
     let room = &front.waiting_room;
     // Each stage is boxed, so that a request has only the memory of its present stage.
-    let entered = Box::pin(room.enter(head, held, exchange)).await?;
+    let entered = memory.during(Box::pin(room.enter(head, held, exchange))).await?;
     if upload.is_none() && long_wait::needs_keep_alive(&entered, &front.config) {
         return Ok(Forwarded::MayTakeLong(Box::new(entered)));
     }
     let (mut request, chosen) = match entered {
         Entered::Chosen(request, chosen) => (request, chosen),
-        Entered::Waiting(waiting) => Box::pin(room.wait(waiting, exchange)).await?,
+        Entered::Waiting(waiting) => memory.during(Box::pin(room.wait(waiting, exchange))).await?,
     };
-    let response = Box::pin(front.proxy.serve(&mut request, chosen, upload, exchange)).await?;
+    let serving = Box::pin(front.proxy.serve(&mut request, chosen, upload, exchange));
+    let response = memory.during(serving).await?;
     Ok(Forwarded::Response(response.map(ResponseBody::Relay)))
 }
 

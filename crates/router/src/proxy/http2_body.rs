@@ -33,6 +33,9 @@ pub(crate) struct Feed {
     frames: Option<RecvStream>,
 }
 
+/// Shows how much of a body is unread, while somebody else has the body.
+pub(crate) struct Gauge(Arc<Mutex<Unread>>);
+
 #[derive(Default)]
 struct Unread {
     /// All but the last have [`PIECE_BYTES`].
@@ -74,6 +77,21 @@ impl Http2Body {
         };
         let frames = (!is_empty).then_some(frames);
         (Request::from_parts(parts, body), Feed { unread, frames })
+    }
+
+    pub(crate) fn gauge(&self) -> Gauge {
+        Gauge(Arc::clone(&self.unread))
+    }
+}
+
+impl Gauge {
+    /// `None` once all is read, and nothing more can arrive.
+    pub(crate) fn unread_bytes(&self) -> Option<usize> {
+        let unread = self.0.lock();
+        match unread.pieces.back() {
+            Some(last) => Some((unread.pieces.len() - 1) * PIECE_BYTES + last.len()),
+            None => matches!(unread.rest, Rest::Coming).then_some(0),
+        }
     }
 }
 

@@ -5,11 +5,9 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cairn_net::listeners::CLIENT_PORT;
 use http::StatusCode;
 use http_body_util::BodyExt;
 use hyper::body::Body;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
 use crate::error::ApiError;
@@ -26,8 +24,6 @@ pub(crate) struct Upload<'a> {
     length: Option<u64>,
     limits: BodyLimits,
     delivery: Delivery,
-    /// The memory for what an HTTP/2 client sends ahead.
-    window: Option<OwnedSemaphorePermit>,
     begun: bool,
 }
 
@@ -38,28 +34,21 @@ impl<'a> Upload<'a> {
         held: &HeldBody,
         rest: &'a mut ClientBody,
         delivery: Delivery,
-    ) -> Result<Option<Self>, ReadError> {
+    ) -> Option<Self> {
         if held.is_whole {
-            return Ok(None);
+            return None;
         }
         let start = held.bytes.clone();
         let length = rest.size_hint().exact().map(|left| left + start.len() as u64);
         let limits = reader.limits();
-        let left = rest.size_hint().upper().and_then(|left| usize::try_from(left).ok());
-        let window = || {
-            reader
-                .streams()
-                .take_window(&CLIENT_PORT, left.unwrap_or(limits.bytes_max))
-        };
-        Ok(Some(Self {
+        Some(Self {
             start,
             rest,
             length,
             limits,
             delivery,
-            window: delivery.is_http2.then(window).transpose()?,
             begun: false,
-        }))
+        })
     }
 
     /// Whether an engine got a part of the upload. The upload can't be sent to another engine then, because nobody has
@@ -137,7 +126,6 @@ impl<'a> Upload<'a> {
             }
         }
         self.delivery.check_end(self.rest)?;
-        self.window = None;
         // The channel is closed if the engine didn't wait for the end.
         let _ = hand_over(None).await.map_err(stalled)?;
         Ok(())

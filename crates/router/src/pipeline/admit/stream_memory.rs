@@ -100,9 +100,19 @@ impl StreamMemory {
         free.or_else(|| take_kib(&self.unsent, bytes + UNSENT_OVERHEAD_BYTES))
     }
 
-    fn take(&self, bytes: usize) -> Result<OwnedSemaphorePermit, NoStreamRoom> {
+    /// Takes memory for unread bytes. See [`grow`].
+    pub(crate) fn take(&self, bytes: usize) -> Result<OwnedSemaphorePermit, NoStreamRoom> {
         take_kib(&self.buffers, bytes).ok_or(NoStreamRoom::Buffers)
     }
+}
+
+/// Takes more memory if a permit of [`StreamMemory::take`] is too small for `bytes`.
+pub(crate) fn grow(taken: &mut OwnedSemaphorePermit, bytes: usize) -> Result<(), NoStreamRoom> {
+    let missing = bytes.saturating_sub(taken.num_permits() << 10);
+    if missing > 0 {
+        taken.merge(take_kib(taken.semaphore(), missing).ok_or(NoStreamRoom::Buffers)?);
+    }
+    Ok(())
 }
 
 fn take_kib(memory: &Arc<Semaphore>, bytes: usize) -> Option<OwnedSemaphorePermit> {
