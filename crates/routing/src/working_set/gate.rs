@@ -256,7 +256,9 @@ impl Gate {
         // A job that has no worker changes no choice.
         let has_lent = self.kept_tokens < Some(self.capacity_tokens);
         let of_confined = self.retention.factor().filter(|_| self.is_confined() && has_lent);
+        // A tier keeps what the GPU evicts. Until the tiers overflow, the cost would only drive prompts from prefill to decode workers.
         self.plan
+            .filter(|plan| plan.is_limited || !facts.has_tier)
             .map(|plan| plan.retention)
             .or(of_confined)
             .map_or(0, |retention| {
@@ -338,6 +340,34 @@ mod tests {
             gate.eviction_percent(&WorkerFacts::new(WorkerId(0), "pool")) > 0
         });
         assert_eq!(costs, [true, false]);
+    }
+
+    #[test]
+    fn evictions_into_a_tier_cost_only_under_a_limit() {
+        for (waiting, costs_with_tier) in [(0, false), (500, true)] {
+            let (mut gate, mut conversations) = (Gate::default(), Conversations::default());
+            for at in 0..240 {
+                let now = Micros(BUCKET.0 * at);
+                let turn = Turn {
+                    previous: at.checked_sub(20).map(BlockKey),
+                    tokens: 20_000,
+                    own_tokens: 20_000,
+                    ..Turn::later(BlockKey(at), WorkerId(0), Phase::Started)
+                };
+                gate.update(now, &SUPPLY, None, waiting);
+                let (prompt, replaced) = conversations.start(now, &turn);
+                gate.on_start(&turn, &prompt, replaced, true);
+                gate.on_change(&conversations.change(now, turn.mark, Phase::Ended).unwrap());
+            }
+            let costs = [false, true].map(|has_tier| {
+                let facts = WorkerFacts {
+                    has_tier,
+                    ..WorkerFacts::new(WorkerId(0), "pool")
+                };
+                gate.eviction_percent(&facts) > 0
+            });
+            assert_eq!(costs, [true, costs_with_tier]);
+        }
     }
 
     #[test]
