@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from fleet_search import HASHING_POLICIES, POLICIES, Judge, Setup, best_of, smallest
-from headline import LOADS, MANUAL, README, ROOT, Load, Replays, counts_in, rows_of, table_of
+from headline import MANUAL, README, ROOT, Load, Replays, counts_in, rows_of, table_of
 
 HEAD = "| load and engines | TPOT SLO | Cairn | best rival | plain balancer |\n|---|---|---|---|---|\n"
 NAMES = ["chat", "agents"]

@@ -128,7 +128,7 @@ def test_readme_and_its_chart_agree_with_the_manual():
     remedy = "run `tests/manual/headline.py --draw`"
     assert f"]({CHART})" in readme and readme_with(readme, manual) == readme, remedy
     assert (ROOT / CHART).read_text() == chart(counts_in(manual)), remedy
-    assert "at most one engine" in readme and max(each.rival - each.cairn for each in counts_in(manual)) == 1
+    assert "at most two engines" in readme and max(each.rival - each.cairn for each in counts_in(manual)) == 2
 
 
 def test_aggregated_table_agrees_with_the_manual():
