@@ -249,15 +249,22 @@ impl Conversations {
     /// Like [`Conversations::change`], and also corrects the length of the prompt.
     pub(crate) fn apply_later(&mut self, now: Micros, turn: &Turn) -> Option<[Prompt; 2]> {
         let mut prompts = self.change(now, turn.mark, turn.phase)?;
+        let [before, after] = &mut prompts;
+        // A hand-over's successor is chosen after the start.
+        after.copied_to = turn.copied_to.or(before.copied_to);
         if turn.tokens > 0 {
-            let [before, after] = &mut prompts;
             let correct = |tokens: u32| tokens.saturating_add(turn.tokens).saturating_sub(before.tokens);
             after.tokens = turn.tokens;
             after.own_tokens = correct(before.own_tokens);
             after.added_tokens = before.added_tokens.map(correct);
-            self.prompts.insert(turn.mark, *after);
         }
+        self.prompts.insert(turn.mark, *after);
         Some(prompts)
+    }
+
+    /// The prompt with this mark.
+    pub(crate) fn get(&self, mark: BlockKey) -> Option<Prompt> {
+        self.prompts.get(&mark).copied()
     }
 
     /// Records that a turn has lost `tokens` in the engine. Returns the turn's prompt.

@@ -77,6 +77,12 @@ impl Recency {
         self.set(prompt, entry, facts);
     }
 
+    /// Whether the conversation's entry is that of this prompt's running request.
+    pub(crate) fn runs(&self, prompt: &Prompt) -> bool {
+        let entry = self.entries.get(&prompt.conversation);
+        entry.is_some_and(|entry| entry.earlier_tokens.is_some() && entry.used == prompt.started.plus(RUNNING_MAX))
+    }
+
     /// The request of a prompt has ended. Unless the prompt `is_computed`, the worker has only what it had before.
     pub(crate) fn on_end(&mut self, now: Micros, prompt: &Prompt, is_computed: bool, facts: &WorkerFacts) {
         let earlier = self.entries.get(&prompt.conversation);
@@ -222,6 +228,11 @@ mod tests {
         assert_eq!(kept(&recency), 1_000);
         recency.on_start(longer, facts);
         assert_eq!(kept(&recency), 1_500);
+        let next = Prompt {
+            started: Micros(5),
+            ..*longer
+        };
+        assert!(recency.runs(longer) && !recency.runs(&next));
         recency.on_end(Micros(9), longer, false, facts);
         assert_eq!(kept(&recency), 1_000);
     }

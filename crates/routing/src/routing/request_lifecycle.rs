@@ -333,7 +333,7 @@ impl Routing {
             let ended = Turn {
                 tokens: ticket.resized_tokens,
                 copied_to: turn.copied_to,
-                is_uncomputed: !is_computed,
+                is_uncomputed: !is_computed && ticket.prefill_done.is_none(),
                 lost_tokens: self.lost_in_engine(&turn, &ticket, ending),
                 ..Turn::later(turn.mark, turn.worker, Phase::Ended)
             };

@@ -137,6 +137,14 @@ impl Routing {
                 && before.ended.is_none()
             {
                 self.note_use(now, turn, after);
+            } else if turn.phase == Phase::Ended
+                && let Some(continued) = self
+                    .caches
+                    .conversations
+                    .get(turn.mark)
+                    .filter(|prompt| prompt.is_continued)
+            {
+                self.note_use(now, turn, &continued);
             }
             if let Some(prompts) = changed
                 && let Some(gate) = self.fleet.gate_of(turn.worker, prompts[0].is_background)
@@ -182,6 +190,8 @@ impl Routing {
                 state.recency.get_or_insert_default();
             }
             match &mut state.recency {
+                // The next turn has taken the prompt's place on this worker.
+                Some(recency) if prompt.is_continued && !recency.runs(prompt) => {}
                 Some(recency) if has_ended => recency.on_end(now, prompt, !turn.is_uncomputed, &state.facts),
                 Some(recency) => recency.on_start(prompt, &state.facts),
                 None => {}

@@ -8,6 +8,10 @@ use crate::Micros;
 /// The time for which the hold waits for later turns, and twice this time once some have arrived.
 const WAIT: Micros = Micros::from_ms(3_000);
 
+/// The most computing time that prolongs the hold. The hold then ends within 45 s. Requests without a keep-alive would leave it after
+/// that time, and their prefills could prolong it without end.
+const COMPUTING_MAX: Micros = Micros::from_ms(30_000);
+
 /// The first hold of one gate.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct FirstHold {
@@ -41,7 +45,7 @@ impl FirstHold {
         if situation.is_filled && (situation.has_queue || situation.is_computing) {
             let began = *self.began.get_or_insert(now);
             if self.is_on && situation.is_computing {
-                self.computing = now.since(began);
+                self.computing = now.since(began).min(COMPUTING_MAX);
             }
         }
         // Engines that took long for the first turns lose more by a collapse, so a longer wait pays.
@@ -83,5 +87,6 @@ mod tests {
     fn later_prefills_neither_prolong_nor_repeat_the_hold() {
         assert_eq!(closed(|second| second <= 2, |_| true), 5);
         assert_eq!(closed(|_| true, |second| second >= 10), 3);
+        assert_eq!(closed(|_| true, |_| true), 45);
     }
 }

@@ -220,8 +220,8 @@ impl Gate {
 
     /// Whether a new conversation of this size has to pass the gate.
     pub(crate) fn concerns(&self, tokens: u32) -> bool {
-        self.plan
-            .is_none_or(|plan| f64::from(tokens) >= SMALL_SHARE * plan.mean_tokens)
+        let mean_tokens = self.plan.map_or(self.traffic.mean_tokens(), |plan| plan.mean_tokens);
+        f64::from(tokens) >= SMALL_SHARE * mean_tokens
     }
 
     /// The tokens of the working set on `workers`, and their capacity.
@@ -340,6 +340,19 @@ mod tests {
             gate.eviction_percent(&WorkerFacts::new(WorkerId(0), "pool")) > 0
         });
         assert_eq!(costs, [true, false]);
+    }
+
+    #[test]
+    fn first_hold_lets_short_prompts_pass() {
+        let mut gate = Gate::default();
+        let turn = Turn {
+            own_tokens: 1_200_000,
+            ..Turn::later(BlockKey(1), WorkerId(0), Phase::Started)
+        };
+        let (prompt, replaced) = Conversations::default().start(Micros(0), &turn);
+        gate.on_start(&turn, &prompt, replaced, true);
+        gate.update(Micros(0), &SUPPLY, None, 1);
+        assert!(gate.is_limited() && gate.concerns(600_000) && !gate.concerns(300));
     }
 
     #[test]

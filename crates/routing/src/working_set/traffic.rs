@@ -118,6 +118,11 @@ impl Traffic {
         self.by_tokens.paused_since(since)
     }
 
+    /// The mean own tokens of the recent turns; 0 before the first.
+    pub(crate) fn mean_tokens(&self) -> f64 {
+        self.sums.own_tokens / self.sums.turns.max(1.0)
+    }
+
     /// Own tokens that later turns have lately repeated.
     pub(crate) fn repeated_tokens(&self) -> f64 {
         self.sums.repeated
