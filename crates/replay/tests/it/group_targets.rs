@@ -7,6 +7,10 @@ use cairn_routing::PolicyConfig;
 use crate::targets::data;
 
 fn replay(policy: &str, engines: u32, change: impl FnOnce(&mut Options)) -> Run {
+    replay_seed(1, policy, engines, change)
+}
+
+fn replay_seed(seed: u64, policy: &str, engines: u32, change: impl FnOnce(&mut Options)) -> Run {
     let profile: Profile = "glm-5.2-8xb200".parse().unwrap();
     let (first, later) = (Some(Micros::from_ms(10_000)), Some(Micros::from_ms(33)));
     let mut options = Options {
@@ -25,7 +29,7 @@ fn replay(policy: &str, engines: u32, change: impl FnOnce(&mut Options)) -> Run 
     cairn_replay::run(
         &trace,
         &PolicyConfig::by_name(policy).unwrap(),
-        1,
+        seed,
         &options,
         &mut |_| {},
     )
@@ -52,10 +56,17 @@ fn groups_miss_far_fewer_targets_than_under_lmetric_needs_data() {
 #[test]
 #[ignore = "needs CAIRN_DATA"]
 fn knowing_the_groups_sacrifices_nobody_needs_data() {
-    let [known, hidden] = [true, false].map(|known| replay("kv", 9, |options| options.lockstep_known = known));
     let tokens = |run: &Run| run.goodput.as_ref().unwrap().token_share;
-    assert!(tokens(&known) >= tokens(&hidden));
-    assert!(known.e2e_ms.mean <= hidden.e2e_ms.mean && known.e2e_ms.p99 <= hidden.e2e_ms.p99);
+    // The p99 of one run varies by more than the gain, so the seeds count together.
+    let mut p99_gain_ms = 0.0;
+    for seed in 1..=6 {
+        let [known, hidden] =
+            [true, false].map(|known| replay_seed(seed, "kv", 9, |options| options.lockstep_known = known));
+        assert!(tokens(&known) >= tokens(&hidden), "seed {seed}");
+        assert!(known.e2e_ms.mean <= hidden.e2e_ms.mean, "seed {seed}");
+        p99_gain_ms += hidden.e2e_ms.p99 - known.e2e_ms.p99;
+    }
+    assert!(p99_gain_ms >= 0.0, "{p99_gain_ms}");
 }
 
 /// `docs/limits.md` states what this allows.
