@@ -57,8 +57,8 @@ class Waits:
 
 
 def first_turn(name: str) -> str:
-    """The text of a new conversation."""
-    return " ".join([name, *random.choices(WORDS, k=120)])
+    """The text of a new conversation. It has over an eighth of the mean tokens of the fillers, because shorter prompts aren't held."""
+    return " ".join([name, *random.choices(WORDS, k=1_400)])
 
 
 def queue_up(bed: Testbed, routes: dict[str, Route], calls: Sequence[Call], tokens: int, **queue: object) -> Waits:
