@@ -71,8 +71,8 @@ def test_each_api_gets_whitespace_before_its_json(today: Testbed) -> None:
         "/v1/chat/completions": {"messages": turns()},
         "/v1/messages": {"messages": turns(), "max_tokens": 1},
         "/v1/responses": {"input": first_turn("a")},
-        "/generate": {"input_ids": [11] * 200},
-        "/inference/v1/generate": {"token_ids": [12] * 200, "sampling_params": {}},
+        "/generate": {"input_ids": [11] * 8_000},
+        "/inference/v1/generate": {"token_ids": [12] * 8_000, "sampling_params": {}},
     }
     calls = [call(path, path, {"model": "m", **body}) for path, body in bodies.items()]
     waits = hold(today, dict.fromkeys(bodies, respond), calls)
