@@ -22,6 +22,8 @@ from testkit import ROOT
 from wanted import WANTED, Wanted
 
 RELEASES: tuple[str, ...] = runpy.run_path(str(ROOT / "tests/fixtures/releases.py"))["RELEASES"]
+# Seeds of replays that have found a fault.
+FOUND_REPLAYS = 491709771, 420035707, 420036205
 
 
 @dataclass(frozen=True)
@@ -45,7 +47,7 @@ INPUTS = {
     for each in (
         # Near a tipping point, such as the loan of an engine, any change of routing wins some variants and loses others. A loss in a third
         # of the variants recurs 6 times in 8 with a chance of 2 %, and a loss in nine tenths of them with a chance of 96 %.
-        Input("replays", replays.compare, repeats=6, misses_max=2, jobs=2, fixed_seeds=(*range(40), 491709771), time_share=0.4),
+        Input("replays", replays.compare, repeats=6, misses_max=2, jobs=2, fixed_seeds=(*range(40), *FOUND_REPLAYS), time_share=0.4),
         Input("admission", admission.compare, repeats=2, misses_max=0, jobs=4, fixed_seeds=(*range(40), 395912353), time_share=0.15),
         Input("starts", starts.compare, repeats=1, misses_max=0, jobs=2, fixed_seeds=range(16), time_share=0.05),
         Input("live-fleets", live_fleets.compare, repeats=3, misses_max=0, jobs=3, fixed_seeds=range(3), time_share=0.2),

@@ -163,6 +163,9 @@ pub struct GroupInputs {
     pub since_chosen: u32,
     /// Penalty for the time by which the group's prefills end later, in percent of that time.
     pub load_penalty_percent: u32,
+    /// The time of a step of the group, for whose end fetched blocks wait; 0 if there is nothing to fetch, and before version 17.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub fetch_step_us: u32,
 }
 
 /// Load penalty of a pool with this `utilization` (a fraction of [`FULL_UTILIZATION`]). `prefix_in_flight` is
@@ -312,6 +315,12 @@ impl Inputs {
         };
         let fetch = of_tiers_us(0) + time_us(u64::from(peer - local), peer_ns);
         let start = if shared > gpu { FETCH_START_US } else { 0 };
+        // An engine sees the end of a load only between two steps. A peer's blocks take two loads: into the CPU tier, and from there.
+        let step_us = self.group.map_or(0, |group| u64::from(group.fetch_step_us));
+        let (of_peer_us, of_tier_us) = match peer > local {
+            true => (2 * step_us, 0),
+            false => (0, if shared > gpu { step_us } else { 0 }),
+        };
         let prefill_of = |reused: u32| {
             let work = speeds.work(self.prompt_tokens - reused, reused);
             (
@@ -338,8 +347,14 @@ impl Inputs {
         let is_measured = (speeds.is_shared_measured && shared > peer) || (speeds.is_cpu_measured && local > gpu);
         let loads_anyway = is_measured && peer == local;
         let fetches = loads_anyway
-            || sum([with_us, fetch, start, fetch_penalty_us, penalty(with_work, shared)])
-                <= sum([without_us, penalty(without_work, gpu)]);
+            || sum([
+                with_us,
+                fetch,
+                start,
+                of_peer_us,
+                fetch_penalty_us,
+                penalty(with_work, shared),
+            ]) <= sum([without_us, penalty(without_work, gpu)]);
         let (reused, new_work, prefill_us) = if fetches {
             (shared, with_work, with_us)
         } else {
@@ -349,7 +364,11 @@ impl Inputs {
         let queue_us = self
             .queue_us(self.prompt_tokens - gpu)
             .saturating_add(self.siblings_us(new_work, self.prompt_tokens - reused));
-        let fetch_us = if fetches { fetch + start } else { 0 };
+        let fetch_us = if fetches {
+            fetch + start + of_peer_us + of_tier_us
+        } else {
+            0
+        };
         let load_penalty_us = penalty(new_work, reused).saturating_add(if fetches { fetch_penalty_us } else { 0 });
         Terms {
             new_tokens: self.prompt_tokens - reused,

@@ -116,7 +116,7 @@ pub struct DecisionRecord {
 }
 
 /// The newest version that this release reads and writes.
-pub const RECORD_VERSION: u32 = 16;
+pub const RECORD_VERSION: u32 = 17;
 /// Oldest version that this release reads.
 const RECORD_VERSION_MIN: u32 = 4;
 
@@ -165,7 +165,9 @@ impl DecisionRecord {
     pub(crate) fn with_rules(mut self, rules: Rules) -> Self {
         let is_not_lent = |c: &Candidate| c.ineligible_reason == Some(crate::IneligibleReason::NotLent);
         let prices_loads = |c: &Candidate| c.inputs.fetch_penalty_percent > 0 || c.inputs.speeds.is_cpu_measured;
+        let waits_for_steps = |c: &Candidate| c.inputs.group.is_some_and(|group| group.fetch_step_us > 0);
         self.version = match rules.split {
+            _ if self.candidates.iter().any(waits_for_steps) => 17,
             _ if self.candidates.iter().any(prices_loads) => 16,
             _ if self.candidates.iter().any(is_not_lent) => 15,
             _ if self.candidates.iter().any(|c| c.inputs.speeds.is_shared_measured) => 14,

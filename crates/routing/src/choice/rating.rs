@@ -26,6 +26,7 @@ use crate::load::adapter_slots::Adapter;
 use crate::load::batch::Batch;
 use crate::load::ledger::{Backlog, Ledger};
 use crate::model::paths::Paths;
+use crate::model::speeds::time_us;
 use crate::units::{PrefillSize, Sequences};
 use crate::working_set::gate::Gate;
 use crate::{IneligibleReason, Load, Micros, RequestFacts, ReuseByWorker, Risk, Speeds, Terms, WorkerFacts};
@@ -322,6 +323,7 @@ impl<'a> Rater<'a> {
         let mut unreserved = self.typical.times(load.unexplained_waiting.into(), 1);
         unreserved += worker.ahead;
         let load_penalty_percent = self.load_penalty_percent(worker, cached.gpu);
+        let may_fetch = cached.tokens() > cached.gpu;
         Inputs {
             prompt_tokens: self.input.request.prompt_tokens,
             expected_output: self.output_tokens,
@@ -351,7 +353,7 @@ impl<'a> Rater<'a> {
             recent_work: state.recent_work.get(self.input.now) as u64
                 + u64::from(load.unexplained_running) * self.typical.work.0,
             load_penalty_percent,
-            fetch_penalty_percent: if cached.tokens() > cached.gpu {
+            fetch_penalty_percent: if may_fetch {
                 cost::fetch_penalty_percent(load_penalty_percent)
             } else {
                 0
@@ -371,7 +373,7 @@ impl<'a> Rater<'a> {
             // Evictions matter if conversations depend on the caches, and no store keeps the blocks.
             copies_cost: cached.peer > 0 && cached.shared == 0 && self.gate.is_some_and(Gate::has_valuable_caches),
             risk: self.input.slos.risk(),
-            group: load.group.exists().then(|| self.group_inputs(worker)),
+            group: load.group.exists().then(|| self.group_inputs(worker, may_fetch)),
             speeds: worker.speeds,
         }
     }
@@ -399,8 +401,12 @@ impl<'a> Rater<'a> {
         percent
     }
 
-    fn group_inputs(&self, worker: &WorkerEstimate<'_>) -> GroupInputs {
+    fn group_inputs(&self, worker: &WorkerEstimate<'_>, may_fetch: bool) -> GroupInputs {
         let group = &worker.load.group;
+        let step_us = || {
+            let work = group.step_work.min(group.backlog_work);
+            time_us(work.into(), worker.speeds.prefill_ns_per_token).saturating_add(worker.batch.step_us as u64)
+        };
         GroupInputs {
             beside: worker.load.beside(&worker.speeds),
             backlog_work: group.backlog_work,
@@ -413,6 +419,10 @@ impl<'a> Rater<'a> {
                 0
             } else {
                 self.group_penalty_percent
+            },
+            fetch_step_us: match may_fetch {
+                true => u32::try_from(step_us()).unwrap_or(u32::MAX),
+                false => 0,
             },
         }
     }

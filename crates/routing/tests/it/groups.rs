@@ -90,6 +90,27 @@ fn prompt_that_would_wait_goes_at_once_beside_a_longer_one() {
 }
 
 #[test]
+fn fetch_waits_for_the_steps_of_a_busy_group() {
+    for (lockstep, waits) in [(true, true), (false, false)] {
+        let mut routing = core(1, &engines(1, lockstep));
+        let _long = send(&mut routing, 60_000, 0, LONG, RequestEvent::Arrived(Claim::default()));
+        let reuse = |worker: WorkerId| Reuse {
+            cpu: if worker.0 == 1 { 24_000 } else { 0 },
+            peer: if worker.0 == 2 { 24_000 } else { 0 },
+            ..Reuse::default()
+        };
+        let choice = routing.choose(ms(60_000), &request(24_100), &reuse).unwrap();
+        let [none, tier, peer] = [3, 1, 2].map(|worker| {
+            let candidate = choice.candidate(WorkerId(worker)).unwrap();
+            let mut without_steps = candidate.inputs;
+            without_steps.group = None;
+            candidate.terms.fetch_us - without_steps.terms().fetch_us
+        });
+        assert_eq!((none, tier > 100_000, peer), (0, waits, 2 * tier), "{lockstep}");
+    }
+}
+
+#[test]
 fn lower_class_spends_no_slack_from_another_rank() {
     let mut routing = core(1, &engines(1, true));
     let _young = respond(&mut routing, 60_000, 0);

@@ -186,14 +186,14 @@ fn record_with_measured_loads() -> Value {
 }
 
 /// A prompt with a part in each tier.
-fn record_with_fetch() -> Value {
+fn record_with_fetch(workers: &[WorkerFacts]) -> Value {
     let tiers = Reuse {
         gpu: 0,
         cpu: 640,
         peer: 320,
         shared: 160,
     };
-    entry_with(&mut core(5, &workers(2)), ms(10), &request(2_000), tiers)
+    entry_with(&mut core(5, workers), ms(10), &request(2_000), tiers)
 }
 
 /// A background request next to a long prompt, whose worker isn't lent.
@@ -333,10 +333,13 @@ fn records_keep_their_json_form() {
     let lent = record_with_lent_worker();
     assert_eq!(lent["record"]["version"], 15, "{lent}");
     assert_same_form(&folder.join("decision_records_v15.jsonl"), &format!("{lent}\n"));
-    let fetch = record_with_fetch();
+    let fetch = record_with_fetch(&workers(2));
     assert_eq!(fetch["record"]["version"], 16, "{fetch}");
     assert_same_form(&folder.join("decision_records_v16.jsonl"), &format!("{fetch}\n"));
-    let written = format!("{written}{slow}\n{pair}\n{turn}\n{loads}\n{lent}\n{fetch}\n");
+    let in_group = record_with_fetch(&crate::groups::engines(1, true));
+    assert_eq!(in_group["record"]["version"], 17, "{in_group}");
+    assert_same_form(&folder.join("decision_records_v17.jsonl"), &format!("{in_group}\n"));
+    let written = format!("{written}{slow}\n{pair}\n{turn}\n{loads}\n{lent}\n{fetch}\n{in_group}\n");
     // Written by earlier releases.
     let read =
         |version: &str| std::fs::read_to_string(folder.join(format!("decision_records_v{version}.jsonl"))).unwrap();
@@ -355,6 +358,7 @@ fn records_keep_their_json_form() {
         "14",
         "15",
         "16",
+        "17",
     ]
     .map(read)
     .concat();
@@ -405,7 +409,8 @@ fn changed_records_are_verified_without_a_panic() {
             record_with_slow_pairs(),
             record_with_policy_pair(),
             record_with_measured_loads(),
-            record_with_fetch(),
+            record_with_fetch(&workers(2)),
+            record_with_fetch(&crate::groups::engines(1, true)),
         ])
         .enumerate()
     {
