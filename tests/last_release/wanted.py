@@ -82,7 +82,7 @@ WANTED: tuple[Wanted, ...] = (
         against="0.9.0",
         kind="SLO attainment",
         facts=("next to a batch job", "overload", "loses at most 8 points", "a job of short prompts ends sooner"),
-        reason="Such a job gets 5 % of an overloaded pool instead of nothing. `docs/limits.md` states the price.",
+        reason="Such a job gets 1 % of an overloaded pool instead of nothing. `docs/limits.md` states the price.",
         changelog="A small batch job of short prompts no longer starves",
     ),
     *(

@@ -15,6 +15,8 @@ const STARVED_AFTER: Micros = Micros::from_ms(30_000);
 const STARVED_AFTER_PREFILLS: u64 = 100;
 /// The share of a pool's recent prefill work and of its used KV memory that short prompts of the background get if no worker is lent.
 const SMALL_SHARE: f64 = 0.05;
+/// The same while the other requests need more workers than the pool has. Each percent can then cost them three points of SLO attainment.
+const SMALL_SHARE_OF_FULL_POOL: f64 = 0.01;
 /// A prompt is short if its prefill takes at most this time, and at most a quarter of the TTFT SLO. Attention may double that time,
 /// because a division of the pool costs a burst of other requests more than such prompts do.
 const SHORT: Micros = Micros::from_ms(250);
@@ -77,20 +79,17 @@ impl Fleet {
         }
         let speeds = &pool.model.speeds;
         pool.loans.prefill_us = speeds.prefill_us(speeds.work(pool.classes.background.prompt_tokens, 0));
-        // A small job of short prompts hardly harms the others, and would wait for a whole engine that it doesn't need.
-        let background = pool.classes.background;
-        let short_tokens = short_prompt_tokens(speeds, background.lenders_ttft_slo);
-        let is_small = background.prompt_tokens <= short_tokens
-            && background.work_share.max(background.memory_share) < SMALL_SHARE;
         let mut missing = need.map_or([0; 2], |need| need.workers);
         let mut engines = BTreeSet::new();
         let mut kept_slots = BTreeSet::new();
         let mut lends = false;
+        let mut has_role = [false; 2];
         for slot in &pool.slots {
             let Some(state) = &self.slots[slot.at()] else {
                 continue;
             };
             let role = usize::from(state.facts.role != Role::Prefill);
+            has_role[role] = true;
             // A worker that fails stays on its side, and the next one stands in for it.
             let is_kept = missing[role] > 0 || engines.contains(&state.facts.engine);
             if is_kept && state.facts.lockstep {
@@ -102,6 +101,13 @@ impl Fleet {
             kept_slots.extend(is_kept.then_some(slot.at()));
             lends |= !is_kept && state.is_usable();
         }
+        // A small job of short prompts hardly harms the others, and would wait for a whole engine that it doesn't need.
+        let is_full = (0..2).any(|role| has_role[role] && missing[role] > 0);
+        let share = if is_full { SMALL_SHARE_OF_FULL_POOL } else { SMALL_SHARE };
+        let background = pool.classes.background;
+        let short_tokens = short_prompt_tokens(speeds, background.lenders_ttft_slo);
+        let is_small =
+            background.prompt_tokens <= short_tokens && background.work_share.max(background.memory_share) < share;
         // The pool stays exclusive, so that the estimate of the others' caches doesn't change with the job's share.
         let least_tokens = if is_small && !lends { short_tokens } else { 0 };
         let shared_tokens = need.map(|need| need.shared_prompt_tokens.max(least_tokens));
