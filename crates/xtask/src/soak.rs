@@ -4,6 +4,7 @@ mod inputs;
 mod parts;
 mod report;
 mod results;
+mod test_modules;
 
 use std::hash::{BuildHasher, RandomState};
 use std::ops::Range;

@@ -6,6 +6,7 @@ use anyhow::ensure;
 
 use super::inputs::Inputs;
 use super::results;
+use super::test_modules::TestModules;
 use crate::check::Check;
 use crate::step::say;
 
@@ -19,11 +20,16 @@ pub struct PartReport {
 /// Judges the last run of each part.
 pub fn judge(root: &Path, parts: impl Iterator<Item = &'static Check>) -> anyhow::Result<Vec<PartReport>> {
     let mut results = results::read(root)?;
+    let modules = TestModules::read(root)?;
     let mut reports = Vec::new();
     for (part, _, action) in parts {
         let result = results.remove(*part).unwrap_or_default();
         let inputs = Inputs::of(root, action)?;
-        let fault = fault(&result, |commit| inputs.changed_since(root, commit));
+        let fault = fault(&result, |commit| {
+            let mut changed = inputs.changed_since(root, commit)?;
+            changed.retain(|path| !modules.is_unread(action, path));
+            Some(changed)
+        });
         reports.push(PartReport { part, result, fault });
     }
     Ok(reports)
