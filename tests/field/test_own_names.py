@@ -193,6 +193,14 @@ def test_both_engines_of_a_vllm_split_get_own_names(today):
 
 def test_both_engines_of_an_sglang_split_get_own_names(today):
     engines = [sglang(disaggregation_mode=mode, disaggregation_bootstrap_port=8998) for mode in ("prefill", "decode")]
+    prefill, decode = engines
+
+    def after_the_prefill(request):
+        """As in SGLang. A response without a prefill would make the router cancel the prefill's request."""
+        wait_until("the prefill engine has the request", prefill.completions)
+        return decode.complete(request)
+
+    decode.routes[COMPLETIONS] = after_the_prefill
     assert_own(session_ids(today.cluster(engines, [{"events": "off"}] * 2, tenant=tenants(today.folder)), engines))
 
 
