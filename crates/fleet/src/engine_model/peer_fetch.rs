@@ -9,8 +9,8 @@ use super::request::{Phase, RequestId};
 use super::{EngineHash, EngineModel, Micros};
 
 impl EngineModel {
-    /// The number of leading blocks that an engine has after it got, from this engine's CPU tier, what follows its
-    /// own `first` blocks. Serving a peer doesn't make the chunks recently used.
+    /// The number of leading blocks that a reader has after a fetch from this engine's CPU tier. The reader has `first`
+    /// blocks before. Serving a peer doesn't make the chunks recently used.
     #[must_use]
     pub fn tier_end(&self, hashes: &[EngineHash], first: usize) -> usize {
         let Some(cpu) = &self.cpu else { return first };
