@@ -280,21 +280,77 @@ pub(crate) fn sum<const N: usize>(parts: [u64; N]) -> u64 {
     parts.into_iter().fold(0, u64::saturating_add)
 }
 
+/// One way to get a prompt's KV onto the GPU: the leading `reused` tokens are there or are fetched, and the rest is computed.
+struct Prefill {
+    reused: u32,
+    work: u64,
+    fetch_us: u64,
+    compute_us: u64,
+    penalty_us: u64,
+}
+
 impl Inputs {
     /// Evaluates the cost model.
     #[must_use]
     pub fn terms(&self) -> Terms {
-        let speeds = &self.speeds;
-        let max = self.prompt_tokens.saturating_sub(1);
-        let trusted = |tokens: u32| (u64::from(tokens) * u64::from(self.trust.min(TRUST_FULL)) / 1024) as u32;
-        let gpu = trusted(self.gpu_tokens).max(self.speculative_tokens).min(max);
-        let local = gpu
-            .max(trusted(self.gpu_tokens.saturating_add(self.cpu_tokens)))
-            .min(max);
-        let peer = local
-            .max(trusted(self.cached_tokens().saturating_sub(self.shared_tokens)))
-            .min(max);
-        let shared = peer.max(trusted(self.cached_tokens())).min(max);
+        let gpu = self.trusted(self.gpu_tokens, self.speculative_tokens);
+        let from_gpu = self.prefill(gpu);
+        let prefill = self.prefill_with_fetch(&from_gpu).unwrap_or(from_gpu);
+        let new_tokens = self.prompt_tokens - prefill.reused;
+        // Fetched blocks take GPU memory like computed blocks.
+        let queue_us = self
+            .queue_us(self.prompt_tokens - gpu)
+            .saturating_add(self.siblings_us(prefill.work, new_tokens));
+        Terms {
+            new_tokens,
+            new_work: prefill.work,
+            queue_us,
+            fetch_us: prefill.fetch_us,
+            prefill_us: prefill.compute_us,
+            transfer_us: 0,
+            load_penalty_us: prefill.penalty_us,
+            replication_credit_us: self.replication_credit_us,
+            slowdown_us: self.slowdown_us,
+            batch_us: self.batch_us,
+            memory_us: time_us(u64::from(self.prompt_tokens - gpu), self.memory_ns_per_token),
+            risk_us: match self.risk.is_none() {
+                true => 0,
+                false => (self.risk).cost_us(Micros(sum([queue_us, prefill.fetch_us, prefill.compute_us]))),
+            },
+            token_us: self.token_us,
+        }
+    }
+
+    /// The part of a `predicted` hit that the engine is expected to confirm, and at least `least`. The last token is always computed.
+    fn trusted(&self, predicted: u32, least: u32) -> u32 {
+        let tokens = (u64::from(predicted) * u64::from(self.trust.min(TRUST_FULL)) / 1024) as u32;
+        tokens.max(least).min(self.prompt_tokens.saturating_sub(1))
+    }
+
+    /// The prefill of all but the `reused` tokens, without their fetch.
+    #[inline]
+    fn prefill(&self, reused: u32) -> Prefill {
+        let (speeds, tokens) = (&self.speeds, self.prompt_tokens - reused);
+        let work = speeds.work(tokens, reused);
+        let experts_us = time_us(tokens.into(), speeds.expert_ns_per_token);
+        Prefill {
+            reused,
+            work,
+            fetch_us: 0,
+            compute_us: sum([speeds.prefill_us(work), self.steps_us(tokens.into()), experts_us]),
+            penalty_us: self.penalty_us(work, tokens),
+        }
+    }
+
+    /// The prefill after a fetch from all tiers; `None` if they have no further tokens, or if the worker would rather compute those.
+    fn prefill_with_fetch(&self, from_gpu: &Prefill) -> Option<Prefill> {
+        let (speeds, gpu) = (&self.speeds, from_gpu.reused);
+        let shared = self.trusted(self.cached_tokens(), gpu);
+        if shared == gpu {
+            return None;
+        }
+        let local = self.trusted(self.gpu_tokens.saturating_add(self.cpu_tokens), gpu);
+        let peer = self.trusted(self.cached_tokens().saturating_sub(self.shared_tokens), local);
 
         // Unless a load was measured, fetching isn't slower than computing, and a nearer tier isn't slower than a farther tier.
         let cpu_ns = match speeds.is_cpu_measured {
@@ -313,81 +369,32 @@ impl Inputs {
             time_us(u64::from(local - gpu), cpu_ns.max(least_ns))
                 + time_us(u64::from(shared - peer), shared_ns.max(least_ns))
         };
-        let fetch = of_tiers_us(0) + time_us(u64::from(peer - local), peer_ns);
-        let start = if shared > gpu { FETCH_START_US } else { 0 };
+        let loads_us = FETCH_START_US + of_tiers_us(0) + time_us(u64::from(peer - local), peer_ns);
         // An engine sees the end of a load only between two steps. A peer's blocks take two loads: into the CPU tier, and from there.
         let step_us = self.group.map_or(0, |group| u64::from(group.fetch_step_us));
-        let (of_peer_us, of_tier_us) = match peer > local {
-            true => (2 * step_us, 0),
-            false => (0, if shared > gpu { step_us } else { 0 }),
-        };
-        let prefill_of = |reused: u32| {
-            let work = speeds.work(self.prompt_tokens - reused, reused);
-            (
-                work,
-                speeds
-                    .prefill_us(work)
-                    .saturating_add(self.steps_us((self.prompt_tokens - reused).into()))
-                    .saturating_add(time_us(
-                        (self.prompt_tokens - reused).into(),
-                        speeds.expert_ns_per_token,
-                    )),
-            )
-        };
-        let (with_work, with_us) = prefill_of(shared);
-        let (without_work, without_us) = prefill_of(gpu);
-        let penalty = |work: u64, reused: u32| self.penalty_us(work, self.prompt_tokens - reused);
+        let (avoidable_us, unavoidable_us) = if peer > local { (2 * step_us, 0) } else { (0, step_us) };
+
         let link_penalty = |time_us: u64| time_us.saturating_mul(self.fetch_penalty_percent.into()) / 100;
         let copy_us = if self.copies_cost && peer > local {
             self.penalty_us(speeds.work(peer - local, local), peer - local)
         } else {
             link_penalty(time_us(u64::from(peer - local), peer_ns.max(PENALIZED_LOAD_NS_MIN)))
         };
-        let fetch_penalty_us = copy_us.saturating_add(link_penalty(of_tiers_us(PENALIZED_LOAD_NS_MIN)));
+        let rest = self.prefill(shared);
+        let penalty_us = sum([
+            rest.penalty_us,
+            copy_us,
+            link_penalty(of_tiers_us(PENALIZED_LOAD_NS_MIN)),
+        ]);
         let is_measured = (speeds.is_shared_measured && shared > peer) || (speeds.is_cpu_measured && local > gpu);
         let loads_anyway = is_measured && peer == local;
-        let fetches = loads_anyway
-            || sum([
-                with_us,
-                fetch,
-                start,
-                of_peer_us,
-                fetch_penalty_us,
-                penalty(with_work, shared),
-            ]) <= sum([without_us, penalty(without_work, gpu)]);
-        let (reused, new_work, prefill_us) = if fetches {
-            (shared, with_work, with_us)
-        } else {
-            (gpu, without_work, without_us)
-        };
-        // Fetched blocks take GPU memory like computed blocks.
-        let queue_us = self
-            .queue_us(self.prompt_tokens - gpu)
-            .saturating_add(self.siblings_us(new_work, self.prompt_tokens - reused));
-        let fetch_us = if fetches {
-            fetch + start + of_peer_us + of_tier_us
-        } else {
-            0
-        };
-        let load_penalty_us = penalty(new_work, reused).saturating_add(if fetches { fetch_penalty_us } else { 0 });
-        Terms {
-            new_tokens: self.prompt_tokens - reused,
-            new_work,
-            queue_us,
-            fetch_us,
-            prefill_us,
-            transfer_us: 0,
-            load_penalty_us,
-            replication_credit_us: self.replication_credit_us,
-            slowdown_us: self.slowdown_us,
-            batch_us: self.batch_us,
-            memory_us: time_us(u64::from(self.prompt_tokens - gpu), self.memory_ns_per_token),
-            risk_us: match self.risk.is_none() {
-                true => 0,
-                false => self.risk.cost_us(Micros(sum([queue_us, fetch_us, prefill_us]))),
-            },
-            token_us: self.token_us,
-        }
+        let is_cheaper = sum([rest.compute_us, loads_us, avoidable_us, penalty_us])
+            <= sum([from_gpu.compute_us, from_gpu.penalty_us]);
+        (loads_anyway || is_cheaper).then_some(Prefill {
+            fetch_us: loads_us + avoidable_us + unavoidable_us,
+            penalty_us,
+            ..rest
+        })
     }
 
     /// The request's load from its farthest tier, if its first token will show the load's time: no other prefill or fetch hides it.
