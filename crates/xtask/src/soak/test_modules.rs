@@ -24,7 +24,8 @@ impl TestModules {
         })
     }
 
-    /// Whether `path` is a test module that the part doesn't run, and that nothing imports.
+    /// Whether `path` is a test module that the part doesn't run, and that nothing imports. One Rust test reads the names of all
+    /// modules, but `verify` runs it after each change.
     pub fn is_unread(&self, action: &Action, path: &str) -> bool {
         let module = path.strip_prefix("tests/").and_then(|path| path.strip_suffix(".py"));
         let name = module.and_then(|module| module.rsplit('/').next());

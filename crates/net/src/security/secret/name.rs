@@ -38,13 +38,14 @@ const PUBLIC_KEYS: [[&str; 2]; 2] = [["public", "key"], ["publishable", "key"]];
 const OTHER_KINDS: [&str; 12] = [
     "id", "sha", "hash", "commit", "digest", "checksum", "salt", "dsn", "webhook", "pass", "passwd", "pwd",
 ];
-/// The last words of the names of public values: digests, identifiers, versions and places.
-const PUBLIC: &str = "sha commit hash digest checksum md revision fingerprint id uuid guid org organization project \
-    build version release ref rev tag image branch \
-    host hostname domain url uri endpoint address instance pod device devices bucket";
+/// The last words of the names of public values: digests, identifiers, versions, places and labels.
+const PUBLIC: &str = "sha commit hash digest checksum md revision fingerprint id uuid guid org organization project account \
+    build version release ref rev tag image branch model \
+    host hostname domain url uri endpoint address instance node pod device devices namespace region zone bucket \
+    name label title description comment note";
 /// The last words of names that may say whose key a value is, as in `SUPPORT_TEAM`, or have that holder's name or UUID.
 const HOLDERS: &str = "team group department owner tenant customer app application service env environment stage \
-    account model node cluster namespace region zone name label title description comment note";
+    cluster";
 /// The words for a secret of any kind.
 const CREDENTIALS: [&str; 2] = ["credential", "credentials"];
 
