@@ -194,8 +194,9 @@ impl Scan {
             }
         }
         if admission.overtakes {
-            // The request avoids the workers with a first probe. A lower class must not overtake there.
-            for worker in workers.free.iter().filter(|worker| worker.has_first_probe) {
+            // The request avoids the prefills of a first probe. A lower class must not overtake there.
+            let is_avoided = |worker: &&WorkerView| worker.has_first_probe && worker.load.waiting() > 0;
+            for worker in workers.free.iter().filter(is_avoided) {
                 Arc::make_mut(&mut self.ahead).close_below(worker.id, class);
             }
         }
