@@ -215,8 +215,8 @@ impl Sizer<'_> {
         // The SLO of a class is unknown while its first request waits.
         let bearable_tokens = match (background.lenders_ttft_slo, arrivals.lenders.lowest_class) {
             (Some(slo), _) => bearable_prompt_tokens(&speeds, slo, own_tokens as u32),
-            (None, Some(_)) => u32::MAX,
-            (None, None) => 0,
+            (None, None) if background.lenders > 0 => 0,
+            (None, _) => u32::MAX,
         };
         Some(LendingSample {
             workers,
