@@ -130,24 +130,25 @@ fn same_seed_gives_the_same_run() {
 }
 
 /// In the first seed, a job's only engine with its adapter isn't lent. In the second, a job with a deadline has no lent engine. In the
-/// third, requests with an SLO pass a job of their own class.
+/// third, requests with an SLO pass a job of their own class. In the fourth, a job begins while a router has no request of its trickle.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn jobs_keep_the_rules_while_loans_change() {
     let mut gate = Gate::default();
-    for seed in [103_346, 102_991, 799_993] {
+    for seed in [103_346, 102_991, 799_993, 859_232] {
         check(&Plan::draw(seed), &mut gate, |_| {});
     }
     gate.assert_passes();
 }
 
 /// In the first seed, a hot prefix's group is idle, and a copy on the other group would wait for slack. In the second, a prefix is
-/// evicted right after its request has arrived.
+/// evicted right after its request has arrived, and in the third right before. In the fourth, a higher class waits for its prefix, while an
+/// idle engine has an unfinished probe.
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn requests_wait_only_for_a_prefix_that_is_cached() {
     let mut gate = Gate::default();
-    for seed in [1_179_578, 897_628] {
+    for seed in [1_179_578, 897_628, 1_172_001, 859_842] {
         check(&Plan::draw(seed), &mut gate, |_| {});
     }
     gate.assert_passes();

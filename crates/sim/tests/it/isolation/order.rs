@@ -76,8 +76,8 @@ impl Order {
                 && !may_await_other_prefills(plan, world, engine, other)
                 && !awaits_loan(other)
                 && !waits.is_held(world, other)
-                && !waits.had_more_elsewhere(world, &world.engines[engine], other)
                 && is_as_good_as_any(world, &world.engines[engine], other)
+                && !waits.had_more_elsewhere(world, &world.engines[engine], other)
         };
         let mut before = world
             .waiting(call.router)

@@ -85,12 +85,16 @@ fn objection_to_full(plan: &Plan, world: &World, call: &Call, later: &[usize]) -
     if !limits.refuses {
         return Some("the queue is set to refuse nothing".to_owned());
     }
+    // A displaced call may have made room for the last arrival of the tick, so its tenant's other arrivals count too.
+    let is_displaced = Some(call.arrived) < call.ended;
+    let is_sibling = |other: &Call| is_displaced && other.request.claim.tenant == claim.tenant;
+    let came_before = |other: &Call| Some(other.arrived) < call.ended || other.id < call.id;
     let earlier = || {
         let left = later.iter().map(|id| &world.calls[*id]);
         let all = world
             .waiting(call.router)
             .chain(left.filter(|other| other.router == call.router));
-        all.filter(|other| Some(other.arrived) < call.ended || other.id < call.id)
+        all.filter(|other| came_before(other) || is_sibling(other))
     };
     // Requests and bytes, with the refused call.
     let size = |counts: &dyn Fn(&Call) -> bool| {
@@ -110,7 +114,7 @@ fn objection_to_full(plan: &Plan, world: &World, call: &Call, later: &[usize]) -
         .filter(|(_, client)| !is_large_owner || client.claim.owner == claim.owner);
     rivals.find_map(|(at, client)| {
         let (other, theirs) = (
-            earlier().find(|other| other.request.client == at)?,
+            earlier().find(|other| other.request.client == at && came_before(other))?,
             of_tenant(client.claim.tenant),
         );
         // Late requests rank last, whatever the size of their tenant.

@@ -157,9 +157,21 @@ impl Waits {
 
     /// Whether another engine had more of a call's prompt a moment ago. Routers hear of an eviction only after the engine's step.
     pub fn had_more_elsewhere(&self, world: &World, engine: &Engine, call: &Call) -> bool {
-        self.cached.get(&call.id).is_some_and(|(at, tokens)| {
-            world.now.since(*at) <= AT_ONCE && *tokens > engine.reuse(&call.request).tokens()
-        })
+        let (own, keys) = (engine.reuse(&call.request).tokens(), &call.request.keys);
+        let is_recent = |at: Micros| world.now.since(at) <= AT_ONCE;
+        // The eviction may precede the call's arrival.
+        let next = (own / super::plan::BLOCK) as usize;
+        let left_more = |other: &Call| {
+            other.ended.is_some_and(is_recent)
+                && other.sent.is_some_and(|(_, at)| at != engine.facts.worker.0 as usize)
+                && keys
+                    .get(next)
+                    .is_some_and(|key| other.request.keys.get(next) == Some(key))
+        };
+        self.cached
+            .get(&call.id)
+            .is_some_and(|(at, tokens)| is_recent(*at) && *tokens > own)
+            || world.calls.iter().any(left_more)
     }
 
     /// From when a call has waited only for engines.
