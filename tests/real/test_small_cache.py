@@ -11,6 +11,9 @@ from processes import MODEL, Cluster, Engine, call, call_json
 
 USERS, TURNS, SECONDS = 16, 12, 60
 FIRST_TOKENS, TURN_TOKENS = 1_600, 32
+# A fast CPU computes twelve prompts a second. With pauses of half a second, eight cached conversations would have no more turns than
+# that, and the router would rightly hold none.
+PAUSE_S = 0.05, 0.25
 KV_MIB = 32  # 16,384 tokens: eight conversations at their end
 
 
@@ -27,7 +30,7 @@ def converse(url, user, until):
             if time.monotonic() > until:
                 return served
             served.append([json.loads(line[6:]) for line in text.splitlines() if line.startswith(b"data: {")][-1]["usage"])
-            time.sleep(rng.uniform(0.2, 1))
+            time.sleep(rng.uniform(*PAUSE_S))
 
 
 @pytest.mark.soak

@@ -147,7 +147,10 @@ def test_trace_shows_a_hit_in_the_directory_after_a_kill(start, jaeger, tmp_path
     # An engine loads no more of a prompt than its buffer holds.
     transfers = [on_cpu(flags, 2 * BUFFER_BYTES) for flags in commands]
     engines = [start(engine(transfer, tmp_path, role, jaeger, **SIZES)) for role, transfer in zip(ROLES, transfers, strict=True)]
-    with up(start, tmp_path / "tier", engines, "--role", "prefill", "--role", "decode", "--otlp", jaeger["OTLP"]) as router:
+    # On a fast CPU, a router that learns the tiny model's speed would rather compute the prompt on the decode engine than load it.
+    (settings := tmp_path / "router.toml").write_text("learn_speeds = false")
+    options = ["--role", "prefill", "--role", "decode", "--otlp", jaeger["OTLP"], "--router-config", str(settings)]
+    with up(start, tmp_path / "tier", engines, *options) as router:
         talks = Conversations(router, MODEL, tokens, users=1, first_tokens=6_000)
         talks.round()
         # Engines write their files after the response.
