@@ -61,9 +61,16 @@ WANTED: tuple[Wanted, ...] = (
     Wanted(
         against="0.9.0",
         kind="throughput",
-        facts=("next to a batch job", "too small to divide", "meets its SLOs", "keeps half its throughput", "a job gains"),
+        facts=("next to a batch job", "too small to divide", "meets its SLOs", "keeps a quarter of its throughput", "a job gains"),
         reason="The job shares a pool that has no engine to lend. The others' responses end later, so a burst takes longer.",
-        changelog="a burst of them can lose up to half of its throughput",
+        changelog="a burst of them can lose up to three quarters of its throughput",
+    ),
+    Wanted(
+        against="0.9.0",
+        kind="latency",
+        facts=("next to a batch job", "too small to divide", "no SLO", "at most ten times the latency", "a job gains"),
+        reason="The job shares a pool that has no engine to lend, and no SLO says how long the others' responses may take.",
+        changelog="Only their SLOs limit their latency",
     ),
     Wanted(
         against="0.9.0",
