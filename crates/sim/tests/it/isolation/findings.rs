@@ -27,7 +27,8 @@ pub enum Rule {
     Slack,
     /// A deadline refuses no request that an idle engine could serve in time.
     Deadline,
-    /// The same for an idle engine that the router calls slow. Prompts that have lost their prefixes can cause that, until the next probe.
+    /// The same for an idle engine that the router takes for slow. `docs/limits.md` has two causes: prompts that have lost their prefixes,
+    /// and slow decode steps before the first measured prefill.
     DeadlineWhileSlow,
     /// A full queue refuses only if it is set to, and then the lowest class and the largest tenant.
     FullQueue,

@@ -2,7 +2,7 @@
 //!
 //! Routers rank by their own estimates. So one request ranks before another here only if any reasonable estimate says so.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use cairn_routing::Micros;
@@ -11,7 +11,7 @@ use super::findings::{Findings, Rule};
 use super::loans::{is_trickle, may_wait_for_loan};
 use super::plan::{Plan, SHORT_PROMPT};
 use super::shares::{Usage, windows};
-use super::waits::{Waits, is_as_good_as_any, may_avoid_group};
+use super::waits::{AT_ONCE, Waits, is_as_good_as_any, may_avoid_group};
 use crate::world::{Call, Outcome, World, seconds};
 
 pub const OVERDUE_AFTER: Micros = seconds(30);
@@ -29,8 +29,8 @@ const SLACK_WAIT_MAX: Micros = Micros::from_ms(8_500);
 #[derive(Default)]
 pub struct Order {
     passes: Vec<Pass>,
-    /// The classes and tenants that each router has seen.
-    senders: BTreeMap<usize, BTreeSet<(i32, u64)>>,
+    /// When each router first sent a request of each class and tenant.
+    senders: BTreeMap<usize, BTreeMap<(i32, u64), Micros>>,
 }
 
 /// A request went to an engine while others waited.
@@ -45,15 +45,18 @@ impl Order {
     /// Looks at a call that its router has just sent or refused.
     pub fn look(&mut self, plan: &Plan, world: &World, waits: &Waits, call: &Call) {
         let senders = self.senders.entry(call.router).or_default();
-        senders.extend(call.sent.map(|_| (call.request.claim.class, call.request.claim.tenant)));
+        if let Some((at, _)) = call.sent {
+            (senders.entry((call.request.claim.class, call.request.claim.tenant))).or_insert(at);
+        }
         let Some((sent, engine)) = call.sent.filter(|_| world.waiting(call.router).next().is_some()) else {
             return;
         };
         // While a pool has one tenant and one class, a request may wait for any worker that costs less.
-        // See `docs/queue.md`.
+        // See `docs/queue.md`. It reviews that choice a moment after a second sender has come.
         let may_prefer_another = |other: &Call| {
             let claim = &other.request.claim;
-            senders.iter().all(|sender| *sender == (claim.class, claim.tenant))
+            (senders.iter())
+                .all(|(sender, first)| *sender == (claim.class, claim.tenant) || sent.since(*first) <= AT_ONCE)
                 && world.engines.iter().filter(|e| e.suits(&other.request)).count() > 1
         };
         // An SLO frees a request of a job's class from the wait for a lent engine. See `docs/targets.md`.
@@ -73,7 +76,7 @@ impl Order {
                 && other.request.tokens <= call.new_tokens.max(short)
                 && !may_prefer_another(other)
                 && !may_avoid_group(world, &world.engines[engine], other)
-                && !may_await_other_prefills(plan, world, engine, other)
+                && !may_await_slack(plan, world, engine, other, call)
                 && !awaits_loan(other)
                 && !waits.is_held(world, other)
                 && is_as_good_as_any(world, &world.engines[engine], other)
@@ -130,14 +133,18 @@ impl Order {
     }
 }
 
-/// Without a TTFT SLO, a long prompt may wait for a few times its own prefill, while a DP group's prefills would stall its response.
-/// See `docs/groups.md`. Routers may overestimate the prefill by half.
-fn may_await_other_prefills(plan: &Plan, world: &World, engine: usize, call: &Call) -> bool {
+/// A long prompt may wait for a few times its own prefill: for the slack of its class's responses (`docs/targets.md`), and without a TTFT
+/// SLO while a DP group's prefills would stall its response (`docs/groups.md`). A `passing` prompt of the same class may have less time
+/// to wait for slack. Routers may overestimate the prefill by half.
+fn may_await_slack(plan: &Plan, world: &World, engine: usize, call: &Call, passing: &Call) -> bool {
     let claim = &call.request.claim;
     let prefill = Micros(plan.fleet.first_token(call.request.tokens).0 * 3 / 2);
-    let may_wait = claim.tpot_slo.is_some() && claim.ttft_slo.is_none() && prefill > LONG_PREFILL;
-    may_wait
-        && world.ranks_of(engine).len() > 1
+    let would_be_stalled = claim.ttft_slo.is_none() && world.ranks_of(engine).len() > 1;
+    let of_passing = &passing.request.claim;
+    let is_pressed = of_passing.class == claim.class && of_passing.ttft_slo.or(of_passing.deadline).is_some();
+    claim.tpot_slo.is_some()
+        && prefill > LONG_PREFILL
+        && (would_be_stalled || is_pressed)
         && world.now.since(call.arrived) < Micros(PREFILLS_WAITED_MAX * prefill.0).min(SLACK_WAIT_MAX)
 }
 

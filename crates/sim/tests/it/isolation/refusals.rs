@@ -50,9 +50,16 @@ pub fn check(
             // The wait for the working set counts too (`docs/limits.md`).
             let has_reason = limit.is_some_and(|limit| !meets(plan, now, call, limit) || waits.is_limited(now));
             let status = world.routers[call.router].status(now);
+            let is_overestimated = |engine: &Engine| {
+                let true_ns = 1e9 * engine.model.config().timing.prefill_token_s;
+                (status.speeds(engine.facts.worker))
+                    .is_some_and(|speeds| f64::from(speeds.prefill_ns_per_token) > 3.0 * true_ns)
+            };
             let (slow, others): (Vec<&Engine>, Vec<&Engine>) = eligible
                 .filter(|engine| !has_reason && is_idle(engine))
-                .partition(|engine| status.condition(engine.facts.worker).slowdown.is_some());
+                .partition(|engine| {
+                    status.condition(engine.facts.worker).slowdown.is_some() || is_overestimated(engine)
+                });
             for (rule, idle) in [(Rule::Deadline, others), (Rule::DeadlineWhileSlow, slow)] {
                 findings.check(rule, now, limit.is_some() && idle.is_empty(), || {
                     format!("{call} is refused next to an idle engine")

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cairn_index::WorkerId;
 use cairn_routing::Micros;
 
 use super::findings::{Findings, Rule};
@@ -14,7 +15,10 @@ use crate::world::{Call, Engine, World};
 
 const LOOK_INTERVAL: Micros = Micros::from_ms(100);
 /// Time in which the queue has to follow a change: a frame's lifetime, and one update.
-const AT_ONCE: Micros = Micros::from_ms(1_500);
+pub const AT_ONCE: Micros = Micros::from_ms(1_500);
+
+/// From this usage, a router may take an engine's KV memory for full.
+const FULL_FROM: f64 = 0.8;
 
 #[derive(Default)]
 pub struct Waits {
@@ -23,8 +27,8 @@ pub struct Waits {
     arrived: usize,
     /// When each call was last held for the working set.
     held: BTreeMap<usize, Micros>,
-    /// When an engine last had a part of each call's prompt, and how many tokens.
-    cached: BTreeMap<usize, (Micros, u32)>,
+    /// When an engine last had less of a call's prompt than another one.
+    had_less: BTreeMap<(usize, WorkerId), Micros>,
     /// When a router last had a limit for the working set.
     limited: Option<Micros>,
     /// Since when calls have waited without a reason.
@@ -84,9 +88,11 @@ impl Waits {
     }
 
     fn note_cached(&mut self, world: &World, call: &Call) {
-        let cached = world.engines.iter().map(|engine| engine.reuse(&call.request).tokens());
-        if let Some(tokens) = cached.max().filter(|tokens| *tokens > 0) {
-            self.cached.insert(call.id, (world.now, tokens));
+        let cached = |engine: &Engine| (engine.facts.worker, engine.reuse(&call.request).tokens());
+        let cached = Vec::from_iter(world.engines.iter().map(cached));
+        let most = cached.iter().map(|(_, tokens)| *tokens).max();
+        for (worker, _) in cached.iter().filter(|(_, tokens)| Some(*tokens) < most) {
+            self.had_less.insert((call.id, *worker), world.now);
         }
     }
 
@@ -137,9 +143,19 @@ impl Waits {
         };
         let usable = || usable().filter(|engine| !is_pausing(engine));
         usable().next()?;
-        let may_reserve = |other: &&Call| other.request.tokens > SHORT_PROMPT && other.request.claim.class >= class;
-        let reserved = world
-            .waiting(call.router)
+        // Another router's prompt reserves only memory (`docs/formulas.md`).
+        let lacks_memory = |other: &Call| {
+            let share = f64::from(other.request.tokens) / f64::from(plan.fleet.memory_tokens);
+            with_room
+                .iter()
+                .any(|engine| engine.model.gauges().kv_usage + share > FULL_FROM)
+        };
+        let may_reserve = |other: &&Call| {
+            let is_ahead = other.request.tokens > SHORT_PROMPT && other.request.claim.class >= class;
+            is_ahead && (other.router == call.router || lacks_memory(other))
+        };
+        let reserved = (0..world.routers.len())
+            .flat_map(|router| world.waiting(router))
             .filter(may_reserve)
             .take(with_room.len())
             .count();
@@ -155,7 +171,7 @@ impl Waits {
                 .is_some_and(|at| world.now.since(*at) <= LOOK_INTERVAL)
     }
 
-    /// Whether another engine had more of a call's prompt a moment ago. Routers hear of an eviction only after the engine's step.
+    /// Whether another engine had more of a call's prompt a moment ago. Routers hear of a change only after the engine's step.
     pub fn had_more_elsewhere(&self, world: &World, engine: &Engine, call: &Call) -> bool {
         let (own, keys) = (engine.reuse(&call.request).tokens(), &call.request.keys);
         let is_recent = |at: Micros| world.now.since(at) <= AT_ONCE;
@@ -168,9 +184,7 @@ impl Waits {
                     .get(next)
                     .is_some_and(|key| other.request.keys.get(next) == Some(key))
         };
-        self.cached
-            .get(&call.id)
-            .is_some_and(|(at, tokens)| is_recent(*at) && *tokens > own)
+        (self.had_less.get(&(call.id, engine.facts.worker))).is_some_and(|at| is_recent(*at))
             || world.calls.iter().any(left_more)
     }
 
@@ -242,7 +256,7 @@ fn has_room(plan: &Plan, world: &World, engine: &Engine) -> bool {
     };
     gauges.waiting == 0
         && gauges.running < plan.fleet.slots as usize
-        && gauges.kv_usage < 0.8
+        && gauges.kv_usage < FULL_FROM
         && engine.calls.iter().all(|id| is_past_prefill(&world.calls[*id]))
 }
 
