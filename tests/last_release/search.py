@@ -22,8 +22,9 @@ from testkit import ROOT
 from wanted import WANTED, Wanted
 
 RELEASES: tuple[str, ...] = runpy.run_path(str(ROOT / "tests/fixtures/releases.py"))["RELEASES"]
-# Seeds of replays that have found a fault.
+# Seeds that have found a fault.
 FOUND_REPLAYS = 491709771, 420035707, 420036205
+FOUND_KEYS = 395912353, 327500448, 327500509, 327500517, 327500598
 
 
 @dataclass(frozen=True)
@@ -48,7 +49,7 @@ INPUTS = {
         # Near a tipping point, such as the loan of an engine, any change of routing wins some variants and loses others. A loss in a third
         # of the variants recurs 6 times in 8 with a chance of 2 %, and a loss in nine tenths of them with a chance of 96 %.
         Input("replays", replays.compare, repeats=6, misses_max=2, jobs=2, fixed_seeds=(*range(40), *FOUND_REPLAYS), time_share=0.4),
-        Input("admission", admission.compare, repeats=2, misses_max=0, jobs=4, fixed_seeds=(*range(40), 395912353), time_share=0.15),
+        Input("admission", admission.compare, repeats=2, misses_max=0, jobs=4, fixed_seeds=(*range(40), *FOUND_KEYS), time_share=0.15),
         Input("starts", starts.compare, repeats=1, misses_max=0, jobs=2, fixed_seeds=range(16), time_share=0.05),
         Input("live-fleets", live_fleets.compare, repeats=3, misses_max=0, jobs=3, fixed_seeds=range(3), time_share=0.2),
         # Seeds 16 and 43 have short responses next to another tenant's long ones. In 261 and 672, many fairness ids overload the engine.

@@ -413,6 +413,20 @@ fn public_value_is_no_key_and_opens_no_other_line() {
 }
 
 #[test]
+fn line_that_may_be_a_key_opens_no_secret_of_another_service() {
+    let secret = random_key(&mut 7);
+    for line in [
+        "quartz zephyr lantern falcon saddle",
+        "DAVE_KEY=kettle ember saddle ripple basket harbor drift",
+        "CAROL_KEY=oragjtNhPX1Z",
+        "PEPPER_NICKEL_GRAVEL_ORCHID_INSERT_HERE",
+    ] {
+        assert!(!keys(&format!("{line}\nHF_TOKEN={secret}")).contains(&secret), "{line}");
+    }
+    assert_eq!(keys(&format!("MODEL=llama\nHF_TOKEN={secret}")), [secret]);
+}
+
+#[test]
 fn repetition_makes_no_secret_strong() {
     for key in [
         "0123456789abcdef0123456789abcdef",

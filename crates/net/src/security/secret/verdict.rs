@@ -139,7 +139,7 @@ fn plain_form(line: &Line<'_>, is_only_line: bool) -> Form {
 /// In a file without another secret, accepts the unguessable values of the variables with the best [`Rank`].
 ///
 /// A revoked key still shows that the other variables aren't keys. So an emptied or commented-out key displaces them.
-/// A line that may be a weak key displaces the secrets of other services. A public value displaces as others do, but is no key.
+/// A line that may be a weak key or a pass phrase displaces the secrets of other services, whatever its words are. A public value displaces as others do, but is no key.
 fn accept_any_name(verdicts: &mut [Verdict], lines: &[Line<'_>], content: &[u8], setting: &str) {
     let is_strong = |line: &Line<'_>| {
         let is_of_other_format = line.is_in_pem || (line.has_colon && line.is_indented);
@@ -159,7 +159,11 @@ fn accept_any_name(verdicts: &mut [Verdict], lines: &[Line<'_>], content: &[u8],
         .filter(|line| line.value.is_empty() && fit(line, setting).is_some());
     let is_candidate = |line: &&Line<'_>| line.name.is_some() && is_strong(line);
     let may_be_weak_key = |line: &&Line<'_>| {
-        line.name.is_none() && !is_stand_in(line, strength::is_unguessable) && plain_form(line, false) != Form::Doubtful
+        let has_form_of_key = match line.name {
+            Some(name) => Fit::of(name, setting) == Some(Fit::SameKind),
+            None => plain_form(line, true) != Form::Doubtful,
+        };
+        has_form_of_key && !text::has_signs_of_stand_in(line.value)
     };
     let written = lines.iter().filter(|line| is_candidate(line) || may_be_weak_key(line));
     let rivals = written.chain(emptied).chain(&revoked);
