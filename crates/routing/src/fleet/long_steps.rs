@@ -10,11 +10,13 @@ use crate::model::speeds::STEP_TOKENS;
 use crate::{Micros, Work};
 
 impl Fleet {
-    /// Updates the longest step that each silent worker may be making.
-    pub(crate) fn bound_steps(&mut self, now: Micros, ledger: &Ledger) {
+    /// Updates the longest step that each silent worker may be making. In training, a silence is far more often a pause, and a pause
+    /// that passes for a step makes the worker seem slow. So the speeds count as they are then.
+    pub(crate) fn bound_steps(&mut self, now: Micros, ledger: &Ledger, is_training: bool) {
+        let trusts_speeds = is_training || self.has_fixed_speeds;
         for slot in (0..).map(Slot).take(self.slots.len()) {
             let silent = self.get(slot).filter(|state| state.progress.is_awaited());
-            let step_us = silent.map_or(0, |state| self.full_step_us(now, slot, state, ledger));
+            let step_us = silent.map_or(0, |state| self.full_step_us(now, (slot, state), ledger, trusts_speeds));
             if let Some(state) = self.get_mut(slot) {
                 state.progress.full_step_us = step_us;
             }
@@ -22,13 +24,19 @@ impl Fleet {
     }
 
     /// The time of a step with all prompts that the worker may still have to compute, at the lowest plausible speed.
-    fn full_step_us(&self, now: Micros, slot: Slot, state: &WorkerState, ledger: &Ledger) -> u64 {
+    fn full_step_us(
+        &self,
+        now: Micros,
+        (slot, state): (Slot, &WorkerState),
+        ledger: &Ledger,
+        trusts_speeds: bool,
+    ) -> u64 {
         let ranks = ledger.ranks(&slot).iter();
         let Work(work) = ranks
             .map(|rank| ledger.possible_work(now, *rank))
             .max()
             .unwrap_or(Work(0));
-        let model = self.model(&state.facts.pool).filter(|_| !self.has_fixed_speeds);
+        let model = self.model(&state.facts.pool).filter(|_| !trusts_speeds);
         let margin = model.map_or(1.0, |model| model.role(state.facts.role).steps.prefill_margin());
         state.speeds.prefill_us((margin * work.min(STEP_TOKENS) as f64) as u64)
     }

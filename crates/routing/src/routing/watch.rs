@@ -184,7 +184,7 @@ impl Routing {
 
     /// The inquiries that the caller should make about silent workers.
     pub(super) fn inquiries(&mut self, now: Micros) -> Vec<(WorkerId, Inquiry)> {
-        self.fleet.bound_steps(now, &self.ledger);
+        self.fleet.bound_steps(now, &self.ledger, self.aborts.is_on);
         self.health.inquiries(now, &mut self.fleet)
     }
 

@@ -175,8 +175,7 @@ impl Job {
     }
 }
 
-#[test]
-fn interruptions_are_no_faults_and_hangs_still_are() {
+fn check(seeds: impl Iterator<Item = u64>) {
     let run = |seed| {
         let mut job = Job::draw(seed);
         let problem = (1..=3).find_map(|version| {
@@ -187,6 +186,16 @@ fn interruptions_are_no_faults_and_hangs_still_are() {
             .or_else(|| job.hang())
             .map(|problem| format!("seed {seed}: {problem}"))
     };
-    let seeds = seeds("TRAINING", 1..41);
     assert_eq!(Vec::from_iter(seeds.filter_map(run)), [""; 0]);
+}
+
+#[test]
+fn interruptions_are_no_faults_and_hangs_still_are() {
+    check(seeds("TRAINING", 1..41));
+}
+
+/// In these seeds, the trainer pauses the engines before a router has measured a prefill.
+#[test]
+fn early_pause_is_no_long_step() {
+    check([335_792, 336_067, 401_026, 401_131, 401_738, 403_165, 408_173].into_iter());
 }
