@@ -1,5 +1,6 @@
 //! One step of `verify` or part of the soak: what it needs, and how it runs.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 
@@ -54,6 +55,19 @@ pub enum Action {
     Links,
 }
 
+/// Stands for the first seed in the command line of a script that searches.
+const SEED: &str = "{seed}";
+
+impl Action {
+    /// Whether the action tries seeds from a first one on.
+    pub fn is_search(&self) -> bool {
+        match self {
+            Self::Script(line, _) => line.contains(SEED),
+            other => matches!(other, Self::Search(..)),
+        }
+    }
+}
+
 /// Runs checks, and collects their results.
 pub struct Runner<'a> {
     pub root: &'a Path,
@@ -62,8 +76,8 @@ pub struct Runner<'a> {
     pub steps: Steps,
     /// Searches have no time budget, and measurements have their full size.
     pub is_full: bool,
-    /// The seed with which searches begin.
-    pub first_seed: u64,
+    /// The seed with which each search begins.
+    pub first_seeds: BTreeMap<&'static str, u64>,
 }
 
 impl<'a> Runner<'a> {
@@ -73,7 +87,7 @@ impl<'a> Runner<'a> {
             args,
             steps: Steps::default(),
             is_full: false,
-            first_seed: 0,
+            first_seeds: BTreeMap::new(),
         }
     }
 
@@ -128,6 +142,7 @@ impl<'a> Runner<'a> {
 
     fn perform(&self, name: &str, action: &Action, step: &mut Step) -> anyhow::Result<()> {
         let root = self.root;
+        let first_seed = || self.first_seeds.get(name).unwrap_or(&0).to_string();
         match action {
             Action::Run(line) => {
                 let mut run = command(root, line);
@@ -150,14 +165,17 @@ impl<'a> Runner<'a> {
             }
             Action::Search(package, module, search, seeds, seconds) => {
                 let mut tests = self.long_tests(step, package, module);
-                tests.env(format!("CAIRN_{search}_FIRST"), self.first_seed.to_string());
+                tests.env(format!("CAIRN_{search}_FIRST"), first_seed());
                 tests.env(format!("CAIRN_{search}_SEEDS"), seeds.to_string());
                 if !self.is_full {
                     tests.env("CAIRN_SEARCH_SECONDS", seconds.to_string());
                 }
                 step.run(&mut tests)
             }
-            Action::Script(usual, full) => step.run(&mut command(root, if self.is_full { full } else { usual })),
+            Action::Script(usual, full) => {
+                let line = if self.is_full { full } else { usual };
+                step.run(&mut command(root, &line.replace(SEED, &first_seed())))
+            }
             Action::OnTrace(line, trace) => match std::env::var_os("CAIRN_DATA") {
                 Some(data) => step.run(command(root, line).arg(Path::new(&data).join(trace))),
                 None => step.skip("set CAIRN_DATA"),

@@ -4,10 +4,9 @@ mod inputs;
 mod parts;
 mod report;
 mod results;
+mod seeds;
 mod test_modules;
 
-use std::hash::{BuildHasher, RandomState};
-use std::ops::Range;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
@@ -16,7 +15,6 @@ use anyhow::bail;
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 
-use crate::check::Action::Search;
 use crate::check::{Check, Runner};
 use crate::lanes::side_by_side;
 use crate::step::{Priority, say};
@@ -39,8 +37,6 @@ pub struct SoakArgs {
     full: bool,
 }
 
-/// The searches of a run begin at a random seed in this range. Rules were tuned on lower seeds, and simulations give higher ones a meaning.
-const FIRST_SEEDS: Range<u64> = 30_000..900_000;
 /// At most this many parts of a list run at once. The numbers are for two cores.
 const COMPUTING_AT_ONCE: usize = 2;
 const WAITING_AT_ONCE: usize = 3;
@@ -60,7 +56,7 @@ pub fn run(root: &Path, args: &SoakArgs) -> anyhow::Result<()> {
         commit: results::tested_commit(root),
         runner: Runner {
             is_full: args.full,
-            first_seed: FIRST_SEEDS.start + RandomState::new().hash_one(()) % (FIRST_SEEDS.end - FIRST_SEEDS.start),
+            first_seeds: seeds::first_seeds(parts::all(), &results::read(root)?),
             ..Runner::new(root, &[])
         },
         written: Mutex::new(Ok(())),
@@ -127,10 +123,10 @@ impl Soak<'_> {
         });
     }
 
-    fn record(&self, (name, _, action): &Check) {
+    fn record(&self, (name, ..): &Check) {
         let mut result = format!("{} {}", self.commit, self.runner.steps.result(name));
-        if matches!(action, Search(..)) {
-            result += &format!(", from seed {}", self.runner.first_seed);
+        if let Some(seed) = self.runner.first_seeds.get(name) {
+            result += &format!("{}{seed}", seeds::REMARK);
         }
         let mut written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
         if written.is_ok() {

@@ -93,7 +93,9 @@ pub const BUSY: &[Check] = &[
     ("paced-hits", PACED, Pytest("tests/paced/test_hybrid_hits.py --newest-vllm --soak -m soak -n 2")),
     ("lmcache", &["install", "install-vllm", "install-lmcache", "build"], Pytest("tests/lmcache --soak -m soak -n 2 --dist loadfile")),
     ("dialects", &["install", "install-vllm", "install-sglang", "install-dialects", "build"], Pytest("tests/dialects --soak -m soak")),
-    ("last-release", PYTHON, Script("tests/last_release/compare.sh --seconds 420", "tests/last_release/compare.sh --seconds 3600")),
+    ("last-release", PYTHON, Script(
+        "tests/last_release/compare.sh --seed {seed} --seconds 420", "tests/last_release/compare.sh --seed {seed} --seconds 3600"
+    )),
     ("last-release-proof", PYTHON, Pytest("tests/last_release --soak -m soak")),
     // With debug assertions, new inputs for property tests, and one process for all tests of a program.
     ("cargo-test", &["build-debug"], Run("cargo test --workspace --no-fail-fast")),

@@ -56,8 +56,7 @@ fn fault(result: &str, changed_since: impl Fn(&str) -> Option<Vec<String>>) -> O
     if outcome.is_empty() || outcome.starts_with("Skipped") {
         return Some("missing".to_owned());
     }
-    // A test that passes only when it is repeated is a fault.
-    if !outcome.starts_with("Passed") || outcome.contains("flaky") {
+    if !results::has_passed(result) {
         return Some("red".to_owned());
     }
     if outcome.contains("with skips") {

@@ -32,6 +32,12 @@ pub fn write(root: &Path, part: &str, result: String) -> anyhow::Result<()> {
     std::fs::write(root.join(FILE), HEAD.to_owned() + &rows).with_context(|| format!("writing {FILE}"))
 }
 
+/// Whether all tests of a result have passed at once. A test that passes only when it is repeated is a fault.
+pub fn has_passed(result: &str) -> bool {
+    let (_, outcome) = result.split_once(' ').unwrap_or_default();
+    outcome.starts_with("Passed") && !outcome.contains("flaky")
+}
+
 /// A line of the file and of the report.
 pub fn row(part: &str, result: &str) -> String {
     format!("{part:18} {result}")
