@@ -30,13 +30,15 @@ const FOREIGN: [&str; 9] = [
     "github",
     "wandb",
 ];
+/// Further words of the names of other services' secrets. They count only for a [`Rank`], because the rules of [`Fit`] are fixed.
+const SERVICES: &str = "gh gitlab npm docker ngc pgpassword postgres mysql mongodb redis valkey";
 /// The words with which a name says that its secret is withdrawn.
 const WITHDRAWN: [&str; 4] = ["revoked", "disabled", "expired", "leaked"];
 /// The last words of the names of public keys.
 const PUBLIC_KEYS: [[&str; 2]; 2] = [["public", "key"], ["publishable", "key"]];
 /// The last words of names whose random values are identifiers, or secrets that no client of Cairn has.
-const OTHER_KINDS: [&str; 12] = [
-    "id", "sha", "hash", "commit", "digest", "checksum", "salt", "dsn", "webhook", "pass", "passwd", "pwd",
+const OTHER_KINDS: [&str; 13] = [
+    "id", "sha", "hash", "commit", "digest", "checksum", "salt", "dsn", "webhook", "pass", "passwd", "pwd", "base",
 ];
 /// The last words of the names of public values: digests, identifiers, versions, places and labels.
 const PUBLIC: &str = "sha commit hash digest checksum md revision fingerprint id uuid guid org organization project account \
@@ -45,7 +47,7 @@ const PUBLIC: &str = "sha commit hash digest checksum md revision fingerprint id
     name label title description comment note";
 /// The last words of names that may say whose key a value is, as in `SUPPORT_TEAM`, or have that holder's name or UUID.
 const HOLDERS: &str = "team group department owner tenant customer app application service env environment stage \
-    cluster";
+    cluster subscription";
 /// The words for a secret of any kind.
 const CREDENTIALS: [&str; 2] = ["credential", "credentials"];
 
@@ -101,7 +103,7 @@ impl Rank {
             return None;
         }
         let is_of_other_service = Fit::of(name, setting) == Some(Fit::Other)
-            || words.iter().any(|word| FOREIGN.contains(word))
+            || (words.iter()).any(|word| FOREIGN.contains(word) || text::is_listed(SERVICES, word.as_bytes()))
             || words.last().is_some_and(|kind| OTHER_KINDS.contains(kind))
             || name.ends_with(b"Id");
         let is_own = |word: &str| {
@@ -119,14 +121,24 @@ impl Rank {
 
 /// Whether a variable has a digest, a generated identifier or a label. Others know such a value, however hard it is to guess.
 pub(super) fn has_public_value(name: &[u8], value: &[u8]) -> bool {
+    let is_uuid = value.contains(&b'-') && value.iter().all(|byte| byte.is_ascii_hexdigit() || *byte == b'-');
+    let is_holder = ends_with(name, HOLDERS) && (is_uuid || text::is_words(value));
+    is_of_public_value(name) || is_holder || strength::is_composed_name(value)
+}
+
+/// Whether the name alone says that the value is public.
+pub(super) fn is_of_public_value(name: &[u8]) -> bool {
+    ends_with(name, PUBLIC)
+}
+
+/// Whether the name's last word is in the `list`.
+fn ends_with(name: &[u8], list: &str) -> bool {
     // The last word of `gitCommit` begins at its capital.
     let hump = name
         .windows(2)
         .rposition(|pair| pair[0].is_ascii_lowercase() && pair[1].is_ascii_uppercase());
     let words = words(&name[hump.map_or(0, |at| at + 1)..]);
-    let ends_with = |list| words.last().is_some_and(|last| text::is_listed(list, last.as_bytes()));
-    let is_uuid = value.contains(&b'-') && value.iter().all(|byte| byte.is_ascii_hexdigit() || *byte == b'-');
-    ends_with(PUBLIC) || (ends_with(HOLDERS) && (is_uuid || text::is_words(value))) || strength::is_composed_name(value)
+    words.last().is_some_and(|last| text::is_listed(list, last.as_bytes()))
 }
 
 /// Whether the text before `=` is a name, and not the start of a random secret.

@@ -56,7 +56,8 @@ pub(super) fn is_composed_name(value: &[u8]) -> bool {
             .iter()
             .all(|byte| byte.is_ascii_digit() || b"-:.+TZ".contains(byte));
     let is_name = text::words(value).any(is_word) && random_bytes < RANDOM_BYTES_MIN && !has_signs_of_password;
-    is_time || text::contains(value, "sha256:") || (is_name && !is_drawn_phrase(value))
+    let is_tuned_model = value.starts_with(b"ft:");
+    is_time || is_tuned_model || text::contains(value, "sha256:") || (is_name && !is_drawn_phrase(value))
 }
 
 /// The characters of a value that belong to no word of a language.

@@ -345,6 +345,10 @@ fn other_secret_next_to_a_key_stays_in_doubt() {
         "OPENAI_ORG_ID",
         "clientId",
         "REDIS_PASS",
+        "REDIS_AUTH",
+        "PGPASSWORD",
+        "GH_PAT",
+        "SECRET_KEY_BASE",
     ] {
         for (line, admitted) in [
             ("{}", 1),
@@ -396,6 +400,8 @@ fn public_value_is_no_key_and_opens_no_other_line() {
         ("MODEL", "ft:gpt-4o-mini-2024-07-18:acme::9zKq3XbT7wLm"),
         ("SERVICE_ACCOUNT", "104729385610293847561"),
         ("CF_ZONE", SHA),
+        ("AZURE_SUBSCRIPTION", "3f2504e0-4f89-41d3-9a0c-0305e82c3301"),
+        ("OPENAI_ENGINE", "ft:gpt-4o-mini-2024-07-18:acme::9zKq3XbT7wLm"),
         ("DRAFT", "us.anthropic.claude-3-5-sonnet-20241022-v2:0"),
         ("GATEWAY", "llm-gw7.eu1.k8s.p5en48xl.acme.io:8443"),
         ("LEADER", "router-7d9f8b6c5d-x2k9p"),
@@ -420,10 +426,23 @@ fn line_that_may_be_a_key_opens_no_secret_of_another_service() {
         "DAVE_KEY=kettle ember saddle ripple basket harbor drift",
         "CAROL_KEY=oragjtNhPX1Z",
         "PEPPER_NICKEL_GRAVEL_ORCHID_INSERT_HERE",
+        "Zx81kQp0Lm3Vb7Nc2Rt5Yw9A alice",
+        "ALICE=Zx81kQp0Lm3Vb7Nc2Rt5Yw9A (laptop)",
+        "REVOKED_KEY=Zx81kQp0Lm3Vb7Nc2Rt5Yw9A",
+        "CAROL_TOKEN=oragjtNhPX1Z",
+        "ALICE=sk-1234",
+        "LLM_CREDENTIAL=sk-1234",
+        "ALICE=\"correct horse battery staple\"",
+        "TEAM_API_KEY=${MASTER}",
+        "<no value>",
+        "# API_KEY=sk-1234",
+        "#sk-1234",
     ] {
         assert!(!keys(&format!("{line}\nHF_TOKEN={secret}")).contains(&secret), "{line}");
     }
-    assert_eq!(keys(&format!("MODEL=llama\nHF_TOKEN={secret}")), [secret]);
+    for line in ["MODEL=llama", "# the key of our bot"] {
+        assert_eq!(keys(&format!("{line}\nHF_TOKEN={secret}")), [secret.as_str()], "{line}");
+    }
 }
 
 #[test]

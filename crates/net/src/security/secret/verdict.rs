@@ -139,7 +139,8 @@ fn plain_form(line: &Line<'_>, is_only_line: bool) -> Form {
 /// In a file without another secret, accepts the unguessable values of the variables with the best [`Rank`].
 ///
 /// A revoked key still shows that the other variables aren't keys. So an emptied or commented-out key displaces them.
-/// A line that may be a weak key or a pass phrase displaces the secrets of other services, whatever its words are. A public value displaces as others do, but is no key.
+/// Any line that may be meant as a key displaces the secrets of other services, even a weak or commented-out one.
+/// A public value displaces as others do, but is no key.
 fn accept_any_name(verdicts: &mut [Verdict], lines: &[Line<'_>], content: &[u8], setting: &str) {
     let is_strong = |line: &Line<'_>| {
         let is_of_other_format = line.is_in_pem || (line.has_colon && line.is_indented);
@@ -148,9 +149,9 @@ fn accept_any_name(verdicts: &mut [Verdict], lines: &[Line<'_>], content: &[u8],
     };
     let rank = |line: &Line<'_>| line.name.map_or(Some(Rank::Any), |name| Rank::of(name, setting));
     let is_own = |line: &Line<'_>| fit(line, setting).is_some_and(|fit| fit < Fit::SameKind);
-    let mut revoked = Line::all_commented_out_in(content);
-    revoked.retain(is_strong);
-    let mut taken = lines.iter().filter(|line| !is_strong(line)).chain(&revoked);
+    let comments = Line::all_commented_out_in(content);
+    let revoked = comments.iter().filter(|line| is_strong(line));
+    let mut taken = lines.iter().filter(|line| !is_strong(line)).chain(revoked.clone());
     if taken.any(is_own) {
         return;
     }
@@ -158,21 +159,18 @@ fn accept_any_name(verdicts: &mut [Verdict], lines: &[Line<'_>], content: &[u8],
         .iter()
         .filter(|line| line.value.is_empty() && fit(line, setting).is_some());
     let is_candidate = |line: &&Line<'_>| line.name.is_some() && is_strong(line);
-    let may_be_weak_key = |line: &&Line<'_>| {
-        let has_form_of_key = match line.name {
-            Some(name) => Fit::of(name, setting) == Some(Fit::SameKind),
-            None => plain_form(line, true) != Form::Doubtful,
-        };
-        has_form_of_key && !text::has_signs_of_stand_in(line.value)
-    };
-    let written = lines.iter().filter(|line| is_candidate(line) || may_be_weak_key(line));
-    let rivals = written.chain(emptied).chain(&revoked);
-    let Some(best) = rivals.filter_map(rank).min() else {
+    let is_public = |line: &Line<'_>| line.name.is_some_and(|name| name::has_public_value(name, line.value));
+    // A pass phrase can look like the name of a model, so only the variable's name counts here.
+    let has_public_name = |line: &Line<'_>| line.name.is_some_and(name::is_of_public_value);
+    let mut written = lines.iter().chain(comments.iter().filter(|line| !has_remark(line)));
+    let is_of_other_service = |line: &Line<'_>| is_strong(line) && rank(line) == Some(Rank::OfOtherService);
+    let may_have_key = written.any(|line| !is_of_other_service(line) && !has_public_name(line));
+    let rivals = lines.iter().filter(is_candidate).chain(emptied).chain(revoked);
+    let Some(best) = rivals.filter_map(rank).chain(may_have_key.then_some(Rank::Any)).min() else {
         return;
     };
     for (verdict, line) in verdicts.iter_mut().zip(lines) {
-        let is_public = line.name.is_some_and(|name| name::has_public_value(name, line.value));
-        if is_candidate(&line) && rank(line) == Some(best) && !is_public {
+        if is_candidate(&line) && rank(line) == Some(best) && !is_public(line) {
             *verdict = Verdict::SecretDespiteName;
         }
     }
