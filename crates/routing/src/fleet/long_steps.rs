@@ -2,6 +2,7 @@
 //!
 //! An engine is silent during a step, which can hold the prompts of many requests. The bound on a step mustn't trust speeds that were
 //! never measured: a slow engine's steps would count as pauses, and the model learns nothing from a request whose time includes a pause.
+//! Training is the exception, because pauses are usual there.
 
 use super::{Fleet, WorkerState};
 use crate::ids::Slot;
@@ -23,7 +24,8 @@ impl Fleet {
         }
     }
 
-    /// The time of a step with all prompts that the worker may still have to compute, at the lowest plausible speed.
+    /// The time of a step with all prompts that the worker may still have to compute. Speeds that aren't trusted count at their lowest
+    /// plausible value.
     fn full_step_us(
         &self,
         now: Micros,
