@@ -37,7 +37,13 @@ fn four_loads(change: impl Fn(Load) -> Load) {
         for (name, load) in loads {
             let (is_met, figures) = meets_target(name, &change(Load { seed, ..load }));
             println!("seed {seed}, {figures}");
-            gate.record(seed, name, Holds::ExceptForOutliers, is_met);
+            // The headroom has a margin of two standard deviations, so some bursts exceed it (`docs/limits.md`).
+            let holds = if name == "bursts" {
+                Holds::Usually
+            } else {
+                Holds::ExceptForOutliers
+            };
+            gate.record(seed, name, holds, is_met);
         }
     }
     gate.assert_passes();
@@ -66,6 +72,26 @@ fn decode_engines_keep_headroom() {
 fn ranks_of_a_dp_group_keep_headroom() {
     let layout = Layout::Group;
     four_loads(|load| Load { layout, ..load });
+}
+
+/// In these seeds, an early burst exceeds the headroom, and the job then shares the group no more. `docs/limits.md` states what this allows.
+#[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
+fn late_burst_in_a_dp_group_costs_a_job_half_of_its_tokens() {
+    judge([335_775, 335_792].map(|seed| {
+        let load = Load {
+            seed,
+            layout: Layout::Group,
+            duration: seconds(900),
+            ..Load::new(2_000, BURSTS)
+        };
+        let figures = load.run();
+        let share = figures.tokens_per_s / load.control().tokens_per_s;
+        (
+            figures.in_time >= 0.95 && share >= 0.5,
+            format!("{figures:?}, {share:.3}"),
+        )
+    }));
 }
 
 #[test]

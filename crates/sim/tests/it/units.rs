@@ -175,8 +175,17 @@ fn sequences_cause_no_needless_rejection() {
             Some(Outcome::Refused(_))
         )
     };
-    let rejected = Vec::from_iter(plans().filter(is_rejected).map(|plan| format!("{plan:?}")));
-    assert!(rejected.is_empty(), "{}", rejected.join("\n"));
+    let mut gate = Gate::default();
+    for plan in plans() {
+        // Equal responses without a stream don't tell the time of a prefill from that of the decode steps (`docs/limits.md`).
+        let holds = if plan.streamed {
+            Holds::Always
+        } else {
+            Holds::ExceptForOutliers
+        };
+        gate.record(plan.seed, "no rejection", holds, !is_rejected(&plan));
+    }
+    gate.assert_passes();
 }
 
 fn extreme_claim(dice: &mut Dice) -> Claim {

@@ -11,15 +11,21 @@ use std::fmt::Debug;
 const SEEDS_FOR_FIRST_OUTLIER: usize = 3;
 /// The share of all seeds that may exceed a bound (`docs/limits.md`).
 const OUTLIER_SHARE: f64 = 0.01;
+/// The same for a bound that holds [`Holds::Usually`].
+const UNUSUAL_SHARE: f64 = 0.04;
 /// The chance that a rule with just that share fails on new seeds.
 const FALSE_ALARMS_MAX: f64 = 0.01;
 
 /// The most outliers that chance explains among these seeds: a quantile of the binomial distribution, and at least one.
 pub(super) fn outliers_by_chance(seeds: usize) -> usize {
-    let mut log_chance = seeds as f64 * (1.0 - OUTLIER_SHARE).ln();
+    misses_by_chance(seeds, OUTLIER_SHARE)
+}
+
+fn misses_by_chance(seeds: usize, share: f64) -> usize {
+    let mut log_chance = seeds as f64 * (1.0 - share).ln();
     let (mut outliers, mut chance_of_more) = (0, 1.0 - log_chance.exp());
     while chance_of_more > FALSE_ALARMS_MAX {
-        log_chance += ((seeds - outliers) as f64 / (outliers + 1) as f64 * OUTLIER_SHARE / (1.0 - OUTLIER_SHARE)).ln();
+        log_chance += ((seeds - outliers) as f64 / (outliers + 1) as f64 * share / (1.0 - share)).ln();
         chance_of_more -= log_chance.exp();
         outliers += 1;
     }
@@ -31,6 +37,8 @@ pub(super) fn outliers_by_chance(seeds: usize) -> usize {
 pub enum Holds {
     Always,
     ExceptForOutliers,
+    /// All but a few percent of the seeds.
+    Usually,
     /// More than half of the seeds: the gate is on the median.
     Mostly,
 }
@@ -86,8 +94,9 @@ impl Gate {
             let outliers = match holds {
                 Holds::Always => 0,
                 Holds::Mostly => (applied.len() - 1) / 2,
-                Holds::ExceptForOutliers if all.len() < SEEDS_FOR_FIRST_OUTLIER => 0,
+                Holds::ExceptForOutliers | Holds::Usually if all.len() < SEEDS_FOR_FIRST_OUTLIER => 0,
                 Holds::ExceptForOutliers => outliers_by_chance(applied.len()),
+                Holds::Usually => misses_by_chance(applied.len(), UNUSUAL_SHARE),
             };
             (broken.len() > outliers).then(|| format!("seeds {broken:?} break {rule}, and at most {outliers} may"))
         };
@@ -105,6 +114,8 @@ fn only_bounds_have_outliers() {
         (Holds::ExceptForOutliers, 16, 2),
         (Holds::ExceptForOutliers, 99, 4),
         (Holds::ExceptForOutliers, 500, 11),
+        (Holds::Usually, 1, 0),
+        (Holds::Usually, 40, 5),
         (Holds::Mostly, 1, 0),
         (Holds::Mostly, 10, 4),
     ] {
