@@ -50,7 +50,8 @@ impl<'a> Line<'a> {
                 .iter()
                 .find_map(|start| trim(row).strip_prefix(start.as_bytes()))
         };
-        let comments = rows(content).filter_map(uncommented);
+        let without_signs = |row| std::iter::successors(uncommented(row), |text| uncommented(text)).last();
+        let comments = rows(content).filter_map(without_signs);
         comments.filter_map(|text| Self::parse(trim(text))).collect()
     }
 

@@ -30,15 +30,15 @@ const FOREIGN: [&str; 9] = [
     "github",
     "wandb",
 ];
-/// Further words of the names of other services' secrets. They count only for a [`Rank`], because the rules of [`Fit`] are fixed.
-const SERVICES: &str = "gh gitlab npm docker ngc pgpassword postgres mysql mongodb redis valkey";
+/// Words that suggest another service's secret. They count only for a [`Rank`], because the rules of [`Fit`] are fixed.
+const SERVICES: &str = "gh npm ngc pgpassword postgres mysql mongodb redis valkey";
 /// The words with which a name says that its secret is withdrawn.
 const WITHDRAWN: [&str; 4] = ["revoked", "disabled", "expired", "leaked"];
 /// The last words of the names of public keys.
 const PUBLIC_KEYS: [[&str; 2]; 2] = [["public", "key"], ["publishable", "key"]];
 /// The last words of names whose random values are identifiers, or secrets that no client of Cairn has.
-const OTHER_KINDS: [&str; 13] = [
-    "id", "sha", "hash", "commit", "digest", "checksum", "salt", "dsn", "webhook", "pass", "passwd", "pwd", "base",
+const OTHER_KINDS: [&str; 12] = [
+    "id", "sha", "hash", "commit", "digest", "checksum", "salt", "dsn", "webhook", "pass", "passwd", "pwd",
 ];
 /// The last words of the names of public values: digests, identifiers, versions, places and labels.
 const PUBLIC: &str = "sha commit hash digest checksum md revision fingerprint id uuid guid org organization project account \
@@ -90,6 +90,8 @@ pub(super) enum Rank {
     Own,
     /// `ALICE`.
     Any,
+    /// `REDIS_AUTH`, or Rails' `SECRET_KEY_BASE`.
+    MaybeOfOtherService,
     /// `HF_TOKEN`, `DB_PASSWORD` or `CLIENT_ID`.
     OfOtherService,
 }
@@ -103,7 +105,7 @@ impl Rank {
             return None;
         }
         let is_of_other_service = Fit::of(name, setting) == Some(Fit::Other)
-            || (words.iter()).any(|word| FOREIGN.contains(word) || text::is_listed(SERVICES, word.as_bytes()))
+            || words.iter().any(|word| FOREIGN.contains(word))
             || words.last().is_some_and(|kind| OTHER_KINDS.contains(kind))
             || name.ends_with(b"Id");
         let is_own = |word: &str| {
@@ -111,6 +113,10 @@ impl Rank {
         };
         Some(if is_of_other_service {
             Self::OfOtherService
+        } else if words.ends_with(&["key", "base"])
+            || words.iter().any(|word| text::is_listed(SERVICES, word.as_bytes()))
+        {
+            Self::MaybeOfOtherService
         } else if !words.is_empty() && words.iter().copied().all(is_own) {
             Self::Own
         } else {

@@ -437,11 +437,26 @@ fn line_that_may_be_a_key_opens_no_secret_of_another_service() {
         "<no value>",
         "# API_KEY=sk-1234",
         "#sk-1234",
+        "# Zx81kQp0Lm3Vb7Nc2Rt5Yw9A alice",
+        "# ALICE=Zx81kQp0Lm3Vb7Nc2Rt5Yw9A (laptop)",
+        "## API_KEY=Zx81kQp0Lm3Vb7Nc2Rt5Yw9A",
+        "REDIS_AUTH=Zx81kQp0Lm3Vb7Nc2Rt5Yw9A",
+        "SECRET_KEY_BASE=Zx81kQp0Lm3Vb7Nc2Rt5Yw9A",
     ] {
         assert!(!keys(&format!("{line}\nHF_TOKEN={secret}")).contains(&secret), "{line}");
     }
-    for line in ["MODEL=llama", "# the key of our bot"] {
+    for line in [
+        "MODEL=llama",
+        "# the key of our bot",
+        "# production",
+        "# ------",
+        "#!/bin/sh",
+    ] {
         assert_eq!(keys(&format!("{line}\nHF_TOKEN={secret}")), [secret.as_str()], "{line}");
+    }
+    for holder in ["KNOWLEDGE_BASE", "GITLAB_CI", "DOCKER_AGENT"] {
+        let file = format!("ALICE=Zx81kQp0Lm3Vb7Nc2Rt5Yw9A\n{holder}={secret}");
+        assert!(keys(&file).contains(&secret), "{holder}");
     }
 }
 

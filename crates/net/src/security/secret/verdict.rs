@@ -104,6 +104,13 @@ fn has_remark(line: &Line<'_>) -> bool {
     !line.is_quoted && (line.value.starts_with(b"#") || line.value.iter().any(u8::is_ascii_whitespace))
 }
 
+/// Whether a comment may be a key. Words, a ruler and `#!/bin/sh` aren't.
+fn may_be_revoked_key(comment: &Line<'_>) -> bool {
+    let is_like_key = comment.name.is_some() || comment.value.iter().any(u8::is_ascii_digit);
+    let mut words = comment.value.split(u8::is_ascii_whitespace);
+    (is_like_key && !has_remark(comment)) || words.any(strength::is_unguessable)
+}
+
 /// Only the variables with the file's `best_fit` count, even while they are empty.
 fn named_form(line: &Line<'_>, name: &[u8], fit: Option<Fit>, best_fit: Option<Fit>) -> Form {
     let Some(fit) = fit else { return Form::Doubtful };
@@ -162,8 +169,10 @@ fn accept_any_name(verdicts: &mut [Verdict], lines: &[Line<'_>], content: &[u8],
     let is_public = |line: &Line<'_>| line.name.is_some_and(|name| name::has_public_value(name, line.value));
     // A pass phrase can look like the name of a model, so only the variable's name counts here.
     let has_public_name = |line: &Line<'_>| line.name.is_some_and(name::is_of_public_value);
-    let mut written = lines.iter().chain(comments.iter().filter(|line| !has_remark(line)));
-    let is_of_other_service = |line: &Line<'_>| is_strong(line) && rank(line) == Some(Rank::OfOtherService);
+    let mut written = lines
+        .iter()
+        .chain(comments.iter().filter(|line| may_be_revoked_key(line)));
+    let is_of_other_service = |line: &Line<'_>| is_strong(line) && rank(line) > Some(Rank::Any);
     let may_have_key = written.any(|line| !is_of_other_service(line) && !has_public_name(line));
     let rivals = lines.iter().filter(is_candidate).chain(emptied).chain(revoked);
     let Some(best) = rivals.filter_map(rank).chain(may_have_key.then_some(Rank::Any)).min() else {
