@@ -33,6 +33,8 @@ pub(crate) struct EngineProcess {
     pub(crate) empty_until: u64,
     /// The end of its last fault.
     pub(crate) faulty_until: u64,
+    /// The requests that its crashes have cut off, while their clients may still send them again.
+    pub(crate) cut_off: Vec<usize>,
 }
 
 impl Default for EngineProcess {
@@ -47,6 +49,7 @@ impl Default for EngineProcess {
             lost_events: false,
             empty_until: 0,
             faulty_until: 0,
+            cut_off: Vec::new(),
         }
     }
 }
@@ -296,6 +299,7 @@ impl Simulation {
     /// A sidecar answers with status 503 if the connection breaks before the response has begun.
     fn end_calls(&mut self, engine: usize, end: Observed) {
         for call in self.fleet.engines[engine].calls.clone() {
+            self.engines[engine].cut_off.push(self.fleet.calls[call].request.client);
             let has_begun = self.fleet.calls[call].first_byte.is_some();
             let is_replaced = end.end == Some(ExchangeEnd::Cut) && self.plan.has_sidecars && !has_begun;
             self.fleet

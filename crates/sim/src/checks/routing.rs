@@ -5,6 +5,7 @@ use cairn_index::{WorkerId, WorkerOverlap};
 use cairn_routing::{BreakerState, Decision, DecisionRecord, MAX_FRAME_KEYS, MAX_FRAME_PREFIXES, RouterFrame};
 
 use crate::engines::block_size;
+use crate::requests::Stage;
 use crate::routers::SILENCE_US;
 use crate::simulation::{POOL, Simulation};
 
@@ -140,7 +141,14 @@ impl Simulation {
                 .is_some_and(|state| state != BreakerState::Closed)
                 || routing.condition(worker).stalled.is_some();
             let was_avoided = std::mem::replace(&mut self.routers[router].avoids[engine], is_avoided);
-            let process = &self.engines[engine];
+            // A router learns of a fault also when another engine serves a request that failed here, after the client's pause.
+            let process = &mut self.engines[engine];
+            if !process.cut_off.is_empty() {
+                process.faulty_until = self.now.max(process.faulty_until);
+                let is_open =
+                    |request: &usize| matches!(self.requests[*request].stage, Stage::Waiting | Stage::Open(_));
+                process.cut_off.retain(is_open);
+            }
             if process.up && self.now > process.faulty_until + AFTERMATH_US {
                 self.count_check("INV-16");
                 if is_avoided && !was_avoided {

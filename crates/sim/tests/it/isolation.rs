@@ -163,6 +163,18 @@ fn wait_for_other_ranks_breaks_no_order() {
     gate.assert_passes();
 }
 
+/// In the first seed, only an engine that was stalled before its restart has a job's adapter. In the second, the engine is computing
+/// the prefix of the passing prompt, so that only this prompt fits into its memory.
+#[test]
+#[ignore = "slow; `cargo xtask verify` runs it"]
+fn job_takes_an_engine_that_a_higher_class_cannot_use() {
+    let mut gate = Gate::default();
+    for seed in [405_318, 405_745] {
+        check(&Plan::draw(seed), &mut gate, |_| {});
+    }
+    gate.assert_passes();
+}
+
 #[test]
 fn no_seed_breaks_a_rule_of_the_queue() {
     let mut gate = Gate::default();

@@ -9,10 +9,10 @@ use cairn_routing::Micros;
 
 use super::findings::{Findings, Rule};
 use super::loans::{is_trickle, may_wait_for_loan};
-use super::plan::{Plan, SHORT_PROMPT};
+use super::plan::{BLOCK, Plan, SHORT_PROMPT};
 use super::shares::{Usage, windows};
 use super::waits::{AT_ONCE, Waits, is_as_good_as_any, may_avoid_group};
-use crate::world::{Call, Outcome, World, seconds};
+use crate::world::{Call, World, seconds};
 
 pub const OVERDUE_AFTER: Micros = seconds(30);
 const OVERTAKEN_MAX: Micros = seconds(90);
@@ -64,6 +64,10 @@ impl Order {
             !call.request.claim.is_background()
                 && may_wait_for_loan(world, is_trickle(plan, world), &world.engines[engine], other)
         };
+        // A stalled engine is the last resort of some requests, for example of those whose adapter it alone has.
+        let status = world.routers[call.router].status(world.now);
+        let is_stalled = status.condition(world.engines[engine].facts.worker).stalled.is_some();
+        let new_tokens = tokens_to_compute(world, engine, call);
         let could_go = |other: &Call| {
             // The slack or the headroom of a higher class may suffice only for the shorter of two short prompts.
             // See `docs/targets.md`.
@@ -73,7 +77,8 @@ impl Order {
                 SHORT_PROMPT
             };
             other.arrived < sent
-                && other.request.tokens <= call.new_tokens.max(short)
+                && !is_stalled
+                && other.request.tokens <= new_tokens.max(short)
                 && !may_prefer_another(other)
                 && !may_avoid_group(world, &world.engines[engine], other)
                 && !may_await_slack(plan, world, engine, other, call)
@@ -98,14 +103,7 @@ impl Order {
         for pass in &self.passes {
             let call = &world.calls[pass.call];
             let (sent, engine) = call.sent.unwrap();
-            // Routers know of prefixes that an engine is about to compute. Such a prompt is shorter than it seemed when it was sent.
-            let found_more = |other: &Call| match call.outcome() {
-                Some(Outcome::Served { cached_tokens }) => {
-                    other.request.tokens > (call.request.tokens - cached_tokens).max(SHORT_PROMPT)
-                }
-                _ => false,
-            };
-            let is_passed = |other: &Call| other.waited_until().since(sent) > SAME_MOMENT && !found_more(other);
+            let is_passed = |other: &Call| other.waited_until().since(sent) > SAME_MOMENT;
             let passed = pass.passed.filter(|(other, _)| is_passed(&world.calls[*other]));
             if pass.may_be_overdue {
                 overdue.extend(passed.map(|_| call));
@@ -131,6 +129,17 @@ impl Order {
             });
         }
     }
+}
+
+/// The part of a prompt that the engine has neither cached nor is about to compute for another call. Routers know of both.
+fn tokens_to_compute(world: &World, engine: usize, call: &Call) -> u32 {
+    let shared_blocks = |id: &usize| {
+        let pairs = call.request.keys.iter().zip(world.calls[*id].request.keys.iter());
+        pairs.take_while(|(own, other)| own == other).count() as u32
+    };
+    let others = world.engines[engine].calls.iter().filter(|id| **id != call.id);
+    let shared = others.map(shared_blocks).max().unwrap_or(0) * BLOCK;
+    call.new_tokens.min(call.request.tokens.saturating_sub(shared))
 }
 
 /// A long prompt may wait for a few times its own prefill: for the slack of its class's responses (`docs/targets.md`), and without a TTFT
