@@ -50,8 +50,9 @@ impl<'a> Line<'a> {
                 .iter()
                 .find_map(|start| trim(row).strip_prefix(start.as_bytes()))
         };
-        let without_signs = |row| std::iter::successors(uncommented(row), |text| uncommented(text)).last();
-        let comments = rows(content).filter_map(without_signs);
+        let is_sign = |byte: &&u8| matches!(byte, b'#' | b' ');
+        let without_signs = |text: &'a [u8]| &text[text.iter().take_while(is_sign).count()..];
+        let comments = rows(content).filter_map(uncommented).map(without_signs);
         comments.filter_map(|text| Self::parse(trim(text))).collect()
     }
 

@@ -113,9 +113,7 @@ impl Rank {
         };
         Some(if is_of_other_service {
             Self::OfOtherService
-        } else if words.ends_with(&["key", "base"])
-            || words.iter().any(|word| text::is_listed(SERVICES, word.as_bytes()))
-        {
+        } else if suggests_service(&words) {
             Self::MaybeOfOtherService
         } else if !words.is_empty() && words.iter().copied().all(is_own) {
             Self::Own
@@ -123,6 +121,16 @@ impl Rank {
             Self::Any
         })
     }
+}
+
+/// `GITLAB_CI` and `KNOWLEDGE_BASE` may be clients of Cairn, unlike `GITLAB_PAT` and `SECRET_KEY_BASE`.
+fn suggests_service(words: &[&str]) -> bool {
+    let is_listed = |word: &&str| text::is_listed(SERVICES, word.as_bytes());
+    words.iter().any(is_listed)
+        || matches!(
+            words,
+            [.., "key" | "secret", "base"] | ["gitlab" | "docker", .., "pat" | "auth" | "credential" | "credentials"]
+        )
 }
 
 /// Whether a variable has a digest, a generated identifier or a label. Others know such a value, however hard it is to guess.

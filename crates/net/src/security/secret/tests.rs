@@ -349,6 +349,9 @@ fn other_secret_next_to_a_key_stays_in_doubt() {
         "PGPASSWORD",
         "GH_PAT",
         "SECRET_KEY_BASE",
+        "SECRET_BASE",
+        "GITLAB_PAT",
+        "DOCKER_AUTH",
     ] {
         for (line, admitted) in [
             ("{}", 1),
@@ -437,6 +440,11 @@ fn line_that_may_be_a_key_opens_no_secret_of_another_service() {
         "<no value>",
         "# API_KEY=sk-1234",
         "#sk-1234",
+        "#sk-local-dev",
+        "#abc",
+        "# changeme",
+        "# <your-api-key>",
+        "# API_KEY=",
         "# Zx81kQp0Lm3Vb7Nc2Rt5Yw9A alice",
         "# ALICE=Zx81kQp0Lm3Vb7Nc2Rt5Yw9A (laptop)",
         "## API_KEY=Zx81kQp0Lm3Vb7Nc2Rt5Yw9A",
@@ -445,13 +453,7 @@ fn line_that_may_be_a_key_opens_no_secret_of_another_service() {
     ] {
         assert!(!keys(&format!("{line}\nHF_TOKEN={secret}")).contains(&secret), "{line}");
     }
-    for line in [
-        "MODEL=llama",
-        "# the key of our bot",
-        "# production",
-        "# ------",
-        "#!/bin/sh",
-    ] {
+    for line in ["MODEL=llama", "# the key of our bot", "# ------", "#!/bin/sh"] {
         assert_eq!(keys(&format!("{line}\nHF_TOKEN={secret}")), [secret.as_str()], "{line}");
     }
     for holder in ["KNOWLEDGE_BASE", "GITLAB_CI", "DOCKER_AGENT"] {

@@ -104,9 +104,9 @@ fn has_remark(line: &Line<'_>) -> bool {
     !line.is_quoted && (line.value.starts_with(b"#") || line.value.iter().any(u8::is_ascii_whitespace))
 }
 
-/// Whether a comment may be a key. Words, a ruler and `#!/bin/sh` aren't.
+/// Whether a comment may be a key. One word may be a weak key, but a sentence, a ruler and `#!/bin/sh` aren't keys.
 fn may_be_revoked_key(comment: &Line<'_>) -> bool {
-    let is_like_key = comment.name.is_some() || comment.value.iter().any(u8::is_ascii_digit);
+    let is_like_key = comment.text.iter().any(u8::is_ascii_alphanumeric) && !comment.text.starts_with(b"!/");
     let mut words = comment.value.split(u8::is_ascii_whitespace);
     (is_like_key && !has_remark(comment)) || words.any(strength::is_unguessable)
 }
