@@ -143,12 +143,11 @@ impl Simulation {
             let was_avoided = std::mem::replace(&mut self.routers[router].avoids[engine], is_avoided);
             // A router learns of a fault also when another engine serves a request that failed here, after the client's pause.
             let process = &mut self.engines[engine];
-            if !process.cut_off.is_empty() {
+            let stage = |request: &usize| self.requests[*request].stage;
+            if process.cut_off.iter().any(|request| stage(request) == Stage::Completed) {
                 process.faulty_until = self.now.max(process.faulty_until);
-                let is_open =
-                    |request: &usize| matches!(self.requests[*request].stage, Stage::Waiting | Stage::Open(_));
-                process.cut_off.retain(is_open);
             }
+            (process.cut_off).retain(|request| matches!(stage(request), Stage::Waiting | Stage::Open(_)));
             if process.up && self.now > process.faulty_until + AFTERMATH_US {
                 self.count_check("INV-16");
                 if is_avoided && !was_avoided {

@@ -12,7 +12,7 @@ use super::loans::{is_trickle, may_wait_for_loan};
 use super::plan::{BLOCK, Plan, SHORT_PROMPT};
 use super::shares::{Usage, windows};
 use super::waits::{AT_ONCE, Waits, is_as_good_as_any, may_avoid_group};
-use crate::world::{Call, World, seconds};
+use crate::world::{Call, Engine, World, seconds};
 
 pub const OVERDUE_AFTER: Micros = seconds(30);
 const OVERTAKEN_MAX: Micros = seconds(90);
@@ -66,7 +66,11 @@ impl Order {
         };
         // A stalled engine is the last resort of some requests, for example of those whose adapter it alone has.
         let status = world.routers[call.router].status(world.now);
-        let is_stalled = status.condition(world.engines[engine].facts.worker).stalled.is_some();
+        let is_stalled = |engine: &Engine| status.condition(engine.facts.worker).stalled.is_some();
+        let avoids_stall = |other: &Call| {
+            is_stalled(&world.engines[engine])
+                && (world.engines.iter()).any(|engine| engine.suits(&other.request) && !is_stalled(engine))
+        };
         let new_tokens = tokens_to_compute(world, engine, call);
         let could_go = |other: &Call| {
             // The slack or the headroom of a higher class may suffice only for the shorter of two short prompts.
@@ -77,7 +81,7 @@ impl Order {
                 SHORT_PROMPT
             };
             other.arrived < sent
-                && !is_stalled
+                && !avoids_stall(other)
                 && other.request.tokens <= new_tokens.max(short)
                 && !may_prefer_another(other)
                 && !may_avoid_group(world, &world.engines[engine], other)
