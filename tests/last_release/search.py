@@ -23,7 +23,7 @@ from wanted import WANTED, Wanted
 
 RELEASES: tuple[str, ...] = runpy.run_path(str(ROOT / "tests/fixtures/releases.py"))["RELEASES"]
 # Seeds that have found a fault.
-FOUND_REPLAYS = 491709771, 420035707, 420036205
+FOUND_REPLAYS = 491709771, 420035707, 420036205, 405839
 FOUND_KEYS = 395912353, 327500448, 327500509, 327500517, 327500598
 
 

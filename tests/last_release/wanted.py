@@ -74,6 +74,13 @@ WANTED: tuple[Wanted, ...] = (
     ),
     Wanted(
         against="0.9.0",
+        kind="latency",
+        facts=("batch job", "too small to divide", "at most three times the latency", "all jobs together have half the latency"),
+        reason="A job's responses were fast because a trickle had stopped the other job. They now share their steps with its prefills.",
+        changelog="A second job with long responses can take three times as long",
+    ),
+    Wanted(
+        against="0.9.0",
         kind="SLO attainment",
         facts=(
             "next to a batch job",
