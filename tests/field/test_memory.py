@@ -113,8 +113,8 @@ def test_index_memory_does_not_follow_the_log(churn):
 @pytest.mark.soak
 @pytest.mark.timeout(6 * 3_600)
 def test_memory_levels_off_in_a_day_of_200_engines(churn, pytestconfig):
-    """The whole day needs --full. Half an hour is the least in which the log is purged early enough."""
-    peaks = churn(log_bytes=LOG_BYTES_PER_HOUR * (24 if pytestconfig.getoption("full") else 0.5), chains=200)
+    """The whole day needs --full. Memory grows until the log is first purged, after 90 s, so the first two thirds must take longer."""
+    peaks = churn(log_bytes=LOG_BYTES_PER_HOUR * (24 if pytestconfig.getoption("full") else 1), chains=200)
     assert max(peak["index"] for peak in peaks) <= INDEX_MIB_PLANNED
     for name in peaks[0]:
         earlier, last_third = (max(peak[name] for peak in some) for some in (peaks[: PARTS * 2 // 3], peaks[PARTS * 2 // 3 :]))

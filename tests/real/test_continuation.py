@@ -186,12 +186,16 @@ def test_answers_go_on_after_deaths_at_random_points(pool: Pool) -> None:
     points = [(case, rng.randrange(1, pool.whole[case].usage[1] + 3), rng.choices(WAYS, (8, 8, 8, 6, 1))[0]) for case in cases]
     # An engine that has closed its port serves no other request.
     alone = [point for point in points if point[2] in ("silent", "abort")]
-    together = [point for point in points if point not in alone]
+    # A death before the first output takes a retry from the budget, and an error may use only the first half of that.
+    first = [point for point in points if point[1:] == (1, "error")]
+    together = [point for point in points if point not in first + alone]
+    answers = [pool.interrupted(*point) for point in first]
+    print("before the first output:", [point for point in points if point[1] == 1])
     with ThreadPoolExecutor(CLIENTS) as clients:
-        answers = list(clients.map(lambda point: pool.interrupted(*point), together))
+        answers += clients.map(lambda point: pool.interrupted(*point), together)
     answers += [pool.interrupted(*point) for point in alone]
     wrong = []
-    for (case, after_events, way), answer in zip(together + alone, answers, strict=True):
+    for (case, after_events, way), answer in zip(first + together + alone, answers, strict=True):
         whole = pool.whole[case]
         outcomes[case, answer.has_failed] += 1
         # Only a client that has a part of a tool call gets an error.
@@ -202,9 +206,8 @@ def test_answers_go_on_after_deaths_at_random_points(pool: Pool) -> None:
             wrong.append((case, after_events, way, answer))
     print("(case, ended with an error):", sorted(outcomes.items()))
     page = call(pool.cluster.router_urls[0] + "/metrics")[2].decode()
-    print(
-        *(line for line in page.splitlines() if line.startswith("cairn_router_streams_interrupted") and not line.endswith(" 0")), sep="\n"
-    )
+    counters = "cairn_router_streams_interrupted", "cairn_router_retries"
+    print(*(line for line in page.splitlines() if line.startswith(counters) and not line.endswith(" 0")), sep="\n")
     assert not wrong, "\n".join(map(str, wrong))
     assert metric(pool.cluster.router_urls[0], "cairn_router_kept_bytes") == 0
 
