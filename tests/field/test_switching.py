@@ -119,7 +119,8 @@ def test_rejections_are_no_misses_of_the_rival(today, status):
     other = Gateway(lambda request: request.json()["prompt"] != "forbidden", rejection(status))
     router = today.router(by_name(2), policy=PASS, pass_through_url=other.url, pass_through_checks_keys=False)
     with steady_clients([router.url] * 2), steady_clients([router.url], lambda: {**BODY, "prompt": "forbidden"}):
-        report = Trial(today, [router], other.url, "--duration", "8s", "--slice", "1s", "--accept-changes").finish()
+        # A verdict needs four pairs, and a pause of a busy machine can leave one without requests.
+        report = Trial(today, [router], other.url, "--duration", "16s", "--slice", "1s", "--accept-changes").finish()
     assert report["verdict"] != "better" and report["all"]["rival"]["met"] == report["all"]["rival"]["requests"] > 0, report
     assert f"status {status}" in str(report["warnings"])
 
