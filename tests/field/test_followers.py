@@ -46,7 +46,7 @@ def test_follower_on_another_node_drains_its_leader(today: Testbed, kubernetes: 
     leaders, unused, status = [MockEngine(), MockEngine()], Port(), Port()
     follower = pod(0, 1, FOLLOWER, unused.number)
     kubernetes.pods += [follower, *(pod(group, 0, "127.0.0.1", urlsplit(each.url).port or 0) for group, each in enumerate(leaders))]
-    index, found = today.index(), {"api_server": f"http://127.0.0.1:{kubernetes.server_port}", "selectors": ["app=m"]}
+    index, found = today.index(), {"api_server": f"http://127.0.0.1:{kubernetes.server_port}", "selectors": ["app=m"], "namespaces": ["s"]}
     today.agent(index, [], kubernetes={**found, "node": "node-0"})
     today.agent(index, [], kubernetes={**found, "node": "node-1"}, metrics={"listen": str(status)})
     router = today.router_of(index, leaders)

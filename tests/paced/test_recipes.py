@@ -140,7 +140,8 @@ def deployed(recipe: Recipe, folder: Path) -> Iterator[Cluster]:
             engine.wait()
         bed = stack.enter_context(Testbed(cairn_binary(), cairn_binary(), folder))
         index = bed.index()
-        agent = bed.agent(index, [], kubernetes={"api_server": f"http://127.0.0.1:{api.server_port}", "selectors": ["app=m"]})
+        found = {"api_server": f"http://127.0.0.1:{api.server_port}", "selectors": ["app=m"], "namespaces": ["*"]}
+        agent = bed.agent(index, [], kubernetes=found)
         router = bed.router_of(index, [], check_interval_ms=1_000, learn_speeds=True)
         expected = [name for name, role in (("decode", recipe.decode), ("prefill", recipe.prefill)) for _ in range(role.pods * role.ranks)]
 

@@ -108,6 +108,9 @@ pub fn check(mut config: Config) -> Result<(), StartError> {
 fn prepare(config: &mut Config) -> Result<bool, StartError> {
     config.validate()?;
     directory::check(&config.directories)?;
+    if let Some(kubernetes) = &config.kubernetes {
+        kubernetes.watched_namespaces()?;
+    }
     config.apply_engine_api_key();
     let has_engines = !config.engines.is_empty() || config.kubernetes.is_some();
     if !has_engines && config.stores.is_empty() && config.directories.is_empty() {

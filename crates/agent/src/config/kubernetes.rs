@@ -16,6 +16,8 @@ const NODE_VARIABLE: &str = "CAIRN_NODE_NAME";
 pub const MAX_POD_QUERIES: usize = 128;
 /// Maximum number of API servers in one Pod. Each has at least one accelerator.
 pub const MAX_POD_PORTS: usize = 64;
+/// Stands for all namespaces.
+const ALL_NAMESPACES: &str = "*";
 /// Any valid URL, which takes the place of a Pod's URL when the settings for all engines are checked.
 const SAMPLE_URL: &str = "http://127.0.0.1:8000";
 
@@ -25,8 +27,10 @@ const SAMPLE_URL: &str = "http://127.0.0.1:8000";
 pub struct KubernetesConfig {
     /// Label selectors. A Pod is an engine if it matches one of them.
     pub selectors: Vec<String>,
-    /// Namespaces of the Pods; empty for all namespaces.
-    pub namespaces: Vec<String>,
+    /// Namespaces of the Pods, or `["*"]` for all. Whoever may create a Pod there can get prompts and the engines' key. Unset: the
+    /// agent's own namespace.
+    #[schemars(example = ["serving"])]
+    pub namespaces: Option<Vec<String>>,
     /// `InferencePool`s as `NAMESPACE/NAME`. If set, the pools' selectors and `targetPorts` replace `selectors`,
     /// `namespaces` and `port`.
     pub inference_pools: Vec<String>,
@@ -66,7 +70,7 @@ impl Default for KubernetesConfig {
                 "llm-d.ai/role,!llm-d.ai/inference-serving".to_owned(),
                 "helm-release-name,model".to_owned(),
             ],
-            namespaces: Vec::new(),
+            namespaces: None,
             inference_pools: Vec::new(),
             node: String::new(),
             port: String::new(),
@@ -91,6 +95,33 @@ impl KubernetesConfig {
         } else {
             self.node.clone()
         }
+    }
+
+    /// The namespaces in which `selectors` apply; one empty name for all.
+    ///
+    /// # Errors
+    /// When `namespaces` is unset, and the process has no namespace of its own.
+    pub fn watched_namespaces(&self) -> Result<Vec<String>, ConfigError> {
+        match &self.namespaces {
+            _ if !self.inference_pools.is_empty() => Ok(Vec::new()),
+            Some(named) if named.iter().any(|name| name == ALL_NAMESPACES) => Ok(vec![String::new()]),
+            Some(named) => Ok(named.clone()),
+            None => Ok(vec![self.own_namespace()?]),
+        }
+    }
+
+    /// Kubernetes writes a Pod's namespace next to the token of its service account.
+    fn own_namespace(&self) -> Result<String, ConfigError> {
+        let file = self.token_file.with_file_name("namespace");
+        let text = std::fs::read_to_string(&file).unwrap_or_default();
+        if is_name(text.trim()) {
+            return Ok(text.trim().to_owned());
+        }
+        let problem = format!(
+            "is unset, and {} doesn't name the agent's own namespace; write the namespaces of the engines, or [\"*\"] for all",
+            file.display()
+        );
+        Err(field("kubernetes.namespaces", &problem))
     }
 
     /// Interval at which deletion costs are updated; `None` if disabled.
@@ -121,7 +152,14 @@ impl KubernetesConfig {
                 "must have label selectors such as \"app=vllm\"; without one, every Pod would be an engine",
             ));
         }
-        let queries = self.selectors.len() * self.namespaces.len().max(1);
+        if self.namespaces.as_ref().is_some_and(Vec::is_empty) {
+            return Err(field(
+                "kubernetes.namespaces",
+                "is empty; write [\"*\"] for all namespaces, or remove the setting for the agent's own namespace",
+            ));
+        }
+        let namespaces = self.namespaces.as_deref().unwrap_or_default();
+        let queries = self.selectors.len() * namespaces.len().max(1);
         if queries > MAX_POD_QUERIES {
             return Err(field(
                 "kubernetes.selectors",
@@ -131,7 +169,7 @@ impl KubernetesConfig {
                 ),
             ));
         }
-        if !self.namespaces.iter().all(|name| is_name(name)) {
+        if !namespaces.iter().all(|name| is_name(name) || name == ALL_NAMESPACES) {
             return Err(field(
                 "kubernetes.namespaces",
                 "has a name that Kubernetes doesn't allow; write names as `kubectl get namespaces` prints them",
@@ -260,6 +298,10 @@ mod tests {
         check("inference_pools = [\"qwen\"]", "NAMESPACE/NAME");
         check("inference_pools = [\"ml/a?b\"]", "kubernetes.inference_pools");
         check("namespaces = [\"a/../b\"]", "kubernetes.namespaces");
+        check(
+            "namespaces = []",
+            "write [\"*\"] for all namespaces, or remove the setting",
+        );
         check("node = \"a b\"", "kubernetes.node");
         check("deletion_cost_interval_s = 0", "kubernetes.deletion_cost_interval_s");
         check("port = \"70000\"", "kubernetes.port");
@@ -272,6 +314,22 @@ mod tests {
             "engine = { events = { endpoint = \"tcp://127.0.0.1:1\", bind = true } }",
             "kubernetes.engine.events.bind",
         );
+    }
+
+    #[test]
+    fn unset_namespaces_mean_only_the_agents_own() {
+        let dir = tempfile::tempdir().unwrap();
+        let watched = |text: &str| {
+            let text = format!("token_file = {:?}\n{text}", dir.path().join("token"));
+            toml::from_str::<KubernetesConfig>(&text).unwrap().watched_namespaces()
+        };
+        assert!(watched("").unwrap_err().to_string().contains("kubernetes.namespaces"));
+        assert!(watched("inference_pools = ['a/b']").unwrap().is_empty());
+
+        std::fs::write(dir.path().join("namespace"), "serving\n").unwrap();
+        assert_eq!(watched("").unwrap(), ["serving"]);
+        assert_eq!(watched("namespaces = ['a', 'b']").unwrap(), ["a", "b"]);
+        assert_eq!(watched("namespaces = ['*']").unwrap(), [""]);
     }
 
     #[test]

@@ -79,10 +79,10 @@ impl PodWatch {
     /// Starts to follow the Pods. The API server needn't be reachable yet.
     ///
     /// # Errors
-    /// When the address of the API server is unknown or the CA certificate can't be used.
+    /// When the address of the API server or the agent's namespace is unknown, or the CA certificate can't be used.
     pub fn start(config: &KubernetesConfig, metrics: &Metrics) -> Result<Self, KubernetesError> {
         let api = api::PodApi::new(&config.server_url()?, &config.token_file, &config.ca_file)?;
-        let queries = watcher::Origin::all(config);
+        let queries = watcher::Origin::all(config, &config.watched_namespaces()?);
         Ok(Self::of(
             queries,
             Arc::new(api),

@@ -17,6 +17,7 @@ pub fn discovering(index: &Index, kubernetes: &FakeKubernetes, dir: &Path) -> Co
     config.agent.host = String::new();
     config.kubernetes = Some(KubernetesConfig {
         selectors: vec!["app=vllm".into()],
+        namespaces: Some(vec!["*".into()]),
         node: "node-1".into(),
         api_server: kubernetes.url(),
         ..KubernetesConfig::default()

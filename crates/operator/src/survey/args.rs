@@ -23,7 +23,7 @@ pub struct SurveyArgs {
     /// Label selector of the Pods; repeat for more [default: the labels of llm-d, KServe and production-stack].
     #[arg(long, value_name = "SELECTOR", requires = "kubernetes")]
     selector: Vec<String>,
-    /// Namespace of the Pods; repeat for more [default: all].
+    /// Namespace of the Pods; repeat for more, or write '*' for all [default: that of this Pod].
     #[arg(long, value_name = "NAME", requires = "kubernetes")]
     namespace: Vec<String>,
     /// An InferencePool whose Pods and ports to use; repeat for more.
@@ -93,7 +93,7 @@ impl SurveyArgs {
 
     pub(super) fn pods(&self) -> anyhow::Result<Option<KubernetesConfig>> {
         let mut config = KubernetesConfig {
-            namespaces: self.namespace.clone(),
+            namespaces: (!self.namespace.is_empty()).then(|| self.namespace.clone()),
             inference_pools: self.inference_pool.clone(),
             port: self.port.clone().unwrap_or_default(),
             api_server: self.api_server.clone().unwrap_or_default(),
@@ -106,6 +106,10 @@ impl SurveyArgs {
         ensure!(
             !self.kubernetes || config.server_url().is_ok(),
             "this isn't a Pod, so --kubernetes needs --api-server; run `kubectl proxy`, and add --api-server http://127.0.0.1:8001"
+        );
+        ensure!(
+            !self.kubernetes || config.watched_namespaces().is_ok(),
+            "this isn't a Pod, so --kubernetes needs --namespace; name the namespace of the engines, or '*' for all"
         );
         let node = config.node_name();
         if self.kubernetes && !node.is_empty() {

@@ -41,10 +41,10 @@ helm.sh/chart: {{ printf "%s-%s" .root.Chart.Name .root.Chart.Version }}
 {{- end -}}
 {{- end }}
 
-{{/* Namespaces in which agents look for engines, as JSON; an empty list means all. */}}
+{{/* Namespaces in which agents look for engines, as JSON. */}}
 {{- define "cairn.engines.namespaces" -}}
 {{- if has "*" .Values.engines.namespaces -}}
-[]
+["*"]
 {{- else -}}
 {{ .Values.engines.namespaces | default (list .Release.Namespace) | toJson }}
 {{- end -}}

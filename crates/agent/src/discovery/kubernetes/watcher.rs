@@ -35,7 +35,7 @@ pub(super) enum Origin {
 
 impl Origin {
     /// An origin for each pool, or else for each combination of selector and namespace.
-    pub(super) fn all(config: &KubernetesConfig) -> Vec<Self> {
+    pub(super) fn all(config: &KubernetesConfig, namespaces: &[String]) -> Vec<Self> {
         if !config.inference_pools.is_empty() {
             let pools = config.inference_pools.iter().filter_map(|pool| pool.split_once('/'));
             let origin = |(namespace, name): (&str, &str)| Self::Pool {
@@ -44,11 +44,7 @@ impl Origin {
             };
             return pools.map(origin).collect();
         }
-        let (node, everywhere) = (config.node_name(), [String::new()]);
-        let namespaces = match &config.namespaces[..] {
-            [] => &everywhere[..],
-            named => named,
-        };
+        let node = config.node_name();
         let mut all = Vec::new();
         for namespace in namespaces {
             let query = |selector: &String| Self::Selector(PodQuery::new(selector, namespace, &node));
