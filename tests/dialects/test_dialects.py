@@ -16,7 +16,7 @@ import pytest
 import testkit
 from generated_bodies import PIXELS, Generator
 from model_folders import write_text_model, write_vision_model
-from processes import MODEL, START_SECONDS, VLLM_DIR, Process, call, call_json, free_ports, wait_until
+from processes import MODEL, START_SECONDS, VLLM_DIR, Process, call, call_json, free_ports, wait_until, operators
 from testbed import Testbed
 
 pytestmark = pytest.mark.soak
@@ -132,6 +132,7 @@ def start_router(server, name, tokenizer, state, ignored_salt="report"):
     directory.mkdir()
     [port] = free_ports(1)
     settings = f'listen = "127.0.0.1:{port}"\ntokenizer = "{tokenizer or directory}"\ntokenize_budget_ms = 10000\n'
+    settings += operators(directory)
     settings += f'[[engine]]\nurl = "{server.url}"\n[queue]\nengine_priorities = true\n'
     settings += "".join(f"classes.{tenant} = {number}\n" for tenant, number in CLASSES.items())
     settings += f'[[pool]]\nname = "{MODEL}"\nignored_salt = "{ignored_salt}"\n'

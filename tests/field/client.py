@@ -12,6 +12,9 @@ from urllib.parse import urlsplit
 from testkit import HANG_SECONDS
 
 Headers = Mapping[str, str]
+# The operators' token of each router to which a testbed has given one, by address. Only operators' requests get it.
+OPERATOR_TOKENS: dict[str, str] = {}
+OPERATOR_PATHS = "/cairn/", "/metrics", "/v1/load_lora_adapter", "/v1/unload_lora_adapter"
 
 
 @dataclass(frozen=True)
@@ -36,7 +39,11 @@ def exchange(
 ) -> Response:
     """One request on an open connection. Bytes are sent as they are, everything else as JSON."""
     data = body if isinstance(body, bytes) or body is None else json.dumps(body).encode()
-    connection.request(method, path, data, {"content-type": "application/json", **(headers or {})})
+    sent = {"content-type": "application/json", **(headers or {})}
+    token = OPERATOR_TOKENS.get(f"{connection.host}:{connection.port}")
+    if token and (path.startswith(OPERATOR_PATHS) or "x-cairn-debug" in sent):
+        sent["x-cairn-operator"] = token
+    connection.request(method, path, data, sent)
     response = connection.getresponse()
     return Response(response.status, response.headers, response.read())
 

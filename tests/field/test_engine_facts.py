@@ -176,6 +176,6 @@ def test_frozen_engine_does_not_keep_an_unknown_name_from_its_404(today):
 def test_client_without_the_engines_key_loads_no_adapter(today, tmp_path):
     (key := tmp_path / "key").write_text("secret")
     engine = Resolving("sql", key="secret")
-    router = today.router([engine], engine_api_key_file=str(key))
+    router = today.router([engine], engine_api_key_file=str(key), engines_check_keys=True)
     assert (status(router, "sql"), engine.asked) == (404, [])
     assert status(router, "sql", {"authorization": "Bearer secret"}) == 200

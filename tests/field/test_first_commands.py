@@ -2,9 +2,11 @@
 
 import json
 import re
+import shlex
 import subprocess
 import tomllib
 from contextlib import contextmanager
+from pathlib import Path
 from pathlib import Path
 
 import pytest
@@ -65,9 +67,23 @@ def test_commands_to_try_next_work_as_printed(today, tenants):
     assert not [file for file in left for secret in (KEY, TOKEN) if secret.encode() in file.read_bytes()]
 
 
+def test_commands_to_try_next_have_the_engines_key(today):
+    key = today.folder / "engine.key"
+    key.write_text(TOKEN)
+    engine = today.engine(model="cairn:embedded")
+    with up(today, "--engine", engine.url, "--engine-api-key-file", key, *SMALL[2:]) as text:
+        commands = re.search(r"Try next:\n((?:  .*\n)+)", text)[1].splitlines()
+        done = [subprocess.run(command, shell=True, capture_output=True, text=True, timeout=HANG_SECONDS) for command in commands]
+        assert [each.returncode for each in done] == [0] * 4, done
+        assert json.loads(done[0].stdout)["choices"] and TOKEN not in text
+        assert get(re.search(r"routers +(\S+)", text)[1] + "/cairn/status").status == 401
+
+
 def test_built_in_load_has_a_tenants_key(today):
     with up(today, *SMALL, "--load", *with_tenants(today, "tenant")) as text:
         url = re.search(r"routers +(\S+)", text)[1]
+        [file] = shlex.split(re.search("export CAIRN_OPERATOR_TOKEN_FILE=(.*)", text)[1])
+        today.act_as_operator(url, Path(file).read_text().strip())
         wait_until("a request of the tenant is routed", lambda: 'tenant="team"' in get(f"{url}/metrics").body.decode())
 
 

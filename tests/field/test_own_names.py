@@ -147,8 +147,8 @@ def test_stored_response_is_only_found_by_its_tenant(today):
 
     assert statuses(stored, key_of("a")) == {404} and engine.lookups == 0
     assert statuses(stored, key_of("b")) == {200}
-    # Release 0.9.0 made ids without an owner.
-    assert statuses(stored[:55], key_of("b")) == {200}
+    # A router without tenants and the engine itself make ids without an owner.
+    assert statuses(stored[:55], key_of("b")) == statuses("resp_0123", key_of("b")) == {404}
     (today.folder / "b.key").write_text(key_of("new")["authorization"].removeprefix("Bearer "))
     second.role.signal(signal.SIGHUP)
     wait_until("the id works with the new key", lambda: statuses(stored, key_of("new")) == {200})

@@ -3,6 +3,7 @@
 import json
 import signal
 import tomllib
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -38,7 +39,7 @@ def change(router, **settings):
 
 
 def test_tenants_come_and_go_without_a_restart(today):
-    router = today.router([MockEngine()])
+    router = today.router([MockEngine()], operator_token_file=today.operator_token_file)
     (first, first_key), (second, second_key) = tenant(today, "a"), tenant(today, "b")
     sections = [toml({"tenant": [section]}) for section in (first, second)]
 
@@ -57,7 +58,7 @@ def test_tenants_come_and_go_without_a_restart(today):
     assert "line" in problems(router, "credentials")
     remove(router, "[[pool")
     remove(router, sections[1])
-    wait_until("the finding", lambda: "would need no key" in problems(router, "unapplied_change"))
+    wait_until("the finding", lambda: "the last tenant was removed" in problems(router, "unapplied_change"))
     await_statuses(401, 401, 401)
     add(router, sections[0])
     await_statuses(200, 401, 401)
@@ -118,9 +119,11 @@ def test_routers_of_up_follow_the_users_file(today):
     file.write_text(toml({"tenant": [kept, removed]}))
     engine = MockEngine()
     arguments = ["up", "--engine", engine.url, "--router-config", str(file), "--port", "0", "--json"]
-    routers = [Router(SimpleNamespace(ready={"http": url})) for url in json.loads(today.start("up", arguments).first_line())["routers"]]
+    ready = json.loads(today.start("up", arguments).first_line())
+    routers = [Router(SimpleNamespace(ready={"http": url})) for url in ready["routers"]]
     file.write_text(toml({"access_log": True, "tenant": [kept]}))
     for router in routers:
+        today.act_as_operator(router.url, Path(ready["operator_token_file"]).read_text().strip())
         wait_until("the key ends", lambda router=router: [ask(router, "m", key).status for key in (kept_key, removed_key)] == [200, 401])
         wait_until("the finding", lambda router=router: problems(router, "unapplied_change").endswith("effect: access_log"))
 

@@ -38,6 +38,8 @@ def test_page_sets_up_five_models_and_two_teams(today, monkeypatch):
     arguments = local(shell(start.replace("cairn up", "echo up"))).split()
     up = json.loads(today.start("up", [*arguments, "--port", "0", "--json"]).first_line())
     router = Router(SimpleNamespace(ready={"http": up["routers"][0]}))
+    monkeypatch.setenv("CAIRN_OPERATOR_TOKEN_FILE", up["operator_token_file"])
+    today.act_as_operator(router.url, Path(up["operator_token_file"]).read_text().strip())
     router.wait_for(engines)
     support, research = ({"x-api-key": Path(f"etc/{team}.key").read_text().strip()} for team in ("support", "research"))
 

@@ -100,7 +100,7 @@ def test_outage_in_pass_through_serves_only_known_callers(today):
     assert router.complete(BODY, GOOD).status == 200 and total(router, "key_checks_total") == 0
     other.respond = lambda _: CUT
     assert [router.complete(BODY, headers).status for headers in (GOOD, {})] == [200, 502] and len(engine.completions()) == 1
-    assert router.complete({**BODY, "model": "alias"}, GOOD).status == 502 and client.get(f"{router.url}/v1/models").status == 200
+    assert router.complete({**BODY, "model": "alias"}, GOOD).status == 502 and client.get(f"{router.url}/v1/models").status == 502
 
 
 @pytest.mark.parametrize("status", [401, 400, 429, 500])
@@ -143,9 +143,8 @@ def test_policy_of_a_pool_does_not_end_explicit_key_checks(today):
 
 def test_trial_does_not_start_without_the_engines_key(today):
     other, key = OtherRouter(), key_file(today, ENGINE_KEY)
-    router = today.router(
-        [LockedEngine()], policy=PASS, pass_through_url=other.url, pass_through_checks_keys=False, engine_api_key_file=key
-    )
+    unchecked = {"pass_through_checks_keys": False, "engines_check_keys": True}
+    router = today.router([LockedEngine()], policy=PASS, pass_through_url=other.url, engine_api_key_file=key, **unchecked)
     assert router.complete(BODY, GOOD).status == 200
     error = error_of(today, router, "--against", other.url, *SLOS)
     assert "adds the engines' API key" in error and "pass_through_checks_keys = true" in error

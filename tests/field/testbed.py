@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 import pathlib
+import re
 import subprocess
 import threading
 import time
@@ -20,6 +22,11 @@ from testkit import HANG_SECONDS, Port, Result, wait_until
 CHECK_MS = 100
 # The options that keep a command away from the default addresses, where somebody else's processes may listen.
 ADDRESSES = {"doctor": {"--index", "--router"}, "status": {"--index"}}
+OPERATOR_TOKEN = "0f1e2d3c4b5a69788796a5b4c3d2e1f0"
+TOKEN_FILE = "testbed-operator-token"
+TOKEN_VARIABLE = "CAIRN_OPERATOR_TOKEN_FILE"
+# With one of these settings, a router may take nobody on loopback for an operator.
+CREDENTIALS = re.compile(r'"(tenant|tenants_file|engine_api_key_file|api_key_file|pass_through_url)"')
 
 
 class Engine(Protocol):
@@ -161,10 +168,30 @@ class Testbed:
         config = {"listen": "127.0.0.1:0", "check_interval_ms": CHECK_MS, "learn_speeds": False, **settings}
         if self.program != self.today:
             del config["learn_speeds"]  # Releases up to 0.6.0 reject this key, and always learn.
+        text = json.dumps(config)
+        if CREDENTIALS.search(text) and "operator_token_file" not in text:
+            config["operator_token_file"] = self.operator_token_file
         router = Router(self._role(self.program, "router", config))
+        if str(config.get("operator_token_file")).endswith(TOKEN_FILE):
+            self.act_as_operator(router.url)
         if engines:
             router.wait_for(engines)
         return router
+
+    @cached_property
+    def operator_token_file(self) -> str:
+        """The token for routers that need one. Commands find it until the scenario ends."""
+        file = self.folder / TOKEN_FILE
+        file.write_text(OPERATOR_TOKEN)
+        os.environ[TOKEN_VARIABLE] = str(file)
+        self._processes.callback(os.environ.pop, TOKEN_VARIABLE, None)
+        return str(file)
+
+    def act_as_operator(self, url: str, token: str = OPERATOR_TOKEN) -> None:
+        """Lets `client` send a token to a router's operator paths."""
+        address = url.partition("://")[2]
+        client.OPERATOR_TOKENS[address] = token
+        self._processes.callback(client.OPERATOR_TOKENS.pop, address, None)
 
     def index(self, **settings: object) -> str:
         """Starts an index of one node. Returns its address."""

@@ -65,6 +65,7 @@ def trial(stack, folder, engines, policy, rate, spare, seconds):
     routers = cluster["routers"]
     clients = run(stack, "bench", "chat", *[f"--url={url}" for url in routers], "--rate", rate, f"--duration={seconds * 1.1 + 5}s", *SLOS)
     options = ["--against", old, "--spare", spare, f"--duration={seconds}s", "--html", folder / "trial.html"]
+    options += ["--operator-token-file", cluster["operator_token_file"]]
     report = run(stack, "trial", "--router", routers[0], *options, *SLOS)()
     print(report["sentence"], report["conclusion"], report["warnings"], report["excluded"])
     assert report["ending"]["state"] == "complete" and report["pairs_counted"] >= 8

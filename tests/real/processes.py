@@ -23,6 +23,7 @@ MODEL = "tiny"
 START_SECONDS = 600  # imports take 25 CPU seconds, and several processes start at once on few cores
 STOP_SECONDS = 30
 BLOCK = 32  # the smallest block size of vLLM's CPU attention
+OPERATOR_TOKEN = "0f" * 16
 
 
 def computes_bfloat16():
@@ -54,10 +55,20 @@ def free_ports(count):
     return [reserve_ports(1, HELD_PORTS) for _ in range(count)]
 
 
+def operators(directory):
+    """The setting with which a router that has credentials admits `call` as an operator."""
+    file = pathlib.Path(directory) / "operator-token"
+    file.write_text(OPERATOR_TOKEN)
+    return f'operator_token_file = "{file}"\n'
+
+
 def call(url, body=None, headers=None, timeout=120, method=None):
     """Sends an HTTP request. Returns status, headers and body bytes. Raises an exception if the connection fails."""
     data = body if isinstance(body, bytes) or body is None else json.dumps(body).encode()
-    request = urllib.request.Request(url, data=data, method=method, headers={"content-type": "application/json", **(headers or {})})
+    sent = {"content-type": "application/json", **(headers or {})}
+    if "/cairn/" in url or "x-cairn-debug" in sent:
+        sent["x-cairn-operator"] = OPERATOR_TOKEN
+    request = urllib.request.Request(url, data=data, method=method, headers=sent)
     try:
         with urllib.request.urlopen(request, timeout=timeout) as response:
             return response.status, response.headers, response.read()

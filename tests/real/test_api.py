@@ -9,7 +9,7 @@ import json
 import threading
 
 from events import Events
-from processes import MODEL, Cluster, Engine, call, call_json, wait_until
+from processes import MODEL, Cluster, Engine, call, call_json, wait_until, operators
 
 KEY = "key-of-the-engine"
 ROUNDS = 4
@@ -32,7 +32,8 @@ def test_paths_and_pause(start, tmp_path):
     key_file.write_text(KEY)
     engine = start(Engine("engine", tmp_path, arguments=["--api-key", KEY])).wait()
     followed = f'\n[[engine]]\nurl = "{engine.url}"\napi_key_file = "{key_file}"\n'
-    cluster = start(Cluster([engine], index=1, routers=1, agent_engines=[followed], router_extra=f'engine_api_key_file = "{key_file}"'))
+    keys = f'{operators(tmp_path)}engine_api_key_file = "{key_file}"'
+    cluster = start(Cluster([engine], index=1, routers=1, agent_engines=[followed], router_extra=keys))
     router, events = cluster.wait().router_urls[0], start(Events(cluster))
     headers = {"authorization": f"Bearer {KEY}", "x-cairn-debug": "1"}
     hits = "vllm:prefix_cache_hits_total"
@@ -52,7 +53,9 @@ def test_paths_and_pause(start, tmp_path):
     assert tokenized == call_json(engine.url + "/tokenize", {"model": MODEL, "prompt": "one two"}, headers=headers), tokenized
     status, _, response = call(router + "/v1/embeddings", {"model": MODEL, "input": "one two"}, headers)
     assert status in (400, 404), (status, response)
-    assert call(router + "/v1/models/" + MODEL)[0] == 200
+    assert [call(router + "/v1/models/" + MODEL, headers=sent)[0] for sent in (headers, {})] == [200, 401]
+    # vLLM serves this path without its key.
+    assert [call(url + "/tokenize", {"model": MODEL, "prompt": "one"})[0] for url in (engine.url, router)] == [200, 401]
 
     call(engine.url + "/pause", b"")
     state = lambda: call_json(router + "/cairn/status")["workers"][0]  # noqa: E731

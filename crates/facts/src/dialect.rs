@@ -78,8 +78,6 @@ pub struct Routes {
     pub abort: Option<AbortRoute>,
     /// `None` if no route loads adapters.
     pub adapters: Option<AdapterRoutes>,
-    /// The beginnings of the paths that show each client the requests of all others. Tenants may not use them.
-    pub shared: &'static [&'static str],
 }
 
 /// How an engine returns the token ids of a chat.

@@ -4,6 +4,7 @@ mod agents;
 mod hints;
 mod load;
 mod monitoring;
+mod operator_token;
 mod peer_fetch;
 mod plan;
 mod report;

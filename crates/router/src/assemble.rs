@@ -40,10 +40,10 @@ pub(crate) fn assemble(
     tenants: Tenants,
     credentials: &Credentials,
 ) -> Front {
-    let cluster = Arc::new(Cluster::new(&config, engine_keys));
+    let cluster = Arc::new(Cluster::new(&config, engine_keys.clone()));
     let config = Arc::new(config);
     cluster.memory.open(&config.data_dir);
-    let proxy = proxy(&config, &cluster, Arc::new(routing), tenants, credentials);
+    let proxy = proxy(&config, &cluster, Arc::new(routing), engine_keys, tenants, credentials);
     let admission = Arc::new(Admission::new(proxy.metrics.in_flight.clone()));
     let limits = BodyLimits {
         bytes_max: config.max_body_bytes,
@@ -54,7 +54,7 @@ pub(crate) fn assemble(
         name,
         url: Default::default(),
         config: config.clone(),
-        auth: OperatorAuth::new(credentials.clone()),
+        auth: OperatorAuth::new(&config, credentials.clone(), proxy.preparer.tenants.clone()),
         cluster: cluster.clone(),
         routing: proxy.chooser.routing.clone(),
         load_sync: proxy.tracker.load_sync.clone(),
@@ -84,6 +84,7 @@ fn proxy(
     config: &Arc<Config>,
     cluster: &Arc<Cluster>,
     routing: Arc<RoutingCore>,
+    engine_keys: EngineKeys,
     tenants: Tenants,
     credentials: &Credentials,
 ) -> Proxy {
@@ -118,7 +119,9 @@ fn proxy(
         cluster: cluster.clone(),
         routing: chooser.routing.clone(),
         on_demand: Arc::new(OnDemand::new(cluster.clone(), upstream.clone())),
-        tenants,
+        tenants: Arc::new(tenants),
+        engine_keys,
+        checks_engine_keys: config.checks_engine_keys(),
         tokenizers: Arc::new(Tokenizers::new(budget, from_engine)),
         metrics: metrics.clone(),
     });

@@ -1,5 +1,6 @@
 //! The router's configuration: fields, defaults and validation.
 
+mod access;
 pub(crate) mod for_training;
 mod picker;
 mod pool;
@@ -57,8 +58,14 @@ pub struct Config {
     /// Engines that get requests even if they aren't registered in the index.
     pub engine: Vec<EngineConfig>,
     /// File with the API key of engines without one under `engine`; empty for none. The router uses it for its own requests, for
-    /// tenants, and for clients that another router has approved. Other clients send the engines' key themselves.
+    /// tenants, and for clients that another router has approved. Other clients must send the engines' key themselves.
     pub engine_api_key_file: String,
+    /// Whether the router passes on the requests of clients that lack the engines' key. Set it if its engines are other routers,
+    /// which check keys of their own. vLLM serves some paths without its key.
+    pub engines_check_keys: bool,
+    /// Whether the router may serve clients without any credential. Required beyond loopback, and after the last tenant is deleted.
+    /// Tenants, the engines' key and other credentials still apply.
+    pub open: bool,
     /// File with SGLang's `--admin-api-key`, which it requires for loading and unloading adapters; empty for none.
     pub engine_admin_key_file: String,
     /// Settings of single pools. Chat template settings must equal the engines' flags.
@@ -73,6 +80,9 @@ pub struct Config {
     pub tenant: Vec<TenantConfig>,
     /// File with further `[[tenant]]` sections; empty for none. The router follows its changes without a restart.
     pub tenants_file: String,
+    /// Paths below `/v1/` that tenants may use although routers don't know them, such as `/v1/videos`, each with its subpaths.
+    /// All tenants share whatever an engine keeps there.
+    pub tenant_paths: Vec<String>,
     /// Tokenizer of pools without one under `pool`. Empty: that in the engines' model directory, if it exists on this host, or that
     /// of their model on Hugging Face.
     pub tokenizer: String,
@@ -86,7 +96,7 @@ pub struct Config {
     /// none.
     pub pass_through_url: String,
     /// Whether that router decides which clients Cairn serves. `true`: also under other policies, and that router gets the keys of
-    /// tenants. `false`: Cairn serves everybody, or its tenants. Unset: true with `pass-through` and without tenants.
+    /// tenants. `false`: only Cairn's own rules apply. Unset: true with `pass-through` and without tenants.
     #[schemars(example = true)]
     pub pass_through_checks_keys: Option<bool>,
     /// The `host` header for that router. Empty: the URL's, or the client's if only that finds a route.
@@ -99,9 +109,10 @@ pub struct Config {
     pub shadow_policy: String,
     /// Whether the header `x-cairn-policy` may select the policy of a request.
     pub allow_policy_header: bool,
-    /// Directory for state that survives a restart (the last known engines, models and adapters); empty for none.
+    /// Directory for state that survives a restart (the last known engines, models and adapters, and whether there were tenants); empty for none.
     pub data_dir: String,
-    /// File with the operators' token for `/cairn/...` and `/metrics`. Empty: they need the cluster token, or a client on this host.
+    /// File with the operators' token for `/cairn/...` and `/metrics`. Empty: they need the cluster token. If clients need no
+    /// credential, those on this host need no token either.
     pub operator_token_file: String,
     /// Whether operators get routing details in response headers if they send `x-cairn-debug: 1`.
     pub decision_headers: bool,
@@ -312,12 +323,15 @@ impl Default for Config {
             index: Vec::new(),
             engine: Vec::new(),
             engine_api_key_file: String::new(),
+            engines_check_keys: false,
+            open: false,
             engine_admin_key_file: String::new(),
             pool: Vec::new(),
             aliases_file: String::new(),
             source_file: String::new(),
             tenant: Vec::new(),
             tenants_file: String::new(),
+            tenant_paths: Vec::new(),
             queue: QueueConfig::default(),
             picker: PickerConfig::default(),
             training: TrainingConfig::default(),

@@ -97,21 +97,33 @@ pub(crate) fn bearer_token(headers: &HeaderMap) -> Option<&[u8]> {
     scheme.eq_ignore_ascii_case(SCHEME).then_some(token)
 }
 
-/// The client's request id if it can be forwarded, else a generated one, which is added to the headers.
-pub(crate) fn request_id(headers: &mut HeaderMap) -> HeaderValue {
-    if let Some(id) = headers.get(REQUEST_ID).and_then(|value| value.to_str().ok())
-        && (1..=128).contains(&id.len())
-        // A copy: decisions are kept with the id, and the header's own value would keep the bytes of all headers.
-        && let Ok(id) = HeaderValue::from_str(id)
-    {
+/// The two keys that a client may mean; empty for none. Some clients of Anthropic's API send both, and only one is meant.
+pub(crate) fn sent_keys(headers: &HeaderMap) -> [&[u8]; 2] {
+    let further = FURTHER_KEYS.iter().find_map(|name| headers.get(name));
+    let further = further.map(|key| key.as_bytes().strip_prefix(b"Bearer ").unwrap_or(key.as_bytes()));
+    let named = headers.get(API_KEY).map(HeaderValue::as_bytes);
+    [bearer_token(headers), named.or(further)].map(Option::unwrap_or_default)
+}
+
+/// Returns the id by which clients and operators know a request: the client's if it is usable, else the router's.
+///
+/// The headers get the router's id, because engines act on theirs: vLLM's `MoRIIOConnector` connects to the addresses in
+/// it, and a disconnect aborts all transcriptions with the same id. `keeps_clients` leaves a trainer's id in the headers.
+pub(crate) fn request_id(headers: &mut HeaderMap, keeps_clients: bool) -> HeaderValue {
+    let sent = headers.get(REQUEST_ID).and_then(|value| value.to_str().ok());
+    let sent = sent.filter(|id| (1..=128).contains(&id.len()));
+    // A copy: decisions are kept with the id, and the header's own value would keep the bytes of all headers.
+    let of_client = sent.and_then(|id| HeaderValue::from_str(id).ok());
+    if keeps_clients && let Some(id) = of_client {
         return id;
     }
+
     // From the thread's random generator: `Uuid::new_v4` would make a system call for each request.
     let mut text = [0; 32];
     let uuid = uuid::Builder::from_random_bytes(rand::random()).into_uuid();
     let id = HeaderValue::from_str(uuid.simple().encode_lower(&mut text)).expect("hex digits are a valid header value");
     headers.insert(REQUEST_ID, id.clone());
-    id
+    of_client.unwrap_or(id)
 }
 
 /// The client's headers that are forwarded to an engine. The map has capacity for the headers that are added later; a

@@ -59,7 +59,7 @@ mod tokenize;
 pub mod trial;
 mod upstream;
 
-pub use access::tenants::listed_tenants;
+pub use access::tenants::{listed_tenants, stays_closed};
 pub use config::{
     Config, ConfigError, EngineConfig, IgnoredSalt, PASS_THROUGH, PickerConfig, PickerTls, PoolConfig, QueueConfig,
     SAVED_FILE, TenantConfig, TrainingConfig, finding_of,

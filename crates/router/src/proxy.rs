@@ -200,8 +200,8 @@ impl Proxy {
             return Ok(None);
         };
         // The request may have changed the engine's state.
-        let administers = route(&request.head.method, request.head.uri.path()) == Route::Administration;
-        if !unserved.can_repeat || (administers && failure == Some(Failure::Errored)) {
+        let is_unlisted = route(&request.head.method, request.head.uri.path()) == Route::Unlisted;
+        if !unserved.can_repeat || (is_unlisted && failure == Some(Failure::Errored)) {
             return Ok(None);
         }
         if failure == Some(Failure::Paused) {

@@ -115,6 +115,10 @@ async fn open(config: Config) -> Result<Running, StartError> {
     check_sources(&config)?;
     let last_registry = registry::load(&config.data_dir).map_err(|problem| StartError::file("data_dir", problem))?;
     let front = Arc::new(build(config, &credentials)?);
+    let tenants = &front.proxy.preparer.tenants;
+    tenants
+        .keep_history()
+        .map_err(|problem| StartError::file("data_dir", problem))?;
     credentials.watch(credential_metrics(&front.proxy.metrics.registry));
     let ops = open_metrics_port(&front.operator, &credentials).await?;
     let io_threads = IoThreads::start(front.config.io_thread_count()).map_err(StartError::IoThreads)?;
@@ -239,7 +243,7 @@ fn check_listen(config: &Config) -> Result<(), StartError> {
     if !config.training.enabled {
         config.security.check_bind(parse_address("listen", &config.listen)?)?;
     }
-    Ok(())
+    Ok(config.validate_exposure()?)
 }
 
 /// The router works with the other index nodes, or with the engines that it knows.

@@ -214,7 +214,8 @@ impl Cluster {
                 picker_port.map(|port| format!("[picker]\nlisten = \"127.0.0.1:{port}\"\nshutdown_delay_ms = 0\n"));
             let picker = picker.unwrap_or_default();
             let router = format!(
-                "listen = \"127.0.0.1:0\"\nname = \"router-{number}\"\nindex = [\"http://127.0.0.1:{port}\"]\npolicy = \"{policy}\"\n\n\
+                "listen = \"127.0.0.1:0\"\nmetrics_listen = \"127.0.0.1:0\"\nname = \"router-{number}\"\n\
+                 index = [\"http://127.0.0.1:{port}\"]\npolicy = \"{policy}\"\n\n\
                  [queue]\nenabled = {has_queue}\n{targets}\n[telemetry]\nlog = \"warn\"\n{picker}{tenants}",
             );
             let spec = RoleSpec::write(self.dir.path(), &format!("router-{number}"), "router", &router)?;
@@ -223,8 +224,10 @@ impl Cluster {
                 None => RoleProcess::start(spec).await?,
             };
             let url = process.ready["http"].as_str().unwrap_or_default().to_owned();
+            // With tenants, only the metrics port shows the status without a token.
+            let metrics = process.ready["ops"].as_str().unwrap_or_default().to_owned();
             self.processes.push(process);
-            self.wait_until_serving(&url, engines).await?;
+            self.wait_until_serving(&url, &metrics, engines).await?;
             if let Some((style, port)) = setting.envoy.zip(picker_port) {
                 self.envoys
                     .push(Envoy::start(self.dir.path(), style, port, engines, SERVING_TIMEOUT).await?);
@@ -258,9 +261,9 @@ impl Cluster {
         Ok(url)
     }
 
-    async fn wait_until_serving(&self, router: &str, engines: &[String]) -> anyhow::Result<()> {
+    async fn wait_until_serving(&self, router: &str, metrics: &str, engines: &[String]) -> anyhow::Result<()> {
         let deadline = Instant::now() + SERVING_TIMEOUT;
-        let url = format!("{router}/cairn/status");
+        let url = format!("http://{metrics}/status");
         loop {
             let waiting_for = match get_json(&url).await {
                 Ok(status) => match engines.iter().find(|engine| !serves(&status, engine, self.ranks)) {

@@ -28,7 +28,8 @@ fn cluster_beyond_loopback_runs_with_token_and_tls() {
     let agent =
         format!("data_dir = {data:?}\nindex = [\"https://127.0.0.1:{index_port}\"]\n[[engine]]\nurl = \"{engine}\"\n");
     let _agent = RoleProcess::start(at, "agent", "agent", &(agent + &secrets.section));
-    let router = format!("listen = \"0.0.0.0:{router_port}\"\nindex = [\"https://127.0.0.1:{index_port}\"]\n");
+    let router =
+        format!("open = true\nlisten = \"0.0.0.0:{router_port}\"\nindex = [\"https://127.0.0.1:{index_port}\"]\n");
     let _router = RoleProcess::start(at, "router", "router", &(router + &secrets.section));
 
     let index = format!("127.0.0.1:{index_port}");

@@ -50,7 +50,6 @@ pub(super) const DIALECT: Dialect = Dialect {
             unload: "/unload_lora_adapter",
             needs_admin_key: true,
         }),
-        shared: &[],
     },
     accepts: Members {
         // With `--enable-priority-scheduling` alone (`Scheduler._set_or_validate_priority`).

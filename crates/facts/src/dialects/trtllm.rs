@@ -34,7 +34,6 @@ pub(super) const DIALECT: Dialect = Dialect {
         abort: None,
         adapters: None,
         // Any client can list the message batches, and read their results.
-        shared: &["/v1/messages/batches"],
     },
     accepts: Members {
         // With `waiting_queue_policy: priority`, which no route reports.

@@ -52,7 +52,6 @@ pub(super) const DIALECT: Dialect = Dialect {
             unload: "/v1/unload_lora_adapter",
             needs_admin_key: false,
         }),
-        shared: &[],
     },
     accepts: Members {
         // With `--scheduling-policy priority` (`Request.__lt__`). Only the development mode reports that flag.

@@ -11,6 +11,7 @@ use ::http::Method;
 use anyhow::Context;
 use bytes::Bytes;
 use cairn_cli::http::{self, base_url, request_dated_json};
+use cairn_net::kubernetes::protects_token;
 use cairn_net::security::{Caller, Security, SecurityError, read_token_to_send};
 use clap::Args;
 use serde_json::Value;
@@ -117,7 +118,7 @@ pub fn reachable(listen: &str) -> String {
 /// The kind of server that gets a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Server {
-    /// A router, which accepts the operators' token only.
+    /// A router, which accepts the operators' token, or the cluster token if it has no other.
     Router,
     /// The metrics port of an agent, which also accepts the metrics token and the cluster token.
     Agent,
@@ -195,14 +196,15 @@ impl AccessArgs {
         body: Bytes,
     ) -> anyhow::Result<(Value, Option<String>)> {
         let security = self.security()?;
-        // A port without TLS is on loopback and needs no token.
+        // An agent's port without TLS is on loopback and needs no token.
         let is_admitted = server == Server::Agent && url.starts_with("https:");
-        let for_agent = security.cluster_token_file.as_ref().filter(|_| is_admitted);
+        let takes_cluster_token = is_admitted || (server == Server::Router && protects_token(url));
+        let of_cluster = security.cluster_token_file.as_ref().filter(|_| takes_cluster_token);
         let of_operators = security
             .operator_token_file
             .as_ref()
             .map(|file| (Caller::Operator, file));
-        let token_file = of_operators.or(for_agent.map(|file| (Caller::IndexNode, file)));
+        let token_file = of_operators.or(of_cluster.map(|file| (Caller::IndexNode, file)));
         // The token with the fewest rights comes first.
         let configured = self.role_config()?.security.metrics_token_file;
         if let Some(file) = self.metrics_token_file.clone().or(configured).filter(|_| is_admitted) {
@@ -253,7 +255,7 @@ impl AccessArgs {
                 }
                 Some((_, file)) => error.context(format!("{url} rejects the token in {}", file.display())),
                 None => error.context(format!(
-                    "{url} requires the operators' token; use --operator-token-file FILE"
+                    "{url} requires the operators' token; use --operator-token-file FILE, as `cairn up` prints it"
                 )),
             }
         })

@@ -20,7 +20,8 @@ impl Hints {
     /// `hit` is the story of a hit from the tier, if there was one.
     pub fn new(plan: &Plan, model: &str, hit: Option<&str>) -> anyhow::Result<Self> {
         let key_file = plan.tenant_key_file(model);
-        let header = key_file.map(|file| write_header(plan, file)).transpose()?;
+        let key = client_key(plan, key_file)?;
+        let header = key.map(|key| write_header(plan, &key)).transpose()?;
         let cairn = program();
         let routers = plan.router_urls();
         let router = &routers[0];
@@ -51,6 +52,13 @@ impl Hints {
                 "The routers serve only tenants, and no tenant with a readable key may use {model}. Add one before you send requests."
             ));
         }
+        if let Some(file) = &plan.made_token {
+            lines.push("Commands and the console need the operators' token, which is new at each start:".to_owned());
+            lines.push(format!(
+                "  export{}",
+                option("CAIRN_OPERATOR_TOKEN_FILE=", Some(file.path()))
+            ));
+        }
         if let Some(load) = &plan.load {
             lines.push("Compare Cairn with round-robin on this load:".to_owned());
             lines.push(format!("  {cairn} {}{token}", load.trial(&routers)));
@@ -77,9 +85,20 @@ impl Hints {
     }
 }
 
-/// Writes the header with a tenant's key for curl, so that the key is neither on the screen nor in the shell's history.
-fn write_header(plan: &Plan, key_file: &Path) -> anyhow::Result<NamedTempFile> {
-    let key = read_secret_to_send(key_file).with_context(|| format!("cannot read {}", key_file.display()))?;
+/// The key that a client must send: that in a tenant's file, or else that of the first engine that has one.
+fn client_key(plan: &Plan, of_tenant: Option<&Path>) -> anyhow::Result<Option<String>> {
+    if let Some(file) = of_tenant {
+        let key = read_secret_to_send(file).with_context(|| format!("cannot read {}", file.display()))?;
+        return Ok(Some(key));
+    }
+    if plan.has_tenants {
+        return Ok(None);
+    }
+    Ok(plan.engine_keys.iter().flatten().next().cloned())
+}
+
+/// Writes the header with a key for curl, so that the key is neither on the screen nor in the shell's history.
+fn write_header(plan: &Plan, key: &str) -> anyhow::Result<NamedTempFile> {
     secret_copy::write(&plan.data, "tenant-header", &format!("authorization: Bearer {key}\n"))
 }
 

@@ -16,6 +16,7 @@ use cairn_router::{TenantConfig, listed_tenants};
 
 use super::load::{self, Load};
 use super::monitoring::{MetricsPorts, Monitoring};
+use super::operator_token;
 use super::router_settings::{CLUSTER, RouterSettings};
 use super::tier::Tier;
 use super::{EngineSource, UpArgs, agents, peer_fetch};
@@ -54,6 +55,8 @@ pub struct Plan {
     /// The token for the routers' own pages, if they have one.
     operator_token: Option<String>,
     pub operator_token_file: Option<PathBuf>,
+    /// The file of that token, if `cairn up` has made it.
+    pub made_token: Option<tempfile::NamedTempFile>,
     /// Whether the routers serve only tenants.
     pub has_tenants: bool,
     tenants: Vec<TenantConfig>,
@@ -144,7 +147,16 @@ impl Plan {
             engine_keys.push(file.map(read).transpose()?);
             engine.extend(file.map(|file| ("api_key_file".to_owned(), file.display().to_string().into())));
         }
-        let security = settings.config.effective_security();
+        let routers_config = settings.with_options(
+            args.pass_through.as_deref(),
+            engine_key_file.as_deref(),
+            &data.join("router-1"),
+        );
+        let made_token = operator_token::make_if_needed(&routers_config, &data)?;
+        let mut security = settings.config.effective_security();
+        if let Some(file) = &made_token {
+            security.operator_token_file = Some(file.path().to_owned());
+        }
         let operator_token = read_token(Caller::Operator, security.operator_token_file.as_deref())?;
         // Routers without an operators' token let their own host scrape. The metrics token has fewer rights than that token.
         let scrape_token = match &operator_token {
@@ -163,6 +175,7 @@ impl Plan {
             monitoring: Monitoring::write(&data, &metrics_ports, scrape_token.as_deref())?,
             operator_token,
             operator_token_file: security.operator_token_file,
+            made_token,
             has_tenants: settings.config.has_tenants(),
             tenants: listed_tenants(&settings.config),
             routers: routers.clone(),
@@ -351,6 +364,9 @@ impl Plan {
         }
         if let Some(file) = &self.engine_key_file {
             let _ = writeln!(text, "engine_api_key_file = {}", quoted(file));
+        }
+        if let Some(file) = &self.made_token {
+            let _ = writeln!(text, "security.operator_token_file = {}", quoted(file.path()));
         }
         if args.access_log {
             text.push_str("access_log = true\n");

@@ -130,6 +130,22 @@ impl RouterSettings {
         files.find(|file| !file.is_empty()).map(Path::new)
     }
 
+    /// The file's settings, with the options that decide who may use the routers. The file overrides the options.
+    pub fn with_options(&self, pass_through: Option<&str>, engine_key_file: Option<&Path>, data_dir: &Path) -> Config {
+        let mut config = self.config.clone();
+        if let Some(url) = pass_through.filter(|_| !self.written.contains_key("pass_through_url")) {
+            config.pass_through_url = url.to_owned();
+        }
+        if let Some(file) = engine_key_file.filter(|_| !self.written.contains_key("engine_api_key_file")) {
+            config.engine_api_key_file = file.display().to_string();
+        }
+        if let Some(file) = self.written.get("source_file").and_then(Value::as_str) {
+            config.source_file = file.to_owned();
+        }
+        config.data_dir = data_dir.display().to_string();
+        config
+    }
+
     /// Sets the SLOs that the file doesn't set. Returns the TTFT and TPOT SLOs in ms.
     pub fn default_slos(&mut self, ttft_ms: u32, tpot_ms: u32) -> [u64; 2] {
         let queue = &mut self.config.queue;

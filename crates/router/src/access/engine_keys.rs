@@ -1,19 +1,22 @@
-//! API keys of engines, for requests that the router sends on its own behalf or for tenants.
+//! API keys of engines, for requests that the router sends on its own behalf or for tenants, and to check other clients.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use cairn_net::security::{CredentialFiles, Credentials, Reloaded, SecretToSend};
+use cairn_net::security::{CredentialFiles, Credentials, Reloaded, SecretToSend, equals_secret};
 use cairn_telemetry::ConfigWarning;
-use http::HeaderValue;
+use http::{HeaderMap, HeaderValue};
 use parking_lot::Mutex;
 
 use crate::access::key_file;
 use crate::config::Config;
+use crate::headers::sent_keys;
+
+const SCHEME: &[u8] = b"Bearer ";
 
 /// The keys of all engines.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct EngineKeys {
     by_url: HashMap<String, EngineKey>,
     /// The key for engines that have no separate key.
@@ -85,6 +88,16 @@ impl EngineKeys {
         }
     }
 
+    /// Whether a client has sent the key of any engine.
+    pub(crate) fn is_any_sent(&self, headers: &HeaderMap) -> bool {
+        self.default.is_sent(headers) || self.by_url.values().any(|key| key.is_sent(headers))
+    }
+
+    /// Whether some engine has a key of its own.
+    pub(crate) fn may_differ(&self) -> bool {
+        !self.by_url.is_empty()
+    }
+
     /// The key of the engine at `url`.
     pub(crate) fn of(&self, url: &str) -> EngineKey {
         self.by_url.get(url).unwrap_or(&self.default).clone()
@@ -95,6 +108,18 @@ impl EngineKey {
     /// The header for the next request; `None` without a key.
     pub(crate) fn header(&self) -> Option<HeaderValue> {
         Option::clone(&self.0.as_ref()?.current())
+    }
+
+    /// Whether the engine has a file for its key.
+    pub(crate) fn exists(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Whether a client has sent this key.
+    pub(crate) fn is_sent(&self, headers: &HeaderMap) -> bool {
+        let Some(header) = self.header() else { return false };
+        let key = &header.as_bytes()[SCHEME.len()..];
+        sent_keys(headers).iter().any(|sent| equals_secret(key, sent))
     }
 }
 
@@ -123,12 +148,12 @@ impl CredentialFiles for KeyFile {
             if self.has_had_key.load(Ordering::Relaxed) {
                 return Err(self.invalid("is empty; write the key into it"));
             }
-            let problem = "is empty at start, so no key is sent until it has one";
+            let problem = "is empty at start, so no key is sent or accepted until it has one";
             let remedy = "write the engine's key into it, or remove the setting";
             ConfigWarning::new(&self.field, problem, remedy).report();
             return Ok(None);
         };
-        let mut value = HeaderValue::from_bytes(&[&b"Bearer "[..], key].concat())
+        let mut value = HeaderValue::from_bytes(&[SCHEME, key].concat())
             .map_err(|_| self.invalid("has a key with control characters; remove them"))?;
         // Keeps the key out of logs.
         value.set_sensitive(true);

@@ -1,18 +1,22 @@
-//! Authorizes the operator endpoints. Clients need the operator token. If no such token is configured, loopback clients
-//! and clients with the cluster token are allowed.
+//! Authorizes the operator endpoints. Clients need the operator token, or the cluster token if there is no such token.
 //!
-//! A proxy on the router's host is a loopback client too, and anybody may be behind the proxy. Proxied requests are
-//! recognised by the headers that proxies add, and by a `host` that isn't a loopback address.
+//! A router that has no credential at all also takes loopback clients for operators. A proxy on its host is a loopback
+//! client too, and only some proxies can be recognised. So no other router trusts loopback.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use cairn_net::security::Credentials;
 use http::{HeaderMap, HeaderName, header};
 
+use super::tenants::Tenants;
+use crate::config::Config;
 use crate::headers::bearer_token;
 
 /// Header for the operator token if the request needs `authorization` for the engine's API key.
 const OPERATOR_HEADER: &str = "x-cairn-operator";
+/// A browser's word on where a request comes from. Pages can't set it.
+const FETCH_SITE: &str = "sec-fetch-site";
 /// Headers that proxies add.
 const PROXY_HEADERS: [HeaderName; 5] = [
     header::FORWARDED,
@@ -25,12 +29,19 @@ const PROXY_HEADERS: [HeaderName; 5] = [
 /// The check.
 pub(crate) struct OperatorAuth {
     credentials: Credentials,
+    /// Whether the router has started without any credential for clients.
+    has_started_open: bool,
+    tenants: Arc<Tenants>,
 }
 
 impl OperatorAuth {
     /// Checks requests against the current operator token.
-    pub(crate) fn new(credentials: Credentials) -> Self {
-        Self { credentials }
+    pub(crate) fn new(config: &Config, credentials: Credentials, tenants: Arc<Tenants>) -> Self {
+        Self {
+            credentials,
+            has_started_open: !config.has_credentials(),
+            tenants,
+        }
     }
 
     /// The router's credentials.
@@ -55,15 +66,34 @@ impl OperatorAuth {
         if self.credentials.has_operator_token() {
             return sent.any(|sent| self.credentials.is_operator_token(sent));
         }
+        let trusts_loopback = self.has_started_open && !self.tenants.are_required();
         let is_local = peer.ip().to_canonical().is_loopback() && !is_proxied(headers) && names_loopback(headers);
         // The cluster token admits everything at the index nodes, so accepting the token gives no new right here.
-        is_local || sent.any(|sent| self.credentials.is_cluster_token(sent))
+        (trusts_loopback && is_local) || sent.any(|sent| self.credentials.is_cluster_token(sent))
     }
 }
 
 /// Whether a request has passed a proxy, so that the connection's address isn't the client's.
 pub(crate) fn is_proxied(headers: &HeaderMap) -> bool {
     PROXY_HEADERS.iter().any(|name| headers.contains_key(name))
+}
+
+/// Whether a web page of another origin has sent a request.
+pub(crate) fn is_from_foreign_page(headers: &HeaderMap) -> bool {
+    let Some(origin) = headers.get(header::ORIGIN) else {
+        return false;
+    };
+    // This also holds behind a proxy that changes `host`.
+    if let Some(site) = headers.get(FETCH_SITE) {
+        return site != "same-origin";
+    }
+
+    let origin = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
+    let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
+    let is_own = origin
+        .zip(host)
+        .is_some_and(|((_, of_page), host)| of_page.eq_ignore_ascii_case(host));
+    !is_own
 }
 
 /// Whether a request was sent to a loopback address. Also `false` for a web page whose name was made to resolve to
@@ -101,7 +131,8 @@ mod tests {
             };
             let mut headers = HeaderMap::new();
             headers.insert(OPERATOR_HEADER, sent.parse().unwrap());
-            OperatorAuth::new(security.load().unwrap()).allows(&headers, "10.0.0.1:9".parse().unwrap())
+            let auth = OperatorAuth::new(&Config::default(), security.load().unwrap(), Arc::default());
+            auth.allows(&headers, "10.0.0.1:9".parse().unwrap())
         };
         assert!(allows(false, cluster) && !allows(false, operator) && !allows(false, ""));
         assert!(allows(true, operator) && !allows(true, cluster));
@@ -109,7 +140,7 @@ mod tests {
 
     #[test]
     fn without_a_token_only_direct_loopback_clients_are_operators() {
-        let auth = OperatorAuth::new(Credentials::default());
+        let auth = OperatorAuth::new(&Config::default(), Credentials::default(), Arc::default());
         let allows = |peer: &str, name: &'static str, value: &str| {
             let mut headers = HeaderMap::new();
             headers.insert(header::HOST, "127.0.0.1:8080".parse().unwrap());

@@ -1,6 +1,7 @@
 //! Tenants: identifies a request's tenant by its API key, and derives the salt that separates the tenants' caches.
 
 mod files;
+mod history;
 mod list;
 mod roster;
 mod saved;
@@ -12,8 +13,9 @@ use cairn_net::security::{Credentials, Reloaded, Secret, equals_secret};
 
 use crate::config::{Config, TenantConfig};
 use crate::error::ApiError;
-use crate::headers::{API_KEY, FURTHER_KEYS, bearer_token};
+use crate::headers::sent_keys;
 use files::TenantFiles;
+use history::History;
 use roster::{KeyHash, hash, hmac};
 
 /// The tenants that a configuration and its `tenants_file` list at the moment. A file that a router would reject lists none.
@@ -24,11 +26,18 @@ pub fn listed_tenants(config: &Config) -> Vec<TenantConfig> {
     config.tenant.iter().cloned().chain(in_file).collect()
 }
 
+/// Whether a router with these settings serves only tenants because it has had some.
+#[must_use]
+pub fn stays_closed(config: &Config) -> bool {
+    History::new(config).keeps_closed()
+}
+
 /// All tenants. If there are none, all clients share their caches.
 #[derive(Default)]
 pub(crate) struct Tenants {
     files: Option<Reloaded<TenantFiles>>,
     is_held: Arc<AtomicBool>,
+    history: Option<Arc<History>>,
 }
 
 impl Tenants {
@@ -39,10 +48,18 @@ impl Tenants {
     /// The first file that can't be used, and what to do. A revoked tenant is no error.
     pub(crate) fn load(config: &Config, credentials: &Credentials) -> Result<Self, String> {
         // A trainer's router can't have tenants.
-        if config.training.enabled || (!config.has_tenants() && config.source_file.is_empty()) {
+        if config.training.enabled {
             return Ok(Self::default());
         }
-        let files = TenantFiles::new(config)?;
+        let history = Arc::new(History::new(config));
+        if !config.has_tenants() && config.source_file.is_empty() && !history.keeps_closed() {
+            return Ok(Self {
+                history: Some(history),
+                ..Self::default()
+            });
+        }
+
+        let files = TenantFiles::new(config, Arc::clone(&history))?;
         let is_held = Arc::clone(&files.is_held);
         let Ok(files) = Reloaded::load(files);
         if let Some(problem) = files.current().problems.first() {
@@ -52,7 +69,19 @@ impl Tenants {
         Ok(Self {
             files: Some(files),
             is_held,
+            history: Some(history),
         })
+    }
+
+    /// From now on, remembers across restarts that the router has had tenants.
+    ///
+    /// # Errors
+    /// The router has tenants, and no place to record that.
+    pub(crate) fn keep_history(&self) -> Result<(), String> {
+        let Some(history) = &self.history else { return Ok(()) };
+        let has_tenants = self.are_required();
+        history.begin(has_tenants);
+        if has_tenants { history.record() } else { Ok(()) }
     }
 
     /// Returns a check whether the saved configuration is kept from taking effect.
@@ -86,11 +115,8 @@ impl Tenants {
         tenants.map(|tenant| Arc::clone(&tenant.config)).collect()
     }
 
-    /// The only models that a client may see; `None` for all. The client needs a key once any tenant is limited.
+    /// The only models that a client may see; `None` for all. Fails as a request of that client would.
     pub(crate) fn visible_models(&self, headers: &http::HeaderMap) -> Result<Option<Vec<String>>, ApiError> {
-        if !self.files.as_ref().is_some_and(|files| files.current().hides_models) {
-            return Ok(None);
-        }
         Ok(self.salt(headers, None)?.1.and_then(|tenant| tenant.models.clone()))
     }
 
@@ -105,18 +131,7 @@ impl Tenants {
         let Some(roster) = roster.filter(|roster| roster.is_required) else {
             return Ok((client_salt.unwrap_or_default().to_string(), None));
         };
-        // Some clients of Anthropic's API send both headers, and only one is meant.
-        let further = FURTHER_KEYS
-            .iter()
-            .find_map(|name| headers.get(name))
-            .map(http::HeaderValue::as_bytes);
-        let further = further.map(|key| key.strip_prefix(b"Bearer ").unwrap_or(key));
-        let sent = [
-            bearer_token(headers),
-            headers.get(API_KEY).map(|key| key.as_bytes()).or(further),
-        ];
-        let sent = sent.map(Option::unwrap_or_default);
-        let sent = sent.map(|key| Secret::readings_of(key).map(hash));
+        let sent = sent_keys(headers).map(|key| Secret::readings_of(key).map(hash));
         let sent = sent.as_flattened();
         let mut found = None;
         // Compares all, so that the duration doesn't reveal which tenant has a similar key.
@@ -157,6 +172,7 @@ mod tests {
 
     use super::roster::KEYS_MAX;
     use super::*;
+    use crate::headers::API_KEY;
 
     /// A tenant with one API key.
     fn tenant(dir: &Path, name: &str) -> TenantConfig {

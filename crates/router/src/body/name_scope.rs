@@ -25,7 +25,7 @@ impl NameScope {
     }
 
     /// The text that stands for the tenant.
-    pub(crate) fn mark(&self) -> String {
+    fn mark(&self) -> String {
         self.half(&[b"mark"])
     }
 

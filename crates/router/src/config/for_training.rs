@@ -1,7 +1,5 @@
 //! The defaults that a training job changes, and the settings that conflict with training.
 
-use std::net::SocketAddr;
-
 use super::training::network;
 use super::{Config, ConfigError};
 
@@ -37,10 +35,7 @@ impl Config {
 
     pub(super) fn validate_training(&self) -> Result<(), ConfigError> {
         let training = &self.training;
-        let is_local = self
-            .listen
-            .parse()
-            .is_ok_and(|at: SocketAddr| at.ip().to_canonical().is_loopback());
+        let is_local = self.is_local();
         for (field, networks) in [
             ("training.caller_networks (--caller-network)", &training.caller_networks),
             ("training.engine_networks (--engine-network)", &training.engine_networks),

@@ -46,7 +46,7 @@ impl Config {
         let has_url =
             !self.pass_through_url.is_empty() || self.pool.iter().any(|pool| !pool.pass_through_url.is_empty());
         if self.pass_through_checks_keys == Some(true) && !has_url && !self.has_tenants() {
-            let problem = "is true, but nobody would check keys; set pass_through_url or add tenants, or remove it to serve everybody";
+            let problem = "is true, but nobody would check keys; set pass_through_url or add tenants, or remove it";
             return Err(ConfigError::new("pass_through_checks_keys", problem.into()));
         }
         let own = ("pass_through_url".to_owned(), &self.pass_through_url, &self.policy);
@@ -113,6 +113,7 @@ impl Config {
         }
         self.validate_training()?;
         self.validate_pass_through()?;
+        self.validate_tenant_paths()?;
         if let Some((field, other)) = self.shared_port() {
             return wrong(field, format!("has the same port as {other}; choose another one"));
         }

@@ -11,6 +11,7 @@ use hyper::body::Body;
 use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
+use crate::access::operator_auth::is_from_foreign_page;
 use crate::body::{Endpoint, form, may_be_object};
 use crate::error::ApiError;
 use crate::fleet::other_routers::duties::Duty;
@@ -25,7 +26,7 @@ use crate::operator::readiness::{ready, ready_without_engines};
 use crate::operator::{adapters, endpoints};
 use crate::pipeline::admit::ConnectionPortion;
 use crate::pipeline::admit::rejections::SHARE_EXCEEDED;
-use crate::pipeline::prepare::RequestHead;
+use crate::pipeline::prepare::{Clearance, RequestHead};
 use crate::pipeline::track::Exchange;
 use crate::pipeline::track::journal::RequestSummary;
 use crate::pipeline::waiting_room::Entered;
@@ -96,7 +97,7 @@ pub(crate) async fn respond(
     let (mut parts, mut body) = request.into_parts();
     to_origin_form(&mut parts);
     super::read_buffer::detach(&mut parts);
-    // Operator paths admit clients on this host without a token. A web page in a browser there must not use that.
+    // `cors_origins` opens no operator path.
     let for_clients = !parts.uri.path().starts_with("/cairn/") && parts.uri.path() != "/metrics";
     let allowed = for_clients.then_some(&front.config.cors_origins[..]);
     let origin = cors::allowed_origin(allowed.unwrap_or_default(), &parts.headers);
@@ -142,16 +143,19 @@ async fn dispatch(
         parts.uri = of_engines;
     }
     let route = route(&parts.method, parts.uri.path());
+    if let Some(error) = reject_foreign_page(front, route, &parts) {
+        return response::error_at(parts.uri.path(), &error);
+    }
     let passed = || {
         front
             .proxy
             .passes_path(route, uri.path())
             .then_some(Some(Endpoint::Other))
     };
-    let Some(endpoint) = forwarded_to(front, route).or_else(passed) else {
+    let Some(endpoint) = forwarded_to(front, route, parts.uri.path()).or_else(passed) else {
         return Box::pin(serve_other(front, route, &parts, body, peer)).await;
     };
-    let request_id = request_id(&mut parts.headers);
+    let request_id = request_id(&mut parts.headers, front.config.training.enabled);
     let debug = endpoints::wants_debug_headers(&front.operator, &parts.headers, peer);
     add_forwarded_for(&mut parts.headers, &client.forwarded_for);
     let delivery = Delivery::of(&parts);
@@ -199,14 +203,43 @@ async fn dispatch(
     response
 }
 
+/// The error for a web page that isn't the router's own, at a path that may administer something. A browser sends such a
+/// page's `text/plain` POST without asking, and with its user's place in the network.
+fn reject_foreign_page(front: &Front, route: Route, parts: &http::request::Parts) -> Option<ApiError> {
+    if !is_from_foreign_page(&parts.headers) {
+        return None;
+    }
+
+    let path = parts.uri.path();
+    let is_for_operators = route == Route::AllEngines || path.starts_with("/cairn/") || path == "/metrics";
+    let is_allowed = || cors::allowed_origin(&front.config.cors_origins, &parts.headers).is_some();
+    let message = if is_for_operators {
+        "web pages of other origins may not use operators' paths; send the request without `Origin`"
+    } else if route == Route::Unlisted && !is_allowed() {
+        "this path may administer an engine, so only the web pages in `cors_origins` may use it"
+    } else {
+        return None;
+    };
+    Some(ApiError::new(
+        StatusCode::FORBIDDEN,
+        "permission_error",
+        "foreign_origin",
+        message,
+    ))
+}
+
 /// The endpoint of a request that goes to one engine, as in [`RequestHead`].
-pub(crate) fn forwarded_to(front: &Front, route: Route) -> Option<Option<Endpoint>> {
+pub(crate) fn forwarded_to(front: &Front, route: Route, path: &str) -> Option<Option<Endpoint>> {
+    let is_named = || {
+        let path = percent_encoding::percent_decode_str(path).decode_utf8_lossy();
+        front.config.is_tenant_path(&path)
+    };
     match route {
         Route::Engine(endpoint) => Some(Some(endpoint)),
         Route::Invocations => Some(None),
         // Without tenants, clients send the engines' key themselves.
-        Route::Administration if !front.proxy.preparer.tenants.are_required() => Some(Some(Endpoint::Other)),
-        Route::Administration | Route::AllEngines | Route::Own | Route::WrongMethod | Route::Unknown => None,
+        Route::Unlisted if !front.proxy.preparer.tenants.are_required() || is_named() => Some(Some(Endpoint::Other)),
+        Route::Unlisted | Route::AllEngines | Route::Own | Route::WrongMethod | Route::Unknown => None,
     }
 }
 
@@ -226,8 +259,14 @@ async fn forward(
     exchange: &mut Exchange,
 ) -> Result<Forwarded, ApiError> {
     let front = &*client.front;
+    let preparer = &front.proxy.preparer;
+    // Only the body can tell whether the other router decides about this client.
+    let may_be_approved = !front.cluster.other_routers.is_empty() && preparer.other_router_checks_keys();
+    if !may_be_approved {
+        preparer.check_engine_key(&head.headers)?;
+    }
     exchange.admitted = Some(front.admission.admit(&client.portion)?);
-    let announced = front.proxy.preparer.expect_body(&head)?;
+    let announced = preparer.expect_body(&head)?;
     // The model has to be known to choose an engine. The rest of a large form is streamed to the engine, and thus
     // without edits. So the form must not also be JSON.
     let has_model = |start: &[u8]| {
@@ -251,7 +290,8 @@ async fn forward(
             Server::OtherRouter(response) => return Ok(Forwarded::Response(response.map(ResponseBody::Passed))),
             Server::Cairn(clearance) if route.reaches_an_engine() => head.clearance = clearance,
             Server::Cairn(_) => {
-                let response = answer(front, route, &head.method, &head.uri, &head.headers);
+                let approvers = Box::pin(front.proxy.approvers_of(route, &head.headers)).await;
+                let response = answer(front, route, &head.method, &head.uri, &head.headers, Some(&approvers));
                 exchange.journal.end(RequestSummary {
                     status: response.status().as_u16(),
                     ..RequestSummary::default()
@@ -259,6 +299,9 @@ async fn forward(
                 return Ok(Forwarded::Response(response));
             }
         }
+    }
+    if may_be_approved && head.clearance == Clearance::None {
+        preparer.check_engine_key(&head.headers)?;
     }
     let room = &front.waiting_room;
     // Each stage is boxed, so that a request has only the memory of its present stage.
@@ -292,7 +335,8 @@ async fn serve_other(
     } else if path == "/metrics" && (method == Method::GET || method == Method::HEAD) {
         endpoints::metrics(&front.operator, parts, peer).await
     } else {
-        let first = answer(front, route, method, &parts.uri, &parts.headers);
+        let approvers = front.proxy.approvers_of(route, &parts.headers).await;
+        let first = answer(front, route, method, &parts.uri, &parts.headers, Some(&approvers));
         if route == Route::Unknown && first.status() == StatusCode::NOT_FOUND && !matches!(path, "/" | "/favicon.ico") {
             front.proxy.note_turned_down(Duty::MayServePath, path);
         }
@@ -307,17 +351,18 @@ async fn serve_other(
             Err(error) => return response::error_at(path, &error.into()),
         };
         front.cluster.look_for(&models::name_in(path).unwrap_or_default()).await;
-        answer(front, route, method, &parts.uri, &parts.headers)
+        answer(front, route, method, &parts.uri, &parts.headers, Some(&approvers))
     }
 }
 
-/// The router's own response to any client.
+/// The router's own response to any client. `approvers` are as in [`models::serve`].
 pub(crate) fn answer(
     front: &Front,
     route: Route,
     method: &Method,
     uri: &http::Uri,
     headers: &http::HeaderMap,
+    approvers: Option<&[u64]>,
 ) -> Response<ResponseBody> {
     const TEXT: &str = "text/plain; charset=utf-8";
     let path = uri.path();
@@ -342,9 +387,13 @@ pub(crate) fn answer(
         let status = StatusCode::FORBIDDEN;
         response::error(&ApiError::new(status, "permission_error", "operators_only", message))
     };
-    if route == Route::Administration {
+    if route == Route::Unlisted {
+        if let Err(error) = front.proxy.preparer.tenants.salt(headers, None) {
+            return response::error_at(path, &error);
+        }
         return forbidden(
-            "this path administers an engine, which tenants may not do; operators send it to the engine itself",
+            "routers don't know this path, and an engine may keep the requests of all clients there; an operator can open \
+             it to tenants with `tenant_paths`",
         );
     }
     if route == Route::AllEngines {
@@ -357,7 +406,7 @@ pub(crate) fn answer(
         return wrong_method(format!("{method} isn't allowed on {path}"));
     }
     match path {
-        _ if route == Route::Own => models::serve(&front.proxy.preparer, path, headers),
+        _ if route == Route::Own => models::serve(&front.proxy.preparer, path, headers, approvers),
         "/livez" | "/live" => response::own(StatusCode::OK, TEXT, "live\n"),
         "/readyz" | "/ready" | "/ping" | "/health" | "/health_generate" => {
             let readiness = match uri.query() {

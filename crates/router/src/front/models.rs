@@ -6,13 +6,22 @@ use serde_json::{Value, json};
 use crate::error::ApiError;
 use crate::fleet::Fleet;
 use crate::fleet::names::Meaning;
+use crate::fleet::pool::Pool;
 use crate::pipeline::prepare::Preparer;
+use crate::pipeline::prepare::engine_key::invalid_key;
 use crate::pipeline::prepare::permission::not_allowed;
 use crate::proxy::response::{self, ResponseBody};
 
-/// The list, or the model in `path`.
-pub(crate) fn serve(preparer: &Preparer, path: &str, headers: &HeaderMap) -> Response<ResponseBody> {
-    match describe(preparer, path, headers) {
+/// The list, or the model in `path`. A client sees the models that it could use.
+///
+/// `approvers` are the ids of the other routers that serve this client; `None` for a gateway's clients, which need none.
+pub(crate) fn serve(
+    preparer: &Preparer,
+    path: &str,
+    headers: &HeaderMap,
+    approvers: Option<&[u64]>,
+) -> Response<ResponseBody> {
+    match describe(preparer, path, headers, approvers) {
         Ok(body) => response::json(StatusCode::OK, body.to_string()),
         Err(error) => response::error(&error),
     }
@@ -25,11 +34,35 @@ pub(crate) fn name_in(path: &str) -> Option<String> {
     path.strip_prefix("/v1/models/").map(str::to_owned)
 }
 
-fn describe(preparer: &Preparer, path: &str, headers: &HeaderMap) -> Result<Value, ApiError> {
+fn describe(
+    preparer: &Preparer,
+    path: &str,
+    headers: &HeaderMap,
+    approvers: Option<&[u64]>,
+) -> Result<Value, ApiError> {
     let config = &preparer.config;
     let fleet = preparer.cluster.fleet();
     let visible = preparer.tenants.visible_models(headers)?;
-    let is_visible = |meaning: &Meaning<'_>| visible.as_ref().is_none_or(|models| fleet.permits(models, meaning));
+
+    let admission = |pool: Option<&Pool>| match preparer.key_checker_of(pool).zip(approvers) {
+        Some((router, approvers)) if approvers.contains(&router.id()) => Ok(()),
+        Some((router, _)) if router.failure().is_some() => Err(ApiError::bad_gateway(
+            "pass_through_failed",
+            "the router behind this one has failed, so it can't check the API key; retry the request",
+        )),
+        Some(_) => Err(invalid_key(
+            "the router behind this one hasn't accepted the API key; send a key that it accepts for chats",
+        )),
+        None => preparer.check_engine_key(headers),
+    };
+    if fleet.pools.iter().all(|pool| admission(Some(pool)).is_err()) {
+        admission(fleet.pools.first().map(AsRef::as_ref))?;
+    }
+    let is_visible = |meaning: &Meaning<'_>| {
+        admission(fleet.pool(meaning.pools[0]).map(AsRef::as_ref)).is_ok()
+            && visible.as_ref().is_none_or(|models| fleet.permits(models, meaning))
+    };
+
     let mut names = fleet.names();
     if config.queue.wait_for_engine_ms > 0 {
         // A model that is scaled to zero starts only if clients can still select it.

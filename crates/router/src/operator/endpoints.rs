@@ -51,8 +51,8 @@ pub(crate) fn not_allowed() -> Response<ResponseBody> {
         StatusCode::UNAUTHORIZED,
         "authentication_error",
         "operators_only",
-        "this path requires the operator token (`operator_token_file`) as `Authorization: Bearer`; if none is configured, \
-         it takes the cluster token, and needs none from the router's own host without a proxy",
+        "this path requires the operator token as `Authorization: Bearer`. If the router has none, set `operator_token_file` \
+         and restart it, or send the cluster token",
     ))
 }
 

@@ -115,10 +115,10 @@ impl Picker {
             Err(error) => return send_own(stream, error_at("", &error)).await,
         };
         let route = route(&method, uri.path());
-        let Some(endpoint) = forwarded_to(front, route) else {
-            return send_own(stream, answer(front, route, &method, &uri, &headers)).await;
+        let Some(endpoint) = forwarded_to(front, route, uri.path()) else {
+            return send_own(stream, answer(front, route, &method, &uri, &headers, None)).await;
         };
-        let id = request_id(&mut headers);
+        let id = request_id(&mut headers, false);
         let path = uri.path().to_owned();
         let debug = wants_debug_headers(&front.operator, &headers, CLIENT);
         let head = RequestHead {
@@ -165,6 +165,7 @@ impl Picker {
         mut head: RequestHead,
         exchange: &mut Exchange,
     ) -> Result<Sent, Stop> {
+        self.front.proxy.preparer.check_engine_key(&head.headers)?;
         stream.modes = sent.modes()?;
         self.classes.check_objective(&head.headers, head.received);
         head.gateway = Some(Arc::new(Gateway {
@@ -280,7 +281,8 @@ impl Picker {
             path: Some(to_engine.path).filter(|path| *path != request.head.uri),
             destination: Some(address(&request, worker)?),
         };
-        edits.set.entry(REQUEST_ID).or_insert(exchange.request_id.clone());
+        let engines_id = request.head.headers.get(REQUEST_ID).cloned();
+        edits.set.extend(engines_id.map(|id| (REQUEST_ID, id)));
         if framing != Framing::NoBody {
             edits.set.insert(header::CONTENT_LENGTH, to_engine.body.len().into());
         }

@@ -1,6 +1,7 @@
 //! Prepares a request for routing: parses the body, finds the pool, tokenizes the prompts and computes the block keys.
 
 pub(crate) mod adapters;
+pub(crate) mod engine_key;
 pub(crate) mod gateway;
 mod hints;
 mod identity;
@@ -26,6 +27,7 @@ use cairn_index::WorkerOverlap;
 use cairn_routing::PolicyConfig;
 use http::{HeaderMap, Method, StatusCode, Uri, header};
 
+use crate::access::engine_keys::EngineKeys;
 use crate::access::tenants::Tenants;
 use crate::body::{Endpoint, ScannedBody, may_be_object};
 use crate::config::{Config, QueueConfig, TargetsConfig, TenantConfig};
@@ -33,6 +35,7 @@ use crate::error::ApiError;
 use crate::fleet::Fleet;
 use crate::fleet::cluster::Cluster;
 use crate::fleet::on_demand::OnDemand;
+use crate::fleet::other_routers::OtherRouter;
 use crate::fleet::pool::Pool;
 use crate::fleet::routing_core::RoutingCore;
 use crate::metrics::Metrics;
@@ -198,7 +201,10 @@ pub(crate) struct Preparer {
     pub cluster: Arc<Cluster>,
     pub routing: Arc<RoutingCore>,
     pub on_demand: Arc<OnDemand>,
-    pub tenants: Tenants,
+    pub tenants: Arc<Tenants>,
+    pub engine_keys: EngineKeys,
+    /// [`Config::checks_engine_keys`], which would otherwise read every `[[engine]]` for each request.
+    pub checks_engine_keys: bool,
     pub target_headers: TargetHeaders,
     pub trials: Trials,
     pub tokenizers: Arc<Tokenizers>,
@@ -247,9 +253,19 @@ impl Preparer {
             && policies::is_behind_other_router(&self.config, Some(pool))
     }
 
+    /// The other router whose approval is the only credential of a pool's clients. `None` stands for pools that don't exist yet.
+    pub(crate) fn key_checker_of(&self, pool: Option<&Pool>) -> Option<&Arc<OtherRouter>> {
+        let router = self.cluster.other_routers.of(pool)?;
+        let decides = !self.tenants.are_required()
+            && self.other_router_checks_keys()
+            && policies::is_behind_other_router(&self.config, pool);
+        decides.then_some(router)
+    }
+
     /// Fails if a pool's other router hasn't approved the caller: the model has become known since the request arrived,
-    /// or its alias has moved.
+    /// or its alias has moved. Also fails if the caller's key is that of other engines.
     fn check_clearance(&self, head: &RequestHead, parsed: &Parsed, pool: &Pool) -> Result<(), ApiError> {
+        self.check_key_of_pool(head, pool)?;
         let is_cleared = match head.clearance {
             Clearance::None => head.gateway.is_some(),
             Clearance::Looped => true,
@@ -298,9 +314,7 @@ impl Preparer {
     /// Brings a request up to date with the current fleet, and returns that fleet.
     pub(crate) async fn refresh(&self, request: &mut Prepared, journal: &mut Journal) -> Result<Arc<Fleet>, ApiError> {
         let fleet = self.cluster.fleet();
-        request
-            .parsed
-            .check_permission(&fleet, &request.head.uri, &request.body)?;
+        request.parsed.check_permission(&fleet, &request.body)?;
         let target = request.parsed.target(&fleet)?;
         if target.pool.name != request.routing.pool.name {
             self.check_clearance(&request.head, &request.parsed, target.pool)?;

@@ -60,8 +60,7 @@ impl Attempt<'_> {
         EditPlan {
             removes_priority: parsed.priority.is_some(),
             has_default_usage: worker.engine.has_default_usage(),
-            removes_ids: parsed.tenant.is_some()
-                && (dialect.accepts.request_ids || parsed.endpoint == Endpoint::Responses),
+            removes_ids: (parsed.tenant.is_some() && dialect.accepts.request_ids) || self.needs_response_id(),
             cache_salt: self.salt_at(worker),
             model: self.model_at(worker),
             renames: parsed.own_names.as_ref().and_then(|names| names.renames.clone()),
@@ -89,11 +88,13 @@ impl Attempt<'_> {
     /// Whether the router chooses the id of a stored response.
     fn needs_response_id(&self) -> bool {
         let parsed = &self.request.parsed;
-        let has_own_id = || {
-            let members = self.request.body.members();
-            members.iter().any(|member| member.key == "request_id")
+        let keeps_clients_id = || {
+            let id = self.request.body.value("request_id");
+            // A trainer aborts a response by the id that it has chosen.
+            let is_usable = |id| self.exchange.rollout.is_some() || stored_responses::is_plain(id);
+            parsed.tenant.is_none() && id.as_str().is_some_and(is_usable)
         };
-        parsed.endpoint == Endpoint::Responses && (parsed.tenant.is_some() || !has_own_id())
+        parsed.endpoint == Endpoint::Responses && !keeps_clients_id()
     }
 
     /// Whether the engines of a worker's family have `cache_salt` at the request's path.

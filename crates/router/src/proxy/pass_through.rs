@@ -4,6 +4,7 @@
 //! router doesn't respond. In both cases, the caller needs the other router's approval (ADR 39).
 
 mod key_check;
+mod listing;
 mod recipient;
 mod request;
 pub(crate) mod response;
@@ -107,7 +108,7 @@ impl Proxy {
         }
         let mut parsed = body.as_ref().and_then(|body| Some(preparer.parse(head, body).ok()?.0));
         if let Some((parsed, body)) = parsed.as_ref().zip(body.as_ref()) {
-            parsed.check_permission(&fleet, &head.uri, body)?;
+            parsed.check_permission(&fleet, body)?;
         }
         let pool = parsed.as_ref().and_then(|parsed| recipient::pool_of(parsed, &fleet));
         if let Some((parsed, pool)) = parsed.as_mut().zip(pool) {
@@ -273,7 +274,7 @@ impl Proxy {
             .then_some(Clearance::None),
             None => Some(Clearance::None),
         };
-        let may_have_acted = passing.route == Route::Administration && label != "unreachable";
+        let may_have_acted = passing.route == Route::Unlisted && label != "unreachable";
         let clearance = if can_repeat && !may_have_acted { clearance } else { None };
         self.take_back(passing.router, clearance.map_or("failed", |_| label), reason, exchange);
         clearance.ok_or_else(|| {

@@ -3,6 +3,7 @@
 use http::{Method, Uri};
 
 use crate::body::Endpoint;
+use crate::pipeline::prepare::stored_responses::stored_response_in;
 
 /// How a request is handled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -14,8 +15,9 @@ pub(crate) enum Route {
     Invocations,
     /// The request is sent to all engines of a pool.
     AllEngines,
-    /// The request changes or shows the state of a single engine. Tenants aren't allowed.
-    Administration,
+    /// A path below `/v1/` that routers don't know. The request is sent to an engine by load. It may change that engine's
+    /// state, or show the requests of other clients.
+    Unlisted,
     /// The router responds directly.
     Own,
     /// The path accepts `POST` only.
@@ -26,7 +28,7 @@ pub(crate) enum Route {
 
 impl Route {
     pub(crate) fn reaches_an_engine(self) -> bool {
-        matches!(self, Self::Engine(_) | Self::Invocations | Self::Administration)
+        matches!(self, Self::Engine(_) | Self::Invocations | Self::Unlisted)
     }
 }
 
@@ -55,8 +57,26 @@ pub(crate) const CHECKS: [&str; 8] = [
     "/metrics",
 ];
 
-/// Paths outside of `/v1/` that engines serve by load, all with `POST`.
-const BY_LOAD: [&str; 13] = [
+/// Further paths that engines serve by load, all with `POST`. They keep no state for their clients.
+const BY_LOAD: [&str; 31] = [
+    "/v1/audio/speech",
+    "/v1/audio/transcriptions",
+    "/v1/audio/translations",
+    "/v1/chat/completions/batch",
+    "/v1/chat/completions/render",
+    "/v1/chat/completions/derender",
+    "/v1/completions/render",
+    "/v1/completions/derender",
+    "/v1/messages/count_tokens",
+    "/v1/messages/render",
+    "/v1/responses/render",
+    "/v1/tokenize",
+    "/v1/detokenize",
+    "/v1/classify",
+    "/v1/score",
+    "/v1/rerank",
+    "/v1/decisions",
+    "/v1/systemone",
     "/tokenize",
     "/detokenize",
     "/pooling",
@@ -83,15 +103,6 @@ const ADAPTERS: [&str; 4] = [
     "/unload_lora_adapter",
 ];
 
-/// Starts of the paths under `/v1/` that administer an engine.
-const ADMINISTRATION: [&str; 5] = [
-    "/v1/fault_tolerance",
-    "/v1/loads",
-    "/v1/set_lora",
-    "/v1/merge_lora_weights",
-    "/v1/unmerge_lora_weights",
-];
-
 /// The route of a request. Engines decode the path, so the router does too.
 pub(crate) fn route(method: &Method, path: &str) -> Route {
     if let Some(endpoint) = Endpoint::of_path(path)
@@ -102,17 +113,18 @@ pub(crate) fn route(method: &Method, path: &str) -> Route {
     let path = &*percent_encoding::percent_decode_str(path).decode_utf8_lossy();
     let route = match path {
         _ if is_ambiguous(path) => return Route::Unknown,
-        _ if ADMINISTRATION.iter().any(|start| path.starts_with(start)) => return Route::Administration,
         "/invocations" => Route::Invocations,
         "/v1/models" => return Route::Own,
         _ if path.starts_with("/v1/models/") => return Route::Own,
         _ if DESCRIPTIONS.contains(&path) => return Route::Engine(Endpoint::Other),
         _ if ADAPTERS.contains(&path) => Route::AllEngines,
-        _ if BY_LOAD.contains(&path) => Route::Engine(Endpoint::Other),
+        _ if BY_LOAD.contains(&path) && method == Method::POST => Route::Engine(Endpoint::Other),
+        _ if BY_LOAD.contains(&path) && !path.starts_with("/v1/") => Route::WrongMethod,
+        _ if stored_response_in(path).is_some() => return Route::Engine(Endpoint::Other),
         _ => match Endpoint::of_path(path) {
             Some(endpoint) => Route::Engine(endpoint),
             // Engines have further paths there, some with other methods, and new paths with each version.
-            None if path.starts_with("/v1/") => return Route::Engine(Endpoint::Other),
+            None if path.starts_with("/v1/") => return Route::Unlisted,
             None => return Route::Unknown,
         },
     };
@@ -205,7 +217,11 @@ mod tests {
         check(Method::GET, "/v1/models/a/b", Route::Own);
         check(Method::POST, "/v1/%6coad_lora_adapter", Route::AllEngines);
         check(Method::POST, "/v1/chat/%63ompletions", Route::Engine(Endpoint::Chat));
-        check(Method::POST, "/v1/fault_tolerance%2Fapply", Route::Administration);
+        check(Method::POST, "/v1/fault_tolerance%2Fapply", Route::Unlisted);
+        check(Method::GET, "/v1/audio/voices", Route::Unlisted);
+        check(Method::GET, "/v1/chat/completions/batch", Route::Unlisted);
+        check(Method::POST, "/v1/responses/resp_1/other", Route::Unlisted);
+        check(Method::GET, "/rerank", Route::WrongMethod);
         check(Method::POST, "/v1/%2e%2e/sleep", Route::Unknown);
         // Paths that change an engine's state aren't for clients.
         for path in ["/sleep", "/pause", "/flush_cache", "/metrics", "/"] {

@@ -71,11 +71,19 @@ impl TestCluster {
 }
 
 pub async fn status(running: &Running) -> Value {
-    send(running.addr, get("/cairn/status")).await.json()
+    let (address, path) = status_page(running);
+    send(address, get(path)).await.json()
+}
+
+fn status_page(running: &Running) -> (std::net::SocketAddr, &'static str) {
+    running
+        .ops_addr
+        .map_or((running.addr, "/cairn/status"), |address| (address, "/status"))
 }
 
 pub async fn status_when(running: &Running, condition: impl Fn(&Value) -> bool) -> Value {
-    json_when(running.addr, "/cairn/status", condition).await
+    let (address, path) = status_page(running);
+    json_when(address, path, condition).await
 }
 
 /// The rows of a status.

@@ -225,6 +225,22 @@ async fn public_address_requires_token_and_tls() {
     );
 }
 
+#[test]
+fn public_address_requires_a_credential_or_open() {
+    let mut config = Config {
+        listen: "0.0.0.0:0".into(),
+        ..Config::default()
+    };
+    config.security.cluster_token_file = Some("token".into());
+    config.security.tls_cert_file = Some("cert".into());
+    config.security.tls_key_file = Some("key".into());
+    let error = |config: &Config| cairn_router::check(config).unwrap_err().to_string();
+    assert!(error(&config).contains("set open = true"));
+
+    config.open = true;
+    assert!(error(&config).contains("can't read"), "{}", error(&config));
+}
+
 #[tokio::test]
 async fn sagemaker_paths_detect_the_endpoint_from_the_body() {
     let engine = Engine::start("m").await;

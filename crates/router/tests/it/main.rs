@@ -50,7 +50,11 @@ pub fn config_for(urls: impl Iterator<Item = String>) -> Config {
 }
 
 /// Starts a router and waits until it is ready.
-pub async fn router(config: Config) -> Running {
+pub async fn router(mut config: Config) -> Running {
+    if config.has_credentials() && config.metrics_listen.is_empty() {
+        // Only this port shows the status without a token.
+        config.metrics_listen = "127.0.0.1:0".into();
+    }
     let running = cairn_router::start(config).await.unwrap();
     let ready = async || send(running.addr, get("/ready")).await.status == 200;
     eventually("the router to be ready", ready).await;

@@ -9,6 +9,7 @@ use cairn_net::security::{CredentialFiles, FileContent, FileReader, SecretFile};
 use cairn_telemetry::ConfigWarning;
 use parking_lot::Mutex;
 
+use super::history::History;
 use super::roster::{Roster, Section};
 use super::saved::{Lists, Obstacles, OwnFile, Restart};
 use crate::access::key_file;
@@ -19,6 +20,7 @@ pub(super) struct TenantFiles {
     /// The configuration at the router's start.
     config: Config,
     own_file: OwnFile,
+    history: Arc<History>,
     reader: Mutex<FileReader>,
     in_force: Mutex<InForce>,
     /// Whether the latest read has found files that can't take effect.
@@ -43,16 +45,17 @@ pub(super) struct Contents {
 impl TenantFiles {
     /// # Errors
     /// The fault of `tenants_file`.
-    pub(super) fn new(config: &Config) -> Result<Self, String> {
+    pub(super) fn new(config: &Config, history: Arc<History>) -> Result<Self, String> {
         let mut reader = FileReader::default();
         let lists = Lists::at_start(&mut reader, config)?;
         let roster = Arc::new(Roster {
-            is_required: lists.require_keys(),
+            is_required: lists.require_keys() || history.keeps_closed(),
             ..Roster::default()
         });
         Ok(Self {
             config: config.clone(),
             own_file: OwnFile::new(&mut reader, config),
+            history,
             reader: Mutex::new(reader),
             in_force: Mutex::new(InForce {
                 lists,
@@ -91,9 +94,8 @@ fn restart_warning(restart: Restart) -> ConfigWarning {
             "restart the router, or undo that change",
         ),
         Restart::NoTenants => (
-            "the last tenant was removed, so every client gets status 401. After a restart, the router would need no key"
-                .into(),
-            "restart the router to serve everybody; to go on serving nobody, set tenants_file to an empty file",
+            "the last tenant was removed, so every client gets status 401".into(),
+            "add a tenant, or set open = true and restart the router. To go on serving nobody, set tenants_file to an empty file",
         ),
     };
     ConfigWarning::new(format!("{SAVED_FILE} of tenants"), problem, remedy).costly()
@@ -134,6 +136,7 @@ impl CredentialFiles for TenantFiles {
         next.tolerated.extend(obstacles.tenants_file_fault);
         if next.is_required {
             next.tolerated.extend(obstacles.own_fault);
+            next.tolerated.extend(self.history.record().err());
         }
         next.warnings = self.warnings(contents);
         for corrected in in_force

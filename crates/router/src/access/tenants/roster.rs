@@ -50,8 +50,6 @@ pub(super) struct Roster {
     pub warnings: Vec<ConfigWarning>,
     /// Whether clients need a key.
     pub is_required: bool,
-    /// Whether clients need a key to list the models.
-    pub hides_models: bool,
 }
 
 impl Section {
@@ -98,12 +96,7 @@ impl Roster {
 
     /// Builds the next roster from `sections`.
     pub(super) fn next(&self, sections: &[Section]) -> Self {
-        // Neither a revoked key nor the end of the last tenant may show the models to everybody.
-        let is_any_limited = sections.iter().any(|section| section.config.models.is_some());
-        let mut next = Self {
-            hides_models: is_any_limited || (sections.is_empty() && self.hides_models),
-            ..Self::default()
-        };
+        let mut next = Self::default();
         let mut names = HashSet::new();
         let (sections, repeated): (Vec<&Section>, Vec<&Section>) =
             sections.iter().partition(|section| names.insert(&section.config.name));

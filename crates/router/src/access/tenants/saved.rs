@@ -36,7 +36,7 @@ pub(super) struct Obstacles {
 pub(super) enum Restart {
     /// This setting has changed. Without the change, tenants could be locked out, or others get in.
     Setting(&'static str),
-    /// The router would need no key. A slip in an editor must not open a running router, so it serves nobody.
+    /// No tenant is left. A slip in an editor must not open a router, so it serves nobody.
     NoTenants,
 }
 
@@ -249,6 +249,7 @@ fn changed_setting(old: &Config, new: &Config) -> Option<&'static str> {
             "engine_api_key_file",
             old.engine_api_key_file != new.engine_api_key_file,
         ),
+        ("engines_check_keys", old.engines_check_keys != new.engines_check_keys),
         (
             "pass_through_url or the policy pass-through",
             other_routers(old) != other_routers(new),

@@ -8,16 +8,12 @@ use percent_encoding::percent_decode_str;
 use super::stored_responses;
 use crate::body::{NameScope, RenameError, Renames, ScannedBody};
 use crate::error::ApiError;
-use crate::headers::REQUEST_ID;
 
 /// The headers that stand for `session_id` at vLLM, and for `routing_key` at SGLang. Both engines ignore an empty one.
 static NAMES: [HeaderName; 2] = [
     HeaderName::from_static("x-session-id"),
     HeaderName::from_static("x-sgl-routing-key"),
 ];
-/// When the client of a transcription disconnects, vLLM aborts all transcriptions with the same request id. Other
-/// requests are aborted by an id with a random part.
-const ABORTED_BY_CLIENTS_ID: &str = "/audio/";
 
 /// The edits that make a request's names the tenant's own.
 pub(crate) struct OwnNames {
@@ -46,22 +42,8 @@ impl OwnNames {
                 headers.insert(name, valid(scope.own(value.as_bytes()).as_bytes()));
             }
         }
-        if path.contains(ABORTED_BY_CLIENTS_ID)
-            && let Some(id) = sent.get(REQUEST_ID)
-        {
-            // The client's id stays readable in the engine's log.
-            let own = [id.as_bytes(), b"-", scope.mark().as_bytes()].concat();
-            headers.insert(REQUEST_ID, valid(&own));
-        }
         let renames = Renames::find(body, &scope).map_err(rejection)?.map(Arc::new);
         Ok(Self { headers, renames })
-    }
-
-    /// Removes a replaced request id from a response, in which the engine may have repeated it.
-    pub(crate) fn hide_from(&self, response: &mut HeaderMap) {
-        if self.headers.contains_key(REQUEST_ID) {
-            response.remove(REQUEST_ID);
-        }
     }
 }
 

@@ -1,15 +1,12 @@
-//! Keeps a tenant's requests to the tenant's `models`, and away from the requests of other tenants.
+//! Keeps a tenant's requests to the tenant's `models`.
 
-use cairn_facts::dialect;
-use cairn_index::EngineType;
-use http::{StatusCode, Uri};
+use http::StatusCode;
 
 use super::Parsed;
 use crate::body::{Endpoint, ScannedBody};
 use crate::error::ApiError;
 use crate::fleet::Fleet;
 use crate::fleet::names::Meaning;
-use crate::fleet::pool::Worker;
 
 impl Parsed {
     /// The only models that the request's tenant may use; `None` for all.
@@ -23,26 +20,8 @@ impl Parsed {
         self.allowed_models().is_some() && self.model != self.model_in_body
     }
 
-    /// Fails if the request's tenant may not use its path or its model.
-    pub(crate) fn check_permission(&self, fleet: &Fleet, uri: &Uri, body: &ScannedBody) -> Result<(), ApiError> {
-        if self.tenant.is_none() {
-            return Ok(());
-        }
-        if self.endpoint == Endpoint::Other && is_shared(fleet, uri) {
-            let message =
-                "at this path, an engine shows each client the requests of all others, so tenants may not use it";
-            return Err(ApiError::new(
-                StatusCode::FORBIDDEN,
-                "permission_error",
-                "operators_only",
-                message,
-            ));
-        }
-        self.check_model(fleet, body)
-    }
-
     /// Fails if the request could reach a model that its tenant may not use. An unknown name reaches none.
-    fn check_model(&self, fleet: &Fleet, body: &ScannedBody) -> Result<(), ApiError> {
+    pub(crate) fn check_permission(&self, fleet: &Fleet, body: &ScannedBody) -> Result<(), ApiError> {
         let Some(models) = self.allowed_models() else {
             return Ok(());
         };
@@ -110,22 +89,6 @@ impl Parsed {
             | Endpoint::Embeddings => !has_path,
         }
     }
-}
-
-/// Whether all clients of any engine share the state at a path. Such a request may name no model, so all pools count.
-fn is_shared(fleet: &Fleet, uri: &Uri) -> bool {
-    let path = percent_encoding::percent_decode_str(uri.path()).decode_utf8_lossy();
-    let is_shared_by = |family| {
-        dialect(family)
-            .routes
-            .shared
-            .iter()
-            .any(|start| path.starts_with(start))
-    };
-    // An engine may be registered as another family than the one that it names.
-    let is_of = |worker: &Worker, family| worker.protocols() == family || worker.named_type() == Some(family);
-    let mut families = EngineType::ALL.into_iter().filter(|family| is_shared_by(*family));
-    families.any(|family| fleet.workers().any(|(_, worker)| is_of(worker, family)))
 }
 
 pub(crate) fn not_allowed() -> ApiError {

@@ -56,7 +56,7 @@ impl Preparer {
         if let Some(journal) = &mut journal {
             journal.endpoint(parsed.endpoint);
         }
-        parsed.check_permission(fleet, &head.uri, body)?;
+        parsed.check_permission(fleet, body)?;
         parsed.resolve_alias(fleet);
         let target = parsed.target(fleet)?;
         let mut variants = target.variants();

@@ -11,6 +11,8 @@ use crate::fleet::engines::Engine;
 
 /// Start of the ids that routers make. SGLang requires `resp_`.
 const PREFIX: &str = "resp_c1";
+/// Start of the ids for responses that another router serves. They have zeros in place of the engine's tag.
+const PASSED_PREFIX: &str = "resp_c0";
 /// Number of hexadecimal digits of an engine's tag.
 const TAG_DIGITS: usize = 16;
 /// Length of an id without an owner: the prefix, the tag, and 128 random bits.
@@ -25,21 +27,49 @@ pub(crate) struct StoredResponse {
 
 /// A new, unguessable id for a response of `engine`, as JSON.
 pub(crate) fn new_id(engine: &Engine, tenant: Option<&str>) -> String {
-    let id = format!("{PREFIX}{:016x}{:032x}", engine.tag, rand::random::<u128>());
+    id_with(PREFIX, engine.tag, tenant)
+}
+
+/// Like [`new_id`], for a tenant's request whose engine another router chooses.
+pub(crate) fn new_passed_id(tenant: &str) -> String {
+    id_with(PASSED_PREFIX, 0, Some(tenant))
+}
+
+fn id_with(prefix: &str, tag: u64, tenant: Option<&str>) -> String {
+    let id = format!("{prefix}{tag:016x}{:032x}", rand::random::<u128>());
     let owner = tenant.map(|tenant| owner_digits(tenant, &id)).unwrap_or_default();
     format!("\"{id}{owner}\"")
 }
 
-/// Fails if a request names a response that a router has made for another tenant. `path` is decoded. Any path counts,
+/// Whether a client's own id for a response is only a name. vLLM's `MoRIIOConnector` reads addresses from an id that has
+/// runs of underscores.
+pub(crate) fn is_plain(id: &str) -> bool {
+    let is_word = |word: &str| !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "-.".contains(c));
+    id.split('_').all(is_word)
+}
+
+/// The id in a decoded path that reads, deletes or cancels a stored response.
+pub(crate) fn stored_response_in(path: &str) -> Option<&str> {
+    let rest = path.strip_prefix("/v1/responses/")?;
+    let (id, action) = rest.split_once('/').unwrap_or((rest, ""));
+    let is_known = matches!(action, "" | "cancel" | "input_items");
+    (is_known && id.starts_with("resp")).then_some(id)
+}
+
+/// Fails if a request names a response that no router has made for this tenant. `path` is decoded. Any path counts,
 /// because engines also read stored responses to render a prompt.
 pub(crate) fn check_owner(tenant: &str, path: &str, body: &ScannedBody) -> Result<(), ApiError> {
-    let is_foreign = |id: &str| {
-        id.starts_with(PREFIX)
-            && id
-                .split_at_checked(UNOWNED_LENGTH)
-                .is_some_and(|(start, owner)| !owner.is_empty() && owner != owner_digits(tenant, start))
+    let is_own = |id: &str| {
+        let parts = id.split_at_checked(UNOWNED_LENGTH);
+        parts.is_some_and(|(start, owner)| owner == owner_digits(tenant, start))
     };
-    if path.split('/').any(is_foreign) || body.value("previous_response_id").as_str().is_some_and(is_foreign) {
+    // Other routers serve the path under a prefix too.
+    let below = path.split_once("/responses/").map(|(_, rest)| rest);
+    let in_path = below.and_then(|rest| rest.split('/').find(|id| id.starts_with("resp")));
+    let previous = body.value("previous_response_id");
+    let in_body = previous.as_str().filter(|id| !id.is_empty());
+
+    if !in_path.into_iter().chain(in_body).all(is_own) {
         return Err(ApiError::new(
             StatusCode::NOT_FOUND,
             "invalid_request_error",

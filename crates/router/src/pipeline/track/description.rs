@@ -12,6 +12,7 @@ use super::finished::{FinishedRequest, Progress};
 use super::slow_requests::SlowRequests;
 use super::targets::{RequestClass, TargetedRequest};
 use crate::body::Endpoint;
+use crate::headers::REQUEST_ID;
 use crate::metrics::targets::Outcome as TargetOutcome;
 
 /// The facts that only the span and the log line have. Other requests don't pay for them.
@@ -24,6 +25,8 @@ pub(super) struct Description {
     uri: Uri,
     scheme: &'static str,
     host: Option<HeaderValue>,
+    /// The `x-request-id` that engines get.
+    engine_request_id: Option<HeaderValue>,
     pub engine_type: Option<&'static str>,
     pub model: Option<String>,
     /// The name of the last attempt's worker.
@@ -110,6 +113,15 @@ fn notable(request: &FinishedRequest<'_>, slow: &Slow) -> Option<&'static str> {
 }
 
 impl Description {
+    /// The id under which engines know the request, if the client has chosen another one.
+    fn other_id_at_engines(&self, progress: &Progress) -> Option<&str> {
+        let id = self.engine_request_id.as_ref()?;
+        if *id == progress.past.request_id || progress.is_passed {
+            return None;
+        }
+        id.to_str().ok()
+    }
+
     /// `None` if nothing is `wanted`.
     pub(super) fn new(
         arrival: &Arrival<'_>,
@@ -129,6 +141,7 @@ impl Description {
             uri: arrival.uri.clone(),
             scheme: arrival.scheme,
             host: arrival.headers.get(header::HOST).cloned(),
+            engine_request_id: arrival.headers.get(REQUEST_ID).cloned(),
             engine_type: None,
             model: None,
             worker: None,
@@ -176,6 +189,7 @@ impl Description {
             text("status", Some(&status.to_string())),
             label("code", ended.error),
             text("cairn.request_id", progress.past.request_id.to_str().ok()),
+            text("cairn.engine_request_id", self.other_id_at_engines(progress)),
             text("cairn.tenant", progress.tenant()),
             text("cairn.peer", progress.peer.as_deref()),
             number(
@@ -246,6 +260,7 @@ impl Description {
             target: ACCESS_LOG,
             arrived_at,
             request_id = progress.past.request_id.to_str().unwrap_or_default(),
+            engine_request_id = self.other_id_at_engines(progress),
             trace_id = self.trace.map(TraceContext::trace_id_hex),
             tenant = progress.tenant(),
             model = self.model.as_deref(),

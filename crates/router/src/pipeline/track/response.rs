@@ -110,10 +110,8 @@ impl TrackedResponse {
         }
         // Another rank's number of cached tokens says nothing about this rank's cache.
         let addressed = worker.filter(|worker| worker.is_addressed_at(parsed.endpoint));
-        if let Some(names) = &parsed.own_names {
-            names.hide_from(head.headers);
-        }
-        head.headers.entry(REQUEST_ID).or_insert(exchange.request_id.clone());
+        // An engine repeats the id that it got, which isn't the client's.
+        head.headers.insert(REQUEST_ID, exchange.request_id.clone());
         if exchange.debug {
             add_debug_headers(head.headers, &chosen.choice, worker);
         }

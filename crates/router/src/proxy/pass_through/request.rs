@@ -13,11 +13,11 @@ use crate::fleet::engine_request::EngineRequest;
 use crate::fleet::other_routers::OtherRouter;
 use crate::fleet::pool::Pool;
 use crate::fleet::salts::SaltNeed;
-use crate::headers::{API_KEY, FURTHER_KEYS, OVERRIDE_ID};
+use crate::headers::{API_KEY, FURTHER_KEYS, OVERRIDE_ID, REQUEST_ID};
 use crate::output::sse::StreamFormat;
 use crate::pipeline::admit::body_memory::HeldBody;
 use crate::pipeline::prepare::own_names::OwnNames;
-use crate::pipeline::prepare::{Parsed, Preparer, RequestHead, scan};
+use crate::pipeline::prepare::{Parsed, Preparer, RequestHead, scan, stored_responses};
 use crate::pipeline::track::Exchange;
 use crate::proxy::routes::names_an_engines_api;
 
@@ -65,6 +65,9 @@ pub(super) fn build(
         set: HeaderMap::new(),
         body: held.bytes.clone(),
     };
+    if !preparer.tenants.are_required() {
+        request.set.insert(REQUEST_ID, exchange.request_id.clone());
+    }
     if exchange.is_recorded {
         let context = cairn_telemetry::propagation::outgoing(span, exchange.trace);
         cairn_telemetry::propagation::inject(&mut request.set, context);
@@ -96,7 +99,14 @@ pub(super) fn build(
     let takes_ids = pool.dialects().any(|dialect| dialect.accepts.request_ids);
     let need = SaltNeed::of(parsed.endpoint, head.uri.path(), &parsed.salt);
     let has_salt = need.is_sent_to_any(parsed.endpoint, pool);
+    let takes_response_id = || engines().all(|engine| engine.edits.allows(Edit::ResponseId.at(parsed.endpoint)));
+    let owner = parsed
+        .tenant
+        .as_ref()
+        .filter(|_| parsed.endpoint == Endpoint::Responses && takes_response_id());
+    let response_id = owner.map(|tenant| ("request_id", stored_responses::new_passed_id(&tenant.name)));
     let plan = EditPlan {
+        extra: Vec::from_iter(response_id),
         keeps_reserved: !is_tenant,
         cache_salt: parsed.salt_to_send(pool.salt).filter(|_| has_salt),
         removes_ids: is_tenant && (takes_ids || parsed.endpoint == Endpoint::Responses),

@@ -99,8 +99,9 @@ impl PassedResponse {
         if is_filtered {
             head.headers.remove(header::CONTENT_LENGTH);
         }
-        if let Some(names) = passed.parsed.and_then(|parsed| parsed.own_names.as_ref()) {
-            names.hide_from(&mut head.headers);
+        // The other router may repeat the id that a tenant's request got in place of the client's.
+        if head.headers.get(REQUEST_ID) == passed.head.headers.get(REQUEST_ID) {
+            head.headers.remove(REQUEST_ID);
         }
         head.headers.entry(REQUEST_ID).or_insert(exchange.request_id.clone());
         let in_flight = routing.map(|routing| passed.router.count(&routing.pool.name, sequences));

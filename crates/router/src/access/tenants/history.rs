@@ -1,0 +1,138 @@
+//! Remembers across restarts that a router has had tenants, so that deleting the last one doesn't open it.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use crate::config::Config;
+
+/// The mark's name in `data_dir`, and the end of its name next to the configuration file.
+const NAME: &str = "had-tenants";
+const TEXT: &str = "A router of Cairn has had tenants. Without any, it serves nobody until it has `open = true`.\n";
+
+/// The mark of a router that has had tenants.
+///
+/// A router may have no `data_dir` or a temporary one, and its configuration may be read-only. So the mark goes to both
+/// places, and one is enough.
+pub(super) struct History {
+    marks: Vec<PathBuf>,
+    is_open: bool,
+    /// Beyond loopback, a router without credentials doesn't start, so it can do without the mark.
+    needs_mark: bool,
+    /// Unset while a configuration is only checked.
+    may_write: AtomicBool,
+}
+
+impl History {
+    pub(super) fn new(config: &Config) -> Self {
+        let mut marks = Vec::new();
+        if !config.data_dir.is_empty() {
+            marks.push(Path::new(&config.data_dir).join(NAME));
+        }
+        if !config.source_file.is_empty() {
+            marks.push(format!("{}.{NAME}", config.source_file).into());
+        }
+        Self {
+            needs_mark: config.is_local() && !marks.is_empty(),
+            marks,
+            is_open: config.open,
+            may_write: AtomicBool::new(false),
+        }
+    }
+
+    /// Whether the router serves nobody while it has no tenants.
+    pub(super) fn keeps_closed(&self) -> bool {
+        !self.is_open && self.is_marked()
+    }
+
+    /// Lets [`Self::record`] write from now on. An open router without tenants forgets that it had some.
+    pub(super) fn begin(&self, has_tenants: bool) {
+        self.may_write.store(true, Ordering::Relaxed);
+        if self.is_open && !has_tenants {
+            for mark in self.marks.iter().filter(|mark| is_own(mark)) {
+                // A mark that stays only keeps a later start closed.
+                let _ = std::fs::remove_file(mark);
+            }
+        }
+    }
+
+    /// Records that the router has tenants.
+    ///
+    /// # Errors
+    /// No place takes the mark, and a restart without tenants would open the router.
+    pub(super) fn record(&self) -> Result<(), String> {
+        if !self.may_write.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+
+        let mut failures = Vec::new();
+        for mark in self.marks.iter().filter(|mark| !mark.exists()) {
+            if let Err(error) = write(mark) {
+                failures.push(format!("{}: {error}", mark.display()));
+            }
+        }
+        if self.is_marked() || !self.needs_mark {
+            return Ok(());
+        }
+        Err(format!(
+            "the router can't record that it has tenants ({}), so it would serve everybody once they are deleted; set \
+             data_dir to a directory that it may write to",
+            failures.join("; ")
+        ))
+    }
+
+    fn is_marked(&self) -> bool {
+        self.marks.iter().any(|mark| mark.exists())
+    }
+}
+
+fn is_own(mark: &Path) -> bool {
+    std::fs::read(mark).is_ok_and(|text| text == TEXT.as_bytes())
+}
+
+/// Routers that share a configuration file may write the same mark at once.
+fn write(mark: &Path) -> std::io::Result<()> {
+    use std::io::Write as _;
+    let mut file = match std::fs::File::create_new(mark) {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => return Ok(()),
+        created => created?,
+    };
+    file.write_all(TEXT.as_bytes())?;
+    file.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn history(data_dir: &Path, source_file: &Path, listen: &str) -> History {
+        History::new(&Config {
+            data_dir: data_dir.display().to_string(),
+            source_file: source_file.display().to_string(),
+            listen: listen.into(),
+            ..Config::default()
+        })
+    }
+
+    #[test]
+    fn one_writable_place_is_enough() {
+        let dir = tempfile::tempdir().unwrap();
+        let history = history(dir.path(), &dir.path().join("missing/router.toml"), "127.0.0.1:1");
+        history.record().unwrap();
+        assert!(!history.keeps_closed(), "a check of the configuration writes nothing");
+
+        history.begin(true);
+        history.record().unwrap();
+        assert!(history.keeps_closed());
+    }
+
+    #[test]
+    fn local_router_without_a_writable_place_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        for (listen, may_start) in [("127.0.0.1:1", false), ("0.0.0.0:1", true)] {
+            let history = history(Path::new(""), &dir.path().join("missing/router.toml"), listen);
+            history.begin(true);
+            assert_eq!(history.record().is_ok(), may_start, "{listen}");
+        }
+    }
+}
