@@ -14,7 +14,7 @@ rule_files:
 scrape_configs:
   - job_name: cairn-router
     static_configs:
-      - targets: ["127.0.0.1:8080"]
+      - targets: ["127.0.0.1:7404"]
   - job_name: cairn-agent
     static_configs:
       - targets: ["127.0.0.1:7402"]

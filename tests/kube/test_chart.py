@@ -38,7 +38,7 @@ GOOD = [
     ([*PICKER, "picker.pool.create=true", "picker.pool.matchLabels.app=vllm"], ["kind: InferencePool", 'kubernetes.inference_pools = ["serving/cairn"]']),
     (["router.autoscaling.enabled=true"], ["kind: HorizontalPodAutoscaler"]),
     (["agent.kind=Deployment"], ['id = "cairn-agent"', "type: Recreate"]),
-    (["engines.namespaces={*}"], ["kind: ClusterRole", "namespaces = []"]),
+    (["engines.namespaces={*}"], ["kind: ClusterRole", 'namespaces = ["*"]']),
     (["engines.namespaces={ml,serving}"], ["name: serving-cairn-agent\n  namespace: ml", "name: cairn-agent\n  namespace: serving", 'namespaces = ["ml","serving"]']),
     (["engines.deletionCost=true"], ["kubernetes.deletion_cost = true", "resources: [pods], verbs: [list, watch, patch]}"]),
     (["engines.transferDomainNodeLabel=a.io/zone"], ['transfer_domain_node_label = "a.io/zone"', "resources: [nodes], verbs: [get]}"]),
@@ -97,7 +97,8 @@ BAD = [
 ]
 
 
-def template(*values, show=(), release="cairn", chart=CHART):
+def template(*values, show=(), release="cairn", chart=CHART, access="router.open=true"):
+    values = (access, *values) if access else values
     command = [tool("helm"), "template", release, str(chart), "--namespace", "serving", "--kube-version", "1.34"]
     command += [word for value in values for word in ("--set", value)] + [word for file in show for word in ("--show-only", file)]
     return subprocess.run(command, capture_output=True, text=True)
@@ -110,7 +111,7 @@ def files(text):
 
 
 def test_lint():
-    run("helm", "lint", "--strict", "--quiet", CHART)
+    run("helm", "lint", "--strict", "--quiet", "--set", "router.open=true", CHART)
 
 
 @pytest.mark.parametrize(("values", "parts"), GOOD)
@@ -124,6 +125,24 @@ def test_good_values_are_rendered(values, parts):
 def test_bad_values_are_rejected(value, word):
     done = template(value)
     assert done.returncode != 0 and word in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("access", "is_rendered"),
+    [
+        ("", False),
+        ("router.config=# [[tenant]]\naccess_log = true", False),
+        ("networkPolicy.clients[0].ipBlock.cidr=10.0.0.0/8", False),
+        ("engines.apiKeySecret=mine", True),
+        ('router.config=[[tenant]]\nname = "a"', True),
+        ('router.config=tenants_file = "/a"', True),
+        ('router.config=security.tls_client_ca_file = "/a"', True),
+    ],
+)
+def test_routers_are_open_only_on_request(access, is_rendered):
+    done = template(access=access)
+    assert (done.returncode == 0, "router.open=true" in done.stderr) == (is_rendered, not is_rendered), done.stderr
+    assert "open = true" not in done.stdout
 
 
 @pytest.mark.parametrize("user", [0, 2000])
@@ -201,7 +220,7 @@ def test_as_a_subchart(tmp_path):
     dependency = "{name: cairn, version: '*', condition: cairn.enabled}"
     (tmp_path / "Chart.yaml").write_text(f"apiVersion: v2\nname: platform\nversion: 1.0.0\ndependencies: [{dependency}]\n")
     for enabled in (True, False):
-        done = template(f"cairn.enabled={str(enabled).lower()}", "global.region=eu", release="ml", chart=tmp_path)
+        done = template(f"cairn.enabled={str(enabled).lower()}", "global.region=eu", release="ml", chart=tmp_path, access="cairn.router.open=true")
         assert done.returncode == 0 and ("name: ml-cairn-router" in done.stdout) == enabled, done.stderr
 
 

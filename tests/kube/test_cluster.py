@@ -107,7 +107,7 @@ class TestChart(Release):
     def test_notes(self):
         """The notes say who can use the engines, and which Pods are engines."""
         def notes(*values):
-            return self.cluster.run("helm", "install", "other", CHART, "--dry-run=client", *values).split("NOTES:")[1]
+            return self.cluster.run("helm", "install", "other", CHART, "--dry-run=client", "--set", "router.open=true", *values).split("NOTES:")[1]
 
         assert re.search("llm-d.ai/role.*WARNING: Every Pod of the cluster can use.*networkPolicy.clients", notes(), re.S)
         assert "Every Pod" not in notes("--set", "networkPolicy.clients[0].podSelector.matchLabels.app=chat")
@@ -220,14 +220,14 @@ class TestChart(Release):
         """The API server accepts all optional objects of the chart."""
         self.define_kinds()
         for values in OPTIONAL:
-            sets = [word for value in values for word in ("--set", value)]
+            sets = [word for value in ("router.open=true", *values) for word in ("--set", value)]
             rendered = self.cluster.run("helm", "template", "other", CHART, "--kube-version", "1.34", *sets)
             self.cluster.kubectl("apply", "--dry-run=server", "--validate=strict", "-f", "-", text=rendered)
         self.cluster.kubectl("apply", "--dry-run=server", "--validate=strict", "-f", str(EXAMPLE), "-n", "default")
         # The strictest Pod security level allows the Pods.
         level = "pod-security.kubernetes.io/warn"
         self.cluster.kubectl("label", "namespace", "default", f"{level}=restricted", "--overwrite")
-        rendered = self.cluster.run("helm", "template", "other", CHART, "--kube-version", "1.34", "--set", "tier.enabled=true")
+        rendered = self.cluster.run("helm", "template", "other", CHART, "--kube-version", "1.34", "--set", "tier.enabled=true,router.open=true")
         self.cluster.kubectl("apply", "--dry-run=server", "--warnings-as-errors", "-f", "-", text=rendered)
         self.cluster.kubectl("label", "namespace", "default", f"{level}-")
         print(f"  {len(OPTIONAL)} sets of optional objects are valid", flush=True)

@@ -35,7 +35,7 @@ engines:
   port: ""
   # InferencePools, as NAME or NAMESPACE/NAME. If there is one, their selectors and targetPorts replace the three values above.
   inferencePools: []
-  # Secret of yours whose key `api-key` has the engines' --api-key, if they have one.
+  # Secret of yours whose key `api-key` has the engines' --api-key, if they have one. Clients must then send that key, unless they are tenants.
   apiKeySecret: ""
   # Let agents set the deletion cost of the engines' Pods, so that a scale-in removes the engine that loses the least. This gives agents the
   # right to patch all Pods in the engines' namespaces.
@@ -84,6 +84,8 @@ router:
   # Replaces `replicas`. Needs the metrics server.
   autoscaling: {enabled: false, minReplicas: auto, maxReplicas: 10, cpuPercent: 70}
   service: {type: ClusterIP, port: 443, annotations: {}}
+  # true: serve clients without any credential. Required unless engines.apiKeySecret is set, or `config` has tenants or client certificates.
+  open: false
   # Longest time that a stopping router waits for its streams.
   drainSeconds: 300
   config: ""

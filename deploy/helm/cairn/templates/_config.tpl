@@ -66,6 +66,13 @@ metrics_listen = "{{ include "cairn.any" . }}:8444"
 data_dir = "/var/lib/cairn/router"
 index = {{ include "cairn.index.urls" . }}
 drain_grace_ms = {{ mul .Values.router.drainSeconds 1000 }}
+{{- /* Routers decide exactly, and don't start without a credential. This says so before anything is installed. */}}
+{{- $credential := `(?m)^[^#\n]*(\[\[\s*tenant\s*\]\]|\b(tenant|tenants_file|api_key_file|engine_api_key_file|tls_client_ca_file|pass_through_url|caller_networks|open)\s*=)` }}
+{{- if .Values.router.open }}
+open = true
+{{- else if not (or .Values.engines.apiKeySecret (regexMatch $credential (.Values.router.config | default ""))) }}
+{{- fail "The routers would serve every Pod of the cluster without a key. Set engines.apiKeySecret, add tenants or client certificates to router.config, or set router.open=true to serve everybody." }}
+{{- end }}
 {{- include "cairn.engineKey" . }}
 {{- if (.Values.picker).enabled }}
 picker.listen = "{{ include "cairn.any" . }}:9002"
