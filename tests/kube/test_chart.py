@@ -2,6 +2,7 @@
 
 Needs helm: in PATH, or in the directory KUBE_BIN."""
 
+import base64
 import re
 import shutil
 import subprocess
@@ -228,6 +229,19 @@ def test_nothing_is_generated_with_secrets_of_the_user():
     values = ("credentials.existingSecret=mine", "tier.enabled=true", "tier.passwordSecret=mine")
     first = template(*values).stdout
     assert first == template(*values).stdout and "kind: StatefulSet" in first and "kind: Secret" not in first
+
+
+def test_generated_secrets_need_no_quotes_and_kept_ones_stay_valid(tmp_path):
+    kept = ["a" * 48, "a" * 47 + "1", f"'{'a' * 48}'", f"{'a1' * 24}\n{'b2' * 24}"]
+    arguments = ["(dict).absent"] * 200 + [f'"{base64.b64encode(text.encode()).decode()}"' for text in kept]
+    (tmp_path / "templates").mkdir()
+    shutil.copy(CHART / "templates/_secrets.tpl", tmp_path / "templates")
+    (tmp_path / "Chart.yaml").write_text("apiVersion: v2\nname: secrets\nversion: 1.0.0\n")
+    lines = [f'- "{{{{ include "cairn.generatedSecret" {argument} }}}}"' for argument in arguments]
+    (tmp_path / "templates/list.yaml").write_text("\n".join(["data:", *lines]))
+    texts = [base64.b64decode(each).decode() for each in yaml.safe_load(template(chart=tmp_path).stdout)["data"]]
+    assert all(re.fullmatch("[A-Za-z0-9]{47}[0-9]", text) for text in texts[:200]) and len(set(texts[:200])) == 200
+    assert texts[200:] == [kept[2], *kept[1:]]
 
 
 def test_default_selectors_are_those_of_the_agent():

@@ -49,7 +49,7 @@ engines:
 
 # Token and TLS certificate of all Pods. By default the chart generates them once.
 credentials:
-  # Secret of yours with token, tls.crt, tls.key and ca.crt; with cert-manager, only with token.
+  # Secret of yours with token, tls.crt, tls.key and ca.crt; with cert-manager, only with token. Make it with `openssl rand -hex 32`.
   existingSecret: ""
   # Let cert-manager issue and renew the certificate, from an issuer of yours (issuerRef) or a new self-signed one.
   certManager: {enabled: false, issuerRef: {}}
@@ -145,7 +145,7 @@ tier:
   enabled: false
   # Memory for blocks on each node. The Pod's memory request and limit follow from it.
   memoryMiB: 16384
-  # Secret of yours whose key `password` has at least 16 characters. Empty: the chart generates one, named like the DaemonSet.
+  # Secret of yours whose key `password` is from `openssl rand -hex 32`. Empty: the chart generates one, named like the DaemonSet.
   passwordSecret: ""
   # LMCache's chunk size and hash, by which agents recognise the blocks. They detect blake3, the default of LMCache's server. With
   # PYTHONHASHSEED=N on the engines, add "; seed=N".

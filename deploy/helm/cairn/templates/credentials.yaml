@@ -9,7 +9,7 @@ metadata:
   name: {{ include "cairn.tokenSecret" . }}
   labels: {{ include "cairn.labels" (dict "root" . "role" "credentials") | nindent 4 }}
 data:
-  token: {{ $known.token | default (randAlphaNum 48 | b64enc) }}
+  token: {{ include "cairn.generatedSecret" $known.token }}
   {{- if not $credentials.certManager.enabled }}
   {{- if index $known "tls.crt" }}
   {{- range $key := list "tls.crt" "tls.key" "ca.crt" }}

@@ -64,6 +64,6 @@ metadata:
   name: {{ $name }}
   labels: {{ include "cairn.labels" $root | nindent 4 }}
 data:
-  password: {{ $known.password | default (randAlphaNum 48 | b64enc) }}
+  password: {{ include "cairn.generatedSecret" $known.password }}
 {{- end }}
 {{- end }}
