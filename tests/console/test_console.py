@@ -31,7 +31,7 @@ from testkit import HANG_SECONDS, ROOT, Role, cairn_binary, chromium_options, wa
 SERVES = re.compile("Ready|Slow")
 IMAGES = ROOT / "docs" / "images"
 CANARY = "canary-in-a-prompt-7f3a"
-TOKEN = "canary-operator-token-91c5"
+TOKEN = "canary-operator-token-91c5-0123456789"
 # Time that a picture's charts cover.
 PICTURE_S = 280
 

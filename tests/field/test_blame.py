@@ -43,9 +43,9 @@ def dead(engines):
 @pytest.mark.parametrize(("way", "after", "deaths"), [("vllm", 0.15, 2), ("killed", 0.15, 2), ("llm-d", 0.15, 2), ("envoy", 0, 3)])
 def test_request_that_kills_engines_is_refused(today, tmp_path, way, after, deaths):
     engines = poisoned(way, after)
-    (tmp_path / "key").write_text("key-of-red-0123456789abcdef")
+    (tmp_path / "key").write_text("key-of-red-0123456789abcdef012345")
     router = today.router(engines, tenant=[{"name": "red", "api_key_file": str(tmp_path / "key")}])
-    headers = {"authorization": "Bearer key-of-red-0123456789abcdef", "x-request-id": "request-7"}
+    headers = {"authorization": "Bearer key-of-red-0123456789abcdef012345", "x-request-id": "request-7"}
     for _ in range(4):
         response = ask(router, "poison", headers=headers)
     assert (response.status, response.json()["error"]["code"]) == (422, "quarantined")

@@ -29,7 +29,7 @@ class Site:
     def __init__(self, bed: Testbed) -> None:
         tenants = []
         for name in ("sound", "changing"):
-            (bed.folder / name).write_text(f"key-of-{name}")
+            (bed.folder / name).write_text(f"key-of-{name:0>32}")
             tenants.append({"name": name, "api_key_file": str(bed.folder / name)})
         self.router: Router = bed.cluster([bed.engine()], tenant=tenants)
         self.rng, self.ids = random.Random(1), itertools.count()
@@ -48,7 +48,7 @@ class Site:
         """Returns the id of the last request."""
         history = [{"role": "user", "content": words(self.rng, 700)}]
         for _ in range(TURNS):
-            headers = {"authorization": f"Bearer key-of-{tenant}", "x-request-id": f"turn-{next(self.ids)}"}
+            headers = {"authorization": f"Bearer key-of-{tenant:0>32}", "x-request-id": f"turn-{next(self.ids)}"}
             response = client.post(self.router.url + CHAT, self.body(change, history), headers)
             assert response.status == 200, response
             history += [{"role": "assistant", "content": words(self.rng, 30)}, {"role": "user", "content": words(self.rng, 700)}]

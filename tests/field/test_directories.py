@@ -433,7 +433,7 @@ UP = ["up", "--tier-gib", "1", "--port", "0", "--engines", "sim:2", "--index-nod
 
 def test_one_command_shows_a_hit_also_with_a_token_and_after_a_restart(tmp_path: Path) -> None:
     token = tmp_path / "token"
-    token.write_text("a" * 32)
+    token.write_text("a1" * 16)
     (tmp_path / "router.toml").write_text(f'operator_token_file = "{token}"')
     for _ in range(2):
         cluster = testkit.Role(*UP, "--data", tmp_path / "data", "--router-config", tmp_path / "router.toml")
@@ -446,7 +446,7 @@ def test_one_command_shows_a_hit_also_with_a_token_and_after_a_restart(tmp_path:
 
 
 def test_one_command_starts_a_tier_for_tenants(tmp_path: Path) -> None:
-    (tmp_path / "key").write_text("a" * 32)
+    (tmp_path / "key").write_text("a1" * 16)
     (tmp_path / "router.toml").write_text(f'[[tenant]]\nname = "a"\napi_key_file = "{tmp_path}/key"')
     testkit.Role(*UP, "--router-config", tmp_path / "router.toml").stop()
 

@@ -15,7 +15,7 @@ from roles import toml
 from testkit import HANG_SECONDS, run, wait_until
 
 SMALL = ("--engines", "sim:2", "--index-nodes", "1", "--routers", "1", "--port", "0")
-KEY, TOKEN = "key-7f3a9c2e51d84b60", "e1" * 32
+KEY, TOKEN = "7f3a9c2e51d84b60" * 2, "e1" * 32
 
 
 @contextmanager
@@ -34,7 +34,7 @@ def up(bed, *options):
 
 def with_tenants(bed, place):
     """Options for routers that need keys. Only the last tenant may use the model, and the files have more than their secrets."""
-    for name, text in {"other": "key-of-the-other", "team key": f"# since May\nKEY={KEY}\n", "token": f"# ours\n{TOKEN}\n"}.items():
+    for name, text in {"other": "b2" * 16, "team key": f"# since May\nAPI_KEY={KEY}\n", "token": f"# ours\n{TOKEN}\n"}.items():
         (bed.folder / name).write_text(text)
     other = {"name": "other", "api_key_file": str(bed.folder / "other"), "models": ["another"]}
     settings = {"tenant": [other, {"name": "team", "api_key_file": str(bed.folder / "team key")}]}

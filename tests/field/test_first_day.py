@@ -132,7 +132,7 @@ def test_every_recent_request_of_a_large_pool_is_explained(today, policy, rated)
 
 def test_check_of_a_configuration_finds_empty_names_and_equal_ports(tmp_path):
     config, key = tmp_path / "router.toml", tmp_path / "key"
-    key.write_text("k" * 32)
+    key.write_text("k1" * 16)
     start = 'listen = "127.0.0.1:8080"\nindex = ["http://127.0.0.1:7400"]\n'
     config.write_text(f'{start}[queue]\nclasses = {{ "" = 1 }}\n[[tenant]]\nname = ""\napi_key_file = "{key}"\n')
     done = cairn("router", "--check-config", "--config", str(config))

@@ -132,7 +132,7 @@ def test_wait_fails_at_its_deadline_and_needs_a_router(today):
 
 def test_only_the_engine_itself_needs_no_token(today):
     engine, token = today.engine(), today.folder / "token"
-    token.write_text("token-of-the-operators")
+    token.write_text("token-of-the-operators-0123456789")
     router = today.router([engine], wait=False, security={"operator_token_file": str(token)})
     today.eventually("the router is ready", 0, lambda: get(f"{router.url}/readyz").status == 200)
     operator = {"authorization": f"Bearer {token.read_text()}"}

@@ -118,7 +118,7 @@ def test_advice_for_tenants_keeps_the_measured_cache(today):
     router = switched(today, engine, Gateway())
     until_cairn_routes(router, engine, GOOD)
     assert "separate caches" in finding(router, "switch_keys")["change"] and "same secret_file" in finding(router, "switch_keys")["change"]
-    keys, secret = [letter * 32 for letter in "abc"], key_file(today, "s" * 32)
+    keys, secret = [digit * 32 for digit in "123"], key_file(today, "s" * 32)
     tenants = [{"name": key, "api_key_file": key_file(today, key)} for key in keys]
     router = today.router([engine], tenant=[*({**tenant, "secret_file": secret} for tenant in tenants[:2]), tenants[2]])
     assert statuses(router, ({"authorization": f"Bearer {key}"} for key in keys)) == {200}

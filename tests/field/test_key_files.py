@@ -1,7 +1,6 @@
 """Operators edit files of keys, tokens and passwords while a role runs. Only the edited line's clients notice."""
 
 import os
-import random
 import secrets
 import signal
 import socket
@@ -14,9 +13,8 @@ from mock_engine import MockEngine
 from roles import Role, toml
 from test_names import ask, problems, tenant
 from test_saved_changes import change
-from testkit import ROOT, Port, wait_until
+from testkit import Port, wait_until
 
-LINES = [(row[0], row[2:]) for row in (ROOT / "crates/net/tests/golden/key_lines.txt").read_text().splitlines()]
 LABEL = "people-of-the-research-team"
 
 
@@ -55,55 +53,33 @@ class Teams:
         self.router.role.signal(signal.SIGHUP)
         wait_until("the router has read the files", lambda: admits(self.router, key))
 
-    def warnings(self, number):
-        all_files = self.router.status()["config_warnings"]
-        return " ".join(each["problem"] for each in all_files if each["setting"].endswith(str(self.files[number])))
-
 
 def admits(router, key):
     return ask(router, "m", bearer(key)).status == 200
 
 
-def test_rotation_keeps_a_chosen_key_and_quotes_survive_a_restart(today):
-    olds = ["support-team-prod-2026", "Zx81kQp0Lm3V", "p@ssw0rd!2026", "correct horse battery staple"]
-    news = [secrets.token_hex(32) for _ in olds]
-    teams = Teams(today, olds)
-    assert all(file.name in problems(teams.router, "weak_key") for file in teams.files)
-    teams.edit([f"{old}\n{new}" for old, new in zip(olds, news, strict=True)])
-    assert all(admits(teams.router, key) for key in olds + news)
-    assert problems(teams.router, "credentials").count("line 1 admits clients now, but nobody after a restart") == len(olds)
-    teams.edit([f'"{old}"\n{new}' for old, new in zip(olds, news, strict=True)])
-    assert not problems(teams.router, "credentials")
-    assert all(admits(router, key) for router in (teams.router, teams.start()) for key in olds + news)
-    teams.edit(news)
-    assert not any(admits(teams.router, key) for key in olds) and not teams.router.status()["config_warnings"]
+def test_line_means_the_same_next_to_a_key_alone_and_after_a_restart(today):
+    other = secrets.token_hex(16)
+    # Each line, what its client sends, and whether that is a secret.
+    lines = [
+        ('"correct horse battery staple"', "correct horse battery staple", True),
+        ("north-europe-retail-search-ranking-2", "north-europe-retail-search-ranking-2", True),
+        ("Research", "Research", False),
+        ("'sk-1234'", "sk-1234", False),
+        ("1234567890123456", "1234567890123456", False),
+        (f"HF_TOKEN={other}", other, False),
+        ('API_KEY="${KEY_OF_THE_RESEARCH_TEAM}"', "${KEY_OF_THE_RESEARCH_TEAM}", False),
+    ]
+    texts, sent, expected = map(list, zip(*lines, strict=True))
+    keys = [secrets.token_hex(32) for _ in lines]
+    teams = Teams(today, [f"{text}\n{key}" for text, key in zip(texts, keys, strict=True)])
+    assert all(admits(teams.router, key) for key in keys)
+    assert [admits(teams.router, each) for each in sent] == expected
 
-
-def test_revocation_opens_no_other_line_even_through_an_empty_file(today):
-    others, keys = ["Research", f"STRIPE_API_KEY={secrets.token_hex(16)}"], [secrets.token_hex(16) for _ in range(2)]
-    teams = Teams(today, [f"{other}\nAPI_KEY={key}" for other, key in zip(others, keys, strict=True)])
-    teams.edit(["", None])
-    teams.edit(others)
-    assert not any(admits(teams.router, sent) for sent in others + keys)
-    assert problems(teams.router, "credentials").count("line 1 admits nobody now, but clients after a restart") == 2
-
-
-def test_random_edits_change_no_other_line(today):
-    dice, lines = random.Random(1), []
-    # A client can't send every line as a header.
-    known = [text for kind, text in LINES if kind != "-" and text == text.strip()]
-    teams, before = Teams(today, [""]), {}
-    for _ in range(40):
-        if len(lines) > dice.randint(1, 4):
-            lines.remove(dice.choice(lines))
-        else:
-            lines.insert(dice.randint(0, len(lines)), dice.choice([text for text in known if text not in lines]))
-        teams.edit(["\n".join(lines)])
-        now = {line: admits(teams.router, line) for line in {*lines, *before}}
-        assert all(now[line] == (was_valid and line in lines) for line, was_valid in before.items()), lines
-        before = {line: now[line] for line in lines}
-    restarted = teams.start()
-    assert ("after a restart" in teams.warnings(0)) == any(admits(restarted, line) != was for line, was in before.items())
+    teams.edit([f"{text}\n#{key}" for text, key in zip(texts, keys, strict=True)])
+    for router in (teams.router, teams.start()):
+        assert not any(admits(router, key) for key in keys)
+        assert [admits(router, each) for each in sent] == [admits(router, each) for each in texts] == expected
 
 
 @pytest.mark.parametrize("fault", [{}, {"wieght": 1}, {"engine_api_key_file": "engine.key"}])
@@ -163,7 +139,7 @@ def test_token_from_a_pipe_stays_valid(today):
 def test_index_node_without_its_only_token_admits_nobody(today):
     own, copy = today.folder / "own", today.folder / "copy"
     for file in (own, copy):
-        save(file, f"CAIRN_CLUSTER={'4f9c2b7a1d3e5f60' * 2}")
+        save(file, "API_KEY='die Prüfer an Tor #9' # since May")
     index = today.index(security={"cluster_token_file": str(own)})
 
     def is_served(*options):
@@ -198,16 +174,42 @@ def test_tier_user_without_a_password_admits_nobody(today):
 
 def test_end_of_the_engine_key_sends_no_other_secret(today):
     engine, file, (team, key) = MockEngine(), today.folder / "engine.env", tenant(today, "a")
-    save(file, "HF_TOKEN=of-another-service\nVLLM_API_KEY=engine-key")
+    save(file, "HF_TOKEN=of-another-service\nAPI_KEY=engine-key")
     router = today.router([engine], tenant=[team], engine_api_key_file=str(file))
     save(file, "HF_TOKEN=of-another-service")
-    wait_until("the finding", lambda: "only other settings" in problems(router, "credentials"), 20)
+    wait_until("the finding", lambda: "line 1 sets a variable" in problems(router, "credentials"), 20)
     assert ask(router, "m", key).status == 200
     assert {request.headers["authorization"] for request in engine.completions()} == {"Bearer engine-key"}
 
 
-def test_check_names_a_weak_key_but_passes(today):
-    (team, _), config = tenant(today, "a"), today.folder / "checked.toml"
-    config.write_text(toml({"index": ["127.0.0.1:1"], "tenant": [team]}))
-    done = subprocess.run([today.program, "router", "--check-config", config], capture_output=True, text=True, check=False)
-    assert done.returncode == 0 and "may be guessed" in done.stderr and "key-of-a" not in done.stderr, done
+@pytest.mark.parametrize("role", ["router", "index", "agent", "tier"])
+def test_check_fails_for_an_invalid_line_and_names_only_its_number(today, role):
+    file, config = today.folder / "secrets", today.folder / "checked.toml"
+    index = {"index": ["http://127.0.0.1:1"]}
+    settings = {
+        "router": index | {"tenant": [{"name": "a", "api_key_file": str(file)}]},
+        "index": {"security": {"cluster_token_file": str(file)}},
+        "agent": index | {"security": {"agent_token_file": str(file)}, "engine": [{"url": "http://127.0.0.1:1"}]},
+        "tier": {"user": [{"name": "default", "password_file": str(file)}]},
+    }
+    config.write_text(toml(settings[role]))
+
+    def check(text):
+        save(file, text)
+        return subprocess.run([today.program, role, "--check-config", config], capture_output=True, text=True, check=False)
+
+    assert check(f"# {LABEL}\n{secrets.token_hex(16)}").returncode == 0
+    for first in (secrets.token_hex(16), "# revoked"):
+        done = check(f"{first}\n\n{LABEL}")
+        assert done.returncode != 0 and all(part in done.stderr for part in (str(file), "line 3 admits nobody", "openssl rand")), done
+        assert LABEL not in done.stdout + done.stderr
+
+
+def test_doctor_fails_for_an_invalid_line_of_an_index_node(today):
+    own, copy, token = today.folder / "own", today.folder / "copy", secrets.token_hex(16)
+    save(own, f"{token}\n{LABEL}")
+    save(copy, token)
+    index = today.index(security={"cluster_token_file": str(own)})
+    command = [today.program, "doctor", "--index", index, "--cluster-token-file", copy]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 1 and "line 2 admits nobody" in done.stdout and LABEL not in done.stdout, done

@@ -34,7 +34,7 @@ def chat(url, key=MASTER_KEY, **more):
 def gateway(today, monkeypatch):
     """LiteLLM's URL, and the index and the two routers behind it."""
     key, settings = today.folder / "gateway.key", tomllib.loads(first_block("toml"))
-    key.write_text("k" * 32)
+    key.write_text("k1" * 16)
     settings["tenant"][0]["api_key_file"] = str(key)
     index, engines = today.index(), [today.engine(model=MODEL) for _ in range(2)]
     today.agent(index, [{"url": engine.url} for engine in engines])
@@ -44,7 +44,7 @@ def gateway(today, monkeypatch):
     )
     (today.folder / "litellm.yaml").write_text(config)
     for name, value in {
-        "CAIRN_KEY": "k" * 32,
+        "CAIRN_KEY": "k1" * 16,
         "LITELLM_MASTER_KEY": MASTER_KEY,
         **{f"LITELLM_LOCAL_{name}": "True" for name in OFFLINE},
     }.items():
@@ -91,5 +91,5 @@ def test_trial_switch_failure_and_revocation(today, gateway):
 
     routers[0].role.kill()
     assert {chat(url, stream=stream).status for stream in [False, True] * 20} == {200}
-    (today.folder / "gateway.key").write_text("n" * 32)
+    (today.folder / "gateway.key").write_text("n1" * 16)
     wait_until("the tenant's key is revoked", lambda: chat(url).status != 200)

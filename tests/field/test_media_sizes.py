@@ -161,16 +161,17 @@ def test_other_router_knows_the_size_and_the_hit(today):
 
 def test_tenant_changes_no_size_of_another(today):
     processor = Processor(MockEngine())
-    for name in "ab":
+    a, b = "a1" * 16, "b2" * 16
+    for name in (a, b):
         (today.folder / name).write_text(name)
-    router = today.router([processor.engine], tenant=[{"name": name, "api_key_file": str(today.folder / name)} for name in "ab"])
+    router = today.router([processor.engine], tenant=[{"name": name, "api_key_file": str(today.folder / name)} for name in (a, b)])
     name = processor.item(1_000)
     bodies = [chat(linked("image_url", name)), chat(image(name) | {"uuid": "logo"})]
-    for key, processor.sizes[name] in (("a", 1_000), ("b", 30_000)):
+    for key, processor.sizes[name] in ((a, 1_000), (b, 30_000)):
         for body in bodies:
             send(router, body, key=key)
-    assert [estimate(router, body, key="a") for body in (*bodies, chat(image("unseen")))] == [near(1_000)] * 3
-    assert estimate(router, bodies[0], key="b") == near(30_000)
+    assert [estimate(router, body, key=a) for body in (*bodies, chat(image("unseen")))] == [near(1_000)] * 3
+    assert estimate(router, bodies[0], key=b) == near(30_000)
 
 
 def test_guessed_size_rejects_no_request(today):

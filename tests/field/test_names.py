@@ -49,8 +49,8 @@ def rewrite(router, old, new):
 
 def tenant(bed, name, **settings):
     """A tenant's section, and the header with its key."""
-    (bed.folder / name).write_text(f"key-of-{name}")
-    return {"name": name, "api_key_file": str(bed.folder / name), **settings}, {"authorization": f"Bearer key-of-{name}"}
+    (bed.folder / name).write_text(f"key-of-{name:0>32}")
+    return {"name": name, "api_key_file": str(bed.folder / name), **settings}, {"authorization": f"Bearer key-of-{name:0>32}"}
 
 
 def with_adapter(*names):

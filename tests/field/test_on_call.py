@@ -72,7 +72,7 @@ def fake_router(name, others, own_url=None, responder=None):
 
 def test_token_goes_only_to_routers_and_the_rest_is_named(today):
     stranger, port, token = MockEngine(), Port(), today.folder / "token"
-    token.write_text("the-token-of-the-operators")
+    token.write_text("'the-token-of-the-operators'")
     first = fake_router("a", {"b": stranger.url, "c": f"http://{port}", "d": ""})
     options = "report", "--router", first.url, "--operator-token-file", str(token)
     assert parsed(today, *options)["missing_routers"] == [stranger.url, f"http://{port}", "d"]

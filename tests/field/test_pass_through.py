@@ -148,7 +148,7 @@ def test_router_without_an_address_says_that_it_routes_itself(today):
 
 
 def test_tenants_keep_their_keys_and_caches_to_themselves(today):
-    keys = {name: name * 32 for name in ("a", "b", "engine")}
+    keys = {name: f"{name}1" * 16 for name in ("a", "b", "engine")}
     for name, key in keys.items():
         (today.folder / name).write_text(key)
     tenants = [{"name": name, "api_key_file": str(today.folder / name)} for name in "ab"]

@@ -212,7 +212,7 @@ def tier_of(router):
 
 
 def test_senders_are_recorded_under_numbers(today):
-    keys, engine = {name: name * 4 for name in ("secret-a", "secret-b")}, today.engine(scheduler={"max_loras": 2})
+    keys, engine = {name: f"{name}1" * 4 for name in ("secret-a", "secret-b")}, today.engine(scheduler={"max_loras": 2})
     for name, key in keys.items():
         (today.folder / name).write_text(key)
         engine.control("/v1/load_lora_adapter", {"lora_name": f"{name}-lora", "lora_path": "/a"})

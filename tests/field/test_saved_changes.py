@@ -137,15 +137,15 @@ def test_router_starts_with_emptied_key_files(today, text):
     assert "tenant b" in problems(router, "credentials") and "engine_api_key_file" in str(router.status()["config_warnings"])
 
 
-def test_lines_in_doubt_admit_nobody_and_are_named_by_number(today):
-    (team, _), key, url = tenant(today, "a"), "f" * 64, "https://llm.example.com/v1"
+def test_invalid_lines_admit_nobody_and_are_named_by_number(today):
+    (team, _), key, url = tenant(today, "a"), "f1" * 32, "https://llm.example.com/v1"
     (today.folder / "a").write_text(f'\nResearch\nBASE_URL={url}\nAPI_KEY={key}\nAPI_KEY_OLD="<no value>"\n')
-    (today.folder / "token").write_text(f"OPERATOR_TOKEN={'e' * 64}\nBASE_URL={url}\n")
+    (today.folder / "token").write_text(f"{'e1' * 32}\nBASE_URL={url}\n")
     router = today.router([MockEngine()], tenant=[team], security={"metrics_token_file": str(today.folder / "token")})
     sent = key, "Research", url, "<no value>"
     assert [ask(router, "m", {"authorization": f"Bearer {each}"}).status for each in sent] == [200, 401, 401, 401]
     report = today.run("doctor", "--router", router.url, "--index", today.index())
-    assert report.count("lines 2, 3, 5 admit nobody") == report.count("line 2 admits nobody") == 1, report
+    assert report.count("lines 3, 5 admit nobody") == 1 and report.count("line 2 admits nobody") == 2, report
     assert not [each for each in sent if each in report + router.role.log.read_text()]
     for name in ("a", "token"):
         (today.folder / name).write_text(key)
@@ -154,8 +154,8 @@ def test_lines_in_doubt_admit_nobody_and_are_named_by_number(today):
 
 def test_up_and_commands_read_settings_as_the_router_does(today):
     file, token, unused, tenants = (today.folder / name for name in ("router.toml", "token", "unused", "tenants.toml"))
-    token.write_text(f"BASE_URL=https://llm.example.com/v1\nTOKEN={'e' * 64}")
-    unused.write_text("f" * 64)
+    token.write_text(f"BASE_URL=https://llm.example.com/v1\nAPI_KEY={'e1' * 32}")
+    unused.write_text("f1" * 32)
     tenants.touch()
     file.write_text(toml({"tenants_file": str(tenants), "security": {"operator_token_file": str(token)}}))
     arguments = ["up", "--engines", "sim:1", "--routers", "1", "--index-nodes", "1", "--tier-gib", "0.1", "--port", "0", "--json"]
@@ -168,7 +168,7 @@ def test_up_and_commands_read_settings_as_the_router_does(today):
 
 def test_engine_gets_the_key_without_its_name_and_comment(today):
     engine, file, (team, key) = MockEngine(), today.folder / "engine.env", tenant(today, "a")
-    file.write_text('# vLLM\r\nexport VLLM_API_KEY="engine-key"  # since May\r\n', "utf-16")
+    file.write_text('# vLLM\r\nexport API_KEY="engine-key"  # since May\r\n', "utf-16")
     index = today.index()
     today.agent(index, [{"url": engine.url, "api_key_file": str(file)}])
     router = today.router_of(index, [engine], tenant=[team], engine_api_key_file=str(file))

@@ -53,12 +53,12 @@ def finish(engine, connections):
 
 def tenants(folder):
     for name in ("job", "chat"):
-        (folder / name).write_text(f"{name}-7f3a9c2e51d84b60")
+        (folder / name).write_text(f"{name}-7f3a9c2e51d84b60a8b1c7d2e9f30516")
     return [{"name": name, "api_key_file": str(folder / name)} for name in ("job", "chat")]
 
 
 def key(name):
-    return {"authorization": f"Bearer {name}-7f3a9c2e51d84b60"}
+    return {"authorization": f"Bearer {name}-7f3a9c2e51d84b60a8b1c7d2e9f30516"}
 
 
 @pytest.mark.parametrize("kind", ["class", "tenant", "priority"])

@@ -214,7 +214,7 @@ def test_drain_and_findings_name_what_only_the_other_router_does(today):
 
 
 def test_tenant_keys_in_headers_of_azure_and_litellm_reach_no_engine(today):
-    engine, key = MockEngine(), "t" * 32
+    engine, key = MockEngine(), "t1" * 16
     router = today.router([engine], tenant=[{"name": "a", "api_key_file": key_file(today, key)}])
     sent = {"api-key": key}, {"x-litellm-api-key": f"Bearer {key}", **GOOD}, {"api-key": "wrong"}
     assert [router.complete(BODY, headers).status for headers in sent] == [200, 200, 401]
@@ -229,10 +229,10 @@ def test_paths_without_v1_work_with_both_routers(today):
 
 
 def test_tenants_can_keep_the_keys_of_the_other_router(today):
-    key = {"authorization": f"Bearer {'t' * 32}"}
+    key = {"authorization": f"Bearer {'t1' * 16}"}
     engine, other = MockEngine(), Gateway(lambda request: request.headers["authorization"] == key["authorization"])
     router = switched(
-        today, engine, other, pass_through_checks_keys=True, tenant=[{"name": "a", "api_key_file": key_file(today, "t" * 32)}]
+        today, engine, other, pass_through_checks_keys=True, tenant=[{"name": "a", "api_key_file": key_file(today, "t1" * 16)}]
     )
     until_cairn_routes(router, engine, key)
     assert [router.complete({**BODY, "model": "alias"}, headers).status for headers in (key, GOOD)] == [200, 401]

@@ -10,13 +10,18 @@ from mock_engine import MockEngine
 from roles import toml
 
 
+def long(text):
+    """A valid key that ends with the text."""
+    return f"{text:0>32}"
+
+
 class Site:
     """A router with the tenant `own` in its configuration, and the tenants `a` and `b` in its tenants_file."""
 
     def __init__(self, bed):
         self.bed, self.file = bed, bed.folder / "tenants.toml"
         for name in ("own", "a", "b", "c"):
-            self.key(name).write_text(f"key-of-{name}\n")
+            self.key(name).write_text(long(f"key-of-{name}"))
         self.list("a", "b")
         self.router = bed.router([MockEngine()], tenant=[self.section("own")], tenants_file=str(self.file))
 
@@ -30,7 +35,7 @@ class Site:
         self.file.write_text(toml({"tenant": [self.section(name) for name in names]}) + more)
 
     def status(self, key):
-        return self.router.complete({"model": "m", "prompt": "x"}, {"authorization": f"Bearer {key}"}).status
+        return self.router.complete({"model": "m", "prompt": "x"}, {"authorization": f"Bearer {long(key)}"}).status
 
     def refused(self):
         return [finding["problem"] for finding in self.router.status()["findings"] if finding["check"] == "credentials"]
@@ -51,7 +56,7 @@ FAULTS = {
     "key is empty": (lambda site: site.key("b").write_text("\n"), "b.key"),
     "key is a directory": (lambda site: replace(site.key("b"), os.mkdir), "b.key"),
     "key is a pipe": (lambda site: replace(site.key("b"), os.mkfifo), "b.key"),
-    "key is another tenant's": (lambda site: site.key("b").write_text("key-of-a\nkey-of-own"), "b.key"),
+    "key is another tenant's": (lambda site: site.key("b").write_text(f"{long('key-of-a')}\n{long('key-of-own')}"), "b.key"),
     "name is there twice": (lambda site: site.list("a", "b", "b"), "b.key"),
     "list has a typo": (lambda site: site.list("a", "b", more="wieght = 2"), "did you mean `weight`"),
     "list is no TOML": (lambda site: site.file.write_text("[[tenant"), "tenants.toml"),
@@ -66,7 +71,7 @@ def test_replaced_and_deleted_keys_end_despite_another_fault(today, fault):
     site.reload_until("the file is refused", lambda: any(named in problem for problem in site.refused()))
     for name in ("a", "own"):
         assert site.status(f"key-of-{name}") == 200
-        site.key(name).write_text(f"new-key-of-{name}")
+        site.key(name).write_text(long(f"new-key-of-{name}"))
         site.reload_until("the new key works", lambda name=name: site.status(f"new-key-of-{name}") == 200)
         # Unless the operator has given it to tenant b.
         assert site.status(f"key-of-{name}") == (200 if fault == "key is another tenant's" else 401)
@@ -92,19 +97,19 @@ def test_doctor_names_every_refused_file(today):
     assert all(text in report for text in ("d.key", "e.key", "tenant.weight")), report
     site.list("a", "b")
     site.reload_until("the findings end", lambda: not site.refused())
-    assert all(each["setting"].startswith("guessable lines") for each in site.router.status()["config_warnings"])
+    assert not site.router.status()["config_warnings"]
 
 
 def test_key_from_a_pipe_stays_valid(today):
     pipe, other = today.folder / "pipe", today.folder / "other"
     os.mkfifo(pipe)
-    other.write_text("old")
-    threading.Thread(target=pipe.write_text, args=("piped",), daemon=True).start()
+    other.write_text(long("old"))
+    threading.Thread(target=pipe.write_text, args=(long("piped"),), daemon=True).start()
     router = today.router([MockEngine()], tenant=[{"name": path.name, "api_key_file": str(path)} for path in (pipe, other)])
-    other.write_text("new")
+    other.write_text(long("new"))
     router.role.signal(signal.SIGHUP)
-    today.eventually("the new key works", 0, lambda: router.complete({"prompt": "x"}, {"x-api-key": "new"}).status == 200)
-    assert router.complete({"prompt": "x"}, {"x-api-key": "piped"}).status == 200
+    today.eventually("the new key works", 0, lambda: router.complete({"prompt": "x"}, {"x-api-key": long("new")}).status == 200)
+    assert router.complete({"prompt": "x"}, {"x-api-key": long("piped")}).status == 200
 
 
 SECTION = '[[tenant]]\nname = "a"\napi_key_file = "a.key"\n'
@@ -129,7 +134,7 @@ def test_file_is_checked_like_the_routers_own(today, text, encoding, says):
     folder, top = today.folder, 'index = ["127.0.0.1:1"]\n'
     (folder / "~").mkdir()
     for key in ("a.key", "~/a.key"):
-        (folder / key).write_text("key-of-a")
+        (folder / key).write_text(long("key-of-a"))
     (folder / "own.toml").write_text(top + text, encoding)
     (folder / "tenants.toml").write_text(text, encoding)
     (folder / "other.toml").write_text(top + 'tenants_file = "tenants.toml"')

@@ -16,7 +16,7 @@ from processes import MODEL, START_SECONDS, VLLM_DIR, Cluster, Process, call_jso
 from testkit import CACHE, HANG_SECONDS, ROOT, wait_until
 
 VERSIONS = ["0.5.6", "0.5.7"]
-PASSWORD = "a-password-for-tests"
+PASSWORD = "a-password-for-tests-0123456789ab"
 LMCACHE_DIR = Path(os.environ.get("CAIRN_LMCACHE_DIR") or CACHE / "lmcache")
 PYTHON = VLLM_DIR / "venv" / "bin" / "python"
 

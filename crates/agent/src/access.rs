@@ -4,9 +4,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use cairn_net::security::{CredentialFiles, Reloaded, SecretToSend, read_text_file};
+use cairn_net::security::{CredentialFiles, Reloaded, Secret, read_text_file};
 use cairn_net::tls;
-use parking_lot::Mutex;
 use rustls::{ClientConfig, RootCertStore};
 
 /// A file from the configuration can't be read, or has invalid content.
@@ -24,7 +23,6 @@ pub(crate) struct AccessFiles<T> {
     secret: Option<PathBuf>,
     authorities: Option<PathBuf>,
     make: Box<Make<T>>,
-    choice: Mutex<SecretToSend>,
     has_trusted: AtomicBool,
 }
 
@@ -40,7 +38,6 @@ impl<T: Send + Sync + 'static> AccessFiles<T> {
             secret: secret.map(Path::to_owned),
             authorities: authorities.map(Path::to_owned),
             make: Box::new(make),
-            choice: Mutex::default(),
             has_trusted: AtomicBool::new(false),
         })
     }
@@ -67,7 +64,7 @@ impl<T: Send + Sync + 'static> CredentialFiles for AccessFiles<T> {
         let roots = roots.map_err(|fault| invalid(&self.authorities, format!("it {fault}")))?;
         self.has_trusted.store(!roots.is_empty(), Ordering::Relaxed);
         let tls = tls::trusting(roots).with_no_client_auth().into();
-        let secret = secret.as_deref().map(|content| self.choice.lock().choose(content));
+        let secret = secret.as_deref().map(Secret::first_to_send);
         let secret = secret
             .transpose()
             .map_err(|fault| invalid(&self.secret, format!("it {fault}")))?;

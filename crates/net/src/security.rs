@@ -42,12 +42,10 @@ pub use file_reader::{FileContent, FileReader};
 pub use link_local::{is_link_local, names_link_local};
 pub use metrics_port::{Admits, CurrentTls};
 pub use reloaded::{CredentialFiles, Reloaded};
-pub use secret::{DOUBTFUL_LINES, GUESSABLE_LINES, Secret, SecretFile, SecretRules, SecretSet, SecretToSend};
-pub use text_file::{read_secret_to_send, read_small_text_file, read_text_file, read_token_to_send};
+pub use secret::{GUESSABLE_LINES, INVALID_LINES, Secret, SecretFile, SecretSet};
+pub use text_file::{read_secret_to_send, read_small_text_file, read_text_file, read_token_to_send, read_valid_secret};
 pub use token::equals_secret;
 
-/// Shortest accepted token or password in bytes. 16 random bytes can't be guessed over the network.
-pub const TOKEN_BYTES_MIN: usize = 16;
 /// Maximum number of tokens or passwords in a file. A rotation needs two.
 pub const TOKENS_MAX: usize = 8;
 /// Largest token, certificate or key file in bytes.
@@ -59,9 +57,9 @@ pub const FILE_BYTES_MAX: u64 = 1 << 20;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Security {
-    /// File with the cluster token, which admits every call. A token has at least 16 printable characters. A token file may
-    /// have several, one a line: all are accepted, and the first one is sent. All files of this section are read again when
-    /// they change.
+    /// File with the cluster token, which admits every call. Make a token with `openssl rand -hex 32`. A token file may have
+    /// several, one a line: all are accepted, and the first one is sent. All files of this section are read again when they
+    /// change.
     #[schemars(example = "/etc/cairn/token")]
     pub cluster_token_file: Option<PathBuf>,
     /// File with the agents' token. Agents send it instead of the cluster token; index nodes accept it.

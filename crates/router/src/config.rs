@@ -32,8 +32,7 @@ pub const SAVED_FILE: &str = "saved configuration";
 pub fn finding_of(warning: &ConfigWarning) -> Option<Check> {
     let checks = [
         (SAVED_FILE, Check::UnappliedChange),
-        (cairn_net::security::DOUBTFUL_LINES, Check::Credentials),
-        (cairn_net::security::GUESSABLE_LINES, Check::WeakKey),
+        (cairn_net::security::INVALID_LINES, Check::Credentials),
     ];
     let found = checks.into_iter().find(|(start, _)| warning.setting.starts_with(start));
     found.map(|(_, check)| check)

@@ -60,7 +60,7 @@ pub struct UserConfig {
     /// Name for `AUTH`. `default` is the user of clients that send only a password.
     #[schemars(example = &"default")]
     pub name: String,
-    /// File with a password of at least 16 characters; two during a rotation, one a line. The first one is sent to siblings.
+    /// File with a password from `openssl rand -hex 32`; two during a rotation, one a line. The first one is sent to siblings.
     #[schemars(example = "/etc/cairn/tier-password")]
     pub password_file: PathBuf,
     /// The user's quota in MiB: reserved for this user's values, and also their limit. Users without a quota share the

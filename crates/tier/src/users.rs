@@ -3,18 +3,13 @@
 use std::sync::Arc;
 
 use cairn_net::security::{
-    CredentialFiles, Credentials, FileContent, FileReader, Reloaded, SecretRules, SecretSet, read_small_text_file,
+    CredentialFiles, Credentials, FileContent, FileReader, Reloaded, SecretSet, read_small_text_file,
 };
 use parking_lot::Mutex;
 
 use crate::config::{ConfigError, UserConfig, field};
 use crate::partition::UserId;
 
-const RULES: SecretRules = SecretRules {
-    setting: "password_file",
-    noun: "password",
-    fits: |_| true,
-};
 /// Largest password file.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 /// The user of clients that send no name.
@@ -60,7 +55,10 @@ impl CredentialFiles for PasswordFile {
     fn parse(&self, content: &FileContent) -> Result<SecretSet, ConfigError> {
         let mut in_force = self.in_force.lock();
         let is_start = in_force.is_none();
-        let passwords = in_force.take().unwrap_or_default().edited(content, RULES, |_| false);
+        let passwords = in_force
+            .take()
+            .unwrap_or_default()
+            .edited(content, "password", |_| false);
         if is_start && let Some(error) = self.error(&passwords) {
             return Err(error);
         }
@@ -155,7 +153,7 @@ mod tests {
 
     use super::*;
 
-    const PASSWORD: &str = "0123456789abcdef0123";
+    const PASSWORD: &str = "0123456789abcdef0123456789abcdef";
 
     fn user(dir: &Path, name: &str, text: &str) -> UserConfig {
         let password_file = dir.join(name);
@@ -218,8 +216,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         for text in [
             "",
-            "short-secret",
-            "PASSWORD=${tier_secret_1}",
+            "short-canary",
+            "PASSWORD=${tier_canary_1}",
             &format!("{PASSWORD}\n").repeat(9),
         ] {
             let Err(error) = Users::load(&[user(dir.path(), "a", text)], &Credentials::default()) else {
@@ -227,7 +225,7 @@ mod tests {
             };
             let error = error.to_string();
             assert!(
-                error.contains("user[0].password_file") && !error.contains("secret"),
+                error.contains("user[0].password_file") && !error.contains("canary"),
                 "{error}"
             );
         }

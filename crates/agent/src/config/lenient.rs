@@ -48,7 +48,7 @@ fn warn_of_empty_files(section: &str, engine: &EngineConfig) {
 }
 
 fn warn_of_empty_key(setting: &str, file: Option<&Path>) {
-    if text(file).is_some_and(|key| Secret::to_send(key.as_bytes()).is_none()) {
+    if text(file).is_some_and(|key| Secret::first_to_send(key.as_bytes()) == Ok(None)) {
         let problem = "is empty at start, so no key is sent until it has one";
         ConfigWarning::new(
             setting,

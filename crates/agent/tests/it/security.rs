@@ -37,7 +37,7 @@ async fn index_requires_tls_and_the_cluster_token() {
     running.stop().await;
 
     let mut wrong = config(&index, vec![EngineConfig::at(&engine.url())], other.path());
-    std::fs::write(other.path().join("wrong"), "ffffffffffffffffffffffffffffffff").unwrap();
+    std::fs::write(other.path().join("wrong"), "f0ffffffffffffffffffffffffffffff").unwrap();
     wrong.security = Security {
         cluster_token_file: Some(other.path().join("wrong")),
         ..security

@@ -217,7 +217,7 @@ fn locked_or_unusable_data_directory_is_rejected() {
 #[test]
 fn requests_without_cluster_token_are_rejected() {
     let folder = tempfile::tempdir().unwrap();
-    let token = write_file(&folder, "token", "a-cluster-token-of-some-length\n");
+    let token = write_file(&folder, "token", "a-cluster-token-of-more-than-32-characters\n");
     let port = free_port();
     let security = format!("[security]\ncluster_token_file = {token:?}\n");
     let config = index_config(folder.path(), "one", 1, port) + &security;

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::support::hosts::Hosts;
 
-const PASSWORD: &str = "a-password-for-tests";
+const PASSWORD: &str = "a-password-for-tests-0123456789ab";
 const KEYS: usize = 60;
 
 /// A client for a separate host. Sends the commands of the last argument one after the other, and prints the replies.

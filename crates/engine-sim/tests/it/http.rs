@@ -245,7 +245,7 @@ async fn metrics_models_and_control_endpoints_respond() {
 #[tokio::test]
 async fn key_is_required_like_in_engines() {
     let key = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(key.path(), "sixteen-characters\n").unwrap();
+    std::fs::write(key.path(), "'sixteen-characters'\n").unwrap();
     let mut config = instant();
     config.security.cluster_token_file = Some(key.path().to_owned());
     let engine = start(config).await.unwrap();

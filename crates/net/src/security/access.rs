@@ -137,7 +137,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = |name: &str| {
             let path = dir.path().join(name);
-            std::fs::write(&path, format!("the-token-of-{name}-callers")).unwrap();
+            std::fs::write(&path, format!("'the-token-of-{name}-callers'")).unwrap();
             Some(path)
         };
         let security = Security {

@@ -40,7 +40,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = |name: &str| {
             let path = dir.path().join(name);
-            std::fs::write(&path, format!("the-token-of-{name}-callers")).unwrap();
+            std::fs::write(&path, format!("'the-token-of-{name}-callers'")).unwrap();
             Some(path)
         };
         assert_eq!(Security::default().load().unwrap().admits_agent(None), None);

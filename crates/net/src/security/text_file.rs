@@ -32,23 +32,32 @@ pub fn read_small_text_file(path: &Path, bytes_max: u64) -> FileContent {
 /// Reads the key or token that a command sends to another program; empty if the file has none.
 ///
 /// # Errors
-/// The error of the operating system.
+/// The error of the operating system, or that of [`Secret::first_to_send`].
 pub fn read_secret_to_send(path: &Path) -> io::Result<String> {
     let content = read_text_file(path)?;
-    Ok(String::from_utf8_lossy(Secret::to_send(&content).unwrap_or_default()).into_owned())
+    let secret = Secret::first_to_send(&content).map_err(|problem| io::Error::other(format!("it {problem}")))?;
+    Ok(String::from_utf8_lossy(secret.unwrap_or_default()).into_owned())
 }
 
-/// Reads the token that a command sends to Cairn's processes: the first line with a token of `caller`.
+/// Reads the token or tenant's key that a command sends to Cairn's processes: the first secret that admits clients.
 ///
 /// # Errors
-/// The error of the operating system, or the numbers of the lines if all are in doubt.
-pub fn read_token_to_send(caller: Caller, path: &Path) -> io::Result<Option<String>> {
-    let file = SecretFile::parse(&read_text_file(path)?, caller.setting());
-    match (file.secrets.first(), file.doubt()) {
-        (Some(token), _) => Ok(Some(String::from_utf8_lossy(token.line()).into_owned())),
-        (None, Some(doubt)) => Err(io::Error::new(io::ErrorKind::InvalidData, doubt)),
-        (None, None) => Ok(None),
+/// The error of the operating system, or the numbers of the lines if all are invalid.
+pub fn read_valid_secret(path: &Path) -> io::Result<Option<String>> {
+    let file = SecretFile::parse(&read_text_file(path)?);
+    match file.secrets.first() {
+        Some(token) => Ok(Some(String::from_utf8_lossy(token.value()).into_owned())),
+        None if file.has_invalid_lines() => Err(io::Error::other(file.lack())),
+        None => Ok(None),
     }
+}
+
+/// [`read_valid_secret`] for a token.
+///
+/// # Errors
+/// As [`read_valid_secret`].
+pub fn read_token_to_send(_caller: Caller, path: &Path) -> io::Result<Option<String>> {
+    read_valid_secret(path)
 }
 
 fn plain(content: Vec<u8>) -> Vec<u8> {

@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 use tonic::metadata::{Ascii, MetadataValue};
 
 use super::{
-    Caller, CredentialFiles, FILE_BYTES_MAX, FileContent, FileReader, Secret, SecretFile, SecretRules, SecretSet,
-    Security, SecurityError, read_small_text_file,
+    Caller, CredentialFiles, FILE_BYTES_MAX, FileContent, FileReader, Secret, SecretFile, SecretSet, Security,
+    SecurityError, read_small_text_file,
 };
 
 /// A value for each token file that is set, in the order of [`Caller::ALL`].
@@ -71,17 +71,17 @@ impl TokenFiles {
     ) -> (ByCaller<SecretSet>, Vec<SecurityError>) {
         let unread = SecretSet::default();
         let before = |of: Caller| before[of as usize].as_ref().unwrap_or(&unread);
-        let listed = Caller::ALL.map(|of| Some(before(of).listed_in(contents[of as usize].as_ref()?, rules(of))));
+        let parse = |content: &FileContent| SecretFile::parse(content.as_deref().unwrap_or_default());
+        let listed = contents.each_ref().map(|content| content.as_ref().map(parse));
         // On an index node, a token in two files would give the callers of one the rights of the other.
         let rival = |of: Caller, token: &Secret| {
-            let claims = |other: Caller, file: &SecretFile| {
-                let counts = |theirs: &&Secret| token.is_unusual() || !theirs.is_unusual() || before(other).has(theirs);
-                let mut theirs = file.secrets.iter().filter(counts);
+            let claims = |file: &SecretFile| {
+                let mut theirs = file.secrets.iter();
                 theirs.any(|theirs| theirs.matches(token.value()) || token.matches(theirs.value()))
             };
             let is_rival = |other: &Caller| {
                 let file = listed[*other as usize].as_ref();
-                self.caller == Caller::IndexNode && *other != of && file.is_some_and(|file| claims(*other, file))
+                self.caller == Caller::IndexNode && *other != of && file.is_some_and(claims)
             };
             Caller::ALL.into_iter().find(is_rival)
         };
@@ -89,14 +89,14 @@ impl TokenFiles {
         let sets = Caller::ALL.map(|of| {
             let path = self.paths[of as usize].as_ref()?;
             let content = contents[of as usize].as_ref()?;
-            let set = before(of).edited(content, rules(of), |token| rival(of, token).is_some());
+            let set = before(of).edited(content, "token", |token| rival(of, token).is_some());
             errors.extend(set.problem().map(|problem| SecurityError::Content {
                 setting: of.setting(),
                 path: path.clone(),
                 problem: problem.to_owned(),
             }));
             let tokens = listed[of as usize].iter().flat_map(|file| &file.secrets);
-            let mut withheld = tokens.filter(|token| !token.is_unusual() && !set.has(token));
+            let mut withheld = tokens.filter(|token| !set.has(token));
             let other = withheld.find_map(|token| rival(of, token));
             errors.extend(other.map(|other| shared_token(of, other)));
             Some(set)
@@ -151,18 +151,6 @@ impl CredentialFiles for TokenFiles {
     fn blank_files(&self, contents: &Self::Content) -> usize {
         let is_blank = |content: &&FileContent| content.as_deref().unwrap_or_default().is_empty();
         contents.iter().flatten().filter(is_blank).count()
-    }
-}
-
-fn rules(caller: Caller) -> SecretRules {
-    SecretRules {
-        setting: caller.setting(),
-        noun: "token",
-        fits: match caller {
-            // Routers have always accepted an operator token with any bytes that fit into an HTTP header.
-            Caller::Operator => |byte| !byte.is_ascii_control() || *byte == b'\t',
-            Caller::IndexNode | Caller::Agent | Caller::Router | Caller::Scraper => u8::is_ascii_graphic,
-        },
     }
 }
 

@@ -270,7 +270,7 @@ async fn port_accepts_only_callers_with_token_and_tls() {
     assert!(status.message().contains("cluster_token_file"), "{status}");
 
     let wrong_token = Security {
-        cluster_token_file: Some(files.write("wrong", "another-token-another-token")),
+        cluster_token_file: Some(files.write("wrong", NEW_TOKEN)),
         ..files.security.clone()
     };
     assert_eq!(

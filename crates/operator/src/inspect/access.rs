@@ -12,7 +12,7 @@ use anyhow::Context;
 use bytes::Bytes;
 use cairn_cli::http::{self, base_url, request_dated_json};
 use cairn_net::kubernetes::protects_token;
-use cairn_net::security::{Caller, Security, SecurityError, read_token_to_send};
+use cairn_net::security::{Security, SecurityError, read_valid_secret};
 use clap::Args;
 use serde_json::Value;
 
@@ -200,22 +200,12 @@ impl AccessArgs {
         let is_admitted = server == Server::Agent && url.starts_with("https:");
         let takes_cluster_token = is_admitted || (server == Server::Router && protects_token(url));
         let of_cluster = security.cluster_token_file.as_ref().filter(|_| takes_cluster_token);
-        let of_operators = security
-            .operator_token_file
-            .as_ref()
-            .map(|file| (Caller::Operator, file));
-        let token_file = of_operators.or(of_cluster.map(|file| (Caller::IndexNode, file)));
+        let token_file = security.operator_token_file.as_ref().or(of_cluster);
         // The token with the fewest rights comes first.
         let configured = self.role_config()?.security.metrics_token_file;
         if let Some(file) = self.metrics_token_file.clone().or(configured).filter(|_| is_admitted) {
             match self
-                .send(
-                    &security,
-                    Some((Caller::Scraper, &file)),
-                    method.clone(),
-                    url,
-                    body.clone(),
-                )
+                .send(&security, Some(&file), method.clone(), url, body.clone())
                 .await
             {
                 Err(error) if token_file.is_some() && is_unauthorized(&error) => {}
@@ -228,13 +218,13 @@ impl AccessArgs {
     async fn send(
         &self,
         security: &Security,
-        token_file: Option<(Caller, &PathBuf)>,
+        token_file: Option<&PathBuf>,
         method: Method,
         url: &str,
         body: Bytes,
     ) -> anyhow::Result<(Value, Option<String>)> {
-        let read = |(caller, file): (Caller, &PathBuf)| {
-            read_token_to_send(caller, file).with_context(|| format!("cannot read the token file {}", file.display()))
+        let read = |file: &PathBuf| {
+            read_valid_secret(file).with_context(|| format!("cannot read the token file {}", file.display()))
         };
         let token = token_file.map(read).transpose()?.flatten();
         let voucher = self.vouched.voucher_of(url);
@@ -253,7 +243,7 @@ impl AccessArgs {
                 _ if error.to_string().contains("key of your tenant") => {
                     error.context("the router has tenants; name a file with the key of one in --api-key-file")
                 }
-                Some((_, file)) => error.context(format!("{url} rejects the token in {}", file.display())),
+                Some(file) => error.context(format!("{url} rejects the token in {}", file.display())),
                 None => error.context(format!(
                     "{url} requires the operators' token; use --operator-token-file FILE, as `cairn up` prints it"
                 )),

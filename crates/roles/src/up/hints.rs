@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::Context;
-use cairn_net::security::read_secret_to_send;
+use cairn_net::security::read_valid_secret;
 use serde_json::json;
 use tempfile::NamedTempFile;
 
@@ -88,8 +88,7 @@ impl Hints {
 /// The key that a client must send: that in a tenant's file, or else that of the first engine that has one.
 fn client_key(plan: &Plan, of_tenant: Option<&Path>) -> anyhow::Result<Option<String>> {
     if let Some(file) = of_tenant {
-        let key = read_secret_to_send(file).with_context(|| format!("cannot read {}", file.display()))?;
-        return Ok(Some(key));
+        return read_valid_secret(file).with_context(|| format!("cannot read {}", file.display()));
     }
     if plan.has_tenants {
         return Ok(None);

@@ -4,10 +4,9 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use cairn_net::security::{CredentialFiles, Credentials, Reloaded, SecretToSend, equals_secret};
+use cairn_net::security::{CredentialFiles, Credentials, Reloaded, Secret, SecretFile, equals_secret};
 use cairn_telemetry::ConfigWarning;
 use http::{HeaderMap, HeaderValue};
-use parking_lot::Mutex;
 
 use crate::access::key_file;
 use crate::config::Config;
@@ -33,7 +32,6 @@ struct KeyFile {
     /// The configuration field that names the file.
     field: String,
     path: PathBuf,
-    choice: Mutex<SecretToSend>,
     has_had_key: AtomicBool,
 }
 
@@ -60,7 +58,6 @@ impl EngineKeys {
             let key = Reloaded::load(KeyFile {
                 field,
                 path: path.into(),
-                choice: Mutex::default(),
                 has_had_key: AtomicBool::new(false),
             })?;
             credentials.watch_files(&key);
@@ -142,8 +139,8 @@ impl CredentialFiles for KeyFile {
     }
 
     fn parse(&self, content: &Vec<u8>) -> Result<Option<HeaderValue>, EngineKeyError> {
-        let key = self.choice.lock().choose(content);
-        let Some(key) = key.map_err(|problem| self.invalid(problem))? else {
+        let key = Secret::first_to_send(content);
+        let Some(key) = key.map_err(|problem| self.invalid(&problem))? else {
             // A file that becomes empty is probably being replaced.
             if self.has_had_key.load(Ordering::Relaxed) {
                 return Err(self.invalid("is empty; write the key into it"));

@@ -121,8 +121,8 @@ mod tests {
             std::fs::write(dir.path().join(token), token).unwrap();
             dir.path().join(token)
         };
-        let cluster = "token-of-the-cluster";
-        let operator = "token-of-the-operators";
+        let cluster = "token-of-the-cluster-0123456789abcdef";
+        let operator = "token-of-the-operators-0123456789abcdef";
         let allows = |has_own: bool, sent: &str| {
             let security = cairn_net::security::Security {
                 cluster_token_file: Some(file(cluster)),

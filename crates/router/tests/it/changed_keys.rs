@@ -8,12 +8,15 @@ use cairn_testkit::http::{With, post, scrape, send};
 use super::faults::WHOLE;
 use super::{config, router};
 
+const OLD_KEY: &str = "old-key-0123456789abcdef0123456789";
+const NEW_KEY: &str = "new-key-0123456789abcdef0123456789";
+
 #[tokio::test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 async fn changed_keys_are_used_without_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let (tenant_file, engine_file) = (dir.path().join("tenant"), dir.path().join("engine"));
-    std::fs::write(&tenant_file, "old-key\n").unwrap();
+    std::fs::write(&tenant_file, OLD_KEY).unwrap();
     std::fs::write(&engine_file, "old-engine-key\n").unwrap();
     let engine = Engine::start("m").await;
     let accept = |key: &str| engine.state.lock().api_key = Some(key.into());
@@ -32,23 +35,23 @@ async fn changed_keys_are_used_without_a_restart() {
         let noticed = async || scrape(router.addr, "cairn_credentials_refused").await == expected;
         eventually("the change to be noticed", noticed).await;
     };
-    assert_eq!(status("old-key").await, 200);
+    assert_eq!(status(OLD_KEY).await, 200);
 
     accept("new-engine-key");
     std::fs::write(&engine_file, "new-engine-key\n").unwrap();
-    std::fs::write(&tenant_file, "new-key\n").unwrap();
-    eventually("the new keys", async || status("new-key").await == 200).await;
-    assert_eq!(status("old-key").await, 401);
+    std::fs::write(&tenant_file, NEW_KEY).unwrap();
+    eventually("the new keys", async || status(NEW_KEY).await == 200).await;
+    assert_eq!(status(OLD_KEY).await, 401);
 
     // A tenant's empty file has no key. Without the engines' file, the router goes on sending the last key.
     std::fs::write(&tenant_file, "").unwrap();
     refused(1.0).await;
-    assert_eq!(status("new-key").await, 401);
-    std::fs::write(&tenant_file, "new-key\n").unwrap();
+    assert_eq!(status(NEW_KEY).await, 401);
+    std::fs::write(&tenant_file, NEW_KEY).unwrap();
     refused(0.0).await;
     std::fs::remove_file(&engine_file).unwrap();
     refused(1.0).await;
-    assert_eq!(status("new-key").await, 200);
+    assert_eq!(status(NEW_KEY).await, 200);
 }
 
 #[tokio::test]
@@ -56,7 +59,7 @@ async fn tenants_are_separated_on_every_path() {
     let dir = tempfile::tempdir().unwrap();
     let tenant = |name: &str| {
         let api_key_file = dir.path().join(name);
-        std::fs::write(&api_key_file, format!("key-of-{name}")).unwrap();
+        std::fs::write(&api_key_file, format!("'key-of-the-tenant-{name}'")).unwrap();
         TenantConfig::new(name, api_key_file)
     };
     let engine = Engine::start("m").await;
@@ -80,10 +83,10 @@ async fn tenants_are_separated_on_every_path() {
         body["cache_salt"].as_str().unwrap().to_owned()
     };
     for path in ["/v1/messages", "/v1/chat/completions/batch"] {
-        let a = salt(path, "authorization", "Bearer key-of-a", "s").await;
+        let a = salt(path, "authorization", "Bearer key-of-the-tenant-a", "s").await;
         // Anthropic's clients send the key in this header.
-        assert_eq!(salt(path, "x-api-key", "key-of-a", "s").await, a);
-        assert_ne!(salt(path, "x-api-key", "key-of-b", "s").await, a);
-        assert_ne!(salt(path, "x-api-key", "key-of-a", "t").await, a);
+        assert_eq!(salt(path, "x-api-key", "key-of-the-tenant-a", "s").await, a);
+        assert_ne!(salt(path, "x-api-key", "key-of-the-tenant-b", "s").await, a);
+        assert_ne!(salt(path, "x-api-key", "key-of-the-tenant-a", "t").await, a);
     }
 }

@@ -17,7 +17,7 @@ async fn page_needs_no_token_but_its_data_does() {
     let engine = Engine::start("m").await;
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("token");
-    std::fs::write(&file, "the-token-of-the-operators").unwrap();
+    std::fs::write(&file, "'the-token-of-the-operators'").unwrap();
     let with_token = Config {
         operator_token_file: file.display().to_string(),
         ..config(&[&engine])

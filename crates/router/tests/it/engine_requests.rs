@@ -106,7 +106,7 @@ async fn transcript(kind: &str, roles: &[Role], has_tenant: bool) -> String {
     let mut config = cluster.config();
     if has_tenant {
         let key_file = dir.path().join("key");
-        std::fs::write(&key_file, "key").unwrap();
+        std::fs::write(&key_file, "'the-key-of-the-tenant'").unwrap();
         config.queue.classes.insert("urgent".into(), 5);
         config.queue.engine_priorities = true;
         config.continue_streams = true;
@@ -122,6 +122,11 @@ async fn transcript(kind: &str, roles: &[Role], has_tenant: bool) -> String {
             && status["pools"][0]["tokenizer"].to_string().contains("built in")
     })
     .await;
+    let authorization = if has_tenant {
+        "Bearer the-key-of-the-tenant"
+    } else {
+        "Bearer key"
+    };
     let mut text = String::new();
     for (number, (path, mut body)) in requests().into_iter().enumerate() {
         if body["model"].is_null() {
@@ -129,7 +134,7 @@ async fn transcript(kind: &str, roles: &[Role], has_tenant: bool) -> String {
         }
         let prompt = format!("case {number} {}", "the ".repeat(3_000));
         let request = post(path, body.to_string().replace(PROMPT, &prompt))
-            .with("authorization", "Bearer key")
+            .with("authorization", authorization)
             .with("x-vllm-priority", "1")
             .with("x-override-priority", "2");
         let status = send(router.addr, request).await.status;

@@ -37,12 +37,12 @@ async fn router_has_the_key_of_its_engines() {
         ok(plain.addr, request).await;
 
         let tenants = router(Config {
-            tenant: vec![TenantConfig::new("a", file("tenant", "tenant-key"))],
+            tenant: vec![TenantConfig::new("a", file("tenant", "'the-key-of-the-tenant'"))],
             ..config
         })
         .await;
         assert_eq!(send(tenants.addr, post("/v1/completions", WHOLE)).await.status, 401);
-        let request = post("/v1/completions", WHOLE).with("authorization", "Bearer tenant-key");
+        let request = post("/v1/completions", WHOLE).with("authorization", "Bearer the-key-of-the-tenant");
         ok(tenants.addr, request).await;
     }
 }

@@ -237,13 +237,14 @@ async fn tenant_fetches_only_blocks_with_its_own_salt() {
     let folder = tempfile::tempdir().unwrap();
     let tenant = |name: &str| {
         let file = folder.path().join(name);
-        std::fs::write(&file, format!("key-of-{name}")).unwrap();
+        std::fs::write(&file, format!("key-of-{name:0>32}")).unwrap();
         TenantConfig::new(name, file)
     };
     let cluster = TestCluster::start_with(2, |i, worker| set_tier(i, worker, 16)).await;
     let pair = Pair::of(cluster, |config| config.tenant = vec![tenant("a"), tenant("b")]).await;
     let send = async |name: &str, body: Value| {
-        let request = post("/v1/completions", body.to_string()).with("authorization", &format!("Bearer key-of-{name}"));
+        let request =
+            post("/v1/completions", body.to_string()).with("authorization", &format!("Bearer key-of-{name:0>32}"));
         ok(pair.router.addr, request).await;
         pair.last_params()
     };

@@ -10,7 +10,7 @@ use cairn_testkit::eventually_blocking;
 use cairn_testkit::resp::{Client, Reply, ok};
 use client::{Server, content};
 
-const PASSWORD: &str = "a-password-for-tests";
+const PASSWORD: &str = "a-password-for-tests-0123456789ab";
 
 fn user(folder: &Path, name: &str, more: &str) -> String {
     let file = folder.join(name);
@@ -177,7 +177,7 @@ fn users_need_a_password_and_have_separate_keys() {
     );
     assert_eq!(client.words("GET a").text(), "one");
     // The file is read again, also when written on Windows.
-    std::fs::write(at.join("default"), "\u{feff}another-password-for-tests\r\n").unwrap();
+    std::fs::write(at.join("default"), "\u{feff}'another-password-for-tests'\r\n").unwrap();
     eventually_blocking("the new password works", || {
         server.client().words("AUTH another-password-for-tests") == ok()
     });

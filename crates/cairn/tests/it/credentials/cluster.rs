@@ -12,7 +12,7 @@ use crate::support::RoleProcess;
 pub const NAMES: &[&str] = &["localhost", "127.0.0.1"];
 
 pub fn token(role: &str, age: &str) -> String {
-    format!("the-{age}-token-of-the-{role}-role")
+    format!("the-{age}-token-of-the-{role}-role-0123456789")
 }
 
 /// A directory with the files of one host.

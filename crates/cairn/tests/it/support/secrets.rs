@@ -15,7 +15,7 @@ pub struct Secrets {
 impl Secrets {
     /// Writes the files to `folder`. The certificate is valid for the hosts with these names and addresses.
     pub fn create(folder: &Path, hosts: &[&str]) -> Self {
-        let token = PathBuf::from(write_file(folder, "token", "a-token-that-only-this-cluster-knows"));
+        let token = PathBuf::from(write_file(folder, "token", "a-token-that-only-this-1-cluster-knows"));
         let certificate = tls::Authority::default().certify(folder, hosts);
         let section = format!("\n[security]\ncluster_token_file = {token:?}\n{certificate}");
         let ca = folder.join("ca.pem");

@@ -13,7 +13,7 @@ fn secrets_reach_no_log_span_metric_or_crash_output() {
     let folder = tempfile::tempdir().unwrap();
     let at = folder.path();
     let receiver = Receiver::start();
-    let canary = "cAnArY-4c1e";
+    let canary = "cAnArY-4c1e-0123456789abcdef012345";
 
     let key = write_file(at, "team.key", format!("key-{canary}"));
     let operator = write_file(at, "operator.token", format!("operator-token-{canary}"));

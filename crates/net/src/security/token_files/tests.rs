@@ -92,22 +92,22 @@ fn comment_is_no_token_for_any_caller() {
 fn other_setting_is_no_token_and_is_not_sent() {
     const URL: &str = "https://llm.example.com/v1";
     for caller in Caller::ALL {
-        let tokens = parse(caller, &format!("BASE_URL={URL}\nTOKEN={FIRST}\nHF_TOKEN={SECOND}")).unwrap();
+        let tokens = parse(caller, &format!("BASE_URL={URL}\nAPI_KEY={FIRST}\nHF_TOKEN={SECOND}")).unwrap();
         assert!(tokens.matches(FIRST.as_bytes()));
         assert!(!tokens.matches(URL.as_bytes()) && !tokens.matches(SECOND.as_bytes()));
-        assert_eq!(tokens.header().unwrap(), format!("Bearer TOKEN={FIRST}").as_str());
+        assert_eq!(tokens.header().unwrap(), format!("Bearer {FIRST}").as_str());
     }
 }
 
 #[test]
-fn line_in_quotes_works_with_old_and_new_peers() {
-    let line = format!("TOKEN='{FIRST}'");
-    let header = parse(Caller::Agent, &line).unwrap().header().unwrap();
-    let sent = bearer(header.as_bytes()).unwrap();
-    assert_eq!(sent, line.as_bytes(), "an old peer compares whole lines");
-    assert!(parse(Caller::Agent, FIRST).unwrap().matches(sent));
-    let phrase = parse(Caller::Operator, "gate #9 of the operators").unwrap();
-    assert!(phrase.matches(b"gate #9 of the operators") && !phrase.matches(b"gate"));
+fn any_text_in_quotes_is_sent_alone_and_accepted_with_its_line() {
+    const PHRASE: &str = "gate #9 der Prüfer";
+    for caller in Caller::ALL {
+        let line = format!("API_KEY='{PHRASE}' # since May");
+        let tokens = parse(caller, &line).unwrap();
+        assert_eq!(bearer(tokens.header().unwrap().as_bytes()), Some(PHRASE.as_bytes()));
+        assert!(tokens.matches(PHRASE.as_bytes()) && tokens.matches(line.as_bytes()) && !tokens.matches(b"gate"));
+    }
 }
 
 #[test]
@@ -130,9 +130,8 @@ fn invalid_files_are_reported_without_their_content() {
     let long = format!("{FIRST}\n").repeat(TOKENS_MAX + 1);
     for (text, word) in [
         ("short", "at least"),
-        ("'0123456789 abcdef0123'", "white space"),
-        ("export TOKEN=\"<no value at all>\"", "line 1 admits nobody"),
-        ("0123456789abcdef0123\n'short'", "at least"),
+        ("1234567890123456", "line 1 admits nobody"),
+        ("# ours\nexport API_KEY=\"<no value at all>\"", "line 2 admits nobody"),
         ("\n \n", "empty"),
         (&long, "at most"),
     ] {
@@ -140,7 +139,7 @@ fn invalid_files_are_reported_without_their_content() {
         assert!(error.contains(word) && error.contains("cluster_token_file"), "{error}");
         assert!(!error.contains(text.trim()) || text.trim().is_empty(), "{error}");
     }
-    parse(Caller::Operator, "a pass phrase\tof an operator").unwrap();
+    parse(Caller::Operator, "'a pass phrase\tof an operator'").unwrap();
     let copied = parse(Caller::Agent, &format!("\u{b}{FIRST}\u{a0}")).unwrap();
     assert!(copied.matches(FIRST.as_bytes()));
 }
@@ -202,8 +201,7 @@ fn file_that_is_briefly_blank_locks_nobody_out() {
 }
 
 #[test]
-fn unusual_line_that_is_no_valid_token_stops_no_start() {
-    let phrase = "unworn found gravel mutiny oxidant shrank";
-    let tokens = parse(Caller::Agent, &format!("'{phrase}'\n{FIRST}")).unwrap();
-    assert!(tokens.matches(FIRST.as_bytes()) && !tokens.matches(phrase.as_bytes()));
+fn invalid_line_stops_no_start() {
+    let tokens = parse(Caller::Agent, &format!("'short'\n{FIRST}")).unwrap();
+    assert!(tokens.matches(FIRST.as_bytes()) && !tokens.matches(b"short"));
 }

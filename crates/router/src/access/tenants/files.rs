@@ -1,7 +1,6 @@
 //! All files of the tenants. The files are read together, but each key file is accepted or rejected separately.
 
-use std::collections::{HashMap, HashSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -30,8 +29,6 @@ pub(super) struct TenantFiles {
 struct InForce {
     lists: Lists,
     roster: Arc<Roster>,
-    /// Each key file as it was last read. A file stays here without a tenant too, since its section may be on the move.
-    key_files: HashMap<PathBuf, SecretFile>,
 }
 
 /// The contents of the files.
@@ -57,11 +54,7 @@ impl TenantFiles {
             own_file: OwnFile::new(&mut reader, config),
             history,
             reader: Mutex::new(reader),
-            in_force: Mutex::new(InForce {
-                lists,
-                roster,
-                key_files: HashMap::new(),
-            }),
+            in_force: Mutex::new(InForce { lists, roster }),
             is_held: Arc::default(),
         })
     }
@@ -78,7 +71,7 @@ impl TenantFiles {
         warnings.extend(TenantConfig::warnings(own));
         warnings.extend(self.config.class_warnings(own));
         for Section { config, keys, .. } in &contents.sections {
-            warnings.extend(keys.iter().flat_map(|keys| keys.warnings(&config.api_key_file)));
+            warnings.extend(keys.iter().filter_map(|keys| keys.warning(&config.api_key_file)));
         }
         if contents.obstacles.tenants_differ {
             warnings.extend(contents.obstacles.restart.map(restart_warning));
@@ -114,11 +107,10 @@ impl CredentialFiles for TenantFiles {
         self.is_held.store(!obstacles.are_absent(), Ordering::Relaxed);
         let sections = lists.tenants().map(|config| Section {
             config: config.clone(),
-            keys: read_keys(reader, &config.api_key_file, &in_force.key_files),
+            keys: read_keys(reader, &config.api_key_file),
             secret: config.secret_file.as_deref().map(|path| read_secret(reader, path)),
         });
-        let mut sections: Vec<Section> = sections.collect();
-        in_force.roster.doubt_unusual_keys(&mut sections);
+        let sections = sections.collect();
         reader.finish();
         Ok(Contents {
             lists,
@@ -148,14 +140,6 @@ impl CredentialFiles for TenantFiles {
             ConfigWarning::withdraw(&corrected.setting);
         }
         next.warnings.iter().cloned().for_each(ConfigWarning::report);
-        let named = HashSet::<&PathBuf>::from_iter(contents.lists.tenants().map(|tenant| &tenant.api_key_file));
-        in_force
-            .key_files
-            .retain(|path, _| named.contains(path) || path.exists());
-        for Section { config, keys, .. } in &contents.sections {
-            let read = keys.iter().map(|keys| (config.api_key_file.clone(), keys.clone()));
-            in_force.key_files.extend(read);
-        }
         in_force.lists = contents.lists.clone();
         in_force.roster = Arc::new(next);
         Ok(Arc::clone(&in_force.roster))
@@ -180,18 +164,13 @@ impl CredentialFiles for TenantFiles {
 }
 
 /// A deleted file has no keys. A missing directory is a fault, such as a volume that isn't mounted.
-fn read_keys(
-    reader: &mut FileReader,
-    path: &Path,
-    earlier: &HashMap<PathBuf, SecretFile>,
-) -> Result<SecretFile, String> {
+fn read_keys(reader: &mut FileReader, path: &Path) -> Result<SecretFile, String> {
     let has_directory = || path.parent().is_some_and(|parent| parent.join(".").is_dir());
     let content = match reader.read(path, key_file::read) {
         Err(_) if matches!(path.try_exists(), Ok(false)) && has_directory() => Vec::new(),
         content => content?,
     };
-    let unread = SecretFile::default();
-    Ok(earlier.get(path).unwrap_or(&unread).edited(&content, "api_key_file"))
+    Ok(SecretFile::parse(&content))
 }
 
 /// The whole content is the secret, which may be binary. Nobody sends the secret, and another one would cost the cache.

@@ -4,7 +4,7 @@
 //! revoked key valid.
 
 use std::collections::{HashMap, HashSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use cairn_net::security::{FileContent, Secret, SecretFile};
@@ -63,37 +63,6 @@ impl Section {
 }
 
 impl Roster {
-    /// Puts the new [unusual](Secret::is_unusual) keys in doubt with which a router wouldn't start. For example, the files
-    /// of two revoked tenants may have nothing left but the same `HF_TOKEN`.
-    pub(super) fn doubt_unusual_keys(&self, sections: &mut [Section]) {
-        let mut listings = HashMap::<KeyHash, Vec<PathBuf>>::new();
-        for section in &*sections {
-            for key in HashSet::<&[u8]>::from_iter(section.keys()) {
-                listings
-                    .entry(hash(key))
-                    .or_default()
-                    .push(section.config.api_key_file.clone());
-            }
-        }
-        for Section { config, keys, secret } in sections {
-            let Ok(file) = keys else { continue };
-            let has_fault = file.secrets.len() > KEYS_MAX || matches!(secret, Some(Err(_)));
-            let is_new = |key: &KeyHash| {
-                let had = |before: &Tenant| before.config.name == config.name && before.keys.contains(key);
-                !self.tenants.iter().any(had)
-            };
-            // A leftover in two files must not become a key when somebody tidies up one of them.
-            file.keep_unusual_in_doubt(|key| {
-                let key = hash(key.value());
-                listings[&key].iter().any(|path| *path != config.api_key_file) && is_new(&key)
-            });
-            file.doubt_unusual(|key| {
-                let key = hash(key.value());
-                (has_fault || listings[&key].len() > 1) && is_new(&key)
-            });
-        }
-    }
-
     /// Builds the next roster from `sections`.
     pub(super) fn next(&self, sections: &[Section]) -> Self {
         let mut next = Self::default();
@@ -182,9 +151,9 @@ mod tests {
     use super::*;
 
     fn random_section(random: &mut SmallRng) -> Section {
-        let keys =
-            (0..[1, 1, 2, KEYS_MAX + 1][random.random_range(0..4)]).map(|_| random.random_range(10..22).to_string());
-        let keys = SecretFile::parse(keys.collect::<Vec<_>>().join("\n").as_bytes(), "api_key_file");
+        let count = [1, 1, 2, KEYS_MAX + 1][random.random_range(0..4)];
+        let keys = Vec::from_iter((0..count).map(|_| format!("{:032}", random.random_range(10..22))));
+        let keys = SecretFile::parse(keys.join("\n").as_bytes());
         let secret = random.random_bool(0.1).then(|| Err("is empty".to_owned()));
         Section {
             config: TenantConfig {
@@ -198,20 +167,6 @@ mod tests {
             },
             secret,
         }
-    }
-
-    #[test]
-    fn leftover_in_two_files_stays_in_doubt_when_one_file_loses_it() {
-        const LEFTOVER: &[u8] = b"HF_TOKEN=hf_Zx81kQp0Lm3Vb7Nc2Rt5Yw9A";
-        let mut sections = ["a", "b"].map(|name| Section {
-            config: TenantConfig::new(name, name.into()),
-            keys: Ok(SecretFile::parse(LEFTOVER, "api_key_file")),
-            secret: None,
-        });
-        assert_eq!(sections[0].keys().count(), 1);
-        Roster::default().doubt_unusual_keys(&mut sections);
-        let read_again = sections[0].keys.as_ref().unwrap().edited(LEFTOVER, "api_key_file");
-        assert!(read_again.secrets.is_empty());
     }
 
     #[test]

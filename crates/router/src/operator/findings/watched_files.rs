@@ -17,8 +17,8 @@ pub(super) fn check(router: &str, findings: &mut Findings) {
             .iter()
             .filter_map(|warning| Some((finding_of(warning)?, warning))),
     );
-    // Saved changes come first, and weak keys last.
-    found.sort_by_key(|(check, _)| (*check == Check::WeakKey, *check != Check::UnappliedChange));
+    // Saved changes come first.
+    found.sort_by_key(|(check, _)| *check != Check::UnappliedChange);
     for (check, warning) in found.into_iter().take(FINDINGS_MAX) {
         let problem = format!("{router}: {}: {}", warning.setting, warning.problem);
         findings.add(WARNING, check, problem, &warning.remedy);

@@ -201,7 +201,7 @@ async fn command_waits_less_than_a_second_for_a_silent_sibling() {
 fn clients_and_siblings_use_tls() {
     let folder = tempfile::tempdir().unwrap();
     let certificate = tls::Authority::default().certify(folder.path(), &["localhost"]);
-    let password = write_file(&folder, "password", "a-password-for-tests");
+    let password = write_file(&folder, "password", "a-password-for-tests-0123456789ab");
     let section = format!("[[user]]\nname = \"default\"\npassword_file = {password:?}\n[security]\n{certificate}");
     let first = Server::start(&format!("memory_mib = 64\n{section}"));
     let siblings = format!("siblings = [\"localhost:{}\"]", first.address.port());
@@ -210,7 +210,7 @@ fn clients_and_siblings_use_tls() {
     ));
     let connect = |server: &Server| {
         let mut client = Client::connect_tls(server.address, folder.path());
-        assert_eq!(client.words("AUTH a-password-for-tests"), ok());
+        assert_eq!(client.words("AUTH a-password-for-tests-0123456789ab"), ok());
         client
     };
     set(&mut connect(&first), 0..3);
