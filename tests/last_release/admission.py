@@ -15,15 +15,15 @@ from pathlib import Path
 import client
 from difference import Case, Difference, Programs, facts_of
 from key_edits import OPERATORS, Setup, draw_setups
-from key_lines import Line
+from key_lines import Line, secret_in
 from mock_engine import MockEngine, Reply, Request
 from roles import NotStarted, Process, toml
 from testkit import Port, wait_until
 
 API, OPERATOR_PATHS = "API", "operator paths"
 POLL_S = 0.02
-# A router logs this after a pass over its files that has found a new key for the engine.
-ENGINE_KEY_READ = "read changed API key of engines"
+# A router logs this in a pass over its files that has found a new token.
+TOKENS_READ = "read changed tokens"
 
 
 @dataclass(frozen=True)
@@ -80,7 +80,7 @@ class EditedRouter:
         if setup.is_start:
             self._start()
         else:
-            # The router reads all files in one pass. The second pass that finds a new key for the engine has begun after the edit.
+            # The router reads all files in one pass. The second pass that finds a new token has begun after the edit.
             self._await_pass()
             self._await_pass()
 
@@ -111,11 +111,15 @@ class EditedRouter:
             "download_tokenizers": False,
             "io_threads": 1,
             "drain_grace_ms": 0,
-            "engine_api_key_file": str(self._folder / "engine.key"),
+            "data_dir": str(self._folder / "data"),
             "engine": [{"url": self._engine.url}],
         }
+        security = settings["security"] = {"metrics_token_file": str(self._folder / "metrics.key")}
         if OPERATORS in setup.files:
-            settings["security"] = {"operator_token_file": str(self._folder / f"{OPERATORS}.key")}
+            security["operator_token_file"] = str(self._folder / f"{OPERATORS}.key")
+        if setup.has_engine_key:
+            self._save("engine.key", "key-of-the-engine")
+            settings["engine_api_key_file"] = str(self._folder / "engine.key")
         sections = [toml({"tenant": [{"name": name, "api_key_file": str(self._folder / f"{name}.key")}]}) for name in setup.tenants]
         tenants = "".join(sections) + ("[[pool\n" if setup.is_broken else "")
         if setup.has_tenants_file:
@@ -127,23 +131,23 @@ class EditedRouter:
     def _start(self) -> None:
         if self._process:
             self._process.stop()
-        self._renew_engine_key()
+        self._renew_metrics_token()
         command = [str(self._program), "router", "--json", "--end-with-stdin", "--config", str(self._folder / "router.toml")]
         self._process = Process("router", command, self._folder)
         self._stack.callback(self._process.stop)
         self._process.first_line()
         wait_until("the router is ready", lambda: client.get(f"http://{self._port}/readyz").status == 200, pause=POLL_S)
 
-    def _renew_engine_key(self) -> None:
-        self._save("engine.key", secrets.token_hex(16))
+    def _renew_metrics_token(self) -> None:
+        self._save("metrics.key", secrets.token_hex(16))
 
     def _await_pass(self) -> None:
         process = self._process
         assert process is not None
-        passes = process.text().count(ENGINE_KEY_READ)
-        self._renew_engine_key()
+        passes = process.text().count(TOKENS_READ)
+        self._renew_metrics_token()
         process.signal(signal.SIGHUP)
-        wait_until(f"the router logs `{ENGINE_KEY_READ}`", lambda: process.text().count(ENGINE_KEY_READ) > passes, pause=POLL_S)
+        wait_until(f"the router logs `{TOKENS_READ}`", lambda: process.text().count(TOKENS_READ) > passes, pause=POLL_S)
 
 
 def clients_of(setups: list[Setup]) -> list[Client]:
@@ -201,34 +205,40 @@ def changes(who: Client, setups: list[Setup], new: History, old: History) -> Ite
 
 
 def facts_about(who: Client, setups: list[Setup], new: History, old: History, step: int) -> frozenset[str]:
-    setup, first = setups[step], first_reading(who, setups, step)
-    # The file and the old router also say what a key is, so that the new router can't excuse itself by locking the keys out.
-    admitted = {other.line for history in (new, old) for clients in history[first : first + 1] for other in clients or ()}
-    keys = [line for line in setups[first].files.get(who.file) or () if line.is_key and line != who.line]
-    has_other_key = any(line in admitted or "strong key" in line.facts for line in keys)
+    setup = setups[step]
+    has_had_tenants = any(each.tenants or each.has_tenants_file for each in setups[: step + 1])
     conditions: dict[str, object] = {
-        "token file": who.file == OPERATORS,
         "listed": who.is_listed(setup),
         "own door": who.is_at_own_door(),
-        "entitled": who.is_entitled(setup),
         "removed": who.line and not who.is_listed(setup),
-        "read without another key": who.is_listed(setup) and not has_other_key,
+        "a secret by the grammar": who.line and secret_in(who.line.text) == who.line.value,
+        "no secret by the grammar": who.is_at_own_door() and who.line and not secret_in(who.line.text),
+        "no operators' token": OPERATORS not in setup.files,
+        "engine key": setup.has_engine_key,
+        "has had tenants": has_had_tenants,
+        "the API needs a key": setup.has_engine_key or has_had_tenants,
+        "the old router needs no key": Client("", None, API) in (old[step] or ()),
         "no tenant is left": who.door == API and not setup.tenants,
         "syntax error": setup.is_broken,
         "only the new router wavered": has_wavered(who, setups, new, step) and not has_wavered(who, setups, old, step),
-        "only the old router wavered": has_wavered(who, setups, old, step) and not has_wavered(who, setups, new, step),
     }
     return facts_of(who.door, *(who.line.facts if who.line else ["no key"]), when=conditions)
 
 
+def facts_about_start(setup: Setup) -> frozenset[str]:
+    lacks_token = OPERATORS in setup.files and not any(secret_in(line.text) for line in setup.lines(OPERATORS))
+    return facts_of(when={"the token file has no secret by the grammar": lacks_token})
+
+
 def compare(programs: Programs, case: Case) -> list[Difference]:
-    setups = draw_setups(random.Random(case.seed), random.Random(f"{case.seed} {case.variant}"))
+    setups = draw_setups(random.Random(case.seed), random.Random(f"{case.seed} {case.variant}"), has_engine_key=case.seed % 3 == 0)
     (case.folder / "input.txt").write_text("".join(f"step {step}: {setup}\n" for step, setup in enumerate(setups)))
     new, old = play(programs.new, setups, case.folder / "new"), play(programs.old, setups, case.folder / "old")
     differences = []
     if new[-1] is None and len(old) >= len(new) and old[len(new) - 1] is not None:
         error = (case.folder / "new/router.log").read_text().strip().splitlines()[-1:]
-        differences.append(Difference("no start", "the router", f"step {len(new) - 1}: {''.join(error)}"))
+        step = len(new) - 1
+        differences.append(Difference("no start", "the router", f"step {step}: {''.join(error)}", facts_about_start(setups[step])))
     for number, who in enumerate(clients_of(setups)):
         name = f"client {number} ({who.file or 'no key'})"
         for kind, step in changes(who, setups, new, old):

@@ -24,6 +24,7 @@ class Setup:
     # Whether the file with the sections has a syntax error.
     is_broken: bool = False
     is_start: bool = True
+    has_engine_key: bool = False
 
     def lines(self, file: str) -> list[Line]:
         return self.files[file] or []
@@ -36,10 +37,10 @@ class Setup:
         return "\n".join([self.edit, *files])
 
 
-def draw_setups(shape: random.Random, details: random.Random) -> list[Setup]:
+def draw_setups(shape: random.Random, details: random.Random, has_engine_key: bool) -> list[Setup]:
     """The files at the start, and after each edit. An edit changes one file that the router reads, so no state lies in between."""
     lines = Lines(shape, details)
-    setup = Setup("start", {}, [], has_tenants_file=shape.random() < 0.3)
+    setup = Setup("start", {}, [], has_tenants_file=shape.random() < 0.3, has_engine_key=has_engine_key)
     for _ in range(shape.choice([0, 1, 1, 1, 2, 2, 3])):
         add_tenant(setup, shape, lines)
     if shape.random() < 0.5:

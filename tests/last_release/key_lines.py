@@ -2,6 +2,7 @@
 
 import base64
 import random
+import re
 import string
 import uuid
 from collections.abc import Callable
@@ -17,11 +18,27 @@ PEOPLE = "ALICE BOB CAROL DAVE".split()
 FORMS = {
     "plain": (8, ["{key}", "{key}", "{key}", "{key}  # {team}", "Bearer {key}"]),
     "in quotes": (2, ['"{key}"', "'{key}'"]),
-    "in a usual variable": (3, ["API_KEY={key}", "export OPENAI_API_KEY='{key}'", "api_key: {key}", "CAIRN_TOKEN={key}"]),
+    "in a usual variable": (
+        3,
+        ["API_KEY={key}", "export API_KEY='{key}'", "export OPENAI_API_KEY='{key}'", "api_key: {key}", "CAIRN_TOKEN={key}"],
+    ),
     "in an unusual variable": (2, ["{person}={key}", "{person}_KEY={key}", "export {team_in_capitals}_ACCESS={key}"]),
 }
 FOREIGN_VARIABLES = "HF_TOKEN AWS_SECRET_ACCESS_KEY DB_PASSWORD STRIPE_API_KEY SLACK_BOT_TOKEN".split()
 PLACEHOLDERS = "changeme", "<no value>", "null", "${API_KEY}", "your-api-key-here", "/run/secrets/api_key", "sk-xxxxxxxxxxxxxxxxxxxx"
+# The manual's rule, stated apart from the program.
+SECRET_LINE = re.compile(
+    r"""(?:(?:export\ )?API_KEY=)?
+    (?: (?=[\w+/=-]{32}) (?=[\w+/-]*\d) ([\w+/-]+=*) | "([^"$<>{}]{16,})" | '([^'$<>{}]{16,})' )
+    (?:\s+\#.*)?""",
+    re.ASCII | re.VERBOSE,
+)
+
+
+def secret_in(text: str) -> str | None:
+    """The secret with which a line admits clients."""
+    match = SECRET_LINE.fullmatch(text.strip())
+    return "".join(match.groups("")) if match else None
 
 
 @dataclass(frozen=True)
@@ -51,7 +68,7 @@ class Lines:
     def plain_key(self) -> Line:
         """A key as the manual makes it."""
         key = self._hex()
-        return Line(key, key, True, ("random key", "plain", "strong key"))
+        return Line(key, key, True, ("random key", "plain"))
 
     def _unique(self, draw: Callable[[], Line]) -> Line:
         """No two lines have one value, so the answer to a client is about its own line."""
@@ -66,7 +83,7 @@ class Lines:
         [form] = self._shape.choices(list(FORMS), [weight for weight, _ in FORMS.values()])
         team, person = self._shape.choice(TEAMS), self._shape.choice(PEOPLE)
         text = self._shape.choice(FORMS[form][1]).format(key=key, team=team, team_in_capitals=team.upper(), person=person)
-        return Line(text, key, True, (kind, form, "strong key") if is_strong else (kind, form))
+        return Line(text, key, True, (kind, form))
 
     def _hex(self) -> str:
         return self._details.randbytes(24).hex()

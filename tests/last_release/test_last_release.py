@@ -1,8 +1,6 @@
 """Today's program is no worse than the last release, and the comparison can tell."""
 
 import dataclasses
-import json
-import random
 import re
 import subprocess
 import time
@@ -15,13 +13,14 @@ import replays
 import timeouts
 from difference import Case, Difference, Programs
 from key_edits import OPERATORS, Setup
-from key_lines import Line
+from key_lines import Line, secret_in
 from replays import Results, losses
 from search import INPUTS, RELEASES, Search, release, until
 from testkit import ROOT, cairn_binary
 from wanted import WANTED, Wanted
 
 RELEASE_0_8, RELEASE_0_9 = "ce55e4b", "9235507"
+KEY = "4f9c2b7a1d3e5f60a8b1c7d2e9f30516"
 WAVERED = "only the new router wavered"
 # The regressions of 0.9.0, each as the kind and the facts of a difference from 0.8.0.
 REGRESSIONS = {
@@ -176,50 +175,40 @@ def is_wanted(kind, facts):
 
 
 @pytest.mark.parametrize(
-    ("job_traffic", "engines", "attainments", "expected"),
+    ("text", "secret"),
     [
-        ("summaries", 1, (1, 0.88, 0.97), True),
-        ("summaries", 1, (1, 0.8, 0.97), False),
-        ("summaries", 1, (1, 0.88, 0.88), False),
-        ("summaries", 4, (1, 0.88, 0.97), False),
-        ("generation", 4, (0.24, 0.17, 0.1), True),
-        ("generation", 4, (0.24, 0.14, 0.1), False),
-        ("summaries", 4, (0.24, 0.17, 0.1), False),
+        (KEY, KEY),
+        (f"export API_KEY={KEY[1:]}=  # alice", f"{KEY[1:]}="),
+        ("API_KEY='amber basket #9 x'", "amber basket #9 x"),
+        *((text, None) for text in (KEY[1:], "a" * 40, f"{KEY}=a", f"#{KEY}", f"HF_TOKEN={KEY}", '"fifteen letters"', f'"${KEY}"')),
     ],
 )
-def test_late_requests_are_wanted_only_within_a_jobs_limits(job_traffic, engines, attainments, expected):
-    traffic = {each.name: each for each in replays.TRAFFIC}
-    fleet = dataclasses.replace(replays.draw_fleet(random.Random(0)), engines=engines, prefill_engines=0)
-    loser = replays.Sender("loser", traffic["documents"], 0, 0, 1, load=0.2, span_s=(0, 150), is_streamed=True, has_max_tokens=True)
-    other = dataclasses.replace(loser, name="other")
-    job = dataclasses.replace(loser, name="job", traffic=traffic[job_traffic], priority=-1, load=1.5)
-    before, after, of_other = (Results(100, 0, 100, attainment, 10) for attainment in attainments)
-    old = {"loser": before, "other": of_other, "job": Results(100, 0, 100, None, 200)}
-    new = {"loser": after, "other": of_other, "job": Results(100, 0, 130, None, 100)}
-    assert is_wanted("SLO attainment", replays.facts_about(loser, [loser, other, job], fleet, new, old)) == expected
+def test_grammar_is_that_of_the_manual(text, secret):
+    assert secret_in(text) == secret
 
 
-@pytest.mark.parametrize(
-    ("load", "gain", "loses_late", "expected"),
-    [(2, 0, False, True), (2, 0, True, False), (2, 20, True, True), (2, 19, True, False), (0.3, 20, True, False), (0.1, 0, False, False)],
-)
-def test_loss_in_overload_is_wanted_only_at_its_start_or_for_the_gain_of_others(load, gain, loses_late, expected):
-    loser = timeouts.Sender(0, None, ids=20, response_s=1, timeout_s=6, timeout_header="", max_tokens=256, load=load, burst=1)
-    other = dataclasses.replace(loser, number=1, load=0.9)
-    old = {loser: Counter({timeouts.SERVED: 40}), other: Counter({timeouts.SERVED: 10})}
-    new = {loser: Counter({timeouts.SERVED: 20}), other: Counter({timeouts.SERVED: 10 + gain})}
-    assert is_wanted("throughput", timeouts.facts_about(loser, new, old, loses_late)) == expected
+@pytest.mark.parametrize("file", ["tenant", OPERATORS])
+@pytest.mark.parametrize("door", [admission.API, admission.OPERATOR_PATHS])
+@pytest.mark.parametrize("is_valid", [False, True])
+@pytest.mark.parametrize("is_listed", [False, True])
+def test_only_what_the_grammar_says_is_wanted(file, door, is_valid, is_listed):
+    who = admission.Client(file, Line(KEY if is_valid else f"ALICE={KEY}", KEY, True, ()), door)
+    files = {"tenant": [], OPERATORS: [], file: [who.line] * is_listed}
+    setups = [Setup("start", files, ["tenant"], has_tenants_file=False, has_engine_key=True)]
+    assert is_wanted("gets in", admission.facts_about(who, setups, [{who}], [set()], 0)) == (
+        is_valid and is_listed and who.is_at_own_door()
+    )
+    assert is_wanted("locked out", admission.facts_about(who, setups, [set()], [{who}], 0)) == (not is_valid and who.is_at_own_door())
 
 
-@pytest.mark.parametrize(("file", "door"), [("tenant", admission.OPERATOR_PATHS), (OPERATORS, admission.API)])
-@pytest.mark.parametrize(("is_key", "fact"), [(True, "strong key"), (False, "another service's secret")])
-@pytest.mark.parametrize("has_old_wavered", [False, True])
-def test_nobody_is_wanted_at_the_other_door(file, door, is_key, fact, has_old_wavered):
-    who = admission.Client(file, Line("secret", "secret", is_key, (fact,)), door)
-    setups = [Setup("edit", {file: [who.line]}, ["tenant"], has_tenants_file=False, is_start=is_start) for is_start in (True, False)]
-    new, old = [{who}, {who}], [{who} if has_old_wavered else set(), set()]
-    assert ("gets in", 1) in admission.changes(who, setups, new, old)
-    assert not is_wanted("gets in", admission.facts_about(who, setups, new, old, 1))
+@pytest.mark.parametrize("door", [admission.API, admission.OPERATOR_PATHS])
+@pytest.mark.parametrize("has_engine_key", [False, True])
+@pytest.mark.parametrize("earlier_tenants", [[], ["tenant"]])
+def test_router_that_never_had_a_key_must_stay_open(door, has_engine_key, earlier_tenants):
+    who = admission.Client("", None, door)
+    setups = [Setup("start", {}, tenants, has_tenants_file=False, has_engine_key=has_engine_key) for tenants in (earlier_tenants, [])]
+    facts = admission.facts_about(who, setups, [set(), set()], [set(), {who}], 1)
+    assert is_wanted("locked out", facts) == (has_engine_key or bool(earlier_tenants))
 
 
 def test_failure_of_the_old_replay_is_an_error_unless_it_lacks_an_option(tmp_path):
@@ -229,21 +218,6 @@ def test_failure_of_the_old_replay_is_an_error_unless_it_lacks_an_option(tmp_pat
     assert compare(f"exec {cairn_binary()} replay --option-of-a-later-release") == []
     with pytest.raises(RuntimeError, match="out of order"):
         compare("echo out of order >&2; exit 2")
-
-
-@pytest.mark.parametrize(
-    ("fetched", "worse_costs", "is_excused"), [(0.3, "costs.json", True), (0.3, "costs*.json", False), (0.01, "costs.json", False)]
-)
-def test_loss_is_wanted_for_a_busy_link_only_if_a_fast_one_ends_it(tmp_path, fetched, worse_costs, is_excused):
-    def printing(attainment):
-        row = {"requests": 100, "refused": 0, "output_tokens_per_s": 1, "slo_attainment": attainment, "e2e_ms": None}
-        rows = [{"name": name, **row} for name in ("documents-0", "questions-1", "tools-2")]
-        return f"echo '{json.dumps({'runs': [{'fetched': fetched, 'throughput_rps': 4, 'classes': rows}]})}'"
-
-    new = script(tmp_path / "new", f'case "$*" in *--timing={worse_costs}*) {printing(0.5)};; *) {printing(1)};; esac')
-    # This seed has four engines, and a slow CPU tier for each pair.
-    differences = replays.compare(Programs(new, script(tmp_path / "old", printing(1))), Case(670012459, 0, tmp_path))
-    assert [is_wanted(each.kind, each.facts) for each in differences] == [is_excused] * 3
 
 
 def test_command_fails_without_the_last_release(monkeypatch):

@@ -22,8 +22,6 @@ from testbed import Router, Testbed
 # Requests arrive for this time. Clients that still wait after the longest short timeout leave, and don't count as served.
 SECONDS = 21
 SHORT_TIMEOUTS_S = 3, 6
-# By this time, a router has seen the near misses of an overload.
-LEARNED_AFTER_S = 2 * max(SHORT_TIMEOUTS_S)
 # The default of OpenAI's and Anthropic's SDKs.
 DEFAULT_TIMEOUT_S = 600
 TIMEOUT_HEADERS = "x-stainless-read-timeout", "x-stainless-timeout"
@@ -180,11 +178,10 @@ def play(routers: list[Router], requests: list[Request]) -> list[list[str]]:
     return [[outcome.result() for outcome in at_router] for at_router in zip(*sent, strict=True)]
 
 
-def counted(requests: list[Request], outcomes: list[str], from_s: float = 0) -> Counts:
+def counted(requests: list[Request], outcomes: list[str]) -> Counts:
     counts: Counts = {request.sender: Counter() for request in requests}
     for request, outcome in zip(requests, outcomes, strict=True):
-        if request.at_s >= from_s:
-            counts[request.sender][outcome] += 1
+        counts[request.sender][outcome] += 1
     return counts
 
 
@@ -197,7 +194,7 @@ def losses(new: Counter[str], old: Counter[str]) -> Iterator[tuple[str, str]]:
             yield "rejections", f"{new[REJECTED]} of {old.total()} requests are rejected, instead of {old[REJECTED]}"
 
 
-def facts_about(sender: Sender, new: Counts, old: Counts, loses_late: bool) -> frozenset[str]:
+def facts_about(sender: Sender, old: Counts) -> frozenset[str]:
     senders = list(old)
     longer = [each for each in senders if each.response_s >= 4 * sender.response_s]
     conditions: dict[str, object] = {
@@ -207,9 +204,6 @@ def facts_about(sender: Sender, new: Counts, old: Counts, loses_late: bool) -> f
         "default timeout": sender.timeout_s == DEFAULT_TIMEOUT_S,
         "the old router served nine tenths": old[sender][SERVED] >= 0.9 * old[sender].total(),
         "overload": sum(each.load for each in senders) > 1.05,
-        "only at the start": not loses_late,
-        "needs more than an equal share": sender.load > 1 / len(senders),
-        "others gain as many": sum(new[each][SERVED] - old[each][SERVED] for each in senders) >= 0,
     }
     return facts_of(when=conditions)
 
@@ -228,10 +222,9 @@ def compare(programs: Programs, case: Case) -> list[Difference]:
     with testbed(programs.new, "new") as new_bed, testbed(programs.old, "old") as old_bed:
         outcomes = play([start(bed, slots, senders) for bed in (new_bed, old_bed)], requests)
     new, old = (counted(requests, each) for each in outcomes)
-    late_new, late_old = (counted(requests, each, LEARNED_AFTER_S) for each in outcomes)
     (case.folder / "results.txt").write_text("".join(f"{each}: new {dict(new[each])}, old {dict(old[each])}\n" for each in senders))
     return [
-        Difference(kind, str(sender), detail, facts_about(sender, new, old, any(losses(late_new[sender], late_old[sender]))))
+        Difference(kind, str(sender), detail, facts_about(sender, old))
         for sender in senders
         for kind, detail in losses(new[sender], old[sender])
     ]
