@@ -241,7 +241,7 @@ mod tests {
         };
         let authority = rcgen::generate_simple_self_signed(Vec::new()).unwrap();
         let tls = Security {
-            cluster_token_file: file("token", "the-token-of-the-cluster"),
+            cluster_token_file: file("token", "'the-token-of-the-cluster'"),
             tls_ca_file: file("ca.pem", &authority.cert.pem()),
             ..Security::default()
         };

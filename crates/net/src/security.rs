@@ -42,8 +42,8 @@ pub use file_reader::{FileContent, FileReader};
 pub use link_local::{is_link_local, names_link_local};
 pub use metrics_port::{Admits, CurrentTls};
 pub use reloaded::{CredentialFiles, Reloaded};
-pub use secret::{GUESSABLE_LINES, INVALID_LINES, Secret, SecretFile, SecretSet};
-pub use text_file::{read_secret_to_send, read_small_text_file, read_text_file, read_token_to_send, read_valid_secret};
+pub use secret::{INVALID_LINES, Secret, SecretFile, SecretSet};
+pub use text_file::{read_secret_to_send, read_small_text_file, read_text_file, read_valid_secret};
 pub use token::equals_secret;
 
 /// Maximum number of tokens or passwords in a file. A rotation needs two.

@@ -178,10 +178,7 @@ fn check<R: Role>(config: R::Config, path: &Path, json: bool) -> anyhow::Result<
     cairn_telemetry::check(R::telemetry(&config))?;
     R::check(config)?;
     let warnings = ConfigWarning::all();
-    // A weak secret works as written, and its replacement takes time. It must not stop an installation.
-    let is_valid = warnings
-        .iter()
-        .all(|warning| warning.setting.starts_with(cairn_net::security::GUESSABLE_LINES));
+    let is_valid = warnings.is_empty();
     if json {
         output::line(serde_json::json!({"valid": is_valid, "config_warnings": warnings}).to_string());
     } else if is_valid {

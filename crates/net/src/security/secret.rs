@@ -12,7 +12,7 @@ mod tests;
 use std::fmt;
 
 use super::equals_secret;
-pub use file::{GUESSABLE_LINES, INVALID_LINES, SecretFile};
+pub use file::{INVALID_LINES, SecretFile};
 use line::Line;
 pub use set::SecretSet;
 
@@ -54,12 +54,6 @@ impl Secret {
                 "has no secret, and line {number} sets a variable other than `API_KEY=`; write only the secret, in quotes"
             )),
         }
-    }
-
-    /// Like [`Secret::first_to_send`], without the error.
-    #[must_use]
-    pub fn to_send(content: &[u8]) -> Option<&[u8]> {
-        Self::first_to_send(content).ok()?
     }
 
     /// What a client may mean by `sent`: the text itself, or the secret in it. Processes of 0.10.0 send the whole line of

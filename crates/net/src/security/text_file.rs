@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use super::{Caller, FileContent, Secret, SecretFile};
+use super::{FileContent, Secret, SecretFile};
 
 /// Reads a file with a password, a key or certificates.
 ///
@@ -50,14 +50,6 @@ pub fn read_valid_secret(path: &Path) -> io::Result<Option<String>> {
         None if file.has_invalid_lines() => Err(io::Error::other(file.lack())),
         None => Ok(None),
     }
-}
-
-/// [`read_valid_secret`] for a token.
-///
-/// # Errors
-/// As [`read_valid_secret`].
-pub fn read_token_to_send(_caller: Caller, path: &Path) -> io::Result<Option<String>> {
-    read_valid_secret(path)
 }
 
 fn plain(content: Vec<u8>) -> Vec<u8> {

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use cairn_cli::output;
-use cairn_net::security::read_text_file;
+use cairn_net::security::{SecretFile, read_text_file};
 use rcgen::KeyPair;
 use tempfile::NamedTempFile;
 
@@ -166,7 +166,13 @@ impl Directory {
         }
         files.insert(own.join("ca.pem"), self.authority.certificate.clone());
         // During a rotation the file has several tokens, and Prometheus would send all as one.
-        files.insert(own.join(METRICS_TOKEN), token.split_whitespace().take(1).collect());
+        let first = SecretFile::parse(token.as_bytes()).secrets.into_iter().next();
+        let first =
+            first.with_context(|| format!("{METRICS_TOKEN} has no token; write one from `openssl rand -hex 32`"))?;
+        files.insert(
+            own.join(METRICS_TOKEN),
+            String::from_utf8_lossy(first.value()).into_owned(),
+        );
         files.insert(METRICS_TOKEN.into(), token);
         self.write(&files)?;
         Ok(self.cluster.hosts)

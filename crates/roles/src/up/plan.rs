@@ -11,7 +11,7 @@ use cairn_cli::http::{Access, base_url};
 use cairn_cli::output;
 use cairn_cli::role_process::RoleSpec;
 use cairn_net::HeldPort;
-use cairn_net::security::{Caller, read_secret_to_send, read_token_to_send};
+use cairn_net::security::{Caller, read_secret_to_send, read_valid_secret};
 use cairn_router::{TenantConfig, listed_tenants};
 
 use super::load::{self, Load};
@@ -216,7 +216,7 @@ impl Plan {
             .iter()
             .filter(may_use)
             .map(|tenant| tenant.api_key_file.as_path());
-        files.find(|file| read_secret_to_send(file).is_ok_and(|key| !key.is_empty()))
+        files.find(|file| read_valid_secret(file).is_ok_and(|key| key.is_some()))
     }
 
     /// Base URLs of the routers.
@@ -377,7 +377,7 @@ impl Plan {
 
 fn read_token(caller: Caller, file: Option<&Path>) -> anyhow::Result<Option<String>> {
     let Some(file) = file else { return Ok(None) };
-    read_token_to_send(caller, file).with_context(|| format!("{}: cannot read {}", caller.setting(), file.display()))
+    read_valid_secret(file).with_context(|| format!("{}: cannot read {}", caller.setting(), file.display()))
 }
 
 fn data_dir(wanted: Option<&Path>) -> anyhow::Result<(PathBuf, Option<tempfile::TempDir>)> {

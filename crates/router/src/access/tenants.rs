@@ -174,17 +174,22 @@ mod tests {
     use super::*;
     use crate::headers::API_KEY;
 
+    /// A valid key that ends with `text`.
+    fn long(text: &str) -> String {
+        format!("{text:0>32}")
+    }
+
     /// A tenant with one API key.
     fn tenant(dir: &Path, name: &str) -> TenantConfig {
         let path = dir.join(name);
-        std::fs::write(&path, format!("key-of-{name}\n")).unwrap();
+        std::fs::write(&path, long(&format!("key-of-{name}"))).unwrap();
         TenantConfig::new(name, path)
     }
 
     /// The salt and the tenant's name.
     fn salt(tenants: &Tenants, key: &str, salt: Option<&str>) -> Result<(String, String), ApiError> {
         let mut headers = http::HeaderMap::new();
-        headers.insert("authorization", format!("Bearer {key}").parse().unwrap());
+        headers.insert("authorization", format!("Bearer {}", long(key)).parse().unwrap());
         let (salt, tenant) = tenants.salt(&headers, salt)?;
         Ok((salt, tenant.unwrap().name.clone()))
     }
@@ -256,7 +261,7 @@ mod tests {
         let tenants = load(&configured).unwrap();
         let before = salt(&tenants, "key-of-a", None).unwrap();
         std::fs::remove_file(secret).unwrap();
-        std::fs::write(dir.path().join("a"), "new-key").unwrap();
+        std::fs::write(dir.path().join("a"), long("new-key")).unwrap();
         read_again(&tenants);
         assert!(salt(&tenants, "key-of-a", None).is_err());
         assert_eq!(salt(&tenants, "new-key", None).unwrap(), before);
@@ -276,7 +281,7 @@ mod tests {
         assert_eq!(salt("key-of-c", None).unwrap_err().code, "invalid_api_key");
         let mut headers = http::HeaderMap::new();
         headers.insert("authorization", "bearer another".parse().unwrap());
-        headers.insert(API_KEY, "key-of-a".parse().unwrap());
+        headers.insert(API_KEY, long("key-of-a").parse().unwrap());
         assert_eq!(
             tenants.salt(&headers, Some("s")).unwrap().0,
             a.0,
@@ -292,7 +297,8 @@ mod tests {
         let configured = [tenant(dir.path(), "a")];
         let tenants = load(&configured).unwrap();
         let write = |text: &str| {
-            std::fs::write(dir.path().join("a"), text).unwrap();
+            let lines = Vec::from_iter(text.lines().map(long));
+            std::fs::write(dir.path().join("a"), lines.join("\n")).unwrap();
             read_again(&tenants);
         };
         let before = salt(&tenants, "key-of-a", None).unwrap();
@@ -313,12 +319,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let configured = ["a", "b"].map(|name| tenant(dir.path(), name));
         let tenants = load(&configured).unwrap();
-        std::fs::write(dir.path().join("b"), "key-of-a").unwrap();
+        std::fs::write(dir.path().join("b"), long("key-of-a")).unwrap();
         read_again(&tenants);
         assert_eq!(salt(&tenants, "key-of-a", None).unwrap().1, "a");
         assert!(salt(&tenants, "key-of-b", None).is_err());
         // The key is free once the first tenant has another key.
-        std::fs::write(dir.path().join("a"), "new-key").unwrap();
+        std::fs::write(dir.path().join("a"), long("new-key")).unwrap();
         read_again(&tenants);
         assert_eq!(salt(&tenants, "key-of-a", None).unwrap().1, "b");
         assert!(load(&[configured[0].clone(), configured[0].clone()]).is_err());
@@ -328,28 +334,16 @@ mod tests {
     fn only_the_listed_keys_admit_a_client() {
         let dir = tempfile::tempdir().unwrap();
         let configured = [tenant(dir.path(), "a")];
-        let text = "# support\n#old\nfirst # alice\nAPI_KEY=\"second\"\nAPI_KEY=\n'#third'\n";
+        let [old, first, second, other] = ["old", "first", "second", "other"].map(long);
+        let text = format!("Research\n#{old}\n{first} # alice\nAPI_KEY=\"{second}\"\nAPI_KEY=\nHF_TOKEN={other}\n");
         std::fs::write(&configured[0].api_key_file, text).unwrap();
         let tenants = load(&configured).unwrap();
-        for key in ["first", "second", "#third", "API_KEY=\"second\""] {
+        for key in ["first", "second", &format!("API_KEY=\"{second}\"")] {
             salt(&tenants, key, None).unwrap();
         }
-        for other in ["# support", "support", "#old", "old", "alice", "API_KEY=", ""] {
+        for other in ["old", &format!("#{old}"), "other", &format!("HF_TOKEN={other}")] {
             assert!(salt(&tenants, other, None).is_err(), "{other}");
         }
-    }
-
-    #[test]
-    fn same_leftover_in_two_files_stops_no_start() {
-        let dir = tempfile::tempdir().unwrap();
-        let configured = ["a", "b"].map(|name| tenant(dir.path(), name));
-        let other = "hf_Zx81kQp0Lm3Vb7Nc2Rt5Yw9A";
-        for tenant in &configured {
-            std::fs::write(&tenant.api_key_file, format!("HF_TOKEN={other}")).unwrap();
-        }
-        assert!(salt(&load(&configured).unwrap(), other, None).is_err());
-        std::fs::write(&configured[1].api_key_file, other).unwrap();
-        assert_eq!(salt(&load(&configured).unwrap(), other, None).unwrap().1, "b");
     }
 
     #[test]

@@ -191,7 +191,7 @@ async fn operator_endpoints_require_the_configured_token() {
     let engine = Engine::start("m").await;
     let dir = tempfile::tempdir().unwrap();
     let token = dir.path().join("token");
-    std::fs::write(&token, "a-long-operator-token\n").unwrap();
+    std::fs::write(&token, "'a-long-operator-token'\n").unwrap();
     let router = router(Config {
         operator_token_file: token.display().to_string(),
         ..config(&[&engine])

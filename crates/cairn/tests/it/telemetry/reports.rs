@@ -14,7 +14,7 @@ fn replay_reads_access_logs_and_report_shows_savings() {
     let at = folder.path();
     let more = "[timing]\nspeed = 0.0\n[responses]\nprompt_tokens_details = true\n";
     let (_engine, engine) = roles::engine(at, "engine", more);
-    let key = write_file(at, "team.key", "key-of-the-team");
+    let key = write_file(at, "team.key", "'the-key-of-the-team'");
     for format in ["text", "json"] {
         let config = format!(
             "access_log = true\n[[engine]]\nurl = \"{engine}\"\n[[tenant]]\nname = \"team\"\napi_key_file = {key:?}\n\
@@ -25,7 +25,7 @@ fn replay_reads_access_logs_and_report_shows_savings() {
         let send = |id: &str, body: &Value| {
             let request = agent().post(format!("{router}/v1/chat/completions"));
             let request = request
-                .header("authorization", "Bearer key-of-the-team")
+                .header("authorization", "Bearer the-key-of-the-team")
                 .header("x-request-id", id);
             request.send_json(body).unwrap()
         };

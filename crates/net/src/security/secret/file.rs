@@ -9,8 +9,6 @@ use crate::ConfigWarning;
 
 /// The start of the subject of each warning about lines that admit nobody.
 pub const INVALID_LINES: &str = "lines of ";
-/// No warning has this subject.
-pub const GUESSABLE_LINES: &str = "guessable lines of ";
 /// Maximum number of lines that a message names for each fault.
 const LINES_SHOWN: usize = 8;
 const REMEDY: &str = "write a secret from `openssl rand -hex 32`, or put a chosen one of at least 16 characters without \

@@ -48,8 +48,9 @@ impl Api {
             let roots = tls::authorities(&file("ca_file", &config.ca_file)?)
                 .map_err(|fault| format!("picker.ca_file {fault}"))?;
             let token = file("token_file", &config.token_file)?;
-            let token = bearer(cairn_net::security::Secret::to_send(&token).unwrap_or_default())
-                .map_err(|fault| format!("picker.token_file: {fault}"))?;
+            let token = cairn_net::security::Secret::first_to_send(&token)
+                .map_err(|fault| format!("picker.token_file {fault}"))?;
+            let token = bearer(token.unwrap_or_default()).map_err(|fault| format!("picker.token_file: {fault}"))?;
             (
                 Client::new(tls::trusting(roots).with_no_client_auth().into(), None),
                 Some(token),
