@@ -114,6 +114,20 @@ def test_only_clients_with_the_engines_key_reach_an_engine(today):
     assert {client.get(router.url + path).status for path in ("/health", "/readyz", "/livez", "/ping")} == {200}
 
 
+def test_only_the_listed_keys_of_engines_admit_clients(today):
+    file = today.folder / "engine.key"
+    file.write_text(f"short\n{OTHER_KEY}\nResearch\nHF_TOKEN={ENGINE_KEY}\n")
+    router = today.router([MockEngine()], engine_api_key_file=str(file))
+
+    def admitted():
+        return [key for key in ("short", OTHER_KEY, "Research", ENGINE_KEY) if router.complete(BODY, bearer(key)).status == 200]
+
+    assert admitted() == ["short", OTHER_KEY]
+    file.write_text("# all are revoked\n")
+    router.role.signal(signal.SIGHUP)
+    wait_until("no key is left", lambda: not admitted())
+
+
 def test_key_of_one_model_opens_no_other(today):
     engines = [Recording("m"), Recording("n")]
     sections = [{"url": engine.url, "api_key_file": key_file(today, key)} for engine, key in zip(engines, (ENGINE_KEY, OTHER_KEY), strict=True)]

@@ -2,11 +2,11 @@
 
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
 
-use cairn_net::security::{CredentialFiles, Credentials, Reloaded, Secret, SecretFile, equals_secret};
+use cairn_net::security::{CredentialFiles, Credentials, FileContent, Reloaded, Secret, SecretFile, equals_secret};
 use cairn_telemetry::ConfigWarning;
 use http::{HeaderMap, HeaderValue};
+use parking_lot::Mutex;
 
 use crate::access::key_file;
 use crate::config::Config;
@@ -32,7 +32,18 @@ struct KeyFile {
     /// The configuration field that names the file.
     field: String,
     path: PathBuf,
-    has_had_key: AtomicBool,
+    /// The header of the last key that the file has had.
+    last: Mutex<Option<HeaderValue>>,
+}
+
+/// What a key file means at present.
+struct Keys {
+    /// A file without a key is probably being replaced, so the router goes on sending the last one.
+    header: Option<HeaderValue>,
+    /// The keys that admit clients: the file's first, and those of a rotation. A removed key admits nobody.
+    admitted: Vec<Vec<u8>>,
+    /// Why the file has no key.
+    problem: Option<String>,
 }
 
 /// A key file can't be used.
@@ -55,11 +66,14 @@ impl EngineKeys {
             if path.is_empty() {
                 return Ok(EngineKey::default());
             }
-            let key = Reloaded::load(KeyFile {
-                field,
+            let Ok(key) = Reloaded::load(KeyFile {
+                field: field.clone(),
                 path: path.into(),
-                has_had_key: AtomicBool::new(false),
-            })?;
+                last: Mutex::default(),
+            });
+            if let Some(problem) = key.current().problem.clone() {
+                return Err(EngineKeyError { field, problem });
+            }
             credentials.watch_files(&key);
             Ok(EngineKey(Some(key)))
         };
@@ -104,7 +118,7 @@ impl EngineKeys {
 impl EngineKey {
     /// The header for the next request; `None` without a key.
     pub(crate) fn header(&self) -> Option<HeaderValue> {
-        Option::clone(&self.0.as_ref()?.current())
+        self.0.as_ref()?.current().header.clone()
     }
 
     /// Whether the engine has a file for its key.
@@ -114,52 +128,69 @@ impl EngineKey {
 
     /// Whether a client has sent this key.
     pub(crate) fn is_sent(&self, headers: &HeaderMap) -> bool {
-        let Some(header) = self.header() else { return false };
-        let key = &header.as_bytes()[SCHEME.len()..];
-        sent_keys(headers).iter().any(|sent| equals_secret(key, sent))
+        let Some(file) = &self.0 else { return false };
+        let sent = sent_keys(headers);
+        let is_sent = |key: &Vec<u8>| sent.iter().any(|sent| equals_secret(key, sent));
+        file.current().admitted.iter().any(is_sent)
     }
 }
 
 impl KeyFile {
-    fn invalid(&self, problem: &str) -> EngineKeyError {
-        EngineKeyError {
-            field: self.field.clone(),
-            problem: format!("{}: {problem}", self.path.display()),
-        }
-    }
-}
-
-impl CredentialFiles for KeyFile {
-    type Content = Vec<u8>;
-    type Value = Option<HeaderValue>;
-    type Error = EngineKeyError;
-
-    fn read(&self) -> Result<Vec<u8>, EngineKeyError> {
-        key_file::read(&self.path).map_err(|problem| self.invalid(&problem))
-    }
-
-    fn parse(&self, content: &Vec<u8>) -> Result<Option<HeaderValue>, EngineKeyError> {
-        let key = Secret::first_to_send(content);
-        let Some(key) = key.map_err(|problem| self.invalid(&problem))? else {
-            // A file that becomes empty is probably being replaced.
-            if self.has_had_key.load(Ordering::Relaxed) {
-                return Err(self.invalid("is empty; write the key into it"));
+    /// Takes the file's first key for the next requests, and returns all keys that admit clients.
+    fn accept(&self, content: &FileContent) -> Result<Vec<Vec<u8>>, String> {
+        let content = content.as_ref().map_err(String::clone)?;
+        let Some(key) = Secret::first_to_send(content)? else {
+            if self.last.lock().is_some() {
+                return Err("is empty; write the key into it".into());
             }
             let problem = "is empty at start, so no key is sent or accepted until it has one";
             let remedy = "write the engine's key into it, or remove the setting";
             ConfigWarning::new(&self.field, problem, remedy).report();
-            return Ok(None);
+            return Ok(Vec::new());
         };
-        let mut value = HeaderValue::from_bytes(&[SCHEME, key].concat())
-            .map_err(|_| self.invalid("has a key with control characters; remove them"))?;
+
+        let header = HeaderValue::from_bytes(&[SCHEME, key].concat());
+        let mut header = header.map_err(|_| "has a key with control characters; remove them")?;
         // Keeps the key out of logs.
-        value.set_sensitive(true);
-        self.has_had_key.store(true, Ordering::Relaxed);
+        header.set_sensitive(true);
+        *self.last.lock() = Some(header);
         ConfigWarning::withdraw(&self.field);
-        Ok(Some(value))
+
+        let listed = SecretFile::parse(content).secrets;
+        let further = listed.iter().map(Secret::value).filter(|other| *other != key);
+        Ok(std::iter::once(key).chain(further).map(<[u8]>::to_vec).collect())
+    }
+}
+
+impl CredentialFiles for KeyFile {
+    type Content = FileContent;
+    type Value = Keys;
+    type Error = std::convert::Infallible;
+
+    fn read(&self) -> Result<FileContent, Self::Error> {
+        Ok(key_file::read(&self.path))
     }
 
-    fn describe(&self, _key: &Option<HeaderValue>) -> String {
+    fn parse(&self, content: &FileContent) -> Result<Keys, Self::Error> {
+        let admitted = self.accept(content);
+        let problem = admitted.as_ref().err();
+        Ok(Keys {
+            header: self.last.lock().clone(),
+            problem: problem.map(|problem| format!("{}: {problem}", self.path.display())),
+            admitted: admitted.unwrap_or_default(),
+        })
+    }
+
+    fn describe(&self, _keys: &Keys) -> String {
         format!("API key of engines ({})", self.field)
+    }
+
+    fn refused_parts(&self, keys: &Keys) -> Vec<String> {
+        Vec::from_iter(keys.problem.iter().map(|problem| format!("{}: {problem}", self.field)))
+    }
+
+    fn blank_files(&self, content: &FileContent) -> usize {
+        let has_bytes = content.as_ref().is_ok_and(|content| !content.is_empty());
+        usize::from(!has_bytes)
     }
 }

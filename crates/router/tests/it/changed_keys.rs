@@ -32,7 +32,7 @@ async fn changed_keys_are_used_without_a_restart() {
         send(router.addr, request).await.status
     };
     let refused = async |expected: f64| {
-        let noticed = async || scrape(router.addr, "cairn_credentials_refused").await == expected;
+        let noticed = async || scrape(router.ops_addr.unwrap(), "cairn_credentials_refused").await == expected;
         eventually("the change to be noticed", noticed).await;
     };
     assert_eq!(status(OLD_KEY).await, 200);

@@ -15,12 +15,20 @@ fn replay_reads_access_logs_and_report_shows_savings() {
     let more = "[timing]\nspeed = 0.0\n[responses]\nprompt_tokens_details = true\n";
     let (_engine, engine) = roles::engine(at, "engine", more);
     let key = write_file(at, "team.key", "'the-key-of-the-team'");
+    let token = write_file(at, "operator-token", "'the-token-of-the-operators'");
+    let token = token.to_str().unwrap();
     for format in ["text", "json"] {
         let config = format!(
-            "access_log = true\n[[engine]]\nurl = \"{engine}\"\n[[tenant]]\nname = \"team\"\napi_key_file = {key:?}\n\
+            "listen = \"127.0.0.1:0\"\noperator_token_file = {token:?}\naccess_log = true\n\
+             [[engine]]\nurl = \"{engine}\"\n[[tenant]]\nname = \"team\"\napi_key_file = {key:?}\n\
              [telemetry]\nlog = \"error\"\nlog_format = \"{format}\"\n"
         );
-        let (process, router) = roles::router(at, 1, &config);
+        let process = support::RoleProcess::start(at, "router", "router", &config);
+        let router = process.url();
+        eventually_blocking("the router is ready", || {
+            support::get(&format!("{router}/readyz")).0 == 200
+        });
+        let ask = ["report", "--json", "--router", &router, "--operator-token-file", token];
         let log = process.log.clone();
         let send = |id: &str, body: &Value| {
             let request = agent().post(format!("{router}/v1/chat/completions"));
@@ -60,7 +68,7 @@ fn replay_reads_access_logs_and_report_shows_savings() {
 
         // The last request may be counted shortly after the log line was written.
         let report = eventually_blocking("all requests are counted", || {
-            let report = run_json(&["report", "--json", "--router", &router]);
+            let report = run_json(&ask);
             (report["accounts"][0]["requests"] == 5.0).then_some(report)
         });
         let account = &report["accounts"][0];
@@ -74,7 +82,7 @@ fn replay_reads_access_logs_and_report_shows_savings() {
         );
         assert!(saved > 0.6 * prompt && saved < prompt, "{report}");
         assert!(account["saved_seconds"].as_f64().unwrap() > 0.0, "{report}");
-        let today = run_json(&["report", "--json", "--router", &router, "--since", "24h"]);
+        let today = run_json(&[&ask[..], &["--since", "24h"]].concat());
         assert_eq!(today["accounts"], report["accounts"]);
         process.stop();
         std::fs::remove_file(&log).unwrap();
