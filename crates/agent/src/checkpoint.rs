@@ -7,11 +7,14 @@ use std::path::{Path, PathBuf};
 
 use cairn_blocks::ClusterSeed;
 use cairn_facts::MAX_RANKS;
+use cairn_net::own_file;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-use crate::identity::{source_name, write_atomically};
+use crate::identity::source_name;
 
 const MAGIC: &[u8; 8] = b"CAIRNCK2";
+/// The start of the magic of all releases.
+const ANY_MAGIC: &[u8; 7] = b"CAIRNCK";
 /// Magic, fingerprint, seed, process start and digest, 8 bytes each.
 const HEADER_BYTES: usize = 5 * 8;
 
@@ -136,7 +139,7 @@ impl CheckpointFile {
         header.extend_from_slice(&seed.0.to_le_bytes());
         header.extend_from_slice(&start.unwrap_or(0).to_le_bytes());
         header.extend_from_slice(&digest(seed, start.unwrap_or(0), body).to_le_bytes());
-        write_atomically(&self.path, &[&header, body])?;
+        own_file::replace_durably(&self.path, &[&header, body])?;
         Ok(true)
     }
 
@@ -151,7 +154,7 @@ fn file_name(name: &str) -> String {
     format!("{:016x}.ckpt", xxh3_64(name.as_bytes()))
 }
 
-/// Deletes the checkpoints of all engines except the engines at the URLs in `engines`.
+/// Deletes the checkpoints and drafts of all engines except the engines at the URLs in `engines`. Other files stay.
 pub fn retain(directory: &Path, engines: &BTreeSet<String>) {
     let ranks = engines
         .iter()
@@ -160,10 +163,35 @@ pub fn retain(directory: &Path, engines: &BTreeSet<String>) {
     let Ok(files) = fs::read_dir(directory) else { return };
     for file in files.flatten() {
         let name = file.file_name().to_string_lossy().into_owned();
-        if name.ends_with(".ckpt") && !kept.contains(&name) {
+        let stem = name.split('.').next().unwrap_or_default();
+        if !kept.contains(&format!("{stem}.ckpt")) && is_own(&file) {
             let _ = fs::remove_file(file.path());
         }
     }
+}
+
+/// Whether an agent has written the file. Training jobs also name their weights `*.ckpt`, so the content counts too.
+fn is_own(file: &fs::DirEntry) -> bool {
+    let name = file.file_name();
+    let name = name.to_string_lossy();
+    let Some((stem, extension)) = name.split_once('.') else {
+        return false;
+    };
+    let is_hash = stem.len() == 16 && stem.bytes().all(|byte| byte.is_ascii_hexdigit());
+    if !is_hash || !file.file_type().is_ok_and(|kind| kind.is_file()) {
+        return false;
+    }
+    if own_file::is_draft(&name) {
+        return true;
+    }
+
+    // Drafts of releases up to 0.10.0 end in `.new`.
+    if !matches!(extension, "ckpt" | "new") {
+        return false;
+    }
+    let mut magic = [0; ANY_MAGIC.len()];
+    let read = fs::File::open(file.path()).and_then(|mut file| file.read_exact(&mut magic));
+    read.is_ok() && magic == *ANY_MAGIC
 }
 
 fn digest(seed: ClusterSeed, start: u64, body: &[u8]) -> u64 {
@@ -188,6 +216,30 @@ mod tests {
         assert!(file("http://a:1#0").read().unwrap().is_some());
         assert!(file("http://a:1#3").read().unwrap().is_some());
         assert!(file("http://b:1#0").read().unwrap().is_none());
+    }
+
+    #[test]
+    fn only_files_of_agents_are_deleted() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = [
+            ("0123456789abcdef.ckpt", "CAIRNCK1 of the first release", false),
+            ("0123456789abcdef.new", "CAIRNCK2 incomplete", false),
+            ("0123456789abcdef.ckpt.cairn-draft", "", false),
+            ("last.ckpt", "weights", true),
+            ("fedcba9876543210.ckpt", "weights under their hash", true),
+            ("fedcba9876543210.new", "", true),
+            ("0123456789abcdef.ckpt.backup", "CAIRNCK2 copied by an operator", true),
+            ("copy.ckpt", "CAIRNCK2 copied by an operator", true),
+        ];
+        for (name, content, _) in files {
+            fs::write(dir.path().join(name), content).unwrap();
+        }
+
+        retain(dir.path(), &BTreeSet::new());
+
+        for (name, _, stays) in files {
+            assert_eq!(dir.path().join(name).exists(), stays, "{name}");
+        }
     }
 
     #[test]

@@ -1,8 +1,10 @@
 //! The agent's data directory, persistent id and host name.
 
 use std::fs::{self, File, TryLockError};
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
+
+use cairn_net::own_file;
 
 use crate::config::Identity;
 
@@ -85,7 +87,7 @@ impl DataDir {
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let random = uuid::Uuid::new_v4().simple().to_string()[..12].to_owned();
-                write_atomically(&path, &[random.as_bytes()]).map_err(|source| DataDirError::Io {
+                own_file::replace_durably(&path, &[random.as_bytes()]).map_err(|source| DataDirError::Io {
                     path: path.clone(),
                     source,
                 })?;
@@ -112,22 +114,6 @@ pub fn host_name(identity: &Identity) -> String {
         }
     }
     "localhost".to_owned()
-}
-
-/// Replaces a file atomically: after a crash there is either the old or the new content.
-pub(crate) fn write_atomically(path: &Path, parts: &[&[u8]]) -> io::Result<()> {
-    let temporary = path.with_extension("new");
-    let mut file = File::create(&temporary)?;
-    for part in parts {
-        file.write_all(part)?;
-    }
-    file.sync_data()?;
-    drop(file);
-    fs::rename(&temporary, path)?;
-    if let Some(directory) = path.parent() {
-        File::open(directory)?.sync_all()?;
-    }
-    Ok(())
 }
 
 /// Name of the source of one rank.

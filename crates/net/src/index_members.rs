@@ -2,8 +2,7 @@
 //!
 //! Learned addresses are kept in a file, so that a process also finds the index after all configured nodes are gone.
 
-use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,10 +10,13 @@ use std::time::Duration;
 use http::uri::Authority;
 use parking_lot::Mutex;
 
+use crate::own_file;
 use crate::security::{Credentials, names_link_local};
 
 /// The first line has the configured addresses, and each further line a learned address.
 const FILE: &str = "index-members";
+/// The start of that first line.
+const HEADING: &str = "# learned from ";
 /// Maximum number of learned addresses. An index has at most a few nodes.
 const LEARNED_MAX: usize = 64;
 
@@ -155,18 +157,17 @@ impl IndexMembers {
     fn heading(&self) -> String {
         let mut addresses: Vec<&str> = self.configured.iter().map(|address| bare(address)).collect();
         addresses.sort_unstable();
-        format!("# learned from {}", addresses.join(" "))
+        format!("{HEADING}{}", addresses.join(" "))
     }
 
     async fn save(&self, learned: &[String]) -> Result<(), String> {
         let file = self.file.clone().ok_or("it has no `data_dir`")?;
         let text = format!("{}\n{}\n", self.heading(), learned.join("\n"));
         let write = move || {
-            let draft = file.with_extension("part");
-            let mut open = File::create(&draft)?;
-            open.write_all(text.as_bytes())?;
-            open.sync_all()?;
-            std::fs::rename(draft, file)
+            if std::fs::read(&file).is_ok_and(|old| !old.is_empty() && !old.starts_with(HEADING.as_bytes())) {
+                return Err(io::Error::other("a file of that name isn't Cairn's; move it away"));
+            }
+            own_file::replace_durably(&file, &[text.as_bytes()])
         };
         let written = tokio::task::spawn_blocking(write).await;
         let written = written.unwrap_or_else(|error| Err(error.into()));
@@ -217,6 +218,19 @@ mod tests {
         assert_eq!(open("127.0.0.1:9", dir.path()).count(), 1);
         std::fs::write(dir.path().join(FILE), b"\xff").unwrap();
         assert_eq!(open(FIRST, dir.path()).count(), 1);
+    }
+
+    #[tokio::test]
+    async fn foreign_file_of_the_same_name_stays() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join(FILE), "mine").unwrap();
+        let members = open(FIRST, dir.path());
+        let error = members
+            .learn(FIRST, &list("127.0.0.1:1 127.0.0.1:2"))
+            .await
+            .unwrap_err();
+        assert!(error.cause.contains("isn't Cairn's"), "{error}");
+        assert_eq!(std::fs::read(dir.path().join(FILE)).unwrap(), b"mine");
     }
 
     #[tokio::test]

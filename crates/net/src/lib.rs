@@ -3,7 +3,7 @@
 //! [`security`] has tokens and TLS for all ports. [`http`] and [`redis`] are the clients for these protocols.
 //! [`listeners`] has the limits of all HTTP and gRPC ports.
 //! [`HeldPort`] reserves a port for a process that isn't running. [`IndexMembers`] lists the index nodes to call.
-//! [`ConfigWarning`] has the wrong settings and files with which this process runs.
+//! [`ConfigWarning`] has the wrong settings and files with which this process runs. [`own_file`] saves state.
 
 mod cause;
 mod config_warning;
@@ -11,6 +11,7 @@ pub mod http;
 mod index_members;
 pub mod kubernetes;
 pub mod listeners;
+pub mod own_file;
 mod port;
 pub mod redis;
 pub mod security;

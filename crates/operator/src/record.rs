@@ -21,6 +21,7 @@ use cairn_cli::output;
 use cairn_cli::output::counted;
 use cairn_cli::progress::Progress;
 use cairn_fleet::engine_model::Micros;
+use cairn_net::own_file;
 use cairn_replay::RecordedFleet;
 use cairn_router::PASS_THROUGH;
 use cairn_router::record::{BLOCK_SIZES, Page, Poll, Then};
@@ -92,6 +93,7 @@ pub fn run(args: &RecordArgs) -> anyhow::Result<()> {
             .is_none_or(|ending| ["gz", "zst", "zip"].iter().all(|packed| ending != *packed)),
         "a recording isn't compressed; give --output a name such as traffic.jsonl, and compress the file afterwards"
     );
+    protect_foreign_file(&fleet_file(args))?;
     let mut key = [0; 16];
     rand::rngs::OsRng
         .try_fill_bytes(&mut key)
@@ -145,12 +147,24 @@ pub fn run(args: &RecordArgs) -> anyhow::Result<()> {
 
 /// Replaces the fleet file atomically, and returns the file's name.
 fn save(args: &RecordArgs, fleet: &RecordedFleet) -> anyhow::Result<String> {
-    let file = format!("{}{}", args.output.display(), RecordedFleet::SUFFIX);
-    let draft = format!("{file}.part");
-    std::fs::write(&draft, format!("{:#}\n", json!(fleet)))
-        .and_then(|()| std::fs::rename(&draft, &file))
-        .with_context(|| format!("cannot write {file}"))?;
+    let file = fleet_file(args);
+    let text = format!("{:#}\n", json!(fleet));
+    own_file::replace(file.as_ref(), &[text.as_bytes()]).with_context(|| format!("cannot write {file}"))?;
     Ok(file)
+}
+
+fn fleet_file(args: &RecordArgs) -> String {
+    format!("{}{}", args.output.display(), RecordedFleet::SUFFIX)
+}
+
+/// Fails if the fleet file would replace a file that no recording has left.
+fn protect_foreign_file(file: &str) -> anyhow::Result<()> {
+    let Ok(old) = std::fs::read(file) else { return Ok(()) };
+    ensure!(
+        serde_json::from_slice::<RecordedFleet>(&old).is_ok(),
+        "the recording would replace {file}, which isn't a fleet file; give --output another name"
+    );
+    Ok(())
 }
 
 /// The client of one recording.

@@ -13,6 +13,8 @@ pub(crate) const REPLACE_DATA: &str = "if a majority of the other index nodes ru
                                        it gets its data from them; otherwise keep the directory and restore a saved snapshot";
 const IDENTITY: &str = "identity.json";
 const LOCK: &str = "lock";
+/// The subdirectories.
+const PARTS: [&str; 2] = ["log", "snapshots"];
 /// Version of the directory layout.
 const FORMAT: u32 = 1;
 
@@ -79,6 +81,18 @@ pub enum DirectoryError {
         /// The configured value.
         wanted: String,
     },
+    /// The node might overwrite or delete another program's file.
+    #[error(
+        "data_dir {} has {}, which isn't this node's; move it away, or configure an empty directory",
+        dir.display(),
+        file.display()
+    )]
+    ForeignFile {
+        /// The directory.
+        dir: PathBuf,
+        /// The file, relative to the directory.
+        file: PathBuf,
+    },
     /// A newer version wrote the directory.
     #[error(
         "data_dir {} has format {found}, but this version supports only {FORMAT}; start the newer version again, the data is \
@@ -140,6 +154,9 @@ impl DataDir {
                         problem,
                     });
                 }
+                for part in PARTS {
+                    reject_files(dir, part, |name| name != "lost+found")?;
+                }
                 let identity = Identity {
                     format: FORMAT,
                     cluster: cluster.to_owned(),
@@ -164,7 +181,8 @@ impl DataDir {
         if identity.node != node {
             return foreign("node", identity.node.to_string(), node.to_string());
         }
-        for part in ["log", "snapshots"] {
+        reject_files(dir, "log", is_mistaken_by_sled)?;
+        for part in PARTS {
             std::fs::create_dir_all(dir.join(part)).map_err(|error| failed(dir, "create its subdirectories", error))?;
         }
         Ok(Self {
@@ -217,6 +235,35 @@ fn failed(dir: &Path, doing: &'static str, source: io::Error) -> DirectoryError 
             source,
         },
     }
+}
+
+/// Fails if the subdirectory `part` has an entry whose name `is_foreign`.
+fn reject_files(dir: &Path, part: &str, is_foreign: impl Fn(&str) -> bool) -> Result<(), DirectoryError> {
+    let unlisted = |error| failed(dir, "list its subdirectories", error);
+    let entries = match std::fs::read_dir(dir.join(part)) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(error) => return Err(unlisted(error)),
+    };
+    for entry in entries {
+        let name = entry.map_err(unlisted)?.file_name();
+        if is_foreign(&name.to_string_lossy()) {
+            return Err(DirectoryError::ForeignFile {
+                dir: dir.to_owned(),
+                file: Path::new(part).join(name),
+            });
+        }
+    }
+    Ok(())
+}
+
+/// sled deletes all files `snap.*` in its directory. In its own, a position of 16 hexadecimal digits follows the dot.
+fn is_mistaken_by_sled(name: &str) -> bool {
+    let Some(rest) = name.strip_prefix("snap.") else {
+        return false;
+    };
+    let position = rest.strip_suffix(".generating").unwrap_or(rest);
+    position.len() != 16 || !position.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 fn lock(dir: &Path) -> Result<File, DirectoryError> {
@@ -287,11 +334,59 @@ pub(crate) fn write_durably(
     name: &str,
     content: impl FnOnce(&mut File) -> io::Result<()>,
 ) -> io::Result<()> {
-    let temporary = dir.join(format!("{name}.tmp"));
+    let temporary = dir.join(format!("{name}.cairn-draft"));
     let mut file = File::create(&temporary)?;
     content(&mut file)?;
     file.sync_all()?;
     drop(file);
     std::fs::rename(&temporary, dir.join(name))?;
     File::open(dir)?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn open(dir: &Path) -> Result<DataDir, DirectoryError> {
+        DataDir::open(dir, "c", 1, 7, 0)
+    }
+
+    fn add(dir: &Path, name: &str) {
+        let path = dir.join(name);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, "mine").unwrap();
+    }
+
+    #[test]
+    fn new_directory_with_files_in_its_parts_is_rejected() {
+        for name in ["log/conf", "snapshots/written-1.tmp"] {
+            let dir = tempfile::tempdir().unwrap();
+            add(dir.path(), name);
+            // A rejection must not make the directory the node's.
+            for _ in 0..2 {
+                let error = open(dir.path()).unwrap_err().to_string();
+                assert!(error.contains(name), "{error}");
+            }
+        }
+    }
+
+    #[test]
+    fn other_files_stay_unless_sled_would_delete_them() {
+        let dir = tempfile::tempdir().unwrap();
+        add(dir.path(), "identity.json.tmp");
+        drop(open(dir.path()).unwrap());
+        assert_eq!(std::fs::read(dir.path().join("identity.json.tmp")).unwrap(), b"mine");
+
+        for name in [
+            "log/notes",
+            "log/snap.00000000000A1B2C",
+            "log/snap.00000000000A1B2D.generating",
+        ] {
+            add(dir.path(), name);
+        }
+        drop(open(dir.path()).unwrap());
+
+        add(dir.path(), "log/snap.tar");
+        assert!(matches!(open(dir.path()), Err(DirectoryError::ForeignFile { .. })));
+    }
 }

@@ -88,18 +88,15 @@ pub(crate) struct Loaded {
 }
 
 impl SnapshotDir {
-    /// Opens a directory, and removes the temporary files that a crash left.
+    /// Opens a directory, and removes the temporary files that a crash left. Files of other programs stay.
     ///
     /// # Errors
     /// The directory can't be listed.
     pub fn open(dir: PathBuf) -> io::Result<Self> {
         for entry in std::fs::read_dir(&dir)? {
-            let path = entry?.path();
-            if path
-                .extension()
-                .is_some_and(|extension| extension == "tmp" || extension == "part")
-            {
-                std::fs::remove_file(path)?;
+            let entry = entry?;
+            if is_temporary(&entry.file_name().to_string_lossy()) {
+                std::fs::remove_file(entry.path())?;
             }
         }
         Ok(Self { dir })
@@ -157,6 +154,10 @@ impl SnapshotDir {
                 path: path.clone(),
                 source,
             };
+            // The id comes from another node, and must not lead to another program's file.
+            if !is_snapshot(&name) {
+                return Err(failed(io::Error::other("its id is invalid")));
+            }
             // Only a received temporary file may be moved; any other file still belongs to the sender.
             if from.parent() == Some(&self.dir) && from.extension().is_some_and(|extension| extension == "part") {
                 std::fs::rename(from, &path).map_err(failed)?;
@@ -180,7 +181,7 @@ impl SnapshotDir {
         let mut names = Vec::new();
         for entry in std::fs::read_dir(&self.dir).map_err(failed)? {
             let name = entry.map_err(failed)?.file_name().to_string_lossy().into_owned();
-            if name.ends_with(SUFFIX) {
+            if is_snapshot(&name) {
                 names.push(name);
             }
         }
@@ -198,7 +199,7 @@ impl SnapshotDir {
         };
         for entry in entries.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
-            if name.ends_with(SUFFIX)
+            if is_snapshot(&name)
                 && name.as_str() < current
                 && let Err(error) = std::fs::remove_file(entry.path())
             {
@@ -218,6 +219,22 @@ pub(crate) fn write_state(file: &mut File, state: &IndexState) -> io::Result<()>
 /// The id of a snapshot; ids sort by log position.
 pub(crate) fn snapshot_id(index: u64, term: u64, node: u64) -> String {
     format!("{index:020}-{term:020}-{node}")
+}
+
+/// Whether a file has the name of a snapshot: a [`snapshot_id`] and the suffix.
+fn is_snapshot(name: &str) -> bool {
+    let id = name.strip_suffix(SUFFIX).unwrap_or_default();
+    let numbers: Option<Vec<u64>> = id.split('-').map(|number| number.parse().ok()).collect();
+    matches!(numbers.as_deref(), Some(&[index, term, node]) if snapshot_id(index, term, node) == id)
+}
+
+/// Whether a file has a name of [`SnapshotDir::part`] or [`SnapshotDir::create`].
+fn is_temporary(name: &str) -> bool {
+    let is_between = |start: &str, end: &str| {
+        let number = name.strip_prefix(start).and_then(|rest| rest.strip_suffix(end));
+        number.is_some_and(|number| number.parse::<u64>().is_ok())
+    };
+    is_between("received-", ".part") || is_between("written-", ".tmp")
 }
 
 /// Syncs a file every few megabytes while writing.
@@ -407,4 +424,34 @@ pub(crate) fn load(path: &Path) -> Result<Loaded, SnapshotError> {
         state,
         path: path.to_owned(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_files_of_the_node_are_read_or_deleted() {
+        let dir = tempfile::tempdir().unwrap();
+        let older = format!("{}{SUFFIX}", snapshot_id(1, 1, 1));
+        let own = [older.as_str(), "written-3.tmp", "received-0.part"];
+        let foreign = [
+            "db.tmp",
+            "weights.part",
+            "written-by-me.tmp",
+            "0.snap",
+            "2026-01-05.snap",
+            "vm.snap",
+        ];
+        for name in own.iter().chain(&foreign) {
+            std::fs::write(dir.path().join(name), "content").unwrap();
+        }
+
+        let snapshots = SnapshotDir::open(dir.path().to_owned()).unwrap();
+        snapshots.remove_older(&format!("{}{SUFFIX}", snapshot_id(2, 1, 1)));
+
+        assert!(snapshots.load_newest().unwrap().is_none());
+        assert!(own.iter().all(|name| !dir.path().join(name).exists()));
+        assert!(foreign.iter().all(|name| dir.path().join(name).exists()));
+    }
 }

@@ -1,6 +1,7 @@
 //! `cairn up`: a whole cluster on this machine, with one process per role instance.
 
 mod agents;
+mod data_lock;
 mod hints;
 mod load;
 mod monitoring;

@@ -332,9 +332,7 @@ fn save(parts: &Followers, registry: &Registry) {
         bytes.extend_from_slice(&length.to_le_bytes());
         bytes.extend_from_slice(&encoded);
     }
-    let temporary = path.with_extension("new");
-    let written = std::fs::write(&temporary, &bytes).and_then(|()| std::fs::rename(&temporary, &path));
-    if let Err(error) = written {
+    if let Err(error) = cairn_net::own_file::replace(&path, &[&bytes]) {
         tracing::warn!(%error, path = %path.display(), "can't save the known engines");
     }
 }
@@ -386,7 +384,7 @@ fn commands(registry: &Registry) -> Vec<Command> {
 /// The registry that the previous run saved; empty if there is none.
 ///
 /// # Errors
-/// The directory can't be created, or the file can't be read or is too large.
+/// The directory can't be created, or the file can't be read, is too large, or is another program's.
 pub(crate) fn load(data_dir: &str) -> Result<Registry, String> {
     let Some(path) = path_in(data_dir) else {
         return Ok(Registry::default());
@@ -406,7 +404,15 @@ pub(crate) fn load(data_dir: &str) -> Result<Registry, String> {
     }
     let bytes = std::fs::read(&path).map_err(|e| format!("can't read {}: {e}", path.display()))?;
     let mut state = IndexState::new();
-    if let Err(problem) = replay(&bytes, &mut state) {
+    let replayed = replay(&bytes, &mut state);
+    // A crash of the host can leave zeros.
+    if state.applied().0 == 0 && bytes.iter().any(|byte| *byte != 0) {
+        return Err(format!(
+            "{} isn't a file of known engines, and the router would replace it; move it away",
+            path.display()
+        ));
+    }
+    if let Err(problem) = replayed {
         tracing::warn!(problem, path = %path.display(), "the file of known engines is damaged; using its valid part");
     }
     Ok(state.registry().clone())
@@ -502,5 +508,17 @@ mod tests {
         assert_eq!(urls(&restored), urls(&state));
         assert_eq!(restored.registry().seed, Some(ClusterSeed(7)));
         assert!(replay(&bytes[..bytes.len() - 1], &mut IndexState::new()).is_err());
+    }
+
+    #[test]
+    fn file_of_another_program_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let load_with = |content: &[u8]| {
+            std::fs::write(dir.path().join(FILE), content).unwrap();
+            load(dir.path().to_str().unwrap())
+        };
+        assert!(load_with(b"vllm serve m").is_err_and(|problem| problem.contains("move it away")));
+        assert!(load_with(b"").is_ok());
+        assert!(load_with(&[0; 4096]).is_ok());
     }
 }

@@ -8,7 +8,6 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::claims::{EngineProcess, FolderClaim};
 use super::engine_folders::{ClaimSite, EngineFolders};
-use crate::identity::write_atomically;
 
 const VERSION: u32 = 1;
 /// Engines that are remembered: more than an agent has at a time. The one whose last claim is oldest is forgotten first.
@@ -99,7 +98,7 @@ impl KnownFolders {
     /// Writes the file, if anything has changed.
     pub(super) fn save(&mut self) -> io::Result<()> {
         if self.is_dirty {
-            write_atomically(&self.file, &[&serde_json::to_vec(&self.saved)?])?;
+            cairn_net::own_file::replace_durably(&self.file, &[&serde_json::to_vec(&self.saved)?])?;
             self.is_dirty = false;
         }
         Ok(())

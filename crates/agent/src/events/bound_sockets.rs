@@ -3,6 +3,8 @@
 
 use std::collections::HashMap;
 use std::io;
+use std::os::unix::fs::FileTypeExt;
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -132,13 +134,7 @@ impl BoundSocket {
                 let host = if host == "*" { "0.0.0.0" } else { host.as_str() };
                 Listener::Tcp(TcpListener::bind((host, *port)).await?)
             }
-            Endpoint::Ipc { path } => {
-                // The socket file of a process that has ended would make the bind fail.
-                if std::os::unix::net::UnixStream::connect(path).is_err() {
-                    let _ = std::fs::remove_file(path);
-                }
-                Listener::Unix(UnixListener::bind(path)?)
-            }
+            Endpoint::Ipc { path } => Listener::Unix(bind_unix(Path::new(path))?),
         };
         let shared = Arc::new(Shared {
             routes: Mutex::default(),
@@ -151,6 +147,21 @@ impl BoundSocket {
             _accepting: accepting,
         }))
     }
+}
+
+/// Binds a path. Replaces only a socket on which nobody listens, as a process that has ended leaves it.
+fn bind_unix(path: &Path) -> io::Result<UnixListener> {
+    if let Ok(existing) = path.symlink_metadata() {
+        if !existing.file_type().is_socket() {
+            let problem = "a file that isn't a socket has this path; move the file, or choose another path";
+            return Err(io::Error::new(io::ErrorKind::AlreadyExists, problem));
+        }
+        let connected = std::os::unix::net::UnixStream::connect(path);
+        if connected.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
+            std::fs::remove_file(path)?;
+        }
+    }
+    UnixListener::bind(path)
 }
 
 async fn accept(listener: Listener, shared: Arc<Shared>) {
@@ -270,5 +281,27 @@ impl Shared {
         for sender in senders {
             sender.event(SocketEvent::Connected).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn binding_replaces_only_an_abandoned_socket() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name);
+        std::fs::write(path("file"), "mine").unwrap();
+        std::os::unix::fs::symlink(path("missing"), path("link")).unwrap();
+        let _datagrams = std::os::unix::net::UnixDatagram::bind(path("datagrams")).unwrap();
+        let _listening = bind_unix(&path("listening")).unwrap();
+        drop(bind_unix(&path("abandoned")).unwrap());
+
+        for name in ["file", "link", "datagrams", "listening"] {
+            assert!(bind_unix(&path(name)).is_err(), "{name}");
+        }
+        assert_eq!(std::fs::read(path("file")).unwrap(), b"mine");
+        bind_unix(&path("abandoned")).unwrap();
     }
 }

@@ -1,12 +1,11 @@
 //! Keeps a trial's results on disk while it runs, so that they outlive the command and its host.
 
-use std::fs::File;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, ensure};
 use cairn_cli::{output, output_file};
+use cairn_net::own_file;
 use cairn_trial::Report;
 use tokio::task::JoinHandle;
 
@@ -59,7 +58,7 @@ impl Files {
                 args.access.config_path().into_iter().chain(args.standby.as_deref()),
             )?;
             output_file::check(option, path)?;
-            output_file::check(option, &draft_of(path))?;
+            output_file::check(option, &own_file::draft_of(path))?;
         }
         Ok(Self {
             paths,
@@ -112,22 +111,8 @@ impl Paths {
         let html = self.html.iter().map(|path| (path, report.html()));
         let json = [(&self.json, format!("{:#}\n", report.json()))];
         html.chain(json).try_for_each(|(path, text)| {
-            replace(path, &text).with_context(|| format!("cannot write {}", path.display()))
+            own_file::replace_durably(path, &[text.as_bytes()])
+                .with_context(|| format!("cannot write {}", path.display()))
         })
     }
-}
-
-fn draft_of(path: &Path) -> PathBuf {
-    let mut draft = path.as_os_str().to_owned();
-    draft.push(".part");
-    draft.into()
-}
-
-/// A crash leaves the old content or the new one.
-fn replace(path: &Path, text: &str) -> std::io::Result<()> {
-    let draft = draft_of(path);
-    let mut file = File::create(&draft)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_data()?;
-    std::fs::rename(draft, path)
 }

@@ -1,7 +1,7 @@
 //! Plans the cluster: ports, directories and the configuration file of every process.
 
 use std::fmt::Write as _;
-use std::fs::{File, TryLockError};
+use std::fs::File;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -14,6 +14,7 @@ use cairn_net::HeldPort;
 use cairn_net::security::{Caller, read_secret_to_send, read_valid_secret};
 use cairn_router::{TenantConfig, listed_tenants};
 
+use super::data_lock::lock;
 use super::load::{self, Load};
 use super::monitoring::{MetricsPorts, Monitoring};
 use super::operator_token;
@@ -408,20 +409,6 @@ fn data_dir(wanted: Option<&Path>) -> anyhow::Result<(PathBuf, Option<tempfile::
         std::fs::create_dir_all(&part).with_context(|| format!("cannot create {}", part.display()))?;
     }
     Ok((path, temporary))
-}
-
-/// Locks the data directory against other runs of `cairn up`.
-fn lock(data: &Path) -> anyhow::Result<File> {
-    let path = data.join("up.lock");
-    let file = File::create(&path).with_context(|| format!("cannot open {}", path.display()))?;
-    match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => bail!(
-            "another `cairn up` uses {}; stop it, or choose another directory with --data",
-            data.display()
-        ),
-        Err(TryLockError::Error(error)) => Err(error).with_context(|| format!("cannot lock {}", path.display())),
-    }
 }
 
 /// A path as a TOML string.

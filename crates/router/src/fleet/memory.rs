@@ -81,8 +81,7 @@ impl Memory {
             ..saved.clone()
         })
         .unwrap_or_default();
-        let temporary = path.with_extension("new");
-        if let Err(error) = std::fs::write(&temporary, bytes).and_then(|()| std::fs::rename(&temporary, &*path)) {
+        if let Err(error) = cairn_net::own_file::replace(path, &[&bytes]) {
             tracing::warn!(%error, path = %path.display(), "can't save the known models and adapters");
         }
     }
