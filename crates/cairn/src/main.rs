@@ -77,7 +77,17 @@ enum Command {
     ManPages(manual::ManPagesArgs),
 }
 
+/// Writes the log's last lines when the program ends, also after a panic.
+struct FlushLog;
+
+impl Drop for FlushLog {
+    fn drop(&mut self) {
+        cairn_telemetry::flush_log();
+    }
+}
+
 fn main() -> ExitCode {
+    let _flush_log = FlushLog;
     let mut command = help::by_task(Cli::command());
     let cli = Cli::from_arg_matches(&command.get_matches_mut());
     let outcome = run(cli.unwrap_or_else(|error| error.format(&mut command).exit()).command);

@@ -34,7 +34,7 @@ pub fn check() -> anyhow::Result<()> {
 
 /// Prints a progress message or a warning.
 pub fn note(text: impl AsRef<str>) {
-    let _ = writeln!(std::io::stderr().lock(), "{}", printable(text.as_ref()));
+    cairn_telemetry::write_stderr(&printable(text.as_ref()));
 }
 
 /// Escapes control characters, because texts of servers could change what the terminal shows.

@@ -217,7 +217,13 @@ async fn serve<R: Role>(config: R::Config, args: &RoleArgs) -> anyhow::Result<()
         started = R::start(config) => started?,
         signal = signals.next() => bail!("received {signal} before the {} was ready", R::NAME),
     };
-    print_ready::<R>(running.ready(), args.json);
+    let ready = running.ready();
+    let json = args.json;
+    // The ready line follows the log lines of the start. Its reader may have stalled, and signals must still end the role.
+    tokio::task::spawn_blocking(move || {
+        cairn_telemetry::flush_log();
+        print_ready::<R>(ready, json);
+    });
     let outcome = tokio::select! {
         signal = signals.next() => {
             tracing::info!(target: LOG_TARGET, signal, "shutting down");

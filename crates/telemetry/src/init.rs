@@ -17,7 +17,7 @@ use tracing_subscriber::{EnvFilter, Layer};
 use crate::collector::{Collector, Sampling, batch_spans, process_env, sampling};
 use crate::exporter::exporter;
 use crate::tail_sampling::{TailProcessor, TailSampler};
-use crate::{ConfigWarning, LogFormat, TelemetryConfig};
+use crate::{ConfigWarning, LogFormat, TelemetryConfig, log_queue};
 
 /// Target of access log lines. The log filter doesn't apply to this target.
 pub const ACCESS_LOG: &str = "cairn_router::access";
@@ -73,6 +73,9 @@ pub enum InitError {
     /// The sample ratio is outside 0 to 1.
     #[error("telemetry.sample_ratio is {0}; expected a number from 0 to 1")]
     Ratio(f64),
+    /// The thread that writes the log can't be started.
+    #[error("can't start the thread that writes the log; raise the limit on threads")]
+    LogThread(#[source] std::io::Error),
     /// The process already has a tracing subscriber.
     #[error("telemetry is already initialized in this process")]
     Twice(#[source] tracing_subscriber::util::TryInitError),
@@ -105,21 +108,17 @@ impl Drop for Guard {
     }
 }
 
-/// Installs the log output (standard error) and, if there is an endpoint, the OTLP exporter.
+/// Installs the log output (standard error) and, if there is an endpoint, the OTLP exporter. Call [`crate::flush_log`] before
+/// the process exits.
 ///
 /// Exported spans have the service name `service`, unless the environment names another service, and the instance id
 /// `instance`, which distinguishes processes of the same role. With an endpoint, call this inside a tokio runtime.
 pub fn init(service: &str, instance: &str, config: &TelemetryConfig) -> Result<Guard, InitError> {
     let filter = log_filter(&config.log)?;
-    let fmt = tracing_subscriber::fmt::layer()
-        .with_writer(std::io::stderr)
-        .with_ansi(std::io::stderr().is_terminal());
+    let fmt = tracing_subscriber::fmt::layer().with_writer(log_queue::start().map_err(InitError::LogThread)?);
     let fmt = match config.log_format {
-        LogFormat::Text => fmt.boxed(),
-        LogFormat::Json => tracing_subscriber::fmt::layer()
-            .json()
-            .with_writer(std::io::stderr)
-            .boxed(),
+        LogFormat::Text => fmt.with_ansi(std::io::stderr().is_terminal()).boxed(),
+        LogFormat::Json => fmt.json().boxed(),
     };
     let provider = traces(service, instance, config)?;
     let otel = provider.as_ref().map(|provider| {

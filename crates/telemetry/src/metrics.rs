@@ -16,10 +16,12 @@ pub const LATENCY_SECONDS: [f64; 18] = [
 pub struct SharedRegistry(Arc<Mutex<Registry>>);
 
 impl SharedRegistry {
-    /// Creates an empty registry.
+    /// Creates a registry with the metric of the log.
     #[must_use]
     pub fn new() -> Self {
-        Self::default()
+        let registry = Self::default();
+        registry.with(crate::log_queue::register_metric);
+        registry
     }
 
     /// Calls `register` with exclusive access to the registry.

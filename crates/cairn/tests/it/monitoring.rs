@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 /// The sources that register metrics, with the prefix of the metric names.
-const REGISTERED: [(&str, &str); 11] = [
+const REGISTERED: [(&str, &str); 12] = [
     (
         "cairn_router_",
         include_str!("../../../router/src/metrics/savings/engines.rs"),
@@ -24,6 +24,7 @@ const REGISTERED: [(&str, &str); 11] = [
     ("", include_str!("../../../index-node/src/metrics.rs")),
     ("", include_str!("../../../tier/src/metrics.rs")),
     ("", include_str!("../../../telemetry/src/credential_metrics.rs")),
+    ("", include_str!("../../../telemetry/src/log_queue.rs")),
 ];
 
 /// The names that a source registers: the first texts in calls of these functions.
