@@ -131,7 +131,8 @@ pub(crate) fn request_id(headers: &mut HeaderMap, keeps_clients: bool) -> Header
 pub(crate) fn forwarded(headers: &HeaderMap) -> HeaderMap {
     let named = named_by_connection(headers);
     let is_forwarded = |name: &HeaderName| {
-        !is_local(name) && !REPLACED.contains(name) && !named.contains(name) && !is_router_only(name)
+        let is_named = named.binary_search_by_key(&name.as_str(), HeaderName::as_str).is_ok();
+        !is_local(name) && !REPLACED.contains(name) && !is_named && !is_router_only(name)
     };
     let mut forwarded = HeaderMap::with_capacity(headers.len() + ADDED);
     for (name, value) in headers.iter().filter(|(name, _)| is_forwarded(name)) {
@@ -182,14 +183,13 @@ pub(crate) fn strip_response(headers: &mut HeaderMap) {
     }
 }
 
-/// Header names listed in the `connection` header.
+/// Header names listed in the `connection` header, sorted.
 fn named_by_connection(headers: &HeaderMap) -> Vec<HeaderName> {
     let named = headers.get(header::CONNECTION).and_then(|value| value.to_str().ok());
-    named
-        .into_iter()
-        .flat_map(|named| named.split(','))
-        .filter_map(|name| name.trim().parse().ok())
-        .collect()
+    let names = named.into_iter().flat_map(|named| named.split(','));
+    let mut names: Vec<HeaderName> = names.filter_map(|name| name.trim().parse().ok()).collect();
+    names.sort_unstable_by(|one, other| one.as_str().cmp(other.as_str()));
+    names
 }
 
 /// Whether only the router may send a header to an engine's Pod.

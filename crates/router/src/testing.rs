@@ -1,20 +1,24 @@
 //! Parsers of this crate, for the property tests and the fuzz targets.
 
+use std::hint::black_box;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cairn_facts::{ChatSettings, ReasoningParser};
 use cairn_index::IndexState;
 use cairn_tokens::ModelTokens;
-use http::{HeaderMap, HeaderValue, header};
+use http::{HeaderMap, HeaderValue, Method, header};
 
-use crate::body::form;
-use crate::body::{Chat, EditPlan, Endpoint, Fields, PromptInput, ScannedBody, edit};
+use crate::body::{Chat, Content, EditPlan, Endpoint, Fields, NameScope, PromptInput, Renames, ScannedBody};
+use crate::body::{earlier_turn, edit, form, outline, parse_object, sglang};
+use crate::front::models::name_in;
 use crate::metrics::interruption::Interruption;
 use crate::output::recorder::Recorder;
 use crate::output::sse::{SseReader, StreamFormat};
 use crate::proxy::continuation::cut::Cut;
 use crate::proxy::continuation::joiner::{Flow, Joiner};
 use crate::proxy::continuation::options::Options;
+use crate::proxy::routes::{names_an_engines_api, route};
 use crate::registry;
 
 /// The fields that routing reads from a request body.
@@ -94,6 +98,57 @@ pub fn edited_body(body: &Bytes, model: &str, prefill_only: bool) -> Result<Byte
     };
     let edited = edit(scanned.bytes(), &scanned.members(), &plan).map_err(|error| error.to_string())?;
     Ok(edited.body)
+}
+
+/// Runs every reader of a valid body, for all types of engines and as a tenant's request. For tests of the work that this takes.
+///
+/// # Errors
+/// The message that the client gets.
+pub fn read_everything(endpoint: &str, body: &Bytes) -> Result<(), String> {
+    let endpoint = Endpoint::of_label(endpoint).unwrap_or(Endpoint::Other);
+    let scanned = ScannedBody::new(body.clone()).map_err(|error| error.to_string())?;
+    let members = scanned.members();
+    let fields = Fields::read(&scanned, &members, endpoint).map_err(|error| error.to_string())?;
+    black_box(fields.prompt.map(PromptInput::parse));
+    black_box(outline::of(fields.chat.as_ref(), endpoint, false));
+    black_box(Options::read(&scanned, endpoint).ok());
+
+    let mut object = parse_object(scanned.strict()).unwrap_or_default();
+    black_box(Content::of(&object, None, 16).hashes(0));
+    let settings = ChatSettings {
+        release: Some([1, 0, 1]),
+        ..ChatSettings::default()
+    };
+    let converter = sglang::Converter {
+        release: sglang::Release::of(&settings),
+        reasoning_parser: ReasoningParser::ThinkTags,
+        keeps_later_system: Some(false),
+        reads_reasoning: Some(true),
+    };
+    black_box(sglang::chat_of(endpoint, &object, &[converter]));
+    black_box(earlier_turn(endpoint, &mut object));
+
+    let renames = Renames::find(&scanned, &NameScope::new("secret", "tenant")).map_err(|error| error.to_string())?;
+    let plan = EditPlan {
+        renames: renames.map(Arc::new),
+        request_usage: true,
+        ..EditPlan::default()
+    };
+    black_box(edit(scanned.bytes(), &members, &plan).map_err(|error| error.to_string())?);
+    Ok(())
+}
+
+/// The client's headers that an engine gets.
+#[must_use]
+pub fn forwarded_headers(headers: &HeaderMap) -> HeaderMap {
+    crate::headers::forwarded(headers)
+}
+
+/// Runs every reader of a path, for tests of the work that this takes.
+pub fn read_path(path: &str) {
+    black_box(route(&Method::GET, path));
+    black_box(names_an_engines_api(path));
+    black_box(name_in(path));
 }
 
 /// A relayed stream of server-sent events.

@@ -340,7 +340,7 @@ impl PoolTokenizer {
         }
         let started = Instant::now();
         let limit = self.limit_for(bytes, budget);
-        let encoded = if bytes <= inline_bytes(&tokens) && !can_wait {
+        let encoded = if bytes <= inline_bytes(&tokens) && !can_wait && !input.has_many_parts() {
             run(&tokens, input, plan, started + limit)
         } else {
             let encoded = Box::pin(self.run_blocking(tokens, (Arc::clone(input), plan), started, limit)).await;

@@ -60,6 +60,24 @@ impl Counter {
         eprintln!("{count} instructions");
         (result.unwrap(), count.parse().unwrap())
     }
+
+    /// Asserts that ten times the `size` takes about ten times the instructions. The bound leaves room for sorting, and for
+    /// longer numbers in the input.
+    pub fn assert_tenfold<I, T>(
+        &mut self,
+        name: &str,
+        size: usize,
+        input: impl Fn(usize) -> I,
+        work: impl Fn(&I) -> T,
+    ) {
+        // Work that is done only once would hide the growth.
+        work(&input(size - 1));
+        let [small, large] = [input(size), input(10 * size)].map(|input| self.count(|| work(&input)).1);
+        assert!(
+            large < 15 * small,
+            "{name} isn't linear: {small} instructions, then {large}"
+        );
+    }
 }
 
 /// Valgrind writes a count whenever this returns.

@@ -255,9 +255,8 @@ impl<'a> Getter<'a, '_> {
         if !messages.is_some_and(|at| self.body[self.members[at].value.clone()].starts_with(b"[")) {
             return Err(self.wrong("messages", "a list of messages"));
         }
-        let is_option = |member: &Member<'_>| CHAT_OPTIONS.contains(&&*member.key) && self.raw(&member.key).is_some();
         if let Some(turns) = messages.and_then(|at| body.turns(at))
-            && !self.members.iter().any(is_option)
+            && CHAT_OPTIONS.iter().all(|option| self.raw(option).is_none())
         {
             return Ok(Chat::Plain(turns));
         }

@@ -39,7 +39,9 @@ fn find(headers: &HeaderMap, body: &[u8], name: &str) -> Option<Range<usize>> {
     parts.find_map(|part| {
         let head_end = memmem::find(&part[..part.len().min(HEAD_BYTES_MAX)], b"\r\n\r\n")?;
         let (head, _) = parse_headers(part[..head_end].trim_ascii_start()).ok()?;
-        let disposition = parse_content_disposition(&head.get_first_value("content-disposition")?);
+        // Only mail has encoded words (RFC 2047), and the library needs quadratic time to decode them.
+        let raw = head.get_first_header("content-disposition")?.get_value_raw();
+        let disposition = parse_content_disposition(&String::from_utf8_lossy(raw));
         disposition.params.get("name").filter(|found| *found == name)?;
         let value = &part[head_end + 4..];
         let length = memmem::find(&value[..value.len().min(VALUE_BYTES_MAX)], b"\r\n")?;

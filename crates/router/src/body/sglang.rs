@@ -41,7 +41,8 @@ pub(crate) fn chat_of(endpoint: Endpoint, body: &Map<String, Value>, converters:
 /// Whether this release changes the schema of a tool that the model sees, as it does at other paths than `/v1/responses`.
 fn is_rewritten(chat: &Value, release: Release) -> bool {
     let choice = &chat["tool_choice"];
-    let is_shown = |tool: &&Value| choice.is_null() || choice["function"]["name"] == tool["function"]["name"];
+    let chosen = choice["function"]["name"].as_str();
+    let is_shown = |tool: &&Value| choice.is_null() || tool["function"]["name"].as_str() == chosen;
     let mut tools = chat["tools"].as_array().into_iter().flatten().filter(is_shown);
     tools.any(|tool| sglang_rewrites_schema(&tool["function"]["parameters"], release.chat_rules()))
 }

@@ -103,6 +103,11 @@ impl Turns {
         self.turns.iter().map(move |turn| (raw(&turn.role), raw(&turn.content)))
     }
 
+    /// Number of messages.
+    pub(crate) fn count(&self) -> usize {
+        self.turns.len()
+    }
+
     /// Length of all roles and texts in the body, in bytes.
     pub(crate) fn byte_len(&self) -> usize {
         let strings = self.turns.iter().flat_map(|turn| [&turn.role, &turn.content]);

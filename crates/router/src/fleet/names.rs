@@ -17,6 +17,9 @@ use crate::fleet::{Fleet, ModelRef};
 const ANY_MODEL: &str = "default";
 /// The tag that Ollama adds to a name without one.
 const DEFAULT_TAG: &str = ":latest";
+/// Number of colons at which a name may divide into `base:adapter`. Each costs a lookup of the name's start. Model names have
+/// few colons: an ARN has five.
+const COLONS_TRIED_MAX: usize = 16;
 /// Maximum number of characters of an unknown model's name that the error message repeats.
 const MODEL_NAME_SHOWN: usize = 128;
 
@@ -66,7 +69,8 @@ impl Fleet {
             });
         }
         // Model names may also contain colons.
-        name.match_indices(':').rev().find_map(|(at, _)| {
+        let colons = Vec::from_iter(name.match_indices(':').take(COLONS_TRIED_MAX));
+        colons.into_iter().rev().find_map(|(at, _)| {
             let base = self
                 .by_model
                 .get(self.unaliased(&name[..at]))
@@ -253,5 +257,30 @@ impl Fleet {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs valgrind"]
+    fn names_are_resolved_in_linear_time_needs_valgrind() {
+        let mut fleet = Fleet::default();
+        // An empty map hashes no key.
+        let other = ModelRef {
+            pool: 0,
+            adapter: None,
+            others: Vec::new(),
+            unsuitable: Vec::new(),
+        };
+        fleet.by_model.insert("other".to_owned(), other);
+        cairn_testkit::instructions::counting(|counter| {
+            for piece in [":", "a:"] {
+                let name = |size| piece.repeat(size);
+                counter.assert_tenfold(piece, 500, name, |name| fleet.meaning(name).is_some());
+            }
+        });
     }
 }

@@ -309,3 +309,48 @@ fn destination(address: SocketAddr) -> Struct {
     let balancer = one(DESTINATION, Kind::StringValue(address.to_string()));
     one(BALANCER, Kind::StructValue(balancer))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs valgrind"]
+    fn heads_are_read_in_linear_time_needs_valgrind() {
+        let head = |size: usize| {
+            let field = |key: String, value: &str| core::HeaderValue {
+                key,
+                value: value.to_owned(),
+                ..Default::default()
+            };
+            let mut fields = Vec::from_iter((0..size).map(|at| field(format!("x-cairn-{at}"), "1")));
+            fields.extend((0..size).map(|_| field("x-repeated".into(), "1")));
+            fields.push(field(":method".into(), "POST"));
+            fields.push(field(":path".into(), &"/a".repeat(size)));
+
+            let addresses = (0..size).map(|port| format!("127.0.0.1:{port},")).collect();
+            let kind = Some(Kind::StringValue(addresses));
+            let hint = Struct {
+                fields: [(SUBSET.to_owned(), Value { kind })].into(),
+            };
+            let mut metadata = core::Metadata::default();
+            metadata.filter_metadata.insert(SUBSET_HINT.to_owned(), hint);
+            Head {
+                fields,
+                metadata,
+                protocol: None,
+                is_last: true,
+            }
+        };
+        let read = |head: &Head| {
+            let (_, _, headers) = head.request().unwrap();
+            let edits = Edits {
+                remove: crate::headers::withheld(&headers).cloned().collect(),
+                set: headers,
+                ..Edits::default()
+            };
+            (mutation(&edits), head.subset().unwrap())
+        };
+        cairn_testkit::instructions::counting(|counter| counter.assert_tenfold("a head", 100, head, read));
+    }
+}

@@ -3,6 +3,7 @@
 
 pub(crate) mod body_memory;
 pub(crate) mod limit;
+pub(crate) mod name_limits;
 pub(crate) mod party;
 pub(crate) mod rejections;
 pub(crate) mod response_times;

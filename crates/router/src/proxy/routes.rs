@@ -167,8 +167,13 @@ pub(crate) fn is_other_routers_path(path: &str, allowed: &[String]) -> bool {
 /// Whether a path is an engine's, also under a prefix. `/generate` under a prefix shows nothing: LiteLLM makes keys at
 /// `/key/generate`.
 pub(crate) fn names_an_engines_api(path: &str) -> bool {
+    const SEGMENTS_MAX: usize = 32;
     let path = &*percent_encoding::percent_decode_str(path).decode_utf8_lossy();
     let path = path.trim_end_matches('/');
+    // Each end is read whole. In doubt, a path is an engine's.
+    if path.matches('/').count() > SEGMENTS_MAX {
+        return true;
+    }
     let mut ends = path.match_indices('/').map(|(at, _)| &path[at..]);
     ends.any(|end| {
         let lacks_v1 = API_ENDS.contains(&end) || WITHOUT_V1.iter().any(|start| end.starts_with(start));

@@ -9,6 +9,11 @@ use crate::body::{Turns, has_item};
 /// Maximum number of bytes of a prompt's text that policies read.
 const TEXT_BYTES_MAX: usize = 64 * 1024;
 
+/// Most messages of a chat that is rendered on an I/O thread. Some models' templates search the chat for each message.
+const INLINE_MESSAGES_MAX: usize = 256;
+/// Most JSON values of such a chat. Numbers and empty values have no text, but a template prints them.
+const INLINE_VALUES_MAX: usize = 16_384;
+
 /// The input of the tokenizer.
 #[derive(Clone, Debug)]
 pub(crate) enum EncodeInput {
@@ -49,6 +54,18 @@ impl EncodeInput {
             Self::Texts { texts, .. } => texts.iter().map(String::len).sum(),
             Self::PlainChat(turns) => turns.byte_len(),
             Self::Chat(value) => text_bytes(value),
+        }
+    }
+
+    /// Whether the template may take too long for an I/O thread, however short the texts are.
+    pub(super) fn has_many_parts(&self) -> bool {
+        match self {
+            Self::Texts { .. } => false,
+            Self::PlainChat(turns) => turns.count() > INLINE_MESSAGES_MAX,
+            Self::Chat(chat) => {
+                let messages = chat["messages"].as_array().map_or(0, Vec::len);
+                messages > INLINE_MESSAGES_MAX || count_values(chat) > INLINE_VALUES_MAX
+            }
         }
     }
 
@@ -132,6 +149,15 @@ fn start(text: &str, bytes_max: usize) -> &str {
     &text[..end]
 }
 
+/// Number of values in a value, including itself.
+fn count_values(value: &Value) -> usize {
+    1 + match value {
+        Value::Array(list) => list.iter().map(count_values).sum(),
+        Value::Object(map) => map.values().map(count_values).sum(),
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => 0,
+    }
+}
+
 /// Length of all strings in a value, in bytes.
 fn text_bytes(value: &Value) -> usize {
     match value {
@@ -171,5 +197,16 @@ mod tests {
             .text();
             assert!(text.len() <= TEXT_BYTES_MAX && text.len() > TEXT_BYTES_MAX - 4);
         }
+    }
+
+    #[test]
+    fn chat_with_many_empty_parts_is_not_rendered_inline() {
+        let has_many_parts = |messages: usize, numbers: usize| {
+            let chat = serde_json::json!({"messages": vec![Value::Null; messages], "tools": [vec![0; numbers]]});
+            EncodeInput::Chat(chat).has_many_parts()
+        };
+        assert!(!has_many_parts(256, 10_000));
+        assert!(has_many_parts(257, 0));
+        assert!(has_many_parts(1, 20_000));
     }
 }

@@ -50,6 +50,46 @@ async fn malformed_bodies_get_400_naming_the_error() {
 }
 
 #[tokio::test]
+async fn only_names_above_the_limit_are_rejected() {
+    let engine = Engine::start("m").await;
+    let router = router(config(&[&engine])).await;
+    let with = |member: &str, value: String| {
+        post(
+            "/v1/completions",
+            format!(r#"{{"model":"m","prompt":"x","{member}":{value}}}"#),
+        )
+    };
+    let long = "a".repeat(1_025);
+
+    for member in [
+        "model",
+        "lora_path",
+        "cache_salt",
+        "extra_key",
+        "prompt_cache_key",
+        "rid",
+    ] {
+        for value in [format!(r#""{long}""#), format!(r#"["a","{long}"]"#)] {
+            let response = send(router.addr, with(member, value)).await;
+            response.assert_error(400, "invalid_value");
+            assert_contains!(response.body, member, "1024 bytes");
+        }
+    }
+    let mut request = with("user", "null".into());
+    request.headers_mut().insert("x-session-id", long.parse().unwrap());
+    send(router.addr, request).await.assert_error(400, "invalid_value");
+    assert!(engine.seen().is_empty());
+
+    // Escapes don't count, and each name of a list has its own limit.
+    ok(
+        router.addr,
+        with("prompt_cache_key", format!(r#""{}""#, r"\u0061".repeat(1_024))),
+    )
+    .await;
+    ok(router.addr, with("rid", format!(r#"[{}"a"]"#, r#""a","#.repeat(1_000)))).await;
+}
+
+#[tokio::test]
 async fn only_bodies_above_the_size_limit_are_rejected() {
     let engine = Engine::start("m").await;
     let config = Config {

@@ -16,6 +16,7 @@ mod engine_requests;
 mod engine_states;
 mod explain;
 mod faults;
+mod growth;
 mod invalid_input;
 mod kv_source;
 mod module_graph;

@@ -6,6 +6,9 @@ use crate::request::invalid;
 use serde_json::Value as Json;
 use std::collections::HashMap;
 
+/// Longest name of a function with results. Each result repeats the name. OpenAI allows 64 characters.
+const FUNCTION_NAME_BYTES_MAX: usize = 256;
+
 /// Splits off the text of a system or developer message at the start.
 pub(super) fn split_instructions(messages: &[Json]) -> Result<(Option<String>, &[Json]), ChatError> {
     match messages.split_first() {
@@ -72,7 +75,11 @@ pub(super) fn render(messages: &[Json], out: &mut Pieces) -> Result<(), ChatErro
             }
             "tool" => {
                 let function = functions.get(&message["tool_call_id"].as_str());
-                let author = format!("functions.{}", function.copied().unwrap_or_default());
+                let function = function.copied().unwrap_or_default();
+                if function.len() > FUNCTION_NAME_BYTES_MAX {
+                    return Err(invalid("messages", "the name of a called function is too long"));
+                }
+                let author = format!("functions.{function}");
                 let text = joined_text(&message["content"]).unwrap_or_default();
                 out.whole(&author, Some("commentary to=assistant"), &[&text], Mark::End);
             }

@@ -128,3 +128,16 @@ fn other_models_and_engines_use_the_template() {
         ChatRules::Sglang(cairn_tokens::SglangRelease::V1_0)
     ));
 }
+
+#[test]
+fn results_do_not_repeat_a_long_name() {
+    let tokens = harmony(LoadOptions::default(), &json!({"model_type": "gpt_oss"}));
+    let encode = |name_bytes| {
+        let call = json!({"id": "c", "function": {"name": "f".repeat(name_bytes)}});
+        let result = json!({"role": "tool", "tool_call_id": "c"});
+        let body = json!({"messages": [{"role": "assistant", "tool_calls": [call]}, result]});
+        tokens.encode_chat(&ChatRequest::from_body(&body).unwrap())
+    };
+    assert!(encode(256).is_ok());
+    assert!(encode(257).unwrap_err().to_string().contains("too long"));
+}

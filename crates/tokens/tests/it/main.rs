@@ -5,6 +5,7 @@ mod chat;
 mod damaged;
 mod embedded;
 mod exact;
+mod growth;
 mod harmony;
 mod plain;
 mod rendered;

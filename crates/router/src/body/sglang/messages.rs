@@ -6,6 +6,9 @@ use serde_json::{Map, Value, json};
 use super::converter::{Converter, add_tools, object_or_empty, parts_of, text_of, texts_of};
 use super::release::Release;
 
+/// Longest id of a call whose result becomes several messages. Each of them has a copy of the id.
+const REPEATED_ID_BYTES_MAX: usize = 256;
+
 pub(super) fn chat_of(body: &Map<String, Value>, converter: Converter) -> Option<Value> {
     let is_v1 = converter.release >= Release::V1;
     let system: Vec<&str> = match body.get("system") {
@@ -155,6 +158,9 @@ fn push_blocks(messages: &mut Vec<Value>, role: &str, blocks: &[Value], converte
                 }
                 let results = contents_of_result(&block["content"], converter.release)?.into_iter();
                 let id = &block["tool_use_id"];
+                if results.len() > 1 && id.as_str().is_none_or(|id| id.len() > REPEATED_ID_BYTES_MAX) {
+                    return None;
+                }
                 messages.extend(results.map(|content| json!({"role": "tool", "tool_call_id": id, "content": content})));
             }
             "thinking" if converter.release >= Release::EARLIER_REASONING => {}

@@ -138,15 +138,20 @@ fn continues(last: &Value, next: &Value, release: Release) -> bool {
             || (calls_after_commentary && release >= Release::V1))
 }
 
+/// Appends in place, because an answer can have any number of items.
 fn merge(last: &mut Value, next: Value) {
     let Value::Object(members) = next else { return };
     for (name, new) in members.into_iter().filter(|(_, new)| new != "") {
         let joined = match (name.as_str(), last[&name].take(), new) {
             ("role" | "phase", _, new) | (_, Value::Null, new) => new,
             (_, old, new) if old == "" => new,
-            ("reasoning_content", Value::String(old), Value::String(new)) => format!("{old}\n{new}").into(),
-            (_, Value::String(old), Value::String(new)) => format!("{old}\n\n{new}").into(),
-            (_, old, new) => [old, new].into_iter().flat_map(as_list).collect(),
+            ("reasoning_content", Value::String(old), Value::String(new)) => (old + "\n" + &new).into(),
+            (_, Value::String(old), Value::String(new)) => (old + "\n\n" + &new).into(),
+            (_, old, new) => {
+                let mut list = as_list(old);
+                list.extend(as_list(new));
+                Value::Array(list)
+            }
         };
         last[&name] = joined;
     }

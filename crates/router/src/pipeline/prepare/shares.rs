@@ -11,6 +11,7 @@ use crate::error::ApiError;
 use crate::pipeline::admit::Admitted;
 use crate::pipeline::admit::body_memory::FREE_BYTES;
 use crate::pipeline::admit::limit::Limit;
+use crate::pipeline::admit::name_limits;
 use crate::pipeline::admit::party::{Party, REJECTED_CLASS, UNREAD_CLASS};
 use crate::pipeline::admit::shares::Portion;
 use crate::pipeline::queue::claim::{Filler, claim_of, class_of_tier, has_fairness_id, tier_may_decide};
@@ -39,13 +40,15 @@ impl Preparer {
         portion.transpose()
     }
 
-    /// Returns a request's party, and charges the party for the request's connection and files, or for its stream.
+    /// Returns a request's party, and charges the party for the request's connection and files, or for its stream. Rejects a
+    /// request with a name that is too long, also if another router would get it.
     pub(crate) fn admit(
         &self,
         head: &RequestHead,
         body: &ScannedBody,
         admitted: Option<&mut Admitted>,
     ) -> Result<Party, ApiError> {
+        name_limits::check(&head.headers, body)?;
         let party = self.party(head, body);
         if let Some(admitted) = admitted {
             admitted.charge(&self.shares, &party)?;

@@ -1,5 +1,8 @@
 //! The options of a request that decide whether, and how, another engine can continue the output.
 
+use std::collections::HashMap;
+use std::ops::Range;
+
 use serde_json::Value;
 
 use crate::body::{Endpoint, ScannedBody, has_item, lax, parse_object};
@@ -34,14 +37,15 @@ impl Options {
         let text = body.strict();
         let is_chat = endpoint == Endpoint::Chat;
         // The last of several duplicates counts, as in engines.
+        let last: HashMap<&str, _> = members.iter().map(|member| (&*member.key, &member.value)).collect();
         let raw = |key: &str| {
-            let value = &text[members.iter().rfind(|member| member.key == key)?.value.clone()];
+            let value = &text[Range::clone(last.get(key)?)];
             (!matches!(value, b"null" | b"[]" | b"{}")).then_some(value)
         };
         let value = |key| raw(key).map_or(Value::Null, |raw| serde_json::from_slice(raw).unwrap_or_default());
         let count = |key| usize::try_from(lax::integer(raw(key)?)?).ok();
         let is_greedy = raw("temperature").and_then(lax::integer) == Some(0);
-        for member in &members {
+        for member in members.iter().filter(|member| *last[&*member.key] == member.value) {
             let key = &*member.key;
             let Some(set) = raw(key) else { continue };
             let is_on = || lax::flag(set) != Some(false);

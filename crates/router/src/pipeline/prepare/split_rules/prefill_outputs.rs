@@ -3,6 +3,8 @@
 //! The prefill engine hands over only the first token with its log probability, top log probabilities and sampling mask,
 //! and the token counts (`MetadataBuffers.set_buf` in SGLang 1.0.1).
 
+use std::cell::LazyCell;
+
 use serde_json::Value;
 
 use crate::body::{Endpoint, Fields, PromptInput, ScannedBody, lax};
@@ -20,7 +22,8 @@ pub(super) fn requested(endpoint: Endpoint, body: &ScannedBody, fields: &Fields<
         value => vec![value],
     };
     let is_on = |key| values(key).iter().any(|value| flag(value) != Some(false));
-    let is_in_prompt = |position: i64| longest_prompt(body, fields).is_none_or(|tokens| position < tokens);
+    let longest = LazyCell::new(|| longest_prompt(body, fields));
+    let is_in_prompt = |position: i64| longest.is_none_or(|tokens| position < tokens);
     let has_logprobs = is_native && is_on("return_logprob");
     // The token at the start itself gets no probability.
     let scores_prompt = |start: i64| start >= 0 && is_in_prompt(start.saturating_add(1));
@@ -86,4 +89,25 @@ fn flag(value: &Value) -> Option<bool> {
 
 fn integer(value: &Value) -> Option<i64> {
     lax::integer(value.to_string().as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[ignore = "needs valgrind"]
+    fn starts_are_read_in_linear_time_needs_valgrind() {
+        let body = |size| {
+            let body = serde_json::json!({
+                "input_ids": vec![[1]; size], "return_logprob": true, "logprob_start_len": vec![5; size],
+            });
+            ScannedBody::new(body.to_string().into()).unwrap()
+        };
+        let read = |body: &ScannedBody| {
+            let fields = Fields::read(body, &body.members(), Endpoint::Generate).unwrap();
+            assert_eq!(requested(Endpoint::Generate, body, &fields), None);
+        };
+        cairn_testkit::instructions::counting(|counter| counter.assert_tenfold("starts", 50, body, read));
+    }
 }
