@@ -1,4 +1,4 @@
-//! Chat templates that clients send, if permitted by a pool.
+//! Chat templates in the files of models.
 #![no_main]
 
 use std::sync::LazyLock;
@@ -9,7 +9,6 @@ use serde_json::{Value, json};
 
 static MODEL: LazyLock<ModelTokens> = LazyLock::new(|| {
     let options = LoadOptions {
-        trust_request_chat_template: true,
         template_fuel: 10_000,
         ..LoadOptions::default()
     };
@@ -27,9 +26,6 @@ fuzz_target!(|data: &[u8]| {
     let Ok(template) = std::str::from_utf8(data) else {
         return;
     };
-    let request = ChatRequest {
-        chat_template: Some(template),
-        ..ChatRequest::from_body(&BODY).expect("a valid request")
-    };
-    let _ = MODEL.render_chat(&request);
+    let request = ChatRequest::from_body(&BODY).expect("a valid request");
+    let _ = MODEL.render_chat_with(template, &request);
 });

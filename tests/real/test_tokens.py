@@ -8,15 +8,16 @@ With CAIRN_BLESS=1, it also writes the engine's rendered prompts to crates/token
 import datetime
 import json
 import os
+import shutil
 
-from processes import MODEL, Cluster, Engine, call, call_json, wait_until
+from processes import MODEL, VLLM_DIR, Cluster, Engine, call, call_json, wait_until
 from prompts import TEMPLATES, TEXTS, cases
 from testkit import ROOT
 
 EQUAL_MIN = 140
 ARGUMENTS = ["--trust-request-chat-template", "--enable-scale-out", "--enable-auto-tool-choice", "--tool-call-parser", "pythonic"]
 RECORDED = ROOT / "crates" / "tokens" / "tests" / "rendered.jsonl"
-# Trust templates in requests, as the engine does, and allow enough time for tokenization on a busy machine.
+# Let requests name a template, and allow enough time for tokenization on a busy machine.
 ROUTER = f'''
 tokenize_budget_ms = 10000
 
@@ -24,6 +25,17 @@ tokenize_budget_ms = 10000
 name = "{MODEL}"
 trust_request_chat_template = true
 '''
+
+
+def tokenizer_with_templates(folder):
+    """The engine's tokenizer, with each template under its name. A router renders no template that a request contains."""
+    (folder / "additional_chat_templates").mkdir(parents=True)
+    for name in ("tokenizer.json", "tokenizer_config.json", "config.json"):
+        shutil.copy(VLLM_DIR / "model" / name, folder)
+    (folder / "chat_template.jinja").write_text(json.loads((folder / "tokenizer_config.json").read_text())["chat_template"])
+    for name, template in TEMPLATES.items():
+        (folder / "additional_chat_templates" / f"{name}.jinja").write_text(template)
+    return folder
 
 
 def uses_own_tokenizer(router, model):
@@ -48,7 +60,7 @@ def compare(url, router, model=MODEL, chats=None, equal_min=EQUAL_MIN):
     today = datetime.date.today()
     equal, rejected, wrong, recorded = 0, 0, [], []
     for name, body in everything:
-        mine = routers_ids(router, body)
+        mine = routers_ids(router, body | {"chat_template": name} if "chat_template" in body else body)
         status, _, response = call(url + ("/v1/chat/completions/render" if "messages" in body else "/tokenize"), body)
         theirs = json.loads(response)
         ids = theirs.get("token_ids") or theirs.get("tokens")
@@ -76,5 +88,6 @@ def compare(url, router, model=MODEL, chats=None, equal_min=EQUAL_MIN):
 
 def test_token_ids_equal_vllms(start, tmp_path):
     engine = start(Engine("engine", tmp_path, kv_mib=32, seqs=2, arguments=ARGUMENTS)).wait()
-    cluster = start(Cluster([engine], index=1, routers=1, router_extra=ROUTER)).wait()
+    settings = f'{ROUTER}tokenizer = "{tokenizer_with_templates(tmp_path / "tokenizer")}"\n'
+    cluster = start(Cluster([engine], index=1, routers=1, router_extra=settings)).wait()
     compare(engine.url, cluster.router_urls[0])

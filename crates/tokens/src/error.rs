@@ -61,8 +61,8 @@ pub enum ChatError {
         /// What is wrong, and what is expected.
         reason: String,
     },
-    /// The request contains its own chat template, which isn't allowed.
-    #[error("chat_template: this model does not accept chat templates from requests; omit this field")]
+    /// The request contains its own chat template, or names one although that isn't allowed.
+    #[error("chat_template: only engines render the chat templates of requests; omit this field")]
     RequestTemplateRejected,
     /// The model has no chat template.
     #[error("the model has no chat template; use /v1/completions, or configure a template")]

@@ -39,7 +39,8 @@ pub enum ContentFormatOption {
 pub struct LoadOptions {
     /// Source of a chat template that replaces the model's own (vLLM's `--chat-template`).
     pub chat_template: Option<String>,
-    /// Whether requests may contain their own chat template (vLLM's `--trust-request-chat-template`).
+    /// Whether requests may name one of the model's chat templates (vLLM's `--trust-request-chat-template`). A request's own
+    /// template is never rendered.
     pub trust_request_chat_template: bool,
     /// In which form message content is passed to the template (vLLM's `--chat-template-content-format`).
     pub content_format: ContentFormatOption,
@@ -67,8 +68,8 @@ pub(crate) const TEXT_BYTES_MAX: usize = 16 << 20;
 /// Size of the segment cache in bytes: enough for about 40,000 segments of 0.5 KiB with their ids.
 pub(crate) const CACHE_BYTES_MAX: usize = 64 << 20;
 /// Maximum work of one rendering, in template instructions. Real templates run tens of instructions per message. This
-/// limit allows conversations of many thousand messages, and about 256 MiB of intermediate text. The limit stops a
-/// malicious loop within a second.
+/// limit allows conversations of many thousand messages, and about 256 MiB of intermediate text. The limit stops an
+/// endless loop within a second.
 pub(crate) const TEMPLATE_FUEL: u64 = 4_000_000;
 
 impl Default for LoadOptions {

@@ -51,7 +51,7 @@ pub struct ChatRequest<'a> {
     pub continue_final_message: bool,
     /// `add_special_tokens`; engines default to false, since the template contains the special tokens.
     pub add_special_tokens: bool,
-    /// `chat_template`: a template sent with the request.
+    /// `chat_template`: the name of one of the model's templates, or a template that only engines render.
     pub chat_template: Option<&'a str>,
     /// `chat_template_kwargs`.
     pub chat_template_kwargs: Option<&'a Map<String, Value>>,

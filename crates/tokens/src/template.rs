@@ -92,8 +92,7 @@ impl Template {
         })
     }
 
-    /// What the template does with a system message that isn't the first message. Only rendered when needed: templates in
-    /// requests are compiled while others wait.
+    /// What the template does with a system message that isn't the first message. Only rendered when needed.
     pub fn later_system(&self) -> LaterSystem {
         *self
             .later_system

@@ -95,26 +95,23 @@ async fn endpoint_tells_whose_prompt_an_input_is() {
 }
 
 #[tokio::test]
-async fn template_of_a_request_is_used_only_if_trusted() {
+async fn template_of_a_request_is_rendered_only_by_engines() {
     let cluster = TestCluster::start(1).await;
-    let template = "{{ messages[0].content }} indeed";
+    let template = "{% set ns = namespace(s=[]) %}{% for i in range(99999) %}{% set ns.s = [ns.s] %}{% endfor %}";
     let messages = json!([{"role": "user", "content": "It is"}]);
     let chat = json!({"model": "m", "messages": messages, "chat_template": template});
-    let pool = |trust| PoolConfig {
+    let pool = PoolConfig {
         name: "m".into(),
-        trust_request_chat_template: trust,
+        trust_request_chat_template: true,
         ..PoolConfig::default()
     };
-    let by_text = json!({"prompt": "It is indeed", "add_special_tokens": false});
-    let trusted = explain(&cluster, pool(true), &chat).await;
-    assert_eq!(trusted["token_ids"], ids(LoadOptions::default(), &by_text));
-    assert_eq!(trusted["degraded"], Value::Null);
-    // The router forwards the request without token ids: the engine will respond with an error.
-    let rejected = explain(&cluster, pool(false), &chat).await;
-    assert_eq!(
-        (&rejected["token_ids"], &rejected["degraded"]),
-        (&json!([]), &json!("template"))
-    );
+
+    let by_content = explain(&cluster, pool.clone(), &chat).await;
+    assert_eq!(by_content["token_ids"], json!([]));
+    assert_eq!(by_content["degraded"], "template");
+
+    cluster.engines[0].state.lock().tokenize = Some(vec![7, 8, 9]);
+    assert_eq!(explain(&cluster, pool, &chat).await["token_ids"], json!([[7, 8, 9]]));
 }
 
 /// The worker in `field` of the decision for each body.

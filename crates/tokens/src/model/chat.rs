@@ -75,6 +75,15 @@ impl ModelTokens {
         self.templates.render(request)
     }
 
+    /// Renders a conversation as if [`crate::LoadOptions::chat_template`] were `source`, for tests of many templates. A
+    /// template can end the process, so `source` must never come from a client.
+    ///
+    /// # Errors
+    /// As [`Self::encode_chat`].
+    pub fn render_chat_with(&self, source: &str, request: &ChatRequest<'_>) -> Result<Rendered, ChatError> {
+        self.templates.with_configured(source)?.render(request)
+    }
+
     /// Renders the chat template with variables that the caller has prepared, and encodes the text.
     ///
     /// # Errors

@@ -11,13 +11,9 @@ use crate::options::{ContentFormatOption, LoadOptions};
 use crate::request::{ChatRequest, ChatRules, PlainMessage, invalid};
 use crate::sglang;
 use minijinja::Value as Jinja;
-use parking_lot::Mutex;
 use serde_json::Value as Json;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
-
-/// Maximum number of compiled templates that came with requests. A client uses one or two.
-const REQUEST_TEMPLATES_MAX: usize = 16;
 
 /// Appended to the message that the model is to continue, to find the end of that message in the rendered text. The
 /// marker's last character is a space, which shows whether the template trimmed the message.
@@ -39,13 +35,12 @@ pub(crate) const CALL_ARGUMENTS: [&str; 11] = [
 ];
 
 /// The chat templates of a model.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Templates {
     /// The model's own templates by name. A compile error is reported when a request needs that template.
     by_name: BTreeMap<String, Result<Arc<Template>, String>>,
     /// The template from the options, which replaces the model's own.
     configured: Option<Arc<Template>>,
-    request_templates: Mutex<VecDeque<(String, Arc<Template>)>>,
     special: Vec<(String, String)>,
     options: LoadOptions,
 }
@@ -69,9 +64,18 @@ impl Templates {
         Ok(Self {
             by_name,
             configured,
-            request_templates: Mutex::default(),
             special: files.named.clone(),
             options,
+        })
+    }
+
+    /// The same, as if the options had this template.
+    pub fn with_configured(&self, source: &str) -> Result<Self, ChatError> {
+        let template = Template::compile(source, self.options.template_fuel, &self.options.clock);
+        let template = template.map_err(|reason| ChatError::Template { reason })?;
+        Ok(Self {
+            configured: Some(Arc::new(template)),
+            ..self.clone()
         })
     }
 
@@ -208,7 +212,7 @@ impl Templates {
             return Err(ChatError::RequestTemplateRejected);
         }
         match sent.filter(|s| !s.is_empty()) {
-            Some(source) => self.request_template(source),
+            Some(name) => self.named_by_request(name),
             None => match &self.configured {
                 Some(template) => Ok(Arc::clone(template)),
                 None => {
@@ -220,21 +224,13 @@ impl Templates {
         }
     }
 
-    /// Returns the template that a request names or contains.
-    fn request_template(&self, source: &str) -> Result<Arc<Template>, ChatError> {
-        if let Some(named) = self.by_name.get(source).filter(|_| self.by_name.len() > 1) {
-            return compiled(named);
-        }
-        let mut kept = self.request_templates.lock();
-        if let Some((_, template)) = kept.iter().find(|(known, _)| known == source) {
-            return Ok(Arc::clone(template));
-        }
-        let template = Template::compile(source, self.options.template_fuel, &self.options.clock)
-            .map_err(|reason| ChatError::Template { reason })?;
-        let template = Arc::new(template);
-        kept.truncate(REQUEST_TEMPLATES_MAX - 1);
-        kept.push_front((source.to_owned(), Arc::clone(&template)));
-        Ok(template)
+    /// The model's template that a request names.
+    ///
+    /// Any other text is a client's program, and is never compiled. Fuel bounds only the steps of a template. No limit inside
+    /// this process bounds the stack that parsing it or dropping its values needs, or the memory and time of one step.
+    fn named_by_request(&self, name: &str) -> Result<Arc<Template>, ChatError> {
+        let named = self.by_name.get(name).filter(|_| self.by_name.len() > 1);
+        compiled(named.ok_or(ChatError::RequestTemplateRejected)?)
     }
 
     /// Returns all template variables except the messages. If a name is repeated, the last value counts.

@@ -3,10 +3,11 @@
 use std::sync::{Arc, OnceLock};
 
 use cairn_testkit::heap;
-use cairn_tokens::{ChatError, ChatRequest, ContentFormatOption, LoadOptions, ModelTokens, PromptEnd, WallClock};
+use cairn_tokens::{ChatError, ChatRequest, ChatRules, SglangRelease};
+use cairn_tokens::{ContentFormatOption, LoadOptions, ModelTokens, PromptEnd, WallClock};
 use serde_json::{Value, json};
 
-/// The embedded tokenizer, which accepts chat templates from requests here.
+/// The embedded tokenizer, for engines that accept chat templates from requests.
 fn trusting() -> &'static ModelTokens {
     static TOKENS: OnceLock<ModelTokens> = OnceLock::new();
     TOKENS.get_or_init(|| {
@@ -18,8 +19,14 @@ fn trusting() -> &'static ModelTokens {
     })
 }
 
+/// Renders a body as if its `chat_template` were the model's.
 fn render(body: &Value) -> Result<String, ChatError> {
-    trusting().render_chat(&ChatRequest::from_body(body)?).map(|r| r.text)
+    let mut request = ChatRequest::from_body(body)?;
+    let rendered = match request.chat_template.take() {
+        Some(template) => trusting().render_chat_with(template, &request),
+        None => trusting().render_chat(&request),
+    };
+    rendered.map(|r| r.text)
 }
 
 fn render_with(template: &str, messages: Value) -> Result<String, ChatError> {
@@ -283,6 +290,20 @@ fn template_choice_depends_on_tools_files_and_trust() {
     let hidden =
         text(&json!({"messages": messages, "chat_template_kwargs": {"chat_template": "{{ 1 }}"}})).unwrap_err();
     assert_eq!(hidden, ChatError::RequestTemplateRejected);
+    let by_name = json!({"messages": messages, "chat_template": "tool_use"});
+    assert_eq!(text(&by_name), Err(ChatError::RequestTemplateRejected));
+    let trust = LoadOptions {
+        trust_request_chat_template: true,
+        ..LoadOptions::default()
+    };
+    let tokens = ModelTokens::load(dir.path(), trust).unwrap();
+    assert_eq!(
+        tokens
+            .render_chat(&ChatRequest::from_body(&by_name).unwrap())
+            .unwrap()
+            .text,
+        "tools"
+    );
     std::fs::write(dir.path().join("chat_template.jinja"), "from a file").unwrap();
     let tokens = ModelTokens::load(dir.path(), LoadOptions::default()).unwrap();
     let body = json!({"messages": messages, "tools": tools});
@@ -300,7 +321,17 @@ fn prompt_with_image_is_encoded_up_to_the_image() {
     let template = "{% for m in messages %}<|im_start|>{{ m.role }}\n{% for c in m.content %}{% if c.type == 'text' %}{{ c.text }}{% else %}<think>{% endif %}{% endfor %}<|im_end|>\n{% endfor %}";
     let image = json!({"type": "image_url", "image_url": {"url": "http://example.org/cat.png"}});
     let body = |content: Value| json!({"messages": [{"role": "system", "content": "Look closely."}, {"role": "user", "content": content}], "chat_template": template});
-    let encode = |body: &Value| trusting().encode_chat(&ChatRequest::from_body(body).unwrap()).unwrap();
+    let encode = |body: &Value| {
+        let mut request = ChatRequest::from_body(body).unwrap();
+        let options = LoadOptions {
+            chat_template: request.chat_template.take().map(str::to_owned),
+            ..LoadOptions::default()
+        };
+        ModelTokens::embedded_with(options)
+            .unwrap()
+            .encode_chat(&request)
+            .unwrap()
+    };
     let whole = encode(&body(
         json!([{"type": "text", "text": "What is this? "}, {"type": "text", "text": "And this?"}]),
     ));
@@ -325,6 +356,29 @@ fn prompt_with_image_is_encoded_up_to_the_image() {
         text.starts_with("<|im_start|>system\nLook closely.<|im_end|>\n<|im_start|>") && !text.contains("What"),
         "{text}"
     );
+}
+
+#[test]
+fn template_of_a_request_is_never_compiled() {
+    let nested = "{% set ns = namespace(s=[]) %}{% for i in range(99999) %}{% set ns.s = [ns.s] %}{% endfor %}";
+    let sum = format!("{{{{ 1{} }}}}", "+1".repeat(100_000));
+    let messages = json!([{"role": "user", "content": "x"}]);
+    for template in ["{{ 1 }}", "{{ broken", nested, &sum] {
+        let member = json!({"messages": messages, "chat_template": template});
+        let argument = json!({"messages": messages, "chat_template_kwargs": {"chat_template": template}});
+        let sglang = ChatRules::Sglang(SglangRelease::V1_0);
+        for (body, rules) in [
+            (&member, ChatRules::Vllm),
+            (&argument, ChatRules::Vllm),
+            (&argument, sglang),
+        ] {
+            let request = ChatRequest::from_body(body).unwrap().with_rules(rules);
+            assert_eq!(
+                trusting().encode_chat(&request),
+                Err(ChatError::RequestTemplateRejected)
+            );
+        }
+    }
 }
 
 #[test]

@@ -51,18 +51,16 @@ fn damaged_chats_give_an_error_or_token_ids() {
 #[test]
 fn damaged_templates_give_an_error_or_a_text() {
     let options = LoadOptions {
-        trust_request_chat_template: true,
         template_fuel: 100_000,
         ..LoadOptions::default()
     };
     let tokens = ModelTokens::embedded_with(options).unwrap();
     let body = json!({"messages": [{"role": "system", "content": "a"}, {"role": "user", "content": "\u{1f642}"}]});
     let render = |template: &str| {
-        let request = ChatRequest {
-            chat_template: Some(template),
-            ..ChatRequest::from_body(&body).unwrap()
-        };
-        tokens.render_chat(&request).map(|rendered| rendered.text)
+        let request = ChatRequest::from_body(&body).unwrap();
+        tokens
+            .render_chat_with(template, &request)
+            .map(|rendered| rendered.text)
     };
     // The percent sign belongs to one of the brackets only.
     assert!(render("{%}").is_err());

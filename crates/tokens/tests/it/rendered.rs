@@ -18,7 +18,6 @@ fn renderings_match_recorded_vllm_renderings() {
     let day: chrono::NaiveDate = head["recorded_on"].as_str().unwrap().parse().unwrap();
     let now = day.and_hms_opt(12, 0, 0).unwrap();
     let options = LoadOptions {
-        trust_request_chat_template: true,
         clock: WallClock(Arc::new(move || now)),
         ..LoadOptions::default()
     };
@@ -29,11 +28,8 @@ fn renderings_match_recorded_vllm_renderings() {
     for recorded in lines {
         let name = recorded["template"].as_str().unwrap().to_owned();
         let template = std::fs::read_to_string(folder.join(format!("{name}.jinja"))).unwrap();
-        let request = ChatRequest {
-            chat_template: Some(&template),
-            ..ChatRequest::from_body(&recorded["body"]).unwrap()
-        };
-        let text = tokens.render_chat(&request).unwrap().text;
+        let request = ChatRequest::from_body(&recorded["body"]).unwrap();
+        let text = tokens.render_chat_with(&template, &request).unwrap().text;
         // If the request asks for special tokens, the engine adds one more at the start.
         let special = if request.add_special_tokens {
             "<|startoftext|>"
