@@ -109,10 +109,10 @@ class FaultyTier:
         self.client.set(key, b"another layout")
 
     def terminate(self, _key: bytes = b"") -> None:
-        """Sends SIGTERM, and waits until the tier has exited or says that it serves pending loads."""
+        """Sends SIGTERM, and waits until the tier has exited."""
         self.close_relay()
         self.process.signal(signal.SIGTERM)
-        wait_until("the tier to stop", lambda: not self.process.alive() or "pending loads" in self.process.tail(2), pause=0.02)
+        wait_until("the tier to stop", lambda: not self.process.alive(), pause=0.02)
 
     def stop(self, _key: bytes = b"") -> None:
         """Sends SIGKILL."""

@@ -198,7 +198,7 @@ impl Leases {
 
 #[cfg(test)]
 mod tests {
-    use super::Client::{Ordinary, RespUrl};
+    use super::Client::{Ordinary, RespAdapter};
     use super::*;
 
     const LEASE: Duration = Duration::from_secs(10);
@@ -250,13 +250,13 @@ mod tests {
     #[test]
     fn overdue_leases_end_for_newer_ones_or_after_a_long_time() {
         let mut leases = Leases::new(LEASE, 100);
-        assert!(leases.grant(1, 50, RespUrl, at(0)) && leases.grant(2, 50, RespUrl, at(1)));
-        assert!(!leases.grant(3, 50, RespUrl, at(9)));
+        assert!(leases.grant(1, 50, RespAdapter, at(0)) && leases.grant(2, 50, RespAdapter, at(1)));
+        assert!(!leases.grant(3, 50, RespAdapter, at(9)));
         leases.read(1, Ordinary);
         assert!(leases.len(at(60)) == 2 && leases.holds(1, at(60)));
-        assert!(leases.grant(3, 50, RespUrl, at(60)));
+        assert!(leases.grant(3, 50, RespAdapter, at(60)));
         assert!(!leases.holds(1, at(60)) && leases.holds(2, at(60)));
-        leases.read(2, RespUrl);
+        leases.read(2, RespAdapter);
         assert_eq!((leases.len(at(100)), leases.bytes), (1, 50));
         let end = at(70) + OVERDUE_MAX;
         assert_eq!((leases.holds(3, end), leases.len(end), leases.bytes), (false, 0, 0));

@@ -65,7 +65,8 @@ fn is_hex(field: &[u8]) -> bool {
 pub enum Client {
     /// A client that parses replies.
     Ordinary,
-    /// The native client in an engine's process (`resp://`). If a `GET` fails, the engine uses what was in the buffer before.
+    /// The native client in an engine's process (`resp://`). If a `GET` fails, the engine uses what was in the buffer before. So
+    /// the tier stores and finds nothing for it. An error would make it misread all further replies.
     RespUrl,
     /// The native client in LMCache's server (the L2 adapter `resp`). If a `GET` fails, the chunk is a miss.
     RespAdapter,
@@ -106,7 +107,7 @@ impl NativeClients {
             Client::Ordinary => return,
             Client::RespUrl => (
                 &self.resp_url,
-                "an engine uses LMCache with resp://, which can load the KV cache of another prompt when this tier exits",
+                "an engine uses LMCache with resp://, which can load the KV cache of another prompt, so this tier stores and finds nothing for it",
             ),
             Client::RespAdapter => (
                 &self.resp_adapter,

@@ -81,8 +81,8 @@ struct Entry {
     value: Arc<Value>,
     /// The other value of a pair, once stored.
     metadata: Option<Arc<Value>>,
-    /// Whether an engine has sent a value of another length. With `resp://`, that engine would misread the stored
-    /// value. With `redis://`, the engine then sends metadata that doesn't describe the stored value.
+    /// Whether an engine has sent a value of another length. With `redis://`, the engine then sends metadata
+    /// that doesn't describe the stored value.
     disputed: bool,
 }
 
@@ -208,14 +208,11 @@ impl Partition {
         let place = self.place(user, name);
         let key = place.key;
         let state = &mut *self.state.lock();
-        let Some((bytes, disputed)) = state.get(&place).map(|(entry, _)| (entry.bytes(), entry.disputed)) else {
+        let Some(bytes) = state.get(&place).map(|(entry, _)| entry.bytes()) else {
             state.retention.miss(key, now);
             state.leases.take_broken(key);
             return Lookup::Missing;
         };
-        if disputed && client == Client::RespUrl {
-            return Lookup::NoLease;
-        }
         state.retention.hit(key, now);
         if state.leases.grant(key, bytes, client, now) {
             Lookup::Leased

@@ -4,7 +4,6 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use cairn_net::security::{Caller, Credentials, SecurityError};
@@ -39,10 +38,6 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Idle time after which a client's host is probed.
 const KEEPALIVE: Duration = Duration::from_secs(60);
-/// How long a shutdown serves engines that use `resp://`. Kubernetes waits 30 seconds by default.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(25);
-/// Interval at which a shutdown looks whether these engines have left.
-const DRAIN_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a shutdown waits for commands that are running.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -74,9 +69,7 @@ pub struct Running {
     /// Address of the metrics port.
     pub ops: SocketAddr,
     stop: CancellationToken,
-    stop_accepting: CancellationToken,
     tasks: TaskTracker,
-    tier: Arc<Tier>,
     ops_server: OpsServer,
 }
 
@@ -131,7 +124,6 @@ async fn open(config: Config) -> Result<Running, StartError> {
         tls: config.uses_tls().then(|| credentials.clone()),
         siblings: Arc::new(siblings),
         port: address.port(),
-        draining: AtomicBool::new(false),
     });
     let ops = open_metrics_port(&config, &credentials, registry, tier.clone()).await?;
     if !is_loopback(address.ip()) && !config.uses_tls() {
@@ -149,17 +141,14 @@ async fn open(config: Config) -> Result<Running, StartError> {
     if !config.siblings.is_empty() {
         tasks.spawn(stop.clone().run_until_cancelled_owned(tier.siblings.clone().run()));
     }
-    let stop_accepting = CancellationToken::new();
-    let accepting = accept(tier.clone(), listener, stop.clone(), tasks.clone());
-    tasks.spawn(stop_accepting.clone().run_until_cancelled_owned(accepting));
+    let accepting = accept(tier, listener, stop.clone(), tasks.clone());
+    tasks.spawn(stop.clone().run_until_cancelled_owned(accepting));
     tracing::info!(%address, metrics = %ops.addr, memory_mib = config.memory_mib, "tier started");
     Ok(Running {
         address,
         ops: ops.addr,
         stop,
         tasks,
-        stop_accepting,
-        tier,
         ops_server: ops,
     })
 }
@@ -254,22 +243,9 @@ impl Running {
         self.stop.cancelled().await;
     }
 
-    /// Closes the ports, then all connections. Engines that use `resp://` get time to read leased values, because that
-    /// client mistakes a closed connection for a value.
+    /// Closes the ports, then all connections.
     pub async fn stop(self) {
-        self.tier.draining.store(true, Ordering::Relaxed);
-        self.stop_accepting.cancel();
         drop(self.ops_server);
-        let engines = &self.tier.metrics.native.resp_url;
-        if engines.get() > 0 {
-            tracing::warn!(
-                "engines use resp://; serving their pending loads for up to {DRAIN_TIMEOUT:?} before the tier exits"
-            );
-        }
-        let deadline = tokio::time::Instant::now() + DRAIN_TIMEOUT;
-        while engines.get() > 0 && tokio::time::Instant::now() < deadline {
-            tokio::time::sleep(DRAIN_INTERVAL).await;
-        }
         self.stop.cancel();
         self.tasks.close();
         // Tasks end at their next wait, so this is quick.

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use self::subscriptions::{PATTERN_BYTES_MAX, Subscriptions};
 use self::table::Command;
 use crate::lmcache::{self, Client};
+use crate::metrics::Outcome;
 use crate::partition::UserId;
 use crate::pattern;
 use crate::resp::{ARGUMENT_BYTES_MAX, Parsed, Parser, Protocol, Reply};
@@ -91,10 +92,6 @@ impl Session {
         *self.client.get_or_insert_with(|| {
             let client = Client::by_first_key(name);
             self.tier.metrics.native.opened(client);
-            if client == Client::RespUrl {
-                // The tier must never close this connection. TCP's keepalive ends the connection if the host is gone.
-                self.wire.stall_max = Duration::MAX;
-            }
             client
         })
     }
@@ -160,6 +157,13 @@ impl Session {
             return Ok(Next::Stay);
         };
         let client = self.recognise(name);
+        if client == Client::RespUrl {
+            self.wire.skip_value(len).await?;
+            self.tier.metrics.count(user, Outcome::Rejected);
+            self.wire.output.status("OK");
+            return Ok(Next::Stay);
+        }
+
         let stored = match self.tier.check_set(user, name, len) {
             Ok(()) => {
                 let buffer = self.tier.store.memory.reserve(len).await;
@@ -296,9 +300,11 @@ impl Session {
         let values = self.tier.values(user);
         let peek = || values.peek(user, &names[0]);
         match command {
+            "get" if client == Client::RespUrl => self.wire.output.nil(self.protocol),
+            "exists" if client == Client::RespUrl => self.wire.output.integer(0),
             "get" => match self.tier.get(user, &names[0], client).await {
                 Some(value) => self.wire.send_value(&value).await?,
-                // The native client waits for more after a nil. In an engine, that ends as a miss; the server would wait forever.
+                // The native client would wait forever for more after a nil.
                 None if client == Client::RespAdapter => return Ok(Next::Close),
                 None => self.wire.output.nil(self.protocol),
             },

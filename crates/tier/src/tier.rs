@@ -1,7 +1,6 @@
 //! What all connections of a tier share, and the commands on keys.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use cairn_net::security::Credentials;
 
@@ -30,8 +29,6 @@ pub struct Tier {
     pub metrics: Metrics,
     /// The port for engines, as reported by `INFO`.
     pub port: u16,
-    /// Whether the tier is about to stop, and so leases no more values.
-    pub draining: AtomicBool,
 }
 
 /// Why a value isn't stored.
@@ -67,11 +64,7 @@ impl Tier {
 
     /// `EXISTS`: if true, the value stays until it is read or the lease expires.
     pub async fn exists(&self, user: UserId, name: &[u8], client: Client) -> bool {
-        let lookup = match self.draining.load(Ordering::Relaxed) {
-            true => Lookup::NoLease,
-            false => self.values(user).find(user, name, client, self.store.now()),
-        };
-        let outcome = match lookup {
+        let outcome = match self.values(user).find(user, name, client, self.store.now()) {
             Lookup::Leased => Outcome::Found,
             Lookup::NoLease => Outcome::NoLease,
             // The value is fetched now, because the sibling may be gone when the client reads.

@@ -20,7 +20,7 @@ const OUTPUT_BYTES_MAX: usize = 64 << 10;
 pub struct Wire {
     socket: Socket,
     /// How long a value or reply may make no progress.
-    pub stall_max: Duration,
+    stall_max: Duration,
     /// Received bytes that weren't handled yet.
     pub input: BytesMut,
     /// Replies that weren't sent yet.

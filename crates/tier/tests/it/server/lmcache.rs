@@ -109,55 +109,54 @@ fn lookup_copies_the_whole_pair_from_a_sibling() {
 #[test]
 fn late_load_is_a_miss_unless_the_client_is_native() {
     let server = Server::start("memory_mib = 16\nlease_ms = 10");
-    let keys = [key(1, ""), "model@01000100@0@7f3a".to_owned(), key(2, "")];
-    let mut clients = [(); 3].map(|()| server.client());
-    assert_eq!(clients[2].words("CLIENT SETINFO LIB-NAME glide"), ok());
+    let keys = ["model@01000100@0@7f3a".to_owned(), key(2, "")];
+    let mut clients = [(); 2].map(|()| server.client());
+    assert_eq!(clients[1].words("CLIENT SETINFO LIB-NAME glide"), ok());
     for (client, key) in clients.iter_mut().zip(&keys) {
         set(client, key);
         assert!(exists(client, key));
     }
-    eventually_blocking("the last lease expires", || server.metric("cairn_tier_leases") < 2.5);
+    eventually_blocking("the last lease expires", || server.metric("cairn_tier_leases") < 1.5);
     fill(&server, 0);
-    let [url, adapter, ordinary] = &mut clients;
-    assert!(loads(url, &keys[0]) && loads(adapter, &keys[1]));
-    assert_eq!(get(ordinary, &keys[2]), Reply::Nil);
-    let mut reports = |url, adapter| {
-        let lines = format!("lmcache_resp_url_clients:{url}\r\nlmcache_resp_adapter_clients:{adapter}\r\n");
-        ordinary.words("INFO").text().contains(&lines)
+    let [adapter, ordinary] = &mut clients;
+    assert!(loads(adapter, &keys[0]));
+    assert_eq!(get(ordinary, &keys[1]), Reply::Nil);
+    let mut reports = |count| {
+        let line = format!("lmcache_resp_adapter_clients:{count}\r\n");
+        ordinary.words("INFO").text().contains(&line)
     };
-    assert!(reports(1, 1));
-    // Each native client gets the failure that the client takes for a miss.
-    assert_eq!(get(url, &keys[2]), Reply::Nil);
-    assert_eq!(get(adapter, &keys[2]), Reply::Closed);
-    eventually_blocking("the closed connection isn't counted", || reports(1, 0));
+    assert!(reports(1));
+    // The native client takes this failure for a miss.
+    assert_eq!(get(adapter, &keys[1]), Reply::Closed);
+    eventually_blocking("the closed connection isn't counted", || reports(0));
+}
+
+#[test]
+fn engine_with_resp_url_stores_and_finds_nothing() {
+    let server = Server::start("memory_mib = 16");
+    let (mut native, mut ordinary) = (server.client(), server.client());
+    assert_eq!(ordinary.words("CLIENT SETINFO LIB-NAME glide"), ok());
+    set(&mut ordinary, &key(1, ""));
+    set(&mut native, &key(2, ""));
+
+    assert!(!exists(&mut native, &key(1, "")));
+    assert_eq!(get(&mut native, &key(1, "")), Reply::Nil);
+    assert!(!exists(&mut ordinary, &key(2, "")));
+    assert!(loads(&mut ordinary, &key(1, "")));
+    assert!(ordinary.words("INFO").text().contains("lmcache_resp_url_clients:1\r\n"));
 }
 
 #[test]
 fn engines_get_no_error_for_a_rejected_value_and_dont_misread_the_stored_one() {
     let server = Server::start("memory_mib = 16");
-    let (mut native, mut other) = (server.client(), server.client());
-    set(&mut native, &key(1, ""));
-    assert_eq!(native.words(&format!("SET {} shorter", key(1, ""))), ok());
-    assert_eq!(native.call(&[b"SET", key(2, "").as_bytes(), &vec![0; 5 << 20]]), ok());
-    assert!(!exists(&mut native, &key(1, "")) && !exists(&mut native, &key(2, "")));
+    let mut other = server.client();
+    assert_eq!(other.words("CLIENT SETINFO LIB-NAME glide"), ok());
+    assert_eq!(other.call(&[b"SET", key(2, "").as_bytes(), &vec![0; 5 << 20]]), ok());
+    assert!(!exists(&mut other, &key(2, "")));
     set_pair(&mut other, 3);
     for suffix in ["kv_bytes", "metadata"] {
         assert_eq!(other.words(&format!("SET {} other", key(3, suffix))), ok());
     }
     assert_eq!(get(&mut other, &key(3, "metadata")).text(), "shape");
     assert!(loads(&mut other, &key(3, "kv_bytes")));
-}
-
-#[test]
-fn stopping_tier_finds_nothing_more_but_serves_what_an_engine_has_found() {
-    let server = Server::start("memory_mib = 16");
-    let (mut client, mut unused) = (server.client(), server.client());
-    unused.words("AUTH accepted-before-the-stop");
-    set(&mut client, &key(1, ""));
-    assert!(exists(&mut client, &key(1, "")));
-    let stopping = std::thread::spawn(|| drop(server));
-    eventually_blocking("the tier is stopping", || !exists(&mut client, &key(1, "")));
-    assert!(loads(&mut client, &key(1, "")) && loads(&mut unused, &key(1, "")));
-    drop((client, unused));
-    stopping.join().unwrap();
 }
