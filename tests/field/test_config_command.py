@@ -58,12 +58,15 @@ def test_first_hosts_get_the_roles_that_no_option_places(folder, hosts, expected
 
 
 def test_one_option_gives_each_gpu_host_a_directory(folder):
-    config(folder, "generate gpu --router-hosts router --tier-gib 512")
-    config(folder, "add-host later")
-    for host in ("gpu", "later"):
+    assert "--revision" in error(folder, "generate gpu --tier-gib 512") and not folder.exists()
+    config(folder, "generate gpu --router-hosts router --tier-gib 512 --revision 1f3a")
+    assert "--revision" in error(folder, "add-host later")
+    config(folder, "add-host later --revision 77c0")
+    config(folder, "add-host another --roles router")
+    for host, revision in (("gpu", "1f3a"), ("later", "77c0")):
         own = files(folder / "hosts" / host)
         agent = tomllib.loads(own["agent.toml"])
-        assert (agent["directory"], agent["engine"][0]["revision"]) == ([{"path": "/dev/shm/cairn-tier", "size_gib": 512}], "v1")
+        assert (agent["directory"], agent["engine"][0]["revision"]) == ([{"path": "/dev/shm/cairn-tier", "size_gib": 512}], revision)
         assert "d /dev/shm/cairn-tier" in own["cairn-tier.conf"]
     assert "cairn-tier.conf" not in files(folder / "hosts" / "router")
 

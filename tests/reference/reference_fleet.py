@@ -147,7 +147,7 @@ class Fleet:
             self.kill(name)
 
     def _generate(self) -> None:
-        for arguments in (["generate", *(f"{host}.invalid" for host in HOSTS), "--tier-gib", "1"], ["add-monitoring"]):
+        for arguments in (["generate", *(f"{host}.invalid" for host in HOSTS), "--tier-gib", "1", "--revision", "v1"], ["add-monitoring"]):
             subprocess.run([cairn_binary(), "config", "--dir", self.files, *arguments], check=True, capture_output=True)
         (self.files / "operator.env").write_text(self._moved((self.files / "operator.env").read_text()))
         targets = json.loads(self._moved((self.files / "prometheus/targets.json").read_text()))

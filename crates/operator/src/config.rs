@@ -51,6 +51,9 @@ enum ConfigCommand {
         /// URL of an engine on this host; repeat for more [default: those of `generate`].
         #[arg(long, value_name = "URL", value_delimiter = ',')]
         engine: Vec<String>,
+        /// Name of the weights of this host's engines. A cluster with a tier needs it.
+        #[arg(long, value_name = "NAME", value_parser = parse_revision)]
+        revision: Option<String>,
     },
     /// Remove a host from all lists, and move its files to `removed`. For an index node, also run `cairn members remove`.
     RemoveHost {
@@ -89,15 +92,27 @@ struct GenerateArgs {
     #[arg(long, value_name = "FILE")]
     engine_api_key_file: Option<PathBuf>,
     /// Keep KV blocks in the CPU memory of each GPU host: the size in GiB of the directory /dev/shm/cairn-tier. The engines must write to
-    /// POOL/v1 in it, where POOL is their served model's name, as docs/tiering.md shows.
+    /// POOL/REVISION in it, where POOL is their served model's name, as docs/tiering.md shows.
     #[arg(long, value_name = "GIB", value_parser = clap::value_parser!(u32).range(1..=1 << 20))]
     tier_gib: Option<u32>,
+    /// Name of the engines' weights, such as their commit. --tier-gib needs it.
+    #[arg(long, value_name = "NAME", value_parser = parse_revision)]
+    revision: Option<String>,
     /// Let vLLM engines fetch cached blocks from each other's CPU memory. Each host's agent.toml then names the flag that its engines need.
     #[arg(long)]
     peer_fetch: bool,
     /// Name of the cluster.
     #[arg(long, value_name = "NAME", default_value = "cairn")]
     cluster: String,
+}
+
+/// A revision's name is also that of a folder.
+fn parse_revision(text: &str) -> Result<String, &'static str> {
+    let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+    match is_plain && text.starts_with(|c: char| c.is_ascii_alphanumeric()) {
+        true => Ok(text.to_owned()),
+        false => Err("use a name such as the weights' commit, of letters, digits, `-`, `_` and `.`"),
+    }
 }
 
 /// Runs the command.
@@ -131,6 +146,7 @@ fn execute(command: ConfigCommand, dir: &Path) -> anyhow::Result<(Vec<Host>, Str
                 HostList::join("--router-name", args.router_name)?,
             );
             cluster.tier_gib = args.tier_gib;
+            cluster.revision = args.revision;
             cluster.peer_fetch = args.peer_fetch;
             cluster.place(
                 &HostList::join("the list of hosts", args.hosts)?,
@@ -145,14 +161,19 @@ fn execute(command: ConfigCommand, dir: &Path) -> anyhow::Result<(Vec<Host>, Str
             );
             Ok((cluster.hosts, summary))
         }
-        ConfigCommand::AddHost { host, roles, engine } => {
+        ConfigCommand::AddHost {
+            host,
+            roles,
+            engine,
+            revision,
+        } => {
             let mut hosts = HostList::join("the host", vec![host])?;
             anyhow::ensure!(
                 hosts.len() == 1,
                 "the list has {} hosts; add one at a time",
                 hosts.len()
             );
-            let added = Directory::open(dir)?.add_host(hosts.swap_remove(0), &roles, engine)?;
+            let added = Directory::open(dir)?.add_host(hosts.swap_remove(0), &roles, engine, revision)?;
             Ok((vec![added], format!("Rewrote cluster.toml and operator.env. {INSTALL}")))
         }
         ConfigCommand::RemoveHost { host } => {

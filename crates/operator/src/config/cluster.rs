@@ -62,6 +62,9 @@ pub struct Cluster {
     engines: Vec<String>,
     /// Size of the directory of KV files on each GPU host, if they have one.
     pub tier_gib: Option<u32>,
+    /// The name of the weights on the hosts that are added now. It isn't saved, because a later host may have other weights.
+    #[serde(skip)]
+    pub revision: Option<String>,
     /// Whether the engines fetch cached blocks from each other. It is written only if set, because earlier releases reject the key.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub peer_fetch: bool,
@@ -80,6 +83,7 @@ impl Cluster {
             name,
             engines,
             tier_gib: None,
+            revision: None,
             peer_fetch: false,
             router_names,
             removed_node_id_max: None,

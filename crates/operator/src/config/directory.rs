@@ -92,8 +92,15 @@ impl Directory {
     }
 
     /// Writes the files of a new host, and adds the host to the list.
-    pub fn add_host(mut self, address: Address, roles: &[Role], engines: Vec<String>) -> anyhow::Result<Host> {
+    pub fn add_host(
+        mut self,
+        address: Address,
+        roles: &[Role],
+        engines: Vec<String>,
+        revision: Option<String>,
+    ) -> anyhow::Result<Host> {
         let before = self.cluster.clone();
+        self.cluster.revision = revision;
         let host = self.cluster.add(address, roles, engines)?;
         let place = of_host(&self.path, &host.address);
         ensure!(

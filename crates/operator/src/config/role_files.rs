@@ -14,9 +14,6 @@ const INDEX_METRICS_PORT: u16 = 7401;
 pub const AGENT_METRICS_PORT: u16 = 7402;
 const ROUTER_PORT: u16 = 8080;
 
-/// The line that names the revision of an engine with a directory.
-const REVISION: &str = "revision = \"v1\" # the engine writes to POOL/v1 in the tier; change both with the weights or the engine's version\n";
-
 /// File with the API key of the engines.
 pub const ENGINE_KEY: &str = "engine-key";
 /// File with the token that only reads metrics. A cluster has monitoring if its directory has this file.
@@ -35,6 +32,11 @@ pub fn secrets(role: Role) -> &'static [&'static str] {
 
 /// The configuration of a role on a host, checked by the role's own rules.
 pub fn configuration(cluster: &Cluster, host: &Host, role: Role) -> anyhow::Result<String> {
+    anyhow::ensure!(
+        role != Role::Agent || cluster.tier_gib.is_none() || cluster.revision.is_some(),
+        "a tier needs --revision NAME, because the engines' files don't say which weights they belong to. Name the weights, for \
+         example by their commit, and let the engines write to POOL/NAME in the directory"
+    );
     let name = role.name();
     let (settings, tokens) = match role {
         Role::Index => (index(cluster, host), &["cluster", "agent", "router", "operator"][..]),
@@ -139,7 +141,16 @@ fn agent(cluster: &Cluster, host: &Host) -> String {
         Address::Name(name) => format!("\n[agent]\nadvertise = \"{name}\"\n"),
         Address::Ip(_) => String::new(),
     };
-    let revision = cluster.tier_gib.map_or("", |_| REVISION);
+    let revision = cluster.revision.as_deref().map(|name| {
+        let folder = cluster
+            .tier_gib
+            .map_or("", |_| ", together with the engine's folder in the tier");
+        format!(
+            "revision = {} # change it with the weights or the engine's version{folder}\n",
+            quoted(name)
+        )
+    });
+    let revision = revision.unwrap_or_default();
     let engine = |(at, url): (usize, &String)| {
         let peer = peer_tier(cluster, host, at)
             .map(|(address, flag)| format!("# Start the engine with: {flag}\npeer_address = {}\n", quoted(&address)));
