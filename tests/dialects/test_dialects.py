@@ -126,7 +126,7 @@ def running_servers(release, directory):
         process.kill()
 
 
-def start_router(server, name, tokenizer, state, ignored_salt="report"):
+def start_router(server, name, tokenizer, state, ignored_salt="accept"):
     """A router whose tenants have the names of their classes."""
     directory = server.folder.with_name(f"{server.model}-{name}")
     directory.mkdir()
@@ -260,13 +260,12 @@ def test_salt_and_priority_arrive_or_router_says_so(server, routers, api, stream
     first, last = (send(server, routers["own"], api, complete(api, conversation), tenant) for tenant in CLASSES)
     findings = [found for found in call_json(routers["own"] + "/cairn/status")["findings"] if APIS[api][0] in found["problem"]]
     has_salt = bool(first["salt"] and last["salt"] and first["salt"] != last["salt"])
-    # `cairn doctor` reports only requests that were served, and these engines serve none.
     process, strict = start_router(server, f"{api}-{stream}", server.folder, "token ids ", ignored_salt="reject")
     try:
         answer = call(strict + APIS[api][0], complete(api, conversation), signed("batch"))[2]
     finally:
         process.kill()
-    assert has_salt != ("ignore `cache_salt`" in str(answer)), answer
+    assert has_salt != ("salt_ignored" in str(answer)), answer
     priorities = [arrived["priority"] for arrived in (first, last)]
     has_priority = priorities == [-number if server.family.low_first else number for number in CLASSES.values()]
     lacks_variable = not server.variables and any(HEADER_VARIABLE in found["change"] for found in findings)

@@ -148,6 +148,7 @@ def test_adapter_that_is_replaced_on_an_engine_stays(today):
     assert router.complete({"model": "policy", "prompt": "a"}).status == 200
     load(engines[0], "policy", "/adapters/v3")
     today.eventually("the finding", 0, lambda: "adapter_versions" in str(router.status()["findings"]), pause=1)
+    assert router.complete({"model": "policy", "prompt": "a"}).json()["error"]["code"] == "adapter_conflict"
     assert paths(engines) == ["/adapters/v3", "/adapters/v2"]
 
 

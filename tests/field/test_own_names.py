@@ -15,6 +15,8 @@ from testbed import Testbed
 from testkit import cairn_binary, wait_until
 
 IMAGE = Name(Fate.OWN, CHAT, f"messages.0.{PART}")
+# Names must stay apart also where tenants may share a cache.
+ACCEPT = [{"name": "m", "ignored_salt": "accept"}]
 
 
 @pytest.fixture(scope="module")
@@ -23,7 +25,7 @@ def sites(tmp_path_factory):
     with Testbed(cairn_binary(), cairn_binary(), tmp_path_factory.mktemp("names")) as bed:
 
         def site(engine):
-            first, second = (bed.router([engine], tenant=tenants(bed.folder)).url for _ in range(2))
+            first, second = (bed.router([engine], tenant=tenants(bed.folder), pool=ACCEPT).url for _ in range(2))
             return SimpleNamespace(engine=engine, first=first, second=second, open=bed.router([engine]).url)
 
         yield {owner: site(Recording("m", owner=owner)) for owner in ("vllm", "sglang")}
@@ -207,7 +209,7 @@ def test_both_engines_of_an_sglang_split_get_own_names(today):
 def test_other_router_gets_own_names_for_any_model_and_path(today):
     other = Recording()
     settings = {"pass_through_url": other.url, "policy": "pass-through", "pass_through_checks_keys": True}
-    router = today.router([MockEngine()], tenant=tenants(today.folder), **settings)
+    router = today.router([MockEngine()], tenant=tenants(today.folder), pool=[*ACCEPT, ACCEPT[0] | {"name": "unknown"}], **settings)
     for name in (IMAGE, Name(Fate.OWN, CHAT, "x-session-id")):
         azure = Name(Fate.OWN, "/openai/deployments/m/chat/completions", name.where)
         ways = [(name, "m"), (name, "unknown"), (azure, "m")]
@@ -228,7 +230,7 @@ def test_empty_name_makes_no_session(sites):
 def test_only_requests_that_may_reach_an_engine_are_edited(today):
     other = Recording()
     settings = {"pass_through_url": other.url, "policy": "pass-through", "pass_through_checks_keys": True}
-    router = today.router([MockEngine()], tenant=tenants(today.folder), pass_through_paths=["/key/", "/own/"], **settings)
+    router = today.router([MockEngine()], tenant=tenants(today.folder), pass_through_paths=["/key/", "/own/"], pool=ACCEPT, **settings)
     names = {"session_id": "s", "request_id": "r", "rid": "r", "kv_transfer_params": {}, "data_parallel_rank": 1}
     for path, more, is_edited in [
         ("/key/generate", {"models": ["m"]}, False),

@@ -121,7 +121,7 @@ def test_request_is_served_whole_if_a_transfer_is_refused(today: Testbed, refuse
     assert ["kv_transfer_params" in each for each in refusals(router)] == [True]
 
 
-@pytest.mark.parametrize(("setting", "status"), [("report", 400), ("reject", 400), ("accept", 200)])
+@pytest.mark.parametrize(("setting", "status"), [("reject", 400), ("accept", 200)])
 def test_refused_salt_is_left_out_only_if_tenants_may_share(today: Testbed, setting: str, status: int) -> None:
     engine = refusing("cache_salt", COMPLETIONS)
     router = today.router([engine], tenant=tenants(today.folder), pool=[{"name": "m", "ignored_salt": setting}])

@@ -144,14 +144,22 @@ def test_blocks_are_fetched_within_revision_and_domain(today: Testbed, path: str
     ]
     today.agent(index, sections)
     router = today.router_of(index, engines, policy="round-robin")
+
+    def requests_of(reader: MockEngine) -> list[Any]:
+        return [json.loads(request.body) for request in reader.seen if request.path == path]
+
     # At /v1/responses, vLLM adds the special tokens once more.
     same_prompt = {"model": "m", **chat, "add_special_tokens": path == "/v1/responses"}
     for holder in holders:
-        assert client.post(f"{holder.url}/v1/chat/completions", same_prompt).status == 200
         today.run("drain", holder.url, "--index", index)
+    for holder, reader in zip(holders, readers, strict=False):
+        # The reader shows the salt of their revision.
+        seen = wait_until("a request", lambda reader=reader: client.post(router.url + path, body) and requests_of(reader))
+        salted = same_prompt | {"cache_salt": seen[0]["cache_salt"]}
+        assert client.post(f"{holder.url}/v1/chat/completions", salted).status == 200
 
     def last_source(reader: MockEngine) -> Any:
-        bodies = [json.loads(request.body) for request in reader.seen if request.path == path]
+        bodies = requests_of(reader)
         return bodies and bodies[-1].get("kv_transfer_params", {}).get("remote_kv_source", {}).get("remote_port")
 
     def have_fetched() -> bool:

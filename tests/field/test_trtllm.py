@@ -194,8 +194,14 @@ def test_adapter_is_predicted_no_hit_of_the_base_model(today: Testbed) -> None:
     assert predicted_and_cached(ask(site.router, CHAT, text(1), lora_request=adapter)) == (0, 0)
 
 
+def test_tenant_cant_name_another_tenants_adapter(today: Testbed) -> None:
+    router = today.router([TrtLlmEngine()], tenant=tenants(today.folder))
+    response = ask(router, CHAT, text(1), "a", lora_request={"lora_name": "x", "lora_int_id": 1})
+    assert (response.status, response.json()["error"]["code"]) == (400, "name_not_allowed")
+
+
 @pytest.mark.parametrize(("harmony", "sharing"), [(False, {COMPLETIONS, MESSAGES, RESPONSES}), (True, set(PATHS))])
-@pytest.mark.parametrize("setting", ["report", "reject"])
+@pytest.mark.parametrize("setting", ["accept", "reject"])
 @pytest.mark.parametrize("has_agent", [True, False])
 def test_paths_without_a_salt_follow_the_setting(today: Testbed, harmony: bool, sharing: set[str], setting: str, has_agent: bool) -> None:
     engine = TrtLlmEngine(harmony=harmony)
@@ -203,21 +209,12 @@ def test_paths_without_a_salt_follow_the_setting(today: Testbed, harmony: bool, 
     router = today.cluster([engine], **settings) if has_agent else today.router([engine], **settings)
     statuses = {path: ask(router, path, text(1), "a").status for path in PATHS}
     assert statuses == {path: 400 if setting == "reject" and path in sharing else 200 for path in PATHS}
-    reported = {path for path in PATHS if any(f" {path} " in each for each in findings(router, "salt_ignored"))}
-    assert reported == (sharing if setting == "report" else set())
     assert not engine.refused
-
-
-def test_doctor_names_each_path_at_which_tenants_share(today: Testbed) -> None:
-    site = Site(today, [TrtLlmEngine()], tenant=tenants(today.folder))
-    assert {ask(site.router, path, text(1), "a").status for path in PATHS} == {200}
-    errors = [each["problem"] for each in doctor(today, site.index, site.router) if each["severity"] == "error"]
-    assert [path for path in PATHS if any(f" {path} " in each for each in errors)] == [COMPLETIONS, MESSAGES, RESPONSES]
 
 
 @pytest.mark.parametrize("path", OTHER_PATHS)
 def test_other_paths_that_run_the_model_ignore_the_salt(today: Testbed, path: str) -> None:
-    router = today.router([TrtLlmEngine()], pool=[{"name": "m", "ignored_salt": "reject"}])
+    router = today.router([TrtLlmEngine()])
     assert ask(router, path, "hello").status == 200
     assert ask(router, path, "hello", cache_salt="s").json()["error"]["code"] == "salt_ignored"
 
@@ -227,7 +224,7 @@ def test_other_router_gets_the_salt_for_vllms_other_paths(today: Testbed, famili
     engines = {"vllm": MockEngine(), "trtllm": TrtLlmEngine(), "sglang": sglang()}
     other = MockEngine(routes={"/pooling": lambda _: Reply(200, {})})
     settings = {"tenant": tenants(today.folder), "policy": "pass-through", "pass_through_url": other.url}
-    router = today.router([engines[name] for name in families.split()], **settings)
+    router = today.router([engines[name] for name in families.split()], pool=[{"name": "m", "ignored_salt": "accept"}], **settings)
     assert ask(router, "/pooling", "hello", "a").status == 200
     assert ["cache_salt" in request.json() for request in other.seen if request.path == "/pooling"] == [has_salt]
 
@@ -249,7 +246,7 @@ def test_server_that_is_registered_as_vllm_keeps_its_gaps(today: Testbed, old_ag
     today.program = RELEASE_0_9 if old_agent else today.today
     today.agent(index, [{"url": engine.url, "kind": "auto" if old_agent else "vllm"}])
     today.program = today.today
-    router = today.router_of(index, [engine], tenant=tenants(today.folder), pool=[{"name": "m", "ignored_salt": "reject"}])
+    router = today.router_of(index, [engine], tenant=tenants(today.folder))
     assert worker_of(router)["engine"] != "trtllm"
     wait_until("the router has read the models", lambda: ask(router, MESSAGES, "hello", "a").status == 400)
     assert [ask(router, path, "hello", "a").status for path in PATHS] == [400 if harmony else 200, 400, 400, 400]
@@ -257,7 +254,7 @@ def test_server_that_is_registered_as_vllm_keeps_its_gaps(today: Testbed, old_ag
 
 
 def test_tenants_hits_are_predicted_where_the_salt_is_ignored(today: Testbed) -> None:
-    site = Site(today, [TrtLlmEngine(), TrtLlmEngine()], tenant=tenants(today.folder))
+    site = Site(today, [TrtLlmEngine(), TrtLlmEngine()], tenant=tenants(today.folder), pool=[{"name": "m", "ignored_salt": "accept"}])
     for seed, path in enumerate((COMPLETIONS, MESSAGES, RESPONSES)):
         site.store(path, text(seed), "a")
         assert ask(site.router, path, text(seed), "a").headers["x-cairn-overlap"] == "288", path

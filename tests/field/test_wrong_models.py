@@ -81,7 +81,8 @@ def test_queued_request_never_reaches_the_new_model(today):
 def test_models_of_one_server_stay_apart(today, has_index):
     server = ollama("large:70b", "small:latest")
     (limited, limited_key), (free, key) = tenant(today, "a", models=["small"]), tenant(today, "b")
-    router = (behind_late_agent if has_index else type(today).router)(today, [server], tenant=[limited, free])
+    shared = [{"name": "small:latest", "ignored_salt": "accept"}]
+    router = (behind_late_agent if has_index else type(today).router)(today, [server], tenant=[limited, free], pool=shared)
     assert listed(router, limited_key) == {"small:latest"}
     assert [answerer(router, name, limited_key) for name in ("small", "small:latest", "large:70b")] == ["small:latest"] * 2 + [403]
     assert answerer(router, "small", limited_key, Model="large:70b") == 403

@@ -8,7 +8,7 @@ from pickers import PICKER
 
 def test_picker_and_proxy_treat_names_alike(site):
     engine = Recording()
-    router = site.router([engine], picker=PICKER, tenant=tenants(site.folder))
+    router = site.router([engine], picker=PICKER, tenant=tenants(site.folder), pool=[{"name": "m", "ignored_salt": "accept"}])
     urls = site.envoy([router], [engine]).urls
     for name in NAMES:
         if name.fate != Fate.OWN:

@@ -12,7 +12,7 @@ from testkit import cairn_binary, wait_until
 CHUNKS = 8
 
 
-@pytest.fixture(params=["resp", "redis", "valkey"])
+@pytest.fixture(params=["redis", "valkey"])
 def scheme(request):
     return request.param
 
@@ -36,17 +36,17 @@ def tier(engine, scheme, tmp_path):
         tier.stop()
 
 
-def test_late_load_is_right_or_a_miss(engine, tier, scheme):
+def test_late_load_is_right_or_a_miss(engine, tier):
     evicted = tier.before("GET", tier.fill_after_lease)
     loaded = engine.load(1, CHUNKS)
-    assert (loaded, evicted.result(0)) == ((CHUNKS, False) if scheme == "resp" else (0, True))
+    assert (loaded, evicted.result(0)) == (0, True)
     engine.call("store", 3, CHUNKS)
     assert engine.load(3, CHUNKS) == CHUNKS
 
 
-def test_load_after_sigterm_is_right_or_a_miss(engine, tier, scheme):
+def test_load_after_sigterm_is_right_or_a_miss(engine, tier):
     stopped = tier.before("GET", tier.terminate)
-    assert engine.load(1, CHUNKS) == (CHUNKS if scheme == "resp" else 0)
+    assert engine.load(1, CHUNKS) == 0
     # The closed connection can end the load before the fault has seen the tier stop.
     stopped.result(120)
 
@@ -59,9 +59,20 @@ def test_rejected_set_harms_no_other_chunk(engine, tier):
     assert engine.load(3, CHUNKS) < CHUNKS
 
 
-def test_only_the_native_client_is_reported(tier, scheme):
-    assert (tier.client.info()["lmcache_resp_url_clients"] > 0) == (scheme == "resp")
-    assert ("another prompt" in tier.process.log.read_text()) == (scheme == "resp")
+def test_client_with_a_handshake_is_not_reported(tier):
+    assert tier.client.info()["lmcache_resp_url_clients"] == 0
+
+
+def test_native_client_gets_no_chunk_and_is_reported(engine, tmp_path):
+    tier = FaultyTier(tmp_path)
+    try:
+        engine.call("connect", f"resp://127.0.0.1:{tier.relay_port}")
+        engine.call("store", 1, CHUNKS)
+        assert (engine.load(1, CHUNKS), tier.client.dbsize()) == (0, 0)
+        assert tier.client.info()["lmcache_resp_url_clients"] > 0
+        assert "another prompt" in tier.process.log.read_text()
+    finally:
+        tier.stop()
 
 
 def test_routers_know_the_chunks_of_its_events(engine, tmp_path):
@@ -73,3 +84,5 @@ def test_routers_know_the_chunks_of_its_events(engine, tmp_path):
         wait_until("the agent subscribes", socket.has_subscriber)
         socket.publish(stored([1], None, tokens(2, BLOCK), BLOCK), *events)
         wait_until("five chunks", lambda: router.explain({"model": "m", "prompt": prompt})["candidates"][0]["cpu_tokens"] == 5 * 256)
+        salted = {"model": "m", "prompt": prompt, "cache_salt": "s"}
+        wait_until("a salted request is rejected", lambda: router.complete(salted).status == 400)

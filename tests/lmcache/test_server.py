@@ -9,7 +9,8 @@ import subprocess
 import pytest
 from faulty_tier import FaultyRedis, FaultyTier
 from lmcache_processes import PASSWORD, VERSIONS, KvEngine, MainSetUp
-from processes import MODEL, Process, free_ports
+from mock_engine import MockEngine, vllm_metrics
+from processes import MODEL, call_json
 from testkit import HANG_SECONDS, cairn_binary, wait_until
 
 SEED = int(os.environ.get("CAIRN_SEED", "1"))
@@ -32,17 +33,20 @@ def fleet(request, start, tmp_path_factory):
     version, store = request.param
     engine = start(KvEngine(version))
     directory = tmp_path_factory.mktemp("lmcache")
-    # A simulated engine stands for it in the cluster.
-    address, config = f"127.0.0.1:{free_ports(1)[0]}", directory / "engine.toml"
-    config.write_text(f'listen = "{address}"\nmodel = "{MODEL}"\n')
-    simulated = start(Process("engine", [cairn_binary(), "engine", "--config", config], directory))
-    simulated.url = f"http://{address}"
+    # A mock stands for it in the cluster, and shows the salts that routers send.
+    mock = MockEngine(MODEL, routes={"/metrics": vllm_metrics()})
     fleet = MainSetUp(version, directory, start, start(store(directory, PASSWORD)))
-    fleet.follow([simulated])
+    fleet.follow([mock])
     fleet.wait()
     engine.call("connect", f"tcp://127.0.0.1:{fleet.port}")
     fleet.engine = engine
     return fleet
+
+
+def salt_at_engine(fleet, of_client=""):
+    body = {"model": MODEL, "prompt": [1], "max_tokens": 1} | ({"cache_salt": of_client} if of_client else {})
+    call_json(fleet.cluster.router_urls[0] + "/v1/completions", body)
+    return fleet.cluster.engines[0].completions()[-1].json()["cache_salt"]
 
 
 def cache_new_prompt(fleet, chunks, salt=""):
@@ -61,11 +65,11 @@ def cache_new_prompt(fleet, chunks, salt=""):
 
 
 def test_tenants_are_isolated_and_credited(fleet):
-    number, chunks, _ = cache_new_prompt(fleet, 4, "tenant-a")
+    number, chunks, _ = cache_new_prompt(fleet, 4, salt_at_engine(fleet, "tenant-a"))
     tokens = [number] * (chunks * CHUNK + 50)
     wait_until("the router to credit the chunks", lambda: fleet.credited(tokens, "tenant-a") == chunks * CHUNK)
     for other in ("tenant-b", ""):
-        assert (fleet.engine.load(number, chunks, other), fleet.credited(tokens, other)) == (0, 0)
+        assert (fleet.engine.load(number, chunks, salt_at_engine(fleet, other)), fleet.credited(tokens, other)) == (0, 0)
 
 
 def late_load(fleet, prompt, skip):
@@ -138,7 +142,7 @@ def test_index_forgets_what_the_tier_has_lost(fleet):
         status = subprocess.check_output([cairn_binary(), "status", "--json", "--index", f"127.0.0.1:{fleet.cluster.index_ports[0]}"])
         return sum(store["chunks"] for store in json.loads(status)["stores"])
 
-    number, chunks, _ = cache_new_prompt(fleet, 4)
+    number, chunks, _ = cache_new_prompt(fleet, 4, salt_at_engine(fleet))
     tokens = [number] * (chunks * CHUNK + 50)
     wait_until("the router to credit the chunks", lambda: fleet.credited(tokens) == chunks * CHUNK)
     fleet.tier.restart()

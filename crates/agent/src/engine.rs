@@ -324,7 +324,9 @@ impl EngineTask {
                 "the engine may share a directory's files with other weights, so routers add a salt to its requests: docs/tiering.md#revisions"
             );
         }
-        self.ranks.adopt(&found.facts, &found.advertised, salt).await;
+        self.ranks
+            .adopt(&found.facts, &found.advertised, found.verdict.as_ref())
+            .await;
         if self.found.is_none() {
             // Routers wait for the first load report.
             self.ticks.reset_immediately();

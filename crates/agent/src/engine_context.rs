@@ -12,6 +12,8 @@ pub struct EngineContext {
     pub agent: String,
     /// Host name.
     pub host: String,
+    /// Whether the agent follows a `[[store]]`.
+    pub follows_stores: bool,
     /// Start of the agent in milliseconds since the Unix epoch.
     pub boot: u64,
     /// Sends the load reports.

@@ -189,6 +189,7 @@ async fn open(mut config: Config) -> Result<Running, StartError> {
     let engine_context = EngineContext {
         agent: agent_id.clone(),
         host,
+        follows_stores: !config.stores.is_empty(),
         boot: u64::try_from(boot).unwrap_or(u64::MAX),
         load: LoadPublisher::start(nodes.clone()),
         advertiser: Arc::new(Advertiser::new(&config, &nodes.addresses())),

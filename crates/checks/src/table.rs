@@ -209,7 +209,8 @@ checks! {
             remedy: "The finding has a remedy for each cause. If the agent is denied access, set the [permissions](tiering.md#permissions).",
         }
         DirectoryRevision = "directory_revision" [Error] {
-            meaning: "An engine may load the KV files of other weights from a directory, and would then answer wrongly.",
+            meaning: "Nothing names the weights of an engine with a directory, or its folder has the files of other weights. Routers can't \
+                see new weights under the same path, or requests that bypass them. Either would give wrong answers.",
             remedy: "Give each [revision](tiering.md#revisions) a name, and let its engines write to an empty `POOL/REVISION` in the directory.",
         }
         DirectoryOwner = "directory_owner" [Warning] {
@@ -235,17 +236,13 @@ checks! {
             remedy: "Put LMCache's chunk size, hash algorithm and seed into `chunks` under the agent's `[[store]]`, or into the index nodes' \
                 `lmcache_chunks`.",
         }
-        StoreTenants = "store_tenants" [Warning, Note] {
-            meaning: "[Tenants share chunks](lmcache.md#tenants), because LMCache in an engine's process ignores `cache_salt`. This is a note \
-                until a router has seen that happen.",
-            remedy: "Use LMCache's multiprocess server or vLLM's own offloading, or give each tenant its own engines and store.",
-        }
         StoreModel = "store_model" [Note] {
             meaning: "A store has chunks of a model that no engine of its agent serves, so the agent leaves them out.",
             remedy: "Follow the store with an agent of that model's engines, or set `pool` under `[[store]]`.",
         }
         TierRespUrl = "tier_resp_url" [Error] {
-            meaning: "Engines use `cairn tier` through LMCache's `resp://`, which can load another prompt's KV as a hit when the tier stops.",
+            meaning: "Engines use `cairn tier` through LMCache's `resp://`. That client can take a failed load for a hit, so the \
+                tier stores and finds nothing for it.",
             remedy: "Use LMCache's multiprocess server with [the adapter `valkey`](lmcache.md#other-clients-of-lmcache), or vLLM's own offloading.",
         }
         TierRespAdapter = "tier_resp_adapter" [Warning] {
@@ -430,12 +427,10 @@ checks! {
 
     Router "Cache hits" {
         SaltIgnored = "salt_ignored" [Error] {
-            meaning: "Clients use a path at which the engines [ignore `cache_salt`](engines.md#cache-salts). Tenants then share cached blocks \
-                at that path. If an engine may share a directory's folder with engines that have other weights, it gets no such \
-                requests.",
+            meaning: "Requests don't reach some engines, because these [ignore `cache_salt`](engines.md#cache-salts) there, and may share \
+                a store or a folder with other weights. Without another engine, the requests are rejected.",
             threshold: format!("Such a request arrived in the last {}.", time(limit::IGNORED_SALT_REPORTED_FOR)),
-            remedy: "Upgrade the engines, or set `ignored_salt` under the router's `[[pool]]`. In a directory, give each pool and revision a \
-                folder of its own.",
+            remedy: "Give each [revision](engines.md#revisions) a store or a folder of its own, or upgrade the engines.",
         }
         Prediction = "prediction" [Warning] {
             meaning: "The cache hits that a worker reports keep contradicting the index.",
@@ -508,8 +503,8 @@ checks! {
             meaning: "The engines of a pool differ in tokenizer or chat template, so routers tokenize each prompt several times.",
             remedy: "Unless a rolling update is running, start all engines with the same tokenizer and chat template.",
         }
-        AdapterVersions = "adapter_versions" [Warning] {
-            meaning: "Engines have loaded an adapter of the same name from different paths.",
+        AdapterVersions = "adapter_versions" [Error] {
+            meaning: "Engines have loaded an adapter of the same name from different paths, so its requests get status 503.",
             threshold: format!("The paths still differ {} after the last change.", millis(limit::ADAPTER_UPDATE_MS)),
             remedy: "Load the right version through a router, which then keeps it on all engines.",
         }

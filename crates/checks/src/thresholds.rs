@@ -44,7 +44,7 @@ pub const OTHER_TRAFFIC_PERCENT_MIN: i64 = 15;
 pub const OTHER_TRAFFIC_MISSES_MIN: u64 = 3;
 /// Time for which a request with an unknown objective is reported.
 pub const UNKNOWN_OBJECTIVE_REPORTED_FOR: Duration = Duration::from_secs(60);
-/// A request whose salt was ignored is reported for this time, so that a client that comes now and then keeps one finding open.
+/// A request that an engine didn't get because it ignores the salt is reported for this time, so that a client that comes now and then keeps one finding open.
 pub const IGNORED_SALT_REPORTED_FOR: Duration = Duration::from_secs(3_600);
 /// Time in ms within which a new version of an adapter reaches all engines, and the router has read the engines.
 pub const ADAPTER_UPDATE_MS: u64 = 15_000;

@@ -1,6 +1,9 @@
 //! The KV cache of an engine's ranks.
 
-use crate::metrics::CpuReaders;
+use cairn_index::Caching;
+
+use crate::connectors::Connectors;
+use crate::metrics::{CpuReaders, EngineMetrics};
 use crate::peer_fetch::Offloading;
 
 /// The KV cache of each rank.
@@ -29,9 +32,36 @@ pub struct CacheFacts {
     pub has_windows: bool,
     /// Whether SGLang stores pages in a directory. vLLM doesn't say.
     pub has_directory: Option<bool>,
+    /// The stores and further caches that the engine shows, including such a directory.
+    pub connectors: Connectors,
 }
 
 impl CacheFacts {
+    /// Only what vLLM's metrics page says about the reuse of blocks.
+    #[must_use]
+    pub fn of_reuse(metrics: &EngineMetrics) -> Self {
+        Self {
+            offloading: metrics.ranks.values().find_map(|rank| rank.offloading),
+            prefix_caching: metrics.ranks.values().find_map(|rank| rank.prefix_caching),
+            connectors: metrics.connectors.clone(),
+            ..Self::default()
+        }
+    }
+
+    /// Where an engine on `host` keeps blocks for later requests, as far as the engine shows it.
+    #[must_use]
+    pub fn caching(&self, host: &str) -> Caching {
+        let connectors = &self.connectors;
+        let readers = if connectors.is_of_host { host } else { "" };
+        let has_connector = self.offloading.is_some() || *connectors != Connectors::default();
+        Caching {
+            is_off: self.prefix_caching == Some(false) && !has_connector,
+            store: (connectors.store.as_ref()).map(|name| Caching::store_id(&format!("{name}@{readers}"))),
+            may_have_store: false,
+            ignores_salt: connectors.ignores_salt,
+        }
+    }
+
     /// Capacity of the cache in tokens; 0 if unknown.
     #[must_use]
     pub fn capacity_tokens(&self) -> u64 {

@@ -1,6 +1,6 @@
 //! The settings that change the prompt that an engine makes of a request.
 
-use crate::salt_gaps::ReleaseNumber;
+use crate::salted_paths::ReleaseNumber;
 
 /// What an engine reports about its chats. The default is an engine that reports nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use crate::hashed_salts::HashedSalts;
 use crate::metrics::MetricNames;
 use crate::peer_fetch::PeerFetch;
 use crate::priorities::Priorities;
-use crate::salt_gaps::ReleaseNumber;
+use crate::salted_paths::{ReleaseNumber, SaltedPaths};
 
 /// What the engines of one family can do, and how to ask them.
 pub struct Dialect {
@@ -143,32 +143,25 @@ pub struct Members {
 
 /// Where an engine obeys `cache_salt`.
 pub struct SaltRules {
-    /// Each row has the first release that obeys the salt, and the paths at which earlier releases run the model without it.
-    /// `docs/engines.md` has the same table.
-    pub(crate) gaps: &'static [(ReleaseNumber, &'static [&'static str])],
+    /// Each row has the first release that obeys the salt at some paths. No other path is trusted. `docs/engines.md` has the same table.
+    pub(crate) obeyed: &'static [(ReleaseNumber, SaltedPaths)],
+    /// Further paths, once the [settings](crate::Settings::model_obeys_salt) show that the model is no exception.
+    pub(crate) obeyed_by_most_models: SaltedPaths,
     /// The release that is assumed of an engine that names none: the oldest tested one.
     pub(crate) assumed_release: ReleaseNumber,
     /// What the member does at the paths that routers don't read.
     pub at_other_paths: OtherSalt,
-    /// The gaps at which the engine rejects the member, so that routers don't add it.
+    /// The paths at which the engine rejects the member, so that routers don't add it.
     pub rejected_at: &'static [&'static str],
-    /// Further gaps of some models. They hold until the [settings](crate::Settings::model_obeys_salt) show another model.
-    pub(crate) gaps_of_some_models: &'static [&'static str],
     /// `None` if KV events name the salt.
     pub in_hashes: Option<&'static HashedSalts>,
 }
 
 impl SaltRules {
-    /// Whether any release is known to ignore the salt somewhere.
-    #[must_use]
-    pub fn has_gaps(&self) -> bool {
-        !self.gaps.is_empty()
-    }
-
-    /// Whether some models have further gaps.
+    /// Whether the paths depend on the model.
     #[must_use]
     pub fn depend_on_model(&self) -> bool {
-        !self.gaps_of_some_models.is_empty()
+        self.obeyed_by_most_models != SaltedPaths::NONE
     }
 }
 

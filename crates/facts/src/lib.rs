@@ -20,6 +20,7 @@ mod activity;
 mod api;
 mod cache;
 mod chat_settings;
+mod connectors;
 mod dialect;
 mod dialects;
 mod event_flags;
@@ -32,7 +33,7 @@ mod peer_fetch;
 mod present;
 mod priorities;
 pub mod prometheus_text;
-mod salt_gaps;
+mod salted_paths;
 mod settings;
 mod stale_load;
 mod stepping;
@@ -42,6 +43,7 @@ pub use activity::{Activity, NIM_HEALTH_PATH};
 pub use api::{Api, Effort, ReadError, Route, is_absent};
 pub use cache::CacheFacts;
 pub use chat_settings::{ChatSettings, ReasoningParser};
+pub use connectors::Connectors;
 pub use dialect::{
     AbortRoute, AdapterRoutes, Advice, ChatKind, ChatRoute, Dialect, EventSetup, FileKind, Members, Names, OtherSalt,
     Ranks, Routes, SaltRules, SplitKind,
@@ -56,7 +58,7 @@ pub use models::{Adapter, Models};
 pub use peer_fetch::{Offloading, PeerFetch};
 pub use present::Present;
 pub use priorities::Priorities;
-pub use salt_gaps::{ReleaseNumber, SaltGap, SaltGaps};
+pub use salted_paths::{KvPath, ReleaseNumber, SaltedPaths};
 pub use settings::Settings;
 pub use stale_load::StaleLoad;
 pub use stepping::{Place, Stepping};

@@ -167,6 +167,8 @@ pub struct EngineMetrics {
     pub is_nim: bool,
     /// Lines that carry a wanted name and can't be parsed, and samples of ranks from [`MAX_RANKS`] on.
     pub malformed: u64,
+    /// The KV connectors that have metrics on the page.
+    pub(crate) connectors: crate::Connectors,
     /// The wanted names that the page has.
     pub(crate) names: BTreeSet<&'static str>,
 }
@@ -209,7 +211,8 @@ impl EngineMetrics {
         let mut page = Page::default();
         page.metrics.is_nim = is_nim;
         let wanted = wanted_names();
-        let mut reader = Reader::new(&wanted);
+        let prefixes = crate::Connectors::metric_prefixes();
+        let mut reader = Reader::new(&wanted).with_prefixes(&prefixes);
         let mut take = |chunk: &[u8]| reader.push(chunk, &mut |sample| page.read(&sample));
         match api.get(route, &mut take).await {
             Err(error) if A::status(&error).is_some_and(is_absent) => return Ok(None),
@@ -232,6 +235,7 @@ impl Page {
             self.metrics.start_time = Some(sample.value);
             return;
         }
+        self.metrics.connectors.add_by_prefix(&sample.name);
         for engine_type in EngineType::ALL {
             let Some(names) = names_of(engine_type) else { continue };
             let Some((name, update)) = names.updates().iter().find(|(name, _)| *name == sample.name) else {

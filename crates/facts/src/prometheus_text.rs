@@ -29,6 +29,7 @@ impl Sample {
 #[derive(Debug)]
 pub struct Reader<'a> {
     wanted: &'a [&'a str],
+    prefixes: &'a [&'a str],
     line: Vec<u8>,
     /// The current line is longer than [`MAX_LINE_BYTES`].
     overlong: bool,
@@ -41,10 +42,18 @@ impl<'a> Reader<'a> {
     pub fn new(wanted: &'a [&'a str]) -> Self {
         Self {
             wanted,
+            prefixes: &[],
             line: Vec::new(),
             overlong: false,
             skipped: 0,
         }
+    }
+
+    /// Also reports each line whose metric begins with one of `prefixes`, as a sample that has only the prefix as its name. A metric
+    /// with labels has no sample before its first use, so the line of its type counts too.
+    #[must_use]
+    pub fn with_prefixes(self, prefixes: &'a [&'a str]) -> Self {
+        Self { prefixes, ..self }
     }
 
     /// Parses the next bytes of the page.
@@ -87,6 +96,15 @@ impl<'a> Reader<'a> {
     }
 
     fn take_line(&mut self, line: &[u8], found: &mut impl FnMut(Sample)) {
+        let named = line.strip_prefix(b"# TYPE ").unwrap_or(line);
+        if let Some(prefix) = self.prefixes.iter().find(|prefix| named.starts_with(prefix.as_bytes())) {
+            found(Sample {
+                name: (*prefix).to_owned(),
+                labels: Vec::new(),
+                value: 0.0,
+            });
+        }
+
         let name_len = line
             .iter()
             .position(|b| matches!(b, b'{' | b' ' | b'\t'))

@@ -13,7 +13,7 @@ use crate::events::Events;
 use crate::metrics::EngineMetrics;
 use crate::present::Present;
 use crate::priorities::Priorities;
-use crate::salt_gaps::release_number;
+use crate::salted_paths::release_number;
 use crate::stepping::Stepping;
 
 const VERSION: Route = Route::new("/version", Effort::Scheduler);
@@ -56,7 +56,7 @@ pub struct Settings {
     pub truncates: bool,
     /// What changes the prompts of chats.
     pub chat: ChatSettings,
-    /// Whether the model is free of the gaps in the salt that only some models have on this family's engines.
+    /// Whether the model is one of those for which the engine obeys the salt, in a family where that depends on the model.
     pub model_obeys_salt: bool,
     /// How the engine reads `priority`; `None` if it doesn't say.
     pub priorities: Option<Priorities>,
@@ -73,6 +73,8 @@ pub(crate) struct Configuration {
     pub slots: u32,
     pub max_batched_tokens: u32,
     pub stages: u32,
+    /// The text of the KV connectors' configuration.
+    pub kv_transfer: String,
 }
 
 impl Settings {

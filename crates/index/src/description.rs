@@ -7,6 +7,7 @@ mod text;
 
 use std::net::IpAddr;
 
+use crate::digest::scramble;
 use crate::{CacheNotes, EngineType, Lockstep, ReuseRule};
 
 pub use text::Packed;
@@ -32,6 +33,8 @@ pub struct Description {
     /// Set if the engine may share the KV files of other weights. Routers mix it into the `cache_salt` of each request, so
     /// that the engine's files get other names.
     pub salt: Option<u64>,
+    /// Where the engine keeps KV blocks for later requests.
+    pub caching: Caching,
     /// Whether the worker runs each step together with other ranks.
     pub lockstep: Lockstep,
     /// The number of pipeline stages.
@@ -53,6 +56,27 @@ pub struct PeerTier {
     pub chunk_tokens: Option<u32>,
 }
 
+/// What is known of the caches that could give a request the KV blocks of another tenant, or of other weights.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Caching {
+    /// Whether the engine has neither a prefix cache nor a KV connector that keeps blocks.
+    pub is_off: bool,
+    /// The [id](Caching::store_id) of a store that the engine shows, and that other engines can read.
+    pub store: Option<u64>,
+    /// Whether the engine may have a store that it doesn't show.
+    pub may_have_store: bool,
+    /// Whether a cache finds blocks by their tokens alone, whatever the salt and the adapter are.
+    pub ignores_salt: bool,
+}
+
+impl Caching {
+    /// The id of the store with this name. Agents and routers of all releases must compute it in the same way.
+    #[must_use]
+    pub fn store_id(name: &str) -> u64 {
+        name.bytes().fold(0, |hash, byte| scramble(hash ^ u64::from(byte)))
+    }
+}
+
 impl Description {
     /// A worker of which only the family is known.
     #[must_use]
@@ -66,6 +90,7 @@ impl Description {
             revision: None,
             transfer_domain: None,
             salt: None,
+            caching: Caching::default(),
             lockstep: Lockstep::default(),
             stages: 1,
             followers: Vec::new(),

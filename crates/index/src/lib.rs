@@ -28,7 +28,7 @@ mod state;
 mod transfer_domain;
 
 pub use command::{BatchOutcome, Command, RegisterOutcome, Reply};
-pub use description::{Description, Packed, PeerTier};
+pub use description::{Caching, Description, Packed, PeerTier};
 pub use digest::{HolderDigest, mix, mix_sum};
 pub use directory::Directory;
 pub use engine_type::EngineType;

@@ -57,6 +57,17 @@ impl Revision {
         text.split(", ").find_map(|part| part.strip_prefix("name "))
     }
 
+    /// The parts of the text of a revision that stand for the weights, and not for the engine or the KV layout.
+    #[must_use]
+    pub fn weights_in(text: &str) -> Vec<&str> {
+        let is_of_weights = |part: &&str| {
+            ["model ", "weights ", "name "]
+                .iter()
+                .any(|label| part.starts_with(label))
+        };
+        text.split(", ").filter(is_of_weights).collect()
+    }
+
     /// Whether the text of a revision changes with new weights under the same path. Hugging Face's cache has the commit in its
     /// paths.
     #[must_use]

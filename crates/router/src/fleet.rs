@@ -42,6 +42,7 @@ pub(crate) mod salt_hashing;
 pub(crate) mod salts;
 pub(crate) mod sections;
 pub(crate) mod store_check;
+pub(crate) mod stores;
 pub(crate) mod target;
 pub(crate) mod transfers;
 pub(crate) mod unsalted;
@@ -223,7 +224,7 @@ impl Fleet {
                     .filter(|registered| *registered != Lockstep::default())
                     .unwrap_or_else(|| engine.lockstep(worker.spec.rank, worker.spec.ranks)),
                 group: None,
-                salt_gaps: cairn_facts::SaltGaps::default(),
+                salting: Default::default(),
                 spec: Arc::new(engine.with_present_role(worker.spec.clone())),
                 engine,
                 draining: worker.draining,
@@ -252,7 +253,7 @@ impl Fleet {
         pools.retain(|pool| !has_stores(pool) || !pool.workers.is_empty() || !pool.policy.is_empty());
         for pool in &mut pools {
             kept.hide_outdated(pool);
-            pool.name_revisions();
+            adapter_versions::settle(pool);
             groups::form(pool, has_experts(&pool.name));
             pool.complete();
         }
@@ -309,6 +310,7 @@ fn registered_pools(registry: &Registry) -> Vec<Pool> {
         model_root: pool.spec.model_root.clone(),
         policy: pool.policy.clone(),
         chunk_rules: rules.get(name.as_str()).into_iter().flatten().copied().collect(),
+        stores: stores::Store::all_of(registry, name),
         directories: directories::Directories::of(registry, name),
         ..Pool::new(name.clone())
     };
@@ -404,6 +406,6 @@ mod tests {
         let pool = &fleet.pools[0];
         assert_eq!(pool.workers[0].spec.engine_type(), EngineType::Generic);
         assert_eq!(pool.engine_types, [EngineType::Vllm]);
-        assert_eq!(pool.salt_gaps, cairn_facts::SaltGaps::default());
+        assert_eq!(pool.trusted_paths, cairn_facts::SaltedPaths::NONE);
     }
 }

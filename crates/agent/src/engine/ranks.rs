@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use cairn_blocks::BlockSize;
 use cairn_facts::{CpuReaders, EngineMetrics, RankMetrics, dialect};
-use cairn_index::{Description, HolderSpec, PeerTier, PoolSpec, Reach, SourceSpec, Tier, WorkerSpec};
+use cairn_index::{Caching, Description, HolderSpec, PeerTier, PoolSpec, Reach, SourceSpec, Tier, WorkerSpec};
 use cairn_ingest::{CacheTraits, Hidden, Served};
 use cairn_proto::limits;
 use tokio::sync::watch;
@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use crate::advertise;
 use crate::config::EngineConfig;
 use crate::config::peer_address::PeerAddress;
+use crate::directory::Verdict;
 use crate::discovery::EngineFacts;
 use crate::engine_context::EngineContext;
 use crate::identity::source_name;
@@ -64,8 +65,9 @@ impl Ranks {
         self.running.values().map(|rank| rank.plan.name.as_str())
     }
 
-    /// Starts, updates and stops sources to match the engine's facts. `advertised` is the engine's URL for routers.
-    pub(super) async fn adopt(&mut self, facts: &EngineFacts, advertised: &str, salt: Option<u64>) {
+    /// Starts, updates and stops sources to match the engine's facts. `advertised` is the engine's URL for routers. `verdict` is
+    /// `None` without a directory.
+    pub(super) async fn adopt(&mut self, facts: &EngineFacts, advertised: &str, verdict: Option<&Verdict>) {
         let Ok(block_size) = BlockSize::new(self.config.block_size) else {
             return;
         };
@@ -86,7 +88,7 @@ impl Ranks {
                 hashes_salts: dialect(facts.engine_type).salt.in_hashes.map(|_| facts.engine_type),
                 events: events.clone(),
             };
-            let spec = Arc::new(self.spec(facts, &plan, advertised, number, salt));
+            let spec = Arc::new(self.spec(facts, &plan, advertised, number, verdict));
             let mut traits = CacheTraits {
                 block_tokens: facts.block_size,
                 counts_blocks: facts.settings.cache.counts_blocks,
@@ -162,7 +164,7 @@ impl Ranks {
         plan: &SourcePlan,
         advertised: &str,
         number: u32,
-        salt: Option<u64>,
+        verdict: Option<&Verdict>,
     ) -> SourceSpec {
         let mut models = facts.models.clone();
         models.truncate(limits::MODELS_MAX);
@@ -174,7 +176,8 @@ impl Ranks {
             peer_tier: self.peer_tier(facts, advertised, number),
             revision: Some(facts.revision.to_string()),
             transfer_domain: Some(self.config.transfer_domain.clone()).filter(|name| !name.is_empty()),
-            salt,
+            salt: verdict.and_then(Verdict::salt),
+            caching: self.caching(facts, verdict.is_some()),
             lockstep: facts.lockstep(&self.config, advertised, number),
             stages: self.config.stages.unwrap_or(facts.settings.stages).max(1),
             followers: self.engine_context.followers.lock().to_vec(),
@@ -217,6 +220,20 @@ impl Ranks {
                 })
                 .collect(),
         }
+    }
+
+    /// Where the engine keeps blocks. A directory of this agent counts as no store, because its folders keep revisions apart.
+    fn caching(&self, facts: &EngineFacts, has_directory: bool) -> Caching {
+        let cache = &facts.settings.cache;
+        let mut caching = cache.caching(&self.engine_context.host);
+        if has_directory && cache.has_directory == Some(true) {
+            caching.store = None;
+        }
+        // Only an engine that reports its storage backend shows that it has none. A revision has a name if weights can change under
+        // one path, which is when an unseen store gives wrong answers.
+        let may_hide_store = cache.has_directory.is_none() && !has_directory && !facts.revision.name.is_empty();
+        caching.may_have_store = may_hide_store || self.engine_context.follows_stores;
+        caching
     }
 
     /// The peer tier of one rank. Nothing is registered for an engine that takes no part in peer fetch.

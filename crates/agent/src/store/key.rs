@@ -47,6 +47,11 @@ enum Form {
 }
 
 impl StoreKey<'_> {
+    /// Whether LMCache in an engine's process has written the key, which then has no salt.
+    pub(super) fn is_from_engine(&self) -> bool {
+        self.form == Form::Engine
+    }
+
     /// The default hash function of the key's writer with the function's name, if the `configured` function can't have
     /// made the key.
     pub(super) fn other_hash(&self, configured: ChunkHash) -> Option<(ChunkHash, &'static str)> {

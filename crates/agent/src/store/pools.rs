@@ -271,7 +271,12 @@ impl StorePools {
             None => (pool.name.clone(), self.rule.hash),
         };
         if !self.pools.contains_key(&name) && self.pools.len() < MAX_POOLS {
-            self.start(&name, pool.clone(), ChunkRule { hash, ..self.rule });
+            let rule = ChunkRule { hash, ..self.rule };
+            let description = match key.is_from_engine() {
+                true => Packed::of_unsalted_chunks(rule),
+                false => Packed::of_chunks(rule),
+            };
+            self.start(&name, pool.clone(), description);
         }
         self.pools.get_mut(&name)
     }
@@ -295,7 +300,7 @@ impl StorePools {
     }
 
     /// Starts the task that reports a pool.
-    fn start(&mut self, name: &str, pool: PoolSpec, rule: ChunkRule) {
+    fn start(&mut self, name: &str, pool: PoolSpec, description: Packed) {
         let chunks = Arc::new(SharedChunks::new(&pool.name));
         chunks.change(|chunks| {
             chunks.begin_listing();
@@ -308,7 +313,7 @@ impl StorePools {
                 chunks.begin_comparison();
             }
         });
-        let spec = self.spec(name, pool.clone(), rule);
+        let spec = self.spec(name, pool.clone(), description);
         let reports = PoolReports::new(
             &self.name,
             name,
@@ -330,7 +335,7 @@ impl StorePools {
     }
 
     /// The registration of a pool's chunks. Each pool has a separate URL, because a worker belongs to one pool.
-    fn spec(&self, name: &str, pool: PoolSpec, rule: ChunkRule) -> SourceSpec {
+    fn spec(&self, name: &str, pool: PoolSpec, description: Packed) -> SourceSpec {
         let host = &self.engine_context.host;
         let base = registered_url(&self.advertised, self.is_local, &self.config, host);
         let url = format!("{base}#{name}");
@@ -349,7 +354,7 @@ impl StorePools {
                 ranks: 1,
                 host: host.clone(),
                 role: Role::Store,
-                description: Packed::of_chunks(rule),
+                description,
                 engine_block_size: self.rule.tokens,
                 capacity_blocks: 0,
                 max_num_seqs: 0,

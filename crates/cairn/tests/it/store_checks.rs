@@ -11,6 +11,8 @@ use crate::support::{CAIRN, RoleProcess, post, run_json};
 
 const MODEL: &str = "cairn-tiny";
 const DEFAULT: &str = "chunk=256; hash=builtin";
+/// What routers send to engines of this model with the revision `r`. Stored chunks keep their names only while this value stays.
+const SALT: &str = "b89fdaf132d00d295647c3fb0eebf24f";
 
 /// An engine, and tiers that the agent follows with the default rule.
 struct Fleet {
@@ -43,6 +45,7 @@ impl Fleet {
         let data = at.join("agent");
         let mut agent =
             format!("data_dir = {data:?}\nindex = ['http://{index}']\n[[engine]]\nurl = 'http://{engine}'\n");
+        agent += "revision = 'r'\nrevision_only = true\n";
         for tier in &tiers {
             start("tier", format!("listen = '{tier}'\nmemory_mib = 64"));
             agent += &format!("[[store]]\nurl = 'redis://{tier}'\n");
@@ -60,12 +63,17 @@ impl Fleet {
     }
 
     /// Stores the chunks of a prompt under LMCache's keys: the LMCache server's for `blake3`, otherwise the keys of an
-    /// engine's process. Like LMCache's native client, the connection has no handshake.
-    fn store(&self, tier: usize, rule: &str, prompt: &[u32]) -> Client {
+    /// engine's process.
+    fn store(&self, tier: usize, rule: &str, prompt: &[u32]) {
         let mut client = Client::connect(self.tiers[tier].parse().unwrap());
+        client.words("PING");
+        Self::store_with(client, rule, prompt);
+    }
+
+    fn store_with(mut client: Client, rule: &str, prompt: &[u32]) -> Client {
         for hash in rule.parse::<ChunkRule>().unwrap().hashes(prompt) {
             let key = match rule.contains("blake3") {
-                true => format!("{MODEL}@01000100@0@{hash:016x}{:048}", 0),
+                true => format!("{MODEL}@01000100@0@{hash:016x}{:048}@{SALT}", 0),
                 false => format!("{MODEL}@1@0@{hash:x}@bfloat16"),
             };
             assert_eq!(client.call(&[b"SET", key.as_bytes(), b"v"]), ok());
@@ -111,7 +119,7 @@ fn prompt(number: u32) -> Vec<u32> {
 
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
-fn other_rules_are_named_and_shared_chunks_reported() {
+fn other_rules_are_named_and_salted_requests_rejected() {
     let rules = [
         DEFAULT,
         "chunk=128; hash=builtin; seed=42",
@@ -129,12 +137,8 @@ fn other_rules_are_named_and_shared_chunks_reported() {
     for (tier, rule) in fleet.tiers.iter().zip(rules).skip(1) {
         fleet.finds(&["store_chunks", tier, rule]).unwrap();
     }
-    fleet.finds(&["store_tenants", "note", &fleet.tiers[0]]).unwrap();
-    eventually_blocking("the warning about tenants", || {
-        fleet.send("/cairn/explain", &prompt(0), Some("tenant"));
-        fleet.finds(&["store_tenants", "warning", &fleet.tiers[0]])
-    });
-    fleet.finds(&["store_tenants", &fleet.tiers[3]]).unwrap_err();
+    let salted = fleet.send("/v1/completions", &prompt(0), Some("tenant"));
+    assert_eq!(salted["error"]["code"], "salt_ignored", "{salted}");
 }
 
 #[test]
@@ -157,8 +161,8 @@ fn unknown_rule_is_a_mismatch_until_engines_are_corrected() {
 #[test]
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn chunks_of_servers_and_engines_are_credited_by_default() {
-    let fleet = Fleet::start(1);
     for (number, rule) in (0..).zip(["chunk=256; hash=blake3", DEFAULT]) {
+        let fleet = Fleet::start(1);
         fleet.store(0, rule, &prompt(number));
         eventually_blocking(rule, || {
             let explained = fleet.send("/cairn/explain", &prompt(number), None);
@@ -173,7 +177,9 @@ fn chunks_of_servers_and_engines_are_credited_by_default() {
 #[ignore = "slow; `cargo xtask verify` runs it"]
 fn native_clients_of_a_tier_are_reported_while_connected() {
     let fleet = Fleet::start(1);
-    let clients = [DEFAULT, "chunk=256; hash=blake3"].map(|rule| fleet.store(0, rule, &prompt(0)));
+    // LMCache's native client sends no handshake.
+    let native = || Client::connect(fleet.tiers[0].parse().unwrap());
+    let clients = [DEFAULT, "chunk=256; hash=blake3"].map(|rule| Fleet::store_with(native(), rule, &prompt(0)));
     let ways: [&[&str]; 2] = [&[], &["--agent", &fleet.agent]];
     for way in ways {
         for words in [["tier_resp_url", "error"], ["tier_resp_adapter", "warning"]] {

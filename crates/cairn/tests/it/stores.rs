@@ -1,7 +1,7 @@
 //! A store of KV chunks sends requests to the workers that can read the store.
 
 use cairn_blocks::{ChunkRule, Depth, chunk_keys, chunk_root};
-use cairn_index::{Batch, Op, Reach, Seq, SourceSpec, SyncState, Tier};
+use cairn_index::{Batch, Op, Packed, Reach, Seq, SourceSpec, SyncState, Tier};
 use cairn_proto::{RegisterAnswer, v1};
 use cairn_testkit::{eventually_blocking, ops, sources};
 use serde_json::{Value, json};
@@ -11,6 +11,7 @@ use tonic::transport::Endpoint;
 use crate::support::{RoleProcess, get, get_json, items, post, roles, run_json, tokens};
 
 const POOL: &str = "cairn-demo";
+const ACCEPT: &str = "[[pool]]\nname = 'cairn-demo'\nignored_salt = 'accept'\n";
 const RULE: &str = "chunk=256; hash=builtin";
 
 /// Registers a store over gRPC, which must succeed, and reports all chunks of a prompt.
@@ -60,7 +61,7 @@ fn request_goes_to_a_worker_that_can_read_its_chunks() {
         let config = format!("data_dir = {data:?}\n{nodes}[agent]\nhost = \"{host}\"\n[[engine]]\nurl = \"{url}\"\n");
         (url, engine, RoleProcess::start(at, host, "agent", &config))
     });
-    let (_router, router) = roles::router(at, 2, &nodes);
+    let (_router, router) = roles::router(at, 2, &format!("{nodes}{ACCEPT}"));
     let status = || run_json(&["status", "--json", "--index", &index]);
     eventually_blocking("the feature level is on", || {
         status()["feature_level"].as_u64() >= Some(2)
@@ -68,7 +69,8 @@ fn request_goes_to_a_worker_that_can_read_its_chunks() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let prompts = [tokens(1, 2_000), tokens(2, 2_000)];
     for (host, prompt) in hosts.iter().zip(&prompts) {
-        let store = sources::store(host, POOL, Tier::Cpu, Reach::Host((*host).into()));
+        let mut store = sources::store(host, POOL, Tier::Cpu, Reach::Host((*host).into()));
+        store.worker.description = Packed::of_unsalted_chunks(RULE.parse().unwrap());
         runtime.block_on(report(&index, store, prompt));
     }
 

@@ -16,7 +16,7 @@ pub(super) const DIALECT: Dialect = Dialect {
         ..vllm::DIALECT.accepts
     },
     salt: SaltRules {
-        gaps: &[],
+        obeyed: &[],
         ..vllm::DIALECT.salt
     },
     names: Names {

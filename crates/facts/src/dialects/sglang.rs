@@ -13,7 +13,7 @@ use crate::dialect::{
     Ranks, Routes, SaltRules, SplitKind,
 };
 use crate::metrics::METRICS;
-use crate::salt_gaps::NEVER;
+use crate::salted_paths::SaltedPaths;
 use crate::{Activity, Load, Loads, Priorities, Tasks};
 
 pub(super) use settings::read_settings;
@@ -74,34 +74,20 @@ pub(super) const DIALECT: Dialect = Dialect {
         rank_at_responses_since: None,
     },
     salt: SaltRules {
-        gaps: &[
+        obeyed: &[
             // The requests have the field since 0.5.3, but the scheduler dropped it.
             (
                 [0, 5, 11],
-                &["/v1/chat/completions", "/v1/completions", "/v1/responses"],
+                SaltedPaths::listed(&["/v1/chat/completions", "/v1/completions", "/v1/responses"]),
             ),
-            ([0, 5, 18], &["/generate"]),
-            ([1, 0, 1], &["/v1/messages"]),
-            (
-                NEVER,
-                &[
-                    "/v1/embeddings",
-                    "/encode",
-                    "/classify",
-                    "/v1/classify",
-                    "/v1/score",
-                    "/v1/rerank",
-                    "/v1/decisions",
-                    "/v1/systemone",
-                    "/v1/audio/transcriptions",
-                ],
-            ),
+            ([0, 5, 18], SaltedPaths::listed(&["/generate"])),
+            ([1, 0, 1], SaltedPaths::listed(&["/v1/messages"])),
         ],
+        obeyed_by_most_models: SaltedPaths::NONE,
         assumed_release: [0, 5, 23],
         // They reject unknown fields.
         at_other_paths: OtherSalt::Rejected,
         rejected_at: &[],
-        gaps_of_some_models: &[],
         in_hashes: None,
     },
     names: Names {

@@ -13,7 +13,7 @@ use crate::dialect::{
     Ranks, Routes, SaltRules, SplitKind,
 };
 use crate::metrics::METRICS;
-use crate::salt_gaps::NEVER;
+use crate::salted_paths::SaltedPaths;
 use crate::{Activity, Loads, Priorities, Tasks};
 
 pub(super) use peer_fetch::PEER_FETCH;
@@ -75,11 +75,12 @@ pub(super) const DIALECT: Dialect = Dialect {
         rank_at_responses_since: Some((0, 33)),
     },
     salt: SaltRules {
-        gaps: &[
-            ([0, 10, 0], &["/v1/completions", "/v1/responses"]),
+        obeyed: &[
+            ([0, 9, 0], SaltedPaths::listed(&["/v1/chat/completions"])),
+            ([0, 10, 0], SaltedPaths::listed(&["/v1/completions", "/v1/responses"])),
             (
                 [0, 16, 0],
-                &[
+                SaltedPaths::listed(&[
                     "/v1/embeddings",
                     "/pooling",
                     "/classify",
@@ -88,20 +89,26 @@ pub(super) const DIALECT: Dialect = Dialect {
                     "/rerank",
                     "/v1/rerank",
                     "/v2/rerank",
-                ],
+                    "/invocations",
+                ]),
             ),
-            ([0, 27, 0], &["/v1/messages"]),
-            ([0, 32, 0], &["/generative_scoring"]),
-            ([0, 36, 0], &["/v2/embed"]),
+            ([0, 27, 0], SaltedPaths::listed(&["/v1/messages"])),
             (
-                NEVER,
-                &["/cohere/v2/chat", "/v1/audio/transcriptions", "/v1/audio/translations"],
+                [0, 32, 0],
+                SaltedPaths::listed(&[
+                    "/generative_scoring",
+                    "/inference/v1/generate",
+                    "/skyrl/v1/generate",
+                    "/v1/chat/completions/batch",
+                    "/v1/systemone",
+                ]),
             ),
+            ([0, 36, 0], SaltedPaths::listed(&["/v2/embed"])),
         ],
+        obeyed_by_most_models: SaltedPaths::NONE,
         assumed_release: [0, 32, 0],
         at_other_paths: OtherSalt::Accepted,
         rejected_at: &[],
-        gaps_of_some_models: &[],
         in_hashes: None,
     },
     names: Names {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use cairn_blocks::{ChunkRule, FileRule, InvalidChunkRule};
 
-use super::{Description, PeerTier};
+use super::{Caching, Description, PeerTier};
 use crate::revision::plain;
 use crate::{CacheNotes, Directory, EngineType, Inexact, Lockstep, ReuseRule, Role};
 
@@ -23,6 +23,10 @@ const NAMED_TOKENS: &str = "named_tokens";
 const REVISION: &str = "revision";
 const TRANSFER_DOMAIN: &str = "transfer_domain";
 const SALT: &str = "salt";
+const UNCACHED: &str = "uncached";
+const STORE: &str = "store";
+const MAY_STORE: &str = "may_store";
+const IGNORES_SALT: &str = "ignores_salt";
 const LOCKSTEP: &str = "lockstep";
 const GROUP: &str = "group";
 const FIRST_RANK: &str = "first_rank";
@@ -70,6 +74,12 @@ impl Packed {
     #[must_use]
     pub fn of_chunks(rule: ChunkRule) -> Self {
         Self::parse(format!("lmcache; {rule}"), None)
+    }
+
+    /// The same for chunks that LMCache in an engine's process has written, whose names have no salt.
+    #[must_use]
+    pub fn of_unsalted_chunks(rule: ChunkRule) -> Self {
+        Self::parse(format!("lmcache; {rule}"), Some(format!("; {IGNORES_SALT}")))
     }
 
     /// A directory of KV files. See [`crate::WorkerSpec::lists_ends`].
@@ -210,6 +220,10 @@ fn write_setup(of: &Description, head_bytes: usize) -> String {
     out.value(REVISION, of.revision.as_ref());
     out.value(TRANSFER_DOMAIN, of.transfer_domain.as_ref());
     out.value(SALT, of.salt.map(|salt| format!("{salt:016x}")));
+    out.flag(UNCACHED, of.caching.is_off);
+    out.value(STORE, of.caching.store.map(|store| format!("{store:016x}")));
+    out.flag(MAY_STORE, of.caching.may_have_store);
+    out.flag(IGNORES_SALT, of.caching.ignores_salt);
     out.value(LOCKSTEP, lockstep.is_on);
     out.value(GROUP, has_group.then(|| plain(&lockstep.group)));
     out.value(FIRST_RANK, has_first_rank.then_some(lockstep.first_rank));
@@ -263,6 +277,10 @@ impl<'a> Parameters<'a> {
         self.values(name).next()
     }
 
+    fn hexadecimal(&self, name: &'static str) -> Option<u64> {
+        u64::from_str_radix(self.value(name)?, 16).ok()
+    }
+
     fn parsed<T: std::str::FromStr>(&self, name: &'static str) -> Option<T> {
         self.value(name)?.parse().ok()
     }
@@ -292,7 +310,13 @@ fn read(kind: &str, bootstrap: &str) -> Description {
         },
         revision: all.parsed(REVISION),
         transfer_domain: all.parsed(TRANSFER_DOMAIN),
-        salt: all.value(SALT).and_then(|salt| u64::from_str_radix(salt, 16).ok()),
+        salt: all.hexadecimal(SALT),
+        caching: Caching {
+            is_off: all.has(UNCACHED),
+            store: all.hexadecimal(STORE),
+            may_have_store: all.has(MAY_STORE),
+            ignores_salt: all.has(IGNORES_SALT),
+        },
         lockstep: Lockstep {
             is_on: all.parsed(LOCKSTEP),
             group: all.parsed(GROUP).unwrap_or_default(),
@@ -354,6 +378,12 @@ mod tests {
                 unit: 32 * bit(3),
                 end_tokens: 64 * bit(4),
                 checks_hits: bit(5) > 0,
+            };
+            description.caching = Caching {
+                is_off: bit(0) > 0,
+                store: (bit(1) > 0).then_some(0xab),
+                may_have_store: bit(2) > 0,
+                ignores_salt: bit(3) > 0,
             };
             description.stages = 2;
             for role in [Role::Both, Role::Decode] {

@@ -29,6 +29,8 @@ pub(super) struct Unremoved {
     pub(super) are_reported: [bool; TIERS],
     /// Tokens in a block on the GPU.
     gpu_block: u32,
+    /// Whether a connector has stored a chunk under a hash of its own.
+    pub(super) has_foreign_chunks: bool,
 }
 
 impl Unremoved {
@@ -44,6 +46,7 @@ impl Unremoved {
     /// Forgets the stores, because all blocks were dropped.
     pub(super) fn clear(&mut self) {
         self.stores.clear();
+        self.has_foreign_chunks = false;
         self.tokens = 0;
     }
 
@@ -71,6 +74,7 @@ impl Mirror {
     }
 
     pub(super) fn store_foreign_chunk(&mut self, stored: &Stored, tier: usize) {
+        self.unremoved.has_foreign_chunks = true;
         let hash = stored.hashes[0];
         let parent = match stored.parent {
             None => Some(self.blocks.root(self.root_key(stored))),

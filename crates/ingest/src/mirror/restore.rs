@@ -79,6 +79,7 @@ impl Mirror {
         let has = |flag: u16| block.flags & flag != 0;
         self.blocks.set(slot, DROPPED, has(DROPPED));
         self.blocks.set(slot, CHUNK, has(CHUNK));
+        self.unremoved.has_foreign_chunks |= has(CHUNK);
         for (tier, copies) in block.copies.into_iter().enumerate() {
             self.blocks.set_copies(slot, tier, copies);
             self.blocks.set(slot, REPORTED << tier, has(REPORTED << tier));

@@ -94,6 +94,7 @@ impl Mirror {
         EngineReuse {
             rule,
             cpu_chunk: self.learned.large_chunk(),
+            has_foreign_chunks: self.unremoved.has_foreign_chunks,
             notes: CacheNotes {
                 inexact: self.inexact(),
                 named_tokens: self.size.corrected.map(|_| self.named_tokens()),

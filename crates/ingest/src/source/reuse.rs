@@ -66,6 +66,8 @@ pub struct EngineReuse {
     pub rule: ReuseRule,
     /// Tokens that the engine moves to or from the CPU tier at once, if more than a block.
     pub cpu_chunk: Option<u32>,
+    /// Whether the events have chunks that LMCache has named.
+    pub has_foreign_chunks: bool,
     /// What operators should know.
     pub notes: CacheNotes,
     /// Capacity of the GPU cache in tokens, if the engine reports a wrong size.
@@ -79,6 +81,8 @@ impl EngineReuse {
         worker.describe(|description| {
             description.reuse = self.rule;
             description.notes = self.notes.clone();
+            // LMCache's server sends the same events, but the engine shows it as a store.
+            description.caching.ignores_salt |= self.has_foreign_chunks && description.caching.store.is_none();
         });
         if let Some(tokens) = self.capacity_tokens {
             worker.capacity_blocks = tokens.div_ceil(worker.engine_block_size.max(1).into());

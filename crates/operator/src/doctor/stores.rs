@@ -1,5 +1,4 @@
-//! Stores of KV chunks: stores that the index doesn't know exactly, unsafe clients of a tier, and tenants that share
-//! chunks.
+//! Stores of KV chunks: stores that the index doesn't know exactly, and unsafe clients of a tier.
 
 use cairn_agent::UnsafeClients;
 use cairn_checks::{Check, Severity};
@@ -13,8 +12,6 @@ const TURN_EVENTS_ON: &str =
     "set `notify-keyspace-events` to `E$gxe` on every node of the store, for a managed one in its provider's settings";
 const USE_VALKEY_ADAPTER: &str = "use LMCache's multiprocess server with an --l2-adapter of the type \"valkey\", or from vLLM 0.34 on vLLM's own \
                                   offloading: docs/lmcache.md#other-clients-of-lmcache";
-const ISOLATE: &str = "use LMCache's multiprocess server, or from vLLM 0.34 on vLLM's own offloading; or give each tenant its own engines \
-                       and store: docs/lmcache.md#tenants";
 
 /// Checks all stores.
 pub fn check(fleet: &Fleet, findings: &mut Findings) {
@@ -30,7 +27,6 @@ pub fn check(fleet: &Fleet, findings: &mut Findings) {
         if !super::directories::check_state(store, fleet, findings) {
             check_state(store, &of_routers, findings);
         }
-        check_tenants(store, &of_routers, findings);
     }
     for agent in &fleet.agents {
         check_agent(agent, findings);
@@ -99,24 +95,6 @@ fn check_state(store: &StoreStatus, of_routers: &[&Value], findings: &mut Findin
     }
 }
 
-fn check_tenants(store: &StoreStatus, of_routers: &[&Value], findings: &mut Findings) {
-    let (severity, problem) = if of_routers.iter().any(|known| known["ignores_salt"] == true) {
-        (
-            Severity::Warning,
-            "tenants share chunks: LMCache in the engines' processes has stored a prompt without its cache_salt. Routers don't credit \
-             the store for requests with a salt",
-        )
-    } else if store.chunks > 0 && store.url.starts_with("redis") && !store.kind.contains("hash=blake3") {
-        (
-            Severity::Note,
-            "the chunks have the hashes of LMCache in an engine's process, which ignores cache_salt: tenants would share them",
-        )
-    } else {
-        return;
-    };
-    findings.add(severity, Check::StoreTenants, &*store.url, problem, ISOLATE);
-}
-
 /// The index knows nothing of a store that the agent has never followed.
 fn check_agent(agent: &Service, findings: &mut Findings) {
     let stores = agent.status["stores"].as_object().into_iter().flatten();
@@ -150,7 +128,7 @@ fn check_agent(agent: &Service, findings: &mut Findings) {
 
 fn check_clients(place: &str, clients: UnsafeClients, findings: &mut Findings) {
     if clients.resp_url > 0 {
-        findings.add(Severity::Error, Check::TierRespUrl, place, "engines use the tier through LMCache's resp://, which can load another prompt's KV as a hit when the tier stops", USE_VALKEY_ADAPTER);
+        findings.add(Severity::Error, Check::TierRespUrl, place, "engines use the tier through LMCache's resp://, which isn't safe, so the tier stores and finds nothing for them", USE_VALKEY_ADAPTER);
     }
     if clients.resp_adapter > 0 {
         findings.add(Severity::Warning, Check::TierRespAdapter, place, "LMCache's server uses the tier through its L2 adapter \"resp\", which doesn't reconnect after a restart of the tier", USE_VALKEY_ADAPTER);

@@ -3,6 +3,7 @@
 mod files;
 mod history;
 mod list;
+mod rivals;
 mod roster;
 mod saved;
 

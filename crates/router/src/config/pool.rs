@@ -56,8 +56,9 @@ pub struct PoolConfig {
     /// Whether its engines hide tools from the model if `tool_choice` is `none` (vLLM's
     /// `--exclude-tools-when-tool-choice-none`).
     pub exclude_tools_when_tool_choice_none: bool,
-    /// What happens to a request with a tenant or a `cache_salt` at a path where engines ignore the salt. `report` serves it, and
-    /// `cairn doctor` fails. `reject` sends it only to engines that obey the salt. `accept` serves it without a finding.
+    /// What happens to a request that needs its `cache_salt`, if an engine isn't known to obey the salt. A request needs it if the client
+    /// sent it, or if a tenant with another secret may use the model. `reject` sends it only to engines that obey the salt. `accept`
+    /// serves it from a cache that all clients share.
     #[schemars(with = "String")]
     pub ignored_salt: IgnoredSalt,
     /// Parameters of the policy, such as `{ prefix_length = 8192 }` for `prefix`.
@@ -67,15 +68,27 @@ pub struct PoolConfig {
 
 /// What a pool does with a salted request that an engine would serve without the salt.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
+#[serde(rename_all = "kebab-case", try_from = "String")]
 pub enum IgnoredSalt {
-    /// Serves the request, and reports the path.
-    #[default]
-    Report,
     /// Sends the request to an engine that obeys the salt, or rejects it.
+    #[default]
     Reject,
     /// Serves the request.
     Accept,
+}
+
+impl TryFrom<String> for IgnoredSalt {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        match text.as_str() {
+            "reject" => Ok(Self::Reject),
+            "accept" => Ok(Self::Accept),
+            other => Err(format!(
+                "ignored_salt can't be `{other}`; remove it, so that tenants never share a cache (`reject`), or set `accept` if they may"
+            )),
+        }
+    }
 }
 
 impl PoolConfig {

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_blocks::FileRule;
 use cairn_index::{Reach, Registry, WorkerId};
-use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 /// The directories of one pool.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -59,13 +58,8 @@ impl Directories {
     }
 }
 
-/// The `cache_salt` of a request for an engine that has a [salt of its own](cairn_index::Description::salt). Engines limit the length and the characters.
-pub(crate) fn salted(of_request: &str, of_engine: u64) -> String {
-    format!("{:032x}", xxh3_128_with_seed(of_request.as_bytes(), of_engine))
-}
-
 /// The reach of a store, if it belongs to the pool.
-fn reach<'a>(registry: &'a Registry, store: WorkerId, pool: &str) -> Option<&'a Reach> {
+pub(super) fn reach<'a>(registry: &'a Registry, store: WorkerId, pool: &str) -> Option<&'a Reach> {
     let worker = registry.workers.get(&store).filter(|worker| worker.pool == pool)?;
     let holder = registry.sources.get(&worker.source)?.holders.first()?;
     Some(&registry.holders.get(holder)?.spec.reach)

@@ -449,9 +449,14 @@ impl Engine {
         }
     }
 
+    /// Whether an agent reports the engine.
+    pub(crate) fn is_registered(&self) -> bool {
+        self.is_registered.load(Ordering::Relaxed)
+    }
+
     /// Records the type that `/v1/models` names. A registration counts more, because an operator can set its type.
     pub(crate) fn set_named_type(&self, engine_type: EngineType) {
-        if !self.is_registered.load(Ordering::Relaxed) {
+        if !self.is_registered() {
             self.engine_type.store(engine_type as usize, Ordering::Relaxed);
         }
     }

@@ -191,7 +191,7 @@ mod tests {
                         is_numbered: true,
                     },
                     group: None,
-                    salt_gaps: cairn_facts::SaltGaps::default(),
+                    salting: Default::default(),
                     draining: false,
                     sync_state: SyncState::Exact,
                     source: String::new(),

@@ -154,7 +154,7 @@ impl Listed {
                     .map(Arc::from),
                 lockstep: configured.lockstep.apply(engine.lockstep(rank, first.ranks)),
                 group: None,
-                salt_gaps: cairn_facts::SaltGaps::default(),
+                salting: Default::default(),
                 draining: false,
                 sync_state: SyncState::Degraded(DegradedReason::NoEvents),
                 source: String::new(),
@@ -175,6 +175,7 @@ impl Listed {
         let description = Description {
             bootstrap: self.bootstrap.clone(),
             stages: stages.unwrap_or(0).max(1),
+            caching: (engine.settings().unwrap_or_default().cache).caching(engine.origin.hostname()),
             ..Description::new(engine_type)
         };
         WorkerSpec {

@@ -1,6 +1,7 @@
 //! A pool: the workers that serve one model, and what they have in common.
 
-mod salt_gaps;
+mod revisions;
+mod salting;
 mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,15 +9,16 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use cairn_blocks::{BlockSize, ChunkRule};
-use cairn_facts::{ChatKind, ChatSettings, Dialect, Priorities, SaltGaps, SplitKind, dialect};
+use cairn_facts::{ChatKind, ChatSettings, Dialect, Priorities, SaltedPaths, SplitKind, dialect};
 use cairn_index::{EngineType, Role, WorkerId};
 
-use crate::body::Endpoint;
 use crate::config::PoolConfig;
+use crate::fleet::adapter_versions::LoadedVersion;
 use crate::fleet::chat_rules::RuleSet;
-use crate::fleet::revision::Revision;
 use crate::fleet::salt_hashing::SaltHashing;
+use crate::fleet::stores::Store;
 
+pub(crate) use salting::Doubt;
 pub(crate) use worker::{Group, Worker};
 
 /// Name of the pool of engines whose model isn't known yet.
@@ -52,6 +54,10 @@ pub(crate) struct Pool {
     pub split: Option<SplitKind>,
     /// The chunk naming rules of the stores that the workers can read. Empty without stores.
     pub chunk_rules: Vec<ChunkRule>,
+    /// Those stores.
+    pub stores: Vec<Store>,
+    /// The version of each adapter whose path the engines report.
+    pub adapter_versions: BTreeMap<String, LoadedVersion>,
     pub directories: super::directories::Directories,
     /// Whether some engines can read cached blocks of others.
     pub shares_blocks: bool,
@@ -65,10 +71,12 @@ pub(crate) struct Pool {
     pub chat_rules: RuleSet,
     /// Identifies the tokenizer: equal for all engines of a pool that tokenize prompts alike.
     pub variant: u64,
-    /// The [salt](cairn_index::Description::salt) that suits all workers: each has it, or has the same weights and needs none.
+    /// The [salt of their own](salting::Salting::own) that suits all workers: each has it, or has the same weights and needs none.
     pub salt: Option<u64>,
-    /// The paths at which any worker ignores the salt.
-    pub salt_gaps: SaltGaps,
+    /// The paths at which block keys have the salt.
+    pub salted_paths: SaltedPaths,
+    /// The paths at which the salt of all workers is [trusted](salting::Salting::trusted).
+    pub trusted_paths: SaltedPaths,
     /// How all workers hash salts; `None` if they differ, or their KV events name the salt.
     pub salt_hashing: Option<SaltHashing>,
     /// If the engines tokenize or salt differently, a pool for each group of equal engines, the largest first. See [`variants_of`].
@@ -100,6 +108,8 @@ impl Pool {
             engine_types: Vec::new(),
             split: None,
             chunk_rules: Vec::new(),
+            stores: Vec::new(),
+            adapter_versions: BTreeMap::new(),
             directories: Default::default(),
             shares_blocks: false,
             truncates: false,
@@ -108,7 +118,8 @@ impl Pool {
             chat_rules: RuleSet::of([dialect(EngineType::FALLBACK).chat], &[]),
             variant: 0,
             salt: None,
-            salt_gaps: SaltGaps::default(),
+            salted_paths: SaltedPaths::ALL,
+            trusted_paths: SaltedPaths::ALL,
             salt_hashing: None,
             variants: Vec::new(),
         }
@@ -117,7 +128,8 @@ impl Pool {
     /// Computes the fields that depend on all workers. Called once all are added.
     pub(crate) fn complete(&mut self) {
         self.workers.sort_unstable_by_key(|worker| worker.id);
-        salt_gaps::assign(&mut self.workers);
+        revisions::assign(&mut self.workers, !self.stores.is_empty());
+        salting::assign(&self.name, &mut self.workers, &self.stores);
         let mut groups: BTreeMap<Option<u64>, Vec<usize>> = BTreeMap::new();
         for (at, worker) in self.workers.iter().enumerate() {
             groups.entry(worker.engine.fingerprint()).or_default().push(at);
@@ -157,26 +169,6 @@ impl Pool {
         self.settings = Arc::clone(settings);
         for variant in &mut self.variants {
             Arc::make_mut(variant).set_settings(settings);
-        }
-    }
-
-    /// Without any agent, the versions of the weights are the revisions, once any version is set.
-    pub(crate) fn name_revisions(&mut self) {
-        let weights = |worker: &Worker| worker.engine.served()?.present.weights.clone();
-        if self.workers.iter().all(|worker| worker.revision.is_none())
-            && self
-                .workers
-                .iter()
-                .filter_map(weights)
-                .any(|version| version != "default")
-        {
-            for worker in &mut self.workers {
-                let revision = weights(worker).map(|weights| cairn_index::Revision {
-                    weights,
-                    ..Default::default()
-                });
-                worker.revision = revision.map(|revision| Revision::new(&revision.to_string()));
-            }
         }
     }
 
@@ -242,8 +234,12 @@ impl Pool {
         (&self.name, fingerprint).hash(&mut hasher);
         self.variant = hasher.finish();
         self.salt = common_salt(&self.workers);
-        let gaps = self.workers.iter().map(|worker| worker.salt_gaps);
-        self.salt_gaps = gaps.fold(SaltGaps::default(), SaltGaps::union);
+        let saltings = || self.workers.iter().map(|worker| &worker.salting);
+        let caching = saltings().filter(|salting| !salting.reuses_no_blocks);
+        let salted = caching.map(|salting| salting.paths).reduce(SaltedPaths::union);
+        self.salted_paths = salted.unwrap_or(SaltedPaths::ALL);
+        let trusted = saltings().map(salting::Salting::trusted);
+        self.trusted_paths = trusted.fold(SaltedPaths::ALL, SaltedPaths::intersection);
         let mut hashings = self.workers.iter().map(|worker| SaltHashing::of(&worker.spec));
         let first = hashings.next().flatten();
         self.salt_hashing = first.filter(|_| hashings.all(|other| other == first));
@@ -340,18 +336,18 @@ impl Pool {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct KeyRule {
     salt: Option<u64>,
-    gaps: [bool; 5],
+    paths: SaltedPaths,
     hashing: Option<SaltHashing>,
 }
 
-/// Groups the workers at `positions`. Any gaps suit a worker that reuses no blocks, such as a decode engine of SGLang. It joins
+/// Groups the workers at `positions`. Any paths suit a worker that reuses no blocks, such as a decode engine of SGLang. It joins
 /// the largest group of its peers, because each further group tokenizes every request once more.
 fn by_key_rule(workers: &[Worker], mut positions: Vec<usize>) -> impl Iterator<Item = Vec<usize>> + use<> {
-    positions.sort_by_cached_key(|at| workers[*at].reuses_no_blocks());
+    positions.sort_by_cached_key(|at| workers[*at].salting.reuses_no_blocks);
     let mut groups: BTreeMap<KeyRule, Vec<usize>> = BTreeMap::new();
     for at in positions {
         let mut rule = key_rule(&workers[at]);
-        if workers[at].reuses_no_blocks() {
+        if workers[at].salting.reuses_no_blocks {
             let peers = groups
                 .iter()
                 .filter(|(other, _)| (other.salt, other.hashing) == (rule.salt, rule.hashing));
@@ -365,24 +361,23 @@ fn by_key_rule(workers: &[Worker], mut positions: Vec<usize>) -> impl Iterator<I
 }
 
 fn key_rule(worker: &Worker) -> KeyRule {
-    let by_cache = [
-        Endpoint::Chat,
-        Endpoint::Completions,
-        Endpoint::Responses,
-        Endpoint::Messages,
-        Endpoint::Generate,
-    ];
-    let is_gap = |endpoint: Endpoint| endpoint.uri().is_some_and(|uri| worker.salt_gaps.contains(uri.path()));
+    // Only one family has each of the other paths that are routed by cache.
+    const OF_ALL_FAMILIES: SaltedPaths = SaltedPaths::listed(&[
+        "/v1/chat/completions",
+        "/v1/completions",
+        "/v1/responses",
+        "/v1/messages",
+    ]);
     KeyRule {
-        salt: worker.spec.description.salt,
-        gaps: by_cache.map(is_gap),
+        salt: worker.salting.own,
+        paths: worker.salting.paths.intersection(OF_ALL_FAMILIES),
         hashing: SaltHashing::of(&worker.spec),
     }
 }
 
 /// See [`Pool::salt`].
 fn common_salt(workers: &[Worker]) -> Option<u64> {
-    let salt_of = |worker: &Worker| worker.spec.description.salt;
+    let salt_of = |worker: &Worker| worker.salting.own;
     let (first, salt) = workers.iter().find_map(|worker| Some((worker, salt_of(worker)?)))?;
     let suits = |worker: &Worker| salt_of(worker).map_or(worker.revision == first.revision, |own| own == salt);
     workers.iter().all(suits).then_some(salt)

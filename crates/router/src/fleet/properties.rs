@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use cairn_facts::{EngineMetrics, Models, Present, ReadError, Settings, dialect};
+use cairn_facts::{CacheFacts, EngineMetrics, Models, Present, ReadError, Settings, dialect};
 use http::StatusCode;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -82,7 +82,7 @@ pub(crate) async fn read_settings(engine: &Engine, upstream: &Upstream, needs_si
     let Some(mut settings) = settings(engine, upstream, needs_sizes).await else {
         return false;
     };
-    // An engine that is registered as another type has the gaps of the family that it names.
+    // An engine that is registered as another type obeys the salt like the family that it names.
     if let Some(named) = engine.served().and_then(|served| served.owner)
         && named != engine.engine_type()
         && dialect(named).salt.depend_on_model()
@@ -101,13 +101,28 @@ pub(crate) async fn settings(engine: &Engine, upstream: &Upstream, needs_sizes: 
     let metrics = match engine.dialect().routes.settings_need_metrics {
         false => None,
         true if needs_sizes => EngineMetrics::read(&api, engine_type).await.ok()?,
-        true => return Settings::read_version(&api).await.ok(),
+        true if engine.is_registered() => return Settings::read_version(&api).await.ok(),
+        true => return version_and_reuse(engine, &api).await,
     };
     let before = engine.settings();
     Settings::read(&api, engine_type, metrics.as_ref(), before.as_deref())
         .await
         .inspect_err(|error| tracing::debug!(engine = engine.url, %error, "the engine doesn't report its settings"))
         .ok()
+}
+
+/// What salts depend on, of an engine without an agent.
+async fn version_and_reuse(engine: &Engine, api: &EngineApi<'_>) -> Option<Settings> {
+    let (settings, page) = tokio::join!(
+        Settings::read_version(api),
+        EngineMetrics::read(api, engine.engine_type())
+    );
+    let mut settings = settings.ok()?;
+    settings.cache = match page {
+        Ok(page) => CacheFacts::of_reuse(&page.unwrap_or_default()),
+        Err(_) => engine.settings().unwrap_or_default().cache.clone(),
+    };
+    Some(settings)
 }
 
 /// A hash of the token ids that the engine makes of a text, a chat and a chat with tools. 0 if the engine tokenizes

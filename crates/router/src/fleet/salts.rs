@@ -1,60 +1,101 @@
-//! Requests at paths where engines [ignore `cache_salt`](SaltGaps): which keys hold there, which workers must not get such a request,
-//! and which have got one.
+//! What a request needs of `cache_salt`: which salt it has in block keys and at engines, and which workers must not get it.
 
 use std::borrow::Cow;
-use std::sync::LazyLock;
-use std::time::Instant;
 
-use cairn_facts::{OtherSalt, SaltGap, SaltGaps, SaltRules};
+use cairn_facts::{KvPath, OtherSalt, SaltRules};
+use http::Method;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use crate::body::Endpoint;
 use crate::config::IgnoredSalt;
 use crate::error::ApiError;
-use crate::fleet::directories::salted;
-use crate::fleet::pool::{Pool, Worker};
-use crate::fleet::unsalted::SaltLoss;
+use crate::fleet::pool::{Doubt, Pool, Worker};
 
 /// What a request needs of the engines' salts.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct SaltNeed {
-    /// `None` if all engines obey the salt at the request's path.
-    gap: Option<SaltGap>,
-    /// Whether the request's own salt should keep it apart from other clients.
+    /// `None` if the request caches no KV.
+    path: Option<KvPath>,
+    /// Whether the request's own salt must keep it apart from other clients.
     is_private: bool,
+    /// Stands for the request's adapter and its version. LMCache's keys have neither.
+    adapter: Option<u64>,
+}
+
+/// What a worker could do wrong with a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Harm {
+    OtherWeights,
+    OtherAdapter,
+    SharedPrompt,
 }
 
 impl SaltNeed {
-    /// `salt` is the tenant's or the client's, and may be empty.
-    pub(crate) fn of(endpoint: Endpoint, path: &str, salt: &str) -> Self {
-        static NAMED: LazyLock<[Option<SaltGap>; Endpoint::NAMED.len()]> =
-            LazyLock::new(|| Endpoint::NAMED.map(|named| SaltGap::at(named.path())));
-        if let Some(gap) = NAMED.get(endpoint as usize) {
-            return Self {
-                gap: *gap,
-                is_private: !salt.is_empty(),
-            };
-        }
-        let decoded = percent_encoding::percent_decode_str(path).decode_utf8_lossy();
-        let path = decoded.trim_end_matches('/');
+    /// The need of a request for the base model that may share a cache. `path` is the client's.
+    pub(crate) fn at(endpoint: Endpoint, method: &Method, path: &str) -> Self {
+        let path = match endpoint {
+            Endpoint::Other | Endpoint::Tokens => percent_encoding::percent_decode_str(path).decode_utf8_lossy(),
+            named => Cow::Borrowed(named.path()),
+        };
+        let is_of_stored_response =
+            path.starts_with("/v1/responses/") && (method != Method::POST || path.ends_with("/cancel"));
         Self {
-            gap: SaltGap::at(path),
-            // Whisper has no prefix cache, and other models share blocks only between equal recordings.
-            is_private: !salt.is_empty() && !path.starts_with("/v1/audio/"),
+            path: if is_of_stored_response { None } else { KvPath::at(&path) },
+            ..Self::default()
         }
+    }
+
+    pub(crate) fn private(self, is_private: bool) -> Self {
+        Self { is_private, ..self }
+    }
+
+    /// The same for an adapter of `pool`.
+    pub(crate) fn with_adapter(self, pool: &Pool, adapter: Option<&str>) -> Self {
+        let adapter = adapter.map(|name| {
+            let path = pool.adapter_versions.get(name).map_or("", |version| &version.path);
+            xxh3_64(format!("{name}\0{path}").as_bytes())
+        });
+        Self { adapter, ..self }
+    }
+
+    pub(crate) fn caches_kv(self) -> bool {
+        self.path.is_some()
+    }
+
+    /// Whether all workers of a pool can serve the request, whatever it needs.
+    pub(crate) fn is_met_by(self, pool: &Pool) -> bool {
+        self.path.is_none_or(|path| pool.trusted_paths.has(path))
     }
 
     /// The salt in the block keys of a [variant](super::pool::variants_of) for a request with this `salt`.
     pub(crate) fn in_keys<'a>(self, variant: &Pool, salt: &'a str) -> Cow<'a, str> {
-        match variant.salt {
-            _ if self.gap_in(variant.salt_gaps).is_some() => Cow::Borrowed(""),
-            Some(own) => Cow::Owned(salted(salt, own)),
-            None => Cow::Borrowed(salt),
+        if self.path.is_some_and(|path| !variant.salted_paths.has(path)) {
+            return Cow::Borrowed("");
         }
+        self.for_all(variant, salt).map_or(Cow::Borrowed(salt), Cow::Owned)
+    }
+
+    /// What replaces `salt` at a worker that has a salt of its own.
+    pub(crate) fn for_worker(self, worker: &Worker, salt: &str) -> Option<String> {
+        let own = worker.salting.own?;
+        worker.salting.paths.has(self.path?).then(|| self.mixed(salt, own))
+    }
+
+    /// The same at any worker of a pool.
+    pub(crate) fn for_all(self, pool: &Pool, salt: &str) -> Option<String> {
+        let own = pool.salt?;
+        pool.salted_paths.has(self.path?).then(|| self.mixed(salt, own))
+    }
+
+    /// Engines limit the length and the characters of a salt.
+    fn mixed(self, salt: &str, of_worker: u64) -> String {
+        let seed = of_worker ^ self.adapter.unwrap_or(0);
+        format!("{:032x}", xxh3_128_with_seed(salt.as_bytes(), seed))
     }
 
     /// Whether engines with these rules accept `cache_salt` in the request.
     pub(crate) fn is_accepted(self, endpoint: Endpoint, rules: &SaltRules) -> bool {
-        let is_rejected = self.gap.is_some_and(|gap| rules.rejected_at.contains(&gap.path));
+        let is_rejected = self.path.is_some_and(|path| rules.rejected_at.contains(&path.name()));
         !is_rejected && (endpoint != Endpoint::Other || rules.at_other_paths == OtherSalt::Accepted)
     }
 
@@ -66,75 +107,97 @@ impl SaltNeed {
         !is_rejected && !pool.all_can(|dialect| !self.is_accepted(endpoint, &dialect.salt))
     }
 
-    /// Whether a worker must not get the request: it could load the files of other weights, or the pool's settings forbid the sharing.
+    fn harm(self, pool: &Pool, worker: &Worker) -> Option<Harm> {
+        let salting = &worker.salting;
+        if salting.trusted().has(self.path?) {
+            None
+        } else if salting.meets_other_weights {
+            Some(Harm::OtherWeights)
+        } else if self.adapter.is_some() && salting.doubt == Some(Doubt::Connector) {
+            Some(Harm::OtherAdapter)
+        } else if self.is_private && pool.settings.ignored_salt == IgnoredSalt::Reject {
+            Some(Harm::SharedPrompt)
+        } else {
+            None
+        }
+    }
+
+    /// Whether a worker must not get the request.
     pub(crate) fn bars(self, pool: &Pool, worker: &Worker) -> bool {
-        let is_forbidden = self.is_private && pool.settings.ignored_salt == IgnoredSalt::Reject;
-        self.gap_in(worker.salt_gaps).is_some() && (is_forbidden || worker.has_own_salt())
+        self.harm(pool, worker).is_some()
     }
 
     /// The workers of a pool that must not get the request.
     pub(crate) fn barred(self, pool: &Pool) -> impl Iterator<Item = &Worker> {
         // Most requests need no look at the workers.
-        let workers = self.gap_in(pool.salt_gaps).map_or(&[][..], |_| &pool.workers);
+        let workers = if self.is_met_by(pool) { &[][..] } else { &pool.workers };
         workers.iter().filter(move |worker| self.bars(pool, worker))
     }
 
-    /// The error for a request that only a barred worker could serve.
-    pub(crate) fn rejection(self, barred: &Worker) -> ApiError {
-        let harm = match barred.has_own_salt() {
-            true => {
-                "they could load the KV files of another model and answer wrongly. Use another path, or have the operator upgrade \
-                 the engines or give them a folder of their own"
+    /// The error for a request that only a barred worker of `pool` could serve.
+    pub(crate) fn rejection(self, pool: &Pool, barred: &Worker) -> ApiError {
+        let (cause, remedy) = match barred.salting.doubt {
+            Some(Doubt::Unread) => {
+                let message =
+                    "the router doesn't know yet whether this model's engines obey `cache_salt`; retry the request";
+                return ApiError::unavailable("no_engine", message).of_pool(&pool.name);
             }
-            false => {
-                "other clients would share the cached prompt. Use another path, or have the operator upgrade the engines"
-            }
+            Some(Doubt::UnknownServer) => (
+                "this model's servers aren't known to obey `cache_salt`".to_owned(),
+                "Have the operator give each tenant servers of its own",
+            ),
+            Some(Doubt::Connector) => (
+                "this model's engines have a cache that ignores `cache_salt`, such as LMCache in their process"
+                    .to_owned(),
+                "Have the operator replace that cache",
+            ),
+            None => (
+                format!(
+                    "this model's engines aren't known to obey `cache_salt` at {}",
+                    self.path.map_or("", KvPath::name)
+                ),
+                "Use another path, or have the operator upgrade the engines",
+            ),
         };
-        let path = self.gap.map_or("", |gap| gap.path);
-        let message = format!("this model's engines ignore `cache_salt` at {path}, so {harm}");
-        ApiError::invalid("salt_ignored", message)
+        let (effect, alternative) = match self.harm(pool, barred) {
+            Some(Harm::OtherWeights) => (
+                "they could load the KV blocks of other weights and answer wrongly",
+                ", or give each revision a store or a folder of its own",
+            ),
+            Some(Harm::OtherAdapter) => (
+                "they could load the KV blocks of another adapter and answer wrongly",
+                "",
+            ),
+            Some(Harm::SharedPrompt) | None => (
+                "other clients could learn of the cached prompt",
+                ", or set ignored_salt = \"accept\" under the router's [[pool]] if clients may share a cache",
+            ),
+        };
+        ApiError::invalid("salt_ignored", format!("{cause}, so {effect}. {remedy}{alternative}"))
     }
 
     /// Records that a worker was barred.
     pub(crate) fn note_barred(self, worker: &Worker) {
-        if let Some(gap) = self.gap.filter(|_| worker.has_own_salt()) {
-            worker.engine.unsalted.note(gap.path, SaltLoss::Barred);
-        }
-    }
-
-    /// Records that a worker has served the request.
-    pub(crate) fn note_served(self, worker: &Worker) {
-        if let Some(path) = self.gap_in(worker.salt_gaps).filter(|_| self.is_private) {
-            worker.engine.unsalted.note(path, SaltLoss::Shared);
+        if let Some(path) = self.path
+            && worker.salting.meets_other_weights
+            && worker.salting.doubt != Some(Doubt::Unread)
+        {
+            worker.engine.unsalted.note(path);
         }
     }
 
     /// Checks a request for another router, which may choose any worker of the pool.
     pub(crate) fn check_all(self, pool: &Pool) -> Result<(), ApiError> {
         self.barred(pool).for_each(|worker| self.note_barred(worker));
-        let first = self.barred(pool).next();
-        first.map_or(Ok(()), |worker| Err(self.rejection(worker)))
-    }
-
-    /// Records that another router has served the request.
-    pub(crate) fn note_served_by_any(self, pool: &Pool) {
-        if self.is_private && self.gap_in(pool.salt_gaps).is_some() {
-            pool.workers.iter().for_each(|worker| self.note_served(worker));
+        if let Some(worker) = self.barred(pool).next() {
+            return Err(self.rejection(pool, worker));
         }
+        let meets_other_weights = |worker: &Worker| worker.salting.meets_other_weights;
+        if self.caches_kv() && pool.salt.is_none() && pool.workers.iter().any(meets_other_weights) {
+            let message = "this model's revisions share a store or a folder, and the router behind this one can't give each its own \
+                           `cache_salt`, so an answer could be wrong. Have the operator stop one revision, or let Cairn route the pool";
+            return Err(ApiError::invalid("salt_ignored", message));
+        }
+        Ok(())
     }
-
-    fn gap_in(self, gaps: SaltGaps) -> Option<&'static str> {
-        self.gap.filter(|gap| gaps.has(*gap)).map(|gap| gap.path)
-    }
-}
-
-/// The recent losses of a worker that could happen again with its present release and the pool's present settings.
-pub(crate) fn losses(pool: &Pool, worker: &Worker, now: Instant) -> Vec<(&'static str, SaltLoss)> {
-    let holds = |loss| match loss {
-        SaltLoss::Shared => pool.settings.ignored_salt == IgnoredSalt::Report && !worker.has_own_salt(),
-        SaltLoss::Barred => worker.has_own_salt(),
-    };
-    let mut recent = worker.engine.unsalted.recent(now);
-    recent.retain(|(path, loss)| worker.salt_gaps.contains(path) && holds(*loss));
-    recent
 }

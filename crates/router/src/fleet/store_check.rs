@@ -42,8 +42,6 @@ struct Sample {
 pub(crate) struct Evidence {
     /// The rule that finds a prompt in the store where the registered rule doesn't.
     pub detected: Option<ChunkRule>,
-    /// Whether the store has the chunk of a salted request under an unsalted key.
-    pub ignores_salt: bool,
     is_confirmed: bool,
     misses: u32,
     /// Digests of the store's content at the end of the last three rounds, the latest first.
@@ -154,8 +152,7 @@ impl Sample {
         let mut verdicts = Vec::new();
         for &store in stores {
             let evidence = all.entry(store.id).or_default();
-            if let Some(position) = found(store) {
-                evidence.ignores_salt |= position > 0;
+            if found(store).is_some() {
                 (evidence.is_confirmed, evidence.misses, evidence.detected) = (true, 0, None);
                 verdicts.push((store, None));
                 continue;

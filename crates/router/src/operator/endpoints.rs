@@ -501,7 +501,6 @@ fn stores(index: &IndexState, check: &StoreCheck) -> Vec<Value> {
             "applied_seq": source.seq.0,
             "sync_state": source.effective_sync_state().as_str(),
             "detected_chunks": evidence.detected.map(|rule| rule.to_string()),
-            "ignores_salt": evidence.ignores_salt,
         }))
     });
     described.collect()

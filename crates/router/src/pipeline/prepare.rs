@@ -11,6 +11,7 @@ pub(crate) mod permission;
 mod prompts;
 pub(crate) mod read;
 pub(crate) mod routing_request;
+pub(crate) mod salt_need;
 pub(crate) mod sender;
 pub(crate) mod shares;
 pub(crate) mod spare_engines;
@@ -186,12 +187,9 @@ pub(crate) struct Parsed {
 }
 
 impl Parsed {
-    /// The `cache_salt` for an engine with this [salt of its own](cairn_index::Description::salt); `None` if the body's stays.
-    pub(crate) fn salt_to_send(&self, of_engine: Option<u64>) -> Option<String> {
-        match of_engine {
-            Some(of_engine) => Some(crate::fleet::directories::salted(&self.salt, of_engine)),
-            None => self.tenant.as_ref().map(|_| self.salt.clone()),
-        }
+    /// What replaces the body's `cache_salt` for a tenant.
+    pub(crate) fn tenants_salt(&self) -> Option<String> {
+        self.tenant.as_ref().map(|_| self.salt.clone())
     }
 }
 

@@ -42,7 +42,7 @@ impl Attempt<'_> {
         // The worker may have joined during the decision.
         let need = self.request.routing.salt_need;
         if need.bars(pool, worker) {
-            return Err(need.rejection(worker));
+            return Err(need.rejection(pool, worker));
         }
         Ok(worker)
     }
@@ -105,11 +105,13 @@ impl Attempt<'_> {
 
     /// The `cache_salt` for a worker; `None` if the body's stays.
     fn salt_at(&self, worker: &Worker) -> Option<String> {
-        let salt = self.request.parsed.salt_to_send(worker.spec.description.salt)?;
-        // A request fails rather than share a cache without the operator's consent, or load the files of other weights.
+        let Prepared { parsed, routing, .. } = self.request;
+        let own = routing.salt_need.for_worker(worker, &parsed.salt);
+        let salt = own.or_else(|| parsed.tenants_salt())?;
+        // A request fails rather than share a cache without the operator's consent, or load the blocks of other weights.
         let may_share = || {
-            let pool = &self.request.routing.at(worker.id).pool;
-            pool.settings.ignored_salt == IgnoredSalt::Accept && !worker.has_own_salt()
+            let pool = &routing.at(worker.id).pool;
+            pool.settings.ignored_salt == IgnoredSalt::Accept && worker.salting.own.is_none()
         };
         let is_sent = self.takes_salt(worker) && (self.allows(worker, Edit::Salt) || !may_share());
         is_sent.then_some(salt)

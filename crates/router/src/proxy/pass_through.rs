@@ -8,6 +8,7 @@ mod listing;
 mod recipient;
 mod request;
 pub(crate) mod response;
+mod safety;
 mod send;
 mod sighting;
 
@@ -26,7 +27,6 @@ use crate::fleet::Fleet;
 use crate::fleet::other_routers::OtherRouter;
 use crate::fleet::other_routers::caller::Caller;
 use crate::fleet::other_routers::duties::Duty;
-use crate::fleet::salts::SaltNeed;
 use crate::metrics::Reason;
 use crate::pipeline::admit::body_memory::HeldBody;
 use crate::pipeline::prepare::{Clearance, RequestHead, scan};
@@ -186,15 +186,13 @@ impl Proxy {
             router, head, known, ..
         } = passing;
         let sender = self.sender();
-        let salt_need = |known: Known<'_>| SaltNeed::of(known.parsed.endpoint, head.uri.path(), &known.parsed.salt);
+        let salt_need = safety::check(&self.preparer, passing)?;
         if let Some(known) = known {
-            salt_need(known).check_all(known.pool)?;
             self.waiting_room.time(exchange, &known.pool.name, head, known.parsed);
         }
         exchange.journal.passed_through();
         let span = tracing::info_span!("forward", otel.kind = "client");
-        let (mut request, strip_usage) =
-            request::build(&self.preparer, head, passing.held, known, exchange, router, &span)?;
+        let (mut request, strip_usage) = request::build(&self.preparer, passing, salt_need, exchange, &span)?;
         request.path = passing.target.clone();
         let sending = sender.send(router, &request, &head.headers, upload.as_deref_mut());
         // The prompt is tokenized meanwhile, so the other router's times don't include that.
@@ -222,9 +220,6 @@ impl Proxy {
             return Ok(Server::Cairn(clearance));
         }
         self.count_passed("passed");
-        if let Some(known) = known.filter(|_| response.status().is_success()) {
-            salt_need(known).note_served_by_any(known.pool);
-        }
         if let Some(check) = &passing.check
             && response.status().is_success()
         {

@@ -241,6 +241,25 @@ async fn tenant_needs_its_key_which_no_engine_gets() {
 }
 
 #[tokio::test]
+async fn tenants_get_no_server_that_may_ignore_the_salt() {
+    let key = |name: &str| format!("key-of-{name}-0123456789abcdef0123456789");
+    let engine = Engine::start("m").await;
+    engine.state.lock().owner = Some("llamacpp");
+    let folder = tempfile::tempdir().unwrap();
+    let mut config = with_picker(config(&[&engine]));
+    for name in ["a", "b"] {
+        let file = folder.path().join(name);
+        std::fs::write(&file, key(name)).unwrap();
+        config.tenant.push(TenantConfig::new(name, file));
+    }
+
+    let router = router(config).await;
+    let channel = connect(router.picker_addr).await;
+    let (replies, _) = play(&channel, exchange(post(&[("x-api-key", &key("a"))]))).await;
+    assert_eq!(picked(&replies), Err(400));
+}
+
+#[tokio::test]
 async fn engine_gets_its_own_name_and_the_client_its_alias() {
     let engine = Engine::start("served").await;
     let mut config = with_picker(config(&[&engine]));

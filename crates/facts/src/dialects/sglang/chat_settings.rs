@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::server_info::ServerInfo;
 use crate::chat_settings::{ChatSettings, ReasoningParser};
-use crate::salt_gaps::{ReleaseNumber, release_number};
+use crate::salted_paths::{ReleaseNumber, release_number};
 
 /// The first release that reports `supports_inline_system`.
 const REPORTS_INLINE_SYSTEM: ReleaseNumber = [1, 0, 1];

@@ -7,10 +7,12 @@ use super::chat_settings::chat_settings;
 use super::server_info::ServerInfo;
 use crate::api::{Api, ReadError, count, lacks_route};
 use crate::cache::CacheFacts;
+use crate::connectors::Connectors;
 use crate::events::{Events, Sockets};
 use crate::metrics::{EngineMetrics, MAX_RANKS};
 use crate::present::{Present, role_named};
 use crate::priorities::Priorities;
+use crate::salted_paths::release_number;
 use crate::settings::Settings;
 use crate::stepping::Stepping;
 
@@ -178,7 +180,50 @@ fn cache(info: &ServerInfo, metrics: &EngineMetrics) -> CacheFacts {
             info.live("hicache_storage_backend").as_str(),
             Some("file" | "fast_file")
         )),
+        connectors: connectors(info, metrics),
         ..CacheFacts::default()
+    }
+}
+
+fn connectors(info: &ServerInfo, metrics: &EngineMetrics) -> Connectors {
+    let is_before = |first| {
+        info.text("version")
+            .and_then(release_number)
+            .is_some_and(|own| own < first)
+    };
+    let has_cache = |name, flag| info.get(flag) == true || info.text("radix_cache_backend") == Some(name);
+    let linked = match info.get("enable_unified_cache_external_linker").as_bool() {
+        Some(true) => info.text("unified_cache_external_linker_backend"),
+        Some(false) | None => None,
+    };
+    let backend = info.live("hicache_storage_backend").as_str().or(linked);
+
+    if let Some(backend) = backend.filter(|backend| !backend.is_empty()) {
+        let extra = match info.live("hicache_storage_backend_extra_config") {
+            Value::String(text) => serde_json::from_str(text).unwrap_or_default(),
+            other => other.clone(),
+        };
+        return Connectors {
+            store: Some(format!(
+                "{backend} {} {}",
+                extra["extra_backend_tag"], extra["file_storage_path"]
+            )),
+            is_of_host: matches!(backend, "file" | "fast_file"),
+            // The names of stored pages may lack the salt.
+            ignores_salt: is_before([0, 5, 20]),
+        };
+    }
+    if has_cache("lmcache", "enable_lmcache") && !is_before([1, 0, 1]) {
+        return Connectors {
+            store: Some("lmcache".to_owned()),
+            is_of_host: true,
+            ignores_salt: metrics.connectors.ignores_salt,
+        };
+    }
+    // Earlier releases may run LMCache in their own process. FlexKV gets only the tokens.
+    Connectors {
+        ignores_salt: has_cache("lmcache", "enable_lmcache") || has_cache("flexkv", "enable_flexkv"),
+        ..Connectors::default()
     }
 }
 

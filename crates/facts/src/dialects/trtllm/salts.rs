@@ -4,26 +4,15 @@ use sha2::{Digest, Sha256};
 
 use crate::dialect::{OtherSalt, SaltRules};
 use crate::hashed_salts::HashedSalts;
-use crate::salt_gaps::NEVER;
+use crate::salted_paths::SaltedPaths;
 
 pub(super) const RULES: SaltRules = SaltRules {
-    gaps: &[(
-        NEVER,
-        &[
-            "/v1/completions",
-            "/v1/embeddings",
-            "/v1/messages",
-            "/v1/messages/batches",
-            "/v1/responses",
-            "/v1/decisions",
-            "/v1/systemone",
-        ],
-    )],
+    obeyed: &[],
+    // `chat_harmony`, the handler for gpt-oss, drops the salt.
+    obeyed_by_most_models: SaltedPaths::listed(&["/v1/chat/completions"]),
     assumed_release: [1, 4, 0],
     at_other_paths: OtherSalt::Unused,
     rejected_at: &["/v1/completions", "/v1/embeddings"],
-    // `chat_harmony`, the handler for gpt-oss, drops the salt.
-    gaps_of_some_models: &["/v1/chat/completions"],
     in_hashes: Some(&HASHES),
 };
 

@@ -36,14 +36,16 @@ pub(in crate::dialects) async fn read_settings<A: Api>(
         slots: configuration.slots,
         max_batched_tokens: configuration.max_batched_tokens,
         stages: configuration.stages,
-        cache: cache(metrics),
+        cache: cache(metrics, &configuration),
         events,
         configuration,
         ..Settings::default()
     })
 }
 
-fn cache(metrics: &EngineMetrics) -> CacheFacts {
+fn cache(metrics: &EngineMetrics, configuration: &Configuration) -> CacheFacts {
+    let mut reuse = CacheFacts::of_reuse(metrics);
+    reuse.connectors.add_by_config(&configuration.kv_transfer);
     let ranks = || metrics.ranks.values();
     CacheFacts {
         block_size: ranks().find_map(|rank| rank.block_size).unwrap_or(0),
@@ -51,10 +53,8 @@ fn cache(metrics: &EngineMetrics) -> CacheFacts {
         counts_blocks: ranks().any(|rank| rank.blocks.is_some() && rank.capacity_tokens.unwrap_or(0) == 0),
         layout: ranks().find_map(|rank| rank.kv_layout.clone()).unwrap_or_default(),
         cpu_readers: ranks().map(|rank| rank.cpu_readers).max().unwrap_or_default(),
-        offloading: ranks().find_map(|rank| rank.offloading),
-        prefix_caching: ranks().find_map(|rank| rank.prefix_caching),
         hash_algorithm: ranks().find_map(|rank| rank.hash_algorithm.clone()),
-        ..CacheFacts::default()
+        ..reuse
     }
 }
 
@@ -110,6 +110,7 @@ fn configuration(config: &Value) -> Configuration {
         slots: count(&scheduler["max_num_seqs"]).unwrap_or(0),
         max_batched_tokens: count(&scheduler["max_num_batched_tokens"]).unwrap_or(0),
         stages: count(&parallel["pipeline_parallel_size"]).unwrap_or(0),
+        kv_transfer: config["kv_transfer_config"].to_string(),
     }
 }
 

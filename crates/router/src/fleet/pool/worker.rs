@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use cairn_facts::{Dialect, Priorities, SaltGaps, dialect};
+use cairn_facts::{Dialect, Priorities, dialect};
 use cairn_index::{EngineType, Lockstep, Role, SyncState, WorkerId, WorkerSpec};
 use cairn_routing::Condition;
 
+use super::salting::Salting;
 use crate::body::Endpoint;
 use crate::fleet::engines::Engine;
 use crate::fleet::revision::Revision;
@@ -19,7 +20,7 @@ pub(crate) struct Worker {
     pub engine: Arc<Engine>,
     /// The worker's registration, or the same data from the configuration.
     pub spec: Arc<WorkerSpec>,
-    /// `None` without an agent, or with an agent of an earlier release.
+    /// `None` if no agent reports it, and the engine shows nothing that tells it from the others.
     pub revision: Option<Revision>,
     /// The name of the workers that this one can exchange KV with; `None` for all.
     pub transfer_domain: Option<Arc<str>>,
@@ -27,8 +28,8 @@ pub(crate) struct Worker {
     pub lockstep: Lockstep,
     /// The ranks in lockstep with this worker, which may be only the worker itself. Most callers need [`Worker::group`].
     pub group: Option<Arc<Group>>,
-    /// The paths at which the engine ignores `cache_salt`. `Pool::complete` sets them.
-    pub salt_gaps: SaltGaps,
+    /// What salts do on the worker. `Pool::complete` sets it.
+    pub salting: Salting,
     /// Whether the worker or its group is being drained, and so takes no new requests.
     pub draining: bool,
     /// Whether the index knows the worker's blocks exactly.
@@ -55,18 +56,6 @@ pub(crate) struct Group {
 }
 
 impl Worker {
-    /// Whether the worker's agent asks for a salt, because the engine may share a folder with other weights.
-    pub(crate) fn has_own_salt(&self) -> bool {
-        self.spec.description.salt.is_some()
-    }
-
-    /// Whether the engine never reuses a block, so that no salt matters. An engine with a salt of its own may load files also
-    /// without a prefix cache.
-    pub(super) fn reuses_no_blocks(&self) -> bool {
-        let settings = self.engine.settings();
-        settings.is_some_and(|settings| settings.cache.prefix_caching == Some(false)) && !self.has_own_salt()
-    }
-
     /// The worker's lockstep group; `None` for a group with a single rank.
     pub(crate) fn group(&self) -> Option<&Arc<Group>> {
         self.group.as_ref().filter(|group| group.workers.len() > 1)

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use cairn_checks::Check;
 use cairn_checks::thresholds::ADAPTER_UPDATE_MS;
 
-use super::list::{Findings, WARNING};
+use super::list::{ERROR, Findings};
 use crate::fleet::pool::Pool;
 
 pub(super) fn check(pool: &Pool, findings: &mut Findings) {
@@ -27,7 +27,7 @@ pub(super) fn check(pool: &Pool, findings: &mut Findings) {
                 Vec::from_iter(paths).join(", ")
             );
             findings.add(
-                WARNING,
+                ERROR,
                 Check::AdapterVersions,
                 problem,
                 "load the right version through a router, which then keeps it on all engines",

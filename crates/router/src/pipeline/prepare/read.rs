@@ -79,7 +79,7 @@ impl Preparer {
             body,
             parsed: &parsed,
             party: &head.party,
-            salt_need: SaltNeed::of(parsed.endpoint, head.uri.path(), &parsed.salt),
+            salt_need: self.salt_need(fleet, &target, head, body, &parsed)?,
             policy: parsed.policy(selected, head),
             token_ids: options.token_ids,
         };

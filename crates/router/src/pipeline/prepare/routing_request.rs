@@ -95,7 +95,7 @@ pub(crate) struct RoutingRequest {
     pub fetches: bool,
     /// Whether the engine's API server answers by itself, without the GPU.
     pub is_light: bool,
-    /// Which workers may serve the request although they ignore its salt.
+    /// What the request needs of the engines' salts.
     pub salt_need: SaltNeed,
     /// Whether a paused engine also serves the request, like a request to detokenize.
     pub ignores_pause: bool,
@@ -327,7 +327,9 @@ impl RoutingRequest {
             let own = std::mem::replace(&mut request.pool, Arc::clone(pool));
             (request.seed, own.block_size, own.split) == (fleet.seed, pool.block_size, pool.split)
                 && (own.variant, &own.chunk_rules) == (pool.variant, &pool.chunk_rules)
-                && (own.salt, own.salt_gaps) == (pool.salt, pool.salt_gaps)
+                && (own.salt, own.salted_paths) == (pool.salt, pool.salted_paths)
+                && own.trusted_paths == pool.trusted_paths
+                && own.adapter_versions.get(&request.adapter) == pool.adapter_versions.get(&request.adapter)
                 && own.salt_hashing == pool.salt_hashing
                 && own.directories.rules == pool.directories.rules
         });

@@ -13,9 +13,9 @@ use super::stored_responses::StoredResponse;
 use super::{Parsed, Prepared};
 use crate::config::TenantConfig;
 use crate::error::ApiError;
-use crate::fleet::Fleet;
-use crate::fleet::pool::Worker;
+use crate::fleet::pool::{Doubt, Worker};
 use crate::fleet::target::Target;
+use crate::fleet::{Fleet, adapter_versions};
 use crate::pipeline::trials::participant::Participant;
 
 /// A waiting request's constraints on the choice of workers.
@@ -94,7 +94,7 @@ impl Parsed {
     }
 
     /// The request's adapter, if listed by an engine. Any other `lora_path` is left for the engine to validate.
-    pub(super) fn adapter<'a>(&self, target: &Target<'a>) -> Option<&'a str> {
+    pub(crate) fn adapter<'a>(&self, target: &Target<'a>) -> Option<&'a str> {
         let in_body = || {
             target
                 .pools()
@@ -114,17 +114,28 @@ impl Parsed {
         restrict(request, target, self.stored, gateway);
         leave_spare_engines(request, target, self.trial.as_ref());
         gateway.map_or(Ok(()), |gateway| gateway.check(target))?;
+        if let Some(adapter) = self.adapter(target) {
+            adapter_versions::check(target.pools().map(AsRef::as_ref), adapter, true)?;
+        }
         self.check_salt(request, target)
     }
 
     /// Rejects a request that needs a worker which ignores the salt, and must not serve it so.
     fn check_salt(&self, request: &RoutingRequest, target: &Target<'_>) -> Result<(), ApiError> {
         let need = request.salt_need;
-        let barred = || target.pools().flat_map(|pool| need.barred(pool));
-        let Some(first) = barred().next() else { return Ok(()) };
+        let barred = || {
+            target
+                .pools()
+                .flat_map(|pool| need.barred(pool).map(move |worker| (pool, worker)))
+        };
+        // An engine that hasn't answered yet may serve the request later.
+        let is_unread = |worker: &Worker| worker.salting.doubt == Some(Doubt::Unread);
+        let Some((pool, first)) = barred().find(|(_, worker)| !is_unread(worker)) else {
+            return Ok(());
+        };
         // A request without an account is only explained.
         if self.account.is_some() {
-            barred().for_each(|worker| need.note_barred(worker));
+            barred().for_each(|(_, worker)| need.note_barred(worker));
         }
         let unsuitable: HashSet<_> = request.unsuitable.iter().collect();
         let workers = target.pools().flat_map(|pool| &pool.workers);
@@ -138,7 +149,7 @@ impl Parsed {
         if left.iter().any(serves_alone) || (request.may_split && has(Role::Prefill) && has(Role::Decode)) {
             return Ok(());
         }
-        Err(need.rejection(first))
+        Err(need.rejection(pool, first))
     }
 }
 

@@ -105,9 +105,6 @@ impl TrackedResponse {
             .worker
             .and_then(|id| chosen.fleet.worker(id))
             .map(|(_, worker)| worker);
-        if let Some(worker) = worker.filter(|_| status.is_success()) {
-            request.routing.salt_need.note_served(worker);
-        }
         // Another rank's number of cached tokens says nothing about this rank's cache.
         let addressed = worker.filter(|worker| worker.is_addressed_at(parsed.endpoint));
         // An engine repeats the id that it got, which isn't the client's.

@@ -1,21 +1,21 @@
 //! Builds the request to the other router. The body is the client's, byte for byte, with two exceptions.
 //!
-//! - A tenant's request gets the tenant's salt and own names, or tenants would share the engines' caches.
+//! - A tenant's request gets the tenant's salt and own names, or tenants would share the engines' caches. Any request for
+//!   engines with a store gets the salt of their revision.
 //! - In a trial or a recording, a stream also requests the usage, which the client doesn't get. Engines join tokens
 //!   into one event, so counting events would make the other router's TPOT look worse than Cairn's.
 
 use http::{HeaderMap, header};
 
+use super::Passing;
 use crate::body::{EditPlan, Endpoint, ScannedBody, edit};
 use crate::error::ApiError;
 use crate::fleet::edits::Edit;
 use crate::fleet::engine_request::EngineRequest;
-use crate::fleet::other_routers::OtherRouter;
 use crate::fleet::pool::Pool;
 use crate::fleet::salts::SaltNeed;
 use crate::headers::{API_KEY, FURTHER_KEYS, OVERRIDE_ID, REQUEST_ID};
 use crate::output::sse::StreamFormat;
-use crate::pipeline::admit::body_memory::HeldBody;
 use crate::pipeline::prepare::own_names::OwnNames;
 use crate::pipeline::prepare::{Parsed, Preparer, RequestHead, scan, stored_responses};
 use crate::pipeline::track::Exchange;
@@ -50,13 +50,18 @@ pub(super) struct Known<'a> {
 /// The request, and whether the usage event must be removed from the response. The trace context is a child of `span`.
 pub(super) fn build(
     preparer: &Preparer,
-    head: &RequestHead,
-    held: &HeldBody,
-    known: Option<Known<'_>>,
+    passing: &Passing<'_>,
+    need: SaltNeed,
     exchange: &Exchange,
-    router: &OtherRouter,
     span: &tracing::Span,
 ) -> Result<(EngineRequest, bool), ApiError> {
+    let Passing {
+        router,
+        head,
+        held,
+        known,
+        ..
+    } = *passing;
     let mut request = EngineRequest {
         origin: router.origin.clone(),
         method: head.method.clone(),
@@ -93,11 +98,11 @@ pub(super) fn build(
         && StreamFormat::of(parsed.endpoint) == StreamFormat::Chunks
         && engines().all(|engine| engine.edits.allows(Edit::Usage.at(parsed.endpoint)));
     let members = body.members();
-    if members.is_empty() || !(is_tenant || needs_usage || pool.salt.is_some()) {
+    let salt = need.for_all(pool, &parsed.salt).or_else(|| parsed.tenants_salt());
+    if members.is_empty() || !(needs_usage || salt.is_some()) {
         return Ok((request, false));
     }
     let takes_ids = pool.dialects().any(|dialect| dialect.accepts.request_ids);
-    let need = SaltNeed::of(parsed.endpoint, head.uri.path(), &parsed.salt);
     let has_salt = need.is_sent_to_any(parsed.endpoint, pool);
     let takes_response_id = || engines().all(|engine| engine.edits.allows(Edit::ResponseId.at(parsed.endpoint)));
     let owner = parsed
@@ -108,7 +113,7 @@ pub(super) fn build(
     let plan = EditPlan {
         extra: Vec::from_iter(response_id),
         keeps_reserved: !is_tenant,
-        cache_salt: parsed.salt_to_send(pool.salt).filter(|_| has_salt),
+        cache_salt: salt.filter(|_| has_salt),
         removes_ids: is_tenant && (takes_ids || parsed.endpoint == Endpoint::Responses),
         removes_priority: is_tenant && parsed.priority.is_some(),
         request_usage: needs_usage,
@@ -146,7 +151,7 @@ fn own_unknown_names(preparer: &Preparer, head: &RequestHead, request: &mut Engi
 
 /// `pass_through_paths` may have the other router's administration, and also its own names for inference. A body without
 /// members may be in a format that only the other router reads.
-fn may_reach_an_engine(path: &str, body: &ScannedBody) -> bool {
+pub(super) fn may_reach_an_engine(path: &str, body: &ScannedBody) -> bool {
     let members = body.members();
     let is_unreadable = members.is_empty() && !body.bytes().is_empty();
     let has_prompt = members.iter().any(|member| MODEL_OR_PROMPT.contains(&&*member.key));

@@ -1,0 +1,70 @@
+//! Keeps a request from the other router if any engine that it may choose could answer wrongly, or share the cached prompt.
+
+use super::Passing;
+use super::request::{Known, may_reach_an_engine};
+use crate::body::{Endpoint, ScannedBody, form};
+use crate::config::{IgnoredSalt, PoolConfig};
+use crate::error::ApiError;
+use crate::fleet::adapter_versions;
+use crate::fleet::salts::SaltNeed;
+use crate::fleet::target::Target;
+use crate::pipeline::prepare::salt_need::has_salt;
+use crate::pipeline::prepare::{Preparer, scan};
+
+/// Returns what the request needs of salts.
+pub(super) fn check(preparer: &Preparer, passing: &Passing<'_>) -> Result<SaltNeed, ApiError> {
+    let Passing { fleet, head, .. } = *passing;
+    let Some(Known { body, parsed, pool }) = passing.known else {
+        return check_unknown(preparer, passing).map(|()| SaltNeed::default());
+    };
+    // A pool without engines has no target.
+    let target = parsed.target(fleet).ok();
+    let Some(target) = target.or_else(|| fleet.pool(&pool.name).map(Target::base)) else {
+        return Ok(SaltNeed::default());
+    };
+    if let Some(adapter) = parsed.adapter(&target) {
+        adapter_versions::check(target.pools().map(AsRef::as_ref), adapter, false)?;
+    }
+    let need = preparer.salt_need(fleet, &target, head, body, parsed)?;
+    target.pools().try_for_each(|pool| need.check_all(pool))?;
+    Ok(need)
+}
+
+/// A tenant's request gets no salt if only the other router knows its model or its path. It may reach any server.
+fn check_unknown(preparer: &Preparer, passing: &Passing<'_>) -> Result<(), ApiError> {
+    let Passing { fleet, head, held, .. } = *passing;
+    let (_, Some(tenant)) = preparer.tenants.salt(&head.headers, None)? else {
+        return Ok(());
+    };
+    let path = head.uri.path();
+    let body = scan(head, &held.bytes).unwrap_or_else(|_| ScannedBody::opaque(held.bytes.clone()));
+    let caches_kv = SaltNeed::at(Endpoint::Other, &head.method, path).caches_kv();
+    if held.bytes.is_empty() || !caches_kv || !may_reach_an_engine(path, &body) {
+        return Ok(());
+    }
+
+    let in_body = || body.value("model").as_str().map(str::to_owned);
+    let model = passing.model.map(str::to_owned).or_else(in_body);
+    let model = model.or_else(|| form::field(&head.headers, &held.bytes, "model"));
+    let grants = |models: &[String]| model.as_ref().is_some_and(|name| models.contains(name));
+    if !has_salt(&body) && !preparer.tenants.has_rival(&tenant, grants) {
+        return Ok(());
+    }
+
+    let accepts = |section: &PoolConfig| section.ignored_salt == IgnoredSalt::Accept;
+    let mut sections = preparer.config.pool.iter();
+    let is_accepted = match &model {
+        Some(name) => sections.any(|section| section.name == *name && accepts(section)),
+        None => !fleet.pools.is_empty() && fleet.pools.iter().all(|pool| accepts(&pool.settings)),
+    };
+    if is_accepted {
+        return Ok(());
+    }
+    if fleet.has_unknown() {
+        let message = "the router doesn't know yet which models the engines serve; retry the request";
+        return Err(ApiError::unavailable("starting", message));
+    }
+    let message = "only the router behind this one knows this model or path, so nothing keeps the cached prompt from other tenants. Use a \
+                   model and a path that Cairn knows, or have the operator set ignored_salt = \"accept\" under a [[pool]] with the model's name";
+    Err(ApiError::invalid("salt_ignored", message))
+}

@@ -1,0 +1,121 @@
+"""No request gets the KV blocks or the answers of other weights: from a store, from a prefill engine, or from another adapter."""
+
+import client
+import pytest
+from mock_engine import MockEngine, Reply, sglang, vllm_metrics
+from other_router import OtherRouter
+from testbed import Router, Testbed
+from testkit import wait_until
+
+BODY = {"model": "m", "prompt": "hello", "input": "hello", "max_tokens": 1}
+EMBEDDINGS = "/v1/embeddings"
+
+
+def vllm(metrics: str = "", path: str = "/models/m", adapters: dict[str, str] | None = None) -> MockEngine:
+    page = vllm_metrics()(None).body + metrics
+    cards = [{"id": "m", "owned_by": "vllm", "root": path}]
+    cards += [{"id": name, "parent": "m", "root": root} for name, root in (adapters or {}).items()]
+    routes = {
+        "/metrics": lambda _: Reply(200, page, {"content-type": "text/plain"}),
+        "/v1/models": lambda _: Reply(200, {"data": cards}),
+    }
+    return MockEngine("m", *(adapters or ()), routes=routes)
+
+
+def with_mooncake(**info: object) -> MockEngine:
+    mock = sglang(version="1.0.1", hicache_storage_backend="mooncake", **info)
+    mock.routes[EMBEDDINGS] = lambda _: Reply(200, {"data": []})
+    return mock
+
+
+def salt_at(mock: MockEngine, router: Router, **members: object) -> str | None:
+    assert router.complete(BODY | members).status == 200
+    return mock.completions()[-1].json().get("cache_salt")
+
+
+def code(response: client.Response) -> str:
+    return response.json()["error"]["code"]
+
+
+def test_each_revision_has_a_salt_that_outlasts_restarts(today: Testbed) -> None:
+    """vLLM may have a connector that it doesn't show."""
+
+    def salt(**section: object) -> str | None:
+        mock = vllm()
+        return salt_at(mock, today.cluster([mock], [{"events": "off", **section}]))
+
+    first, second = salt(revision="a"), salt(revision="b")
+    assert first and second and first != second
+    assert (salt(revision="a"), salt()) == (first, None)
+
+
+@pytest.mark.parametrize("has_agent", [True, False])
+@pytest.mark.parametrize("family", ["vllm", "sglang"])
+def test_store_that_an_engine_shows_keeps_paths_apart(today: Testbed, family: str, has_agent: bool) -> None:
+    """vLLM's keys have only the end of the path. Its metric has no sample before the first operation."""
+
+    def salt(path: str) -> str | None:
+        mock = vllm("# TYPE vllm:mooncake_store_operation_total counter\n", path) if family == "vllm" else with_mooncake(model_path=path)
+        return salt_at(mock, today.cluster([mock], [{"events": "off"}]) if has_agent else today.router([mock]))
+
+    assert len({salt("/old/m"), salt("/new/m"), None}) == 3
+
+
+def test_adapters_and_clients_have_their_own_keys_in_a_store(today: Testbed) -> None:
+    mock, index = vllm(adapters={"x": "/x", "y": "/y"}), today.index()
+    today.agent(index, [{"url": mock.url, "events": "off"}], store=[{"url": f"redis://{today.nowhere}"}])
+    router = today.router_of(index, [mock])
+    requests = ({}, {"model": "x"}, {"model": "y"}, {"cache_salt": "s"})
+    assert len({None, "s", *(salt_at(mock, router, **each) for each in requests)}) == 6
+
+
+def test_cache_that_ignores_adapters_gets_no_adapter(today: Testbed) -> None:
+    router = today.router([vllm("lmcache:num_hit_tokens_total 0.0\n", adapters={"x": "/x"})])
+    assert code(router.complete(BODY | {"model": "x"})) == "salt_ignored"
+    assert router.complete(BODY).status == 200
+
+
+@pytest.mark.parametrize(
+    ("second", "info", "status"),
+    [("a", {}, 200), ("b", {}, 400), ("b", {"hicache_storage_backend_extra_config": '{"extra_backend_tag": "b"}'}, 200)],
+)
+def test_unsalted_path_is_rejected_if_revisions_share_a_store(today: Testbed, second: str, info: dict, status: int) -> None:
+    router = today.cluster([with_mooncake(), with_mooncake(**info)], [{"events": "off", "revision": name} for name in ("a", second)])
+    assert (client.post(router.url + EMBEDDINGS, BODY).status, router.complete(BODY).status) == (status, 200)
+    assert any(each["check"] == "salt_ignored" for each in router.status()["findings"]) == (status == 400)
+
+
+@pytest.mark.parametrize("second", ["a", "b"])
+def test_other_router_gets_only_one_revision_of_a_store(today: Testbed, second: str) -> None:
+    other = OtherRouter(lambda _: Reply(200, {"choices": []}))
+    sections = [{"events": "off", "revision": name} for name in ("a", second)]
+    router = today.cluster([with_mooncake(), with_mooncake()], sections, policy="pass-through", pass_through_url=other.url)
+    assert router.complete(BODY).status == (200 if second == "a" else 400)
+    assert [bool(request.json()["cache_salt"]) for request in other.completions()] == [True] * (second == "a")
+
+
+@pytest.mark.parametrize("agents", [0, 1])
+@pytest.mark.parametrize(("path", "status"), [("/models/m/", 200), ("/models/other", 503)])
+def test_engines_without_agents_pair_only_with_their_path(today: Testbed, agents: int, path: str, status: int) -> None:
+    prefill, decode = sglang(disaggregation_mode="prefill"), sglang(disaggregation_mode="decode", model_path=path)
+    settings = {}
+    if agents:
+        index = today.index()
+        today.agent(index, [{"url": prefill.url, "events": "off"}])
+        wait_until("the agent has registered", lambda: today.workers(index))
+        settings = {"index": [f"http://{index}"]}
+    router = today.router([prefill, decode], ["prefill", "decode"], wait=False, queue={"wait_for_engine_ms": 0}, **settings)
+    wait_until("the router has read both engines", lambda: router.reaches([prefill, decode]))
+    assert router.complete(BODY).status == status
+    assert len(decode.completions()) == (status == 200)
+
+
+@pytest.mark.parametrize("policy", ["kv", "pass-through"])
+def test_adapter_from_two_paths_is_rejected(today: Testbed, policy: str) -> None:
+    other = OtherRouter(lambda _: Reply(200, {"choices": []}))
+    engines = [vllm(adapters={"x": f"/adapters/{version}", "y": "/y"}) for version in ("v1", "v2")]
+    settings = {"pass_through_url": other.url} if policy == "pass-through" else {}
+    router = today.router(engines, policy=policy, **settings)
+    response = router.complete(BODY | {"model": "x"})
+    assert (response.status, code(response)) == (503, "adapter_conflict")
+    assert [router.complete(BODY | {"model": name}).status for name in ("m", "y")] == [200, 200]
