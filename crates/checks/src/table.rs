@@ -605,12 +605,8 @@ checks! {
     Router "A router's configuration" {
         Credentials = "credentials" [Error, Warning] {
             meaning: "It is an error if a router rejects a file with [tenants, keys, tokens or certificates](security.md#rotate-credentials). It is \
-                a warning if it rejects a line, or if a restart would change [what a line means](security-reference.md#edits-while-a-process-runs).",
+                a warning if [a line admits nobody](security-reference.md#lines-in-a-file-of-secrets).",
             remedy: "Correct the file before the router's next start.",
-        }
-        WeakKey = "weak_key" [Warning] {
-            meaning: "A router accepts a key or token that [may be guessed](security-reference.md#lines-in-a-file-of-secrets).",
-            remedy: "Replace it with a long random one.",
         }
         UnappliedChange = "unapplied_change" [Warning] {
             meaning: "A router's saved configuration is invalid, or has changes that need a restart. For other roles, `cairn doctor` reports \

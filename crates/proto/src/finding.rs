@@ -9,7 +9,7 @@ impl Finding {
         // Only the problem names the request, the file, the path or the field.
         let is_one_of_several = matches!(
             self.check.as_str(),
-            "quarantined" | "credentials" | "weak_key" | "salt_ignored" | "edit_refused"
+            "quarantined" | "credentials" | "salt_ignored" | "edit_refused"
         );
         let detail = if is_one_of_several { &self.problem } else { "" };
         [&self.pool, &self.worker, &self.check, detail]

@@ -35,7 +35,7 @@ pub fn lock(data: &Path) -> anyhow::Result<File> {
 fn replaced_file(data: &Path) -> Option<PathBuf> {
     let configs = std::fs::read_dir(data.join("config")).into_iter().flatten().flatten();
     let configs = configs.filter(|entry| is_config(&entry.file_name().to_string_lossy()));
-    let others = ["tenant-header", "log/load.log"].map(|name| data.join(name));
+    let others = ["tenant-header", "config/operator-token", "log/load.log"].map(|name| data.join(name));
     let mut files = configs.map(|entry| entry.path()).chain(others);
     files.find(|path| path.symlink_metadata().is_ok())
 }

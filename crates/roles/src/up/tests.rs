@@ -68,7 +68,7 @@ fn other_value(path: &str, setting: &Setting, folder: &Path) -> Value {
         "engine.role" => "'prefill'",
         "engine.lockstep" => "true",
         "pool.chat_template_content_format" => "'openai'",
-        "pool.ignored_salt" => "'reject'",
+        "pool.ignored_salt" => "'accept'",
         "pool.options" | "pool.default_chat_template_kwargs" | "queue.classes" => "{ a = 1 }",
         "queue.class_targets" => "{ a = { target_ttft_ms = 1 } }",
         "queue.service_tiers" => "{ a = 'b' }",

@@ -49,7 +49,8 @@ pub struct PoolConfig {
     /// `string` or `openai`.
     #[schemars(with = "String")]
     pub chat_template_content_format: ContentFormatOption,
-    /// Whether its engines accept a chat template in a request (vLLM's `--trust-request-chat-template`).
+    /// Whether its engines accept a chat template in a request (vLLM's `--trust-request-chat-template`). Routers then render a
+    /// template of the model that a request names. For a template that a request contains, they get the token ids from an engine.
     pub trust_request_chat_template: bool,
     /// Template variables that its engines use for every request (vLLM's `--default-chat-template-kwargs`).
     pub default_chat_template_kwargs: serde_json::Map<String, serde_json::Value>,

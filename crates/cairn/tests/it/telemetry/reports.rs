@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader, Write};
 use cairn_testkit::{assert_contains, eventually_blocking, write_file};
 use serde_json::{Value, json};
 
-use crate::support::{agent, prose, roles, run, run_error, run_json};
+use crate::support::{self, agent, prose, roles, run, run_error, run_json};
 use crate::telemetry::chat;
 
 #[test]
@@ -16,7 +16,6 @@ fn replay_reads_access_logs_and_report_shows_savings() {
     let (_engine, engine) = roles::engine(at, "engine", more);
     let key = write_file(at, "team.key", "'the-key-of-the-team'");
     let token = write_file(at, "operator-token", "'the-token-of-the-operators'");
-    let token = token.to_str().unwrap();
     for format in ["text", "json"] {
         let config = format!(
             "listen = \"127.0.0.1:0\"\noperator_token_file = {token:?}\naccess_log = true\n\
@@ -28,7 +27,7 @@ fn replay_reads_access_logs_and_report_shows_savings() {
         eventually_blocking("the router is ready", || {
             support::get(&format!("{router}/readyz")).0 == 200
         });
-        let ask = ["report", "--json", "--router", &router, "--operator-token-file", token];
+        let ask = ["report", "--json", "--router", &router, "--operator-token-file", &token];
         let log = process.log.clone();
         let send = |id: &str, body: &Value| {
             let request = agent().post(format!("{router}/v1/chat/completions"));
