@@ -28,7 +28,7 @@ trust_request_chat_template = true
 
 
 def tokenizer_with_templates(folder):
-    """The engine's tokenizer, with each template under its name. A router renders no template that a request contains."""
+    """The model's tokenizer, with each template under its name. A router renders no template that a request contains."""
     (folder / "additional_chat_templates").mkdir(parents=True)
     for name in ("tokenizer.json", "tokenizer_config.json", "config.json"):
         shutil.copy(VLLM_DIR / "model" / name, folder)
@@ -87,7 +87,8 @@ def compare(url, router, model=MODEL, chats=None, equal_min=EQUAL_MIN):
 
 
 def test_token_ids_equal_vllms(start, tmp_path):
-    engine = start(Engine("engine", tmp_path, kv_mib=32, seqs=2, arguments=ARGUMENTS)).wait()
-    settings = f'{ROUTER}tokenizer = "{tokenizer_with_templates(tmp_path / "tokenizer")}"\n'
+    tokenizer = tokenizer_with_templates(tmp_path / "tokenizer")
+    engine = start(Engine("engine", tmp_path, kv_mib=32, seqs=2, arguments=[*ARGUMENTS, "--tokenizer", str(tokenizer)])).wait()
+    settings = f'{ROUTER}tokenizer = "{tokenizer}"\n'
     cluster = start(Cluster([engine], index=1, routers=1, router_extra=settings)).wait()
     compare(engine.url, cluster.router_urls[0])
