@@ -14,7 +14,7 @@ use parking_lot::{Condvar, Mutex};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
-/// Most bytes that wait: about 7,000 lines of the access log.
+/// Most bytes that wait: several thousand lines of the access log.
 const QUEUED_BYTES_MAX: usize = 4 << 20;
 /// A flush ends when the reader has taken no line for this time.
 const STALL_MAX: Duration = Duration::from_secs(3);
