@@ -6,6 +6,7 @@ use super::date::parse_date_time;
 use super::error::TraceError;
 use super::lines::Lines;
 use super::reading::Reading;
+use super::repeats::ACCESS_LOG;
 use super::request_log;
 use super::unpack::Content;
 
@@ -30,7 +31,7 @@ pub(super) fn read(input: Content<'_>, reading: &mut Reading<'_>) -> Result<(), 
     Ok(())
 }
 
-/// The `name=value` pairs of a line, and the leading date as `timestamp`.
+/// The `name=value` pairs of a line, the leading date as `timestamp`, and the access log's name as `target`.
 fn pairs(text: &str) -> Map<String, Value> {
     let mut record = Map::new();
     let mut rest = text.trim();
@@ -40,6 +41,8 @@ fn pairs(text: &str) -> Map<String, Value> {
         let Some(value) = after.strip_prefix('=') else {
             if record.is_empty() && matches!(parse_date_time(word), Some(Ok(_))) {
                 record.insert("timestamp".into(), word.into());
+            } else if word.strip_suffix(':') == Some(ACCESS_LOG) {
+                record.insert("target".into(), ACCESS_LOG.into());
             }
             rest = after.trim_start();
             continue;

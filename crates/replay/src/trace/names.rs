@@ -125,6 +125,8 @@ const REQUEST_IDS: [&str; 16] = [
     "attributesgenairesponseid",
     "id",
 ];
+/// Ids of a single record. They repeat where exports overlap, or where a resumed session copies its history.
+const RECORD_IDS: [&str; 5] = ["uuid", "guid", "eventid", "logid", "recordid"];
 const CONTAINERS: [&str; 12] = [
     "fields",
     "request",
@@ -169,6 +171,7 @@ pub(super) fn field(written: &str) -> Option<(Field, usize)> {
         (Field::Class, rank(&CLASSES)),
         (Field::Salt, rank(&SALTS)),
         (Field::RequestId, rank(&REQUEST_IDS)),
+        (Field::RequestId, rank(&RECORD_IDS)),
         (Field::Ids, rank(&["hashids"])),
         (Field::Messages, rank(&["messages"])),
         (Field::Prompt, rank(&["prompt", "prompttext", "text"])),
@@ -184,6 +187,11 @@ pub(super) fn field(written: &str) -> Option<(Field, usize)> {
         let rank = rank_of_time(name.strip_suffix(suffix)?)?;
         Some((Field::Time(Some(*unit)), rank))
     })
+}
+
+/// Whether a field identifies a record, which may be about something else than a request.
+pub(super) fn is_record_id(name: &str) -> bool {
+    RECORD_IDS.contains(&plain(name).as_str())
 }
 
 /// The unit that is the last word of a name, as in `received_ms`.

@@ -1,7 +1,7 @@
 //! Finds the records that belong to one request, such as the lines that Claude Code writes for each content block of a response.
 //!
-//! Only an id that a server has issued proves that. Other ids also repeat in retries, or count from 0 in each run of a benchmark.
-//! Their records stay apart, and a note names the option that merges them.
+//! Only an id that a server has issued proves that. Other ids also repeat in retries, or count from 0 in each run of a benchmark,
+//! and parallel samples share even an issued id. Such a file is an error until `--field request-id` says what its ids mean.
 
 use std::collections::{HashMap, HashSet};
 
@@ -12,7 +12,7 @@ use super::builder::hash_text;
 use super::clock::Arrival;
 use super::error::{TraceError, invalid};
 use super::fields::{member, shortened};
-use super::names::{Field, plain, plain_letters};
+use super::names::{Field, is_record_id, plain, plain_letters};
 use super::number;
 use super::outcome::Marker;
 use super::reading::Reading;
@@ -22,6 +22,10 @@ use super::request_log::{known_field, meaning_of, text_of};
 const NO_ID: &str = "none";
 /// The starts of the ids that the APIs of OpenAI, Anthropic, vLLM and OpenRouter give to one call.
 const ISSUED_PREFIXES: [&str; 6] = ["chatcmpl-", "cmpl-", "resp_", "msg_", "req_", "gen-"];
+/// The starts of the ids of responses that can't have parallel samples.
+const SINGLE_OUTPUT_PREFIXES: [&str; 2] = ["msg_", "resp_"];
+/// The `target` of a router's access log. The log has one line for each request, and clients choose the ids.
+pub(super) const ACCESS_LOG: &str = "cairn_router::access";
 /// Fewest bytes after such a start. Shorter ids are counters, or come from a mock.
 const ISSUED_BYTES_MIN: usize = 16;
 /// Depth of the id in `response.body.id`.
@@ -36,6 +40,8 @@ pub(super) struct LoggedId {
     field: String,
     hash: u64,
     is_issued: bool,
+    /// Whether this is the own id of a response that has one output.
+    has_single_output: bool,
 }
 
 /// What one record says about a request.
@@ -110,11 +116,17 @@ impl LoggedId {
     fn new(field: String, value: &str) -> Option<Self> {
         let mut rests = ISSUED_PREFIXES.iter().filter_map(|prefix| value.strip_prefix(*prefix));
         let is_issued = rests.any(|rest| rest.len() >= ISSUED_BYTES_MIN);
+        let is_own = field
+            .rsplit('.')
+            .next()
+            .is_some_and(|name| plain_letters(name).eq("id".chars()));
+        let has_single_output = is_own && SINGLE_OUTPUT_PREFIXES.iter().any(|prefix| value.starts_with(prefix));
         let is_given = !number::is_missing(value) && plain_letters(value).next().is_some();
         is_given.then(|| Self {
             // Counters in two fields have the same values by chance.
             hash: hash_text(if is_issued { 0 } else { hash_text(0, &field) }, value),
             is_issued,
+            has_single_output,
             field,
         })
     }
@@ -126,6 +138,12 @@ impl Identified {
     fn contradicts(&self, mention: &Mention) -> bool {
         let differs = |[field, value]: [u64; 2]| self.issued.iter().any(|own| own[0] == field && own[1] != value);
         mention.issued().any(differs)
+    }
+
+    /// Whether a record with this id may be a parallel sample of the request.
+    fn may_have_sample(&self, mention: &Mention, id: &LoggedId) -> bool {
+        let has_output = |output: Option<u32>| output.is_some_and(|tokens| tokens > 0);
+        !id.has_single_output && has_output(self.output) && has_output(mention.output)
     }
 }
 
@@ -153,20 +171,13 @@ impl Repeats {
                  are separate requests, add --field request-id={NO_ID}"
             )
         });
-        let doubtful = self.doubtful.as_ref().map(|RepeatCount { records, line, field }| {
-            format!(
-                "{records} records repeat the {field} of an earlier one (first in line {line}), but count as separate requests; \
-                 to merge the records of each id, add --field request-id={}",
-                field.replace(' ', "_")
-            )
-        });
         let others = (self.others > 0).then(|| {
             format!(
                 "{} records were left out, because they have no lengths, no request id, and another type than the requests",
                 self.others
             )
         });
-        [merged, doubtful, others].into_iter().flatten()
+        [merged, others].into_iter().flatten()
     }
 }
 
@@ -211,6 +222,7 @@ impl Reading<'_> {
         match self.layout.request_id {
             Some(NO_ID) => {}
             Some(named) => ids.extend(member(record, named).and_then(|id| self.logged_id(named, &text_of(id)))),
+            None if record["target"] == ACCESS_LOG => {}
             None => self.find_ids(record, "", 0, &mut ids),
         }
         ids
@@ -276,18 +288,30 @@ impl Reading<'_> {
         });
     }
 
-    /// Decides what the records without a prompt length are. Fails if no record has the field that `--field request-id` names.
+    /// Decides what the records without a prompt length are. Fails if ids repeat for an unknown reason, or if no record has
+    /// the field that `--field request-id` names.
     pub(super) fn finish_repeats(&mut self) -> Result<(), TraceError> {
         for record in std::mem::take(&mut self.repeats.lengthless) {
             let types = &self.repeats.request_types;
             let has_other_type = !types.is_empty() && record.type_hash.is_some_and(|hash| !types.contains(&hash));
+            let has_request_id = record.mention.ids.iter().any(|id| !is_record_id(&id.field));
             if let Some(position) = self.earlier(&record.mention, None) {
                 self.merge(position, &record.mention, None);
-            } else if has_other_type && record.mention.ids.is_empty() && !self.repeats.requests.is_empty() {
+            } else if has_other_type && !has_request_id && !self.repeats.requests.is_empty() {
                 self.repeats.others += 1;
             } else {
                 self.leave_unread(record.reason);
             }
+        }
+
+        if let Some(RepeatCount { records, line, field }) = &self.repeats.doubtful {
+            let problem = format!(
+                "has {records} records that repeat the {field} of an earlier one (first in line {line}). If they are separate \
+                 requests, such as parallel samples or retries, add --field request-id={NO_ID}. To merge the records of each id, \
+                 add --field request-id={}",
+                field.replace(' ', "_")
+            );
+            return Err(invalid(0, "the file", problem));
         }
         match self.layout.request_id {
             Some(name) if name != NO_ID && !self.repeats.has_named_id && !self.builder.rows.is_empty() => {
@@ -320,7 +344,12 @@ impl Reading<'_> {
             let input = self.builder.rows[request.row].input;
             // An estimate never equals the count.
             let has_same_prompt = row.is_none_or(|row| row.input == input || mention.has_input != request.has_input);
-            if self.layout.request_id.is_some() || (id.is_issued && has_same_prompt && !request.contradicts(mention)) {
+            if self.layout.request_id.is_none() && request.contradicts(mention) {
+                continue;
+            }
+
+            let is_proven = id.is_issued && has_same_prompt && !request.may_have_sample(mention, id);
+            if self.layout.request_id.is_some() || is_proven {
                 RepeatCount::add(&mut self.repeats.merged, mention.line, id);
                 return Some(position);
             }

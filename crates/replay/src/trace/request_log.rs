@@ -65,6 +65,12 @@ pub(super) fn read(line: usize, mut record: Value, reading: &mut Reading<'_>) ->
                 read(line, record, reading)
             });
         }
+        if bench_results::is_summary(fields) {
+            reading.leave_incomplete(Mention::bare(line, Vec::new()), None, || {
+                bench_results::only_summary(line)
+            });
+            return Ok(());
+        }
         parse_embedded(fields, 0);
     }
     if record.as_object().is_some_and(keyed::has_records) && !is_request(&record, reading) {

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::damage::each_damaged;
 use super::{heap, rows};
+use crate::trace_fields::with as with_fields;
 use crate::trace_fields::with;
 
 fn requests(times: std::ops::Range<u32>) -> Value {
@@ -181,4 +182,23 @@ fn damaged_documents_give_an_error_or_a_trace() {
             }
         }
     });
+}
+
+#[test]
+fn summary_of_a_benchmark_is_no_request() {
+    for summary in [
+        json!({"completed": 200, "request_throughput": 4.0, "random_input_len": 3_000}),
+        json!({"num_requests": 200, "requests_per_second": 4.0, "input_len": 3_000, "output_len": 9}),
+        json!({"request_count": {"avg": 200}, "request_throughput": {"avg": 4.0}}),
+    ] {
+        for fields in [&[][..], &["prompt-tokens=random_input_len"]] {
+            let error = with_fields(&format!("{summary}\n{summary}\n"), fields)
+                .unwrap_err()
+                .to_string();
+            assert!(
+                error.contains("--output-details") && !error.contains("=NAME"),
+                "{error}"
+            );
+        }
+    }
 }

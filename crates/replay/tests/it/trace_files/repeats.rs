@@ -23,6 +23,14 @@ fn offered(trace: &Trace) -> String {
     note.rsplit("--field ").next().unwrap().to_owned()
 }
 
+/// The values of `--field` that the error for a file offers: to keep its records apart, and to merge them.
+fn asked(file: &str) -> [String; 2] {
+    let error = with(file, &[]).unwrap_err().to_string();
+    let options = error.split("--field ").skip(1);
+    let options = options.map(|rest| rest.split(". ").next().unwrap().to_owned());
+    Vec::from_iter(options).try_into().expect(&error)
+}
+
 #[test]
 fn transcript_has_one_request_for_each_response() {
     for seed in 0..100u64 {
@@ -34,7 +42,7 @@ fn transcript_has_one_request_for_each_response() {
             let time = |block: u64| format!("2026-03-02T09:{turn:02}:{block:02}Z");
             expected.push((60_000 * turn, 4 + cached, output));
             records
-                .push(json!({"type": "user", "timestamp": time(0), "message": {"role": "user", "content": "go on"}}));
+                .push(json!({"type": "user", "uuid": format!("u{turn}"), "timestamp": time(0), "message": {"role": "user", "content": "go on"}}));
             let blocks = random.random_range(1..5);
             repeats += blocks - 1;
             for block in 1..=blocks {
@@ -47,7 +55,7 @@ fn transcript_has_one_request_for_each_response() {
                 // Gateways leave the request's id out.
                 let request = random.random_bool(0.7).then(|| format!("req_{turn:024}"));
                 records.push(
-                    json!({"type": "assistant", "timestamp": time(block), "requestId": request,
+                    json!({"type": "assistant", "timestamp": time(block), "requestId": request, "uuid": format!("a{turn}-{block}"),
                     "message": {"id": format!("msg_{turn:024}"), "usage": usage}}),
                 );
             }
@@ -87,8 +95,8 @@ fn files(field: &str, requests: &[(&str, u32, u32)]) -> [String; 3] {
 }
 
 #[test]
-fn issued_id_merges_records_in_every_format() {
-    let (a, b) = ("chatcmpl-9f3a07c19f3a07c1", "chatcmpl-07c19f3a07c19f3a");
+fn id_of_a_message_merges_records_in_every_format() {
+    let (a, b) = ("msg_9f3a07c19f3a07c1", "msg_07c19f3a07c19f3a");
     for file in files("id", &[(a, 10, 0), (b, 10, 5), (a, 10, 7)]) {
         let trace = with(&file, &[]).unwrap();
         assert_eq!(rows(&trace), [(0, 10, 7), (1_000, 10, 5)], "{file}");
@@ -98,13 +106,22 @@ fn issued_id_merges_records_in_every_format() {
 }
 
 #[test]
-fn doubtful_repeats_stay_apart_until_the_id_is_named() {
+fn doubtful_repeats_are_an_error_with_both_remedies() {
     let issued = "chatcmpl-9f3a07c19f3a07c1";
-    for (field, id, input) in [("Request ID", "7", 10), ("id", "req_7", 10), ("id", issued, 12)] {
+    for (field, id, input) in [
+        ("Request ID", "7", 10),
+        ("id", "req_7", 10),
+        ("id", issued, 12),
+        // Parallel samples.
+        ("id", issued, 10),
+        ("request_id", "req_9f3a07c19f3a07c1", 10),
+        ("message_id", "msg_9f3a07c19f3a07c1", 10),
+        ("uuid", "0b9d1c52-6f0e-4c53-9d43-7a1f0c2e8b11", 10),
+    ] {
         for file in files(field, &[(id, 10, 2), ("8", 10, 5), (id, input, 7)]) {
-            let trace = with(&file, &[]).unwrap();
-            assert_eq!(trace.rows.len(), 3, "{file}");
-            let merged = with(&file, &[&offered(&trace)]).unwrap();
+            let [apart, merge] = asked(&file);
+            assert_eq!(with(&file, &[&apart]).unwrap().rows.len(), 3, "{file}");
+            let merged = with(&file, &[&merge]).unwrap();
             assert_eq!(rows(&merged), [(0, input, 7), (1_000, 10, 5)], "{file}");
         }
     }
@@ -158,8 +175,8 @@ fn lines_of_start_and_end_become_one_request() {
 fn id_is_found_under_other_names_and_next_to_named_fields() {
     for field in ["rid", "request_uuid", "correlation_id"] {
         for file in files(field, &[("a", 10, 2), ("b", 10, 5), ("a", 10, 7)]) {
-            let trace = with(&file, &[]).unwrap();
-            assert_eq!(with(&file, &[&offered(&trace)]).unwrap().rows.len(), 2, "{file}");
+            let [_, merge] = asked(&file);
+            assert_eq!(with(&file, &[&merge]).unwrap().rows.len(), 2, "{file}");
         }
     }
     let record = |n: u32| json!({"time_ms": 1_000 * n, "event": {"id": format!("msg_{n:024}"), "size": 10}});
@@ -174,5 +191,15 @@ fn records_with_different_issued_ids_in_a_field_stay_apart() {
         let record = |n: u32| json!({"time_ms": 1_000 * n, own: format!("chatcmpl-{n:024}"), shared: format!("msg_{:024}", n / 2), "prompt_tokens": 9});
         let trace = with(&lines(&[0, 1, 0, 2, 3, 1].map(record)), &[]).unwrap();
         assert_eq!(trace.rows.len(), 4, "{own}");
+    }
+}
+
+#[test]
+fn each_line_of_the_access_log_is_a_request() {
+    let text = "2026-03-02T10:00:01.482113Z  INFO cairn_router::access: request request_id=\"a\" prompt_tokens=9 output_tokens=2";
+    let fields = json!({"request_id": "a", "prompt_tokens": 9, "output_tokens": 2});
+    let object = json!({"timestamp": "2026-03-02T10:00:01Z", "target": "cairn_router::access", "fields": fields});
+    for line in [text.to_owned(), object.to_string()] {
+        assert_eq!(with(&format!("{line}\n{line}\n"), &[]).unwrap().rows.len(), 2, "{line}");
     }
 }
