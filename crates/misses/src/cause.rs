@@ -153,6 +153,25 @@ impl Causes {
         self.iter().find(|(cause, _)| cause.is_change())
     }
 
+    /// The causes of `total` tokens. They keep their proportions; without any, the cause is unknown.
+    #[must_use]
+    pub fn with_total(mut self, total: u32) -> Self {
+        let own = self.total();
+        if own == 0 {
+            return Self::only(Cause::Unknown, total);
+        }
+
+        // Rounds the running sum, so that the parts add up.
+        let mut sum = 0;
+        let mut given = 0;
+        for tokens in &mut self.0 {
+            sum += u64::from(*tokens);
+            *tokens = (sum * u64::from(total) / u64::from(own)) as u32 - given;
+            given += *tokens;
+        }
+        self
+    }
+
     pub(crate) fn add(&mut self, cause: Cause, tokens: u32) {
         self.0[cause as usize] += tokens;
     }
@@ -165,5 +184,18 @@ mod tests {
     #[test]
     fn position_of_a_cause_is_its_value() {
         assert!(Cause::ALL.iter().enumerate().all(|(at, cause)| *cause as usize == at));
+    }
+
+    #[test]
+    fn causes_follow_another_total() {
+        let mut causes = Causes::only(Cause::New, 100);
+        causes.add(Cause::Evicted, 200);
+        let parts =
+            |total| [Cause::New, Cause::Evicted, Cause::Unknown].map(|cause| causes.with_total(total).of(cause));
+        assert_eq!(parts(300), [100, 200, 0]);
+        assert_eq!(parts(600), [200, 400, 0]);
+        assert_eq!(parts(100), [33, 67, 0]);
+        assert_eq!(parts(0), [0, 0, 0]);
+        assert_eq!(Causes::default().with_total(5).of(Cause::Unknown), 5);
     }
 }

@@ -132,11 +132,19 @@ async fn from_prometheus(args: &ReportArgs, url: &str) -> anyhow::Result<Report>
         seconds: args.since.unwrap_or(DAY).0,
     };
     let savings = server.savings().await?;
+    let mut traffic = server.traffic().await?;
+    traffic.seconds = savings.seconds;
+
     let source = format!("by the Prometheus server {url}");
+    let gap = (savings.seconds < server.seconds).then(|| {
+        let known = duration(savings.seconds as f64);
+        format!("The server has requests only of the last {known}.")
+    });
     Ok(Report {
         tiers: savings.tiers(&server.tiers().await?),
         savings,
-        traffic: server.traffic().await?,
+        traffic,
+        gaps: Vec::from_iter(gap),
         traffic_source: source.clone(),
         source,
         ..Report::default()

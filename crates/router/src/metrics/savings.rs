@@ -7,15 +7,14 @@ pub(crate) mod minute;
 mod past;
 pub(crate) mod peers;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use arc_swap::ArcSwap;
-use cairn_misses::{Cause, Causes, Loss};
+use cairn_misses::{Causes, Loss};
 use cairn_routing::Speeds;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock, RwLockUpgradableReadGuard};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -26,9 +25,6 @@ use computed::{Computed, ComputedFamilies};
 use engines::EngineCounters;
 use past::{Moment, Past, Totals};
 use peers::PeerCounters;
-
-/// Maximum number of accounts. Pools come and go.
-const ACCOUNTS_MAX: usize = 10_000;
 
 /// The places that saved tokens come from.
 const TIERS: [&str; 5] = ["gpu", "cpu", "peer", "shared", "unknown"];
@@ -80,7 +76,7 @@ pub(crate) struct PoolTotals {
 /// How a finished request used the cache.
 #[derive(Clone, Copy)]
 pub(crate) struct CacheUse {
-    /// Length of the request's prompts in tokens.
+    /// Length of the request's prompts in tokens, by the engine's count if it has reported one.
     pub prompt_tokens: u32,
     /// Cached prompt tokens according to the engine; `None` if not reported.
     pub reported: Option<u64>,
@@ -154,9 +150,8 @@ impl Account {
             self.prefill_seconds.inc_by(spent_seconds);
             self.saved_seconds.inc_by(seconds(whole.saturating_sub(computed)));
         }
-        // The engine may have got the prompt by way of another tokenizer variant, and so with another length.
-        let causes = used.causes.filter(|causes| causes.total() == prompt - cached);
-        let causes = causes.unwrap_or_else(|| Causes::only(Cause::Unknown, prompt - cached));
+        // The causes are by the router's count, and the engine may have counted another length.
+        let causes = used.causes.unwrap_or_default().with_total(prompt - cached);
         let names = [self.pool(), self.tenant()];
         self.computed.add(names, prompt, &causes, spent_seconds);
         cached
@@ -196,14 +191,32 @@ impl Account {
     }
 }
 
+/// An account for each pool and tenant that have had a request. A limit would lose costs, and wouldn't bound the memory,
+/// because each account has its series of metrics.
+#[derive(Default)]
+struct Accounts {
+    /// Accounts are only added, at the end.
+    in_order: Vec<Arc<Account>>,
+    by_pool_and_tenant: HashMap<String, HashMap<String, Arc<Account>>>,
+}
+
+impl Accounts {
+    fn get(&self, pool: &str, tenant: &str) -> Option<Arc<Account>> {
+        self.by_pool_and_tenant.get(pool)?.get(tenant).cloned()
+    }
+
+    fn add(&mut self, account: &Arc<Account>) {
+        self.in_order.push(Arc::clone(account));
+        let of_pool = self.by_pool_and_tenant.entry(account.pool().to_owned()).or_default();
+        of_pool.insert(account.tenant().to_owned(), Arc::clone(account));
+    }
+}
+
 /// All accounts, and the counters of the engines.
 pub(crate) struct Savings {
     started: Instant,
     past: Mutex<Past>,
-    /// Accounts are only added, at the end.
-    accounts: ArcSwap<Vec<Arc<Account>>>,
-    /// The same accounts, sorted by pool and tenant.
-    sorted: ArcSwap<Vec<Arc<Account>>>,
+    accounts: RwLock<Accounts>,
     tier_tokens: Family<TierLabels, Counter>,
     requests: Family<AccountLabels, Counter>,
     prompt_tokens: Family<AccountLabels, Counter>,
@@ -223,8 +236,7 @@ impl Savings {
         let savings = Self {
             started,
             past: Mutex::new(Past::new(started)),
-            accounts: ArcSwap::default(),
-            sorted: ArcSwap::default(),
+            accounts: RwLock::default(),
             tier_tokens: Family::default(),
             requests: Family::default(),
             prompt_tokens: Family::default(),
@@ -282,20 +294,15 @@ impl Savings {
 
     /// The account of a tenant's requests to a pool.
     pub(crate) fn account(&self, pool: &str, tenant: &str) -> Arc<Account> {
-        let find = |sorted: &[Arc<Account>]| {
-            let at = sorted.binary_search_by(|account| (account.pool(), account.tenant()).cmp(&(pool, tenant)));
-            at.map(|at| Arc::clone(&sorted[at]))
-        };
-        if let Ok(known) = find(&self.sorted.load()) {
+        if let Some(known) = self.accounts.read().get(pool, tenant) {
             return known;
         }
-        // Serializes changes, so that no account is lost.
-        let _changing = self.past.lock();
-        let sorted = self.sorted.load_full();
-        let at = match find(&sorted) {
-            Ok(known) => return known,
-            Err(at) => at,
-        };
+        // Other requests may still find their accounts while this one waits for a scrape of the metrics.
+        let accounts = self.accounts.upgradable_read();
+        if let Some(known) = accounts.get(pool, tenant) {
+            return known;
+        }
+
         let of_pool = |tier| {
             let pool = pool.to_owned();
             self.tier_tokens.get_or_create(&TierLabels { pool, tier }).clone()
@@ -318,21 +325,19 @@ impl Savings {
             tier_tokens: TIERS.map(|tier| [Counter::default(), of_pool(tier)]),
             labels,
         });
-        if sorted.len() < ACCOUNTS_MAX {
-            let mut accounts = Vec::clone(&self.accounts.load());
-            accounts.push(Arc::clone(&new));
-            self.accounts.store(Arc::new(accounts));
-            let mut sorted = Vec::clone(&sorted);
-            sorted.insert(at, Arc::clone(&new));
-            self.sorted.store(Arc::new(sorted));
-        }
+        RwLockUpgradableReadGuard::upgrade(accounts).add(&new);
         new
+    }
+
+    /// A copy of the list, so that a report holds up no request.
+    fn accounts(&self) -> Vec<Arc<Account>> {
+        self.accounts.read().in_order.clone()
     }
 
     /// The changes of prompts that have lately lost much, with their accounts.
     pub(crate) fn large_losses(&self) -> Vec<(Arc<Account>, Loss)> {
         let mut found = Vec::new();
-        for account in self.accounts.load().iter() {
+        for account in &self.accounts() {
             let losses = account.computed.large_losses().into_iter();
             found.extend(losses.map(|loss| (Arc::clone(account), loss)));
         }
@@ -342,7 +347,7 @@ impl Savings {
     /// The totals of each pool that has had a request.
     pub(crate) fn by_pool(&self) -> BTreeMap<String, PoolTotals> {
         let mut pools = BTreeMap::<String, PoolTotals>::new();
-        for account in self.accounts.load().iter() {
+        for account in &self.accounts() {
             let totals = pools.entry(account.pool().to_owned()).or_default();
             totals.requests += account.requests.get();
             totals.prompt_tokens += account.prompt_tokens.get();
@@ -358,7 +363,7 @@ impl Savings {
         if !self.past.lock().is_due(now) {
             return;
         }
-        let accounts = self.accounts.load().iter().map(|account| account.totals()).collect();
+        let accounts = self.accounts().iter().map(|account| account.totals()).collect();
         let engines = self.engines.by_pool();
         self.past.lock().add(Moment {
             at: now,
@@ -374,7 +379,7 @@ impl Savings {
         let from = period.and_then(|period| past.closest(now, period));
         let zero = Totals::default();
         let before = |at: usize| from.and_then(|from| from.accounts.get(at)).unwrap_or(&zero);
-        let accounts = self.accounts.load();
+        let accounts = self.accounts();
         let accounts = accounts.iter().enumerate();
         let accounts: Vec<Value> = accounts.map(|(at, account)| account.json(before(at))).collect();
         let engines = self.engines.by_pool();
@@ -404,6 +409,7 @@ impl Savings {
 
 #[cfg(test)]
 mod tests {
+    use cairn_misses::Cause;
     use cairn_routing::DEFAULT_SPEEDS;
 
     use super::*;
@@ -472,5 +478,15 @@ mod tests {
         assert_eq!(report(None), (7_200, 2, 1));
         assert_eq!(report(Some(minutes(65))), (3_600, 1, 1));
         assert_eq!(report(Some(minutes(1_440))), (7_200, 2, 1));
+    }
+
+    #[test]
+    fn every_one_of_many_accounts_is_reported() {
+        let savings = Savings::new(&mut Registry::default());
+        for number in 0..10_100 {
+            savings.account("m", &number.to_string()).add_pooled(3, None);
+        }
+        assert_eq!(savings.by_pool()["m"].prompt_tokens, 30_300);
+        assert_eq!(savings.accounts()[10_099].tenant(), "10099");
     }
 }

@@ -88,8 +88,8 @@ fn replay_reads_access_logs_and_report_shows_savings() {
     }
 }
 
-/// A server that answers Prometheus queries about the routers' counters with fixed values.
-fn prometheus() -> String {
+/// A server that answers Prometheus queries about the routers' counters with fixed values. Its first sample has this age.
+fn prometheus(age_s: &'static str) -> String {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     std::thread::spawn(move || {
@@ -98,10 +98,12 @@ fn prometheus() -> String {
             let mut head = String::new();
             while !head.ends_with("\r\n\r\n") && stream.read_line(&mut head).unwrap() > 0 {}
             assert!(
-                head.starts_with("GET /api/v1/query?query=") && head.contains("%5B3600s%5D"),
+                head.starts_with("GET /api/v1/query?query=")
+                    && (head.contains("%5B3600s%5D") || head.contains("min_over_time")),
                 "{head}"
             );
             let values = [
+                ("min_over_time", age_s),
                 ("served_requests", "20"),
                 ("served_prompt_tokens", "10000"),
                 ("assumed_saved_tokens", "0"),
@@ -128,7 +130,7 @@ fn prometheus() -> String {
 
 #[test]
 fn report_compares_prometheus_data_of_routers_and_engines() {
-    let url = prometheus();
+    let url = prometheus("3598.5");
     let args = ["report", "--since", "1h", "--prometheus", &url];
     let report = run_json(&[&args[..], &["--json"]].concat());
     assert_eq!(report["accounts"][0]["saved_tokens"], 6_000.0, "{report}");
@@ -145,4 +147,13 @@ fn report_compares_prometheus_data_of_routers_and_engines() {
     );
     let error = run_error(&["report", "--since", "soon"]);
     assert!(error.contains("such as 24h"), "{error}");
+}
+
+#[test]
+fn report_has_the_period_for_which_prometheus_has_data() {
+    let url = prometheus("1439");
+    let report = run_json(&["report", "--since", "1h", "--prometheus", &url, "--json"]);
+    assert_eq!(report["seconds"], 1_440, "{report}");
+    assert_eq!(report["traffic"]["seconds"], 1_440, "{report}");
+    assert_contains!(report["gaps"].to_string(), "24 min");
 }

@@ -44,6 +44,11 @@ const OF_TRAFFIC: [Field<Row>; 6] = [
     (r#"target_requests_total{outcome="in_time"}"#, |row| &mut row.slo_met),
 ];
 
+/// A search for the first sample divides its period into this many steps.
+const SEARCH_STEPS: u64 = 1_000;
+/// Longest such step in seconds. Prometheus looks five minutes back from each step, so no sample is missed.
+const SEARCH_STEP_S_MAX: u64 = 240;
+
 /// A server, and the period of its queries.
 pub(super) struct Prometheus<'a> {
     pub url: &'a str,
@@ -76,11 +81,29 @@ impl Prometheus<'_> {
         // Every router counts all engines.
         let engines = self.rows("max", ["pool"], &OF_ENGINES).await?.into_iter();
         Ok(Savings {
-            seconds: self.seconds,
+            seconds: self.known_seconds().await?,
             accounts: accounts.collect(),
             engines: engines.map(|([pool], engines)| Engines { pool, ..engines }).collect(),
             peers: Vec::new(),
         })
+    }
+
+    /// The part of the period that follows the first sample of a request, in seconds.
+    async fn known_seconds(&self) -> anyhow::Result<u64> {
+        let mut seconds = self.seconds;
+        // The second search has finer steps.
+        for _ in 0..2 {
+            let step = (seconds / SEARCH_STEPS).clamp(1, SEARCH_STEP_S_MAX);
+            let times = "timestamp(count(cairn_router_served_requests_total))";
+            let query = format!("time() - min_over_time({times}[{seconds}s:{step}s])");
+            let age = self.query([], &query).await?.first().map_or(0.0, |(_, age)| *age);
+            let known = (age.ceil() as u64).saturating_add(step);
+            if known >= seconds {
+                break;
+            }
+            seconds = known;
+        }
+        Ok(seconds)
     }
 
     /// The saved tokens by pool and tier.
@@ -158,7 +181,12 @@ impl Prometheus<'_> {
     ) -> anyhow::Result<Vec<([String; N], f64)>> {
         let (by, seconds) = (labels.join(", "), self.seconds);
         let query = format!("{operator} by ({by}) (increase(cairn_router_{metric}[{seconds}s]))");
-        let query = Serializer::new(String::new()).append_pair("query", &query).finish();
+        self.query(labels, &query).await
+    }
+
+    /// The result of a query, by the values of the `labels`.
+    async fn query<const N: usize>(&self, labels: [&str; N], query: &str) -> anyhow::Result<Vec<([String; N], f64)>> {
+        let query = Serializer::new(String::new()).append_pair("query", query).finish();
         let url = format!("{}/api/v1/query?{query}", self.url);
         let response = request_json(Method::GET, &url, self.access, Bytes::new())
             .await

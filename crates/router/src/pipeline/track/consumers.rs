@@ -7,6 +7,7 @@ use super::cache_tier;
 use super::description::{Description, Slow};
 use super::finished::{FinishedRequest, Progress};
 use super::targets::{RequestClass, is_batch_class};
+use crate::body::Endpoint;
 use crate::config::Config;
 use crate::metrics::Metrics;
 use crate::metrics::distribution::Latency;
@@ -142,12 +143,22 @@ fn count_savings(request: &FinishedRequest<'_>, account: &Account, savings: &Sav
         return;
     }
     let predicted = request.progress.predicted;
+    let counted = request.progress.prompt_tokens.unwrap_or(0);
+    // At other paths, a usage may be that of a stored response, which was counted when it was generated.
+    let prompt_tokens = if request.progress.endpoint == Some(Endpoint::Other) {
+        counted
+    } else {
+        u32::try_from(request.input_tokens()).unwrap_or(u32::MAX)
+    };
+    // The prediction is by the router's count, which may be an estimate.
+    let predicted_tokens = u64::from(predicted.tokens()) * u64::from(prompt_tokens) / u64::from(counted.max(1));
+
     let saved = match ended.pooled_tokens {
         Some(tokens) => account.add_pooled(tokens, ended.cached_tokens),
         None => account.add(CacheUse {
-            prompt_tokens: request.progress.prompt_tokens.unwrap_or(0),
+            prompt_tokens,
             reported: ended.reported_hit(),
-            predicted: predicted.tokens(),
+            predicted: u32::try_from(predicted_tokens).unwrap_or(u32::MAX),
             speeds: ended.speeds,
             causes: request.computed,
         }),
