@@ -92,6 +92,27 @@ def test_named_templates_are_downloaded(today, hub, tmp_path, has_listing):
     assert not any("outside" in request.path for request in server.seen)
 
 
+def test_withheld_token_is_not_sent(today, hub, tmp_path, monkeypatch):
+    monkeypatch.setenv("HF_HUB_DISABLE_IMPLICIT_TOKEN", "1")
+    wait_for_tokenizer(today.router([MockEngine(NAME)]), str(tmp_path / "hub"))
+    assert {request.headers["authorization"] for request in hub[0].seen} == {None}
+
+
+def test_only_files_that_the_commit_lacks_are_marked_absent(today, hub, tmp_path):
+    lacks = {"x-error-code": "EntryNotFound"}
+    hub[0].routes[f"/{NAME}/resolve/{COMMIT}/config.json"] = lambda _: Reply(404, "", lacks | {"x-repo-commit": COMMIT})
+    hub[0].routes[f"/{NAME}/resolve/{COMMIT}/chat_template.json"] = lambda _: Reply(404, "", lacks)
+    wait_for_tokenizer(today.router([MockEngine(NAME)]), str(tmp_path / "hub"))
+    marks = tmp_path / "hub" / "models--owner--model" / ".no_exist" / COMMIT
+    assert [mark.name for mark in marks.iterdir()] == ["config.json"]
+
+
+def test_404_about_the_revision_fails_the_download(today, hub, tmp_path):
+    hub[0].routes[f"/{NAME}/resolve/{COMMIT}/chat_template.jinja"] = lambda _: Reply(404, "", {"x-error-code": "RevisionNotFound"})
+    wait_for_tokenizer(today.router([MockEngine(NAME)]), "the hub answers 404 for chat_template.jinja")
+    assert not (tmp_path / "hub").exists()
+
+
 def test_proxy_gets_the_requests_unless_the_host_is_excluded(today, hub, tmp_path, monkeypatch):
     server, proxy = hub[0], MockEngine()
     monkeypatch.setenv("HTTP_PROXY", proxy.url.replace("//", "//user:word@"))

@@ -104,11 +104,22 @@ fn is_commit(text: &str) -> bool {
     text.len() == 40 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
+/// The files of one commit.
+#[derive(Default)]
+struct Files {
+    /// Names and contents.
+    found: Vec<(String, Vec<u8>)>,
+    /// The files of which the hub says that the commit lacks them. Engines never request such a file again.
+    absent: Vec<String>,
+}
+
 /// The hub and its local caches.
 pub(crate) struct Hub {
     endpoint: String,
     token: Option<String>,
     token_file: Option<PathBuf>,
+    /// Whether no request may have a token.
+    withholds_token: bool,
     /// The setting that forbids downloads, if any.
     turned_off_by: Option<&'static str>,
     /// Files are stored in the first writable cache.
@@ -124,20 +135,32 @@ impl Hub {
     /// `variable` reads the environment.
     pub(crate) fn new(config: &Config, variable: impl Fn(&str) -> Option<String>) -> Self {
         let text = |name: &str| variable(name).filter(|value| !value.is_empty());
-        let path = |name: &str| text(name).map(PathBuf::from);
         let is_on = |name| text(name).is_some_and(|value| ["1", "ON", "YES", "TRUE"].contains(&&*value.to_uppercase()));
-        let user_cache = path("XDG_CACHE_HOME").or_else(|| Some(path("HOME")?.join(".cache")));
+        let user_home = text("HOME").or_else(|| std::env::home_dir()?.into_os_string().into_string().ok());
+        // No shell expands the values of a unit file or a Pod, so the hub's clients do.
+        let expand = |value: &str| {
+            let expanded = shellexpand::full_with_context_no_errors(value, || user_home.as_ref(), &variable);
+            (!expanded.starts_with('~')).then(|| PathBuf::from(&*expanded))
+        };
+        let path = |name: &str| expand(&text(name)?);
+
+        let user_cache = path("XDG_CACHE_HOME").or_else(|| expand("~/.cache"));
         let home = path("HF_HOME").or_else(|| Some(user_cache?.join("huggingface")));
         let shared = path("HF_HUB_CACHE").or_else(|| path("HUGGINGFACE_HUB_CACHE"));
         let shared = shared.or_else(|| Some(home.as_ref()?.join("hub")));
         let own = (!config.data_dir.is_empty()).then(|| Path::new(&config.data_dir).join("hub"));
         let offline = ["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"]
             .into_iter()
-            .find(|name| is_on(name));
+            .find(|name| text(name).is_some())
+            .filter(|name| is_on(name));
+
+        let token = text("HF_TOKEN").or_else(|| text("HUGGING_FACE_HUB_TOKEN"));
+        let token_file = path("HF_TOKEN_PATH").or_else(|| Some(home?.join("token")));
         Self {
             endpoint: text("HF_ENDPOINT").unwrap_or_else(|| ENDPOINT.into()),
-            token: text("HF_TOKEN").or_else(|| text("HUGGING_FACE_HUB_TOKEN")),
-            token_file: path("HF_TOKEN_PATH").or_else(|| Some(home?.join("token"))),
+            token: token.filter(|token| !token.trim().is_empty()),
+            token_file,
+            withholds_token: is_on("HF_HUB_DISABLE_IMPLICIT_TOKEN"),
             turned_off_by: (!config.download_tokenizers)
                 .then_some("`download_tokenizers`")
                 .or(offline),
@@ -207,6 +230,9 @@ impl Hub {
             .await?;
         if response.status != StatusCode::OK && !response.status.is_redirection() {
             let advice = match response.status {
+                StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN if self.withholds_token => {
+                    ", so it is unknown or needs the token that HF_HUB_DISABLE_IMPLICIT_TOKEN withholds"
+                }
                 StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => ", so it is unknown or needs HF_TOKEN",
                 _ => "",
             };
@@ -220,18 +246,28 @@ impl Hub {
             return Err(reason);
         }
         let commit = known.or(commit).ok_or("the hub doesn't name the commit")?;
-        let mut files = Vec::new();
+        let mut files = Files::default();
         let templates = self.templates(&client, repository, &commit).await?;
         for name in templates
             .into_iter()
             .chain(OPTIONAL.into_iter().chain([TOKENIZER]).map(String::from))
         {
-            let (mut response, _) = self
+            let (mut response, named_commit) = self
                 .send(&client, Method::GET, &repository.path_of(&commit, &name))
                 .await?;
+            let code = response.headers.get("x-error-code");
+            let lacks_entry = code.is_some_and(|code| code == "EntryNotFound");
+            // A mirror has no codes. The hub's other codes are about the repository or the revision.
+            let may_lack_entry = lacks_entry || code.is_none();
             match response.status {
-                StatusCode::OK => files.push((name, response.bytes().await.map_err(|error| error.to_string())?)),
-                StatusCode::NOT_FOUND if name != TOKENIZER => {}
+                StatusCode::OK => files
+                    .found
+                    .push((name, response.bytes().await.map_err(|error| error.to_string())?)),
+                StatusCode::NOT_FOUND if name != TOKENIZER && may_lack_entry => {
+                    if lacks_entry && named_commit.as_ref() == Some(&commit) {
+                        files.absent.push(name);
+                    }
+                }
                 status => return Err(format!("the hub answers {} for {name}", status.as_u16())),
             }
         }
@@ -275,6 +311,7 @@ impl Hub {
         let first = Url::parse(&format!("{}/{path}", self.endpoint.trim_end_matches('/')));
         let first = first.map_err(|_| "HF_ENDPOINT is not a URL")?;
         let token = match (&self.token, &self.token_file) {
+            _ if self.withholds_token => None,
             (None, Some(path)) => cairn_net::security::read_secret_to_send(path).ok(),
             (token, _) => token.clone(),
         };
@@ -347,7 +384,7 @@ fn client() -> Result<Client, String> {
 }
 
 /// Adds files to a cache. Other processes may do the same at the same time, so each file appears whole.
-fn store(cache: &Path, repository: &Repository, commit: &str, files: &[(String, Vec<u8>)]) -> std::io::Result<PathBuf> {
+fn store(cache: &Path, repository: &Repository, commit: &str, files: &Files) -> std::io::Result<PathBuf> {
     let root = repository.directory(cache);
     let add = |path: PathBuf, bytes: &[u8]| {
         if path.exists() {
@@ -361,13 +398,10 @@ fn store(cache: &Path, repository: &Repository, commit: &str, files: &[(String, 
             .inspect_err(|_| drop(std::fs::remove_file(&temporary)))
     };
     let dir = root.join("snapshots").join(commit);
-    for absent in OPTIONAL
-        .into_iter()
-        .filter(|name| files.iter().all(|(found, _)| found != name))
-    {
+    for absent in &files.absent {
         add(mark_of_absence(&dir, absent), b"")?;
     }
-    for (name, bytes) in files {
+    for (name, bytes) in &files.found {
         add(dir.join(name), bytes)?;
     }
     if repository.revision != commit {
@@ -395,5 +429,39 @@ mod tests {
         let from = Url::parse("https://hub.example/a").unwrap();
         assert_eq!(redirected(&from, "/b").unwrap().as_str(), "https://hub.example/b");
         assert_eq!(redirected(&from, "http://hub.example/b"), None);
+    }
+
+    fn hub(variables: &[(&str, &str)]) -> Hub {
+        let all = HashMap::<_, _>::from_iter(
+            [("HOME", "/home/a"), ("DISK", "/disk")]
+                .iter()
+                .chain(variables)
+                .copied(),
+        );
+        Hub::new(&Config::default(), |name| {
+            all.get(name).map(|value| (*value).to_owned())
+        })
+    }
+
+    #[test]
+    fn paths_are_expanded_as_by_the_library_of_the_hub() {
+        for (variable, cache) in [
+            (("HF_HOME", "~/hf"), "/home/a/hf/hub"),
+            (("HF_HOME", "$HOME/hf"), "/home/a/hf/hub"),
+            (("HF_HOME", "/a~/$UNSET"), "/a~/$UNSET/hub"),
+            (("XDG_CACHE_HOME", "~"), "/home/a/huggingface/hub"),
+            (("HF_HUB_CACHE", "${DISK}/hub"), "/disk/hub"),
+            (("HUGGINGFACE_HUB_CACHE", "~/hub"), "/home/a/hub"),
+        ] {
+            assert_eq!(hub(&[variable]).caches[0], Path::new(cache));
+        }
+        assert_eq!(hub(&[("HF_TOKEN_PATH", "~/t")]).token_file, Some("/home/a/t".into()));
+    }
+
+    #[test]
+    fn first_variable_for_offline_mode_decides() {
+        let old = ("TRANSFORMERS_OFFLINE", "1");
+        assert_eq!(hub(&[old]).turned_off_by, Some(old.0));
+        assert_eq!(hub(&[old, ("HF_HUB_OFFLINE", "0")]).turned_off_by, None);
     }
 }
