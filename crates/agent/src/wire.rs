@@ -9,6 +9,7 @@ mod event;
 use cairn_ingest::{EventBatch, RefusalReason};
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::zmtp::SKIPPED_FRAME;
 use cursor::{Cursor, Value};
 use event::Budget;
 
@@ -120,7 +121,7 @@ pub fn decode(seq: u64, payload: &[u8]) -> EventBatch {
         events: Vec::new(),
         refused: Vec::new(),
     };
-    if payload.len() > MAX_PAYLOAD {
+    if payload.len() > MAX_PAYLOAD || payload == SKIPPED_FRAME {
         batch.refused.push(RefusalReason::TooLarge);
     } else if let Err(reason) = read_batch(payload, &mut batch) {
         batch.refused.push(reason);
@@ -198,7 +199,7 @@ fn read_events(cursor: &mut Cursor<'_>, batch: &mut EventBatch) -> Result<(), Re
     for _ in 0..n {
         let start = *cursor;
         match event::read(cursor, &mut budget) {
-            Ok(event) => batch.events.push(event),
+            Ok(event) => batch.events.extend(event),
             Err(reason) => {
                 batch.refused.push(reason);
                 *cursor = start;

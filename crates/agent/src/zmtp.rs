@@ -10,7 +10,7 @@ mod connection;
 mod endpoint;
 mod error;
 
-pub use codec::{Decoder, Item, encode_command, encode_message};
+pub use codec::{Decoder, Item, SKIPPED_FRAME, encode_command, encode_message};
 pub use connection::{Connection, SocketType, set_tcp_options};
 pub use endpoint::{Endpoint, InvalidEndpoint};
 pub use error::ZmtpError;

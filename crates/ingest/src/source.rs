@@ -12,7 +12,7 @@ use cairn_index::{Batch, BatchOutcome, DegradedReason, HolderDigest, Incarnation
 use crate::mirror::{Mirror, MirrorConfig};
 use crate::outbox::{NextStep, Outbox, ReportedBlocks};
 use crate::session::{Session, Step};
-use crate::{EngineEvent, EventBatch, Millis};
+use crate::{EngineEvent, EventBatch, Millis, RefusalReason};
 
 pub use reuse::{CacheTraits, EngineReuse, Hidden, PromptEnd};
 pub use stats::SourceStats;
@@ -413,6 +413,12 @@ impl Source {
         if batch.events.contains(&EngineEvent::Cleared) {
             // The engine holds no block from before, so nothing about the cache is unknown.
             self.unknown = Unknown::default();
+        }
+        if batch.refused.contains(&RefusalReason::TooLarge) {
+            // The lost events may have stored or removed any block, and a replay would lose them again.
+            self.tentative_gap = false;
+            self.counts.gaps += 1;
+            self.begin_gap(true);
         }
         self.end_problems();
         if self.unknown == Unknown::default() {

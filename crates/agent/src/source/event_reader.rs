@@ -9,6 +9,7 @@ use crate::discovery::EventSource;
 use crate::events::{BoundSockets, ReplayClient, ReplayEvent, SocketEvent, Subscription, connect};
 use crate::metrics::SourceLabel;
 use crate::wire;
+use crate::zmtp::SKIPPED_FRAME;
 
 /// One input of the reader.
 pub(super) enum Input {
@@ -178,7 +179,12 @@ impl EventReader {
     ) {
         match input {
             Input::Live(SocketEvent::Message(message)) => match wire::live_frames(&message.frames) {
-                Ok(frames) => core.live(now, self.decode(frames.seq, frames.payload)),
+                Ok(frames) => {
+                    if frames.payload == SKIPPED_FRAME {
+                        context.metrics.skipped.get_or_create(label).inc();
+                    }
+                    core.live(now, self.decode(frames.seq, frames.payload));
+                }
                 Err(error) => {
                     self.last_error = Some(error.to_string());
                     context.metrics.skipped.get_or_create(label).inc();

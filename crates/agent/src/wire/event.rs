@@ -19,6 +19,10 @@ const MAX_BLOCK_SIZE: u64 = 1 << 16;
 /// state or a window for it (`finish_write_through`), so a removal ends the page however often it was stored.
 const SGLANG_HOST: &[u8] = b"CPU_PINNED";
 
+/// The owner and the media of vLLM's KVCR tier. vLLM loads blocks from there, and announces each copy and its removal.
+const VLLM_TIER_OWNER: &[u8] = b"kvcr";
+const VLLM_TIER_MEDIA: [&[u8]; 2] = [b"CPU", b"STORAGE"];
+
 type Read<T> = Result<T, RefusalReason>;
 
 /// What may still be allocated for the current message.
@@ -54,6 +58,7 @@ struct Fields<'a> {
     block_size: Option<u64>,
     lora_id: Option<i64>,
     medium: Option<&'a [u8]>,
+    owner: Option<&'a [u8]>,
     adapter: Option<Box<str>>,
     extra_keys: Vec<BlockExtra>,
     has_extra_keys: bool,
@@ -81,8 +86,8 @@ const STORED_POSITIONS: [&[u8]; 11] = [
 ];
 const REMOVED_POSITIONS: [&[u8]; 3] = [b"block_hashes", b"medium", b"group_idx"];
 
-/// Reads one event.
-pub(super) fn read(cursor: &mut Cursor<'_>, budget: &mut Budget) -> Read<EngineEvent> {
+/// Reads one event; `None` if the event is about the blocks of an unknown owner.
+pub(super) fn read(cursor: &mut Cursor<'_>, budget: &mut Budget) -> Read<Option<EngineEvent>> {
     let mut fields = Fields::default();
     match cursor.value()? {
         Value::Map(pairs) => {
@@ -113,7 +118,10 @@ pub(super) fn read(cursor: &mut Cursor<'_>, budget: &mut Budget) -> Read<EngineE
         }
         _ => return Err(RefusalReason::BadField),
     }
-    fields.event()
+    if fields.has_unknown_owner() {
+        return Ok(None);
+    }
+    fields.event().map(Some)
 }
 
 impl<'a> Fields<'a> {
@@ -132,6 +140,7 @@ impl<'a> Fields<'a> {
             b"block_size" => self.block_size = unsigned(cursor)?,
             b"lora_id" => self.lora_id(cursor.value()?)?,
             b"medium" => self.medium = text(cursor)?,
+            b"ownership" => self.owner = text(cursor)?,
             b"lora_name" => {
                 if let Some(name) = short_text(cursor)? {
                     self.adapter = Some(name);
@@ -165,6 +174,14 @@ impl<'a> Fields<'a> {
             _ => return Err(RefusalReason::BadField),
         }
         Ok(())
+    }
+
+    /// Whether a storage backend names itself. SGLang demands that consumers skip such an event (`kv_events.py`), because
+    /// the backend uses the media and hashes of the engine's own copies.
+    fn has_unknown_owner(&self) -> bool {
+        let is_vllm_medium = self.medium.is_some_and(|medium| VLLM_TIER_MEDIA.contains(&medium));
+        self.owner
+            .is_some_and(|owner| !(owner == VLLM_TIER_OWNER && is_vllm_medium))
     }
 
     fn event(self) -> Read<EngineEvent> {

@@ -11,6 +11,9 @@ pub const MAX_FRAMES_PER_MESSAGE: usize = 8;
 pub const MAX_COMMAND_BYTES: usize = 4096;
 /// A message that is too large is skipped up to this size in bytes. A larger message ends the connection.
 pub const MAX_SKIPPED_BYTES: u64 = 256 << 20;
+/// Stands in for a last frame that is too large. The frames before it say which message of which stream was lost. No
+/// msgpack begins with this byte.
+pub const SKIPPED_FRAME: &[u8] = b"\xc1skipped";
 
 const FLAG_MORE: u8 = 1;
 const FLAG_LONG: u8 = 2;
@@ -19,11 +22,11 @@ const FLAG_COMMAND: u8 = 4;
 /// What a peer sends.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Item {
-    /// A complete message as a list of frames.
+    /// A message as a list of frames. The last one may be [`SKIPPED_FRAME`].
     Message(Vec<Bytes>),
     /// The body of a protocol command.
     Command(Bytes),
-    /// A message that was too large and was skipped.
+    /// A message that was skipped, because it has too many frames, or is too large before its last frame.
     Oversized {
         /// Size of the message in bytes.
         bytes: u64,
@@ -136,8 +139,13 @@ impl Decoder {
         }
         let fits = self.message_bytes <= self.max_message_bytes as u64 && self.frames.len() < MAX_FRAMES_PER_MESSAGE;
         if self.oversized || !fits {
-            self.oversized = true;
-            self.frames.clear();
+            let is_payload = flags & FLAG_MORE == 0 && (1..MAX_FRAMES_PER_MESSAGE).contains(&self.frames.len());
+            if is_payload {
+                self.frames.push(Bytes::from_static(SKIPPED_FRAME));
+            } else {
+                self.oversized = true;
+                self.frames.clear();
+            }
             self.state = State::Skip { flags, left: length };
         } else {
             let length = usize::try_from(length).map_err(|_| ZmtpError::Malformed("a frame length is out of range"))?;

@@ -33,6 +33,41 @@ async fn invalid_messages_are_counted_and_skipped() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn event_above_a_size_limit_makes_the_worker_inexact() {
+    // Above the limit of a text, and above that of a message.
+    for (salt_bytes, options) in [
+        (20 << 10, Options::default()),
+        (2 << 20, Options::default()),
+        (2 << 20, Options::without_replay()),
+    ] {
+        let index = Index::start().await;
+        let mut engine = Engine::with_events(options).await;
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = config(&index, vec![EngineConfig::at(&engine.url())], dir.path());
+        config.limits.max_message_bytes = 1 << 20;
+        let running = cairn_agent::start(config).await.unwrap();
+        let source = engine.source(0);
+        eventually("the event connection", async || {
+            running.sources().get(&source).is_some_and(|status| status.connected)
+        })
+        .await;
+        engine.store(0, 1, 4).await;
+        eventually("four exact blocks", async || {
+            gpu(&index, &source) == 4 && exact(&index, &source)
+        })
+        .await;
+
+        let salt = "s".repeat(salt_bytes);
+        let large = map(&[("type", "BlockRemoved".into()), ("cache_salt", salt.into())]);
+        engine.publish(0, vec![large]).await;
+        eventually("inexact", async || !exact(&index, &source)).await;
+        engine.store(0, 2, 1).await;
+        eventually("the next message", async || gpu(&index, &source) == 5).await;
+        running.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connection_with_huge_frame_is_closed() {
     let index = Index::start().await;
     let engine = Engine::with_events(Options::without_replay()).await;

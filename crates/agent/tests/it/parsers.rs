@@ -37,11 +37,16 @@ fn random_zmtp(random: &mut SmallRng) -> (BytesMut, Vec<Item>) {
             .collect();
         encode_message(&frames.iter().map(Vec::as_slice).collect::<Vec<_>>(), &mut bytes);
         let size: usize = frames.iter().map(Vec::len).sum();
-        items.push(if size > MESSAGE_BYTES_MAX || frames.len() > FRAMES_MAX {
-            Item::Oversized { bytes: size as u64 }
-        } else {
-            Item::Message(frames.into_iter().map(Bytes::from).collect())
-        });
+        let mut frames = Vec::from_iter(frames.into_iter().map(Bytes::from));
+        let last = frames.len() - 1;
+        if size - frames[last].len() > MESSAGE_BYTES_MAX || frames.len() > FRAMES_MAX {
+            items.push(Item::Oversized { bytes: size as u64 });
+            continue;
+        }
+        if size > MESSAGE_BYTES_MAX {
+            frames[last] = Bytes::from_static(cairn_agent::zmtp::SKIPPED_FRAME);
+        }
+        items.push(Item::Message(frames));
     }
     (bytes, items)
 }

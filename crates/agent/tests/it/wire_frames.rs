@@ -402,3 +402,27 @@ fn damaged_messages_never_panic() {
         assert!(batch.events.len() + batch.refused.len() <= bad.len());
     }
 }
+
+#[test]
+fn events_of_unknown_owners_are_skipped() {
+    for (owner, medium, events) in [
+        (Value::Nil, "CPU_PINNED", 1),
+        (text("kvcr"), "CPU_PINNED", 0),
+        (text("other"), "CPU", 0),
+        (text("other"), "TAPE", 0),
+        // vLLM's tier.
+        (text("kvcr"), "CPU", 1),
+    ] {
+        for tag in ["BlockStored", "BlockRemoved"] {
+            let event = map(&[
+                ("type", text(tag)),
+                ("block_hashes", ints(&[1])),
+                ("medium", text(medium)),
+                ("ownership", owner.clone()),
+            ]);
+            let batch = decode(7, &payload::batch(vec![event]));
+            assert_eq!(batch.events.len(), events, "{owner:?} {medium}");
+            assert_eq!(batch.refused, []);
+        }
+    }
+}
