@@ -2,8 +2,12 @@
 //!
 //! Platforms inject these variables for other programs, so a wrong value is a warning and never an error.
 
+use std::time::Duration;
+
+use opentelemetry_otlp::OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT;
 use opentelemetry_sdk::trace::Sampler;
 
+use crate::exporter::identity::Identity;
 use crate::{ConfigWarning, InitError, TelemetryConfig};
 
 /// Variables of <https://opentelemetry.io/docs/specs/otel/protocol/exporter/>. The variable for traces precedes the
@@ -14,6 +18,12 @@ const AUTHORITIES: [&str; 2] = [
     "OTEL_EXPORTER_OTLP_TRACES_CERTIFICATE",
     "OTEL_EXPORTER_OTLP_CERTIFICATE",
 ];
+const CLIENT_CERTIFICATES: [&str; 2] = [
+    "OTEL_EXPORTER_OTLP_TRACES_CLIENT_CERTIFICATE",
+    "OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE",
+];
+const CLIENT_KEYS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_CLIENT_KEY", "OTEL_EXPORTER_OTLP_CLIENT_KEY"];
+const TIMEOUTS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_TIMEOUT", "OTEL_EXPORTER_OTLP_TIMEOUT"];
 const INSECURE: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_INSECURE", "OTEL_EXPORTER_OTLP_INSECURE"];
 const HEADERS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_HEADERS", "OTEL_EXPORTER_OTLP_HEADERS"];
 const COMPRESSIONS: [&str; 2] = [
@@ -24,7 +34,8 @@ const COMPRESSIONS: [&str; 2] = [
 const BATCH_SPANS: usize = 512;
 /// Path of traces below an OTLP/HTTP base URL.
 const HTTP_PATH: &str = "/v1/traces";
-/// Port on which collectors accept OTLP over HTTP.
+/// Ports on which collectors accept OTLP over gRPC and over HTTP.
+const GRPC_PORT: u16 = 4317;
 const HTTP_PORT: u16 = 4318;
 
 /// Returns the value of an environment variable; `None` if unset or empty.
@@ -46,7 +57,6 @@ pub(crate) enum Protocol {
 }
 
 /// The receiver of spans.
-#[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Collector {
     /// The key or variable that names the collector.
     pub setting: &'static str,
@@ -56,6 +66,10 @@ pub(crate) struct Collector {
     pub protocol: Protocol,
     /// PEM file with the authorities for an `https` URL; `None` for the system's authorities.
     pub ca_file: Option<String>,
+    /// The client certificate for an `https` URL.
+    pub identity: Option<Identity>,
+    /// Longest time of one export with its retries.
+    pub timeout: Duration,
 }
 
 impl Collector {
@@ -76,7 +90,7 @@ impl Collector {
         } else {
             ("telemetry.otlp_endpoint", config.otlp_endpoint.clone())
         };
-        let url = endpoint.trim().trim_end_matches('/');
+        let url = endpoint.trim();
         let uri = url.parse::<http::Uri>().ok().filter(|uri| {
             matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some_and(|host| !host.is_empty())
         });
@@ -89,26 +103,84 @@ impl Collector {
             ConfigWarning::new(setting, problem, "use a URL such as http://127.0.0.1:4317").report();
             return Ok(None);
         };
-        if let Some((name, value)) = first(env, COMPRESSIONS).filter(|(name, _)| !is(name, "none")) {
-            let problem = format!("`{value}` is not supported, so spans aren't compressed");
-            ConfigWarning::new(name, problem, "use none").report();
+
+        // The exporter reads this variable itself.
+        let compression = first(env, COMPRESSIONS);
+        if let Some((name, value)) = compression.filter(|(name, _)| !is(name, "none") && !is(name, "gzip")) {
+            ConfigWarning::new(
+                name,
+                format!("`{value}` is not supported, and is ignored"),
+                "use gzip or none",
+            )
+            .report();
         }
+        let identity = match identity(&uri, env) {
+            Ok(identity) => identity,
+            Err(warning) => {
+                warning.report();
+                return Ok(None);
+            }
+        };
+
+        let has_path = !uri.path().trim_matches('/').is_empty();
+        // The specification's default is HTTP. Its form `host:port` is only for gRPC.
+        let is_standard_url = env(setting).is_some_and(|value| value.contains("://"));
         let protocol = protocol(config, env)?.unwrap_or(match uri.port_u16() {
-            Some(HTTP_PORT) => Protocol::Http,
+            Some(GRPC_PORT) => Protocol::Grpc,
+            port if port == Some(HTTP_PORT) || has_path || is_standard_url => Protocol::Http,
             Some(_) | None => Protocol::Grpc,
         });
         // The variable for traces has the whole URL, the general variable the base of all signals.
-        let is_base = setting == ENDPOINTS[1] || (setting != ENDPOINTS[0] && uri.path().trim_matches('/').is_empty());
-        let path = match protocol {
-            Protocol::Http if is_base => HTTP_PATH,
-            Protocol::Http | Protocol::Grpc => "",
+        let base = url.trim_end_matches('/');
+        let url = match protocol {
+            Protocol::Http if setting == ENDPOINTS[0] => url.to_owned(),
+            Protocol::Http if !has_path || (setting == ENDPOINTS[1] && !base.ends_with(HTTP_PATH)) => {
+                format!("{base}{HTTP_PATH}")
+            }
+            Protocol::Http | Protocol::Grpc => base.to_owned(),
         };
         Ok(Some(Self {
             setting,
-            url: format!("{url}{path}"),
+            url,
             protocol,
             ca_file: first(env, AUTHORITIES).map(|(_, file)| file),
+            identity,
+            timeout: timeout(env),
         }))
+    }
+}
+
+/// The client certificate that the variables name, if `uri` has TLS.
+fn identity(uri: &http::Uri, env: Env<'_>) -> Result<Option<Identity>, ConfigWarning> {
+    if uri.scheme_str() != Some("https") {
+        return Ok(None);
+    }
+    let (name, loaded) = match (first(env, CLIENT_CERTIFICATES), first(env, CLIENT_KEYS)) {
+        (None, None) => return Ok(None),
+        (Some((name, chain)), Some((_, key))) => (name, Identity::load(&chain, &key)),
+        (Some((name, _)), None) | (None, Some((name, _))) => {
+            (name, Err("needs both a certificate and a key".to_owned()))
+        }
+    };
+    loaded.map(Some).map_err(|problem| {
+        let remedy = format!("name PEM files in {} and {}", CLIENT_CERTIFICATES[1], CLIENT_KEYS[1]);
+        ConfigWarning::new(name, format!("{problem}, so traces aren't exported"), remedy)
+    })
+}
+
+/// The time for one export. The exporter would read the variable too, but not for a client that it is given.
+fn timeout(env: Env<'_>) -> Duration {
+    let default = OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT;
+    let Some((name, text)) = first(env, TIMEOUTS) else {
+        return default;
+    };
+    match text.trim().parse::<u32>() {
+        Ok(ms @ 1..) => Duration::from_millis(ms.into()),
+        Ok(0) | Err(_) => {
+            let problem = format!("`{text}` is not supported, so {} is used", default.as_millis());
+            ConfigWarning::new(name, problem, "use a number of milliseconds from 1").report();
+            default
+        }
     }
 }
 
@@ -145,7 +217,7 @@ fn protocol(config: &TelemetryConfig, env: Env<'_>) -> Result<Option<Protocol>, 
         _ if !config.otlp_protocol.is_empty() => return Err(InitError::Protocol { name }),
         // Collectors accept both encodings on one port. An endpoint in the file may be another port than the platform's.
         "http/json" | "http" if config.otlp_endpoint.is_empty() => (Some(Protocol::Http), "http/protobuf is used"),
-        _ => (None, "the endpoint's port decides"),
+        _ => (None, "the endpoint decides"),
     };
     let problem = format!("`{name}` is not supported, so {instead}");
     ConfigWarning::new(setting, problem, "use grpc or http/protobuf").report();
@@ -277,6 +349,26 @@ mod tests {
         }
         let by_port = url(&[(ENDPOINTS[1], "http://a:4318")]);
         assert_eq!(by_port, ("http://a:4318/v1/traces".to_owned(), Protocol::Http));
+    }
+
+    #[test]
+    fn endpoint_decides_if_no_protocol_is_named() {
+        use Protocol::{Grpc, Http};
+
+        for (name, given, url, protocol) in [
+            (ENDPOINTS[0], "http://a:9/v1/traces", "http://a:9/v1/traces", Http),
+            (ENDPOINTS[0], "http://a:9/own/", "http://a:9/own/", Http),
+            (ENDPOINTS[1], "https://a", "https://a/v1/traces", Http),
+            (ENDPOINTS[1], "http://a:9/v1/traces", "http://a:9/v1/traces", Http),
+            (ENDPOINTS[1], "http://a:4317", "http://a:4317", Grpc),
+            (ENDPOINTS[1], "a:9", "http://a:9", Grpc),
+        ] {
+            let found = find(&TelemetryConfig::default(), &[(name, given)]);
+            assert_eq!(found, Ok(Some((url.to_owned(), protocol))));
+        }
+        for (url, protocol) in [("http://a:9", Grpc), ("http://a:9/v1/traces", Http)] {
+            assert_eq!(find(&endpoint(url), &[]), Ok(Some((url.to_owned(), protocol))));
+        }
     }
 
     #[test]

@@ -21,7 +21,8 @@ pub struct TelemetryConfig {
     /// OTLP endpoint for traces, such as `http://127.0.0.1:4317`, also with https. Empty: that of
     /// `OTEL_EXPORTER_OTLP_ENDPOINT`; without either, traces aren't exported.
     pub otlp_endpoint: String,
-    /// `grpc` or `http/protobuf`. Empty: that of `OTEL_EXPORTER_OTLP_PROTOCOL`, else HTTP for port 4318 and gRPC for others.
+    /// `grpc` or `http/protobuf`. Empty: that of `OTEL_EXPORTER_OTLP_PROTOCOL`, else gRPC for port 4317, and HTTP for port 4318,
+    /// a URL with a path, or a URL in a variable. Other endpoints get gRPC.
     pub otlp_protocol: String,
     /// Fraction of new traces that are sampled, from 0 to 1. A request with a `traceparent` header keeps its sampling
     /// flag. At 1, `OTEL_TRACES_SAMPLER` applies if it is set.

@@ -8,6 +8,8 @@ use tracing_opentelemetry::OpenTelemetrySpanExt;
 
 /// Header with the trace context.
 pub const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
+/// The flag that says that the trace id is random, of Trace Context Level 2. Samplers rely on it.
+const RANDOM: TraceFlags = TraceFlags::new(2);
 
 /// Identifies a span within a trace, see <https://www.w3.org/TR/trace-context/>.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -18,6 +20,8 @@ pub struct TraceContext {
     pub span_id: u64,
     /// Whether the caller records the trace.
     pub sampled: bool,
+    /// Whether the caller says that the trace id is random.
+    pub is_random: bool,
 }
 
 impl TraceContext {
@@ -29,6 +33,7 @@ impl TraceContext {
             trace_id: rand::random::<u128>().max(1),
             span_id: rand::random::<u64>().max(1),
             sampled,
+            is_random: false,
         }
     }
 
@@ -53,6 +58,7 @@ impl TraceContext {
             trace_id,
             span_id,
             sampled: flags & 1 == 1,
+            is_random: TraceFlags::new(flags) & RANDOM == RANDOM,
         })
     }
 
@@ -68,7 +74,7 @@ impl TraceContext {
         let parts: [(&[u8], usize); 3] = [
             (&self.trace_id.to_be_bytes(), 3),
             (&self.span_id.to_be_bytes(), 36),
-            (&[u8::from(self.sampled)], 53),
+            (&[self.flags().to_u8()], 53),
         ];
         for (bytes, at) in parts {
             hex::encode_to_slice(bytes, &mut text[at..at + 2 * bytes.len()])
@@ -83,15 +89,24 @@ impl TraceContext {
         format!("{:032x}", self.trace_id)
     }
 
+    /// This context with the flag `is_random` of its `parent`. The SDK clears that flag in a span that it doesn't record.
+    #[must_use]
+    pub fn below(self, parent: Option<Self>) -> Self {
+        let is_random = parent.is_some_and(|parent| parent.is_random);
+        Self { is_random, ..self }
+    }
+
+    /// The known flags. The standard demands that others are cleared.
+    fn flags(self) -> TraceFlags {
+        let flags = if self.is_random { RANDOM } else { TraceFlags::default() };
+        flags.with_sampled(self.sampled)
+    }
+
     fn to_span_context(self) -> SpanContext {
         SpanContext::new(
             TraceId::from_bytes(self.trace_id.to_be_bytes()),
             SpanId::from_bytes(self.span_id.to_be_bytes()),
-            if self.sampled {
-                TraceFlags::SAMPLED
-            } else {
-                TraceFlags::default()
-            },
+            self.flags(),
             true,
             TraceState::default(),
         )
@@ -145,7 +160,7 @@ pub fn annotate(span: &Span, failed: bool, attributes: impl FnOnce() -> Vec<KeyV
 /// The context for requests sent within `span`: that of `span` if traces are exported, otherwise `fallback`.
 #[must_use]
 pub fn outgoing(span: &Span, fallback: TraceContext) -> TraceContext {
-    of_span(span).unwrap_or(fallback)
+    of_span(span).map_or(fallback, |own| own.below(Some(fallback)))
 }
 
 /// Like [`outgoing`], for a request whose trace is certain to be exported: a recorded span counts as sampled, so that
@@ -155,7 +170,7 @@ pub fn outgoing_notable(span: &Span, fallback: TraceContext) -> TraceContext {
     match recorded(span) {
         Some((own, is_recorded)) => TraceContext {
             sampled: own.sampled || is_recorded,
-            ..own
+            ..own.below(Some(fallback))
         },
         None => fallback,
     }
@@ -181,6 +196,7 @@ pub fn recorded(span: &Span) -> Option<(TraceContext, bool)> {
         trace_id: u128::from_be_bytes(span_context.trace_id().to_bytes()),
         span_id: u64::from_be_bytes(span_context.span_id().to_bytes()),
         sampled: span_context.is_sampled(),
+        is_random: span_context.trace_flags() & RANDOM == RANDOM,
     };
     span_context.is_valid().then(|| (own, span.is_recording()))
 }

@@ -15,6 +15,8 @@ use opentelemetry_sdk::trace::{
 };
 use parking_lot::Mutex;
 
+use crate::exporter::losses::LOSSES;
+
 /// Attribute of a root span whose trace is always exported. The value says why.
 pub const NOTABLE: &str = "cairn.notable";
 
@@ -67,11 +69,17 @@ pub(crate) struct TailProcessor<P> {
     waiting: Mutex<Waiting>,
 }
 
-impl<P> TailProcessor<P> {
+impl<P: SpanProcessor> TailProcessor<P> {
     pub(crate) fn new(next: P) -> Self {
         Self {
             next,
             waiting: Mutex::default(),
+        }
+    }
+
+    fn export(&self, span: SpanData) {
+        if LOSSES.admit() {
+            self.next.on_end(span);
         }
     }
 }
@@ -89,7 +97,7 @@ impl<P: SpanProcessor> SpanProcessor for TailProcessor<P> {
                 .retain(|attribute| !matches!(attribute.key.as_str(), "level" | "target"));
         }
         if span.span_context.is_sampled() {
-            self.next.on_end(span);
+            self.export(span);
             return;
         }
         let is_root = span.parent_span_is_remote || span.parent_span_id == SpanId::INVALID;
@@ -105,7 +113,7 @@ impl<P: SpanProcessor> SpanProcessor for TailProcessor<P> {
         {
             for mut span in children.into_iter().chain([span]) {
                 span.span_context = sampled(&span.span_context);
-                self.next.on_end(span);
+                self.export(span);
             }
         }
     }

@@ -99,7 +99,7 @@ impl Tracker {
             propagation::set_parent(&span, caller);
         }
         let own = propagation::recorded(&span);
-        let known_trace = own.map(|(context, _)| context).or(caller);
+        let known_trace = own.map(|(context, _)| context.below(caller)).or(caller);
         let wanted = Wanted {
             span: own.is_some_and(|(_, is_recorded)| is_recorded),
             log_line: self.config.access_log,

@@ -14,6 +14,7 @@ fn random_headers_are_written_as_they_are_read() {
             trace_id: random.random::<u128>() >> random.random_range(0..120) | 1,
             span_id: random.random::<u64>() >> random.random_range(0..60) | 1,
             sampled: random.random(),
+            is_random: random.random(),
         };
         assert_eq!(TraceContext::parse(&context.to_header()), Some(context));
     }
