@@ -1,11 +1,14 @@
-//! How a process finds the Kubernetes API, and names API objects.
+//! How a process finds the Kubernetes API, how long it waits for the API, and how it names API objects.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
-use http::Uri;
+use http::{HeaderMap, Uri, header};
 
 /// Directory in which Kubernetes puts the credentials of a Pod's service account.
 pub const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+/// Longest pause that a response can demand. The API server asks for at most 32 s.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 
 /// URL of the API server, without a trailing slash: `configured` or, if empty, the URL that Kubernetes gives each Pod.
 #[must_use]
@@ -27,6 +30,13 @@ pub fn protects_token(url: &str) -> bool {
     let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
     let is_loopback = host.eq_ignore_ascii_case("localhost") || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
     url.scheme_str() == Some("https") || (url.scheme_str() == Some("http") && is_loopback)
+}
+
+/// The pause that an error response demands. The API server gives it in seconds.
+#[must_use]
+pub fn retry_after(headers: &HeaderMap) -> Option<Duration> {
+    let seconds = headers.get(header::RETRY_AFTER)?.to_str().ok()?.parse().ok()?;
+    Some(Duration::from_secs(seconds).min(RETRY_AFTER_MAX))
 }
 
 /// Whether an object can have this name.

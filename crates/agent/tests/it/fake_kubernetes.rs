@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use cairn_testkit::http::{Body, reply, serve, streamed};
 use parking_lot::Mutex;
@@ -21,6 +22,13 @@ struct Store {
     oldest: u64,
     /// The server returns status 503.
     down: bool,
+    /// The status in the error of a watch from an earlier version; `None` for 410.
+    watch_error: Option<u16>,
+    /// The next request for Pods gets status 429 with `Retry-After: 1`.
+    throttles: bool,
+    throttled_at: Option<Instant>,
+    /// The time from that response to the next request.
+    pause: Option<Duration>,
     lists: u64,
     /// Number of patches, which all lack the right.
     patches: u64,
@@ -115,6 +123,21 @@ impl FakeKubernetes {
         store.oldest = store.version;
     }
 
+    /// Sets the status with which such a watch fails.
+    pub fn set_watch_error(&self, status: u16) {
+        self.store.lock().watch_error = Some(status);
+    }
+
+    /// Asks the next client for a pause of one second.
+    pub fn throttle(&self) {
+        self.store.lock().throttles = true;
+    }
+
+    /// The pause that this client has made.
+    pub fn pause(&self) -> Option<Duration> {
+        self.store.lock().pause
+    }
+
     pub fn set_down(&self, down: bool) {
         self.store.lock().down = down;
         self.break_watches();
@@ -129,6 +152,19 @@ impl FakeKubernetes {
     pub fn lists(&self) -> u64 {
         self.store.lock().lists
     }
+}
+
+fn throttled(store: &mut Store) -> Option<http::Response<Body>> {
+    if let Some(at) = store.throttled_at.take() {
+        store.pause = Some(at.elapsed());
+    }
+    if !std::mem::take(&mut store.throttles) {
+        return None;
+    }
+    store.throttled_at = Some(Instant::now());
+    let mut response = reply(429, json!({"message": "too many requests"}));
+    response.headers_mut().insert("retry-after", 1.into());
+    Some(response)
 }
 
 fn respond(uri: &http::Uri, store: Arc<Mutex<Store>>, mut wakes: watch::Receiver<(u64, u64)>) -> http::Response<Body> {
@@ -157,6 +193,9 @@ fn respond(uri: &http::Uri, store: Arc<Mutex<Store>>, mut wakes: watch::Receiver
     if store.lock().down {
         return reply(503, json!({"message": "starting"}));
     }
+    if let Some(response) = throttled(&mut store.lock()) {
+        return response;
+    }
     let Some(from) = query.get("resourceVersion").filter(|_| query.contains_key("watch")) else {
         let mut store = store.lock();
         store.lists += 1;
@@ -170,7 +209,8 @@ fn respond(uri: &http::Uri, store: Arc<Mutex<Store>>, mut wakes: watch::Receiver
         loop {
             let changes = store.lock().changes.clone().split_off(&(position + 1));
             if position < store.lock().oldest {
-                let error = json!({"type": "ERROR", "object": {"kind": "Status", "status": "Failure", "code": 410}});
+                let code = store.lock().watch_error.unwrap_or(410);
+                let error = json!({"type": "ERROR", "object": {"kind": "Status", "status": "Failure", "code": code}});
                 return sender.send(Some(format!("{error}\n"))).await;
             }
             for (version, change) in changes {

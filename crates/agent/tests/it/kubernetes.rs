@@ -304,3 +304,22 @@ async fn transfer_domain_follows_the_nodes_label() {
     domain(&index, &engines[0], "west").await;
     agent.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn agent_obeys_retry_after_and_lists_after_error_500() {
+    let (index, kubernetes) = (Index::start().await, FakeKubernetes::start().await);
+    let engines = engines(1).await;
+    kubernetes.put("a", engines[0].addr.port(), |_| ());
+    kubernetes.throttle();
+    let dir = tempfile::tempdir().unwrap();
+    let agent = start(&index, &kubernetes, dir.path()).await;
+    workers(&index, "the engine", &[&engines[0]]).await;
+    assert!(kubernetes.pause().unwrap().as_secs() >= 1);
+
+    let lists = kubernetes.lists();
+    kubernetes.set_watch_error(500);
+    kubernetes.expire();
+    kubernetes.break_watches();
+    eventually("another list", async || kubernetes.lists() > lists).await;
+    agent.stop().await;
+}

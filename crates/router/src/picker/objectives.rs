@@ -25,7 +25,7 @@ const VERSIONS: [&str; 3] = [
     "llm-d.ai/v1alpha2",
     "llm-d.ai/v1",
 ];
-/// Time between two reads. Objectives seldom change.
+/// Longest time between two reads. Objectives seldom change.
 const INTERVAL: Duration = Duration::from_secs(10);
 
 type Priorities = BTreeMap<String, i32>;
@@ -89,7 +89,8 @@ impl Classes {
                 }
             }
             last = Some(read);
-            tokio::time::sleep(INTERVAL).await;
+            // Routers that have started together drift apart.
+            tokio::time::sleep(INTERVAL.mul_f64(1.0 - 0.2 * rand::random::<f64>())).await;
         }
     }
 }

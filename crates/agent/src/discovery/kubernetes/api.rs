@@ -8,10 +8,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cairn_net::http::{Client, Error, Limits, Response, bearer};
+use cairn_net::kubernetes::retry_after;
 use cairn_net::security::Reloaded;
 use http::{HeaderValue, Request, StatusCode, header};
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use tokio::time::Instant;
 
 use super::events::{EventReader, PodEvent};
 use super::pod::{EnginePod, Pod};
@@ -20,7 +23,7 @@ use crate::access::{AccessFiles, FileError};
 
 /// Timeout of a list, and of the start of a watch.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// The API server ends a watch after this time. The next watch continues at the same position.
+/// The API server ends a watch after at most this time. The next watch continues at the same position.
 const WATCH_TIME: Duration = Duration::from_secs(300);
 /// Pods per page of a list.
 const PAGE_PODS: u32 = 250;
@@ -117,7 +120,8 @@ impl ApiError {
     pub(super) fn keeps_position(&self) -> bool {
         match self {
             Self::Token { .. } | Self::Certificate { .. } | Self::Connect { .. } | Self::Body(_) => true,
-            Self::Status { status, .. } => status.is_server_error() || *status == StatusCode::TOO_MANY_REQUESTS,
+            // As in client-go: a server that fails at a position may fail there for ever, as after a restore of etcd.
+            Self::Status { status, .. } => *status == StatusCode::TOO_MANY_REQUESTS,
             Self::Expired
             | Self::Unusable(_)
             | Self::NoPool(_)
@@ -173,6 +177,8 @@ pub(super) struct PodApi {
     server: String,
     /// `None` for a server without TLS, which is `kubectl proxy` on loopback.
     token_file: Option<PathBuf>,
+    /// The end of the pause that the server has demanded.
+    paused_until: Mutex<Instant>,
 }
 
 impl PodApi {
@@ -189,6 +195,7 @@ impl PodApi {
             client: client.map_err(ApiError::Certificate)?,
             server: server.to_owned(),
             token_file: secure.then(|| token_file.to_owned()),
+            paused_until: Mutex::new(Instant::now()),
         })
     }
 
@@ -224,13 +231,15 @@ impl PodApi {
     /// # Errors
     /// When the request fails.
     pub(super) async fn watch(&self, query: &PodQuery, position: &str) -> Result<PodEvents, ApiError> {
-        let seconds = WATCH_TIME.as_secs().to_string();
+        let seconds = jittered(WATCH_TIME / 2).as_secs().to_string();
         let path = query.with(&[
             ("watch", "true"),
             ("allowWatchBookmarks", "true"),
             ("resourceVersion", position),
             ("timeoutSeconds", &seconds),
         ]);
+        // The pause doesn't count towards the timeout.
+        self.pause().await;
         let body = tokio::time::timeout(REQUEST_TIMEOUT, self.get(&path, WATCH))
             .await
             .map_err(|_| ApiError::Body(Error::Timeout(REQUEST_TIMEOUT)))??;
@@ -304,12 +313,21 @@ impl PodApi {
         }
     }
 
+    /// Waits for as long as the server's last `Retry-After` demands.
+    async fn pause(&self) {
+        let until = *self.paused_until.lock();
+        if until > Instant::now() {
+            tokio::time::sleep_until(until).await;
+        }
+    }
+
     async fn get(&self, path: &str, limits: Limits) -> Result<Response, ApiError> {
         let request = Request::get(format!("{}{path}", self.server));
         self.send(request, Bytes::new(), limits).await
     }
 
     async fn send(&self, request: http::request::Builder, body: Bytes, limits: Limits) -> Result<Response, ApiError> {
+        self.pause().await;
         let mut request = request.header(header::ACCEPT, "application/json");
         if let Some(file) = &self.token_file {
             request = request.header(header::AUTHORIZATION, read_token(file)?);
@@ -330,6 +348,11 @@ impl PodApi {
         if status == StatusCode::GONE {
             return Err(ApiError::Expired);
         }
+        if let Some(pause) = retry_after(&response.headers) {
+            let mut until = self.paused_until.lock();
+            *until = (*until).max(Instant::now() + jittered(pause));
+        }
+
         let mut body = Vec::new();
         while body.len() < ERROR_BYTES_MAX
             && let Ok(Some(data)) = response.chunk().await
@@ -341,6 +364,11 @@ impl PodApi {
             .unwrap_or_default();
         Err(ApiError::Status { status, message })
     }
+}
+
+/// A random time from `time` to twice that, so that the agents of all nodes don't reach the API server at once.
+pub(super) fn jittered(time: Duration) -> Duration {
+    time.mul_f64(1.0 + rand::random::<f64>())
 }
 
 /// The token is read for every request, because Kubernetes rotates the token before expiry.

@@ -133,8 +133,9 @@ mod tests {
         assert!(matches!(read("ERROR", expired), Err(ApiError::Expired)));
         assert!(matches!(
             read("ERROR", r#"{"code":500,"message":"x"}"#),
-            Err(error) if error.keeps_position()
+            Err(error) if !error.keeps_position()
         ));
+        assert!(matches!(read("ERROR", r#"{"code":429}"#), Err(error) if error.keeps_position()));
         assert!(matches!(read("NEWS", pod), Err(error) if !error.keeps_position()));
         assert!(read_event(b"{\"type\":").is_err());
     }

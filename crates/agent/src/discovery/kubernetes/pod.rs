@@ -64,11 +64,13 @@ struct Spec {
     node_name: String,
     host_network: bool,
     containers: Option<Vec<Container>>,
+    init_containers: Option<Vec<Container>>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 struct Container {
+    restart_policy: Option<String>,
     ports: Option<Vec<Port>>,
     lifecycle: serde_json::Value,
 }
@@ -188,12 +190,19 @@ impl EnginePod {
     }
 }
 
+impl Container {
+    fn ports(&self) -> impl Iterator<Item = &Port> {
+        self.ports.iter().flatten()
+    }
+}
+
 impl Pod {
     /// The engines of this Pod, with the configured settings. `pool` has the ports of the Pod's `InferencePool`.
     pub(super) fn engines(&self, config: &KubernetesConfig, pool: Option<&[u16]>) -> EnginePod {
         let containers = self.spec.containers.iter().flatten();
-        let declared = containers.flat_map(|container| container.ports.iter().flatten());
+        let declared = containers.clone().flat_map(Container::ports);
         let ports = PodPorts::new(declared, self.metadata.annotations.as_ref());
+        let ports = ports.with_sidecars(self.sidecars().flat_map(Container::ports));
         let servers = ports.servers(pool, &config.port);
         // Kubernetes reserves the host's ports that a Pod declares.
         let may_share = self.spec.host_network && servers.iter().flatten().any(|port| !ports.is_declared(*port));
@@ -214,7 +223,7 @@ impl Pod {
             engines,
             note: ports.doubt(pool, &config.port),
             deletion_cost: cost.and_then(|cost| cost.parse().ok()).unwrap_or(0),
-            hands_over: self.spec.containers.iter().flatten().any(|container| {
+            hands_over: containers.chain(self.sidecars()).any(|container| {
                 let hook = &container.lifecycle["preStop"];
                 hook.to_string().contains("/cairn/drain")
             }),
@@ -226,6 +235,12 @@ impl Pod {
     /// The name of the Pod's node; empty until scheduled.
     pub(super) fn node(&self) -> &str {
         &self.spec.node_name
+    }
+
+    /// The native sidecars: init containers that keep running.
+    fn sidecars(&self) -> impl Iterator<Item = &Container> {
+        let all = self.spec.init_containers.iter().flatten();
+        all.filter(|container| container.restart_policy.as_deref() == Some("Always"))
     }
 
     fn member(&self) -> Option<SetMember> {
@@ -370,6 +385,24 @@ mod tests {
             .engines(&KubernetesConfig::default(), None)
             .engines?
             .remove(0))
+    }
+
+    #[test]
+    fn port_of_a_native_sidecar_counts_only_if_named() {
+        let url = |port: &str| {
+            let found = engine(|p| {
+                p["metadata"]["annotations"]["cairn/port"] = json!(port);
+                p["spec"]["containers"] = json!([{"name": "engine"}]);
+                p["spec"]["initContainers"] = json!([
+                    {"ports": [{"name": "setup", "containerPort": 7000}]},
+                    {"restartPolicy": "Always", "ports": [{"name": "proxy", "containerPort": 7001}]},
+                ]);
+            });
+            found.ok().map(|engine| engine.url)
+        };
+        assert_eq!(url("proxy").unwrap(), "http://10.1.2.3:7001");
+        assert_eq!(url("").unwrap(), "http://10.1.2.3:8000");
+        assert_eq!(url("setup"), None);
     }
 
     #[test]

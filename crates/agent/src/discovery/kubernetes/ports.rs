@@ -27,10 +27,18 @@ pub(super) struct Port {
     protocol: String,
 }
 
+impl Port {
+    fn is_tcp(&self) -> bool {
+        matches!(&*self.protocol, "" | "TCP")
+    }
+}
+
 /// A Pod's declared ports and annotations.
 pub(super) struct PodPorts<'a> {
-    /// The TCP ports of the Pod's containers.
+    /// The TCP ports of the Pod's containers, and then those of its native sidecars.
     declared: Vec<&'a Port>,
+    /// The position of the sidecars' ports.
+    sidecars_from: usize,
     annotations: Option<&'a BTreeMap<String, String>>,
 }
 
@@ -39,10 +47,18 @@ impl<'a> PodPorts<'a> {
         ports: impl Iterator<Item = &'a Port>,
         annotations: Option<&'a BTreeMap<String, String>>,
     ) -> Self {
+        let declared = Vec::from_iter(ports.filter(|port| port.is_tcp()));
         Self {
-            declared: ports.filter(|port| matches!(&*port.protocol, "" | "TCP")).collect(),
+            sidecars_from: declared.len(),
+            declared,
             annotations,
         }
+    }
+
+    /// Adds the ports of native sidecars. They are never guessed, because service meshes inject such containers.
+    pub(super) fn with_sidecars(mut self, ports: impl Iterator<Item = &'a Port>) -> Self {
+        self.declared.extend(ports.filter(|port| port.is_tcp()));
+        self
     }
 
     /// The ports of the API servers, at least one. The Pod's annotation overrides the pool's ports, which override
@@ -110,13 +126,14 @@ impl<'a> PodPorts<'a> {
 
     /// The first port. If that port is named after a rank, as `vllm-rank0` or `dp0`, also the ports of the other ranks.
     fn guessed(&self) -> Vec<u16> {
-        let Some(first) = self.declared.iter().find(|port| port.name != PEER_PORT) else {
+        let own = &self.declared[..self.sidecars_from];
+        let Some(first) = own.iter().find(|port| port.name != PEER_PORT) else {
             return vec![DEFAULT_PORT];
         };
         let Some(stem) = rank_stem(&first.name) else {
             return vec![first.number];
         };
-        let ranks = self.declared.iter().filter(|port| rank_stem(&port.name) == Some(stem));
+        let ranks = own.iter().filter(|port| rank_stem(&port.name) == Some(stem));
         ranks.map(|port| port.number).take(MAX_POD_PORTS).collect()
     }
 

@@ -1,7 +1,7 @@
 //! Keeps the result of one query up to date: lists the Pods once, and then follows the changes.
 //!
-//! A watch that the server ends, or whose connection breaks, continues at the same position. Only if the server doesn't
-//! know that position any more are the Pods listed again. Until then the table keeps the known Pods. The query of an
+//! A watch that the server ends, or whose connection breaks, continues at the same position. The Pods are listed
+//! again if the server doesn't know that position any more, or fails. Until then the table keeps the known Pods. The query of an
 //! `InferencePool` changes with the pool.
 
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 use super::PodTable;
-use super::api::{ApiError, PodApi, PodQuery};
+use super::api::{ApiError, PodApi, PodQuery, jittered};
 use super::events::PodEvent;
 use super::nodes::NodeDomains;
 use super::pool::InferencePool;
@@ -18,7 +18,8 @@ use crate::clock::Backoff;
 use crate::config::KubernetesConfig;
 use crate::metrics::Metrics;
 
-/// Delays between attempts. A watch that lasted longer than the longest delay is continued without a delay.
+/// Delays between attempts, before the jitter. A watch that lasted longer than the longest delay, and ended without an
+/// error, is continued at once.
 const RETRY_FIRST: Duration = Duration::from_millis(100);
 const RETRY_LAST: Duration = Duration::from_secs(5);
 /// Interval at which an `InferencePool` is read. A pool changes seldom, and the Pods are watched.
@@ -103,6 +104,7 @@ impl Watcher {
                     Ok(())
                 }
             };
+            let has_failed = ended.is_err();
             if let Err(error) = ended {
                 if !error.keeps_position() {
                     self.position = None;
@@ -114,10 +116,13 @@ impl Watcher {
                     self.failed(error.to_string());
                 }
             }
-            if started.elapsed() > RETRY_LAST {
+
+            let has_lasted = started.elapsed() > RETRY_LAST;
+            if has_lasted {
                 backoff.reset();
-            } else {
-                tokio::time::sleep(backoff.delay()).await;
+            }
+            if has_failed || !has_lasted {
+                tokio::time::sleep(jittered(backoff.delay())).await;
             }
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cairn_net::http::{Client, Limits, bearer};
-use cairn_net::tls;
+use cairn_net::{kubernetes, tls};
 use http::{HeaderValue, Request, StatusCode, header};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -99,7 +99,11 @@ impl Api {
                 serde_json::from_slice(&body).map_err(|error| format!("the response is invalid: {error}"))
             }
             StatusCode::NOT_FOUND => Ok(T::default()),
-            status => Err(format!("the Kubernetes API returned status {status}")),
+            status => {
+                // The reads follow each other, so this delays the next one.
+                tokio::time::sleep(kubernetes::retry_after(&response.headers).unwrap_or_default()).await;
+                Err(format!("the Kubernetes API returned status {status}"))
+            }
         }
     }
 }
