@@ -21,7 +21,6 @@ type Values<T> = [(&'static str, T)];
 /// Registers the metrics. The returned function sets the values: whether changed files are rejected and, per setting,
 /// the number of valid tokens and the certificates' expiry in Unix seconds.
 pub fn credential_metrics(registry: &SharedRegistry) -> impl Fn(bool, &Values<usize>, &Values<u64>) + Send + use<> {
-    crate::exporter::losses::LOSSES.register(registry);
     let refused = Gauge::<i64, AtomicI64>::default();
     let (tokens, ends) = (BySetting::default(), BySetting::default());
     registry.with(|registry| {

@@ -16,14 +16,12 @@ use tracing_subscriber::{EnvFilter, Layer};
 
 use crate::collector::{Collector, Sampling, batch_spans, process_env, sampling};
 use crate::exporter::exporter;
+use crate::exporter::losses::SPAN_QUEUE_MAX;
 use crate::tail_sampling::{TailProcessor, TailSampler};
 use crate::{ConfigWarning, LogFormat, TelemetryConfig, log_queue};
 
 /// Target of access log lines. The log filter doesn't apply to this target.
 pub const ACCESS_LOG: &str = "cairn_router::access";
-/// Maximum number of spans that wait for export, for example while the collector is unreachable. The SDK drops and
-/// counts further spans.
-const SPAN_QUEUE_MAX: usize = 8_192;
 /// Interval between exports of finished spans.
 const SPAN_EXPORT_INTERVAL: Duration = Duration::from_millis(500);
 

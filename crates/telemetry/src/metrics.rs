@@ -21,6 +21,7 @@ impl SharedRegistry {
     pub fn new() -> Self {
         let registry = Self::default();
         registry.with(crate::log_queue::register_metric);
+        registry.with(|registry| crate::exporter::losses::LOSSES.register(registry));
         registry
     }
 

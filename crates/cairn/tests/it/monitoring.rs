@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 /// The sources that register metrics, with the prefix of the metric names.
-const REGISTERED: [(&str, &str); 12] = [
+const REGISTERED: [(&str, &str); 13] = [
+    ("", include_str!("../../../telemetry/src/exporter/losses.rs")),
     (
         "cairn_router_",
         include_str!("../../../router/src/metrics/savings/engines.rs"),

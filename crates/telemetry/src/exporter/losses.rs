@@ -9,8 +9,7 @@ use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::trace::{SpanData, SpanExporter};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
-
-use crate::SharedRegistry;
+use prometheus_client::registry::Registry;
 
 /// Maximum number of spans that wait for export, for example while the collector is unreachable.
 pub(crate) const SPAN_QUEUE_MAX: usize = 8_192;
@@ -27,9 +26,9 @@ pub(crate) struct Losses {
 
 impl Losses {
     /// Adds the metric to a registry. Only a process that exports spans has series.
-    pub(crate) fn register(&self, registry: &SharedRegistry) {
+    pub(crate) fn register(&self, registry: &mut Registry) {
         let help = "Spans that didn't reach the collector, by reason: queue_full, export_failed";
-        registry.with(|registry| registry.register("cairn_lost_spans", help, self.by_reason.clone()));
+        registry.register("cairn_lost_spans", help, self.by_reason.clone());
     }
 
     /// Takes a place in the queue for a span. Without a free place, counts the span as lost and returns `false`.
