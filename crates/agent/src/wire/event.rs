@@ -181,7 +181,7 @@ impl<'a> Fields<'a> {
     fn has_unknown_owner(&self) -> bool {
         let is_vllm_medium = self.medium.is_some_and(|medium| VLLM_TIER_MEDIA.contains(&medium));
         self.owner
-            .is_some_and(|owner| !(owner == VLLM_TIER_OWNER && is_vllm_medium))
+            .is_some_and(|owner| owner != VLLM_TIER_OWNER || !is_vllm_medium)
     }
 
     fn event(self) -> Read<EngineEvent> {

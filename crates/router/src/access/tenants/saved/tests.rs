@@ -1,5 +1,6 @@
 //! Compares a router that follows random edits of its files with one that starts with them.
 
+use crate::headers::API_KEY;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::Path;
