@@ -3,7 +3,6 @@
 mod files;
 mod history;
 mod list;
-mod rivals;
 mod roster;
 mod saved;
 
@@ -101,6 +100,16 @@ impl Tenants {
         self.files
             .as_ref()
             .is_some_and(|files| files.current().tenants.len() > 1)
+    }
+
+    /// Whether a tenant with another secret has access to what `own` uses. `grants` says that of a limited tenant's models.
+    pub(crate) fn has_rival(&self, own: &TenantConfig, grants: impl Fn(&[String]) -> bool) -> bool {
+        let Some(files) = &self.files else { return false };
+        let roster = files.current();
+        let own = roster.tenants.iter().find(|tenant| tenant.config.name == own.name);
+        roster.tenants.iter().any(|other| {
+            own.is_none_or(|own| own.secret != other.secret) && other.config.models.as_deref().is_none_or(&grants)
+        })
     }
 
     /// The problems with which a router starts.

@@ -6,16 +6,8 @@ use cairn_checks::thresholds::ADAPTER_UPDATE_MS;
 use cairn_proto::v1::KeptAdapter;
 
 use super::engines::Engine;
-use super::pool::Pool;
+use super::pool::{LoadedVersion, Pool};
 use crate::error::ApiError;
-
-/// The version of an adapter that a pool's workers serve.
-#[derive(Clone, PartialEq, Eq)]
-pub(crate) struct LoadedVersion {
-    pub path: String,
-    /// From when on other paths count as a conflict, and not as an update in progress; `None` if there are none.
-    conflict_ms: Option<u64>,
-}
 
 /// Finds the version of each adapter that was loaded last, and keeps requests from the workers with another one.
 pub(super) fn settle(pool: &mut Pool) {

@@ -1,5 +1,7 @@
 //! A pool: the workers that serve one model, and what they have in common.
 
+mod loaded_version;
+mod own_salts;
 mod revisions;
 mod salting;
 mod worker;
@@ -13,11 +15,11 @@ use cairn_facts::{ChatKind, ChatSettings, Dialect, Priorities, SaltedPaths, Spli
 use cairn_index::{EngineType, Role, WorkerId};
 
 use crate::config::PoolConfig;
-use crate::fleet::adapter_versions::LoadedVersion;
 use crate::fleet::chat_rules::RuleSet;
 use crate::fleet::salt_hashing::SaltHashing;
 use crate::fleet::stores::Store;
 
+pub(crate) use loaded_version::LoadedVersion;
 pub(crate) use salting::Doubt;
 pub(crate) use worker::{Group, Worker};
 
@@ -129,7 +131,7 @@ impl Pool {
     pub(crate) fn complete(&mut self) {
         self.workers.sort_unstable_by_key(|worker| worker.id);
         revisions::assign(&mut self.workers, !self.stores.is_empty());
-        salting::assign(&self.name, &mut self.workers, &self.stores);
+        own_salts::assign(&self.name, &mut self.workers, &self.stores);
         let mut groups: BTreeMap<Option<u64>, Vec<usize>> = BTreeMap::new();
         for (at, worker) in self.workers.iter().enumerate() {
             groups.entry(worker.engine.fingerprint()).or_default().push(at);

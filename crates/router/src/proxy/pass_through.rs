@@ -186,13 +186,20 @@ impl Proxy {
             router, head, known, ..
         } = passing;
         let sender = self.sender();
-        let salt_need = safety::check(&self.preparer, passing)?;
+        let checked = match known {
+            Some(known) => Some((known, safety::check(&self.preparer, passing.fleet, head, known)?)),
+            None => {
+                safety::check_unknown(&self.preparer, passing.fleet, head, passing.held, passing.model)?;
+                None
+            }
+        };
         if let Some(known) = known {
             self.waiting_room.time(exchange, &known.pool.name, head, known.parsed);
         }
         exchange.journal.passed_through();
         let span = tracing::info_span!("forward", otel.kind = "client");
-        let (mut request, strip_usage) = request::build(&self.preparer, passing, salt_need, exchange, &span)?;
+        let (mut request, strip_usage) =
+            request::build(&self.preparer, head, passing.held, checked, exchange, router, &span)?;
         request.path = passing.target.clone();
         let sending = sender.send(router, &request, &head.headers, upload.as_deref_mut());
         // The prompt is tokenized meanwhile, so the other router's times don't include that.

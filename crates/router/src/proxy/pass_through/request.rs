@@ -7,15 +7,16 @@
 
 use http::{HeaderMap, header};
 
-use super::Passing;
 use crate::body::{EditPlan, Endpoint, ScannedBody, edit};
 use crate::error::ApiError;
 use crate::fleet::edits::Edit;
 use crate::fleet::engine_request::EngineRequest;
+use crate::fleet::other_routers::OtherRouter;
 use crate::fleet::pool::Pool;
 use crate::fleet::salts::SaltNeed;
 use crate::headers::{API_KEY, FURTHER_KEYS, OVERRIDE_ID, REQUEST_ID};
 use crate::output::sse::StreamFormat;
+use crate::pipeline::admit::body_memory::HeldBody;
 use crate::pipeline::prepare::own_names::OwnNames;
 use crate::pipeline::prepare::{Parsed, Preparer, RequestHead, scan, stored_responses};
 use crate::pipeline::track::Exchange;
@@ -50,18 +51,13 @@ pub(super) struct Known<'a> {
 /// The request, and whether the usage event must be removed from the response. The trace context is a child of `span`.
 pub(super) fn build(
     preparer: &Preparer,
-    passing: &Passing<'_>,
-    need: SaltNeed,
+    head: &RequestHead,
+    held: &HeldBody,
+    known: Option<(Known<'_>, SaltNeed)>,
     exchange: &Exchange,
+    router: &OtherRouter,
     span: &tracing::Span,
 ) -> Result<(EngineRequest, bool), ApiError> {
-    let Passing {
-        router,
-        head,
-        held,
-        known,
-        ..
-    } = *passing;
     let mut request = EngineRequest {
         origin: router.origin.clone(),
         method: head.method.clone(),
@@ -77,7 +73,7 @@ pub(super) fn build(
         let context = cairn_telemetry::propagation::outgoing(span, exchange.trace);
         cairn_telemetry::propagation::inject(&mut request.set, context);
     }
-    let Some(Known { body, parsed, pool }) = known else {
+    let Some((Known { body, parsed, pool }, need)) = known else {
         own_unknown_names(preparer, head, &mut request)?;
         return Ok((request, false));
     };

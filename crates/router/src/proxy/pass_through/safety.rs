@@ -1,22 +1,24 @@
 //! Keeps a request from the other router if any engine that it may choose could answer wrongly, or share the cached prompt.
 
-use super::Passing;
 use super::request::{Known, may_reach_an_engine};
 use crate::body::{Endpoint, ScannedBody, form};
 use crate::config::{IgnoredSalt, PoolConfig};
 use crate::error::ApiError;
-use crate::fleet::adapter_versions;
 use crate::fleet::salts::SaltNeed;
 use crate::fleet::target::Target;
+use crate::fleet::{Fleet, adapter_versions};
+use crate::pipeline::admit::body_memory::HeldBody;
 use crate::pipeline::prepare::salt_need::has_salt;
-use crate::pipeline::prepare::{Preparer, scan};
+use crate::pipeline::prepare::{Preparer, RequestHead, scan};
 
 /// Returns what the request needs of salts.
-pub(super) fn check(preparer: &Preparer, passing: &Passing<'_>) -> Result<SaltNeed, ApiError> {
-    let Passing { fleet, head, .. } = *passing;
-    let Some(Known { body, parsed, pool }) = passing.known else {
-        return check_unknown(preparer, passing).map(|()| SaltNeed::default());
-    };
+pub(super) fn check(
+    preparer: &Preparer,
+    fleet: &Fleet,
+    head: &RequestHead,
+    known: Known<'_>,
+) -> Result<SaltNeed, ApiError> {
+    let Known { body, parsed, pool } = known;
     // A pool without engines has no target.
     let target = parsed.target(fleet).ok();
     let Some(target) = target.or_else(|| fleet.pool(&pool.name).map(Target::base)) else {
@@ -31,8 +33,13 @@ pub(super) fn check(preparer: &Preparer, passing: &Passing<'_>) -> Result<SaltNe
 }
 
 /// A tenant's request gets no salt if only the other router knows its model or its path. It may reach any server.
-fn check_unknown(preparer: &Preparer, passing: &Passing<'_>) -> Result<(), ApiError> {
-    let Passing { fleet, head, held, .. } = *passing;
+pub(super) fn check_unknown(
+    preparer: &Preparer,
+    fleet: &Fleet,
+    head: &RequestHead,
+    held: &HeldBody,
+    model: Option<&str>,
+) -> Result<(), ApiError> {
     let (_, Some(tenant)) = preparer.tenants.salt(&head.headers, None)? else {
         return Ok(());
     };
@@ -44,7 +51,7 @@ fn check_unknown(preparer: &Preparer, passing: &Passing<'_>) -> Result<(), ApiEr
     }
 
     let in_body = || body.value("model").as_str().map(str::to_owned);
-    let model = passing.model.map(str::to_owned).or_else(in_body);
+    let model = model.map(str::to_owned).or_else(in_body);
     let model = model.or_else(|| form::field(&head.headers, &held.bytes, "model"));
     let grants = |models: &[String]| model.as_ref().is_some_and(|name| models.contains(name));
     if !has_salt(&body) && !preparer.tenants.has_rival(&tenant, grants) {
