@@ -93,8 +93,8 @@ mod tests {
     #[test]
     fn spans_beyond_the_queue_are_counted() {
         let losses = Losses::default();
-        let registry = SharedRegistry::new();
-        losses.register(&registry);
+        let registry = crate::SharedRegistry::default();
+        registry.with(|registry| losses.register(registry));
         let admitted = (0..SPAN_QUEUE_MAX + 3).filter(|_| losses.admit()).count();
         assert_eq!(admitted, SPAN_QUEUE_MAX);
         assert!(

@@ -1,6 +1,5 @@
 //! Compares a router that follows random edits of its files with one that starts with them.
 
-use crate::headers::API_KEY;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::Path;
@@ -9,6 +8,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use crate::access::tenants::*;
+use crate::headers::API_KEY;
 
 const TEAMS: usize = 4;
 /// The router's own file, and two files for `tenants_file`.
