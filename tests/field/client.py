@@ -14,7 +14,7 @@ from testkit import HANG_SECONDS
 Headers = Mapping[str, str]
 # The operators' token of each router to which a testbed has given one, by address. Only operators' requests get it.
 OPERATOR_TOKENS: dict[str, str] = {}
-OPERATOR_PATHS = "/cairn/", "/metrics", "/v1/load_lora_adapter", "/v1/unload_lora_adapter"
+OPERATOR_PATHS = "/cairn/", "/metrics", "/v1/load_lora_adapter", "/v1/unload_lora_adapter", "/load_lora_adapter", "/unload_lora_adapter"
 
 
 @dataclass(frozen=True)

@@ -50,12 +50,13 @@ def operator_statuses(router, headers=None):
     return {client.send(method, router.url + path, b"", headers).status for method, path in OPERATOR_PATHS}
 
 
-@pytest.mark.parametrize("credential", ["tenant", "engine_api_key_file", "engine", "pass_through_url"])
+@pytest.mark.parametrize("credential", ["tenant", "engine_api_key_file", "engine_admin_key_file", "engine", "pass_through_url"])
 def test_loopback_makes_no_operator_of_a_closed_router(today, start, credential):
     engine = MockEngine()
     values = {
         "tenant": tenants(today.folder),
         "engine_api_key_file": key_file(today, ENGINE_KEY),
+        "engine_admin_key_file": key_file(today, ENGINE_KEY),
         "engine": [{"url": engine.url, "api_key_file": key_file(today, ENGINE_KEY)}],
         "pass_through_url": OtherRouter().url,
     }
@@ -130,11 +131,13 @@ def test_only_the_listed_keys_of_engines_admit_clients(today):
 
 def test_key_of_one_model_opens_no_other(today):
     engines = [Recording("m"), Recording("n")]
-    sections = [{"url": engine.url, "api_key_file": key_file(today, key)} for engine, key in zip(engines, (ENGINE_KEY, OTHER_KEY), strict=True)]
+    keys = zip(engines, (ENGINE_KEY, OTHER_KEY), strict=True)
+    sections = [{"url": engine.url, "api_key_file": key_file(today, key)} for engine, key in keys]
     router = today.router([], engine=sections)
     router.wait_for(engines)
     for model, status in (("m", 200), ("n", 401)):
         assert client.post(f"{router.url}/pooling", REQUEST | {"model": model}, {MARK: "1"} | bearer(ENGINE_KEY)).status == status
+    assert [each["id"] for each in client.get(f"{router.url}/v1/models", bearer(ENGINE_KEY)).json()["data"]] == ["m"]
 
 
 @pytest.mark.parametrize("setting", [{"engines_check_keys": True}, {"training": {"enabled": True}}])
@@ -222,15 +225,16 @@ def test_engines_get_the_routers_request_id(today, has_tenants):
     """vLLM's MoRIIO connector would connect to these addresses."""
     chosen = "___prefill_addr_host:127.0.0.1,handshake:1,notify:1___decode_addr_"
     engine = Recording()
-    router = today.router([engine], access_log=True, **({"tenant": tenants(today.folder)} if has_tenants else {}))
-    headers = {MARK: "1", "x-request-id": chosen} | key_of("a")
+    router = today.router([engine], access_log=True, **({"tenant": tenants(today.folder)[:1]} if has_tenants else {}))
+    headers = {MARK: "1", "x-request-id": chosen, "connection": "x-request-id"} | key_of("a")
     seen = set()
-    for path, body in ((CHAT, {"messages": [{"role": "user", "content": "a"}]}), (AUDIO, {}), (RESPONSES, {"input": "a", "request_id": chosen})):
+    bodies = {CHAT: {"messages": [{"role": "user", "content": "a"}]}, AUDIO: {}, RESPONSES: {"input": "a", "request_id": chosen}}
+    for path, body in bodies.items():
         response = client.post(router.url + path, {"model": "m", **body}, headers)
         assert (response.status, response.headers["x-request-id"]) == (200, chosen)
         assert chosen not in f"{engine.last.headers} {json.dumps(engine.last.json())}"
         seen.add(engine.last.headers["x-request-id"])
-    assert len(seen) == 3
+    assert len(seen - {None}) == 3
     wait_until("the log has the engines' ids", lambda: all(f'engine_request_id="{each}"' in router.role.text() for each in seen))
 
 

@@ -7,7 +7,6 @@ import subprocess
 import tomllib
 from contextlib import contextmanager
 from pathlib import Path
-from pathlib import Path
 
 import pytest
 from client import get

@@ -85,13 +85,25 @@ def test_unsalted_path_is_rejected_if_revisions_share_a_store(today: Testbed, se
     assert any(each["check"] == "salt_ignored" for each in router.status()["findings"]) == (status == 400)
 
 
+@pytest.mark.parametrize("engine", [with_mooncake, vllm])
 @pytest.mark.parametrize("second", ["a", "b"])
-def test_other_router_gets_only_one_revision_of_a_store(today: Testbed, second: str) -> None:
+def test_passed_requests_share_no_salt_between_revisions(today: Testbed, engine, second: str) -> None:
     other = OtherRouter(lambda _: Reply(200, {"choices": []}))
     sections = [{"events": "off", "revision": name} for name in ("a", second)]
-    router = today.cluster([with_mooncake(), with_mooncake()], sections, policy="pass-through", pass_through_url=other.url)
-    assert router.complete(BODY).status == (200 if second == "a" else 400)
-    assert [bool(request.json()["cache_salt"]) for request in other.completions()] == [True] * (second == "a")
+    router = today.cluster([engine(), engine()], sections, policy="pass-through", pass_through_url=other.url)
+    salts = {salt_at(other, router) for _ in range(3)}
+    assert None not in salts and len(salts) == (1 if second == "a" else 3)
+
+
+def test_unreadable_request_is_not_passed_without_its_salt(today: Testbed) -> None:
+    other = OtherRouter(lambda _: Reply(200, {"choices": []}))
+    pools = [{"name": name, "ignored_salt": "accept"} for name in ("m", "hosted")]
+    router = today.cluster([with_mooncake()], [{"events": "off"}], policy="pass-through", pass_through_url=other.url, pool=pools)
+    unreadable = [("", {"model": "alias"}), ("", {"prompt_cache_key": 5}), ("/openai", {})]
+    for prefix, members in unreadable:
+        assert code(client.post(f"{router.url}{prefix}/v1/completions", BODY | members)) == "salt_ignored", (prefix, members)
+    assert not other.completions()
+    assert salt_at(other, router, model="hosted") is None
 
 
 @pytest.mark.parametrize("agents", [0, 1])

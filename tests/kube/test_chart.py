@@ -134,6 +134,8 @@ def test_bad_values_are_rejected(value, word):
         ("", False),
         ("router.config=# [[tenant]]\naccess_log = true", False),
         ("networkPolicy.clients[0].ipBlock.cidr=10.0.0.0/8", False),
+        ('router.config=pass_through_url = "http://a"', False),
+        ("router.config=pass_through_checks_keys = true", True),
         ("engines.apiKeySecret=mine", True),
         ('router.config=[[tenant]]\nname = "a"', True),
         ('router.config=tenants_file = "/a"', True),

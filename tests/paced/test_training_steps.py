@@ -39,11 +39,13 @@ def engines(kind, tmp_path_factory):
 
 
 @pytest.fixture
-def router(kind, engines, tmp_path):
+def router(kind, engines, tmp_path, monkeypatch):
     """SkyRL doesn't register its engines, and slime does."""
     named = [f"--engine={engine.url}" for engine in engines if kind == "vllm"]
     (tmp_path / "key").write_text(KEY)
-    (tmp_path / "router.toml").write_text(f'engine_admin_key_file = "{tmp_path}/key"')
+    (tmp_path / "token").write_text("0f" * 16)
+    monkeypatch.setenv("CAIRN_OPERATOR_TOKEN_FILE", f"{tmp_path}/token")
+    (tmp_path / "router.toml").write_text(f'engine_admin_key_file = "{tmp_path}/key"\noperator_token_file = "{tmp_path}/token"')
     role = Role("router", "--training", "--listen=127.0.0.1:0", *(named or [f"--config={tmp_path}/router.toml"]))
     url = role.ready["http"]
     try:

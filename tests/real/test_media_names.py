@@ -35,7 +35,8 @@ def test_tenants_get_answers_about_their_own_images(start, tmp_path, tmp_path_fa
     # Without a router, the name wins over both the data and the salt.
     direct = [seen(engine.url, tenant, "direct", color) for tenant, color in [("a", "green"), ("b", "blue"), ("b", None)]]
     assert direct == ["green"] * 3
-    first, second = start(Cluster([engine], index=1, router_extra=operators(tmp_path) + toml({"tenant": tenants(tmp_path)}))).wait().router_urls
+    settings = operators(tmp_path) + toml({"tenant": tenants(tmp_path)})
+    first, second = start(Cluster([engine], index=1, router_extra=settings)).wait().router_urls
     assert seen(first, "a", "image-1", "red") == "red"
     assert [seen(first, tenant, name) for tenant, name in [("b", "image-1"), ("c", "image-1"), ("b", "direct")]] == [400] * 3
     assert seen(first, "b", "image-1", "blue") == "blue"

@@ -158,6 +158,12 @@ pub struct SaltRules {
 }
 
 impl SaltRules {
+    /// Whether anything is known of the family's salts.
+    #[must_use]
+    pub fn are_known(&self) -> bool {
+        !self.obeyed.is_empty() || self.depend_on_model()
+    }
+
     /// Whether the paths depend on the model.
     #[must_use]
     pub fn depend_on_model(&self) -> bool {

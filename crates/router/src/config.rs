@@ -1,6 +1,6 @@
 //! The router's configuration: fields, defaults and validation.
 
-mod access;
+pub(crate) mod access;
 pub(crate) mod for_training;
 mod picker;
 mod pool;

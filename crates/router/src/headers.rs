@@ -131,7 +131,9 @@ pub(crate) fn request_id(headers: &mut HeaderMap, keeps_clients: bool) -> Header
 pub(crate) fn forwarded(headers: &HeaderMap) -> HeaderMap {
     let named = named_by_connection(headers);
     let is_forwarded = |name: &HeaderName| {
-        let is_named = named.binary_search_by_key(&name.as_str(), HeaderName::as_str).is_ok();
+        // A client's `connection` header can't remove what the router has set.
+        let is_routers = *name == REQUEST_ID || *name == FORWARDED_FOR;
+        let is_named = !is_routers && named.binary_search_by_key(&name.as_str(), HeaderName::as_str).is_ok();
         !is_local(name) && !REPLACED.contains(name) && !is_named && !is_router_only(name)
     };
     let mut forwarded = HeaderMap::with_capacity(headers.len() + ADDED);

@@ -49,7 +49,8 @@ impl Hints {
         lines.push(format!("  {cairn} status --index 127.0.0.1:{}{token}", plan.index[0]));
         if plan.has_tenants && key_file.is_none() {
             lines.push(format!(
-                "The routers serve only tenants, and no tenant with a readable key may use {model}. Add one before you send requests."
+                "The routers serve only tenants, and no tenant with a readable key may use {model}. Add one before you send requests.\n\
+                 To serve everybody, remove all tenants, and set open = true."
             ));
         }
         if let Some(file) = &plan.made_token {

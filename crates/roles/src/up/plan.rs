@@ -177,7 +177,7 @@ impl Plan {
             operator_token,
             operator_token_file: security.operator_token_file,
             made_token,
-            has_tenants: settings.config.has_tenants(),
+            has_tenants: settings.config.has_tenants() || cairn_router::stays_closed(&routers_config),
             tenants: listed_tenants(&settings.config),
             routers: routers.clone(),
             index,

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use super::{Config, ConfigError, PASS_THROUGH};
+use super::{Config, ConfigError};
 
 impl Config {
     /// Whether the router has something that not every client may use. A proxy on the router's host may publish such a
@@ -11,6 +11,7 @@ impl Config {
     pub fn has_credentials(&self) -> bool {
         self.has_tenants()
             || self.has_engine_key()
+            || !self.engine_admin_key_file.is_empty()
             || self.may_have_key_check()
             || self.security.tls_client_ca_file.is_some()
     }
@@ -53,7 +54,8 @@ impl Config {
         }
 
         let problem = "other hosts can reach this router, and it would serve every client; add a [[tenant]], set \
-                       engine_api_key_file or security.tls_client_ca_file, or set open = true to serve everybody";
+                       engine_api_key_file, security.tls_client_ca_file or pass_through_checks_keys = true, or set open = true to \
+                       serve everybody";
         Err(ConfigError::new("open", problem.into()))
     }
 
@@ -70,11 +72,10 @@ impl Config {
         !self.engine_api_key_file.is_empty() || self.engine.iter().any(|engine| !engine.api_key_file.is_empty())
     }
 
-    /// Whether another router decides about the clients of every pool, also of those that appear later.
+    /// Whether another router decides about the clients of every pool, also of those that appear later. The default doesn't
+    /// count: it changes with the last tenant, and that router may check nothing.
     fn has_key_check_for_all_pools(&self) -> bool {
-        let mut policies = self.pool.iter().map(|pool| &pool.policy);
-        let all_pass = self.policy == PASS_THROUGH && policies.all(|name| name.is_empty() || name == PASS_THROUGH);
-        !self.pass_through_url.is_empty() && self.pass_through_checks_keys.unwrap_or(all_pass)
+        !self.pass_through_url.is_empty() && self.pass_through_checks_keys == Some(true)
     }
 }
 
@@ -99,11 +100,11 @@ mod tests {
             ("training.enabled = true", true),
             ("operator_token_file = 'a'", false),
             ("engines_check_keys = true", false),
-            (passing, true),
+            (passing, false),
+            ("engine_admin_key_file = 'a'", false),
             ("pass_through_url = 'http://a'", false),
             ("pass_through_url = 'http://a'\npass_through_checks_keys = true", true),
             (&format!("{passing}\npass_through_checks_keys = false"), false),
-            (&format!("{passing}\npool = [{{ name = 'p', policy = 'kv' }}]"), false),
         ] {
             let remote = config(&format!("listen = '0.0.0.0:1'\n{text}"));
             assert_eq!(remote.validate_exposure().is_ok(), may_start, "{text}");

@@ -94,6 +94,11 @@ pub(crate) fn variants_of(pool: &Arc<Pool>) -> &[Arc<Pool>] {
 }
 
 impl Pool {
+    /// Whether any worker has a [salt of its own](salting::Salting::own).
+    pub(crate) fn has_own_salts(&self) -> bool {
+        self.workers.iter().any(|worker| worker.salting.own.is_some())
+    }
+
     /// A pool without workers.
     pub(crate) fn new(name: String) -> Self {
         Self {

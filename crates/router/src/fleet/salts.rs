@@ -37,10 +37,10 @@ impl SaltNeed {
             Endpoint::Other | Endpoint::Tokens => percent_encoding::percent_decode_str(path).decode_utf8_lossy(),
             named => Cow::Borrowed(named.path()),
         };
-        let is_of_stored_response =
-            path.starts_with("/v1/responses/") && (method != Method::POST || path.ends_with("/cancel"));
+        let is_cancel = path.starts_with("/v1/responses/") && path.ends_with("/cancel");
+        let has_no_prompt = is_cancel || [Method::GET, Method::HEAD, Method::DELETE].contains(method);
         Self {
-            path: if is_of_stored_response { None } else { KvPath::at(&path) },
+            path: if has_no_prompt { None } else { KvPath::at(&path) },
             ..Self::default()
         }
     }
@@ -85,6 +85,17 @@ impl SaltNeed {
     pub(crate) fn for_all(self, pool: &Pool, salt: &str) -> Option<String> {
         let own = pool.salt?;
         pool.salted_paths.has(self.path?).then(|| self.mixed(salt, own))
+    }
+
+    /// The same for another router, which may choose any worker. If the workers need different salts, no two requests
+    /// may share blocks.
+    pub(crate) fn for_any(self, pool: &Pool, salt: &str) -> Option<String> {
+        if pool.salt.is_some() || !pool.has_own_salts() {
+            return self.for_all(pool, salt);
+        }
+        pool.salted_paths
+            .has(self.path?)
+            .then(|| self.mixed(salt, rand::random()))
     }
 
     /// Engines limit the length and the characters of a salt.
@@ -189,15 +200,9 @@ impl SaltNeed {
     /// Checks a request for another router, which may choose any worker of the pool.
     pub(crate) fn check_all(self, pool: &Pool) -> Result<(), ApiError> {
         self.barred(pool).for_each(|worker| self.note_barred(worker));
-        if let Some(worker) = self.barred(pool).next() {
-            return Err(self.rejection(pool, worker));
+        match self.barred(pool).next() {
+            Some(worker) => Err(self.rejection(pool, worker)),
+            None => Ok(()),
         }
-        let meets_other_weights = |worker: &Worker| worker.salting.meets_other_weights;
-        if self.caches_kv() && pool.salt.is_none() && pool.workers.iter().any(meets_other_weights) {
-            let message = "this model's revisions share a store or a folder, and the router behind this one can't give each its own \
-                           `cache_salt`, so an answer could be wrong. Have the operator stop one revision, or let Cairn route the pool";
-            return Err(ApiError::invalid("salt_ignored", message));
-        }
-        Ok(())
     }
 }

@@ -393,7 +393,7 @@ pub(crate) fn answer(
         }
         return forbidden(
             "routers don't know this path, and an engine may keep the requests of all clients there; an operator can open \
-             it to tenants with `tenant_paths`",
+             it to tenants with `tenant_paths`, and must then set ignored_salt = \"accept\" if tenants share the model",
         );
     }
     if route == Route::AllEngines {

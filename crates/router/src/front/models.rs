@@ -53,7 +53,10 @@ fn describe(
         Some(_) => Err(invalid_key(
             "the router behind this one hasn't accepted the API key; send a key that it accepts for chats",
         )),
-        None => preparer.check_engine_key(headers),
+        None => {
+            preparer.check_engine_key(headers)?;
+            pool.map_or(Ok(()), |pool| preparer.check_key_of_pool(headers, pool))
+        }
     };
     if fleet.pools.iter().all(|pool| admission(Some(pool)).is_err()) {
         admission(fleet.pools.first().map(AsRef::as_ref))?;

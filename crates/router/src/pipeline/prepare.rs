@@ -263,7 +263,10 @@ impl Preparer {
     /// Fails if a pool's other router hasn't approved the caller: the model has become known since the request arrived,
     /// or its alias has moved. Also fails if the caller's key is that of other engines.
     fn check_clearance(&self, head: &RequestHead, parsed: &Parsed, pool: &Pool) -> Result<(), ApiError> {
-        self.check_key_of_pool(head, pool)?;
+        if head.clearance == Clearance::None {
+            self.check_key_of_pool(&head.headers, pool)?;
+        }
+
         let is_cleared = match head.clearance {
             Clearance::None => head.gateway.is_some(),
             Clearance::Looped => true,

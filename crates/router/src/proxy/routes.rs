@@ -135,9 +135,13 @@ pub(crate) fn route(method: &Method, path: &str) -> Route {
     }
 }
 
-/// Whether a proxy might resolve a decoded path to another path.
+/// Whether a proxy or an engine might resolve a decoded path to another path.
 fn is_ambiguous(path: &str) -> bool {
-    path.contains("/..") || path.contains("/./") || path.contains("//") && !path.starts_with("/v1/models/")
+    // Python's `$` also matches before a line break.
+    path.contains(char::is_control)
+        || path.contains("/..")
+        || path.contains("/./")
+        || path.contains("//") && !path.starts_with("/v1/models/")
 }
 
 /// The engines' form of a target that lacks `/v1`; `None` for all others.
@@ -228,6 +232,7 @@ mod tests {
         check(Method::POST, "/v1/responses/resp_1/other", Route::Unlisted);
         check(Method::GET, "/rerank", Route::WrongMethod);
         check(Method::POST, "/v1/%2e%2e/sleep", Route::Unknown);
+        check(Method::POST, "/v1/unload_lora_adapter%0A", Route::Unknown);
         // Paths that change an engine's state aren't for clients.
         for path in ["/sleep", "/pause", "/flush_cache", "/metrics", "/"] {
             check(Method::POST, path, Route::Unknown);

@@ -140,7 +140,8 @@ async fn web_pages_of_listed_origins_may_send_requests() {
     let response = send(open.addr, request).await;
     assert_eq!(response.headers["access-control-allow-origin"], "https://chat.example");
     let request = get("/cairn/status").with("origin", "https://chat.example");
-    let response = ok(open.addr, request).await;
+    let response = send(open.addr, request).await;
+    assert_eq!(response.status, 403);
     assert!(
         !response.headers.contains_key("access-control-allow-origin"),
         "operator paths are not for web pages"

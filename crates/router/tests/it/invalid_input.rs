@@ -278,7 +278,7 @@ fn public_address_requires_a_credential_or_open() {
     assert!(error(&config).contains("set open = true"));
 
     config.open = true;
-    assert!(error(&config).contains("can't read"), "{}", error(&config));
+    assert!(error(&config).contains("cluster_token_file"), "{}", error(&config));
 }
 
 #[tokio::test]

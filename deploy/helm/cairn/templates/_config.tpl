@@ -67,7 +67,7 @@ data_dir = "/var/lib/cairn/router"
 index = {{ include "cairn.index.urls" . }}
 drain_grace_ms = {{ mul .Values.router.drainSeconds 1000 }}
 {{- /* Routers decide exactly, and don't start without a credential. This says so before anything is installed. */}}
-{{- $credential := `(?m)^[^#\n]*(\[\[\s*tenant\s*\]\]|\b(tenant|tenants_file|api_key_file|engine_api_key_file|tls_client_ca_file|pass_through_url|caller_networks|open)\s*=)` }}
+{{- $credential := `(?m)^[^#\n]*(\[\[\s*tenant\s*\]\]|\b(tenant|tenants_file|api_key_file|engine_api_key_file|tls_client_ca_file|caller_networks)\s*=|\b(pass_through_checks_keys|open)\s*=\s*true)` }}
 {{- if .Values.router.open }}
 open = true
 {{- else if not (or .Values.engines.apiKeySecret (regexMatch $credential (.Values.router.config | default ""))) }}

@@ -91,10 +91,12 @@ fn of_engine(worker: &Worker, stores: &[Store]) -> Salting {
     let version = version.or_else(|| registered_version(worker));
     let model_obeys_salt = settings.as_ref().is_some_and(|settings| settings.model_obeys_salt);
 
-    let paths = match engine_type {
+    let is_known = dialect(engine_type).salt.are_known();
+    let paths = if is_known {
+        SaltedPaths::of(engine_type, version, model_obeys_salt)
+    } else {
         // Nothing is known of such a server's keys.
-        EngineType::Generic => SaltedPaths::ALL,
-        known => SaltedPaths::of(known, version, model_obeys_salt),
+        SaltedPaths::ALL
     };
 
     // An agent of an earlier release registers nothing about the caches.
@@ -106,12 +108,9 @@ fn of_engine(worker: &Worker, stores: &[Store]) -> Salting {
     let lacks_release = settings.is_none() && (version.is_none() || dialect(engine_type).salt.depend_on_model());
     let doubt = if description.caching.ignores_salt || shown.ignores_salt || stores.iter().any(is_unsalted) {
         Some(Doubt::Connector)
-    } else if engine_type != EngineType::Generic
-        && (lacks_type || lacks_release)
-        && worker.engine.health() != Health::Healthy
-    {
+    } else if is_known && (lacks_type || lacks_release) && worker.engine.health() != Health::Healthy {
         Some(Doubt::Unread)
-    } else if engine_type == EngineType::Generic || lacks_type {
+    } else if !is_known || lacks_type {
         Some(Doubt::UnknownServer)
     } else {
         None

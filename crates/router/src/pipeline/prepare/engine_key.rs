@@ -2,7 +2,7 @@
 
 use http::{HeaderMap, StatusCode};
 
-use super::{Clearance, Preparer, RequestHead};
+use super::Preparer;
 use crate::error::ApiError;
 use crate::fleet::pool::Pool;
 
@@ -18,13 +18,13 @@ impl Preparer {
     }
 
     /// Fails if a client has only the key of another pool's engines.
-    pub(super) fn check_key_of_pool(&self, head: &RequestHead, pool: &Pool) -> Result<(), ApiError> {
-        if !self.engine_keys.may_differ() || head.clearance != Clearance::None || !self.needs_engine_key() {
+    pub(crate) fn check_key_of_pool(&self, headers: &HeaderMap, pool: &Pool) -> Result<(), ApiError> {
+        if !self.engine_keys.may_differ() || !self.needs_engine_key() {
             return Ok(());
         }
 
         let keys = || pool.workers.iter().map(|worker| &worker.engine.key);
-        if !keys().any(|key| key.exists()) || keys().any(|key| key.is_sent(&head.headers)) {
+        if !keys().any(|key| key.exists()) || keys().any(|key| key.is_sent(headers)) {
             return Ok(());
         }
         Err(invalid_key("this model's engines have another API key; send that key"))

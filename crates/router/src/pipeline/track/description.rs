@@ -116,7 +116,7 @@ impl Description {
     /// The id under which engines know the request, if the client has chosen another one.
     fn other_id_at_engines(&self, progress: &Progress) -> Option<&str> {
         let id = self.engine_request_id.as_ref()?;
-        if *id == progress.past.request_id || progress.is_passed {
+        if *id == progress.past.request_id {
             return None;
         }
         id.to_str().ok()

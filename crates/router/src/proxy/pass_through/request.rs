@@ -14,7 +14,7 @@ use crate::fleet::engine_request::EngineRequest;
 use crate::fleet::other_routers::OtherRouter;
 use crate::fleet::pool::Pool;
 use crate::fleet::salts::SaltNeed;
-use crate::headers::{API_KEY, FURTHER_KEYS, OVERRIDE_ID, REQUEST_ID};
+use crate::headers::{API_KEY, FURTHER_KEYS, OVERRIDE_ID};
 use crate::output::sse::StreamFormat;
 use crate::pipeline::admit::body_memory::HeldBody;
 use crate::pipeline::prepare::own_names::OwnNames;
@@ -66,9 +66,6 @@ pub(super) fn build(
         set: HeaderMap::new(),
         body: held.bytes.clone(),
     };
-    if !preparer.tenants.are_required() {
-        request.set.insert(REQUEST_ID, exchange.request_id.clone());
-    }
     if exchange.is_recorded {
         let context = cairn_telemetry::propagation::outgoing(span, exchange.trace);
         cairn_telemetry::propagation::inject(&mut request.set, context);
@@ -94,7 +91,7 @@ pub(super) fn build(
         && StreamFormat::of(parsed.endpoint) == StreamFormat::Chunks
         && engines().all(|engine| engine.edits.allows(Edit::Usage.at(parsed.endpoint)));
     let members = body.members();
-    let salt = need.for_all(pool, &parsed.salt).or_else(|| parsed.tenants_salt());
+    let salt = need.for_any(pool, &parsed.salt).or_else(|| parsed.tenants_salt());
     if members.is_empty() || !(needs_usage || salt.is_some()) {
         return Ok((request, false));
     }

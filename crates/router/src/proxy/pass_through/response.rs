@@ -99,7 +99,7 @@ impl PassedResponse {
         if is_filtered {
             head.headers.remove(header::CONTENT_LENGTH);
         }
-        // The other router may repeat the id that a tenant's request got in place of the client's.
+        // The other router may repeat the id that it got, which isn't the client's.
         if head.headers.get(REQUEST_ID) == passed.head.headers.get(REQUEST_ID) {
             head.headers.remove(REQUEST_ID);
         }

@@ -32,7 +32,7 @@ pub(super) fn check(
     Ok(need)
 }
 
-/// A tenant's request gets no salt if only the other router knows its model or its path. It may reach any server.
+/// A request gets no salt if only the other router can read its model, its path or its body. It may reach any server.
 pub(super) fn check_unknown(
     preparer: &Preparer,
     fleet: &Fleet,
@@ -40,9 +40,12 @@ pub(super) fn check_unknown(
     held: &HeldBody,
     model: Option<&str>,
 ) -> Result<(), ApiError> {
-    let (_, Some(tenant)) = preparer.tenants.salt(&head.headers, None)? else {
+    let (_, tenant) = preparer.tenants.salt(&head.headers, None)?;
+    let has_own_salts = fleet.pools.iter().any(|pool| pool.has_own_salts());
+    if tenant.is_none() && !has_own_salts {
         return Ok(());
-    };
+    }
+
     let path = head.uri.path();
     let body = scan(head, &held.bytes).unwrap_or_else(|_| ScannedBody::opaque(held.bytes.clone()));
     let caches_kv = SaltNeed::at(Endpoint::Other, &head.method, path).caches_kv();
@@ -53,17 +56,27 @@ pub(super) fn check_unknown(
     let in_body = || body.value("model").as_str().map(str::to_owned);
     let model = model.map(str::to_owned).or_else(in_body);
     let model = model.or_else(|| form::field(&head.headers, &held.bytes, "model"));
-    let grants = |models: &[String]| model.as_ref().is_some_and(|name| models.contains(name));
-    if !has_salt(&body) && !preparer.tenants.has_rival(&tenant, grants) {
-        return Ok(());
-    }
-
     let accepts = |section: &PoolConfig| section.ignored_salt == IgnoredSalt::Accept;
     let mut sections = preparer.config.pool.iter();
     let is_accepted = match &model {
         Some(name) => sections.any(|section| section.name == *name && accepts(section)),
         None => !fleet.pools.is_empty() && fleet.pools.iter().all(|pool| accepts(&pool.settings)),
     };
+
+    // Such a section for a model that no engine serves says that the model is hosted elsewhere.
+    let is_elsewhere = is_accepted && model.as_ref().is_some_and(|name| fleet.meaning(name).is_none());
+    if has_own_salts && !is_elsewhere {
+        let message = "Cairn can't read this model, path or body, so it can't add the salt that keeps the engines from the KV blocks of \
+                       other weights. Use a model and a path that Cairn knows. The operator can add the name to `aliases`, or, for a \
+                       model on other servers, set ignored_salt = \"accept\" under a [[pool]] with its name";
+        return Err(ApiError::invalid("salt_ignored", message));
+    }
+
+    let Some(tenant) = tenant else { return Ok(()) };
+    let grants = |models: &[String]| model.as_ref().is_some_and(|name| models.contains(name));
+    if !has_salt(&body) && !preparer.tenants.has_rival(&tenant, grants) {
+        return Ok(());
+    }
     if is_accepted {
         return Ok(());
     }
@@ -71,7 +84,7 @@ pub(super) fn check_unknown(
         let message = "the router doesn't know yet which models the engines serve; retry the request";
         return Err(ApiError::unavailable("starting", message));
     }
-    let message = "only the router behind this one knows this model or path, so nothing keeps the cached prompt from other tenants. Use a \
+    let message = "Cairn can't read this model, path or body, so nothing keeps the cached prompt from other tenants. Use a \
                    model and a path that Cairn knows, or have the operator set ignored_salt = \"accept\" under a [[pool]] with the model's name";
     Err(ApiError::invalid("salt_ignored", message))
 }
