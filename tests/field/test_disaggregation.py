@@ -5,6 +5,9 @@ import threading
 
 import pytest
 from client import connect, get
+from collections.abc import Iterator
+from concurrent.futures import Future
+from client import post
 from mock_engine import MockEngine, Reply, Request, answer_after, sglang, vllm_metrics
 from predictions import tokens
 from testbed import Router, Testbed
@@ -18,6 +21,31 @@ def sglang_cluster(bed: Testbed, prefills: int, ranks: int) -> tuple[Router, lis
     engines = [sglang(disaggregation_mode="prefill", disaggregation_bootstrap_port=8998, dp_size=ranks) for _ in range(prefills)]
     engines.append(sglang(disaggregation_mode="decode", dp_size=1))
     return bed.cluster(engines, [{"events": "off"}] * len(engines)), engines
+
+
+@pytest.mark.parametrize("has_head", [False, True])
+def test_sglang_prefill_outlasts_the_first_output_of_a_list(today: Testbed, has_head: bool) -> None:
+    """A prefill engine aborts the remaining prompts if its client leaves."""
+    router, (prefill, decode) = sglang_cluster(today, prefills=1, ranks=1)
+    began = threading.Event()
+    has_left: Future[bool] = Future()
+
+    def compute(request: Request) -> Iterator[str]:
+        began.set()
+        has_left.set_result(request.has_client_left(1))
+        yield "data: [DONE]\n\n"
+
+    def generate(_: Request) -> Iterator[str]:
+        began.wait(HANG_SECONDS)
+        yield 'data: {"index": 0, "text": "a"}\n\n'
+        has_left.result(HANG_SECONDS)
+        yield 'data: {"index": 1, "text": "b"}\n\ndata: [DONE]\n\n'
+
+    headers = {"content-type": "text/event-stream"}
+    prefill.routes["/generate"] = lambda request: Reply(200, compute(request) if has_head else "".join(compute(request)), headers)
+    decode.routes["/generate"] = lambda request: Reply(200, generate(request), headers)
+    response = post(f"{router.url}/generate", {"text": ["one", "two"], "stream": True})
+    assert b'"b"' in response.body and not has_left.result()
 
 
 def test_sglang_room_names_the_rank_of_the_prefill(bed: Testbed) -> None:

@@ -1,11 +1,15 @@
 //! SGLang's protocol: both engines get the same request at the same time. The engines find each other through the
 //! prefill engine's bootstrap server, by a number that the router gives to both (`bootstrap_room`).
 
+use std::ops::ControlFlow;
+
 use cairn_routing::{AttemptResult, Failure};
 use http::{HeaderMap, HeaderName, HeaderValue};
+use http_body_util::BodyExt;
+use tokio::time::timeout;
 use tracing::Instrument;
 
-use super::protocol::{PREFILL_TIMEOUT, Pair, SplitProtocol, decoded, read_body, recipient};
+use super::protocol::{PREFILL_TIMEOUT, Pair, SplitProtocol, decoded, recipient};
 use crate::body::Endpoint;
 use crate::error::ApiError;
 use crate::fleet::pool::Worker;
@@ -13,8 +17,8 @@ use crate::output::reader::Expected;
 use crate::pipeline::choose::reservation::Reservation;
 use crate::pipeline::send::Attempt;
 use crate::pipeline::track::decode_span::DecodeSpan;
-use crate::proxy::forward::{self, Outcome, ending_of, has_broken, outcome, status_of};
-use crate::upstream::Upstream;
+use crate::proxy::forward::{self, Outcome, StartedResponse, ending_of, has_broken, outcome, status_of};
+use crate::upstream::{Upstream, UpstreamError};
 
 /// SGLang's default port of the bootstrap server.
 const BOOTSTRAP_PORT: u16 = 8998;
@@ -120,38 +124,68 @@ async fn run_both(
     let mut decode_request = attempt.engine_request(decode, &decode_span.span, for_decode.body);
     prefill_request.set.extend(headers.clone());
     decode_request.set.extend(headers);
-    // The future owns the span, which therefore ends with the prefill.
-    let prefilling = async move {
-        let sending = forward::send(upstream, prefill_request, to_router);
-        let sent = sending.instrument(prefill_span.clone()).await;
-        attempt.record(&prefill_span, prefill, status_of(&sent));
-        sent
-    };
-    let decoding = forward::send(upstream, decode_request, to_client).instrument(decode_span.span.clone());
-    tokio::pin!(prefilling, decoding);
-    let mut prefill_done = false;
-    loop {
-        tokio::select! {
-            // Each return drops the other engine's future, which cancels that request.
-            sent = &mut prefilling, if !prefill_done => {
-                match sent {
-                    Ok(response) if response.head.status.is_success() => {
-                        prefill_done = true;
-                        reservation.prefill_done(None);
-                        tokio::spawn(tokio::time::timeout(PREFILL_TIMEOUT, read_body(response)));
-                    }
-                    sent => {
-                        // The prefill engine sends the blocks, and so may be the first to report a failed transfer.
-                        if ending_of(&sent) == Some(AttemptResult::Failed(Failure::Errored)) {
-                            reservation.transfer_failed();
-                        }
-                        return Ok(outcome(prefill, sent));
-                    }
-                }
+    let mut prefill_head = forward::begin(upstream, prefill_request, to_router, Box::new(|data| data));
+    // `None` until the head has arrived.
+    let mut prefill_response = None;
+    let begun = {
+        // The future owns the span, which therefore ends with the prefill.
+        let prefilling = async {
+            let span = prefill_span;
+            let opening = async {
+                let response = prefill_response.insert((&mut prefill_head).await?);
+                response.open(to_router.expected, to_router.reservation).await
+            };
+            let opened = opening.instrument(span.clone()).await;
+            let sent = opened.and_then(|()| {
+                let missing = || UpstreamError::Broken("the prefill engine sent no response".into());
+                prefill_response.take().ok_or_else(missing)
+            });
+            attempt.record(&span, prefill, status_of(&sent));
+            sent
+        };
+        let decoding = forward::send(upstream, decode_request, to_client).instrument(decode_span.span.clone());
+        tokio::pin!(prefilling, decoding);
+
+        // Each return drops the other engine's future, which cancels that request.
+        let prefilled = tokio::select! {
+            sent = &mut prefilling => ControlFlow::Continue(sent),
+            sent = &mut decoding => ControlFlow::Break(sent),
+        };
+        match prefilled {
+            ControlFlow::Break(sent) => decoded(attempt, decode, sent, decode_span),
+            ControlFlow::Continue(Ok(response)) if response.head.status.is_success() => {
+                reservation.prefill_done(None);
+                tokio::spawn(read_to_end(response));
+                return Ok(decoded(attempt, decode, decoding.await, decode_span));
             }
-            sent = &mut decoding => return Ok(decoded(attempt, decode, sent, decode_span)),
+            ControlFlow::Continue(sent) => {
+                // The prefill engine sends the blocks, and so may be the first to report a failed transfer.
+                if ending_of(&sent) == Some(AttemptResult::Failed(Failure::Errored)) {
+                    reservation.transfer_failed();
+                }
+                return Ok(outcome(prefill, sent));
+            }
         }
+    };
+
+    // The decode engine's first output says nothing about the other prompts of a list.
+    if matches!(ending_of(&begun.sent), None | Some(AttemptResult::Done { .. })) {
+        tokio::spawn(async move {
+            if let Some(response) = prefill_response {
+                read_to_end(response).await;
+            } else if let Ok(Ok(response)) = timeout(PREFILL_TIMEOUT, prefill_head).await {
+                read_to_end(response).await;
+            }
+        });
     }
+    Ok(begun)
+}
+
+/// Discards the rest of a prefill engine's response. If its client leaves, the engine aborts the prompts that it hasn't
+/// computed yet.
+async fn read_to_end(response: StartedResponse) {
+    let Some(mut rest) = response.rest else { return };
+    while let Ok(Some(Ok(_))) = timeout(PREFILL_TIMEOUT, rest.frame()).await {}
 }
 
 #[cfg(test)]
