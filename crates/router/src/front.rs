@@ -10,6 +10,7 @@ pub(crate) mod long_wait;
 pub(crate) mod models;
 pub(crate) mod origin_form;
 pub(crate) mod read_buffer;
+mod reset;
 pub(crate) mod trainer;
 pub(crate) mod websocket;
 

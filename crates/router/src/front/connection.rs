@@ -5,11 +5,12 @@ use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
 use cairn_net::listeners::{CLIENT_PORT, http1_server};
-use http::Request;
+use http::{Request, Version};
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
@@ -20,6 +21,7 @@ use tokio_util::task::TaskTracker;
 use crate::error::ApiError;
 use crate::front::dispatch::{Client, serve as serve_request};
 use crate::front::read_buffer::ShortReads;
+use crate::front::reset::ResetUnlessShutDown;
 use crate::front::{Front, http2, http2_request};
 use crate::pipeline::admit::stream_memory::ResponseRoom;
 use crate::proxy::client_body::ClientBody;
@@ -42,7 +44,7 @@ pub(crate) async fn serve(front: Arc<Front>, stream: TcpStream, peer: SocketAddr
     match started {
         // Boxed, so that the larger state doesn't enlarge every connection's task.
         Ok(true) => Box::pin(serve_http2(front, stream, peer, close)).await,
-        Ok(false) => serve_http1(front, stream, peer, close).await,
+        Ok(false) => serve_http1(front, stream, |stream| stream, peer, close).await,
         Err(_) => tracing::trace!("a client sent nothing"),
     }
 }
@@ -64,7 +66,7 @@ pub(crate) async fn serve_tls(
         Ok(Ok(stream)) if stream.get_ref().1.alpn_protocol() == Some(b"h2") => {
             serve_http2(front, stream, peer, close).await;
         }
-        Ok(Ok(stream)) => serve_http1(front, stream, peer, close).await,
+        Ok(Ok(stream)) => serve_http1(front, stream, |stream| stream.get_ref().0, peer, close).await,
         Ok(Err(error)) => tracing::debug!(%error, "TLS handshake failed"),
         Err(_) => tracing::debug!("TLS handshake timed out"),
     }
@@ -114,13 +116,21 @@ async fn starts_with_http2(stream: &TcpStream) -> bool {
     }
 }
 
-async fn serve_http1<S>(front: Arc<Front>, stream: S, peer: SocketAddr, close: CancellationToken)
-where
+async fn serve_http1<S>(
+    front: Arc<Front>,
+    stream: S,
+    socket_of: fn(&S) -> &TcpStream,
+    peer: SocketAddr,
+    close: CancellationToken,
+) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let idle_timeout = idle_timeout(&front);
     let client = Client::new(front, peer);
+    let is_http10 = Arc::new(AtomicBool::new(false));
+    let stream = ResetUnlessShutDown::new(stream, socket_of, Arc::clone(&is_http10));
     let service = service_fn(move |request: Request<_>| {
+        is_http10.store(request.version() == Version::HTTP_10, Ordering::Relaxed);
         let client = Arc::clone(&client);
         async move { Ok::<_, Infallible>(serve_request(client, request.map(ClientBody::Http1)).await) }
     });
