@@ -78,7 +78,7 @@ impl Proxy {
         exchange.wants_ids = matches!(eligible, Some(Ok(_)));
         loop {
             self.send_copy(request, &mut chosen, exchange);
-            let mut watch = Watch::new(&self.tracker.timers, &chosen);
+            let mut watch = Watch::new(&self.tracker, &chosen);
             let outcome = {
                 let movable = upload.is_none().then_some(&attempts);
                 let sending = pin!(self.send(request, upload.as_mut(), exchange, &chosen, &attempts));

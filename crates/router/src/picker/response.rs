@@ -55,8 +55,8 @@ pub(super) async fn follow(
         expected,
         waited,
     } = sent;
-    let timers = &front.proxy.tracker.timers;
-    let mut watch = Watch::new(timers, &chosen);
+    let tracker = &front.proxy.tracker;
+    let mut watch = Watch::new(tracker, &chosen);
     if !request.routing.streamed && matches!(chosen.choice.plan, Plan::Split { .. }) {
         // The sidecar hides the end of the prefill.
         watch.expect_first_token(std::time::Duration::from_micros(chosen.choice.terms.ttft().0));
@@ -70,7 +70,7 @@ pub(super) async fn follow(
     let picked = chosen.choice.answering_worker();
     let worker = responder(front, &request, &mut chosen, head.served(), status, exchange);
     if worker != Some(picked) {
-        watch = Watch::new(timers, &chosen);
+        watch = Watch::new(tracker, &chosen);
     }
     let before = headers.clone();
     headers.insert(QUEUE_DURATION, (waited.as_millis() as u64).into());
@@ -81,7 +81,7 @@ pub(super) async fn follow(
         headers: &mut headers,
         watch,
     };
-    let tracked = TrackedResponse::new(&front.proxy.tracker, exchange, &request, chosen, response);
+    let tracked = TrackedResponse::new(tracker, exchange, &request, chosen, response);
     let alias = ModelName::of(request.parsed.alias(), &mut headers, tracked.has_events());
     drop(request);
     let added = headers

@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use cairn_index::WorkerId;
+use cairn_index::{Role, WorkerId};
 use cairn_routing::{
     AttemptReport, AttemptResult, Attempts, Length, Media, Micros, Plan, Reach, ResponseEvent, Shown, Speeds, Ticket,
     Times, Verdict,
@@ -147,6 +147,23 @@ impl Reservation {
             Verdict::Wait => None,
             Verdict::Move(worker) | Verdict::GiveUp(worker) => Some(worker),
         }
+    }
+
+    /// Whether a worker that is awake could do the part of `worker` in a further attempt.
+    pub(crate) fn has_substitute(&self, worker: WorkerId, (request, attempts): Movable<'_>) -> bool {
+        let routing = self.core.lock();
+        let status = routing.status();
+        let Some(own) = status.worker(worker) else {
+            return false;
+        };
+        let needs_adapter = own.adapters.contains(&request.adapter);
+        status.workers().any(|other| {
+            let is_usable = other.healthy && !other.asleep && !other.draining;
+            let is_excluded = attempts.excluded.contains(&other.worker) || request.unsuitable.contains(&other.worker);
+            let has_role = other.role == own.role || other.role == Role::Both;
+            let has_model = other.pool == own.pool && (!needs_adapter || other.adapters.contains(&request.adapter));
+            is_usable && !is_excluded && has_role && has_model
+        })
     }
 
     /// Whether the awaited worker shows no progress at the moment.

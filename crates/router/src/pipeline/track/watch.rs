@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use cairn_index::WorkerId;
 use cairn_routing::{Reach, Shown, WATCH_INTERVAL};
 
+use super::Tracker;
 use crate::fleet::engines::Engine;
 use crate::output::sse::TOKEN_FOLLOWS_WITHIN;
 use crate::pipeline::choose::Chosen;
@@ -14,6 +15,8 @@ use crate::pipeline::choose::reservation::{Movable, Reservation};
 use crate::runtime::timers::{CoarseTimers, Timer};
 
 const INTERVAL: Duration = Duration::from_micros(WATCH_INTERVAL.0);
+/// A request stays on a paused engine for at least this time. A pause of a whole pool shows only after a round of checks.
+const PAUSE_GRACE: Duration = Duration::from_secs(3);
 
 /// The watch over one attempt.
 pub(crate) struct Watch {
@@ -28,20 +31,30 @@ pub(crate) struct Watch {
     opened: Option<Instant>,
     /// The engines of the prefill and of the response. Either engine may have left the fleet.
     engines: [Option<(WorkerId, Arc<Engine>)>; 2],
+    /// How long a request waits for a paused or sleeping engine; `None` if a trainer decides that.
+    pause_max: Option<Duration>,
+    /// Since when an engine has been paused or asleep without sending output.
+    paused_since: Option<Instant>,
+    /// Number of the response's parts at the last look.
+    parts: u64,
 }
 
 impl Watch {
-    pub(crate) fn new(timers: &Arc<CoarseTimers>, chosen: &Chosen) -> Self {
+    pub(crate) fn new(tracker: &Tracker, chosen: &Chosen) -> Self {
+        let pause_max = Duration::from_millis(tracker.config.queue.wait_for_pause_ms);
         let choice = &chosen.choice;
         let since = Instant::now();
         let engine_of = |id| Some((id, Arc::clone(&chosen.fleet.worker(id)?.1.engine)));
         Self {
-            timers: Arc::clone(timers),
+            timers: Arc::clone(&tracker.timers),
             timer: None,
             since,
             first_token: None,
             opened: None,
             engines: [choice.prefill_worker(), choice.answering_worker()].map(engine_of),
+            pause_max: (!chosen.fleet.is_training).then_some(pause_max),
+            paused_since: None,
+            parts: 0,
         }
     }
 
@@ -83,7 +96,29 @@ impl Watch {
             if let Some(worker) = reservation.watch(shown, &|worker| self.reach(worker), movable) {
                 return Poll::Ready(worker);
             }
+            if let Some(worker) = self.sleeper(reservation, shown, movable) {
+                return Poll::Ready(worker);
+            }
         }
+    }
+
+    /// The paused or sleeping worker that the request shouldn't wait for any longer. Such an engine holds its requests
+    /// until somebody wakes it, which may never happen.
+    fn sleeper(&mut self, reservation: &Reservation, shown: Shown, movable: Option<Movable<'_>>) -> Option<WorkerId> {
+        let pause_max = self.pause_max?;
+        let has_output = std::mem::replace(&mut self.parts, shown.parts) != shown.parts;
+        let is_needed =
+            |id| reservation.prefilled().is_none() || self.engines[1].as_ref().is_some_and(|(last, _)| *last == id);
+        let mut engines = self.engines.iter().flatten();
+        let asleep = engines.find(|(id, engine)| engine.is_asleep() && is_needed(*id));
+        let (Some(&(worker, _)), false) = (asleep, has_output) else {
+            self.paused_since = None;
+            return None;
+        };
+
+        let waited = self.paused_since.get_or_insert_with(Instant::now).elapsed();
+        let can_move = || movable.is_some_and(|movable| reservation.has_substitute(worker, movable));
+        (waited >= PAUSE_GRACE && (waited >= pause_max || can_move())).then_some(worker)
     }
 
     /// Like [`Watch::poll`], for a request that can't move. Has the worker that won't answer.

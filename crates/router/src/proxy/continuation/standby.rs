@@ -224,7 +224,7 @@ impl Standby {
             if !is_equal(&chosen.fleet, chosen.choice.answering_worker()) {
                 return Err(Interruption::NoEngine);
             }
-            let mut watch = Watch::new(&proxy.tracker.timers, &chosen);
+            let mut watch = Watch::new(&proxy.tracker, &chosen);
             let outcome = {
                 let sending = pin!(send(&proxy, &request, &exchange, &chosen, (&cut, &options)));
                 proxy
