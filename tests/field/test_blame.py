@@ -159,9 +159,11 @@ def test_errors_after_the_first_token_are_failures(today, path):
     router = today.router([engine])
     texts = {end: ask(router, "a", path, stream=True, user=end).body.decode() for end in ends}
     ended = {reason: count(router, f'streams_ended_total{{reason="{reason}"}}') for reason in ("failed", "aborted", "upstream_cut", "done")}
-    assert ended == {"failed": 1, "aborted": 1, "upstream_cut": 1, "done": 1}
+    assert ended == {"failed": 2, "aborted": 0, "upstream_cut": 1, "done": 1}
     assert "the core has died" in texts["error"] and [end for end in ends if "upstream_cut" in texts[end]] == ["nothing"]
-    assert path != RESPONSES or json.loads(texts["nothing"].split("data: ")[-1])["sequence_number"] == 3
+    assert [end for end in ends if "engine_aborted" in texts[end]] == ["abort"]
+    for end in ("nothing", "abort"):
+        assert path != RESPONSES or json.loads(texts[end].split("data: ")[-1])["sequence_number"] == 3
 
 
 def test_engine_that_cuts_streams_and_passes_its_tests_is_named(today):

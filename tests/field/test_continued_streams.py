@@ -161,7 +161,7 @@ def test_stream_goes_on_from_any_event(today: Testbed, path: str) -> None:
     assert pool.counted("kept_bytes") == {}
 
 
-@pytest.mark.parametrize("way", ["killed", "error", "abort", "silent"])
+@pytest.mark.parametrize("way", ["killed", "error", "abort", "wanted abort", "silent"])
 def test_stream_goes_on_however_its_engine_dies(today: Testbed, way: str) -> None:
     pool = Pool(today, frozen_after_ms=300).start()
     pool.deaths = [(5, way)]
@@ -171,8 +171,8 @@ def test_stream_goes_on_however_its_engine_dies(today: Testbed, way: str) -> Non
     pool.requests[0][0].released.set()
 
 
-def test_stream_that_a_healthy_engine_aborts_ends_there(today: Testbed) -> None:
-    pool = Pool(today).start()
+def test_stream_that_a_trainer_aborts_ends_there(today: Testbed) -> None:
+    pool = Pool(today, training={"enabled": True}).start()
     pool.deaths = [(5, "wanted abort")]
     assert summary(pool.ask())[1] == ["abort", "[DONE]"]
     assert len(pool.requests) == 1 and pool.counted() == pool.counted("streams_ended_total") == {"aborted": 1}

@@ -1,4 +1,4 @@
-"""Aborts and pauses are no faults, and a rank that hangs is one."""
+"""A trainer's aborts and short pauses are no faults, and a rank that hangs is one."""
 
 import threading
 import time
@@ -24,22 +24,60 @@ def checks(router):
 
 
 @pytest.mark.parametrize(("length", "is_streamed"), [(5, False), (0, False), (0, True)])
-def test_abort_of_a_healthy_engine_reaches_the_client(queue_bed, length, is_streamed):
+def test_abort_of_a_healthy_engine_reaches_the_trainer(queue_bed, length, is_streamed):
     engines = [FaultyEngine(lambda _, request: answer(request, length, "abort")) for _ in range(2)]
-    router = queue_bed.router(engines)
+    router = queue_bed.router(engines, training={"enabled": True})
     with ThreadPoolExecutor(8) as clients:
         assert all(b'"abort"' in each.body for each in clients.map(lambda number: ask(router, number, stream=is_streamed), range(8)))
     assert starts(engines) == 8 and not checks(router)
 
 
-def test_abort_of_an_engine_that_shuts_down_is_retried(today):
+@pytest.mark.parametrize("is_training", [False, True])
+def test_abort_of_an_engine_that_shuts_down_is_retried(today, is_training):
     def shut_down(engine, request):
         engine.close_port()
         return answer(request, 5, "abort")
 
     engines = [FaultyEngine(shut_down), FaultyEngine()]
-    router = today.router(engines, policy="round-robin")
+    router = today.router(engines, policy="round-robin", training={"enabled": is_training})
     assert [ask(router, number).json()["choices"][0]["finish_reason"] for number in range(2)] == ["stop"] * 2 and starts(engines) == 3
+
+
+@pytest.mark.parametrize(
+    ("more", "is_training"), [({}, False), ({"stream": True}, False), ({"max_tokens": 0, "echo": True}, False), ({}, True)]
+)
+def test_engine_that_drains_gives_no_empty_answers(today, more, is_training):
+    """vLLM passes its checks while it drains. It aborts prompts of token ids, and fails on text."""
+
+    def drain(_, request):
+        return answer(request, 0, "abort") if isinstance(request.json().get("prompt"), list) else error(500)
+
+    engines = [FaultyEngine(drain), FaultyEngine()]
+    router = today.router(engines, policy="round-robin", training={"enabled": is_training})
+    responses = [router.complete({"model": "m", "prompt": [7, number], **more}) for number in range(6)]
+    assert all(b"hello" in each.body for each in responses) and engines[0].generations
+
+
+@pytest.mark.parametrize("is_streamed", [False, True])
+@pytest.mark.parametrize("state", ["is_sleeping", "is_paused"])
+def test_request_leaves_an_engine_that_falls_asleep(today, state, is_streamed):
+    engines = [FaultyEngine(lambda own, request: own.released.wait(2 * HANG_SECONDS) and answer(request)), FaultyEngine()]
+    engines[0].routes["/is_paused"] = lambda _: Reply(200, {"is_paused": starts(engines[:1]) > 0})
+    engines[0].routes["/is_sleeping"] = lambda _: Reply(200, {"is_sleeping": state == "is_sleeping" and starts(engines[:1]) > 0})
+    router = today.router(engines, policy="round-robin")
+    assert [ask(router, number, stream=is_streamed).status for number in range(2)] == [200] * 2 and starts(engines) == 3
+    engines[0].released.set()
+
+
+@pytest.mark.parametrize(("is_training", "status"), [(False, 502), (True, 200)])
+def test_only_a_trainer_waits_for_ever_for_the_last_engine(today, is_training, status):
+    engine = FaultyEngine(lambda own, request: own.released.wait(HANG_SECONDS) and answer(request))
+    engine.routes["/is_paused"] = lambda _: Reply(200, {"is_paused": starts([engine]) > 0})
+    router = today.router([engine], queue={"wait_for_pause_ms": 100}, training={"enabled": is_training})
+    if is_training:
+        threading.Timer(6, engine.released.set).start()
+    assert ask(router).status == status and starts([engine]) == 1
+    engine.released.set()
 
 
 def test_requests_wait_for_the_end_of_a_pause(queue_bed):

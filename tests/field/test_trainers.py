@@ -225,7 +225,7 @@ def test_long_answers_keep_their_usage_and_their_abort(queue_bed, is_streamed):
         whole = {"text": "a", "meta_info": meta | {"completion_tokens": 60_000, "cached_tokens": 256, "routed_experts": "A" * 2_000_000}}
         return events(whole) if is_streamed else Reply(200, json.dumps(whole))
 
-    router = queue_bed.router([MockEngine(owner="sglang", routes={"/generate": generate})])
+    router = queue_bed.router([MockEngine(owner="sglang", routes={"/generate": generate})], training={"enabled": True})
     for reason in ("length", "abort"):
         assert post(f"{router.url}/generate", {"input_ids": tokens(1, 300), "rid": reason, "stream": is_streamed}).status == 200
     assert metric(router.url, "cairn_router_cached_tokens_total") == 256

@@ -159,19 +159,17 @@ impl Proxy {
         }
     }
 
-    /// `None` if a worker has aborted a request because somebody wanted that. The client then gets the response
+    /// `None` if a worker has aborted a request because the trainer wanted that. The trainer then gets the response
     /// unchanged.
     async fn cause_of_abort(&self, fleet: &Fleet, worker: WorkerId) -> Option<Failure> {
         let Some((_, worker)) = fleet.worker(worker) else {
             return Some(Failure::Broken);
         };
-        if !survives(fleet, &worker.engine, &self.upstream).await {
+        if !survives(&worker.engine, &self.upstream).await {
             return Some(Failure::Broken);
         }
-        if self.chooser.config.training.enabled {
-            // A pause often comes with the abort, and the trainer's next requests must not reach a paused engine.
-            self.preparer.cluster.read_again().await;
-        }
+        // A pause often comes with the abort, and the trainer's next requests must not reach a paused engine.
+        self.preparer.cluster.read_again().await;
         None
     }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_index::WorkerId;
-use cairn_routing::{AttemptResult, Examination, Liveness, WorkerEvent};
+use cairn_routing::{AttemptResult, Examination, Failure, Liveness, WorkerEvent};
 use http::StatusCode;
 use tokio::task::JoinSet;
 
@@ -67,18 +67,21 @@ impl Examiner {
     }
 }
 
-/// Whether an engine that has just aborted a request is still alive. vLLM's response is the same during a shutdown.
-pub(crate) async fn survives(fleet: &Fleet, engine: &Engine, upstream: &Upstream) -> bool {
+/// Whether an engine that has just aborted a trainer's request still serves. vLLM's response is the same during a shutdown.
+pub(crate) async fn survives(engine: &Engine, upstream: &Upstream) -> bool {
     tokio::time::sleep(SHUTDOWN_SHOWS_WITHIN).await;
-    // A trainer may have paused the scheduler, and waits for the response before resuming.
-    let timeout = if fleet.is_training { CHECK_TIMEOUT } else { TEST_TIMEOUT };
     let is_alive = async {
         // A call to the scheduler's process waits for its exit.
         if let Some(path) = engine.dialect().routes.scheduler_call
             && let Ok((StatusCode::NOT_FOUND, _)) = get(engine, upstream, path, TEST_TIMEOUT).await
         {
             let trial = Probe::plain(Some(crate::body::Endpoint::Completions));
-            trial.send(engine, upstream, timeout).await;
+            // A trainer may have paused the scheduler, and waits for the response before resuming.
+            let (observed, _) = trial.send(engine, upstream, CHECK_TIMEOUT).await;
+            // While vLLM drains, it passes all checks, but its tokenizer has stopped.
+            if observed.ending() == Some(AttemptResult::Failed(Failure::Errored)) {
+                return false;
+            }
         }
         check(engine, upstream).await != Liveness::Dead
     };

@@ -121,6 +121,7 @@ impl Probe<'_> {
             has_output: generates && (stream.is_empty() || self.member == Some(USAGE)),
             choices: 1,
             strip_usage: false,
+            needs_whole: false,
         };
         (request, expected)
     }

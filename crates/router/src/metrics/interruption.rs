@@ -35,7 +35,7 @@ pub(crate) enum Interruption {
     IdsIgnored,
     /// The next engine failed too.
     FailedAgain,
-    /// The engine has aborted the request, and lives on.
+    /// The engine has aborted a trainer's request, and lives on.
     Aborted,
 }
 

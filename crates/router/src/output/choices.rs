@@ -226,6 +226,7 @@ mod tests {
             choices,
             has_output: true,
             strip_usage: false,
+            needs_whole: false,
         };
         let headers = HeaderMap::from_iter([(header::CONTENT_TYPE, http::HeaderValue::from_static(content_type))]);
         let mut reader = ResponseReader::new(expected, StatusCode::OK, &headers);

@@ -8,6 +8,8 @@ use cairn_routing::Cause;
 use memchr::memmem;
 use serde_json::{Value, json};
 
+use crate::error::ApiError;
+
 /// Parts of the messages with which engines reject a request that is too long.
 const TOO_LONG: [&str; 4] = ["context length", "model length", "max_model_len", "too long"];
 /// Parts of the messages with which SGLang ends requests for lack of capacity. At `/v1/responses`, nothing else says
@@ -35,6 +37,16 @@ impl Fault {
         status: 200,
         body: None,
     };
+
+    /// The error that takes the place of an early end which only the finish reason shows. SDKs raise nothing for that.
+    pub(super) fn unfinished() -> Self {
+        let message = "the engine ended the request before the end of the response; retry the request";
+        let error = ApiError::bad_gateway("engine_aborted", message);
+        Self {
+            status: error.status.as_u16(),
+            body: Some(error.json().into()),
+        }
+    }
 
     /// The fault in an event or in a whole response.
     pub(crate) fn find(json: &[u8]) -> Option<Self> {

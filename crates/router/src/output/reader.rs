@@ -35,6 +35,8 @@ pub(crate) struct Expected {
     pub has_output: bool,
     /// Whether to remove the usage event, which the client didn't request.
     pub strip_usage: bool,
+    /// Whether an aborted response counts as an error of the engine. Only trainers want such a response.
+    pub needs_whole: bool,
 }
 
 /// The reader of one response.
@@ -62,6 +64,8 @@ struct Tail {
     count: u64,
     usage: Option<Usage>,
     fault: Option<Fault>,
+    /// Whether `fault` is the router's error for an early end.
+    is_unfinished: bool,
     /// Has read the frames that are no longer kept.
     skim: Option<Box<Skim>>,
     /// Reads all frames in place of `skim`, if the request may be a pooling request.
@@ -77,6 +81,7 @@ impl Expected {
         choices: 1,
         has_output: false,
         strip_usage: false,
+        needs_whole: false,
     };
 }
 
@@ -97,6 +102,7 @@ impl ResponseReader {
                 true => {
                     let mut events = SseReader::new(StreamFormat::of(expected.endpoint), expected.strip_usage);
                     events.choices = Choices::new(expected.choices);
+                    events.needs_whole = expected.needs_whole;
                     Content::Events(events)
                 }
                 false => Content::Whole(Tail {
@@ -143,10 +149,16 @@ impl ResponseReader {
         }
         let mut last = Pieces::default();
         match &mut self.content {
-            Content::Whole(tail) => tail.read(
-                self.status.is_success() && self.expected.has_output,
-                self.expected.choices,
-            ),
+            Content::Whole(tail) => {
+                let expected = self.expected;
+                // A request for the prompt's log probabilities has no output, and can be aborted too.
+                let is_generated = self.status.is_success() && (expected.has_output || expected.needs_whole);
+                tail.read(is_generated, expected.choices);
+                if expected.needs_whole && tail.fault.as_ref().is_some_and(|fault| fault.body.is_none()) {
+                    tail.fault = Some(Fault::unfinished());
+                    tail.is_unfinished = true;
+                }
+            }
             Content::Events(events) => {
                 if let Some(recorder) = &mut self.recorder {
                     last.add(recorder.end(events));
@@ -301,6 +313,11 @@ impl ResponseReader {
             Content::Whole(tail) => u32::try_from(tail.pooled()?.prompt_tokens).ok(),
             Content::Events(_) => None,
         }
+    }
+
+    /// Whether a response that isn't a stream has ended early, although it looks whole. The client must not get all of it.
+    pub(crate) fn is_unfinished(&self) -> bool {
+        matches!(&self.content, Content::Whole(tail) if tail.is_unfinished)
     }
 
     /// The error or the abort inside a response with status 200.

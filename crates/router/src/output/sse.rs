@@ -7,11 +7,13 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
+use http::StatusCode;
 use memchr::memmem;
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::choices::{Choices, Output};
+use super::error_event::error_event;
 use super::event::{Event, Kind};
 use super::fault::Fault;
 use super::skim::Skim;
@@ -102,6 +104,10 @@ pub(crate) struct SseReader {
     pub events: u64,
     /// The `sequence_number` of the next event of `/v1/responses`.
     pub next_number: u64,
+    /// Whether an error event takes the place of an abort, and of all later events.
+    pub(super) needs_whole: bool,
+    /// That event, once there was an abort. Empty after it was relayed.
+    replacement: Option<Bytes>,
     /// The first error or abort.
     pub fault: Option<Fault>,
     /// The last usage that the engine reported.
@@ -149,6 +155,33 @@ impl SseReader {
 
     /// Reads the next frame. Returns the bytes to relay, which may be empty.
     pub(crate) fn push(&mut self, data: Bytes) -> Bytes {
+        let is_replaced = self.replacement.is_some();
+        let relayed = self.read_frame(data);
+        if is_replaced {
+            return Bytes::new();
+        }
+        self.with_replacement(relayed)
+    }
+
+    fn with_replacement(&mut self, relayed: Bytes) -> Bytes {
+        match &mut self.replacement {
+            Some(event) => [relayed, std::mem::take(event)].concat().into(),
+            None => relayed,
+        }
+    }
+
+    /// Turns an early end that only the finish reason shows into an error. Call at the end of an event.
+    fn replace_early_end(&mut self) {
+        if !self.needs_whole || self.fault.as_ref().is_none_or(|fault| fault.body.is_some()) {
+            return;
+        }
+        let fault = self.fault.insert(Fault::unfinished());
+        let body = fault.body.as_deref().unwrap_or_default();
+        let number = self.next_number.saturating_sub(1);
+        self.replacement = Some(error_event(self.format, number, StatusCode::BAD_GATEWAY, body));
+    }
+
+    fn read_frame(&mut self, data: Bytes) -> Bytes {
         let mut out = Pieces::default();
         // The start of the current event, and of the bytes that are relayed unchanged.
         let mut start = 0;
@@ -156,6 +189,7 @@ impl SseReader {
         while let Some(end) = event_end(&mut self.before, &data[start..]).map(|length| start + length) {
             if std::mem::take(&mut self.in_long_event) {
                 self.read_long(&data[start..end]);
+                self.replace_early_end();
             } else if !self.partial.is_empty() {
                 self.partial.extend_from_slice(&data[..end]);
                 out.add(self.read_partial());
@@ -193,7 +227,7 @@ impl SseReader {
             StreamFormat::Unknown => true,
         };
         self.in_long_event &= !self.has_last_event;
-        rest
+        self.with_replacement(rest)
     }
 
     fn read_partial(&mut self) -> Bytes {
@@ -203,6 +237,13 @@ impl SseReader {
 
     /// Reads one event. Returns whether the client gets the event.
     fn read(&mut self, bytes: &[u8]) -> bool {
+        let is_wanted = self.note(bytes);
+        self.replace_early_end();
+        is_wanted && self.replacement.is_none()
+    }
+
+    /// Records what one event shows. Returns whether the client has asked for such an event.
+    fn note(&mut self, bytes: &[u8]) -> bool {
         let Some(event) = Event::parse(bytes) else {
             self.read_usage(bytes);
             return true;

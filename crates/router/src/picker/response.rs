@@ -241,12 +241,14 @@ async fn relay(
                     let mut all = Pieces::default();
                     all.add(data);
                     all.add(end(&mut tracked, ExchangeEnd::Complete));
+                    check_whole(tracked.as_ref())?;
                     return stream.send_body(Side::Response, renamed(all.into()), true).await;
                 }
                 stream.send_body(Side::Response, renamed(data), false).await?;
             }
             Some((Side::Response, Part::Trailers)) => {
                 let last = end(&mut tracked, ExchangeEnd::Complete);
+                check_whole(tracked.as_ref())?;
                 if is_duplex {
                     stream.send_body(Side::Response, renamed(last), false).await?;
                 }
@@ -264,4 +266,12 @@ async fn relay(
             }
         }
     }
+}
+
+/// Fails for a response that only looks whole, so that the gateway breaks it off.
+fn check_whole(tracked: Option<&TrackedResponse>) -> Result<(), Status> {
+    if tracked.is_some_and(TrackedResponse::is_unfinished) {
+        return Err(Status::aborted("the engine has aborted the request"));
+    }
+    Ok(())
 }

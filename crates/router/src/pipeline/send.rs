@@ -196,6 +196,7 @@ impl Attempt<'_> {
             choices: routing.sequences(),
             has_output: generates && routing.max_tokens != Some(0),
             strip_usage: edited.strip_usage,
+            needs_whole: generates && !self.fleet.is_training,
         }
     }
 

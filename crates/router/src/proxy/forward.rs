@@ -203,10 +203,10 @@ impl StartedResponse {
         Ok(())
     }
 
-    /// Makes a stream that begins with an error a response with that error's status.
+    /// Makes a stream that begins with an error, or an unfinished response, a response with that error's status.
     fn take_error_as_status(&mut self, expected: Expected) {
         let begins_stream = self.reader.has_events() && self.reader.stage() < Stage::Output;
-        if !begins_stream {
+        if !begins_stream && !self.reader.is_unfinished() {
             return;
         }
         let fault = self.reader.fault();

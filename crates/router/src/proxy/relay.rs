@@ -77,7 +77,8 @@ impl Relay {
             }
         };
         let last = self.end(end);
-        Poll::Ready(Some(match end == ExchangeEnd::Complete || self.tracked.has_events() {
+        let is_whole = end == ExchangeEnd::Complete && !self.tracked.is_unfinished();
+        Poll::Ready(Some(match is_whole || self.tracked.has_events() {
             true => Ok(last),
             false => Err(RelayError(error)),
         }))
@@ -96,6 +97,9 @@ impl Body for Relay {
                 // A response with a known length ends with the last byte: the server doesn't poll the body again.
                 if this.length == Some(0) {
                     this.end(ExchangeEnd::Complete);
+                }
+                if this.tracked.is_unfinished() {
+                    return Poll::Ready(Some(Err(RelayError(None))));
                 }
                 let data = match &mut this.alias {
                     Some(alias) => alias.push(&data),

@@ -283,7 +283,7 @@ async fn decode_engine_never_waits_for_blocks_that_mooncake_has_freed() {
         let response = send(pair.router.addr, post(path, body(path, json!({})))).await;
         assert_eq!(
             (response.status.as_u16(), requests(&pair.decode).len()),
-            (409, 1),
+            (502, 1),
             "{response:?}"
         );
     }

@@ -157,6 +157,11 @@ impl TrackedResponse {
         self.reader.has_events()
     }
 
+    /// See [`ResponseReader::is_unfinished`].
+    pub(crate) fn is_unfinished(&self) -> bool {
+        self.reader.is_unfinished()
+    }
+
     /// Whether a stream has had output of the model.
     pub(crate) fn has_output(&self) -> bool {
         self.reader.stage() == Stage::Output

@@ -93,6 +93,7 @@ impl PassedResponse {
             has_output: !matches!(endpoint, Endpoint::Embeddings | Endpoint::Other)
                 && routing.is_some_and(|routing| routing.max_tokens != Some(0)),
             strip_usage: passed.strip_usage,
+            needs_whole: false,
         };
         let reader = ResponseReader::new(expected, head.status, &head.headers);
         let is_filtered = passed.strip_usage && reader.has_events();

@@ -95,10 +95,10 @@ impl SplitProtocol for Vllm {
                     .rollout
                     .iter()
                     .for_each(|rollout| rollout.on_aborted(prefill.id, reservation));
-                if survives(attempt.fleet, &prefill.engine, upstream).await {
+                if attempt.fleet.is_training && survives(&prefill.engine, upstream).await {
                     return Err(aborted(attempt.request.parsed.endpoint, &attempt.request.body));
                 }
-                let stopped = UpstreamError::Broken("the prefill engine has shut down".into());
+                let stopped = UpstreamError::Broken("the prefill engine has aborted the request".into());
                 return Ok((outcome(prefill, Err(stopped)), "prefill_failed"));
             }
             Prefill::Unserved(sent) => {
