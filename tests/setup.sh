@@ -34,12 +34,17 @@ if [ "$(id -u)" = 0 ] && has apt-get && { [ ${#missing[@]} -gt 0 ] || ! has prom
     apt-get -qq update
     DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends "${missing[@]}" >/dev/null
 fi
-# Installing the packages redis-server and prometheus would start services. redis-tools has the server under another name.
+# Installing the packages redis-server, prometheus and nginx would start services. redis-tools has the server under another name.
 if ! has redis-server && has redis-check-rdb; then ln -sf "$(command -v redis-check-rdb)" bin/redis-server; fi
 if ! has promtool && has apt-get && apt-get -qq download prometheus; then
     dpkg -x prometheus_*.deb prometheus
     rm prometheus_*.deb
     ln -sf "$cache"/prometheus/usr/bin/{prometheus,promtool} bin/
+fi
+if ! has nginx && has apt-get && apt-get -qq download nginx; then
+    dpkg -x nginx_*.deb nginx
+    rm nginx_*.deb
+    ln -sf "$cache/nginx/usr/sbin/nginx" bin/
 fi
 if ! has actionlint && ! from_conda actionlint && has go; then
     GOBIN=$cache/bin go install github.com/rhysd/actionlint/cmd/actionlint@v1.7.12
