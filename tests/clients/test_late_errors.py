@@ -48,7 +48,7 @@ def test_held_request_without_a_stream_is_served_or_raises(tmp_path):
     refused = set()
 
     def respond(request):
-        name = request.headers["x-request-id"]
+        name = request.headers["x-case"]
         if name.startswith("invalid") or (name.startswith("once") and name not in refused):
             refused.add(name)
             return refuse(None, request)
@@ -57,7 +57,7 @@ def test_held_request_without_a_stream_is_served_or_raises(tmp_path):
     def call(name, path):
         def create(router):
             # Other errors than those of the connection wouldn't be retried.
-            settings = {"api_key": "none", "max_retries": int(name == "once"), "default_headers": {"x-request-id": name + path}}
+            settings = {"api_key": "none", "max_retries": int(name == "once"), "default_headers": {"x-case": name + path}}
             if path == MESSAGES:
                 return anthropic.Anthropic(base_url=router.url, **settings).messages.create(**body(path, first_turn(name)))
             sdk = openai.OpenAI(base_url=f"{router.url}/v1", **settings)
