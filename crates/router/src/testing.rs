@@ -13,8 +13,9 @@ use crate::body::{Chat, Content, EditPlan, Endpoint, Fields, NameScope, PromptIn
 use crate::body::{earlier_turn, edit, form, outline, parse_object, sglang};
 use crate::front::models::name_in;
 use crate::metrics::interruption::Interruption;
+use crate::output::format::StreamFormat;
 use crate::output::recorder::Recorder;
-use crate::output::sse::{SseReader, StreamFormat};
+use crate::output::sse::SseReader;
 use crate::proxy::continuation::cut::Cut;
 use crate::proxy::continuation::joiner::{Flow, Joiner};
 use crate::proxy::continuation::options::Options;

@@ -23,7 +23,7 @@ use crate::body::Endpoint;
 use crate::config::Config;
 use crate::error::ApiError;
 use crate::output::error_event::error_event;
-use crate::output::sse::StreamFormat;
+use crate::output::format::StreamFormat;
 use crate::pipeline::queue::claim::timeout_of;
 use crate::pipeline::track::Exchange;
 use crate::pipeline::waiting_room::Entered;

@@ -16,9 +16,9 @@ use super::choices::{Choices, Output};
 use super::error_event::error_event;
 use super::event::{Event, Kind};
 use super::fault::Fault;
+use super::format::StreamFormat;
 use super::skim::Skim;
 use super::usage::{USAGE_KEY, Usage, usage_in_tail};
-use crate::body::Endpoint;
 
 /// Longest event that is held back, in bytes. Of a longer event, only the name, the usage and an abort are read.
 const EVENT_BYTES_MAX: usize = 256 * 1024;
@@ -28,32 +28,6 @@ const WHOLE_EVENT_BYTES_MAX: usize = 16 << 20;
 
 /// Built once, because every event is searched.
 static USAGE: LazyLock<memmem::Finder<'static>> = LazyLock::new(|| memmem::Finder::new(USAGE_KEY));
-
-/// The format of a stream's events.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) enum StreamFormat {
-    /// OpenAI's chunks, which end with `[DONE]`.
-    #[default]
-    Chunks,
-    /// The named and numbered events of OpenAI's `/v1/responses`.
-    Responses,
-    /// The named events of Anthropic's `/v1/messages`.
-    Messages,
-    /// Any other events.
-    Unknown,
-}
-
-impl StreamFormat {
-    /// The format of an endpoint's streams.
-    pub(crate) fn of(endpoint: Endpoint) -> Self {
-        match endpoint {
-            Endpoint::Chat | Endpoint::Completions => Self::Chunks,
-            Endpoint::Responses => Self::Responses,
-            Endpoint::Messages => Self::Messages,
-            Endpoint::Generate | Endpoint::Tokens | Endpoint::Embeddings | Endpoint::Other => Self::Unknown,
-        }
-    }
-}
 
 /// How far the model's output has come.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]

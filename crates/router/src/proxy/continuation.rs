@@ -24,8 +24,8 @@ use cairn_routing::ExchangeEnd;
 use futures::future::BoxFuture;
 
 use crate::metrics::interruption::Interruption;
+use crate::output::format::StreamFormat;
 use crate::output::reader::cut_event;
-use crate::output::sse::StreamFormat;
 use crate::pipeline::track::response::TrackedResponse;
 use crate::upstream::EngineBody;
 use joiner::{DONE_EVENT, Flow, Joiner, write_end};

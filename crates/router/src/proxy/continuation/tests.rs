@@ -13,8 +13,9 @@ use super::cut::Cut;
 use super::joiner::{Flow, Joiner};
 use super::options::Options;
 use crate::metrics::interruption::Interruption;
+use crate::output::format::StreamFormat;
 use crate::output::recorder::{Recorder, Recording};
-use crate::output::sse::{SseReader, StreamFormat};
+use crate::output::sse::SseReader;
 
 static TOKENS: LazyLock<Arc<ModelTokens>> = LazyLock::new(|| Arc::new(ModelTokens::embedded().unwrap()));
 const PROMPT: &str = "the password is swordfish";

@@ -15,7 +15,7 @@ use crate::fleet::other_routers::OtherRouter;
 use crate::fleet::pool::Pool;
 use crate::fleet::salts::SaltNeed;
 use crate::headers::{API_KEY, FURTHER_KEYS, OVERRIDE_ID};
-use crate::output::sse::StreamFormat;
+use crate::output::format::StreamFormat;
 use crate::pipeline::admit::body_memory::HeldBody;
 use crate::pipeline::prepare::own_names::OwnNames;
 use crate::pipeline::prepare::{Parsed, Preparer, RequestHead, scan, stored_responses};
