@@ -17,6 +17,7 @@ use crate::body::EditPlan;
 use crate::error::ApiError;
 use crate::fleet::Fleet;
 use crate::fleet::edits::Edit;
+use crate::fleet::pool::Pool;
 use crate::metrics::interruption::Interruption;
 use crate::output::recorder::Recording;
 use crate::pipeline::admit::body_memory::HeldBody;
@@ -101,16 +102,16 @@ impl Eligible {
     /// Decides before the first attempt, so that engines send ids only for streams that can be continued.
     pub(crate) fn check(proxy: &Proxy, request: &Prepared) -> Result<Self, Interruption> {
         let options = Options::read(&request.body, request.parsed.endpoint)?;
-        let pool = &request.routing.pool;
-        if !pool.dialects().any(|dialect| dialect.accepts.return_token_ids) && pool.variants.is_empty() {
+        let variants = std::iter::once(&request.routing).chain(&request.routing.variants);
+        let sends_ids = |pool: &&Arc<Pool>| pool.dialects().any(|dialect| dialect.accepts.return_token_ids);
+        let mut pools = variants.map(|variant| &variant.pool).filter(sends_ids).peekable();
+        if pools.peek().is_none() {
             return Err(Interruption::NoIds);
         }
-        proxy
-            .preparer
-            .tokenizers
-            .of(pool)
-            .get()
-            .ok_or(Interruption::NoTokenizer)?;
+        if !pools.any(|pool| proxy.preparer.tokenizers.of(pool).get().is_some()) {
+            return Err(Interruption::NoTokenizer);
+        }
+
         let bytes = request.body.bytes().len() + size_of::<u32>() * request.routing.prompt_tokens as usize;
         let shares = &proxy.preparer.shares;
         let mut share = Share {
