@@ -90,7 +90,7 @@ def test_last_tenant_ends_and_opens_no_door(today, fault):
     wait_until("the key ends", lambda: ask(router, "m", key).status == 401, 20)
     assert ask(router, "m").status == 401
     change(router, **dict.fromkeys(fault, []))
-    wait_until("the finding", lambda: "set open = true" in problems(router, "unapplied_change"))
+    wait_until("the finding", lambda: "the last tenant was removed" in problems(router, "unapplied_change"))
     assert [ask(router, "m", sent).status for sent in (key, {})] == [401, 401]
     assert get(f"{router.url}/v1/models").status == 401
 

@@ -116,7 +116,7 @@ def test_failed_attempt_is_explained_after_many_requests(today):
     failed = []
 
     def fail_once(engine, generation):
-        if generation.headers["x-request-id"] != "slow" or failed:
+        if generation.headers["x-test"] != "slow" or failed:
             return None
         failed.append(f"{engine.url}#0")
         time.sleep(0.5)
@@ -124,7 +124,7 @@ def test_failed_attempt_is_explained_after_many_requests(today):
 
     # More workers than a kept decision has candidates.
     router = today.router([FaultyEngine(fail_once) for _ in range(10)])
-    assert router.complete(PROMPT | {"stream": True}, {"x-request-id": "slow"}).status == 200
+    assert router.complete(PROMPT | {"stream": True}, {"x-request-id": "slow", "x-test": "slow"}).status == 200
     with users(router, 4, lambda: PROMPT):
         latest = f"{router.url}/cairn/decisions?summary=true&limit=1024"
         wait_until("it is no recent decision", lambda: '"slow"' not in client.get(latest).body.decode(), pause=0.5)

@@ -106,7 +106,11 @@ impl Proxy {
         if let Some(body) = &body {
             preparer.admit(head, body, exchange.admitted.as_mut())?;
         }
-        let mut parsed = body.as_ref().and_then(|body| Some(preparer.parse(head, body).ok()?.0));
+        let mut parsed = match body.as_ref().map(|body| preparer.parse(head, body)) {
+            // A tenant's request would pass without its salt and its own names.
+            Some(Err(error)) if preparer.tenants.are_required() => return Err(error),
+            parsed => parsed.and_then(|parsed| Some(parsed.ok()?.0)),
+        };
         if let Some((parsed, body)) = parsed.as_ref().zip(body.as_ref()) {
             parsed.check_permission(&fleet, body)?;
         }
