@@ -64,7 +64,7 @@ pub(super) fn check_unknown(
     };
 
     // Such a section for a model that no engine serves says that the model is hosted elsewhere.
-    let is_elsewhere = is_accepted && model.as_ref().is_some_and(|name| fleet.meaning(name).is_none());
+    let is_elsewhere = is_accepted && model.as_ref().is_some_and(|name| fleet.model(name).is_none());
     if has_own_salts && !is_elsewhere {
         let message = "Cairn can't read this model, path or body, so it can't add the salt that keeps the engines from the KV blocks of \
                        other weights. Use a model and a path that Cairn knows. The operator can add the name to `aliases`, or, for a \
