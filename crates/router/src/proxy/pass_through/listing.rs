@@ -8,7 +8,7 @@ use crate::proxy::Proxy;
 use crate::proxy::routes::Route;
 
 impl Proxy {
-    /// The ids of the other routers that serve this client's chats, if `route` lists models. Each router is asked about
+    /// The ids of the other routers that serve this client's chats, if `route` lists models. Each router is queried with
     /// the first model behind it.
     pub(crate) async fn approvers_of(&self, route: Route, headers: &HeaderMap) -> Vec<u64> {
         let mut approvers = Vec::new();
