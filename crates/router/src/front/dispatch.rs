@@ -34,7 +34,7 @@ use crate::proxy::client_body::ClientBody;
 use crate::proxy::pass_through::Server;
 use crate::proxy::read_body::{Delivery, discard};
 use crate::proxy::response::{self, ResponseBody};
-use crate::proxy::routes::{CHECKS, Route, route, with_v1};
+use crate::proxy::routes::{CHECKS, Resolved, Route, resolve};
 use crate::proxy::upload::Upload;
 use crate::proxy::upload_memory::UploadMemory;
 
@@ -97,6 +97,8 @@ pub(crate) async fn respond(
     let (mut parts, mut body) = request.into_parts();
     to_origin_form(&mut parts);
     super::read_buffer::detach(&mut parts);
+    let resolved = resolve(&parts.method, &parts.uri);
+    parts.uri = resolved.plain.clone();
     // `cors_origins` opens no operator path.
     let for_clients = !parts.uri.path().starts_with("/cairn/") && parts.uri.path() != "/metrics";
     let allowed = for_clients.then_some(&front.config.cors_origins[..]);
@@ -113,7 +115,7 @@ pub(crate) async fn respond(
     let mut response = if parts.method == Method::OPTIONS {
         cors::options(&parts.headers, origin.as_ref())
     } else {
-        dispatch(client, parts, &mut body, received).await
+        dispatch(client, parts, resolved, &mut body, received).await
     };
     let waits = expects_continue || response.status() == StatusCode::REQUEST_TIMEOUT;
     if let Some(origin) = origin {
@@ -125,6 +127,7 @@ pub(crate) async fn respond(
 async fn dispatch(
     client: &Client,
     mut parts: http::request::Parts,
+    resolved: Resolved,
     body: &mut ClientBody,
     received: Instant,
 ) -> Response<ResponseBody> {
@@ -138,11 +141,8 @@ async fn dispatch(
     {
         return answer;
     }
-    let uri = parts.uri.clone();
-    if let Some(of_engines) = with_v1(&uri) {
-        parts.uri = of_engines;
-    }
-    let route = route(&parts.method, parts.uri.path());
+    let Resolved { plain: uri, route, .. } = resolved;
+    parts.uri = resolved.for_engines;
     if let Some(error) = reject_foreign_page(front, route, &parts) {
         return response::error_at(parts.uri.path(), &error);
     }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use cairn_routing::Plan;
 use futures::future::BoxFuture;
-use http::{HeaderName, HeaderValue, Response, header};
+use http::{HeaderName, HeaderValue, Response, Uri, header};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use tonic::{Code, Status};
@@ -35,7 +35,7 @@ use crate::pipeline::track::journal::RequestSummary;
 use crate::pipeline::waiting_room::Entered;
 use crate::proxy::read_body::ReadError;
 use crate::proxy::response::{ResponseBody, error_at};
-use crate::proxy::routes::route;
+use crate::proxy::routes::resolve;
 
 /// Says why a request was shed, as llm-d does.
 const DROPPED_REASON: &str = "x-llm-d-request-dropped-reason";
@@ -110,11 +110,13 @@ impl Picker {
             return Err(out_of_order());
         };
         let received = Instant::now();
-        let (method, uri, mut headers) = match sent.request() {
+        let (method, target, mut headers) = match sent.request() {
             Ok(parts) => parts,
             Err(error) => return send_own(stream, error_at("", &error)).await,
         };
-        let route = route(&method, uri.path());
+        let resolved = resolve(&method, &target);
+        let route = resolved.route;
+        let uri = resolved.for_engines;
         let Some(endpoint) = forwarded_to(front, route, uri.path()) else {
             return send_own(stream, answer(front, route, &method, &uri, &headers, None)).await;
         };
@@ -136,7 +138,7 @@ impl Picker {
         // A gateway can't send a rejected request to another picker. So a router that stops takes all that still reach it.
         exchange.admitted = Some(front.admission.count());
         let served = async {
-            let sent = self.pick(stream, &sent, head, &mut exchange).await?;
+            let sent = self.pick(stream, (&sent, &target), head, &mut exchange).await?;
             Ok(response::follow(front, stream, sent, &mut exchange).await??)
         };
         match served.instrument(span).await {
@@ -157,11 +159,11 @@ impl Picker {
         }
     }
 
-    /// Reads and prepares a request, waits for its turn, and gives it back to the gateway.
+    /// Reads and prepares a request, waits for its turn, and gives it back to the gateway. `target` is the gateway's.
     async fn pick(
         &self,
         stream: &mut Stream,
-        sent: &Head,
+        (sent, target): (&Head, &Uri),
         mut head: RequestHead,
         exchange: &mut Exchange,
     ) -> Result<Sent, Stop> {
@@ -192,7 +194,8 @@ impl Picker {
             chosen = choosing => chosen?,
             part = stream.next() => return Err(Stop::at(part?)),
         };
-        self.send(stream, framing, request, chosen, waited, exchange).await
+        self.send(stream, (framing, target), request, chosen, waited, exchange)
+            .await
     }
 
     async fn read_body(
@@ -252,7 +255,7 @@ impl Picker {
     async fn send(
         &self,
         stream: &Stream,
-        framing: Framing,
+        (framing, target): (Framing, &Uri),
         request: Prepared,
         mut chosen: Chosen,
         waited: Duration,
@@ -278,7 +281,7 @@ impl Picker {
                 .chain(to_engine.remove)
                 .collect(),
             set: to_engine.set,
-            path: Some(to_engine.path).filter(|path| *path != request.head.uri),
+            path: Some(to_engine.path).filter(|path| path != target),
             destination: Some(address(&request, worker)?),
         };
         let engines_id = request.head.headers.get(REQUEST_ID).cloned();

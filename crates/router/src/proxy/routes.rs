@@ -103,7 +103,27 @@ const ADAPTERS: [&str; 4] = [
     "/unload_lora_adapter",
 ];
 
-/// The route of a request. Engines decode the path, so the router does too.
+/// What a request's method and target mean.
+pub(crate) struct Resolved {
+    /// The target without a slash at the end of its path. Another router gets this form.
+    pub plain: Uri,
+    /// The same, and with `/v1` if the client has left that out.
+    pub for_engines: Uri,
+    pub route: Route,
+}
+
+/// Resolves the path and query that a client has sent, to the proxy or to a gateway.
+pub(crate) fn resolve(method: &Method, sent: &Uri) -> Resolved {
+    let plain = without_slash(sent).unwrap_or_else(|| sent.clone());
+    let for_engines = with_v1(&plain).unwrap_or_else(|| plain.clone());
+    Resolved {
+        route: route(method, for_engines.path()),
+        plain,
+        for_engines,
+    }
+}
+
+/// The route of a path in the engines' form. Engines decode the path, so the router does too.
 pub(crate) fn route(method: &Method, path: &str) -> Route {
     if let Some(endpoint) = Endpoint::of_path(path)
         && method == Method::POST
@@ -144,8 +164,22 @@ fn is_ambiguous(path: &str) -> bool {
         || path.contains("//") && !path.starts_with("/v1/models/")
 }
 
+/// A target without the slash at the end of its path; `None` if it has none. Engines would redirect the client to that
+/// path, on the engine's own address.
+fn without_slash(target: &Uri) -> Option<Uri> {
+    let path = target.path().strip_suffix('/')?;
+    // The console's path has a meaning with the slash too.
+    if path.is_empty() || path.starts_with("/cairn/") {
+        return None;
+    }
+    match target.query() {
+        Some(query) => format!("{path}?{query}").parse().ok(),
+        None => path.parse().ok(),
+    }
+}
+
 /// The engines' form of a target that lacks `/v1`; `None` for all others.
-pub(crate) fn with_v1(target: &Uri) -> Option<Uri> {
+fn with_v1(target: &Uri) -> Option<Uri> {
     let is_below = |start: &&str| {
         target
             .path()
@@ -206,6 +240,22 @@ mod tests {
             "/health",
         ];
         assert!(!kept.into_iter().any(passes));
+    }
+
+    #[test]
+    fn targets_work_without_v1_and_with_a_slash() {
+        for (sent, plain, for_engines) in [
+            ("/v1/models", "/v1/models", "/v1/models"),
+            ("/v1/models/", "/v1/models", "/v1/models"),
+            ("/completions/?a=1", "/completions?a=1", "/v1/completions?a=1"),
+            ("/completionsx", "/completionsx", "/completionsx"),
+            ("/", "/", "/"),
+            ("/cairn/console/", "/cairn/console/", "/cairn/console/"),
+        ] {
+            let resolved = resolve(&Method::POST, &Uri::from_static(sent));
+            assert_eq!(resolved.plain, plain);
+            assert_eq!(resolved.for_engines, for_engines);
+        }
     }
 
     #[test]

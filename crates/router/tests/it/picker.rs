@@ -212,6 +212,35 @@ async fn subset_hint_may_be_a_list_and_an_empty_one_allows_nothing() {
 }
 
 #[tokio::test]
+async fn paths_work_without_v1_and_with_a_slash() {
+    let engine = Engine::start("m").await;
+    let router = router(with_picker(config(&[&engine]))).await;
+    let channel = connect(router.picker_addr).await;
+    let head = |method, path| {
+        message(Request::RequestHeaders(headers(&[
+            (":method", method),
+            (":path", path),
+        ])))
+    };
+    for (sent, changed) in [
+        ("/v1/completions", None),
+        ("/completions", Some("/v1/completions")),
+        ("/v1/completions/", Some("/v1/completions")),
+        ("/completions/?a=1", Some("/v1/completions?a=1")),
+    ] {
+        let (replies, _) = play(&channel, exchange(head("POST", sent))).await;
+        assert_eq!(set(&picked(&replies).unwrap(), ":path").as_deref(), changed, "{sent}");
+    }
+
+    // A chat needs messages, so only a body that is read as a chat is rejected.
+    for sent in ["/chat/completions", "/v1/chat/completions/"] {
+        let (replies, _) = play(&channel, exchange(head("POST", sent))).await;
+        assert_eq!(picked(&replies), Err(400), "{sent}");
+    }
+    assert_eq!(picked(&play(&channel, vec![head("GET", "/models/")]).await.0), Err(200));
+}
+
+#[tokio::test]
 async fn engine_with_a_host_name_is_no_destination() {
     let engine = Engine::start("m").await;
     let named = engine.url().replace("127.0.0.1", "localhost");
