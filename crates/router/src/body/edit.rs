@@ -294,6 +294,18 @@ mod tests {
     }
 
     #[test]
+    fn copies_for_a_drain_are_golden() {
+        let body =
+            r#"{"stream":true,"n":2,"max_tokens":9,"max_output_tokens":9,"store":true,"sampling_params":{"n":2}}"#;
+        let lines = Endpoint::NAMED.map(|endpoint| {
+            let mut plan = EditPlan::default();
+            plan.end_after_prefill(endpoint);
+            format!("{endpoint:?}\n  {}\n", run(body, &plan).0)
+        });
+        cairn_testkit::golden("tests/golden/copies.txt", lines.concat());
+    }
+
+    #[test]
     fn body_without_edits_is_unchanged() {
         let text = r#"{ "model" : "m", "weird": [1,  2], "n": 2 }"#;
         assert_eq!(

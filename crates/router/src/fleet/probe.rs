@@ -72,8 +72,8 @@ impl Probe<'_> {
         }
     }
 
-    /// The probe's request for a model or adapter, and the expected response.
-    pub(crate) fn request(self, engine: &Engine, model: Option<&str>) -> (EngineRequest, Expected) {
+    /// The probe's path and body, and the expected response.
+    fn content(self, model: Option<&str>) -> (&'static str, String, Expected) {
         let (endpoint, path, rest) = match self.endpoint {
             None => (Endpoint::Other, "/health_generate", ""),
             Some(Endpoint::Embeddings) => (Endpoint::Embeddings, "/v1/embeddings", r#""input":"1""#),
@@ -101,20 +101,6 @@ impl Probe<'_> {
         let member = self.member.map(|(key, value)| format!("\"{key}\":{value},"));
         let model = json!(model);
         let body = format!(r#"{{"model":{model},{stream}{}{rest}}}"#, member.unwrap_or_default());
-        let mut request = EngineRequest::own(engine, path, body.into());
-        if self.endpoint.is_none() {
-            (request.method, request.body) = (Method::GET, Bytes::new());
-        }
-        request
-            .set
-            .extend(self.rank.map(|rank| (DATA_PARALLEL_RANK, rank.into())));
-        // As for a client's request: Anthropic's format has no such member.
-        if let (Endpoint::Messages, Some(("priority", value))) = (endpoint, self.member)
-            && let Some(name) = engine.dialect().accepts.priority_header
-            && let Ok(value) = HeaderValue::from_str(value)
-        {
-            request.set.insert(name, value);
-        }
         let expected = Expected {
             endpoint,
             // A parser may swallow the token, so only a stream's usage event proves the output.
@@ -123,6 +109,26 @@ impl Probe<'_> {
             strip_usage: false,
             needs_whole: false,
         };
+        (path, body, expected)
+    }
+
+    /// The probe's request for a model or adapter, and the expected response.
+    pub(crate) fn request(self, engine: &Engine, model: Option<&str>) -> (EngineRequest, Expected) {
+        let (path, body, expected) = self.content(model);
+        let mut request = EngineRequest::own(engine, path, body.into());
+        if self.endpoint.is_none() {
+            (request.method, request.body) = (Method::GET, Bytes::new());
+        }
+        request
+            .set
+            .extend(self.rank.map(|rank| (DATA_PARALLEL_RANK, rank.into())));
+        // As for a client's request: Anthropic's format has no such member.
+        if let (Endpoint::Messages, Some(("priority", value))) = (expected.endpoint, self.member)
+            && let Some(name) = engine.dialect().accepts.priority_header
+            && let Ok(value) = HeaderValue::from_str(value)
+        {
+            request.set.insert(name, value);
+        }
         (request, expected)
     }
 }
@@ -132,3 +138,34 @@ const CHAT: &str = r#""messages":[{"role":"user","content":"1"}],"max_tokens":1"
 
 /// The member that requests the usage of a stream.
 pub(crate) const USAGE: (&str, &str) = ("stream_options", r#"{"include_usage":true}"#);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn probes_are_golden() {
+        let mut text = String::new();
+        for endpoint in Endpoint::NAMED.into_iter().chain([Endpoint::Other]) {
+            for (is_exact, is_streamed, member) in [
+                (false, false, None),
+                (false, true, None),
+                (true, false, None),
+                (true, true, Some(USAGE)),
+            ] {
+                let probe = Probe {
+                    is_exact,
+                    is_streamed,
+                    member,
+                    ..Probe::plain(Some(endpoint))
+                };
+                let (path, body, expected) = probe.content(Some("m"));
+                text += &format!(
+                    "{endpoint:?}, exact {is_exact}, streamed {is_streamed}: {:?}, output {}\n  {path} {body}\n",
+                    expected.endpoint, expected.has_output
+                );
+            }
+        }
+        cairn_testkit::golden("tests/golden/probes.txt", text);
+    }
+}

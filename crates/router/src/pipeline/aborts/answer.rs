@@ -84,3 +84,24 @@ fn answer(endpoint: Endpoint, body: &ScannedBody, is_streamed: bool) -> Option<V
         "choices": choices, "usage": {"prompt_tokens": 0, "completion_tokens": 0, "total_tokens": 0},
     }))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn responses_to_aborted_requests_are_golden() {
+        let body = ScannedBody::new(r#"{"model":"m","rid":"own"}"#.into()).unwrap();
+        let mut text = String::new();
+        for endpoint in Endpoint::NAMED {
+            for is_streamed in [false, true] {
+                let mut answer = answer(endpoint, &body, is_streamed).unwrap_or_default();
+                if let Some(created) = answer.get_mut("created") {
+                    *created = 0.into();
+                }
+                text += &format!("{endpoint:?}, streamed {is_streamed}\n  {answer}\n");
+            }
+        }
+        cairn_testkit::golden("tests/golden/aborted.txt", text);
+    }
+}

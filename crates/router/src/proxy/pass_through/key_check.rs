@@ -192,19 +192,6 @@ impl<'a> KeyCheck<'a> {
     }
 
     fn request(&self) -> EngineRequest {
-        let mut body = match self.endpoint {
-            Endpoint::Chat | Endpoint::Messages => {
-                json!({"messages": [{"role": "user", "content": "1"}], "max_tokens": 1})
-            }
-            Endpoint::Completions => json!({"prompt": "1", "max_tokens": 1}),
-            Endpoint::Responses => json!({"input": "1", "max_output_tokens": 1, "store": false}),
-            Endpoint::Generate => json!({"input_ids": [1], "sampling_params": {"max_new_tokens": 1}}),
-            Endpoint::Tokens => json!({"token_ids": [1], "sampling_params": {"max_tokens": 1}}),
-            Endpoint::Embeddings | Endpoint::Other => json!({"input": "1"}),
-        };
-        if let Some(model) = self.model {
-            body["model"] = model.into();
-        }
         let id = HeaderValue::try_from(format!("cairn-key-check-{:016x}", rand::random::<u64>()));
         EngineRequest {
             origin: self.router.origin.clone(),
@@ -219,7 +206,37 @@ impl<'a> KeyCheck<'a> {
                 (header::CONTENT_TYPE, HeaderValue::from_static("application/json")),
                 (REQUEST_ID, id.expect("hex digits are a valid header value")),
             ]),
-            body: Bytes::from(body.to_string()),
+            body: Bytes::from(body_of(self.endpoint, self.model)),
         }
+    }
+}
+
+/// The smallest body that shows whether the other router serves a client.
+fn body_of(endpoint: Endpoint, model: Option<&str>) -> String {
+    let mut body = match endpoint {
+        Endpoint::Chat | Endpoint::Messages => {
+            json!({"messages": [{"role": "user", "content": "1"}], "max_tokens": 1})
+        }
+        Endpoint::Completions => json!({"prompt": "1", "max_tokens": 1}),
+        Endpoint::Responses => json!({"input": "1", "max_output_tokens": 1, "store": false}),
+        Endpoint::Generate => json!({"input_ids": [1], "sampling_params": {"max_new_tokens": 1}}),
+        Endpoint::Tokens => json!({"token_ids": [1], "sampling_params": {"max_tokens": 1}}),
+        Endpoint::Embeddings | Endpoint::Other => json!({"input": "1"}),
+    };
+    if let Some(model) = model {
+        body["model"] = model.into();
+    }
+    body.to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn key_checks_are_golden() {
+        let lines =
+            Endpoint::NAMED.map(|of| format!("{of:?}\n  {}\n  {}\n", body_of(of, Some("m")), body_of(of, None)));
+        cairn_testkit::golden("tests/golden/key_checks.txt", lines.concat());
     }
 }
