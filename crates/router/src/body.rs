@@ -1,11 +1,9 @@
 //! Request bodies: one validating scan, the fields that routing needs, and edits by splicing.
 
 mod content;
-mod convert;
 mod earlier_turn;
 mod edit;
 mod encoding;
-mod endpoint;
 mod fields;
 pub(crate) mod form;
 mod json;
@@ -13,20 +11,19 @@ pub(crate) mod lax;
 mod name_scope;
 mod names;
 pub(crate) mod outline;
-mod responses;
 mod scan;
 pub(crate) mod sglang;
 mod turns;
+mod vllm;
 
 pub(crate) use content::{BYTES_PER_TOKEN, Content, ContentMedia, has_item};
-pub(crate) use convert::{for_releases, has_later_system, merge_system};
 pub(crate) use earlier_turn::earlier_turn;
 pub(crate) use edit::{EditPlan, Edited, edit};
 pub(crate) use encoding::may_be_object;
-pub(crate) use endpoint::Endpoint;
 pub(crate) use fields::{Chat, Fields, FieldsError, PromptInput, parse_object};
 pub(crate) use json::JsonError;
 pub(crate) use name_scope::NameScope;
 pub(crate) use names::{RenameError, Renames};
 pub(crate) use scan::ScannedBody;
 pub(crate) use turns::Turns;
+pub(crate) use vllm::messages::{for_releases, has_later_system, merge_system};

@@ -10,6 +10,7 @@
 //! | `config` | the settings |
 //! | `record` | the messages of `cairn record` |
 //! | `trial` | the messages of `cairn trial` |
+//! | `api` | what the router knows about each API and path |
 //! | `body` | reads and edits the bodies of requests |
 //! | `metrics` | counters, and their history |
 //! | `error` | error responses |
@@ -34,6 +35,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used, missing_docs))]
 
 mod access;
+mod api;
 mod assemble;
 mod body;
 mod config;

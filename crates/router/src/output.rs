@@ -4,7 +4,6 @@ pub(crate) mod choices;
 pub(crate) mod error_event;
 pub(crate) mod event;
 pub(crate) mod fault;
-pub(crate) mod format;
 pub(crate) mod model_name;
 pub(crate) mod pooling;
 pub(crate) mod reader;

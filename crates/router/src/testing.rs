@@ -9,17 +9,17 @@ use cairn_index::IndexState;
 use cairn_tokens::ModelTokens;
 use http::{HeaderMap, HeaderValue, Method, header};
 
-use crate::body::{Chat, Content, EditPlan, Endpoint, Fields, NameScope, PromptInput, Renames, ScannedBody};
+use crate::api::routes::{names_an_engines_api, route};
+use crate::api::{Endpoint, StreamFormat};
+use crate::body::{Chat, Content, EditPlan, Fields, NameScope, PromptInput, Renames, ScannedBody};
 use crate::body::{earlier_turn, edit, form, outline, parse_object, sglang};
 use crate::front::models::name_in;
 use crate::metrics::interruption::Interruption;
-use crate::output::format::StreamFormat;
 use crate::output::recorder::Recorder;
 use crate::output::sse::SseReader;
 use crate::proxy::continuation::cut::Cut;
 use crate::proxy::continuation::joiner::{Flow, Joiner};
 use crate::proxy::continuation::options::Options;
-use crate::proxy::routes::{names_an_engines_api, route};
 use crate::registry;
 
 /// The fields that routing reads from a request body.
@@ -126,7 +126,8 @@ pub fn read_everything(endpoint: &str, body: &Bytes) -> Result<(), String> {
         keeps_later_system: Some(false),
         reads_reasoning: Some(true),
     };
-    black_box(sglang::chat_of(endpoint, &object, &[converter]));
+    let conversation = endpoint.api().prompt.conversation();
+    black_box(conversation.map(|conversation| sglang::chat_of(conversation, &object, &[converter])));
     black_box(earlier_turn(endpoint, &mut object));
 
     let renames = Renames::find(&scanned, &NameScope::new("secret", "tenant")).map_err(|error| error.to_string())?;
@@ -166,7 +167,7 @@ pub struct RelayedStream {
 /// Relays a stream that arrives in these parts. `strip_usage` removes the usage event.
 pub fn relay_stream<'a>(endpoint: &str, strip_usage: bool, parts: impl IntoIterator<Item = &'a [u8]>) -> RelayedStream {
     let endpoint = Endpoint::of_label(endpoint).unwrap_or(Endpoint::Other);
-    let mut reader = SseReader::new(StreamFormat::of(endpoint), strip_usage);
+    let mut reader = SseReader::new(endpoint.api().stream, strip_usage);
     let mut bytes = Vec::new();
     for part in parts {
         bytes.extend_from_slice(&reader.push(Bytes::copy_from_slice(part)));

@@ -7,7 +7,7 @@ use cairn_routing::{Media, MediaItem, Modality};
 use serde_json::{Map, Value};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::convert::BILLING_HEADER;
+use super::vllm::messages::BILLING_HEADER;
 
 /// Mean length of a token in English text and code, in bytes; used for estimates.
 pub(crate) const BYTES_PER_TOKEN: usize = 4;

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::endpoint::Endpoint;
 use super::json::JsonError;
 use super::lax;
 use super::names::Renames;
 use super::scan::{Member, members};
+use crate::api::{Endpoint, Sampling};
 
 /// The edits of one body.
 #[derive(Clone, Debug, Default)]
@@ -44,14 +44,19 @@ pub(crate) struct EditPlan {
 impl EditPlan {
     /// Makes a request compute only the prompt and one token, and store no response.
     pub(crate) fn end_after_prefill(&mut self, endpoint: Endpoint) {
-        let members: &[_] = match endpoint {
-            Endpoint::Responses => &[("max_output_tokens", "1"), ("store", "false"), ("background", "false")],
-            Endpoint::Tokens => &[("sampling_params", r#"{"max_tokens":1}"#)],
-            Endpoint::Generate => &[("sampling_params", r#"{"max_new_tokens":1}"#)],
-            Endpoint::Chat | Endpoint::Completions | Endpoint::Messages | Endpoint::Embeddings | Endpoint::Other => &[],
+        let api = endpoint.api();
+        self.request_usage = false;
+        self.prefill_only = true;
+
+        self.replaced = match api.sampling {
+            Sampling::MaxTokens { .. } => Vec::new(),
+            Sampling::Member(limit) => vec![(limit, "1".into())],
+            Sampling::Params { limit } => vec![("sampling_params", format!(r#"{{"{limit}":1}}"#))],
         };
-        (self.request_usage, self.prefill_only) = (false, true);
-        self.replaced = members.iter().map(|&(key, json)| (key, json.to_owned())).collect();
+        if api.stores_responses {
+            self.replaced
+                .extend(["store", "background"].map(|key| (key, "false".into())));
+        }
     }
 }
 
@@ -297,12 +302,12 @@ mod tests {
     fn copies_for_a_drain_are_golden() {
         let body =
             r#"{"stream":true,"n":2,"max_tokens":9,"max_output_tokens":9,"store":true,"sampling_params":{"n":2}}"#;
-        let lines = Endpoint::NAMED.map(|endpoint| {
+        let lines = Endpoint::named().map(|endpoint| {
             let mut plan = EditPlan::default();
             plan.end_after_prefill(endpoint);
             format!("{endpoint:?}\n  {}\n", run(body, &plan).0)
         });
-        cairn_testkit::golden("tests/golden/copies.txt", lines.concat());
+        cairn_testkit::golden("tests/golden/copies.txt", String::from_iter(lines));
     }
 
     #[test]

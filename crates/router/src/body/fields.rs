@@ -4,10 +4,10 @@ use cairn_tokens::Truncate;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::endpoint::Endpoint;
 use super::scan::{Member, ScannedBody};
 use super::turns::Turns;
-use super::{convert, lax, responses};
+use super::{lax, vllm};
+use crate::api::{Conversation, Endpoint, Prompt, Sampling};
 
 /// The prompts of a text completion.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -126,29 +126,24 @@ impl<'a> Fields<'a> {
                 ..Self::default()
             });
         }
-        let (chat, prompt) = match endpoint {
-            Endpoint::Chat => (Some(get.chat(body)?), None),
-            Endpoint::Messages => (Some(get.converted("messages", convert::from_messages)?), None),
-            Endpoint::Responses => (Some(get.converted("input", responses::from_responses)?), None),
-            Endpoint::Completions => (None, get.prompt("prompt", &["prompt_embeds"])?),
-            Endpoint::Generate if get.raw("input_ids").is_some() => (None, get.prompt("input_ids", &[])?),
-            Endpoint::Generate => (None, get.prompt("text", &["input_embeds"])?),
-            Endpoint::Tokens => (None, get.ids("token_ids")),
-            Endpoint::Embeddings | Endpoint::Other => (None, None),
-        };
+
+        let api = endpoint.api();
+        let of_prompt = get.prompt_fields(body, api.prompt)?;
         let stream = get.flag("stream")?.unwrap_or(false);
         if stream && get.raw("stream_options").is_some_and(|raw| !raw.starts_with(b"{")) {
             return Err(get.wrong("stream_options", "an object"));
         }
-        let sampling =
-            matches!(endpoint, Endpoint::Generate | Endpoint::Tokens).then(|| get.object(&["sampling_params"]));
-        let truncates = get.raw("truncate_prompt_tokens").is_some()
-            || (endpoint == Endpoint::Responses && get.raw("truncation") == Some(b"\"auto\""));
+
+        let sampling = match api.sampling {
+            Sampling::Params { .. } => Some(get.object(&["sampling_params"])),
+            Sampling::MaxTokens { .. } | Sampling::Member(_) => None,
+        };
+        let truncates = of_prompt.truncates || get.raw("truncate_prompt_tokens").is_some();
         let computes_from = get.computes_from(sampling.as_ref());
         Ok(Self {
             model: get.text("model")?,
             stream,
-            max_tokens: get.max_tokens(endpoint, sampling.as_ref())?,
+            max_tokens: get.max_tokens(api.sampling, sampling.as_ref())?,
             ignores_eos: match &sampling {
                 Some(object) => object["sampling_params"]["ignore_eos"] == true,
                 None => get.raw("ignore_eos").and_then(lax::flag) == Some(true),
@@ -162,24 +157,15 @@ impl<'a> Fields<'a> {
                 Some(Value::Object(object)) => Truncate::from_body(&object).ok().flatten(),
                 _ => None,
             },
-            chat,
-            thinking: (endpoint == Endpoint::Chat).then(|| get.raw("thinking")).flatten(),
-            prompt,
             several_sequences: get.several_sequences(sampling.as_ref()),
-            choices: get.choices(endpoint, sampling.as_ref()),
-            hides_first_token: endpoint == Endpoint::Responses
-                && get.raw("include_reasoning").and_then(lax::flag) == Some(false),
+            choices: get.choices(api.sampling, sampling.as_ref()),
             computes_whole_prompt: computes_from == Some(0),
             computes_from,
-            chat_ids: if endpoint == Endpoint::Chat {
-                get.ids("input_ids")
-            } else {
-                None
-            },
             service_tier: get.raw("service_tier").and_then(|raw| serde_json::from_slice(raw).ok()),
             priority: get.raw("priority").and_then(lax::integer),
             extra_key: get.raw("extra_key").and_then(|raw| serde_json::from_slice(raw).ok()),
             adapter: get.raw("lora_path").and_then(|raw| serde_json::from_slice(raw).ok()),
+            ..of_prompt
         })
     }
 }
@@ -250,6 +236,29 @@ impl<'a> Getter<'a, '_> {
         (value != b"null").then_some(value)
     }
 
+    /// The fields that depend on the form of the prompt.
+    fn prompt_fields(&self, body: &ScannedBody, form: Prompt) -> Result<Fields<'a>, FieldsError> {
+        let mut fields = Fields::default();
+        match form {
+            Prompt::Chat => {
+                fields.chat = Some(self.chat(body)?);
+                fields.thinking = self.raw("thinking");
+                fields.chat_ids = self.ids("input_ids");
+            }
+            Prompt::Converted(format @ Conversation::Messages) => fields.chat = Some(self.converted(format)?),
+            Prompt::Converted(format @ Conversation::Responses) => {
+                fields.chat = Some(self.converted(format)?);
+                fields.truncates = self.raw("truncation") == Some(b"\"auto\"");
+                fields.hides_first_token = self.raw("include_reasoning").and_then(lax::flag) == Some(false);
+            }
+            Prompt::Text { ids: Some(ids), .. } if self.raw(ids).is_some() => fields.prompt = self.prompt(ids, &[])?,
+            Prompt::Text { text, embeddings, .. } => fields.prompt = self.prompt(text, &[embeddings])?,
+            Prompt::Ids(member) => fields.prompt = self.ids(member),
+            Prompt::Unread => {}
+        }
+        Ok(fields)
+    }
+
     fn chat(&self, body: &ScannedBody) -> Result<Chat, FieldsError> {
         let messages = self.members.iter().rposition(|m| m.key == "messages");
         if !messages.is_some_and(|at| self.body[self.members[at].value.clone()].starts_with(b"[")) {
@@ -265,17 +274,15 @@ impl<'a> Getter<'a, '_> {
         Ok(Chat::Full(self.object(&keys)))
     }
 
-    /// A chat in the format of another endpoint, whose conversation is in the member `param`.
-    fn converted(
-        &self,
-        param: &'static str,
-        convert: fn(&Map<String, Value>) -> Option<Value>,
-    ) -> Result<Chat, FieldsError> {
+    /// A chat in the format of another endpoint.
+    fn converted(&self, conversation: Conversation) -> Result<Chat, FieldsError> {
+        let param = conversation.member();
         let raw = self
             .raw(param)
             .filter(|raw| raw.starts_with(b"[") || raw.starts_with(b"\""));
         let raw = raw.ok_or_else(|| self.wrong(param, "a text or a list"))?;
-        Ok(match parse_object(self.body).as_ref().and_then(convert) {
+        let chat = parse_object(self.body).and_then(|body| vllm::chat_of(conversation, &body));
+        Ok(match chat {
             Some(chat) => Chat::Full(chat),
             None => Chat::Unknown(String::from_utf8_lossy(raw).into_owned()),
         })
@@ -300,31 +307,28 @@ impl<'a> Getter<'a, '_> {
             .then_some(text)
     }
 
-    fn max_tokens(&self, endpoint: Endpoint, sampling: Option<&Value>) -> Result<Option<u32>, FieldsError> {
-        let number = match endpoint {
-            Endpoint::Generate => sampling.and_then(|object| object["sampling_params"]["max_new_tokens"].as_i64()),
-            Endpoint::Tokens => sampling.and_then(|object| object["sampling_params"]["max_tokens"].as_i64()),
-            Endpoint::Responses => self.number("max_output_tokens")?,
-            Endpoint::Chat | Endpoint::Completions | Endpoint::Messages | Endpoint::Embeddings | Endpoint::Other => {
-                match self.number("max_completion_tokens")? {
-                    Some(n) => Some(n),
-                    None => self.number("max_tokens")?,
-                }
-            }
+    fn max_tokens(&self, form: Sampling, sampling: Option<&Value>) -> Result<Option<u32>, FieldsError> {
+        let number = match form {
+            Sampling::Params { limit } => sampling.and_then(|object| object["sampling_params"][limit].as_i64()),
+            Sampling::Member(limit) => self.number(limit)?,
+            Sampling::MaxTokens { .. } => match self.number("max_completion_tokens")? {
+                Some(n) => Some(n),
+                None => self.number("max_tokens")?,
+            },
         };
         Ok(number.map(|n| u32::try_from(n.max(0)).unwrap_or(u32::MAX)))
     }
 
     /// The engine reports a wrong value.
-    fn choices(&self, endpoint: Endpoint, sampling: Option<&Value>) -> u32 {
-        let number = match endpoint {
-            Endpoint::Chat | Endpoint::Completions => self.raw("n").and_then(lax::integer),
-            Endpoint::Generate | Endpoint::Tokens => sampling.and_then(|object| {
+    fn choices(&self, form: Sampling, sampling: Option<&Value>) -> u32 {
+        let number = match form {
+            Sampling::MaxTokens { has_choices: true } => self.raw("n").and_then(lax::integer),
+            Sampling::Params { .. } => sampling.and_then(|object| {
                 // SGLang takes parameters for each prompt, and demands the same `n` in all.
                 let params = &object["sampling_params"];
                 params.get(0).unwrap_or(params)["n"].as_i64()
             }),
-            Endpoint::Responses | Endpoint::Messages | Endpoint::Embeddings | Endpoint::Other => None,
+            Sampling::MaxTokens { has_choices: false } | Sampling::Member(_) => None,
         };
         number.and_then(|n| u32::try_from(n).ok()).unwrap_or(1)
     }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use cairn_misses::Outline;
 
-use super::endpoint::Endpoint;
 use super::fields::Chat;
+use crate::api::Endpoint;
 
 /// The outline of the chat that engines derive from a body. `had_inline_system` is [`has_inline_system`] of the client's chat.
 pub(crate) fn of(chat: Option<&Chat>, endpoint: Endpoint, had_inline_system: bool) -> Option<Arc<Outline>> {
@@ -24,7 +24,7 @@ pub(crate) fn of(chat: Option<&Chat>, endpoint: Endpoint, had_inline_system: boo
 
 /// Whether a system message follows other messages, at an endpoint whose engines may move it to the top.
 pub(crate) fn has_inline_system(chat: Option<&Chat>, endpoint: Endpoint) -> bool {
-    let (Some(Chat::Full(chat)), Endpoint::Messages | Endpoint::Responses) = (chat, endpoint) else {
+    let (Some(Chat::Full(chat)), Some(_)) = (chat, endpoint.api().prompt.conversation()) else {
         return false;
     };
     let messages = chat["messages"].as_array().into_iter().flatten();

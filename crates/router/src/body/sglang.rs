@@ -1,5 +1,5 @@
 //! Converts bodies of `/v1/messages` and `/v1/responses` to chat completion bodies, as SGLang 0.5.23 and 1.0.1 do before
-//! rendering the prompt. [`super::convert`] and [`super::responses`] do so for vLLM.
+//! rendering the prompt. [`super::vllm`] does so for vLLM.
 //!
 //! A body with anything else than texts, reasoning, tools and tool calls gives `None`. The prompt isn't known then.
 
@@ -11,24 +11,33 @@ mod responses;
 use cairn_tokens::{ChatRequest, sglang_rewrites_schema};
 use serde_json::{Map, Value};
 
-use super::endpoint::Endpoint;
+use crate::api::Conversation;
+
 pub(crate) use converter::Converter;
 pub(crate) use release::Release;
 
-/// The chat of a body of either endpoint, if all `converters` make the same.
-pub(crate) fn chat_of(endpoint: Endpoint, body: &Map<String, Value>, converters: &[Converter]) -> Option<Value> {
-    let convert = |converter: &Converter| match endpoint {
-        Endpoint::Messages => messages::chat_of(body, *converter),
-        Endpoint::Responses => responses::chat_of(body, *converter),
-        _ => None,
+/// The chat of a body, if all `converters` make the same.
+pub(crate) fn chat_of(
+    conversation: Conversation,
+    body: &Map<String, Value>,
+    converters: &[Converter],
+) -> Option<Value> {
+    let convert = |converter: &Converter| match conversation {
+        Conversation::Messages => messages::chat_of(body, *converter),
+        Conversation::Responses => responses::chat_of(body, *converter),
     };
     let (first, others) = converters.split_first()?;
     let mut chat = convert(first)?;
     if !others.iter().all(|other| convert(other).as_ref() == Some(&chat)) {
         return None;
     }
+
+    let keeps_schemas = match conversation {
+        Conversation::Messages => false,
+        Conversation::Responses => true,
+    };
     // Only chats that need the mark get it, because no engine can tokenize these.
-    if endpoint == Endpoint::Responses
+    if keeps_schemas
         && converters
             .iter()
             .any(|converter| is_rewritten(&chat, converter.release))
@@ -61,8 +70,8 @@ mod tests {
         reads_reasoning: None,
     };
 
-    fn check(endpoint: Endpoint, body: Value, want: Value) {
-        let got = chat_of(endpoint, body.as_object().unwrap(), &[OLD]);
+    fn check(conversation: Conversation, body: Value, want: Value) {
+        let got = chat_of(conversation, body.as_object().unwrap(), &[OLD]);
         assert_eq!(got.unwrap_or_default(), want, "{body}");
     }
 
@@ -74,7 +83,7 @@ mod tests {
         let system =
             json!([{"type": "text", "text": "x-anthropic-billing-header: 1"}, {"type": "text", "text": "Be brief."}]);
         check(
-            Endpoint::Messages,
+            Conversation::Messages,
             json!({"system": system, "tools": [{"name": "f", "input_schema": {}}], "tool_choice": {"type": "any"}, "messages": [
                 {"role": "user", "content": [text]}, {"role": "assistant", "content": [text, call]},
                 {"role": "user", "content": [text, result, text]}]}),
@@ -127,7 +136,7 @@ mod tests {
         let call = json!({"type": "function_call", "call_id": "c", "name": "f", "arguments": "{\"b\": 1}"});
         let function = json!({"name": "f", "arguments": {"b": 1}});
         check(
-            Endpoint::Responses,
+            Conversation::Responses,
             json!({"instructions": "Be brief.", "reasoning": {"effort": "low"}, "input": [
                 {"role": "user", "content": "Weather?"},
                 {"type": "message", "role": "assistant", "content": [{"type": "output_text", "text": "I look."}]},
@@ -141,19 +150,19 @@ mod tests {
             ], "reasoning_effort": "low"}),
         );
         let continued = json!({"input": "hi", "previous_response_id": "r"});
-        check(Endpoint::Responses, continued, Value::Null);
+        check(Conversation::Responses, continued, Value::Null);
         let thought =
             json!({"type": "reasoning", "summary": [], "content": [{"type": "reasoning_text", "text": "Hm."}]});
         let answer = json!({"type": "message", "role": "assistant", "content": [{"type": "output_text", "text": "4"}]});
         check(
-            Endpoint::Responses,
+            Conversation::Responses,
             json!({"input": [{"role": "user", "content": "2 + 2?"}, thought, answer]}),
             json!({"messages": [{"role": "user", "content": "2 + 2?"},
                 {"role": "assistant", "reasoning_content": "Hm.", "content": [{"type": "text", "text": "4"}]}]}),
         );
     }
 
-    fn converted(release: [u32; 3], endpoint: Endpoint, body: &Value) -> Value {
+    fn converted(release: [u32; 3], conversation: Conversation, body: &Value) -> Value {
         let settings = cairn_facts::ChatSettings {
             release: Some(release),
             ..Default::default()
@@ -164,7 +173,7 @@ mod tests {
             reads_reasoning: Some(false),
             ..OLD
         };
-        chat_of(endpoint, body.as_object().unwrap(), &[converter]).unwrap_or_default()
+        chat_of(conversation, body.as_object().unwrap(), &[converter]).unwrap_or_default()
     }
 
     #[test]
@@ -174,20 +183,20 @@ mod tests {
         let call = json!({"type": "function_call", "call_id": "c", "name": "f", "arguments": "{}"});
         let body = json!({"input": [thought, comment, call]});
         for (release, answers) in [([0, 5, 19], 1), ([0, 5, 20], 3), ([0, 5, 23], 2), ([1, 0, 1], 1)] {
-            let chat = converted(release, Endpoint::Responses, &body);
+            let chat = converted(release, Conversation::Responses, &body);
             assert_eq!(chat["messages"].as_array().unwrap().len(), answers, "{release:?}");
         }
     }
 
     #[test]
     fn older_releases_lack_later_rules() {
-        use Endpoint::{Messages, Responses};
+        use Conversation::{Messages, Responses};
         let effort = json!({"input": "a", "reasoning": {}});
         let thought = json!({"messages": [say("assistant", json!([{"type": "thinking", "thinking": "hm"}]))]});
         let found = json!({"type": "tool_result", "content": [{"type": "tool_reference", "tool_name": "f"}]});
         let found = json!({"messages": [say("user", json!([found]))]});
         let tool = json!({"messages": [], "tools": [{"name": "f", "input_schema": {}, "strict": true}]});
-        for (patch, endpoint, body, pointer) in [
+        for (patch, conversation, body, pointer) in [
             (14, Messages, &thought, "/messages"),
             (14, Messages, &tool, "/tools/0/function/parameters/type"),
             (16, Responses, &effort, "/reasoning_effort"),
@@ -195,7 +204,7 @@ mod tests {
             (23, Messages, &tool, "/tools/0/function/strict"),
         ] {
             let has = |patch| {
-                let chat = converted([0, 5, patch], endpoint, body);
+                let chat = converted([0, 5, patch], conversation, body);
                 chat.pointer(pointer).is_some_and(|value| *value != false)
             };
             assert!(has(patch) && !has(patch - 1), "{patch} {pointer}");
@@ -212,11 +221,11 @@ mod tests {
         ] {
             let body = json!({"input": "a", "tools": [{"type": "function", "name": "f", "parameters": schema}]});
             let is_marked =
-                |release| converted(release, Endpoint::Responses, &body)[ChatRequest::KEEPS_SCHEMAS] == true;
+                |release| converted(release, Conversation::Responses, &body)[ChatRequest::KEEPS_SCHEMAS] == true;
             assert_eq!([[0, 5, 23], [1, 0, 1]].map(is_marked), marks, "{schema}");
             let mut hidden = body.clone();
             hidden["tool_choice"] = "none".into();
-            assert!(converted([1, 0, 1], Endpoint::Responses, &hidden)[ChatRequest::KEEPS_SCHEMAS].is_null());
+            assert!(converted([1, 0, 1], Conversation::Responses, &hidden)[ChatRequest::KEEPS_SCHEMAS].is_null());
         }
     }
 
@@ -232,7 +241,7 @@ mod tests {
 
     fn messages_at(converters: &[Converter], messages: &[Value]) -> Value {
         let body = json!({"messages": messages});
-        let chat = chat_of(Endpoint::Messages, body.as_object().unwrap(), converters);
+        let chat = chat_of(Conversation::Messages, body.as_object().unwrap(), converters);
         chat.unwrap_or_default()["messages"].take()
     }
 
@@ -271,7 +280,7 @@ mod tests {
         let rendered = json!([user, answer, say("user", "Hello\n\n<system>a</system>")]);
         assert_eq!(messages_at(&[ATTACHES], &sent), rendered);
         let body = json!({"messages": [user], "tools": [{"name": "f", "input_schema": {}}]});
-        let chat = chat_of(Endpoint::Messages, body.as_object().unwrap(), &[ATTACHES]);
+        let chat = chat_of(Conversation::Messages, body.as_object().unwrap(), &[ATTACHES]);
         assert!(chat.unwrap()["tools"][0]["function"]["description"].is_null());
     }
 
@@ -290,9 +299,9 @@ mod tests {
     fn later_system_messages_stay_or_move_to_the_start() {
         let system = |text: &str| json!({"role": "system", "content": text});
         let user = json!({"role": "user", "content": "Hello"});
-        let check = |endpoint, body: &Value, keeps, want: Value| {
+        let check = |conversation, body: &Value, keeps, want: Value| {
             let chat = chat_of(
-                endpoint,
+                conversation,
                 body.as_object().unwrap(),
                 &[Converter {
                     keeps_later_system: keeps,
@@ -303,22 +312,22 @@ mod tests {
         };
         let messages = json!({"system": "Be brief.", "messages": [user, system(" Now in French. "), user]});
         let kept = json!([system("Be brief."), user, system(" Now in French. "), user]);
-        check(Endpoint::Messages, &messages, Some(true), kept);
+        check(Conversation::Messages, &messages, Some(true), kept);
         let moved = json!([system("Be brief.\nNow in French."), user, user]);
-        check(Endpoint::Messages, &messages, Some(false), moved);
-        check(Endpoint::Messages, &messages, None, Value::Null);
+        check(Conversation::Messages, &messages, Some(false), moved);
+        check(Conversation::Messages, &messages, None, Value::Null);
         let developer = json!({"role": "developer", "content": [{"type": "input_text", "text": "Use tabs."}]});
         let responses = json!({"instructions": "Be brief.", "input": [developer, user]});
         let labelled = "Developer instructions:\nUse tabs.";
         let part = json!({"role": "system", "content": [{"type": "text", "text": labelled}]});
         check(
-            Endpoint::Responses,
+            Conversation::Responses,
             &responses,
             Some(true),
             json!([system("Be brief."), part, user]),
         );
         let moved = json!([system(&format!("Be brief.\n\n{labelled}")), user]);
-        check(Endpoint::Responses, &responses, Some(false), moved);
-        check(Endpoint::Responses, &responses, None, Value::Null);
+        check(Conversation::Responses, &responses, Some(false), moved);
+        check(Conversation::Responses, &responses, None, Value::Null);
     }
 }

@@ -9,7 +9,7 @@ use cairn_facts::EngineMetrics;
 use cairn_routing::{AttemptResult, Failure};
 use memchr::memmem;
 
-use crate::body::Endpoint;
+use crate::api::Endpoint;
 use crate::fleet::edits::{Edit, EditAt};
 use crate::fleet::engine_api::EngineApi;
 use crate::fleet::engines::Engine;
@@ -115,12 +115,25 @@ pub(crate) async fn find_first_rank(engine: &Engine, upstream: &Upstream) {
     test(engine, upstream, like, &[EditAt::rank(0)], false).await;
 }
 
+/// Whether SGLang replaces the texts of its server errors at an endpoint.
+fn hides_server_errors(endpoint: Endpoint) -> bool {
+    match endpoint {
+        Endpoint::Messages => true,
+        Endpoint::Chat
+        | Endpoint::Completions
+        | Endpoint::Responses
+        | Endpoint::Generate
+        | Endpoint::Embeddings
+        | Endpoint::Tokens
+        | Endpoint::Other => false,
+    }
+}
+
 async fn test_one(engine: &Engine, upstream: &Upstream, like: Probe<'_>, edit: EditAt) {
     let refusal = async |trial: Probe<'_>| {
         let (mut observed, mut body) = trial.send(engine, upstream, TIMEOUT).await;
-        let may_hide_reason = matches!(edit.edit, Edit::Priority(_)) && trial.endpoint == Some(Endpoint::Messages);
+        let may_hide_reason = matches!(edit.edit, Edit::Priority(_)) && trial.endpoint.is_some_and(hides_server_errors);
         if may_hide_reason && observed.status == Some(503) {
-            // SGLang replaces the texts of its server errors at this path, but not in a chat.
             let chat = Probe {
                 is_exact: false,
                 ..trial

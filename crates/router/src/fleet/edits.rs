@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::body::Endpoint;
+use crate::api::Endpoint;
 
 /// Time after which a rejected edit is tested again, if a request has needed the edit meanwhile.
 const REFUSED_FOR: Duration = Duration::from_secs(10);

@@ -17,7 +17,7 @@ use sha2::{Digest, Sha256};
 use tokio::sync::Notify;
 
 use crate::access::engine_keys::EngineKey;
-use crate::body::Endpoint;
+use crate::api::Endpoint;
 
 use crate::fleet::common_pauses::CommonPauses;
 use crate::fleet::edits::Edits;

@@ -75,7 +75,7 @@ pub(crate) async fn survives(engine: &Engine, upstream: &Upstream) -> bool {
         if let Some(path) = engine.dialect().routes.scheduler_call
             && let Ok((StatusCode::NOT_FOUND, _)) = get(engine, upstream, path, TEST_TIMEOUT).await
         {
-            let trial = Probe::plain(Some(crate::body::Endpoint::Completions));
+            let trial = Probe::plain(Some(crate::api::Endpoint::Completions));
             // A trainer may have paused the scheduler, and waits for the response before resuming.
             let (observed, _) = trial.send(engine, upstream, CHECK_TIMEOUT).await;
             // While vLLM drains, it passes all checks, but its tokenizer has stopped.

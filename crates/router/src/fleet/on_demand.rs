@@ -18,7 +18,7 @@ use rand::seq::SliceRandom;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
-use crate::body::Endpoint;
+use crate::api::Endpoint;
 use crate::fleet::Fleet;
 use crate::fleet::cluster::{Cluster, read};
 use crate::fleet::name_searches::pause_for;

@@ -6,7 +6,7 @@ use cairn_index::WorkerId;
 use cairn_routing::{AttemptResult, Plan, Times};
 use http::HeaderValue;
 
-use crate::body::Endpoint;
+use crate::api::Endpoint;
 use crate::config::TenantConfig;
 use crate::fleet::engines::Engine;
 

@@ -8,7 +8,7 @@ use cairn_routing::{ExchangeEnd, Observed};
 use http::{HeaderValue, Method, StatusCode};
 use serde_json::json;
 
-use crate::body::Endpoint;
+use crate::api::{Endpoint, Prompt, StreamFormat};
 use crate::fleet::engine_request::EngineRequest;
 use crate::fleet::engines::Engine;
 use crate::fleet::own_requests::{NoResponse, exchange};
@@ -72,27 +72,27 @@ impl Probe<'_> {
         }
     }
 
+    /// The endpoint that gets the probe for `endpoint`. Any engine that generates has chats and text completions.
+    fn stand_in(self, endpoint: Endpoint) -> Endpoint {
+        if endpoint == Endpoint::Other {
+            return Endpoint::Completions;
+        }
+        match endpoint.api().prompt {
+            Prompt::Converted(_) if !self.is_exact => Endpoint::Chat,
+            Prompt::Text { .. } | Prompt::Ids(_) => Endpoint::Completions,
+            Prompt::Chat | Prompt::Converted(_) | Prompt::Unread => endpoint,
+        }
+    }
+
     /// The probe's path and body, and the expected response.
     fn content(self, model: Option<&str>) -> (&'static str, String, Expected) {
-        let (endpoint, path, rest) = match self.endpoint {
-            None => (Endpoint::Other, "/health_generate", ""),
-            Some(Endpoint::Embeddings) => (Endpoint::Embeddings, "/v1/embeddings", r#""input":"1""#),
-            Some(Endpoint::Responses) if self.is_exact => (
-                Endpoint::Responses,
-                "/v1/responses",
-                r#""input":"1","max_output_tokens":1,"store":false"#,
-            ),
-            Some(Endpoint::Messages) if self.is_exact => (Endpoint::Messages, "/v1/messages", CHAT),
-            Some(Endpoint::Chat | Endpoint::Responses | Endpoint::Messages) => {
-                (Endpoint::Chat, "/v1/chat/completions", CHAT)
-            }
-            Some(Endpoint::Completions | Endpoint::Generate | Endpoint::Tokens | Endpoint::Other) => (
-                Endpoint::Completions,
-                "/v1/completions",
-                r#""prompt":"1","max_tokens":1"#,
-            ),
-        };
-        let generates = matches!(endpoint, Endpoint::Chat | Endpoint::Completions);
+        let endpoint = self
+            .endpoint
+            .map_or(Endpoint::Other, |endpoint| self.stand_in(endpoint));
+        let api = endpoint.api();
+        let path = api.paths.first().unwrap_or(&"/health_generate");
+        let rest = api.smallest_body;
+        let generates = api.stream == StreamFormat::Chunks;
         let stream = if self.is_streamed && generates {
             r#""stream":true,"#
         } else {
@@ -122,8 +122,8 @@ impl Probe<'_> {
         request
             .set
             .extend(self.rank.map(|rank| (DATA_PARALLEL_RANK, rank.into())));
-        // As for a client's request: Anthropic's format has no such member.
-        if let (Endpoint::Messages, Some(("priority", value))) = (expected.endpoint, self.member)
+        if !expected.endpoint.api().takes_extra_members
+            && let Some(("priority", value)) = self.member
             && let Some(name) = engine.dialect().accepts.priority_header
             && let Ok(value) = HeaderValue::from_str(value)
         {
@@ -132,9 +132,6 @@ impl Probe<'_> {
         (request, expected)
     }
 }
-
-/// The prompt and the limit of a probe in the form of a chat.
-const CHAT: &str = r#""messages":[{"role":"user","content":"1"}],"max_tokens":1"#;
 
 /// The member that requests the usage of a stream.
 pub(crate) const USAGE: (&str, &str) = ("stream_options", r#"{"include_usage":true}"#);
@@ -146,7 +143,7 @@ mod tests {
     #[test]
     fn probes_are_golden() {
         let mut text = String::new();
-        for endpoint in Endpoint::NAMED.into_iter().chain([Endpoint::Other]) {
+        for endpoint in Endpoint::named().chain([Endpoint::Other]) {
             for (is_exact, is_streamed, member) in [
                 (false, false, None),
                 (false, true, None),

@@ -6,7 +6,7 @@ use cairn_facts::{KvPath, OtherSalt, SaltRules};
 use http::Method;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
-use crate::body::Endpoint;
+use crate::api::Endpoint;
 use crate::config::IgnoredSalt;
 use crate::error::ApiError;
 use crate::fleet::pool::{Doubt, Pool, Worker};
@@ -33,9 +33,9 @@ enum Harm {
 impl SaltNeed {
     /// The need of a request for the base model that may share a cache. `path` is the client's.
     pub(crate) fn at(endpoint: Endpoint, method: &Method, path: &str) -> Self {
-        let path = match endpoint {
-            Endpoint::Other | Endpoint::Tokens => percent_encoding::percent_decode_str(path).decode_utf8_lossy(),
-            named => Cow::Borrowed(named.path()),
+        let path = match endpoint.api().paths {
+            [only] => Cow::Borrowed(*only),
+            _ => percent_encoding::percent_decode_str(path).decode_utf8_lossy(),
         };
         let is_cancel = path.starts_with("/v1/responses/") && path.ends_with("/cancel");
         let has_no_prompt = is_cancel || [Method::GET, Method::HEAD, Method::DELETE].contains(method);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::body::Endpoint;
+use crate::api::Endpoint;
 
 /// An endpoint without transfers is tried again after this time. Each try computes a prompt twice.
 const RETRY_AFTER: Duration = Duration::from_secs(300);

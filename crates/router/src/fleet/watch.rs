@@ -9,7 +9,7 @@ use cairn_index::WorkerId;
 use cairn_routing::{AttemptResult, Counters, Failure, Inquiry, Micros, Probed, WATCH_INTERVAL, WorkerEvent};
 use tokio::task::JoinSet;
 
-use crate::body::Endpoint;
+use crate::api::Endpoint;
 use crate::fleet::Fleet;
 use crate::fleet::cluster::Cluster;
 use crate::fleet::engine_api::EngineApi;

@@ -12,7 +12,9 @@ use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
 use crate::access::operator_auth::is_from_foreign_page;
-use crate::body::{Endpoint, form, may_be_object};
+use crate::api::Endpoint;
+use crate::api::routes::{CHECKS, Resolved, Route, resolve};
+use crate::body::{form, may_be_object};
 use crate::error::ApiError;
 use crate::fleet::other_routers::duties::Duty;
 use crate::front::Front;
@@ -34,7 +36,6 @@ use crate::proxy::client_body::ClientBody;
 use crate::proxy::pass_through::Server;
 use crate::proxy::read_body::{Delivery, discard};
 use crate::proxy::response::{self, ResponseBody};
-use crate::proxy::routes::{CHECKS, Resolved, Route, resolve};
 use crate::proxy::upload::Upload;
 use crate::proxy::upload_memory::UploadMemory;
 

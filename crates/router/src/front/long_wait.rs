@@ -19,11 +19,10 @@ use http_body_util::BodyDataStream;
 use hyper::body::Body;
 use tracing::Instrument;
 
-use crate::body::Endpoint;
+use crate::api::{Endpoint, StreamFormat};
 use crate::config::Config;
 use crate::error::ApiError;
 use crate::output::error_event::error_event;
-use crate::output::format::StreamFormat;
 use crate::pipeline::queue::claim::timeout_of;
 use crate::pipeline::track::Exchange;
 use crate::pipeline::waiting_room::Entered;
@@ -100,7 +99,7 @@ pub(crate) async fn begin(
         timers: proxy.tracker.timers.clone(),
         interval: after.min(INTERVAL_MAX),
     };
-    let events = |endpoint| (Content::Events(StreamFormat::of(endpoint)), None);
+    let events = |endpoint: Endpoint| (Content::Events(endpoint.api().stream), None);
     let (content, seat) = match &*entered {
         Entered::Chosen(request, _) => events(request.parsed.endpoint),
         Entered::Waiting(waiting) if waiting.is_streamed => events(waiting.endpoint),

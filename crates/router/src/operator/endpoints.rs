@@ -10,7 +10,7 @@ use cairn_routing::{BreakerState, Condition, Load, Status};
 use http::{HeaderMap, HeaderName, Method, Response, StatusCode};
 use serde_json::{Value, json};
 
-use crate::body::Endpoint;
+use crate::api::Endpoint;
 use crate::error::ApiError;
 use crate::fleet::engines::Health;
 use crate::fleet::pool::{Pool, variants_of};

@@ -214,7 +214,7 @@ mod tests {
     use http::{HeaderMap, StatusCode, header};
 
     use super::*;
-    use crate::body::Endpoint;
+    use crate::api::Endpoint;
     use crate::output::reader::{Expected, ResponseReader};
 
     /// Events, text bytes of the longest choice and of all, the count in events, and the usage.

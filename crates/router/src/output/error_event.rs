@@ -5,7 +5,7 @@ use http::StatusCode;
 use serde_json::{Value, json};
 
 use super::fault::error_in;
-use super::format::StreamFormat;
+use crate::api::StreamFormat;
 use crate::error::anthropic_type;
 
 /// The event for an error with this status and body. The event keeps the type, the message and the parameter. `number`

@@ -10,13 +10,13 @@ use http::{HeaderMap, StatusCode, header};
 use super::choices::Choices;
 use super::error_event::error_event;
 use super::fault::{Fault, cause_in};
-use super::format::StreamFormat;
 use super::pooling::PoolingReader;
 use super::recorder::Recorder;
 use super::skim::Skim;
 use super::sse::{Pieces, SseReader, Stage};
 use super::usage::{Usage, usage_in_tail};
-use crate::body::{Endpoint, ScannedBody};
+use crate::api::{Endpoint, StreamFormat};
+use crate::body::ScannedBody;
 use crate::error::ApiError;
 
 /// Number of bytes at the end of a complete response that are searched for the usage. Engines write the usage after the
@@ -94,14 +94,14 @@ impl ResponseReader {
         let kind = text(header::CONTENT_TYPE).and_then(|kind| kind.get(..EVENT_STREAM.len()));
         let has_events = status.is_success() && kind.is_some_and(|kind| kind.eq_ignore_ascii_case(EVENT_STREAM));
         let pause = (!status.is_success()).then(|| text(header::RETRY_AFTER)?.parse::<u64>().ok());
-        let may_pool = status.is_success() && matches!(expected.endpoint, Endpoint::Embeddings | Endpoint::Other);
+        let may_pool = status.is_success() && !expected.endpoint.api().generates;
         Self {
             expected,
             status,
             retry_after: pause.flatten().map(|seconds| Micros(seconds.saturating_mul(1_000_000))),
             content: match has_events {
                 true => {
-                    let mut events = SseReader::new(StreamFormat::of(expected.endpoint), expected.strip_usage);
+                    let mut events = SseReader::new(expected.endpoint.api().stream, expected.strip_usage);
                     events.choices = Choices::new(expected.choices);
                     events.needs_whole = expected.needs_whole;
                     Content::Events(events)
@@ -172,7 +172,7 @@ impl ResponseReader {
                     end = ExchangeEnd::Complete;
                 } else if end != ExchangeEnd::ClientGone {
                     last.add(Bytes::from_static(if before.1 { b"\n\n" } else { b"" }));
-                    last.add(cut_event(StreamFormat::of(self.expected.endpoint), before.0));
+                    last.add(cut_event(self.expected.endpoint.api().stream, before.0));
                     end = if end == ExchangeEnd::Complete {
                         ExchangeEnd::Cut
                     } else {
@@ -191,8 +191,7 @@ impl ResponseReader {
         let usage = self.usage();
         let fault = self.fault();
         let mut output_tokens = usage.and_then(|usage| usage.completion_tokens).map(count);
-        if self.expected.endpoint == Endpoint::Generate {
-            // `/generate` reports a count for each choice, and never the sum.
+        if counts_each_choice(self.expected.endpoint) {
             let mean = self.choices().mean_tokens().or(output_tokens.map(f64::from));
             output_tokens = mean.map(|mean| (mean * f64::from(self.expected.choices)).round() as u32);
         }
@@ -381,5 +380,19 @@ impl Tail {
                 (is_generated && skim.is_aborted).then_some(Fault::ABORT)
             }
         };
+    }
+}
+
+/// Whether a response has a count of tokens for each choice, and never their sum.
+fn counts_each_choice(endpoint: Endpoint) -> bool {
+    match endpoint {
+        Endpoint::Generate => true,
+        Endpoint::Chat
+        | Endpoint::Completions
+        | Endpoint::Responses
+        | Endpoint::Messages
+        | Endpoint::Embeddings
+        | Endpoint::Tokens
+        | Endpoint::Other => false,
     }
 }

@@ -16,9 +16,9 @@ use super::choices::{Choices, Output};
 use super::error_event::error_event;
 use super::event::{Event, Kind};
 use super::fault::Fault;
-use super::format::StreamFormat;
 use super::skim::Skim;
 use super::usage::{USAGE_KEY, Usage, usage_in_tail};
+use crate::api::StreamFormat;
 
 /// Longest event that is held back, in bytes. Of a longer event, only the name, the usage and an abort are read.
 const EVENT_BYTES_MAX: usize = 256 * 1024;

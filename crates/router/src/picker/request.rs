@@ -17,6 +17,7 @@ use super::messages::{DESTINATION, Edits, Head, Mode, Part, Reply, Side};
 use super::objectives::Classes;
 use super::response::{self, Sent};
 use super::stream::{Handler, Stream, out_of_order};
+use crate::api::routes::resolve;
 use crate::error::ApiError;
 use crate::fleet::pool::Worker;
 use crate::front::Front;
@@ -35,7 +36,6 @@ use crate::pipeline::track::journal::RequestSummary;
 use crate::pipeline::waiting_room::Entered;
 use crate::proxy::read_body::ReadError;
 use crate::proxy::response::{ResponseBody, error_at};
-use crate::proxy::routes::resolve;
 
 /// Says why a request was shed, as llm-d does.
 const DROPPED_REASON: &str = "x-llm-d-request-dropped-reason";

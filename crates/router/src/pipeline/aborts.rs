@@ -15,7 +15,8 @@ use cairn_routing::Micros;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::body::{Endpoint, ScannedBody};
+use crate::api::Endpoint;
+use crate::body::ScannedBody;
 use crate::fleet::cluster::Cluster;
 use crate::fleet::routing_core::RoutingCore;
 use crate::pipeline::choose::reservation::Reservation;
@@ -65,7 +66,7 @@ impl Aborts {
         body: &ScannedBody,
         received: Instant,
     ) -> Arc<Rollout> {
-        let key = if endpoint == Some(Endpoint::Responses) {
+        let key = if endpoint.is_some_and(|endpoint| endpoint.api().stores_responses) {
             "request_id"
         } else {
             "rid"

@@ -20,7 +20,8 @@ use cairn_routing::{
     RequestEvent, RequestFacts, Retry, WaitReason,
 };
 
-use crate::body::{EditPlan, Endpoint};
+use crate::api::Endpoint;
+use crate::body::EditPlan;
 use crate::config::Config;
 use crate::error::ApiError;
 use crate::fleet::Fleet;

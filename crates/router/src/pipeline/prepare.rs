@@ -30,7 +30,8 @@ use http::{HeaderMap, Method, StatusCode, Uri, header};
 
 use crate::access::engine_keys::EngineKeys;
 use crate::access::tenants::Tenants;
-use crate::body::{Endpoint, ScannedBody, may_be_object};
+use crate::api::Endpoint;
+use crate::body::{ScannedBody, may_be_object};
 use crate::config::{Config, QueueConfig, TargetsConfig, TenantConfig};
 use crate::error::ApiError;
 use crate::fleet::Fleet;

@@ -12,7 +12,7 @@ use cairn_routing::{QueueId, RequestEvent, WaitReason, Waiting};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::body::Endpoint;
+use crate::api::Endpoint;
 use crate::error::ApiError;
 use crate::fleet::Fleet;
 use crate::pipeline::aborts::Rollout;

@@ -7,7 +7,8 @@ use cairn_routing::Failure;
 use cairn_telemetry::{KeyValue, propagation};
 use http::{HeaderMap, HeaderName, StatusCode, Uri, header};
 
-use crate::body::{EditPlan, Edited, Endpoint, edit, form};
+use crate::api::{Endpoint, ModelName, Rank, StreamFormat};
+use crate::body::{EditPlan, Edited, edit, form};
 use crate::config::IgnoredSalt;
 use crate::error::ApiError;
 use crate::fleet::edits::{Edit, EditAt};
@@ -16,7 +17,6 @@ use crate::fleet::pool::Worker;
 use crate::fleet::probe::Probe;
 use crate::fleet::{Fleet, edit_tests};
 use crate::headers::{API_KEY, DATA_PARALLEL_RANK, FURTHER_KEYS, OVERRIDE_ID};
-use crate::output::format::StreamFormat;
 use crate::output::reader::Expected;
 use crate::pipeline::prepare::{Clearance, Prepared, stored_responses};
 use crate::pipeline::track::Exchange;
@@ -94,7 +94,7 @@ impl Attempt<'_> {
             let is_usable = |id| self.exchange.rollout.is_some() || stored_responses::is_plain(id);
             parsed.tenant.is_none() && id.as_str().is_some_and(is_usable)
         };
-        parsed.endpoint == Endpoint::Responses && !keeps_clients_id()
+        parsed.endpoint.api().stores_responses && !keeps_clients_id()
     }
 
     /// Whether the engines of a worker's family have `cache_salt` at the request's path.
@@ -137,7 +137,7 @@ impl Attempt<'_> {
     }
 
     fn needs_usage(&self) -> bool {
-        StreamFormat::of(self.request.parsed.endpoint) == StreamFormat::Chunks && self.request.parsed.streamed
+        self.request.parsed.endpoint.api().stream == StreamFormat::Chunks && self.request.parsed.streamed
     }
 
     /// The edits that the router adds for a worker whose engine rejects nothing.
@@ -190,7 +190,7 @@ impl Attempt<'_> {
     pub(crate) fn expected(&self, edited: &Edited) -> Expected {
         let endpoint = self.request.parsed.endpoint;
         let routing = &self.request.routing;
-        let generates = !matches!(endpoint, Endpoint::Embeddings | Endpoint::Other);
+        let generates = endpoint.api().generates;
         Expected {
             endpoint,
             choices: routing.sequences(),
@@ -200,9 +200,9 @@ impl Attempt<'_> {
         }
     }
 
-    /// The members that select a worker's data-parallel rank at SGLang's `/generate`, which ignores the rank header.
+    /// The members that select a worker's data-parallel rank, in an API that ignores the rank's header.
     fn rank_at(&self, worker: &Worker) -> Vec<(&'static str, String)> {
-        if self.request.parsed.endpoint != Endpoint::Generate || worker.rank_header().is_none() {
+        if self.request.parsed.endpoint.api().rank != Rank::Members || worker.rank_header().is_none() {
             return Vec::new();
         }
         // Older versions only know the second name.
@@ -212,8 +212,7 @@ impl Attempt<'_> {
 
     /// The name of the model for a worker's engine, if different from the name in the body.
     fn model_at(&self, worker: &Worker) -> Option<String> {
-        if self.request.parsed.endpoint == Endpoint::Generate {
-            // `/generate` has no `model`, and names adapters in a separate field.
+        if self.request.parsed.endpoint.api().model_name == ModelName::LoraPath {
             return None;
         }
         let in_body = self.request.parsed.model_in_body.as_deref();
@@ -277,8 +276,7 @@ impl Attempt<'_> {
         if self.request.parsed.priority.is_some() {
             let header_of = |dialect: &Dialect| dialect.accepts.priority_header.map(HeaderName::from_static);
             remove.extend(EngineType::configurable().map(dialect).filter_map(header_of));
-            // Anthropic's format has no such member.
-            if self.request.parsed.endpoint == Endpoint::Messages
+            if !self.request.parsed.endpoint.api().takes_extra_members
                 && let Some(priority) = self.priority_at(worker)
                 && let Some(name) = header_of(worker.dialect())
                 && let Ok(value) = priority.try_into()

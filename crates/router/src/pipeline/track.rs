@@ -21,7 +21,7 @@ use cairn_routing::Choice;
 use cairn_telemetry::{TraceContext, propagation};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
-use crate::body::Endpoint;
+use crate::api::Endpoint;
 use crate::config::Config;
 use crate::error::ApiError;
 use crate::fleet::load_sync::LoadSync;

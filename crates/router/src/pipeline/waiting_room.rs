@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use cairn_routing::{Claim, Exit, Micros, Refusal, RequestEvent, Setting, WaitReason};
 use http::StatusCode;
 
-use crate::body::Endpoint;
+use crate::api::Endpoint;
 use crate::error::ApiError;
 use crate::metrics::Metrics;
 use crate::metrics::exits::Left;

@@ -23,8 +23,8 @@ use bytes::Bytes;
 use cairn_routing::ExchangeEnd;
 use futures::future::BoxFuture;
 
+use crate::api::StreamFormat;
 use crate::metrics::interruption::Interruption;
-use crate::output::format::StreamFormat;
 use crate::output::reader::cut_event;
 use crate::pipeline::track::response::TrackedResponse;
 use crate::upstream::EngineBody;

@@ -6,7 +6,7 @@ use cairn_routing::{AttemptResult, Plan};
 
 use super::forward::{self, Recipient};
 use super::state::Proxy;
-use crate::body::Endpoint;
+use crate::api::Endpoint;
 use crate::headers::REQUEST_ID;
 use crate::metrics::Reason;
 use crate::metrics::features::Feature;
@@ -36,13 +36,23 @@ impl Proxy {
         };
         let Ok(worker) = attempt.worker(worker) else { return };
         let endpoint = request.parsed.endpoint;
-        if matches!(endpoint, Endpoint::Embeddings | Endpoint::Other) {
+        if !endpoint.api().generates {
             return;
         }
         let mut edits = attempt.edits(worker);
         edits.end_after_prefill(endpoint);
         edits.removes_ids = true;
-        if endpoint == Endpoint::Messages
+        let has_thinking_budget = match endpoint {
+            Endpoint::Messages => true,
+            Endpoint::Chat
+            | Endpoint::Completions
+            | Endpoint::Responses
+            | Endpoint::Generate
+            | Endpoint::Embeddings
+            | Endpoint::Tokens
+            | Endpoint::Other => false,
+        };
+        if has_thinking_budget
             && worker.dialect().accepts.checks_thinking_budget
             && request.body.value("thinking")["type"] == "enabled"
         {

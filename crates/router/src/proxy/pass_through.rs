@@ -21,7 +21,9 @@ use tracing::Instrument;
 
 use super::Proxy;
 use super::upload::Upload;
-use crate::body::{Endpoint, ScannedBody};
+use crate::api::Endpoint;
+use crate::api::routes::{Route, is_other_routers_path, route};
+use crate::body::ScannedBody;
 use crate::error::ApiError;
 use crate::fleet::Fleet;
 use crate::fleet::other_routers::OtherRouter;
@@ -32,7 +34,6 @@ use crate::pipeline::admit::body_memory::HeldBody;
 use crate::pipeline::prepare::{Clearance, RequestHead, scan};
 use crate::pipeline::track::Exchange;
 use crate::pipeline::trials::participant::Participant;
-use crate::proxy::routes::{Route, is_other_routers_path, route};
 use crate::trial::Rejection;
 use crate::upstream::{EngineBody, UpstreamError};
 use key_check::KeyCheck;
@@ -359,13 +360,14 @@ fn key_check_of<'a>(
 ) -> KeyCheck<'a> {
     let Known { parsed, pool, .. } = known;
     let is_own = parsed.stored.is_some_and(|stored| stored.engine.is_some());
-    let (endpoint, target, model) = match parsed.endpoint {
-        Endpoint::Other if is_own => (
+    let (endpoint, target, model) = if parsed.endpoint == Endpoint::Other && is_own {
+        (
             Endpoint::Responses,
             Uri::from_static("/v1/responses"),
             pool.models.first(),
-        ),
-        endpoint => (endpoint, target.clone(), parsed.model.as_ref()),
+        )
+    } else {
+        (parsed.endpoint, target.clone(), parsed.model.as_ref())
     };
     KeyCheck::new(router, endpoint, target, model.map(String::as_str), &head.headers)
 }

@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 
 use super::converter::{Converter, add_tools, object_or_empty, parts_of, texts_of};
 use super::release::Release;
-use crate::body::responses::messages_of;
+use crate::body::vllm::responses::messages_of;
 
 /// Marks the instructions of a developer, which SGLang gives to the model as a system message.
 const DEVELOPER_LABEL: &str = "Developer instructions:\n";

@@ -7,7 +7,7 @@ use cairn_index::{EngineType, Lockstep, Role, SyncState, WorkerId, WorkerSpec};
 use cairn_routing::Condition;
 
 use super::salting::Salting;
-use crate::body::Endpoint;
+use crate::api::{Endpoint, Rank};
 use crate::fleet::engines::Engine;
 use crate::fleet::revision::Revision;
 
@@ -148,7 +148,7 @@ impl Worker {
         };
         let is_ignored = || {
             let since = self.dialect().accepts.rank_at_responses_since;
-            endpoint == Endpoint::Responses && since.is_some() && version() < since
+            endpoint.api().rank == Rank::HeaderInNewerReleases && since.is_some() && version() < since
         };
         self.spec.ranks < 2 || (!is_ignored() && self.rank_header().is_some())
     }

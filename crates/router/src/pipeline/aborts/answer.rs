@@ -3,7 +3,8 @@
 use http::StatusCode;
 use serde_json::{Value, json};
 
-use crate::body::{Endpoint, ScannedBody, lax};
+use crate::api::Endpoint;
+use crate::body::{ScannedBody, lax};
 use crate::error::ApiError;
 use crate::metrics::exits::Left;
 
@@ -93,7 +94,7 @@ mod tests {
     fn responses_to_aborted_requests_are_golden() {
         let body = ScannedBody::new(r#"{"model":"m","rid":"own"}"#.into()).unwrap();
         let mut text = String::new();
-        for endpoint in Endpoint::NAMED {
+        for endpoint in Endpoint::named() {
             for is_streamed in [false, true] {
                 let mut answer = answer(endpoint, &body, is_streamed).unwrap_or_default();
                 if let Some(created) = answer.get_mut("created") {

@@ -10,7 +10,7 @@ use cairn_index::{OwnTier, Role, WorkerId, WorkerOverlap};
 use cairn_routing::{Choice, Peer, PeerPrefix, PeerSessions, PeerSources, Plan, Reuse, ReuseByWorker};
 
 use super::fetch::{Fetch, FetchSummary};
-use crate::body::Endpoint;
+use crate::api::Endpoint;
 use crate::fleet::cluster::Cluster;
 use crate::fleet::edits::Edit;
 use crate::fleet::engines::Health;
@@ -42,11 +42,7 @@ impl<'a> KvSource<'a> {
         endpoint: Endpoint,
         overlaps: &[WorkerOverlap],
     ) -> Option<Self> {
-        let takes_params = match endpoint {
-            Endpoint::Chat | Endpoint::Completions | Endpoint::Messages | Endpoint::Responses => true,
-            Endpoint::Generate | Endpoint::Tokens | Endpoint::Embeddings | Endpoint::Other => false,
-        };
-        if !takes_params {
+        if !endpoint.api().takes_peer {
             return None;
         }
         let of_variant = |variant: &'a RoutingRequest| {

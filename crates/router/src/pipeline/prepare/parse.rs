@@ -4,7 +4,8 @@ use http::HeaderName;
 
 use super::own_names::OwnNames;
 use super::{Parsed, Preparer, RequestHead, stored_responses};
-use crate::body::{Endpoint, Fields, ScannedBody, form};
+use crate::api::Endpoint;
+use crate::body::{Fields, ScannedBody, form};
 use crate::config::TargetsConfig;
 use crate::error::ApiError;
 use crate::pipeline::queue::claim::{Filler, claim_of, class_of_tier};
@@ -75,17 +76,16 @@ impl Preparer {
 
 /// What the router can send to a request's client while the request waits.
 fn filler_of(head: &RequestHead, is_streamed: bool) -> Filler {
-    use Endpoint::{Chat, Completions, Embeddings, Generate, Messages, Other, Responses, Tokens};
-    match head.endpoint {
-        _ if is_streamed => Filler::Lines,
-        Some(Chat | Completions | Responses | Messages | Generate | Tokens) => match head.is_http10 {
-            // A broken connection would look like the end of the response.
-            true => Filler::Nothing,
-            false => Filler::Whitespace,
-        },
-        // The first two needn't respond with JSON, and the working set never holds them. SageMaker ends a call of
-        // `/invocations` after 60 s, whatever has arrived.
-        Some(Embeddings | Other) | None => Filler::Nothing,
+    // Other endpoints needn't respond with JSON, and the working set never holds their requests. SageMaker ends a call of
+    // `/invocations` after 60 s, whatever has arrived.
+    let generates = head.endpoint.is_some_and(|endpoint| endpoint.api().generates);
+    if is_streamed {
+        Filler::Lines
+    } else if generates && !head.is_http10 {
+        Filler::Whitespace
+    } else {
+        // In HTTP/1.0, a broken connection would look like the end of the response.
+        Filler::Nothing
     }
 }
 
@@ -97,7 +97,7 @@ pub(super) fn fields_of<'a>(
     let members = scanned.members();
     let endpoint = match head.endpoint {
         Some(endpoint) => endpoint,
-        None => Endpoint::by_members(&members).ok_or_else(|| {
+        None => Endpoint::by_members(|key| members.iter().any(|member| member.key == key)).ok_or_else(|| {
             ApiError::invalid(
                 "unknown_shape",
                 "the body has none of `messages`, `prompt` and `input`; send one of them",

@@ -3,7 +3,8 @@
 use http::StatusCode;
 
 use super::Parsed;
-use crate::body::{Endpoint, ScannedBody};
+use crate::api::{Endpoint, ModelName};
+use crate::body::ScannedBody;
 use crate::error::ApiError;
 use crate::fleet::Fleet;
 use crate::fleet::names::Meaning;
@@ -77,16 +78,11 @@ impl Parsed {
     /// Whether the engine is sure to use `adapter`, and neither the base model nor another adapter.
     fn selects(&self, adapter: &str, at_other_paths: bool, body: &ScannedBody) -> bool {
         let has_path = body.members().iter().any(|member| member.key == "lora_path");
-        match self.endpoint {
-            Endpoint::Generate => self.adapter_in_body.as_deref() == Some(adapter),
+        match self.endpoint.api().model_name {
+            ModelName::Model => !has_path,
+            ModelName::LoraPath => self.adapter_in_body.as_deref() == Some(adapter),
             // A form may have a second name behind its file.
-            Endpoint::Other => at_other_paths && self.model_in_body.is_some(),
-            Endpoint::Chat
-            | Endpoint::Completions
-            | Endpoint::Messages
-            | Endpoint::Responses
-            | Endpoint::Tokens
-            | Endpoint::Embeddings => !has_path,
+            ModelName::ByFamily => at_other_paths && self.model_in_body.is_some(),
         }
     }
 }

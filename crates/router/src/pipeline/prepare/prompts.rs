@@ -9,7 +9,8 @@ use cairn_tokens::{ChatRules, ModelTokens};
 use serde_json::{Map, Value};
 use tracing::Instrument;
 
-use crate::body::{Chat, Content, Endpoint, Fields, PromptInput, ScannedBody, sglang};
+use crate::api::{Conversation, Endpoint};
+use crate::body::{Chat, Content, Fields, PromptInput, ScannedBody, sglang};
 use crate::body::{earlier_turn, for_releases, has_later_system, merge_system, outline, parse_object};
 use crate::error::ApiError;
 use crate::fleet::chat_rules::or_default;
@@ -209,10 +210,14 @@ fn chat_for(
     chat: Chat,
 ) -> Chat {
     let Chat::Full(mut full) = chat else { return chat };
-    if !matches!(endpoint, Endpoint::Messages | Endpoint::Responses) {
+    let Some(conversation) = endpoint.api().prompt.conversation() else {
         return Chat::Full(full);
-    }
-    let is_responses = endpoint == Endpoint::Responses;
+    };
+    let is_responses = match conversation {
+        Conversation::Responses => true,
+        Conversation::Messages => false,
+    };
+
     // For `/v1/responses`, both engines have further rules for models with the Harmony format.
     let tokens = tokenizers.of(pool).get();
     let known = !is_responses || !tokens.as_ref().is_some_and(|tokens| tokens.is_harmony_model());
@@ -248,7 +253,7 @@ fn chat_for(
         }
         Some(ChatKind::Sglang) => body().and_then(|body| {
             let converters = or_default(&pool.chat_settings).map(|settings| sglang_converter(settings, tokens));
-            sglang::chat_of(endpoint, &body, &Vec::from_iter(converters))
+            sglang::chat_of(conversation, &body, &Vec::from_iter(converters))
         }),
         None => None,
     };

@@ -5,7 +5,8 @@ use http::header;
 
 use super::urgency::Priority;
 use super::{Preparer, RequestHead};
-use crate::body::{Endpoint, Fields, ScannedBody};
+use crate::api::Endpoint;
+use crate::body::{Fields, ScannedBody};
 use crate::config::TargetsConfig;
 use crate::error::ApiError;
 use crate::pipeline::admit::Admitted;

@@ -5,7 +5,8 @@ mod prefill_outputs;
 use cairn_facts::SplitKind;
 use cairn_index::Role;
 
-use crate::body::{Endpoint, Fields, ScannedBody};
+use crate::api::Endpoint;
+use crate::body::{Fields, ScannedBody};
 use crate::error::ApiError;
 use crate::fleet::pool::{Pool, Worker};
 use crate::fleet::target::Target;

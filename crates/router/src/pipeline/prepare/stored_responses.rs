@@ -5,7 +5,8 @@
 use http::StatusCode;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::body::{Endpoint, ScannedBody};
+use crate::api::Endpoint;
+use crate::body::ScannedBody;
 use crate::error::ApiError;
 use crate::fleet::engines::Engine;
 
@@ -48,14 +49,6 @@ pub(crate) fn is_plain(id: &str) -> bool {
     id.split('_').all(is_word)
 }
 
-/// The id in a decoded path that reads, deletes or cancels a stored response.
-pub(crate) fn stored_response_in(path: &str) -> Option<&str> {
-    let rest = path.strip_prefix("/v1/responses/")?;
-    let (id, action) = rest.split_once('/').unwrap_or((rest, ""));
-    let is_known = matches!(action, "" | "cancel" | "input_items");
-    (is_known && id.starts_with("resp")).then_some(id)
-}
-
 /// Fails if a request names a response that no router has made for this tenant. `path` is decoded. Any path counts,
 /// because engines also read stored responses to render a prompt.
 pub(crate) fn check_owner(tenant: &str, path: &str, body: &ScannedBody) -> Result<(), ApiError> {
@@ -89,21 +82,14 @@ fn owner_digits(tenant: &str, start: &str) -> String {
 
 /// The stored response in a request's path, or the response that the request continues.
 pub(crate) fn named(endpoint: Endpoint, path: &str, body: &ScannedBody) -> Option<StoredResponse> {
-    let id = match endpoint {
-        Endpoint::Other => path.strip_prefix("/v1/responses/")?.to_owned(),
-        Endpoint::Responses => {
-            let members = body.members();
-            let member = members.iter().rfind(|member| member.key == "previous_response_id")?;
-            serde_json::from_slice(&body.strict()[member.value.clone()]).ok()?
-        }
-        Endpoint::Chat
-        | Endpoint::Completions
-        | Endpoint::Messages
-        | Endpoint::Generate
-        | Endpoint::Tokens
-        | Endpoint::Embeddings => {
-            return None;
-        }
+    let id = if endpoint == Endpoint::Other {
+        path.strip_prefix("/v1/responses/")?.to_owned()
+    } else if endpoint.api().stores_responses {
+        let members = body.members();
+        let member = members.iter().rfind(|member| member.key == "previous_response_id")?;
+        serde_json::from_slice(&body.strict()[member.value.clone()]).ok()?
+    } else {
+        return None;
     };
     let tag = id.strip_prefix(PREFIX).and_then(|rest| rest.get(..TAG_DIGITS));
     id.starts_with("resp").then(|| StoredResponse {

@@ -7,7 +7,8 @@ use cairn_facts::{Dialect, Priorities};
 use http::HeaderMap;
 use parking_lot::Mutex;
 
-use crate::body::{Endpoint, ScannedBody};
+use crate::api::Endpoint;
+use crate::body::ScannedBody;
 use crate::config::QueueConfig;
 use crate::fleet::pool::Pool;
 
@@ -39,8 +40,7 @@ impl Priority {
             let value = headers.get(dialect.accepts.priority_header?)?;
             value.to_str().ok()?.trim().parse::<i64>().ok()
         };
-        // Anthropic's format has no such member.
-        let in_body = if endpoint == Some(Endpoint::Messages) {
+        let in_body = if endpoint.is_some_and(|endpoint| !endpoint.api().takes_extra_members) {
             None
         } else if rules.is_fraction {
             Priorities::of_fraction(&body.value("priority"))

@@ -7,7 +7,7 @@ use super::cache_tier;
 use super::description::{Description, Slow};
 use super::finished::{FinishedRequest, Progress};
 use super::targets::{RequestClass, is_batch_class};
-use crate::body::Endpoint;
+use crate::api::Endpoint;
 use crate::config::Config;
 use crate::metrics::Metrics;
 use crate::metrics::distribution::Latency;

@@ -11,7 +11,7 @@ use super::cache_tier;
 use super::finished::{FinishedRequest, Progress};
 use super::slow_requests::SlowRequests;
 use super::targets::{RequestClass, TargetedRequest};
-use crate::body::Endpoint;
+use crate::api::Endpoint;
 use crate::headers::REQUEST_ID;
 use crate::metrics::targets::Outcome as TargetOutcome;
 
@@ -221,7 +221,10 @@ impl Description {
                 server.as_ref().and_then(|server| server.port_u16()).map(u64::from),
             ),
             text("error.type", error_type),
-            label("gen_ai.operation.name", progress.endpoint.and_then(operation)),
+            label(
+                "gen_ai.operation.name",
+                progress.endpoint.and_then(|endpoint| endpoint.api().operation),
+            ),
             label("gen_ai.provider.name", self.engine_type),
             text("gen_ai.request.model", model),
             number("gen_ai.usage.input_tokens", ended.input_tokens),
@@ -311,14 +314,4 @@ fn target_attributes(request: &TargetedRequest) -> impl Iterator<Item = KeyValue
         outcome.map(|outcome| KeyValue::new("cairn.target_outcome", outcome.as_str())),
     ];
     all.into_iter().flatten()
-}
-
-/// The operation's name in OpenTelemetry's conventions.
-fn operation(endpoint: Endpoint) -> Option<&'static str> {
-    match endpoint {
-        Endpoint::Chat | Endpoint::Responses | Endpoint::Messages => Some("chat"),
-        Endpoint::Completions | Endpoint::Generate | Endpoint::Tokens => Some("text_completion"),
-        Endpoint::Embeddings => Some("embeddings"),
-        Endpoint::Other => None,
-    }
 }

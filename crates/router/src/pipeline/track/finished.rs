@@ -7,7 +7,7 @@ use cairn_misses::{Cause, Causes};
 use cairn_routing::{Reuse, Speeds};
 use http::StatusCode;
 
-use crate::body::Endpoint;
+use crate::api::Endpoint;
 use crate::metrics::savings::Account;
 use crate::metrics::targets::Outcome as TargetOutcome;
 use crate::pipeline::choose::past_request::PastRequest;

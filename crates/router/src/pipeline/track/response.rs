@@ -134,7 +134,7 @@ impl TrackedResponse {
             uses_cache: parsed.uses_cache,
             omits_zero_hit: worker
                 .and_then(|worker| worker.dialect().accepts.omits_zero_hit_at)
-                .is_some_and(|path| path == parsed.endpoint.path()),
+                .is_some_and(|path| parsed.endpoint.api().paths.contains(&path)),
             split: routing.pool.split,
             decode_span: None,
             prompt_tokens: routing.prompt_tokens,

@@ -5,7 +5,8 @@ use std::ops::Range;
 
 use serde_json::Value;
 
-use crate::body::{Endpoint, ScannedBody, has_item, lax, parse_object};
+use crate::api::Endpoint;
+use crate::body::{ScannedBody, has_item, lax, parse_object};
 use crate::metrics::interruption::Interruption;
 
 /// The default `max_tokens` of a text completion.
@@ -30,12 +31,19 @@ pub(crate) struct Options {
 impl Options {
     /// Reads a body, or says why the output can't be continued.
     pub(crate) fn read(body: &ScannedBody, endpoint: Endpoint) -> Result<Self, Interruption> {
-        if !matches!(endpoint, Endpoint::Chat | Endpoint::Completions) {
-            return Err(Interruption::Api);
-        }
+        let is_chat = match endpoint {
+            Endpoint::Chat => true,
+            Endpoint::Completions => false,
+            Endpoint::Responses
+            | Endpoint::Messages
+            | Endpoint::Generate
+            | Endpoint::Embeddings
+            | Endpoint::Tokens
+            | Endpoint::Other => return Err(Interruption::Api),
+        };
+
         let members = body.members();
         let text = body.strict();
-        let is_chat = endpoint == Endpoint::Chat;
         // The last of several duplicates counts, as in engines.
         let last: HashMap<&str, _> = members.iter().map(|member| (&*member.key, &member.value)).collect();
         let raw = |key: &str| {

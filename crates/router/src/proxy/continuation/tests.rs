@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 use super::cut::Cut;
 use super::joiner::{Flow, Joiner};
 use super::options::Options;
+use crate::api::StreamFormat;
 use crate::metrics::interruption::Interruption;
-use crate::output::format::StreamFormat;
 use crate::output::recorder::{Recorder, Recording};
 use crate::output::sse::SseReader;
 

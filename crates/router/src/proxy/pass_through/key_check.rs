@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::send::Sender;
 use super::sighting::{self, is_of_a_model};
-use crate::body::Endpoint;
+use crate::api::Endpoint;
 use crate::fleet::engine_request::EngineRequest;
 use crate::fleet::other_routers::OtherRouter;
 use crate::fleet::other_routers::approvals::Verdict;
@@ -213,20 +213,11 @@ impl<'a> KeyCheck<'a> {
 
 /// The smallest body that shows whether the other router serves a client.
 fn body_of(endpoint: Endpoint, model: Option<&str>) -> String {
-    let mut body = match endpoint {
-        Endpoint::Chat | Endpoint::Messages => {
-            json!({"messages": [{"role": "user", "content": "1"}], "max_tokens": 1})
-        }
-        Endpoint::Completions => json!({"prompt": "1", "max_tokens": 1}),
-        Endpoint::Responses => json!({"input": "1", "max_output_tokens": 1, "store": false}),
-        Endpoint::Generate => json!({"input_ids": [1], "sampling_params": {"max_new_tokens": 1}}),
-        Endpoint::Tokens => json!({"token_ids": [1], "sampling_params": {"max_tokens": 1}}),
-        Endpoint::Embeddings | Endpoint::Other => json!({"input": "1"}),
-    };
-    if let Some(model) = model {
-        body["model"] = model.into();
+    let members = endpoint.api().smallest_body;
+    match model {
+        Some(model) => format!(r#"{{{members},"model":{}}}"#, json!(model)),
+        None => format!("{{{members}}}"),
     }
-    body.to_string()
 }
 
 #[cfg(test)]
@@ -236,7 +227,7 @@ mod tests {
     #[test]
     fn key_checks_are_golden() {
         let lines =
-            Endpoint::NAMED.map(|of| format!("{of:?}\n  {}\n  {}\n", body_of(of, Some("m")), body_of(of, None)));
-        cairn_testkit::golden("tests/golden/key_checks.txt", lines.concat());
+            Endpoint::named().map(|of| format!("{of:?}\n  {}\n  {}\n", body_of(of, Some("m")), body_of(of, None)));
+        cairn_testkit::golden("tests/golden/key_checks.txt", String::from_iter(lines));
     }
 }

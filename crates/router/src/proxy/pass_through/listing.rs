@@ -3,9 +3,9 @@
 use http::{HeaderMap, Uri};
 
 use super::key_check::KeyCheck;
-use crate::body::Endpoint;
+use crate::api::Endpoint;
+use crate::api::routes::Route;
 use crate::proxy::Proxy;
-use crate::proxy::routes::Route;
 
 impl Proxy {
     /// The ids of the other routers that serve this client's chats, if `route` lists models. Each router is queried with
@@ -27,7 +27,7 @@ impl Proxy {
             }
             asked.push(router.id());
 
-            let chat = Uri::from_static(Endpoint::Chat.path());
+            let chat = Uri::from_static(Endpoint::Chat.api().paths[0]);
             let model = pool.models.first().map(String::as_str);
             let check = KeyCheck::new(router, Endpoint::Chat, chat, model, headers);
             if check.passes(&self.sender()).await {

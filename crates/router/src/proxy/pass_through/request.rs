@@ -7,7 +7,9 @@
 
 use http::{HeaderMap, header};
 
-use crate::body::{EditPlan, Endpoint, ScannedBody, edit};
+use crate::api::StreamFormat;
+use crate::api::routes::names_an_engines_api;
+use crate::body::{EditPlan, ScannedBody, edit};
 use crate::error::ApiError;
 use crate::fleet::edits::Edit;
 use crate::fleet::engine_request::EngineRequest;
@@ -15,12 +17,10 @@ use crate::fleet::other_routers::OtherRouter;
 use crate::fleet::pool::Pool;
 use crate::fleet::salts::SaltNeed;
 use crate::headers::{API_KEY, FURTHER_KEYS, OVERRIDE_ID};
-use crate::output::format::StreamFormat;
 use crate::pipeline::admit::body_memory::HeldBody;
 use crate::pipeline::prepare::own_names::OwnNames;
 use crate::pipeline::prepare::{Parsed, Preparer, RequestHead, scan, stored_responses};
 use crate::pipeline::track::Exchange;
-use crate::proxy::routes::names_an_engines_api;
 
 /// An engine computes nothing for a body without one of these members.
 const MODEL_OR_PROMPT: [&str; 14] = [
@@ -88,7 +88,7 @@ pub(super) fn build(
     }
     let needs_usage = (exchange.journal.followed.is_some() || exchange.journal.trial.is_some())
         && parsed.streamed
-        && StreamFormat::of(parsed.endpoint) == StreamFormat::Chunks
+        && parsed.endpoint.api().stream == StreamFormat::Chunks
         && engines().all(|engine| engine.edits.allows(Edit::Usage.at(parsed.endpoint)));
     let members = body.members();
     let salt = need.for_any(pool, &parsed.salt).or_else(|| parsed.tenants_salt());
@@ -98,16 +98,17 @@ pub(super) fn build(
     let takes_ids = pool.dialects().any(|dialect| dialect.accepts.request_ids);
     let has_salt = need.is_sent_to_any(parsed.endpoint, pool);
     let takes_response_id = || engines().all(|engine| engine.edits.allows(Edit::ResponseId.at(parsed.endpoint)));
+    let stores_responses = parsed.endpoint.api().stores_responses;
     let owner = parsed
         .tenant
         .as_ref()
-        .filter(|_| parsed.endpoint == Endpoint::Responses && takes_response_id());
+        .filter(|_| stores_responses && takes_response_id());
     let response_id = owner.map(|tenant| ("request_id", stored_responses::new_passed_id(&tenant.name)));
     let plan = EditPlan {
         extra: Vec::from_iter(response_id),
         keeps_reserved: !is_tenant,
         cache_salt: salt.filter(|_| has_salt),
-        removes_ids: is_tenant && (takes_ids || parsed.endpoint == Endpoint::Responses),
+        removes_ids: is_tenant && (takes_ids || stores_responses),
         removes_priority: is_tenant && parsed.priority.is_some(),
         request_usage: needs_usage,
         renames: parsed.own_names.as_ref().and_then(|names| names.renames.clone()),

@@ -12,7 +12,7 @@ use http::{Response, header};
 use hyper::body::{Body, Frame, SizeHint};
 
 use super::sighting::is_of_a_model;
-use crate::body::Endpoint;
+use crate::api::Endpoint;
 use crate::fleet::other_routers::caller::Caller;
 use crate::fleet::other_routers::{InFlight, OtherRouter};
 use crate::headers::REQUEST_ID;
@@ -90,8 +90,7 @@ impl PassedResponse {
         let expected = Expected {
             endpoint,
             choices: sequences,
-            has_output: !matches!(endpoint, Endpoint::Embeddings | Endpoint::Other)
-                && routing.is_some_and(|routing| routing.max_tokens != Some(0)),
+            has_output: endpoint.api().generates && routing.is_some_and(|routing| routing.max_tokens != Some(0)),
             strip_usage: passed.strip_usage,
             needs_whole: false,
         };

@@ -1,7 +1,8 @@
 //! Keeps a request from the other router if any engine that it may choose could answer wrongly, or share the cached prompt.
 
 use super::request::{Known, may_reach_an_engine};
-use crate::body::{Endpoint, ScannedBody, form};
+use crate::api::Endpoint;
+use crate::body::{ScannedBody, form};
 use crate::config::{IgnoredSalt, PoolConfig};
 use crate::error::ApiError;
 use crate::fleet::salts::SaltNeed;

@@ -13,7 +13,8 @@ use http::{HeaderMap, Method, Uri};
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::body::{EditPlan, Endpoint};
+use crate::api::Endpoint;
+use crate::body::EditPlan;
 use crate::fleet::engine_request::EngineRequest;
 use crate::fleet::own_requests::{self, NoResponse};
 use crate::fleet::pool::Worker;
@@ -48,8 +49,7 @@ impl Transfer {
         let Some(id) = &self.id else { return };
         let params = json!({"do_remote_decode": true, "do_remote_prefill": false, "transfer_id": id});
         edits.kv_transfer_params = Some(params.to_string());
-        // Anthropic's format has no such members.
-        if endpoint != Endpoint::Messages {
+        if endpoint.api().takes_extra_members {
             let members = [("ignore_eos", "true"), ("stop_token_ids", "[]")];
             edits.replaced.extend(members.map(|(key, json)| (key, json.to_owned())));
         }

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use tracing::Instrument;
 
 use super::protocol::{PREFILL_TIMEOUT, Pair, SplitProtocol, decoded, recipient};
-use crate::body::Endpoint;
+use crate::api::Endpoint;
 use crate::error::ApiError;
 use crate::fleet::pool::Worker;
 use crate::output::reader::Expected;
@@ -46,7 +46,18 @@ impl SplitProtocol for Sglang {
 fn check_choices(pair: [&Worker; 2], attempt: &Attempt<'_>) -> Result<(), ApiError> {
     let is_rust = |worker: &&Worker| worker.engine.settings().is_some_and(|settings| settings.is_sglang_rust);
     let request = attempt.request;
-    if request.parsed.endpoint == Endpoint::Completions && request.routing.choices > 1 && pair.iter().any(is_rust) {
+    let endpoint = request.parsed.endpoint;
+    let shares_a_room = match endpoint {
+        Endpoint::Completions => true,
+        Endpoint::Chat
+        | Endpoint::Responses
+        | Endpoint::Messages
+        | Endpoint::Generate
+        | Endpoint::Embeddings
+        | Endpoint::Tokens
+        | Endpoint::Other => false,
+    };
+    if shares_a_room && request.routing.choices > 1 && pair.iter().any(is_rust) {
         let message = "SGLang's disaggregated engines can't serve a completion with n > 1; send separate requests, or add an \
                        aggregated engine to the pool";
         return Err(ApiError::invalid("unsupported_value", message).at("n"));
@@ -104,10 +115,10 @@ async fn run_both(
         // Further sequences of a request have the following rooms, whose remainders name other ranks.
         transfer.push(("disagg_prefill_dp_rank", rank.to_string()));
     }
-    // Anthropic's format has no such members.
-    let headers = match attempt.request.parsed.endpoint == Endpoint::Messages {
-        true => as_headers(std::mem::take(&mut transfer)),
-        false => HeaderMap::new(),
+    let headers = if attempt.request.parsed.endpoint.api().takes_extra_members {
+        HeaderMap::new()
+    } else {
+        as_headers(std::mem::take(&mut transfer))
     };
     let edited_for = |worker: &Worker| {
         let mut edits = attempt.edits(worker);

@@ -11,7 +11,7 @@ use super::mooncake::Transfer;
 use super::protocol::{PREFILL_TIMEOUT, Pair, SplitProtocol, decoded, read_body, recipient};
 use super::redaction::Redaction;
 use super::release::Blocks;
-use crate::body::Endpoint;
+use crate::api::StreamFormat;
 use crate::error::ApiError;
 use crate::fleet::edits::Edit;
 use crate::fleet::examine::survives;
@@ -267,7 +267,7 @@ async fn run_decode(
 fn without_params(worker: &Worker, attempt: &Attempt<'_>) -> FrameFilter {
     let parsed = &attempt.request.parsed;
     let engine = worker.engine.clone();
-    let mut redaction = Redaction::new(parsed.streamed && parsed.endpoint == Endpoint::Responses);
+    let mut redaction = Redaction::new(parsed.streamed && parsed.endpoint.api().stream == StreamFormat::Responses);
     Box::new(move |frame| {
         let frame = redaction.apply(frame);
         if std::mem::take(&mut redaction.has_blocks) {

@@ -5,7 +5,8 @@ use cairn_facts::{ChatRoute, Routes};
 use cairn_tokens::{ChatRequest, json_text};
 use serde_json::{Map, Value, json};
 
-use crate::body::{Endpoint, parse_object};
+use crate::api::{Conversation, Endpoint};
+use crate::body::parse_object;
 use crate::fleet::engines::Engine;
 use crate::fleet::pool::Pool;
 use crate::tokenize::{EncodeInput, Kind};
@@ -41,17 +42,9 @@ pub(crate) struct Original {
 impl Original {
     /// `None` for other endpoints.
     pub(crate) fn new(endpoint: Endpoint, body: &Bytes) -> Option<Self> {
-        let kind = match endpoint {
-            Endpoint::Messages => Kind::Messages,
-            Endpoint::Responses => Kind::Responses,
-            Endpoint::Chat
-            | Endpoint::Completions
-            | Endpoint::Generate
-            | Endpoint::Tokens
-            | Endpoint::Embeddings
-            | Endpoint::Other => {
-                return None;
-            }
+        let kind = match endpoint.api().prompt.conversation()? {
+            Conversation::Messages => Kind::Messages,
+            Conversation::Responses => Kind::Responses,
         };
         let body = body.clone();
         Some(Self { kind, body })

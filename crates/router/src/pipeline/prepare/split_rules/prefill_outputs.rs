@@ -7,14 +7,20 @@ use std::cell::LazyCell;
 
 use serde_json::Value;
 
-use crate::body::{Endpoint, Fields, PromptInput, ScannedBody, lax};
+use crate::api::Endpoint;
+use crate::body::{Fields, PromptInput, ScannedBody, lax};
 
 /// The field of a request that asks for such an output.
 pub(super) fn requested(endpoint: Endpoint, body: &ScannedBody, fields: &Fields<'_>) -> Option<&'static str> {
-    let is_native = endpoint == Endpoint::Generate;
-    if !is_native && !matches!(endpoint, Endpoint::Chat | Endpoint::Completions) {
-        return None;
-    }
+    let (is_native, echoes_logprobs) = match endpoint {
+        Endpoint::Generate => (true, false),
+        Endpoint::Completions => (false, true),
+        Endpoint::Chat => (false, false),
+        Endpoint::Responses | Endpoint::Messages | Endpoint::Embeddings | Endpoint::Tokens | Endpoint::Other => {
+            return None;
+        }
+    };
+
     // `/generate` takes one value for all prompts, or a list with a value for each.
     let values = |key| match body.value(key) {
         Value::Null => Vec::new(),
@@ -36,10 +42,7 @@ pub(super) fn requested(endpoint: Endpoint, body: &ScannedBody, fields: &Fields<
             || fields.max_tokens.is_some_and(|tokens| tokens <= 2)
     };
     let outputs = [
-        (
-            "echo",
-            endpoint == Endpoint::Completions && is_on("echo") && is_on("logprobs"),
-        ),
+        ("echo", echoes_logprobs && is_on("echo") && is_on("logprobs")),
         (
             "logprob_start_len",
             has_logprobs

@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 
 /// Start of a text that an Anthropic client adds to system prompts. The text changes with every request, and engines
 /// remove it.
-pub(super) const BILLING_HEADER: &str = "x-anthropic-billing-header";
+pub(crate) const BILLING_HEADER: &str = "x-anthropic-billing-header";
 
 /// The first release that puts a tool's result and its references to other tools into one message.
 const JOINS_REFERENCES: ReleaseNumber = [0, 34, 0];
@@ -309,7 +309,7 @@ mod tests {
         assert_eq!(chat(&[new]), Some(json!({"messages": [tool(json!([name, text]))]})));
         assert_eq!(chat(&[old, new]), None);
     }
-    use crate::body::responses::from_responses;
+    use crate::body::vllm::responses::from_responses;
 
     fn check(body: Value, want: Value) {
         let got = convert(body.as_object().unwrap(), &mut References::default());

@@ -2,8 +2,7 @@
 
 use http::{Method, Uri};
 
-use crate::body::Endpoint;
-use crate::pipeline::prepare::stored_responses::stored_response_in;
+use crate::api::Endpoint;
 
 /// How a request is handled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -140,7 +139,7 @@ pub(crate) fn route(method: &Method, path: &str) -> Route {
         _ if ADAPTERS.contains(&path) => Route::AllEngines,
         _ if BY_LOAD.contains(&path) && method == Method::POST => Route::Engine(Endpoint::Other),
         _ if BY_LOAD.contains(&path) && !path.starts_with("/v1/") => Route::WrongMethod,
-        _ if stored_response_in(path).is_some() => return Route::Engine(Endpoint::Other),
+        _ if names_stored_response(path) => return Route::Engine(Endpoint::Other),
         _ => match Endpoint::of_path(path) {
             Some(endpoint) => Route::Engine(endpoint),
             // Engines have further paths there, some with other methods, and new paths with each version.
@@ -153,6 +152,15 @@ pub(crate) fn route(method: &Method, path: &str) -> Route {
     } else {
         Route::WrongMethod
     }
+}
+
+/// Whether a decoded path reads, deletes or cancels a stored response.
+fn names_stored_response(path: &str) -> bool {
+    let Some(rest) = path.strip_prefix("/v1/responses/") else {
+        return false;
+    };
+    let (id, action) = rest.split_once('/').unwrap_or((rest, ""));
+    id.starts_with("resp") && matches!(action, "" | "cancel" | "input_items")
 }
 
 /// Whether a proxy or an engine might resolve a decoded path to another path.

@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
-use super::convert::{add_tools, function, text_of};
+use super::messages::{add_tools, function, text_of};
 
 /// The chat of a body of `/v1/responses`. `None` if the request continues an earlier response, which only the engine
 /// knows.
@@ -43,7 +43,7 @@ pub(super) fn from_responses(body: &Map<String, Value>) -> Option<Value> {
 }
 
 /// The messages of `instructions` and `input`. `push_item` adds what an engine makes of an item.
-pub(super) fn messages_of(
+pub(crate) fn messages_of(
     body: &Map<String, Value>,
     push_item: impl Fn(&mut Vec<Value>, &Value) -> Option<()>,
 ) -> Option<Vec<Value>> {
