@@ -340,7 +340,10 @@ impl<'a> Rater<'a> {
             done_tokens: u32::try_from(load.done_tokens(&state.speeds).0).unwrap_or(u32::MAX),
             head_done_us: load.head_done_us(&state.speeds),
             context_tokens: load.own.decode_tokens + load.others.decode_tokens,
-            max_num_seqs: state.slots,
+            max_num_seqs: match state.slots {
+                0 => 0,
+                slots => slots.saturating_add(load.slow_uploads),
+            },
             capacity_tokens: state.facts.capacity_tokens,
             kv_usage: load.kv_usage,
             freed_tokens,

@@ -76,6 +76,8 @@ struct Reservation {
     others_sent: u64,
     /// The estimate of an unobservable first token; `None` if the first token will be observed.
     hidden: Option<Hidden>,
+    /// See [`Load::slow_uploads`].
+    is_slow_upload: bool,
     /// Neighbours in the worker's linked list of waiting prefills.
     older: Option<ReservationId>,
     newer: Option<ReservationId>,
@@ -99,6 +101,7 @@ struct WorkerLoad {
     reported: Reported,
     /// Sequence slots; 0 if unknown.
     slots: u32,
+    slow_uploads: u32,
     meter: Meter,
     /// The current period with prefills of this router; `None` if there is no measurable period.
     period: Option<Period>,
@@ -126,7 +129,8 @@ impl WorkerLoad {
 
     fn limit(&self, now: Micros) -> Option<u32> {
         let reported = self.reported.fresh(now).and_then(|report| report.limit);
-        reported.into_iter().chain((self.slots > 0).then_some(self.slots)).min()
+        let slots = reported.into_iter().chain((self.slots > 0).then_some(self.slots)).min();
+        slots.map(|slots| slots.saturating_add(self.slow_uploads))
     }
 }
 
@@ -252,6 +256,7 @@ impl Ledger {
             has_waited: false,
             ahead_work,
             hidden: None,
+            is_slow_upload: false,
             older: None,
             newer: None,
         });
@@ -350,6 +355,7 @@ impl Ledger {
         let worker = &mut self.workers[found.slot.at()];
         worker.own.requests -= found.demand.count();
         worker.hidden.open -= u32::from(found.hidden.is_some());
+        worker.slow_uploads -= u32::from(found.is_slow_upload);
         worker.several.retain(|(other, _)| *other != id);
         if found.stage == Stage::Decode {
             self.pass_on_sequences(&found);
@@ -389,6 +395,14 @@ impl Ledger {
     /// Sets a worker's sequence slots; 0 if unknown.
     pub(crate) fn set_slots(&mut self, slot: Slot, slots: u32) {
         self.worker_mut(slot).slots = slots;
+    }
+
+    /// Sets whether a reservation is among its worker's [`Load::slow_uploads`].
+    pub(crate) fn set_slow_upload(&mut self, id: ReservationId, is_slow: bool) {
+        let Some(found) = self.entries.get_mut(id) else { return };
+        let was_slow = std::mem::replace(&mut found.is_slow_upload, is_slow);
+        let worker = &mut self.workers[found.slot.at()];
+        worker.slow_uploads = worker.slow_uploads - u32::from(was_slow) + u32::from(is_slow);
     }
 
     /// Applies an engine's load report.
@@ -467,6 +481,7 @@ impl Ledger {
             head_work,
             own_idle: now.since(worker.last_first_token.unwrap_or_default()),
             limit: worker.limit(now),
+            slow_uploads: worker.slow_uploads,
             group: worker
                 .group
                 .map_or_else(GroupLoad::default, |id| self.groups.all[id].load),

@@ -100,7 +100,10 @@ impl<'a> View<'a> {
             unsuitable: None,
             parts: (true, true),
             group: state.facts.lockstep.then_some(state.facts.engine),
-            load: self.ledger.active_load(self.now, slot, &state.adapter_slots),
+            load: self
+                .ledger
+                .active_load(self.now, slot, &state.adapter_slots)
+                .without_slow_uploads(),
             speeds: state.speeds,
             turnover: self.turnover(state),
             slots: state.slots,

@@ -61,7 +61,11 @@ pub(super) fn build(routing: &mut Routing, now: Micros) -> RouterFrame {
     let id_of = |slot| routing.fleet.get(slot).map(|w| w.facts.worker);
     let workers = own.into_iter().filter_map(|(slot, sent_work)| {
         let state = routing.fleet.get(slot)?;
-        let load = routing.ledger.active_load(now, slot, &state.adapter_slots);
+        let mut load = routing.ledger.active_load(now, slot, &state.adapter_slots);
+        // Other routers would keep slots for slow uploads, but have to know of them for a drain.
+        if !state.facts.draining {
+            load = load.without_slow_uploads();
+        }
         let own = load.own;
         let done = load.head_done_work(&state.speeds);
         Some(RemoteReservation {

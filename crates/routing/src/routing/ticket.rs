@@ -90,6 +90,8 @@ pub struct Ticket {
 pub(super) enum UploadStage {
     /// The worker waits for the client.
     Arriving,
+    /// The same, and the request is among the [`crate::Load::slow_uploads`].
+    Slow,
     Ended,
 }
 
@@ -170,7 +172,13 @@ impl Ticket {
             AttemptResult::Cancelled => (Initiator::Client, None),
             AttemptResult::Interrupted => (Initiator::Unknown, None),
         };
-        let unseen = (!self.is_streamed).then(|| self.sent.plus(self.ttft));
+        // The time of an upload is no engine time.
+        let begun = if self.upload.is_some() {
+            self.awaited.since
+        } else {
+            self.sent
+        };
+        let unseen = (!self.is_streamed).then(|| begun.plus(self.ttft));
         let generating = at.since(self.first_token.or(unseen).unwrap_or(at));
         let by_time = u32::try_from(generating.0 / u64::from(self.token_us.max(1))).unwrap_or(u32::MAX);
         let shown = self.progress.shown;

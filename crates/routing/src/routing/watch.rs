@@ -143,12 +143,25 @@ impl Routing {
         }
     }
 
-    /// Waits for the worker again, if an upload was arriving.
-    pub(super) fn upload_ended(&mut self, now: Micros, ticket: &mut Ticket) {
+    /// Frees the slot of an upload that is still arriving at a periodic check. A faster upload keeps its slot, because a whole queue
+    /// of uploads would otherwise be dispatched before the first one has ended.
+    fn note_slow_upload(&mut self, now: Micros, ticket: &mut Ticket) {
         if ticket.upload != Some(UploadStage::Arriving) {
             return;
         }
-        ticket.upload = Some(UploadStage::Ended);
+        ticket.upload = Some(UploadStage::Slow);
+        self.assume_first_token(now, ticket);
+        self.ledger.set_slow_upload(ticket.prefill, true);
+        self.timers.on_room();
+    }
+
+    /// Waits for the worker again, if an upload was arriving.
+    pub(super) fn upload_ended(&mut self, now: Micros, ticket: &mut Ticket) {
+        match ticket.upload {
+            Some(UploadStage::Arriving | UploadStage::Slow) => ticket.upload = Some(UploadStage::Ended),
+            Some(UploadStage::Ended) | None => return,
+        }
+        self.ledger.set_slow_upload(ticket.prefill, false);
         ticket.awaited.since = now;
         if let Some(progress) = self.fleet.progress(ticket.awaited.worker) {
             progress.on_sent(now, ticket.awaited.first_token_us);
@@ -202,6 +215,7 @@ impl Routing {
             return Verdict::Wait;
         }
         self.catch_up(now);
+        self.note_slow_upload(now, ticket);
         self.observe_overdue(now, ticket, ticket.max_output);
         self.health.verdict(now, &mut self.fleet, ticket, &reach)
     }

@@ -109,13 +109,24 @@ pub struct Load {
     pub head_work: Work,
     /// Time since the worker last finished a prefill of this router.
     pub own_idle: Micros,
-    /// The engine's current limit on running requests, from the slots and the report; `None` if no limit is known.
+    /// The engine's current limit on running requests, from the slots and the report, plus the `slow_uploads`. `None` if no limit is known.
     pub limit: Option<u32>,
+    /// This router's requests that wait for their clients to send the rest of the body. They take no slot. But they count as running,
+    /// so that uploads are spread over the workers, and a drain waits for them.
+    pub slow_uploads: u32,
     /// The load of the worker's DP group, as of the last change or decision.
     pub group: GroupLoad,
 }
 
 impl Load {
+    /// The load of the requests that the engine can work on.
+    pub(crate) fn without_slow_uploads(mut self) -> Self {
+        let uploads = std::mem::take(&mut self.slow_uploads);
+        self.own.requests = self.own.requests.saturating_sub(uploads);
+        self.limit = self.limit.map(|limit| limit - uploads);
+        self
+    }
+
     /// KV memory of the running requests, by the engine's report or by the reservations.
     pub(crate) fn running_tokens(&self, capacity_tokens: u64) -> u64 {
         (capacity_tokens * u64::from(self.kv_usage) / 1024).max(self.own.decode_tokens + self.others.decode_tokens)
